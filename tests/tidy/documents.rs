@@ -6,20 +6,20 @@ use std::collections::BTreeSet;
 
 // The source files that define the CLI's arguments.
 const ARGUMENTS: &str = "coordinator/src/cli/args.rs";
-const CLUSTER_ARGUMENTS: &str = "coordinator/src/cli/cluster_args.rs";
-const AUTOSCALE_ARGUMENTS: &str = "coordinator/src/cli/autoscale/args.rs";
-const RECOVERY_ARGUMENTS: &str = "coordinator/src/cli/recovery.rs";
-const OBSERVE_ARGUMENTS: &str = "coordinator/src/cli/observe_args.rs";
-const BENCH_ARGUMENTS: &str = "coordinator/src/cli/bench/args.rs";
-const FLEET_ARGUMENTS: &str = "coordinator/src/cli/bench/fleet/mod.rs";
-const SCALE_ARGUMENTS: &str = "coordinator/src/cli/bench/scale/mod.rs";
-const ENDPOINT_ARGUMENTS: &str = "coordinator/src/cli/endpoint/args.rs";
-const RELAY_ARGUMENTS: &str = "coordinator/src/cli/relay/args.rs";
-const SECRETS_ARGUMENTS: &str = "coordinator/src/cli/secrets/args.rs";
-const SCORE_ARGUMENTS: &str = "coordinator/src/cli/score.rs";
-const SERVED_ARGUMENTS: &str = "coordinator/src/cli/served.rs";
-const RESPONSE_ARGUMENTS: &str = "coordinator/src/cli/verify_response.rs";
-const RUN_ARGUMENTS: &str = "coordinator/src/cli/run/args.rs";
+const CLUSTER_ARGUMENTS: &str = "coordinator/src/cli/cluster/args.rs";
+const AUTOSCALE_ARGUMENTS: &str = "coordinator/src/cli/cluster/autoscale/args.rs";
+const RECOVERY_ARGUMENTS: &str = "coordinator/src/cli/cluster/coordinator/recovery.rs";
+const OBSERVE_ARGUMENTS: &str = "coordinator/src/cli/cluster/monitor/args.rs";
+const BENCH_ARGUMENTS: &str = "coordinator/src/cli/tools/bench/args.rs";
+const FLEET_ARGUMENTS: &str = "coordinator/src/cli/tools/bench/fleet/mod.rs";
+const SCALE_ARGUMENTS: &str = "coordinator/src/cli/tools/bench/scale/mod.rs";
+const ENDPOINT_ARGUMENTS: &str = "coordinator/src/cli/serving/args.rs";
+const RELAY_ARGUMENTS: &str = "coordinator/src/cli/serving/relay/args.rs";
+const SECRETS_ARGUMENTS: &str = "coordinator/src/cli/tools/secrets/args.rs";
+const SCORE_ARGUMENTS: &str = "coordinator/src/cli/proving/score.rs";
+const SERVED_ARGUMENTS: &str = "coordinator/src/cli/proving/given_completions.rs";
+const RESPONSE_ARGUMENTS: &str = "coordinator/src/cli/proving/verify_response.rs";
+const RUN_ARGUMENTS: &str = "coordinator/src/cli/start/run/args.rs";
 const CHAIN_ARGUMENTS: &str = "coordinator/services/starknet/src/command.rs";
 const POOL_ARGUMENTS: &str = "coordinator/services/pool/src/command/args.rs";
 /// Top-level folders. Text in backticks that starts with one of them is checked as a path.
@@ -222,7 +222,7 @@ fn cli_reference_lists_every_command_and_exit_code() {
         "commands that docs/reference/cli.md does not list",
         &missing.collect::<Vec<_>>(),
     );
-    let codes = read("coordinator/src/cli/exit.rs");
+    let codes = read("coordinator/src/cli/common/exit.rs");
     let numbers = codes.lines().filter_map(|l| {
         l.trim()
             .strip_suffix(',')?

@@ -1,17 +1,17 @@
 //! Defines the top-level commands of the CLI, and the arguments of the model, proving and
 //! verification commands.
 
-pub use super::bench::args::BenchArgs;
-pub use super::cluster_args::{
+pub use crate::cli::cluster::args::{
     AdminArgs, AdminCommand, ClientCommand, CoordinatorCommand, CoordinatorJoinArgs, DeviceArgs,
     DoctorArgs, EvidenceArgs, JoinArgs, NodeCommand, ServeArgs, TokenArgs, TokenCommand,
 };
-use super::endpoint::args::{AuditArgs, EndpointArgs, KeyCommand, LogCommand};
-use super::manual::{CompletionsArgs, ManualArgs};
-pub use super::observe_args::{JobCommand, StatusArgs, TopArgs};
-use super::relay::args::RelayCommand;
-use super::run::args::RunArgs;
-use super::secrets::args::SecretsCommand;
+pub use crate::cli::cluster::monitor::args::{JobCommand, StatusArgs, TopArgs};
+use crate::cli::serving::args::{AuditArgs, EndpointArgs, KeyCommand, LogCommand};
+use crate::cli::serving::relay::args::RelayCommand;
+use crate::cli::start::run::args::RunArgs;
+pub use crate::cli::tools::bench::args::BenchArgs;
+use crate::cli::tools::manual::{CompletionsArgs, ManualArgs};
+use crate::cli::tools::secrets::args::SecretsCommand;
 use clap::{ArgGroup, Args, Parser, Subcommand};
 use obelysk_pool::command::Invocation;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
@@ -71,11 +71,11 @@ pub enum Command {
     /// Prove a model's completion of a prompt, or its embedding of a text.
     Prove(Box<ProveArgs>),
     /// Measure and prove a text's perplexity, or which continuation is likeliest.
-    Score(super::score::ScoreArgs),
+    Score(crate::cli::proving::score::ScoreArgs),
     /// Complete a prompt without a proof.
     Generate(GenerateArgs),
     /// Show the token ids of a prompt or chat.
-    Tokenize(super::tokenize::TokenizeArgs),
+    Tokenize(crate::cli::proving::tokenize::TokenizeArgs),
     /// Serve an OpenAI-compatible API and prove each answer.
     Serve(EndpointArgs),
     /// Manage API keys for `serve`.
@@ -111,7 +111,7 @@ pub enum Command {
     #[command(subcommand)]
     Node(NodeCommand),
     /// Start and stop machines as a cluster's demand changes.
-    Autoscale(super::autoscale::args::AutoscaleArgs),
+    Autoscale(crate::cli::cluster::autoscale::args::AutoscaleArgs),
     /// Show a cluster's status.
     Status(StatusArgs),
     /// Monitor a cluster's nodes, jobs and work items live.
@@ -165,7 +165,7 @@ pub struct DemoArgs {
     /// Part of the test text on which a decoder from `--source` is measured. See
     /// `model register --help`.
     #[arg(long, value_enum, value_name = "PART", requires = "source")]
-    pub test_text: Option<super::register::TestText>,
+    pub test_text: Option<crate::cli::model::register::TestText>,
 }
 
 /// Parses a token count from 1 to the protocol's maximum.
@@ -220,7 +220,7 @@ impl SourceArgs {
         match self
             .source
             .as_deref()
-            .and_then(super::register::find_preset)
+            .and_then(crate::cli::model::register::find_preset)
         {
             Some(preset) => Self {
                 source: None,
@@ -304,23 +304,23 @@ pub enum ModelCommand {
         /// model id, but no weight [default: sample above 17 million weights, or with separate
         /// trees above 537 million].
         #[arg(long, value_enum, value_name = "PART")]
-        test_text: Option<super::register::TestText>,
+        test_text: Option<crate::cli::model::register::TestText>,
         /// Basis of a 16-bit decoder's residual stream. It is part of the model id [default:
         /// rotated with layer features and above 268 million weights, where possible].
         #[arg(long, value_enum)]
-        basis: Option<super::register::Basis>,
+        basis: Option<crate::cli::model::register::Basis>,
         /// Precision of a 16-bit decoder's intermediate values. It is part of the model id
         /// [default: extended with layer features from 1,024 channels, otherwise from 4,096, where
         /// possible].
         #[arg(long, value_enum)]
-        precision: Option<super::register::Precision>,
+        precision: Option<crate::cli::model::register::Precision>,
         /// Cut a 16-bit decoder's layers into slices of at most N weights, so that no machine needs
         /// a whole layer. Slices are part of the model id [default: 1073741824].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         slice_weights: Option<u64>,
         /// Registration format of a 16-bit decoder [default: 3].
         #[arg(long, value_enum)]
-        format: Option<super::register::Format>,
+        format: Option<crate::cli::model::register::Format>,
         /// Ignored: a model is named when it is registered.
         #[arg(long, hide = true)]
         name: Option<String>,
@@ -352,7 +352,7 @@ pub enum ModelCommand {
         /// Choose the advanced options for a purpose, and print the limits that follow. Separate
         /// several purposes with commas.
         #[arg(long = "for", value_enum, value_name = "PURPOSE", value_delimiter = ',', conflicts_with_all = ["suite", "codewords"])]
-        purposes: Vec<super::purpose::Purpose>,
+        purposes: Vec<crate::cli::model::purpose::Purpose>,
         /// Replace an existing model with the same name.
         #[arg(long)]
         replace: bool,
@@ -379,16 +379,16 @@ pub enum ModelCommand {
         /// model id, but no weight [default: sample above 17 million weights, or with separate
         /// trees above 537 million].
         #[arg(long, value_enum, value_name = "PART")]
-        test_text: Option<super::register::TestText>,
+        test_text: Option<crate::cli::model::register::TestText>,
         /// Basis of a 16-bit decoder's residual stream. It is part of the model id [default:
         /// rotated with layer features and above 268 million weights, where possible].
         #[arg(long, value_enum)]
-        basis: Option<super::register::Basis>,
+        basis: Option<crate::cli::model::register::Basis>,
         /// Precision of a 16-bit decoder's intermediate values. It is part of the model id
         /// [default: extended with layer features from 1,024 channels, otherwise from 4,096, where
         /// possible].
         #[arg(long, value_enum)]
-        precision: Option<super::register::Precision>,
+        precision: Option<crate::cli::model::register::Precision>,
         /// Cut a 16-bit decoder's layers into slices of at most N weights, so that no machine needs
         /// a whole layer. Slices are part of the model id [default: 1073741824].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -396,18 +396,18 @@ pub enum ModelCommand {
         /// Registration format of a 16-bit decoder. An integer model keeps its existing format, as
         /// does a registered name unless you pass `--replace` [default: 3].
         #[arg(long, value_enum, conflicts_with = "hidden")]
-        format: Option<super::register::Format>,
+        format: Option<crate::cli::model::register::Format>,
         /// Security level in bits that every proof of the model reaches. It is part of the model
         /// id.
         #[arg(long, value_enum, value_name = "BITS", default_value = "100")]
-        security: super::register::Security,
+        security: crate::cli::model::register::Security,
         /// Merkle trees of the weights and of proofs. They are part of the model id. A registered
         /// name keeps its trees unless you pass `--replace`, as does a source that is a registered
         /// model. New home folders use groups [default: joint; groups with the defaults of 0.2.0;
         /// separate with `--suite poseidon252` or `--codewords cached`, and with `--hidden` before
         /// 0.2.0].
         #[arg(long, value_enum)]
-        trees: Option<super::register::Trees>,
+        trees: Option<crate::cli::model::register::Trees>,
         /// Divide the layers into N groups. One proof uses at most one node per group, and each
         /// group makes it larger [default: 2 to 4; above a billion weights, one per 3 to 5 layers].
         #[arg(long, value_name = "N")]
@@ -418,17 +418,17 @@ pub enum ModelCommand {
         row_log: Option<u8>,
         /// The device that encodes and hashes the weights.
         #[command(flatten)]
-        encoder: super::register::EncoderArgs,
+        encoder: crate::cli::model::register::EncoderArgs,
         /// Options for running the registration on a cluster.
         #[command(flatten)]
-        cluster: super::register_cluster::ClusterArgs,
+        cluster: crate::cli::model::register_cluster::ClusterArgs,
     },
     /// Check that a registration matches a published model: same weights, tokenizer and chat
     /// template.
-    Check(super::model_check::CheckArgs),
+    Check(crate::cli::model::check::CheckArgs),
     /// Measure how far a llama.cpp, vLLM or SGLang server is from a registered model, and suggest a
     /// tolerance for its answers.
-    Calibrate(super::endpoint::calibrate::CalibrateArgs),
+    Calibrate(crate::cli::serving::calibrate::CalibrateArgs),
     /// Re-register a model with hidden weights that has reached its limit of proofs; gives a new
     /// model id and a link file that proves the weights are unchanged.
     Renew {
@@ -439,7 +439,7 @@ pub enum ModelCommand {
         out: PathBuf,
         /// The device that encodes and hashes the weights.
         #[command(flatten)]
-        encoder: super::register::EncoderArgs,
+        encoder: crate::cli::model::register::EncoderArgs,
     },
     /// Check that two registrations with hidden weights commit to the same weights.
     Same {
@@ -539,7 +539,7 @@ pub struct ProveArgs {
     pub completions: CompletionArgs,
     /// Options for served completions, log-probabilities, top-k and top-p.
     #[command(flatten)]
-    pub served: super::served::ServedArgs,
+    pub served: crate::cli::proving::given_completions::ServedArgs,
     /// Token ids instead of a text or prompt, for example 101,7592,102.
     #[arg(long, value_delimiter = ',')]
     pub ids: Option<Vec<u32>>,
@@ -547,7 +547,7 @@ pub struct ProveArgs {
     /// reveals it to anyone you share that file with. If only the completion is hidden, anyone who
     /// can query the model can recover it from the prompt.
     #[arg(long, value_name = "PART", value_delimiter = ',', ignore_case = true)]
-    pub hide: Vec<super::hidden_text::TextPart>,
+    pub hide: Vec<crate::cli::proving::hidden_text::TextPart>,
     /// Number of local node processes to start; 0 proves in this process.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=64))]
     pub nodes: u32,
@@ -566,10 +566,10 @@ pub struct ProveArgs {
         default_value_t,
         requires = "coordinator"
     )]
-    pub generate_on: super::remote::GenerateOn,
+    pub generate_on: crate::cli::remote::GenerateOn,
     /// Options of speculative decoding.
     #[command(flatten)]
-    pub draft: super::generation_device::DraftArgs,
+    pub draft: crate::cli::common::generation_device::DraftArgs,
     /// Proof mode. 1: each segment opens its own commitments. 2: one opening covers all segments,
     /// which gives a smaller proof. 0: like 1, but with the segments chained in order (for
     /// compatibility; on a cluster only with layer groups). Joint trees have one opening in every
@@ -621,14 +621,14 @@ pub struct GenerateArgs {
     pub completions: CompletionArgs,
     /// The device that generates.
     #[command(flatten)]
-    pub device: super::generation_device::GenerationDeviceArgs,
+    pub device: crate::cli::common::generation_device::GenerationDeviceArgs,
     /// Generate on a running cluster, at the address that its coordinator printed on startup. This
     /// machine then needs no weights, unless they are int8.
     #[arg(long, value_name = "ADDRESS", conflicts_with = "device")]
     pub coordinator: Option<String>,
     /// Options of speculative decoding.
     #[command(flatten)]
-    pub draft: super::generation_device::DraftArgs,
+    pub draft: crate::cli::common::generation_device::DraftArgs,
     /// Credential file for the cluster [default: as for `prove`].
     #[arg(long, value_name = "FILE", requires = "coordinator")]
     pub client: Option<PathBuf>,
@@ -667,7 +667,7 @@ pub struct VerifyArgs {
     pub prompt_from: Option<PathBuf>,
     /// Options that require a whole response to that request.
     #[command(flatten)]
-    pub exchange: super::verify_response::ResponseArgs,
+    pub exchange: crate::cli::proving::verify_response::ResponseArgs,
     /// Chat template options for the expected prompt.
     #[command(flatten)]
     pub chat: ChatArgs,
@@ -734,10 +734,10 @@ pub struct VerifyArgs {
     pub seed: Option<u64>,
     /// The top-k and top-p to require.
     #[command(flatten)]
-    pub truncation: super::served::TruncationArgs,
+    pub truncation: crate::cli::proving::given_completions::TruncationArgs,
     /// Options that require a seed that `serve` derived from your nonce.
     #[command(flatten)]
-    pub derived_seed: super::endpoint::args::DerivedSeedArgs,
+    pub derived_seed: crate::cli::serving::args::DerivedSeedArgs,
 }
 
 /// Arguments of `inspect`.

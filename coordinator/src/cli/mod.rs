@@ -4,87 +4,26 @@
 //! Commands are thin: they locate files, call the libraries and print the result. No flag weakens
 //! verification.
 
-mod admin;
-mod admins;
-mod alive;
 mod args;
-mod autoscale;
-mod batch;
-mod bench;
-mod chain;
-mod client;
 mod cluster;
-mod cluster_args;
-mod demo;
-mod derived_seed;
-mod device;
-mod doctor;
-mod encryption;
-mod endpoint;
-mod evidence;
-mod existing_output;
-mod exit;
-mod expectations;
-mod generate;
-mod generation_device;
+mod common;
 mod help;
-mod hidden_text;
-mod home;
-mod home_key;
-mod host;
-mod inspect;
-mod job;
-mod join;
-mod join_token;
-mod manual;
 mod model;
-mod model_check;
-mod node_settings;
-mod observe;
-mod observe_args;
-mod old_spellings;
-#[cfg(feature = "otlp")]
-mod otlp;
-mod output;
-mod prompts;
-mod prove;
-mod purpose;
-mod raft_membership;
-mod ranking;
-mod recovery;
-mod referee;
-mod register;
-mod register_cluster;
-mod relay;
-mod request_prompt;
-mod run;
-mod score;
-mod score_set;
-mod scores;
-mod secrets;
-mod serve;
-mod served;
-mod service_watch;
-mod status;
-mod stores;
-mod texts;
-mod token_ids;
-mod tokenize;
-mod top;
-mod transport;
-mod validate;
-mod verify;
-mod verify_response;
+mod proving;
+mod serving;
+mod starknet;
+mod start;
+mod tools;
 
 use args::{Cli, Command, CoordinatorCommand, JobCommand, LogFormat, NodeCommand};
-use bench::args::BenchCommand;
-use exit::{Code, Failure};
-use home::Home;
+use common::exit::{Code, Failure};
+use common::home::Home;
+use common::output::{Out, heartbeat};
 use obelysk_pool::command::{PoolCommand, ShieldedCommand};
 use obelysk_sdk::internal::{manifest, model_files, pocket, remote};
-use output::{Out, heartbeat};
-use relay::args::RelayCommand;
+use serving::relay::args::RelayCommand;
 use std::process::ExitCode;
+use tools::bench::args::BenchCommand;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
@@ -161,7 +100,7 @@ fn fills_home_while_running(command: &Command) -> bool {
 }
 
 fn start(out: &Out, cli: Cli) -> Result<(), Failure> {
-    transport::select(cli.transport)?;
+    common::transport::select(cli.transport)?;
     let home = Home::find(cli.home)?;
     // A server with its own state folder also runs where the home folder is read-only.
     if fills_home_while_running(&cli.command)
@@ -180,70 +119,78 @@ fn start(out: &Out, cli: Cli) -> Result<(), Failure> {
 /// Runs one command.
 fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> {
     match command {
-        Command::Demo(args) => demo::run(out, home, &args),
-        Command::Model(command) => model::run(out, home, command),
-        Command::Prove(args) => prove::run(out, home, &args),
-        Command::Score(args) => score::run(out, home, &args),
-        Command::Generate(args) => generate::run(out, home, &args),
-        Command::Tokenize(args) => tokenize::run(out, home, &args),
-        Command::Serve(args) => endpoint::run(out, home, &args),
-        Command::Key(command) => endpoint::keys::run(out, home, command),
-        Command::Log(command) => endpoint::log::run(out, home, &command),
-        Command::Audit(args) => endpoint::audit::run(out, home, &args),
-        Command::Relay(command) => relay::run(out, home, command),
-        Command::Bench(args) => bench::run(out, home, &args),
+        Command::Demo(args) => start::demo::run(out, home, &args),
+        Command::Model(command) => model::commands::run(out, home, command),
+        Command::Prove(args) => proving::prove::run(out, home, &args),
+        Command::Score(args) => proving::score::run(out, home, &args),
+        Command::Generate(args) => proving::generate::run(out, home, &args),
+        Command::Tokenize(args) => proving::tokenize::run(out, home, &args),
+        Command::Serve(args) => serving::serve::run(out, home, &args),
+        Command::Key(command) => serving::keys::run(out, home, command),
+        Command::Log(command) => serving::log::run(out, home, &command),
+        Command::Audit(args) => serving::audit::run(out, home, &args),
+        Command::Relay(command) => serving::relay::run(out, home, command),
+        Command::Bench(args) => tools::bench::run(out, home, &args),
         Command::Verify(args) => match &args.batch {
-            Some(batch) => score_set::verify(out, home, &args, batch),
-            None => verify::run(out, home, &args),
+            Some(batch) => proving::question_set::verify(out, home, &args, batch),
+            None => proving::verify::run(out, home, &args),
         },
-        Command::Inspect(args) => inspect::run(out, home, &args),
-        Command::Coordinator(CoordinatorCommand::Serve(args)) => serve::run(out, home, args),
-        Command::Coordinator(CoordinatorCommand::Join(args)) => serve::join(out, home, args),
-        Command::Coordinator(CoordinatorCommand::Evidence(args)) => evidence::run(out, home, &args),
+        Command::Inspect(args) => proving::inspect::run(out, home, &args),
+        Command::Coordinator(CoordinatorCommand::Serve(args)) => {
+            cluster::coordinator::daemon::run(out, home, args)
+        }
+        Command::Coordinator(CoordinatorCommand::Join(args)) => {
+            cluster::coordinator::daemon::join(out, home, args)
+        }
+        Command::Coordinator(CoordinatorCommand::Evidence(args)) => {
+            cluster::coordinator::evidence::run(out, home, &args)
+        }
         Command::Coordinator(CoordinatorCommand::Alive { at, ready, admin }) => {
-            alive::run(out, home, &at, ready, &admin)
+            cluster::coordinator::alive::run(out, home, &at, ready, &admin)
         }
         Command::Coordinator(CoordinatorCommand::Members { admin }) => {
-            raft_membership::members(out, home, &admin)
+            cluster::coordinator::raft_membership::members(out, home, &admin)
         }
         Command::Coordinator(CoordinatorCommand::Remove { id, admin }) => {
-            raft_membership::remove(out, home, &id, &admin)
+            cluster::coordinator::raft_membership::remove(out, home, &id, &admin)
         }
         Command::Coordinator(CoordinatorCommand::Transfer { id, admin }) => {
-            raft_membership::transfer(out, home, &id, &admin)
+            cluster::coordinator::raft_membership::transfer(out, home, &id, &admin)
         }
         Command::Coordinator(CoordinatorCommand::Backup(args)) => {
-            recovery::backup(out, home, &args)
+            cluster::coordinator::recovery::backup(out, home, &args)
         }
         Command::Coordinator(CoordinatorCommand::Restore(args)) => {
-            recovery::restore(out, home, &args)
+            cluster::coordinator::recovery::restore(out, home, &args)
         }
         Command::Coordinator(CoordinatorCommand::Recover(args)) => {
-            recovery::recover(out, home, &args)
+            cluster::coordinator::recovery::recover(out, home, &args)
         }
-        Command::Token(command) => admin::run_token(out, home, command),
-        Command::Client(command) => client::run(out, home, command),
-        Command::Admin(command) => admins::run(out, home, &command),
-        Command::Node(NodeCommand::Join(args)) => join::run(out, home, args),
-        Command::Node(NodeCommand::List { admin }) => admin::run_node_list(out, home, &admin),
+        Command::Token(command) => cluster::admin_client::run_token(out, home, command),
+        Command::Client(command) => cluster::client_credentials::run(out, home, command),
+        Command::Admin(command) => cluster::admin_credentials::run(out, home, &command),
+        Command::Node(NodeCommand::Join(args)) => cluster::node::join::run(out, home, args),
+        Command::Node(NodeCommand::List { admin }) => {
+            cluster::admin_client::run_node_list(out, home, &admin)
+        }
         Command::Node(NodeCommand::Drain { id, admin }) => {
-            admin::drain_or_evict(out, home, &id, None, &admin)
+            cluster::admin_client::drain_or_evict(out, home, &id, None, &admin)
         }
         Command::Node(NodeCommand::Evict { id, reason, admin }) => {
-            admin::drain_or_evict(out, home, &id, Some(reason), &admin)
+            cluster::admin_client::drain_or_evict(out, home, &id, Some(reason), &admin)
         }
-        Command::Node(NodeCommand::Doctor(args)) => doctor::run(out, home, &args),
-        Command::Autoscale(args) => autoscale::run(out, home, &args),
-        Command::Status(args) => status::run(out, home, &args),
-        Command::Top(args) => top::run(out, home, &args),
-        Command::Job(command) => job::run(out, home, command),
-        Command::Chain(command) => chain::run(out, home, &command),
-        Command::Submit(args) => chain::submit(out, home, &args),
-        Command::Shielded(command) => chain::run_pool_command(out, home, &command),
-        Command::Run(args) => run::run(out, home, &args),
-        Command::Secrets(command) => secrets::run(out, &command),
-        Command::Completions(args) => manual::print_completions(out, &args),
-        Command::Manual(args) => manual::run(out, &args),
+        Command::Node(NodeCommand::Doctor(args)) => cluster::node::doctor::run(out, home, &args),
+        Command::Autoscale(args) => cluster::autoscale::run(out, home, &args),
+        Command::Status(args) => cluster::monitor::status::run(out, home, &args),
+        Command::Top(args) => cluster::monitor::top::run(out, home, &args),
+        Command::Job(command) => cluster::monitor::job::run(out, home, command),
+        Command::Chain(command) => starknet::chain::run(out, home, &command),
+        Command::Submit(args) => starknet::chain::submit(out, home, &args),
+        Command::Shielded(command) => starknet::chain::run_pool_command(out, home, &command),
+        Command::Run(args) => start::run::run(out, home, &args),
+        Command::Secrets(command) => tools::secrets::run(out, &command),
+        Command::Completions(args) => tools::manual::print_completions(out, &args),
+        Command::Manual(args) => tools::manual::run(out, &args),
     }
 }
 
@@ -276,11 +223,13 @@ fn log_to_stderr(default_filter: &str, format: LogFormat) {
         .with_writer(std::io::stderr)
         .with_ansi(ansi);
     let log_layer = match format {
-        LogFormat::Text => log_layer.fmt_fields(output::escape::EscapedFields).boxed(),
+        LogFormat::Text => log_layer
+            .fmt_fields(common::output::escape::EscapedFields)
+            .boxed(),
         LogFormat::Json => log_layer.json().flatten_event(true).boxed(),
     };
     let subscriber = tracing_subscriber::registry().with(log_layer.with_filter(filter));
     #[cfg(feature = "otlp")]
-    let subscriber = subscriber.with(otlp::layer());
+    let subscriber = subscriber.with(common::otlp::layer());
     subscriber.init();
 }

@@ -9,8 +9,8 @@ mod headings;
 #[cfg(test)]
 mod tests;
 
-use super::args::Cli;
-use super::exit::EXIT_CODES;
+use crate::cli::args::Cli;
+use crate::cli::common::exit::EXIT_CODES;
 use clap::builder::{StyledStr, Styles};
 use clap::{Command, CommandFactory as _, FromArgMatches as _};
 pub use examples::examples;
@@ -56,7 +56,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
 /// Parses the process's arguments. Exits with 0 after printing help, and with 2 for bad usage.
 pub fn parse() -> Cli {
     let mut command = command();
-    let words = super::old_spellings::translate(&command, std::env::args_os().collect());
+    let words =
+        crate::cli::starknet::old_spellings::translate(&command, std::env::args_os().collect());
     let mut matches = command
         .try_get_matches_from_mut(words)
         .unwrap_or_else(|error| error.exit());

@@ -1,0 +1,589 @@
+//! The admin client, which sends requests to a running coordinator using the admin credential file.
+//! Also implements `obelysk token …` (join tokens), `obelysk node list|drain|evict` and
+//! `obelysk model push|withdraw`. Of several coordinators, only the Raft leader accepts changes.
+
+use super::coordinator::copies;
+use super::local_cluster::runtime;
+use crate::cli::args::{AdminArgs, TokenArgs, TokenCommand};
+use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
+use crate::cli::common::home::{Home, name_of};
+use crate::cli::common::output::Out;
+use obelysk_node::error::TransportError;
+use obelysk_node::identity::{
+    Credential, Id, Token, TokenSeed, coordinators, new_admin, new_client, send_request_within,
+    unix_now,
+};
+use obelysk_node::models::ModelManifest;
+use obelysk_node::service::{Dialer, ServiceError, catalog};
+use obelysk_node::transport::quinn::{Connection, Endpoint};
+use obelysk_node::transport::{CLOSE_DONE, MemorySource, connect, offer};
+use obelysk_node::{CoordinatorAddress, ModelFolder};
+use obelysk_protocol::wire::{
+    BlobRef, ClientEntry, ClientsAfter, MAX_CONTROL_BYTES, Message, ModelEntry, ModelPublish,
+    ModelWithdraw, ModelsAfter, NodeDrain, NodeEntry, NodeEvict, NodeState, NodesAfter, TokenEntry,
+    TokenNew, TokenRevoke, TokensAfter,
+};
+use std::path::PathBuf;
+
+/// Name of the admin credential file in a coordinator's state folder.
+pub const ADMIN_FILE: &str = "admin.toml";
+
+/// Timeout for connecting to one particular coordinator, as health probes do.
+const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+
+/// Loads the admin credential from `--admin`, or by default from the home folder.
+pub fn load_admin_credential(home: &Home, args: &AdminArgs) -> Result<Credential, Failure> {
+    let path = args
+        .admin
+        .clone()
+        .unwrap_or_else(|| home.root().join("coordinator").join(ADMIN_FILE));
+    read_credential(&path)?.ok_or_else(|| missing_credential_error(&path))
+}
+
+/// An authenticated connection to a coordinator for admin requests.
+pub struct AdminClient {
+    credential: Credential,
+    connection: Connection,
+    _endpoint: Endpoint,
+}
+
+impl AdminClient {
+    /// Connects to the leader with the admin credential.
+    pub async fn open(home: &Home, args: &AdminArgs) -> Result<Self, Failure> {
+        Self::connect(home, args, true).await
+    }
+
+    /// Like [`AdminClient::open`], but falls back to any coordinator that responds if there is no
+    /// leader.
+    pub async fn open_any(home: &Home, args: &AdminArgs) -> Result<Self, Failure> {
+        Self::connect(home, args, false).await
+    }
+
+    /// Connects only to the coordinator at `address`, and also returns whether it is the leader.
+    pub async fn open_at(
+        home: &Home,
+        args: &AdminArgs,
+        address: &str,
+    ) -> Result<(Self, bool), Failure> {
+        let credential = load_admin_credential(home, args)?;
+        // The pin is the fingerprint of the cluster's certificate authority.
+        let coordinator =
+            CoordinatorAddress::from_host_port(address, credential.pin).code(Code::Input)?;
+        let attempt = async {
+            let (endpoint, connection) =
+                connect(&coordinator, Some(&credential.client_identity())).await?;
+            let cluster_view = coordinators(&connection).await?;
+            Ok::<_, TransportError>((endpoint, connection, cluster_view.leads))
+        };
+        let attempt = tokio::time::timeout(PROBE_TIMEOUT, attempt).await;
+        let attempt = attempt.unwrap_or(Err(TransportError::Timeout(PROBE_TIMEOUT.as_secs())));
+        let (endpoint, connection, is_leader) = attempt.code(Code::Cluster)?;
+        Ok((
+            Self {
+                credential,
+                connection,
+                _endpoint: endpoint,
+            },
+            is_leader,
+        ))
+    }
+
+    /// Tries the known coordinators, and any that they name, until it finds the leader. Without
+    /// `require_leader`, it falls back to a follower.
+    async fn connect(home: &Home, args: &AdminArgs, require_leader: bool) -> Result<Self, Failure> {
+        let credential = load_admin_credential(home, args)?;
+        let mut dialer = Dialer::new(
+            credential.coordinator_addresses()?,
+            Some(credential.client_identity()),
+        );
+        let contact = if require_leader {
+            dialer.connect().await
+        } else {
+            dialer.connect_any().await
+        };
+        match contact {
+            Ok(contact) => Ok(Self {
+                credential,
+                connection: contact.connection,
+                _endpoint: contact.endpoint,
+            }),
+            Err(error) if credential.addresses.len() < 2 => Err(error).code(Code::Cluster),
+            Err(error) => Err(anyhow::anyhow!(
+                "no coordinator is accepting admin requests ({}): {error}",
+                credential.addresses.join(", ")
+            ))
+            .code(Code::Cluster),
+        }
+    }
+
+    /// Returns the credential that this client authenticates with.
+    pub const fn credential(&self) -> &Credential {
+        &self.credential
+    }
+
+    /// Returns a dialer that opens services with this admin credential, each on its own connection.
+    pub fn dialer(&self) -> Result<Dialer, Failure> {
+        Ok(Dialer::new(
+            self.credential.coordinator_addresses()?,
+            Some(self.credential.client_identity()),
+        ))
+    }
+
+    /// Sends one request and waits for the response.
+    pub async fn request(&self, request: Message) -> Result<Message, Failure> {
+        send_request_within(&self.connection, &request, MAX_CONTROL_BYTES)
+            .await
+            .code(Code::Cluster)
+    }
+
+    async fn list_tokens(&self) -> Result<Vec<TokenEntry>, Failure> {
+        let mut entries: Vec<TokenEntry> = Vec::new();
+        loop {
+            let token = entries.last().map_or([0; 16], |entry| entry.token);
+            match self
+                .request(Message::TokensAfter(TokensAfter { token }))
+                .await?
+            {
+                Message::Tokens(page) if page.tokens.is_empty() => return Ok(entries),
+                Message::Tokens(page) => entries.extend(page.tokens),
+                other => return Err(unexpected_response(&other)),
+            }
+        }
+    }
+
+    async fn list_nodes(&self) -> Result<Vec<NodeEntry>, Failure> {
+        let mut entries: Vec<NodeEntry> = Vec::new();
+        loop {
+            let node = entries.last().map_or([0; 32], |entry| entry.node);
+            match self
+                .request(Message::NodesAfter(NodesAfter { node }))
+                .await?
+            {
+                Message::Nodes(page) if page.nodes.is_empty() => return Ok(entries),
+                Message::Nodes(page) => entries.extend(page.nodes),
+                other => return Err(unexpected_response(&other)),
+            }
+        }
+    }
+
+    async fn list_models(&self) -> Result<Vec<ModelEntry>, Failure> {
+        let mut entries: Vec<ModelEntry> = Vec::new();
+        loop {
+            let model = entries.last().map_or([0; 32], |entry| entry.model);
+            match self
+                .request(Message::ModelsAfter(ModelsAfter { model }))
+                .await?
+            {
+                Message::Models(page) if page.models.is_empty() => return Ok(entries),
+                Message::Models(page) => entries.extend(page.models),
+                other => return Err(unexpected_response(&other)),
+            }
+        }
+    }
+
+    /// Lists all clients, including expired and revoked ones.
+    pub async fn list_clients(&self) -> Result<Vec<ClientEntry>, Failure> {
+        let mut entries: Vec<ClientEntry> = Vec::new();
+        loop {
+            let client = entries.last().map_or([0; 32], |entry| entry.client);
+            match self
+                .request(Message::ClientsAfter(ClientsAfter { client }))
+                .await?
+            {
+                Message::Clients(page) if page.clients.is_empty() => return Ok(entries),
+                Message::Clients(page) => entries.extend(page.clients),
+                other => return Err(unexpected_response(&other)),
+            }
+        }
+    }
+
+    /// Creates a client credential that can submit jobs for `ttl_s` seconds.
+    pub async fn create_client(&self, name: &str, ttl_s: u64) -> Result<Credential, Failure> {
+        new_client(&self.connection, &self.credential, name, ttl_s)
+            .await
+            .code(Code::Cluster)
+    }
+
+    /// Creates a join token. Without `addresses`, it has those that the coordinators advertise.
+    pub async fn create_token(
+        &self,
+        ttl_s: u64,
+        uses: u32,
+        addresses: Vec<String>,
+    ) -> Result<Token, Failure> {
+        // The token's secret is generated here, and is never sent to the coordinator.
+        let seed = TokenSeed::generate().code(Code::Internal)?;
+        let request = TokenNew {
+            public_key: seed.public_key().code(Code::Internal)?,
+            ttl_s,
+            uses,
+        };
+        let created = match self.request(Message::TokenNew(request)).await? {
+            Message::TokenMade(created) => created,
+            other => return Err(unexpected_response(&other)),
+        };
+        let addresses = if addresses.is_empty() {
+            created.addresses
+        } else {
+            addresses
+        };
+        Ok(seed.build_token(
+            Id(created.cluster),
+            self.credential.pin,
+            Id(created.token),
+            created.expires_unix_s,
+            addresses,
+        ))
+    }
+
+    /// Creates a new admin credential.
+    pub async fn create_admin(&self) -> Result<Credential, Failure> {
+        new_admin(&self.connection, &self.credential)
+            .await
+            .code(Code::Cluster)
+    }
+
+    /// Returns the id of the only node whose id starts with `prefix`.
+    async fn find_node(&self, prefix: &str) -> Result<[u8; 32], Failure> {
+        let nodes = self.list_nodes().await?;
+        let ids = nodes
+            .iter()
+            .map(|entry| (entry.node, Id(entry.node).to_string()));
+        find_by_prefix("node", prefix, ids)
+    }
+
+    /// Sends a request and prints the coordinator's confirmation.
+    pub async fn execute(&self, out: &Out, request: Message) -> Result<(), Failure> {
+        match self.request(request).await? {
+            Message::AdminDone(done) => {
+                out.json(&serde_json::json!({ "done": done.text }));
+                out.line(done.text);
+                Ok(())
+            }
+            other => Err(unexpected_response(&other)),
+        }
+    }
+
+    /// Closes the connection cleanly.
+    pub fn close(self) {
+        self.connection.close(CLOSE_DONE, b"done");
+    }
+}
+
+/// Reads an admin or client credential file. Returns `None` if the file does not exist.
+pub fn read_credential(path: &std::path::Path) -> Result<Option<Credential>, Failure> {
+    Ok(obelysk_sdk::internal::cluster::read_credential(path)?)
+}
+
+fn missing_credential_error(path: &std::path::Path) -> Failure {
+    let text = format!(
+        "the admin credential file {} does not exist; run this on the coordinator's machine as \
+         its user, or pass a copy with --admin FILE (`obelysk coordinator serve` writes it)",
+        path.display()
+    );
+    Failure::input(text)
+}
+
+/// Returns the error for a response that does not match the request.
+pub fn unexpected_response(message: &Message) -> Failure {
+    let error = TransportError::Unexpected {
+        expected: "a response to an admin request",
+        got: message.id(),
+    };
+    Failure {
+        code: Code::Cluster,
+        error: error.into(),
+    }
+}
+
+/// Returns the only id that starts with `prefix`. Fails if there is no match or more than one.
+pub fn find_by_prefix<T: Copy>(
+    kind: &str,
+    prefix: &str,
+    ids: impl Iterator<Item = (T, String)>,
+) -> Result<T, Failure> {
+    let prefix = prefix.to_ascii_lowercase();
+    let found: Vec<(T, String)> = ids
+        .filter(|(_, text)| !prefix.is_empty() && text.starts_with(&prefix))
+        .collect();
+    match found.as_slice() {
+        [(id, _)] => Ok(*id),
+        [] => Err(Failure::input(format!(
+            "no {kind} has an id that begins with `{prefix}`{}",
+            list_hint(kind)
+        ))),
+        several => Err(Failure::input(format!(
+            "{} {kind}s have ids that begin with `{prefix}`; give a longer prefix",
+            several.len()
+        ))),
+    }
+}
+
+/// Returns a hint that names the command for listing items of this kind.
+fn list_hint(kind: &str) -> String {
+    match kind {
+        "token" | "client" | "node" | "job" => format!("; see `obelysk {kind} list`"),
+        "coordinator" => "; see `obelysk coordinator members`".to_owned(),
+        _ => String::new(),
+    }
+}
+
+/// Runs `token …`.
+pub fn run_token(out: &Out, home: &Home, command: TokenCommand) -> Result<(), Failure> {
+    runtime()?.block_on(async {
+        match command {
+            TokenCommand::Create(args) => create_token(out, home, args).await,
+            TokenCommand::List { admin } => list_tokens(out, home, &admin).await,
+            TokenCommand::Revoke { id, admin } => {
+                let admin_client = AdminClient::open(home, &admin).await?;
+                let tokens = admin_client.list_tokens().await?;
+                let token = find_by_prefix(
+                    "token",
+                    &id,
+                    tokens
+                        .iter()
+                        .map(|entry| (entry.token, Id(entry.token).to_string())),
+                )?;
+                admin_client
+                    .execute(out, Message::TokenRevoke(TokenRevoke { token }))
+                    .await?;
+                admin_client.close();
+                Ok(())
+            }
+        }
+    })
+}
+
+async fn create_token(out: &Out, home: &Home, args: TokenArgs) -> Result<(), Failure> {
+    let admin_client = AdminClient::open(home, &args.admin).await?;
+    let pin = admin_client.credential.pin;
+    for address in &args.address {
+        CoordinatorAddress::from_host_port(address, pin)?;
+    }
+    if args.address.len() > obelysk_protocol::wire::MAX_ADDRESSES {
+        return Err(Failure::input("a token takes up to 8 addresses"));
+    }
+    let token = admin_client
+        .create_token(args.ttl, args.uses, args.address)
+        .await?;
+    admin_client.close();
+    if let Some(address) = token
+        .addresses
+        .iter()
+        .find(|a| a.starts_with("0.0.0.0:") || a.starts_with("[::]:"))
+    {
+        out.note(&format!(
+            "{address} is not reachable from other machines: pass --address HOST:PORT, or set \
+             `advertise`"
+        ));
+    }
+    let line = token.to_line();
+    out.json(&serde_json::json!({
+        "token": line.as_str(), "id": token.id, "expires_unix_s": token.expires_unix_s, "uses": args.uses,
+        "addresses": token.addresses, "command": format!("obelysk node join {}", line.as_str()),
+    }));
+    // The command is printed on its own line, so that it can be copied or piped.
+    out.line(format_args!("obelysk node join {}", line.as_str()));
+    Ok(())
+}
+
+async fn list_tokens(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Failure> {
+    let admin_client = AdminClient::open(home, admin).await?;
+    let tokens = admin_client.list_tokens().await?;
+    admin_client.close();
+    let now = unix_now();
+    let state = |entry: &TokenEntry| match entry {
+        entry if entry.revoked => "revoked",
+        entry if entry.expires_unix_s <= now => "expired",
+        entry if entry.uses_left == 0 => "spent",
+        _ => "open",
+    };
+    let to_json = |entry: &TokenEntry| {
+        serde_json::json!({
+            "id": Id(entry.token), "state": state(entry), "uses": entry.uses, "uses_left": entry.uses_left,
+            "created_unix_s": entry.created_unix_s, "expires_unix_s": entry.expires_unix_s,
+        })
+    };
+    out.json(&tokens.iter().map(to_json).collect::<Vec<_>>());
+    for entry in &tokens {
+        let seconds_left = entry.expires_unix_s.saturating_sub(now);
+        out.row(format_args!(
+            "{}  {:8} {} of {} uses left, {seconds_left} s",
+            Id(entry.token),
+            state(entry),
+            entry.uses_left,
+            entry.uses
+        ));
+    }
+    Ok(())
+}
+
+/// Runs `node list`.
+pub fn run_node_list(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Failure> {
+    runtime()?.block_on(async {
+        let admin_client = AdminClient::open(home, admin).await?;
+        let nodes = admin_client.list_nodes().await?;
+        admin_client.close();
+        let state =
+            |entry: &NodeEntry| NodeState::from_code(entry.state).map_or("unknown", NodeState::name);
+        let to_json = |entry: &NodeEntry| {
+            serde_json::json!({
+                "id": Id(entry.node), "name": entry.name, "state": state(entry), "reason": entry.reason,
+                "joined_unix_s": entry.joined_unix_s, "expires_unix_s": entry.expires_unix_s,
+            })
+        };
+        out.json(&nodes.iter().map(to_json).collect::<Vec<_>>());
+        for entry in &nodes {
+            out.row(format_args!(
+                "{}  {:11} {} {}",
+                Id(entry.node),
+                state(entry),
+                entry.name,
+                entry.reason
+            ));
+        }
+        Ok(())
+    })
+}
+
+/// Runs `node evict` if a reason is given, and `node drain` otherwise.
+pub fn drain_or_evict(
+    out: &Out,
+    home: &Home,
+    id: &str,
+    reason: Option<String>,
+    admin: &AdminArgs,
+) -> Result<(), Failure> {
+    runtime()?.block_on(async {
+        let admin_client = AdminClient::open(home, admin).await?;
+        let node = admin_client.find_node(id).await?;
+        let request = match reason {
+            Some(reason) => Message::NodeEvict(NodeEvict { node, reason }),
+            None => Message::NodeDrain(NodeDrain { node }),
+        };
+        admin_client.execute(out, request).await?;
+        admin_client.close();
+        Ok(())
+    })
+}
+
+/// Runs `model push`.
+pub fn push(out: &Out, home: &Home, model: &ModelFolder, admin: &AdminArgs) -> Result<(), Failure> {
+    crate::cli::proving::prove::check_provable_on_nodes(model)?;
+    crate::cli::remote::require_local_weights(
+        model,
+        "push it from a machine that has them; a model that the cluster registered needs no push",
+    )?;
+    if model.registered.descriptor.generates() && !crate::cli::remote::runs_on_stages(model) {
+        out.note(
+            "clients need this model's weights: nodes prove it, but generate only with int16 \
+             decoders whose weights are public",
+        );
+    }
+    let descriptor = &model.registered.descriptor;
+    if descriptor.generates() && descriptor.int16().is_none() {
+        out.note(
+            "nodes prove with int8 weights but do not generate with them, so each client needs \
+             this model's folder, unless it is the built-in `pocket`; for generation on the nodes, \
+             register it with --weights int16",
+        );
+    }
+    // Only registrations with hidden weights have an epoch.
+    if model.registered.epoch.is_some() {
+        out.note(
+            "the model's hidden weights are sent to this cluster's coordinators, and each node \
+             receives those of the segments that it works on",
+        );
+    }
+    runtime()?.block_on(async {
+        let admin_client = AdminClient::open(home, admin).await?;
+        // The first message on a connection must be an admin request. This request also shows
+        // whether the model is already published.
+        let already_published = admin_client
+            .list_models()
+            .await?
+            .iter()
+            .any(|entry| entry.model == model.id);
+        let spinner = out.spinner("reading the model's files");
+        // This manifest lists the files to upload. It is not the manifest that the model id covers.
+        let manifest_result = ModelManifest::from_folder(model);
+        spinner.finish_and_clear();
+        let (manifest, files) = manifest_result.code(Code::Input)?;
+        let manifest_bytes = manifest.encode();
+        let manifest_blob = MemorySource {
+            blob: BlobRef::of(&manifest_bytes),
+            bytes: std::sync::Arc::new(manifest_bytes),
+        };
+        let bar = out.bar(files.len() + 1, "sending");
+        for file in &files {
+            bar.set_message(
+                manifest
+                    .files
+                    .get(bar.position() as usize)
+                    .map_or_else(String::new, |file| {
+                        crate::cli::common::output::escape::one_line(&file.name)
+                    }),
+            );
+            // `offer` uploads a blob. Its lease epoch is 0, because no lease is involved.
+            offer(&admin_client.connection, 0, file)
+                .await
+                .code(Code::Cluster)?;
+            bar.inc(1);
+        }
+        offer(&admin_client.connection, 0, &manifest_blob)
+            .await
+            .code(Code::Cluster)?;
+        bar.finish_and_clear();
+        if already_published {
+            out.note("this model was published before; its files now match the local copy");
+        }
+        admin_client
+            .execute(
+                out,
+                Message::ModelPublish(ModelPublish {
+                    model: model.id,
+                    manifest: manifest_blob.blob,
+                }),
+            )
+            .await?;
+        // A model given as a folder may have a name that the catalog does not allow. Clients then
+        // find it by its id.
+        let name = name_of(model);
+        if catalog::is_valid_name(&name) {
+            match catalog::set_name(&mut admin_client.dialer()?, model.id, &name).await {
+                Err(error @ ServiceError::Unsupported(_)) => {
+                    out.note(&format!("clients cannot fetch `{name}` by name: {error}"))
+                }
+                result => result.code(Code::Cluster)?,
+            }
+        }
+        copies::wait_for_majority(out, admin_client.dialer()?).await;
+        admin_client.close();
+        Ok(())
+    })
+}
+
+/// Runs `model withdraw`.
+pub fn withdraw(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
+    runtime()?.block_on(async {
+        let admin_client = AdminClient::open(home, admin).await?;
+        let models = admin_client.list_models().await?;
+        let model = find_by_prefix(
+            "published model",
+            id,
+            models
+                .iter()
+                .map(|entry| (entry.model, Id(entry.model).to_string())),
+        )?;
+        admin_client
+            .execute(out, Message::ModelWithdraw(ModelWithdraw { model }))
+            .await?;
+        admin_client.close();
+        Ok(())
+    })
+}
+
+/// Returns the path of the admin credential file in a coordinator's state folder.
+pub fn admin_file(state: &std::path::Path) -> PathBuf {
+    state.join(ADMIN_FILE)
+}

@@ -1,0 +1,605 @@
+//! Implements `obelysk coordinator serve` and `obelysk coordinator join`, which run a coordinator
+//! on its own or as a member of a Raft group.
+//!
+//! Startup assembles the coordinator from its persistent state, a checker, which verifies nodes'
+//! results, and a referee, the coordinator's own prover that settles disputes. It also claims the
+//! blob store, which marks the store as belonging to this cluster.
+
+use crate::cli::args::{AdminArgs, CoordinatorJoinArgs, ServeArgs};
+use crate::cli::cluster::admin_client::{
+    AdminClient, admin_file, read_credential, unexpected_response,
+};
+use crate::cli::cluster::local_cluster::runtime;
+use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
+use crate::cli::common::home::Home;
+use crate::cli::common::output::Out;
+use anyhow::anyhow;
+use obelysk_coordinator::consensus::{Consensus as _, Role};
+use obelysk_coordinator::identity::FileStorage;
+use obelysk_coordinator::onchain::Submitter;
+use obelysk_coordinator::replica::{self, ReplicaAddresses};
+use obelysk_coordinator::{
+    Admissions, BlobError, Blobs, Coordinator, CoordinatorConfig, CoordinatorState,
+    Destination as _, Handle, Replica, ReplicaError, SuiteChecker,
+};
+use obelysk_node::identity::{unix_now, write_private};
+use obelysk_node::watch::WatchExt as _;
+use obelysk_node::{ModelFolder, calibration};
+use obelysk_protocol::wire::{Message, PeerAdd};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The admin credentials file is renewed when it expires within this many seconds.
+const ADMIN_RENEWAL_WINDOW_S: u64 = 30 * 86_400;
+/// Time that a new coordinator waits for a leader to be known before it reports that it has no
+/// admin credentials file.
+const LEADER_WAIT: Duration = Duration::from_secs(10);
+/// Time allowed for shutting down after the log has failed.
+const FAILED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Serves until SIGINT or SIGTERM.
+pub fn run(out: &Out, home: &Home, args: ServeArgs) -> Result<(), Failure> {
+    let (config, state_folder) = load_config(home, &args)?;
+    // This lock is held until exit, so that only one process uses the state folder.
+    let identity_files = FileStorage::open(&state_folder)?;
+    runtime()?.block_on(async {
+        let backend = match config.replica_addresses()? {
+            None if replica::is_replica(&state_folder) => {
+                return Err(missing_peer_listen_error(&state_folder));
+            }
+            None => {
+                let backend = Backend::standalone(
+                    &identity_files,
+                    &state_folder,
+                    open_blob_store(&config).await?,
+                )?;
+                backend.claim_store(true).await?;
+                backend
+            }
+            Some(endpoints) => {
+                let blobs = open_blob_store(&config).await?;
+                if !replica::is_replica(&state_folder) {
+                    // Before the first Raft start, import any state from older releases. Also claim
+                    // the blob store for this cluster now, because Raft members only use a store
+                    // that is already claimed.
+                    let backend =
+                        Backend::standalone(&identity_files, &state_folder, blobs.clone())?;
+                    backend.claim_store(true).await?;
+                    // Reject a store that cannot be shared by several coordinators while this
+                    // coordinator can still run standalone.
+                    backend.claim_store(false).await?;
+                }
+                Backend::replicated(Replica::open(&state_folder, &endpoints, &blobs)?)
+            }
+        };
+        serve(out, home, config, state_folder, &args, backend).await
+    })
+}
+
+/// Joins an existing Raft group of coordinators, and serves until SIGINT or SIGTERM.
+pub fn join(out: &Out, home: &Home, args: CoordinatorJoinArgs) -> Result<(), Failure> {
+    let CoordinatorJoinArgs { admin, serve: args } = args;
+    let (config, state_folder) = load_config(home, &args)?;
+    // Check the models before joining, so that the cluster never waits for a coordinator that
+    // cannot start.
+    drop(local_models(home, &args.model)?);
+    let _folder_lock = FileStorage::open(&state_folder)?;
+    let endpoints = config
+        .replica_addresses()?
+        .ok_or_else(|| missing_peer_listen_error(&state_folder))?;
+    runtime()?.block_on(async {
+        let blobs = open_blob_store(&config).await?;
+        let existing_replica = replica::is_replica(&state_folder)
+            .then(|| Replica::open(&state_folder, &endpoints, &blobs));
+        let replica = match existing_replica {
+            Some(Ok(replica)) => {
+                out.note(
+                    "this folder already belongs to a coordinator; resuming as a cluster member",
+                );
+                replica
+            }
+            Some(Err(error)) if !matches!(error, ReplicaError::NotJoined(_)) => {
+                return Err(error.into());
+            }
+            _ => join_cluster(out, home, &admin, &state_folder, &blobs, &endpoints).await?,
+        };
+        self::serve(
+            out,
+            home,
+            config,
+            state_folder,
+            &args,
+            Backend::replicated(replica),
+        )
+        .await
+    })
+}
+
+/// Opens the models on this machine. A coordinator may start without any, and learns about models
+/// when they are published.
+fn local_models(home: &Home, names: &[String]) -> Result<Vec<ModelFolder>, Failure> {
+    if names.is_empty() && home.names().is_empty() {
+        Ok(Vec::new())
+    } else {
+        home.open_all(names)
+    }
+}
+
+/// Requests that the leader add this coordinator to the Raft membership.
+async fn join_cluster(
+    out: &Out,
+    home: &Home,
+    admin: &AdminArgs,
+    state_folder: &Path,
+    blobs: &Blobs,
+    endpoints: &ReplicaAddresses,
+) -> Result<Replica, Failure> {
+    // The ledger is the durable state of a standalone coordinator.
+    if state_folder.join("ledger").exists() {
+        let problem = "holds a standalone coordinator with a cluster of its own; choose another \
+                       folder with --state, or remove it";
+        return Err(Failure::input(format!(
+            "{} {problem}",
+            state_folder.display()
+        )));
+    }
+    let client = AdminClient::open(home, admin).await?;
+    // Check the blob store before joining. With a different store, this coordinator would have no
+    // blobs if it became leader.
+    blobs
+        .claim(&client.credential().cluster.to_string(), false)
+        .await
+        .map_err(store_failure)?;
+    // The leader answers this certificate signing request with the new member's certificate.
+    let csr = replica::certificate_request(state_folder)?;
+    let peer = endpoints.peer.clone();
+    let service = endpoints.service.clone();
+    let response = client
+        .request(Message::PeerAdd(PeerAdd { csr, peer, service }))
+        .await?;
+    let Message::PeerAdded(added) = response else {
+        return Err(unexpected_response(&response));
+    };
+    let mut credential = client.credential().duplicate()?;
+    let replica = Replica::join_cluster(state_folder, blobs, endpoints, &credential, added)?;
+    // Put this coordinator first in the credentials, so that admin commands work from this machine
+    // even after the contacted coordinator is gone.
+    credential.addresses.insert(0, endpoints.service.clone());
+    write_private(&admin_file(state_folder), credential.to_text()?.as_bytes())?;
+    client.close();
+    out.note("join request accepted; waiting for the cluster's log");
+    Ok(replica)
+}
+
+/// The coordinator's persistent state, with its Raft replica if it is one of several coordinators.
+struct Backend {
+    state: CoordinatorState,
+    replica: Option<Replica>,
+}
+
+impl Backend {
+    /// Opens the state of a coordinator without Raft, and imports the certificate authority and
+    /// member registry from the files in which older releases stored them.
+    fn standalone(
+        identity_files: &FileStorage,
+        state_folder: &Path,
+        blobs: Blobs,
+    ) -> Result<Self, Failure> {
+        let state = CoordinatorState::open_with(state_folder, blobs)?;
+        let imported = state.storage().import(identity_files)?;
+        // Set the old files aside even if nothing was imported now, in case an earlier start
+        // crashed between the two steps. Nothing reads them any more.
+        identity_files.retire_files()?;
+        if imported {
+            let text = "the certificate authority and registry were migrated to the ledger; the \
+                        *.moved files can be removed";
+            tracing::info!(folder = %state_folder.display(), text);
+        }
+        Ok(Self {
+            state,
+            replica: None,
+        })
+    }
+
+    /// Claims the blob store for this cluster. An unclaimed store is accepted only if `is_founder`
+    /// is set.
+    async fn claim_store(&self, is_founder: bool) -> Result<(), Failure> {
+        let admissions = Admissions::open(Arc::new(self.state.storage()))?;
+        match &self.state.blobs {
+            Some(blobs) => blobs
+                .claim(&admissions.cluster().to_string(), is_founder)
+                .await
+                .map_err(store_failure),
+            None => Ok(()),
+        }
+    }
+
+    fn replicated(replica: Replica) -> Self {
+        Self {
+            state: replica.state(),
+            replica: Some(replica),
+        }
+    }
+}
+
+fn missing_peer_listen_error(state_folder: &Path) -> Failure {
+    let problem = "belongs to, or is joining, a group of several coordinators: pass --peer-listen \
+                   ADDRESS, or set `peer_listen`";
+    Failure::input(format!("the folder {} {problem}", state_folder.display()))
+}
+
+/// Opens the configured blob store. The exit code distinguishes invalid settings from a failure of
+/// the store.
+pub async fn open_blob_store(config: &CoordinatorConfig) -> Result<Blobs, Failure> {
+    config.open_store().await.map_err(store_failure)
+}
+
+fn store_failure(error: BlobError) -> Failure {
+    let code = if error.is_setting() {
+        Code::Input
+    } else {
+        Code::Cluster
+    };
+    Failure {
+        code,
+        error: error.into(),
+    }
+}
+
+/// Sets the blob store: the argument, else the setting, else a folder in the state folder.
+pub fn select_store(
+    config: &mut CoordinatorConfig,
+    argument: Option<&str>,
+    state_folder: &Path,
+) -> Result<(), Failure> {
+    if let Some(store) = argument {
+        store.clone_into(&mut config.store);
+    }
+    if config.store.is_empty() {
+        let folder = state_folder.join("blobs");
+        let text = folder.to_str().ok_or_else(|| {
+            Failure::input(format!(
+                "{} is not valid UTF-8; set `store`",
+                folder.display()
+            ))
+        })?;
+        config.store = text.to_owned();
+    }
+    Ok(())
+}
+
+/// Merges the settings file with the arguments, and returns the configuration and the state folder.
+fn load_config(home: &Home, args: &ServeArgs) -> Result<(CoordinatorConfig, PathBuf), Failure> {
+    let mut config: CoordinatorConfig = match &args.config {
+        Some(path) => read_settings(path)?,
+        None => CoordinatorConfig::default(),
+    };
+    config.listen = args.listen.unwrap_or(config.listen);
+    config.advertise = args.advertise.clone().unwrap_or(config.advertise);
+    config.peer_listen = args
+        .peer_listen
+        .map_or(config.peer_listen, |listen| listen.to_string());
+    config.submit = args.onchain.clone().apply_to(config.submit);
+    let state_folder = args
+        .state
+        .clone()
+        .unwrap_or_else(|| home.root().join("coordinator"));
+    match args.metrics_listen.as_deref() {
+        Some("none") => config.metrics_listen.clear(),
+        Some(listen) => listen.clone_into(&mut config.metrics_listen),
+        None => {}
+    }
+    if config.job_logs.as_os_str().is_empty() {
+        config.job_logs = state_folder.join("jobs");
+    }
+    // This folder holds partial uploads when the blob store is a bucket.
+    config.arriving = state_folder.join("parts");
+    select_store(&mut config, args.store.as_deref(), &state_folder)?;
+    obelysk_coordinator::server::recovery::check_finished(&state_folder)?;
+    config.validate()?;
+    // Reports are not replicated, so a change of leader would hide them from their owners.
+    if args.relay.is_some() && !config.peer_listen.is_empty() {
+        return Err(Failure::input(
+            "--relay needs a standalone coordinator; with several, run `obelysk relay serve`",
+        ));
+    }
+    Ok((config, state_folder))
+}
+
+/// Starts the coordinator, writes the admin credentials file and prints the addresses. Then serves
+/// until a stop signal or a fatal error.
+async fn serve(
+    out: &Out,
+    home: &Home,
+    config: CoordinatorConfig,
+    state_folder: PathBuf,
+    args: &ServeArgs,
+    Backend {
+        state: facts,
+        replica,
+    }: Backend,
+) -> Result<(), Failure> {
+    let models = local_models(home, &args.model)?;
+    if let Some(replica) = &replica {
+        // Wait until the cluster's certificate authority is known to this member.
+        let outcome = replica.wait_for_authority();
+        tokio::select! {
+            outcome = outcome => outcome.code(Code::Cluster)?,
+            () = obelysk_node::worker::stop_signal() => return Ok(()),
+        }
+    }
+    // The admission service decides who may join the cluster, and issues their certificates.
+    let admissions = Arc::new(Admissions::open(Arc::new(facts.storage()))?);
+    if let Some(blobs) = &facts.blobs {
+        blobs
+            .claim(&admissions.cluster().to_string(), replica.is_none())
+            .await
+            .map_err(store_failure)?;
+    }
+    if let Some(replica) = &replica {
+        replica.start_certificate_renewal(&state_folder, admissions.clone())?;
+    }
+    let registrations = models.iter().map(|model| model.registered.clone());
+    // Validate the on-chain submission settings before the coordinator starts accepting work.
+    let submitter = config
+        .submit
+        .on
+        .then(|| Submitter::new(&config.submit, registrations.clone(), home.root()))
+        .transpose();
+    let submitter = submitter.code(Code::Input)?;
+    let checker = SuiteChecker::new(registrations);
+    // The trial is the model with which new nodes are calibrated.
+    let checker = Arc::new(match calibration::open_or_create(&home.calibration()) {
+        Ok(folder) => checker.with_trial(folder.registered),
+        Err(error) => {
+            out.note(&format!("nodes are not calibrated: {error}"));
+            checker
+        }
+    });
+    let referee = super::referee::build_engine(out, models, &state_folder);
+    crate::cli::common::transport::raise_open_file_limit();
+    let relay =
+        crate::cli::serving::relay::start_in_coordinator(home, args, admissions.clone()).await?;
+    let handle = Coordinator::start_with(config, admissions.clone(), checker, referee, facts)
+        .await
+        .code(Code::Cluster)?;
+    if let Some(relay) = &relay {
+        handle.offer_relay(crate::cli::serving::relay::key_issuer(relay));
+    }
+    if replica.is_none()
+        && let Err(error) = handle.offer_backups(&state_folder)
+    {
+        tracing::warn!(%error, "serving without backups");
+    }
+    if let Some(address) = args.fallback_listen {
+        handle.listen_fallback(address).await.code(Code::Cluster)?;
+    }
+    if let Some(submitter) = submitter {
+        out.field("submitting to", submitter.name());
+        handle.forward_proofs(Arc::new(submitter));
+    }
+    let file = admin_file(&state_folder);
+    match &replica {
+        None => write_private(
+            &file,
+            admissions
+                .new_admin(admin_addresses(&handle))?
+                .to_text()?
+                .as_bytes(),
+        )?,
+        Some(replica) => maintain_admin_file(out, replica, &handle, file.clone()).await?,
+    }
+    let metrics = handle.serve_metrics().await.unwrap_or_else(|error| {
+        // Warn in case the user chose this address explicitly, but keep serving, so that a second
+        // coordinator can run on the same machine.
+        tracing::warn!(%error, "serving without metrics");
+        None
+    });
+    let metrics = metrics.map(|bound| format!("http://{bound}/metrics"));
+    let member_id = replica
+        .as_ref()
+        .map(|replica| format!("{:016x}", replica.raft().me().id()));
+    out.json(&serde_json::json!({
+        "address": handle.address(), "cluster": admissions.cluster(), "admin": file, "metrics": metrics, "coordinator": member_id,
+        "tcp": handle.tcp_addresses(), "fallback": handle.fallback_address(),
+        "relay": relay.as_ref().map(obelysk_relay::Relay::url),
+    }));
+    out.field("address", handle.address());
+    if let Some(fallback) = handle.fallback_address() {
+        out.field("fallback", format_args!("{fallback}#{}", admissions.pin()));
+    }
+    if let Some(id) = &member_id {
+        out.field(
+            "coordinator",
+            format_args!("{id}, one of several: obelysk coordinator members"),
+        );
+    }
+    if let Some(metrics) = &metrics {
+        out.field("metrics", metrics);
+    }
+    if let Some(relay) = &relay {
+        out.field(
+            "relay",
+            format_args!("{}/storage, sign in with: obelysk relay link", relay.url()),
+        );
+    }
+    out.field("to add nodes", "create a token: obelysk token create");
+    out.field(
+        "to prove",
+        format_args!("obelysk prove --coordinator {} …", handle.address()),
+    );
+    let failure_reason = tokio::select! {
+        () = obelysk_node::worker::stop_signal() => None,
+        reason = handle.failed() => Some(reason),
+    };
+    if let Some(reason) = &failure_reason {
+        exit_if_shutdown_hangs(reason.clone());
+    } else if let Some(replica) = &replica {
+        replica.hand_over().await;
+    }
+    handle.shutdown().await;
+    if let Some(relay) = relay {
+        relay.stop().await;
+    }
+    failure_reason.map_or(Ok(()), |reason| Err(anyhow!(reason)).code(Code::Cluster))
+}
+
+/// Ends the process after a timeout. A hung log thread can hold locks that the shutdown needs, and
+/// a supervisor restarts only a process that has exited.
+fn exit_if_shutdown_hangs(reason: String) {
+    std::thread::spawn(move || {
+        std::thread::sleep(FAILED_SHUTDOWN_TIMEOUT);
+        tracing::error!(reason, "exiting without a clean shutdown");
+        std::process::exit(Code::Cluster as i32);
+    });
+}
+
+/// Keeps the admin credentials file in the state folder up to date with the addresses of all
+/// coordinators. Creates the file if this coordinator is the leader and has none.
+async fn maintain_admin_file(
+    out: &Out,
+    replica: &Replica,
+    handle: &Handle,
+    file: PathBuf,
+) -> Result<(), Failure> {
+    let mut role = replica.raft().role();
+    let admissions = handle.admissions().clone();
+    let own_addresses = admin_addresses(handle);
+    let knows_leader = |role: &Role| !matches!(role, Role::Follower { leader: None });
+    let _ = tokio::time::timeout(LEADER_WAIT, role.wait_until(knows_leader)).await;
+    if !renew_admin_file(&role, &admissions, &own_addresses, &file).await? {
+        out.note(
+            "this folder has no administrator's file; copy it from another coordinator to run \
+             admin commands from here",
+        );
+    }
+    let mut members = replica.raft().membership();
+    members.mark_changed();
+    tokio::spawn(async move {
+        loop {
+            let notified = tokio::select! {
+                changed = members.changed() => changed,
+                changed = role.changed() => changed,
+            };
+            if notified.is_err() {
+                return;
+            }
+            let member_addresses: Vec<String> = members
+                .get()
+                .all()
+                .map(|member| member.service.clone())
+                .collect();
+            let updated = renew_admin_file(&role, &admissions, &own_addresses, &file)
+                .await
+                .and_then(|_| update_admin_addresses(&file, &own_addresses, member_addresses));
+            if let Err(failure) = updated {
+                tracing::warn!(error = %failure.error, "cannot update the administrator's file");
+            }
+        }
+    });
+    Ok(())
+}
+
+/// On the leader, issues a new admin credentials file if the current one is missing, about to
+/// expire or revoked. Returns whether a file exists afterwards.
+async fn renew_admin_file(
+    role: &tokio::sync::watch::Receiver<Role>,
+    admissions: &Arc<Admissions>,
+    own_addresses: &[String],
+    file: &Path,
+) -> Result<bool, Failure> {
+    let current = read_credential(file)?;
+    if !matches!(role.get(), Role::Leader { .. }) {
+        return Ok(current.is_some());
+    }
+    let unexpired_id = current
+        .as_ref()
+        .filter(|admin| admin.expires_unix_s > unix_now() + ADMIN_RENEWAL_WINDOW_S)
+        .map(|admin| admin.id());
+    let admissions = admissions.clone();
+    let own_addresses = own_addresses.to_vec();
+    let issue = move || {
+        // Pick up changes made by the previous leader.
+        admissions.reload()?;
+        if unexpired_id.is_some_and(|id| admissions.is_admin(id)) {
+            Ok(None)
+        } else {
+            admissions.new_admin(own_addresses).map(Some)
+        }
+    };
+    let issued = tokio::task::spawn_blocking(issue)
+        .await
+        .code(Code::Internal)?;
+    match issued {
+        Ok(None) => Ok(true),
+        Ok(Some(issued)) => write_private(file, issued.to_text()?.as_bytes())
+            .map(|()| true)
+            .map_err(Failure::from),
+        Err(error) => {
+            // Leadership may have been lost in the meantime. The file is then created on the next
+            // attempt.
+            tracing::warn!(%error, "cannot create the administrator's file");
+            Ok(current.is_some())
+        }
+    }
+}
+
+/// Rewrites the coordinator addresses in the admin credentials file, if it exists, with this
+/// coordinator's addresses first.
+fn update_admin_addresses(
+    file: &Path,
+    own_addresses: &[String],
+    member_addresses: Vec<String>,
+) -> Result<(), Failure> {
+    let Some(mut credential) = read_credential(file)? else {
+        return Ok(());
+    };
+    let mut addresses = own_addresses.to_vec();
+    addresses.extend(
+        member_addresses
+            .into_iter()
+            .filter(|address| !own_addresses.contains(address)),
+    );
+    addresses.truncate(obelysk_protocol::wire::MAX_ADDRESSES);
+    if addresses != credential.addresses {
+        credential.addresses = addresses;
+        write_private(file, credential.to_text()?.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Returns the coordinator's addresses: first the one for an administrator on this machine, then
+/// those for remote clients.
+fn admin_addresses(handle: &Handle) -> Vec<String> {
+    let local = handle.local_address();
+    let local_address = match (local.ip().is_unspecified(), local.is_ipv4()) {
+        (false, _) => local.to_string(),
+        (true, true) => format!("127.0.0.1:{}", local.port()),
+        (true, false) => format!("[::1]:{}", local.port()),
+    };
+    let mut addresses = vec![local_address];
+    addresses.extend(
+        handle
+            .addresses()
+            .iter()
+            .filter(|address| **address != local.to_string())
+            .cloned(),
+    );
+    addresses.extend(
+        handle
+            .fallback_address()
+            .map(str::to_owned)
+            .filter(|fallback| !addresses.contains(fallback)),
+    );
+    addresses
+}
+
+/// Reads a settings file.
+pub fn read_settings<T: serde::de::DeserializeOwned>(path: &std::path::Path) -> Result<T, Failure> {
+    let settings_error = |e: &dyn std::fmt::Display| {
+        Failure::input(format!("settings file {}: {e}", path.display()))
+    };
+    let text = std::fs::read_to_string(path).map_err(|e| settings_error(&e))?;
+    toml::from_str(&text).map_err(|e| settings_error(&e))
+}

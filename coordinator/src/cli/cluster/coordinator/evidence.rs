@@ -1,0 +1,117 @@
+//! Implements `obelysk coordinator evidence`, which lists rejected node results and can re-check
+//! one of them. Each rejection is stored as a *case*: a folder with the *charge* (the node, its
+//! work and the reason) and the *exhibits* (the data needed to repeat the check).
+
+use crate::cli::args::EvidenceArgs;
+use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
+use crate::cli::common::home::Home;
+use crate::cli::common::output::Out;
+use obelysk_coordinator::SuiteChecker;
+use obelysk_coordinator::evidence::{Case, Evidence, charge};
+use obelysk_node::engine::{Checker as _, Verdict};
+use obelysk_node::job_bytes::JobSpec;
+use std::path::Path;
+
+/// Runs `coordinator evidence`.
+pub fn run(out: &Out, home: &Home, args: &EvidenceArgs) -> Result<(), Failure> {
+    match (&args.judge, &args.model) {
+        (Some(case), Some(model)) => recheck(out, home, case, model),
+        _ => list(
+            out,
+            &args
+                .state
+                .clone()
+                .unwrap_or_else(|| home.root().join("coordinator")),
+        ),
+    }
+}
+
+fn list(out: &Out, state: &Path) -> Result<(), Failure> {
+    let cases = Evidence::of_coordinator(state).list().code(Code::Input)?;
+    let mut cases_json = Vec::new();
+    for folder in &cases {
+        match charge(folder) {
+            Ok(recorded_charge) => {
+                let finding = if recorded_charge.disputed {
+                    "inconsistent with its inputs"
+                } else {
+                    "wrong"
+                };
+                out.row(format_args!("{}", folder.display()));
+                let node = recorded_charge
+                    .node
+                    .get(..16)
+                    .unwrap_or(&recorded_charge.node);
+                out.row(format_args!(
+                    "    {} ({node}): {} of segment {}, {finding}: {}",
+                    recorded_charge.name,
+                    recorded_charge.kind,
+                    recorded_charge.segment,
+                    recorded_charge.reason
+                ));
+                cases_json.push(serde_json::json!({ "case": folder, "charge": recorded_charge }));
+            }
+            Err(error) => out.note(&error.to_string()),
+        }
+    }
+    if cases.is_empty() {
+        out.note("this coordinator has not rejected any node's result");
+    }
+    out.json(&serde_json::json!({ "cases": cases_json }));
+    Ok(())
+}
+
+/// Re-checks a case. This needs only the model's registration, and does not trust the coordinator
+/// that recorded the case.
+fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Failure> {
+    let case = Case::read(folder).code(Code::Input)?;
+    if case.exhibits.spec.is_empty() {
+        return Err(Failure::input(
+            "the job had hidden weights, or the node's result was too large, so its case records \
+             only the accusation and cannot be judged again",
+        ));
+    }
+    let registered = home.open(model)?.registered;
+    let input = JobSpec::decode(&case.exhibits.spec).map(|spec| spec.input());
+    let segments =
+        obelysk_node::job_bytes::items_per_kind(&registered, input.unwrap_or_default().tokens());
+    let unit = if registered.is_grouped() {
+        "group"
+    } else {
+        "segment"
+    };
+    let checker = SuiteChecker::new([registered]);
+    if checker.knows(&case.exhibits.spec).is_err() {
+        return Err(Failure::input(format!(
+            "the case does not belong to {model}: give the model that its job was for"
+        )));
+    }
+    if case.charge.segment as usize >= segments {
+        return Err(Failure::input(format!(
+            "{model} has {segments} {unit}s; the case's description does not match its job"
+        )));
+    }
+    let verdict = case.judge(&checker).ok_or_else(|| {
+        Failure::input(format!(
+            "the case names an unknown kind of work item: {}",
+            case.charge.kind
+        ))
+    })?;
+    let (is_confirmed, text) = match &verdict {
+        Verdict::Reject(reason) if !case.charge.disputed => (true, format!("wrong: {reason}")),
+        Verdict::Reject(reason) | Verdict::Dispute(reason) => {
+            (true, format!("inconsistent with its inputs: {reason}"))
+        }
+        Verdict::Accept => (false, "correct: the charge is false".to_owned()),
+    };
+    out.json(&serde_json::json!({ "holds": is_confirmed, "verdict": text, "charge": case.charge }));
+    out.row(format_args!(
+        "{} of {unit} {} by {}: {text}",
+        case.charge.kind, case.charge.segment, case.charge.name
+    ));
+    if is_confirmed {
+        Ok(())
+    } else {
+        Err(anyhow::anyhow!("the charge is false")).code(Code::Rejected)
+    }
+}

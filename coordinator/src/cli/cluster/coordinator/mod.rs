@@ -1,0 +1,9 @@
+//! Implements `obelysk coordinator`, which runs a coordinator and manages those of a cluster.
+
+pub mod alive;
+pub mod copies;
+pub mod daemon;
+pub mod evidence;
+pub mod raft_membership;
+pub mod recovery;
+pub mod referee;

@@ -1,0 +1,120 @@
+//! Implements `obelysk coordinator members|remove|transfer`, which show and change the Raft
+//! membership of a cluster's coordinators. For each learner (a member that does not vote yet),
+//! `members` also shows how many stored blobs it still lacks.
+
+use crate::cli::args::AdminArgs;
+use crate::cli::cluster::admin_client::{AdminClient, find_by_prefix, unexpected_response};
+use crate::cli::cluster::local_cluster::runtime;
+use crate::cli::common::exit::Failure;
+use crate::cli::common::home::Home;
+use crate::cli::common::output::{Out, hex};
+use obelysk_node::identity::unix_now;
+use obelysk_protocol::wire::{KeptGet, Message, PeerLead, PeerRemove, Peers, PeersGet};
+use std::collections::BTreeMap;
+
+/// Runs `coordinator members`.
+pub fn members(out: &Out, home: &Home, admin: &AdminArgs) -> Result<(), Failure> {
+    runtime()?.block_on(async {
+        // This must also work without a quorum, which is when it is needed most.
+        let admin_client = AdminClient::open_any(home, admin).await?;
+        let membership = fetch_membership(&admin_client).await?;
+        let mut missing_blobs = BTreeMap::new();
+        for member in membership.members.iter().filter(|member| !member.votes) {
+            // `Kept` reports how many of the stored blobs a member lacks. A learner that does not
+            // respond yet is listed without its blob status.
+            if let Ok(Message::Kept(status)) = admin_client.request(Message::KeptGet(KeptGet { id: member.id })).await {
+                missing_blobs.insert(member.id, status);
+            }
+        }
+        admin_client.close();
+        let members_json = membership.members.iter().map(|member| {
+            let missing_blobs = missing_blobs.get(&member.id).map(|status| {
+                serde_json::json!({
+                    "blobs": status.blobs, "bytes": status.bytes, "lacking": status.lacking, "lacking_bytes": status.lacking_bytes,
+                })
+            });
+            // `peer` is the member's address for other coordinators, and `service` its address for
+            // nodes and clients. `answers` marks the member that responded to this request.
+            serde_json::json!({
+                "id": format!("{:016x}", member.id), "key": hex(&member.entry.key), "peer": member.entry.peer, "service": member.entry.service,
+                "leads": member.id == membership.leader, "votes": member.votes, "live": member.live, "answers": member.id == membership.own,
+                "lacks": missing_blobs,
+            })
+        });
+        out.json(&serde_json::json!({ "applied": membership.applied, "members": members_json.collect::<Vec<_>>() }));
+        // Only the leader has liveness information for all members.
+        let has_liveness = membership.leader == membership.own;
+        for member in &membership.members {
+            let state = match (member.id == membership.leader, member.votes, member.live || !has_liveness) {
+                (true, ..) => "leads",
+                (_, _, false) => "away",
+                (_, true, true) => "votes",
+                (_, false, true) => "learns",
+            };
+            let missing_blobs = missing_blobs.get(&member.id).filter(|status| status.lacking > 0).map_or_else(String::new, |status| {
+                let mib = |bytes: u64| bytes.div_ceil(1 << 20);
+                format!(
+                    ", lacks {} of {} blobs, {} of {} MiB",
+                    status.lacking,
+                    status.blobs,
+                    mib(status.lacking_bytes),
+                    mib(status.bytes)
+                )
+            });
+            out.line(format_args!("{:016x}  {state:6} {} (coordinators: {}){missing_blobs}", member.id, member.entry.service, member.entry.peer));
+        }
+        if membership.leader == 0 {
+            out.note("there is no leader: a majority of the coordinators must be running and able to reach each other");
+        }
+        Ok(())
+    })
+}
+
+/// Runs `coordinator remove`.
+pub fn remove(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
+    send_member_request(out, home, id, admin, |id| {
+        Message::PeerRemove(PeerRemove { id })
+    })
+}
+
+/// Runs `coordinator transfer`.
+pub fn transfer(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
+    send_member_request(out, home, id, admin, |id| {
+        Message::PeerLead(PeerLead { id })
+    })
+}
+
+fn send_member_request(
+    out: &Out,
+    home: &Home,
+    id: &str,
+    admin: &AdminArgs,
+    make_request: impl Fn(u64) -> Message,
+) -> Result<(), Failure> {
+    runtime()?.block_on(async {
+        let admin_client = AdminClient::open(home, admin).await?;
+        let membership = fetch_membership(&admin_client).await?;
+        let id = find_by_prefix(
+            "coordinator",
+            id,
+            membership
+                .members
+                .iter()
+                .map(|member| (member.id, format!("{:016x}", member.id))),
+        )?;
+        admin_client.execute(out, make_request(id)).await?;
+        admin_client.close();
+        Ok(())
+    })
+}
+
+/// Returns the Raft membership as seen by the connected coordinator.
+pub async fn fetch_membership(admin_client: &AdminClient) -> Result<Peers, Failure> {
+    match admin_client
+        .request(Message::PeersGet(PeersGet { unix_s: unix_now() }))
+        .await?
+    {
+        Message::Peers(membership) => Ok(membership),
+        other => Err(unexpected_response(&other)),
+    }
+}

@@ -1,0 +1,11 @@
+//! Implements the commands that run, administer and monitor a cluster.
+
+pub mod admin_client;
+pub mod admin_credentials;
+pub mod args;
+pub mod autoscale;
+pub mod client_credentials;
+pub mod coordinator;
+pub mod local_cluster;
+pub mod monitor;
+pub mod node;

@@ -1,0 +1,71 @@
+//! Defines the arguments of the commands that monitor a cluster: `status`, `top` and `job`.
+
+use crate::cli::cluster::args::AdminArgs;
+use clap::{Args, Subcommand};
+
+/// Arguments of `status`.
+#[derive(Debug, Args)]
+pub struct StatusArgs {
+    /// Admin credentials.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+}
+
+/// Arguments of `top`.
+#[derive(Debug, Args)]
+pub struct TopArgs {
+    /// Refresh interval in seconds (1 to 5).
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=5))]
+    pub interval: u64,
+    /// Exit after this many refreshes [default: run until interrupted].
+    #[arg(long)]
+    pub count: Option<u64>,
+    /// Serve the dashboard to a browser on this machine instead of the terminal. ADDRESS defaults
+    /// to 127.0.0.1:7453.
+    #[arg(long, value_name = "ADDRESS", num_args = 0..=1, default_missing_value = "127.0.0.1:7453")]
+    pub web: Option<std::net::SocketAddr>,
+    /// Admin credentials.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+}
+
+/// Subcommands of `job`.
+#[derive(Debug, Subcommand)]
+pub enum JobCommand {
+    /// List jobs that are in progress or finished recently.
+    List {
+        /// List all retained jobs, not only the last 20 that finished.
+        #[arg(long)]
+        all: bool,
+        /// Admin credentials.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Show a job's progress, its work items, and the node that produced each result.
+    Show {
+        /// Job id, or a unique prefix of it.
+        id: String,
+        /// Admin credentials.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Cancel a job.
+    Cancel {
+        /// Job id, or a unique prefix of it.
+        id: String,
+        /// Admin credentials.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Show a job's event log.
+    Logs {
+        /// Job id, or a unique prefix of it.
+        id: String,
+        /// Keep printing new events until the job ends.
+        #[arg(long, short)]
+        follow: bool,
+        /// Admin credentials.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+}

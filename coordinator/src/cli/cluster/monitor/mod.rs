@@ -1,0 +1,8 @@
+//! Implements the commands that monitor a cluster: `status`, `top` and `job`.
+
+pub mod args;
+pub mod job;
+pub mod observe;
+pub mod service_watch;
+pub mod status;
+pub mod top;

@@ -1,0 +1,302 @@
+//! Provides the admin queries and the text and JSON formatting shared by the commands that monitor
+//! a cluster (`status`, `top`, `job`).
+
+use crate::cli::cluster::admin_client::{AdminClient, unexpected_response};
+use crate::cli::common::exit::Failure;
+use chrono::{DateTime, SecondsFormat, Utc};
+use obelysk_node::WorkKind;
+use obelysk_protocol::wire::{
+    ItemEntry, ItemPhase, JobEntry, JobItemsGet, JobLog, JobLogAfter, JobState, JobsAfter,
+    LogEntry, Message, NodeState, Status, StatusGet, WorkerEntry, WorkersAfter,
+};
+use serde_json::{Value, json};
+
+impl AdminClient {
+    /// Fetches the cluster-wide totals.
+    pub async fn status(&self) -> Result<Status, Failure> {
+        let unix_s = obelysk_node::identity::unix_now();
+        match self
+            .request(Message::StatusGet(StatusGet { unix_s }))
+            .await?
+        {
+            Message::Status(status) => Ok(status),
+            other => Err(unexpected_response(&other)),
+        }
+    }
+
+    /// Fetches all nodes that have connected since the coordinator started.
+    pub async fn workers(&self) -> Result<Vec<WorkerEntry>, Failure> {
+        let mut workers: Vec<WorkerEntry> = Vec::new();
+        loop {
+            let node = workers.last().map_or(0, |worker| worker.node);
+            match self
+                .request(Message::WorkersAfter(WorkersAfter { node }))
+                .await?
+            {
+                Message::Workers(page) if page.workers.is_empty() => return Ok(workers),
+                Message::Workers(page) => workers.extend(page.workers),
+                other => return Err(unexpected_response(&other)),
+            }
+        }
+    }
+
+    /// Fetches all jobs, with unfinished jobs first and the newest first within each group.
+    pub async fn jobs(&self) -> Result<Vec<JobEntry>, Failure> {
+        let mut jobs: Vec<JobEntry> = Vec::new();
+        loop {
+            let job = jobs.last().map_or([0; 32], |job| job.job);
+            match self.request(Message::JobsAfter(JobsAfter { job })).await? {
+                Message::Jobs(page) if page.jobs.is_empty() => break,
+                Message::Jobs(page) => jobs.extend(page.jobs),
+                other => return Err(unexpected_response(&other)),
+            }
+        }
+        jobs.sort_by_key(|job| {
+            (
+                is_finished(job),
+                std::cmp::Reverse((job.submitted_unix_s, job.job)),
+            )
+        });
+        Ok(jobs)
+    }
+
+    /// Fetches all work items of a job in progress. Returns an empty list for a finished job.
+    pub async fn items(&self, job: &JobEntry) -> Result<Vec<ItemEntry>, Failure> {
+        let mut items: Vec<ItemEntry> = Vec::new();
+        loop {
+            let segment = items.last().map_or(0, |item| item.segment + 1);
+            if is_finished(job) || segment >= job.segments {
+                return Ok(items);
+            }
+            match self
+                .request(Message::JobItemsGet(JobItemsGet {
+                    job: job.job,
+                    segment,
+                }))
+                .await?
+            {
+                Message::JobItems(page) if page.items.is_empty() => return Ok(items),
+                Message::JobItems(page) => items.extend(page.items),
+                other => return Err(unexpected_response(&other)),
+            }
+        }
+    }
+
+    /// Fetches the next page of a job's events after event `number`.
+    pub async fn log(&self, job: [u8; 32], number: u64) -> Result<JobLog, Failure> {
+        match self
+            .request(Message::JobLogAfter(JobLogAfter { job, number }))
+            .await?
+        {
+            Message::JobLog(log) => Ok(log),
+            other => Err(unexpected_response(&other)),
+        }
+    }
+}
+
+/// Returns whether a job has ended.
+pub fn is_finished(job: &JobEntry) -> bool {
+    matches!(
+        JobState::from_code(job.state),
+        Some(JobState::Done | JobState::Failed) | None
+    )
+}
+
+/// Returns the name of a job's state.
+pub fn state_name(job: &JobEntry) -> &'static str {
+    JobState::from_code(job.state).map_or("unknown", JobState::name)
+}
+
+/// Returns the name of a node's state.
+pub fn node_state(worker: &WorkerEntry) -> &'static str {
+    NodeState::from_code(worker.state).map_or("unknown", NodeState::name)
+}
+
+/// Formats a work item as `kind/segment`.
+pub fn work_label(kind: u8, segment: u32) -> String {
+    format!(
+        "{}/{segment}",
+        WorkKind::from_code(kind).map_or("unknown", WorkKind::name)
+    )
+}
+
+/// Returns the percentage of a job's work items that have been accepted.
+pub fn percent_done(job: &JobEntry) -> u64 {
+    let done: u64 = job.accepted.iter().map(|count| u64::from(*count)).sum();
+    (100 * done)
+        .checked_div(u64::from(job.segments) * job.accepted.len() as u64)
+        .unwrap_or(0)
+}
+
+/// Returns the first four bytes of an id in hexadecimal, which is enough for display and for use as
+/// an argument.
+pub fn short_id(id: &[u8]) -> String {
+    crate::cli::common::output::hex(id.get(..4).unwrap_or(id))
+}
+
+/// Formats a duration using its two largest units.
+pub fn format_duration(ms: u64) -> String {
+    let seconds = ms / 1000;
+    match seconds {
+        0..10 => format!("{}.{} s", seconds, ms % 1000 / 100),
+        10..60 => format!("{seconds} s"),
+        60..3600 => format!("{} min {:02} s", seconds / 60, seconds % 60),
+        3600..86_400 => format!("{} h {:02} min", seconds / 3600, seconds / 60 % 60),
+        _ => format!("{} d {:02} h", seconds / 86_400, seconds / 3600 % 24),
+    }
+}
+
+/// Formats a job's estimated remaining time, or returns a dash if it is unknown.
+pub fn format_time_left(job: &JobEntry) -> String {
+    if job.left_ms == u64::MAX {
+        "-".to_owned()
+    } else {
+        format_duration(job.left_ms)
+    }
+}
+
+/// Replaces control characters with spaces, so that text from a peer cannot control the terminal.
+pub fn strip_control_chars(text: &str) -> String {
+    text.replace(crate::cli::common::output::escape::controls_display, " ")
+}
+
+/// Formats a Unix time in milliseconds as an RFC 3339 timestamp in UTC.
+pub fn format_timestamp(unix_ms: u64) -> String {
+    i64::try_from(unix_ms)
+        .ok()
+        .and_then(DateTime::from_timestamp_millis)
+        .unwrap_or(DateTime::<Utc>::MAX_UTC)
+        .to_rfc3339_opts(SecondsFormat::Millis, true)
+}
+
+/// Builds a JSON object from parallel lists of names and values.
+fn json_object<T: Copy + Into<Value>>(
+    names: impl IntoIterator<Item = &'static str>,
+    values: &[T],
+) -> Value {
+    names
+        .into_iter()
+        .zip(values)
+        .map(|(name, value)| (name.to_owned(), (*value).into()))
+        .collect()
+}
+
+/// Builds a JSON object with the core-seconds spent on each kind of work. `WorkKind::ALL` lists the
+/// four kinds that every job has: forward, commit, prove and open.
+fn core_seconds(core_us: &[u64]) -> Value {
+    let seconds: Vec<f64> = core_us.iter().map(|us| *us as f64 / 1e6).collect();
+    json_object(WorkKind::ALL.map(WorkKind::name), &seconds)
+}
+
+/// Names of the counters in [`Status::events`].
+pub const RESULT_NAMES: [&str; 7] = [
+    "accepted",
+    "redone",
+    "rejected",
+    "disputed",
+    "failed",
+    "lost",
+    "quarantined",
+];
+
+/// Converts the cluster-wide totals to JSON.
+pub fn status_json(status: &Status) -> Value {
+    json!({
+        "cluster": crate::cli::common::output::hex(&status.cluster), "release": status.release, "unix_s": status.unix_s, "uptime_s": status.uptime_ms / 1000,
+        "nodes": json_object(NodeState::ALL.map(NodeState::name), &status.nodes), "cores": status.cores,
+        "jobs": json_object(JobState::ALL.map(JobState::name), &status.jobs),
+        "items": json_object(ItemPhase::ALL.map(ItemPhase::name), &status.items),
+        "results": json_object(RESULT_NAMES, &status.events), "core_seconds": core_seconds(&status.core_us),
+        "queued_core_seconds": status.queued_core_us as f64 / 1e6, "desired_nodes": status.desired_nodes,
+        "received_bytes": status.received_bytes, "sent_bytes": status.sent_bytes,
+        "store_bytes": status.store_bytes[0], "store_limit_bytes": status.store_bytes[1],
+    })
+}
+
+/// Converts a node's entry to JSON. For a running work item, `epoch` is its lease number and
+/// `permille` its progress in thousandths.
+pub fn worker_json(worker: &WorkerEntry) -> Value {
+    let running = worker.busy.then(|| {
+        json!({ "job": crate::cli::common::output::hex(&worker.job), "work": work_label(worker.kind, worker.segment), "epoch": worker.epoch, "permille": worker.permille })
+    });
+    json!({
+        "node": worker.node, "id": crate::cli::common::output::hex(&worker.id), "name": worker.name, "state": node_state(worker), "cores": worker.cores,
+        "accepted": worker.accepted, "core_seconds": worker.core_us as f64 / 1e6, "running": running,
+    })
+}
+
+/// Converts a job's entry to JSON.
+pub fn job_json(job: &JobEntry) -> Value {
+    let non_zero = |value: u64| (value > 0).then_some(value);
+    json!({
+        "id": crate::cli::common::output::hex(&job.job), "model": crate::cli::common::output::hex(&job.model), "segments": job.segments, "state": state_name(job),
+        "submitted_unix_s": non_zero(job.submitted_unix_s), "ended_unix_s": non_zero(job.ended_unix_s), "percent": percent_done(job),
+        "accepted": json_object(WorkKind::ALL.map(WorkKind::name), &job.accepted), "core_seconds": core_seconds(&job.core_us),
+        "left_s": (job.left_ms != u64::MAX).then_some(job.left_ms as f64 / 1e3),
+        "proof": non_zero(job.proof.length).map(|_| crate::cli::common::output::hex(&job.proof.digest)), "proof_bytes": non_zero(job.proof.length),
+        "reason": job.reason,
+    })
+}
+
+/// Converts a work item to JSON.
+pub fn item_json(item: &ItemEntry) -> Value {
+    json!({
+        "work": work_label(item.kind, item.segment), "phase": ItemPhase::from_code(item.phase).map_or("unknown", ItemPhase::name),
+        "node": (item.node > 0).then_some(item.node), "permille": item.permille, "disputed": item.disputed, "tries": item.tries,
+    })
+}
+
+/// Converts a job event to JSON.
+pub fn event_json(event: &LogEntry) -> Value {
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    json!({
+        "number": event.number, "unix_ms": event.unix_ms, "event": event.event, "work": non_empty(&event.work), "epoch": (event.epoch > 0).then_some(event.epoch),
+        "node": non_empty(&event.node), "id": (event.id != [0; 32]).then(|| crate::cli::common::output::hex(&event.id)),
+        "digest": (event.digest.length > 0).then(|| crate::cli::common::output::hex(&event.digest.digest)),
+        "bytes": (event.digest.length > 0).then_some(event.digest.length), "text": event.text,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timestamps_match_known_dates() {
+        // Known timestamps, including the epoch, a leap day and the last millisecond of a century.
+        assert_eq!(format_timestamp(0), "1970-01-01T00:00:00.000Z");
+        assert_eq!(
+            format_timestamp(951_782_400_000),
+            "2000-02-29T00:00:00.000Z"
+        );
+        assert_eq!(
+            format_timestamp(1_000_000_000_123),
+            "2001-09-09T01:46:40.123Z"
+        );
+        assert_eq!(
+            format_timestamp(4_102_444_799_999),
+            "2099-12-31T23:59:59.999Z"
+        );
+    }
+
+    #[test]
+    fn durations_use_the_two_largest_units() {
+        let formatted = [900, 9_940, 59_999, 61_000, 3_660_000, 90_000_000].map(format_duration);
+        assert_eq!(
+            formatted,
+            [
+                "0.9 s",
+                "9.9 s",
+                "59 s",
+                "1 min 01 s",
+                "1 h 01 min",
+                "1 d 01 h"
+            ]
+        );
+    }
+
+    #[test]
+    fn control_characters_become_spaces() {
+        assert_eq!(strip_control_chars("a\u{1b}[2J\nb"), "a [2J b");
+    }
+}

@@ -1,0 +1,424 @@
+//! Implements `obelysk node join`, which runs one CPU node, or one node per GPU or group of GPUs,
+//! in a single process. A *tied* node (`--tied`) is the child of another command: it stores no
+//! identity and exits with its parent.
+
+use super::doctor::low_memory_warning;
+use super::join_token;
+use super::settings;
+use crate::cli::args::JoinArgs;
+use crate::cli::cluster::local_cluster::runtime;
+use crate::cli::common::device;
+use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
+use crate::cli::common::home::{Home, name_of};
+use crate::cli::common::output::{Out, hex};
+use obelysk_cuda::CudaBackend;
+use obelysk_cuda::gpu::Gpu;
+use obelysk_cuda::groups::{form_group, partition};
+use obelysk_node::error::NodeError;
+use obelysk_node::model_cache::ModelStorage;
+use obelysk_node::suites::ModelEngine;
+use obelysk_node::watch::WatchExt as _;
+use obelysk_node::worker::shutdown_signal;
+use obelysk_node::{
+    CacheLimits, Encoder, ExitReason, IdentityStore, Leave, ModelFolder, Node, NodeSettings,
+    StageHost, SuiteEngine, Token, calibration, hidden, machine,
+};
+use obelysk_sdk::error::RequestError;
+use std::io::Read as _;
+use std::panic::resume_unwind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// Nice value for `--gentle`. The node gets about a tenth of a contended core and all of an idle
+/// one.
+const GENTLE_NICE: i32 = 10;
+
+/// Serves until the coordinator stops or a shutdown signal arrives. Work in progress is finished
+/// and delivered first.
+pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
+    // The nice value is per thread, so it must be set before any other thread is spawned.
+    if args.gentle
+        && let Err(error) = rustix::process::nice(GENTLE_NICE)
+    {
+        tracing::warn!(%error, "cannot lower this node's CPU priority; it will compete with other processes");
+    }
+    let mut config = settings::read(args.config.as_deref())?;
+    let split = args.split.unwrap_or(config.split.get()) as usize;
+    config.name = args.name.unwrap_or(config.name);
+    config.threads = args.threads.unwrap_or(config.threads);
+    config.state = args.state.unwrap_or(config.state);
+    config.token_file = args.token_file.unwrap_or(config.token_file);
+    config.fetch_models_bytes = args.fetch_models.unwrap_or(config.fetch_models_bytes);
+    config.give_up_after_s = args.give_up_after.unwrap_or(config.give_up_after_s);
+    config.metrics_listen = args.metrics_listen.unwrap_or(config.metrics_listen);
+    config.exit_when_idle_s = args.exit_when_idle.unwrap_or(config.exit_when_idle_s);
+    config.preempt_hook = args.preempt_hook.unwrap_or(config.preempt_hook);
+    config.preempt_grace_s = args.preempt_grace.unwrap_or(config.preempt_grace_s);
+    config.device = args.device.device.unwrap_or(config.device);
+    config.gpu_only |= args.device.gpu_only;
+    config.validate()?;
+    machine::share_among_processes(args.share_memory);
+    crate::fit_allocator_to(machine::MemoryBudget::of_node(1).total_bytes());
+    let token_file =
+        (!config.token_file.as_os_str().is_empty()).then_some(config.token_file.as_path());
+    // The token is needed only for the first join, so an enrolled node's token file may have been
+    // deleted.
+    let token_file = token_file.filter(|path| args.config.is_none() || path.exists());
+    let token = join_token::read_token(args.token.as_deref(), token_file)?;
+    let folder = state_folder(home, &config.state, &config.name);
+    // Lock the state folder before loading anything, so that the command fails early if another
+    // process uses it.
+    let first_store = if args.tied {
+        IdentityStore::Memory
+    } else {
+        IdentityStore::folder(&folder)?
+    };
+    // A node that is allowed to download models can start without any.
+    let mut models = if config.fetch_models_bytes > 0
+        && args.model.is_empty()
+        && home.names().is_empty()
+        && !args.tied
+    {
+        Vec::new()
+    } else {
+        home.open_all(&args.model)?
+    };
+    // Offering a bare registration would keep the node from downloading that model's weights.
+    if args.model.is_empty() {
+        models.retain(crate::cli::remote::has_weights);
+    }
+    for model in &models {
+        let remedy = "remove --model, so that the node downloads them from the cluster";
+        crate::cli::remote::require_local_weights(model, remedy)?;
+    }
+    // Check hidden-weight models now, so that no proof is counted against their limit for a node
+    // that cannot produce it.
+    for model in models
+        .iter()
+        .filter(|model| model.registered.epoch.is_some())
+    {
+        hidden::check_folder(&model.path, &model.registered).code(Code::Input)?;
+    }
+    rayon::ThreadPoolBuilder::new()
+        .num_threads(config.cores() as usize)
+        .build_global()
+        .code(Code::Internal)?;
+    obelysk_node::registration::release_memory_with(crate::release_freed_memory);
+    if args.tied {
+        exit_with_parent();
+    }
+    let mut gpus = device::open(home, &config.device()?)?;
+    let count = gpus.len();
+    if split > count.max(1) {
+        return Err(RequestError::TooFewGpus {
+            requested: split,
+            count,
+        }
+        .into());
+    }
+    if split <= 1 {
+        // The nodes pass the states between layer groups over one link.
+        device::connect_gpus(out, &mut gpus);
+    }
+    let mut groups = partition(gpus, split);
+    let configs = config.divide(groups.len());
+    out.field(
+        "node",
+        configs
+            .iter()
+            .map(|node_config| node_config.name.as_str())
+            .collect::<Vec<_>>()
+            .join(", "),
+    );
+    for (node_config, gpus) in configs.iter().zip(&mut groups) {
+        device::print_gpus(out, gpus);
+        device::print_group(out, &node_config.name, gpus);
+        // Each group has links of its own, so that its copies do not wait for another node's.
+        device::connect_gpus(out, gpus);
+    }
+    models.iter().for_each(|model| {
+        out.field(
+            "offers",
+            format_args!("{} {}", name_of(model), hex(&model.id)),
+        )
+    });
+    // Nodes tied to a parent command use only local models and exit with that command, so they are
+    // not calibrated.
+    let calibration = if args.tied {
+        None
+    } else {
+        calibration_model(out, home)
+    };
+    let models: Vec<_> = models.into_iter().chain(calibration).collect();
+    // An explicit `--model` list means that the node must not download other models.
+    let may_fetch = config.fetch_models_bytes > 0 && args.model.is_empty() && !args.tied;
+    // Each GPU or group runs its own node, so every node after the first needs its own identity.
+    let other_stores = (2..=configs.len())
+        .map(|n| IdentityStore::folder(&folder.join("cards").join(n.to_string())));
+    let stores = std::iter::once(Ok(first_store))
+        .chain(other_stores)
+        .collect::<Result<Vec<_>, _>>()?;
+    // The trailing `None` is used only if there is no GPU, and gives the CPU node.
+    let gpus = groups.into_iter().map(form_group).chain([None]);
+    let nodes = configs.into_iter().zip(stores).zip(gpus);
+    let nodes = nodes
+        .map(|((node_config, store), gpu)| {
+            LocalNode::new(
+                node_config,
+                store,
+                token.clone(),
+                gpu,
+                &models,
+                may_fetch,
+                args.stage_bytes,
+            )
+        })
+        .collect();
+    // Report a node's failure in preference to the exit reasons of nodes that were merely stopped.
+    let outcomes = runtime()?
+        .block_on(serve_all(out, nodes, shutdown_signal(&config)))
+        .into_iter()
+        .collect::<Result<Vec<_>, _>>()?;
+    let reason = outcomes.last().cloned().unwrap_or_default();
+    out.json(&serde_json::json!({ "ended": reason }));
+    out.field("ended", reason);
+    Ok(())
+}
+
+/// One node in this process, running on the CPU, on one GPU or on a group of GPUs.
+struct LocalNode {
+    config: NodeSettings,
+    store: IdentityStore,
+    token: Option<Token>,
+    engine: Arc<dyn ModelEngine>,
+    model_cache: Option<Arc<dyn ModelStorage>>,
+    /// Runs this node's stages (ranges of layers) in pipeline-parallel generation.
+    stages: StageHost,
+}
+
+impl LocalNode {
+    fn new(
+        config: NodeSettings,
+        store: IdentityStore,
+        token: Option<Token>,
+        gpu: Option<CudaBackend<Gpu>>,
+        models: &[ModelFolder],
+        may_fetch: bool,
+        stage_bytes: Option<usize>,
+    ) -> Self {
+        let weight_bytes = match config.weight_bytes {
+            Some(bytes) => usize::try_from(bytes).unwrap_or(usize::MAX),
+            None => machine::MemoryBudget::of_node(config.sharers).weight_bytes(),
+        };
+        // `sharers` is the number of nodes that share this machine's memory.
+        let budget = machine::MemoryBudget::of_node(config.sharers);
+        let stages =
+            StageHost::new(models, budget).with_max_stage_bytes(stage_bytes.unwrap_or(usize::MAX));
+        let mut limits = CacheLimits::from_budget(budget)
+            .with_weight_bytes(weight_bytes)
+            .with_resident(stages.resident_bytes());
+        // Spill next to the node's state, because the system's temporary folder is often backed by
+        // memory.
+        if let Some(folder) = store.sibling_path("") {
+            limits = limits.with_spill_folder(folder);
+        }
+        let engine = SuiteEngine::shared_on_backend(gpu, config.gpu_only, models.to_vec(), limits);
+        let stages = stages.with_gpus_of(&engine, config.gpu_only);
+        let memory = machine::memory().total / u64::from(config.sharers);
+        let memory_warnings = models
+            .iter()
+            .filter_map(|model| low_memory_warning(model, memory));
+        memory_warnings.for_each(|warning| tracing::warn!(node = config.name, "{warning}"));
+        let cache_folder = store.sibling_path("models").filter(|_| may_fetch);
+        let model_cache = cache_folder.map(|folder| NodeModelCache {
+            folder,
+            limit_bytes: config.fetch_models_bytes,
+            memory_bytes: memory,
+            engine: engine.clone(),
+        });
+        Self {
+            config,
+            store,
+            token,
+            engine,
+            stages,
+            model_cache: model_cache
+                .map(|model_cache| Arc::new(model_cache) as Arc<dyn ModelStorage>),
+        }
+    }
+}
+
+/// Runs all nodes until each has exited, and returns their exit reasons.
+///
+/// `stop` applies to all nodes. If one node fails, the others are drained too, so that the process
+/// supervisor can restart them all.
+async fn serve_all(
+    out: &Out,
+    nodes: Vec<LocalNode>,
+    stop: impl Future<Output = Leave> + Send + 'static,
+) -> Vec<Result<String, Failure>> {
+    let (stop_sender, stop_receiver) = watch::channel(None);
+    let stop_sender = Arc::new(stop_sender);
+    let signal_sender = stop_sender.clone();
+    tokio::spawn(async move { signal_sender.send_replace(Some(stop.await)) });
+    let mut running = JoinSet::new();
+    for LocalNode {
+        config,
+        store,
+        token,
+        engine,
+        model_cache,
+        stages,
+    } in nodes
+    {
+        let mut stop_receiver = stop_receiver.clone();
+        let stop = async move {
+            stop_receiver
+                .wait_until(Option::is_some)
+                .await
+                .ok()
+                .flatten()
+                .unwrap_or(Leave::Drain)
+        };
+        let name = config.name.clone();
+        running.spawn(async move {
+            (
+                name,
+                Node::serve_with_stages(
+                    config,
+                    store,
+                    token,
+                    engine,
+                    model_cache,
+                    Some(stages),
+                    stop,
+                )
+                .await,
+            )
+        });
+    }
+    let has_several_nodes = running.len() > 1;
+    let mut outcomes = Vec::new();
+    while let Some(joined) = running.join_next().await {
+        let (name, exit) = joined.unwrap_or_else(|panic| resume_unwind(panic.into_panic()));
+        let outcome = exit.map_err(node_failure).and_then(describe_exit);
+        if let Err(failure) = &outcome
+            && has_several_nodes
+        {
+            out.note(&format!(
+                "{name} has ended; the other nodes will finish their current work and exit: {:#}",
+                failure.error
+            ));
+            stop_sender.send_replace(Some(Leave::Drain));
+        }
+        outcomes.push(outcome);
+    }
+    outcomes
+}
+
+fn node_failure(error: NodeError) -> Failure {
+    let code = match error {
+        NodeError::Address { .. } | NodeError::Config { .. } | NodeError::Identity(_) => {
+            Code::Input
+        }
+        _ => Code::Cluster,
+    };
+    Failure {
+        code,
+        error: error.into(),
+    }
+}
+
+/// Describes a clean exit. Losing the GPU is not a clean exit and is returned as an error.
+fn describe_exit(exit: ExitReason) -> Result<String, Failure> {
+    Ok(match exit {
+        ExitReason::Drained => "asked to stop".to_owned(),
+        ExitReason::Preempted => "the machine is about to be taken away".to_owned(),
+        ExitReason::Idle => "there was nothing to do".to_owned(),
+        ExitReason::Dismissed(reason) => reason,
+        ExitReason::Lost(reason) => {
+            return Err(Failure {
+                code: Code::Cluster,
+                error: anyhow::anyhow!(reason),
+            });
+        }
+    })
+}
+
+/// Returns the calibration model, on which a node's proving speed is measured. Without it the node
+/// still works, and its speed is learned gradually from real work.
+fn calibration_model(out: &Out, home: &Home) -> Option<ModelFolder> {
+    match calibration::open_or_create(&home.calibration()) {
+        Ok(folder) => Some(folder),
+        Err(error) => {
+            out.note(&format!("this node is not calibrated: {error}"));
+            None
+        }
+    }
+}
+
+/// The cache of models that this node downloads. Unlike locally registered models, they belong to
+/// this node only and are added and evicted as its work changes.
+struct NodeModelCache {
+    folder: PathBuf,
+    limit_bytes: u64,
+    /// Memory available to this node, in bytes.
+    memory_bytes: u64,
+    engine: Arc<dyn ModelEngine>,
+}
+
+impl ModelStorage for NodeModelCache {
+    fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    fn limit(&self) -> u64 {
+        self.limit_bytes
+    }
+
+    fn encoder(&self) -> Encoder<'static> {
+        self.engine.encoder()
+    }
+
+    fn adopt(&self, model: ModelFolder) {
+        if let Some(warning) = low_memory_warning(&model, self.memory_bytes) {
+            tracing::warn!("{warning}");
+        }
+        self.engine.adopt(model);
+    }
+
+    fn dropped(&self, model: &[u8; 32], segment: u32) {
+        self.engine.forget_segment(model, segment);
+    }
+}
+
+/// Returns the folder that stores a node's identity: the configured path, or else `nodes/NAME` in
+/// the home folder.
+pub fn state_folder(home: &Home, configured: &Path, name: &str) -> PathBuf {
+    if !configured.as_os_str().is_empty() {
+        return configured.to_owned();
+    }
+    // A node name can contain characters that are not safe in a folder name.
+    let sanitise = |c: char| {
+        if c.is_ascii_alphanumeric() || "-_".contains(c) {
+            c
+        } else {
+            '_'
+        }
+    };
+    home.root()
+        .join("nodes")
+        .join(name.chars().map(sanitise).collect::<String>())
+}
+
+/// Exits the process when standard input is closed, which happens both when the parent finishes and
+/// when it is killed.
+fn exit_with_parent() {
+    std::thread::spawn(|| {
+        let mut sink = [0u8; 64];
+        while std::io::stdin().read(&mut sink).is_ok_and(|n| n > 0) {}
+        std::process::exit(0);
+    });
+}

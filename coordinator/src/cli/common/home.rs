@@ -1,0 +1,106 @@
+//! Gives commands access to the home folder and to files, with errors that carry an exit code.
+
+use super::exit::Failure;
+use super::output::Out;
+use crate::cli::remote::{self, ClusterClient};
+use obelysk_node::ModelFolder;
+use obelysk_sdk::Error;
+use obelysk_sdk::internal::home::{self, HomeFolder};
+pub use obelysk_sdk::internal::home::{UNFINISHED_PREFIX, name_of};
+use std::path::{Path, PathBuf};
+
+/// The home folder, in which Obelysk stores its data.
+#[derive(Clone, Debug)]
+pub struct Home(HomeFolder);
+
+impl std::ops::Deref for Home {
+    type Target = HomeFolder;
+
+    fn deref(&self) -> &HomeFolder {
+        &self.0
+    }
+}
+
+impl Home {
+    /// Resolves the home folder as [`HomeFolder::find`] does.
+    pub fn find(explicit: Option<PathBuf>) -> Result<Self, Failure> {
+        Ok(Self(HomeFolder::find(explicit)?))
+    }
+
+    /// Opens a model that is already registered. [`crate::cli::model::register::open`] also registers presets
+    /// and `hf:` names on first use.
+    pub fn open(&self, model: &str) -> Result<ModelFolder, Failure> {
+        self.0.open(model).map_err(|error| self.explain(error))
+    }
+
+    /// Like [`Self::open`], but also finds the models that the cluster `remote` publishes.
+    pub fn open_or_fetch(
+        &self,
+        out: &Out,
+        remote: Option<&ClusterClient>,
+        model: &str,
+    ) -> Result<ModelFolder, Failure> {
+        remote::open_published(out, self, remote, model)?.map_or_else(|| self.open(model), Ok)
+    }
+
+    /// Adds the remedy to an error about a name that only a cluster has given to a model. Such a
+    /// name is never resolved without `--coordinator`, or a prover could choose a verifier's model.
+    pub fn explain(&self, error: Error) -> Failure {
+        let (Error::UnknownModel { name, .. } | Error::NotRegistered(name)) = &error else {
+            return error.into();
+        };
+        let folders = remote::fetched_folders(self, name);
+        if folders.is_empty() {
+            return error.into();
+        }
+        let folders: Vec<_> = folders.iter().map(|path| path.to_string_lossy()).collect();
+        Failure::input(format!(
+            "no model `{name}` is registered here, but a cluster published one: if you trust the \
+             model id in its path, give the folder {}",
+            folders.join(" or ")
+        ))
+    }
+
+    /// Opens the models that a cluster will use: the named ones, or all registered models if
+    /// `models` is empty. Models with hidden weights are included only when named explicitly.
+    pub fn open_all(&self, models: &[String]) -> Result<Vec<ModelFolder>, Failure> {
+        let names = if models.is_empty() {
+            self.names()
+        } else {
+            models.to_vec()
+        };
+        let mut opened = names
+            .iter()
+            .map(|name| self.open(name))
+            .collect::<Result<Vec<_>, _>>()?;
+        if models.is_empty() {
+            // Only registrations with hidden weights have an epoch.
+            opened.retain(|model| model.registered.epoch.is_none());
+        }
+        if opened.is_empty() {
+            return Err(Failure::input(
+                "no model is registered; run `obelysk model register` or pass --model FOLDER",
+            ));
+        }
+        Ok(opened)
+    }
+}
+
+/// Writes a file atomically: it appears complete or not at all.
+pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+    Ok(home::write_atomic(path, bytes)?)
+}
+
+/// Reads a file of at most `limit` bytes.
+pub fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, Failure> {
+    let read_error =
+        |e: std::io::Error| Failure::input(format!("cannot read {}: {e}", path.display()));
+    let file_bytes = std::fs::metadata(path).map_err(read_error)?.len();
+    if file_bytes > limit {
+        return Err(Failure::input(format!(
+            "{} has {file_bytes} bytes, but the limit is {limit}",
+            path.display()
+        )));
+    }
+    std::fs::read(path).map_err(read_error)
+}

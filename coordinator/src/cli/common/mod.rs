@@ -1,0 +1,12 @@
+//! Holds what commands of several groups share: output, exit codes, the home folder and devices.
+
+pub mod device;
+pub mod encryption;
+pub mod exit;
+pub mod generation_device;
+pub mod home;
+#[cfg(feature = "otlp")]
+pub mod otlp;
+pub mod output;
+pub mod progress;
+pub mod transport;

@@ -1,0 +1,75 @@
+//! Implements the SDK's progress-reporting traits ([`Host`], and [`Stage`] for one phase of work)
+//! with the command line's progress bars and notes.
+
+use super::output::Out;
+use indicatif::ProgressBar;
+use obelysk_sdk::internal::host::{Host, Stage};
+use serde_json::Value;
+
+impl Host for Out {
+    fn note(&self, text: &str) {
+        Out::note(self, text);
+    }
+
+    fn bar(&self, steps: usize, label: &'static str) -> Box<dyn Stage + '_> {
+        Box::new(StageBar {
+            out: self,
+            bar: Out::bar(self, steps, label),
+        })
+    }
+
+    fn byte_bar(&self, label: String) -> Box<dyn Stage + '_> {
+        Box::new(StageBar {
+            out: self,
+            bar: Out::byte_bar(self, label),
+        })
+    }
+
+    fn spinner(&self, label: &'static str) -> Box<dyn Stage + '_> {
+        Box::new(StageBar {
+            out: self,
+            bar: Out::spinner(self, label),
+        })
+    }
+
+    fn fidelity(&self, report: &Value) {
+        crate::cli::model::commands::print_fidelity(self, report);
+    }
+
+    fn release_memory(&self) {
+        crate::release_freed_memory();
+    }
+}
+
+/// Shows one phase of an SDK operation as a progress bar.
+struct StageBar<'a> {
+    out: &'a Out,
+    bar: ProgressBar,
+}
+
+impl Stage for StageBar<'_> {
+    fn set_length(&self, steps: u64) {
+        self.bar.set_length(steps);
+    }
+
+    fn set_position(&self, done: u64) {
+        self.bar.set_position(done);
+    }
+
+    fn inc(&self, steps: u64) {
+        self.bar.inc(steps);
+    }
+
+    fn set_message(&self, message: &str) {
+        self.bar
+            .set_message(super::output::escape::one_line(message));
+    }
+
+    fn note(&self, text: &str) {
+        self.bar.suspend(|| self.out.note(text));
+    }
+
+    fn finish(&self) {
+        self.bar.finish_and_clear();
+    }
+}

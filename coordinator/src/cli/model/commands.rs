@@ -1,0 +1,763 @@
+//! Implements the `obelysk model` subcommands, which list, fetch, validate, quantise, register,
+//! renew and show models. A registration with hidden weights allows a limited number of proofs.
+//! Renewing it creates a fresh registration and a *link*, a proof that both commit to the same
+//! weights.
+
+use super::check::span_circuits;
+use super::purpose::{Limits, Switches};
+use super::register::{QuantiseRequest, Quantiser, RegisterOptions, Trees};
+use super::register_cluster::{self, Options};
+use super::{existing_output, register, validate};
+use crate::cli::args::{ModelCommand, SourceArgs};
+use crate::cli::cluster::admin_client;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::home::{Home, UNFINISHED_PREFIX, name_of, read_bounded};
+use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::model_files::ModelFiles;
+use crate::cli::pocket::POCKET;
+use crate::cli::proving::verify::MAX_PROOF_BYTES;
+use obelysk_model::preset;
+use obelysk_node::ModelFolder;
+use obelysk_node::NodeSuite;
+use obelysk_node::hidden::ProofCounter;
+use obelysk_node::models::RegisteredFolder as _;
+use obelysk_protocol::circuit::{encode, segment_count};
+use obelysk_protocol::verifier::aggregate::Statement;
+use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
+use obelysk_protocol::verifier::{link, soundness, stretching};
+use obelysk_sdk::internal::known;
+use obelysk_shard::registration::blank_input;
+use serde_json::{Value, json};
+use std::path::Path;
+
+/// Runs a model command.
+pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure> {
+    match command {
+        ModelCommand::List => list(out, home),
+        ModelCommand::Fetch { from, out: dest } => {
+            fetch(out, home, &from.with_preset_name(), dest.as_deref())
+        }
+        ModelCommand::Validate {
+            from,
+            tokens,
+            rate,
+            purpose,
+        } => validate::run(out, home, from, tokens, rate, purpose.is_some()),
+        ModelCommand::Quantise {
+            source,
+            out: dest,
+            weights,
+            accept_low_fidelity,
+            test_text,
+            basis,
+            precision,
+            slice_weights,
+            format,
+            name,
+        } => {
+            if name.is_some() {
+                out.note("--name changes nothing: a model gets its name when it is registered");
+            }
+            let defaults = home.defaults();
+            let request = QuantiseRequest {
+                weights,
+                accept_low_fidelity,
+                test_text,
+                basis,
+                precision,
+                slice_weights,
+                format: format.unwrap_or(defaults.recipe.format),
+                trees: defaults.recipe.trees,
+                defaults,
+                ..QuantiseRequest::default()
+            };
+            quantise(out, home, &source, request, &dest)
+        }
+        ModelCommand::Push { model, admin } => {
+            admin_client::push(out, home, &register::open(out, home, &model)?, &admin)
+        }
+        ModelCommand::Withdraw { id, admin } => admin_client::withdraw(out, home, &id, &admin),
+        ModelCommand::Register {
+            source,
+            name,
+            purposes,
+            replace,
+            codewords,
+            suite,
+            weights,
+            hidden,
+            accept_low_fidelity,
+            test_text,
+            basis,
+            precision,
+            slice_weights,
+            format,
+            security,
+            trees,
+            groups,
+            row_log,
+            encoder,
+            cluster,
+        } => {
+            let name = name
+                .or_else(|| {
+                    register::default_name(&source).filter(|_| !Path::new(&source).exists())
+                })
+                .ok_or_else(|| Failure::input("give the model a name with --name"))?;
+            let groups = groups.map(usize::from);
+            let switches = Switches {
+                suite,
+                hidden,
+                trees,
+                groups,
+                weights,
+                format,
+            }
+            .serving(&purposes)?;
+            let Switches {
+                suite,
+                hidden,
+                trees,
+                ..
+            } = switches;
+            let options = encoder
+                .into_options()?
+                .replace(replace)
+                .suite(suite)
+                .codewords(codewords.into())
+                .weights(weights)
+                .hidden(hidden)
+                .accept_low_fidelity(accept_low_fidelity)
+                .test_text(test_text)
+                .basis(basis)
+                .precision(precision)
+                .slice_weights(slice_weights)
+                .format(format)
+                .security(security)
+                .trees(trees)
+                .groups(groups)
+                .row_log(row_log);
+            let weights = if purposes.is_empty() {
+                weights
+            } else {
+                register::check_request(home, &source, &name, &options)?;
+                switches.check_model(out, home, &source)?
+            };
+            if let Some(address) = &cluster.coordinator {
+                let defaults = home.defaults();
+                let recipe = defaults.recipe;
+                let options = Options {
+                    source: &source,
+                    name: &name,
+                    replace,
+                    suite,
+                    weights,
+                    hidden,
+                    accept_low_fidelity: accept_low_fidelity || !defaults.refuses_low_fidelity,
+                    test_text: test_text.or(recipe.test_text),
+                    basis: basis.or(recipe.basis),
+                    precision: precision.or(recipe.precision),
+                    slice_weights,
+                    format: format.unwrap_or(recipe.format),
+                    recipe,
+                    security,
+                    trees,
+                    groups,
+                };
+                return register_cluster::run(out, home, address, &cluster, options, &purposes);
+            }
+            let options = options.weights(weights);
+            let model = register::fetch_and_register(out, home, &source, &name, &options)?;
+            let limits = Limits::of(out, &model.registered, &purposes)?;
+            print_registered(out, &name, &model, limits.as_ref());
+            Ok(())
+        }
+        ModelCommand::Check(args) => super::check::run(out, home, &args),
+        ModelCommand::Calibrate(args) => crate::cli::serving::calibrate::run(out, home, &args),
+        ModelCommand::Renew {
+            model,
+            out: link,
+            encoder,
+        } => renew(out, home, &model, &link, &encoder.into_options()?),
+        ModelCommand::Same { old, new, link } => {
+            verify_same_weights(out, &home.open(&old)?, &home.open(&new)?, &link)
+        }
+        ModelCommand::Show {
+            model: Some(model),
+            tokens,
+        } => show(out, &home.open(&model)?, tokens),
+        ModelCommand::Show { model: None, .. } => {
+            out.json(&list_registered(out, home)?);
+            Ok(())
+        }
+    }
+}
+
+fn fetch(
+    out: &Out,
+    home: &Home,
+    source_args: &SourceArgs,
+    dest: Option<&Path>,
+) -> Result<(), Failure> {
+    let text = source_args.source.as_deref();
+    if let Some(file) = text.filter(|text| register::is_model_file(text)) {
+        return Err(Failure::input(format!(
+            "`{file}` is already on this machine: pass it to `obelysk model register`"
+        )));
+    }
+    let (source, preset) = register::parse_source(source_args)?;
+    if let Some(preset) = preset.as_ref().filter(|preset| preset.gated) {
+        out.note(&format!(
+            "{} is gated: its licence ({}) must be accepted on its page",
+            preset.repository, preset.licence
+        ));
+    }
+    let dest = dest.map_or_else(|| register::cache_folder(home, &source), Path::to_owned);
+    let record = if dest.exists() {
+        let record = existing_output::fetched(&source, &dest)?;
+        out.note("fetched already; to look for a newer revision, remove the folder");
+        record
+    } else {
+        register::fetch_into(out, &source, &dest)?
+    };
+    out.json(&json!({
+        "source": record.source, "revision": record.revision, "folder": dest, "files": record.files,
+        "preset": preset.map(|preset| preset.name),
+    }));
+    out.field("folder", dest.display());
+    if let Some(revision) = &record.revision {
+        out.field("revision", revision);
+    }
+    for file in &record.files {
+        out.row(format_args!(
+            "  {} {:>12}  {}",
+            file.sha256,
+            format_size(file.size),
+            file.name
+        ));
+    }
+    Ok(())
+}
+
+fn quantise(
+    out: &Out,
+    home: &Home,
+    source_arg: &str,
+    request: QuantiseRequest,
+    dest: &Path,
+) -> Result<(), Failure> {
+    if dest.exists() && obelysk_model::StoredModel::open(dest, 0).is_err() {
+        return Err(existing_output::occupied(
+            dest,
+            "it is not a quantised model",
+        ));
+    }
+    let source = register::LocalSource::open(out, home, source_arg)?;
+    let parent = dest
+        .parent()
+        .filter(|p| !p.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
+    std::fs::create_dir_all(parent)?;
+    let staging = tempfile::Builder::new()
+        .prefix(".quantise-")
+        .tempdir_in(parent)?;
+    let staged_model = staging.path().join("model");
+    let resume_folder = parent.join(format!(
+        "{UNFINISHED_PREFIX}{}",
+        dest.file_name().unwrap_or_default().display()
+    ));
+    let mut quantiser = Quantiser::new(out, source.folder(), resume_folder);
+    let quantised = quantiser
+        .quantise(request, &staged_model)
+        .map_err(Failure::from)
+        .and_then(|quantised| existing_output::install(&staged_model, dest).map(|()| quantised));
+    quantiser.finish(quantised.is_ok());
+    let report = quantised?.report;
+    out.json(&json!({ "folder": dest, "fidelity": report }));
+    out.field("folder", dest.display());
+    print_fidelity(out, &report);
+    Ok(())
+}
+
+/// Prints the result of a successful registration.
+fn print_registered(out: &Out, name: &str, model: &ModelFolder, limits: Option<&Limits>) {
+    let max_proofs = model.registered.max_proofs();
+    let mut result = json!({ "name": name, "model_id": hex(&model.id), "folder": model.path, "hidden": max_proofs.is_some(), "proofs_left": max_proofs });
+    if let Some(limits) = limits {
+        limits.add_json(&mut result);
+    }
+    out.json(&result);
+    out.field("registered", name);
+    out.field("model id", hex(&model.id));
+    out.field("folder", model.path.display());
+    if let Some(limits) = limits {
+        limits.print(out);
+    }
+    if let Some(max_proofs) = max_proofs {
+        out.field(
+            "weights",
+            "hidden: publish only registered.obr from that folder and, if needed, the tokenizer \
+             files",
+        );
+        out.field(
+            "proofs",
+            format_args!("{max_proofs}, then `obelysk model renew`"),
+        );
+    }
+}
+
+fn renew(
+    out: &Out,
+    home: &Home,
+    name: &str,
+    link_path: &Path,
+    options: &RegisterOptions,
+) -> Result<(), Failure> {
+    let old = home.open(name)?;
+    let encoder = register::open_encoder(out, home, options)?;
+    let model = register::renew(out, &encoder, home, name, &old, link_path)?;
+    print_registered(out, name, &model, None);
+    out.field("same weights as", hex(&old.id));
+    out.field("link proof", link_path.display());
+    out.field(
+        "earlier proofs",
+        format_args!(
+            "obelysk verify PROOF --model {}",
+            register::old_registration_path(link_path).display()
+        ),
+    );
+    Ok(())
+}
+
+fn verify_same_weights(
+    out: &Out,
+    old: &ModelFolder,
+    new: &ModelFolder,
+    link_path: &Path,
+) -> Result<(), Failure> {
+    let bytes = read_bounded(link_path, MAX_PROOF_BYTES)?;
+    let outcome = link::verify::<NodeSuite>(&old.registered, &new.registered, &bytes);
+    out.json(&json!({
+        "accepted": outcome.is_ok(), "security_bits": outcome.as_ref().ok(), "reason": outcome.as_ref().err().map(ToString::to_string),
+        "old": hex(&old.id), "new": hex(&new.id),
+    }));
+    match outcome {
+        Ok(bits) => {
+            out.verdict(
+                true,
+                "accepted",
+                ": both registrations have the same weights",
+            );
+            out.field("security", format_args!("{bits:.1} bits"));
+            out.field("old", hex(&old.id));
+            out.field("new", hex(&new.id));
+            Ok(())
+        }
+        Err(reason) => {
+            out.verdict(false, "rejected", format_args!(": {reason}"));
+            Err(Failure {
+                code: Code::Rejected,
+                error: reason.into(),
+            })
+        }
+    }
+}
+
+/// A model that can be named without registering it first.
+#[derive(serde::Serialize)]
+struct AvailableModel {
+    name: String,
+    /// `llm` or `embedding`.
+    kind: &'static str,
+    parameters: u64,
+    /// The Hugging Face repository, or `None` if the model is built in.
+    repository: Option<String>,
+    /// Whether the download needs an access token.
+    gated: bool,
+}
+
+fn available_models() -> Result<Vec<AvailableModel>, Failure> {
+    let mut models = vec![
+        AvailableModel {
+            name: POCKET.to_owned(),
+            kind: "llm",
+            parameters: 3_700_000,
+            repository: None,
+            gated: false,
+        },
+        AvailableModel {
+            name: "minilm".to_owned(),
+            kind: "embedding",
+            parameters: 22_700_000,
+            repository: Some("sentence-transformers/all-MiniLM-L6-v2".to_owned()),
+            gated: false,
+        },
+    ];
+    models.extend(preset::all()?.into_iter().map(|preset| AvailableModel {
+        name: preset.name,
+        kind: "llm",
+        parameters: preset.parameters,
+        repository: Some(preset.repository),
+        gated: preset.gated,
+    }));
+    Ok(models)
+}
+
+/// Lists the registered models and the presets.
+fn list(out: &Out, home: &Home) -> Result<(), Failure> {
+    out.heading("Registered models");
+    let mut result = list_registered(out, home)?;
+    let presets = available_models()?;
+    result["presets"] = json!(presets);
+    result["known"] = json!(known::all());
+    out.json(&result);
+    out.line("");
+    out.heading("Presets, downloaded and registered on first use");
+    for model in &presets {
+        let parameters = match model.parameters as f64 {
+            count @ 1e9.. => format!("{:.1}B", count / 1e9),
+            count => format!("{:.0}M", count / 1e6),
+        };
+        let source = model.repository.as_deref().unwrap_or("built in");
+        let gated = if model.gated { " (needs HF_TOKEN)" } else { "" };
+        out.row(format_args!(
+            "{:<24} {:<9} {parameters:>6}  {source}{gated}",
+            model.name, model.kind
+        ));
+    }
+    out.line("\nName any other model on Hugging Face as hf:OWNER/NAME.\n");
+    out.heading("Known ids by release, which verify without weights");
+    for known in known::all() {
+        out.row(format_args!(
+            "{:<14} {:<9} {}",
+            known.preset, known.release, known.model_id
+        ));
+    }
+    Ok(())
+}
+
+/// Prints the registered models as text, and returns them in their `--json` form.
+fn list_registered(out: &Out, home: &Home) -> Result<Value, Failure> {
+    let models = home
+        .names()
+        .into_iter()
+        .map(|name| Ok((home.open(&name)?, name)))
+        .collect::<Result<Vec<_>, Failure>>()?;
+    let entry = |(model, name): &(ModelFolder, String)| json!({ "name": name, "model_id": hex(&model.id), "folder": model.path });
+    let entries: Vec<Value> = models.iter().map(entry).collect();
+    if models.is_empty() {
+        out.line(format_args!(
+            "no model is registered in {}; try `obelysk demo`",
+            home.root().display()
+        ));
+    }
+    for (model, name) in &models {
+        out.row(format_args!("{name:<24} {}", hex(&model.id)));
+    }
+    for name in home.unfinished_names() {
+        let folder = home.unfinished_folder(&name);
+        let saved = format_size(register::folder_bytes(&folder));
+        out.note(&format!(
+            "`{name}` is not finished: `model register` resumes from the {saved} in {}",
+            folder.display()
+        ));
+    }
+    Ok(json!({ "home": home.root(), "models": entries }))
+}
+
+/// Token count for which `model show` computes security bits, unless the context is shorter.
+const DEFAULT_SHOWN_TOKENS: usize = 128;
+
+/// Prints a model's dimensions, commitment parameters, fidelity, and security bits for a proof of
+/// `tokens` tokens.
+fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Failure> {
+    let registered = &model.registered;
+    let descriptor = &model.registered.descriptor;
+    let tokens =
+        tokens.unwrap_or_else(|| DEFAULT_SHOWN_TOKENS.min(descriptor.positions() as usize));
+    let name = name_of(model);
+    let proofs_left = ProofCounter::for_model(model).and_then(|counter| counter.remaining().ok());
+    // A folder from an earlier release has only the secret, which must not be copied to nodes.
+    // Write the per-segment keys that nodes get instead.
+    if proofs_left.is_some()
+        && let Err(cause) = model.write_keys()
+    {
+        out.note(&cause);
+    }
+    // A budget lists the security bits of each challenge, and the weakest determines the result.
+    // `Forked` is mode 1 and `Aggregated` is mode 2, which is also limited by its joint opening.
+    let statement =
+        Statement::for_registered_suite(registered, blank_input(descriptor, tokens), MODE_FORKED)?;
+    let circuits = span_circuits(registered, &statement)?;
+    let budget = soundness::budget(registered, Mode::Forked, &circuits);
+    let aggregated_budget =
+        soundness::aggregated_budget_for(registered, registered.segments(&statement.input));
+    let mode2_segment_budget = soundness::budget(registered, Mode::Aggregated, &circuits);
+    let joint_bits =
+        soundness::minimum(&aggregated_budget).min(soundness::minimum(&mode2_segment_budget));
+    // With shared trees, every mode has the joint opening.
+    let bits = if registered.is_joint() {
+        joint_bits
+    } else {
+        soundness::minimum(&budget)
+    };
+    let trees = Trees::of(registered).name();
+    let group_sizes: Option<Vec<usize>> = registered.is_grouped().then(|| {
+        registered
+            .groups()
+            .ranges()
+            .iter()
+            .map(|group| group.len())
+            .collect()
+    });
+    let seed_grinding = stretching::seed_grinding(registered, &statement)?;
+    let fidelity = fidelity_report(out, model);
+    let roots: Vec<Option<String>> = registered
+        .segment_roots()
+        .iter()
+        .map(|root| root.as_ref().map(|r| hex(r)))
+        .collect();
+    let table = |budget: &[soundness::Entry]| -> Vec<Value> {
+        let row = |entry: &soundness::Entry| json!({ "segment": entry.segment, "challenge": entry.challenge, "bits": entry.bits, "grinding": entry.grinding });
+        budget.iter().map(row).collect()
+    };
+    let parts = descriptor.int16().map_or(&[][..], |model| &model.layers);
+    let experts = parts.iter().find_map(|part| part.features().experts);
+    let slices = parts
+        .iter()
+        .filter_map(|part| part.features().slice)
+        .count();
+    // A sliced layer has one slice with attention.
+    let layers =
+        descriptor.layer_count() - parts.iter().filter(|part| !part.has_attention()).count();
+    out.json(&json!({
+        "model_id": hex(&model.id), "name": name, "folder": model.path, "manifest": hex(&registered.manifest),
+        "vocab": descriptor.vocab(), "positions": descriptor.positions(), "width": descriptor.width(), "heads": descriptor.heads(), "head_dim": descriptor.head_dim(),
+        "ffn": descriptor.ffn(), "layers": layers, "slices": slices, "segments": segment_count(descriptor),
+        "row_log": descriptor.row_log(), "blowup_log": descriptor.blowup_log(), "tile_logs": [descriptor.tile_k_log(), descriptor.tile_n_log()],
+        "queries": registered.security.queries, "grinding": { "seed": seed_grinding, "fold": registered.security.g_fold, "query": registered.security.g_query },
+        "suite": registered.suite(), "functions": registered.tables.map(|root| hex(&root)), "roots": roots, "tokens": tokens, "security_bits": bits, "security": table(&budget),
+        "hidden": registered.epoch.is_some(), "proofs_left": proofs_left, "joint_security_bits": joint_bits, "joint_security": table(&aggregated_budget), "fidelity": fidelity,
+        "format": encode::version(descriptor), "one_answer": registered.fixes_one_answer(), "trees": trees, "groups": group_sizes,
+        "experts": experts.map(|experts| json!({ "count": experts.count, "active": experts.active })),
+    }));
+    out.heading(&format!("{name} ({})", model.path.display()));
+    out.field("model id", hex(&model.id));
+    out.field("manifest", hex(&registered.manifest));
+    let condition = if registered.fixes_one_answer() {
+        "regardless of who registered it"
+    } else {
+        "only if it passes `obelysk model check`"
+    };
+    out.field(
+        "format",
+        format_args!(
+            "{}: one answer per input, {condition}",
+            encode::version(descriptor)
+        ),
+    );
+    out.field(
+        "dimensions",
+        format_args!(
+            "width {}, {} heads of {}, inner width {}, {} layers",
+            descriptor.width(),
+            descriptor.heads(),
+            descriptor.head_dim(),
+            descriptor.ffn(),
+            layers
+        ),
+    );
+    if slices > 0 {
+        out.field("slices", format_args!("{slices} in all layers"));
+    }
+    if let Some(experts) = experts {
+        out.field(
+            "experts",
+            format_args!("{} of {} for each token", experts.active, experts.count),
+        );
+    }
+    out.field(
+        "input",
+        format_args!(
+            "vocabulary {}, positions {}",
+            descriptor.vocab(),
+            descriptor.positions()
+        ),
+    );
+    // `row_log` is the log2 of a committed row's length, and `blowup_log` the log2 of the code's
+    // expansion factor.
+    out.field(
+        "code",
+        format_args!(
+            "rows of 2^{}, rate 1/{}, {} queries",
+            descriptor.row_log(),
+            1u32 << descriptor.blowup_log(),
+            registered.security.queries
+        ),
+    );
+    out.field("trees", trees);
+    if let Some(sizes) = &group_sizes {
+        let count = sizes.len();
+        out.field(
+            "groups",
+            format_args!("{sizes:?} segments; one proof uses at most {count} nodes"),
+        );
+    }
+    if let Some(max_proofs) = registered.max_proofs() {
+        let left = proofs_left.map_or_else(String::new, |left| {
+            format!(", {left} of {max_proofs} proofs are left")
+        });
+        out.field("weights", format_args!("hidden{left}"));
+    }
+    if out.verbose() {
+        out.heading("Weight roots");
+        for (circuit, root) in statement.circuits.iter().zip(&roots) {
+            out.field(&circuit.name, root.as_deref().unwrap_or("no weights"));
+        }
+    }
+    out.heading(&format!("Security at {tokens} tokens: {bits:.1} bits"));
+    print_security(out, &budget);
+    let opening = if registered.is_grouped() {
+        "With each group's opening"
+    } else {
+        "In mode 2 (one joint opening of all segments)"
+    };
+    out.heading(&format!("{opening}: {joint_bits:.1} bits"));
+    print_security(out, &aggregated_budget);
+    match &fidelity {
+        Some(report) => print_fidelity(out, report),
+        None => out.line(
+            "No fidelity report: it is invalid, or the model was registered from integer weights.",
+        ),
+    }
+    Ok(())
+}
+
+/// With `--verbose`, prints the weakest challenge of each kind. The others are left out, because
+/// segments differ little.
+fn print_security(out: &Out, budget: &[soundness::Entry]) {
+    if !out.verbose() {
+        return;
+    }
+    let mut weakest_per_kind: Vec<&soundness::Entry> = Vec::new();
+    for entry in budget {
+        let total = |entry: &soundness::Entry| entry.bits + f64::from(entry.grinding);
+        match weakest_per_kind
+            .iter_mut()
+            .find(|weakest| weakest.challenge == entry.challenge)
+        {
+            Some(weakest) if total(entry) < total(weakest) => *weakest = entry,
+            Some(_) => {}
+            None => weakest_per_kind.push(entry),
+        }
+    }
+    for entry in weakest_per_kind {
+        out.row(format_args!(
+            "  {:>6.1} + {:>2} bits  {} ({})",
+            entry.bits, entry.grinding, entry.challenge, entry.segment
+        ));
+    }
+}
+
+/// Returns the model's fidelity report, if it exists and the model id covers it.
+pub fn fidelity_report(out: &Out, model: &ModelFolder) -> Option<Value> {
+    let report = ModelFiles::of(model).fidelity();
+    report.unwrap_or_else(|error| {
+        out.note(&format!("the fidelity report is left out: {error}"));
+        None
+    })
+}
+
+/// Prints a fidelity report. Another release may have written it, so every field is treated as
+/// optional.
+pub fn print_fidelity(out: &Out, report: &Value) {
+    let number = |path: &str| {
+        report
+            .pointer(path)
+            .and_then(Value::as_f64)
+            .unwrap_or(f64::NAN)
+    };
+    out.heading("Fidelity to the float model");
+    if let Some(format) = report["dequantised_from"].as_str() {
+        out.field(
+            "float model",
+            format_args!(
+                "the weights dequantised from {}, not the original checkpoint",
+                format.escape_debug()
+            ),
+        );
+    }
+    if report["omits_vision_tower"] == true {
+        out.field("vision tower", "left out: this model reads only text");
+    }
+    let is_decoder = report.get("top1_agreement").is_some();
+    if is_decoder {
+        print_decoder_fidelity(out, &number);
+    }
+    let mean = number("/embedding/mean");
+    let worst = number("/embedding/worst");
+    if !is_decoder {
+        out.field(
+            "embedding",
+            format_args!(
+                "cosine {mean:.6} mean, {worst:.6} worst of {} sentences",
+                number("/sentences")
+            ),
+        );
+    }
+    if !out.verbose() {
+        return;
+    }
+    let layers = report
+        .get("layers")
+        .and_then(Value::as_array)
+        .map(Vec::as_slice)
+        .unwrap_or_default();
+    for (layer_index, layer) in layers.iter().enumerate() {
+        let value = |name: &str| layer.get(name).and_then(Value::as_f64).unwrap_or(f64::NAN);
+        // For an encoder, the first entry is the normalisation after the embedding.
+        let name = match layer_index.checked_sub(usize::from(!is_decoder)) {
+            Some(layer_index) => format!("layer{layer_index}"),
+            None => "embed".to_owned(),
+        };
+        out.field(
+            &name,
+            format_args!(
+                "cosine {:.6} mean, {:.6} worst",
+                value("mean"),
+                value("worst")
+            ),
+        );
+    }
+}
+
+/// Prints the next-token metrics of a decoder's fidelity report.
+fn print_decoder_fidelity(out: &Out, number: &dyn Fn(&str) -> f64) {
+    let tokens = number("/tokens");
+    out.field(
+        "next token",
+        format_args!(
+            "matches the float model's at {:.2} % of {tokens} positions",
+            100.0 * number("/top1_agreement")
+        ),
+    );
+    let float = number("/float_perplexity");
+    let integer = number("/integer_perplexity");
+    let change = 100.0 * (integer / float - 1.0);
+    out.field(
+        "perplexity",
+        format_args!("{integer:.3}, the float model's {float:.3} ({change:+.2} %)"),
+    );
+    out.field(
+        "divergence",
+        format_args!("{:.6} nats", number("/divergence")),
+    );
+    out.field(
+        "logits",
+        format_args!(
+            "cosine {:.6} mean, {:.6} worst",
+            number("/logits/mean"),
+            number("/logits/worst")
+        ),
+    );
+}

@@ -1,0 +1,9 @@
+//! Implements `obelysk model`, which lists, downloads, registers and inspects models.
+
+pub mod check;
+pub mod commands;
+pub mod existing_output;
+pub mod purpose;
+pub mod register;
+pub mod register_cluster;
+pub mod validate;

@@ -1,0 +1,417 @@
+//! Runs a graph of tasks on a cluster's nodes until enough nodes agree on each result. This module
+//! is independent of what the tasks compute. A [`Job`] here is a vertex of that graph, not a proof
+//! job, and a *checkpoint* is the published float model.
+
+use super::schedule::{PendingTask, Scheduler, Verdict, describe_node};
+use super::session::Session;
+use super::source::source_failure;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::output::Out;
+use obelysk_model::fetch::remote::{PinnedCheckpoint, RemoteError};
+use obelysk_node::identity::NodeKeyId;
+use obelysk_node::service::tasks::{Blob, Cause, Event, Request, Response, Task, TaskId, Worker};
+use obelysk_protocol::wire::BlobRef;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// Age after which download links are regenerated. Links signed by the hub expire after an hour.
+const MAX_LINK_AGE: Duration = Duration::from_secs(600);
+/// Delay before missing nodes are reported to the user. Nodes need a moment to reconnect to a
+/// restarted coordinator.
+const REPORT_DELAY: Duration = Duration::from_secs(3);
+
+/// An input of a job.
+#[derive(Clone, Copy, Debug)]
+pub enum Input {
+    /// Existing data in the coordinator's store, identified by its digest and length.
+    Blob(Blob),
+    /// An output of an earlier job of the same graph.
+    Output { job: usize, index: usize },
+}
+
+/// A task whose inputs may not exist yet.
+#[derive(Debug)]
+pub struct Job {
+    /// A description for messages: "quantising layer 3".
+    pub label: String,
+    /// The serialised task specification that the node executes.
+    pub spec: String,
+    pub inputs: Vec<Input>,
+    pub output_count: usize,
+    pub max_output_bytes: u64,
+    /// The segment whose tensors the job reads.
+    pub segment: Option<usize>,
+}
+
+/// Statistics of one registration.
+#[derive(Debug, Default)]
+pub struct Totals {
+    /// Number of results that nodes delivered to this command.
+    pub results: usize,
+    /// Nodes that gave a wrong result.
+    pub outvoted: Vec<String>,
+}
+
+/// A task whose inputs exist and that is waiting for results.
+struct ReadyTask<'j> {
+    job: &'j Job,
+    task: Task,
+    id: TaskId,
+}
+
+/// Runs tasks for one checkpoint on a cluster.
+pub struct Driver<'a> {
+    out: &'a Out,
+    session: Session<'a>,
+    scheduler: Scheduler,
+    source: &'a PinnedCheckpoint,
+    /// Maximum time to wait for missing nodes.
+    timeout: Duration,
+    /// Inputs created by this process. They are uploaded whenever the coordinator lacks them.
+    local_inputs: BTreeMap<Blob, Vec<u8>>,
+    /// The checkpoint's download links as JSON, and the time when they were created.
+    download_links: Option<(Vec<u8>, Instant)>,
+    /// Whether enough usable nodes have been seen. No task starts until then.
+    has_started: bool,
+    /// The time since which no node has been able to run any task.
+    stuck_since: Option<Instant>,
+    /// Notes that have been printed, so that none is repeated.
+    printed_notes: BTreeSet<String>,
+    pub totals: Totals,
+}
+
+fn cluster_failure(text: impl std::fmt::Display) -> Failure {
+    Failure {
+        code: Code::Cluster,
+        error: anyhow::anyhow!("{text}"),
+    }
+}
+
+fn unexpected_response() -> Failure {
+    cluster_failure(
+        "unexpected response from the coordinator; install the same release on both machines",
+    )
+}
+
+impl<'a> Driver<'a> {
+    pub fn new(
+        out: &'a Out,
+        session: Session<'a>,
+        scheduler: Scheduler,
+        source: &'a PinnedCheckpoint,
+        timeout: Duration,
+    ) -> Self {
+        Self {
+            out,
+            session,
+            scheduler,
+            source,
+            timeout,
+            local_inputs: BTreeMap::new(),
+            download_links: None,
+            has_started: false,
+            stuck_since: None,
+            printed_notes: BTreeSet::new(),
+            totals: Totals::default(),
+        }
+    }
+
+    /// Makes bytes available as an input.
+    pub fn add_input(&mut self, bytes: Vec<u8>) -> Input {
+        let blob = BlobRef::of(&bytes).into();
+        self.local_inputs.insert(blob, bytes);
+        Input::Blob(blob)
+    }
+
+    /// Downloads a small output.
+    pub fn download(&mut self, blob: Blob) -> Result<Vec<u8>, Failure> {
+        let (_, bytes) = self.session.call(&Request::Get(blob), &[])?;
+        if BlobRef::of(&bytes) == blob.into() {
+            Ok(bytes)
+        } else {
+            Err(unexpected_response())
+        }
+    }
+
+    /// Sends a request whose response only signals success.
+    pub fn send(&mut self, request: &Request, payload: &[u8]) -> Result<(), Failure> {
+        self.session.call(request, payload).map(drop)
+    }
+
+    fn note_once(&mut self, text: String) {
+        if self.printed_notes.insert(text.clone()) {
+            self.out.note(&text);
+        }
+    }
+
+    /// Runs the jobs, giving priority to earlier ones, and returns the outputs of each. Results
+    /// that the coordinator has stored are reused.
+    pub fn run(&mut self, label: &'static str, jobs: &[Job]) -> Result<Vec<Vec<Blob>>, Failure> {
+        let bar = self.out.bar(jobs.len(), label);
+        let mut outputs = vec![None; jobs.len()];
+        let mut workers = None::<Vec<Worker>>;
+        let result = (|| loop {
+            let ready_tasks = self.collect_results(jobs, &mut outputs)?;
+            bar.set_position(outputs.iter().flatten().count() as u64);
+            if ready_tasks.is_empty() {
+                return Ok(());
+            }
+            if let Some(workers) = &workers {
+                self.dispatch(&ready_tasks, workers)?;
+            }
+            workers = Some(self.poll(&ready_tasks)?);
+        })();
+        bar.finish_and_clear();
+        result.map(|()| outputs.into_iter().flatten().collect())
+    }
+
+    /// Records the outputs on which enough nodes agree, and returns the tasks that are ready to
+    /// run.
+    fn collect_results<'j>(
+        &mut self,
+        jobs: &'j [Job],
+        outputs: &mut [Option<Vec<Blob>>],
+    ) -> Result<Vec<ReadyTask<'j>>, Failure> {
+        self.restore_results();
+        let mut ready_tasks = Vec::new();
+        for (job_index, job) in jobs.iter().enumerate() {
+            let resolve = |input: &Input| match *input {
+                Input::Blob(blob) => Some(blob),
+                Input::Output { job, index } => outputs[job].as_ref().map(|outputs| outputs[index]),
+            };
+            let inputs: Option<Vec<Blob>> = job.inputs.iter().map(resolve).collect();
+            let Some(inputs) = inputs.filter(|_| outputs[job_index].is_none()) else {
+                continue;
+            };
+            let task = Task {
+                spec: job.spec.clone(),
+                inputs,
+                max_output_bytes: job.max_output_bytes,
+            };
+            let id = task.id();
+            let label = &job.label;
+            match self.scheduler.judge(id) {
+                Verdict::Undecided => ready_tasks.push(ReadyTask { job, task, id }),
+                Verdict::Agreed {
+                    outputs: agreed,
+                    outvoted,
+                } if agreed.len() == job.output_count => {
+                    for node in outvoted {
+                        self.out.note(&format!(
+                            "node {node} gave a wrong result when {label}: other nodes outvoted \
+                             it, and it gets no more tasks; check the machine, or remove it with \
+                             `obelysk node evict`"
+                        ));
+                        self.totals.outvoted.push(node);
+                    }
+                    outputs[job_index] = Some(agreed);
+                }
+                Verdict::Agreed { .. } => {
+                    return Err(cluster_failure(format!(
+                        "{label} gave the wrong number of outputs; install this release on all \
+                         nodes"
+                    )));
+                }
+                Verdict::Refused(reason) => {
+                    return Err(Failure::input(format!("{label}: {reason}")));
+                }
+                Verdict::NoAgreement(nodes) => {
+                    return Err(cluster_failure(format!(
+                        "{label} gives different results on {}; check that all read the same \
+                         checkpoint and run the same release, and register again under another \
+                         name",
+                        nodes.join(", ")
+                    )));
+                }
+            }
+        }
+        Ok(ready_tasks)
+    }
+
+    /// Passes the results that the coordinator had stored to the scheduler, after each connection
+    /// or reconnection.
+    fn restore_results(&mut self) {
+        if let Some(results) = self.session.take_stored_results() {
+            self.scheduler.restore(results);
+        }
+    }
+
+    /// Waits briefly for results and failures, and returns the current workers.
+    fn poll(&mut self, ready: &[ReadyTask<'_>]) -> Result<Vec<Worker>, Failure> {
+        let (Response::Status(workers, events), _) = self.session.call(&Request::Poll, &[])? else {
+            return Err(unexpected_response());
+        };
+        // After a reconnect, apply the stored results first, because they are older than the new
+        // events.
+        self.restore_results();
+        for event in events {
+            match event {
+                Event::Finished(result) => {
+                    self.totals.results += 1;
+                    self.scheduler.record_result(result, Instant::now());
+                }
+                Event::Failed {
+                    task,
+                    node,
+                    name,
+                    failure,
+                } => {
+                    let Some(failed) = ready.iter().find(|ready| ready.id == task) else {
+                        continue;
+                    };
+                    if failure.cause != Cause::Node {
+                        self.check_source()?;
+                    }
+                    self.note_once(format!(
+                        "node {} failed when {}: {}",
+                        describe_node(&name, node),
+                        failed.job.label,
+                        failure.reason
+                    ));
+                    self.scheduler
+                        .record_failure(task, node, &failure, Instant::now());
+                }
+            }
+        }
+        Ok(workers)
+    }
+
+    /// Checks the source after a node failed to read the checkpoint. If the server is at fault, no
+    /// other node can read it either.
+    fn check_source(&mut self) -> Result<(), Failure> {
+        self.download_links = None;
+        match self.source.check_unchanged() {
+            Err(error @ (RemoteError::Changed { .. } | RemoteError::NoRanges { .. })) => {
+                Err(source_failure(error))
+            }
+            // The nodes retry, and report the reason if they keep failing.
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Assigns ready tasks to free nodes and reports slow ones, or waits if there are too few
+    /// usable nodes.
+    fn dispatch(&mut self, ready: &[ReadyTask<'_>], workers: &[Worker]) -> Result<(), Failure> {
+        let pending: Vec<PendingTask> = ready
+            .iter()
+            .map(|ready| PendingTask {
+                id: ready.id,
+                segment: ready.job.segment,
+            })
+            .collect();
+        let usable_count = workers
+            .iter()
+            .filter(|worker| self.scheduler.exclusion_reason(worker).is_none())
+            .count();
+        self.has_started |= usable_count >= self.scheduler.replicas();
+        if !self.has_started || self.scheduler.is_stuck(&pending, workers) {
+            return self.wait_for_nodes(&ready[0], workers);
+        }
+        self.stuck_since = None;
+        let now = Instant::now();
+        for (task_index, node) in self.scheduler.assign(&pending, workers, now) {
+            self.start_task(node, &ready[task_index].task)?;
+        }
+        for worker in workers {
+            let running = ready.iter().find(|ready| worker.running == Some(ready.id));
+            if let Some(slow) = running.filter(|_| self.scheduler.is_overdue(worker.node, now)) {
+                let node = describe_node(&worker.name, worker.node);
+                self.note_once(format!(
+                    "node {node} is slow {}; the next free node will also run the task",
+                    slow.job.label
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a task on a node, uploading any inputs that the coordinator lacks.
+    fn start_task(&mut self, node: NodeKeyId, task: &Task) -> Result<(), Failure> {
+        let (links, created_at) = match self
+            .download_links
+            .take()
+            .filter(|(_, created_at)| created_at.elapsed() < MAX_LINK_AGE)
+        {
+            Some(fresh) => fresh,
+            None => (
+                serde_json::to_vec(&self.source.links().map_err(source_failure)?)?,
+                Instant::now(),
+            ),
+        };
+        let request = Request::Start(node, task.clone());
+        if let (Response::Missing(blobs), _) = self.session.call(&request, &links)? {
+            for blob in blobs {
+                let lost_message = "the coordinator's store has lost a result; run this command \
+                                    again to recompute only that result";
+                self.session.call(
+                    &Request::Put,
+                    self.local_inputs
+                        .get(&blob)
+                        .ok_or_else(|| cluster_failure(lost_message))?,
+                )?;
+            }
+            // If the node does not get the task, the next status shows that, and the task is
+            // assigned again.
+            self.session.call(&request, &links)?;
+        }
+        self.download_links = Some((links, created_at));
+        Ok(())
+    }
+
+    /// Handles the case in which no node can run the next task: reports why, and fails after the
+    /// timeout.
+    fn wait_for_nodes(&mut self, next: &ReadyTask<'_>, workers: &[Worker]) -> Result<(), Failure> {
+        let waited = self.stuck_since.get_or_insert_with(Instant::now).elapsed();
+        if waited < REPORT_DELAY.min(self.timeout) {
+            return Ok(());
+        }
+        let (Response::Connected(connected), _) = self.session.call(&Request::CountNodes, &[])?
+        else {
+            return Err(unexpected_response());
+        };
+        let needed = if self.scheduler.replicas() == 1 {
+            "one node"
+        } else {
+            "two different nodes that agree"
+        };
+        let mut lines = vec![format!(
+            "too few nodes for {}: each result needs {needed}; connected: {connected}",
+            next.job.label
+        )];
+        for worker in workers {
+            let reason = self
+                .scheduler
+                .exclusion_reason(worker)
+                .or_else(|| self.scheduler.describe_response(worker.node, next.id));
+            lines.push(format!(
+                "  {} {}",
+                describe_node(&worker.name, worker.node),
+                reason.as_deref().unwrap_or("can take part")
+            ));
+        }
+        if connected > workers.len() {
+            lines.push(format!(
+                "  {} without registration tasks: they run an earlier release (upgrade them), \
+                 were started with --model or --fetch-models 0, or are additional GPUs of one \
+                 machine",
+                connected - workers.len()
+            ));
+        }
+        let report = lines.join("\n");
+        if waited < self.timeout {
+            self.note_once(format!(
+                "{report}\nwaiting up to {} s for more",
+                self.timeout.as_secs()
+            ));
+            return Ok(());
+        }
+        let trust_hint = if self.scheduler.replicas() == 1 {
+            ""
+        } else {
+            ", or pass --trust-nodes to accept each result from a single node"
+        };
+        Err(cluster_failure(format!(
+            "{report}\nadd nodes{trust_hint}; running this command again keeps the finished layers"
+        )))
+    }
+}

@@ -1,0 +1,647 @@
+//! Defines the sequence of tasks in a cluster registration, and assembles the model's files from
+//! the tasks' small outputs.
+//!
+//! After the checkpoint's files are hashed, each segment goes through up to three steps: *scan*
+//! runs calibration text through the float model, *quantise* produces and commits the integer
+//! weights, and *measure* compares the two models. A *stream* is the residual stream that one
+//! segment's step passes to the next. With shared trees, the weights are committed after all that.
+
+use super::Options;
+use super::REGISTER_LOCALLY_HINT;
+use super::driver::{Driver, Input, Job};
+use super::groups;
+use super::joint_tree::{self, part_bytes};
+use super::schedule::NodeRequirements;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::output::Out;
+use crate::cli::manifest::{FIDELITY_FILE, MANIFEST_FILE};
+use crate::cli::model::register::{
+    Basis, FeaturePolicy, GroupDigests, Layout, LayoutRequest, Plans, Precision, RegisterOptions,
+    SAMPLE_NOT_CONCLUSIVE, Security, Trees,
+};
+use obelysk_model::fetch::remote::{FileDigests, PinnedCheckpoint};
+use obelysk_model::import::{ImportError, ModelConfig, TensorStore};
+use obelysk_model::manifest::{self, FileEntry};
+use obelysk_model::quantise::{QuantiseError, QuantiseOptions};
+use obelysk_model::steps::{AssembleOutput, Plan, StepError, Steps};
+use obelysk_model::store::segment_file;
+use obelysk_model::validate::default_outline;
+use obelysk_node::ModelFolder;
+use obelysk_node::identity::Id;
+use obelysk_node::models::{ModelFile, ModelManifest, REGISTERED_FILE, WEIGHT_TREE_FILE};
+use obelysk_node::registration::{Checkpoint, RANGES, Step, TaskSpec};
+use obelysk_node::service::tasks::Blob;
+use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_shard::registration::{Codewords, Committer, committed_bytes_of};
+use std::path::Path;
+use std::sync::Arc;
+
+/// Maximum size of a task's small outputs. A description is a quantised segment without its weight
+/// matrices, and contains biases and tables. A summary is what a scan observed, and contains a few
+/// numbers per channel.
+const MAX_SMALL_OUTPUT_BYTES: u64 = 64 << 20;
+/// Size in bytes of one value of a residual stream.
+const VALUE_BYTES: u64 = 4;
+/// A joint tree and a copy of its leaves are as large as this many segments' parts.
+const TREE_PARTS: u64 = 3;
+/// While a group's tree is built, its hash states, pending parts and encoded rows are as large as
+/// this many segments' parts.
+const GROUP_MEMORY_PARTS: u64 = 6;
+
+/// The indices of the outputs in the result of a [`Step`]. A scan returns the stream and a summary;
+/// quantising returns a description, weights and, with separate trees, a root; measuring returns
+/// the streams and statistics.
+const STREAM_OUTPUT: usize = 0;
+const SUMMARY_OUTPUT: usize = 1;
+const DESCRIPTION_OUTPUT: usize = 0;
+const WEIGHTS_OUTPUT: usize = 1;
+const ROOT_OUTPUT: usize = 2;
+const STATISTICS_OUTPUT: usize = 1;
+
+/// The registration pipeline for one checkpoint.
+pub struct Pipeline<'a> {
+    source: Arc<PinnedCheckpoint>,
+    /// The folder with the checkpoint's small files.
+    folder: &'a Path,
+    steps: Steps,
+    /// The plan that measures on a sample of the test text, if that is tried first.
+    sample: Option<Plan>,
+    suite: u8,
+    layout: LayoutRequest,
+    /// The layout of the model's outline, for estimates.
+    expected: Layout,
+}
+
+/// A registered model, whose weights are in the coordinator's store.
+pub struct AssembledModel {
+    /// The list of the model's files and their blobs. It is not the manifest that the model id
+    /// covers.
+    pub manifest: ModelManifest,
+    /// The registration.
+    pub registered: Registered,
+    /// The contents of the model's files other than the weights.
+    pub small_files: Vec<Vec<u8>>,
+    /// The fidelity report.
+    pub report: serde_json::Value,
+}
+
+/// The inputs shared by every step.
+struct CommonInputs {
+    files: Vec<String>,
+    inputs: Vec<Input>,
+}
+
+impl<'a> Pipeline<'a> {
+    /// Checks the architecture, the security level, and the name and shape of every tensor.
+    pub fn new(
+        source: PinnedCheckpoint,
+        folder: &'a Path,
+        suite: u8,
+        options: &Options<'_>,
+    ) -> Result<Self, Failure> {
+        let Options {
+            format,
+            security,
+            test_text,
+            ..
+        } = *options;
+        let local_options = RegisterOptions::default()
+            .suite(options.suite)
+            .security(security)
+            .trees(options.trees)
+            .groups(options.groups);
+        let layout = LayoutRequest::new(&local_options, options.recipe)?;
+        let plan =
+            Plan::read(folder, &QuantiseOptions::default()).map_err(|error| match error {
+                StepError::Import(ImportError::Architecture(name)) => Failure::input(format!(
+                    "{name} is an encoder, and a cluster registers only decoders: \
+                     {REGISTER_LOCALLY_HINT}"
+                )),
+                StepError::Quantise(QuantiseError::Step { architecture, step }) => {
+                    Failure::input(format!(
+                        "{architecture} has {step}, so it needs int8 weights, which are not \
+                         quantised layer by layer: {REGISTER_LOCALLY_HINT}"
+                    ))
+                }
+                other => other.into(),
+            })?;
+        let plan = options.recipe.slice(plan, options.slice_weights, format)?;
+        let policy = FeaturePolicy::for_suite(options.suite);
+        policy.check(plan.first_feature(), format)?;
+        let plan = Basis::apply(options.basis, plan.with_sections(&format.sections())?)?;
+        let plan = Precision::apply(options.precision, plan, policy)?;
+        if security != Security::default() {
+            security.check_config(&ModelConfig::Decoder(plan.config().clone()), suite)?;
+        }
+        let source = Arc::new(source);
+        let sizes = source
+            .files()
+            .iter()
+            .map(|file| (file.name.clone(), file.size))
+            .collect();
+        let mut outline = default_outline(&ModelConfig::Decoder(plan.config().clone()))?;
+        outline.set_sections(&format.sections())?;
+        let expected = layout.resolve(outline, plan.segments() - 2)?;
+        let plans = Plans::new(plan, test_text, layout.trees())?;
+        let steps = Steps::new(
+            plans.main,
+            &TensorStore::from_source(source.clone(), &sizes)?,
+        )?;
+        Ok(Self {
+            source,
+            folder,
+            steps,
+            sample: plans.sample,
+            suite,
+            layout,
+            expected,
+        })
+    }
+
+    pub fn source(&self) -> &PinnedCheckpoint {
+        &self.source
+    }
+
+    fn plan(&self) -> &Plan {
+        self.steps.plan()
+    }
+
+    /// Returns the plan with which segments are measured while they are quantised.
+    fn first_measurement(&self) -> &Plan {
+        self.sample.as_ref().unwrap_or(self.plan())
+    }
+
+    /// Estimates the size in bytes of the residual streams that one segment's scan and measurements
+    /// pass to the next segment.
+    fn stream_bytes(&self) -> u64 {
+        let plan = self.plan();
+        // A scan passes on one stream for the calibration text. A measurement passes on two for the
+        // test text: those of the float model and of the integer model.
+        let test_tokens = plan.test_tokens() + self.sample.as_ref().map_or(0, Plan::test_tokens);
+        VALUE_BYTES
+            * plan.state_width() as u64
+            * (plan.calibration_tokens() + 2 * test_tokens) as u64
+    }
+
+    /// Estimates the number of bytes in the coordinator's store when the registration ends.
+    pub fn store_bytes(&self) -> u64 {
+        let is_joint = self.layout.trees() == Trees::Joint;
+        let part_bytes = u64::from(is_joint) * part_bytes(&self.expected.descriptor);
+        let segment_bytes =
+            |segment| self.plan().segment_bytes(segment) + self.stream_bytes() + part_bytes;
+        (0..self.plan().segments()).map(segment_bytes).sum::<u64>() + TREE_PARTS * part_bytes
+    }
+
+    /// Returns the memory and disk space that a node needs for the largest task.
+    pub fn requirements(&self) -> NodeRequirements {
+        let plan = self.plan();
+        let part_bytes = part_bytes(&self.expected.descriptor);
+        let disk_bytes = |segment| {
+            let tensors: u64 = self
+                .steps
+                .ranges(segment)
+                .iter()
+                .map(|range| range.bytes.end - range.bytes.start)
+                .sum();
+            let weights = plan.segment_bytes(segment);
+            // `weights` is in bytes, and each 16-bit weight takes two.
+            let committed = match self.layout.trees() {
+                Trees::Groups => 0,
+                Trees::Joint => {
+                    part_bytes * TREE_PARTS.max(plan.segments().div_ceil(RANGES) as u64 + 1)
+                }
+                _ => {
+                    committed_bytes_of(plan.layout(), Codewords::Recomputed, (weights / 2) as usize)
+                }
+            };
+            // The tensor cache takes up to half of a node's disk, and the task's files need the
+            // other half.
+            2 * tensors.max(weights + committed + 2 * self.stream_bytes())
+        };
+        let mut needs = NodeRequirements {
+            memory_bytes: plan.memory_bytes(),
+            disk_bytes: (0..plan.segments()).map(disk_bytes).max().unwrap_or(0),
+        };
+        // A group's task has the files of all its segments, and two copies of one in memory.
+        for group in self
+            .expected
+            .groups
+            .iter()
+            .flat_map(|groups| groups.ranges())
+        {
+            let files = || group.clone().map(|segment| plan.segment_bytes(segment));
+            let memory_bytes = 2 * files().max().unwrap_or(0) + GROUP_MEMORY_PARTS * part_bytes;
+            needs.disk_bytes = needs.disk_bytes.max(2 * files().sum::<u64>());
+            needs.memory_bytes = needs.memory_bytes.max(memory_bytes);
+        }
+        needs
+    }
+
+    /// Runs the tasks for all segments on the nodes, and assembles the model.
+    pub fn run(
+        &self,
+        out: &Out,
+        driver: &mut Driver<'_>,
+        accept_low_fidelity: bool,
+    ) -> Result<AssembledModel, Failure> {
+        let checkpoint = self.hash_files(driver)?;
+        let mut common = CommonInputs {
+            files: Vec::new(),
+            inputs: vec![driver.add_input(serde_json::to_vec(&checkpoint)?)],
+        };
+        for name in file_names(self.folder)? {
+            common
+                .inputs
+                .push(driver.add_input(std::fs::read(self.folder.join(&name))?));
+            common.files.push(name);
+        }
+        let scans = self.scan(driver, &common)?;
+        // The summaries determine the residual stream's scale and each segment's quantisation
+        // settings.
+        let settings = self
+            .plan()
+            .choose(&download(driver, &scans, SUMMARY_OUTPUT)?)?;
+        let outputs = self.quantise_and_measure(driver, &common, &scans, settings)?;
+        let quantised: Vec<Vec<Blob>> = outputs.iter().step_by(2).cloned().collect();
+        let measured: Vec<Vec<Blob>> = outputs.iter().skip(1).step_by(2).cloned().collect();
+        let descriptions = download(driver, &quantised, DESCRIPTION_OUTPUT)?;
+        let mut assembled = self.first_measurement().assemble(
+            &descriptions,
+            &download(driver, &measured, STATISTICS_OUTPUT)?,
+        )?;
+        if self.sample.is_some() && !assembled.fidelity.passes_by_wide_margin() {
+            out.note(SAMPLE_NOT_CONCLUSIVE);
+            let measured = self.measure_full_text(driver, &common, &quantised)?;
+            assembled = self.plan().assemble(
+                &descriptions,
+                &download(driver, &measured, STATISTICS_OUTPUT)?,
+            )?;
+        }
+        if let Err(low_fidelity) = assembled.fidelity.check()
+            && !accept_low_fidelity
+        {
+            return Err(Failure::input(format!(
+                "{low_fidelity}. To publish it anyway, run this again with --accept-low-fidelity"
+            )));
+        }
+        self.commit(driver, &checkpoint, assembled, &quantised)
+    }
+
+    /// Has the nodes build the shared trees, if any, and lists all files of the model.
+    fn commit(
+        &self,
+        driver: &mut Driver<'_>,
+        checkpoint: &Checkpoint,
+        assembled: AssembleOutput,
+        quantised: &[Vec<Blob>],
+    ) -> Result<AssembledModel, Failure> {
+        let weights: Vec<Blob> = quantised
+            .iter()
+            .map(|outputs| outputs[WEIGHTS_OUTPUT])
+            .collect();
+        let stored_file = |name, blob: Blob| ModelFile {
+            name,
+            blob: blob.into(),
+        };
+        let layers = assembled.descriptor.layer_count();
+        let layout = self.layout.resolve(assembled.descriptor, layers)?;
+        let mut registered = layout.blank_registration()?;
+        let mut tree_file = None;
+        if let Some(groups) = &layout.groups {
+            let digests = groups::commit(driver, self.suite, &layout.descriptor, groups, &weights)?;
+            registered = GroupDigests::insert(&digests, groups, registered)?;
+        } else if layout.trees == Trees::Joint {
+            let tree = joint_tree::build(driver, self.suite, &layout.descriptor, &weights)?;
+            registered = registered
+                .with_joint_root(tree.root)
+                .with_segment_digests(tree.segment_digests.into_iter().map(Some).collect());
+            tree_file = Some(stored_file(WEIGHT_TREE_FILE.to_owned(), tree.file));
+        } else {
+            registered.roots = quantised
+                .iter()
+                .map(|outputs| download_digest(driver, outputs[ROOT_OUTPUT]).map(Some))
+                .collect::<Result<_, _>>()?;
+        }
+        let mut model = self.assemble(checkpoint, &assembled.report, registered)?;
+        model.manifest.files.extend(tree_file);
+        let segment_files = (0..).map(segment_file).zip(weights);
+        model
+            .manifest
+            .files
+            .extend(segment_files.map(|(name, blob)| stored_file(name, blob)));
+        model.manifest.files.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(model)
+    }
+
+    /// Has the nodes hash the checkpoint's files. The model id covers the BLAKE3 digest of each
+    /// whole file, which no server provides.
+    fn hash_files(&self, driver: &mut Driver<'_>) -> Result<Checkpoint, Failure> {
+        let mut jobs = Vec::new();
+        for file in self.source.files() {
+            jobs.push(Job {
+                label: format!("hashing {}", file.name),
+                spec: serde_json::to_string(&TaskSpec::Digest {
+                    version: self.source.version(file),
+                })?,
+                inputs: vec![driver.add_input(serde_json::to_vec(file)?)],
+                output_count: 1,
+                max_output_bytes: MAX_SMALL_OUTPUT_BYTES,
+                segment: None,
+            });
+        }
+        let outputs = driver.run("hashing the checkpoint", &jobs)?;
+        let parse = |bytes: &Vec<u8>| {
+            serde_json::from_slice::<FileDigests>(bytes)
+                .map_err(|_| invalid_output("a file's digests"))
+        };
+        let digests = download(driver, &outputs, 0)?
+            .iter()
+            .map(parse)
+            .collect::<Result<Vec<_>, _>>()?;
+        Ok(self.source.files().iter().cloned().zip(digests).collect())
+    }
+
+    /// Runs the calibration text through the segments in order, and returns each scan's outputs.
+    fn scan(
+        &self,
+        driver: &mut Driver<'_>,
+        common: &CommonInputs,
+    ) -> Result<Vec<Vec<Blob>>, Failure> {
+        let mut stream = driver.add_input(Vec::new());
+        let mut jobs = Vec::new();
+        // The head is not calibrated.
+        for segment in 0..self.plan().segments() - 1 {
+            jobs.push(self.step_job(self.plan(), common, Step::Scan, segment, &[stream])?);
+            stream = Input::Output {
+                job: segment,
+                index: STREAM_OUTPUT,
+            };
+        }
+        driver.run("calibrating", &jobs)
+    }
+
+    /// Quantises and measures every segment, and returns the outputs of the two steps interleaved.
+    /// Each measurement depends on the previous one, so it gets priority over quantising later
+    /// segments.
+    fn quantise_and_measure(
+        &self,
+        driver: &mut Driver<'_>,
+        common: &CommonInputs,
+        scans: &[Vec<Blob>],
+        settings: Vec<Vec<u8>>,
+    ) -> Result<Vec<Vec<Blob>>, Failure> {
+        let empty = driver.add_input(Vec::new());
+        let mut streams = empty;
+        let quantise = match self.layout.trees() {
+            Trees::Separate => Step::Quantise { suite: self.suite },
+            _ => Step::QuantiseOnly,
+        };
+        let mut jobs = Vec::new();
+        for (segment, settings) in settings.into_iter().enumerate() {
+            // Layers and the head are quantised with the output of the previous segment's scan.
+            let stream = if segment > 0 {
+                Input::Blob(scans[segment - 1][STREAM_OUTPUT])
+            } else {
+                empty
+            };
+            let job = jobs.len();
+            jobs.push(self.step_job(
+                self.plan(),
+                common,
+                quantise,
+                segment,
+                &[driver.add_input(settings), stream],
+            )?);
+            let inputs = [
+                Input::Output {
+                    job,
+                    index: DESCRIPTION_OUTPUT,
+                },
+                Input::Output {
+                    job,
+                    index: WEIGHTS_OUTPUT,
+                },
+                streams,
+            ];
+            jobs.push(self.step_job(
+                self.first_measurement(),
+                common,
+                Step::Measure,
+                segment,
+                &inputs,
+            )?);
+            streams = Input::Output {
+                job: job + 1,
+                index: STREAM_OUTPUT,
+            };
+        }
+        driver.run("quantising, measuring", &jobs)
+    }
+
+    /// Measures the quantised segments on the full test text, and returns each step's outputs.
+    fn measure_full_text(
+        &self,
+        driver: &mut Driver<'_>,
+        common: &CommonInputs,
+        quantised: &[Vec<Blob>],
+    ) -> Result<Vec<Vec<Blob>>, Failure> {
+        let mut streams = driver.add_input(Vec::new());
+        let mut jobs = Vec::new();
+        for (segment, outputs) in quantised.iter().enumerate() {
+            let inputs = [
+                Input::Blob(outputs[DESCRIPTION_OUTPUT]),
+                Input::Blob(outputs[WEIGHTS_OUTPUT]),
+                streams,
+            ];
+            jobs.push(self.step_job(self.plan(), common, Step::Measure, segment, &inputs)?);
+            streams = Input::Output {
+                job: segment,
+                index: STREAM_OUTPUT,
+            };
+        }
+        driver.run("measuring", &jobs)
+    }
+
+    /// Builds the job that runs one step of `plan` on one segment.
+    fn step_job(
+        &self,
+        plan: &Plan,
+        common: &CommonInputs,
+        step: Step,
+        segment: usize,
+        inputs: &[Input],
+    ) -> Result<Job, Failure> {
+        let segment_name = match segment {
+            0 => "the embedding".to_owned(),
+            _ if segment + 1 == plan.segments() => "the head".to_owned(),
+            _ => format!("layer {}", segment - 1),
+        };
+        let (verb, output_count, large_output_bytes) = match step {
+            Step::Scan => ("calibrating", 2, self.stream_bytes()),
+            Step::Quantise { .. } => ("quantising", 3, plan.segment_bytes(segment)),
+            Step::QuantiseOnly => ("quantising", 2, plan.segment_bytes(segment)),
+            Step::Measure => ("measuring", 2, self.stream_bytes()),
+        };
+        let spec = TaskSpec::Step {
+            plan: Id(plan.digest()),
+            files: common.files.clone(),
+            slice_weights: plan.slice_weights(),
+            step,
+            segment,
+        };
+        Ok(Job {
+            label: format!("{verb} {segment_name}"),
+            spec: serde_json::to_string(&spec)?,
+            inputs: [&common.inputs, inputs].concat(),
+            output_count,
+            max_output_bytes: large_output_bytes + MAX_SMALL_OUTPUT_BYTES,
+            segment: Some(segment),
+        })
+    }
+
+    /// Writes the auxiliary files that a local registration would write next to the segments, and
+    /// lists them as `model push` does. `registered` lacks only its manifest and function tables.
+    fn assemble(
+        &self,
+        checkpoint: &Checkpoint,
+        report: &[u8],
+        mut registered: Registered,
+    ) -> Result<AssembledModel, Failure> {
+        let mut manifest_entries = Vec::new();
+        for (file, digests) in checkpoint {
+            let digest = blake3::Hash::from_hex(&digests.blake3)
+                .map_err(|_| invalid_output("a file's digest"))?;
+            manifest_entries.push(FileEntry::new(file.name.clone(), file.size, digest.into()));
+        }
+        let names = file_names(self.folder)?;
+        for name in names
+            .iter()
+            .map(String::as_str)
+            .chain(["1_Pooling/config.json"])
+        {
+            if manifest::is_listed(name) && self.folder.join(name).is_file() {
+                manifest_entries.push(FileEntry::read(self.folder, name)?);
+            }
+        }
+        // This is the manifest that the model id covers. The `ModelManifest` below is the list of
+        // files to publish.
+        let manifest = self.plan().manifest(manifest_entries, report);
+        let model = tempfile::tempdir()?;
+        let dest = model.path();
+        obelysk_model::store::write_descriptor(dest, &registered.descriptor)?;
+        manifest::write_generation_files(self.folder, dest, self.plan().tokenizer())?;
+        std::fs::write(dest.join(FIDELITY_FILE), report)?;
+        std::fs::write(dest.join(MANIFEST_FILE), &manifest)?;
+        let committer = Committer::new(self.suite, dest, Codewords::Recomputed);
+        let roots: Vec<Digest> = registered
+            .segment_roots()
+            .iter()
+            .flatten()
+            .copied()
+            .collect();
+        registered.manifest = blake3::hash(&manifest).into();
+        registered.tables = committer
+            .finish(registered.descriptor.clone(), &roots, registered.manifest)?
+            .tables;
+        std::fs::write(dest.join(REGISTERED_FILE), registered.write())?;
+        let (manifest, files) = ModelManifest::from_folder(&ModelFolder::open_any(dest)?)?;
+        let small_files = files
+            .iter()
+            .map(|file| std::fs::read(&file.path))
+            .collect::<Result<_, _>>()?;
+        Ok(AssembledModel {
+            manifest,
+            registered,
+            small_files,
+            report: serde_json::from_slice(report)?,
+        })
+    }
+}
+
+/// Downloads the same small output of each job.
+fn download(
+    driver: &mut Driver<'_>,
+    outputs: &[Vec<Blob>],
+    index: usize,
+) -> Result<Vec<Vec<u8>>, Failure> {
+    outputs
+        .iter()
+        .map(|outputs| driver.download(outputs[index]))
+        .collect()
+}
+
+/// Downloads an output that is one digest.
+pub(super) fn download_digest(driver: &mut Driver<'_>, output: Blob) -> Result<Digest, Failure> {
+    Digest::try_from(driver.download(output)?).map_err(|_| invalid_output("a root"))
+}
+
+/// The names of the files in a folder, sorted.
+fn file_names(folder: &Path) -> Result<Vec<String>, Failure> {
+    let files = std::fs::read_dir(folder)?
+        .flatten()
+        .filter(|entry| entry.path().is_file());
+    let mut names: Vec<String> = files
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect();
+    names.sort();
+    Ok(names)
+}
+
+pub(super) fn invalid_output(what: &str) -> Failure {
+    let error = anyhow::anyhow!(
+        "the nodes returned {what} that cannot be read; install this release on all of them"
+    );
+    Failure {
+        code: Code::Cluster,
+        error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The encoding must stay stable, because nodes parse it and stored results are looked up by
+    /// its digest.
+    #[test]
+    fn task_spec_encoding_is_stable() {
+        let step = |step| TaskSpec::Step {
+            plan: Id([0; 32]),
+            files: vec!["config.json".to_owned()],
+            step,
+            segment: 2,
+            slice_weights: None,
+        };
+        let encode = |spec: TaskSpec| {
+            serde_json::to_string(&spec)
+                .unwrap()
+                .replace(&"0".repeat(64), "PLAN")
+        };
+        assert_eq!(
+            encode(TaskSpec::Digest {
+                version: "v".to_owned()
+            }),
+            r#"{"digest":{"version":"v"}}"#
+        );
+        assert_eq!(
+            encode(TaskSpec::GroupTree {
+                suite: 1,
+                first_segment: 3
+            }),
+            r#"{"group_tree":{"suite":1,"first_segment":3}}"#
+        );
+        let steps = [
+            (Step::Scan, r#""scan""#),
+            (Step::Quantise { suite: 1 }, r#"{"quantise":{"suite":1}}"#),
+            (Step::QuantiseOnly, r#""quantise_only""#),
+            (Step::Measure, r#""measure""#),
+        ];
+        for (kind, text) in steps {
+            let expected = format!(
+                r#"{{"step":{{"plan":"PLAN","files":["config.json"],"step":{text},"segment":2}}}}"#
+            );
+            assert_eq!(encode(step(kind)), expected);
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Caches the result of a finished registration, so that a script can repeat the command without
+//! the nodes repeating hours of work.
+
+use super::Options;
+use crate::cli::common::exit::Failure;
+use crate::cli::common::home::Home;
+use crate::cli::common::output::hex;
+use crate::cli::model::existing_output::digests;
+use obelysk_files::Access;
+use obelysk_model::fetch::remote::PinnedCheckpoint;
+use obelysk_protocol::wire::BlobRef;
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+
+/// The file for the result of one checkpoint with one set of options.
+pub struct CachedResult(PathBuf);
+
+impl CachedResult {
+    /// `small_files` is the folder into which `source` was pinned.
+    pub fn new(
+        home: &Home,
+        source: &PinnedCheckpoint,
+        small_files: &Path,
+        options: Options<'_>,
+        replicas: usize,
+    ) -> Result<Self, Failure> {
+        let options = Options {
+            replace: false,
+            ..options
+        };
+        let versions: Vec<String> = source
+            .files()
+            .iter()
+            .map(|file| source.version(file))
+            .collect();
+        // A change of the debug format only causes a cache miss.
+        let key = format!(
+            "{options:?} {replicas} {versions:?} {:?}",
+            digests(small_files)?
+        );
+        let name = format!(
+            "registration-{}.json",
+            hex(&BlobRef::of(key.as_bytes()).digest)
+        );
+        Ok(Self(home.cache().join(name)))
+    }
+
+    /// Returns the earlier result if it is for this model.
+    pub fn read(&self, model: &[u8; 32]) -> Option<Value> {
+        let result: Value = serde_json::from_slice(&std::fs::read(&self.0).ok()?).ok()?;
+        (result["model_id"] == hex(model)).then_some(result)
+    }
+
+    /// Stores the result. The model is published by then, so a failure is only logged.
+    pub fn write(&self, result: &Value) {
+        let written = self
+            .0
+            .parent()
+            .map_or(Ok(()), std::fs::create_dir_all)
+            .and_then(|()| {
+                obelysk_files::replace(&self.0, result.to_string().as_bytes(), Access::Umask)
+            });
+        if let Err(error) = written {
+            tracing::warn!(%error, "cannot cache the result of the registration");
+        }
+    }
+}

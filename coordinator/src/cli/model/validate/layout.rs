@@ -1,0 +1,152 @@
+//! Estimates the memory and disk space that depend on a registration's trees, groups and rows.
+
+use crate::cli::common::exit::Failure;
+use crate::cli::model::register::{LayoutRequest, Recipe, RegisterOptions, Trees};
+use obelysk_model::import::{ModelConfig, import_model};
+use obelysk_model::preset::Preset;
+use obelysk_model::validate::{self, Costs, ResourceEstimate};
+use obelysk_model::{StoredModel, WeightSource as _};
+use obelysk_node::ModelFolder;
+use obelysk_node::prover_engine::largest_item_of;
+use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::encode::MAX_LAYERS;
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_shard::prover::group_tree::GroupTree;
+use obelysk_shard::registration::weight_tree_bytes;
+use serde::Serialize;
+use std::path::Path;
+
+/// The memory of a process before it loads any weights.
+const PROCESS_BYTES: u64 = 128 << 20;
+/// The memory per leaf of a shared tree that is being built: hash states, two segments' parts, and
+/// the tree.
+const TREE_BYTES_PER_LEAF: u64 = 160;
+
+/// The layout that the estimates assume.
+#[derive(Debug, Serialize)]
+pub struct LayoutSummary {
+    pub trees: &'static str,
+    /// The number of layer groups, if the model has any.
+    pub groups: Option<usize>,
+    pub row_log: u8,
+    pub blowup_log: u8,
+}
+
+/// Returns the registration in `folder`, or else a blank one with the layout that `model register`
+/// would give the model there, or the preset if there is no folder.
+pub fn registration(
+    folder: &Path,
+    preset: Option<&Preset>,
+    tokens: usize,
+    recipe: Recipe,
+) -> Result<Registered, Failure> {
+    if let Ok(model) = ModelFolder::open_any(folder) {
+        return Ok(model.registered);
+    }
+    let descriptor = match (StoredModel::open(folder, 0), preset) {
+        (Ok(model), _) => model.descriptor().clone(),
+        (_, Some(preset)) if !folder.is_dir() => {
+            let mut config = validate::preset_config(preset);
+            // A preset does not state the context length of rotary positions.
+            if !config.position_table && tokens > config.positions {
+                config.positions = tokens + 1;
+            }
+            whole_outline(&ModelConfig::Decoder(config), recipe)?
+        }
+        _ => whole_outline(&import_model(folder)?.config, recipe)?,
+    };
+    let is_hidden = descriptor.int16().is_some_and(|model| model.hidden_weights);
+    let request = LayoutRequest::new(&RegisterOptions::default().hidden(is_hidden), recipe)?;
+    let layers = descriptor.layer_count();
+    Ok(request.resolve(descriptor, layers)?.blank_registration()?)
+}
+
+/// Returns the outline of a float model with all its layers.
+fn whole_outline(config: &ModelConfig, recipe: Recipe) -> Result<Descriptor, Failure> {
+    with_all_layers(validate::default_outline(config)?, config, recipe)
+}
+
+/// Gives an outline the number of layers of `config`, and the format of `recipe`.
+pub fn with_all_layers(
+    mut outline: Descriptor,
+    config: &ModelConfig,
+    recipe: Recipe,
+) -> Result<Descriptor, Failure> {
+    fn repeat<T: Clone>(layers: &mut Vec<T>, count: usize) {
+        *layers = layers.iter().cycle().take(count).cloned().collect();
+    }
+    let count = match config {
+        ModelConfig::Encoder(config) => config.layers,
+        ModelConfig::Decoder(config) => config.layers,
+    };
+    if count > MAX_LAYERS {
+        return Err(Failure::input(format!(
+            "a model can have at most {MAX_LAYERS} layers"
+        )));
+    }
+    if outline.int16().is_some() {
+        outline.set_sections(&recipe.format.sections())?;
+    }
+    match &mut outline {
+        Descriptor::Encoder(model) => repeat(&mut model.layers, count),
+        Descriptor::Decoder(model) => repeat(&mut model.layers, count),
+        Descriptor::Language(model) => repeat(&mut model.layers, count),
+    }
+    Ok(outline)
+}
+
+/// Replaces the memory and disk space of separate trees in `estimate` and `costs` by those of
+/// `model`. The times stay.
+pub fn apply(
+    model: &Registered,
+    estimate: &mut ResourceEstimate,
+    costs: &mut Costs,
+) -> Result<LayoutSummary, Failure> {
+    let descriptor = &model.descriptor;
+    let groups = model.is_grouped().then(|| model.groups().count());
+    let mut node_bytes =
+        PROCESS_BYTES.saturating_add(largest_item_of(model, estimate.tokens as usize) as u64);
+    if model.is_joint() {
+        let log_n = model.opening().log_n();
+        let tree_bytes = groups.map_or_else(
+            || weight_tree_bytes(descriptor),
+            |count| count as u64 * GroupTree::bytes(log_n),
+        );
+        for cost in [&mut costs.register, &mut costs.prove] {
+            cost.disk_bytes = cost
+                .disk_bytes
+                .saturating_sub(estimate.codeword_bytes)
+                .saturating_add(tree_bytes);
+        }
+        let layers = descriptor.layer_count() as u64;
+        *estimate = ResourceEstimate {
+            codeword_bytes: tree_bytes,
+            core_seconds: estimate.core_seconds,
+            ..ResourceEstimate::estimate(
+                descriptor,
+                layers,
+                estimate.tokens as usize,
+                estimate.rate,
+            )?
+        };
+        // A segment is in memory twice while it is laid out in tiles.
+        let weights = estimate
+            .segments
+            .iter()
+            .map(|segment| segment.weight_bytes)
+            .max()
+            .unwrap_or(0);
+        let commit_bytes = PROCESS_BYTES + 2 * weights + (TREE_BYTES_PER_LEAF << log_n);
+        // A node encodes the weights that it downloads again, to check them.
+        node_bytes = node_bytes.max(commit_bytes);
+        costs.register.memory_bytes = costs.register.memory_bytes.max(commit_bytes);
+    }
+    // A node keeps a quarter of its memory in reserve.
+    costs.prove.memory_bytes = (node_bytes / 3).saturating_mul(4);
+    Ok(LayoutSummary {
+        trees: Trees::of(model).name(),
+        groups,
+        row_log: descriptor.row_log(),
+        blowup_log: descriptor.blowup_log(),
+    })
+}

@@ -1,0 +1,377 @@
+//! `obelysk model validate`: checks that a model is complete and can be proved, and estimates the
+//! resources that this needs. It never downloads a preset or an `hf:` model.
+
+pub mod layout;
+
+use super::purpose::forecast_contract;
+use super::register::{self, LocalSource, Trees};
+use crate::cli::args::SourceArgs;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::home::Home;
+use crate::cli::common::output::{Out, format_size};
+use layout::LayoutSummary;
+use obelysk_model::fetch::{Source, space};
+use obelysk_model::import::{ModelConfig, read_config};
+use obelysk_model::preset::Preset;
+use obelysk_model::validate::{
+    self, Cost, Costs, DEFAULT_RATE, EstimateOptions, Outcome, ResourceEstimate, Validation,
+};
+use obelysk_node::model_folder::REGISTERED_FILE;
+use obelysk_starknet::model_cost::ModelCost;
+use serde_json::json;
+use std::path::Path;
+
+/// Bytes per parameter of the published float models.
+const BYTES_PER_FLOAT_PARAMETER: u64 = 2;
+
+/// Validates a model source, and estimates the resources for proving `tokens` tokens. `rate` is the
+/// measured proving rate, in millions of weights × tokens per core-second. A failed check gives the
+/// exit code for a rejection.
+pub fn run(
+    out: &Out,
+    home: &Home,
+    source_args: SourceArgs,
+    tokens: usize,
+    rate: Option<f64>,
+    for_starknet: bool,
+) -> Result<(), Failure> {
+    let file = open_model_file(out, &source_args)?;
+    let (source, preset) = match &file {
+        Some(file) => (Source::Folder(file.folder().to_owned()), None),
+        None => resolve(out, home, source_args)?,
+    };
+    let workload = EstimateOptions {
+        tokens,
+        rate: rate.map_or(DEFAULT_RATE, |millions| millions * 1e6),
+    };
+    let folder = match &source {
+        Source::Folder(folder) => folder.clone(),
+        _ => register::cache_folder(home, &source),
+    };
+    let mut validation = match (&preset, folder.is_dir()) {
+        (preset, true) => {
+            let spinner = out.spinner(format!("reading {}", folder.display()));
+            let validation = validate::folder(&folder, preset.as_ref(), workload);
+            spinner.finish_and_clear();
+            validation
+        }
+        (Some(preset), false) => validate_by_shape(preset, workload),
+        (None, false) => {
+            let text = format!(
+                "{} has not been downloaded; run `obelysk model fetch {}` first",
+                source.label(),
+                source.label()
+            );
+            return Err(Failure::input(text));
+        }
+    };
+    // `needs` is the estimate of the resources for proving. `costs` gives the time, memory and disk
+    // space for each of registering, generating and proving.
+    let mut costs = validation
+        .needs
+        .as_ref()
+        .and_then(|estimate| match &preset {
+            Some(preset) if !folder.is_dir() => {
+                Some(Costs::for_shape(&validate::preset_config(preset), estimate))
+            }
+            _ => Costs::for_folder(&folder, estimate),
+        });
+    let mut layout = None;
+    if let Some((estimate, costs)) = validation.needs.as_mut().zip(costs.as_mut()) {
+        reconcile_proving_time(estimate, costs, rate.is_some());
+        let recipe = home.defaults().recipe;
+        match layout::registration(&folder, preset.as_ref(), estimate.tokens as usize, recipe)
+            .and_then(|model| layout::apply(&model, estimate, costs))
+        {
+            Ok(summary) => {
+                layout = Some(summary);
+                // That check sized the largest segment before the layout was known.
+                for check in validation
+                    .checks
+                    .iter_mut()
+                    .filter(|check| check.name == "circuits")
+                {
+                    check.detail = "built successfully".to_owned();
+                }
+            }
+            Err(failure) => validation.add("layout", Err(failure.error)),
+        }
+    }
+    if for_starknet {
+        let cost = starknet_cost(home, &folder, preset.as_ref());
+        validation.add("on Starknet", cost.map_err(|failure| failure.error));
+    }
+    // A model that is already registered needs no more disk space.
+    if let Some(costs) = costs
+        .as_ref()
+        .filter(|_| !folder.join(REGISTERED_FILE).is_file())
+    {
+        let download_bytes = preset
+            .as_ref()
+            .filter(|_| !folder.is_dir())
+            .map_or(0, |preset| {
+                preset.parameters.saturating_mul(BYTES_PER_FLOAT_PARAMETER)
+            });
+        validation.add(
+            "free disk",
+            check_disk_space(
+                home,
+                costs.register.disk_bytes.saturating_add(download_bytes),
+            ),
+        );
+    }
+    let path = file.as_ref().map_or(&*folder, LocalSource::path);
+    let label = match &file {
+        Some(_) => format!("file {}", path.file_name().unwrap_or_default().display()),
+        None => source.label(),
+    };
+    print_report(
+        out,
+        &label,
+        path,
+        &validation,
+        costs.as_ref(),
+        layout.as_ref(),
+    );
+    if validation.passed() {
+        return Ok(());
+    }
+    let error = anyhow::anyhow!("{label} failed validation");
+    Err(Failure {
+        code: Code::Rejected,
+        error,
+    })
+}
+
+/// Describes the fees that the model's shape would have after `model register --for starknet`.
+fn starknet_cost(home: &Home, folder: &Path, preset: Option<&Preset>) -> Result<String, Failure> {
+    let config = match preset {
+        Some(preset) if !folder.is_dir() => ModelConfig::Decoder(validate::preset_config(preset)),
+        _ => read_config(folder)?,
+    };
+    let forecast = forecast_contract(&config, None, Some(Trees::Joint), home.defaults().recipe)?;
+    let cost = ModelCost::new(&forecast.registered).map_err(Failure::input)?;
+    Ok(cost.lines().join("; "))
+}
+
+/// Opens the source if it is a GGUF or ONNX file.
+fn open_model_file(out: &Out, args: &SourceArgs) -> Result<Option<LocalSource>, Failure> {
+    match &args.source {
+        Some(source) => Ok(LocalSource::open_if_file(out, source)?),
+        None => Ok(None),
+    }
+}
+
+/// Resolves the model to validate. A preset that is not registered is not looked up, because that
+/// would download it, and its estimate is most useful before the download.
+fn resolve(out: &Out, home: &Home, args: SourceArgs) -> Result<(Source, Option<Preset>), Failure> {
+    let is_model_name = |name: &&str| {
+        let is_preset = register::find_preset(name).is_some()
+            && !home.names().iter().any(|known| known == name);
+        home.model(name).is_ok() && !Path::new(name).exists() && !is_preset
+    };
+    match args.source.as_deref().filter(is_model_name) {
+        Some(name) => Ok((Source::Folder(register::open(out, home, name)?.path), None)),
+        None => register::parse_source(&args.with_preset_name()),
+    }
+}
+
+/// Makes both estimates use the same proving time: the time from the user's measured rate if one
+/// was given, otherwise the time derived from the circuit sizes.
+fn reconcile_proving_time(estimate: &mut ResourceEstimate, costs: &mut Costs, is_rate_given: bool) {
+    if is_rate_given {
+        costs.prove.core_seconds = estimate.core_seconds;
+    } else {
+        estimate.core_seconds = costs.prove.core_seconds;
+        estimate.rate = estimate.parameters as f64 * estimate.tokens as f64 / estimate.core_seconds;
+    }
+}
+
+/// Validates a preset that has not been downloaded, using only its shape.
+fn validate_by_shape(preset: &Preset, workload: EstimateOptions) -> Validation {
+    let mut validation = validate::preset(preset, workload);
+    let download_size = format_size(preset.parameters.saturating_mul(BYTES_PER_FLOAT_PARAMETER));
+    let token_hint = if preset.gated {
+        ", with an access token in HF_TOKEN,"
+    } else {
+        ""
+    };
+    let name = &preset.name;
+    validation.skip(
+        "files",
+        &format!(
+            "not downloaded yet: `obelysk model fetch --preset {name}`{token_hint} downloads \
+             about {download_size}"
+        ),
+    );
+    validation
+}
+
+/// Checks that the disk of the home folder has `bytes` of free space. Either way, it returns the
+/// detail for the check's line in the report.
+fn check_disk_space(home: &Home, bytes: u64) -> Result<String, String> {
+    let path = home
+        .root()
+        .ancestors()
+        .find(|ancestor| ancestor.is_dir())
+        .unwrap_or(Path::new("/"));
+    let free_bytes = space::free(path)
+        .map_err(|e| format!("cannot read the free space of {}: {e}", path.display()))?;
+    // An interrupted registration may belong to this model, so its files are counted as already
+    // written. Registration checks again once it knows whether they can be reused.
+    let reusable_bytes = home
+        .unfinished_names()
+        .iter()
+        .map(|name| register::folder_bytes(&home.unfinished_folder(name)))
+        .max()
+        .unwrap_or(0);
+    let needed_bytes = bytes
+        .saturating_sub(reusable_bytes)
+        .saturating_add(space::RESERVE_BYTES);
+    let detail = format!(
+        "{} free at {}, about {} needed to register",
+        format_size(free_bytes),
+        path.display(),
+        format_size(needed_bytes)
+    );
+    if needed_bytes <= free_bytes {
+        Ok(detail)
+    } else {
+        Err(format!(
+            "{detail}; free some, or pass --home on another disk"
+        ))
+    }
+}
+
+fn print_report(
+    out: &Out,
+    label: &str,
+    folder: &Path,
+    validation: &Validation,
+    costs: Option<&Costs>,
+    layout: Option<&LayoutSummary>,
+) {
+    out.json(&json!({
+        "source": label, "folder": folder, "passed": validation.passed(), "checks": validation.checks, "estimates": validation.needs,
+        "costs": costs, "layout": layout,
+    }));
+    out.heading(&format!(
+        "{label}: {}",
+        if validation.passed() {
+            "passed"
+        } else {
+            "failed"
+        }
+    ));
+    for check in &validation.checks {
+        let style = console::Style::new();
+        let (mark, style) = match check.outcome {
+            Outcome::Passed => ("  passed ", style.green()),
+            Outcome::Failed => ("  FAILED ", style.red().bold()),
+            Outcome::Skipped => ("  skipped", style.dim()),
+        };
+        out.styled(
+            &style,
+            mark,
+            format_args!("  {:<20} {}", check.name, check.detail),
+        );
+    }
+    if let Some(estimate) = &validation.needs {
+        print_estimates(out, estimate, costs);
+    }
+    if let Some(layout) = layout {
+        let trees = layout.groups.map_or_else(
+            || layout.trees.to_owned(),
+            |count| format!("{count} groups, so one proof uses at most {count} nodes"),
+        );
+        out.field(
+            "trees",
+            format_args!(
+                "{trees}; rows of 2^{}, rate 1/{}",
+                layout.row_log,
+                1u32 << layout.blowup_log
+            ),
+        );
+    }
+}
+
+fn print_cost(out: &Out, task: &str, cost: &Cost, memory_scope: &str) {
+    let time = match cost.core_seconds {
+        ..10.0 => format!("{:.1} core-seconds", cost.core_seconds),
+        ..3600.0 => format!("{:.0} core-seconds", cost.core_seconds),
+        _ => format!("{:.1} core-hours", cost.core_seconds / 3600.0),
+    };
+    out.field(
+        task,
+        format_args!(
+            "{time}, {} of memory{memory_scope}, {} of disk",
+            format_size(cost.memory_bytes),
+            format_size(cost.disk_bytes)
+        ),
+    );
+}
+
+fn print_estimates(out: &Out, estimate: &ResourceEstimate, costs: Option<&Costs>) {
+    out.heading(&format!(
+        "Estimated, not measured, for {} tokens",
+        estimate.tokens
+    ));
+    out.field(
+        "weights",
+        format_args!(
+            "{:.1} M int{}",
+            estimate.parameters as f64 / 1e6,
+            estimate.weight_bits
+        ),
+    );
+    if let Some(costs) = costs {
+        print_cost(out, "register", &costs.register, "");
+        costs
+            .generate
+            .iter()
+            .for_each(|cost| print_cost(out, "generate", cost, " over all machines"));
+        print_cost(out, "prove", &costs.prove, " per node");
+    }
+    out.field(
+        "largest segment",
+        format_args!(
+            "`{}`, {} of memory",
+            estimate.largest,
+            format_size(estimate.memory_bytes)
+        ),
+    );
+    let weights = format!(
+        "{} int{} weights",
+        format_size(estimate.weight_bytes),
+        estimate.weight_bits
+    );
+    out.field(
+        "disk",
+        format_args!(
+            "{weights}, {} encoded weights",
+            format_size(estimate.codeword_bytes)
+        ),
+    );
+    let rate = format!(
+        "{:.0} M weights x tokens per second and core",
+        estimate.rate / 1e6
+    );
+    out.field(
+        "proving rate",
+        format_args!("{rate} (pass the rate that `bench` measures with --rate)"),
+    );
+
+    for segment in estimate.segments.iter().filter(|_| out.verbose()) {
+        let text = format!(
+            "{:>3} x {:>11} memory, {:>11} weights, {:>11} encoded, 2^{} leaves",
+            segment.count,
+            format_size(segment.memory_bytes),
+            format_size(segment.weight_bytes),
+            format_size(segment.codeword_bytes),
+            // This is the log2 of the number of leaves in the segment's LogUp tree, including
+            // padding.
+            segment.leaves.trailing_zeros()
+        );
+        out.field(&segment.name, text);
+    }
+}

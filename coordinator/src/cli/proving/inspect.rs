@@ -1,0 +1,306 @@
+//! Implements `obelysk inspect`, which prints a proof file's header and the sizes of its parts
+//! without verifying the proof. Each segment has claims and a commitment opening, except that in
+//! mode 2, and with joint trees, one *joint opening* covers all segments. With layer groups, each
+//! group has one, and its spans are listed as segments.
+
+use super::generate::sampling_params;
+use super::hidden_text;
+use super::verify::{MAX_PROOF_BYTES, model_of_proof};
+use crate::cli::args::InspectArgs;
+use crate::cli::common::exit::Failure;
+use crate::cli::common::home::{Home, read_bounded};
+use crate::cli::common::output::{Out, format_size, hex};
+use obelysk_node::ModelFolder;
+use obelysk_protocol::circuit::lists::{self, SequenceLists};
+use obelysk_protocol::verifier::aggregate::LazyStatement;
+use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::groups::{Group, ProofLayout, span_circuit};
+use obelysk_protocol::verifier::joint::read_compact_segment;
+use obelysk_protocol::verifier::opening::{CombinedProof, read_masked_all};
+use obelysk_protocol::verifier::proof::{
+    Header, opening_shape, read_segment, write_claims, write_segment,
+};
+use serde::Serialize;
+use serde_json::json;
+
+/// The sizes of one segment's claims and opening in bytes, and the segment's number of columns.
+#[derive(Debug, Serialize)]
+struct SegmentSizes {
+    name: String,
+    claims: usize,
+    opening: usize,
+    columns: usize,
+}
+
+/// The sizes of one layer group. A proof of an earlier format counts as one group.
+#[derive(Debug)]
+struct GroupSizes {
+    spans: Vec<SegmentSizes>,
+    /// The bytes of the joint opening, if the proof's mode has one.
+    opening: Option<usize>,
+}
+
+impl GroupSizes {
+    fn to_json(&self) -> serde_json::Value {
+        let spans: usize = self
+            .spans
+            .iter()
+            .map(|span| span.claims + span.opening)
+            .sum();
+        json!({ "spans": self.spans.len(), "bytes": spans + self.opening.unwrap_or(0), "opening_bytes": self.opening })
+    }
+}
+
+/// What the token lists of one sequence claim.
+#[derive(Debug, Serialize)]
+struct ListSizes {
+    sequence: usize,
+    /// Number of tokens that have a list.
+    listed_rows: usize,
+    logprobs: bool,
+    top_k: Option<u32>,
+    top_p: Option<f64>,
+}
+
+impl std::fmt::Display for ListSizes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "sequence {} states differences of logits at {} tokens",
+            self.sequence, self.listed_rows
+        )?;
+        if let Some((top_k, top_p)) = self.top_k.zip(self.top_p) {
+            write!(f, ", top-k {top_k}, top-p {top_p}")?;
+        }
+        f.write_str(if self.logprobs {
+            ", and log-probabilities"
+        } else {
+            ""
+        })
+    }
+}
+
+/// Describes the sequences that have token lists.
+fn list_sizes(header: &Header) -> Result<Vec<ListSizes>, Failure> {
+    if header.sequences.is_empty() {
+        return Ok(Vec::new());
+    }
+    let sizes = |(sequence, lists): (usize, SequenceLists)| {
+        (lists != SequenceLists::default()).then(|| ListSizes {
+            sequence,
+            listed_rows: lists.choices.len().max(lists.scores.len()),
+            logprobs: !lists.scores.is_empty(),
+            top_k: lists.truncation.map(|truncation| truncation.top_k()),
+            top_p: lists.truncation.map(|truncation| truncation.top_p()),
+        })
+    };
+    Ok(lists::decode(&header.input())?
+        .into_iter()
+        .enumerate()
+        .filter_map(sizes)
+        .collect())
+}
+
+/// Runs `inspect`.
+pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
+    let bytes = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
+    let mut reader = Reader::new(&bytes);
+    let header = Header::read(&mut reader)
+        .map_err(|e| Failure::input(format!("{}: {e}", args.proof.display())))?;
+    let header_bytes = bytes.len() - reader.remaining();
+    let model = match &args.model {
+        Some(model) => Some(model_of_proof(&home.open(model)?, &bytes)),
+        None => home.by_id(&header.model_id),
+    };
+    if let Some(model) = model.as_ref().filter(|model| model.id != header.model_id) {
+        let message = format!(
+            "the proof is for model {}, not for {}",
+            hex(&header.model_id),
+            hex(&model.id)
+        );
+        return Err(Failure::input(message));
+    }
+    let groups = model
+        .as_ref()
+        .map(|model| read_groups(model, &header, &mut reader))
+        .transpose()?;
+    let groups = groups.as_deref();
+    let segments: Option<Vec<_>> =
+        groups.map(|groups| groups.iter().flat_map(|group| &group.spans).collect());
+    let joint_opening_bytes: Option<usize> =
+        groups.and_then(|groups| groups.iter().map(|group| group.opening).sum());
+    let layer_groups: Option<Vec<_>> = groups
+        .filter(|_| header.is_grouped())
+        .map(|groups| groups.iter().map(GroupSizes::to_json).collect());
+    let sequences: Vec<_> = header
+        .sequences
+        .iter()
+        .map(|sequence| [sequence.prompt, sequence.completion])
+        .collect();
+    let roots: Vec<String> = header.roots.iter().map(|root| hex(root)).collect();
+    let lists = list_sizes(&header)?;
+    out.json(&json!({
+        "lists": lists,
+        "version": header.version, "suite": header.suite, "mode": header.mode, "model_id": hex(&header.model_id),
+        "ids": hidden_text::json_ids(&header.ids), "sequences": sequences, "sampling": sampling_params(&header.sequences), "output": header.output, "roots": roots, "seed_nonce": header.seed_nonce,
+        "proof_bytes": bytes.len(), "header_bytes": header_bytes, "segments": segments,
+        "joint_opening_bytes": joint_opening_bytes, "groups": layer_groups, "verified": false,
+    }));
+    out.heading(&format!(
+        "{} ({}), not verified",
+        args.proof.display(),
+        format_size(bytes.len() as u64)
+    ));
+    out.field("version", header.version);
+    out.field("hash suite", header.suite);
+    out.field("mode", header.mode);
+    out.field("model id", hex(&header.model_id));
+    if out.verbose() {
+        out.field("tokens", hidden_text::display_ids(&header.ids));
+    } else {
+        out.field("tokens", header.ids.len());
+    }
+    if sequences.is_empty() {
+        out.field("output", format_args!("{} channels", header.output.len()));
+    } else {
+        out.field(
+            "sequences",
+            format_args!("{sequences:?} (prompt, completion)"),
+        );
+        header
+            .sequences
+            .iter()
+            .filter_map(|sequence| sequence.sampling)
+            .for_each(|sampling| out.field("sampled", sampling));
+        lists
+            .iter()
+            .for_each(|sizes| out.field("token lists", sizes));
+    }
+    if header.is_grouped() {
+        // The commitment to hidden tokens follows the groups' roots.
+        out.field(
+            "groups",
+            header
+                .roots
+                .len()
+                .saturating_sub(header.input().text_values()),
+        );
+    }
+    if !out.verbose() {
+        match &segments {
+            Some(segments) => out.field("segments", segments.len()),
+            // One root commits to many segments, so only the model tells their number.
+            None if header.is_joint() || header.is_grouped() => {}
+            None => out.field("segments", header.roots.len()),
+        }
+        out.line("Use --verbose to see the token ids and the size of each part.");
+        return Ok(());
+    }
+    // This is the grinding nonce before the proof's Fiat-Shamir seed, not a sampling seed.
+    out.field("seed nonce", header.seed_nonce);
+    out.field("header", format_args!("{header_bytes} bytes"));
+    match groups {
+        Some(groups) => print_groups(out, &header, groups),
+        None => {
+            roots.iter().for_each(|root| out.field("root", root));
+            out.line(
+                "The model is not registered here: register it, or pass --model, to see its \
+                 segments.",
+            );
+        }
+    }
+    Ok(())
+}
+
+fn print_groups(out: &Out, header: &Header, groups: &[GroupSizes]) {
+    for (group_index, group) in groups.iter().enumerate() {
+        for (index, span) in group.spans.iter().enumerate() {
+            let root = if header.is_grouped() {
+                header.roots.get(group_index).copied()
+            } else {
+                header.value_root(index)
+            };
+            let text = format!(
+                "claims {:>8}  opening {:>10}  {} columns  root {}",
+                span.claims,
+                span.opening,
+                span.columns,
+                hex(&root.unwrap_or_default())
+            );
+            out.field(&span.name, text);
+        }
+        if let Some(bytes) = group.opening {
+            let name = if header.is_grouped() {
+                format!("group {group_index}")
+            } else {
+                "all segments".to_owned()
+            };
+            out.field(&name, format_args!("opening {bytes:>10}"));
+        }
+    }
+}
+
+/// Reads the proof after its header, and returns the sizes of its parts.
+fn read_groups(
+    model: &ModelFolder,
+    header: &Header,
+    reader: &mut Reader<'_>,
+) -> Result<Vec<GroupSizes>, Failure> {
+    let statement =
+        LazyStatement::for_registered_suite(&model.registered, header.input(), header.mode)?;
+    let groups = ProofLayout::new(&model.registered, &statement.input)
+        .groups()
+        .iter()
+        .map(|group| read_group(model, &statement, group, reader))
+        .collect::<Result<_, _>>()?;
+    match reader.remaining() {
+        0 => Ok(groups),
+        n => Err(Failure::input(format!(
+            "{n} unexpected bytes follow the end of the proof"
+        ))),
+    }
+}
+
+fn read_group(
+    model: &ModelFolder,
+    statement: &LazyStatement,
+    group: &Group,
+    reader: &mut Reader<'_>,
+) -> Result<GroupSizes, Failure> {
+    let params = model.registered.opening();
+    let mut sizes = Vec::new();
+    let mut row_counts = Vec::new();
+    for span in group.spans() {
+        let circuit = &*span_circuit(&model.registered, statement, span.clone())?;
+        let remaining_before = reader.remaining();
+        let proof = if model.registered.is_joint() {
+            read_compact_segment(reader, circuit, &params)?
+        } else {
+            read_segment(reader, circuit, &params, statement.mode)?
+        };
+        let mut claims = Vec::new();
+        write_claims(&proof.claims, &mut claims);
+        // With joint trees, the file leaves out values that the full encoding has.
+        let mut full_encoding = Vec::new();
+        write_segment(&proof, &mut full_encoding);
+        let opening = full_encoding.len() - claims.len();
+        row_counts.push(opening_shape(circuit, &params).row_counts());
+        sizes.push(SegmentSizes {
+            name: circuit.name.clone(),
+            claims: remaining_before - reader.remaining() - opening,
+            opening,
+            columns: circuit.columns.len(),
+        });
+    }
+    let remaining_after_segments = reader.remaining();
+    let joint_opening = (!model.registered.opens_each(statement.mode))
+        .then(|| match model.registered.epoch {
+            Some(_) => read_masked_all(reader, &params, &row_counts),
+            None => CombinedProof::read(reader, &params, &row_counts.concat()),
+        })
+        .transpose()?;
+    Ok(GroupSizes {
+        spans: sizes,
+        opening: joint_opening.map(|_| remaining_after_segments - reader.remaining()),
+    })
+}

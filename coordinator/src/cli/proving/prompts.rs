@@ -1,0 +1,366 @@
+//! Reads the prompts of a command: text, a conversation, token ids, or a batch file of these
+//! ([`super::batch`]).
+//!
+//! All limits are checked before generation starts. An invalid line of a batch is reported with its
+//! line number, and the other lines are still processed.
+
+use super::batch::{self, Batch, Continuation, IgnoredKey, RequestInput};
+use crate::cli::args::{ChatArgs, GenerateArgs, ProveArgs, SamplingArgs};
+use crate::cli::common::exit::Failure;
+use crate::cli::common::output::Out;
+use crate::cli::model_files::ModelFiles;
+use obelysk_endpoint::random;
+use obelysk_node::ModelFolder;
+use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
+use obelysk_protocol::circuit::sampling::SEED_LIMIT;
+use obelysk_sdk::GivenCompletion;
+pub use obelysk_sdk::internal::prompts::{Chat, PromptEncoder};
+use obelysk_sdk::internal::prompts::{Prompt, validate_prompt};
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::cell::OnceCell;
+use std::path::Path;
+
+impl ChatArgs {
+    /// Returns the chat options, or `None` without `--chat`.
+    pub fn to_chat(&self) -> Option<Chat<'_>> {
+        self.chat.then_some(Chat {
+            system: self.system.as_deref(),
+        })
+    }
+}
+
+/// A valid prompt, with the request that it came from.
+pub struct PromptLine {
+    /// The token ids and the token limit.
+    pub prompt: Prompt,
+    /// The completion, if it is given instead of generated. The token limit is then its length.
+    pub completion: Option<Vec<u32>>,
+    /// The original request: text, chat messages or token ids.
+    pub request: Value,
+    /// The line number in the batch file, or 1 for a single prompt.
+    pub line: usize,
+}
+
+/// A line of a batch file that was skipped.
+#[derive(Clone, Debug, Serialize)]
+pub struct SkippedLine {
+    /// The line number, or the position in a JSON array. Both start at 1.
+    pub line: usize,
+    /// The reason why the line was skipped.
+    pub reason: String,
+}
+
+impl std::fmt::Display for SkippedLine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "line {}: {}", self.line, self.reason)
+    }
+}
+
+/// The result of reading all prompts of a command.
+#[derive(Default)]
+pub struct Prompts {
+    /// The valid prompts.
+    pub prompts: Vec<PromptLine>,
+    /// Lines of the batch file that cannot be used.
+    pub skipped: Vec<SkippedLine>,
+    /// Unknown keys of the batch file that were ignored.
+    pub ignored: Vec<IgnoredKey>,
+}
+
+/// The prompt input and generation options given on the command line.
+pub struct PromptSource<'a> {
+    /// A text prompt.
+    pub prompt: Option<&'a str>,
+    /// A prompt given as token ids.
+    pub ids: Option<&'a [u32]>,
+    /// A file of requests.
+    pub batch: Option<BatchFile<'a>>,
+    /// If set, each text prompt is treated as the user message of a conversation.
+    pub chat: Option<Chat<'a>>,
+    /// Maximum number of tokens to generate per prompt.
+    pub max_tokens: usize,
+    /// Whether generation continues after an end-of-sequence token.
+    pub ignore_eos: bool,
+    /// Sampling parameters, or `None` for greedy decoding.
+    pub sampling: Option<Sampling>,
+    /// The given completions of a single prompt, or `None` for a command that always generates.
+    pub continuations: Option<Vec<Continuation>>,
+}
+
+/// A batch file of requests and the options for reading it.
+#[derive(Clone, Copy)]
+pub struct BatchFile<'a> {
+    /// The file's path.
+    pub path: &'a Path,
+    /// Whether an unusable line is an error instead of being skipped.
+    pub strict: bool,
+    /// Maximum number of requests in the file.
+    pub max_requests: usize,
+}
+
+/// Returns the sampling parameters from the arguments, or `None` for greedy decoding. Picks a
+/// random seed if none is given.
+///
+/// # Errors
+/// Fails if a seed is needed and the system's random number generator is unavailable.
+pub fn sampling_from_args(args: &SamplingArgs) -> Result<Option<Sampling>, Failure> {
+    let Some(temperature) = args.temperature.filter(|&temperature| temperature > 0) else {
+        return Ok(None);
+    };
+    let random = || random().map(|bytes| u64::from_le_bytes(bytes) % SEED_LIMIT);
+    let seed = args.seed.or_else(random).ok_or_else(|| {
+        Failure::input("the system's random number generator is unavailable: pass --seed")
+    })?;
+    Ok(Some(Sampling { temperature, seed }))
+}
+
+impl<'a> TryFrom<&'a ProveArgs> for PromptSource<'a> {
+    type Error = Failure;
+
+    fn try_from(args: &'a ProveArgs) -> Result<Self, Failure> {
+        let prompt = args.prompt.as_deref();
+        let ids = args.ids.as_deref();
+        let chat = args.chat.to_chat();
+        let max_tokens = args.completions.max_tokens;
+        let ignore_eos = args.completions.ignore_eos;
+        let sampling = sampling_from_args(&args.completions.sampling)?;
+        let batch = args.batch.as_deref().map(|path| BatchFile {
+            path,
+            strict: args.strict,
+            max_requests: MAX_SEQUENCES,
+        });
+        Ok(Self {
+            prompt,
+            ids,
+            batch,
+            chat,
+            max_tokens,
+            ignore_eos,
+            sampling,
+            continuations: Some(args.served.continuations()?),
+        })
+    }
+}
+
+impl<'a> TryFrom<&'a GenerateArgs> for PromptSource<'a> {
+    type Error = Failure;
+
+    fn try_from(args: &'a GenerateArgs) -> Result<Self, Failure> {
+        let prompt = args.prompt.as_deref();
+        let ids = args.ids.as_deref();
+        let chat = args.chat.to_chat();
+        let max_tokens = args.completions.max_tokens;
+        let ignore_eos = args.completions.ignore_eos;
+        let sampling = sampling_from_args(&args.completions.sampling)?;
+        let batch = args.batch.as_deref().map(|path| BatchFile {
+            path,
+            strict: args.strict,
+            max_requests: batch::MAX_REQUESTS,
+        });
+        Ok(Self {
+            prompt,
+            ids,
+            batch,
+            chat,
+            max_tokens,
+            ignore_eos,
+            sampling,
+            continuations: None,
+        })
+    }
+}
+
+/// Reads and validates all prompts, and collects the unusable lines of a batch. The tokenizer is
+/// loaded only when a text prompt needs it.
+pub fn read_prompts(
+    out: &Out,
+    model: &ModelFolder,
+    descriptor: &Descriptor,
+    source: &PromptSource<'_>,
+) -> Result<Prompts, Failure> {
+    let files = ModelFiles::of(model);
+    let encoder_cell = OnceCell::new();
+    let encoder = || {
+        encoder_cell
+            .get_or_init(|| PromptEncoder::open(&files))
+            .as_ref()
+            .map_err(|error| Failure::input(format!("{error}; or give token ids with --ids")))
+    };
+    let single_prompt = |request, ids| {
+        let encoded = EncodedRequest {
+            request,
+            ids,
+            max_tokens: source.max_tokens,
+            continuations: source.continuations.clone().unwrap_or_default(),
+        };
+        Ok(Prompts {
+            prompts: encoded.into_lines(descriptor, &encoder, 1)?,
+            ..Prompts::default()
+        })
+    };
+    let result = match (source.batch, source.prompt, source.ids) {
+        (Some(file), ..) => encode_batch(
+            out,
+            descriptor,
+            &encoder,
+            batch::read(out, file.path, file.max_requests)?,
+            source,
+        ),
+        (None, Some(prompt), _) => single_prompt(
+            request_json(prompt, source.chat),
+            encoder()?.encode_prompt(prompt, source.chat)?,
+        ),
+        (None, None, Some(_)) if source.chat.is_some() => Err(ids_with_chat_error()),
+        (None, None, Some(ids)) => single_prompt(json!(ids), ids.to_vec()),
+        (None, None, None) => Err(Failure::input("give --prompt, --ids or --batch")),
+    };
+    let warning = encoder_cell
+        .get()
+        .and_then(|encoder| encoder.as_ref().ok()?.template_warning());
+    warning.into_iter().for_each(|warning| out.note(warning));
+    result
+}
+
+/// A request whose prompt is tokenised.
+struct EncodedRequest {
+    request: Value,
+    ids: Vec<u32>,
+    max_tokens: usize,
+    continuations: Vec<Continuation>,
+}
+
+impl EncodedRequest {
+    /// Validates the request. Returns its prompt once for each given completion, or once if it has
+    /// none.
+    fn into_lines<'r>(
+        self,
+        descriptor: &Descriptor,
+        encoder: &dyn Fn() -> Result<&'r PromptEncoder<'r>, Failure>,
+        line: usize,
+    ) -> Result<Vec<PromptLine>, Failure> {
+        let prompt_line = |completion: Option<Vec<u32>>| {
+            let max_tokens = completion.as_ref().map_or(self.max_tokens, Vec::len);
+            let prompt = validate_prompt(descriptor, self.ids.clone(), max_tokens)?;
+            Ok(PromptLine {
+                prompt,
+                completion,
+                request: self.request.clone(),
+                line,
+            })
+        };
+        if self.continuations.is_empty() {
+            return Ok(vec![prompt_line(None)?]);
+        }
+        let given_line = |continuation: &Continuation| {
+            let completion = match continuation {
+                Continuation::Ids(ids) => ids.clone(),
+                Continuation::Text(text) => encoder()?.encode_continuation(&self.ids, text)?,
+            };
+            GivenCompletion::new(self.ids.clone(), completion.clone()).check(descriptor)?;
+            prompt_line(Some(completion))
+        };
+        self.continuations.iter().map(given_line).collect()
+    }
+}
+
+fn ids_with_chat_error() -> Failure {
+    Failure::input(
+        "token ids cannot be used with a chat template: give the text with --prompt, or remove \
+         --chat",
+    )
+}
+
+fn encode_batch<'r>(
+    out: &Out,
+    descriptor: &Descriptor,
+    encoder: &dyn Fn() -> Result<&'r PromptEncoder<'r>, Failure>,
+    batch: Batch,
+    source: &PromptSource<'_>,
+) -> Result<Prompts, Failure> {
+    if source.chat.is_some() {
+        // A missing template affects every line, so fail once up front.
+        encoder()?.template()?;
+    }
+    let mut parsed = Prompts {
+        ignored: batch.ignored,
+        ..Prompts::default()
+    };
+    let has_continuations = batch.requests.iter().any(|(_, request)| {
+        request
+            .as_ref()
+            .is_ok_and(|request| !request.continuations.is_empty())
+    });
+    if has_continuations && source.continuations.is_none() {
+        out.note("this command generates its own completions, and ignores those in the batch");
+    }
+    for (line, request) in batch.requests {
+        let prompt = request.map_err(Failure::input).and_then(|mut request| {
+            if source.continuations.is_none() {
+                request.continuations.clear();
+            }
+            encode_request(
+                descriptor,
+                encoder,
+                request,
+                line,
+                source.chat,
+                source.max_tokens,
+            )
+        });
+        match prompt {
+            Ok(lines) => parsed.prompts.extend(lines),
+            Err(failure) => parsed.skipped.push(SkippedLine {
+                line,
+                reason: failure.error.to_string(),
+            }),
+        }
+    }
+    Ok(parsed)
+}
+
+/// Tokenises and validates one request of a batch. Returns its prompt once for each given
+/// completion, or once if it has none.
+pub fn encode_request<'r>(
+    descriptor: &Descriptor,
+    encoder: &dyn Fn() -> Result<&'r PromptEncoder<'r>, Failure>,
+    request: batch::Request,
+    line: usize,
+    chat: Option<Chat<'_>>,
+    default_max_tokens: usize,
+) -> Result<Vec<PromptLine>, Failure> {
+    let (original, ids) = match request.input {
+        RequestInput::Ids(_) if chat.is_some() => return Err(ids_with_chat_error()),
+        RequestInput::Ids(ids) => (json!(ids), ids),
+        RequestInput::Text(text) => (
+            request_json(&text, chat),
+            encoder()?.encode_prompt(&text, chat)?,
+        ),
+        RequestInput::Messages(messages) => {
+            (json!(messages), encoder()?.encode_conversation(&messages)?)
+        }
+    };
+    let encoded = EncodedRequest {
+        request: original,
+        ids,
+        max_tokens: request.max_tokens.unwrap_or(default_max_tokens),
+        continuations: request.continuations,
+    };
+    encoded.into_lines(descriptor, encoder, line)
+}
+
+/// Prints a note for each unknown key of a batch.
+pub fn note_ignored(out: &Out, ignored: &[IgnoredKey]) {
+    for IgnoredKey { key, lines } in ignored {
+        out.note(&format!(
+            "unknown key or column {key:?}: ignored in {lines} of the batch's requests"
+        ));
+    }
+}
+
+/// Returns a text prompt as the inference log stores it: as messages in chat mode, and as a string
+/// otherwise.
+fn request_json(text: &str, chat: Option<Chat<'_>>) -> Value {
+    chat.map_or_else(|| json!(text), |chat| json!(chat.messages(text)))
+}

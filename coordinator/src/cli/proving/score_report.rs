@@ -1,0 +1,213 @@
+//! Shows the gaps and log-probabilities of completions, for `prove`, `score` and `verify`.
+
+use super::ranking::Ranking;
+use super::texts::{self, TextDecoder, split_sequences};
+use super::verify;
+use crate::cli::common::home::Home;
+use crate::cli::common::output::Out;
+use obelysk_node::ModelFolder;
+use obelysk_protocol::circuit::Sequence;
+use obelysk_sdk::{CompletionScore, TokenScore, Tolerance, Truncation};
+use serde_json::{Value, json};
+
+/// Sequences with the scores of their completions.
+#[derive(Clone, Copy)]
+pub struct ScoredSequences<'a> {
+    /// The prompts and completions, concatenated.
+    pub ids: &'a [u32],
+    /// Their lengths and sampling parameters.
+    pub sequences: &'a [Sequence],
+    /// One score for each sequence, or none.
+    pub scores: &'a [CompletionScore],
+}
+
+impl ScoredSequences<'_> {
+    /// Returns whether there is nothing to show beyond the texts of exact answers.
+    fn is_plain(&self) -> bool {
+        self.scores.iter().all(|score| {
+            score.is_exact() && score.truncation().is_none() && score.logprob().is_none()
+        })
+    }
+
+    /// Returns the warnings about the model, for sequences that another machine computed.
+    pub fn model_warnings(&self, home: &Home, model: &ModelFolder) -> Vec<String> {
+        let mut warnings = verify::model_warnings(home, model);
+        if !self.is_plain() || self.sequences.iter().any(|s| s.sampling.is_some()) {
+            warnings.extend(verify::unchecked_scale(home, model));
+        }
+        warnings
+    }
+
+    /// Returns the value of the JSON key `scores`, which is null for plain exact answers.
+    pub fn scores_json(&self) -> Value {
+        if self.is_plain() {
+            Value::Null
+        } else {
+            self.scores.iter().map(score_json).collect()
+        }
+    }
+
+    /// Returns the value of the JSON key `likeliest`.
+    pub fn likeliest_json(&self) -> Value {
+        Ranking::new(self).json()
+    }
+
+    /// Prints each sequence with its scores, and the likeliest of those with one prompt.
+    pub fn print(&self, out: &Out, decoder: &TextDecoder) {
+        self.print_unranked(out, decoder, &[], None);
+        Ranking::new(self).print(out);
+    }
+
+    /// Prints each sequence with its scores. `tolerance` is the one that the verifier applied.
+    pub fn print_unranked(
+        &self,
+        out: &Out,
+        decoder: &TextDecoder,
+        uncompared_seeds: &[usize],
+        tolerance: Option<Tolerance>,
+    ) {
+        if self.is_plain() {
+            return texts::print(out, decoder, self.ids, self.sequences, uncompared_seeds);
+        }
+        let parts = split_sequences(self.ids, self.sequences).zip(self.scores);
+        for (index, ((prompt, completion), score)) in parts.enumerate() {
+            if self.sequences.len() > 1 {
+                out.field("sequence", index);
+            }
+            let uncompared: &[usize] = if uncompared_seeds.contains(&index) {
+                &[0]
+            } else {
+                &[]
+            };
+            let ids = [prompt, completion].concat();
+            texts::print(
+                out,
+                decoder,
+                &ids,
+                &self.sequences[index..=index],
+                uncompared,
+            );
+            let token_text = |id: u32| {
+                decoder.decode_pair(prompt, &[id]).map_or_else(
+                    || format!("id {id}"),
+                    |[_, token]| format!("{:?}", token.text),
+                )
+            };
+            print_score(out, score, tolerance, &token_text);
+        }
+    }
+
+    /// Returns the flags with which `verify` accepts these completions, besides temperature and
+    /// seed.
+    pub fn verify_flags(&self) -> String {
+        let truncation = self.scores.first().and_then(CompletionScore::truncation);
+        let least: Option<Vec<Tolerance>> = self
+            .scores
+            .iter()
+            .map(CompletionScore::least_tolerance)
+            .collect();
+        let gaps = match least.map(|least| least.into_iter().max().unwrap_or_default()) {
+            Some(Tolerance::EXACT) => String::new(),
+            _ if self.scores.iter().all(|score| score.logprob().is_some()) => {
+                " --scored".to_owned()
+            }
+            Some(tolerance) => format!(" --tolerance {tolerance}"),
+            None => String::new(),
+        };
+        truncation.map_or_else(String::new, truncation_flags) + &gaps
+    }
+}
+
+/// Formats the `verify` flags that require this top-k and top-p.
+pub fn truncation_flags(truncation: Truncation) -> String {
+    format!(
+        " --top-k {} --top-p {}",
+        truncation.top_k(),
+        truncation.top_p()
+    )
+}
+
+fn print_score(
+    out: &Out,
+    score: &CompletionScore,
+    tolerance: Option<Tolerance>,
+    token_text: &dyn Fn(u32) -> String,
+) {
+    let tokens = score.tokens();
+    if let Some(truncation) = score.truncation() {
+        out.field("drawn from", truncation);
+    }
+    out.field(
+        "exact tokens",
+        format_args!("{} of {}", score.exact_tokens(), tokens.len()),
+    );
+    let inexact = tokens
+        .iter()
+        .zip(1..)
+        .filter(|(token, _)| token.id != token.choice);
+    if let Some((token, number)) = inexact.max_by(|a, b| a.0.gap.total_cmp(&b.0.gap)) {
+        out.field(
+            "largest gap",
+            format_args!(
+                "{:.3} at token {number}: {}, where the model prefers {}",
+                token.gap,
+                token_text(token.id),
+                token_text(token.choice)
+            ),
+        );
+        let limit = match (
+            tolerance.filter(|tolerance| tolerance.admits(score)),
+            score.least_tolerance(),
+        ) {
+            (Some(tolerance), _) => {
+                format!(" of {:.3} allowed", tolerance.allowed_sum(tokens.len()))
+            }
+            (None, Some(least)) => format!(", which needs tolerance {least}"),
+            (None, None) => ", which no tolerance admits".to_owned(),
+        };
+        out.field("sum of gaps", format_args!("{:.3}{limit}", score.gap_sum()));
+    }
+    if let (Some(logprob), Some(perplexity), Some(error)) =
+        (score.logprob(), score.perplexity(), score.logprob_error())
+    {
+        out.field(
+            "logprob",
+            format_args!("{logprob:.3} nats, to within {error:.3} for each token"),
+        );
+        out.field("perplexity", format_args!("{perplexity:.3}"));
+    }
+    if out.verbose() {
+        for (token, number) in tokens.iter().zip(1..) {
+            let logprob = token
+                .logprob
+                .map(|logprob| format!(", logprob {logprob:.3}"));
+            out.field(
+                &format!("  token {number}"),
+                format_args!(
+                    "{}: gap {:.3}{}",
+                    token_text(token.id),
+                    token.gap,
+                    logprob.unwrap_or_default()
+                ),
+            );
+        }
+    }
+}
+
+fn score_json(score: &CompletionScore) -> Value {
+    let token = |token: &TokenScore| {
+        let top: Vec<_> = token
+            .top
+            .iter()
+            .map(|top| json!([top.id, top.logprob]))
+            .collect();
+        json!({ "id": token.id, "choice": token.choice, "gap": token.gap, "logprob": token.logprob, "top": top })
+    };
+    json!({
+        "exact_tokens": score.exact_tokens(), "largest_gap": score.largest_gap(), "gap_sum": score.gap_sum(),
+        "least_tolerance": score.least_tolerance().map(Tolerance::nats),
+        "top_k": score.truncation().map(Truncation::top_k), "top_p": score.truncation().map(Truncation::top_p),
+        "logprob": score.logprob(), "perplexity": score.perplexity(), "logprob_error": score.logprob_error(),
+        "tokens": score.tokens().iter().map(token).collect::<Vec<_>>(),
+    })
+}

@@ -1,0 +1,109 @@
+//! Prints prompts and completions. A proof covers only token ids, so they are shown as numbers if
+//! the model has no trusted tokenizer.
+
+use crate::cli::common::output::Out;
+use obelysk_protocol::circuit::Sequence;
+use obelysk_sdk::internal::detokenizer::DecodedText;
+use obelysk_sdk::internal::hidden_text::is_hidden;
+pub use obelysk_sdk::internal::texts::{CompletionEnd, TextDecoder, split_sequences};
+
+/// Prints the sequences, or an encoder's input, as text. The sequences at the indices in
+/// `uncompared_seeds` are marked as sampled with a seed that was not checked.
+pub fn print(
+    out: &Out,
+    decoder: &TextDecoder,
+    ids: &[u32],
+    sequences: &[Sequence],
+    uncompared_seeds: &[usize],
+) {
+    if sequences.is_empty() {
+        decoder
+            .text(ids)
+            .iter()
+            .for_each(|text| print_text(out, "text", ids, Some(text)));
+    }
+    for (index, ((prompt, completion), end)) in split_sequences(ids, sequences)
+        .zip(decoder.completion_ends(ids, sequences))
+        .enumerate()
+    {
+        let text = decoder.decode_pair(prompt, completion);
+        print_text(
+            out,
+            "prompt",
+            prompt,
+            text.as_ref().map(|[prompt, _]| prompt),
+        );
+        print_text(
+            out,
+            "completion",
+            completion,
+            text.as_ref().map(|[_, completion]| completion),
+        );
+        if let Some(sampling) = sequences[index].sampling {
+            let mark = if uncompared_seeds.contains(&index) {
+                " (seed not compared: see the warning)"
+            } else {
+                ""
+            };
+            out.field("sampled", format_args!("{sampling}{mark}"));
+        }
+        match end {
+            Some(CompletionEnd::Ended) => out.field(
+                "end",
+                format_args!(
+                    "ended with an end-of-sequence token ({})",
+                    format_last_token(decoder, completion)
+                ),
+            ),
+            Some(CompletionEnd::CutOff) => {
+                out.field(
+                    "end",
+                    format_args!(
+                        "cut off after {} tokens, before an end-of-sequence token",
+                        completion.len()
+                    ),
+                );
+            }
+            Some(CompletionEnd::GoesOn) => out.field(
+                "end",
+                "goes on after its end-of-sequence token: the tokens after it are not part of the \
+                 answer",
+            ),
+            None => {}
+        }
+    }
+}
+
+/// Formats the last token of a completion as text, or as its id if there is no tokenizer.
+fn format_last_token(decoder: &TextDecoder, completion: &[u32]) -> String {
+    let last_token = &completion[completion.len().saturating_sub(1)..];
+    decoder.text(last_token).map_or_else(
+        || format!("token {last_token:?}"),
+        |text| format!("`{}`", text.text),
+    )
+}
+
+/// Prints a text with its token count, and notes if tokenizing that text would give different
+/// tokens.
+fn print_text(out: &Out, label: &str, ids: &[u32], text: Option<&DecodedText>) {
+    let token_count = ids.len();
+    match text {
+        _ if is_hidden(ids) && label == "prompt" => out.field(
+            label,
+            format_args!("hidden: any {token_count} tokens that the prover chose"),
+        ),
+        _ if is_hidden(ids) => out.field(label, format_args!("hidden ({token_count} tokens)")),
+        Some(DecodedText { text, exact: true }) => {
+            out.field(label, format_args!("{text:?} ({token_count} tokens)"))
+        }
+        Some(DecodedText { text, exact: false }) => {
+            out.field(
+                label,
+                format_args!(
+                    "{text:?} ({token_count} tokens; tokenizing this text gives different tokens)"
+                ),
+            );
+        }
+        None => out.field(label, format_args!("{ids:?} ({token_count} tokens)")),
+    }
+}

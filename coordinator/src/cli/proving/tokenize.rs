@@ -1,0 +1,123 @@
+//! `obelysk tokenize`: prints the token ids of prompts and chats. It uses the tokenizer of a
+//! registered model, or that of a published checkpoint in the form that registration would store.
+
+use super::batch::{self, Batch, RequestInput};
+use super::prompts::{PromptEncoder, SkippedLine};
+use crate::cli::args::ChatArgs;
+use crate::cli::common::exit::Failure;
+use crate::cli::common::home::Home;
+use crate::cli::common::output::Out;
+use crate::cli::manifest::{self, MANIFEST_FILE};
+use crate::cli::model::register::{self, LocalSource};
+use crate::cli::model_files::{ModelFiles, TOKENIZER_FILE};
+use clap::{ArgGroup, Args};
+use obelysk_model::import::TextTokenizer;
+use obelysk_model::manifest::write_generation_files;
+use obelysk_node::model_folder::REGISTERED_FILE;
+use std::path::{Path, PathBuf};
+
+/// Arguments of `tokenize`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("input").required(true).args(["prompt", "batch"])))]
+pub struct TokenizeArgs {
+    /// A registered model's name or folder, a folder with the tokenizer files of a published
+    /// checkpoint, a GGUF or ONNX file, or a preset or hf:OWNER/NAME, which is registered on first
+    /// use.
+    #[arg(long)]
+    model: String,
+    /// The text to tokenize.
+    #[arg(long)]
+    prompt: Option<String>,
+    /// File of requests to tokenize, in the same format as for `prove --batch`.
+    #[arg(long, value_name = "FILE")]
+    batch: Option<PathBuf>,
+    #[command(flatten)]
+    chat: ChatArgs,
+}
+
+/// Runs `tokenize`.
+pub fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
+    let path = Path::new(&args.model);
+    let is_registered = home.names().contains(&args.model) || path.join(REGISTERED_FILE).is_file();
+    let model_file = if is_registered {
+        None
+    } else {
+        LocalSource::open_if_file(out, &args.model)?
+    };
+    let folder = model_file.as_ref().map_or(path, LocalSource::folder);
+    let staging = tempfile::tempdir()?;
+    let files = if !is_registered && folder.join(TOKENIZER_FILE).is_file() {
+        stage_tokenizer_files(folder, staging.path())?
+    } else {
+        ModelFiles::of(&register::open(out, home, &args.model)?)
+    };
+    let tokenizer = files.tokenizer()?;
+    let prompt_encoder = PromptEncoder::new(&files, tokenizer.clone());
+    let chat = args.chat.to_chat();
+    let mut line_numbers = Vec::new();
+    let mut sequences = Vec::new();
+    let mut skipped_lines = Vec::new();
+    if let Some(prompt) = &args.prompt {
+        sequences.push(prompt_encoder.encode_prompt(prompt, chat)?);
+        line_numbers.push(1);
+    }
+    let batch = args.batch.as_deref().map_or_else(
+        || Ok(Batch::default()),
+        |path| batch::read(out, path, batch::MAX_REQUESTS),
+    )?;
+    for (line, request) in batch.requests {
+        let ids = request
+            .map_err(Failure::input)
+            .and_then(|request| match request.input {
+                RequestInput::Text(text) => Ok(prompt_encoder.encode_prompt(&text, chat)?),
+                RequestInput::Messages(messages) => {
+                    Ok(prompt_encoder.encode_conversation(&messages)?)
+                }
+                RequestInput::Ids(ids) => Ok(ids),
+            });
+        match ids {
+            Ok(ids) => {
+                sequences.push(ids);
+                line_numbers.push(line);
+            }
+            Err(failure) => skipped_lines.push(SkippedLine {
+                line,
+                reason: failure.error.to_string(),
+            }),
+        }
+    }
+    prompt_encoder
+        .template_warning()
+        .into_iter()
+        .for_each(|warning| out.note(warning));
+    skipped_lines
+        .iter()
+        .for_each(|refused| out.note(&format!("{refused}; skipped")));
+    if sequences.is_empty() && skipped_lines.is_empty() {
+        return Err(Failure::input("the batch file has no requests"));
+    }
+    if sequences.is_empty() {
+        return Err(Failure::input(
+            "no line of the batch can be used; correct the lines named above",
+        ));
+    }
+    let texts = sequences
+        .iter()
+        .map(|ids| tokenizer.decode(ids, true))
+        .collect::<Result<Vec<_>, _>>()?;
+    out.json(&serde_json::json!({ "ids": sequences, "texts": texts, "lines": line_numbers, "refused": skipped_lines }));
+    for (ids, text) in sequences.iter().zip(&texts) {
+        out.field("text", format_args!("{text:?}"));
+        out.field("ids", format_args!("{ids:?} ({} tokens)", ids.len()));
+    }
+    Ok(())
+}
+
+/// Copies a published checkpoint's tokenizer files to `dest` in the same way as registration, so
+/// that the same code can read them.
+fn stage_tokenizer_files(source: &Path, dest: &Path) -> Result<ModelFiles, Failure> {
+    write_generation_files(source, dest, &TextTokenizer::published(source)?)?;
+    let manifest = manifest::for_integer_model(dest)?;
+    std::fs::write(dest.join(MANIFEST_FILE), &manifest)?;
+    Ok(ModelFiles::at(dest, blake3::hash(&manifest).into()))
+}

@@ -1,0 +1,288 @@
+//! `obelysk verify`: verifies a proof on one thread, using only the proof and the registration,
+//! without weights. Showing or comparing text also needs the model's tokenizer in the same folder.
+//!
+//! The verdict comes from the SDK's [`Verifier`](obelysk_sdk::Verifier). Other commands that report
+//! a verdict use the helpers in this module.
+
+use super::expectations::{self, explain_rejection};
+use super::generate::{sampling_params, sequence_lengths};
+use super::ranking::{Ranking, check_candidates};
+use super::score_report::ScoredSequences;
+use super::texts::TextDecoder;
+use super::{hidden_text, request_prompt, verify_response};
+use crate::cli::args::VerifyArgs;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::home::{Home, read_bounded};
+use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::model::register;
+use obelysk_node::ModelFolder;
+use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::proof::Header;
+use obelysk_protocol::verifier::verdict::{registration_warning, scale_warning};
+use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, Warning};
+pub use obelysk_sdk::internal::verification::{embedding, model_of_proof};
+use obelysk_sdk::internal::{known, reproduce};
+use obelysk_sdk::{Model, Prompt};
+use std::time::Instant;
+
+/// Size limit for a proof file, far above any proof that this version can produce. A larger file is
+/// not read into memory.
+pub const MAX_PROOF_BYTES: u64 = 1 << 30;
+
+/// Runs `verify`.
+pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
+    if args.proof.is_dir() {
+        return Err(Failure::input(format!(
+            "cannot read {}: it is a folder; if `score` wrote it, give its questions with --batch",
+            args.proof.display()
+        )));
+    }
+    let proof_bytes = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
+    // Warnings about the model and the prompt that the proof is compared with.
+    let mut caveats = Vec::new();
+    let folder = open_model(out, home, args, &proof_bytes, &mut caveats)?;
+    if let Some(response) = &args.exchange.response {
+        return verify_response::run(out, home, args, response, &folder, proof_bytes, caveats);
+    }
+    let request_file = args.prompt_from.as_ref();
+    let request = request_file
+        .map(|file| request_prompt::read(out, &folder, file))
+        .transpose()?;
+    let named_model = Model::from_folder(home, folder);
+    let mut verifier = expectations::build_verifier(&named_model, args)?;
+    if let Some(request) = request {
+        caveats.extend(request.warning);
+        verifier = verifier.prompt(Prompt::Ids(request.ids));
+        for (dialect, ids) in request.earlier_ids {
+            let other = expectations::build_verifier(&named_model, args)?.prompt(Prompt::Ids(ids));
+            if other.verify(&proof_bytes).is_ok() {
+                verifier = other;
+                caveats.extend(dialect.warning().map(str::to_owned));
+                break;
+            }
+        }
+    }
+    let verification = verifier.prepare(&proof_bytes)?;
+    let model = verification.model();
+    let decoder = verification.text_decoder();
+    let notes = verification.notes().to_vec();
+    notes.iter().for_each(|note| out.note(note));
+    let started = Instant::now();
+    let outcome = verification.run().map_err(explain_rejection);
+    let seconds = started.elapsed().as_secs_f64();
+    let outcome = outcome.and_then(|verdict| {
+        // With `--seed-key`, check that the server derived the sampling seed from the user's nonce.
+        args.derived_seed
+            .check(&model.id, verdict.accepted(), args.sequence)?;
+        if !args.continuation.is_empty() {
+            check_candidates(verdict.accepted(), decoder, &args.continuation)?;
+        }
+        Ok(verdict)
+    });
+    let verdict = outcome.as_ref().ok();
+    let statement = verdict.map(Verdict::accepted);
+    let mut ranking = verdict
+        .map(|verdict| Ranking::new(&sequences_of(verdict)))
+        .unwrap_or_default();
+    let has_own_candidates = !args.continuation.is_empty()
+        || (args.prompt_ids.is_some() && args.completion_ids.is_some());
+    if let Some(statement) = statement.filter(|_| !has_own_candidates) {
+        caveats.extend(ranking.distrust(statement, decoder));
+    }
+    out.json(&serde_json::json!({
+        "accepted": statement.is_some(),
+        "security_bits": statement.map(|statement| statement.security_bits),
+        "seconds": seconds,
+        "proof_bytes": proof_bytes.len(),
+        "model_id": hex(&model.id),
+        "hidden": model.registered.epoch.is_some(),
+        "mode": Header::read(&mut Reader::new(&proof_bytes)).ok().map(|header| header.mode),
+        "reason": outcome.as_ref().err().map(ToString::to_string),
+        "warnings": caveats.iter().chain(&notes).cloned().chain(verdict.into_iter().flat_map(warnings)).collect::<Vec<_>>(),
+        "tolerance": verdict.and_then(used_tolerance).map(Tolerance::nats),
+        "scored": verdict.map(scored_sequences),
+        "scores": verdict.map(|verdict| sequences_of(verdict).scores_json()),
+        "likeliest": verdict.map(|_| ranking.json()),
+        "uncompared_seeds": verdict.map(Verdict::uncompared_seeds),
+        "ids": statement.map(|statement| hidden_text::json_ids(&statement.ids)),
+        "sequences": statement.map(|statement| sequence_lengths(&statement.sequences)),
+        "sampling": statement.map(|statement| sampling_params(&statement.sequences)),
+        "texts": statement.map(|statement| decoder.decode_sequences(&statement.ids, &statement.sequences)),
+        "ends": statement.map(|statement| decoder.completion_ends(&statement.ids, &statement.sequences)),
+        "text": statement.filter(|statement| statement.sequences.is_empty()).and_then(|statement| decoder.text(&statement.ids)),
+        "digest": statement.map(|statement| hex(&statement.digest)),
+        "embedding": statement.and_then(|statement| embedding(model, decoder, statement)),
+    }));
+    match outcome {
+        Ok(verdict) => {
+            out.verdict(true, &headline(&verdict), "");
+            print(out, model, decoder, &verdict, proof_bytes.len(), seconds);
+            ranking.print(out);
+            print_warnings(out, &caveats);
+            Ok(())
+        }
+        Err(reason) => {
+            caveats.iter().for_each(|caveat| out.note(caveat));
+            out.verdict(false, "rejected", format_args!(": {reason}"));
+            Err(Failure {
+                code: Code::Rejected,
+                error: reason,
+            })
+        }
+    }
+}
+
+/// Opens the model against which the proof is verified, and adds a caveat if the proof selected it.
+///
+/// A preset's registration ships with the program, or is computed here from its published weights.
+/// It is never taken from a coordinator or from the proof.
+pub fn open_model(
+    out: &Out,
+    home: &Home,
+    args: &VerifyArgs,
+    proof: &[u8],
+    caveats: &mut Vec<String>,
+) -> Result<ModelFolder, Failure> {
+    let name = &args.model;
+    let Some(found) = reproduce::for_proof(out, home, name, proof, args.model_id)? else {
+        return match known::find(home, name, args.model_id) {
+            Some(known) => Ok(known.open(out, home)?),
+            None => register::open(out, home, name),
+        };
+    };
+    if let Some(release) = found.release.filter(|_| args.model_id.is_none()) {
+        caveats.push(format!(
+            "the proof is for `{name}` as release {release} registers it, whose answers may differ \
+             from those of this home folder's default, and the prover chose between them: give \
+             --model-id to require one"
+        ));
+    }
+    Ok(found.model)
+}
+
+/// Returns the first line for an accepted proof, which says if a completion is not the model's own.
+fn headline(verdict: &Verdict) -> String {
+    let tolerance =
+        used_tolerance(verdict).map(|tolerance| format!(" within tolerance {tolerance}"));
+    let scored = match scored_sequences(verdict).len() {
+        0 => "",
+        count if count == verdict.scores().len() => " as scored text, not as the model's answer",
+        _ => ", in part as scored text that is not the model's answer",
+    };
+    format!("accepted{}{scored}", tolerance.unwrap_or_default())
+}
+
+/// Returns the caller's tolerance, if an answer needed it.
+fn used_tolerance(verdict: &Verdict) -> Option<Tolerance> {
+    verdict.warnings().iter().find_map(|warning| match warning {
+        Warning::Tolerance(tolerance) => Some(*tolerance),
+        _ => None,
+    })
+}
+
+/// Returns the sequences that were accepted although they are not the model's answers.
+fn scored_sequences(verdict: &Verdict) -> &[usize] {
+    let sequences = verdict.warnings().iter().find_map(|warning| match warning {
+        Warning::Scored(sequences) => Some(sequences.as_slice()),
+        _ => None,
+    });
+    sequences.unwrap_or_default()
+}
+
+fn sequences_of(verdict: &Verdict) -> ScoredSequences<'_> {
+    ScoredSequences {
+        ids: &verdict.accepted().ids,
+        sequences: &verdict.accepted().sequences,
+        scores: verdict.scores(),
+    }
+}
+
+/// Returns the default verifier options. They record whether a registration or `model check` with
+/// this home folder has confirmed that the model's weights allow at most one output per input.
+pub fn options(home: &Home, model: &ModelFolder) -> VerifyOptions {
+    VerifyOptions::default()
+        .weights_checked(home.are_weights_checked(model))
+        .source_checked(home.is_source_checked(model))
+}
+
+/// Returns a verdict's warnings, for the JSON key `warnings`.
+pub fn warnings(verdict: &Verdict) -> Vec<String> {
+    verdict.warnings().iter().map(ToString::to_string).collect()
+}
+
+/// Returns the warnings that apply to every proof of a model, for commands that rely on a proof
+/// without printing its verdict.
+pub fn model_warnings(home: &Home, model: &ModelFolder) -> Vec<String> {
+    registration_warning(&model.registered, home.are_weights_checked(model))
+        .iter()
+        .map(ToString::to_string)
+        .collect()
+}
+
+/// Returns the warning for a conclusion in nats, unless [`model_warnings`] already implies it.
+pub fn unchecked_scale(home: &Home, model: &ModelFolder) -> Option<String> {
+    scale_warning(&model.registered, home.is_source_checked(model))
+        .filter(|_| model_warnings(home, model).is_empty())
+        .map(|warning| warning.to_string())
+}
+
+/// Prints warnings on stdout, so that they stay with the result that they qualify.
+pub fn print_warnings(out: &Out, warnings: &[String]) {
+    warnings.iter().for_each(|warning| out.warning(warning));
+}
+
+/// Prints the statement of an accepted proof, and the verdict's warnings.
+pub fn print(
+    out: &Out,
+    model: &ModelFolder,
+    decoder: &TextDecoder,
+    verdict: &Verdict,
+    proof_size: usize,
+    seconds: f64,
+) {
+    let statement = verdict.accepted();
+    out.field(
+        "security",
+        format_args!("{:.1} bits", statement.security_bits),
+    );
+
+    out.field("model id", hex(verdict.model_id()));
+    // Only a registration with hidden weights has an epoch, the id of its masked commitments.
+    if model.registered.epoch.is_some() {
+        out.field(
+            "weights",
+            "hidden: the same for every proof with this model id, and known to the party that \
+             registered them",
+        );
+    }
+    if out.verbose() {
+        out.field("mode", statement.mode as u8);
+    }
+    // Without a tokenizer, the ids are all there is to show of an encoder's input.
+    if out.verbose() || (statement.sequences.is_empty() && decoder.tokenizer().is_err()) {
+        out.field("tokens", hidden_text::display_ids(&statement.ids));
+    }
+    if let Some(vector) = embedding(model, decoder, statement) {
+        let leading_values: Vec<String> = vector
+            .iter()
+            .take(8)
+            .map(|value| format!("{value:+.5}"))
+            .collect();
+        out.field(
+            "embedding",
+            format_args!("[{}, …]", leading_values.join(", ")),
+        );
+    }
+    sequences_of(verdict).print_unranked(
+        out,
+        decoder,
+        verdict.uncompared_seeds(),
+        used_tolerance(verdict),
+    );
+    out.field("proof size", format_size(proof_size as u64));
+    out.field(
+        "verified in",
+        format_args!("{:.3} s on one thread", seconds),
+    );
+    print_warnings(out, &warnings(verdict));
+}

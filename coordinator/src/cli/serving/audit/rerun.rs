@@ -1,0 +1,365 @@
+//! Re-runs and proves the answers in an audit sample that one model gave: on this machine, or on a
+//! cluster if the weights are only there.
+
+use super::runner::Runner;
+use crate::cli::cluster::local_cluster::JobOrigin;
+use crate::cli::cluster::local_cluster::LocalCluster;
+use crate::cli::common::exit::Failure;
+use crate::cli::common::home::{Home, read_bounded, write_atomic};
+use crate::cli::common::output::{Out, hex};
+use crate::cli::proving::prove::{at_coordinator, permit};
+use crate::cli::proving::verify::MAX_PROOF_BYTES;
+use crate::cli::remote::{self, ClusterClient};
+use crate::cli::serving::args::AuditArgs;
+use crate::cli::serving::stores::{ReportSize, estimate_proof_bytes};
+use obelysk_coordinator_core::DEFAULT_PRIORITY;
+use obelysk_endpoint::audit::{ReportEntry, check_proof_matches};
+use obelysk_endpoint::encode;
+use obelysk_endpoint::log::{Body, Decoding, Kind, Line};
+use obelysk_model::infer::int16::score::Measured;
+use obelysk_node::ModelFolder;
+use obelysk_node::job_bytes::JobSpec;
+use obelysk_node::service::generate::Prompt;
+use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::lists::SequenceLists;
+use obelysk_protocol::verifier::mode::MODE_FORKED;
+use obelysk_protocol::verifier::{CompletionScore, Rejection, Tolerance, VerifyOptions, verify};
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// Number of prompts that are re-run in one batch.
+const RERUN_BATCH_SIZE: usize = 16;
+/// Maximum number of rows (tokens) in a proof of several answers, as in `obelysk serve`.
+const MAX_PROOF_ROWS: usize = 1024;
+/// Mode 2 opens all segments together, which gives the smallest proofs.
+const MODE_JOINT_OPENING: u8 = 2;
+
+/// An answer's index in the report, with its log line and body.
+type IndexedAnswer = (usize, Line, Body);
+
+/// The answers in an audit sample that one model gave.
+pub struct ModelAnswers<'a> {
+    model: &'a ModelFolder,
+    /// The cluster that runs and proves the model, unless this machine does.
+    remote: Option<&'a ClusterClient>,
+    /// Answers that have no proof yet.
+    pending: Vec<IndexedAnswer>,
+    /// The answers that an upstream served or that have a top-k or top-p, by their indices in the
+    /// report. Their proofs state token lists.
+    decodings: BTreeMap<usize, Decoding>,
+    /// The lists and gaps of those answers, once the model has run over them.
+    measured: BTreeMap<usize, Measured>,
+}
+
+impl<'a> ModelAnswers<'a> {
+    /// Collects this model's answers from the sample, omitting those that cannot be checked.
+    pub fn from_sample(model: &'a ModelFolder, entries: &[ReportEntry]) -> Self {
+        let id = hex(&model.id);
+        // An embedding whose vector was not logged cannot be checked. `sums` are the integer
+        // outputs from which the vector is computed.
+        let is_checkable = |(line, body): &(Line, Body)| {
+            line.model_id == id && (line.kind != Kind::Embedding || !body.sums.is_empty())
+        };
+        let parse_entry = |(entry_index, entry): (usize, &ReportEntry)| {
+            entry
+                .read()
+                .filter(is_checkable)
+                .map(|(line, body)| (entry_index, line, body))
+        };
+        let pending: Vec<IndexedAnswer> =
+            entries.iter().enumerate().filter_map(parse_entry).collect();
+        let listed_decoding = |&(entry_index, ..): &IndexedAnswer| {
+            let decoding = entries[entry_index].decoding()?.without_logprobs();
+            (!decoding.is_plain()).then_some((entry_index, decoding))
+        };
+        Self {
+            model,
+            remote: None,
+            decodings: pending.iter().filter_map(listed_decoding).collect(),
+            pending,
+            measured: BTreeMap::new(),
+        }
+    }
+
+    /// Decides where the model runs.
+    ///
+    /// # Errors
+    /// Fails if it has answers to re-run, and neither this machine nor `remote` can run it.
+    pub fn placed(mut self, remote: Option<&'a ClusterClient>) -> Result<Self, Failure> {
+        if !self.pending.is_empty() {
+            self.remote = remote::select(remote, self.model)?;
+        }
+        Ok(self)
+    }
+
+    /// Returns the indices in the report of the pending answers, if a cluster re-runs them.
+    pub fn entries_on_cluster(&self) -> impl Iterator<Item = usize> {
+        let pending = self.pending.iter().filter(|_| self.remote.is_some());
+        pending.map(|(entry_index, ..)| *entry_index)
+    }
+
+    /// Adds an estimate of the proofs that [`Self::prove`] makes to the size of a report.
+    pub fn add_proofs_to(&self, size: ReportSize) -> ReportSize {
+        let rows: usize = self.pending.iter().map(|(_, _, body)| body.ids.len()).sum();
+        let count = if self.model.registered.descriptor.generates() {
+            rows.div_ceil(MAX_PROOF_ROWS).min(self.pending.len())
+        } else {
+            self.pending.len()
+        };
+        // The joint opening about halves a proof. Hidden weights cannot use it, and the estimate
+        // for joint trees already includes it.
+        let registered = &self.model.registered;
+        let divisor = if registered.epoch.is_some() || registered.is_joint() {
+            1
+        } else {
+            2
+        };
+        size.with_files(count as u64, estimate_proof_bytes(self.model) / divisor)
+    }
+
+    /// Re-runs the model on every input, and records in each entry's `same` field whether the
+    /// output matches. The answers of an upstream are compared within `tolerance`.
+    ///
+    /// # Errors
+    /// Fails if the weights cannot be loaded, or the cluster fails.
+    pub fn evaluate(
+        &mut self,
+        out: &Out,
+        tolerance: Tolerance,
+        entries: &mut [ReportEntry],
+    ) -> Result<(), Failure> {
+        if self.pending.is_empty() {
+            return Ok(());
+        }
+        let runner = Runner::open(self.model, self.remote)?;
+        let bar = match runner {
+            Runner::Local(_) => out.bar(self.pending.len(), "re-running"),
+            // Each request to a cluster draws its own bar.
+            Runner::Cluster(_) => indicatif::ProgressBar::hidden(),
+        };
+        if let Runner::Local(weights) = &runner
+            && !self.model.registered.descriptor.generates()
+        {
+            for (entry_index, line, body) in &self.pending {
+                entries[*entry_index].same =
+                    Some(line.kind == Kind::Embedding && encode(weights, &body.ids)? == body.sums);
+                bar.inc(1);
+            }
+            bar.finish_and_clear();
+            return Ok(());
+        }
+        let descriptor = &self.model.registered.descriptor;
+        // Batch answers that have the same sampling parameters. An answer with parameters that the
+        // model does not support cannot have come from it.
+        let mut by_sampling: BTreeMap<Option<Sampling>, Vec<&IndexedAnswer>> = BTreeMap::new();
+        // `fraction` is the number of fractional bits of a logit. A model without it cannot sample.
+        let is_supported = |sampling: Sampling| {
+            descriptor
+                .logit_fraction()
+                .is_some_and(|fraction| sampling.fits(fraction))
+        };
+        let mut listed = Vec::new();
+        for answer in &self.pending {
+            match answer.1.sequence().sampling {
+                _ if answer.1.kind == Kind::Embedding => entries[answer.0].same = Some(false),
+                Some(sampling) if !is_supported(sampling) => entries[answer.0].same = Some(false),
+                _ if self.decodings.contains_key(&answer.0) => listed.push(answer),
+                key => by_sampling.entry(key).or_default().push(answer),
+            }
+        }
+        for group in listed.chunks(RERUN_BATCH_SIZE) {
+            let given = |(entry_index, line, body): &&IndexedAnswer| {
+                self.decodings[entry_index].given_completion(&body.ids, line.sequence())
+            };
+            let given: Vec<_> = group.iter().map(given).collect();
+            let results = runner.measure(out, self.model, &given)?;
+            for ((entry_index, ..), measured) in group.iter().zip(results) {
+                entries[*entry_index].same = match &measured {
+                    // Gaps beyond the tolerance are proved too, because the auditor's tolerance
+                    // decides.
+                    Some(measured) => tolerance.admits(&measured.score).then_some(true),
+                    None => Some(false),
+                };
+                self.measured
+                    .extend(measured.map(|measured| (*entry_index, measured)));
+            }
+            bar.inc(group.len() as u64);
+        }
+        for (sampling, group) in by_sampling
+            .iter()
+            .flat_map(|(key, answers)| answers.chunks(RERUN_BATCH_SIZE).map(|group| (*key, group)))
+        {
+            let split_ids = |(_, line, body): &&IndexedAnswer| {
+                body.ids
+                    .split_at_checked(line.prompt_tokens as usize)
+                    .map(|(prompt, completion)| (prompt.to_vec(), completion.to_vec()))
+            };
+            let splits: Vec<_> = group
+                .iter()
+                .map(|answer| split_ids(answer).unwrap_or_default())
+                .collect();
+            let prompt = |(ids, completion): &(Vec<u32>, Vec<u32>)| {
+                Prompt::new(ids.clone(), completion.len(), sampling)
+            };
+            let prompts = splits.iter().map(prompt).collect();
+            let output = runner.generate(out, self.model, prompts, sampling)?;
+            for (((entry_index, ..), (_, completion)), output) in
+                group.iter().zip(&splits).zip(output)
+            {
+                entries[*entry_index].same = Some(output.starts_with(completion));
+            }
+            bar.inc(group.len() as u64);
+        }
+        bar.finish_and_clear();
+        Ok(())
+    }
+
+    /// Returns the measured gaps of the answers that an upstream served, with their numbers in the
+    /// log.
+    pub fn upstream_scores(&self) -> impl Iterator<Item = (u64, CompletionScore)> {
+        self.pending.iter().filter_map(|(entry_index, line, _)| {
+            self.decodings.get(entry_index)?.upstream.as_ref()?;
+            Some((line.n, self.measured.get(entry_index)?.score.clone()))
+        })
+    }
+
+    /// Drops answers that the re-run did not reproduce, because they cannot be proved.
+    pub fn retain_reproduced(&mut self, entries: &[ReportEntry]) {
+        self.pending
+            .retain(|(entry_index, ..)| entries[*entry_index].same != Some(false));
+    }
+
+    /// Reuses an existing proof for the answers that it covers, and removes them from the pending
+    /// list. The inner error gives the reason if it is not a valid proof for this model.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or written.
+    pub fn reuse_proof(
+        &mut self,
+        file: &Path,
+        folder: &Path,
+        entries: &mut [ReportEntry],
+    ) -> Result<Result<(), Rejection>, Failure> {
+        let bytes = read_bounded(file, MAX_PROOF_BYTES)?;
+        let options = VerifyOptions::any_statement();
+        let verdict = match verify(&self.model.registered, &bytes, &options) {
+            Ok(verdict) => verdict,
+            Err(error) => return Ok(Err(error)),
+        };
+        let accepted = verdict.accepted();
+        let name = format!("{}.obk", blake3::hash(&bytes).to_hex());
+        for sequence_index in 0..accepted.sequences.len().max(1) {
+            for (entry_index, ..) in self.pending.extract_if(.., |(_, line, body)| {
+                check_proof_matches(accepted, sequence_index, line, body).is_ok()
+            }) {
+                entries[entry_index].proof = Some((name.clone(), sequence_index));
+            }
+        }
+        if entries
+            .iter()
+            .any(|entry| entry.proof.as_ref().is_some_and(|(file, _)| *file == name))
+        {
+            write_atomic(&folder.join(&name), &bytes)?;
+        }
+        Ok(Ok(()))
+    }
+
+    /// Proves the remaining answers, batching up to `MAX_PROOF_ROWS` rows per proof. Embeddings are
+    /// proved one at a time.
+    ///
+    /// # Errors
+    /// Returns any error from the prover processes or the cluster.
+    pub fn prove(
+        mut self,
+        out: &Out,
+        home: &Home,
+        args: &AuditArgs,
+        folder: &Path,
+        entries: &mut [ReportEntry],
+    ) -> Result<(), Failure> {
+        if self.pending.is_empty() {
+            return Ok(());
+        }
+        let prover = match self.remote.and(args.coordinator.as_deref()) {
+            Some(address) => Prover::Coordinator(address),
+            None => Prover::Local(Box::new(LocalCluster::start(
+                out, home, self.model, args.nodes, false,
+            )?)),
+        };
+        let mut outcome = Ok(());
+        let is_encoder = !self.model.registered.descriptor.generates();
+        while outcome.is_ok() && !self.pending.is_empty() {
+            let mut rows = 0;
+            let fits_in_proof = |(_, _, body): &&IndexedAnswer| {
+                rows += body.ids.len();
+                rows <= MAX_PROOF_ROWS && !is_encoder
+            };
+            let batch_len = self.pending.iter().take_while(fits_in_proof).count().max(1);
+            let group: Vec<IndexedAnswer> = self.pending.drain(..batch_len).collect();
+            let sequences = if is_encoder {
+                Vec::new()
+            } else {
+                group.iter().map(|(_, line, _)| line.sequence()).collect()
+            };
+            let ids = group
+                .iter()
+                .flat_map(|(_, _, body)| body.ids.clone())
+                .collect();
+            // Only registrations with hidden weights have an epoch. Without layer groups, nodes
+            // cannot prove their joint opening, so they are proved in mode 1.
+            let registered = &self.model.registered;
+            let mode = if registered.epoch.is_some() && !registered.is_grouped() {
+                MODE_FORKED
+            } else {
+                MODE_JOINT_OPENING
+            };
+            let lists_of = |(entry_index, ..): &IndexedAnswer| {
+                let measured = self.measured.get(entry_index);
+                measured.map_or_else(SequenceLists::default, |measured| measured.lists.clone())
+            };
+            let lists: Vec<SequenceLists> = group.iter().map(lists_of).collect();
+            let mut spec = JobSpec {
+                model: self.model.id,
+                mode,
+                ids,
+                sequences,
+                permit: None,
+            }
+            .with_lists(&lists);
+            let proved = permit(self.model, &mut spec).and_then(|()| match &prover {
+                Prover::Local(cluster) => Ok(cluster.prove(out, &spec)?.into()),
+                Prover::Coordinator(address) => {
+                    let credential = args.client.as_deref();
+                    at_coordinator(
+                        out,
+                        home,
+                        self.model,
+                        &spec,
+                        address,
+                        credential,
+                        JobOrigin::audit(DEFAULT_PRIORITY),
+                    )
+                }
+            });
+            outcome = proved.and_then(|result| {
+                let file = format!("{}.obk", blake3::hash(&result.proof).to_hex());
+                write_atomic(&folder.join(&file), &result.proof)?;
+                for (sequence_index, (entry_index, ..)) in group.iter().enumerate() {
+                    entries[*entry_index].proof = Some((file.clone(), sequence_index));
+                }
+                Ok(())
+            });
+        }
+        if let Prover::Local(cluster) = prover {
+            cluster.stop();
+        }
+        outcome
+    }
+}
+
+/// The prover of a model's answers.
+enum Prover<'a> {
+    Local(Box<LocalCluster>),
+    /// The running cluster with this address.
+    Coordinator(&'a str),
+}

@@ -1,0 +1,18 @@
+//! Implements the commands that serve and audit answers: `serve`, `key`, `log`, `audit` and `relay`.
+
+pub mod args;
+pub mod audit;
+pub mod audit_check;
+pub mod calibrate;
+pub mod home_key;
+pub mod keys;
+pub mod log;
+pub mod log_append;
+pub mod log_key;
+pub mod prover;
+pub mod randomness;
+pub mod receipts;
+pub mod relay;
+pub mod serve;
+pub mod stores;
+pub mod upstream;

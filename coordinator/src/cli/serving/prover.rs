@@ -1,0 +1,272 @@
+//! Proves the answers of `obelysk serve`, either on local node processes or on a remote cluster. A
+//! model with hidden weights (one whose registration has an `epoch`) also needs a permit, the
+//! owner's authorisation for one proof. `ProveError::Away` marks a failure as retryable.
+
+use crate::cli::cluster::client_credentials::Client;
+use crate::cli::cluster::local_cluster::{LocalCluster, StepCounter, runtime};
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::home::Home;
+use crate::cli::common::output::Out;
+use crate::cli::proving::prove::permit;
+use obelysk_coordinator::{CoordinatorError, Progress, Submitter, submit_remote_as};
+use obelysk_endpoint::proofs::{Batch, ProveError, Prover};
+use obelysk_endpoint::{Model, ServedModel};
+use obelysk_node::job_bytes::JobSpec;
+use obelysk_node::job_bytes::items_per_kind;
+use obelysk_node::{CoordinatorAddress, ModelFolder};
+use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::mode::MODE_FORKED;
+use obelysk_protocol::wire::Event;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Job priority. It is below the default, because no client is blocked on these proofs.
+const PRIORITY: u8 = 3;
+
+/// The location at which proofs are computed.
+pub enum ProvingLocation {
+    /// On this many local node processes.
+    Local(u32),
+    /// On the cluster at this address, with an optional client credential.
+    Remote(CoordinatorAddress, Option<Client>),
+}
+
+/// Proves batches of answers, one at a time.
+pub struct BatchProver {
+    home: Home,
+    location: Arc<ProvingLocation>,
+    mode: u8,
+    /// Maximum number of proofs in flight on a cluster, including this prover's.
+    max_proving: u32,
+    /// The local node processes, with the id of the model that they serve.
+    cluster: Option<(Digest, LocalCluster)>,
+    /// For each model with hidden weights: the last job that used a permit (unless it failed), and
+    /// whether the cluster has returned its proof.
+    last_permitted_job: BTreeMap<Digest, (JobSpec, bool)>,
+}
+
+impl BatchProver {
+    /// Creates a prover for the given proof mode. Local processes start when the first batch
+    /// arrives.
+    pub fn new(home: Home, location: impl Into<Arc<ProvingLocation>>, mode: u8) -> Self {
+        let location = location.into();
+        Self {
+            home,
+            location,
+            mode,
+            max_proving: 1,
+            cluster: None,
+            last_permitted_job: BTreeMap::new(),
+        }
+    }
+
+    /// Allows up to `max_proving` proofs in flight on a remote cluster. The limit stays at one for
+    /// local processes, which one proof keeps busy, and with hidden weights, where no new permit is
+    /// taken until the cluster has responded to the previous job.
+    pub fn with_max_proving(self, max_proving: u32, models: &[ServedModel]) -> Self {
+        let has_hidden_weights = models.iter().any(|model| model.registered.epoch.is_some());
+        if has_hidden_weights || matches!(*self.location, ProvingLocation::Local(_)) {
+            self
+        } else {
+            Self {
+                max_proving,
+                ..self
+            }
+        }
+    }
+
+    /// Returns the local cluster for this model, starting it or replacing another model's if
+    /// necessary.
+    fn local_cluster(&mut self, model: &Model, nodes: u32) -> Result<&mut LocalCluster, Failure> {
+        self.cluster
+            .take_if(|(id, _)| *id != model.id)
+            .into_iter()
+            .for_each(|(_, other)| other.stop());
+        let cluster = match self.cluster.take() {
+            Some(cluster) => cluster,
+            None => {
+                let folder = ModelFolder::open_any(&model.about.folder)?;
+                (
+                    model.id,
+                    LocalCluster::start(&Out::silent(), &self.home, &folder, nodes, true)?,
+                )
+            }
+        };
+        Ok(&mut self.cluster.insert(cluster).1)
+    }
+
+    /// Proves with hidden weights. Each permit allows one proof, so no new permit is taken while
+    /// the previous job is unresolved, or when the same proof is requested again (for example
+    /// because it could not be written).
+    fn prove_with_permit(
+        &mut self,
+        model: &Model,
+        mut spec: JobSpec,
+        on_progress: &dyn Fn(u8),
+    ) -> Result<Vec<u8>, ProveError> {
+        if let Some((previous_spec, has_proof)) = self.last_permitted_job.remove(&model.id)
+            && (!has_proof || previous_spec.encode_without_permit() == spec.encode_without_permit())
+        {
+            let outcome = self.submit(model, &previous_spec, on_progress);
+            if previous_spec.encode_without_permit() == spec.encode_without_permit()
+                || matches!(outcome, Err(ProveError::Away(_)))
+            {
+                return outcome;
+            }
+        }
+        let permit_result = ModelFolder::open_any(&model.about.folder)
+            .map_err(Failure::from)
+            .and_then(|folder| permit(&folder, &mut spec));
+        permit_result.map_err(|failure| ProveError::Failed(failure.error.to_string()))?;
+        self.submit(model, &spec, on_progress)
+    }
+
+    fn submit(
+        &mut self,
+        model: &Model,
+        spec: &JobSpec,
+        on_progress: &dyn Fn(u8),
+    ) -> Result<Vec<u8>, ProveError> {
+        let outcome = match &*self.location {
+            &ProvingLocation::Local(nodes) => self.prove_locally(model, spec, nodes, on_progress),
+            ProvingLocation::Remote(address, client) => {
+                let mut steps = StepCounter::default();
+                let segments = items_per_kind(&model.about.registered, spec.input().tokens());
+                let on_event = |event: &Event| {
+                    on_progress(steps.percent(segments, &event.phase, event.done, event.total))
+                };
+                prove_remotely(address, client.as_ref(), spec, on_event)
+            }
+        };
+        if spec.permit.is_some() && !matches!(outcome, Err(ProveError::Failed(_))) {
+            self.last_permitted_job
+                .insert(model.id, (spec.clone(), outcome.is_ok()));
+        }
+        outcome
+    }
+
+    fn prove_locally(
+        &mut self,
+        model: &Model,
+        spec: &JobSpec,
+        nodes: u32,
+        on_progress: &dyn Fn(u8),
+    ) -> Result<Vec<u8>, ProveError> {
+        // A shortage of processes or memory is temporary, so the error is retryable.
+        let cluster = self
+            .local_cluster(model, nodes)
+            .map_err(|failure| ProveError::Away(failure.error.to_string()))?;
+        let mut steps = StepCounter::default();
+        let on_event = |segments, event: &Progress| {
+            on_progress(steps.percent(segments, event.phase, event.done, event.total))
+        };
+        cluster
+            .prove_with_progress(spec, on_event)
+            .map(|result| result.proof)
+            .map_err(|failure| {
+                // After any failure, start the next proof with fresh processes.
+                self.cluster
+                    .take()
+                    .into_iter()
+                    .for_each(|(_, cluster)| cluster.stop());
+                ProveError::Failed(failure.error.to_string())
+            })
+    }
+}
+
+impl Prover for BatchProver {
+    fn prove(
+        &mut self,
+        model: &Model,
+        batch: &Batch,
+        on_progress: &dyn Fn(u8),
+    ) -> Result<Vec<u8>, ProveError> {
+        let spec = JobSpec {
+            model: model.id,
+            mode: self.mode,
+            ids: batch.ids.clone(),
+            sequences: batch.sequences.clone(),
+            permit: None,
+        }
+        .with_lists(&batch.lists());
+        match model.about.registered.epoch {
+            Some(_) => self.prove_with_permit(
+                model,
+                JobSpec {
+                    mode: MODE_FORKED,
+                    ..spec
+                },
+                on_progress,
+            ),
+            None => self.submit(model, &spec, on_progress),
+        }
+    }
+
+    fn concurrent(&self) -> Vec<Box<dyn Prover>> {
+        let new_prover = |_| {
+            Box::new(Self::new(
+                self.home.clone(),
+                self.location.clone(),
+                self.mode,
+            )) as Box<dyn Prover>
+        };
+        (1..self.max_proving).map(new_prover).collect()
+    }
+}
+
+fn prove_remotely(
+    address: &CoordinatorAddress,
+    client: Option<&Client>,
+    spec: &JobSpec,
+    on_event: impl FnMut(&Event),
+) -> Result<Vec<u8>, ProveError> {
+    let (identity, other_addresses) = client.map_or((None, &[][..]), |client| {
+        (Some(&client.identity), &client.addresses)
+    });
+    let submitter = Submitter {
+        name: obelysk_coordinator_server::SERVE_CLIENT,
+        identity,
+        others: other_addresses,
+        priority: PRIORITY,
+    };
+    let retryable = |failure: Failure| ProveError::Away(failure.error.to_string());
+    let outcome = runtime().map_err(retryable)?.block_on(submit_remote_as(
+        submitter,
+        address,
+        &spec.encode(),
+        spec.model,
+        on_event,
+    ));
+    outcome
+        .map(|result| result.proof)
+        .map_err(|error| match error {
+            // A job that failed only for lack of nodes is retryable, because a node may still join.
+            CoordinatorError::Job(reason) if !reason.contains("no node could work") => {
+                ProveError::Failed(reason)
+            }
+            error => ProveError::Away(error.to_string()),
+        })
+}
+
+/// Returns the proving location that the arguments select.
+pub fn proving_location(
+    home: &Home,
+    args: &super::args::EndpointArgs,
+) -> Result<ProvingLocation, Failure> {
+    let Some(address) = &args.coordinator else {
+        return Ok(ProvingLocation::Local(args.nodes));
+    };
+    let address: CoordinatorAddress = address.parse()?;
+    let client = crate::cli::cluster::client_credentials::find_credential(
+        home,
+        &address,
+        args.client.as_deref(),
+    )?;
+    if args.client.is_some() && client.is_none() {
+        return Err(Failure {
+            code: Code::Input,
+            error: anyhow::anyhow!("the file given with --client is not a client credential"),
+        });
+    }
+    Ok(ProvingLocation::Remote(address, client))
+}

@@ -1,0 +1,286 @@
+//! Implements `obelysk serve`, an OpenAI-compatible API server that proves each answer in the
+//! background. The submodules implement `key`, `log` and `audit`.
+
+use super::args::EndpointArgs;
+use super::prover::{BatchProver, proving_location};
+use crate::cli::cluster::coordinator::daemon;
+use crate::cli::cluster::local_cluster::runtime;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::home::{Home, name_of};
+use crate::cli::common::output::{Out, heartbeat, hex};
+use crate::cli::model_files::ModelFiles;
+use crate::cli::remote::{self, ClusterClient};
+use obelysk_endpoint::Dialect;
+use obelysk_endpoint::{
+    ClusterGeneration, Endpoint, EndpointConfig, EndpointError, EndpointOptions, ServedModel,
+};
+use obelysk_model::infer::int16::accelerator::Offload;
+use obelysk_model::{StoredModel, WeightSource as _};
+use obelysk_node::ModelFolder;
+use obelysk_sdk::internal::generate::open_weights;
+use obelysk_sdk::internal::generation_devices::GenerationDevices;
+use serde_json::json;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// Returns the state folder, which holds the log, proofs and API keys.
+pub(super) fn state_folder(home: &Home, explicit: Option<&PathBuf>) -> PathBuf {
+    explicit
+        .cloned()
+        .unwrap_or_else(|| home.root().join("serve"))
+}
+
+/// Serves until SIGINT or SIGTERM.
+pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
+    let config = load_config(args)?;
+    let upstream_options = args.upstream.options()?;
+    let state = state_folder(home, args.state.as_ref());
+    let identity = args.identity.as_deref();
+    if args.encrypt_log {
+        super::log_key::ensure_encrypted(out, home, &state, identity)?;
+    }
+    let data_key = super::log_key::unlock(home, &state, identity)?;
+    if data_key.is_none() && identity.is_some() {
+        return Err(Failure::input(format!(
+            "{} has no encrypted log: add --encrypt-log, or remove --identity",
+            state.display()
+        )));
+    }
+    let key_file = data_key
+        .is_some()
+        .then(|| super::log_key::key_file(home, identity));
+    let location = proving_location(home, args)?;
+    let mut models: Vec<ServedModel> = Vec::new();
+    if config.models.is_empty() {
+        return Err(Failure::input(
+            "no model to serve: give --model, or set `models` in the settings file",
+        ));
+    }
+    let devices = args.device.open(out, home)?;
+    let has_gpu = !devices.gpus().is_empty();
+    if has_gpu && args.coordinator.is_none() {
+        out.note(
+            "the GPU generates, but local prover processes use the CPU; to prove on GPUs, give \
+             --coordinator with a cluster whose nodes have them",
+        );
+    }
+    let remote = ClusterClient::new(
+        home,
+        args.coordinator.as_deref(),
+        args.client.as_deref(),
+        args.generate_on,
+    )?;
+    // Local prover processes also need memory, so halve the cache unless a cluster proves.
+    let cache_bytes = remote::generation_cache_bytes()
+        / config.models.len()
+        / if remote.is_some() { 1 } else { 2 };
+    let first_use = args.device.register_options()?;
+    let mut cluster_model_ids = Vec::new();
+    let mut options = EndpointOptions::default();
+    for name in &config.models {
+        let model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
+        crate::cli::proving::prove::check_provable_on_nodes(&model)?;
+        if upstream_options.is_some() && model.registered.descriptor.generates() {
+            super::upstream::check_supported(&model)?;
+        }
+        let weights = if remote::select(remote.as_ref(), &model)?.is_some() {
+            if has_gpu {
+                out.note(&format!(
+                    "`{name}` generates on the cluster, not on --device"
+                ));
+            }
+            cluster_model_ids.push(model.id);
+            unread_weights(&model)
+        } else {
+            let LoadedWeights { weights, offload } =
+                load_weights(out, &model, cache_bytes, &devices)?;
+            options
+                .accelerators
+                .extend(offload.map(|offload| (name_of(&model), offload)));
+            weights
+        };
+        let model = served_model(out, model, weights)?;
+        if models.iter().any(|other| other.name == model.name) {
+            return Err(Failure::input(format!(
+                "two models are called `{}`: requests could not tell them apart",
+                model.name
+            )));
+        }
+        models.push(model);
+    }
+    let names_and_ids: Vec<_> = models
+        .iter()
+        .map(|model| (model.name.clone(), hex(&model.registered.id())))
+        .collect();
+    let prover = BatchProver::new(home.clone(), location, config.mode)
+        .with_max_proving(args.max_proving, &models);
+    // With an upstream there is only one decoder.
+    let scoring_cluster = remote.as_ref().filter(|_| !cluster_model_ids.is_empty());
+    options.cluster = remote.as_ref().map(|remote| {
+        ClusterGeneration::new(remote.dialer(), cluster_model_ids)
+            .with_draft(args.draft.source.clone())
+    });
+    options.hidden_sampling = args.hidden_sampling.into();
+    options.strict_parameters = args.strict_parameters;
+    if !home.defaults().separates_text_parts {
+        options.dialect = Dialect::ConcatenatedParts;
+    } else if !home.defaults().separates_reasoning {
+        options.dialect = Dialect::InlineReasoning;
+    }
+    options.data_key = data_key;
+    let scheme = if config.tls_cert.as_os_str().is_empty() {
+        "http"
+    } else {
+        "https"
+    };
+    let start_failure = |error: EndpointError| Failure {
+        code: if matches!(error, EndpointError::Listen { .. }) {
+            Code::Cluster
+        } else {
+            Code::Input
+        },
+        error: error.into(),
+    };
+    runtime()?.block_on(async {
+        let mut engine = None;
+        if let Some(upstream_options) = &upstream_options {
+            let (name, upstream) =
+                super::upstream::start(out, upstream_options, &models, scoring_cluster).await?;
+            engine = Some(upstream.engine().name());
+            options.upstreams.insert(name, upstream);
+        }
+        let prover = Box::new(prover);
+        let endpoint = Endpoint::start_with_options(config, models, options, &state, prover)
+            .await
+            .map_err(start_failure)?;
+        let _idle = heartbeat::pause();
+        let page = format!("{scheme}://{}/", endpoint.address());
+        let address = format!("{page}v1");
+        let models: Vec<_> = names_and_ids
+            .iter()
+            .map(|(name, id)| json!({ "name": name, "model_id": id }))
+            .collect();
+        out.json(
+            &json!({ "address": address, "models": models, "state": state, "key_file": key_file, "upstream": engine }),
+        );
+        out.field("API base URL", &address);
+        out.field("web page", page);
+        for (name, id) in &names_and_ids {
+            out.field("model", format_args!("{name} {id}"));
+        }
+        if let Some(engine) = engine {
+            out.field("upstream", format_args!("{engine}; verify its answers with --tolerance"));
+        }
+        out.field("log and proofs", state.display());
+        if let Some(key_file) = &key_file {
+            out.field("encrypted to", key_file.display());
+        }
+        obelysk_node::worker::stop_signal().await;
+        let unproved_count = endpoint.unproved();
+        endpoint.stop().await;
+        if unproved_count > 0 {
+            out.note(&format!(
+                "{unproved_count} answers are not proved yet: the next `obelysk serve` will prove \
+                 them"
+            ));
+        }
+        Ok(())
+    })
+}
+
+fn load_config(args: &EndpointArgs) -> Result<EndpointConfig, Failure> {
+    let mut config: EndpointConfig = match &args.config {
+        Some(path) => daemon::read_settings(path)?,
+        None => EndpointConfig::default(),
+    };
+    if !args.model.is_empty() {
+        config.models.clone_from(&args.model);
+    }
+    config.listen = args.listen.unwrap_or(config.listen);
+    if let Some(port) = args.port {
+        config.listen.set_port(port);
+    }
+    config.prove = args.prove.map_or(config.prove, Into::into);
+    config.sampling = args.sampling.map_or(config.sampling, Into::into);
+    config.max_tokens = args.max_tokens.unwrap_or(config.max_tokens);
+    config.batch_wait_s = args.batch_wait.unwrap_or(config.batch_wait_s);
+    config.tls_cert = args.tls_cert.clone().unwrap_or(config.tls_cert);
+    config.tls_key = args.tls_key.clone().unwrap_or(config.tls_key);
+    config.behind_proxy |= args.behind_proxy;
+    config.origins.extend(args.origin.iter().cloned());
+    Ok(config)
+}
+
+/// Returns the weights of a model that runs on a cluster. They are never read, and need not exist.
+pub(super) fn unread_weights(model: &ModelFolder) -> StoredModel {
+    StoredModel::with_descriptor(&model.path, model.registered.descriptor.clone(), 0)
+}
+
+/// A model's checked weights, and the GPUs that hold them, if any do.
+pub(super) struct LoadedWeights {
+    pub(super) weights: StoredModel,
+    offload: Option<Offload<'static>>,
+}
+
+/// Reads and checks a model's weights. They go to the GPUs of `devices`, or else `cache_bytes` of
+/// them stay in memory.
+pub(super) fn load_weights(
+    out: &Out,
+    model: &ModelFolder,
+    cache_bytes: usize,
+    devices: &GenerationDevices,
+) -> Result<LoadedWeights, Failure> {
+    let weights = open_weights(out, model, cache_bytes, devices)?;
+    let spinner = out.spinner(format!("loading {}", name_of(model)));
+    if *weights.descriptor() != model.registered.descriptor {
+        return Err(Failure::input(format!(
+            "{} holds weights of another model than its registration describes: register it again",
+            model.path.display()
+        )));
+    }
+    let name = name_of(model);
+    let warn = move |text: &str| tracing::warn!(model = name, "{text}");
+    let offload = devices.load(&weights, cache_bytes, warn)?;
+    spinner.finish_and_clear();
+    Ok(LoadedWeights { weights, offload })
+}
+
+/// Combines a model's weights with the tokenizer, chat template and settings needed to serve it.
+pub(super) fn served_model(
+    out: &Out,
+    model: ModelFolder,
+    weights: StoredModel,
+) -> Result<ServedModel, Failure> {
+    let name = name_of(&model);
+    let files = ModelFiles::of(&model);
+    let is_decoder = model.registered.descriptor.generates();
+    let end_tokens = if is_decoder {
+        files.eos_tokens()?.content
+    } else {
+        Vec::new()
+    };
+    if is_decoder && end_tokens.is_empty() {
+        out.note(&format!(
+            "the files of `{name}` define no end-of-sequence token, so its answers always run to \
+             the token limit"
+        ));
+    }
+    Ok(ServedModel {
+        tokenizer: files.tokenizer()?,
+        template: if is_decoder {
+            files.template()?.map(|template| template.content)
+        } else {
+            None
+        },
+        sentence: if is_decoder {
+            obelysk_model::import::SentenceSettings::default()
+        } else {
+            files.sentence_settings()?.content
+        },
+        ends: end_tokens,
+        name,
+        folder: model.path,
+        registered: model.registered,
+        weights: Arc::new(weights),
+    })
+}

@@ -1,0 +1,183 @@
+//! Runs the Starknet commands: `obelysk chain`, `obelysk submit` and the commands of the shielded
+//! pool.
+
+use crate::cli::cluster::local_cluster::runtime;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::home::{Home, read_bounded};
+use crate::cli::common::output::{Out, escape, heartbeat};
+use crate::cli::proving::verify::{self, MAX_PROOF_BYTES};
+use obelysk_pool::PoolError;
+use obelysk_pool::command::{Confirm, Invocation};
+use obelysk_starknet::ChainError;
+use obelysk_starknet::command::{self, ChainCommand, KeyArgs, Report, SubmitArgs};
+use obelysk_starknet::terminal::Terminal;
+use obelysk_starknet::variables::{self, VariablesGuard};
+use std::io::{ErrorKind, IsTerminal as _, Write as _};
+use std::path::Path;
+
+/// Callbacks through which the Starknet commands show notes and prompt for passwords.
+const TERMINAL: Terminal = Terminal {
+    note: |text| Out::silent().note(text),
+    secret: prompt_secret,
+};
+
+/// Runs a subcommand of `chain`.
+pub fn run(out: &Out, home: &Home, chain: &ChainCommand) -> Result<(), Failure> {
+    let _secrets = load_secrets(chain.secrets())?;
+    let loaded = match chain.model_without_proof() {
+        Some(model) => Some((home.open(model)?, Vec::new())),
+        None => chain
+            .proof_args()
+            .map(|proof_args| load_model_and_proof(home, proof_args))
+            .transpose()?,
+    };
+    let model_and_proof = loaded
+        .as_ref()
+        .map(|(model, proof)| (&model.registered, proof.as_slice()));
+    print_result(
+        out,
+        runtime()?.block_on(TERMINAL.attach(command::run(chain, model_and_proof, home.root()))),
+    )
+}
+
+/// Runs `submit`.
+pub fn submit(out: &Out, home: &Home, args: &SubmitArgs) -> Result<(), Failure> {
+    let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
+    let (model, proof) = load_model_and_proof(home, &args.about)?;
+    // The warnings about the model apply to on-chain verification too, so print them before any fee
+    // is paid.
+    let warnings = verify::model_warnings(home, &model);
+    verify::print_warnings(out, &warnings);
+    let mut report = runtime()?.block_on(TERMINAL.attach(command::submit(
+        args,
+        (&model.registered, &proof),
+        home.root(),
+    )));
+    if let Some(keys) = report
+        .as_mut()
+        .ok()
+        .and_then(|report| report.json.as_object_mut())
+    {
+        keys.insert("warnings".to_owned(), warnings.into());
+    }
+    print_result(out, report)
+}
+
+/// Runs a command of the shielded pool.
+pub fn run_pool_command(out: &Out, home: &Home, invocation: &Invocation) -> Result<(), Failure> {
+    let _secrets = load_secrets(invocation.command().secrets())?;
+    let invocation = if home.defaults().rounds_payments {
+        invocation
+    } else {
+        &invocation.clone().exact()
+    };
+    let on_start = |report: &Report| drop(print_report(out, report));
+    let confirm = interactive_terminal().map(|_| confirm as Confirm);
+    let work =
+        obelysk_pool::command::execute(invocation, home.root(), TERMINAL, confirm, &on_start);
+    let outcome = runtime()?.block_on(work).map_err(pool_failure)?;
+    match print_report(out, outcome.report()) {
+        Ok(()) => outcome.acknowledge().map(drop).map_err(pool_failure),
+        Err(error) if outcome.is_payment() => Err(Failure::input(format!(
+            "the payment is made, but its result cannot be written ({error}): repeat the command \
+             to see it; you will not pay twice"
+        ))),
+        // The reader closed the pipe deliberately.
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        Err(error) => Err(Failure::input(format!(
+            "the command has succeeded, but its result cannot be written: {error}"
+        ))),
+    }
+}
+
+/// Prints a report in a single write. Unlike [`Out`], it returns write errors.
+fn print_report(out: &Out, report: &Report) -> std::io::Result<()> {
+    let text = if out.json {
+        format!("{}\n", escape::json(&report.json.to_string()))
+    } else {
+        format!("{}\n", escape::lines(&report.text))
+    };
+    let mut stdout = std::io::stdout().lock();
+    stdout.write_all(text.as_bytes())?;
+    stdout.flush()
+}
+
+fn pool_failure(error: PoolError) -> Failure {
+    let code = match &error {
+        error if error.is_internal() => Code::Internal,
+        error if error.is_network() => Code::Cluster,
+        _ => Code::Input,
+    };
+    Failure {
+        code,
+        error: error.into(),
+    }
+}
+
+/// Loads an encrypted secrets file, if one was given, as a fallback for the environment variables
+/// that the command reads.
+fn load_secrets(secrets: Option<&Path>) -> Result<Option<VariablesGuard>, Failure> {
+    secrets
+        .map(|file| crate::cli::tools::secrets::load_values(file).map(variables::provide))
+        .transpose()
+}
+
+/// Returns the terminal if both stderr and stdin are attached to one.
+fn interactive_terminal() -> Option<console::Term> {
+    Some(console::Term::stderr())
+        .filter(|terminal| terminal.is_term() && std::io::stdin().is_terminal())
+}
+
+/// Prompts for confirmation. Anything other than `y` or `yes` means no, including a closed
+/// terminal.
+fn confirm(question: &str) -> bool {
+    let question = escape::lines(question);
+    let _pause = heartbeat::pause();
+    let mut answer = String::new();
+    let read_result = write!(std::io::stderr(), "{question} [y/N] ")
+        .and_then(|()| std::io::stdin().read_line(&mut answer));
+    read_result.is_ok() && ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str())
+}
+
+fn prompt_secret(question: &str) -> Option<String> {
+    let terminal = interactive_terminal()?;
+    let _pause = heartbeat::pause();
+    terminal
+        .write_str(question)
+        .and_then(|()| terminal.read_secure_line())
+        .ok()
+}
+
+fn load_model_and_proof(
+    home: &Home,
+    args: &KeyArgs,
+) -> Result<(obelysk_node::ModelFolder, Vec<u8>), Failure> {
+    let model = home.open(&args.model)?;
+    let proof = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
+    Ok((verify::model_of_proof(&model, &proof), proof))
+}
+
+fn print_result(out: &Out, report: Result<Report, ChainError>) -> Result<(), Failure> {
+    let report = report.map_err(|error| {
+        let failure = Failure {
+            code: exit_code(&error),
+            error: error.into(),
+        };
+        if failure.code == Code::Rejected {
+            // A command that returns a rejection must print it itself.
+            crate::cli::print_failure(out, &failure);
+        }
+        failure
+    })?;
+    out.json(&report.json);
+    out.line(&report.text);
+    Ok(())
+}
+
+fn exit_code(error: &ChainError) -> Code {
+    match error {
+        ChainError::NotAccepted(_) => Code::Rejected,
+        error if error.is_network() => Code::Cluster,
+        _ => Code::Input,
+    }
+}

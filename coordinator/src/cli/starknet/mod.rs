@@ -1,0 +1,4 @@
+//! Implements the commands that verify on Starknet, and those of private payments.
+
+pub mod chain;
+pub mod old_spellings;

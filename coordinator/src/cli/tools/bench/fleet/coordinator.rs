@@ -1,0 +1,232 @@
+//! Simulates the coordinator's link, cores and memory, and counts what jobs use of them. Rates are
+//! estimates, unless their comments name a measurement.
+
+use super::workload::Workload;
+use crate::cli::model::register::Trees;
+use crate::cli::tools::bench::coordinator_cost::CoordinatorCost;
+use obelysk_coordinator::core::{Needs, Work};
+use obelysk_node::engine::WorkKind;
+use obelysk_node::joint_bytes::JointStep;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+/// The default budgets for concurrent checks and for cached blobs (`configs/coordinator.toml`).
+const CHECK_MEMORY_BYTES: u64 = 768 << 20;
+const BLOB_CACHE_BYTES: u64 = 256 << 20;
+/// The rest of the process, as `bench scale` measures it with a tiny model.
+const BASE_MEMORY_BYTES: u64 = 145 << 20;
+/// Building a segment's circuit when a job is admitted. Measured for a 70B layer on a 2 GHz Xeon.
+const ADMIT_SEGMENT_S: f64 = 0.05;
+/// Verifying a segment, which includes building its circuit.
+const VERIFY_SEGMENT_S: f64 = 0.1;
+/// Grinding before the seed.
+const SEED_S: f64 = 0.1;
+/// Sending or receiving. `bench transfer` reaches 3.1 Gbit/s with one core at each end.
+const TRANSFER_S_PER_BYTE: f64 = 2.6e-9;
+/// Reading a blob, and hashing it or decoding and evaluating it.
+const READ_S_PER_BYTE: f64 = 3e-9;
+/// Encoding and folding the combined row, per byte of one share.
+const FOLD_S_PER_BYTE: f64 = 3e-8;
+/// The memory for building a joint tree of values, per leaf.
+const TREE_BYTES_PER_POSITION: u64 = 200;
+
+/// Returns the core-seconds of verifying a whole proof.
+pub fn verify_s(workload: &Workload) -> f64 {
+    VERIFY_SEGMENT_S * workload.segments as f64
+}
+
+/// Work for one of the coordinator's cores. Its memory is a multiple of the blobs that it reads, as
+/// in the server's `scheduler/checks.rs`.
+#[derive(Clone, Copy)]
+pub struct Task {
+    seconds: f64,
+    memory_bytes: u64,
+}
+
+impl Task {
+    fn reading(bytes: u64, memory_factor: u64) -> Self {
+        Self {
+            seconds: READ_S_PER_BYTE * bytes as f64,
+            memory_bytes: memory_factor * bytes,
+        }
+    }
+
+    fn plus(self, seconds: f64) -> Self {
+        Self {
+            seconds: self.seconds + seconds,
+            ..self
+        }
+    }
+
+    /// Returns the tasks that admit a job. Groups are admitted in parallel.
+    pub fn admit(workload: &Workload) -> Vec<Self> {
+        let task = |segments: usize| {
+            Self::reading(workload.spec_bytes, 1).plus(ADMIT_SEGMENT_S * segments as f64)
+        };
+        match workload.trees {
+            Trees::Groups => workload
+                .units
+                .iter()
+                .map(|unit| task(unit.segments.len()))
+                .collect(),
+            _ => vec![task(workload.segments)],
+        }
+    }
+
+    /// Returns the check of an item's result, which has `result_bytes` bytes.
+    pub fn check(workload: &Workload, work: Work, needs: &Needs, result_bytes: u64) -> Self {
+        let compared_bytes = needs.against.map_or(0, |blob| blob.length);
+        let state_bytes = needs.inputs.first().map_or(0, |blob| blob.length);
+        let task = match work.kind {
+            // A group's states are compared by their digests.
+            _ if workload.trees == Trees::Groups => Self::reading(result_bytes, 2),
+            WorkKind::Forward | WorkKind::Open => Self::reading(result_bytes, 2),
+            WorkKind::Commit => Self::reading(result_bytes + compared_bytes, 2),
+            WorkKind::Prove => Self::reading(result_bytes + compared_bytes + state_bytes, 2),
+            WorkKind::Joint => Self::reading(result_bytes + compared_bytes, 5),
+        };
+        match work.kind {
+            WorkKind::Prove => {
+                task.plus(VERIFY_SEGMENT_S * workload.unit(work).segments.len() as f64)
+            }
+            _ => task,
+        }
+    }
+
+    /// Returns the derivation of the challenge from commits of this total size.
+    pub fn challenge(workload: &Workload, commit_bytes: u64) -> Self {
+        let mut task = Self::reading(commit_bytes, 1).plus(SEED_S);
+        if workload.trees == Trees::Joint {
+            task.memory_bytes = TREE_BYTES_PER_POSITION * workload.positions;
+        }
+        task
+    }
+
+    /// Returns the work between two joint steps, of which the first is `finished`.
+    pub fn join(workload: &Workload, finished: Option<JointStep>) -> Self {
+        let share_bytes = workload.share_bytes();
+        match finished {
+            Some(JointStep::Fold) => {
+                Self::reading(share_bytes, 12).plus(FOLD_S_PER_BYTE * share_bytes as f64)
+            }
+            _ => Self::reading(workload.proof_bytes, 4),
+        }
+    }
+
+    /// Returns the assembly of the proof. Only without groups is it verified a second time.
+    pub fn assemble(workload: &Workload) -> Self {
+        let task = Self::reading(workload.proof_bytes, 4);
+        match workload.trees {
+            Trees::Groups => task,
+            _ => task.plus(verify_s(workload)),
+        }
+    }
+}
+
+/// The coordinator's machine and network.
+#[derive(Clone, Copy)]
+pub struct Machine {
+    pub cores: u32,
+    /// Bandwidth in each direction, in Gbit/s.
+    pub gbit: u32,
+    /// Latency of one message, including the log write that precedes it.
+    pub latency_ms: u64,
+}
+
+/// A queue of transfers on the coordinator's link.
+#[derive(Clone, Copy)]
+pub enum Flow {
+    Send,
+    Receive,
+    /// Weights take minutes, and on a real link other blobs do not wait for them.
+    SendWeights,
+}
+
+/// The state of the coordinator's resources. Each serves its requests in order of arrival.
+pub struct Coordinator {
+    machine: Machine,
+    /// When each [`Flow`] of the link is next free.
+    link_free_ms: [f64; 3],
+    /// The end and the memory of the tasks that are running at `last_start_ms`.
+    running: BinaryHeap<Reverse<(u64, u64)>>,
+    last_start_ms: u64,
+    core_seconds: f64,
+    traffic_bytes: u64,
+    stored_bytes: u64,
+    peak_task_bytes: u64,
+}
+
+impl Coordinator {
+    pub fn new(machine: Machine) -> Self {
+        Self {
+            machine,
+            link_free_ms: [0.0; 3],
+            running: BinaryHeap::new(),
+            last_start_ms: 0,
+            core_seconds: 0.0,
+            traffic_bytes: 0,
+            stored_bytes: 0,
+            peak_task_bytes: 0,
+        }
+    }
+
+    /// Transfers bytes, and returns when they have arrived.
+    pub fn transfer(&mut self, now_ms: u64, flow: Flow, bytes: u64) -> u64 {
+        self.traffic_bytes += bytes;
+        self.core_seconds += TRANSFER_S_PER_BYTE * bytes as f64;
+        let duration_ms = bytes as f64 * 8.0 / (f64::from(self.machine.gbit) * 1e6);
+        let free_ms = &mut self.link_free_ms[flow as usize];
+        *free_ms = free_ms.max(now_ms as f64) + duration_ms;
+        // A short message has its own stream, and does not wait for large blobs.
+        let sent_ms = if duration_ms < 1.0 {
+            now_ms
+        } else {
+            *free_ms as u64
+        };
+        sent_ms + self.machine.latency_ms
+    }
+
+    /// Counts a blob that is written to disk.
+    pub fn store(&mut self, bytes: u64) {
+        self.stored_bytes += bytes;
+    }
+
+    /// Runs a task once a core and its memory are free, and returns when it ends. A task that
+    /// exceeds the memory budget runs alone.
+    pub fn run(&mut self, now_ms: u64, task: Task) -> u64 {
+        let mut start_ms = now_ms.max(self.last_start_ms);
+        let mut memory_bytes = task.memory_bytes
+            + self
+                .running
+                .iter()
+                .map(|Reverse((_, bytes))| bytes)
+                .sum::<u64>();
+        while let Some(&Reverse((end_ms, bytes))) = self.running.peek()
+            && (end_ms <= start_ms
+                || self.running.len() >= self.machine.cores as usize
+                || memory_bytes > CHECK_MEMORY_BYTES)
+        {
+            self.running.pop();
+            start_ms = start_ms.max(end_ms);
+            memory_bytes -= bytes;
+        }
+        let end_ms = start_ms + (task.seconds * 1e3).ceil() as u64;
+        self.running.push(Reverse((end_ms, task.memory_bytes)));
+        self.last_start_ms = start_ms;
+        self.core_seconds += task.seconds;
+        self.peak_task_bytes = self.peak_task_bytes.max(memory_bytes);
+        end_ms
+    }
+
+    /// Returns the mean cost of a job. The memory omits the registration and its circuits.
+    pub fn cost_per_job(&self, jobs: u32) -> CoordinatorCost {
+        CoordinatorCost {
+            core_seconds: self.core_seconds / f64::from(jobs),
+            traffic_bytes: self.traffic_bytes / u64::from(jobs),
+            disk_write_bytes: Some(self.stored_bytes / u64::from(jobs)),
+            peak_memory_bytes: BASE_MEMORY_BYTES
+                + self.peak_task_bytes
+                + self.stored_bytes.min(BLOB_CACHE_BYTES),
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Estimates how long a node takes for a work item.
+//!
+//! The tables are for Llama 3 70B with 1,024 tokens, of which 512 are generated. Other jobs are
+//! scaled by a layer's weights times the tokens, which is only a rough guide.
+
+use super::workload::{Unit, Workload};
+use crate::cli::model::register::Trees;
+use obelysk_coordinator::core::Work;
+use obelysk_cuda::estimate::GpuSpec;
+use obelysk_node::engine::WorkKind;
+use obelysk_node::joint_bytes::JointStep;
+
+/// The layer and the text for which the tables were made.
+const LAYER_WEIGHT_BYTES: f64 = 1_711_276_032.0;
+const TOKENS: f64 = 1024.0;
+/// The layers of the group from which the GPUs' times come.
+pub const GROUP_LAYERS: f64 = 5.0;
+
+/// The seconds of a segment's steps. Committing includes a forward pass.
+#[derive(Clone, Copy)]
+struct Steps {
+    forward: f64,
+    commit: f64,
+    prove: f64,
+    open: f64,
+}
+
+// Core-seconds, measured with separate trees by the example `segment` of `obelysk-shard`.
+const EMBEDDING: Steps = Steps {
+    forward: 5.7,
+    commit: 8.5,
+    prove: 6.9,
+    open: 10.9,
+};
+const LAYER: Steps = Steps {
+    forward: 31.3,
+    commit: 49.2,
+    prove: 53.9,
+    open: 9.2,
+};
+const HEAD: Steps = Steps {
+    forward: 15.8,
+    commit: 26.1,
+    prove: 13.1,
+    open: 12.0,
+};
+
+/// The GPUs for which the cost model has been run.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum GpuKind {
+    H100,
+    #[value(name = "rtx-4090")]
+    Rtx4090,
+}
+
+/// The speed and memory of a node. Times are core-seconds; a GPU counts as one core.
+#[derive(Clone, Copy)]
+pub struct Device {
+    pub cores: u32,
+    pub gpu: Option<&'static GpuSpec>,
+    /// The share of an item's time in which the device does not wait for its host.
+    pub kernel_share: f64,
+    layer: Steps,
+    /// Committing to a layer's weights after downloading them. For GPUs this is an assumption.
+    load_s: f64,
+    /// Preparing and uploading a layer's weights that are not resident.
+    upload_s: f64,
+}
+
+impl Device {
+    /// Returns a node whose weights and witnesses all fit its memory.
+    pub fn cpu(cores: u32) -> Self {
+        Self {
+            cores,
+            gpu: None,
+            kernel_share: 1.0,
+            layer: LAYER,
+
+            load_s: 35.0,
+            upload_s: 0.0,
+        }
+    }
+
+    /// Returns a node with one GPU. The times are those of `group` in the output of `bench layer
+    /// --estimate GPU --shape llama3-70b --weights int16 --tokens 1024 --json`, per layer. They
+    /// include the host time of a development build on a busy core.
+    pub fn gpu(kind: GpuKind) -> Self {
+        let h100 = Self {
+            cores: 1,
+            gpu: GpuSpec::named("h100"),
+            kernel_share: 0.43,
+            layer: Steps {
+                forward: 0.089,
+                commit: 0.117,
+                prove: 0.203,
+                open: 0.045,
+            },
+            load_s: 3.0,
+            upload_s: 2.2,
+        };
+        match kind {
+            GpuKind::H100 => h100,
+            GpuKind::Rtx4090 => Self {
+                gpu: GpuSpec::named("rtx-4090"),
+                kernel_share: 0.62,
+                layer: Steps {
+                    forward: 0.11,
+                    commit: 0.176,
+                    prove: 0.429,
+                    open: 0.107,
+                },
+                ..h100
+            },
+        }
+    }
+}
+
+/// The core-seconds of one job's items on one kind of node.
+#[derive(Clone, Copy)]
+pub struct Costs<'a> {
+    pub workload: &'a Workload,
+    pub device: Device,
+}
+
+impl Costs<'_> {
+    /// Returns the job's work per layer, relative to that of the tables.
+    pub fn scale(&self) -> f64 {
+        self.workload.layer_weight_bytes as f64 / LAYER_WEIGHT_BYTES * self.workload.tokens as f64
+            / TOKENS
+    }
+
+    /// Sums a step over a unit. The embedding and the head relate to a layer as they do on a CPU.
+    fn sum(&self, unit: &Unit, step: fn(Steps) -> f64) -> f64 {
+        let on_cpu = |segment| match segment {
+            0 => step(EMBEDDING),
+            _ if segment + 1 == self.workload.segments => step(HEAD),
+            _ => step(LAYER),
+        };
+        let layers = unit.segments.clone().map(on_cpu).sum::<f64>() / step(LAYER);
+        layers * step(self.device.layer) * self.scale()
+    }
+
+    pub fn forward(&self, unit: &Unit) -> f64 {
+        self.sum(unit, |steps| steps.forward)
+    }
+
+    pub fn commit(&self, unit: &Unit) -> f64 {
+        self.sum(unit, |steps| steps.commit)
+    }
+
+    fn prove(&self, unit: &Unit) -> f64 {
+        self.sum(unit, |steps| steps.prove)
+    }
+
+    fn open(&self, unit: &Unit) -> f64 {
+        self.sum(unit, |steps| steps.open)
+    }
+
+    /// Returns the time of everything that follows a unit's forward item.
+    pub fn total(&self, unit: &Unit) -> f64 {
+        self.commit(unit) + self.prove(unit) + self.open(unit)
+    }
+
+    pub fn load(&self, unit: &Unit) -> f64 {
+        self.device.load_s * unit.weight_bytes as f64 / LAYER_WEIGHT_BYTES
+    }
+
+    pub fn upload(&self, unit: &Unit) -> f64 {
+        self.device.upload_s * unit.weight_bytes as f64 / LAYER_WEIGHT_BYTES
+    }
+
+    /// Returns the time of an item. `step` is the number of the job's joint step.
+    pub fn item(&self, work: Work, step: u32) -> f64 {
+        let workload = self.workload;
+        let unit = workload.unit(work);
+        let is_grouped = workload.trees == Trees::Groups;
+        let open = self.open(unit);
+        // The shares of an opening's steps are estimates.
+        match (work.kind, workload.joint_step(step)) {
+            (WorkKind::Forward, _) if is_grouped && unit.state_bytes == 0 => 0.0,
+            (WorkKind::Forward, _) => self.forward(unit),
+            (WorkKind::Commit, _) => self.commit(unit),
+            (WorkKind::Prove, _) if is_grouped => self.prove(unit) + open,
+            (WorkKind::Prove, _) => self.prove(unit),
+            (WorkKind::Open, _) if !workload.has_joint_opening => open,
+            (WorkKind::Open, _) | (_, JointStep::Answers) => open / 2.0,
+            (_, JointStep::Fold) => open / 30.0,
+            _ => open / 180.0 + open / 30.0 / f64::from(1 << step),
+        }
+    }
+}

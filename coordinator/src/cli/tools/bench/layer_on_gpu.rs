@@ -1,0 +1,258 @@
+//! Measures the proof of one layer on a GPU, by the same phases as the cost model estimates.
+
+use super::gpu::TILE_BUDGET_DIVISOR;
+use super::spans::{Spans, record};
+use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
+use obelysk_cuda::estimate::{GroupEvent, SampleGroup, prove_around_layer, prove_group_alone};
+use obelysk_cuda::metered::Metered;
+use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
+use obelysk_model::WeightSource as _;
+use obelysk_model::infer::generate_batch;
+use obelysk_model::random_model::RandomModel;
+use obelysk_node::NodeSuite;
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_shard::group::weight_cache_bytes;
+use obelysk_shard::job::{LoadedModel, forward_state};
+use obelysk_shard::registration::{Codewords, register_groups, register_with_codewords};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
+use tempfile::TempDir;
+
+/// The phase of work outside any span.
+const NO_PHASE: &str = "other";
+
+/// The measured times of one phase, or of all.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct PhaseTimes {
+    /// Time in kernels and copies, by the GPU's clock.
+    pub gpu_seconds: f64,
+    /// Time by the host's clock. Kernels that a phase leaves in the queue delay the next one.
+    pub wall_seconds: f64,
+}
+
+/// The measured times of one layer whose weights are resident.
+#[derive(Debug, Default, Serialize)]
+pub struct Measurement {
+    phases: BTreeMap<String, PhaseTimes>,
+    pub total: PhaseTimes,
+}
+
+impl Measurement {
+    pub fn phase(&self, name: &str) -> PhaseTimes {
+        self.phases.get(name).copied().unwrap_or_default()
+    }
+
+    fn phase_of_span(&mut self, span: &str) -> &mut PhaseTimes {
+        let phase = span.split('.').next().filter(|phase| !phase.is_empty());
+        self.phases
+            .entry(phase.unwrap_or(NO_PHASE).to_owned())
+            .or_default()
+    }
+
+    /// Returns the average over this many layers.
+    fn divided_by(mut self, layers: usize) -> Self {
+        for times in self.phases.values_mut().chain([&mut self.total]) {
+            times.gpu_seconds /= layers as f64;
+            times.wall_seconds /= layers as f64;
+        }
+        self
+    }
+
+    /// Adds the wall time of one step of the layer, and of the spans in it.
+    fn add_step(&mut self, seconds: f64, spans: &Spans) {
+        self.total.wall_seconds += seconds;
+        self.phase_of_span("").wall_seconds += seconds;
+        for (span, time) in spans.iter() {
+            self.phase_of_span(span).wall_seconds += time.seconds;
+            self.phase_of_span("").wall_seconds -= time.seconds;
+        }
+    }
+}
+
+/// A model of one layer, or of one group of layers, that has been registered on a device.
+pub struct LayerOnGpu<D: Device> {
+    backend: CudaBackend<Metered<D>>,
+    model: LoadedModel<NodeSuite, CudaBackend<Metered<D>>>,
+    _folder: TempDir,
+}
+
+impl<D: Device> LayerOnGpu<D> {
+    pub fn register(
+        device: D,
+        source: &RandomModel,
+        codewords: Codewords,
+        folder: TempDir,
+    ) -> Result<Self, Failure> {
+        let tile_bytes = device.facts().budget / TILE_BUDGET_DIVISOR;
+        let backend = CudaBackend::new(Metered::new(device));
+        let security = SecurityParams::standard(source.descriptor().blowup_log());
+        // A random model has no tokenizer or other files, so its manifest digest is zero.
+        let register = || {
+            register_with_codewords::<NodeSuite, _>(
+                &backend,
+                source,
+                security,
+                [0; 32],
+                folder.path(),
+                codewords,
+                &|_| (),
+            )
+        };
+        let registered = attempt(register)?.code(Code::Input)?;
+        let model = LoadedModel::with_tile_limit(
+            registered,
+            source.clone(),
+            folder.path().to_owned(),
+            tile_bytes,
+        );
+        Ok(Self {
+            backend,
+            model,
+            _folder: folder,
+        })
+    }
+
+    pub fn register_group(
+        device: D,
+        sample: &SampleGroup,
+        folder: TempDir,
+    ) -> Result<Self, Failure> {
+        let device_bytes = device.facts().budget;
+        let backend = CudaBackend::new(Metered::new(device));
+        let security = SecurityParams::standard(sample.descriptor().blowup_log());
+        let dir = folder.path();
+        let register = || {
+            register_groups::<NodeSuite, _>(
+                &backend,
+                sample,
+                sample.groups(),
+                security,
+                [0; 32],
+                dir,
+                &|_| (),
+            )
+        };
+        let registered = attempt(register)?.code(Code::Input)?;
+        let tile_bytes = weight_cache_bytes(device_bytes, &registered);
+        let model =
+            LoadedModel::with_tile_limit(registered, sample.clone(), dir.to_owned(), tile_bytes);
+        Ok(Self {
+            backend,
+            model,
+            _folder: folder,
+        })
+    }
+
+    /// Proves three times: to load the weights, to take the wall time, and to time each kernel,
+    /// which slows the proof down.
+    pub fn measure(&self, tokens: usize) -> Result<Measurement, Failure> {
+        let descriptor = &self.model.registered.descriptor;
+        let mut ids: Vec<u32> = (0..tokens as u32).map(|i| i % descriptor.vocab()).collect();
+        if self.model.registered.is_grouped() {
+            // The head is not proved, so any token will do.
+            ids.push(0);
+        } else {
+            ids.extend(generate_batch(descriptor, &*self.model.model, &[&ids], 1, &[])?.concat());
+        }
+        let input = PublicInput {
+            ids,
+            sequences: vec![Sequence::greedy(tokens as u32, 1)],
+            output: Vec::new(),
+        };
+        let device = self.backend.device();
+        let mut measurement = Measurement::default();
+        self.prove(&input, |_| Ok(()))?;
+        let mut started = Instant::now();
+        let (outcome, _) = record(|| {
+            self.prove(&input, |is_layer| {
+                device.synchronise()?;
+                let spans = Spans::take_recorded();
+                if !is_layer {
+                    measurement.add_step(started.elapsed().as_secs_f64(), &spans);
+                }
+                started = Instant::now();
+                Ok(())
+            })
+        });
+        outcome?;
+        let (outcome, _) = record(|| {
+            self.prove(&input, |is_layer| {
+                if is_layer {
+                    device.start();
+                    return Ok(());
+                }
+                for ((span, _), stats) in device.stop()? {
+                    measurement.phase_of_span(span).gpu_seconds += stats.seconds;
+                    measurement.total.gpu_seconds += stats.seconds;
+                }
+                Ok(())
+            })
+        });
+        outcome.map(|()| measurement.divided_by(descriptor.layer_count()))
+    }
+
+    /// Proves the input, and calls `on_layer` as `prove_around_layer` does, until it fails.
+    fn prove(
+        &self,
+        input: &PublicInput,
+        on_layer: impl FnMut(bool) -> Result<(), DeviceError> + Send,
+    ) -> Result<(), Failure> {
+        let listener = Mutex::new(Ok(on_layer));
+        let notify = |is_layer| {
+            let mut listener = listener.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Ok(on_layer) = &mut *listener
+                && let Err(error) = on_layer(is_layer)
+            {
+                *listener = Err(error);
+            }
+        };
+        let Self { backend, model, .. } = self;
+        if model.registered.is_grouped() {
+            let state = forward_state(&*model.model, input, 0, &[])?.unwrap_or_default();
+            let on_event = |event: GroupEvent| event.starts_work().into_iter().for_each(&notify);
+            attempt(|| {
+                prove_group_alone(backend, model, input, SampleGroup::INDEX, state, &on_event)
+            })??;
+        } else {
+            attempt(|| prove_around_layer(backend, model, input, &notify))??;
+        }
+        listener
+            .into_inner()
+            .unwrap_or_else(PoisonError::into_inner)
+            .map(|_| ())
+            .map_err(Failure::from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::tools::bench::gpu::tests::{TOY_SECURITY, emulated_gpu};
+
+    #[test]
+    #[ignore = "long: runs a benchmark"]
+    fn phases_of_a_layer_are_measured_on_any_device() {
+        let folder = tempfile::tempdir().unwrap();
+        let Some(device) = emulated_gpu() else { return };
+        let shape = obelysk_model::random_model::Shape {
+            layers: 1,
+            vocab: 16,
+            .."32,2,1,16,32".parse().unwrap()
+        };
+        let sample = SampleGroup::new(&shape, 16, &|shape| RandomModel::int16(shape, 1)).unwrap();
+        let mut layer = LayerOnGpu::register_group(device, &sample, folder).unwrap();
+        layer.model.registered.security = TOY_SECURITY.joint();
+        layer.model.id = layer.model.registered.id();
+        let measured = layer.measure(2).unwrap();
+        for phase in crate::cli::tools::bench::PHASES.map(|phase| measured.phase(phase)) {
+            assert!(
+                phase.gpu_seconds > 0.0 && phase.wall_seconds > 0.0,
+                "{measured:?}"
+            );
+        }
+        assert!(measured.phase(NO_PHASE).wall_seconds >= 0.0, "{measured:?}");
+    }
+}

@@ -1,0 +1,404 @@
+//! Implements `obelysk bench`, which reports the cost of proving on this machine as a fraction of
+//! its ceilings.
+//!
+//! A phase's ceiling is the time that its counted field products, hashes and memory reads take at
+//! one core's peak rates, measured in the same run. Its fraction is that time divided by the CPU
+//! time that it took. The forward pass and grinding (the proof of work before a challenge) are
+//! reported separately.
+
+pub mod args;
+mod cluster;
+mod coordinator_cost;
+mod estimate;
+mod fit;
+mod fleet;
+mod generate;
+mod generate_peer;
+mod gpu;
+mod layer;
+mod layer_on_gpu;
+mod layout;
+mod peer;
+mod register;
+mod scale;
+mod scheduler;
+mod shim;
+mod spans;
+mod transfer;
+
+use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
+use crate::cli::common::home::Home;
+use crate::cli::common::output::{Out, format_size};
+use args::{BenchArgs, BenchCommand};
+use fit::{evaluate_fit, fit_quadratic};
+use obelysk_model::infer::generate_batch;
+use obelysk_node::{DeviceChoice, NodeBackend, NodeSuite, local_prover, usage};
+use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::verifier::aggregate::{LazyStatement, verify_registered};
+use obelysk_protocol::verifier::groups::{ProofLayout, span_circuit};
+use obelysk_shard::ceilings::{self, Ceilings};
+use obelysk_shard::job::LoadedModel;
+use obelysk_shard::peak::{self, Operations};
+use serde::Serialize;
+use spans::Spans;
+use std::time::Instant;
+
+/// Phases whose work has a ceiling, in order: encoding and hashing the activations, the LogUp
+/// lookup argument, the matrix products, the final sumcheck, and opening the commitments.
+const PHASES: [&str; 5] = ["encode", "logup", "products", "final", "open"];
+/// Phases that are reported without a ceiling: the forward pass, building the witness columns, and
+/// grinding.
+const PHASES_WITHOUT_CEILING: [&str; 3] = ["forward", "witness", "grind"];
+
+type Model = LoadedModel<NodeSuite, NodeBackend>;
+
+/// Timings of one phase of one run.
+#[derive(Debug, Serialize)]
+struct PhaseRow {
+    phase: &'static str,
+    /// CPU time.
+    core_seconds: f64,
+    /// Minimum core-seconds at the ceilings; `None` for phases without a ceiling.
+    work_seconds: Option<f64>,
+    /// `work_seconds / core_seconds`.
+    fraction: Option<f64>,
+}
+
+/// Results for one token count.
+#[derive(Debug, Serialize)]
+struct Row {
+    tokens: usize,
+    threads: usize,
+    /// Wall time of the whole proof.
+    seconds: f64,
+    core_seconds: f64,
+    /// Core-seconds that the proving phases would take at the ceilings.
+    work_seconds: f64,
+    /// `work_seconds` divided by the CPU time of the proving phases.
+    fraction: f64,
+    verify_seconds: f64,
+    proof_bytes: usize,
+    peak_memory_bytes: u64,
+    security_bits: f64,
+    /// Number of weights times number of tokens, divided by CPU time.
+    parameter_tokens_per_core_second: f64,
+    phases: Vec<PhaseRow>,
+    #[serde(skip)]
+    spans: Spans,
+}
+
+/// Runs `bench`.
+pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
+    match &args.command {
+        Some(BenchCommand::Layer(args)) => return layer::run(out, home, args),
+        Some(BenchCommand::Register(args)) => return register::run(out, home, args),
+        Some(BenchCommand::Cluster(args)) => return cluster::run(out, home, args),
+        Some(BenchCommand::Generate(args)) => return generate::run(out, home, args),
+        Some(BenchCommand::Scheduler(args)) => return scheduler::run(out, args),
+        Some(BenchCommand::Fleet(args)) => return fleet::run(out, home, args),
+        Some(BenchCommand::Transfer(args)) => return transfer::run(out, args),
+        Some(BenchCommand::Scale(args)) => return scale::run(out, home, args),
+        None => {}
+    }
+    if args.device.as_deref() == Some(shim::DEVICE_NAME) {
+        return shim::run(out, home, args);
+    }
+    let device: DeviceChoice = args
+        .device
+        .as_deref()
+        .map_or(Ok(DeviceChoice::Cpu), str::parse)
+        .map_err(Failure::input)?;
+    if device != DeviceChoice::Cpu {
+        return gpu::run(out, home, args, &device);
+    }
+    let folder = crate::cli::model::register::open(out, home, &args.model)
+        .and_then(crate::cli::model::register::with_weights)?;
+    out.field("registration", layout::describe(&folder.registered));
+    let peak = measure_peak_rates(out)?;
+    let kernels = on_threads(1, || ceilings::measure(&usage::cpu_time))?;
+    print_kernel_rates(out, &kernels);
+    let model = folder.load::<NodeSuite, NodeBackend>()?;
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut rows = Vec::new();
+    for &tokens in &args.tokens {
+        let row = measure(out, &model, &peak, tokens, cores)?;
+        print_row(out, &row);
+        rows.push(row);
+    }
+    let scaling = measure_scaling(out, &model, &peak, &rows, cores)?;
+    let fitted = fit_rows(out, &rows);
+    out.json(&serde_json::json!({
+        "ceilings": { "logup_fractions": kernels.logup, "fft_cells": kernels.fft, "merkle_cells": kernels.merkle,
+            "qm31_products": kernels.products, "stream_bytes": kernels.stream },
+        "peak_rates": { "m31_products": peak.base_products, "qm31_products": peak.extension_products,
+            "blake2s_compressions": peak.compressions, "stream_bytes": peak.bytes },
+        "trees": crate::cli::model::register::Trees::of(&model.registered).name(), "groups": model.registered.groups().count(),
+        "cores": cores, "rows": rows, "scaling_from_one_core": scaling, "core_seconds_fit": fitted,
+    }));
+    Ok(())
+}
+
+/// Measures and prints this machine's peak rates.
+fn measure_peak_rates(out: &Out) -> Result<Operations, Failure> {
+    let spinner = out.spinner("measuring peak rates on one core");
+    let peak = on_threads(1, || peak::measure(&usage::cpu_time))?;
+    spinner.finish_and_clear();
+    out.heading("Peak rates of one core");
+    out.field("M31", millions(peak.base_products, "products"));
+    out.field("QM31", millions(peak.extension_products, "products"));
+    out.field("Blake2s", millions(peak.compressions, "compressions"));
+    out.field(
+        "memory stream",
+        format_args!("{:.1} GB/s", peak.bytes / 1e9),
+    );
+    Ok(peak)
+}
+
+/// Runs `f` on a pool of `n` threads.
+fn on_threads<T: Send>(n: usize, f: impl FnOnce() -> T + Send) -> Result<T, Failure> {
+    let pool = rayon::ThreadPoolBuilder::new()
+        .num_threads(n)
+        .build()
+        .code(Code::Internal)?;
+    Ok(pool.install(f))
+}
+
+/// Proves and verifies one input of `tokens` tokens on `threads` threads, and compares each phase
+/// with the ceilings.
+fn measure(
+    out: &Out,
+    model: &Model,
+    peak: &Operations,
+    tokens: usize,
+    threads: usize,
+) -> Result<Row, Failure> {
+    let input = bench_input(model, tokens)?;
+    let spinner = out.spinner(format!("proving {tokens} tokens on {threads} threads"));
+    let cpu_before = usage::cpu_time();
+    let start = Instant::now();
+    let (outcome, spans) = on_threads(threads, || {
+        spans::record(|| local_prover::prove(model, &input))
+    })?;
+    let (proof, _) = outcome?;
+    let seconds = start.elapsed().as_secs_f64();
+    let core_seconds = (usage::cpu_time() - cpu_before).as_secs_f64();
+    spinner.finish_and_clear();
+    let bytes = proof.write();
+    let start = Instant::now();
+    let accepted =
+        on_threads(1, || verify_registered(&model.registered, &bytes))?.code(Code::Internal)?;
+    let verify_seconds = start.elapsed().as_secs_f64();
+    let work = work_by_phase(model, &input)?;
+    let phase_core_seconds = |phase: &str| spans.phase_core_seconds(phase);
+    let with_ceiling = PHASES.iter().zip(&work).map(|(&phase, phase_work)| {
+        let min_seconds = phase_work.seconds(peak);
+        let core_seconds = phase_core_seconds(phase);
+        PhaseRow {
+            phase,
+            core_seconds,
+            work_seconds: Some(min_seconds),
+            fraction: Some(min_seconds / core_seconds),
+        }
+    });
+    let without_ceiling = PHASES_WITHOUT_CEILING.iter().map(|&phase| PhaseRow {
+        phase,
+        core_seconds: phase_core_seconds(phase),
+        work_seconds: None,
+        fraction: None,
+    });
+    let work_seconds = work
+        .iter()
+        .map(|phase_work| phase_work.seconds(peak))
+        .sum::<f64>();
+    let proving_seconds: f64 =
+        PHASES.iter().map(|p| phase_core_seconds(p)).sum::<f64>() + phase_core_seconds("witness");
+    Ok(Row {
+        tokens,
+        threads,
+        seconds,
+        core_seconds,
+        work_seconds,
+        fraction: work_seconds / proving_seconds,
+        verify_seconds,
+        proof_bytes: bytes.len(),
+        peak_memory_bytes: usage::peak_memory_bytes(),
+        security_bits: accepted.security_bits,
+        parameter_tokens_per_core_second: (model.model.cells()? * tokens) as f64 / core_seconds,
+        phases: with_ceiling.chain(without_ceiling).collect(),
+        spans,
+    })
+}
+
+/// Builds an input with ids spread over the vocabulary; their values do not affect the amount of
+/// work. A decoder's input gets one generated token.
+fn bench_input(model: &Model, tokens: usize) -> Result<PublicInput, Failure> {
+    input_variant(model, tokens, 0)
+}
+
+/// Builds input variant `number`. Variants of the same length need the same work but have no part
+/// in common.
+fn input_variant(model: &Model, tokens: usize, number: u32) -> Result<PublicInput, Failure> {
+    let descriptor = &model.registered.descriptor;
+    let mut ids: Vec<u32> = (0..tokens as u32)
+        .map(|i| (1000 + number * 101 + i * 37) % descriptor.vocab())
+        .collect();
+    if !descriptor.generates() {
+        return Ok(PublicInput::text(ids));
+    }
+    let completion = generate_batch(descriptor, &*model.model, &[&ids], 1, &[])?.concat();
+    let sequences = vec![Sequence::greedy(tokens as u32, completion.len() as u32)];
+    ids.extend(completion);
+    Ok(PublicInput {
+        ids,
+        sequences,
+        output: Vec::new(),
+    })
+}
+
+/// Sums the work of all segments by phase, in the order of [`PHASES`].
+fn work_by_phase(model: &Model, input: &PublicInput) -> Result<Vec<Operations>, Failure> {
+    let descriptor = &model.registered.descriptor;
+    let mode = model.registered.default_mode() as u8;
+    let statement = LazyStatement::for_registered_suite(&model.registered, input.clone(), mode)?;
+    let mut sums = vec![Operations::default(); PHASES.len()];
+    let row_log = usize::from(descriptor.row_log());
+    let blowup_log = usize::from(descriptor.blowup_log());
+    let weight_bytes = bytes_per_weight(descriptor);
+    for group in ProofLayout::new(&model.registered, input).groups() {
+        let spans = group.spans();
+        for span in spans {
+            let circuit = span_circuit(&model.registered, &statement, span.clone())?;
+            let counts = if model.registered.is_joint() {
+                peak::count_joint(&circuit, row_log, blowup_log, weight_bytes, spans.len())
+            } else {
+                peak::count(&circuit, row_log, blowup_log, weight_bytes)
+            };
+            for (sum, count) in sums.iter_mut().zip(counts) {
+                *sum += count;
+            }
+        }
+    }
+    Ok(sums)
+}
+
+/// Returns the bytes that a weight takes in memory while it is proved.
+fn bytes_per_weight(descriptor: &Descriptor) -> usize {
+    if descriptor.int16().is_some() { 2 } else { 1 }
+}
+
+/// Measures the speedup from one thread to two, at the largest benchmarked token count up to 128.
+fn measure_scaling(
+    out: &Out,
+    model: &Model,
+    peak: &Operations,
+    rows: &[Row],
+    cores: usize,
+) -> Result<Option<f64>, Failure> {
+    let Some(row) = rows
+        .iter()
+        .filter(|row| row.tokens <= 128)
+        .max_by_key(|row| row.tokens)
+    else {
+        return Ok(None);
+    };
+    if cores < 2 {
+        out.note("one core only: scaling is not measured");
+        return Ok(None);
+    }
+    let one_thread = measure(out, model, peak, row.tokens, 1)?;
+    let two_threads = measure(out, model, peak, row.tokens, 2)?;
+    let ratio = one_thread.seconds / two_threads.seconds;
+    out.field(
+        "scaling",
+        format_args!(
+            "{ratio:.2}x from one thread to two at {} tokens",
+            row.tokens
+        ),
+    );
+    Ok(Some(ratio))
+}
+
+/// Fits core-seconds to a + b T + c T^2 for T tokens: tables have a constant cost, and attention is
+/// quadratic.
+fn fit_rows(out: &Out, rows: &[Row]) -> Option<[f64; 3]> {
+    let points: Vec<(f64, f64)> = rows
+        .iter()
+        .map(|row| (row.tokens as f64, row.core_seconds))
+        .collect();
+    let fit = fit_quadratic(&points)?;
+    out.field(
+        "core-seconds",
+        format_args!("{:.3} + {:.3e} T + {:.3e} T^2", fit[0], fit[1], fit[2]),
+    );
+    for (tokens, core_seconds) in &points {
+        out.field(
+            "",
+            format_args!(
+                "T = {tokens:>4}: measured {core_seconds:.2}, fitted {:.2}",
+                evaluate_fit(&fit, *tokens)
+            ),
+        );
+    }
+    Some(fit)
+}
+
+fn millions(rate: f64, unit: &str) -> String {
+    format!("{:.1} M {unit}/s", rate / 1e6)
+}
+
+fn print_kernel_rates(out: &Out, kernels: &Ceilings) {
+    out.heading("The prover's kernels on one core, with data in cache");
+    out.field("LogUp", millions(kernels.logup, "fractions"));
+    out.field("circle FFT", millions(kernels.fft, "cells"));
+    out.field("Merkle", millions(kernels.merkle, "cells"));
+}
+
+fn print_row(out: &Out, row: &Row) {
+    out.heading(&format!("{} tokens, {} threads", row.tokens, row.threads));
+    out.line("  phase       core-s   at ceiling   fraction");
+    for phase in &row.phases {
+        let work = phase
+            .work_seconds
+            .map_or_else(|| "         -".into(), |seconds| format!("{seconds:>10.3}"));
+        let fraction = phase
+            .fraction
+            .map_or_else(|| "       -".into(), |f| format!("{:>7.0}%", f * 100.0));
+        out.line(format_args!(
+            "  {:<10} {:>7.3}   {work}   {fraction}",
+            phase.phase, phase.core_seconds
+        ));
+    }
+    out.field(
+        "proving",
+        format_args!(
+            "{:.0}% of the ceilings ({:.2} core-s of work)",
+            row.fraction * 100.0,
+            row.work_seconds
+        ),
+    );
+    out.field(
+        "whole proof",
+        format_args!("{:.2} s wall, {:.2} core-s", row.seconds, row.core_seconds),
+    );
+    out.field(
+        "throughput",
+        format_args!(
+            "{:.1} M parameters x tokens per core-second",
+            row.parameter_tokens_per_core_second / 1e6
+        ),
+    );
+    out.field(
+        "verification",
+        format_args!("{:.3} s on one core", row.verify_seconds),
+    );
+    out.field(
+        "proof",
+        format_args!(
+            "{}, {:.1} bits",
+            format_size(row.proof_bytes as u64),
+            row.security_bits
+        ),
+    );
+    out.field("peak memory", format_size(row.peak_memory_bytes));
+}

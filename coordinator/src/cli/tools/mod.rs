@@ -1,0 +1,5 @@
+//! Implements `bench`, `secrets`, `completions` and `manual`.
+
+pub mod bench;
+pub mod manual;
+pub mod secrets;
