@@ -133,6 +133,7 @@ pub(crate) mod verifier_aggregate {
     pub use crate::verifier::aggregate::StatementView as Stated;
     pub use crate::verifier::aggregate::VerifiedFork as Closed;
     pub use crate::verifier::aggregate::next_start as chained;
+    pub use crate::verifier::aggregate::verify_aggregated as verify_joint;
     pub use crate::verifier::aggregate::verify_sampled as verify_drawn;
 
     use crate::circuit::Circuit;
@@ -211,6 +212,7 @@ pub(crate) mod verifier_aggregate {
 }
 
 pub(crate) mod verifier_hiding {
+    pub use crate::verifier::earlier_formats::verify_padded;
     pub use crate::verifier::hiding::PendingClaims as Claimed;
     pub use crate::verifier::hiding::check_pad_capacity as check_room;
     pub use crate::verifier::hiding::max_pads as pad_room;
@@ -223,7 +225,7 @@ pub(crate) mod verifier_hiding {
     use crate::verifier::affine::Affine;
     use crate::verifier::aggregate::{SegmentBoundaries, StatementView};
     use crate::verifier::hiding::{
-        BatchedPads, PadsProof, PendingClaims, padded_input, reduce_claims, verify_padded,
+        BatchedPads, PadsProof, PendingClaims, padded_input, reduce_claims,
     };
     use crate::verifier::proof::SegmentProof;
     use crate::verifier::registered::Registered;
@@ -277,9 +279,30 @@ pub(crate) mod verifier_merkle {
 }
 
 pub(crate) mod verifier_opening {
+    pub use crate::verifier::earlier_formats::verify_own_opening as verify;
     pub use crate::verifier::opening::BatchedClaim as Joined;
     pub use crate::verifier::opening::GrindingRound as GroundRound;
     pub use crate::verifier::opening::ReducedOracle as Reduced;
+}
+
+impl crate::verifier::registered::SecurityParams {
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_joint(&self) -> bool {
+        self.unpack().has_joint_trees
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_stretched(&self) -> bool {
+        self.unpack().is_stretched
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn seed_bits(&self) -> u8 {
+        self.unpack().g_seed
+    }
 }
 
 pub(crate) mod verifier_segment {
@@ -302,6 +325,8 @@ pub(crate) mod verifier_segment {
 }
 
 pub(crate) mod verifier_soundness {
+    pub use crate::verifier::soundness::aggregated_budget as joint_budget;
+    pub use crate::verifier::soundness::aggregated_budget_for as joint_budget_for;
     pub use crate::verifier::soundness::is_sufficient as enough;
 }
 

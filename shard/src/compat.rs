@@ -330,14 +330,22 @@ pub(crate) mod prover_segment {
     }
 }
 
+pub(crate) mod prover_aggregate_part {
+    pub use crate::prover::aggregate::part::SegmentPart as JointPart;
+}
+
 pub(crate) mod prover_aggregate_join {
-    use crate::prover::aggregate::join::{AggregateError, JointRounds};
+    pub use crate::prover::aggregate::join::AggregatorFold as JointFold;
+    pub use crate::prover::aggregate::join::AggregatorQueries as JointQueries;
+    pub use crate::prover::aggregate::join::AggregatorRounds as JointRounds;
+
+    use crate::prover::aggregate::join::{AggregateError, AggregatorRounds};
     use obelysk_protocol::field::QM31;
     use obelysk_protocol::field::RoundPoly;
     use obelysk_protocol::transcript::{HashSuite, Transcript};
     use obelysk_protocol::verifier::opening::{OpeningParams, ReducedOracle};
 
-    impl<S: HashSuite> JointRounds<S> {
+    impl<S: HashSuite> AggregatorRounds<S> {
         #[doc(hidden)]
         pub fn resume(
             t: Transcript<S>,
@@ -681,7 +689,9 @@ impl crate::kernels::compact::CompactValues {
     }
 }
 
-impl<S: obelysk_protocol::transcript::HashSuite> crate::prover::aggregate::join::JointRounds<S> {
+impl<S: obelysk_protocol::transcript::HashSuite>
+    crate::prover::aggregate::join::AggregatorRounds<S>
+{
     #[doc(hidden)]
     pub fn values_ground<B: crate::kernels::CommitKernels>(
         self,
@@ -689,14 +699,14 @@ impl<S: obelysk_protocol::transcript::HashSuite> crate::prover::aggregate::join:
         values: &[Vec<obelysk_protocol::field::QM31>],
         nonces: Option<&[u64]>,
     ) -> Result<
-        crate::prover::aggregate::join::JointFold<S, B>,
+        crate::prover::aggregate::join::AggregatorFold<S, B>,
         crate::prover::aggregate::join::AggregateError,
     > {
         Self::values_with_nonces::<B>(self, backend, values, nonces)
     }
 }
 
-impl<B: crate::kernels::CommitKernels> crate::prover::aggregate::join::JointQueries<B> {
+impl<B: crate::kernels::CommitKernels> crate::prover::aggregate::join::AggregatorQueries<B> {
     #[doc(hidden)]
     pub fn liars(
         &self,
@@ -707,7 +717,7 @@ impl<B: crate::kernels::CommitKernels> crate::prover::aggregate::join::JointQuer
     }
 }
 
-impl<B: crate::kernels::CommitKernels> crate::prover::aggregate::part::JointPart<B> {
+impl<B: crate::kernels::CommitKernels> crate::prover::aggregate::part::SegmentPart<B> {
     #[doc(hidden)]
     pub fn holds(&self, backend: &B) -> bool {
         Self::satisfies_claims(self, backend)

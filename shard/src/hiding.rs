@@ -416,7 +416,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         let first_private_pad = shared_pads(&padded_input) as usize;
         let fork = || {
             segment_fork::<S>(start, statement, segment)
-                .with_stretching(registered.security.is_stretched())
+                .with_stretching(registered.params().is_stretched)
         };
 
         // Prove the claims, masking every value sent with a pad.

@@ -10,6 +10,7 @@
 mod boundary;
 mod circuits;
 mod committed;
+mod earlier_formats;
 mod lists;
 mod opening;
 mod prefetch;
@@ -18,10 +19,12 @@ mod span;
 mod values;
 
 pub use committed::{CachedSegment, Committed};
-pub use opening::{
-    Reduction, answer_queries, open_claims, open_with_seeds, reduce_claims, reduce_with_seeds,
+pub(crate) use earlier_formats::open_in_fork;
+pub use earlier_formats::{
+    answer_queries, open_claims, open_with_seeds, reduce_claims, reduce_with_seeds,
 };
-pub(crate) use opening::{answer_at, open_in_fork, reduce_in_fork, replay_fork};
+pub use opening::Reduction;
+pub(crate) use opening::{answer_at, reduce_in_fork, replay_fork};
 pub(crate) use prefetch::NextSpan;
 pub use run::forward_state;
 pub(crate) use run::{CpuWitness, SegmentRun};
@@ -29,7 +32,7 @@ pub use span::{SpanWeights, merge_columns};
 pub(crate) use span::{registered_span, span_output, weight_rows};
 pub use values::hidden_after;
 
-use crate::hidden::state_len;
+use crate::hidden_state::state_len;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::LayerKernels;
 use crate::kernels::proof::{ProofKernels, ResidentWeights, Weights};
@@ -763,7 +766,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
             .with_outgoing(&after),
     );
     let mut transcript = segment_fork::<S>(start, statement, segment)
-        .with_stretching(model.registered.security.is_stretched());
+        .with_stretching(model.registered.params().is_stretched);
     let grinder = BackendGrinder(backend);
     // If the backend supports it, fold the resident weights that will be opened later, instead of
     // copying them to the backend twice.

@@ -1,5 +1,18 @@
-//! Proves the segments of an LLM inference on one machine. This crate contains the compute kernels,
-//! witness generation, the prover steps and model registration.
+//! Proves LLM inference on one machine. [`obelysk_protocol::verifier`] defines the protocol and its
+//! terms.
+//!
+//! # The way of a proof
+//!
+//! 1. [`registration`] commits to the weights of each layer group, once per model.
+//! 2. [`local`] proves all groups in one process. A cluster runs the same steps on its nodes.
+//! 3. [`group`] commits to one group's values and, once the seed is known, proves and opens it.
+//! 4. [`job`] does the work of one span. It runs the model, has [`witness`] fill the circuit's
+//!    columns, and passes the [`hidden_state`] on.
+//! 5. [`prover`] writes the protocol's messages, with one module for each step of the verifier.
+//! 6. [`kernels`] do the arithmetic, and never see a transcript.
+//!
+//! [`hiding`] replaces step 4 for hidden weights. Modules named `earlier_formats` serve only proofs
+//! without layer groups; skip them on a first reading.
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![deny(unsafe_code)]
@@ -8,7 +21,7 @@ pub mod ceilings;
 mod compat;
 pub mod element_bytes;
 pub mod group;
-pub mod hidden;
+pub mod hidden_state;
 pub mod hiding;
 pub mod job;
 pub mod kernels;
@@ -20,3 +33,6 @@ pub mod registration;
 mod unfilled;
 pub mod witness;
 mod zeroed;
+
+#[doc(hidden)]
+pub use hidden_state as hidden;

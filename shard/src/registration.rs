@@ -1,5 +1,5 @@
 //! Registers a model: checks every property of the weights that proofs rely on, lays the weights
-//! out in tiles, and encodes and commits each segment once.
+//! out in tiles, and encodes and commits each segment once. Start at [`register_groups`].
 //!
 //! Layout (`docs/specification/soundness.md`, "Tiles"): a tile has `2^a` inputs by `2^b` outputs,
 //! where `a` is `tile_k_log` and `b` is `tile_n_log`, with the input index varying fastest. The
@@ -8,17 +8,18 @@
 //! padded with zero tiles. Weights are split into base-256 digits, and a digit plane holds one
 //! digit of every weight.
 
+mod earlier_formats;
 mod encoder;
 mod groups;
-mod joint;
 
-pub(crate) use encoder::OracleFile;
-pub use encoder::{EncodeTask, WeightEncoder};
-pub use groups::{GroupWeights, group_tree_path, open_group_tree, rebuild_group, register_groups};
-pub use joint::{
+pub use earlier_formats::separate_trees::{register, register_with_codewords};
+pub use earlier_formats::single_tree::{
     JointRegistrar, WEIGHT_TREE_FILE, open_weight_tree, register_joint, weight_tree_bytes,
     weight_tree_path,
 };
+pub(crate) use encoder::OracleFile;
+pub use encoder::{EncodeTask, WeightEncoder};
+pub use groups::{GroupWeights, group_tree_path, open_group_tree, rebuild_group, register_groups};
 
 use crate::kernels::simd::Simd;
 use crate::kernels::{CodeShape, CommitKernels};
@@ -268,89 +269,6 @@ pub(crate) fn check_provable(descriptor: &Descriptor) -> Result<(), RegisterErro
     params.validate().map_err(|_| RegisterError::Code {
         h: code.h,
         blowup_log: code.blowup_log,
-    })
-}
-
-/// Commits the weights of all segments into `dir`. `progress` is called with the number of finished
-/// segments.
-///
-/// Segments are read, checked and committed one at a time, so this function holds at most one
-/// segment in memory.
-///
-/// # Errors
-/// [`RegisterError`] if the weights fail the registration check, a circuit cannot be built, or a
-/// file cannot be read or written.
-pub fn register<S: HashSuite, B: CommitKernels>(
-    backend: &B,
-    model: &dyn WeightSource,
-    security: SecurityParams,
-    manifest: Digest,
-    dir: &Path,
-    progress: &dyn Fn(usize),
-) -> Result<Registered, RegisterError> {
-    register_with_codewords::<S, B>(
-        backend,
-        model,
-        security,
-        manifest,
-        dir,
-        Codewords::default(),
-        progress,
-    )
-}
-
-/// Like [`register`], with any encoder and a choice of whether to store the codewords.
-///
-/// Security parameters that are [joint](SecurityParams::joint) lead to [`register_joint`], which
-/// stores no codewords.
-///
-/// # Errors
-/// As [`register`], or the encoder's error.
-pub fn register_with_codewords<S: HashSuite, E: WeightEncoder>(
-    encoder: &E,
-    model: &dyn WeightSource,
-    security: SecurityParams,
-    manifest: Digest,
-    dir: &Path,
-    codewords: Codewords,
-    progress: &dyn Fn(usize),
-) -> Result<Registered, E::Error> {
-    if security.is_joint() {
-        return register_joint::<S, E>(encoder, model, security, manifest, dir, progress);
-    }
-    let descriptor = model.descriptor();
-    let mut checker = Checker::new(descriptor).map_err(RegisterError::from)?;
-    check_provable(descriptor)?;
-    let mut checked_stack = |segment| {
-        let segment_weights = model.segment(segment)?;
-        checker.segment(&segment_weights)?;
-        Ok::<_, RegisterError>(weight_stack(descriptor, &segment_weights.matrices))
-    };
-    let commit =
-        |stack, segment| encode::<S, E>(encoder, descriptor, stack, dir, codewords, segment);
-    let segments = segment_count(descriptor);
-    let mut roots = Vec::new();
-    for segment in 0..segments {
-        let stack = checked_stack(segment)?;
-        roots.push(if stack.bytes.is_empty() {
-            None
-        } else {
-            Some(commit(stack, segment)?)
-        });
-        progress(segment + 1);
-    }
-    let tables = if S::OPENS_TABLES {
-        Some(commit(function_stack(descriptor)?, segments)?)
-    } else {
-        None
-    };
-    Ok(Registered {
-        descriptor: descriptor.clone(),
-        roots,
-        tables,
-        security,
-        manifest,
-        epoch: None,
     })
 }
 

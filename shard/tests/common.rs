@@ -13,7 +13,7 @@ use obelysk_protocol::verifier::points::Points;
 use obelysk_protocol::verifier::segment::{
     self as verifier, Boundary, SegmentInput, extend_rho, open_fork,
 };
-use obelysk_shard::hidden;
+use obelysk_shard::hidden_state;
 use obelysk_shard::job::{Backend, JobError};
 use obelysk_shard::kernels::CommitKernels;
 use obelysk_shard::kernels::proof::ProofKernels;
@@ -65,7 +65,7 @@ pub fn segment_input_at<'a, 'b>(
             .map(coordinate)
             .collect();
         Boundary {
-            values: hidden::boundary(descriptor, tokens, l, state_after(l), &point),
+            values: hidden_state::boundary(descriptor, tokens, l, state_after(l), &point),
             point,
         }
     };

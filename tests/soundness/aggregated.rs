@@ -1,6 +1,6 @@
-//! Attacks on the joint opening of all segments (mode 2): false claims propagated through later
-//! messages, swapped sumcheck parts and kernels, missing or swapped Merkle trees, and values chosen
-//! after their challenge. Most attacks try to prove one changed layer weight, which only the
+//! Attacks on the aggregated opening of all segments (mode 2): false claims propagated through
+//! later messages, swapped sumcheck parts and kernels, missing or swapped Merkle trees, and values
+//! chosen after their challenge. Most attacks try to prove one changed layer weight, which only the
 //! opening can detect.
 //!
 //! An oracle is one Merkle commitment, to a segment's weights or to its witness values.

@@ -1,5 +1,6 @@
-//! A mode 2 (aggregated) prover in which a test can override every step of the joint opening. Steps
-//! that are not overridden run honestly on the results of the earlier, possibly forged, steps.
+//! A mode 2 (aggregated) prover in which a test can override every step of the aggregated opening.
+//! Steps that are not overridden run honestly on the results of the earlier, possibly forged,
+//! steps.
 //!
 //! Each segment's fork (its own Fiat-Shamir transcript) reduces each oracle (a Merkle commitment to
 //! weights or witness values) to a claim about the inner product of one folded row with a public
@@ -61,7 +62,7 @@ pub fn honest(toy: &'static Toy) -> Forger {
     }
 }
 
-/// The state of one segment's oracle in the joint opening.
+/// The state of one segment's oracle in the aggregated opening.
 pub struct OracleState<'a> {
     /// The claim that remains after the row rounds.
     pub residual: Residual,
@@ -294,7 +295,8 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
     proof
 }
 
-/// Proves the joint opening of all oracles. `joint_trees` is empty for a separate registration.
+/// Proves the aggregated opening of all oracles. `joint_trees` is empty for a separate
+/// registration.
 pub fn prove_joint_opening(
     transcript: &mut Transcript<Blake2s>,
     params: &OpeningParams,
@@ -485,7 +487,7 @@ pub fn attempt(cheat: &dyn Cheat) -> Result<(), VerifyError> {
     verdict(toy, &prove(&honest(toy), cheat))
 }
 
-/// Wraps an error of the joint opening as the verifier reports it.
+/// Wraps an error of the aggregated opening as the verifier reports it.
 pub fn joint_error(e: OpeningError) -> Result<(), VerifyError> {
     Err(VerifyError::Opening(e.to_string()))
 }

@@ -3,7 +3,7 @@
 //! mode, and that changing bytes of a mode 2 proof invalidates it.
 //!
 //! A fork is a segment's own Fiat-Shamir transcript. Its last digest (its closing) must be absorbed
-//! into the main transcript before the joint opening of all segments starts.
+//! into the main transcript before the aggregated opening of all segments starts.
 
 use crate::aggregated_forger::{
     Cheat, NoCheat, attempt, honest, joint_error, prove, toy_without_grinding, verdict,

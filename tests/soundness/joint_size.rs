@@ -47,7 +47,7 @@ fn chosen_rows_give_small_proofs_of_100_bits() {
         assert_eq!(model.descriptor.row_log(), row_log, "{name}");
         let bytes = expected_bytes(&model, &statement(&model, tokens, 2)).unwrap();
         assert!(bytes <= max_bytes, "{name}: {bytes}");
-        assert!(soundness::minimum(&soundness::joint_budget(&model)) >= 100.0);
+        assert!(soundness::minimum(&soundness::aggregated_budget(&model)) >= 100.0);
     }
 }
 

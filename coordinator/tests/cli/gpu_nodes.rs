@@ -14,7 +14,7 @@ use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::hidden::hidden_len;
+use obelysk_shard::hidden_state::hidden_len;
 use obelysk_shard::registration::register_groups;
 use obelysk_test_driver::{Setting, is_active};
 use std::path::Path;

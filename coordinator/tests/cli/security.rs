@@ -13,8 +13,8 @@ use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252, Tran
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
     self, ForkSeeds, SegmentBoundaries, SegmentInstance, Statement, absorb_closing, absorb_roots,
-    input_for_segment, main_transcript, open_statement, segment_fork, verify_claims, verify_joint,
-    verify_segment,
+    input_for_segment, main_transcript, open_statement, segment_fork, verify_aggregated,
+    verify_claims, verify_segment,
 };
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::groups::{Groups, ProofLayout, span_circuit};
@@ -175,7 +175,7 @@ fn circuits(descriptor: &Descriptor, input: &PublicInput) -> [Circuit; 3] {
 fn verifier_bits(model: &Registered, mode: Mode, circuits: &[Circuit]) -> f64 {
     let mut entries = soundness::budget(model, mode, circuits);
     if mode == Mode::Aggregated {
-        entries.extend(soundness::joint_budget(model));
+        entries.extend(soundness::aggregated_budget(model));
     }
     soundness::minimum(&entries)
 }
@@ -499,12 +499,12 @@ fn forging_by_grinding_theta_like_a_fold_is_rejected() {
         transcript.draw(label::THETA);
     }
     let plain = &mut joined.clone().with_stretching(false);
-    let verdict = verify_joint(plain, model, &reduced, &opening);
+    let verdict = verify_aggregated(plain, model, &reduced, &opening);
     assert!(matches!(verdict, Err(VerifyError::Input(_))), "{verdict:?}");
     for nonce in cheaper_nonces(&transcript, bits) {
         opening.theta_nonces[coordinates - 1] = nonce;
         let expected = OpeningError::Pow { step: label::THETA }.to_string();
-        let verdict = verify_joint(&mut joined.clone(), model, &reduced, &opening);
+        let verdict = verify_aggregated(&mut joined.clone(), model, &reduced, &opening);
         assert_eq!(verdict, Err(VerifyError::Opening(expected)));
     }
 }

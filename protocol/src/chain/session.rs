@@ -73,8 +73,8 @@ pub struct Session {
     pub opened: (Digest, Seed),
     /// One trace per segment.
     pub segments: Vec<SegmentTrace>,
-    /// In mode 2 and with joint trees, the state of the main transcript just before the joint opening of all segments,
-    /// after that opening's statement is absorbed.
+    /// In mode 2 and with joint trees, the state of the main transcript just before the aggregated
+    /// opening of all segments, after that opening's statement is absorbed.
     pub joined: Option<Digest>,
     /// One opening per segment in modes 0 and 1; a single opening in mode 2 and with joint trees.
     pub openings: Vec<OpeningTrace>,

@@ -85,7 +85,7 @@ impl Segments {
         segment - segment.saturating_sub(1) % self.passes
     }
 
-    /// Returns the first oracle of a joint opening that is the same as `oracle`. With several
+    /// Returns the first oracle of an aggregated opening that is the same as `oracle`. With several
     /// passes, every segment has two oracles: its weights, and then its values.
     #[must_use]
     pub const fn first_oracle(self, oracle: usize) -> usize {

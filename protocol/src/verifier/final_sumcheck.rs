@@ -79,7 +79,11 @@ pub fn verify<S: HashSuite, V: Value>(
     let mut nonces = proof.nonces.iter();
     for j in 0..point_len(circuit, shape.h) {
         let poly = proof.rounds.get(j);
+        // A column of j variables is claimed before r[j] is drawn. The coordinates from j on weight
+        // it in P(r), and a prover who knew them could balance two false values.
         absorb_round(transcript, circuit, j, poly, &proof.columns);
+        // These coordinates also combine encoded rows. That error grows with the length of a
+        // codeword, and grinding makes up for it.
         if j >= shape.h {
             let accepted = nonces
                 .next()
@@ -94,12 +98,14 @@ pub fn verify<S: HashSuite, V: Value>(
         }
         r.push(x);
     }
+    // The rounds only move a false claim along. It is caught here, or else a column value is false.
     let expected = summand_at(circuit, plan, &r, &proof.columns)?;
     checks.equal(
         claim,
         expected,
         VerifyError::FinalClaim("constraints, lookups and relations"),
     )?;
+    // A false column value makes P(r) false, which the opening detects.
     let value = stack_value(circuit, &r, &proof.columns)?;
     Ok((r, value))
 }

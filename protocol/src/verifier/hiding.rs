@@ -22,19 +22,19 @@ mod aggregated;
 pub use aggregated::{BatchedFork, BatchedPads, verify_batched_fork};
 
 use super::affine::{Affine, Equations, MAX_FACTORS, Padded, padded};
-use super::aggregate::{self, SegmentBoundaries, check_registered, oracle_claims};
+use super::boundary;
 use super::bytes::{BytesError, Reader, put_count, put_felts};
 use super::error::VerifyError;
-use super::line::{self, LineProof, multiplied};
+use super::instance::SegmentBoundaries;
+use super::line::{LineProof, multiplied};
 use super::mode::Mode;
 use super::opening::{
-    GrindingRound, MaskedClaims, OpeningError, OpeningParams, OpeningShape, OracleClaim,
-    ReducedOracle,
+    GrindingRound, OpeningError, OpeningParams, OpeningShape, OracleClaim, ReducedOracle,
+    absorb_statement, reduce_rows,
 };
-use super::opening::{absorb_statement, reduce_rows, verify_masked};
-use super::proof::SegmentProof;
 use super::registered::Registered;
 use super::segment::{self, Boundary, ClaimsProof, SegmentInput};
+use super::span::{check_registered, oracle_claims};
 use super::statement::StatementView;
 use crate::PROTOCOL_VERSION;
 use crate::circuit::segment::{Circuit, Column};
@@ -127,12 +127,12 @@ pub fn boundary_weight<S: HashSuite>(
     );
     transcript.draw_many(
         "boundary.point",
-        aggregate::boundary_vars(statement, model, boundary_index),
+        boundary::boundary_vars(statement, model, boundary_index),
     );
     transcript.draw("boundary.mask")
 }
 
-/// Like [`aggregate::input_for_segment`], but each boundary value is a form: the sent value minus
+/// Like [`boundary::input_for_segment`], but each boundary value is a form: the sent value minus
 /// [`boundary_weight`] times a pad.
 #[must_use]
 pub fn padded_input<'a, S: HashSuite>(
@@ -149,7 +149,7 @@ pub fn padded_input<'a, S: HashSuite>(
         output,
         shape,
         ..
-    } = aggregate::input_for_segment::<S>(model, statement, seed, index, circuit, boundaries);
+    } = boundary::input_for_segment::<S>(model, statement, seed, index, circuit, boundaries);
     let mut pad_indices = 0..;
     let mut with_pads = |boundary: Boundary, boundary_index: usize| {
         let weight = boundary_weight::<S>(seed, statement, model, boundary_index);
@@ -162,7 +162,7 @@ pub fn padded_input<'a, S: HashSuite>(
             values: boundary.values.into_iter().map(form).collect(),
         }
     };
-    let boundary_in = with_pads(boundary_in, aggregate::segment_before(model, index));
+    let boundary_in = with_pads(boundary_in, boundary::segment_before(model, index));
     SegmentInput {
         circuit,
         boundary_in,
@@ -280,63 +280,6 @@ pub fn check_pad_capacity(
     )))
 }
 
-/// Verifies a segment, including its opening, in the segment's own transcript (its fork).
-///
-/// # Errors
-/// Any [`VerifyError`] of the steps, and [`VerifyError::Input`] for a model or mode that does not
-/// support pads, or whose segments share one opening.
-///
-/// # Soundness
-/// The errors are listed in `soundness::budget`. The root must have been absorbed before the seed,
-/// and the neighbouring segments must use the same boundary values.
-pub fn verify_padded<S: HashSuite>(
-    transcript: &mut Transcript<S>,
-    model: &Registered,
-    mode: u8,
-    input: &SegmentInput<'_, Affine>,
-    index: usize,
-    root: Digest,
-    proof: &SegmentProof,
-) -> Result<(), VerifyError> {
-    check_supported(model, mode)?;
-    if !Mode::from_id(mode).is_some_and(|mode| model.opens_each(mode)) {
-        return Err(VerifyError::Input(
-            "in mode 2 or with joint trees, a segment has no opening of its own".to_owned(),
-        ));
-    }
-    super::stretching::check_transcript(model, transcript)?;
-    let (Some(pads), Some(combined)) = (&proof.pads, &proof.opening.combined) else {
-        return Err(VerifyError::Count {
-            step: "values under pads",
-            found: 0,
-            expected: 1,
-        });
-    };
-    let params = model.opening();
-    let mut pending = reduce_claims(
-        transcript,
-        model,
-        input,
-        index,
-        root,
-        &proof.claims,
-        pads.inverse,
-    )?;
-    let oracles = rows(transcript, &params, &mut pending, &proof.opening.rows)?;
-    check_pad_capacity(&params, &pending)?;
-    let zeros = line::verify(transcript, &pending.equations, pending.free, &pads.line)?;
-    verify_masked(
-        transcript,
-        &params,
-        &MaskedClaims {
-            oracles: &oracles,
-            zeros: &zeros,
-        },
-        combined,
-    )
-    .map_err(opening_error)
-}
-
 /// Checks that proofs of this model in this mode can use pads.
 ///
 /// # Errors
@@ -361,6 +304,6 @@ pub fn check_supported(model: &Registered, mode: u8) -> Result<(), VerifyError> 
     }
 }
 
-fn opening_error(error: OpeningError) -> VerifyError {
+pub(super) fn opening_error(error: OpeningError) -> VerifyError {
     VerifyError::Opening(error.to_string())
 }

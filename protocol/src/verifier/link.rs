@@ -47,7 +47,7 @@ pub struct LinkProof {
     /// The value at the point, minus its pad: first for each segment's rows, then for the row of
     /// random cells.
     pub values: Vec<QM31>,
-    /// The joint opening of all trees.
+    /// The aggregated opening of all trees.
     pub opening: CombinedProof,
 }
 
@@ -114,7 +114,7 @@ impl<'a> Link<'a> {
     #[must_use]
     pub fn transcript<S: HashSuite>(&self, root: &Digest) -> Transcript<S> {
         let mut transcript =
-            Transcript::new("obelysk link").with_stretching(self.new.security.is_stretched());
+            Transcript::new("obelysk link").with_stretching(self.new.params().is_stretched);
         transcript.absorb_large("old", &self.old.write());
         transcript.absorb_large("new", &self.new.write());
         transcript.absorb_digest("root", root);
@@ -316,7 +316,7 @@ pub fn verify<S: HashSuite>(
     )
     .map_err(opening_error)?;
     let shape = link.shape();
-    let bits = if new.security.is_stretched() {
+    let bits = if new.params().is_stretched {
         stretched_bits(&params)
     } else {
         masked_bits(&shape, 1, shape.oracles.len())

@@ -150,6 +150,8 @@ fn verify_layer<S: HashSuite, V: Value>(
         let mut batched = claim.numerator;
         batched += claim.denominator * mu;
         let (x, final_claim) = sumcheck(transcript, &claim.point, batched)?;
+        // The sumcheck must end at eq(z, x) (n0·d1 + n1·d0 + mu·d0·d1), where z is the point of the
+        // claim. This ties the four sent values to the layer above.
         let eq = eq_eval(&claim.point, &x);
         let mut children = V::Sum::default();
         children.add(eq, &[n0, d1]);
@@ -158,6 +160,8 @@ fn verify_layer<S: HashSuite, V: Value>(
         checks.equal(final_claim, children, VerifyError::Lookups)?;
         point = x;
     }
+    // n(y, x) = (1 - y) n0 + y n1, and likewise for d. A random y merges the claims on both
+    // children, whose number would otherwise double with every layer.
     let y = absorb_mask(transcript, &mask);
     point.insert(0, y);
     Ok(LeafClaim {

@@ -1,17 +1,50 @@
 //! Implements the verifier, with one protocol step per file. The verifier is the specification: it
 //! returns a verdict for any bytes without panicking, and uses no threads or hidden state.
 //!
-//! [`verify`] is the entry point. The modules expose single steps, for provers and tests.
+//! # Terms
+//!
+//! A *segment* is the embedding, a layer or the head. A *span* is a run of segments that are proved
+//! as one circuit, and a *layer group* is a run of spans that one machine proves. An *oracle* is a
+//! committed matrix, of weights or of a span's values. A *fork* is the Fiat–Shamir transcript of
+//! one span or group, and its *closing digest* is its digest after the last step.
+//!
+//! # The way of a proof
+//!
+//! 1. [`verify`] is the entry point. It takes a [registration](registered) and a [proof], and
+//!    applies the caller's policy to what was proved. [`aggregate`] runs the other steps.
+//! 2. `seed.rs` checks the [statement], absorbs all commitments and draws the seed.
+//! 3. [`groups`] divides the proof into groups and spans. `boundary.rs` makes each span's input
+//!    equal the output of the one before it.
+//! 4. `span.rs` and [`segment`] reduce a span's circuit to one claim per oracle: [`logup`] for
+//!    lookups, [`product`] for matrix products, [`plan`] and [`final_sumcheck`] for constraints.
+//! 5. [`opening`] proves all claims of a group at once, in its *aggregated opening*. The oracles
+//!    are encoded with the circle [`code`], and share the group's two [joint trees](joint).
+//! 6. [`soundness`] finds the weakest challenge, which gives the proof's security level.
+//!
+//! # Variants
+//!
+//! | For | Read |
+//! |---|---|
+//! | hidden weights | [`hiding`], then [`affine`], [`mod@line`] and [`link`] |
+//! | hidden prompts and completions | [`text`] |
+//! | more security than the field's size allows | [`stretching`] |
+//! | contracts | [`tables`] |
+//! | proofs without layer groups | [`earlier_formats`] |
+//!
+//! # Overflow
 //!
 //! No input causes an integer overflow, so verdicts are the same with and without overflow checks.
 //! The modules that parse and bound the input deny unchecked arithmetic. The others compute on
 //! bounded values, which `protocol/tests/verifier` tests at their extremes.
 
+mod adapters;
 pub mod affine;
 pub mod aggregate;
+mod boundary;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod bytes;
 pub mod code;
+pub mod earlier_formats;
 pub mod error;
 pub mod final_sumcheck;
 pub mod groups;
@@ -24,6 +57,7 @@ pub mod logup;
 pub mod merkle;
 pub mod mode;
 pub mod opening;
+pub mod params;
 pub mod plan;
 pub mod points;
 pub mod product;
@@ -32,10 +66,12 @@ pub mod proof;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod registered;
 mod score;
+mod seed;
 pub mod segment;
 pub mod size;
 pub mod soundness;
 mod source;
+mod span;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod statement;
 pub mod stretching;

@@ -56,12 +56,16 @@ pub fn verify<S: HashSuite, V: Value>(
             expected,
         });
     }
+    // claim = sum_m lambda^m acc_m. The accumulators are fixed before lambda, so their errors
+    // cannot be made to cancel.
     let lambda = absorb_accumulators(transcript, &proof.accumulators);
     let powers = powers(lambda, proof.accumulators.len());
     let claim = weighted(&proof.accumulators, &powers);
     let (kappa, reduced_claim) =
         sumcheck::verify(transcript, "product.round", claim, &proof.rounds);
     points.kappa = kappa;
+    // The reduced claim must equal the summand at kappa. The verifier evaluates the public factors
+    // itself, and takes the committed ones from the proof.
     let mut expected = V::Sum::default();
     for (product, &power) in circuit.products.iter().zip(&powers) {
         let unused_coords = coordinates(
@@ -70,6 +74,8 @@ pub fn verify<S: HashSuite, V: Value>(
             product.vars,
             points.kappa.len().saturating_sub(product.vars),
         )?;
+        // prod_j (1 - kappa_j) over the variables that a narrow product lacks. Without it, each of
+        // them would double the product's sum.
         let mut weight = power * low_corner(unused_coords);
         let mut committed: SmallVec<[V; 3]> = SmallVec::new();
         for factor in &product.factors {
@@ -90,6 +96,7 @@ pub fn verify<S: HashSuite, V: Value>(
         expected.add(weight, &committed);
     }
     checks.equal(reduced_claim, expected, VerifyError::FinalClaim("products"))?;
+    // These values are still unproved, and must be fixed before a challenge batches them.
     absorb_claims(transcript, proof);
     Ok(())
 }

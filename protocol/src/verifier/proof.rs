@@ -1,9 +1,9 @@
 //! Reads and writes `proof.obk`, the canonical, versioned and size-bounded encoding of a proof.
 //!
-//! A proof starts with a header that holds the statement. Each segment follows with its claims and
-//! its opening. In mode 2, and with joint trees, a segment has only the row part of its opening,
-//! and one joint opening of all segments comes at the end. Lengths follow from the registered model
-//! and the header, so almost nothing is length-prefixed and every proof has exactly one encoding.
+//! A proof starts with a header that holds the statement. Each layer group follows, with the claims
+//! and row sumchecks of its spans and then its aggregated opening. Earlier formats have one group,
+//! whose segments may have their own openings. Lengths follow from the registered model and the
+//! header, so almost nothing is length-prefixed and every proof has exactly one encoding.
 
 use super::bytes::{BytesError, Reader, put_felts};
 use super::final_sumcheck::{FinalProof, point_len, value_rows};
@@ -85,8 +85,8 @@ pub struct Proof {
     /// Segments in order. With layer groups these are the spans, and the last one of each group has
     /// the group's opening.
     pub segments: Vec<SegmentProof>,
-    /// In mode 2 or with joint trees: the joint opening of all segments' rows, with the oracles in
-    /// segment order. The first oracle of a joint tree carries that tree's multiproof.
+    /// In mode 2 or with joint trees: the aggregated opening of all segments' rows, with the
+    /// oracles in segment order. The first oracle of a joint tree carries that tree's multiproof.
     pub opening: Option<CombinedProof>,
 }
 

@@ -10,24 +10,21 @@
 //! random salt. An epoch identifies one such set of commitments.
 
 use super::bytes::{BytesError, Reader};
-use super::joint::JOINT_BIT;
 use super::opening::OpeningParams;
-use super::stretching::STRETCH_BIT;
+use super::params::ProofParams;
 use crate::PROTOCOL_VERSION;
 use crate::circuit::descriptor::Descriptor;
 use crate::circuit::{PublicInput, Segments, encode, segment_count};
 use crate::masks::Key;
 use crate::transcript::{Blake2s, Digest, HashSuite, Poseidon252, Transcript};
 
-/// Security parameters of every proof of a model. They are part of the model id: nothing at run
-/// time can lower them.
+/// The released form of [`ProofParams`], which a [`Registered`] stores. Read it with
+/// [`Registered::params`], and change it with [`Self::unpack`] and [`ProofParams::pack`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SecurityParams {
     /// Number of query positions per opening.
     pub queries: u16,
-    /// Grinding bits before the seed, and the marks of [`Self::is_stretched`] and
-    /// [`Self::is_joint`]. The bits of a statement are given by
-    /// [`super::stretching::seed_grinding`].
+    /// Grinding bits before the seed, packed with the flags of [`ProofParams`].
     pub g_seed: u8,
     /// Grinding bits before each row and fold challenge.
     pub g_fold: u8,
@@ -161,28 +158,6 @@ impl Registered {
         }
     }
 
-    /// Returns this registration in the earlier form that predates sampling support, which has a
-    /// different id.
-    ///
-    /// Returns `None` if there is no earlier form, or if the descriptor has optional sections: the
-    /// earlier form would then have different circuits, and its proofs must not be accepted for
-    /// this registration.
-    #[must_use]
-    pub fn former(&self) -> Option<Self> {
-        if !self.descriptor.sections().is_empty() {
-            return None;
-        }
-        let mut former = self.clone();
-        match &mut former.descriptor {
-            Descriptor::Language(model) if !model.hidden_weights => {
-                // The earlier form lacks the number of fractional bits of a logit, which sampling
-                // needs.
-                model.head.fraction.take().map(|_| former)
-            }
-            _ => None,
-        }
-    }
-
     /// Returns whether every input has at most one provable answer, whatever the registrar
     /// committed to (`docs/specification/soundness.md` §9).
     ///
@@ -248,9 +223,9 @@ impl Registered {
     pub fn write(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&PROTOCOL_VERSION.to_le_bytes());
-        let security = &self.security;
+        let security = self.params();
         out.extend_from_slice(&security.queries.to_le_bytes());
-        out.extend_from_slice(&[security.seed_bits(), security.g_fold, security.g_query]);
+        out.extend_from_slice(&[security.g_seed, security.g_fold, security.g_query]);
         out.extend_from_slice(&self.manifest);
         let descriptor_bytes = encode::encode(&self.descriptor);
         out.reserve_exact(
@@ -270,10 +245,10 @@ impl Registered {
                 .iter()
                 .flat_map(|epoch| std::iter::once(&HIDING_VERSION).chain(epoch)),
         );
-        if security.is_stretched() {
+        if security.is_stretched {
             out.extend_from_slice(&STRETCH_TRAILER);
         }
-        if security.is_joint() {
+        if security.has_joint_trees {
             for index in 0..segment_count(&self.descriptor) {
                 write_digest(&mut out, self.segment_digest(index));
             }
@@ -350,13 +325,15 @@ impl Registered {
             ));
         }
         let queries = u16::from(reader.u8()?) | u16::from(reader.u8()?) << 8;
-        let mut security = SecurityParams {
+        let mut security = ProofParams {
             queries,
             g_seed: reader.u8()?,
             g_fold: reader.u8()?,
             g_query: reader.u8()?,
+            is_stretched: false,
+            has_joint_trees: false,
         };
-        if security.g_seed & (STRETCH_BIT | JOINT_BIT) != 0 {
+        if security.g_seed > ProofParams::MAX_G_SEED {
             return Err(RegisteredError::Content(
                 "it demands more grinding than any nonce can have",
             ));
@@ -365,21 +342,19 @@ impl Registered {
         let len = reader.count(MAX_DESCRIPTOR_BYTES)?;
         let descriptor = encode::decode(reader.take(len)?)?;
         let segments = segment_count(&descriptor);
-        let mut roots = read_digests(&mut reader, segments)?;
+        let roots = read_digests(&mut reader, segments)?;
+        let mut digests = Vec::new();
         let mut rest = reader.take(reader.remaining())?;
         // Without the segment digests and the trailer, at most a root of tables can follow.
         if rest.len() > size_of::<Digest>()
             && let Some((before_trailer, &(JOINT_TRAILER | GROUPS_TRAILER))) =
                 rest.split_last_chunk()
         {
-            security = security.joint();
+            security.has_joint_trees = true;
             let digest_bytes = segments.saturating_mul(OPTIONAL_DIGEST_BYTES);
             let mut reader = Reader::new(before_trailer);
             rest = reader.take(before_trailer.len().saturating_sub(digest_bytes))?;
-            let digests = read_digests(&mut reader, segments)?;
-            if digests.iter().any(Option::is_some) {
-                roots.extend(digests);
-            }
+            digests = read_digests(&mut reader, segments)?;
         }
         let mut reader = Reader::new(rest);
         let tables = (reader.remaining() == size_of::<Digest>())
@@ -398,7 +373,7 @@ impl Registered {
         }
         let trailer = reader.take(reader.remaining())?;
         if trailer == STRETCH_TRAILER {
-            security = security.stretched();
+            security.is_stretched = true;
         } else if !trailer.is_empty() {
             return Err(RegisteredError::Content("bytes follow the last root"));
         }
@@ -406,10 +381,11 @@ impl Registered {
             descriptor,
             roots,
             tables,
-            security,
+            security: security.pack(),
             manifest,
             epoch,
-        };
+        }
+        .with_segment_digests(digests);
         let has_groups_trailer = model.is_joint() && bytes.ends_with(&GROUPS_TRAILER);
         if !model.has_consistent_roots() || model.is_grouped() != has_groups_trailer {
             return Err(RegisteredError::Content(

@@ -272,8 +272,11 @@ pub fn reduce<S: HashSuite, V: Value>(
     proof: &ClaimsProof<V>,
     checks: &mut impl Checks<V>,
 ) -> Result<OpeningClaims<V::Form>, VerifyError> {
+    // Later steps zip lists, so a list that is too short would silently drop an equation.
     check_counts(input.circuit, input.shape.h, proof)?;
     check_boundaries(input)?;
+    // Lookups: sum 1 / (beta - row) = sum multiplicity / (beta - table row), where alpha compresses
+    // a row to one element. They enforce all ranges and non-linear functions.
     let alpha_beta = open_fork(transcript, input);
     let leaf = logup::verify(transcript, &proof.logup, checks)?;
     reduce_after_lookups(transcript, input, proof, checks, alpha_beta, &leaf)
@@ -302,6 +305,8 @@ fn reduce_after_lookups<S: HashSuite, V: Value>(
     leaf: &LeafClaim<V::Form>,
 ) -> Result<OpeningClaims<V::Form>, VerifyError> {
     let circuit = input.circuit;
+    // Lookups, constraints and products are all claimed at one point rho, so that each column needs
+    // only one evaluation.
     let mut points = Points {
         rho: extend_rho(transcript, circuit, leaf.point.clone()),
         kappa: Vec::new(),
@@ -316,7 +321,12 @@ fn reduce_after_lookups<S: HashSuite, V: Value>(
         &proof.product.accumulators,
         checks,
     )?;
+    // Products: Y(rho) = sum_k X(k, rho) W(k, rho). Y is never committed. What remains is one claim
+    // on each input X and on each matrix W, at k = kappa.
     product::verify(transcript, circuit, &mut points, &proof.product, checks)?;
+    // Every claim on a column is now absorbed: lookup leaves, constraints, both ends of each
+    // product, and boundaries. If one is false, so is sum_i lambda^i claim_i, except for fewer
+    // values of lambda than there are claims.
     let lambda = transcript.draw_with_degree("final.lambda", item_count(circuit));
     let plan = plan(
         circuit,
@@ -330,9 +340,12 @@ fn reduce_after_lookups<S: HashSuite, V: Value>(
             &proof.product,
         ),
     )?;
+    // One sumcheck reduces that sum to P(r) = v, where P is the stack of all columns.
     let values =
         final_sumcheck::verify(transcript, circuit, &plan, input.shape, &proof.last, checks)?;
     closing_columns(transcript, circuit, values.0.len(), &proof.last.columns);
+    // The matrices are in another oracle, so their claims get a batch of their own: sum_m eq(gamma,
+    // m) W_m(kappa, rho).
     let weights = join_tiles(
         transcript,
         circuit,

@@ -20,7 +20,7 @@ use crate::field::P;
 #[doc(hidden)]
 pub use crate::compat::verifier_soundness::*;
 
-/// The soundness error of one challenge (or kind of challenge), in one segment or in the joint
+/// The soundness error of one challenge (or kind of challenge), in one segment or in the aggregated
 /// opening.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
@@ -35,12 +35,12 @@ pub struct Entry {
     pub grinding: u32,
 }
 
-/// The segment name of the entries from [`joint_budget`].
+/// The segment name of the entries from [`aggregated_budget`].
 pub const JOINT: &str = "all segments";
 
 /// Lists every challenge in the segments' own transcripts (forks) for a proof over these circuits.
-/// For a joint registration, it also lists those of [`joint_budget`]. A mode 2 proof of another
-/// registration has these too, and the caller must add them.
+/// For a joint registration, it also lists those of [`aggregated_budget`]. A mode 2 proof of
+/// another registration has these too, and the caller must add them.
 #[must_use]
 pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry> {
     let security = &model.security;
@@ -79,7 +79,7 @@ pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry
             log_q - (boundary_vars.max(1) as f64).log2(),
             seed_bits,
         );
-        if security.is_stretched() {
+        if model.params().is_stretched {
             for (name, bits, grinding) in stretched_bits(&model.opening()) {
                 add_entry(name, bits, grinding);
             }
@@ -141,7 +141,7 @@ pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry
     // Joint trees are opened together in every mode, so a caller that asks for mode 1 must not get
     // a list without the queries.
     if model.is_joint() && !circuits.is_empty() {
-        entries.extend(joint_budget(model));
+        entries.extend(aggregated_budget(model));
     }
     entries
 }
@@ -164,16 +164,16 @@ pub(super) fn fork_grinding(model: &Registered, mode: Mode, circuit: &Circuit) -
     }
 }
 
-/// Lists every challenge of the joint opening of all oracles, which follows the joining of the
+/// Lists every challenge of the aggregated opening of all oracles, which follows the joining of the
 /// forks.
 #[must_use]
-pub fn joint_budget(model: &Registered) -> Vec<Entry> {
-    joint_budget_for(model, Segments::new(&model.descriptor, 1))
+pub fn aggregated_budget(model: &Registered) -> Vec<Entry> {
+    aggregated_budget_for(model, Segments::new(&model.descriptor, 1))
 }
 
-/// Like [`joint_budget`], for a proof with these segments.
+/// Like [`aggregated_budget`], for a proof with these segments.
 #[must_use]
-pub fn joint_budget_for(model: &Registered, segments: Segments) -> Vec<Entry> {
+pub fn aggregated_budget_for(model: &Registered, segments: Segments) -> Vec<Entry> {
     // Committed function tables add at most one oracle per segment.
     let roots = model.segment_roots();
     let value_and_table_oracles = roots.len() * (1 + usize::from(model.tables.is_some()));
@@ -185,7 +185,7 @@ pub fn joint_budget_for(model: &Registered, segments: Segments) -> Vec<Entry> {
         bits,
         grinding,
     };
-    let challenges = if model.security.is_stretched() {
+    let challenges = if model.params().is_stretched {
         stretched_bits(&model.opening())
     } else if model.epoch.is_some() {
         masked_all_bits(&model.opening(), roots.len(), oracles)

@@ -10,16 +10,16 @@ use super::registered::Registered;
 use crate::circuit::Circuit;
 use std::borrow::Cow;
 
-/// The claims that the forks leave to the joint opening.
+/// The claims that the forks leave to the aggregated opening.
 #[derive(Default)]
-pub(super) struct JointClaims {
+pub(super) struct GroupClaims {
     /// With public weights: one claim per oracle.
     pub reduced: Vec<ReducedOracle>,
     /// With hidden weights: one claim per segment.
     pub batched: Vec<BatchedSegment>,
 }
 
-impl JointClaims {
+impl GroupClaims {
     fn read_opening(
         &self,
         reader: &mut Reader<'_>,
@@ -55,10 +55,10 @@ pub(super) trait ProofSource<'a> {
     }
     /// Receives each segment back once it is complete and verified.
     fn retain(&mut self, _segment: Cow<'a, SegmentProof>) {}
-    /// Returns the joint opening that follows the last span of a group, if there is one.
-    fn joint(
+    /// Returns the aggregated opening that follows the last span of a group, if there is one.
+    fn opening(
         &mut self,
-        claims: &JointClaims,
+        claims: &GroupClaims,
         mode: Mode,
     ) -> Result<Option<Cow<'a, CombinedProof>>, VerifyError>;
 }
@@ -96,14 +96,14 @@ impl<'a> ProofSource<'a> for MemorySource<'a> {
             return Err(malformed("a group's opening precedes its last span"));
         }
         if self.proof.header.is_grouped() {
-            self.group_opening = segment.to_mut().opening.combined.take();
+            self.group_opening = segment.to_mut().take_group_opening();
         }
         Ok(segment)
     }
 
-    fn joint(
+    fn opening(
         &mut self,
-        _: &JointClaims,
+        _: &GroupClaims,
         _: Mode,
     ) -> Result<Option<Cow<'a, CombinedProof>>, VerifyError> {
         let of_all = self.proof.opening.as_ref().map(Cow::Borrowed);
@@ -144,9 +144,9 @@ impl<'a> ProofSource<'a> for ByteSource<'_, '_> {
         }
     }
 
-    fn joint(
+    fn opening(
         &mut self,
-        claims: &JointClaims,
+        claims: &GroupClaims,
         mode: Mode,
     ) -> Result<Option<Cow<'a, CombinedProof>>, VerifyError> {
         if self.model.opens_each(mode) {
@@ -154,11 +154,7 @@ impl<'a> ProofSource<'a> for ByteSource<'_, '_> {
         }
         let opening = claims.read_opening(self.reader, self.model)?;
         if let Some(proof) = &mut self.parsed {
-            let slot = match proof.segments.last_mut() {
-                Some(last) if proof.header.is_grouped() => &mut last.opening.combined,
-                _ => &mut proof.opening,
-            };
-            *slot = Some(opening.clone());
+            proof.end_group(Some(opening.clone()));
         }
         Ok(Some(Cow::Owned(opening)))
     }

@@ -180,7 +180,7 @@ impl StatementView for LazyStatement {
         } else {
             circuit
         };
-        super::joint::check_sequential(model, self.mode, &circuit)?;
+        super::earlier_formats::check_sequential(model, self.mode, &circuit)?;
         Ok(Cow::Owned(super::hiding::with_mask_column(
             model,
             Circuit {
@@ -306,7 +306,7 @@ pub fn check_input(decoder: &Descriptor, input: &PublicInput) -> Result<(), Veri
     if let Some(id) = input
         .ids
         .iter()
-        .find(|&&id| id >= decoder.vocab() && !(has_hidden_weights && id == HIDDEN_ID))
+        .find(|&&id| !(decoder.accepts_id(id) || (has_hidden_weights && id == HIDDEN_ID)))
     {
         return reject(format!(
             "token id {id} is outside the vocabulary of {}",

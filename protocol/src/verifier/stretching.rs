@@ -13,37 +13,20 @@ use super::statement::StatementView;
 use crate::circuit::segment::{Circuit, log2_ceil};
 use crate::transcript::{HashSuite, Transcript};
 
-/// The bit of [`SecurityParams::g_seed`] that marks a stretched registration, because a released
-/// struct cannot gain a field. No nonce has that many zero bits, so no provable registration had
-/// it.
-pub(super) const STRETCH_BIT: u8 = 0x80;
 /// Smaller lookup trees are ground like one of this depth, because the seed also protects the
 /// boundary points.
 const MIN_TREE_LOG: usize = 8;
 
 impl SecurityParams {
-    /// Returns these parameters with stretching. `g_seed`, which must be below 64, then counts the
-    /// bits that are ground in addition to log2 of the leaves of the largest lookup tree.
-    #[must_use]
-    pub const fn stretched(mut self) -> Self {
-        self.g_seed |= STRETCH_BIT;
-        self
-    }
-
-    /// Returns whether the transcripts of a proof stretch their challenges.
-    #[must_use]
-    pub const fn is_stretched(&self) -> bool {
-        self.g_seed & STRETCH_BIT != 0
-    }
-
     /// Returns the grinding bits that a segment with this circuit requires before the seed.
     #[must_use]
     pub fn seed_grinding_for(&self, circuit: &Circuit) -> u32 {
-        if !self.is_stretched() {
-            return u32::from(self.seed_bits());
+        let params = self.unpack();
+        if !params.is_stretched {
+            return u32::from(params.g_seed);
         }
         let tree_log = circuit.tree_log().max(MIN_TREE_LOG) as u32;
-        (tree_log + u32::from(self.seed_bits())).min(MAX_POW)
+        (tree_log + u32::from(params.g_seed)).min(MAX_POW)
     }
 }
 
@@ -73,8 +56,8 @@ pub fn seed_grinding(
     model: &Registered,
     statement: &impl StatementView,
 ) -> Result<u32, VerifyError> {
-    if !model.security.is_stretched() {
-        return Ok(u32::from(model.security.seed_bits()));
+    if !model.params().is_stretched {
+        return Ok(u32::from(model.params().g_seed));
     }
     ProofLayout::new(model, statement.input())
         .spans()
@@ -88,7 +71,7 @@ pub fn seed_grinding(
 /// its lookup challenges for the price of a query nonce, which is far below that of the seed.
 pub(super) fn check_supported(model: &Registered, mode: Mode) -> Result<(), VerifyError> {
     let reason = match mode {
-        _ if !model.security.is_stretched() => return Ok(()),
+        _ if !model.params().is_stretched => return Ok(()),
         _ if model.tables.is_some() => {
             "a contract cannot stretch challenges: register the model again with --security 110"
         }
@@ -106,7 +89,7 @@ pub(super) fn check_transcript<S: HashSuite>(
     model: &Registered,
     transcript: &Transcript<S>,
 ) -> Result<(), VerifyError> {
-    if transcript.is_stretched() == model.security.is_stretched() {
+    if transcript.is_stretched() == model.params().is_stretched {
         return Ok(());
     }
     Err(VerifyError::Input(

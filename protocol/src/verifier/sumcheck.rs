@@ -19,6 +19,8 @@ pub fn verify<S: HashSuite, V: Value, const D: usize>(
     let mut point = Vec::with_capacity(rounds.len());
     for poly in rounds {
         let r = round(transcript, label, poly);
+        // g(0) + g(1) must equal the claim, so g(1) is derived instead of sent. A false claim thus
+        // forces a false g, which agrees with the true one at no more than D values of r.
         claim = poly.eval(claim, r);
         point.push(r);
     }

@@ -54,7 +54,7 @@ pub enum WorkKind {
     /// Opens the commitments at the remaining sub-claims. In mode 2 it only reduces them to one row
     /// per committed matrix.
     Open = 3,
-    /// Mode 2 only: one step of the joint opening of all segments. The same item runs once per
+    /// Mode 2 only: one step of the aggregated opening of all segments. The same item runs once per
     /// step.
     Joint = 4,
 }

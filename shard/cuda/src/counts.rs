@@ -11,7 +11,7 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::groups::ProofLayout;
 use obelysk_protocol::verifier::proof::Proof;
-use obelysk_shard::hidden::state_len;
+use obelysk_shard::hidden_state::state_len;
 use obelysk_shard::job::{JobError, LoadedModel};
 use obelysk_shard::local::prove_with_mode;
 use obelysk_shard::registration::code_shape;

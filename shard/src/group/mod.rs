@@ -26,7 +26,7 @@ pub(crate) use pipeline::{
 };
 pub use seed::ProofSeed;
 
-use crate::hidden;
+use crate::hidden_state;
 use crate::job::{self, Backend, DeviceState, JobError, LoadedModel, SegmentClaims};
 use crate::prover::aggregate::{Segment, open_all, open_all_joint, open_group};
 use crate::prover::group_tree::{GroupTree, QueryPositions};
@@ -70,7 +70,7 @@ impl<B: Backend> HiddenState<B> {
         }
     }
 
-    /// Returns the values, laid out as [`crate::hidden`] describes.
+    /// Returns the values, laid out as [`crate::hidden_state`] describes.
     #[must_use]
     pub fn values(&self) -> &[i32] {
         &self.values
@@ -300,7 +300,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         let output = (assigned.iter().flatten())
             .filter(|_| descriptor.int16().is_none())
             .find_map(|span| span.state_before(segments.count() - 1))
-            .map(|state| hidden::output(descriptor, input, &state));
+            .map(|state| hidden_state::output(descriptor, input, &state));
         Ok(CommittedGroup {
             assigned,
             masked: Vec::new(),

@@ -2,6 +2,8 @@
 //! each segment's output to the device that has the next segment. Every segment is proved on a
 //! fork: its own Fiat-Shamir transcript, derived from the proof seed.
 
+mod earlier_formats;
+
 use super::device_memory::{DEVICE_MEMORY_DIVISOR, SpanNeeds, WORKING_MEMORY_FACTOR};
 use super::phases::Phases;
 use super::stored_state::StoredState;
@@ -76,7 +78,7 @@ pub(super) struct AssignedSegment<B: Backend> {
     weight_codewords: Option<RegisteredWords>,
 }
 
-/// A segment's result in mode 2, before the joint opening of all segments.
+/// A segment's result in mode 2, before the aggregated opening of all segments.
 pub(super) struct ReducedSegment<B: Backend> {
     pub claims: SegmentClaims,
     /// The row step of the opening.
@@ -513,50 +515,6 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 bytes += self.segments[index].bytes();
             }
         }
-    }
-
-    /// Proves and opens each of this device's segments individually (modes 0 and 1).
-    pub fn open(
-        &mut self,
-        statement: &LazyStatement,
-        seed: &Seed,
-        mode: Mode,
-        starts: Vec<SegmentChannels<Seed>>,
-    ) -> Result<Vec<(SegmentClaims, OpeningProof)>, JobError> {
-        let backend = self.backend;
-        let model = self.model;
-        let mut opened = Vec::new();
-        for (index, (previous, next)) in starts.into_iter().enumerate() {
-            let next_span = self.next_span(index + 1);
-            let assigned = &mut self.segments[index];
-            let span = assigned.span.clone();
-            let segment = span.start;
-            let Some(start) = fork_start(
-                mode,
-                seed,
-                segment - self.prover.group.segments().start,
-                &previous,
-            ) else {
-                break;
-            };
-            let phases = &mut self.phases;
-            let prove_and_open = || -> Result<_, JobError> {
-                let committed =
-                    assigned.take_or_recompute(backend, model, &statement.input, phases)?;
-                let seeds = ForkSeeds::new(*seed).with_start(start);
-                let (claims, fork) = prove_claims(
-                    backend, model, statement, seeds, segment, &committed, phases,
-                )?;
-                let run_open = || job::open_in_fork(backend, model, &committed, fork);
-                Ok((claims, phases.time("open", run_open)?))
-            };
-            let (claims, (opening, closing)) =
-                model.preparing(backend, &statement.input, &span, next_span, prove_and_open)?;
-            let _ = next.send(next_start(mode, start, closing));
-            (self.prover.progress)(span.len());
-            opened.push((claims, opening));
-        }
-        Ok(opened)
     }
 
     /// Proves each of this device's segments and reduces its claims, for one opening of all

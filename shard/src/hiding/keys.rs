@@ -5,7 +5,7 @@
 //! to committed rows) and salts (random symbols in Merkle leaves). Neighbouring segments share the
 //! pads of their boundary, so that both claim the same masked values.
 
-use crate::hidden;
+use crate::hidden_state;
 use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::field::{M31, QM31};
@@ -305,7 +305,7 @@ pub(super) fn padded_boundary<S: HashSuite>(
     }
     // This challenge multiplies the pads. It is drawn only after they are committed.
     let weight = boundary_weight::<S>(seed, statement, registered, l);
-    let values = hidden::boundary(
+    let values = hidden_state::boundary(
         &registered.descriptor,
         statement.input().tokens(),
         l,

@@ -5,7 +5,7 @@
 //! columns those are, for every kind of model and segment.
 
 use super::{Backend, Committed, LoadedModel};
-use crate::hidden;
+use crate::hidden_state;
 use crate::kernels::proof::{ProofKernels, Sum};
 use obelysk_protocol::circuit::segment::{Circuit, Coord, Value};
 use obelysk_protocol::field::{QM31, ZERO, signed};
@@ -41,7 +41,7 @@ pub(super) fn evaluate<S: HashSuite, B: Backend>(
     let last = committed.span(segment).end - 1;
     if let Some(input_state) = &committed.input_state {
         let of_state = |index, state: &[i32]| {
-            hidden::boundary(descriptor, tokens, index, state, &point(index))
+            hidden_state::boundary(descriptor, tokens, index, state, &point(index))
         };
         let output_state = committed.output_state.as_ref();
         return Ok(BoundaryValues {

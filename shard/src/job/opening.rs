@@ -1,92 +1,25 @@
-//! Opens a segment's claims about its oracles (committed stacks of rows). In modes 0 and 1, the
-//! whole opening runs in the segment's fork, its own Fiat-Shamir transcript. In mode 2, only the
-//! row sumchecks run there, and the segment then contributes to one aggregated opening of all
-//! segments.
+//! Prepares a span's oracles (committed stacks of rows) for the aggregated opening of its group:
+//! runs the row sumchecks in the span's fork, and later answers the queries.
 
 use super::{Backend, Committed, Fork, JobError, LoadedModel, SegmentClaims};
 use crate::prover::aggregate::Segment;
-use crate::prover::aggregate::part::{JointPart, answer as answer_trees};
+use crate::prover::aggregate::part::{SegmentPart, answer as answer_trees};
 use crate::prover::commitment::{Oracle, RegisteredWords};
 use crate::prover::group_tree::QueryPositions;
 use crate::prover::opening::{self, OpeningInput};
 use obelysk_protocol::field::M31;
-use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
-use obelysk_protocol::verifier::aggregate::ForkSeeds;
+use obelysk_protocol::transcript::{Digest, HashSuite, Transcript};
 use obelysk_protocol::verifier::aggregate::{
-    SegmentBoundaries, StatementView, input_for_span, oracle_claims, segment_fork, verify_claims,
+    ForkSeeds, SegmentBoundaries, StatementView, input_for_span, oracle_claims, segment_fork,
+    verify_claims,
 };
 use obelysk_protocol::verifier::merkle::proof_nodes;
 use obelysk_protocol::verifier::opening::{
     Claim, OpeningError, OpeningProof, ReducedOracle, TreeOpening,
 };
 
-/// Opens a segment's claims. The transcript fork is replayed from the claims, so any machine that
-/// holds the witness can run this step.
-///
-/// # Errors
-/// [`JobError::Verify`] when the claims are not valid for this statement.
-pub fn open_claims<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    statement: &impl StatementView,
-    seed: &Seed,
-    segment: usize,
-    committed: &Committed<B>,
-    claims: &SegmentClaims,
-) -> Result<OpeningProof, JobError> {
-    open_with_seeds(
-        backend,
-        model,
-        statement,
-        ForkSeeds::new(*seed),
-        segment,
-        committed,
-        claims,
-    )
-    .map(|(proof, _)| proof)
-}
-
-/// Like [`open_claims`], for a transcript fork that need not start from the seed. Also returns the
-/// fork's closing digest.
-///
-/// # Errors
-/// Same as [`open_claims`].
-pub fn open_with_seeds<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    statement: &impl StatementView,
-    seeds: ForkSeeds,
-    segment: usize,
-    committed: &Committed<B>,
-    claims: &SegmentClaims,
-) -> Result<(OpeningProof, Digest), JobError> {
-    open_in_fork(
-        backend,
-        model,
-        committed,
-        replay_fork(model, statement, seeds, segment, committed, claims)?,
-    )
-}
-
-/// Like [`open_with_seeds`], but continues an existing fork instead of replaying it.
-pub(crate) fn open_in_fork<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-
-    committed: &Committed<B>,
-    fork: Fork<S>,
-) -> Result<(OpeningProof, Digest), JobError> {
-    let _span = tracing::info_span!("open").entered();
-    with_opening_inputs(backend, model, committed, fork, |transcript, inputs| {
-        let proof = opening::prove(backend, transcript, &model.registered.opening(), inputs)
-            .map_err(opening_error)?;
-        Ok((proof, transcript.digest()))
-    })
-}
-
-/// A segment's intermediate result in mode 2, before the transcript forks are joined. Its row
-/// sumchecks have reduced the claim on each oracle to a claim on one folded row, a linear
-/// combination of the oracle's rows.
+/// A span's result before the aggregated opening of its group. Its row sumchecks have reduced the
+/// claim on each oracle to a claim on one folded row, a linear combination of the oracle's rows.
 pub struct Reduction<B: Backend> {
     /// The proofs of the row sumchecks.
     pub rows: OpeningProof,
@@ -99,42 +32,7 @@ pub struct Reduction<B: Backend> {
     pub words: Option<RegisteredWords>,
 }
 
-/// Reduces a segment's claims to one row per oracle (mode 2). Replays the transcript fork as
-/// [`open_claims`] does.
-///
-/// # Errors
-/// Same as [`open_claims`].
-pub fn reduce_claims<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    statement: &impl StatementView,
-    seed: &Seed,
-    segment: usize,
-    committed: &Committed<B>,
-    claims: &SegmentClaims,
-) -> Result<Reduction<B>, JobError> {
-    let seeds = ForkSeeds::new(*seed);
-    reduce_with_seeds(backend, model, statement, seeds, segment, committed, claims)
-}
-
-/// Like [`reduce_claims`], for a transcript fork that need not start from the seed.
-///
-/// # Errors
-/// Same as [`open_claims`].
-pub fn reduce_with_seeds<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    statement: &impl StatementView,
-    seeds: ForkSeeds,
-    segment: usize,
-    committed: &Committed<B>,
-    claims: &SegmentClaims,
-) -> Result<Reduction<B>, JobError> {
-    let fork = replay_fork(model, statement, seeds, segment, committed, claims)?;
-    reduce_in_fork(backend, model, committed, fork)
-}
-
-/// Like [`reduce_claims`], but continues an existing fork instead of replaying it.
+/// Reduces a span's claims to one row per oracle, in the fork that produced them.
 pub(crate) fn reduce_in_fork<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
@@ -159,7 +57,7 @@ pub(crate) fn reduce_in_fork<S: HashSuite, B: Backend>(
                 residual: residual.clone(),
             })
             .collect();
-        let part = JointPart::new(backend, inputs, residuals);
+        let part = SegmentPart::new(backend, inputs, residuals);
         let rows = OpeningProof {
             rows,
             combined: None,
@@ -173,30 +71,8 @@ pub(crate) fn reduce_in_fork<S: HashSuite, B: Backend>(
     })
 }
 
-/// Opens a segment's Merkle trees at the queried positions (mode 2), in this order: weights,
-/// function tables (lookup tables that are committed at registration), witness. Oracles in a joint
-/// tree give only their symbols.
-///
-/// # Errors
-/// [`JobError::Register`] when the weights are needed and cannot be read.
-pub fn answer_queries<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    _segment: usize,
-    committed: &Committed<B>,
-    codewords: Option<&RegisteredWords>,
-    positions: &[usize],
-) -> Result<Vec<TreeOpening<M31>>, JobError> {
-    answer_at(
-        backend,
-        model,
-        committed,
-        codewords,
-        &QueryPositions::exact(positions),
-    )
-}
-
-/// Like [`answer_queries`], but opens the weights and the witness at the wide positions.
+/// Opens a span's oracles in this order: weights, function tables, witness. The weights and the
+/// witness are opened at the wide positions.
 pub(crate) fn answer_at<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
@@ -238,7 +114,7 @@ pub(crate) fn answer_at<S: HashSuite, B: Backend>(
     Ok(weights.into_iter().chain(other_openings).collect())
 }
 
-fn opening_error(e: OpeningError) -> JobError {
+pub(super) fn opening_error(e: OpeningError) -> JobError {
     JobError::Opening(e.to_string())
 }
 
@@ -266,7 +142,7 @@ pub(crate) fn replay_fork<S: HashSuite, B: Backend>(
         boundary_values,
     );
     let mut transcript = segment_fork::<S>(start, statement, segment)
-        .with_stretching(model.registered.security.is_stretched());
+        .with_stretching(model.registered.params().is_stretched);
     let open_claims = verify_claims(&mut transcript, &input, &claims.proof)?;
     let oracles = oracle_claims(
         &model.registered,
@@ -282,7 +158,7 @@ pub(crate) fn replay_fork<S: HashSuite, B: Backend>(
 }
 
 /// Pairs the segment's oracles with their claims and runs `step` on them in the segment's fork.
-fn with_opening_inputs<S: HashSuite, B: Backend, T>(
+pub(super) fn with_opening_inputs<S: HashSuite, B: Backend, T>(
     backend: &B,
     model: &LoadedModel<S, B>,
 

@@ -6,7 +6,7 @@
 
 use super::values::witness_columns;
 use super::{Backend, JobError, SegmentTrace, check_state_len, forward};
-use crate::hidden::state_len;
+use crate::hidden_state::state_len;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::{
     EncoderInput, HeadInput, Int16Input, LayerInput, LayerValues, NoWitness, RandomRows,
@@ -96,7 +96,12 @@ impl SegmentRun<'_> {
     /// Returns whether the backend computes this segment's witness and the input is valid.
     pub fn runs_on<B: Backend>(&self, backend: &B) -> bool {
         // Only a backend with a multiplier reads the registered weights in the forward pass.
-        backend.multiplier().is_some() && self.is_input_valid()
+        backend.multiplier().is_some() && self.is_input_valid() && !self.is_masked_head()
+    }
+
+    /// Returns whether this is a head with masks. Kernels would report its negative gaps as errors.
+    fn is_masked_head(&self) -> bool {
+        circuit::lists::has_masks(self.input) && self.segment + 1 == self.segments().count()
     }
 
     fn circuit(&self) -> Result<Circuit, JobError> {

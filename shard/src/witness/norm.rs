@@ -9,7 +9,7 @@
 //! and `sigma` determines the other constants.
 
 use super::ColumnBuilder;
-use crate::hidden::limb;
+use crate::hidden_state::limb;
 use obelysk_model::infer::NormTrace;
 use obelysk_protocol::circuit::norm::squares::WORD_LOG;
 use obelysk_protocol::circuit::norm::{INDEX_END, shift_powers};

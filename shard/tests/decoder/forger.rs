@@ -22,7 +22,7 @@ use obelysk_protocol::verifier::aggregate::{
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::opening::{Claim, OpeningProof};
 use obelysk_protocol::verifier::proof::{Header, MODE_FORKED, Proof, SegmentProof};
-use obelysk_shard::hidden::boundary_values;
+use obelysk_shard::hidden_state::boundary_values;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::prover::commitment::{CommittedValues, Oracle};
 use obelysk_shard::prover::final_sumcheck::Grinder;

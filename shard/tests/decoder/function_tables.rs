@@ -39,7 +39,7 @@ use obelysk_protocol::verifier::segment::{
     ClaimsProof, OpeningClaims, collect_plan_input, extend_rho, join_tiles, open_fork,
 };
 use obelysk_protocol::verifier::tables;
-use obelysk_shard::hidden::boundary_values;
+use obelysk_shard::hidden_state::boundary_values;
 use obelysk_shard::kernels::CommitKernels;
 use obelysk_shard::kernels::proof::ProofKernels;
 use obelysk_shard::kernels::simd::Simd;
@@ -438,7 +438,7 @@ impl Forger {
     }
 }
 
-/// Mode 2: proves the joint opening of all folded claims, which need not be true.
+/// Mode 2: proves the aggregated opening of all folded claims, which need not be true.
 fn prove_joint_opening(
     transcript: &mut Transcript<Suite>,
     params: &OpeningParams,
@@ -525,7 +525,8 @@ fn true_functions() -> FunctionTables {
     FunctionTables::commit(&fixture().model, None)
 }
 
-/// Asserts that the layer's opening rejects the proof or, in mode 2, that the joint opening does.
+/// Asserts that the layer's opening rejects the proof or, in mode 2, that the aggregated opening
+/// does.
 #[track_caller]
 fn assert_opening_rejects(forger: &Forger, reason: &str) {
     let error = match forger.verdict() {

@@ -234,7 +234,7 @@ fn joint_trees_are_renewed_and_linked() {
     assert!(verdict(&other, &bytes).is_err() && verdict(&old, &bytes).is_err());
     let forged = hiding::link::<Blake2s, _>(&old.prover(), &other.prover()).unwrap_err();
     assert!(forged.to_string().contains("contradicts"), "{forged}");
-    assert!(soundness::minimum(&soundness::joint_budget(&old.registered)) >= 100.0);
+    assert!(soundness::minimum(&soundness::aggregated_budget(&old.registered)) >= 100.0);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Fuzzes the joint opening, the single opening of all segments that nodes compute together in
+//! Fuzzes the aggregated opening, the single opening of all segments that nodes compute together in
 //! mode 2. At each step the coordinator sends a record, and each segment's node returns its part.
 //! Both go through the coordinator's checker of node results.
 

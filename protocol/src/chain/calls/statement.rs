@@ -88,7 +88,7 @@ pub fn descriptor(
         params.h.into(),
         params.blowup_log.into(),
         params.queries as u64,
-        security.seed_bits().into(),
+        model.params().g_seed.into(),
         security.g_fold.into(),
         security.g_query.into(),
         model_descriptor.vocab().into(),
@@ -129,6 +129,9 @@ const ORACLES_PER_SEGMENT: usize = 3;
 /// checked later, with the proof.
 fn check_contract_limits(model: &Registered, segments: usize) -> Result<(), ProgramError> {
     let refuse = |reason: String| Err(ProgramError::Contract(reason));
+    if model.descriptor.is_classifier() {
+        return refuse("it is a classifier".to_owned());
+    }
     let width = model.descriptor.width();
     if segments > MAX_SEGMENTS || width > MAX_WIDTH {
         return refuse(format!(
@@ -136,10 +139,10 @@ fn check_contract_limits(model: &Registered, segments: usize) -> Result<(), Prog
              {MAX_WIDTH}"
         ));
     }
-    if model.security.is_stretched() {
+    if model.params().is_stretched {
         return refuse("its grinding before the seed depends on the statement".to_owned());
     }
-    let seed_grinding = u32::from(model.security.seed_bits());
+    let seed_grinding = u32::from(model.params().g_seed);
     if seed_grinding > MAX_POW {
         return refuse(format!(
             "it uses {seed_grinding} bits of grinding before the seed; the limit is {MAX_POW}"

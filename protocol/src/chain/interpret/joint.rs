@@ -40,9 +40,9 @@ pub struct JointTrace {
 /// Verifies the head of an opening, and returns its challenges.
 ///
 /// `transcript` is the segment's own fork of the transcript or, when all segments are opened
-/// together, the main transcript after it has absorbed every closing digest and the joint opening's
-/// statement. The lengths in `head` must be those that the calldata decoder produces. The Merkle
-/// trees are not checked.
+/// together, the main transcript after it has absorbed every closing digest and the aggregated
+/// opening's statement. The lengths in `head` must be those that the calldata decoder produces. The
+/// Merkle trees are not checked.
 ///
 /// # Errors
 /// [`OpeningError`] for the first check that fails.

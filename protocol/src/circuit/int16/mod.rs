@@ -15,16 +15,19 @@ mod features;
 mod feed_forward;
 mod head;
 mod hidden_text;
+mod latents;
 mod layer;
 mod listed;
 mod mix;
 mod norm;
 mod projection;
 mod qk_norm;
+mod ranking;
 mod residual;
 mod rope;
 mod router;
 mod scale;
+mod sigmoid;
 mod soft_cap;
 mod softmax;
 
@@ -36,10 +39,12 @@ pub use experts::{WEIGHTED_FRACTION_LOG, coarse_activation};
 pub use head::{ABSENT, GAP_LOGS, LOGIT_TOP, best_offset, logit_bound, padding_token};
 pub use hidden_text::vocabulary_blocks;
 pub use projection::TOP as READER_TOP;
+pub use ranking::expert_key;
 pub use residual::{high_top, low_top};
 pub use rope::{RopeCache, rope_tables};
-pub use router::{EXCLUDED_OFFSET, LOGIT_LOW_LOG, expert_key};
+pub use router::{EXCLUDED_OFFSET, LOGIT_LOW_LOG};
 pub use scale::{EXACT, INDEX, SIGMA, reciprocals};
+pub use sigmoid::SigmoidTable;
 pub use soft_cap::{CAPPED_LOGIT_BOUND, CappedScore, ScoreCapTable};
 pub use softmax::{EXP_LOG, MASS_LOG, OVER_LOG};
 
@@ -338,7 +343,7 @@ fn check_sizes(model: &Int16Model) -> Result<(), &'static str> {
     }
     if model.hidden_bias_bits() != 0
         && (!model.hidden_weights
-            || model.hidden_biases >> Bias::ALL.len() != 0
+            || model.hidden_bias_bits() >> Bias::ALL.len() != 0
             || model.has_public_biases())
     {
         return Err(

@@ -5,10 +5,10 @@
 use crate::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};
 use crate::circuit::merge::merge;
 use crate::circuit::{Circuit, PublicInput, Segments, TokenBlocks};
-use crate::verifier::aggregate::check_registered;
 use crate::verifier::error::VerifyError;
 use crate::verifier::registered::Registered;
 use crate::verifier::segment::registered_rows;
+use crate::verifier::span::check_registered;
 use crate::verifier::statement::StatementView;
 use std::borrow::Cow;
 use std::ops::Range;
@@ -163,9 +163,15 @@ fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, tokens: 
     ]
     .map(u128::from);
     let rows = TokenBlocks::blocks(tokens).rows() as u128;
-    let activations = rows * (width + active * inner + heads * (head_dim + rows));
+    let latents = layer
+        .features()
+        .latents
+        .map_or(0, |latents| latents.width() as u128);
+    let activations = rows * (width + latents + active * inner + heads * (head_dim + rows));
     let padding = 1 << row_log.min(32);
-    let weights = width * (4 * heads * head_dim + 3 * stored * inner) + padding;
+    let weights = width * (4 * heads * head_dim + 3 * stored * inner)
+        + latents * (width + 3 * heads * head_dim)
+        + padding;
     let tiles = weights >> model.tile_k_log.min(32) >> model.tile_n_log.min(32);
     let copies = |limit: u64, size: u128| (u128::from(limit) / size.max(1)) as u64;
     copies(MAX_SPAN_ACTIVATIONS, activations)

@@ -14,7 +14,9 @@ pub use choice::{GroupChoice, choose};
 pub use layout::{Group, ProofLayout, span_circuit};
 pub use piece::{AssembleError, GroupProof, assemble, assemble_bytes, read_boundaries};
 pub use registration::{Groups, GroupsError};
-pub(super) use verify::{GroupInstance, verify_parts};
+pub(super) use verify::{
+    GroupInstance, verify_aggregated_in, verify_group, verify_opening, verify_spans,
+};
 pub use verify::{VerifiedGroup, group_fork, verify_piece};
 
 /// The format number in the header of a proof with layer groups.

@@ -75,23 +75,19 @@ pub fn read_boundaries(
 #[must_use]
 pub fn assemble(mut header: Header, groups: Vec<GroupProof>) -> Proof {
     header.boundaries.clear();
-    let mut segments = Vec::new();
-    let mut opening = None;
-    for mut group in groups {
-        header
-            .boundaries
-            .extend(group.boundaries.into_iter().skip(1).flatten());
-        match group.spans.last_mut() {
-            Some(last) if header.is_grouped() => last.opening.combined = group.opening,
-            _ => opening = group.opening,
-        }
-        segments.extend(group.spans);
-    }
-    Proof {
+    let mut proof = Proof {
         header,
-        segments,
-        opening,
+        segments: Vec::new(),
+        opening: None,
+    };
+    for group in groups {
+        // A group's first boundary is the last one of the group before it.
+        let outgoing = group.boundaries.into_iter().skip(1).flatten();
+        proof.header.boundaries.extend(outgoing);
+        proof.segments.extend(group.spans);
+        proof.end_group(group.opening);
     }
+    proof
 }
 
 /// The reason why pieces do not form a proof.

@@ -1,7 +1,7 @@
 //! Verifies a segment with hidden weights whose opening is shared with the rest of its group
 //! (`docs/specification/zero-knowledge.md`, "One opening of all segments").
 //!
-//! The fork is that of a segment with its own opening, but it ends once its claims are batched. Its
+//! The fork ends once its claims are batched. Its
 //! last message is σ, the pad row's value at a random point.
 
 use super::{
@@ -10,12 +10,13 @@ use super::{
 };
 use crate::field::QM31;
 use crate::transcript::{Digest, HashSuite};
-use crate::verifier::aggregate::{ForkSeeds, SegmentBoundaries, SegmentInstance, segment_fork};
 use crate::verifier::error::VerifyError;
+use crate::verifier::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 use crate::verifier::line::{self, LineProof};
 use crate::verifier::opening::{BatchedSegment, Field, MaskedClaims, OpeningError};
 use crate::verifier::proof::SegmentProof;
 use crate::verifier::registered::Registered;
+use crate::verifier::span::segment_fork;
 use crate::verifier::statement::StatementView;
 
 /// The result of verifying a fork whose claims remain to be opened.
@@ -50,24 +51,6 @@ impl BatchedPads {
             sigma,
         }
     }
-
-    /// Converts to the type that a [`SegmentProof`] stores. Like the proof's bytes, it has the
-    /// points of the lines and σ in one list.
-    #[must_use]
-    pub fn into_stored(mut self) -> PadsProof {
-        self.line.masked.push(self.sigma);
-        PadsProof {
-            inverse: self.inverse,
-            line: self.line,
-        }
-    }
-
-    /// Undoes [`Self::into_stored`]. Returns `None` if the list is empty.
-    #[must_use]
-    pub fn from_stored(mut stored: PadsProof) -> Option<Self> {
-        let sigma = stored.line.masked.pop()?;
-        Some(Self::new(stored, sigma))
-    }
 }
 
 /// Verifies one segment in its transcript fork, up to its batched claim.
@@ -77,8 +60,9 @@ impl BatchedPads {
 /// pads.
 ///
 /// # Soundness
-/// As for [`super::verify_padded`]. The segment is valid only if `opening::verify_masked_all`
-/// accepts the returned claim: until then, none of its equations has been checked.
+/// The root must have been absorbed before the seed, and the neighbouring segments must use the
+/// same boundary values. The segment is valid only if `opening::verify_masked_all` accepts the
+/// returned claim: until then, none of its equations has been checked.
 pub fn verify_batched_fork<S: HashSuite>(
     model: &Registered,
     statement: &impl StatementView,
@@ -108,11 +92,15 @@ pub fn verify_batched_fork<S: HashSuite>(
     let params = model.opening();
     let input = padded_input::<S>(model, statement, &seeds.seed, index, circuit, boundaries);
     let transcript = &mut segment_fork::<S>(&seeds.start, statement, index)
-        .with_stretching(model.security.is_stretched());
+        .with_stretching(model.params().is_stretched);
     let sent = &proof.claims;
+    // The usual steps run on value = sent + pad. The pads are unknown, so each equation is recorded
+    // instead of checked.
     let mut pending = reduce_claims(transcript, model, &input, index, root, sent, pads.inverse)?;
     let oracles = rows(transcript, &params, &mut pending, &proof.opening.rows)?;
+    // The other half of the pad row must stay random, to mask what the opening reveals of it.
     check_pad_capacity(&params, &pending)?;
+    // An opening proves only linear claims, so products of pads become forms that must be 0.
     let zeros = line::verify(transcript, &pending.equations, pending.free, &pads.line)?;
     let claims = MaskedClaims {
         oracles: &oracles,

@@ -1,6 +1,6 @@
-//! Defines *joint trees*: one Merkle tree for the weights of all segments, and one for their values
-//! (`docs/specification/soundness.md` §6, "Joint trees"). A proof then has one path per query and
-//! tree, instead of one per query, tree and segment.
+//! Defines *joint trees*: one Merkle tree for the weights of a group's segments, and one for their
+//! values (`docs/specification/soundness.md` §6, "Joint trees"). A proof then has one path per
+//! query and tree, instead of one per query, tree and segment.
 //!
 //! Leaf `j` of a joint tree is the hash of one 32-byte *part* per oracle, in segment order. A part
 //! depends only on its own oracle's symbols at position `j`, so segments compute their parts
@@ -13,10 +13,12 @@ mod tree;
 
 pub use compact::{read_compact_segment, write_compact_segment};
 pub use oracles::GroupOracles;
-pub use registration::check_sequential;
-pub(super) use registration::{JOINT_BIT, check_roots};
+pub(super) use registration::check_roots;
 pub(super) use tree::verify_oracles;
 pub use tree::{MAX_PACKED_ROWS, TreeLayout, is_packed, leaves, part, parts, verify_tree};
+
+#[doc(hidden)]
+pub use super::earlier_formats::check_sequential;
 
 /// The format number in the header of a proof for a joint registration. Transcripts still absorb
 /// [`crate::PROTOCOL_VERSION`], together with the registration that determines the format.

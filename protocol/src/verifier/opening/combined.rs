@@ -18,8 +18,8 @@ use crate::verifier::merkle::{self, MerkleError};
 /// [`OpeningError`] with the first check that fails.
 ///
 /// # Soundness
-/// As for `verify`. `reduced`, including every oracle and its claim, must be fixed by what the
-/// transcript has absorbed.
+/// As for [`super::verify_rows`]. `reduced`, including every oracle and its claim, must be fixed by
+/// what the transcript has absorbed.
 pub fn verify_combined<S: HashSuite>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
@@ -109,12 +109,15 @@ pub(super) fn verify_queries_in<S: HashSuite>(
     alphas: &[QM31],
     proof: &CombinedProof,
 ) -> Result<(), OpeningError> {
+    // All words are committed by now. Grinding makes it expensive to redraw the positions until
+    // they miss every wrong symbol.
     if !transcript.accept_pow(params.g_query, proof.query_nonce) {
         return Err(OpeningError::Pow { step: label::QUERY });
     }
     let mut positions = transcript.draw_positions(label::QUERY, params.log_n(), params.queries);
     positions.sort_unstable();
     positions.dedup();
+    // The Merkle paths show that the opened symbols were fixed before any challenge.
     let opened = match layout {
         TreeLayout::Separate => {
             for (oracle, (tree, opening)) in trees.iter().zip(&proof.oracles).enumerate() {
@@ -131,6 +134,8 @@ pub(super) fn verify_queries_in<S: HashSuite>(
             joint::verify_oracles::<S>(params, layout, &oracles, &positions, &proof.oracles)?
         }
     };
+    // Enc(G)[p] = sum_o eq(θ, o) sum_i c_{o,i} Enc(row_{o,i})[p], because the code is linear. This
+    // ties the word that was folded to the committed rows.
     let mut combined = vec![ZERO; positions.len()];
     for (tree, symbols) in trees.iter().zip(opened) {
         add_oracle(params, tree, symbols, &mut combined);
@@ -164,6 +169,8 @@ fn verify_joint_sumcheck<S: HashSuite>(
         zeta.push(z);
     }
     transcript.absorb_felts(label::VALUES, &proof.values);
+    // claim = sum_o eq(δ, o) K_o(ζ) F_o(ζ). Only the values F_o(ζ) come from the proof, and they
+    // share one point, so one run of BaseFold proves them all.
     let final_terms = reduced.iter().zip(&delta).zip(&proof.values);
     if final_terms.fold(ZERO, |acc, ((oracle_claim, &d), &f)| {
         acc + d * oracle_claim.residual.kernel_at(&zeta) * f
@@ -183,6 +190,8 @@ pub(super) fn verify_fold_sumcheck<S: HashSuite>(
     mut claim: QM31,
     proof: &CombinedProof,
 ) -> Result<Vec<QM31>, OpeningError> {
+    // G(ζ) = sum_x G(x) eq(ζ, x). Each challenge α binds a variable of this sum and also folds the
+    // codeword, so that the sumcheck and the folds must end at the same message.
     let mut roots = proof.roots.iter();
     let mut alphas = Vec::with_capacity(proof.folds.len());
     for (k, round) in proof.folds.iter().enumerate() {
@@ -288,6 +297,8 @@ fn check_folds<S: HashSuite>(
         .map_err(layer_error)?;
         symbols = folded_symbols;
     }
+    // The verifier encodes the message itself, so the last word is a codeword. A first word that is
+    // far from the code must disagree with some fold at many positions.
     let is_consistent = symbols
         .iter()
         .all(|(p, v)| domain.encode_at(params.folds(), *p, &proof.message) == *v);

@@ -10,9 +10,9 @@
 //! 5. Queries: check the oracles and the folds at random positions.
 //!
 //! A word is a codeword. Step 1 runs in a segment's own transcript, its fork. The other steps run
-//! either in that fork, for the segment's own oracles, or in the main transcript, for the oracles
-//! of all segments. All oracles have the same codeword length. A proof whose lengths do not match
-//! the registered shape is rejected before any arithmetic.
+//! once for all oracles of a layer group, which is called the *aggregated opening*. All oracles
+//! have the same codeword length. A proof whose lengths do not match the registered shape is
+//! rejected before any arithmetic.
 
 mod bits;
 mod combined;
@@ -130,36 +130,6 @@ pub enum OpeningError {
     },
 }
 
-/// Verifies the claims on all oracles.
-///
-/// Checks lengths, all grinding, both sumchecks, all Merkle proofs and every fold at every queried
-/// position.
-///
-/// # Errors
-/// [`OpeningError`] with the first check that fails.
-///
-/// # Soundness
-/// The errors are those of [`opening_bits`], in the unique-decoding regime. The caller must:
-///
-/// - absorb all roots before drawing any coordinate of a claim;
-/// - take roots and row counts from the registration or the statement, never from the proof;
-/// - check grinding before the row coordinates of Point claims;
-/// - check that no proof bytes are left over.
-pub fn verify<S: HashSuite>(
-    transcript: &mut Transcript<S>,
-    params: &OpeningParams,
-    oracles: &[OracleClaim],
-    proof: &OpeningProof,
-) -> Result<(), OpeningError> {
-    let reduced = verify_rows(transcript, params, oracles, proof, true)?;
-    match &proof.combined {
-        Some(combined) => verify_combined(transcript, params, &reduced, combined),
-        None => Err(OpeningError::ProofShape {
-            field: Field::Combined,
-        }),
-    }
-}
-
 /// Runs step 1 for the oracles of one segment. Each claim becomes `<F_o, K_o> = value`, where `F_o`
 /// is a combination of the oracle's rows and `K_o` is a public vector, the kernel.
 ///
@@ -170,7 +140,14 @@ pub fn verify<S: HashSuite>(
 /// checked too.
 ///
 /// # Soundness
-/// As for [`verify`]. The reduced claims are proved only once [`verify_combined`] accepts them,
+/// The errors are those of [`opening_bits`], in the unique-decoding regime. The caller must:
+///
+/// - absorb all roots before drawing any coordinate of a claim;
+/// - take roots and row counts from the registration or the statement, never from the proof;
+/// - check grinding before the row coordinates of Point claims;
+/// - check that no proof bytes are left over.
+///
+/// The reduced claims are proved only once [`verify_combined`] accepts them,
 /// either in this transcript or in one that has absorbed its digest.
 pub fn verify_rows<S: HashSuite>(
     transcript: &mut Transcript<S>,
@@ -255,6 +232,9 @@ fn reduce_oracle_rows<S: HashSuite, V: Value>(
             point,
             value,
         } => {
+            // The tiles' weights are structured, but only a random combination of rows tests that
+            // each is close to a codeword. A sumcheck over the row index replaces them by eq(β,
+            // row).
             let mut claim = value.clone();
             let mut beta = Vec::with_capacity(rounds.len());
             for round in rounds {

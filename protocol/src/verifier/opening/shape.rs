@@ -298,7 +298,7 @@ impl OpeningShape {
 pub mod label {
     /// The opening's statement: parameters, roots and claims.
     pub const STATEMENT: &str = "opening";
-    /// The statement of a joint opening of all segments: parameters and number of oracles.
+    /// The statement of an aggregated opening of all segments: parameters and number of oracles.
     pub const ALL: &str = "opening/all";
     /// Row sumcheck of a Tiles claim: round polynomial.
     pub const ROW_POLY: &str = "opening/row";
@@ -360,8 +360,8 @@ pub fn absorb_statement<S: HashSuite, F: value::Form>(
     }
 }
 
-/// Starts the joint opening of all segments' oracles. Call it after absorbing the closing digest of
-/// every segment's transcript.
+/// Starts the aggregated opening of all segments' oracles. Call it after absorbing the closing
+/// digest of every segment's transcript.
 ///
 /// # Soundness
 /// Roots and claims are not absorbed again. The closing digests commit to them, so every closing

@@ -13,7 +13,7 @@ use obelysk_protocol::transcript::{Blake2s, Digest};
 use obelysk_protocol::verifier::groups::{Groups, ProofLayout};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_shard::group::weight_cache_bytes;
-use obelysk_shard::hidden::state_len;
+use obelysk_shard::hidden_state::state_len;
 use obelysk_shard::job::{JobError, LoadedModel};
 use obelysk_shard::kernels::CommitKernels as _;
 use obelysk_shard::prover::aggregate::join::AggregateError;

@@ -13,7 +13,7 @@ use obelysk_cuda::gpu::{Gpu, probe};
 use obelysk_cuda::{CudaBackend, Device as _, DeviceError, is_responsive};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::mode::Mode;
-use obelysk_shard::hidden::hidden_len;
+use obelysk_shard::hidden_state::hidden_len;
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::{ProverDevice, prove_across_devices};

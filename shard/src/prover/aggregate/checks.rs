@@ -1,5 +1,5 @@
-//! Checks one segment's contribution to the joint opening, the single opening of all segments'
-//! commitments in mode 2. Each step is checked against that segment's own claim, values and Merkle
+//! Checks one segment's contribution to the aggregated opening, the single opening of all
+//! commitments of a group. Each step is checked against that segment's own claim, values and Merkle
 //! trees, so the checks need neither the transcript nor any other segment.
 //!
 //! An oracle's folded row is a linear combination of its committed rows of `2^h` elements. Its

@@ -1,4 +1,4 @@
-//! The aggregator of the joint opening, the single opening of all segments' commitments in mode 2.
+//! The aggregator of the aggregated opening, the single opening of all commitments of a group.
 //! It sums the contributions of all segments and runs the main transcript. It checks every
 //! contribution against that segment's own claim, so a wrong contribution is attributed to its
 //! segment and the work of the other segments stays valid.
@@ -28,7 +28,10 @@ use obelysk_protocol::verifier::opening::{
     absorb_all, label, row_vars,
 };
 
-/// The reason why a joint opening of all segments failed.
+#[doc(hidden)]
+pub use crate::compat::prover_aggregate_join::*;
+
+/// The reason why an aggregated opening of all segments failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AggregateError {
     /// There are no segments, or more oracles than an opening supports.
@@ -150,7 +153,7 @@ fn check_count(found: usize, expected: usize, step: &'static str) -> Result<(), 
 }
 
 /// Step 2: the joint sumcheck.
-pub struct JointRounds<S: HashSuite> {
+pub struct AggregatorRounds<S: HashSuite> {
     transcript: Transcript<S>,
     params: OpeningParams,
     oracles: Oracles,
@@ -163,7 +166,7 @@ pub struct JointRounds<S: HashSuite> {
     zeta: Vec<QM31>,
 }
 
-impl<S: HashSuite> JointRounds<S> {
+impl<S: HashSuite> AggregatorRounds<S> {
     /// Draws the batching coefficients of the oracles. `transcript` must have absorbed every
     /// segment's closing digest (the last digest of its own transcript); `segments` are the reduced
     /// claims that those digests bind.
@@ -299,12 +302,12 @@ impl<S: HashSuite> JointRounds<S> {
         self,
         backend: &B,
         values: &[Vec<QM31>],
-    ) -> Result<JointFold<S, B>, AggregateError> {
+    ) -> Result<AggregatorFold<S, B>, AggregateError> {
         self.values_with_nonces(backend, values, None)
     }
 
     /// Like [`Self::values`], but can reuse the nonces from earlier grinding
-    /// ([`JointFold::theta_nonces`]).
+    /// ([`AggregatorFold::theta_nonces`]).
     ///
     /// # Errors
     /// As [`Self::values`], and [`AggregateError::Opening`] if the nonces are invalid.
@@ -313,7 +316,7 @@ impl<S: HashSuite> JointRounds<S> {
         backend: &B,
         values: &[Vec<QM31>],
         nonces: Option<&[u64]>,
-    ) -> Result<JointFold<S, B>, AggregateError> {
+    ) -> Result<AggregatorFold<S, B>, AggregateError> {
         check_count(values.len(), self.claims.len(), "values")?;
         check_count(self.polys.len(), self.params.h as usize, "joint rounds")?;
         for (segment, (reduced, values)) in self.oracles.segments.iter().zip(values).enumerate() {
@@ -364,7 +367,7 @@ impl<S: HashSuite> JointRounds<S> {
         let (low, high) = zeta.split_at(zeta.len() / 2);
         let eq = backend.outer(&eq_vector(low), &eq_vector(high));
         let deliveries = vec![0; oracles.segments.len()];
-        Ok(JointFold {
+        Ok(AggregatorFold {
             transcript,
             params,
             oracles,
@@ -381,7 +384,7 @@ impl<S: HashSuite> JointRounds<S> {
 }
 
 /// Steps 3 and 4: the combined row.
-pub struct JointFold<S: HashSuite, B: CommitKernels> {
+pub struct AggregatorFold<S: HashSuite, B: CommitKernels> {
     transcript: Transcript<S>,
     params: OpeningParams,
     oracles: Oracles,
@@ -401,7 +404,7 @@ pub struct JointFold<S: HashSuite, B: CommitKernels> {
     sum: Option<B::Ext>,
 }
 
-impl<S: HashSuite, B: CommitKernels> JointFold<S, B> {
+impl<S: HashSuite, B: CommitKernels> AggregatorFold<S, B> {
     /// Returns the coefficients of all oracles in the combined row.
     #[must_use]
     pub fn thetas(&self) -> &[QM31] {
@@ -474,7 +477,7 @@ impl<S: HashSuite, B: CommitKernels> JointFold<S, B> {
     ///
     /// # Errors
     /// [`AggregateError::Delivery`] if a segment delivered no share, or more than one.
-    pub fn fold(mut self, backend: &B) -> Result<JointQueries<B>, AggregateError> {
+    pub fn fold(mut self, backend: &B) -> Result<AggregatorQueries<B>, AggregateError> {
         check_delivered_once(&self.deliveries, "share of the combined row")?;
         let sum = self.sum.take().ok_or(OpeningError::Params)?;
         let folds = fold_phase(backend, &mut self.transcript, &self.params, &self.zeta, sum);
@@ -498,7 +501,7 @@ impl<S: HashSuite, B: CommitKernels> JointFold<S, B> {
             theta_nonces,
             query_nonce,
         };
-        Ok(JointQueries {
+        Ok(AggregatorQueries {
             params,
             oracles,
             theta,
@@ -538,7 +541,7 @@ struct ProofHeader {
 }
 
 /// Step 5: the queries.
-pub struct JointQueries<B: CommitKernels> {
+pub struct AggregatorQueries<B: CommitKernels> {
     params: OpeningParams,
     oracles: Oracles,
     /// The coefficient of each oracle in the combined row.
@@ -553,7 +556,7 @@ pub struct JointQueries<B: CommitKernels> {
     symbols: Vec<Vec<QM31>>,
 }
 
-impl<B: CommitKernels> JointQueries<B> {
+impl<B: CommitKernels> AggregatorQueries<B> {
     /// Returns the number of segments.
     #[must_use]
     pub fn segments(&self) -> usize {

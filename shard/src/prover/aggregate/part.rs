@@ -1,5 +1,5 @@
-//! Computes one segment's contribution to the joint opening, the single opening of all segments'
-//! commitments in mode 2. It is a state machine with one type per state. Any node that has the
+//! Computes one segment's contribution to the aggregated opening, the single opening of all
+//! commitments of a group. It is a state machine with one type per state. Any node that has the
 //! segment's data can run it. It receives challenges and never sees the transcript.
 //!
 //! An oracle's *folded row* is a linear combination of its committed rows. Its *residual claim* is
@@ -16,18 +16,21 @@ use crate::prover::opening::{OpeningInput, kernel, open_oracle};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO};
 use obelysk_protocol::verifier::opening::{OpeningParams, Residual, TreeOpening};
 
+#[doc(hidden)]
+pub use crate::compat::prover_aggregate_part::*;
+
 /// A segment's share of a round polynomial: the weighted values at 0, 1 and 2. The first two sum to
 /// the segment's claim.
 pub type RoundPart = [QM31; 3];
 
 /// A segment before the joint sumcheck: the folded rows of its oracles, starting with the model
 /// weights.
-pub struct JointPart<B: CommitKernels> {
+pub struct SegmentPart<B: CommitKernels> {
     residuals: Vec<Residual>,
     folded_rows: Vec<B::Ext>,
 }
 
-impl<B: CommitKernels> JointPart<B> {
+impl<B: CommitKernels> SegmentPart<B> {
     /// Combines the rows of every oracle with the coefficients of its residual claim. This is the
     /// only pass over the data before the queries.
     pub fn new(backend: &B, inputs: &[OpeningInput<'_, B>], residuals: Vec<Residual>) -> Self {
@@ -192,7 +195,7 @@ pub struct FoldedPart<B: CommitKernels> {
 }
 
 impl<B: CommitKernels> FoldedPart<B> {
-    /// Wraps the folded rows returned by [`JointPart::into_parts`].
+    /// Wraps the folded rows returned by [`SegmentPart::into_parts`].
     #[must_use]
     pub const fn new(folded_rows: Vec<B::Ext>) -> Self {
         Self { folded_rows }

@@ -1,13 +1,13 @@
-//! Tests the joint opening (the single opening of all segments in mode 2): contributions joined in
-//! any order give the same bytes as a single process, and every false contribution is rejected with
-//! the index of its segment.
+//! Tests the aggregated opening (the single opening of all segments in mode 2): contributions
+//! joined in any order give the same bytes as a single process, and every false contribution is
+//! rejected with the index of its segment.
 
 use super::{Case, ClaimKind, params};
 use crate::kernels::CommitKernels;
 use crate::kernels::reference::Reference;
 use crate::kernels::simd::Simd;
-use crate::prover::aggregate::join::{AggregateError, JointRounds};
-use crate::prover::aggregate::part::{FoldedPart, JointPart, PartRounds, RoundPart, answer};
+use crate::prover::aggregate::join::{AggregateError, AggregatorRounds};
+use crate::prover::aggregate::part::{FoldedPart, PartRounds, RoundPart, SegmentPart, answer};
 use crate::prover::aggregate::{Segment, open_all};
 use crate::prover::commitment::Oracle;
 use crate::prover::opening::prove_rows;
@@ -27,7 +27,7 @@ const SEGMENTS: [&[(usize, ClaimKind)]; 3] = [
     &[(2, ClaimKind::Tiles(0)), (5, ClaimKind::Point)],
 ];
 
-/// Segments whose own transcripts (forks) are finished, ready for the joint opening.
+/// Segments whose own transcripts (forks) are finished, ready for the aggregated opening.
 struct Fixture<B: CommitKernels> {
     params: OpeningParams,
     cases: Vec<Case<B>>,
@@ -45,7 +45,7 @@ fn main_transcript(closings: &[Digest]) -> Transcript<Blake2s> {
 
 /// Builds the fixture and each segment's part, for rows of `2^h` values. Asserts that the
 /// verifier's reduction matches the prover's.
-fn fixture<B: CommitKernels>(backend: &B, h: u32) -> (Fixture<B>, Vec<JointPart<B>>) {
+fn fixture<B: CommitKernels>(backend: &B, h: u32) -> (Fixture<B>, Vec<SegmentPart<B>>) {
     let params = params(h, 2);
     let case = |(segment, spec): (usize, &&[(usize, ClaimKind)])| {
         Case::new::<Blake2s>(backend, 50 + segment as u64, params, spec)
@@ -59,7 +59,7 @@ fn fixture<B: CommitKernels>(backend: &B, h: u32) -> (Fixture<B>, Vec<JointPart<
         let mut verifier_fork = Transcript::<Blake2s>::new("fork");
         let (rows, residuals) =
             prove_rows(backend, &mut prover_fork, &params, &case.inputs()).unwrap();
-        parts.push(JointPart::new(backend, &case.inputs(), residuals));
+        parts.push(SegmentPart::new(backend, &case.inputs(), residuals));
         let proof = OpeningProof {
             rows,
             combined: None,
@@ -105,7 +105,7 @@ impl<B: CommitKernels> Fixture<B> {
         verify_combined(&mut transcript, &self.params, &reduced, proof)
     }
 
-    fn open_in_one_process(&self, backend: &B, parts: Vec<JointPart<B>>) -> CombinedProof {
+    fn open_in_one_process(&self, backend: &B, parts: Vec<SegmentPart<B>>) -> CombinedProof {
         let segments = self
             .reduced
             .iter()
@@ -147,7 +147,8 @@ fn join_in_order(
     let (setup, parts) = fixture(backend, 6);
     let mut faulty = Vec::new();
     let run = || {
-        let mut joint = JointRounds::new(setup.main.clone(), setup.params, setup.reduced.clone())?;
+        let mut joint =
+            AggregatorRounds::new(setup.main.clone(), setup.params, setup.reduced.clone())?;
         let mut parts: Vec<PartRounds<Reference>> = parts
             .into_iter()
             .enumerate()
@@ -345,7 +346,7 @@ fn duplicate_or_missing_contributions_are_rejected() {
     let backend = &Reference;
     let (setup, parts) = fixture(backend, 6);
     let start =
-        || JointRounds::new(setup.main.clone(), setup.params, setup.reduced.clone()).unwrap();
+        || AggregatorRounds::new(setup.main.clone(), setup.params, setup.reduced.clone()).unwrap();
     assert_eq!(
         start().round(&[[QM31::default(); 3]; 2]).err(),
         Some(AggregateError::Lengths {
@@ -413,7 +414,7 @@ fn duplicate_or_missing_contributions_are_rejected() {
         })
     );
     let no_segments_error =
-        JointRounds::<Blake2s>::new(setup.main.clone(), setup.params, Vec::new()).err();
+        AggregatorRounds::<Blake2s>::new(setup.main.clone(), setup.params, Vec::new()).err();
     assert_eq!(
         no_segments_error,
         Some(AggregateError::Opening(OpeningError::Params))

@@ -13,7 +13,7 @@ use super::super::encoder::mix_remainder;
 use super::super::norm::{self, NormValues};
 use super::super::rounding::fill_rounding;
 use super::fill_matrix_input;
-use crate::hidden::limb;
+use crate::hidden_state::limb;
 use obelysk_model::infer::decoder::{DecoderLayerTrace, RmsTrace, RotatedTrace};
 use obelysk_protocol::circuit::descriptor::{Decoder, DecoderLayer, Rotated, ScoreCap};
 use obelysk_protocol::circuit::exp_tables;

@@ -11,7 +11,7 @@ mod head;
 use super::norm::{self, NormValues};
 use super::rounding::{fill_rounding, fill_wide_rounding};
 use super::{ColumnBuilder, WitnessError, add_multiplicities};
-use crate::hidden::limb;
+use crate::hidden_state::limb;
 use obelysk_model::infer::LinearTrace;
 use obelysk_model::infer::decoder::{
     AccumulatedTrace, BranchTrace, DecoderLayerTrace, HeadTrace, RmsTrace, TokenEmbedTrace,

@@ -1,15 +1,15 @@
-//! Registers a model with one joint tree over the weights of all segments.
+//! Registers a model for proof format 3, with one joint tree over the weights of all segments.
 //!
 //! The tree is the only stored commitment. Opened symbols are recomputed from the weights, so a
 //! segment needs no file of its own.
 
-use super::{
-    Codewords, EncodeTask, RegisterError, WeightEncoder, check_provable, code_shape, encode,
-    function_stack, weight_stack,
-};
 use crate::kernels::LeafParts;
 use crate::prover::commitment::RegistrationError;
 use crate::prover::joint_tree::{JointTree, JointTreeBuilder};
+use crate::registration::{
+    Codewords, EncodeTask, RegisterError, WeightEncoder, check_provable, code_shape, encode,
+    function_stack, weight_stack,
+};
 use obelysk_model::WeightSource;
 use obelysk_model::check::Checker;
 use obelysk_model::weights::segment_shapes;
@@ -62,7 +62,7 @@ pub fn open_weight_tree(registered: &Registered, dir: &Path) -> Result<JointTree
 /// The row length is that of the model's descriptor.
 ///
 /// # Errors
-/// As [`register`](super::register), or the encoder's error.
+/// As [`register`](crate::registration::register), or the encoder's error.
 pub fn register_joint<S: HashSuite, E: WeightEncoder>(
     encoder: &E,
     model: &dyn WeightSource,

@@ -139,18 +139,19 @@ pub const fn limb(v: i32, l: usize, limbs: usize) -> i32 {
     }
 }
 
-/// Returns the claimed output. For an encoder, this is the final hidden state summed over all
-/// tokens. For a decoder, it is empty.
+/// Returns the claimed output. For an encoder, this is the final hidden state summed over the
+/// pooled tokens. For a decoder, it is empty.
 #[must_use]
 pub fn output(descriptor: &Descriptor, input: &PublicInput, hidden: &[i32]) -> Vec<i64> {
-    let pool = |row: &[i32]| row.iter().take(input.tokens()).map(|&v| i64::from(v)).sum();
-    match descriptor {
-        Descriptor::Encoder(_) => hidden
-            .chunks_exact(1 << input.token_log())
-            .map(pool)
-            .collect(),
-        Descriptor::Decoder(_) | Descriptor::Language(_) => Vec::new(),
-    }
+    let Some(encoder) = descriptor.encoder() else {
+        return Vec::new();
+    };
+    let tokens = encoder.pooled_tokens(input.tokens());
+    let pool = |row: &[i32]| row.iter().take(tokens).map(|&v| i64::from(v)).sum();
+    hidden
+        .chunks_exact(1 << input.token_log())
+        .map(pool)
+        .collect()
 }
 
 #[cfg(test)]
