@@ -1,7 +1,7 @@
-//! Encodes the messages of the joint opening: the single opening of mode 2, which all nodes compute
-//! together in several steps. An oracle is one committed matrix of weights or activations, with
-//! rows of `2^h` elements. Its folded row is a random combination of those rows, and the combined
-//! row is a random combination of all folded rows.
+//! Encodes the messages of the aggregated opening: the single opening of mode 2, which all nodes
+//! compute together in several steps. An oracle is one committed matrix of weights or activations,
+//! with rows of `2^h` elements. Its folded row is a random combination of those rows, and the
+//! combined row is a random combination of all folded rows.
 //!
 //! Each step's public input is a [`JointRecord`] of the challenges drawn so far, and each segment
 //! answers with its contribution, called a part. All encodings are little-endian, bounded and
@@ -34,7 +34,7 @@ const MAX_QUERIES: usize = 1 << 16;
 /// Maximum size of an opening without its oracles' trees: a hundred times that of any model so far.
 const MAX_OPENING_BYTES: usize = 1 << 26;
 
-/// The step of the joint opening that a segment must compute next.
+/// The step of the aggregated opening that a segment must compute next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum JointStep {
     /// The round of the joint sumcheck with this index.

@@ -8,13 +8,13 @@
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![forbid(unsafe_code)]
 
+mod aggregated;
 pub mod calibration;
 mod compat;
 pub mod config;
 pub mod device;
 pub mod group_memory;
 mod heartbeat;
-mod joint;
 pub mod joint_bytes;
 pub mod joint_trees;
 pub mod metrics;
@@ -44,11 +44,13 @@ pub use obelysk_net::{
 #[doc(hidden)]
 pub use obelysk_net::{backoff, service, watch};
 #[doc(inline)]
-pub use obelysk_sdk::internal::encoder::Encoder;
+pub use obelysk_runtime::models::model_folder;
 #[doc(inline)]
-pub use obelysk_sdk::internal::{
-    NodeBackend, NodeSuite, admission, hidden, job_bytes, local_prover, machine, model_folder,
-};
+pub use obelysk_runtime::proving::{admission, hidden, job_bytes, local_prover};
+#[doc(inline)]
+pub use obelysk_runtime::register::encoder::Encoder;
+#[doc(inline)]
+pub use obelysk_runtime::{NodeBackend, NodeSuite, machine};
 pub use prover_engine::{CacheLimits, ProverEngine};
 pub use stages::StageHost;
 pub use suites::SuiteEngine;

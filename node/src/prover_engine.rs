@@ -21,13 +21,13 @@ mod limits;
 
 pub use limits::{CacheLimits, largest_item_of};
 
+use crate::aggregated::{OpeningCache, OpeningState};
 use crate::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
 use crate::hidden::Share;
 use crate::job_bytes::{
     CommitBlob, JobBytesError, JobSpec, OpenJob, claims_to_bytes, decode_claims, hidden_from_bytes,
     hidden_to_bytes, state_salt, strip_salt,
 };
-use crate::joint::{JointCache, JointState};
 use crate::joint_bytes::{JointRecord, JointStep};
 use crate::joint_trees::{JobChallenge, Tree};
 use crate::local_prover::TILE_MEMORY_DIVISOR;
@@ -42,7 +42,7 @@ use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::aggregate::{StatementView as _, check_input};
 use obelysk_protocol::verifier::proof::{MODE_AGGREGATED, MODE_FORKED};
 use obelysk_shard::group::weight_cache_bytes;
-use obelysk_shard::hidden;
+use obelysk_shard::hidden_state;
 use obelysk_shard::job::{self, Backend, Committed, JobError, LoadedModel, SegmentClaims};
 use obelysk_shard::prover::commitment::RegisteredWords;
 use std::collections::BTreeMap;
@@ -77,8 +77,8 @@ struct Caches<B: Backend> {
     statements: BoundedCache<OpenJob>,
     /// The memory needed by a job's largest item, by model and number of tokens.
     item_bytes: BoundedCache<usize, (Digest, usize)>,
-    /// Each segment's state between the steps of the joint opening.
-    joint: JointCache<B>,
+    /// Each segment's state between the steps of the aggregated opening.
+    joint: OpeningCache<B>,
     groups: GroupCache<B>,
     gpu_states: gpu_states::GpuStates<B>,
     /// The latest results of prove items of layer groups.
@@ -95,7 +95,7 @@ impl<B: Backend> Caches<B> {
             committed_hidden: BoundedCache::new(limits.committed_bytes),
             statements: BoundedCache::new(MAX_STATEMENTS),
             item_bytes: BoundedCache::new(MAX_STATEMENTS),
-            joint: JointCache::new(limits.joint_bytes, limits.spill_folder.clone()),
+            joint: OpeningCache::new(limits.joint_bytes, limits.spill_folder.clone()),
             groups: GroupCache::new(),
             gpu_states: gpu_states::GpuStates::default(),
             pieces: BoundedCache::new(PIECE_CACHE_BYTES),
@@ -450,7 +450,7 @@ impl<'a, S: HashSuite, B: Backend> DecodedItem<'a, S, B> {
     }
 
     /// Returns the cache key of the joint state: a digest of everything that the segment's part in
-    /// the joint opening depends on.
+    /// the aggregated opening depends on.
     fn joint_key(&self, challenge: &[u8], claims: &[u8]) -> Key {
         let lengths = [challenge.len(), claims.len()]
             .map(|n| (n as u64).to_le_bytes())
@@ -523,7 +523,7 @@ impl<'a, S: HashSuite, B: Backend> DecodedItem<'a, S, B> {
                     hidden_from_bytes(
                         descriptor,
                         state,
-                        hidden::state_len(descriptor, &input, segment),
+                        hidden_state::state_len(descriptor, &input, segment),
                     )
                     .map_err(malformed)?,
                     bytes.as_slice(),
@@ -657,7 +657,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         challenge: &[u8],
         claims_blob: &[u8],
         progress: &dyn Fn(u32),
-    ) -> Result<(JointState<B>, Vec<u8>), EngineError> {
+    ) -> Result<(OpeningState<B>, Vec<u8>), EngineError> {
         let (job, committed) = self.statement_and_values(item, challenge)?;
         progress(500);
         let claims = item.decode_segment_claims(&job, claims_blob)?;
@@ -682,7 +682,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         reduction.rows.write(&mut encoded_sumchecks);
         let row_log = item.model.registered.opening().h as usize;
         Ok((
-            JointState::new(reduction, &encoded_sumchecks, row_log),
+            OpeningState::new(reduction, &encoded_sumchecks, row_log),
             encoded_sumchecks,
         ))
     }
@@ -829,7 +829,7 @@ fn commit_blob<S: HashSuite, B: Backend>(
     let descriptor = &item.model.registered.descriptor;
     let is_head = item.segment + 1 == item.segments();
     let output = if is_head {
-        hidden::output(descriptor, &item.input, &item.input_state)
+        hidden_state::output(descriptor, &item.input, &item.input_state)
     } else {
         Vec::new()
     };

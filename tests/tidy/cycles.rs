@@ -1,110 +1,172 @@
-//! Checks that the scheduler's top-level modules do not import each other in a cycle.
+//! Limits the import cycles between the files of the cluster's crates.
 //!
-//! A path that goes through a re-export of the crate root counts as an import of `lib`, which
-//! imports every module, so modules must name the module that defines an item. Test code is
-//! ignored, and so is `compat`, whose old names must be exported from their old modules.
+//! A path imports the file of the last module that it names. A path through a re-export thus
+//! imports the re-exporting file, and with it all that this file names. Test code is ignored, and
+//! so is `compat`, whose old names must be exported from their old modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::sources::production_code;
-use crate::{files, read};
+use crate::{assert_no_violations, files, read};
 
-const SCHEDULER: &str = "coordinator/cluster/core/src";
+/// Enough for a module and a few submodules that implement its type.
+const MAX_SERVER_CYCLE_FILES: usize = 5;
 
-/// The modules that each module imports.
+/// The modules that each module imports, by their paths from `crate`.
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
-/// Returns the first segment of every path that starts at the crate root, in a module that is
-/// `depth` levels below the root. A group such as `crate::{A, B}` gives an empty segment.
-fn root_paths(code: &str, depth: usize) -> Vec<&str> {
-    let mut segments = Vec::new();
-    for prefix in ["crate::".to_owned(), "super::".repeat(depth)] {
-        for (at, _) in code.match_indices(&prefix) {
-            let rest = &code[at + prefix.len()..];
-            segments.extend(
-                rest.split(|c: char| !c.is_alphanumeric() && c != '_')
-                    .next(),
-            );
+/// Returns the paths in `code`, with groups such as `a::{b, c::d}` expanded.
+fn paths(code: &str) -> Vec<String> {
+    let is_separator = |c: char| !c.is_alphanumeric() && c != '_' && c != ':';
+    let mut paths = Vec::new();
+    let mut open_groups: Vec<String> = Vec::new();
+    for token in code.split_inclusive(is_separator) {
+        let word = token.trim_end_matches(is_separator);
+        let path = open_groups.last().cloned().unwrap_or_default() + word;
+        if token.ends_with("::{") {
+            open_groups.push(path);
+        } else if !word.is_empty() && path.contains("::") {
+            paths.push(path);
+        }
+        if token.ends_with('}') {
+            open_groups.pop();
         }
     }
-    segments
+    paths
 }
 
-fn module_graph(folder: &str) -> Graph {
-    let mut graph = Graph::new();
-    for file in files(folder, ".rs")
-        .iter()
-        .filter(|file| !file.ends_with("/tests.rs"))
-    {
-        let path = file[folder.len() + 1..]
-            .trim_end_matches(".rs")
-            .trim_end_matches("/mod");
-        let module = path.split('/').next().unwrap_or(path);
-        let code = production_code(&read(file));
-        let imports = root_paths(&code, path.split('/').count())
-            .into_iter()
-            .filter(|import| ![module, "compat"].contains(import));
-        graph
-            .entry(module.to_owned())
-            .or_default()
-            .extend(imports.map(str::to_owned));
-    }
-    graph.remove("compat");
-    let mut modules: BTreeSet<String> = graph.keys().cloned().collect();
-    modules.remove("lib");
-    for imports in graph.values_mut() {
-        if !imports.is_subset(&modules) {
-            imports.retain(|import| modules.contains(import));
-            imports.insert("lib".to_owned());
+/// Builds the graph from each module's code.
+fn import_graph(sources: &BTreeMap<String, String>) -> Graph {
+    let resolve = |module: &str, path: &str| {
+        let mut module = module.to_owned();
+        for segment in path.split("::") {
+            let child = format!("{module}::{segment}");
+            module = match segment {
+                "self" => module,
+                "crate" => segment.to_owned(),
+                "super" => module.rsplit_once("::")?.0.to_owned(),
+                "compat" => return None,
+                _ if sources.contains_key(&child) => child,
+                _ => break,
+            };
         }
+        Some(module)
+    };
+    let mut graph = Graph::new();
+    for (module, code) in sources {
+        let paths = paths(code);
+        let mut imports: BTreeSet<_> = paths
+            .iter()
+            .filter_map(|path| resolve(module, path))
+            .collect();
+        // After `use crate::a`, the path `a::b::c` imports the module `crate::a::b`.
+        for imported in imports.clone() {
+            if let Some((_, name)) = imported.rsplit_once("::") {
+                let below = paths
+                    .iter()
+                    .filter_map(|path| path.strip_prefix(name)?.strip_prefix("::"));
+                imports.extend(below.filter_map(|path| resolve(&imported, path)));
+            }
+        }
+        imports.remove(module);
+        graph.insert(module.clone(), imports);
     }
-    graph.insert("lib".to_owned(), modules);
     graph
 }
 
-/// Returns the modules of one cycle in order, if the graph has any.
-fn find_cycle(mut graph: Graph) -> Option<Vec<String>> {
-    // Remove modules that import none of the remaining ones. Every module left leads to a cycle.
-    while let Some(leaf) = graph
-        .iter()
-        .find(|(_, imports)| !imports.iter().any(|import| graph.contains_key(import)))
-        .map(|(module, _)| module.clone())
-    {
-        graph.remove(&leaf);
+fn crate_graph(folder: &str) -> Graph {
+    let source = |file: String| {
+        let path = file[folder.len()..]
+            .trim_end_matches(".rs")
+            .trim_end_matches("/mod")
+            .trim_end_matches("/lib");
+        (
+            format!("crate{}", path.replace('/', "::")),
+            production_code(&read(&file)),
+        )
+    };
+    let files = files(folder, ".rs")
+        .into_iter()
+        .filter(|file| !file.ends_with("/tests.rs"));
+    import_graph(&files.map(source).collect())
+}
+
+/// Returns the modules that `start` imports, directly or not.
+fn reachable<'a>(graph: &'a Graph, start: &'a str) -> BTreeSet<&'a str> {
+    let mut found = BTreeSet::new();
+    let mut pending = vec![start];
+    while let Some(module) = pending.pop() {
+        let imports = graph[module].iter().map(String::as_str);
+        pending.extend(imports.filter(|&import| found.insert(import)));
     }
-    let mut path = Vec::new();
-    let mut module = graph.keys().next()?;
-    loop {
-        if let Some(start) = path.iter().position(|seen| seen == module) {
-            return Some(path.split_off(start));
-        }
-        path.push(module.clone());
-        module = graph[module]
-            .iter()
-            .find(|import| graph.contains_key(*import))?;
+    found
+}
+
+/// Lists each set of more than `limit` modules that all reach each other.
+fn cycles_above(graph: &Graph, limit: usize) -> Vec<String> {
+    let cycle_of = |module: &String| {
+        let leads_back = |other: &&str| reachable(graph, other).contains(module.as_str());
+        let cycle: Vec<_> = reachable(graph, module)
+            .into_iter()
+            .filter(leads_back)
+            .collect();
+        (cycle.len() > limit).then(|| cycle.join(" "))
+    };
+    let cycles: BTreeSet<_> = graph.keys().filter_map(cycle_of).collect();
+    cycles.into_iter().collect()
+}
+
+/// Merges every module into its ancestor directly below the crate root.
+fn top_level(graph: &Graph) -> Graph {
+    let top = |module: &String| module.split("::").take(2).collect::<Vec<_>>().join("::");
+    let mut merged = Graph::new();
+    for (module, imports) in graph {
+        merged
+            .entry(top(module))
+            .or_default()
+            .extend(imports.iter().map(top));
     }
+    merged
 }
 
 #[test]
 fn scheduler_modules_have_no_import_cycle() {
-    let graph = module_graph(SCHEDULER);
-    assert!(graph["state"].contains("job"), "imports are not found");
-    assert_eq!(
-        find_cycle(graph),
-        None,
-        "each of these modules imports the next, and the last imports the first"
+    let mut graph = top_level(&crate_graph("coordinator/cluster/core/src"));
+    assert!(graph["crate::state"].contains("crate::job"));
+    // Modules must name the module that defines an item, so any import of the root is a cycle.
+    graph.remove("crate::compat");
+    graph.insert("crate".to_owned(), graph.keys().cloned().collect());
+    assert_no_violations("modules that import each other", &cycles_above(&graph, 1));
+}
+
+#[test]
+fn server_import_cycles_are_small() {
+    let graph = crate_graph("coordinator/cluster/server/src");
+    assert!(graph["crate::session"].contains("crate::shared"));
+    assert_no_violations(
+        "files that import each other: move the types that they share into a file below them",
+        &cycles_above(&graph, MAX_SERVER_CYCLE_FILES),
     );
 }
 
 #[test]
-fn a_cycle_is_found() {
-    let mut graph = module_graph(SCHEDULER);
-    graph
-        .entry("job".to_owned())
-        .or_default()
-        .insert("state".to_owned());
+fn a_cycle_is_found_through_every_kind_of_path() {
+    let sources = [
+        ("crate", "pub use a::Reexported;"),
+        (
+            "crate::a",
+            "use super::{leaf::{self, X}, b}; fn f() { b::c::g() }",
+        ),
+        ("crate::b", "pub mod c;"),
+        ("crate::b::c", "fn g() -> super::super::d::D {}"),
+        ("crate::d", "use crate::Reexported;"),
+        ("crate::leaf", "use std::a::Y;"),
+    ];
+    let sources = sources.map(|(module, code)| (module.to_owned(), code.to_owned()));
+    let graph = import_graph(&sources.into());
     assert_eq!(
-        find_cycle(graph).map(BTreeSet::from_iter),
-        Some(["job", "state"].map(str::to_owned).into())
+        cycles_above(&graph, 3),
+        ["crate crate::a crate::b::c crate::d"]
     );
+    assert!(cycles_above(&graph, 4).is_empty());
 }

@@ -18,7 +18,7 @@ use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, check_input};
 use obelysk_protocol::verifier::groups::{Group, ProofLayout};
 use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed, ProverDevice};
-use obelysk_shard::hidden;
+use obelysk_shard::hidden_state;
 use obelysk_shard::job::{Backend, JobError, LoadedModel};
 use obelysk_shard::prover::group_tree::GroupTree;
 use std::panic::resume_unwind;
@@ -138,7 +138,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         let share = self.share.as_ref().filter(|_| self.group.index() > 0);
         let bytes =
             strip_salt(self.input_blob, share.map(GroupShare::incoming_key)).map_err(malformed)?;
-        let len = hidden::state_len(descriptor, &self.input, self.group.segments().start);
+        let len = hidden_state::state_len(descriptor, &self.input, self.group.segments().start);
         hidden_from_bytes(descriptor, bytes, len).map_err(malformed)
     }
 
@@ -267,7 +267,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         // The passes of a layer share most of their input.
         let states = self.group.spans().len().min(self.group.registered().len());
         let state_bytes =
-            size_of::<i32>() * hidden::hidden_len(&registered.descriptor, &self.input);
+            size_of::<i32>() * hidden_state::hidden_len(&registered.descriptor, &self.input);
         Ok(WaitingGroup {
             key: self.cache_key,
             commit: CommitBlob {

@@ -1,6 +1,6 @@
 //! Configures the size limits of a prover engine's caches, and the folder that it spills to. The
 //! caches hold model weights, committed activations, and the state between the steps of mode 2's
-//! joint opening.
+//! aggregated opening.
 
 use crate::group_memory;
 use crate::machine::{MemoryBudget, ResidentBytes};

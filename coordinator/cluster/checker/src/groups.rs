@@ -14,7 +14,7 @@ use obelysk_protocol::verifier::groups::{
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::size::expected_group_bytes;
 use obelysk_protocol::verifier::{VerifyError, soundness, text};
-use obelysk_shard::hidden;
+use obelysk_shard::hidden_state;
 use obelysk_shard::job::Backend;
 use std::sync::Arc;
 
@@ -133,7 +133,7 @@ impl Job {
             Some(keys) => keys.masked_boundary::<S>(&self.model, statement, seed, segment, &state),
             None => {
                 let point = boundary_point::<S>(seed, statement, &self.model, segment);
-                hidden::boundary(
+                hidden_state::boundary(
                     &self.model.descriptor,
                     statement.input.tokens(),
                     segment,

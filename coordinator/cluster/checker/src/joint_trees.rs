@@ -19,10 +19,10 @@ use obelysk_shard::job::Backend;
 use obelysk_shard::prover::aggregate::checks::{combine_opened_symbols, verify_weighted_symbols};
 use obelysk_shard::prover::joint_tree::{JointTree, JointTreeBuilder};
 
-use super::joint::{into_openings, oracle_rows, require};
+use super::aggregated::{into_openings, oracle_rows, require};
 use super::{Job, ProofChecker, reject, results_error};
 
-/// A segment's part in the last step of the joint opening.
+/// A segment's part in the last step of the aggregated opening.
 pub(super) struct Answers {
     /// The digest of the segment's previous part.
     pub(super) previous: Digest,

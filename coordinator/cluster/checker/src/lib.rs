@@ -8,9 +8,9 @@
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
+mod aggregated;
 mod error;
 mod groups;
-mod joint;
 mod joint_trees;
 mod permit;
 mod share_sums;
@@ -64,7 +64,7 @@ use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::OpeningClaims;
 use obelysk_protocol::verifier::text::{self, TextOpening};
 use obelysk_protocol::wire::BlobRef;
-use obelysk_shard::hidden;
+use obelysk_shard::hidden_state;
 use obelysk_shard::job::Backend;
 use obelysk_shard::local::draw_seed;
 use obelysk_shard::prover::joint_tree::JointTree;
@@ -83,8 +83,8 @@ const MAX_CACHED_CIRCUITS: usize = 64;
 /// Memory budget for verified claims that await their opening: about a thousand segments of a large
 /// model.
 const CLAIMS_CACHE_BYTES: usize = 1 << 28;
-/// Memory budget for verified segments that await the joint opening: about a thousand segments of a
-/// large model.
+/// Memory budget for verified segments that await the aggregated opening: about a thousand segments
+/// of a large model.
 const FORK_CACHE_BYTES: usize = 1 << 28;
 /// Memory budget for joint trees of values, from a job's challenge to its last step: four trees of
 /// a small model. The newest always stays, and the others can be built again from the commits.
@@ -108,7 +108,7 @@ pub struct ProofChecker<S: HashSuite, B: Backend> {
     statements: BoundedCache<OpenJob>,
     circuits: BoundedCache<Circuit>,
     verified_claims: BoundedCache<VerifiedClaims<S>>,
-    /// Segments that are verified up to the joint opening of mode 2.
+    /// Segments that are verified up to the aggregated opening of mode 2.
     verified_forks: BoundedCache<VerifiedFork>,
     share_sums: share_sums::ShareSums<B>,
     /// Joint trees of values, by root.
@@ -196,7 +196,7 @@ impl Job {
 
     /// Returns the number of values in the hidden state after a segment, which is 0 after the head.
     fn hidden_len(&self, segment: usize) -> usize {
-        hidden::state_len(&self.model.descriptor, &self.spec.input(), segment + 1)
+        hidden_state::state_len(&self.model.descriptor, &self.spec.input(), segment + 1)
     }
 
     /// Decodes the hidden state that follows a segment.
@@ -217,7 +217,7 @@ impl Job {
         let descriptor = &self.model.descriptor;
         let state =
             hidden_from_bytes(descriptor, state, self.hidden_len(segment)).map_err(reject)?;
-        if hidden::is_in_range(descriptor, &self.spec.input(), &state) {
+        if hidden_state::is_in_range(descriptor, &self.spec.input(), &state) {
             Ok(state)
         } else {
             Err(reject(
@@ -381,7 +381,9 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         }
         if job.output_channels(segment) > 0 {
             let before = job.decode_hidden_state(segment - 1, inputs.first())?;
-            if commit.output != hidden::output(&job.model.descriptor, &job.spec.input(), &before) {
+            if commit.output
+                != hidden_state::output(&job.model.descriptor, &job.spec.input(), &before)
+            {
                 return Err(reject("the pooled output does not match the hidden state"));
             }
         }
@@ -423,7 +425,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                         .with_outgoing(&boundaries.1),
                 );
                 let mut transcript = segment_fork::<S>(&open_job.seed, statement, segment)
-                    .with_stretching(job.model.security.is_stretched());
+                    .with_stretching(job.model.params().is_stretched);
                 let opening_claims = verify_claims(&mut transcript, &input, &proof)?;
                 let felt_count = opening_claims.values.0.len()
                     + opening_claims
@@ -535,7 +537,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 return Ok(Vec::new());
             };
             let point = boundary_point::<S>(&open_job.seed, statement, &job.model, segment_index);
-            Ok(hidden::boundary(
+            Ok(hidden_state::boundary(
                 descriptor,
                 tokens,
                 segment_index,
@@ -1006,7 +1008,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
             spec,
             results,
             step,
-            &joint::StepParts {
+            &aggregated::StepParts {
                 count,
                 blob_refs: &[],
                 load,
@@ -1040,7 +1042,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
             spec,
             results,
             step,
-            &joint::StepParts {
+            &aggregated::StepParts {
                 count: blob_refs.len(),
                 blob_refs,
                 load,

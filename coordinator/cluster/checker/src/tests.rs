@@ -1,5 +1,5 @@
-//! Tests mode 2 (one joint opening for all segments) with little memory: a node commits to each
-//! segment only once, and the checker loads one segment's part of a joint step at a time.
+//! Tests mode 2 (one aggregated opening for all segments) with little memory: a node commits to
+//! each segment only once, and the checker loads one segment's part of a joint step at a time.
 
 use super::SuiteChecker;
 use obelysk_model::toy::{SMALL, model_with_shape};

@@ -27,7 +27,7 @@ impl Job {
     ) {
         let node = record.node;
         let is_logged = match work.kind {
-            // This saves a disk sync. After a restart, the joint opening starts again.
+            // This saves a disk sync. After a restart, the aggregated opening starts again.
             WorkKind::Joint => false,
             // Stages keep the states between groups, so a new leader must not look for them.
             WorkKind::Forward => !self.is_grouped || usage.is_some(),

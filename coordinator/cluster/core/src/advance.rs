@@ -223,7 +223,7 @@ fn advance_job(id: JobId, job: &mut Job, effects: &mut Vec<Effect>) {
     if results_missing || job.pending_join.is_some() {
         return;
     }
-    // `revision` increases whenever the job's results or challenge change. The joint opening
+    // `revision` increases whenever the job's results or challenge change. The aggregated opening
     // continues only if the results that it covers are still the same.
     if job
         .joint_opening

@@ -1,8 +1,8 @@
 //! The scheduler's state for one job: its work items, challenge, segment assignments and resource
 //! usage. Node state is tracked elsewhere.
 //!
-//! An *epoch* is the unique number of a lease. The *joint opening* is the single opening of mode 2,
-//! which all segments compute together in steps.
+//! An *epoch* is the unique number of a lease. The *aggregated opening* is the single opening of
+//! mode 2, which all segments compute together in steps.
 //!
 //! `WorkKind::ALL` lists the kinds of work that every job has: forward, commit, prove and open.
 //! `WorkKind::EVERY` adds the joint steps.
@@ -147,7 +147,8 @@ pub(super) struct Challenge {
     pub(super) blob: BlobRef,
 }
 
-/// The results that a joint opening covers: the challenge, and each segment's proof and opening.
+/// The results that an aggregated opening covers: the challenge, and each segment's proof and
+/// opening.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CoveredResults {
     pub(super) challenge: BlobRef,
@@ -155,7 +156,7 @@ pub(super) struct CoveredResults {
     pub(super) opens: Vec<BlobRef>,
 }
 
-/// The state of the joint opening at its current step.
+/// The state of the aggregated opening at its current step.
 #[derive(Debug, Clone)]
 pub(super) struct JointOpening {
     pub(super) covered_results: CoveredResults,
@@ -169,8 +170,8 @@ pub(super) struct JointOpening {
     pub(super) previous_parts: Vec<ResultRecord>,
 }
 
-/// The results sent to the checker to be combined. During a joint opening it also contains the
-/// current step and its parts.
+/// The results sent to the checker to be combined. During an aggregated opening it also contains
+/// the current step and its parts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct JoinRequest {
     pub(super) covered_results: CoveredResults,
@@ -221,7 +222,8 @@ pub(super) struct Job {
     commits_in_challenge: u32,
     /// Number of accepted items of each kind.
     accepted_counts: [u32; WorkKind::EVERY.len()],
-    /// Incremented on every change that could affect the results that the joint opening covers.
+    /// Incremented on every change that could affect the results that the aggregated opening
+    /// covers.
     pub(super) revision: u64,
     /// The commits from which a challenge is currently being derived.
     pub(super) pending_challenge_commits: Option<Vec<BlobRef>>,

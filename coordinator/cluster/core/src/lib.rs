@@ -31,6 +31,7 @@
 mod acceptance;
 mod advance;
 mod agenda;
+mod aggregated;
 mod apply;
 mod audit;
 #[doc(hidden)]
@@ -46,7 +47,6 @@ mod groups;
 mod hedge;
 mod inconsistency;
 mod job;
-mod joint;
 mod leases;
 pub mod ledger;
 mod limits;

@@ -88,7 +88,7 @@ pub struct Needs {
     pub inputs: Vec<BlobRef>,
     /// The blob that the checker compares the result with: the segment's output hidden state for
     /// commit and prove items, and the segment's result of the previous step for a step of the
-    /// joint opening.
+    /// aggregated opening.
     pub against: Option<BlobRef>,
     /// Public input, such as the challenge.
     pub extra: BlobRef,

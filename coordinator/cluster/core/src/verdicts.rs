@@ -82,9 +82,9 @@ impl State {
             Verdict::Accept => self.accept_result(id, work, candidate, out),
             Verdict::Reject(reason) => {
                 // Only the author can be at fault for a hidden state of the wrong shape, a
-                // commitment that is invalid in itself, or a part of the joint opening (the single
-                // opening that all nodes compute together), whose author is responsible for all
-                // earlier steps. The same holds for a group's piece, which stands alone.
+                // commitment that is invalid in itself, or a part of the aggregated opening (the
+                // single opening that all nodes compute together), whose author is responsible for
+                // all earlier steps. The same holds for a group's piece, which stands alone.
                 let author_at_fault = is_grouped
                     || matches!(
                         work.kind,
@@ -403,7 +403,7 @@ mod tests {
         assert_eq!(item.not_before_ms, 0);
 
         // A dispute about the previous step is dropped. A dispute about this step stays until the
-        // joint opening is abandoned.
+        // aggregated opening is abandoned.
         add_dispute(&mut job, work, dependencies);
         job.drop_stale_dispute(work);
         assert!(job.items[&work].dispute.is_none());

@@ -82,7 +82,8 @@ pub struct JobView {
     /// Time since which no node has been able to work on the job.
     pub waiting_since_ms: Option<u64>,
     /// Core-microseconds of accepted results, in the order of [`WorkKind::ALL`] (forward, commit,
-    /// prove, open); steps of the joint opening (the single opening of mode 2) count as openings.
+    /// prove, open); steps of the aggregated opening (the single opening of mode 2) count as
+    /// openings.
     pub core_us: [u64; WorkKind::ALL.len()],
 }
 

@@ -18,10 +18,12 @@ use obelysk_protocol::wire::{
 };
 use tokio::sync::oneshot;
 
-use super::models::PublishError;
-use super::scheduler::Command;
-use super::session::{HANDSHAKE_TIMEOUT, refuse, send_coordinators};
-use super::{Shared, admin_queries, admission, bulk, clip, raft_membership};
+use crate::commands::Command;
+use crate::limits::HANDSHAKE_TIMEOUT;
+use crate::models::PublishError;
+use crate::replies::{clip, refuse, send_coordinators};
+use crate::shared::Shared;
+use crate::{admin_queries, admission, bulk, raft_membership};
 
 /// Idle timeout between an administrator's requests. It is long because a large file may be
 /// uploading, or being read before it is offered.

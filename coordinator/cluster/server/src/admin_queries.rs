@@ -1,7 +1,7 @@
 //! Answers administrators' queries about the cluster, its nodes and its jobs, and refreshes the
 //! metrics. The only request that changes anything is cancelling a job.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,9 +20,11 @@ use obelysk_protocol::wire::{
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
-use super::observer::{Entry, JobRecord, MetricsSnapshot};
-use super::scheduler::{ClusterSnapshot, Command, NodeSummary};
-use super::{Shared, clip, delivery};
+use crate::commands::{ClusterSnapshot, Command, NodeSummary};
+use crate::delivery;
+use crate::observer::{Entry, JobRecord, MetricsSnapshot};
+use crate::replies::clip;
+use crate::shared::Shared;
 
 /// Interval between refreshes of the metrics and of the desired number of nodes.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -333,13 +335,28 @@ fn all_jobs(shared: &Shared, snapshot: &ClusterSnapshot) -> BTreeMap<JobId, JobE
             node_view.standing == NodeStatus::Here && node_view.node != NodeId::REFEREE
         })
         .count();
-    let mut jobs_by_id: BTreeMap<JobId, JobEntry> = records
+    let ledger = shared.ledger.lock();
+    let open: BTreeSet<JobId> = ledger.open_jobs().map(|(id, _)| id).collect();
+    let mut jobs_by_id = BTreeMap::new();
+    for (id, record) in records
         .iter()
         .filter(|(_, record)| record.summary.segments > 0)
-        .map(|(job, record)| (*job, entry_from_record(*job, record)))
-        .collect();
+    {
+        let mut entry = entry_from_record(*id, record);
+        // A record without an end does not show that the job failed.
+        if record.end_time.is_none() {
+            if open.contains(id) || shared.raft.is_none() && record.is_in_progress() {
+                // It began after the snapshot, or its end is not committed yet.
+                entry.state = JobState::Running as u8;
+                entry.reason.clear();
+            } else if shared.raft.is_some() {
+                // Another leader may have finished it, even if the ledger has dropped it since.
+                continue;
+            }
+        }
+        jobs_by_id.insert(*id, entry);
+    }
     // Jobs that ended under another leader are known only from the ledger.
-    let ledger = shared.ledger.lock();
     for (id, ended) in ledger.ended_jobs() {
         if records
             .get(&id)
@@ -517,7 +534,7 @@ async fn job_log(
 /// For a job whose log is on another coordinator, returns the one event that is replicated: the
 /// outcome of submitting its proof on-chain.
 fn replicated_delivery_entry(shared: &Shared, job: JobId) -> Option<Entry> {
-    let (event, text) = delivery::recorded_outcome(&shared.ledger, job)?;
+    let (event, text) = delivery::record::recorded_outcome(&shared.ledger, job)?;
     let unix_ms = shared.ledger.lock().ended(job)?.ended_unix_s * 1000;
     Some(Entry {
         number: 1,

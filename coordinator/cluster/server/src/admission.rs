@@ -10,9 +10,10 @@ use obelysk_net::transport::quinn::{Connection, SendStream};
 use obelysk_net::transport::{connection_error, read_message_within, write_message};
 use obelysk_protocol::wire::{Enrol, Enrolled, MAX_ENROL_BYTES, Message, Probed};
 
-use super::Shared;
-use super::connection_limits::HalfOpenSlot;
-use super::session::{HANDSHAKE_TIMEOUT, refuse, send_coordinators};
+use crate::connection_limits::HalfOpenSlot;
+use crate::limits::HANDSHAKE_TIMEOUT;
+use crate::replies::{refuse, send_coordinators};
+use crate::shared::Shared;
 
 /// Answers the peer's single request. `slot` counts the peer against the limit on unauthenticated
 /// connections, and is held until the peer has authenticated or the exchange ends.

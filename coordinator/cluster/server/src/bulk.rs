@@ -18,11 +18,11 @@ use obelysk_protocol::wire::{
     BlobAt, BlobFetch, BlobOffer, BlobRef, BlobStored, MAX_TEXT_BYTES, Message,
 };
 
-use super::Shared;
-use super::models::NodeGrants;
-use super::scheduler::Command;
-use super::session::refuse;
-use super::store::{StoreError, UploadGuard};
+use crate::commands::Command;
+use crate::models::NodeGrants;
+use crate::replies::refuse;
+use crate::shared::Shared;
+use crate::store::{StoreError, UploadGuard};
 
 /// Time for which the coordinator retries storing a result that it has received. The node waits
 /// longer than this for the response.

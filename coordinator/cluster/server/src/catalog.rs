@@ -10,8 +10,8 @@ use obelysk_net::service::catalog::{CLIENT_FILES, MAX_FILE_BYTES, Request, Respo
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 
-use super::Shared;
-use super::models::PublishError;
+use crate::models::PublishError;
+use crate::shared::Shared;
 
 /// Timeout for one request and its response, enough for a 40 MiB tokenizer over a slow link.
 const TIMEOUT: Duration = Duration::from_secs(600);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use obelysk_coordinator_core::DEFAULT_PRIORITY;
 use obelysk_net::error::TransportError;
+use obelysk_net::submit::JobResult;
 use obelysk_net::transport::quinn::{Connection, ConnectionError, RecvStream, SendStream};
 use obelysk_net::transport::{
     answer_blob, connection_error, read_message, receive_blob, write_message,
@@ -15,9 +16,12 @@ use obelysk_protocol::wire::{
     Message, PhaseTime,
 };
 
-use super::progress::JobResult;
-use super::session::refuse;
-use super::{CoordinatorError, Shared, StoreError, clip, new_submission_key, raft_membership};
+use crate::config::CoordinatorError;
+use crate::jobs::new_submission_key;
+use crate::raft_membership;
+use crate::replies::{clip, refuse};
+use crate::shared::Shared;
+use crate::store::StoreError;
 
 /// Maximum size of a specification; one with the most tokens that a proof allows has 20 KiB,
 /// plus 8 bytes for each listed token.

@@ -16,8 +16,8 @@ use obelysk_net::identity::private_folder;
 use obelysk_net::transport::PartialBlobs;
 use serde::Deserialize;
 
-use super::store::StoreError;
-use crate::replica::ReplicaAddresses;
+use crate::limits::MAX_PARTIAL_BLOB_BYTES;
+use crate::store::StoreError;
 
 /// Settings of a coordinator process; every field has a default.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -281,7 +281,7 @@ impl CoordinatorConfig {
             .map_err(disk_error)?;
         Ok(Arc::new(PartialBlobs::open(
             &folder,
-            super::MAX_PARTIAL_BLOB_BYTES,
+            MAX_PARTIAL_BLOB_BYTES,
         )?))
     }
 
@@ -384,6 +384,17 @@ pub enum CoordinatorError {
     /// The job failed.
     #[error("job failed: {0}")]
     Job(String),
+}
+
+/// The network addresses of a replica.
+#[derive(Debug, Clone)]
+pub struct ReplicaAddresses {
+    /// UDP address on which it listens for other coordinators.
+    pub listen: SocketAddr,
+    /// The `host:port` at which other coordinators reach it. If empty, the bound address is used.
+    pub peer: String,
+    /// The `host:port` at which nodes and clients reach it.
+    pub service: String,
 }
 
 #[cfg(test)]

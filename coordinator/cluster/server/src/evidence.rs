@@ -324,7 +324,8 @@ impl Case {
     /// Repeats the check. Returns `None` if the manifest names an unknown kind of work.
     #[must_use]
     pub fn judge(&self, checker: &dyn Checker) -> Option<Verdict> {
-        // `ALL` lists only the kinds that every job has, so the joint opening of mode 2 is added.
+        // `ALL` lists only the kinds that every job has, so the aggregated opening of mode 2 is
+        // added.
         let kind = WorkKind::ALL
             .into_iter()
             .chain([WorkKind::Joint])

@@ -1,53 +1,12 @@
-//! Adds a second listening port, such as 443, for machines that cannot reach the first, and
-//! advertises it to them.
+//! Advertises a second listening port, such as 443, to machines that cannot reach the first.
 //!
 //! The port is one more `host:port` in join tokens and credentials, and clients try these addresses
 //! in turn. It is kept out of the list of coordinator addresses, where it would be counted as one
 //! more coordinator.
 
-use std::net::SocketAddr;
-
-use obelysk_net::error::TransportError;
 use obelysk_net::identity::merge_addresses;
 
-use super::{CoordinatorError, Handle, Shared};
-
-impl Handle {
-    /// Also listens on this address, and includes it in tokens and credentials from now on. Returns
-    /// the `host:port` that nodes can dial. Replicated coordinators are assumed to use the same
-    /// fallback port.
-    ///
-    /// # Errors
-    /// [`CoordinatorError::Transport`]: the TCP port cannot be bound, or there is a fallback port already.
-    pub async fn listen_fallback(&self, address: SocketAddr) -> Result<&str, CoordinatorError> {
-        if let Some(existing) = self.fallback_address() {
-            return Err(TransportError::Setup(format!(
-                "there is a fallback port already, {existing}"
-            ))
-            .into());
-        }
-        let bound = self.endpoint.bind_fallback(address).await?;
-        let host = &self.shared.config.advertise;
-        let advertised = if host.is_empty() {
-            bound.to_string()
-        } else {
-            format!("{host}:{}", bound.port())
-        };
-        Ok(self.shared.fallback.get_or_init(|| advertised))
-    }
-
-    /// Returns the fallback `host:port` that nodes can dial, if there is one.
-    #[must_use]
-    pub fn fallback_address(&self) -> Option<&str> {
-        self.shared.fallback.get().map(String::as_str)
-    }
-
-    /// Returns the addresses on which this coordinator accepts TCP.
-    #[must_use]
-    pub fn tcp_addresses(&self) -> Vec<SocketAddr> {
-        self.endpoint.tcp_addresses()
-    }
-}
+use crate::shared::Shared;
 
 impl Shared {
     /// Returns the addresses for a token or a credential: all coordinators, then their fallback

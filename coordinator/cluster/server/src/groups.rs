@@ -6,8 +6,9 @@ use std::ops::Range;
 use obelysk_coordinator_core::{Input, JobId};
 use obelysk_protocol::wire::{Assign, BlobRef};
 
-use crate::scheduler::Command;
-use crate::{Shared, generation};
+use crate::commands::Command;
+use crate::generation::uploads::fetch_state;
+use crate::shared::Shared;
 
 /// Returns the segments whose weights an assignment needs, if its model has layer groups.
 pub(super) fn weights_of(shared: &Shared, assign: &Assign) -> Option<Range<u32>> {
@@ -20,7 +21,7 @@ pub(super) fn weights_of(shared: &Shared, assign: &Assign) -> Option<Range<u32>>
 /// Brings an item's input into the store if a node holds it, and otherwise has it recomputed. The
 /// scheduler hears of that before the requesting node fails, so it does not blame that node.
 pub(super) async fn recover_input(shared: &Shared, job: JobId, blob: BlobRef) {
-    if !shared.store.has(blob) && !generation::fetch_state(shared, job, blob).await {
+    if !shared.store.has(blob) && !fetch_state(shared, job, blob).await {
         let _ = shared
             .send_command(Command::Core(Input::BlobLost { blob }))
             .await;

@@ -1,10 +1,11 @@
 //! Handles what differs in the job of a long text, whose layers take several passes each.
 
-use crate::Shared;
 use obelysk_coordinator_blobs::BlobError;
 use obelysk_net::engine::CheckError;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::wire::Assign;
+
+use crate::shared::Shared;
 
 /// Returns the segment of the registration whose weights an assignment needs.
 pub(super) async fn weights_of(shared: &Shared, assign: &Assign) -> Result<u32, BlobError> {

@@ -94,8 +94,8 @@ impl BlobMemory {
     }
 
     /// Returns the units that a blob reserves: at most three quarters of the budget, because the
-    /// nodes' small contributions to joint openings (mode 2) may hold the rest until their jobs
-    /// end.
+    /// nodes' small contributions to aggregated openings (mode 2) may hold the rest until their
+    /// jobs end.
     fn units_to_reserve(&self, blob: BlobRef) -> u32 {
         units_of(blob.length).min(self.total_units - self.total_units / 4)
     }

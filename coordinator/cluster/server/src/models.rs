@@ -9,12 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use obelysk_coordinator_blobs::{BlobError, Blobs};
 use obelysk_coordinator_core::JobId;
 use obelysk_coordinator_core::ledger::SharedLedger;
-use obelysk_coordinator_identity::LedgerStorage;
-use obelysk_coordinator_identity::{Document, Storage as _, StorageError};
+use obelysk_coordinator_identity::{Document, LedgerStorage, Storage as _, StorageError};
 use obelysk_net::engine::Checker;
 use obelysk_net::identity::Id;
-use obelysk_net::models::REGISTERED_FILE;
-use obelysk_net::models::{MAX_MANIFEST_BYTES, ModelFile, ModelManifest};
+use obelysk_net::models::{MAX_MANIFEST_BYTES, ModelFile, ModelManifest, REGISTERED_FILE};
 use obelysk_net::service::catalog::{MAX_NAME_BYTES, is_valid_name};
 use obelysk_protocol::wire::{BlobRef, MAX_PAGE, Message, ModelEntry};
 use tokio::sync::watch;
@@ -280,7 +278,7 @@ pub(crate) async fn referenced_blobs(ledger: &SharedLedger, blobs: &Blobs) -> Re
     }
     if let Some(journal) = task_journal(ledger) {
         referenced.blobs.insert(journal);
-        match super::tasks::referenced_outputs(blobs, journal).await {
+        match super::tasks::journal::referenced_outputs(blobs, journal).await {
             Ok(outputs) => referenced.blobs.extend(outputs),
             // Nothing is collected until the journal can be read, or the next registration replaces
             // it.
@@ -615,7 +613,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::CoordinatorState;
+    use crate::state::CoordinatorState;
     use crate::store::Store;
     use obelysk_coordinator_core::JobId;
 

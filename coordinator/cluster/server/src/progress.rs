@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use obelysk_coordinator_core::{JobEvent, JobId, NodeId, Report};
 use obelysk_net::engine::WorkKind;
-pub use obelysk_net::submit::{JobResult, Phase};
 use tokio::sync::{mpsc, oneshot};
+
+pub use obelysk_net::submit::{JobResult, Phase};
 
 /// Number of events by which a slow reader may lag. Further events are dropped, but never the
 /// result.
@@ -50,7 +51,7 @@ struct CurrentPhase {
     total: u32,
 }
 
-/// The scheduler's side of a [`JobHandle`](super::JobHandle).
+/// The scheduler's side of a [`JobHandle`](crate::jobs::JobHandle).
 #[derive(Debug)]
 pub(super) struct Watcher {
     events: mpsc::Sender<Progress>,
@@ -98,8 +99,8 @@ impl Watcher {
                 done,
                 total,
             } => {
-                // The joint opening (mode 2) is counted in steps, not in the nodes' parts of each
-                // step.
+                // The aggregated opening (mode 2) is counted in steps, not in the nodes' parts of
+                // each step.
                 if work.kind != WorkKind::Joint {
                     self.enter_phase(work.kind.name(), *done, *total);
                 }

@@ -19,8 +19,11 @@ use obelysk_protocol::wire::{
 };
 use tokio::sync::watch;
 
-use super::{LEADER_READY_TIMEOUT, Shared, clip, referenced_blobs};
+use crate::limits::LEADER_READY_TIMEOUT;
+use crate::models::referenced_blobs;
 use crate::replica::{local_blob_status, remote_blob_status};
+use crate::replies::clip;
+use crate::shared::Shared;
 
 /// A standalone coordinator's response to membership requests, by which health checks recognise it.
 pub const STANDALONE_REFUSAL: &str =

@@ -1,7 +1,6 @@
 //! The relay service tells a member of the cluster where the coordinator's relay is, and gives the
 //! member its own key. This module has both sides of the exchange.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use obelysk_coordinator_identity::AdmissionError;
@@ -11,7 +10,9 @@ use obelysk_net::service::{self, Dialer, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 
-use super::{Handle, Shared};
+use crate::handle::Handle;
+pub use crate::relay_keys::{KeyIssuer, KeyRequest, RelayAccess};
+use crate::shared::Shared;
 
 /// The service's name.
 pub(super) const SERVICE: &str = "relay/1";
@@ -19,38 +20,6 @@ pub(super) const SERVICE: &str = "relay/1";
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Separates the seed from every other use of a member's private key.
 const SEED_CONTEXT: &str = "obelysk relay seed 1";
-
-/// The relay's URL, with one owner's key.
-#[derive(Clone, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct RelayAccess {
-    /// The URL, without a trailing slash.
-    pub url: String,
-    /// The secret key.
-    pub key: String,
-}
-
-impl RelayAccess {
-    /// Pairs a relay's URL with a key.
-    #[must_use]
-    pub const fn new(url: String, key: String) -> Self {
-        Self { url, key }
-    }
-}
-
-/// An authenticated member's request for its key.
-#[non_exhaustive]
-pub struct KeyRequest {
-    /// The member's id.
-    pub member: NodeKeyId,
-    /// Whether the member is an administrator.
-    pub is_admin: bool,
-    /// A secret that only this member can compute. Its key must derive from it.
-    pub seed: Id<32>,
-}
-
-/// Answers a [`KeyRequest`], or gives the reason why it cannot. It may block.
-pub type KeyIssuer = Arc<dyn Fn(KeyRequest) -> Result<RelayAccess, String> + Send + Sync>;
 
 #[derive(Serialize, Deserialize)]
 struct Request {

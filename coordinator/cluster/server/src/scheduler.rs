@@ -5,6 +5,7 @@
 //! A scheduler lasts for one leadership term; the next leader restores its own from the ledger.
 
 mod checks;
+pub(crate) mod context;
 mod effects;
 mod groups;
 mod membership;
@@ -21,25 +22,23 @@ use obelysk_coordinator_core::{Effect, Input, JobEvent, JobId, NodeId, State};
 use obelysk_net::engine::{Checker, Engine};
 use obelysk_net::identity::{NodeKeyId, unix_now};
 use obelysk_net::watch::WatchExt as _;
-use obelysk_protocol::wire::{BlobRef, Goodbye, MAX_TEXT_BYTES, Message, NodeState, Refused};
+use obelysk_protocol::wire::{Goodbye, MAX_TEXT_BYTES, Message, Refused};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-use super::context::SchedulerContext;
-use super::delivery::{self, Deliveries};
-use super::observer::{NodeLabel, Observer};
-use super::progress::Watcher;
-use super::store::Store;
-use super::write_health::{self, HandoverLimiter};
-use super::{CoordinatorState, clip};
+use crate::commands::Command;
+use crate::delivery::record::{Deliveries, event_name};
 use crate::evidence::Evidence;
+use crate::observer::{NodeLabel, Observer};
+use crate::progress::Watcher;
+use crate::replies::clip;
+use crate::state::CoordinatorState;
+use crate::store::Store;
+use crate::write_health::{self, HandoverLimiter};
+use context::SchedulerContext;
 use effects::EffectQueue;
 use membership::NodeRecord;
 use retention::RetainedJob;
-pub(super) use snapshot::{ClusterSnapshot, NodeSummary};
 
-/// Capacity of the scheduler's command queue. When it is full, sessions wait, which applies
-/// back-pressure to their peers.
-pub(super) const MAX_COMMANDS: usize = 1024;
 /// Interval between clock ticks, well below any sensible lease duration.
 const TICK: Duration = Duration::from_millis(50);
 /// Maximum number of watchers of one job: its client, and that client's earlier, broken
@@ -47,96 +46,6 @@ const TICK: Duration = Duration::from_millis(50);
 const MAX_WATCHERS: usize = 16;
 /// Interval between checks for ended jobs to forget.
 const RETENTION_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-
-/// A handle for sending messages to a node's session.
-#[derive(Debug, Clone)]
-pub(super) struct SessionHandle {
-    pub(super) session: u64,
-    pub(super) messages: mpsc::Sender<Message>,
-}
-
-/// A node's request to join, with its greeting.
-#[derive(Debug)]
-pub(super) struct JoinRequest {
-    pub(super) key: NodeKeyId,
-    pub(super) hello: obelysk_protocol::wire::NodeHello,
-    pub(super) calibration: Option<super::calibration::Calibration>,
-    pub(super) session: SessionHandle,
-    pub(super) reply: oneshot::Sender<Result<NodeId, membership::JoinRefusal>>,
-}
-
-/// A request to the scheduler from a session, a check or a handle.
-#[derive(Debug)]
-pub(super) enum Command {
-    /// An input that is passed on to the scheduling state machine.
-    Core(Input),
-    Join(Box<JoinRequest>),
-    /// A session ended; `clean` is true if the node said goodbye.
-    SessionEnded {
-        node: NodeId,
-        session: u64,
-        clean: bool,
-    },
-    /// A session was dropped because it did not keep up.
-    SessionDropped {
-        node: NodeId,
-    },
-    /// Opens a job, or attaches a watcher to the job if it is already open.
-    Submit {
-        job: JobId,
-        model: [u8; 32],
-        spec: BlobRef,
-        segments: u32,
-        /// The job's priority and the bytes of memory that each segment needs.
-        requirements: (u8, Vec<u64>),
-        /// The first forward results and their authors, if generation already computed them.
-        forward_results: crate::generation::ForwardResults,
-        watcher: Watcher,
-        /// Notified once the job is durably accepted or known to have ended.
-        opened: oneshot::Sender<()>,
-    },
-    /// Sets the node that holds each segment of a model.
-    PlaceModel {
-        model: [u8; 32],
-        nodes: Vec<NodeId>,
-    },
-    /// Records what a node has announced beyond its hello.
-    DescribeNode {
-        node: NodeId,
-        gpu_bytes: u64,
-        can_prove_groups: bool,
-    },
-    /// A job's pieces cannot be assembled, because this group's does not continue from the one
-    /// before it.
-    ContestBoundary {
-        job: JobId,
-        group: u32,
-        reason: String,
-    },
-    /// Requests a node's calibrated speed.
-    GetNodeSpeed {
-        node: NodeId,
-        reply: oneshot::Sender<u64>,
-    },
-    /// Tells a node to finish its work and leave. The reply says whether the node is connected.
-    Drain {
-        key: NodeKeyId,
-        reply: oneshot::Sender<bool>,
-    },
-    /// Evicts a node.
-    Evict {
-        key: NodeKeyId,
-        reason: String,
-    },
-    /// Requests the state of every node.
-    GetNodeStates {
-        reply: oneshot::Sender<BTreeMap<NodeKeyId, (NodeState, String)>>,
-    },
-    /// Requests a snapshot of the cluster.
-    GetSnapshot {
-        reply: oneshot::Sender<ClusterSnapshot>,
-    },
-}
 
 /// The reason that a scheduler stopped.
 #[derive(Debug)]
@@ -399,7 +308,7 @@ impl Scheduler {
                      file with `obelysk submit`"
                 );
                 self.observer
-                    .on_delivery_event(job, &ended, delivery::event_name(false), &text);
+                    .on_delivery_event(job, &ended, event_name(false), &text);
             }
             self.feed(Input::Forget { job });
         }

@@ -3,38 +3,17 @@
 
 use std::sync::Arc;
 
-use obelysk_coordinator_core::NodeId;
 use obelysk_coordinator_identity::AdmissionError;
-use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::{
     self, ServiceError, catalog, generate, placement, score, stages, tasks,
 };
-use obelysk_net::transport::quinn::{Connection, RecvStream, SendStream};
+use obelysk_net::transport::quinn::{RecvStream, SendStream};
 
-use super::delivery::status;
-use super::models::NodeGrants;
-use super::recovery::transfer;
-use super::{Shared, generation};
-
-/// The identity of a joined node, as passed to its service streams.
-#[derive(Debug, Clone)]
-pub(super) struct NodeCaller {
-    pub(super) node: NodeId,
-    pub(super) key: NodeKeyId,
-    pub(super) name: String,
-    pub(super) connection: Connection,
-    /// The segments and blobs that this connection may fetch.
-    pub(super) grants: NodeGrants,
-}
-
-/// The peer that opened a service stream. Every caller is authenticated, unless the coordinator is
-/// open to all clients.
-#[derive(Debug, Clone)]
-pub(super) enum Caller {
-    Node(NodeCaller),
-    Client,
-    Admin(NodeKeyId),
-}
+use crate::caller::Caller;
+use crate::delivery::status;
+use crate::generation;
+use crate::recovery::transfer;
+use crate::shared::Shared;
 
 /// Serves one stream to its end. Errors affect only that stream, so they are logged and not
 /// returned.
@@ -69,24 +48,25 @@ async fn dispatch(
             super::catalog::serve(shared, true, send, recv).await
         }
         (tasks::SERVICE, Caller::Node(node)) => {
-            super::tasks::serve_node(shared, &node, send, recv).await
+            super::tasks::worker::serve(shared, &node, send, recv).await
         }
-        (tasks::SERVICE, Caller::Admin(_)) => super::tasks::serve_admin(shared, send, recv).await,
+        (tasks::SERVICE, Caller::Admin(_)) => super::tasks::admin::serve(shared, send, recv).await,
         (transfer::SERVICE, Caller::Admin(key)) => transfer::serve(shared, key, send, recv).await,
         (tasks::SERVICE | transfer::SERVICE, Caller::Client) => {
             service::refuse(send, &AdmissionError::NotAdmin.to_string(), false).await
         }
         (stages::SERVICE, Caller::Node(node)) => {
-            generation::serve_stages(shared, node, send, recv).await
+            generation::stage_stream::serve(shared, node, send, recv).await
         }
         (stages::UPLOAD_SERVICE, Caller::Node(node)) => {
-            generation::serve_upload(shared, node.node, send, recv).await
+            generation::uploads::serve_upload(shared, node.node, send, recv).await
         }
-        (generate::SERVICE | score::SERVICE, Caller::Client | Caller::Admin(_)) => {
-            generation::serve_generate(shared, send, recv).await
-        }
+        (
+            generate::SERVICE | generate::MASKED_SERVICE | score::SERVICE,
+            Caller::Client | Caller::Admin(_),
+        ) => generation::clients::serve_generate(shared, send, recv).await,
         (placement::SERVICE, Caller::Admin(key)) => {
-            generation::serve_placement(shared, key, send, recv).await
+            generation::clients::serve_placement(shared, key, send, recv).await
         }
         (status::SUBMISSIONS_SERVICE, Caller::Admin(key)) => {
             status::serve(shared, key, send, recv).await

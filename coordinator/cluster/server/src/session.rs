@@ -20,21 +20,21 @@ use obelysk_net::transport::{
     raise_limits_for_member, read_message, write_message,
 };
 use obelysk_protocol::wire::{
-    ALPN_JOIN, Coordinators, Goodbye, Hello, MAX_TEXT_BYTES, Message, Models, NodeHello, Refused,
-    Welcome, WireError, WorkKind,
+    ALPN_JOIN, Goodbye, Hello, Message, Models, NodeHello, Welcome, WireError, WorkKind,
 };
 use tokio::sync::{broadcast, mpsc, oneshot};
 
-use super::bulk;
-use super::connection_limits::HalfOpenSlot;
-use super::models::NodeGrants;
-use super::scheduler::{Command, JoinRequest, SessionHandle};
-use super::services::{self, Caller, NodeCaller};
-use super::store::Store;
-use super::{Shared, admin, admission, calibration, client, clip, raft_membership, relay_access};
+use crate::calibration::trial::calibrate;
+use crate::caller::{Caller, NodeCaller};
+use crate::commands::{Command, JoinRequest, SessionHandle};
+use crate::connection_limits::HalfOpenSlot;
+use crate::limits::HANDSHAKE_TIMEOUT;
+use crate::models::NodeGrants;
+use crate::replies::{clip, refuse, send_coordinators};
+use crate::shared::Shared;
+use crate::store::Store;
+use crate::{admin, admission, bulk, client, raft_membership, relay_access, services};
 
-/// Time allowed for a peer to identify itself, and to close the connection after a goodbye.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for an evicted node to read the reason.
 const EVICTION_GRACE: Duration = Duration::from_millis(500);
 /// Capacity of a node's outgoing queue. A lease needs a few messages, and a node has one lease.
@@ -381,16 +381,6 @@ async fn read_first_request(
     ))
 }
 
-/// Sends the list of coordinators and finishes the stream.
-pub(super) async fn send_coordinators(
-    send: &mut SendStream,
-    coordinators: Coordinators,
-) -> Result<(), TransportError> {
-    write_message(send, &Message::Coordinators(coordinators)).await?;
-    let _ = send.finish();
-    Ok(())
-}
-
 fn upgrade_legacy_hello(hello: Hello) -> NodeHello {
     let Hello {
         name,
@@ -411,18 +401,6 @@ fn upgrade_legacy_hello(hello: Hello) -> NodeHello {
     }
 }
 
-/// Sends a refusal with its reason and finishes the stream.
-pub(super) async fn refuse(
-    send: &mut SendStream,
-    retry: bool,
-    reason: &str,
-) -> Result<(), TransportError> {
-    let reason = clip(reason.to_owned(), MAX_TEXT_BYTES);
-    write_message(send, &Message::Refused(Refused { retry, reason })).await?;
-    let _ = send.finish();
-    Ok(())
-}
-
 /// Calibrates a node, joins it to the scheduler, and relays messages until the session ends.
 async fn serve_node(
     shared: &Arc<Shared>,
@@ -434,9 +412,7 @@ async fn serve_node(
     member: Member,
     evictions: broadcast::Receiver<NodeKeyId>,
 ) -> Result<(), TransportError> {
-    let calibration = match calibration::calibrate(shared, member.id, &hello, &mut send, &mut recv)
-        .await?
-    {
+    let calibration = match calibrate(shared, member.id, &hello, &mut send, &mut recv).await? {
         Ok(calibration) => calibration,
         Err(failure) => {
             tracing::warn!(id = %member.id, name = hello.name, reason = failure.reason, "not calibrated, refused");
@@ -700,7 +676,7 @@ async fn serve_node_stream(
         // Tasks are the steps of registering a model on the cluster. They have no lease, so their
         // outputs are uploaded under the fixed `TASK_EPOCH`.
         Some(Message::BlobFetch(fetch)) if shared.tasks.is_input(key, fetch.blob) => {
-            super::tasks::send_input(shared, &fetch, &mut send).await
+            super::tasks::worker::send_input(shared, &fetch, &mut send).await
         }
         Some(Message::BlobOffer(offer))
             if offer.epoch == TASK_EPOCH && shared.tasks.is_output(key, offer.blob) =>

@@ -4,13 +4,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::CoordinatorError;
-use crate::evidence::Evidence;
 use obelysk_coordinator_blobs::Blobs;
 use obelysk_coordinator_consensus::{Consensus, MemoryLog, Solo, SoloError};
 use obelysk_coordinator_core::ledger::SharedLedger;
 use obelysk_coordinator_identity::LedgerStorage;
 use obelysk_coordinator_raft::RaftConsensus;
+
+use crate::config::CoordinatorError;
+use crate::evidence::Evidence;
 
 /// Size of the in-memory blob cache when no setting specifies one.
 const CACHE_BYTES: u64 = 1 << 30;

@@ -186,9 +186,9 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 /// Transient blobs must leave one part in this many of the memory budget free for results in
 /// transit.
 const IN_TRANSIT_DIVISOR: u64 = 4;
-/// Maximum size of a transient blob. A larger blob of the joint opening (mode 2), such as a node's
-/// share of the linear combination of committed rows, is written to the durable store instead of
-/// staying in memory.
+/// Maximum size of a transient blob. A larger blob of the aggregated opening (mode 2), such as a
+/// node's share of the linear combination of committed rows, is written to the durable store
+/// instead of staying in memory.
 const MAX_TRANSIENT_BYTES: u64 = 1 << 20;
 
 /// A disk with less free space than this counts as full, whatever the size of the blob.

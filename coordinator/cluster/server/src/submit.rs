@@ -3,11 +3,11 @@
 
 use obelysk_coordinator_core::DEFAULT_PRIORITY;
 use obelysk_net::CoordinatorAddress;
-pub use obelysk_net::submit::Submitter;
 use obelysk_net::submit::{JobResult, SubmitError, submit};
 use obelysk_protocol::wire::Event;
 
-use super::CoordinatorError;
+use crate::config::CoordinatorError;
+pub use obelysk_net::submit::Submitter;
 
 impl From<SubmitError> for CoordinatorError {
     fn from(error: SubmitError) -> Self {

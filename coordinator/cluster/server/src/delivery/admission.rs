@@ -2,8 +2,9 @@
 
 use obelysk_net::engine::CheckError;
 
-use super::offer_model;
-use crate::{CoordinatorError, Shared};
+use super::forwarder::offer_model;
+use crate::config::CoordinatorError;
+use crate::shared::Shared;
 
 /// The client name with which `obelysk serve` submits jobs.
 pub const SERVE_CLIENT: &str = "obelysk serve";

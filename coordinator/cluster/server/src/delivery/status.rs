@@ -2,54 +2,17 @@
 
 use obelysk_coordinator_core::JobId;
 use obelysk_coordinator_core::ledger::EndedJob;
-use obelysk_net::identity::{Id, NodeKeyId};
+use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use serde::{Deserialize, Serialize};
 
-use super::{DELAYED, Deliveries, SKIPPED, SUBMITTING, event_name};
-use crate::{Shared, admin};
+use super::record::{Deliveries, event_name};
+use super::state::{DELAYED, QUEUED, STATES, SubmissionStatus};
+use crate::admin;
+use crate::shared::Shared;
 
 /// The service that answers each empty request with a list of [`SubmissionStatus`], newest first.
 pub const SUBMISSIONS_SERVICE: &str = "submission/1";
-const QUEUED: &str = "queued";
-/// All states of a submission.
-pub(crate) const STATES: [&str; 6] = [
-    QUEUED,
-    SUBMITTING,
-    DELAYED,
-    event_name(true),
-    event_name(false),
-    SKIPPED,
-];
-
-/// The state of one job's submission.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct SubmissionStatus {
-    /// The job's id.
-    pub job: Id<32>,
-    /// `queued`, `submitting`, `delayed`, `verified`, `unverified` or `skipped`.
-    pub state: String,
-    /// The progress, the result or the reason.
-    pub text: String,
-}
-
-impl SubmissionStatus {
-    pub(super) fn new(job: JobId, state: &str, text: &str) -> Self {
-        Self {
-            job: Id(job.0),
-            state: state.to_owned(),
-            text: text.to_owned(),
-        }
-    }
-
-    /// Returns whether the submission has started and not ended.
-    #[must_use]
-    pub fn is_active(&self) -> bool {
-        [SUBMITTING, DELAYED].contains(&self.state.as_str())
-    }
-}
 
 fn list(shared: &Shared) -> Vec<SubmissionStatus> {
     // A job's entry is removed only after its outcome is committed, so read the entries first.

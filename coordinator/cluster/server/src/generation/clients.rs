@@ -11,18 +11,19 @@ use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
-use obelysk_protocol::circuit::lists::{self, ListsError, MAX_TOP_K, TruncationError};
+use obelysk_protocol::circuit::lists::{self, ListsError, MAX_TOP_K, TokenMask, TruncationError};
 use tokio::sync::{mpsc, oneshot};
 
-use super::Event;
 use super::deployment::Client;
 use super::drafts::Source;
-use super::host::shape_of;
+use super::events::Event;
 use super::shape::{ModelShape, PromptError};
-use crate::context::SchedulerGate;
-use crate::{Shared, admin};
+use super::stage_stream::shape_of;
+use crate::admin;
+use crate::commands::SchedulerGate;
+use crate::shared::Shared;
 
-/// Time for a client to send its request.
+/// Time for a client to send its request, or a mask.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of end tokens in a request. Published models have only a handful.
 const MAX_END_TOKENS: usize = 256;
@@ -56,7 +57,10 @@ pub(crate) async fn serve_generate(
         Err(error) => return service::send(send, &Update::Failed(error.to_string()), &[]).await,
     };
     let is_scoring = request.prompts.iter().any(|text| text.scoring.is_some());
+    let is_masked = request.prompts.iter().any(|prompt| prompt.is_masked);
+    let vocab = shape.vocab_size;
     let (updates, mut receiver) = mpsc::unbounded_channel();
+    let own_channel = updates.downgrade();
     let client = Client {
         updates,
         end_tokens: request.end_tokens,
@@ -71,8 +75,26 @@ pub(crate) async fn serve_generate(
             prompts: request.prompts,
         })
         .await;
+    let mut needs_mask = is_masked;
     let mut gate = shared.gate.clone();
     loop {
+        // Exactly one mask is read for each token, so none changes while a node works with it.
+        if needs_mask {
+            let Some(mask) = receive_mask(recv, vocab).await? else {
+                return Ok(());
+            };
+            if let Some(client) = own_channel.upgrade() {
+                let model = request.model.0;
+                shared
+                    .generation
+                    .send(Event::Mask {
+                        model,
+                        client,
+                        mask,
+                    })
+                    .await;
+            }
+        }
         let update = tokio::select! {
             update = receiver.recv() => update,
             _ = send.stopped() => None,
@@ -85,10 +107,38 @@ pub(crate) async fn serve_generate(
             None => return Ok(()),
         };
         service::send(send, &update, &[]).await?;
+        needs_mask = is_masked && matches!(update, Update::Token { last: false, .. });
         if matches!(update, Update::Failed(_) | Update::Unavailable(_)) {
             return Ok(());
         }
     }
+}
+
+/// Reads the mask of the next token, or returns `None` at the end of the stream.
+async fn receive_mask(
+    recv: &mut RecvStream,
+    vocab: u32,
+) -> Result<Option<TokenMask>, ServiceError> {
+    let frame = service::receive::<()>(recv, 4 * u64::from(vocab.div_ceil(32)));
+    let frame = tokio::time::timeout(REQUEST_TIMEOUT, frame).await;
+    let Some(((), payload)) =
+        frame.map_err(|_| TransportError::Timeout(REQUEST_TIMEOUT.as_secs()))??
+    else {
+        return Ok(None);
+    };
+    let words = payload
+        .as_chunks()
+        .0
+        .iter()
+        .copied()
+        .map(u32::from_le_bytes);
+    let mask = TokenMask::from_words(words.collect());
+    if !mask.fits(vocab) {
+        return Err(ServiceError::Invalid(
+            "a mask that is empty or exceeds the vocabulary".to_owned(),
+        ));
+    }
+    Ok(Some(mask))
 }
 
 /// The reason why a request is refused.
@@ -107,6 +157,8 @@ enum RequestError {
     DraftModel,
     #[error("a request has at most {MAX_SEQUENCES} prompts and {MAX_END_TOKENS} end tokens")]
     TooLarge,
+    #[error("a request with masks has one prompt, which is not scored")]
+    Masks,
     #[error(transparent)]
     Prompt(#[from] PromptError),
     #[error("a request scores at most {MAX_REQUEST_TOKENS} tokens, and lists {MAX_TOP_K} for each")]
@@ -158,6 +210,11 @@ fn validate_request(shared: &Shared, request: &Request) -> Result<ModelShape, Re
         .iter()
         .filter(|prompt| !prompt.finished)
         .try_for_each(|prompt| shape.check(prompt))?;
+    if let Some(prompt) = request.prompts.iter().find(|prompt| prompt.is_masked)
+        && (request.prompts.len() > 1 || prompt.scoring.is_some())
+    {
+        return Err(RequestError::Masks);
+    }
     validate_scoring(&registered.descriptor, &request.prompts)?;
     Ok(shape)
 }

@@ -17,16 +17,18 @@ use std::time::{Duration, Instant};
 use obelysk_net::identity::Id;
 use obelysk_net::service::generate::{Prompt, Update};
 use obelysk_net::service::stages::{FromNode, ToNode};
+use obelysk_protocol::circuit::lists::TokenMask;
 use obelysk_protocol::wire::MAX_TEXT_BYTES;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::drafts::{Draft, Source};
 use super::export::Export;
-use super::host::Host;
+use super::host::{Host, Hosts};
+use super::ids::{HostId, ModelId};
 use super::layout::Layout;
 use super::pipeline::{Hop, Pipeline, PipelineOutput};
 use super::shape::ModelShape;
-use super::{HostId, Hosts, ModelId, Timeouts};
+use super::timeouts::Timeouts;
 
 /// Maximum number of generating sequences in one replica. Each has a row in every pass.
 const MAX_RUNNING: usize = 256;
@@ -166,6 +168,24 @@ impl Deployment {
         }));
     }
 
+    /// Sets the mask of the next token of the only prompt whose updates go to `client`.
+    pub(super) fn set_mask(&mut self, client: &UnboundedSender<Update>, mask: TokenMask) {
+        let is_own = |listener: &Listener| listener.client.updates.same_channel(client);
+        let prompt = match self.running.iter().find(|(_, listener)| is_own(listener)) {
+            Some((&sequence, _)) => self
+                .replicas
+                .iter_mut()
+                .find_map(|replica| replica.prompt_mut(sequence)),
+            None => self
+                .waiting
+                .iter_mut()
+                .find_map(|(listener, prompt)| is_own(listener).then_some(prompt)),
+        };
+        if let Some(prompt) = prompt {
+            prompt.next_mask = Some(mask);
+        }
+    }
+
     /// Handles a node's frame about this model.
     pub(super) fn handle_frame(
         &mut self,
@@ -202,7 +222,7 @@ impl Deployment {
                 }
                 return self.exports.retain(|_, export| !export.is_over());
             }
-            FromNode::Failed { reason, .. } => Err(crate::clip(
+            FromNode::Failed { reason, .. } => Err(crate::replies::clip(
                 reason.replace(char::is_control, " "),
                 MAX_TEXT_BYTES,
             )),
@@ -280,18 +300,22 @@ impl Deployment {
         }
     }
 
-    /// Fails the texts that are scored if the last stage would not understand their chunks.
-    fn refuse_scoring_on_old_node(&mut self, hosts: &Hosts) {
+    /// Fails the sequences whose chunks the last stage would not understand.
+    fn refuse_on_old_node(&mut self, hosts: &Hosts) {
         for replica in &mut self.replicas {
             let host = replica.route().pop().and_then(|hop| hosts.get(&hop.host));
-            let Some(host) = host.filter(|host| !host.can_score) else {
+            let Some(host) = host else {
                 continue;
             };
-            for sequence in replica.scoring().collect::<Vec<_>>() {
+            let refused = replica
+                .unfinished()
+                .filter_map(|(sequence, prompt)| Some((sequence, host.missing_ability(prompt)?)));
+            for (sequence, ability) in refused.collect::<Vec<_>>() {
                 replica.release(sequence);
                 if let Some(listener) = self.running.remove(&sequence) {
                     listener.send(Update::Failed(format!(
-                        "node {} holds the model's head, but its release cannot score: upgrade it",
+                        "node {} holds the model's head, but its release cannot {ability}: \
+                         upgrade it",
                         host.caller.name
                     )));
                 }
@@ -304,7 +328,7 @@ impl Deployment {
         self.follow_layout(hosts);
         self.advance_exports(hosts);
         self.admit(hosts);
-        self.refuse_scoring_on_old_node(hosts);
+        self.refuse_on_old_node(hosts);
         let model = Id(self.model);
         let mut sequences = std::mem::take(&mut self.released);
         sequences.extend(self.replicas.iter_mut().flat_map(Pipeline::take_released));
@@ -379,9 +403,11 @@ impl Deployment {
                 .map(|(sequence, _)| *sequence);
             if let Some(replica) = self.find_replica(&prompt, sibling, hosts) {
                 let replica = &mut self.replicas[replica];
-                let draft = prompt
-                    .scoring
-                    .map_or(listener.client.draft, |_| Source::None);
+                let draft = if prompt.scoring.is_some() || prompt.is_masked {
+                    Source::None
+                } else {
+                    listener.client.draft
+                };
                 let sequence = replica.start(prompt, listener.client.end_tokens.clone());
                 replica.set_draft_source(sequence, draft);
                 self.running.insert(sequence, listener);

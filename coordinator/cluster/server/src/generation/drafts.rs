@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use obelysk_net::service::generate::Prompt;
 
-use super::ModelId;
+use super::ids::ModelId;
 
 /// Length of a sequence's first draft.
 const FIRST_DRAFT_TOKENS: usize = 3;

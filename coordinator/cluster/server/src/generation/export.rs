@@ -9,32 +9,24 @@
 //! first mismatch on, the job recomputes the results with ordinary forward-pass work items.
 //!
 //! With layer groups there is one result per group, and stages report only its digest. The states
-//! stay in the nodes' caches, from which [`fetch_state`] gets one if another node needs it.
+//! stay in the nodes' caches, from which [`super::uploads::fetch_state`] gets one if another node
+//! needs it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use obelysk_coordinator_core::{JobId, NodeId};
-use obelysk_net::error::TransportError;
 use obelysk_net::identity::Id;
 use obelysk_net::service::generate::Prompt;
-use obelysk_net::service::stages::{Prefix, Upload};
-use obelysk_net::service::{self, ServiceError};
-use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use obelysk_protocol::circuit::TokenBlocks;
-use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
+use obelysk_net::service::stages::Prefix;
 use obelysk_protocol::wire::BlobRef;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
-use super::{Event, ModelId, Timeouts};
-use crate::Shared;
+use super::ids::ModelId;
 
 /// Minimum upload rate that the timeout allows for, in bytes per second.
 const MIN_UPLOAD_RATE: u64 = 2 << 20;
-/// Number of cached states whose nodes are remembered: 64 jobs in progress, of 128 groups each.
-const MAX_CACHED_STATES: usize = 8192;
 
 /// A forward result that is only in the caches of nodes.
 #[derive(Debug, Clone, Copy)]
@@ -48,28 +40,19 @@ pub(super) struct CachedState {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UploadedResult {
     /// The index of the segment, or of the layer group.
-    segment: u32,
-    node: NodeId,
-    input_digest: [u8; 32],
-    output: BlobRef,
+    pub(super) segment: u32,
+    pub(super) node: NodeId,
+    pub(super) input_digest: [u8; 32],
+    pub(super) output: BlobRef,
     /// Whether the node's route chose all tokens of the job's texts.
-    is_own_text: bool,
-}
-
-/// What generation hands to a job.
-#[derive(Debug, Default)]
-pub(crate) struct ForwardResults {
-    /// The first forward results, each with the node that produced it.
-    pub(crate) results: Vec<(NodeId, BlobRef)>,
-    /// Whether the last stage answers for all that the job claims about the model's output.
-    pub(crate) is_text_attributed: bool,
+    pub(super) is_own_text: bool,
 }
 
 /// A job's request for saved rows. `forward_results` collects the uploads, and stops waiting when
 /// `results` and all its clones are dropped.
 #[derive(Debug)]
 pub(super) struct ExportRequest {
-    job: JobId,
+    pub(super) job: JobId,
     /// The job's prompts with their completions.
     pub(super) texts: Vec<Prompt>,
     /// Number of rows needed to pad the job's tokens to whole blocks, the equal groups of rows that
@@ -77,7 +60,7 @@ pub(super) struct ExportRequest {
     pub(super) padding_rows: usize,
     /// Carries the uploaded results. The channel needs no bound, because each segment is uploaded
     /// at most once.
-    results: mpsc::UnboundedSender<UploadedResult>,
+    pub(super) results: mpsc::UnboundedSender<UploadedResult>,
 }
 
 /// An export in progress: first its padding rows pass through the stages, then the stages upload.
@@ -105,9 +88,9 @@ pub(super) struct Export {
 /// Permission to upload one result.
 #[derive(Debug)]
 pub(super) struct UploadGrant {
-    job: JobId,
-    length: u64,
-    results: mpsc::UnboundedSender<UploadedResult>,
+    pub(super) job: JobId,
+    pub(super) length: u64,
+    pub(super) results: mpsc::UnboundedSender<UploadedResult>,
 }
 
 impl Export {
@@ -267,112 +250,13 @@ impl Export {
     }
 }
 
-fn upload_timeout(bytes: u64, stall: Duration) -> Duration {
+pub(super) fn upload_timeout(bytes: u64, stall: Duration) -> Duration {
     stall + Duration::from_secs(bytes / MIN_UPLOAD_RATE)
-}
-
-/// Returns the first forward results of a job that is about to open, each with the node that
-/// produced it. Without layer groups, the results are in the store and belong to the job. Returns
-/// none if the job's texts were not generated on the current stages.
-pub(crate) async fn forward_results(
-    shared: &Shared,
-    job: JobId,
-    model: ModelId,
-    spec: &[u8],
-) -> ForwardResults {
-    let Some(input) = shared.checker.public_input(&model, spec) else {
-        return ForwardResults::default();
-    };
-    let is_grouped = shared
-        .checker
-        .registration(&model)
-        .is_some_and(|registered| registered.is_grouped());
-    // Stages save the states between layers, but without groups a long text also needs those between
-    // passes.
-    if !is_grouped && input.tokens() > MAX_TOKENS {
-        return ForwardResults::default();
-    }
-    // `input.ids` holds each sequence's prompt followed by its completion, and `sequence.prompt`
-    // and `sequence.completion` are their lengths.
-    let mut ids = input.ids.iter().copied();
-    let mut texts = Vec::new();
-    for sequence in &input.sequences {
-        let prompt = ids.by_ref().take(sequence.prompt as usize).collect();
-        let mut text = Prompt::new(prompt, sequence.completion as usize, sequence.sampling);
-        text.completion = ids.by_ref().take(sequence.completion as usize).collect();
-        texts.push(text);
-    }
-    let padding_rows = TokenBlocks::blocks(input.tokens()).rows() - input.tokens();
-    let (results, mut receiver) = mpsc::unbounded_channel();
-    shared
-        .generation
-        .send(Event::Export {
-            model,
-            request: ExportRequest {
-                job,
-                texts,
-                padding_rows,
-                results,
-            },
-        })
-        .await;
-    let mut uploads = Vec::new();
-    while let Some(upload) = receiver.recv().await {
-        uploads.push(upload);
-    }
-    // A statement's output is its token lists, which the client supplies.
-    let is_text_attributed =
-        input.output.is_empty() && uploads.iter().any(|upload| upload.is_own_text);
-    let results = consistent_prefix(uploads);
-    if is_grouped {
-        let mut cached = shared
-            .generation
-            .cached_states
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        for &(node, blob) in results.iter().filter(|(_, blob)| blob.length > 0) {
-            cached.push_front(CachedState { model, node, blob });
-        }
-        cached.truncate(MAX_CACHED_STATES);
-    }
-    ForwardResults {
-        results,
-        is_text_attributed,
-    }
-}
-
-/// Makes a stage upload a state that it has cached, for a job. Returns whether it is then in the
-/// store, which it is not if the stage has left or evicted it.
-pub(crate) async fn fetch_state(shared: &Shared, job: JobId, blob: BlobRef) -> bool {
-    let state = shared
-        .generation
-        .cached_states
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .iter()
-        .find(|state| state.blob == blob)
-        .copied();
-    let Some(state) = state else { return false };
-    let (results, mut receiver) = mpsc::unbounded_channel();
-    let request = ExportRequest {
-        job,
-        texts: Vec::new(),
-        padding_rows: 0,
-        results,
-    };
-    shared
-        .generation
-        .send(Event::Fetch { state, request })
-        .await;
-    receiver
-        .recv()
-        .await
-        .is_some_and(|upload| upload.output == blob)
 }
 
 /// Returns the uploads from segment 0 onwards, as far as each was computed from the previous one's
 /// output.
-fn consistent_prefix(mut uploads: Vec<UploadedResult>) -> Vec<(NodeId, BlobRef)> {
+pub(super) fn consistent_prefix(mut uploads: Vec<UploadedResult>) -> Vec<(NodeId, BlobRef)> {
     uploads.sort_by_key(|upload| upload.segment);
     let mut input = BlobRef::of(&[]).digest;
     let mut results = Vec::new();
@@ -389,83 +273,6 @@ fn consistent_prefix(mut uploads: Vec<UploadedResult>) -> Vec<(NodeId, BlobRef)>
         results.push((upload.node, upload.output));
     }
     results
-}
-
-/// Receives one forward result from a node.
-pub(crate) async fn serve_upload(
-    shared: &Arc<Shared>,
-    node: NodeId,
-    send: &mut SendStream,
-    recv: &mut RecvStream,
-) -> Result<(), ServiceError> {
-    let stall = Timeouts::from_config(&shared.config).stall;
-    service::accept(send).await?;
-    let header = tokio::time::timeout(stall, service::receive_header(recv)).await;
-    let header = header.map_err(|_| TransportError::Timeout(stall.as_secs()))??;
-    let Some((
-        Upload::HiddenState {
-            model,
-            export,
-            segment,
-            input,
-            output,
-        },
-        length,
-    )) = header
-    else {
-        return Ok(());
-    };
-    let (reply, claim) = oneshot::channel();
-    shared
-        .generation
-        .send(Event::ClaimUpload {
-            model: model.0,
-            export,
-            node,
-            segment,
-            reply,
-        })
-        .await;
-    let claim = claim
-        .await
-        .ok()
-        .flatten()
-        .filter(|claim| claim.length == length);
-    let claim = claim.ok_or_else(|| ServiceError::refused("this upload is not expected"))?;
-    let output = BlobRef {
-        digest: output.0,
-        length,
-    };
-    let store = async {
-        let reservation = shared
-            .store
-            .reserve_memory(output)
-            .await
-            .map_err(|error| ServiceError::refused(error.to_string()))?;
-        let bytes = service::receive_payload(recv, length).await?;
-        let checked =
-            tokio::task::spawn_blocking(move || (BlobRef::of(&bytes) == output).then_some(bytes))
-                .await;
-        let bytes = checked.ok().flatten().ok_or(TransportError::BlobDamaged)?;
-        shared
-            .store
-            .save(claim.job, output, bytes, reservation)
-            .await
-            .map_err(|error| ServiceError::refused(error.to_string()))
-    };
-    let timeout = upload_timeout(length, stall);
-    tokio::time::timeout(timeout, store)
-        .await
-        .map_err(|_| TransportError::Timeout(timeout.as_secs()))??;
-    // The collector keeps its receiver open until this grant is dropped.
-    let _ = claim.results.send(UploadedResult {
-        segment,
-        node,
-        input_digest: input.0,
-        output,
-        is_own_text: false,
-    });
-    Ok(())
 }
 
 #[cfg(test)]

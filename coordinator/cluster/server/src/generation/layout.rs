@@ -14,12 +14,12 @@ use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::service::placement::Share;
 use obelysk_net::service::stages::{ToNode, WORKING_MEMORY_FACTOR, resident_limit};
 
-use super::host::Host;
+use super::host::{Host, Hosts};
+use super::ids::{HostId, ModelId};
 use super::pipeline::Hop;
 use super::placement::{Candidate, assign_ranges};
 use super::routes::{Occupied, Planner, Route, StageCandidate, overlap};
 use super::shape::ModelShape;
-use super::{HostId, Hosts, ModelId};
 
 /// Nodes that join or leave within this time are placed together. After `obelysk model push` they
 /// all reconnect at once.

@@ -20,8 +20,8 @@ use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::score::ScoredTokens;
 use obelysk_net::service::stages::{Chunk, ChunkKind, MAX_PASS_ROWS, Prefix, from_payload};
 
-use super::HostId;
 use super::drafts::{Draft, DraftRequest, Drafter, Source};
+use super::ids::HostId;
 use super::shape::ModelShape;
 
 /// Minimum number of rows in a prefill chunk. With fewer rows, a pass is mostly memory-bound.
@@ -108,6 +108,16 @@ struct Sequence {
     reserved_rows: usize,
     /// Whether the present route chose the whole completion.
     is_own_text: bool,
+}
+
+impl Sequence {
+    /// Returns the prompt of an unfinished sequence.
+    const fn prompt(&self) -> Option<&Prompt> {
+        match &self.role {
+            SequenceRole::Generating { prompt, .. } => Some(prompt),
+            _ => None,
+        }
+    }
 }
 
 /// A scored text, after the checked `part` was applied to it.
@@ -225,7 +235,7 @@ impl Pipeline {
 
     fn insert(&mut self, role: SequenceRole, tokens: Vec<u32>, reserved_rows: usize) -> u64 {
         let number = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed);
-        let is_own_text = matches!(&role, SequenceRole::Generating { prompt, .. } if prompt.completion.is_empty());
+        let is_own_text = matches!(&role, SequenceRole::Generating { prompt, .. } if prompt.completion.is_empty() && !prompt.is_masked);
         self.sequences.insert(
             number,
             Sequence {
@@ -373,14 +383,19 @@ impl Pipeline {
             .map(|sequence| sequence.reserved_rows)
     }
 
-    /// Returns the unfinished sequences that are scored.
-    pub(super) fn scoring(&self) -> impl Iterator<Item = u64> {
+    /// Returns the number and the prompt of each unfinished sequence.
+    pub(super) fn unfinished(&self) -> impl Iterator<Item = (u64, &Prompt)> {
         self.sequences
             .iter()
-            .filter_map(|(number, sequence)| match &sequence.role {
-                SequenceRole::Generating { prompt, .. } => prompt.scoring.map(|_| *number),
-                _ => None,
-            })
+            .filter_map(|(number, sequence)| Some((*number, sequence.prompt()?)))
+    }
+
+    /// Returns the prompt of an unfinished sequence.
+    pub(super) fn prompt_mut(&mut self, number: u64) -> Option<&mut Prompt> {
+        match &mut self.sequences.get_mut(&number)?.role {
+            SequenceRole::Generating { prompt, .. } => Some(prompt),
+            _ => None,
+        }
     }
 
     /// Returns the retained sequences, oldest first.
@@ -478,7 +493,8 @@ impl Pipeline {
         waiting.sort_by_key(|(_, sequence)| sequence.tokens.len() - sequence.sent_rows > 1);
         let mut parts = Vec::new();
         for (&number, sequence) in waiting {
-            if !sequence.drafter.poll() {
+            let awaits_mask = |prompt: &Prompt| prompt.is_masked && prompt.next_mask.is_none();
+            if sequence.prompt().is_some_and(awaits_mask) || !sequence.drafter.poll() {
                 continue;
             }
             // Aim for one chunk per stage, within the minimum chunk size and the room left in this
@@ -567,6 +583,15 @@ impl Pipeline {
             }
         } else if let Some(draft_tokens) = chunk.rows.end.checked_sub(tokens.len()) {
             let prompt_tokens = prompt.ids.len();
+            if let Some(mask) = &prompt.next_mask {
+                chunk.kind = ChunkKind::Masked {
+                    prompt_tokens,
+                    mask_words: mask.words().len(),
+                    sampling: prompt.sampling,
+                };
+                let words = prompt.ids.iter().chain(mask.words());
+                return bytes.extend(words.flat_map(|word| word.to_le_bytes()));
+            }
             chunk.kind = match prompt.sampling {
                 sampling if draft_tokens > 0 => ChunkKind::Drafted {
                     draft_tokens,
@@ -713,11 +738,11 @@ impl Pipeline {
     /// Handles the last stage's response: the token ids that the chunks requested.
     fn handle_tokens(
         &mut self,
-        chunks: Vec<Chunk>,
+        mut chunks: Vec<Chunk>,
         payload: &[u8],
     ) -> Result<Vec<PipelineOutput>, InvalidOutput> {
         let token_count = |chunk: &Chunk| match chunk.kind {
-            ChunkKind::Greedy | ChunkKind::Sampled(..) => 1,
+            ChunkKind::Greedy | ChunkKind::Sampled(..) | ChunkKind::Masked { .. } => 1,
             ChunkKind::Drafted { draft_tokens, .. } => draft_tokens + 1,
             _ => 0,
         };
@@ -729,6 +754,19 @@ impl Pipeline {
             || ids.iter().any(|id| *id >= self.shape.vocab_size)
         {
             return Err(InvalidOutput::Tokens);
+        }
+        // The tokens from masks come last.
+        let is_masked = |chunk: &Chunk| matches!(chunk.kind, ChunkKind::Masked { .. });
+        chunks.sort_by_key(is_masked);
+        for (chunk, &id) in chunks.iter().rev().zip(ids.iter().rev()) {
+            let prompt = self
+                .sequences
+                .get(&chunk.sequence)
+                .and_then(Sequence::prompt);
+            let mask = prompt.and_then(|prompt| prompt.next_mask.as_ref());
+            if is_masked(chunk) && mask.is_some_and(|mask| !mask.allows(id)) {
+                return Err(InvalidOutput::Forbidden);
+            }
         }
         let mut ids = ids.as_slice();
         let mut outputs = Vec::new();
@@ -765,6 +803,7 @@ impl Pipeline {
             sequence.done_rows = sequence.tokens.len();
             sequence.tokens.push(id);
             prompt.completion.push(id);
+            prompt.next_mask = None;
             let is_last = prompt.completion.len() >= prompt.max_tokens
                 || sequence.done_rows >= self.shape.context_length
                 || end_tokens.contains(&id);
@@ -800,6 +839,8 @@ pub(super) enum InvalidOutput {
     RowValues,
     #[error("the node returned the wrong number of tokens, or one outside the vocabulary")]
     Tokens,
+    #[error("the node returned a token that its mask forbids")]
+    Forbidden,
     #[error("the node returned token lists that are malformed or were not requested")]
     Lists,
 }

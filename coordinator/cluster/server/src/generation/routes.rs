@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::HostId;
+use super::ids::HostId;
 use super::pipeline::Hop;
 use super::placement::{Candidate, assign_ranges};
 use super::shape::ModelShape;

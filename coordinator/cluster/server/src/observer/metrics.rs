@@ -15,7 +15,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry, Unit};
 
-use crate::delivery::status::STATES as SUBMISSION_STATES;
+use crate::delivery::state::STATES as SUBMISSION_STATES;
 
 /// One low-cardinality label.
 type Label = [(&'static str, &'static str); 1];
@@ -69,8 +69,8 @@ pub struct Metrics {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MetricsSnapshot {
     pub(crate) jobs: [u32; JobState::ALL.len()],
-    /// Work items by kind, then by phase. `WorkKind::EVERY` includes the joint opening of mode 2,
-    /// which `WorkKind::ALL` omits.
+    /// Work items by kind, then by phase. `WorkKind::EVERY` includes the aggregated opening of mode
+    /// 2, which `WorkKind::ALL` omits.
     pub(crate) items: [[u32; ItemPhase::ALL.len()]; WorkKind::EVERY.len()],
     pub(crate) nodes: [u32; NodeState::ALL.len()],
     pub(crate) cores: u32,

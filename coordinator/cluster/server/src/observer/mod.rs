@@ -25,7 +25,7 @@ use obelysk_net::traffic::Traffic;
 use obelysk_protocol::wire::{BlobRef, MAX_TEXT_BYTES};
 use tracing::Span;
 
-use super::clip;
+use crate::replies::clip;
 pub use journal::{
     DONE, Entry, FAILED, Id, JobSummary, Journal, MAX_RETAINED_JOBS, Replay, replay,
 };
@@ -61,6 +61,13 @@ pub(super) struct JobRecord {
     /// Sequence number of the job's last event.
     last_event_number: u64,
     span: Option<Span>,
+}
+
+impl JobRecord {
+    /// Returns whether this process started or resumed the job, and has not seen it end.
+    pub(super) const fn is_in_progress(&self) -> bool {
+        self.span.is_some() && self.end_time.is_none()
+    }
 }
 
 #[derive(Debug)]
@@ -333,8 +340,8 @@ impl Observer {
         };
         for (work, result) in &open.accepted {
             update_accepted(&mut record.summary, work.kind, |done| done + 1);
-            // Steps of the joint opening (mode 2) sort after `Open`, so `min` counts their time as
-            // openings.
+            // Steps of the aggregated opening (mode 2) sort after `Open`, so `min` counts their
+            // time as openings.
             record.summary.core_us[usize::from(work.kind.min(WorkKind::Open).code())] +=
                 result.core_us;
         }
@@ -718,7 +725,8 @@ fn lease_phase_span(phase: &'static str, job: JobId, work: Work, epoch: u64, nod
     }
 }
 
-/// Updates a job's count of accepted items of one kind. Steps of the joint opening are not counted.
+/// Updates a job's count of accepted items of one kind. Steps of the aggregated opening are not
+/// counted.
 fn update_accepted(summary: &mut JobSummary, kind: WorkKind, update: impl Fn(u32) -> u32) {
     if let Some(accepted) = summary.accepted.get_mut(usize::from(kind.code())) {
         *accepted = update(*accepted);

@@ -15,7 +15,7 @@ use obelysk_protocol::wire::BlobRef;
 
 use super::snapshot::{self, Snapshot};
 use super::{RecoveryError, Summary, transfer};
-use crate::referenced_blobs;
+use crate::models::referenced_blobs;
 
 /// The folder of the blobs, each in a file named by its digest. No coordinator's folder has this
 /// name, so that a backup can never prune a live store.

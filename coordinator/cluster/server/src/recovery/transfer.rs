@@ -19,7 +19,9 @@ use serde::{Deserialize, Serialize};
 
 use super::snapshot::{self, Snapshot};
 use super::{KEY_FILE, RecoveryError};
-use crate::{Handle, Shared, referenced_blobs};
+use crate::handle::Handle;
+use crate::models::referenced_blobs;
+use crate::shared::Shared;
 
 /// The service's name.
 pub(crate) const SERVICE: &str = "backup/1";

@@ -29,7 +29,7 @@ use obelysk_protocol::wire::{BlobRef, BlobStored, Kept, KeptGet, Message, Refuse
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::released::ReleasedBlobs;
-use crate::referenced_blobs;
+use crate::models::referenced_blobs;
 
 /// Maximum size of a result sent between coordinators: the largest configurable size of a node's
 /// result.
@@ -453,8 +453,15 @@ impl PeerStores for Replicas {
 /// Periodically deletes released blobs, and fetches those that the ledger references and that are
 /// missing here.
 async fn catch_up(blobs: Blobs, raft: Weak<RaftConsensus>, released: ReleasedBlobs) {
+    let mut has_fetched = false;
     loop {
-        tokio::time::sleep(CATCH_UP_INTERVAL).await;
+        // A fetched manifest names further blobs, for which `model push` is waiting.
+        let speedup = if std::mem::take(&mut has_fetched) {
+            20
+        } else {
+            1
+        };
+        tokio::time::sleep(CATCH_UP_INTERVAL / speedup).await;
         let Some(member) = raft.upgrade() else { return };
         let role = member.role();
         drop(member);
@@ -465,8 +472,11 @@ async fn catch_up(blobs: Blobs, raft: Weak<RaftConsensus>, released: ReleasedBlo
             .delete(&blobs, || matches!(role.get(), Role::Follower { .. }))
             .await;
         for blob in local_blob_status(released.ledger(), &blobs).await.1 {
-            if let Err(error) = blobs.find(blob).await {
-                tracing::debug!(%error, "a blob that the ledger references is not available here yet");
+            match blobs.find(blob).await {
+                Ok(found) => has_fetched |= found,
+                Err(error) => {
+                    tracing::debug!(%error, "a blob that the ledger references is not available here yet");
+                }
             }
         }
     }

@@ -9,7 +9,6 @@ mod blobs;
 pub(crate) mod files;
 mod released;
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,8 +29,9 @@ use obelysk_net::transport::rustls::pki_types::CertificateDer;
 use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::PeerAdded;
 
-use crate::CoordinatorState;
+pub use crate::config::ReplicaAddresses;
 use crate::evidence::Evidence;
+use crate::state::CoordinatorState;
 use blobs::{BlobServer, Replicas};
 pub(crate) use blobs::{local_blob_status, remote_blob_status};
 pub use files::is_replica;
@@ -103,17 +103,6 @@ pub enum ReplicaError {
     /// The coordinator no longer participates, for this reason.
     #[error("{0}")]
     Stopped(String),
-}
-
-/// The network addresses of a replica.
-#[derive(Debug, Clone)]
-pub struct ReplicaAddresses {
-    /// UDP address on which it listens for other coordinators.
-    pub listen: SocketAddr,
-    /// The `host:port` at which other coordinators reach it. If empty, the bound address is used.
-    pub peer: String,
-    /// The `host:port` at which nodes and clients reach it.
-    pub service: String,
 }
 
 /// One of several replicated coordinators.

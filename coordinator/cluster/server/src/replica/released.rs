@@ -10,11 +10,14 @@ use obelysk_coordinator_consensus::Machine;
 use obelysk_coordinator_core::ledger::{Entry, SharedLedger};
 use obelysk_protocol::wire::BlobRef;
 
-use crate::referenced_blobs;
+use crate::models::referenced_blobs;
 
 /// Time for which a released blob stays. An identical job may have stored it again, and that job's
 /// log entries may still be on their way.
 const GRACE: Duration = Duration::from_secs(10);
+/// The same for a released blob that arrives again. It is usually a late copy for the job that has
+/// ended, but may be an identical job's result that is still being checked.
+const GRACE_AFTER_ARRIVAL: Duration = Duration::from_secs(60);
 /// Maximum number of blobs that await deletion. Any others are left to garbage collection.
 const MAX_RELEASED: usize = 1 << 16;
 
@@ -22,14 +25,14 @@ const MAX_RELEASED: usize = 1 << 16;
 #[derive(Debug, Clone)]
 pub(super) struct ReleasedBlobs {
     ledger: SharedLedger,
-    released_at: Arc<Mutex<BTreeMap<BlobRef, Instant>>>,
+    due_at: Arc<Mutex<BTreeMap<BlobRef, Instant>>>,
 }
 
 impl ReleasedBlobs {
     pub(super) fn new(ledger: SharedLedger) -> Self {
         Self {
             ledger,
-            released_at: Arc::default(),
+            due_at: Arc::default(),
         }
     }
 
@@ -37,29 +40,45 @@ impl ReleasedBlobs {
         &self.ledger
     }
 
-    fn released_at(&self) -> MutexGuard<'_, BTreeMap<BlobRef, Instant>> {
-        self.released_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    fn due_at(&self) -> MutexGuard<'_, BTreeMap<BlobRef, Instant>> {
+        self.due_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Cancels the deletion of a blob that the leader is storing again.
+    fn release(&self, blobs: impl IntoIterator<Item = BlobRef>) {
+        let due = Instant::now() + GRACE;
+        let mut due_at = self.due_at();
+        let room = MAX_RELEASED.saturating_sub(due_at.len());
+        due_at.extend(blobs.into_iter().take(room).map(|blob| (blob, due)));
+    }
+
+    /// Postpones the deletion of a blob that the leader is storing again.
     pub(super) fn keep(&self, blob: BlobRef) {
-        self.released_at().remove(&blob);
+        if let Some(due) = self.due_at().get_mut(&blob) {
+            *due = Instant::now() + GRACE_AFTER_ARRIVAL;
+        }
     }
 
     /// Deletes the blobs whose grace period has ended, unless something references them. A leader
     /// deletes nothing here, because it also needs blobs that are not in the ledger yet.
     pub(super) async fn delete(&self, blobs: &Blobs, is_follower: impl Fn() -> bool) {
         let now = Instant::now();
-        let is_due = |at: &Instant| *at + GRACE <= now;
+        let is_due = |at: &Instant| *at <= now;
         let candidates: Vec<BlobRef> = self
-            .released_at()
+            .due_at()
             .iter()
             .filter(|(_, at)| is_due(at))
             .map(|(blob, _)| *blob)
             .collect();
-        if !candidates.is_empty() && is_follower() {
+        if !is_follower() {
+            // What was released before this term waits until the term has ended.
+            for blob in candidates {
+                if blobs.is_shared() || !blobs.has(blob).await.unwrap_or(false) {
+                    self.due_at().remove(&blob);
+                }
+            }
+            return;
+        }
+        if !candidates.is_empty() {
             let referenced = referenced_blobs(&self.ledger, blobs).await;
             if !referenced.is_complete() {
                 return;
@@ -67,13 +86,13 @@ impl ReleasedBlobs {
             let is_needed = |blob: &BlobRef| {
                 referenced.blobs.contains(blob)
                     || !is_follower()
-                    || !self.released_at().get(blob).is_some_and(is_due)
+                    || !self.due_at().get(blob).is_some_and(is_due)
             };
             if let Err(error) = blobs.discard(&candidates, is_needed).await {
                 tracing::debug!(%error, "blobs of a job that has ended stay until the next collection");
             }
         }
-        self.released_at().retain(|_, at| !is_due(at));
+        self.due_at().retain(|_, at| !is_due(at));
     }
 }
 
@@ -84,14 +103,7 @@ impl Machine for ReleasedBlobs {
         ) = Entry::decode(entry)
         {
             let blobs = self.ledger.lock().blobs_of(job);
-            let mut released_at = self.released_at();
-            let room = MAX_RELEASED.saturating_sub(released_at.len());
-            released_at.extend(
-                blobs
-                    .into_iter()
-                    .take(room)
-                    .map(|blob| (blob, Instant::now())),
-            );
+            self.release(blobs);
         }
         self.ledger.apply(index, entry);
     }
@@ -105,6 +117,9 @@ impl Machine for ReleasedBlobs {
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        // The snapshot may skip the entries that ended these jobs.
+        let blobs = self.ledger.lock().blobs();
+        self.release(blobs.into_values().flatten());
         self.ledger.restore(snapshot)
     }
 }

@@ -2,8 +2,8 @@
 //! coordinator's own prover for settling disputes, on blocking threads. Each task loads its blobs,
 //! does its work, and returns the outcome to the scheduler as an input.
 //!
-//! In mode 2, all nodes compute one joint opening in several steps; each segment contributes one
-//! part to each step.
+//! In mode 2, all nodes compute one aggregated opening in several steps; each segment contributes
+//! one part to each step.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,7 +16,8 @@ use obelysk_net::engine::{
 use obelysk_net::identity::{Id, unix_now};
 use obelysk_protocol::wire::{Assign, BlobRef, Message};
 
-use super::{Command, Scheduler};
+use super::Scheduler;
+use crate::commands::Command;
 use crate::evidence::{Charge, Evidence, Exhibits};
 use crate::observer::NodeLabel;
 use crate::store::{BlobUnavailable, Store, StoreError};
@@ -258,9 +259,9 @@ impl Scheduler {
         );
     }
 
-    /// Assembles the proof or, in mode 2, computes the next step of the joint opening. `pieces`
-    /// holds the commit results, the challenge, the prove results and the open results. `joint`
-    /// holds the previous step and each segment's part for it.
+    /// Assembles the proof or, in mode 2, computes the next step of the aggregated opening.
+    /// `pieces` holds the commit results, the challenge, the prove results and the open results.
+    /// `joint` holds the previous step and each segment's part for it.
     pub(super) fn finish(
         &self,
         job: JobId,

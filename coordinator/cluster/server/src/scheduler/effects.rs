@@ -13,10 +13,10 @@ use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::wire::{Cancel, Message, ResultAck, Resume};
 
-use super::checks::Assignment;
-use super::checks::CheckRequest;
+use super::Scheduler;
+use super::checks::{Assignment, CheckRequest};
 use super::membership::display_name;
-use super::{Command, Scheduler};
+use crate::commands::Command;
 use crate::progress::{ProvedJob, Watcher};
 use crate::store::BlobUnavailable;
 

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use obelysk_coordinator_core::ledger::MAX_KNOWN;
 use obelysk_coordinator_core::{Input, NodeId};
 use obelysk_net::identity::NodeKeyId;
 use obelysk_protocol::wire::{Drain, MAX_TEXT_BYTES, Message, NodeState, Refused};
 
-use super::{JoinRequest, Scheduler, SessionHandle};
-use crate::clip;
+use super::Scheduler;
+use crate::commands::{JoinRefusal, JoinRequest, SessionHandle};
+use crate::replies::clip;
 
 /// The scheduler's record of a machine that has joined at some point.
 #[derive(Debug)]
@@ -60,22 +60,6 @@ fn quarantine_text(reason: &str) -> String {
         "quarantined: {reason}; examine this machine's memory and software before it joins again"
     );
     clip(text, MAX_TEXT_BYTES)
-}
-
-/// The reason why the scheduler refuses a node.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum JoinRefusal {
-    #[error("this coordinator has reached its limit of {MAX_KNOWN} distinct machines; restart it")]
-    RosterFull,
-    /// Contains the reason that was recorded with the ban.
-    #[error("{0}")]
-    Banned(String),
-    #[error(
-        "another process has taken this node's place with the same identity; remove the identity \
-         on this machine and join again with a token, and never copy an identity to a second \
-         machine"
-    )]
-    Superseded,
 }
 
 impl Scheduler {

@@ -1,31 +1,13 @@
 //! Builds a snapshot of the cluster with node names, for status output and metrics.
 
-use std::collections::BTreeMap;
-
 use obelysk_coordinator_core::NodeId;
-use obelysk_coordinator_core::view::View;
 use obelysk_net::identity::NodeKeyId;
 use obelysk_protocol::wire::NodeState;
 
 use super::Scheduler;
 use super::membership::display_name;
+use crate::commands::{ClusterSnapshot, NodeSummary};
 use crate::observer::NodeLabel;
-
-/// The scheduler's view together with the identities of its nodes.
-#[derive(Debug, Default)]
-pub(crate) struct ClusterSnapshot {
-    pub(crate) view: View,
-    /// All machines seen since the scheduler started.
-    pub(crate) machines: BTreeMap<NodeId, NodeSummary>,
-}
-
-/// A machine's key, name and state.
-#[derive(Debug)]
-pub(crate) struct NodeSummary {
-    pub(crate) key: NodeKeyId,
-    pub(crate) name: String,
-    pub(crate) state: NodeState,
-}
 
 impl Scheduler {
     pub(super) fn snapshot(&self) -> ClusterSnapshot {

@@ -249,8 +249,8 @@ fn a_lease_is_for_its_node_and_for_one_result() {
     assert_eq!(store.bind_result(6, NodeId(1), result), None);
 }
 
-/// A job fails if a step of its joint opening, a transient blob, cannot be stored, so storing it
-/// must not depend on other tasks that are waiting for memory.
+/// A job fails if a step of its aggregated opening, a transient blob, cannot be stored, so storing
+/// it must not depend on other tasks that are waiting for memory.
 #[test]
 fn a_transient_blob_does_not_wait_behind_results() {
     let dir = tempfile::tempdir().expect("folder");

@@ -16,9 +16,11 @@ use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, oneshot, watch};
 
 use super::error::RequestError;
-use super::{Assignment, journal};
-use crate::scheduler::Command;
-use crate::{Shared, clip};
+use super::runs;
+use super::state::Assignment;
+use crate::commands::Command;
+use crate::replies::clip;
+use crate::shared::Shared;
 
 /// Maximum time that a poll waits for a change.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -87,7 +89,7 @@ impl Session<'_> {
         if !is_valid_name(&self.run_name) {
             return Err(RequestError::InvalidName);
         }
-        let earlier_run = journal::open(self.shared, &self.run_name, source).await?;
+        let earlier_run = runs::open(self.shared, &self.run_name, source).await?;
         let earlier_source = (!earlier_run.results.is_empty()).then_some(earlier_run.source);
         let mut reusable_results = Vec::new();
         for result in earlier_run.results {
@@ -229,6 +231,6 @@ impl Session<'_> {
         let bytes = self.shared.models.publish(model.0, manifest.into()).await?;
         self.shared.models.set_name(model.0, &self.run_name).await?;
         tracing::info!(%model, name = self.run_name, bytes, "model published");
-        Ok(journal::forget(self.shared, &self.run_name).await?)
+        Ok(runs::forget(self.shared, &self.run_name).await?)
     }
 }

@@ -1,19 +1,23 @@
 //! Serves a node's stream of the task service, over which it runs steps of model registrations.
 //! Nothing that the node sends is trusted; it is recorded only as that node's own result.
 
+use obelysk_net::error::TransportError;
 use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::tasks::{
     Blob, Cause, Event, MAX_OUTPUTS, Order, Report, TaskFailure, TaskResult,
 };
 use obelysk_net::service::{self, ServiceError};
+use obelysk_net::transport::answer_fetch;
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use obelysk_protocol::wire::MAX_TEXT_BYTES;
+use obelysk_protocol::wire::{BlobFetch, MAX_TEXT_BYTES};
 use tokio::sync::mpsc;
 
 use super::error::ResultError;
-use super::{Tasks, WorkerState, journal};
-use crate::services::NodeCaller;
-use crate::{Shared, clip};
+use super::runs;
+use super::state::{Tasks, WorkerState};
+use crate::caller::NodeCaller;
+use crate::replies::{clip, refuse};
+use crate::shared::Shared;
 
 /// Capacity of a node's command queue. A node has one task, which needs two commands: `Run` and
 /// `Upload`.
@@ -210,6 +214,20 @@ async fn store_result(shared: &Shared, guard: &WorkerGuard<'_>) -> Result<TaskRe
         name,
         outputs,
     };
-    journal::record(shared, &assignment.run_name, result.clone()).await?;
+    runs::record(shared, &assignment.run_name, result.clone()).await?;
     Ok(result)
+}
+
+/// Sends a task's input to a node.
+pub(crate) async fn send_input(
+    shared: &Shared,
+    fetch: &BlobFetch,
+    send: &mut SendStream,
+) -> Result<(), TransportError> {
+    match shared.blobs.source(fetch.blob).await {
+        Ok(source) => answer_fetch(send, &*source, fetch).await?,
+        Err(error) => return refuse(send, true, &error.to_string()).await,
+    }
+    let _ = send.finish();
+    Ok(())
 }

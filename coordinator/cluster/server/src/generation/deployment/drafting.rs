@@ -2,8 +2,8 @@
 //! is retained so that the next draft reuses its KV cache.
 
 use super::Deployment;
-use crate::generation::Hosts;
 use crate::generation::drafts::{Draft, DraftRequest, Source};
+use crate::generation::host::Hosts;
 
 impl Deployment {
     pub(in crate::generation) fn take_draft_requests(

@@ -14,8 +14,9 @@ use obelysk_net::service::stages::{Prefix, ToNode};
 
 use super::Deployment;
 use crate::generation::export::{CachedState, Export, ExportRequest};
+use crate::generation::host::Hosts;
+use crate::generation::ids::HostId;
 use crate::generation::pipeline::{Hop, Pipeline, fed_rows};
-use crate::generation::{HostId, Hosts};
 
 impl Deployment {
     /// Returns the nodes that get mirrored rows from a route, by the first segment of their group.

@@ -6,11 +6,11 @@ use obelysk_net::identity::Id;
 use obelysk_net::service::generate::Prompt;
 
 use super::{Deployment, MAX_RUNNING};
-use crate::generation::host::Host;
+use crate::generation::host::{Host, Hosts};
+use crate::generation::ids::HostId;
 use crate::generation::layout::Demand;
 use crate::generation::pipeline::{Hop, Pipeline};
 use crate::generation::routes::{Occupied, Route};
-use crate::generation::{HostId, Hosts};
 
 impl Deployment {
     /// Returns the most rows that each running or waiting sequence can reach.
@@ -157,14 +157,14 @@ impl Deployment {
         if self.layout.is_empty() {
             return None;
         }
-        let can_score = |replica: &Pipeline| {
+        let is_able = |replica: &Pipeline| {
             replica
                 .route()
                 .last()
                 .and_then(|hop| hosts.get(&hop.host))
-                .is_some_and(|host| host.can_score)
+                .is_some_and(|host| host.missing_ability(prompt).is_none())
         };
-        let needs_scorer = prompt.scoring.is_some() && self.replicas.iter().any(can_score);
+        let is_any_able = self.replicas.iter().any(is_able);
         let seconds = |hop: &Hop| {
             Some(
                 hosts
@@ -181,7 +181,7 @@ impl Deployment {
             (latency * 1e6) as usize * (replica.running_count() + 1)
         };
         let mut order: Vec<usize> = (0..self.replicas.len())
-            .filter(|&i| !needs_scorer || can_score(&self.replicas[i]))
+            .filter(|&i| !is_any_able || is_able(&self.replicas[i]))
             .collect();
         order.sort_by_cached_key(|&i| delay_us(&self.replicas[i]));
         let rows = self.shape.max_rows(prompt);

@@ -8,62 +8,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use obelysk_coordinator_consensus::Role;
-use obelysk_coordinator_core::{MAX_TERM, Policy};
-use obelysk_coordinator_identity::{AdmissionError, Admissions};
-use obelysk_net::engine::{Checker, Engine};
+use obelysk_coordinator_core::MAX_TERM;
+use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::watch::WatchExt as _;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
-use super::models::PublishedModels;
-use super::observer::Observer;
-use super::scheduler::{Command, ExitReason, MAX_COMMANDS, Scheduler};
-use super::store::Store;
-use super::write_health::HandoverLimiter;
-use super::{CoordinatorState, clock};
+use crate::clock;
+use crate::commands::{MAX_COMMANDS, SchedulerGate};
 use crate::replica::hand_over;
+use crate::scheduler::context::SchedulerContext;
+use crate::scheduler::{ExitReason, Scheduler};
 
 /// Delay between two attempts to reach the blob store.
 const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A leader that cannot reach the blob store for this long hands over to another coordinator, if
 /// there is one. This is longer than an automatic restart of the store's server.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The scheduler's command queue while it is running here, or else the reason why commands are
-/// refused.
-#[derive(Debug, Clone)]
-pub(super) enum SchedulerGate {
-    Open(mpsc::Sender<Command>),
-    Closed(String),
-}
-
-/// The reason why the scheduler takes no commands.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum SchedulerUnavailable {
-    #[error("the coordinator is busy")]
-    Busy,
-    /// Contains the reason given by [`SchedulerGate::Closed`].
-    #[error("{0}")]
-    NotLeading(String),
-}
-
-/// Everything needed to build a scheduler.
-#[derive(Clone)]
-pub(super) struct SchedulerContext {
-    pub(super) policy: Policy,
-    pub(super) store: Store,
-    /// Verifies the results that nodes deliver.
-    pub(super) checker: Arc<dyn Checker>,
-    /// The coordinator's own prover, which settles disputes between nodes.
-    pub(super) referee: Option<Arc<dyn Engine>>,
-    pub(super) models: Arc<PublishedModels>,
-    /// Limits the number of concurrent checks.
-    pub(super) permits: Arc<Semaphore>,
-    pub(super) state: CoordinatorState,
-    pub(super) admissions: Arc<Admissions>,
-    pub(super) connected_nodes: Arc<watch::Sender<usize>>,
-    pub(super) observer: Arc<Observer>,
-    pub(super) handover: HandoverLimiter,
-}
 
 /// Runs a scheduler whenever consensus makes this coordinator the leader, until `stop` is set.
 pub(super) async fn run(

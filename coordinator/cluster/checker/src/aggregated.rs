@@ -1,5 +1,5 @@
-//! Checks and combines the joint opening of mode 2 (aggregated proofs): the single opening of all
-//! segments' commitments, which the nodes compute together.
+//! Checks and combines the aggregated opening of mode 2 (aggregated proofs): the single opening of
+//! all segments' commitments, which the nodes compute together.
 //!
 //! The opening proceeds in steps (sumcheck rounds, values at the resulting point, the combined row,
 //! query answers), and each segment contributes one *part* to each step. A part is checked on its
@@ -25,7 +25,7 @@ use obelysk_shard::job::Backend;
 use obelysk_shard::prover::aggregate::checks::{
     matches_claim, share_matches_values, share_symbols, verify_weighted_symbols, weighted_values,
 };
-use obelysk_shard::prover::aggregate::join::{AggregateError, JointFold, JointRounds};
+use obelysk_shard::prover::aggregate::join::{AggregateError, AggregatorFold, AggregatorRounds};
 
 use super::error::SegmentError;
 use super::joint_trees::{Answers, Audit, OpenedTrees};
@@ -95,8 +95,8 @@ pub(super) fn into_openings(payload: Payload) -> Vec<TreeOpening<M31>> {
 }
 
 impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
-    /// Verifies a segment in its forked transcript, up to the joint opening. The result is cached
-    /// because every joint step needs it.
+    /// Verifies a segment in its forked transcript, up to the aggregated opening. The result is
+    /// cached because every joint step needs it.
     pub(super) fn verify_fork_cached(
         &self,
         job: &Job,
@@ -465,7 +465,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         challenge: &[u8],
         verified_forks: &[Arc<VerifiedFork>],
         record: &JointRecord,
-    ) -> Result<JointRounds<S>, SegmentError> {
+    ) -> Result<AggregatorRounds<S>, SegmentError> {
         // The transcript up to the seed does not depend on the boundary values, so zeros serve as
         // placeholders.
         let zeros = vec![QM31::default(); (job.segment_count() - 1) * job.boundary_columns()];
@@ -481,9 +481,9 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             .map(|fork| fork.reduced.clone())
             .collect();
         let joint = if record.claims.is_empty() {
-            JointRounds::new(transcript, params, reduced)
+            AggregatorRounds::new(transcript, params, reduced)
         } else {
-            JointRounds::from_rounds(
+            AggregatorRounds::from_rounds(
                 transcript,
                 params,
                 reduced,
@@ -498,10 +498,10 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     /// summed.
     fn resume_fold(
         &self,
-        joint: JointRounds<S>,
+        joint: AggregatorRounds<S>,
         record: &JointRecord,
         verified_forks: &[Arc<VerifiedFork>],
-    ) -> Result<JointFold<S, B>, AggregateError> {
+    ) -> Result<AggregatorFold<S, B>, AggregateError> {
         let values: Vec<Vec<QM31>> = (0..verified_forks.len())
             .map(|segment| record.segment_entries(&record.values, segment).to_vec())
             .collect();
@@ -511,7 +511,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     /// Draws the query positions and returns the last step, which asks the segments to open them.
     fn issue_query_step(
         &self,
-        fold: JointFold<S, B>,
+        fold: AggregatorFold<S, B>,
         record: JointRecord,
     ) -> Result<JoinOutcome, AggregateError> {
         let queries = fold.fold(&self.backend)?;
@@ -534,7 +534,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     }
 }
 
-/// Assembles the joint opening proof from the record and the segments' Merkle openings.
+/// Assembles the aggregated opening proof from the record and the segments' Merkle openings.
 fn assemble_opening(
     params: &OpeningParams,
     record: JointRecord,

@@ -1,6 +1,6 @@
-//! Tracks the steps of a job's joint opening: the single opening of mode 2, to which every segment
-//! contributes one part per step. This state is not recorded in the replicated log: a new leader
-//! restarts the joint opening from the recorded results.
+//! Tracks the steps of a job's aggregated opening: the single opening of mode 2, to which every
+//! segment contributes one part per step. This state is not recorded in the replicated log: a new
+//! leader restarts the aggregated opening from the recorded results.
 
 use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
@@ -10,7 +10,7 @@ use crate::outcome::JobEvent;
 use crate::types::Work;
 
 impl Job {
-    /// Returns the results that a joint opening would cover now.
+    /// Returns the results that an aggregated opening would cover now.
     pub(super) fn covered_results(&self) -> Option<CoveredResults> {
         Some(CoveredResults {
             challenge: self.current_challenge()?,
@@ -66,7 +66,7 @@ impl Job {
         Some(number)
     }
 
-    /// Abandons the joint opening. It restarts once all segment results are accepted.
+    /// Abandons the aggregated opening. It restarts once all segment results are accepted.
     pub(super) fn abandon_joint_opening(&mut self, reason: &str) -> Vec<JobEvent> {
         if self.joint_opening.take().is_none() {
             return Vec::new();
@@ -82,7 +82,7 @@ impl Job {
             .collect()
     }
 
-    /// Returns whether the joint opening depends on this blob.
+    /// Returns whether the aggregated opening depends on this blob.
     pub(super) fn joint_opening_uses(&self, blob: BlobRef) -> bool {
         self.joint_opening.as_ref().is_some_and(|joint| {
             joint.step == blob

@@ -1,6 +1,6 @@
-//! Holds one segment's state during the joint opening of mode 2: the single opening that all nodes
-//! compute together. In each step, the coordinator sends a record of the challenges so far, and
-//! each segment answers with its part. For rows of `2^h` elements, the steps are `h` sumcheck
+//! Holds one segment's state during the aggregated opening of mode 2: the single opening that all
+//! nodes compute together. In each step, the coordinator sends a record of the challenges so far,
+//! and each segment answers with its part. For rows of `2^h` elements, the steps are `h` sumcheck
 //! rounds, the values at the resulting point, the combined row, and the query answers.
 //!
 //! A node that lacks the state, because another node ran the earlier steps, rebuilds it by
@@ -14,7 +14,7 @@
 mod cache;
 mod spill;
 
-pub use cache::JointCache;
+pub use cache::OpeningCache;
 
 use crate::engine::EngineError;
 use crate::joint_bytes::{JointRecord, JointStep, Payload, part_after};
@@ -34,8 +34,8 @@ use std::path::Path;
 /// recomputed.
 const SMALL_PART_BYTES: usize = 4 << 10;
 
-/// The state of one segment in the joint opening.
-pub struct JointState<B: Backend> {
+/// The state of one segment in the aggregated opening.
+pub struct OpeningState<B: Backend> {
     /// Base-2 logarithm of the row length, which is also the number of sumcheck rounds.
     row_log: usize,
     /// For each oracle (committed matrix), the claim that remains to be opened.
@@ -67,7 +67,7 @@ pub struct JointState<B: Backend> {
 pub type OpenTrees<'a> =
     dyn Fn(Option<&RegisteredWords>, &[usize]) -> Result<Vec<TreeOpening<M31>>, EngineError> + 'a;
 
-impl<B: Backend> JointState<B> {
+impl<B: Backend> OpeningState<B> {
     /// Creates the state before the first step. `open_result` is the result of the segment's `open`
     /// item, and rows have `2^row_log` elements.
     pub fn new(reduction: Reduction<B>, open_result: &[u8], row_log: usize) -> Self {

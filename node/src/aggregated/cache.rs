@@ -1,9 +1,9 @@
-//! Caches, within a memory limit, the states that a node's segments have in the joint opening (the
-//! single opening of mode 2, which all nodes compute together). Every step visits all of them, so
-//! evicting one would mean committing to its segment again at every step. States are therefore
+//! Caches, within a memory limit, the states that a node's segments have in the aggregated opening
+//! (the single opening of mode 2, which all nodes compute together). Every step visits all of them,
+//! so evicting one would mean committing to its segment again at every step. States are therefore
 //! shrunk and spilled, and evicted only if they cannot be spilled to disk.
 
-use super::JointState;
+use super::OpeningState;
 use crate::joint_bytes::JointRecord;
 use obelysk_model::bounded_cache::Key;
 use obelysk_shard::job::Backend;
@@ -22,19 +22,19 @@ const MAX_IDLE: Duration = Duration::from_secs(6 * 3600);
 
 struct Entry<B: Backend> {
     key: Key,
-    state: JointState<B>,
+    state: OpeningState<B>,
     last_use: Instant,
 }
 
 /// A cache of joint states.
-pub struct JointCache<B: Backend> {
+pub struct OpeningCache<B: Backend> {
     limit_bytes: usize,
     spill_folder: PathBuf,
     /// Ordered from least to most recently used.
     entries: Mutex<Vec<Entry<B>>>,
 }
 
-impl<B: Backend> JointCache<B> {
+impl<B: Backend> OpeningCache<B> {
     /// Creates a cache that keeps up to `limit_bytes` in memory. The most recently used state is
     /// kept even if it exceeds the limit.
     pub const fn new(limit_bytes: usize, spill_folder: PathBuf) -> Self {
@@ -56,7 +56,7 @@ impl<B: Backend> JointCache<B> {
         key: &Key,
         record: &JointRecord,
         segment: usize,
-    ) -> Option<JointState<B>> {
+    ) -> Option<OpeningState<B>> {
         let mut entries = self.entries();
         let index = entries.iter().position(|entry| entry.key == *key)?;
         let mut state = Some(entries.remove(index).state)
@@ -76,7 +76,7 @@ impl<B: Backend> JointCache<B> {
     }
 
     /// Stores a state for the next step.
-    pub fn insert(&self, backend: &B, key: Key, state: JointState<B>) {
+    pub fn insert(&self, backend: &B, key: Key, state: OpeningState<B>) {
         let mut entries = self.entries();
         entries.retain(|entry| entry.key != key && entry.last_use.elapsed() < MAX_IDLE);
         if entries.len() >= MAX_STATES {

@@ -1,5 +1,5 @@
 //! Spills a segment's folded rows (the random combinations of its committed rows, which a node
-//! keeps between the steps of mode 2's joint opening) to disk when memory is short.
+//! keeps between the steps of mode 2's aggregated opening) to disk when memory is short.
 //!
 //! The temporary file is anonymous, so no other process reads it, and it is deleted when it is
 //! dropped or the process exits.

@@ -1,0 +1,304 @@
+//! Runs a node's trial, and checks every step.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use obelysk_net::engine::{Trial, Verdict, WorkKind};
+use obelysk_net::error::TransportError;
+use obelysk_net::identity::NodeKeyId;
+use obelysk_net::transport::quinn::{RecvStream, SendStream};
+use obelysk_net::transport::{read_message, write_message};
+use obelysk_protocol::wire::{Message, NodeHello, Trial as TrialMessage};
+
+use super::results::Calibration;
+use crate::shared::Shared;
+
+/// Timeout for one step. Other machines take milliseconds, so a machine this slow would delay jobs
+/// instead of helping.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a whole calibration. Other nodes queue behind it, and wait only a limited time for
+/// the coordinator's reply.
+const CALIBRATION_TIMEOUT: Duration = Duration::from_secs(45);
+/// Maximum number of cached calibration results, one per machine.
+const MAX_CACHED_RESULTS: usize = 10_000;
+
+/// The reason why a node is refused, and whether it may retry.
+pub(crate) struct CalibrationFailure {
+    pub(crate) reason: String,
+    pub(crate) retry: bool,
+}
+
+/// Result of an exchange with a node. The outer error is a transport failure; the inner one is sent
+/// to the node.
+type Outcome<T> = Result<Result<T, CalibrationFailure>, TransportError>;
+
+/// Calibrates a node, or returns the cached result if it was calibrated with the same number of
+/// cores. Returns `None` if calibration is skipped: the node lacks the calibration model or still
+/// holds work.
+pub(crate) async fn calibrate(
+    shared: &Arc<Shared>,
+    key: NodeKeyId,
+    hello: &NodeHello,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+) -> Outcome<Option<Calibration>> {
+    if let Some((_, cached)) = shared
+        .calibrations
+        .results()
+        .get(&key)
+        .filter(|(cores, _)| *cores == hello.cores)
+    {
+        return Ok(Ok(Some(*cached)));
+    }
+    // The trial varies with the node's random process id (`hello.identity`), its key and the time.
+    let trial_seed = u64::from_le_bytes(std::array::from_fn(|i| hello.identity[i] ^ key.0[i]))
+        ^ obelysk_net::identity::unix_now();
+    let Some(trial) = shared
+        .checker
+        .trial(trial_seed)
+        .filter(|trial| hello.models.contains(&trial.model))
+    else {
+        return Ok(Ok(None));
+    };
+    if !hello.held.is_empty() {
+        return Ok(Ok(None));
+    }
+    let Some(_guard) = shared.calibrations.try_begin(key) else {
+        let reason = "this node is already being calibrated over another connection; it will \
+                      retry when that calibration ends"
+            .to_owned();
+        return Ok(Err(CalibrationFailure {
+            reason,
+            retry: true,
+        }));
+    };
+    let Ok(_permit) = shared.calibrations.permits.acquire().await else {
+        return Ok(Ok(None));
+    };
+    let mut calibration_run = CalibrationRun {
+        shared,
+        trial,
+        send,
+        recv,
+        step_number: 0,
+        core_us: [0; 4],
+        peak_bytes: 0,
+    };
+    let outcome = tokio::time::timeout(CALIBRATION_TIMEOUT, calibration_run.run()).await;
+    let timeout_reason = || {
+        format!(
+            "calibration took more than {} s; this machine is too slow or overloaded",
+            CALIBRATION_TIMEOUT.as_secs()
+        )
+    };
+    let calibration = match outcome.unwrap_or_else(|_| {
+        Ok(Err(CalibrationFailure {
+            reason: timeout_reason(),
+            retry: true,
+        }))
+    })? {
+        Ok(()) => Calibration {
+            core_us: calibration_run.core_us,
+            peak_bytes: calibration_run.peak_bytes,
+        },
+        Err(failure) => return Ok(Err(failure)),
+    };
+    let mut results = shared.calibrations.results();
+    if results.len() < MAX_CACHED_RESULTS || results.contains_key(&key) {
+        results.insert(key, (hello.cores, calibration));
+    }
+    Ok(Ok(Some(calibration)))
+}
+
+struct CalibrationRun<'a> {
+    shared: &'a Arc<Shared>,
+    trial: Trial,
+    send: &'a mut SendStream,
+    recv: &'a mut RecvStream,
+    step_number: u32,
+    core_us: [u64; 4],
+    peak_bytes: u64,
+}
+
+/// One step of the calibration job: the kind of work, its inputs, and the output that the checker
+/// compares it with.
+struct Step {
+    kind: WorkKind,
+    segment: u32,
+    inputs: Vec<Vec<u8>>,
+    expected: Option<Vec<u8>>,
+    public_input: Vec<u8>,
+}
+
+/// Awaits a step and returns early if the node failed it.
+macro_rules! try_step {
+    ($outcome:expr) => {
+        match $outcome.await? {
+            Ok(output) => output,
+            Err(failed) => return Ok(Err(failed)),
+        }
+    };
+}
+
+impl CalibrationRun<'_> {
+    /// Runs the forward and commit steps of every segment, derives the challenge from the
+    /// commitments, and then runs the prove and open steps of every segment.
+    async fn run(&mut self) -> Outcome<()> {
+        let mut hidden_states: Vec<Vec<u8>> = Vec::new();
+        let mut commits: Vec<Vec<u8>> = Vec::new();
+        let inputs_of = |hidden_states: &[Vec<u8>], segment: u32| -> Vec<Vec<u8>> {
+            segment
+                .checked_sub(1)
+                .and_then(|segment| hidden_states.get(segment as usize))
+                .cloned()
+                .into_iter()
+                .collect()
+        };
+        for segment in 0..self.trial.segments {
+            let inputs = inputs_of(&hidden_states, segment);
+            let forward = Step {
+                kind: WorkKind::Forward,
+                segment,
+                inputs: inputs.clone(),
+                expected: None,
+                public_input: Vec::new(),
+            };
+            let output = try_step!(self.run_step(forward));
+            let commit = Step {
+                kind: WorkKind::Commit,
+                segment,
+                inputs,
+                expected: Some(output.clone()),
+                public_input: Vec::new(),
+            };
+            commits.push(try_step!(self.run_step(commit)));
+            hidden_states.push(output);
+        }
+        let public_input = match self.derive_challenge(commits).await {
+            Ok(public_input) => public_input,
+            Err(failure) => return Ok(Err(failure)),
+        };
+        for segment in 0..self.trial.segments {
+            let mut inputs = inputs_of(&hidden_states, segment);
+            let expected = hidden_states.get(segment as usize).cloned();
+            let prove = Step {
+                kind: WorkKind::Prove,
+                segment,
+                inputs: inputs.clone(),
+                expected,
+                public_input: public_input.clone(),
+            };
+            inputs.push(try_step!(self.run_step(prove)));
+            let open = Step {
+                kind: WorkKind::Open,
+                segment,
+                inputs,
+                expected: None,
+                public_input: public_input.clone(),
+            };
+            try_step!(self.run_step(open));
+        }
+        Ok(Ok(()))
+    }
+
+    /// Sends one step to the node and checks the result.
+    async fn run_step(&mut self, step: Step) -> Outcome<Vec<u8>> {
+        self.step_number += 1;
+        let Step {
+            kind,
+            segment,
+            inputs,
+            expected,
+            public_input,
+        } = step;
+        let number = self.step_number;
+        let model = self.trial.model;
+        let spec = self.trial.spec.clone();
+        let message = TrialMessage {
+            number,
+            model,
+            kind: kind.code(),
+            segment,
+            spec: spec.clone(),
+            extra: public_input.clone(),
+            inputs: inputs.clone(),
+        };
+        write_message(self.send, &Message::Trial(message)).await?;
+        let step_name = format!("calibration, {} of segment {segment}", kind.name());
+        let Ok(reply) = tokio::time::timeout(STEP_TIMEOUT, read_message(self.recv)).await else {
+            let reason = format!(
+                "{step_name}: no answer within {} s; this machine is too slow or overloaded",
+                STEP_TIMEOUT.as_secs()
+            );
+            return Ok(Err(CalibrationFailure {
+                reason,
+                retry: true,
+            }));
+        };
+        let done = match reply? {
+            Some(Message::TrialDone(done)) if done.number == number => done,
+            Some(Message::TrialFailed(failure)) if failure.number == number => {
+                return Ok(Err(CalibrationFailure {
+                    reason: format!("{step_name} failed: {}", failure.reason),
+                    retry: true,
+                }));
+            }
+            Some(other) => {
+                return Err(TransportError::Unexpected {
+                    expected: "the answer to a trial",
+                    got: other.id(),
+                });
+            }
+            None => return Err(TransportError::Truncated("during calibration")),
+        };
+        let checker = self.shared.checker.clone();
+        let check = move || {
+            let inputs: Vec<&[u8]> = inputs.iter().chain(&expected).map(Vec::as_slice).collect();
+            (
+                checker.check(&spec, kind, segment, &inputs, &public_input, &done.output),
+                done.output,
+            )
+        };
+        let panicked = |_| {
+            (
+                Verdict::Reject("the checker panicked".to_owned()),
+                Vec::new(),
+            )
+        };
+        let (verdict, output) = tokio::task::spawn_blocking(check)
+            .await
+            .unwrap_or_else(panicked);
+        if let Verdict::Reject(cause) | Verdict::Dispute(cause) = verdict {
+            let reason = format!(
+                "{step_name} is wrong: {cause}; this machine computes incorrect results or runs a \
+                 different build: test its memory and install the same release as the coordinator"
+            );
+            return Ok(Err(CalibrationFailure {
+                reason,
+                retry: false,
+            }));
+        }
+        let kind_core_us = &mut self.core_us[kind as usize];
+        *kind_core_us = kind_core_us.saturating_add(done.core_us);
+        self.peak_bytes = self.peak_bytes.max(done.peak_bytes);
+        Ok(Ok(output))
+    }
+
+    async fn derive_challenge(&self, commits: Vec<Vec<u8>>) -> Result<Vec<u8>, CalibrationFailure> {
+        let checker = self.shared.checker.clone();
+        let spec = self.trial.spec.clone();
+        let work = move || {
+            let commits: Vec<&[u8]> = commits.iter().map(Vec::as_slice).collect();
+            checker
+                .challenge(&spec, &commits)
+                .map_err(|e| e.to_string())
+        };
+        tokio::task::spawn_blocking(work)
+            .await
+            .unwrap_or_else(|_| Err("the checker panicked".to_owned()))
+            .map_err(|cause| CalibrationFailure {
+                reason: format!("calibration: {cause}"),
+                retry: false,
+            })
+    }
+}

@@ -1,0 +1,167 @@
+//! Defines the commands that the scheduler task accepts, its replies, and the gate through which
+//! sessions reach it.
+
+use std::collections::BTreeMap;
+
+use obelysk_coordinator_core::ledger::MAX_KNOWN;
+use obelysk_coordinator_core::view::View;
+use obelysk_coordinator_core::{Input, JobId, NodeId};
+use obelysk_net::identity::NodeKeyId;
+use obelysk_protocol::wire::{BlobRef, Message, NodeState};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::calibration::results::Calibration;
+use crate::progress::Watcher;
+
+/// Capacity of the scheduler's command queue. When it is full, sessions wait, which applies
+/// back-pressure to their peers.
+pub(super) const MAX_COMMANDS: usize = 1024;
+
+/// A request to the scheduler from a session, a check or a handle.
+#[derive(Debug)]
+pub(super) enum Command {
+    /// An input that is passed on to the scheduling state machine.
+    Core(Input),
+    Join(Box<JoinRequest>),
+    /// A session ended; `clean` is true if the node said goodbye.
+    SessionEnded {
+        node: NodeId,
+        session: u64,
+        clean: bool,
+    },
+    /// A session was dropped because it did not keep up.
+    SessionDropped {
+        node: NodeId,
+    },
+    /// Opens a job, or attaches a watcher to the job if it is already open.
+    Submit {
+        job: JobId,
+        model: [u8; 32],
+        spec: BlobRef,
+        segments: u32,
+        /// The job's priority and the bytes of memory that each segment needs.
+        requirements: (u8, Vec<u64>),
+        /// The first forward results and their authors, if generation already computed them.
+        forward_results: ForwardResults,
+        watcher: Watcher,
+        /// Notified once the job is durably accepted or known to have ended.
+        opened: oneshot::Sender<()>,
+    },
+    /// Sets the node that holds each segment of a model.
+    PlaceModel {
+        model: [u8; 32],
+        nodes: Vec<NodeId>,
+    },
+    /// Records what a node has announced beyond its hello.
+    DescribeNode {
+        node: NodeId,
+        gpu_bytes: u64,
+        can_prove_groups: bool,
+    },
+    /// A job's pieces cannot be assembled, because this group's does not continue from the one
+    /// before it.
+    ContestBoundary {
+        job: JobId,
+        group: u32,
+        reason: String,
+    },
+    /// Requests a node's calibrated speed.
+    GetNodeSpeed {
+        node: NodeId,
+        reply: oneshot::Sender<u64>,
+    },
+    /// Tells a node to finish its work and leave. The reply says whether the node is connected.
+    Drain {
+        key: NodeKeyId,
+        reply: oneshot::Sender<bool>,
+    },
+    /// Evicts a node.
+    Evict {
+        key: NodeKeyId,
+        reason: String,
+    },
+    /// Requests the state of every node.
+    GetNodeStates {
+        reply: oneshot::Sender<BTreeMap<NodeKeyId, (NodeState, String)>>,
+    },
+    /// Requests a snapshot of the cluster.
+    GetSnapshot {
+        reply: oneshot::Sender<ClusterSnapshot>,
+    },
+}
+
+/// A handle for sending messages to a node's session.
+#[derive(Debug, Clone)]
+pub(super) struct SessionHandle {
+    pub(super) session: u64,
+    pub(super) messages: mpsc::Sender<Message>,
+}
+
+/// A node's request to join, with its greeting.
+#[derive(Debug)]
+pub(super) struct JoinRequest {
+    pub(super) key: NodeKeyId,
+    pub(super) hello: obelysk_protocol::wire::NodeHello,
+    pub(super) calibration: Option<Calibration>,
+    pub(super) session: SessionHandle,
+    pub(super) reply: oneshot::Sender<Result<NodeId, JoinRefusal>>,
+}
+
+/// The reason why the scheduler refuses a node.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum JoinRefusal {
+    #[error("this coordinator has reached its limit of {MAX_KNOWN} distinct machines; restart it")]
+    RosterFull,
+    /// Contains the reason that was recorded with the ban.
+    #[error("{0}")]
+    Banned(String),
+    #[error(
+        "another process has taken this node's place with the same identity; remove the identity \
+         on this machine and join again with a token, and never copy an identity to a second \
+         machine"
+    )]
+    Superseded,
+}
+
+/// What generation hands to a job.
+#[derive(Debug, Default)]
+pub(super) struct ForwardResults {
+    /// The first forward results, each with the node that produced it.
+    pub(super) results: Vec<(NodeId, BlobRef)>,
+    /// Whether the last stage answers for all that the job claims about the model's output.
+    pub(super) is_text_attributed: bool,
+}
+
+/// The scheduler's view together with the identities of its nodes.
+#[derive(Debug, Default)]
+pub(super) struct ClusterSnapshot {
+    pub(super) view: View,
+    /// All machines seen since the scheduler started.
+    pub(super) machines: BTreeMap<NodeId, NodeSummary>,
+}
+
+/// A machine's key, name and state.
+#[derive(Debug)]
+pub(super) struct NodeSummary {
+    pub(super) key: NodeKeyId,
+    pub(super) name: String,
+    pub(super) state: NodeState,
+}
+
+/// The scheduler's command queue while it is running here, or else the reason why commands are
+/// refused.
+#[derive(Debug, Clone)]
+pub(super) enum SchedulerGate {
+    Open(mpsc::Sender<Command>),
+    Closed(String),
+}
+
+/// The reason why the scheduler takes no commands.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SchedulerUnavailable {
+    #[error("the coordinator is busy")]
+    Busy,
+    /// Contains the reason given by [`SchedulerGate::Closed`].
+    #[error("{0}")]
+    NotLeading(String),
+}

@@ -1,0 +1,202 @@
+//! Requests an [export](super::export) for a job, and receives the states that stages upload.
+
+use std::sync::{Arc, PoisonError};
+
+use obelysk_coordinator_core::{JobId, NodeId};
+use obelysk_net::error::TransportError;
+use obelysk_net::service::generate::Prompt;
+use obelysk_net::service::stages::Upload;
+use obelysk_net::service::{self, ServiceError};
+use obelysk_net::transport::quinn::{RecvStream, SendStream};
+use obelysk_protocol::circuit::TokenBlocks;
+use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
+use obelysk_protocol::wire::BlobRef;
+use tokio::sync::{mpsc, oneshot};
+
+use super::events::Event;
+use super::export::{
+    CachedState, ExportRequest, UploadedResult, consistent_prefix, upload_timeout,
+};
+use super::ids::ModelId;
+use super::timeouts::Timeouts;
+use crate::commands::ForwardResults;
+use crate::shared::Shared;
+
+/// Number of cached states whose nodes are remembered: 64 jobs in progress, of 128 groups each.
+const MAX_CACHED_STATES: usize = 8192;
+
+/// Returns the first forward results of a job that is about to open, each with the node that
+/// produced it. Without layer groups, the results are in the store and belong to the job. Returns
+/// none if the job's texts were not generated on the current stages.
+pub(crate) async fn forward_results(
+    shared: &Shared,
+    job: JobId,
+    model: ModelId,
+    spec: &[u8],
+) -> ForwardResults {
+    let Some(input) = shared.checker.public_input(&model, spec) else {
+        return ForwardResults::default();
+    };
+    let is_grouped = shared
+        .checker
+        .registration(&model)
+        .is_some_and(|registered| registered.is_grouped());
+    // Stages save the states between layers, but without groups a long text also needs those
+    // between passes.
+    if !is_grouped && input.tokens() > MAX_TOKENS {
+        return ForwardResults::default();
+    }
+    // `input.ids` holds each sequence's prompt followed by its completion, and `sequence.prompt`
+    // and `sequence.completion` are their lengths.
+    let mut ids = input.ids.iter().copied();
+    let mut texts = Vec::new();
+    for sequence in &input.sequences {
+        let prompt = ids.by_ref().take(sequence.prompt as usize).collect();
+        let mut text = Prompt::new(prompt, sequence.completion as usize, sequence.sampling);
+        text.completion = ids.by_ref().take(sequence.completion as usize).collect();
+        texts.push(text);
+    }
+    let padding_rows = TokenBlocks::blocks(input.tokens()).rows() - input.tokens();
+    let (results, mut receiver) = mpsc::unbounded_channel();
+    shared
+        .generation
+        .send(Event::Export {
+            model,
+            request: ExportRequest {
+                job,
+                texts,
+                padding_rows,
+                results,
+            },
+        })
+        .await;
+    let mut uploads = Vec::new();
+    while let Some(upload) = receiver.recv().await {
+        uploads.push(upload);
+    }
+    // A statement's output is its token lists, which the client supplies.
+    let is_text_attributed =
+        input.output.is_empty() && uploads.iter().any(|upload| upload.is_own_text);
+    let results = consistent_prefix(uploads);
+    if is_grouped {
+        let mut cached = shared
+            .generation
+            .cached_states
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        for &(node, blob) in results.iter().filter(|(_, blob)| blob.length > 0) {
+            cached.push_front(CachedState { model, node, blob });
+        }
+        cached.truncate(MAX_CACHED_STATES);
+    }
+    ForwardResults {
+        results,
+        is_text_attributed,
+    }
+}
+
+/// Makes a stage upload a state that it has cached, for a job. Returns whether it is then in the
+/// store, which it is not if the stage has left or evicted it.
+pub(crate) async fn fetch_state(shared: &Shared, job: JobId, blob: BlobRef) -> bool {
+    let state = shared
+        .generation
+        .cached_states
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .iter()
+        .find(|state| state.blob == blob)
+        .copied();
+    let Some(state) = state else { return false };
+    let (results, mut receiver) = mpsc::unbounded_channel();
+    let request = ExportRequest {
+        job,
+        texts: Vec::new(),
+        padding_rows: 0,
+        results,
+    };
+    shared
+        .generation
+        .send(Event::Fetch { state, request })
+        .await;
+    receiver
+        .recv()
+        .await
+        .is_some_and(|upload| upload.output == blob)
+}
+
+/// Receives one forward result from a node.
+pub(crate) async fn serve_upload(
+    shared: &Arc<Shared>,
+    node: NodeId,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+) -> Result<(), ServiceError> {
+    let stall = Timeouts::from_config(&shared.config).stall;
+    service::accept(send).await?;
+    let header = tokio::time::timeout(stall, service::receive_header(recv)).await;
+    let header = header.map_err(|_| TransportError::Timeout(stall.as_secs()))??;
+    let Some((
+        Upload::HiddenState {
+            model,
+            export,
+            segment,
+            input,
+            output,
+        },
+        length,
+    )) = header
+    else {
+        return Ok(());
+    };
+    let (reply, claim) = oneshot::channel();
+    shared
+        .generation
+        .send(Event::ClaimUpload {
+            model: model.0,
+            export,
+            node,
+            segment,
+            reply,
+        })
+        .await;
+    let claim = claim
+        .await
+        .ok()
+        .flatten()
+        .filter(|claim| claim.length == length);
+    let claim = claim.ok_or_else(|| ServiceError::refused("this upload is not expected"))?;
+    let output = BlobRef {
+        digest: output.0,
+        length,
+    };
+    let store = async {
+        let reservation = shared
+            .store
+            .reserve_memory(output)
+            .await
+            .map_err(|error| ServiceError::refused(error.to_string()))?;
+        let bytes = service::receive_payload(recv, length).await?;
+        let checked =
+            tokio::task::spawn_blocking(move || (BlobRef::of(&bytes) == output).then_some(bytes))
+                .await;
+        let bytes = checked.ok().flatten().ok_or(TransportError::BlobDamaged)?;
+        shared
+            .store
+            .save(claim.job, output, bytes, reservation)
+            .await
+            .map_err(|error| ServiceError::refused(error.to_string()))
+    };
+    let timeout = upload_timeout(length, stall);
+    tokio::time::timeout(timeout, store)
+        .await
+        .map_err(|_| TransportError::Timeout(timeout.as_secs()))??;
+    // The collector keeps its receiver open until this grant is dropped.
+    let _ = claim.results.send(UploadedResult {
+        segment,
+        node,
+        input_digest: input.0,
+        output,
+        is_own_text: false,
+    });
+    Ok(())
+}

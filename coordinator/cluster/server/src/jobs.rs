@@ -1,0 +1,184 @@
+//! Opens jobs, and lets their submitters follow them.
+
+use std::sync::Arc;
+
+use obelysk_coordinator_core::ledger::MAX_SEGMENTS;
+use obelysk_coordinator_core::{Input, JobId};
+use obelysk_net::submit::JobResult;
+use obelysk_protocol::wire::BlobRef;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::commands::{Command, ForwardResults};
+use crate::config::CoordinatorError;
+use crate::generation::uploads;
+use crate::progress::{Progress, Watcher};
+use crate::shared::Shared;
+use crate::{delivery, long_jobs, write_health};
+
+impl Shared {
+    /// Opens a job, or finds the job already opened with this idempotency key. Returns once the job
+    /// is durably committed. `spec` is the job's encoded specification, which the checker
+    /// interprets.
+    pub(super) async fn submit(
+        self: &Arc<Self>,
+        spec: Vec<u8>,
+        model: [u8; 32],
+        priority: u8,
+        key: [u8; 16],
+        client: &str,
+    ) -> Result<JobHandle, CoordinatorError> {
+        self.models
+            .load_registration(&self.checker, model)
+            .await
+            .map_err(|e| CoordinatorError::NotLeading(e.to_string()))?;
+        let segments = self.checker.segments(&spec)?;
+        if segments == 0 || segments > MAX_SEGMENTS {
+            let text = format!("it has {segments} segments; 1 to {MAX_SEGMENTS} can be proved");
+            return Err(obelysk_net::engine::CheckError::Spec(text).into());
+        }
+        // A job with hidden weights (one that has a permit ticket) whose specification has no
+        // per-segment shares would be sent to nodes unsplit, and nodes that have only segment keys
+        // cannot use it.
+        let is_unsplit =
+            self.checker.ticket(&spec).is_some() && self.checker.share(&spec, 0).is_none();
+        if is_unsplit
+            && self
+                .models
+                .has_segment_keys(model)
+                .await
+                .map_err(|e| CoordinatorError::NotLeading(e.to_string()))?
+        {
+            let text = "it was written by an earlier release, which assumes that every node has \
+                        the model's secret; upgrade the client";
+            return Err(obelysk_net::engine::CheckError::Spec(text.to_owned()).into());
+        }
+        long_jobs::check_state_size(self, &model, &spec)?;
+        let peak_bytes = self.checker.peak_bytes(&spec);
+        let blob = BlobRef::of(&spec);
+        let job_id_preimage = [&blob.digest[..], &model[..], &key[..]].concat();
+        let job = JobId(BlobRef::of(&job_id_preimage).digest);
+        let commands = self
+            .scheduler_queue()
+            .await
+            .map_err(|error| CoordinatorError::NotLeading(error.to_string()))?;
+        let already_submitted = {
+            let ledger = self.ledger.lock();
+            ledger.ended(job).is_some() || ledger.open_jobs().any(|(id, _)| id == job)
+        };
+        let mut forward_results = ForwardResults::default();
+        let mut submission_notice = None;
+        if !already_submitted {
+            submission_notice = delivery::admission::admit(self, client, model, &spec).await?;
+            let reservation = self.store.reserve_memory(blob).await?;
+            // Retry for longer than a leader with a full disk keeps leading when it could hand
+            // over.
+            self.store
+                .save_with_retry(
+                    job,
+                    blob,
+                    spec.clone(),
+                    reservation,
+                    2 * write_health::RESIGN_AFTER,
+                    &|| true,
+                )
+                .await?;
+            forward_results = uploads::forward_results(self, job, model, &spec).await;
+        }
+        let (watcher, (events, result)) = Watcher::new();
+        let (opened, committed) = oneshot::channel();
+        let requirements = (priority, peak_bytes);
+        let command = Command::Submit {
+            job,
+            model,
+            spec: blob,
+            segments,
+            requirements,
+            forward_results,
+            watcher,
+            opened,
+        };
+        commands
+            .send(command)
+            .await
+            .map_err(|_| CoordinatorError::Stopped)?;
+        let handle = JobHandle {
+            shared: self.clone(),
+            submission_notice,
+            job,
+            segments,
+            events,
+            result,
+        };
+        match committed.await {
+            Ok(()) => Ok(handle),
+            // The job was not accepted; its result carries the reason.
+            Err(_) => Err(handle
+                .result()
+                .await
+                .err()
+                .unwrap_or(CoordinatorError::Stopped)),
+        }
+    }
+}
+
+/// Generates a random idempotency key for a submission.
+pub(super) fn new_submission_key() -> Result<[u8; 16], CoordinatorError> {
+    Ok(obelysk_net::submit::submission_key()?)
+}
+
+/// Handle of a job in progress: yields events while the job runs, then its result.
+pub struct JobHandle {
+    shared: Arc<Shared>,
+    /// Tells the client whether the proof will be submitted on chain.
+    pub(super) submission_notice: Option<String>,
+    job: JobId,
+    segments: u32,
+    events: mpsc::Receiver<Progress>,
+    result: oneshot::Receiver<Result<JobResult, String>>,
+}
+
+impl std::fmt::Debug for JobHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JobHandle")
+            .field("job", &self.job)
+            .finish_non_exhaustive()
+    }
+}
+
+impl JobHandle {
+    /// Returns the job's id.
+    #[must_use]
+    pub const fn id(&self) -> [u8; 32] {
+        self.job.0
+    }
+
+    /// Returns the number of segments in the job.
+    #[must_use]
+    pub const fn segments(&self) -> u32 {
+        self.segments
+    }
+
+    /// Returns the next event, or `None` when the job has ended.
+    pub async fn next(&mut self) -> Option<Progress> {
+        self.events.recv().await
+    }
+
+    /// Cancels the job. [`JobHandle::result`] then reports the cancellation.
+    pub async fn cancel(&self) {
+        let _ = self
+            .shared
+            .send_command(Command::Core(Input::Cancel { job: self.job }))
+            .await;
+    }
+
+    /// Waits for the job to end. Unread events are discarded.
+    ///
+    /// # Errors
+    /// [`CoordinatorError::Job`] with cause and remedy, or [`CoordinatorError::Stopped`].
+    pub async fn result(self) -> Result<JobResult, CoordinatorError> {
+        self.result
+            .await
+            .map_err(|_| CoordinatorError::Stopped)?
+            .map_err(CoordinatorError::Job)
+    }
+}

@@ -1,0 +1,207 @@
+//! Starts a coordinator: builds its shared state, spawns its tasks and accepts connections.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use obelysk_coordinator_identity::Admissions;
+use obelysk_net::engine::{Checker, Engine};
+use obelysk_net::transport::{Accepted, Listener, ServerTls, Transport};
+use tokio::sync::{Semaphore, broadcast, watch};
+
+use crate::calibration::results::Calibrations;
+use crate::commands::SchedulerGate;
+use crate::config::{CoordinatorConfig, CoordinatorError};
+use crate::connection_limits::ConnectionLimiter;
+use crate::delivery::state::Forwarding;
+use crate::garbage::collect_garbage;
+use crate::generation::task::start_generation;
+use crate::handle::Handle;
+use crate::limits::{MAX_CLIENTS, MAX_NODES};
+use crate::models::PublishedModels;
+use crate::observer::Observer;
+use crate::scheduler::context::SchedulerContext;
+use crate::shared::Shared;
+use crate::state::CoordinatorState;
+use crate::store::Store;
+use crate::tasks::state::Tasks;
+use crate::{admin_queries, certificate, leadership, raft_membership, session, write_health};
+
+/// Number of evictions by which a session may lag. Evictions are rare, because administrators issue
+/// them by hand.
+const MAX_EVICTIONS: usize = 256;
+
+/// Entry point for starting a coordinator; see [`Coordinator::start`].
+#[derive(Debug)]
+pub struct Coordinator;
+
+impl Coordinator {
+    /// Opens the endpoint with a certificate from the cluster's authority and starts serving. Must
+    /// be called within a tokio runtime. With a `referee`, disputes between nodes are settled by
+    /// this process's own engine.
+    ///
+    /// # Errors
+    /// [`CoordinatorError`]: bad configuration, no key, or the address cannot be bound.
+    pub async fn start(
+        config: CoordinatorConfig,
+        admissions: Arc<Admissions>,
+        checker: Arc<dyn Checker>,
+        referee: Option<Arc<dyn Engine>>,
+    ) -> Result<Handle, CoordinatorError> {
+        Self::start_with(
+            config,
+            admissions,
+            checker,
+            referee,
+            CoordinatorState::in_memory(),
+        )
+        .await
+    }
+
+    /// Like [`Coordinator::start`], but resumes from the given state, including its open jobs and
+    /// evicted nodes.
+    ///
+    /// # Errors
+    /// As for [`Coordinator::start`].
+    pub async fn start_with(
+        config: CoordinatorConfig,
+        admissions: Arc<Admissions>,
+        checker: Arc<dyn Checker>,
+        referee: Option<Arc<dyn Engine>>,
+        state: CoordinatorState,
+    ) -> Result<Handle, CoordinatorError> {
+        config.validate()?;
+        let (durable_blobs, blobs) = match state.blobs.clone() {
+            Some(blobs) => (Some(blobs.clone()), blobs),
+            None => (None, config.open_store().await?),
+        };
+        let partial_blobs = config.open_partial_uploads(&blobs)?;
+        let storage = Arc::new(state.storage());
+        let models = Arc::new(PublishedModels::new(
+            state.storage(),
+            state.ledger.clone(),
+            blobs.clone(),
+        ));
+        let certificates = Arc::new(certificate::ServerCertificate::new(admissions.clone())?);
+        let own_certificate = certificates.clone();
+        let tls = ServerTls {
+            certificates,
+            authority: admissions.authority().certificate().clone(),
+        };
+        let endpoint = Listener::bind(
+            config.listen,
+            &tls,
+            config.idle_timeout_ms,
+            Transport::process_default(),
+        )
+        .await?;
+        let local_address = endpoint.local_addr();
+        let (node_count, connected_nodes) = watch::channel(0);
+        let (gate_sender, gate) = watch::channel(SchedulerGate::Closed(
+            "the coordinator is starting".to_owned(),
+        ));
+        let (stop, stopped) = watch::channel(false);
+        let store = Store::new(config.max_store_bytes, durable_blobs, state.ledger.clone());
+        let ledger = state.ledger.clone();
+        let role = state.consensus.role();
+        let raft = state.members.clone();
+        let observer = Arc::new(Observer::new(&config.job_logs));
+        let context = SchedulerContext {
+            policy: config.policy(),
+            store: store.clone(),
+            checker: checker.clone(),
+            referee,
+            models: models.clone(),
+            permits: Arc::new(Semaphore::new(config.check_threads())),
+            handover: write_health::HandoverLimiter::new(state.members.clone()),
+            state,
+            admissions: admissions.clone(),
+            connected_nodes: Arc::new(node_count),
+            observer: observer.clone(),
+        };
+        let scheduler = tokio::spawn(leadership::run(context, gate_sender, stopped));
+        let advertised = if config.advertise.is_empty() {
+            local_address.to_string()
+        } else {
+            format!("{}:{}", config.advertise, local_address.port())
+        };
+        let address = format!("{advertised}#{}", admissions.pin());
+        let generation = start_generation(
+            &config,
+            gate.clone(),
+            connected_nodes.clone(),
+            observer.clone(),
+        );
+        let shared = Arc::new(Shared {
+            config,
+            store,
+            blobs,
+            partial_blobs,
+            models,
+            checker,
+            gate,
+            ledger,
+            storage,
+            admissions,
+            addresses: vec![advertised],
+            fallback: std::sync::OnceLock::new(),
+            relay: std::sync::OnceLock::new(),
+            backup_key: std::sync::OnceLock::new(),
+            forwarding: Forwarding::default(),
+            raft,
+            role: role.clone(),
+            evictions: broadcast::channel(MAX_EVICTIONS).0,
+            node_slots: Arc::new(Semaphore::new(MAX_NODES)),
+            client_slots: Arc::new(Semaphore::new(MAX_CLIENTS)),
+            observer,
+            calibrations: Calibrations::default(),
+            tasks: Tasks::default(),
+            generation,
+        });
+        admin_queries::spawn_sampler(&shared, move || own_certificate.expires_unix_s());
+        tokio::spawn(accept_connections(shared.clone(), endpoint.clone()));
+        tokio::spawn(collect_garbage(Arc::downgrade(&shared)));
+        tokio::spawn(raft_membership::promote_learners(Arc::downgrade(&shared)));
+        tracing::info!(address, "listening");
+        Ok(Handle {
+            shared,
+            endpoint,
+            local_address,
+            address,
+            connected_nodes,
+            scheduler,
+            stop,
+            role,
+        })
+    }
+}
+
+async fn accept_connections(shared: Arc<Shared>, endpoint: Listener) {
+    let limiter = ConnectionLimiter::default();
+    let mut session = 0;
+    while let Some(Accepted { incoming, tcp, .. }) = endpoint.accept().await {
+        let remote = incoming.remote_address();
+        if tcp.is_none() && limiter.requires_retry() && incoming.may_retry() {
+            // A QUIC retry needs no state, and a peer that answers it has proved that it owns its
+            // address.
+            let _ = incoming.retry();
+            continue;
+        }
+        let Some(half_open_slot) = limiter.acquire(remote.ip(), Instant::now()) else {
+            tracing::debug!(%remote, "refused: too many unauthenticated connections from this address");
+            incoming.refuse();
+            continue;
+        };
+        session += 1;
+        let serve = session::serve(
+            shared.clone(),
+            incoming,
+            session,
+            half_open_slot.with_tcp(tcp.clone()),
+        );
+        tokio::spawn(async move {
+            serve.await;
+            // Only now may the TCP stream be closed.
+            drop(tcp);
+        });
+    }
+}
