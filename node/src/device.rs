@@ -24,7 +24,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-pub use obelysk_sdk::DeviceChoice;
+pub use obelysk_runtime::proving::device::DeviceChoice;
 
 #[doc(hidden)]
 pub use crate::compat::device::*;

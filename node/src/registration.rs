@@ -27,7 +27,7 @@ use obelysk_net::service::tasks::{Cause, TaskFailure};
 use obelysk_protocol::circuit::descriptor::Sections;
 use obelysk_protocol::circuit::encode::decode;
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
-use obelysk_sdk::internal::register::GroupDigests;
+use obelysk_runtime::register::GroupDigests;
 use obelysk_shard::registration::{Codewords, Committer, GroupWeights, RegisterError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

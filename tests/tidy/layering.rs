@@ -28,6 +28,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-ptx",
         "obelysk-test-driver",
         "obelysk-cuda",
+        "obelysk-runtime",
         "obelysk-sdk",
         "obelysk-node",
         "obelysk-coordinator-checker",
@@ -46,6 +47,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-protocol",
         "obelysk-net",
         "obelysk-pool",
+        "obelysk-runtime",
         "obelysk-sdk",
         "obelysk-endpoint",
         "obelysk-coordinator-consensus",
@@ -76,17 +78,12 @@ const PROTOCOL_DEPENDENCIES: [&str; 8] = [
 /// Crates that would bring network I/O into the provers.
 const NETWORK_CRATES: [&str; 3] = ["tokio", "quinn", "rustls"];
 
-fn packages() -> Vec<Value> {
+/// Runs Cargo without a network, and returns what it prints.
+fn run_cargo(args: &str) -> String {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-    let args = [
-        "metadata",
-        "--no-deps",
-        "--offline",
-        "--format-version",
-        "1",
-    ];
     let output = Command::new(cargo)
-        .args(args)
+        .args(args.split_whitespace())
+        .arg("--offline")
         .current_dir(root())
         .output()
         .expect("cargo runs");
@@ -95,7 +92,12 @@ fn packages() -> Vec<Value> {
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo writes JSON");
+    String::from_utf8(output.stdout).expect("cargo writes UTF-8")
+}
+
+fn packages() -> Vec<Value> {
+    let text = run_cargo("metadata --no-deps --format-version 1");
+    let metadata: Value = serde_json::from_str(&text).expect("cargo writes JSON");
     metadata["packages"].as_array().expect("packages").clone()
 }
 
@@ -200,6 +202,59 @@ fn protocol_and_provers_have_only_allowed_dependencies() {
         }
     }
     assert_no_violations("forbidden dependencies", &violations);
+}
+
+/// `.ci/long` also compiles the SDK in this form.
+#[test]
+fn a_program_that_only_verifies_builds_no_prover() {
+    let tree = |flags| {
+        run_cargo(&format!(
+            "tree -p obelysk-sdk -e normal --prefix none {flags}"
+        ))
+    };
+    let contains = |tree: &str, name| {
+        tree.lines()
+            .any(|line| line.split(' ').next() == Some(name))
+    };
+    let default = tree("");
+    let verifier = tree("--no-default-features");
+    for name in [
+        "obelysk-shard",
+        "obelysk-cuda",
+        "obelysk-net",
+        "tokio",
+        "quinn",
+    ] {
+        assert!(contains(&default, name), "the default lacks {name}");
+        assert!(!contains(&verifier, name), "a verifier builds {name}");
+    }
+}
+
+#[test]
+fn commands_generate_and_prove_through_the_sdk() {
+    // The steps of `obelysk-runtime` that the SDK's `Home` and `Prover` put in order.
+    let steps = [
+        "fetch_and_register",
+        "for_proof",
+        "complete_all",
+        "complete_truncated",
+        "measure_all",
+        "PendingJob",
+        "prove_in_process",
+        "accept_from_cluster",
+    ];
+    let mut violations = Vec::new();
+    for file in files("coordinator/src", ".rs") {
+        let code = read(&file);
+        let found = steps.into_iter().filter(|step| has_word(&code, step));
+        let internal = Some("obelysk_sdk::internal").filter(|path| code.contains(path));
+        violations.extend(found.chain(internal).map(|name| format!("{file}: {name}")));
+    }
+    assert_no_violations("commands must use the SDK's public API", &violations);
+    assert!(
+        !read("shard/sdk/src/lib.rs").contains("doc(hidden)"),
+        "code that the SDK shares with other crates belongs in obelysk-runtime"
+    );
 }
 
 #[test]

@@ -35,14 +35,14 @@ fn every_settings_file_parses() {
 #[test]
 fn minilm_preset_matches_the_demo() {
     let preset: Table = read("configs/models/minilm.toml").parse().expect("parses");
-    let resolver_source = read("shard/sdk/src/internal/resolve.rs");
+    let resolver_source = read("shard/runtime/src/models/sources.rs");
     let mut violations = Vec::new();
     let quoted = [&preset["source"], &preset["name"]].map(Value::to_string);
     violations.extend(
         quoted
             .iter()
             .filter(|text| !resolver_source.contains(text.as_str()))
-            .map(|text| format!("resolve.rs: {text}")),
+            .map(|text| format!("sources.rs: {text}")),
     );
     let source = preset["source"].as_str().expect("a source");
     let commit = source.rsplit_once('@').map_or("", |(_, revision)| revision);

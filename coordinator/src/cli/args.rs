@@ -342,87 +342,7 @@ pub enum ModelCommand {
         admin: AdminArgs,
     },
     /// Prepare a model for proving: quantise it, commit to its weights, and save it under a name.
-    Register {
-        /// A preset name, a folder with a float or integer model, a GGUF or ONNX file, or any
-        /// source that `model fetch` accepts.
-        source: String,
-        /// Name to register under: letters, digits, `-`, `_` and `.` [default: the preset's name].
-        #[arg(long)]
-        name: Option<String>,
-        /// Choose the advanced options for a purpose, and print the limits that follow. Separate
-        /// several purposes with commas.
-        #[arg(long = "for", value_enum, value_name = "PURPOSE", value_delimiter = ',', conflicts_with_all = ["suite", "codewords"])]
-        purposes: Vec<crate::cli::model::purpose::Purpose>,
-        /// Replace an existing model with the same name.
-        #[arg(long)]
-        replace: bool,
-        /// Whether to store the encoded weights on disk or recompute them during proving.
-        #[arg(long, value_enum, default_value_t = CodewordStorage::Auto)]
-        codewords: CodewordStorage,
-        /// Hash suite for the model's proofs. Choose poseidon252 for on-chain verification; it is
-        /// much slower to prove.
-        #[arg(long, value_enum, default_value_t = Suite::Blake2s)]
-        suite: Suite,
-        /// Precision of a decoder's weights [default: int16 where the architecture allows it; with
-        /// poseidon252, int8 where the model allows it].
-        #[arg(long, value_enum)]
-        weights: Option<Weights>,
-        /// Keep the weights private: neither the registration nor the proofs reveal them. Requires
-        /// a decoder with int16 weights.
-        #[arg(long, conflicts_with_all = ["suite", "weights", "codewords"])]
-        hidden: bool,
-        /// Accept an integer model whose output differs substantially from the original's. The
-        /// fidelity report shows by how much.
-        #[arg(long)]
-        accept_low_fidelity: bool,
-        /// Part of the test text on which a 16-bit decoder's fidelity is measured. It changes the
-        /// model id, but no weight [default: sample above 17 million weights, or with separate
-        /// trees above 537 million].
-        #[arg(long, value_enum, value_name = "PART")]
-        test_text: Option<crate::cli::model::register::TestText>,
-        /// Basis of a 16-bit decoder's residual stream. It is part of the model id [default:
-        /// rotated with layer features and above 268 million weights, where possible].
-        #[arg(long, value_enum)]
-        basis: Option<crate::cli::model::register::Basis>,
-        /// Precision of a 16-bit decoder's intermediate values. It is part of the model id
-        /// [default: extended with layer features from 1,024 channels, otherwise from 4,096, where
-        /// possible].
-        #[arg(long, value_enum)]
-        precision: Option<crate::cli::model::register::Precision>,
-        /// Cut a 16-bit decoder's layers into slices of at most N weights, so that no machine needs
-        /// a whole layer. Slices are part of the model id [default: 1073741824].
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-        slice_weights: Option<u64>,
-        /// Registration format of a 16-bit decoder. An integer model keeps its existing format, as
-        /// does a registered name unless you pass `--replace` [default: 3].
-        #[arg(long, value_enum, conflicts_with = "hidden")]
-        format: Option<crate::cli::model::register::Format>,
-        /// Security level in bits that every proof of the model reaches. It is part of the model
-        /// id.
-        #[arg(long, value_enum, value_name = "BITS", default_value = "100")]
-        security: crate::cli::model::register::Security,
-        /// Merkle trees of the weights and of proofs. They are part of the model id. A registered
-        /// name keeps its trees unless you pass `--replace`, as does a source that is a registered
-        /// model. New home folders use groups [default: joint; groups with the defaults of 0.2.0;
-        /// separate with `--suite poseidon252` or `--codewords cached`, and with `--hidden` before
-        /// 0.2.0].
-        #[arg(long, value_enum)]
-        trees: Option<crate::cli::model::register::Trees>,
-        /// Divide the layers into N groups. One proof uses at most one node per group, and each
-        /// group makes it larger [default: 2 to 4; above a billion weights, one per 3 to 5 layers].
-        #[arg(long, value_name = "N")]
-        groups: Option<std::num::NonZeroUsize>,
-        /// Give shared trees rows of 2^N cells. Longer rows make the proofs of large models smaller,
-        /// and take more memory [default: chosen from the model's shape, at most 23].
-        #[arg(long, value_name = "N", conflicts_with = "coordinator", value_parser = clap::value_parser!(u8).range(2..=24))]
-        row_log: Option<u8>,
-        /// The device that encodes and hashes the weights.
-        #[command(flatten)]
-        encoder: crate::cli::model::register::EncoderArgs,
-        /// Options for running the registration on a cluster.
-        #[command(flatten)]
-        cluster: crate::cli::model::register_cluster::ClusterArgs,
-    },
+    Register(RegisterArgs),
     /// Check that a registration matches a published model: same weights, tokenizer and chat
     /// template.
     Check(crate::cli::model::check::CheckArgs),
@@ -460,6 +380,90 @@ pub enum ModelCommand {
         #[arg(long)]
         tokens: Option<usize>,
     },
+}
+
+/// Arguments of `model register`.
+#[derive(Debug, Args)]
+pub struct RegisterArgs {
+    /// A preset name, a folder with a float or integer model, a GGUF or ONNX file, or any
+    /// source that `model fetch` accepts.
+    pub source: String,
+    /// Name to register under: letters, digits, `-`, `_` and `.` [default: the preset's name].
+    #[arg(long)]
+    pub name: Option<String>,
+    /// Choose the advanced options for a purpose, and print the limits that follow. Separate
+    /// several purposes with commas.
+    #[arg(long = "for", value_enum, value_name = "PURPOSE", value_delimiter = ',', conflicts_with_all = ["suite", "codewords"])]
+    pub purposes: Vec<crate::cli::model::purpose::Purpose>,
+    /// Replace an existing model with the same name.
+    #[arg(long)]
+    pub replace: bool,
+    /// Whether to store the encoded weights on disk or recompute them during proving.
+    #[arg(long, value_enum, default_value_t = CodewordStorage::Auto)]
+    pub codewords: CodewordStorage,
+    /// Hash suite for the model's proofs. Choose poseidon252 for on-chain verification; it is
+    /// much slower to prove.
+    #[arg(long, value_enum, default_value_t = Suite::Blake2s)]
+    pub suite: Suite,
+    /// Precision of a decoder's weights [default: int16 where the architecture allows it; with
+    /// poseidon252, int8 where the model allows it].
+    #[arg(long, value_enum)]
+    pub weights: Option<Weights>,
+    /// Keep the weights private: neither the registration nor the proofs reveal them. Requires
+    /// a decoder with int16 weights.
+    #[arg(long, conflicts_with_all = ["suite", "weights", "codewords"])]
+    pub hidden: bool,
+    /// Accept an integer model whose output differs substantially from the original's. The
+    /// fidelity report shows by how much.
+    #[arg(long)]
+    pub accept_low_fidelity: bool,
+    /// Part of the test text on which a 16-bit decoder's fidelity is measured. It changes the
+    /// model id, but no weight [default: sample above 17 million weights, or with separate
+    /// trees above 537 million].
+    #[arg(long, value_enum, value_name = "PART")]
+    pub test_text: Option<crate::cli::model::register::TestText>,
+    /// Basis of a 16-bit decoder's residual stream. It is part of the model id [default:
+    /// rotated with layer features and above 268 million weights, where possible].
+    #[arg(long, value_enum)]
+    pub basis: Option<crate::cli::model::register::Basis>,
+    /// Precision of a 16-bit decoder's intermediate values. It is part of the model id
+    /// [default: extended with layer features from 1,024 channels, otherwise from 4,096, where
+    /// possible].
+    #[arg(long, value_enum)]
+    pub precision: Option<crate::cli::model::register::Precision>,
+    /// Cut a 16-bit decoder's layers into slices of at most N weights, so that no machine needs
+    /// a whole layer. Slices are part of the model id [default: 1073741824].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub slice_weights: Option<u64>,
+    /// Registration format of a 16-bit decoder. An integer model keeps its existing format, as
+    /// does a registered name unless you pass `--replace` [default: 3].
+    #[arg(long, value_enum, conflicts_with = "hidden")]
+    pub format: Option<crate::cli::model::register::Format>,
+    /// Security level in bits that every proof of the model reaches. It is part of the model
+    /// id.
+    #[arg(long, value_enum, value_name = "BITS", default_value = "100")]
+    pub security: crate::cli::model::register::Security,
+    /// Merkle trees of the weights and of proofs. They are part of the model id. A registered
+    /// name keeps its trees unless you pass `--replace`, as does a source that is a registered
+    /// model. New home folders use groups [default: joint; groups with the defaults of 0.2.0;
+    /// separate with `--suite poseidon252` or `--codewords cached`, and with `--hidden` before
+    /// 0.2.0].
+    #[arg(long, value_enum)]
+    pub trees: Option<crate::cli::model::register::Trees>,
+    /// Divide the layers into N groups. One proof uses at most one node per group, and each
+    /// group makes it larger [default: 2 to 4; above a billion weights, one per 3 to 5 layers].
+    #[arg(long, value_name = "N")]
+    pub groups: Option<std::num::NonZeroUsize>,
+    /// Give shared trees rows of 2^N cells. Longer rows make the proofs of large models smaller,
+    /// and take more memory [default: chosen from the model's shape, at most 23].
+    #[arg(long, value_name = "N", conflicts_with = "coordinator", value_parser = clap::value_parser!(u8).range(2..=24))]
+    pub row_log: Option<u8>,
+    /// The device that encodes and hashes the weights.
+    #[command(flatten)]
+    pub encoder: crate::cli::model::register::EncoderArgs,
+    /// Options for running the registration on a cluster.
+    #[command(flatten)]
+    pub cluster: crate::cli::model::register_cluster::ClusterArgs,
 }
 
 /// Options for formatting a prompt as a chat message.
@@ -514,9 +518,12 @@ pub struct ProveArgs {
     /// Print the cost of verifying the proof there, and stop before proving if that is impossible.
     #[arg(long = "for", value_name = "VERIFIER", value_parser = ["starknet"])]
     pub verifier: Option<String>,
-    /// Text to embed, for an embedding model (encoder).
+    /// Text to embed or classify, or a reranker's query.
     #[arg(long)]
     pub text: Option<String>,
+    /// Second text for a classifier of pairs, or a reranker's document.
+    #[arg(long, value_name = "TEXT", requires = "text", conflicts_with_all = ["prompt", "ids", "batch"])]
+    pub text_pair: Option<String>,
     /// Prompt to complete, for an LLM (decoder).
     #[arg(long)]
     pub prompt: Option<String>,
@@ -566,7 +573,7 @@ pub struct ProveArgs {
         default_value_t,
         requires = "coordinator"
     )]
-    pub generate_on: crate::cli::remote::GenerateOn,
+    pub generate_on: obelysk_runtime::cluster::remote::GenerateOn,
     /// Options of speculative decoding.
     #[command(flatten)]
     pub draft: crate::cli::common::generation_device::DraftArgs,
@@ -655,9 +662,15 @@ pub struct VerifyArgs {
     /// proof.
     #[arg(long, value_name = "FILE")]
     pub opening: Option<PathBuf>,
-    /// Require the proof to be for the embedding of this text.
+    /// Require this text of an embedding model or a classifier, or query of a reranker.
     #[arg(long, conflicts_with_all = ["prompt", "completion", "ended", "chat", "prompt_ids", "completion_ids"])]
     pub text: Option<String>,
+    /// Require this second text of a classifier, or document of a reranker.
+    #[arg(long, value_name = "TEXT", requires = "text", conflicts_with_all = [
+        "prompt", "completion", "ended", "chat", "prompt_ids", "completion_ids", "prompt_from",
+        "response", "batch",
+    ])]
+    pub text_pair: Option<String>,
     /// Require this prompt. It is tokenised and compared token by token.
     #[arg(long)]
     pub prompt: Option<String>,

@@ -20,7 +20,6 @@ use common::exit::{Code, Failure};
 use common::home::Home;
 use common::output::{Out, heartbeat};
 use obelysk_pool::command::{PoolCommand, ShieldedCommand};
-use obelysk_sdk::internal::{manifest, model_files, pocket, remote};
 use serving::relay::args::RelayCommand;
 use std::process::ExitCode;
 use tools::bench::args::BenchCommand;

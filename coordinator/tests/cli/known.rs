@@ -2,8 +2,8 @@
 
 use crate::seeds::{copy_private_folder, golden_path};
 use crate::toy::{RunOutput, TestHome};
-use obelysk_sdk::internal::defaults::RELEASES;
-use obelysk_sdk::internal::known;
+use obelysk_runtime::models::defaults::RELEASES;
+use obelysk_runtime::models::known;
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 

@@ -109,6 +109,44 @@ fn the_sdk_a_cluster_and_the_command_give_the_same_proof_and_verdicts() {
 }
 
 #[test]
+fn a_program_without_the_model_fetches_its_registration_and_proves_on_a_cluster() {
+    let owner = TestHome::empty();
+    let (_, original) = register_tiny(&owner);
+    let (_coordinator, address) = coordinator(&owner);
+    let _node = node(&owner, &token(&owner), &[]);
+    owner.run(&["model", "push", "tiny"]).expect(0);
+    owner
+        .run(&["client", "create", "app", "--out", "app.toml"])
+        .expect(0);
+
+    let home = Home::at(owner.path("client")).unwrap();
+    let cluster = home
+        .cluster(&address, Some(&owner.path("app.toml")))
+        .unwrap();
+    let model = cluster.open("tiny").unwrap();
+    assert_eq!(model.id(), original.id());
+    assert!(!model.has_weights());
+    // Only the coordinator vouches for the name, so it means nothing without the cluster.
+    for unknown in [home.open("tiny"), cluster.open("other")] {
+        assert!(matches!(unknown, Err(Error::UnknownModel { .. })));
+    }
+
+    let request = Request::batch([("Hi".into(), 2), ("Ho".into(), 1)]).ignore_eos(true);
+    assert!(matches!(model.generate(&request), Err(Error::NoWeights(_))));
+    let answers = cluster.generate(&model, &request).unwrap();
+    assert_eq!(answers.ids(), original.generate(&request).unwrap().ids());
+    let proof = cluster
+        .prove(&model, &answers, &ProveOptions::default())
+        .unwrap();
+    assert_eq!(proof.nodes(), 1);
+    let verifier = Verifier::new(&model).sequence(1).prompt("Ho");
+    let verified = verifier.verify(&proof).unwrap();
+    assert_eq!(json!(verified.texts()), json!(answers.texts()));
+    let lengths: Vec<_> = verified.texts().iter().map(|text| text.tokens[1]).collect();
+    assert_eq!(lengths, [2, 1]);
+}
+
+#[test]
 fn a_mistyped_model_gets_a_suggestion() {
     let sandbox = TestHome::with_toy();
     sandbox.write("p.obk", b"");

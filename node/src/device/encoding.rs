@@ -5,7 +5,7 @@ use super::{DeviceEngine, GPU_LOST_MESSAGE, GpuEngine};
 use crate::Encoder;
 use obelysk_cuda::{Device, DeviceError};
 use obelysk_protocol::transcript::{Digest, HashSuite};
-use obelysk_sdk::internal::encoder::EncodingGpu;
+use obelysk_runtime::register::encoder::EncodingGpu;
 use obelysk_shard::registration::EncodeTask;
 use std::sync::Arc;
 
@@ -71,7 +71,7 @@ mod tests {
     use crate::engine::Engine as _;
     use crate::{NodeBackend, NodeSuite, calibration};
     use obelysk_model::IntegerModel;
-    use obelysk_sdk::Error;
+    use obelysk_runtime::Error;
     use obelysk_shard::registration::{
         Codewords, RegisterError, WeightEncoder as _, oracle_path, rebuild_segment,
     };

@@ -8,7 +8,7 @@ use obelysk_model::StoredModel;
 use obelysk_model::check::Checker;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_protocol::wire::BlobRef;
-use obelysk_sdk::Error;
+use obelysk_runtime::Error;
 use obelysk_shard::prover::commitment::RegistrationError;
 use obelysk_shard::registration::{
     Codewords, RegisterError, committed_bytes, oracle_path, rebuild_segment, rebuild_tables,

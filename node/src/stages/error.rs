@@ -40,7 +40,7 @@ pub(super) enum StageError {
     Truncation(#[from] TruncationError),
     /// The stage cannot be placed or loaded on the node's GPUs.
     #[error(transparent)]
-    Gpu(#[from] obelysk_sdk::Error),
+    Gpu(#[from] obelysk_runtime::Error),
     /// The task that reads weights panicked or was cancelled.
     #[error(transparent)]
     Task(#[from] JoinError),

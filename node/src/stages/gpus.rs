@@ -11,7 +11,7 @@ use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment_count;
-use obelysk_sdk::internal::generation_devices::GenerationDevices;
+use obelysk_runtime::inference::generation_devices::GenerationDevices;
 
 use super::{ModelId, StageError};
 use crate::suites::ModelEngine;

@@ -163,7 +163,7 @@ async fn load_next_segment(
     let stage = order.segments.clone();
     let outcome = spawn_blocking(move || destination.load(&host, &folder, &stage, segment)).await?;
     order.wants_resident = outcome.inspect_err(|error| {
-        if !matches!(error, StageError::Gpu(obelysk_sdk::Error::GpuFailed(_))) {
+        if !matches!(error, StageError::Gpu(obelysk_runtime::Error::GpuFailed(_))) {
             pinned.iter().for_each(|pinned| pinned.invalidate());
         }
     })?;

@@ -1,6 +1,7 @@
 //! Delivers the progress of long operations to the caller's callback.
 
-use crate::internal::host::{Host, Stage};
+use obelysk_protocol::wire;
+use obelysk_runtime::host::{Host, Stage};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -22,28 +23,38 @@ pub enum Event<'a> {
     Note(&'a str),
 }
 
-/// The caller's handler of progress events.
-type Function = dyn Fn(Event<'_>) + Send + Sync;
+/// The receiver of progress and notes. The default drops them.
+#[derive(Clone)]
+pub(crate) struct Reporter(pub Arc<dyn Host + Send>);
 
-/// The caller's callback, if there is one.
-#[derive(Clone, Default)]
-pub(crate) struct Callback(Option<Arc<Function>>);
+impl Reporter {
+    pub(crate) fn new(callback: impl Fn(Event<'_>) + Send + Sync + 'static) -> Self {
+        Self(Arc::new(Callback(Box::new(callback))))
+    }
 
-impl std::fmt::Debug for Callback {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Callback").finish_non_exhaustive()
+    pub(crate) fn host(&self) -> &dyn Host {
+        &*self.0
     }
 }
 
-impl Callback {
-    pub(crate) fn new(function: Arc<Function>) -> Self {
-        Self(Some(function))
+impl Default for Reporter {
+    fn default() -> Self {
+        Self::new(|_| ())
     }
+}
 
-    pub(crate) fn send(&self, event: Event<'_>) {
-        if let Some(function) = &self.0 {
-            function(event);
-        }
+impl std::fmt::Debug for Reporter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Reporter").finish_non_exhaustive()
+    }
+}
+
+/// The caller's handler of events.
+struct Callback(Box<dyn Fn(Event<'_>) + Send + Sync>);
+
+impl Callback {
+    fn send(&self, event: Event<'_>) {
+        self.0(event);
     }
 
     /// Starts a progress stage of `total` steps (0 if unknown) and reports it.
@@ -74,6 +85,19 @@ impl Host for Callback {
 
     fn spinner(&self, label: &'static str) -> Box<dyn Stage + '_> {
         self.start(label.to_owned(), 0)
+    }
+
+    fn watch_job(&self, _items_per_kind: usize) -> Box<dyn FnMut(&wire::Event) + '_> {
+        Box::new(|event| {
+            self.send(Event::Progress {
+                stage: &event.phase,
+                done: event.done.into(),
+                total: (event.total > 0).then_some(event.total.into()),
+            });
+            if !event.text.is_empty() {
+                self.note(event.text.trim());
+            }
+        })
     }
 }
 

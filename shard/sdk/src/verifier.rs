@@ -1,12 +1,13 @@
 //! Defines the verifier and its result.
 
-use crate::internal::hidden_text::is_hidden;
-use crate::internal::texts::{CompletionEnd, SequenceText};
-use crate::internal::verification::{Expectations, Verification, embedding};
+use crate::verification::{Expectations, Verification};
 use crate::{
-    CompletionScore, Error, Model, ModelId, Prompt, Sampling, SamplingPolicy, TextOpening,
-    Tolerance, Truncation, Verdict,
+    Classification, CompletionScore, Error, Model, ModelId, Prompt, Sampling, SamplingPolicy,
+    TextOpening, Tolerance, Truncation, Verdict,
 };
+use obelysk_runtime::text::encoder_output::embedding;
+use obelysk_runtime::text::hidden_text::is_hidden;
+use obelysk_runtime::text::texts::{CompletionEnd, SequenceText};
 
 /// Verifies proofs of one model, with the same verdicts and warnings as `obelysk verify`.
 ///
@@ -58,6 +59,13 @@ impl<'a> Verifier<'a> {
     pub fn text(mut self, text: impl Into<String>) -> Self {
         self.expected.text = Some(text.into());
         self
+    }
+
+    /// Requires this input of a classifier of two texts, such as a reranker's query and document.
+    #[must_use]
+    pub fn text_pair(mut self, text: impl Into<String>, text_pair: impl Into<String>) -> Self {
+        self.expected.text_pair = Some(text_pair.into());
+        self.text(text)
     }
 
     /// Requires this prompt. It is tokenised and compared token by token.
@@ -181,9 +189,12 @@ impl<'a> Verifier<'a> {
             texts: texts.decode_sequences(&accepted.ids, &accepted.sequences),
             ends: texts.completion_ends(&accepted.ids, &accepted.sequences),
             embedding: embedding(verification.model(), texts, accepted),
-            warnings: verification
-                .notes()
+            classification: texts.classify(&accepted.output),
+            warnings: self
+                .model
+                .warning
                 .iter()
+                .chain(verification.notes())
                 .cloned()
                 .chain(hidden_text_warning(&accepted.ids))
                 .chain(warnings)
@@ -196,7 +207,7 @@ impl<'a> Verifier<'a> {
     #[doc(hidden)]
     pub fn prepare<'b>(&'b self, proof: &'b [u8]) -> Result<Verification<'b>, Error> {
         Verification::new(
-            self.model.home.as_ref(),
+            self.model.home.as_ref().map(|home| &home.folder),
             &self.model.folder,
             &self.expected,
             proof,
@@ -222,6 +233,7 @@ pub struct Verified {
     texts: Vec<SequenceText>,
     ends: Vec<Option<CompletionEnd>>,
     embedding: Option<Vec<f32>>,
+    classification: Option<Classification>,
     warnings: Vec<String>,
 }
 
@@ -262,6 +274,12 @@ impl Verified {
     #[must_use]
     pub fn embedding(&self) -> Option<&[f32]> {
         self.embedding.as_deref()
+    }
+
+    /// Returns the label and scores of a classifier or a reranker.
+    #[must_use]
+    pub fn classification(&self) -> Option<&Classification> {
+        self.classification.as_ref()
     }
 
     /// Returns the verdict on the level of token ids, with the model id and typed warnings.

@@ -7,8 +7,8 @@ use obelysk_model::tiny::{self, Family, Options};
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_sdk::error::{ExpectationError, RegistrationError, RequestError};
 use obelysk_sdk::{
-    Error, Event, HiddenParts, Home, Mode, Model, Prompt, ProveOptions, RegisterOptions, Rejection,
-    Request, SamplingPolicy, Verified, Verifier, sampling,
+    DeviceChoice, Error, Event, HiddenParts, Home, Mode, Model, Prompt, ProveOptions,
+    RegisterOptions, Rejection, Request, SamplingPolicy, Verified, Verifier, sampling,
 };
 use std::sync::{Arc, Mutex};
 use tempfile::TempDir;
@@ -256,7 +256,8 @@ fn a_blank_user_message_is_an_error() {
 
 #[test]
 fn a_valid_proof_below_the_security_floor_is_rejected() {
-    use obelysk_sdk::internal::{NodeBackend, NodeSuite, local_prover};
+    use obelysk_runtime::proving::local_prover;
+    use obelysk_runtime::{NodeBackend, NodeSuite};
 
     let folder = tempfile::tempdir().unwrap();
     let weights = obelysk_model::toy::model(1);
@@ -275,7 +276,8 @@ fn a_valid_proof_below_the_security_floor_is_rejected() {
     )
     .unwrap();
     std::fs::write(folder.path().join("registered.obr"), registered.write()).unwrap();
-    let opened = obelysk_sdk::internal::model_folder::ModelFolder::open_any(folder.path()).unwrap();
+    let opened =
+        obelysk_runtime::models::model_folder::ModelFolder::open_any(folder.path()).unwrap();
     let input = obelysk_shard::registration::blank_input(&registered.descriptor, 3);
     let (proof, _) = local_prover::load(&opened, Vec::new())
         .unwrap()
@@ -331,5 +333,34 @@ fn progress_is_reported_and_mistakes_have_their_own_errors() {
     assert!(matches!(
         model.encoder_input("Hi"),
         Err(Error::Request(RequestError::NotAnEncoder))
+    ));
+}
+
+#[test]
+fn a_prover_refuses_and_plans_without_using_up_a_proof() {
+    let sandbox = Sandbox::new();
+    let hidden = RegisterOptions::default().hidden(true);
+    let model = sandbox.register("tiny", 1, &hidden).unwrap();
+    let before = model.proofs_left().unwrap();
+    let mut prover = sandbox.home.prover(DeviceChoice::Cpu).unwrap();
+    let options = ProveOptions::default().hide(HiddenParts {
+        prompt: true,
+        completion: false,
+    });
+    assert!(matches!(
+        prover.check(&model, &options, true),
+        Err(Error::Request(RequestError::HideSampledPrompt))
+    ));
+    assert!(matches!(
+        prover.generate(&model, &Request::batch([])),
+        Err(Error::Request(RequestError::EmptyPrompt))
+    ));
+    let mode = prover.check(&model, &options, false).unwrap();
+    let answer = prover.generate(&model, &request("Hi")).unwrap();
+    assert_eq!(prover.plan(&model, &answer, &options).unwrap().mode(), mode);
+    assert_eq!(model.proofs_left(), Some(before));
+    assert!(matches!(
+        prover.split(Some(2)),
+        Err(Error::Request(RequestError::TooFewGpus { .. }))
     ));
 }

@@ -272,7 +272,9 @@ impl AdminClient {
 
 /// Reads an admin or client credential file. Returns `None` if the file does not exist.
 pub fn read_credential(path: &std::path::Path) -> Result<Option<Credential>, Failure> {
-    Ok(obelysk_sdk::internal::cluster::read_credential(path)?)
+    Ok(obelysk_runtime::cluster::credentials::read_credential(
+        path,
+    )?)
 }
 
 fn missing_credential_error(path: &std::path::Path) -> Failure {
@@ -469,12 +471,14 @@ pub fn drain_or_evict(
 
 /// Runs `model push`.
 pub fn push(out: &Out, home: &Home, model: &ModelFolder, admin: &AdminArgs) -> Result<(), Failure> {
-    crate::cli::proving::prove::check_provable_on_nodes(model)?;
-    crate::cli::remote::require_local_weights(
+    crate::cli::cluster::local_cluster::check_provable_on_nodes(model)?;
+    obelysk_runtime::cluster::remote::require_local_weights(
         model,
         "push it from a machine that has them; a model that the cluster registered needs no push",
     )?;
-    if model.registered.descriptor.generates() && !crate::cli::remote::runs_on_stages(model) {
+    if model.registered.descriptor.generates()
+        && !obelysk_runtime::cluster::remote::runs_on_stages(model)
+    {
         out.note(
             "clients need this model's weights: nodes prove it, but generate only with int16 \
              decoders whose weights are public",

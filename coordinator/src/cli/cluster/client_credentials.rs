@@ -6,10 +6,10 @@ use crate::cli::args::{AdminArgs, ClientCommand};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
-use crate::cli::remote::{ClusterClient, GenerateOn};
 use obelysk_node::identity::{Id, unix_now, write_private};
 use obelysk_protocol::wire::{ClientEntry, ClientRevoke, Message};
-pub use obelysk_sdk::internal::cluster::{Client, find_credential};
+pub use obelysk_runtime::cluster::credentials::{Client, find_credential};
+use obelysk_runtime::cluster::remote::{ClusterClient, GenerateOn};
 use std::path::Path;
 
 /// Runs `client …`.

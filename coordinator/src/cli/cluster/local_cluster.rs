@@ -1,24 +1,22 @@
 //! Runs a local cluster: a coordinator in this process and nodes as child processes, connected by
-//! QUIC on loopback. Also submits jobs to remote coordinators.
+//! QUIC on loopback.
 //!
 //! Each child's standard input is a pipe from this process. The child exits when the pipe closes,
 //! however this process ends.
 
-use super::client_credentials::Client;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
+use crate::cli::common::job_progress::JobBar;
 use crate::cli::common::output::Out;
 use anyhow::anyhow;
-use indicatif::ProgressBar;
 use obelysk_coordinator::{
-    Admissions, Coordinator, Handle, JobResult, LocalConfig, Progress, Submitter, SuiteChecker,
-    submit_remote_as,
+    Admissions, Coordinator, Handle, JobResult, LocalConfig, Progress, SuiteChecker,
 };
 use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::{CoordinatorAddress, ModelFolder, Token, usage};
-use obelysk_protocol::wire::WorkKind;
+use obelysk_node::{ModelFolder, Token, usage};
+use obelysk_runtime::proving::prove::{self, ProofWithCost};
+use obelysk_sdk::{Job, Mode, Proof};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -36,11 +34,6 @@ const LEASE_MS: u64 = 30 * 60 * 1000;
 const RETRY_PAUSE_MS: u64 = 50;
 /// Interval for checking that the node processes are still running while no events arrive.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
-/// Time allowed for a connection close to reach the peer.
-const CLOSE_DELAY: Duration = Duration::from_millis(300);
-/// Number of work items per segment, one of each kind: forward, commit, prove and open.
-const ITEMS_PER_SEGMENT: usize = 4;
-
 /// Time for which a command that has ended waits for its blocking tasks.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -84,17 +77,16 @@ pub fn runtime() -> Result<Runtime, Failure> {
 }
 
 /// Proves on `nodes` child processes.
-pub fn prove(
-    out: &Out,
-    home: &Home,
-    model: &ModelFolder,
-    spec: &JobSpec,
-    nodes: u32,
-) -> Result<JobResult, Failure> {
-    let cluster = LocalCluster::start(out, home, model, nodes, false)?;
-    let result = cluster.prove(out, spec);
-    cluster.stop();
-    result
+pub fn prove(out: &Out, home: &Home, job: Job<'_>, nodes: u32) -> Result<Proof, Failure> {
+    job.run_on_nodes(|model, spec| {
+        let cpu_before = usage::cpu_time();
+        let cluster = LocalCluster::start(out, home, model, nodes, false)?;
+        let result = cluster.prove(out, spec);
+        cluster.stop();
+        let mut proved = ProofWithCost::from(result?);
+        proved.core_seconds += (usage::cpu_time() - cpu_before).as_secs_f64();
+        Ok(proved)
+    })
 }
 
 /// An in-process coordinator and the node processes that have joined it.
@@ -176,7 +168,7 @@ impl LocalCluster {
     /// Proves one input.
     pub fn prove(&self, out: &Out, spec: &JobSpec) -> Result<JobResult, Failure> {
         let mut bar = None;
-        let result = self.prove_with_progress(spec, |segments, event| {
+        self.prove_with_progress(spec, |segments, event| {
             let node = event.node.as_deref().unwrap_or_default();
             let bar = bar.get_or_insert_with(|| JobBar::new(out, segments));
             bar.update(
@@ -186,9 +178,7 @@ impl LocalCluster {
                 &format!("{node} {}", event.text),
                 !event.text.is_empty(),
             );
-        });
-        bar.into_iter().for_each(|bar| bar.0.finish_and_clear());
-        result
+        })
     }
 
     /// Proves one input, and calls `on_progress` with the number of segments for every progress
@@ -326,133 +316,16 @@ async fn wait_until_joined(handle: &Handle, children: &mut [Child]) -> Result<()
     }
 }
 
-/// Submits a job to a remote coordinator with the given client credential, and waits for the
-/// result.
-pub fn submit(
-    out: &Out,
-    address: &CoordinatorAddress,
-    client: Option<&Client>,
-    spec: &JobSpec,
-    segments: usize,
-    origin: JobOrigin,
-) -> Result<JobResult, Failure> {
-    let (identity, other_addresses) = client.map_or((None, &[][..]), |client| {
-        (Some(&client.identity), &client.addresses)
-    });
-    let submitter = Submitter {
-        name: origin.client,
-        identity,
-        others: other_addresses,
-        priority: origin.priority,
-    };
-    runtime()?.block_on(async {
-        let mut bar = JobBar::new(out, segments);
-        let on_event = |event: &obelysk_protocol::wire::Event| {
-            bar.update(&event.phase, event.done, event.total, &event.text, !event.text.is_empty());
-        };
-        let bytes = spec.encode();
-        let result = tokio::select! {
-            result = submit_remote_as(submitter, address, &bytes, spec.model, on_event) => Some(result),
-            () = obelysk_node::worker::stop_signal() => None,
-        };
-        bar.0.finish_and_clear();
-        match result {
-            Some(result) => result.code(Code::Cluster),
-            None => {
-                // Closing the connection cancels the job. Wait briefly, so that the close reaches
-                // the coordinator.
-                tokio::time::sleep(CLOSE_DELAY).await;
-                Err(anyhow!("interrupted; the coordinator cancels the job")).code(Code::Cluster)
-            }
-        }
-    })
+/// Counts a proof with hidden weights, and adds its permit to the job. Other models need no permit.
+pub fn permit(model: &ModelFolder, spec: &mut JobSpec) -> Result<(), Failure> {
+    check_provable_on_nodes(model)?;
+    Ok(prove::attach_permit(model, spec, None)?)
 }
 
-/// The command that submits a job to a running cluster, and the priority that it asks for.
-#[derive(Clone, Copy)]
-pub struct JobOrigin {
-    client: &'static str,
-    priority: u8,
-}
-
-impl JobOrigin {
-    pub const fn prove(priority: u8) -> Self {
-        Self {
-            client: "obelysk prove",
-            priority,
-        }
-    }
-
-    pub const fn for_starknet(priority: u8) -> Self {
-        Self {
-            client: obelysk_coordinator_server::STARKNET_CLIENT,
-            priority,
-        }
-    }
-
-    pub const fn audit(priority: u8) -> Self {
-        Self {
-            client: obelysk_coordinator_server::AUDIT_CLIENT,
-            priority,
-        }
-    }
-}
-
-/// Counts a job's completed steps over all kinds of work.
-#[derive(Default)]
-pub struct StepCounter(BTreeMap<String, u32>);
-
-impl StepCounter {
-    /// Records a phase's progress and returns the total number of completed steps.
-    fn record(&mut self, phase: &str, done: u32, total: u32) -> u64 {
-        // Only work items count. Deriving the challenge and stitching are single steps, and the
-        // number of joint steps is not known in advance.
-        if total > 1 && phase != WorkKind::Joint.name() {
-            self.0.insert(phase.to_owned(), done);
-        }
-        self.0.values().map(|&n| u64::from(n)).sum()
-    }
-
-    /// Records a phase's progress and returns the job's overall progress in percent.
-    pub fn percent(&mut self, segments: usize, phase: &str, done: u32, total: u32) -> u8 {
-        let total_steps = (segments * ITEMS_PER_SEGMENT).max(1) as u64;
-        (self.record(phase, done, total) * 100 / total_steps).min(100) as u8
-    }
-}
-
-/// A progress bar for a job.
-struct JobBar(ProgressBar, StepCounter);
-
-impl JobBar {
-    fn new(out: &Out, segments: usize) -> Self {
-        Self(
-            out.bar(segments * ITEMS_PER_SEGMENT, "forward"),
-            StepCounter::default(),
-        )
-    }
-
-    fn update(&mut self, phase: &str, done: u32, total: u32, text: &str, should_print_text: bool) {
-        self.0
-            .set_message(crate::cli::common::output::escape::one_line(phase));
-        self.0.set_position(self.1.record(phase, done, total));
-        if should_print_text {
-            self.0.suspend(|| {
-                eprintln!("{}", crate::cli::common::output::escape::lines(text.trim()))
-            });
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn joint_steps_do_not_count_as_work_items() {
-        let mut steps = StepCounter::default();
-        assert_eq!(steps.record("forward", 6, 6), 6);
-        assert_eq!(steps.record("commit", 2, 6), 8);
-        assert_eq!(steps.record("challenge", 1, 1), 8);
-        assert_eq!(steps.record("joint", 15, 16), 8);
-    }
+/// Refuses a model that nodes cannot prove in any mode.
+pub fn check_provable_on_nodes(model: &ModelFolder) -> Result<(), Failure> {
+    Ok(prove::check_nodes_can_prove(
+        &model.registered,
+        Mode::Forked,
+    )?)
 }

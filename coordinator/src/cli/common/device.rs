@@ -6,8 +6,9 @@ use super::home::Home;
 use super::output::{Out, format_size};
 use crate::cli::args::DeviceArgs;
 use obelysk_cuda::Device as _;
-use obelysk_cuda::gpu::{Gpu, nccl};
-use obelysk_node::DeviceChoice;
+use obelysk_cuda::gpu::Gpu;
+use obelysk_runtime::proving::device;
+use obelysk_sdk::{DeviceChoice, Prover};
 
 /// Parses the device selected by the options.
 pub fn parse_choice(args: &DeviceArgs) -> Result<DeviceChoice, Failure> {
@@ -31,16 +32,8 @@ pub fn open(home: &Home, device: &DeviceChoice) -> Result<Vec<Gpu>, Failure> {
 
 /// Prints each GPU's name, architecture and memory.
 pub fn print_gpus(out: &Out, gpus: &[Gpu]) {
-    for facts in gpus.iter().map(Gpu::facts) {
-        let budget = format_size(facts.budget as u64);
-        let memory = format_size(facts.memory as u64);
-        out.field(
-            "GPU",
-            format_args!(
-                "{}, sm_{}, {budget} of {memory}",
-                facts.name, facts.architecture
-            ),
-        );
+    for gpu in gpus {
+        out.field("GPU", device::describe(gpu));
     }
 }
 
@@ -62,11 +55,23 @@ pub fn print_group(out: &Out, node: &str, gpus: &[Gpu]) {
 /// Enables direct copies between the GPUs of one proof or one node, or prints why that is not
 /// possible.
 pub fn connect_gpus(out: &Out, gpus: &mut [Gpu]) {
-    if gpus.len() < 2 {
-        return;
+    print_link(out, device::link(out, gpus));
+}
+
+/// Prints the library that copies between GPUs, if there is one.
+pub fn print_link(out: &Out, library: Option<String>) {
+    if let Some(library) = library {
+        out.field("between GPUs", library);
     }
-    match nccl::link(gpus).and_then(|()| nccl::version()) {
-        Ok((major, minor)) => out.field("between GPUs", format_args!("NCCL {major}.{minor}")),
-        Err(error) => out.note(&error.to_string()),
-    }
+}
+
+/// Opens a prover on the selected device, and prints its GPUs.
+pub fn open_prover(
+    out: &Out,
+    sdk: &obelysk_sdk::Home,
+    args: &DeviceArgs,
+) -> Result<Prover, Failure> {
+    let prover = sdk.prover(parse_choice(args)?)?.gpu_only(args.gpu_only);
+    prover.gpus().iter().for_each(|gpu| out.field("GPU", gpu));
+    Ok(prover)
 }

@@ -9,7 +9,7 @@ use crate::cli::args::DeviceArgs;
 use crate::cli::model::register::{self, RegisterOptions};
 use clap::Args;
 use obelysk_node::service::generate::DraftSource;
-use obelysk_sdk::internal::generation_devices::GenerationDevices;
+use obelysk_runtime::inference::generation_devices::GenerationDevices;
 
 /// Options of speculative decoding.
 #[derive(Debug, Args)]
@@ -53,7 +53,8 @@ impl GenerationDeviceArgs {
         register::options_on(&self.selection())
     }
 
-    fn selection(&self) -> DeviceArgs {
+    /// Returns the same selection in the form that commands that prove have.
+    pub fn selection(&self) -> DeviceArgs {
         DeviceArgs {
             device: self.device.clone(),
             gpu_only: self.gpu_only,

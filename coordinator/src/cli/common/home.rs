@@ -2,12 +2,13 @@
 
 use super::exit::Failure;
 use super::output::Out;
-use crate::cli::remote::{self, ClusterClient};
 use obelysk_node::ModelFolder;
+use obelysk_runtime::cluster::remote::{self, ClusterClient};
+use obelysk_runtime::models::home::{self, HomeFolder};
+pub use obelysk_runtime::models::home::{UNFINISHED_PREFIX, name_of};
 use obelysk_sdk::Error;
-use obelysk_sdk::internal::home::{self, HomeFolder};
-pub use obelysk_sdk::internal::home::{UNFINISHED_PREFIX, name_of};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The home folder, in which Obelysk stores its data.
 #[derive(Clone, Debug)]
@@ -27,8 +28,13 @@ impl Home {
         Ok(Self(HomeFolder::find(explicit)?))
     }
 
-    /// Opens a model that is already registered. [`crate::cli::model::register::open`] also registers presets
-    /// and `hf:` names on first use.
+    /// Returns the SDK's handle to this folder, which reports its progress through `out`.
+    pub fn sdk(&self, out: &Out) -> obelysk_sdk::Home {
+        obelysk_sdk::Home::from_folder(self.0.clone(), Arc::new(out.clone())).prefer_paths(true)
+    }
+
+    /// Opens a model that is already registered. [`crate::cli::model::register::open`] also
+    /// registers presets and `hf:` names on first use.
     pub fn open(&self, model: &str) -> Result<ModelFolder, Failure> {
         self.0.open(model).map_err(|error| self.explain(error))
     }

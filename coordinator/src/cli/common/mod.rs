@@ -5,6 +5,7 @@ pub mod encryption;
 pub mod exit;
 pub mod generation_device;
 pub mod home;
+pub mod job_progress;
 #[cfg(feature = "otlp")]
 pub mod otlp;
 pub mod output;

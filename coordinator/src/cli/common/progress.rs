@@ -1,10 +1,13 @@
-//! Implements the SDK's progress-reporting traits ([`Host`], and [`Stage`] for one phase of work)
+//! Implements the progress-reporting traits ([`Host`], and [`Stage`] for one phase of work)
 //! with the command line's progress bars and notes.
 
+use super::job_progress::JobBar;
 use super::output::Out;
 use indicatif::ProgressBar;
-use obelysk_sdk::internal::host::{Host, Stage};
+use obelysk_protocol::wire::Event;
+use obelysk_runtime::host::{Host, Stage};
 use serde_json::Value;
+use std::pin::Pin;
 
 impl Host for Out {
     fn note(&self, text: &str) {
@@ -38,6 +41,18 @@ impl Host for Out {
 
     fn release_memory(&self) {
         crate::release_freed_memory();
+    }
+
+    fn watch_job(&self, items_per_kind: usize) -> Box<dyn FnMut(&Event) + '_> {
+        let mut bar = JobBar::new(self, items_per_kind);
+        Box::new(move |event| {
+            let has_text = !event.text.is_empty();
+            bar.update(&event.phase, event.done, event.total, &event.text, has_text);
+        })
+    }
+
+    fn interrupted(&self) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(obelysk_node::worker::stop_signal())
     }
 }
 

@@ -17,7 +17,10 @@ const GENERATION: Section = (
     "Generation",
     "temperature seed top-k top-p max-tokens ignore-eos",
 );
-const INPUT: Section = ("Input", "text prompt ids batch strict chat system");
+const INPUT: Section = (
+    "Input",
+    "text text-pair prompt ids batch strict chat system",
+);
 const SEED_POLICY: Section = ("Sampled answers", "requests allow-seeds");
 const STARKNET_ACCOUNT: Section = (
     "Starknet account",
@@ -43,7 +46,8 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         &[
             (
                 "Expected text",
-                "text prompt chat system sequence completion stop prompt-ids completion-ids ended",
+                "text text-pair prompt chat system sequence completion stop prompt-ids \
+                 completion-ids ended",
             ),
             (
                 "API requests and responses",

@@ -8,10 +8,6 @@ use super::register::{self, BasisGuess, LocalSource, RecomputedRegistration, Tes
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, hex};
-use crate::cli::manifest::{self, FIDELITY_FILE, Listing, MANIFEST_FILE};
-use crate::cli::model_files::{
-    GENERATION_FILES, ModelFileError, ModelFiles, SENTENCE_FILE, TOKENIZER_FILE,
-};
 use obelysk_model::import::TextTokenizer;
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Circuit;
@@ -23,6 +19,10 @@ use obelysk_protocol::verifier::proof::MODE_FORKED;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::statement::Statement;
 use obelysk_protocol::verifier::{VerifyError, soundness};
+use obelysk_runtime::models::manifest::{self, FIDELITY_FILE, Listing, MANIFEST_FILE};
+use obelysk_runtime::models::model_files::{
+    CLASSIFIER_FILE, GENERATION_FILES, ModelFileError, ModelFiles, SENTENCE_FILE, TOKENIZER_FILE,
+};
 use obelysk_shard::registration::{Codewords, Committer, RegisterError, blank_input};
 use serde::Serialize;
 use std::borrow::Cow;
@@ -496,7 +496,8 @@ fn refuse_unlisted_files(
     };
     // Sections are the optional parts of a descriptor. A registration that has one cannot be that
     // old.
-    let can_be_old = model.registered.descriptor.sections().is_empty();
+    let descriptor = &model.registered.descriptor;
+    let can_be_old = descriptor.sections().is_empty() && !descriptor.is_classifier();
     for name in std::iter::once(TOKENIZER_FILE)
         .chain(GENERATION_FILES)
         .filter(|name| manifest.digest(name).is_none())
@@ -545,7 +546,7 @@ fn check_file(name: &'static str, manifest: &Listing, published: Option<&str>) -
     Some(Check::new(name, outcome, detail))
 }
 
-/// Compares the files that registration generates: the encoder settings and the fidelity report.
+/// Compares the files that registration generates: an encoder's own, and the fidelity report.
 fn check_derived_files(manifest: &Listing, recomputed: &Listing, source: &Path) -> Vec<Check> {
     let fidelity =
         manifest
@@ -567,8 +568,9 @@ fn check_derived_files(manifest: &Listing, recomputed: &Listing, source: &Path) 
                     "NOT confirmed: the report is false, or was measured on other text",
                 ),
             });
-    check_file(SENTENCE_FILE, manifest, recomputed.digest(SENTENCE_FILE))
+    [SENTENCE_FILE, CLASSIFIER_FILE]
         .into_iter()
+        .filter_map(|name| check_file(name, manifest, recomputed.digest(name)))
         .chain(fidelity)
         .collect()
 }

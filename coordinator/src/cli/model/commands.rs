@@ -4,17 +4,14 @@
 //! weights.
 
 use super::check::span_circuits;
-use super::purpose::{Limits, Switches};
+use super::purpose::Limits;
 use super::register::{QuantiseRequest, Quantiser, RegisterOptions, Trees};
-use super::register_cluster::{self, Options};
 use super::{existing_output, register, validate};
 use crate::cli::args::{ModelCommand, SourceArgs};
 use crate::cli::cluster::admin_client;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, UNFINISHED_PREFIX, name_of, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex};
-use crate::cli::model_files::ModelFiles;
-use crate::cli::pocket::POCKET;
 use crate::cli::proving::verify::MAX_PROOF_BYTES;
 use obelysk_model::preset;
 use obelysk_node::ModelFolder;
@@ -25,7 +22,9 @@ use obelysk_protocol::circuit::{encode, segment_count};
 use obelysk_protocol::verifier::aggregate::Statement;
 use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
 use obelysk_protocol::verifier::{link, soundness, stretching};
-use obelysk_sdk::internal::known;
+use obelysk_runtime::models::known;
+use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::models::pocket::POCKET;
 use obelysk_shard::registration::blank_input;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -77,101 +76,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             admin_client::push(out, home, &register::open(out, home, &model)?, &admin)
         }
         ModelCommand::Withdraw { id, admin } => admin_client::withdraw(out, home, &id, &admin),
-        ModelCommand::Register {
-            source,
-            name,
-            purposes,
-            replace,
-            codewords,
-            suite,
-            weights,
-            hidden,
-            accept_low_fidelity,
-            test_text,
-            basis,
-            precision,
-            slice_weights,
-            format,
-            security,
-            trees,
-            groups,
-            row_log,
-            encoder,
-            cluster,
-        } => {
-            let name = name
-                .or_else(|| {
-                    register::default_name(&source).filter(|_| !Path::new(&source).exists())
-                })
-                .ok_or_else(|| Failure::input("give the model a name with --name"))?;
-            let groups = groups.map(usize::from);
-            let switches = Switches {
-                suite,
-                hidden,
-                trees,
-                groups,
-                weights,
-                format,
-            }
-            .serving(&purposes)?;
-            let Switches {
-                suite,
-                hidden,
-                trees,
-                ..
-            } = switches;
-            let options = encoder
-                .into_options()?
-                .replace(replace)
-                .suite(suite)
-                .codewords(codewords.into())
-                .weights(weights)
-                .hidden(hidden)
-                .accept_low_fidelity(accept_low_fidelity)
-                .test_text(test_text)
-                .basis(basis)
-                .precision(precision)
-                .slice_weights(slice_weights)
-                .format(format)
-                .security(security)
-                .trees(trees)
-                .groups(groups)
-                .row_log(row_log);
-            let weights = if purposes.is_empty() {
-                weights
-            } else {
-                register::check_request(home, &source, &name, &options)?;
-                switches.check_model(out, home, &source)?
-            };
-            if let Some(address) = &cluster.coordinator {
-                let defaults = home.defaults();
-                let recipe = defaults.recipe;
-                let options = Options {
-                    source: &source,
-                    name: &name,
-                    replace,
-                    suite,
-                    weights,
-                    hidden,
-                    accept_low_fidelity: accept_low_fidelity || !defaults.refuses_low_fidelity,
-                    test_text: test_text.or(recipe.test_text),
-                    basis: basis.or(recipe.basis),
-                    precision: precision.or(recipe.precision),
-                    slice_weights,
-                    format: format.unwrap_or(recipe.format),
-                    recipe,
-                    security,
-                    trees,
-                    groups,
-                };
-                return register_cluster::run(out, home, address, &cluster, options, &purposes);
-            }
-            let options = options.weights(weights);
-            let model = register::fetch_and_register(out, home, &source, &name, &options)?;
-            let limits = Limits::of(out, &model.registered, &purposes)?;
-            print_registered(out, &name, &model, limits.as_ref());
-            Ok(())
-        }
+        ModelCommand::Register(args) => register::run(out, home, args),
         ModelCommand::Check(args) => super::check::run(out, home, &args),
         ModelCommand::Calibrate(args) => crate::cli::serving::calibrate::run(out, home, &args),
         ModelCommand::Renew {
@@ -280,7 +185,7 @@ fn quantise(
 }
 
 /// Prints the result of a successful registration.
-fn print_registered(out: &Out, name: &str, model: &ModelFolder, limits: Option<&Limits>) {
+pub fn print_registered(out: &Out, name: &str, model: &ModelFolder, limits: Option<&Limits>) {
     let max_proofs = model.registered.max_proofs();
     let mut result = json!({ "name": name, "model_id": hex(&model.id), "folder": model.path, "hidden": max_proofs.is_some(), "proofs_left": max_proofs });
     if let Some(limits) = limits {
@@ -696,7 +601,19 @@ pub fn print_fidelity(out: &Out, report: &Value) {
     }
     let mean = number("/embedding/mean");
     let worst = number("/embedding/worst");
-    if !is_decoder {
+    if report.get("label_agreement").is_some() {
+        let error = 100.0 * number("/relative_logit_error");
+        let worst = number("/worst_logit_error");
+        out.field(
+            "logits",
+            format_args!("off by {error:.2} %, and by {worst:.3} at most"),
+        );
+        let share = 100.0 * number("/label_agreement");
+        out.field(
+            "label",
+            format_args!("the same for {share:.1} % of {} inputs", number("/inputs")),
+        );
+    } else if !is_decoder {
         out.field(
             "embedding",
             format_args!(

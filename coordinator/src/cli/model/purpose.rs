@@ -7,7 +7,6 @@ use crate::cli::args::{Suite, Weights};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
-use crate::cli::pocket::{self, POCKET};
 use obelysk_model::fetch::Source;
 use obelysk_model::import::{ModelConfig, read_config};
 use obelysk_model::validate::{default_outline, int8_outline, preset_config};
@@ -16,9 +15,11 @@ use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::size::expected_bytes;
+use obelysk_runtime::models::pocket::{self, POCKET};
+use obelysk_runtime::models::sources;
+use obelysk_runtime::models::sources::MINILM_NAME;
+use obelysk_runtime::register::CHAIN_RATE;
 use obelysk_sdk::error::RegistrationError;
-use obelysk_sdk::internal::register::CHAIN_RATE;
-use obelysk_sdk::internal::resolve::{self, MINILM_NAME};
 use obelysk_shard::registration::blank_input;
 use obelysk_starknet::model_cost::{JobCost, ModelCost};
 use serde_json::{Value, json};
@@ -102,6 +103,9 @@ impl Switches {
         }
         match config_without_weights(out, home, source) {
             Some(ModelConfig::Encoder(_)) if self.hidden => Err(hidden_encoder()),
+            Some(config) if config.is_classifier() => {
+                Err(obelysk_sdk::Error::from(RegistrationError::ClassifierInContract).into())
+            }
             Some(config) if !self.hidden => {
                 let spinner = out.spinner("checking that a contract can verify this model");
                 let mut recipe = home.defaults().recipe;
@@ -127,12 +131,12 @@ fn config_without_weights(out: &Out, home: &Home, source: &str) -> Option<ModelC
     if let Some(file) = LocalSource::open_if_file(out, source).ok()? {
         return read_config(file.folder()).ok();
     }
-    match resolve::parse_source(source).ok()? {
+    match sources::parse_source(source).ok()? {
         Source::Folder(folder) if folder.join("descriptor.bin").exists() => None,
         Source::Folder(folder) => read_config(&folder).ok(),
         remote => read_config(&register::cache_folder(home, &remote))
             .ok()
-            .or_else(|| read_config(resolve::fetch_without_weights(out, source)?.path()).ok()),
+            .or_else(|| read_config(sources::fetch_without_weights(out, source)?.path()).ok()),
     }
 }
 

@@ -36,9 +36,12 @@ pub fn build_verifier<'a>(model: &'a Model, args: &VerifyArgs) -> Result<Verifie
     if let Some(id) = args.model_id {
         verifier = verifier.model_id(id);
     }
-    if let Some(text) = &args.text {
-        verifier = verifier.text(text);
-    }
+    verifier = match (&args.text, &args.text_pair) {
+        (Some(text), Some(pair)) => verifier.text_pair(text, pair),
+        (Some(text), None) => verifier.text(text),
+        (None, Some(_)) => return Err(Failure::input("--text-pair needs --text")),
+        (None, None) => verifier,
+    };
     if let Some(text) = &args.prompt {
         verifier = verifier.prompt(match args.chat.to_chat() {
             Some(chat) => Prompt::chat(chat.system, text),

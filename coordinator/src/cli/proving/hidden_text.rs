@@ -6,8 +6,7 @@ use super::batch;
 use crate::cli::common::exit::Failure;
 use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
-pub use obelysk_sdk::internal::hidden_text::write;
-use obelysk_sdk::internal::hidden_text::{FORMAT, is_hidden, parse};
+use obelysk_runtime::text::hidden_text::{FORMAT, is_hidden, parse};
 use std::path::Path;
 
 /// The part of each sequence to hide.

@@ -3,8 +3,8 @@
 //! mode 2, and with joint trees, one *joint opening* covers all segments. With layer groups, each
 //! group has one, and its spans are listed as segments.
 
-use super::generate::sampling_params;
 use super::hidden_text;
+use super::texts::sampling_params;
 use super::verify::{MAX_PROOF_BYTES, model_of_proof};
 use crate::cli::args::InspectArgs;
 use crate::cli::common::exit::Failure;
@@ -58,6 +58,9 @@ struct ListSizes {
     /// Number of tokens that have a list.
     listed_rows: usize,
     logprobs: bool,
+    /// Whether a schema constrained the answer.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    masked: bool,
     top_k: Option<u32>,
     top_p: Option<f64>,
 }
@@ -74,6 +77,8 @@ impl std::fmt::Display for ListSizes {
         }
         f.write_str(if self.logprobs {
             ", and log-probabilities"
+        } else if self.masked {
+            ", of the tokens that a schema allows"
         } else {
             ""
         })
@@ -88,8 +93,13 @@ fn list_sizes(header: &Header) -> Result<Vec<ListSizes>, Failure> {
     let sizes = |(sequence, lists): (usize, SequenceLists)| {
         (lists != SequenceLists::default()).then(|| ListSizes {
             sequence,
-            listed_rows: lists.choices.len().max(lists.scores.len()),
+            listed_rows: lists
+                .choices
+                .len()
+                .max(lists.scores.len())
+                .max(lists.masks.len()),
             logprobs: !lists.scores.is_empty(),
+            masked: !lists.masks.is_empty(),
             top_k: lists.truncation.map(|truncation| truncation.top_k()),
             top_p: lists.truncation.map(|truncation| truncation.top_p()),
         })

@@ -8,6 +8,7 @@ pub mod given_completions;
 pub mod hidden_text;
 pub mod inspect;
 pub mod prompts;
+pub mod proof_report;
 pub mod prove;
 pub mod question_set;
 pub mod ranking;

@@ -5,21 +5,25 @@
 //! line number, and the other lines are still processed.
 
 use super::batch::{self, Batch, Continuation, IgnoredKey, RequestInput};
+use super::texts::split_sequences;
+use super::token_ids;
 use crate::cli::args::{ChatArgs, GenerateArgs, ProveArgs, SamplingArgs};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
-use crate::cli::model_files::ModelFiles;
 use obelysk_endpoint::random;
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
-use obelysk_sdk::GivenCompletion;
-pub use obelysk_sdk::internal::prompts::{Chat, PromptEncoder};
-use obelysk_sdk::internal::prompts::{Prompt, validate_prompt};
+use obelysk_runtime::inference::generate;
+use obelysk_runtime::models::model_files::ModelFiles;
+pub use obelysk_runtime::text::prompts::{Chat, PromptEncoder};
+use obelysk_runtime::text::prompts::{Prompt, validate_prompt};
+use obelysk_sdk::{GivenCompletion, Inference, Request};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 impl ChatArgs {
@@ -67,6 +71,40 @@ pub struct Prompts {
     pub skipped: Vec<SkippedLine>,
     /// Unknown keys of the batch file that were ignored.
     pub ignored: Vec<IgnoredKey>,
+}
+
+impl Prompts {
+    /// Returns the request that completes these prompts with the options of `source`.
+    pub fn request(&self, source: &PromptSource<'_>) -> Request {
+        let prompts = self.prompts.iter().map(|PromptLine { prompt, .. }| {
+            (
+                obelysk_sdk::Prompt::Ids(prompt.ids.clone()),
+                prompt.max_tokens,
+            )
+        });
+        let request = Request::batch(prompts).ignore_eos(source.ignore_eos);
+        source.sampling.into_iter().fold(request, Request::sampled)
+    }
+
+    /// Returns the line number of each prompt.
+    pub fn line_numbers(&self) -> Vec<usize> {
+        self.prompts.iter().map(|prompt| prompt.line).collect()
+    }
+
+    /// Writes the token ids of the completions, one list per line in batch order. A skipped request
+    /// gets an empty list.
+    pub fn write_ids(&self, inference: &Inference, path: &Path) -> Result<(), Failure> {
+        let completions =
+            split_sequences(inference.ids(), inference.sequences()).map(|(_, ids)| ids);
+        let skipped = self.skipped.iter().map(|skipped| (skipped.line, &[][..]));
+        let lists: BTreeMap<usize, &[u32]> = self
+            .line_numbers()
+            .into_iter()
+            .zip(completions)
+            .chain(skipped)
+            .collect();
+        token_ids::write(path, lists.into_values())
+    }
 }
 
 /// The prompt input and generation options given on the command line.
@@ -170,6 +208,68 @@ impl<'a> TryFrom<&'a GenerateArgs> for PromptSource<'a> {
             continuations: None,
         })
     }
+}
+
+/// Selects whether the row limit of one proof (a row is one token) applies to the whole batch or to
+/// each prompt.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ProofScope {
+    /// All sequences must fit into one proof together.
+    OneProof,
+    /// Each sequence must fit into a proof of its own, so that an audit can prove any of them.
+    ProofPerPrompt,
+}
+
+/// Reads the prompts, and reports the lines of a batch that are skipped.
+pub fn usable_prompts(
+    out: &Out,
+    model: &ModelFolder,
+    source: &PromptSource<'_>,
+    scope: ProofScope,
+) -> Result<Prompts, Failure> {
+    let descriptor = &model.registered.descriptor;
+    generate::require_decoder(model)?;
+    let mut parsed = read_prompts(out, model, descriptor, source)?;
+    let has_proof_per_prompt = scope == ProofScope::ProofPerPrompt && source.batch.is_some();
+    if has_proof_per_prompt {
+        parsed.prompts.retain(|line| {
+            let Err(error) = generate::require_one_proof(model, [&line.prompt]) else {
+                return true;
+            };
+            // The error's own advice is for a whole batch.
+            let error = error.to_string();
+            let cause = error.split(':').next().unwrap_or_default();
+            parsed.skipped.push(SkippedLine {
+                line: line.line,
+                reason: format!("{cause}: shorten the prompt or lower its max_tokens"),
+            });
+            false
+        });
+        parsed.skipped.sort_by_key(|skipped| skipped.line);
+    }
+    note_ignored(out, &parsed.ignored);
+    let strict = source.batch.is_some_and(|file| file.strict);
+    parsed.skipped.iter().for_each(|skipped| {
+        out.note(&format!(
+            "{skipped}{}",
+            if strict { "" } else { "; skipped" }
+        ))
+    });
+    if let Some(first) = parsed.skipped.first().filter(|_| strict) {
+        return Err(Failure::input(format!(
+            "--strict: {} of the batch's lines cannot be used; the first is {first}",
+            parsed.skipped.len()
+        )));
+    }
+    if parsed.prompts.is_empty() {
+        return Err(Failure::input(
+            "no line of the batch can be used; correct the lines named above",
+        ));
+    }
+    if !has_proof_per_prompt {
+        generate::require_one_proof(model, parsed.prompts.iter().map(|line| &line.prompt))?;
+    }
+    Ok(parsed)
 }
 
 /// Reads and validates all prompts, and collects the unusable lines of a batch. The tokenizer is

@@ -4,9 +4,9 @@ use super::batch::read_text;
 use super::prompts::PromptEncoder;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
-use crate::cli::model_files::ModelFiles;
 use obelysk_endpoint::Dialect;
 use obelysk_node::ModelFolder;
+use obelysk_runtime::models::model_files::ModelFiles;
 use std::collections::BTreeMap;
 use std::path::Path;
 

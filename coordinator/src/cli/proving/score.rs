@@ -2,34 +2,23 @@
 //! optionally proves the result.
 
 use super::batch::{self, Continuation};
-use super::generate::{self, GeneratedBatch, ProofScope, sequence_lengths};
-use super::given_completions::{self, Completions};
-use super::prompts::{BatchFile, PromptSource};
+use super::prompts::{BatchFile, PromptSource, ProofScope, usable_prompts};
 use super::question_set::{self, Questions, ScoredText};
 use super::score_report::ScoredSequences;
-use super::texts::TextDecoder;
-use super::{prove, verify};
+use super::texts::sequence_lengths;
+use super::{proof_report, prove, verify};
 use crate::cli::args::{ChatArgs, DeviceArgs};
 use crate::cli::cluster::client_credentials::ClusterClientArgs;
 use crate::cli::common::device;
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::{Home, write_atomic};
+use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, hex};
 use crate::cli::model::register;
-use crate::cli::model_files::ModelFiles;
-use crate::cli::remote;
 use clap::{ArgGroup, Args};
-use obelysk_coordinator_core::DEFAULT_PRIORITY;
-use obelysk_cuda::gpu::Gpu;
 use obelysk_model::infer::int16::score::MAX_TOP_LOGPROBS;
 use obelysk_node::ModelFolder;
-use obelysk_sdk::internal::device::min_gpus_per_segment;
-use obelysk_sdk::internal::generate::Tokens;
-use obelysk_sdk::internal::prove::{
-    DevicePlan, PendingJob, ProofWithCost, check_nodes_can_prove, prove_in_process,
-};
-use obelysk_sdk::internal::remote::ClusterClient;
-use obelysk_sdk::{Mode, Model};
+use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_sdk::{GenerateOn, Inference, Model, Proof, ProveOptions, Prover};
 use std::path::{Path, PathBuf};
 
 /// Default size of each proof in a folder. It is that of a batch of `serve`.
@@ -87,35 +76,45 @@ pub struct ScoreArgs {
 
 /// Runs `score`.
 pub fn run(out: &Out, home: &Home, args: &ScoreArgs) -> Result<(), Failure> {
-    let remote = args.cluster.open(home)?;
-    let mode = prove::mode(args.mode)?;
-    if remote.is_some() && args.device.device.is_some() {
+    let sdk = home.sdk(out);
+    let address = args.cluster.coordinator.as_deref();
+    let cluster = address
+        .map(|address| sdk.cluster(address, args.cluster.client.as_deref()))
+        .transpose()?
+        .map(|cluster| {
+            cluster
+                .generate_on(GenerateOn::Auto)
+                .client_name(prove::CLIENT_NAME)
+        });
+    let options = prove::options(args.mode)?;
+    if cluster.is_some() && args.device.device.is_some() {
         return Err(Failure::input(prove::DEVICE_ON_CLUSTER));
     }
-    let gpus = device::open(home, &device::parse_choice(&args.device)?)?;
-    let model = match remote::open_published(out, home, remote.as_ref(), &args.model)? {
-        Some(model) => model,
-        None => register::open(out, home, &args.model)?,
-    };
-    let mode = mode.unwrap_or(model.registered.default_mode());
-    if remote.is_some() && args.out.is_some() {
-        check_nodes_can_prove(&model.registered, mode)?;
+    let prover = sdk
+        .prover(device::parse_choice(&args.device)?)?
+        .gpu_only(args.device.gpu_only)
+        .cluster(cluster.clone());
+    let model = register::with_advice(home, &args.model, || match &cluster {
+        Some(cluster) => cluster.open(&args.model),
+        None => sdk.open(&args.model),
+    })?;
+    if cluster.is_some() && args.out.is_some() {
+        prover.check(&model, &options, false)?;
     }
-    given_completions::check_measurable(&model, true, args.device.gpu_only)?;
+    prover.check_scoring(&model, true)?;
     let mut scorer = Scorer {
         out,
         home,
         args,
         model: &model,
-        remote: remote.as_ref(),
-        mode,
-        gpus: Some(gpus),
+        prover,
+        options,
     };
     let (Some(batch), Some(path)) = (&args.batch, &args.out) else {
-        return scorer.score_at_once(&read_texts(out, &model, args)?);
+        return scorer.score_at_once(&read_texts(out, model.folder(), args)?);
     };
-    let files = ModelFiles::of(&model);
-    let mut questions = Questions::read(out, &model, &files, batch, args.chat.to_chat())?;
+    let files = ModelFiles::of(model.folder());
+    let mut questions = Questions::read(out, model.folder(), &files, batch, args.chat.to_chat())?;
     questions
         .template_warning()
         .into_iter()
@@ -173,7 +172,7 @@ fn read_texts(
     } else {
         ProofScope::ProofPerPrompt
     };
-    let parsed = generate::usable_prompts(out, model, &source, scope)?;
+    let parsed = usable_prompts(out, model, &source, scope)?;
     parsed.prompts.into_iter().map(ScoredText::new).collect()
 }
 
@@ -200,11 +199,9 @@ struct Scorer<'a> {
     out: &'a Out,
     home: &'a Home,
     args: &'a ScoreArgs,
-    model: &'a ModelFolder,
-    remote: Option<&'a ClusterClient>,
-    mode: Mode,
-    /// The GPUs for the first proof. A proof consumes its GPUs, so later ones open them again.
-    gpus: Option<Vec<Gpu>>,
+    model: &'a Model,
+    prover: Prover,
+    options: ProveOptions,
 }
 
 impl Scorer<'_> {
@@ -217,43 +214,36 @@ impl Scorer<'_> {
             model,
             ..
         } = *self;
-        let completions = self.measure(texts)?;
-        let mut proved = None;
+        let inference = self.measure(texts)?;
+        let mut proof = None;
         if let Some(path) = &args.out {
-            let proof = self.prove(&completions)?;
-            write_atomic(path, &proof.proof)?;
-            proved = Some(proof);
+            proof.insert(self.prove(&inference)?).save(path)?;
         }
-        let Completions { batch, scores, .. } = &completions;
-        let scored = ScoredSequences {
-            ids: &batch.ids,
-            sequences: &batch.sequences,
-            scores,
-        };
-        let decoder = TextDecoder::load(&ModelFiles::of(model));
-        let warnings = match self.remote {
-            Some(_) => scored.model_warnings(home, model),
+        let scored = ScoredSequences::from(&inference);
+        let warnings = match args.cluster.coordinator {
+            Some(_) => scored.model_warnings(home, model.folder()),
             None => Vec::new(),
         };
+        let lines: Vec<usize> = texts.iter().map(|text| text.line).collect();
         out.json(&serde_json::json!({
-            "model_id": hex(&model.id), "ids": batch.ids, "sequences": sequence_lengths(&batch.sequences),
-            "texts": decoder.decode_sequences(&batch.ids, &batch.sequences), "lines": batch.line_numbers,
-            "scores": scored.scores_json(), "likeliest": scored.likeliest_json(), "proof": args.out,
-            "model_folder": model.path, "warnings": warnings,
-            "proof_bytes": proved.as_ref().map(|proved| proved.proof.len()),
-            "core_seconds": proved.as_ref().map(|proved| proved.core_seconds),
+            "model_id": hex(&model.id()), "model_folder": model.path(), "lines": lines,
+            "ids": inference.ids(), "sequences": sequence_lengths(inference.sequences()),
+            "texts": inference.texts(), "scores": scored.scores_json(),
+            "likeliest": scored.likeliest_json(), "proof": args.out, "warnings": warnings,
+            "proof_bytes": proof.as_ref().map(|proof| proof.bytes().len()),
+            "core_seconds": proof.as_ref().map(|proof| proof.cpu_time().as_secs_f64()),
         }));
-        scored.print(out, &decoder);
-        match args.out.as_ref().zip(proved) {
-            Some((path, proved)) => {
+        scored.print(out, model.text_decoder());
+        match args.out.as_ref().zip(proof) {
+            Some((path, proof)) => {
                 out.field("proof", path.display());
-                prove::print_cost(out, &proved);
+                proof_report::print_cost(out, &proof);
                 out.field(
                     "check it",
                     format_args!(
                         "obelysk verify {} --model {} {}",
                         path.display(),
-                        prove::name_for_verify(home, model, &args.model),
+                        proof_report::name_for_verify(home, model, &args.model),
                         verify_flags(args)
                     ),
                 );
@@ -279,16 +269,15 @@ impl Scorer<'_> {
         } = *self;
         let mut core_seconds = 0.0;
         let mut prove = |texts: &[ScoredText]| {
-            let proved = self.prove(&self.measure(texts)?)?;
-            core_seconds += proved.core_seconds;
-            Ok(proved.proof)
+            let proof = self.prove(&self.measure(texts)?)?;
+            core_seconds += proof.cpu_time().as_secs_f64();
+            Ok(proof.bytes().to_vec())
         };
         let max_tokens = args.proof_tokens.unwrap_or(DEFAULT_PROOF_TOKENS) as usize;
-        let opened = Model::from_folder(home, model.clone());
         let results =
-            question_set::complete(out, &opened, questions, folder, max_tokens, &mut prove)?;
-        results.print(out, serde_json::json!({ "folder": folder, "model_folder": model.path, "core_seconds": core_seconds }));
-        let name = prove::name_for_verify(home, model, &args.model);
+            question_set::complete(out, model, questions, folder, max_tokens, &mut prove)?;
+        results.print(out, serde_json::json!({ "folder": folder, "model_folder": model.path(), "core_seconds": core_seconds }));
+        let name = proof_report::name_for_verify(home, model, &args.model);
         out.field(
             "check it",
             format_args!(
@@ -300,56 +289,16 @@ impl Scorer<'_> {
         Ok(())
     }
 
-    fn measure(&self, texts: &[ScoredText]) -> Result<Completions, Failure> {
-        let lines = GeneratedBatch {
-            line_numbers: texts.iter().map(|text| text.line).collect(),
-            ..GeneratedBatch::default()
-        };
+    fn measure(&self, texts: &[ScoredText]) -> Result<Inference, Failure> {
         let given: Vec<_> = texts
             .iter()
             .map(|text| text.given().logprobs(Some(self.args.logprobs)))
             .collect();
-        given_completions::measure(self.out, self.model, lines, &given, self.remote)
+        Ok(self.prover.score(self.model, &given)?)
     }
 
-    fn prove(&mut self, completions: &Completions) -> Result<ProofWithCost, Failure> {
-        let Self {
-            out,
-            home,
-            args,
-            model,
-            mode,
-            ..
-        } = *self;
-        let cluster = &args.cluster;
-        let tokens = Tokens {
-            ids: completions.batch.ids.clone(),
-            sequences: completions.batch.sequences.clone(),
-        };
-        let job = PendingJob::with_lists(model, tokens, &completions.lists, mode, None)?;
-        if let Some(address) = &cluster.coordinator {
-            let credential = cluster.client.as_deref();
-            return prove::at_coordinator(
-                out,
-                home,
-                model,
-                job.spec(),
-                address,
-                credential,
-                crate::cli::cluster::local_cluster::JobOrigin::prove(DEFAULT_PRIORITY),
-            );
-        }
-        let mut gpus = match self.gpus.take() {
-            Some(gpus) => gpus,
-            None => device::open(home, &device::parse_choice(&args.device)?)?,
-        };
-        let gpus_per_segment = min_gpus_per_segment(model, job.spec(), &gpus, None)?;
-        device::connect_gpus(out, &mut gpus);
-        let devices = DevicePlan {
-            gpus,
-            gpus_per_segment,
-            gpu_only: false,
-        };
-        Ok(prove_in_process(out, model, job.spec(), devices)?)
+    fn prove(&mut self, inference: &Inference) -> Result<Proof, Failure> {
+        device::print_link(self.out, self.prover.link_gpus()?);
+        Ok(self.prover.prove(self.model, inference, &self.options)?)
     }
 }

@@ -7,6 +7,7 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sequence;
+use obelysk_sdk::Inference;
 use obelysk_sdk::{CompletionScore, TokenScore, Tolerance, Truncation};
 use serde_json::{Value, json};
 
@@ -19,6 +20,16 @@ pub struct ScoredSequences<'a> {
     pub sequences: &'a [Sequence],
     /// One score for each sequence, or none.
     pub scores: &'a [CompletionScore],
+}
+
+impl<'a> From<&'a Inference> for ScoredSequences<'a> {
+    fn from(inference: &'a Inference) -> Self {
+        Self {
+            ids: inference.ids(),
+            sequences: inference.sequences(),
+            scores: inference.scores(),
+        }
+    }
 }
 
 impl ScoredSequences<'_> {

@@ -2,10 +2,15 @@
 //! the model has no trusted tokenizer.
 
 use crate::cli::common::output::Out;
+use obelysk_endpoint::SamplingJson;
 use obelysk_protocol::circuit::Sequence;
-use obelysk_sdk::internal::detokenizer::DecodedText;
-use obelysk_sdk::internal::hidden_text::is_hidden;
-pub use obelysk_sdk::internal::texts::{CompletionEnd, TextDecoder, split_sequences};
+use obelysk_runtime::text::detokenizer::DecodedText;
+use obelysk_runtime::text::hidden_text::is_hidden;
+pub use obelysk_runtime::text::texts::{CompletionEnd, TextDecoder, split_sequences};
+use obelysk_sdk::Classification;
+
+/// Number of labels whose scores are printed. The JSON output has all.
+const SHOWN_LABELS: usize = 8;
 
 /// Prints the sequences, or an encoder's input, as text. The sequences at the indices in
 /// `uncompared_seeds` are marked as sampled with a seed that was not checked.
@@ -16,7 +21,13 @@ pub fn print(
     sequences: &[Sequence],
     uncompared_seeds: &[usize],
 ) {
-    if sequences.is_empty() {
+    if let Some([text, pair]) = decoder.text_pair(ids) {
+        out.field("text", format_args!("{text:?}"));
+        out.field(
+            "text pair",
+            format_args!("{pair:?} ({} tokens together)", ids.len()),
+        );
+    } else if sequences.is_empty() {
         decoder
             .text(ids)
             .iter()
@@ -74,6 +85,28 @@ pub fn print(
     }
 }
 
+/// Prints a classifier's label and scores, or a reranker's score.
+pub fn print_classification(out: &Out, result: &Classification) {
+    if let [score] = result.scores[..] {
+        out.field("score", format_args!("{score:.5}"));
+    } else {
+        out.field("label", format_args!("{:?}", result.label));
+        out.field("scores", format_scores(result));
+    }
+}
+
+/// Formats the best labels with their scores.
+pub fn format_scores(result: &Classification) -> String {
+    let mut scores: Vec<_> = result.labels.iter().zip(&result.scores).collect();
+    scores.sort_by(|a, b| b.1.total_cmp(a.1));
+    let best = scores.iter().take(SHOWN_LABELS);
+    let mut shown: Vec<_> = best
+        .map(|(label, score)| format!("{label:?} {score:.5}"))
+        .collect();
+    shown.extend((scores.len() > SHOWN_LABELS).then(|| "…".to_owned()));
+    shown.join(", ")
+}
+
 /// Formats the last token of a completion as text, or as its id if there is no tokenizer.
 fn format_last_token(decoder: &TextDecoder, completion: &[u32]) -> String {
     let last_token = &completion[completion.len().saturating_sub(1)..];
@@ -106,4 +139,20 @@ fn print_text(out: &Out, label: &str, ids: &[u32], text: Option<&DecodedText>) {
         }
         None => out.field(label, format_args!("{ids:?} ({token_count} tokens)")),
     }
+}
+
+/// Returns the sampling parameters of each sequence, or `None` for greedy decoding.
+pub fn sampling_params(sequences: &[Sequence]) -> Vec<Option<SamplingJson>> {
+    sequences
+        .iter()
+        .map(|sequence| sequence.sampling.map(SamplingJson))
+        .collect()
+}
+
+/// Returns the prompt length and completion length of each sequence.
+pub fn sequence_lengths(sequences: &[Sequence]) -> Vec<[u32; 2]> {
+    sequences
+        .iter()
+        .map(|sequence| [sequence.prompt, sequence.completion])
+        .collect()
 }

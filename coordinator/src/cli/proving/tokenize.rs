@@ -7,13 +7,13 @@ use crate::cli::args::ChatArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
-use crate::cli::manifest::{self, MANIFEST_FILE};
 use crate::cli::model::register::{self, LocalSource};
-use crate::cli::model_files::{ModelFiles, TOKENIZER_FILE};
 use clap::{ArgGroup, Args};
 use obelysk_model::import::TextTokenizer;
 use obelysk_model::manifest::write_generation_files;
 use obelysk_node::model_folder::REGISTERED_FILE;
+use obelysk_runtime::models::manifest::{self, MANIFEST_FILE};
+use obelysk_runtime::models::model_files::{ModelFiles, TOKENIZER_FILE};
 use std::path::{Path, PathBuf};
 
 /// Arguments of `tokenize`.

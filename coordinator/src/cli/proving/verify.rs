@@ -1,14 +1,13 @@
 //! `obelysk verify`: verifies a proof on one thread, using only the proof and the registration,
 //! without weights. Showing or comparing text also needs the model's tokenizer in the same folder.
 //!
-//! The verdict comes from the SDK's [`Verifier`](obelysk_sdk::Verifier). Other commands that report
+//! The verdict comes from the SDK's [`Verifier`]. Other commands that report
 //! a verdict use the helpers in this module.
 
 use super::expectations::{self, explain_rejection};
-use super::generate::{sampling_params, sequence_lengths};
 use super::ranking::{Ranking, check_candidates};
 use super::score_report::ScoredSequences;
-use super::texts::TextDecoder;
+use super::texts::{TextDecoder, print_classification, sampling_params, sequence_lengths};
 use super::{hidden_text, request_prompt, verify_response};
 use crate::cli::args::VerifyArgs;
 use crate::cli::common::exit::{Code, Failure};
@@ -20,9 +19,9 @@ use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::verdict::{registration_warning, scale_warning};
 use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, Warning};
-pub use obelysk_sdk::internal::verification::{embedding, model_of_proof};
-use obelysk_sdk::internal::{known, reproduce};
-use obelysk_sdk::{Model, Prompt};
+pub use obelysk_runtime::models::model_folder::model_of_proof;
+pub use obelysk_runtime::text::encoder_output::embedding;
+use obelysk_sdk::{Model, Prompt, Verifier};
 use std::time::Instant;
 
 /// Size limit for a proof file, far above any proof that this version can produce. A larger file is
@@ -38,31 +37,58 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
         )));
     }
     let proof_bytes = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
+    let model = open_model(out, home, args, &proof_bytes)?;
     // Warnings about the model and the prompt that the proof is compared with.
-    let mut caveats = Vec::new();
-    let folder = open_model(out, home, args, &proof_bytes, &mut caveats)?;
+    let mut caveats = Vec::from_iter(model.warning().map(str::to_owned));
     if let Some(response) = &args.exchange.response {
-        return verify_response::run(out, home, args, response, &folder, proof_bytes, caveats);
+        return verify_response::run(
+            out,
+            home,
+            args,
+            response,
+            model.folder(),
+            proof_bytes,
+            caveats,
+        );
     }
-    let request_file = args.prompt_from.as_ref();
-    let request = request_file
-        .map(|file| request_prompt::read(out, &folder, file))
-        .transpose()?;
-    let named_model = Model::from_folder(home, folder);
-    let mut verifier = expectations::build_verifier(&named_model, args)?;
-    if let Some(request) = request {
-        caveats.extend(request.warning);
-        verifier = verifier.prompt(Prompt::Ids(request.ids));
-        for (dialect, ids) in request.earlier_ids {
-            let other = expectations::build_verifier(&named_model, args)?.prompt(Prompt::Ids(ids));
-            if other.verify(&proof_bytes).is_ok() {
-                verifier = other;
-                caveats.extend(dialect.warning().map(str::to_owned));
-                break;
-            }
+    let verifier = build_verifier(out, &model, args, &proof_bytes, &mut caveats)?;
+    verify_and_print(out, args, &verifier, &proof_bytes, caveats)
+}
+
+/// Returns a verifier with the expectations of the arguments, and of the request in
+/// `--prompt-from`.
+fn build_verifier<'a>(
+    out: &Out,
+    model: &'a Model,
+    args: &VerifyArgs,
+    proof: &[u8],
+    caveats: &mut Vec<String>,
+) -> Result<Verifier<'a>, Failure> {
+    let Some(file) = &args.prompt_from else {
+        return expectations::build_verifier(model, args);
+    };
+    let request = request_prompt::read(out, model.folder(), file)?;
+    let verifier = expectations::build_verifier(model, args)?;
+    caveats.extend(request.warning);
+    // An earlier release may have rendered the request as another prompt.
+    for (dialect, ids) in request.earlier_ids {
+        let earlier = verifier.clone().prompt(Prompt::Ids(ids));
+        if earlier.verify(proof).is_ok() {
+            caveats.extend(dialect.warning().map(str::to_owned));
+            return Ok(earlier);
         }
     }
-    let verification = verifier.prepare(&proof_bytes)?;
+    Ok(verifier.prompt(Prompt::Ids(request.ids)))
+}
+
+fn verify_and_print(
+    out: &Out,
+    args: &VerifyArgs,
+    verifier: &Verifier<'_>,
+    proof_bytes: &[u8],
+    mut caveats: Vec<String>,
+) -> Result<(), Failure> {
+    let verification = verifier.prepare(proof_bytes)?;
     let model = verification.model();
     let decoder = verification.text_decoder();
     let notes = verification.notes().to_vec();
@@ -96,7 +122,7 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
         "proof_bytes": proof_bytes.len(),
         "model_id": hex(&model.id),
         "hidden": model.registered.epoch.is_some(),
-        "mode": Header::read(&mut Reader::new(&proof_bytes)).ok().map(|header| header.mode),
+        "mode": Header::read(&mut Reader::new(proof_bytes)).ok().map(|header| header.mode),
         "reason": outcome.as_ref().err().map(ToString::to_string),
         "warnings": caveats.iter().chain(&notes).cloned().chain(verdict.into_iter().flat_map(warnings)).collect::<Vec<_>>(),
         "tolerance": verdict.and_then(used_tolerance).map(Tolerance::nats),
@@ -112,6 +138,8 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
         "text": statement.filter(|statement| statement.sequences.is_empty()).and_then(|statement| decoder.text(&statement.ids)),
         "digest": statement.map(|statement| hex(&statement.digest)),
         "embedding": statement.and_then(|statement| embedding(model, decoder, statement)),
+        "pair": statement.and_then(|statement| decoder.text_pair(&statement.ids)),
+        "classification": statement.and_then(|statement| decoder.classify(&statement.output)),
     }));
     match outcome {
         Ok(verdict) => {
@@ -132,32 +160,17 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     }
 }
 
-/// Opens the model against which the proof is verified, and adds a caveat if the proof selected it.
-///
-/// A preset's registration ships with the program, or is computed here from its published weights.
-/// It is never taken from a coordinator or from the proof.
+/// Opens the model against which the proof is verified.
 pub fn open_model(
     out: &Out,
     home: &Home,
     args: &VerifyArgs,
     proof: &[u8],
-    caveats: &mut Vec<String>,
-) -> Result<ModelFolder, Failure> {
-    let name = &args.model;
-    let Some(found) = reproduce::for_proof(out, home, name, proof, args.model_id)? else {
-        return match known::find(home, name, args.model_id) {
-            Some(known) => Ok(known.open(out, home)?),
-            None => register::open(out, home, name),
-        };
-    };
-    if let Some(release) = found.release.filter(|_| args.model_id.is_none()) {
-        caveats.push(format!(
-            "the proof is for `{name}` as release {release} registers it, whose answers may differ \
-             from those of this home folder's default, and the prover chose between them: give \
-             --model-id to require one"
-        ));
-    }
-    Ok(found.model)
+) -> Result<Model, Failure> {
+    register::with_advice(home, &args.model, || {
+        home.sdk(out)
+            .open_for_proof(&args.model, proof, args.model_id)
+    })
 }
 
 /// Returns the first line for an accepted proof, which says if a completion is not the model's own.
@@ -279,6 +292,9 @@ pub fn print(
         verdict.uncompared_seeds(),
         used_tolerance(verdict),
     );
+    if let Some(result) = decoder.classify(&statement.output) {
+        print_classification(out, &result);
+    }
     out.field("proof size", format_size(proof_size as u64));
     out.field(
         "verified in",

@@ -44,7 +44,7 @@ pub struct EndpointArgs {
         default_value_t,
         requires = "coordinator"
     )]
-    pub generate_on: crate::cli::remote::GenerateOn,
+    pub generate_on: obelysk_runtime::cluster::remote::GenerateOn,
     /// Options of speculative decoding.
     #[command(flatten)]
     pub draft: crate::cli::common::generation_device::DraftArgs,
@@ -205,6 +205,10 @@ pub struct SeedPolicyArgs {
     /// have tried many seeds and picked those answers.
     #[arg(long, value_enum, value_name = "POLICY")]
     pub allow_seeds: Option<AllowSeedsArg>,
+    /// Also pass answers whose JSON schema is not confirmed by `--receipts`. The operator could have
+    /// dictated them with a schema of its own.
+    #[arg(long)]
+    pub allow_schemas: bool,
 }
 
 /// Arguments that tie the audited log to what clients and auditors saw earlier.

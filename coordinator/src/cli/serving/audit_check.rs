@@ -11,11 +11,11 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, name_of, read_bounded, write_atomic};
 use crate::cli::common::output::{Out, escape, hex};
 use obelysk_endpoint::audit::{
-    Challenge, HistoryProof, Report, Scope, check_with_receipts, folder_reader, render,
+    Challenge, HistoryProof, Report, Scope, check_with_criteria, folder_reader, render,
     render_rejection,
 };
 use obelysk_endpoint::checkpoint::Checkpoint;
-use obelysk_sdk::internal::known;
+use obelysk_runtime::models::known;
 use std::path::Path;
 
 /// Maximum size of a report file; larger than a report on 100,000 long answers.
@@ -105,12 +105,12 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
                 .map_err(|error| error.to_string())
         })
         .and_then(|()| {
-            check_with_receipts(
+            check_with_criteria(
                 &report,
                 &read_file,
                 &registered,
                 tolerance,
-                assessor.receipts(),
+                assessor.criteria(),
             )
         })
         .map_err(reject)?;

@@ -7,13 +7,13 @@ use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, hex};
-use crate::cli::remote::{self, generation_cache_bytes};
 use clap::Args;
 use obelysk_endpoint::audit::GapSummary;
 use obelysk_endpoint::upstream::MAX_USUAL_TOLERANCE;
 use obelysk_protocol::verifier::{CompletionScore, Tolerance};
-use obelysk_sdk::internal::generation_devices::GenerationDevices;
-use obelysk_sdk::internal::host::Host;
+use obelysk_runtime::cluster::remote::{self, generation_cache_bytes};
+use obelysk_runtime::host::Host;
+use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use serde_json::json;
 
 /// The questions that the upstream answers, one a line.

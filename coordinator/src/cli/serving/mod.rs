@@ -1,4 +1,5 @@
-//! Implements the commands that serve and audit answers: `serve`, `key`, `log`, `audit` and `relay`.
+//! Implements the commands that serve and audit answers: `serve`, `key`, `log`, `audit` and
+//! `relay`.
 
 pub mod args;
 pub mod audit;

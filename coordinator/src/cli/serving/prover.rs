@@ -3,11 +3,11 @@
 //! owner's authorisation for one proof. `ProveError::Away` marks a failure as retryable.
 
 use crate::cli::cluster::client_credentials::Client;
-use crate::cli::cluster::local_cluster::{LocalCluster, StepCounter, runtime};
+use crate::cli::cluster::local_cluster::{LocalCluster, permit, runtime};
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
+use crate::cli::common::job_progress::StepCounter;
 use crate::cli::common::output::Out;
-use crate::cli::proving::prove::permit;
 use obelysk_coordinator::{CoordinatorError, Progress, Submitter, submit_remote_as};
 use obelysk_endpoint::proofs::{Batch, ProveError, Prover};
 use obelysk_endpoint::{Model, ServedModel};

@@ -8,8 +8,6 @@ use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, heartbeat, hex};
-use crate::cli::model_files::ModelFiles;
-use crate::cli::remote::{self, ClusterClient};
 use obelysk_endpoint::Dialect;
 use obelysk_endpoint::{
     ClusterGeneration, Endpoint, EndpointConfig, EndpointError, EndpointOptions, ServedModel,
@@ -17,8 +15,10 @@ use obelysk_endpoint::{
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::{StoredModel, WeightSource as _};
 use obelysk_node::ModelFolder;
-use obelysk_sdk::internal::generate::open_weights;
-use obelysk_sdk::internal::generation_devices::GenerationDevices;
+use obelysk_runtime::cluster::remote::{self, ClusterClient};
+use obelysk_runtime::inference::generate::open_weights;
+use obelysk_runtime::inference::generation_devices::GenerationDevices;
+use obelysk_runtime::models::model_files::ModelFiles;
 use serde_json::json;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let mut options = EndpointOptions::default();
     for name in &config.models {
         let model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
-        crate::cli::proving::prove::check_provable_on_nodes(&model)?;
+        crate::cli::cluster::local_cluster::check_provable_on_nodes(&model)?;
         if upstream_options.is_some() && model.registered.descriptor.generates() {
             super::upstream::check_supported(&model)?;
         }
@@ -99,6 +99,9 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
                 .extend(offload.map(|offload| (name_of(&model), offload)));
             weights
         };
+        if let Some(classifier) = ModelFiles::of(&model).classifier()? {
+            options.classifiers.insert(name_of(&model), classifier);
+        }
         let model = served_model(out, model, weights)?;
         if models.iter().any(|other| other.name == model.name) {
             return Err(Failure::input(format!(

@@ -4,7 +4,6 @@
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{name_of, read_bounded};
 use crate::cli::common::output::Out;
-use crate::cli::remote::ClusterClient;
 use clap::{Args, ValueEnum};
 use obelysk_endpoint::ServedModel;
 use obelysk_endpoint::upstream::{
@@ -16,7 +15,8 @@ use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::lists::check_model;
 use obelysk_protocol::verifier::CompletionScore;
-use obelysk_sdk::internal::host::{Host, Stage};
+use obelysk_runtime::cluster::remote::ClusterClient;
+use obelysk_runtime::host::{Host, Stage};
 use std::path::PathBuf;
 
 /// The environment variable with the upstream's API key.

@@ -2,25 +2,22 @@
 //! three local nodes and verifies the proof.
 
 use crate::cli::args::DemoArgs;
+use crate::cli::cluster::local_cluster;
 use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::home::{Home, name_of, write_atomic};
+use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::model::register;
-use crate::cli::model_files::ModelFiles;
-use crate::cli::pocket::POCKET;
-use crate::cli::proving::generate;
-use crate::cli::proving::prompts::{Chat, PromptSource};
-use crate::cli::proving::prove::{self, ProofWithCost};
-use crate::cli::proving::texts::TextDecoder;
-use crate::cli::proving::verify;
+use crate::cli::proving::texts::sequence_lengths;
+use crate::cli::proving::{proof_report, prove, verify};
 use obelysk_model::graph::{Graph, evaluate};
 use obelysk_model::import::import_model;
 use obelysk_node::ModelFolder;
-use obelysk_node::job_bytes::JobSpec;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::{self, Verdict};
-use obelysk_sdk::internal::generation_devices::GenerationDevices;
-use obelysk_sdk::internal::resolve::{MINILM_NAME, MINILM_SOURCE};
+use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::models::pocket::POCKET;
+use obelysk_runtime::models::sources::{MINILM_NAME, MINILM_SOURCE};
+use obelysk_sdk::{DeviceChoice, Inference, Model, Prompt, Proof, Request};
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -67,6 +64,11 @@ pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
             register::register_with(out, home, source.folder(), name, &options)?
         }
     };
+    if model.registered.epoch.is_some() {
+        return Err(Failure::input(
+            "this model's weights are hidden, so its proofs are counted: use `obelysk prove`",
+        ));
+    }
     if model.registered.descriptor.generates() {
         run_decoder(out, home, args, &model)
     } else {
@@ -97,64 +99,50 @@ fn run_decoder(
 ) -> Result<(), Failure> {
     let (default_text, is_chat) = default_text(model, args.model == POCKET);
     let text = args.text.as_deref().unwrap_or(&default_text);
-    let chat = is_chat.then_some(Chat { system: None });
-    let prompt = Some(text);
-    let max_tokens = args.max_tokens;
-    let request = PromptSource {
-        continuations: None,
-        prompt,
-        ids: None,
-        batch: None,
-        chat,
-        max_tokens,
-        ignore_eos: false,
-        sampling: None,
+    let prompt = if is_chat {
+        Prompt::chat(None, text)
+    } else {
+        text.into()
     };
-    let generated = generate::generate(out, model, &request, None, &GenerationDevices::default())?;
-    let spec = JobSpec {
-        model: model.id,
-        mode: args.mode.unwrap_or(model.registered.default_mode() as u8),
-        ids: generated.ids,
-        sequences: generated.sequences,
-        permit: None,
-    };
+    let opened = Model::from_folder(&home.sdk(out), model.clone());
+    let inference = opened.generate(&Request::new(prompt).max_tokens(args.max_tokens))?;
     let Outcome {
-        proved,
+        proof,
         verdict,
         verify_seconds: seconds,
-    } = prove_and_verify(out, home, model, &spec, args)?;
+    } = prove_and_verify(out, home, &opened, &inference, args)?;
     let accepted = verdict.accepted();
-    let text_decoder = TextDecoder::load(&ModelFiles::of(model));
+    let text_decoder = opened.text_decoder();
     let fidelity = crate::cli::model::commands::fidelity_report(out, model);
     out.json(&serde_json::json!({
-        "prompt": text, "ids": spec.ids, "sequences": generate::sequence_lengths(&spec.sequences),
+        "prompt": text, "ids": inference.ids(), "sequences": sequence_lengths(inference.sequences()),
         "texts": text_decoder.decode_sequences(&accepted.ids, &accepted.sequences), "ends": text_decoder.completion_ends(&accepted.ids, &accepted.sequences), "model_id": hex(&model.id),
-        "nodes": proved.nodes, "seconds": proved.seconds, "core_seconds": proved.core_seconds,
-        "peak_memory_bytes": proved.peak_memory_bytes, "phases": proved.phases, "proof": args.out,
-        "proof_bytes": proved.proof.len(), "accepted": true, "security_bits": accepted.security_bits,
+        "nodes": proof.nodes(), "seconds": proof.proving_time().as_secs_f64(), "core_seconds": proof.cpu_time().as_secs_f64(),
+        "peak_memory_bytes": proof.peak_memory_bytes(), "phases": proof.phases(), "proof": args.out,
+        "proof_bytes": proof.bytes().len(), "accepted": true, "security_bits": accepted.security_bits,
         "verify_seconds": seconds, "fidelity": fidelity, "warnings": verify::warnings(&verdict),
     }));
     out.heading(&format!("Completed and proved “{text}”"));
-    prove::print(out, &spec, &proved);
+    proof_report::print_details(out, &proof);
     out.heading("Verified without the model's weights");
     verify::print(
         out,
         model,
-        &text_decoder,
+        text_decoder,
         &verdict,
-        proved.proof.len(),
+        proof.bytes().len(),
         seconds,
     );
     if let Some(report) = fidelity.as_ref().filter(|_| out.verbose()) {
         crate::cli::model::commands::print_fidelity(out, report);
     }
-    print_footer(out, home, args, model, proved.proof.len());
+    print_footer(out, home, args, model, proof.bytes().len());
     Ok(())
 }
 
 /// A proof and the result of verifying it.
 struct Outcome {
-    proved: ProofWithCost,
+    proof: Proof,
     verdict: Verdict,
     verify_seconds: f64,
 }
@@ -164,20 +152,20 @@ struct Outcome {
 fn prove_and_verify(
     out: &Out,
     home: &Home,
-    model: &ModelFolder,
-    spec: &JobSpec,
+    model: &Model,
+    inference: &Inference,
     args: &DemoArgs,
 ) -> Result<Outcome, Failure> {
-    let proved = if spec.mode != Mode::Sequential as u8 {
-        prove::on_nodes(out, home, model, spec, args.nodes.unwrap_or(DEFAULT_NODES))?
+    let mut prover = home.sdk(out).prover(DeviceChoice::Cpu)?;
+    let job = prover.plan(model, inference, &prove::options(args.mode)?)?;
+    let proof = if job.mode() == Mode::Sequential {
+        out.note("mode 0 is proved in this process, without nodes");
+        job.run()?
     } else {
-        out.note(&format!(
-            "mode {} is proved in this process, without nodes",
-            spec.mode
-        ));
-        prove::here(out, model, spec)?
+        local_cluster::prove(out, home, job, args.nodes.unwrap_or(DEFAULT_NODES))?
     };
-    write_atomic(&args.out, &proved.proof)?;
+    proof.save(&args.out)?;
+    let model = model.folder();
     let bytes = std::fs::read(&args.out)?;
     let started = Instant::now();
     let outcome = verifier::verify(&model.registered, &bytes, &verify::options(home, model));
@@ -187,7 +175,7 @@ fn prove_and_verify(
         error: e.into(),
     })?;
     Ok(Outcome {
-        proved,
+        proof,
         verdict,
         verify_seconds: seconds,
     })
@@ -220,42 +208,42 @@ fn run_encoder(
     float_folder: Option<PathBuf>,
 ) -> Result<(), Failure> {
     let text = args.text.as_deref().unwrap_or(DEFAULT_SENTENCE);
-    let ids = prove::tokens(model, text)?;
-    let spec = JobSpec {
-        model: model.id,
-        mode: args.mode.unwrap_or(model.registered.default_mode() as u8),
-        ids,
-        sequences: Vec::new(),
-        permit: None,
-    };
+    let opened = Model::from_folder(&home.sdk(out), model.clone());
+    let inference = opened.encoder_input(text)?;
     let Outcome {
-        proved,
+        proof,
         verdict,
         verify_seconds: seconds,
-    } = prove_and_verify(out, home, model, &spec, args)?;
+    } = prove_and_verify(out, home, &opened, &inference, args)?;
     let accepted = verdict.accepted();
-    let text_decoder = TextDecoder::load(&ModelFiles::of(model));
-    let embedding = verify::embedding(model, &text_decoder, accepted);
+    let text_decoder = opened.text_decoder();
+    let embedding = verify::embedding(model, text_decoder, accepted);
     let cosine = float_folder
         .zip(embedding.as_ref())
-        .map(|(folder, e)| float_cosine(&folder, &spec.ids, e))
+        .map(|(folder, e)| float_cosine(&folder, inference.ids(), e))
         .transpose()?;
     out.json(&serde_json::json!({
-        "text": text, "ids": spec.ids, "tokens": spec.ids.len(), "model_id": hex(&model.id), "nodes": proved.nodes,
-        "seconds": proved.seconds, "core_seconds": proved.core_seconds, "peak_memory_bytes": proved.peak_memory_bytes,
-        "phases": proved.phases, "proof": args.out, "proof_bytes": proved.proof.len(), "accepted": true,
+        "text": text, "ids": inference.ids(), "tokens": inference.ids().len(), "model_id": hex(&model.id), "nodes": proof.nodes(),
+        "seconds": proof.proving_time().as_secs_f64(), "core_seconds": proof.cpu_time().as_secs_f64(), "peak_memory_bytes": proof.peak_memory_bytes(),
+        "phases": proof.phases(), "proof": args.out, "proof_bytes": proof.bytes().len(), "accepted": true,
         "security_bits": accepted.security_bits, "verify_seconds": seconds, "embedding": embedding, "float_cosine": cosine,
+        "classification": text_decoder.classify(&accepted.output),
         "warnings": verify::warnings(&verdict),
     }));
-    out.heading(&format!("Proved the embedding of “{text}”"));
-    prove::print(out, &spec, &proved);
+    let result = if model.registered.descriptor.is_classifier() {
+        "label"
+    } else {
+        "embedding"
+    };
+    out.heading(&format!("Proved the {result} of “{text}”"));
+    proof_report::print_details(out, &proof);
     out.heading("Verified without the model's weights");
     verify::print(
         out,
         model,
-        &text_decoder,
+        text_decoder,
         &verdict,
-        proved.proof.len(),
+        proof.bytes().len(),
         seconds,
     );
     if let Some(cosine) = cosine {
@@ -264,7 +252,7 @@ fn run_encoder(
             format_args!("cosine {cosine:.6} with the embedding of the original model"),
         );
     }
-    print_footer(out, home, args, model, proved.proof.len());
+    print_footer(out, home, args, model, proof.bytes().len());
     Ok(())
 }
 

@@ -87,11 +87,11 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
     };
     // Offering a bare registration would keep the node from downloading that model's weights.
     if args.model.is_empty() {
-        models.retain(crate::cli::remote::has_weights);
+        models.retain(obelysk_runtime::cluster::remote::has_weights);
     }
     for model in &models {
         let remedy = "remove --model, so that the node downloads them from the cluster";
-        crate::cli::remote::require_local_weights(model, remedy)?;
+        obelysk_runtime::cluster::remote::require_local_weights(model, remedy)?;
     }
     // Check hidden-weight models now, so that no proof is counted against their limit for a node
     // that cannot produce it.

@@ -58,7 +58,7 @@ impl StepOutput {
 }
 
 /// The output handle through which a command prints.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Out {
     /// Whether results are printed as JSON.
     pub json: bool,

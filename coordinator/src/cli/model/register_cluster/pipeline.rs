@@ -14,7 +14,6 @@ use super::joint_tree::{self, part_bytes};
 use super::schedule::NodeRequirements;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::output::Out;
-use crate::cli::manifest::{FIDELITY_FILE, MANIFEST_FILE};
 use crate::cli::model::register::{
     Basis, FeaturePolicy, GroupDigests, Layout, LayoutRequest, Plans, Precision, RegisterOptions,
     SAMPLE_NOT_CONCLUSIVE, Security, Trees,
@@ -33,6 +32,7 @@ use obelysk_node::registration::{Checkpoint, RANGES, Step, TaskSpec};
 use obelysk_node::service::tasks::Blob;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::models::manifest::{FIDELITY_FILE, MANIFEST_FILE};
 use obelysk_shard::registration::{Codewords, Committer, committed_bytes_of};
 use std::path::Path;
 use std::sync::Arc;

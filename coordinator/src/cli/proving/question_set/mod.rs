@@ -15,7 +15,7 @@ use crate::cli::args::VerifyArgs;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, read_bounded, write_atomic};
 use crate::cli::common::output::{Out, hex};
-use crate::cli::model_files::ModelFiles;
+use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_sdk::{Model, Verifier};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -82,18 +82,12 @@ pub fn verify(out: &Out, home: &Home, args: &VerifyArgs, batch: &Path) -> Result
     };
     let read = |path: &PathBuf| read_bounded(path, MAX_PROOF_BYTES);
     let mut first_proof = paths.first().map(read).transpose()?;
-    let mut warnings = Vec::new();
-    let folder = verify::open_model(
-        out,
-        home,
-        args,
-        first_proof.as_deref().unwrap_or_default(),
-        &mut warnings,
-    )?;
-    let files = ModelFiles::of(&folder);
-    let mut questions = Questions::read(out, &folder, &files, batch, args.chat.to_chat())?;
+    let model = verify::open_model(out, home, args, first_proof.as_deref().unwrap_or_default())?;
+    let mut warnings = Vec::from_iter(model.warning().map(str::to_owned));
+    let folder = model.folder();
+    let files = ModelFiles::of(folder);
+    let mut questions = Questions::read(out, folder, &files, batch, args.chat.to_chat())?;
     warnings.extend(questions.template_warning().map(str::to_owned));
-    let model = Model::from_folder(home, folder.clone());
     let verifier = args
         .model_id
         .into_iter()

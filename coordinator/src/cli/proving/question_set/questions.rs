@@ -2,14 +2,14 @@
 
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
-use crate::cli::model_files::ModelFiles;
 use crate::cli::proving::batch::{self, Request};
 use crate::cli::proving::prompts::{Chat, PromptEncoder, PromptLine, encode_request, note_ignored};
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
+use obelysk_runtime::inference::generate::{require_decoder, require_one_proof};
+use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::text::prompts::Prompt;
 use obelysk_sdk::GivenCompletion;
-use obelysk_sdk::internal::generate::{require_decoder, require_one_proof};
-use obelysk_sdk::internal::prompts::Prompt;
 use std::collections::VecDeque;
 use std::path::Path;
 

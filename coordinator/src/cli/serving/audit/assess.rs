@@ -4,8 +4,7 @@
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, name_of, read_bounded};
 use crate::cli::common::output::hex;
-use crate::cli::model_files::ModelFiles;
-use crate::cli::proving::texts::{CompletionEnd, TextDecoder};
+use crate::cli::proving::texts::{CompletionEnd, TextDecoder, format_scores};
 use crate::cli::proving::verify::{model_warnings, unchecked_scale};
 use crate::cli::serving::args::{HistoryArgs, SeedPolicyArgs};
 use crate::cli::serving::receipts;
@@ -18,6 +17,7 @@ use obelysk_endpoint::receipt::ClientReceipts;
 use obelysk_model::embedding::embedding;
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sequence;
+use obelysk_runtime::models::model_files::ModelFiles;
 use std::collections::BTreeMap;
 
 /// Maximum size of a requests file: a few hundred thousand requests, all of which are held in
@@ -53,6 +53,10 @@ impl<'a> Assessor<'a> {
         criteria.allow_seeds = seeds.allow_seeds.map(Into::into).unwrap_or_default();
         let mut digest = blake3::Hasher::new();
         digest.update(&[criteria.allow_seeds as u8]);
+        criteria.allow_schemas = seeds.allow_schemas;
+        if seeds.allow_schemas {
+            digest.update(b"schemas");
+        }
         for path in &seeds.requests {
             let bytes = read_bounded(path, MAX_REQUESTS_BYTES)?;
             digest.update(blake3::hash(&bytes).as_bytes());
@@ -77,6 +81,12 @@ impl<'a> Assessor<'a> {
             audited.name = name_of(model);
             audited.is_decoder = model.registered.descriptor.generates();
             audited.has_hidden_weights = model.registered.epoch.is_some();
+            audited.vocab = model.registered.descriptor.vocab();
+            let end_tokens = files
+                .eos_tokens()
+                .ok()
+                .filter(|tokens| tokens.covered_by_id);
+            audited.end_tokens = end_tokens.map(|tokens| tokens.content).unwrap_or_default();
             audited.tokenizer = decoder.tokenizer().ok().cloned();
             // A template that the model id does not cover could make any messages appear to be the
             // prompt.
@@ -142,6 +152,11 @@ impl<'a> Assessor<'a> {
         Ok(history)
     }
 
+    /// Returns the auditor's options and the models' files.
+    pub const fn criteria(&self) -> &Criteria {
+        &self.criteria
+    }
+
     /// Returns the clients' receipts, if there are any.
     pub const fn receipts(&self) -> Option<&ClientReceipts> {
         self.criteria.receipts()
@@ -174,6 +189,11 @@ impl<'a> Assessor<'a> {
     /// the model is unknown or the entry cannot be decoded.
     fn decode(&self, line: &Line, body: &Body) -> Option<DecodedText> {
         let (model, decoder) = self.decoders.get(&line.model_id)?;
+        if line.kind == Kind::Embedding && model.registered.descriptor.is_classifier() {
+            let result = decoder.classify(&body.sums)?;
+            let text = DecodedText::new(decoder.text(&body.ids)?.text, format_scores(&result));
+            return Some(text.with_classification(result));
+        }
         if line.kind == Kind::Embedding {
             let vector = logged_embedding(model, body)?;
             let text = DecodedText::new(decoder.text(&body.ids)?.text, format_embedding(&vector));

@@ -20,16 +20,16 @@ use crate::cli::common::encryption::{self, Recipients, encrypt_bytes};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, name_of, write_atomic};
 use crate::cli::common::output::{Out, hex};
-use crate::cli::remote::{ClusterClient, GenerateOn};
 use crate::cli::tools::secrets::loaded;
 pub use assess::Assessor;
 use obelysk_endpoint::audit::{
-    Assessment, HistoryProof, Report, Scope, check_with_receipts, folder_reader, render,
+    Assessment, HistoryProof, Report, Scope, check_with_criteria, folder_reader, render,
     sample_log_with_receipts,
 };
 use obelysk_endpoint::log::{self, DataKey, LogError};
 use obelysk_endpoint::receipt::ClientReceipts;
 use obelysk_node::ModelFolder;
+use obelysk_runtime::cluster::remote::{ClusterClient, GenerateOn};
 use private::ReportEncryption;
 use rerun::ModelAnswers;
 use std::collections::{BTreeMap, BTreeSet};
@@ -328,7 +328,7 @@ fn build_report(
     let mut rerun_scores = Vec::new();
     let mut on_cluster = Vec::new();
     for model_answers in &mut answers {
-        model_answers.evaluate(out, tolerance, &mut report.entries)?;
+        model_answers.evaluate(out, tolerance, assessor.criteria(), &mut report.entries)?;
         rerun_scores.extend(model_answers.upstream_scores());
         on_cluster.extend(model_answers.entries_on_cluster());
     }
@@ -344,12 +344,12 @@ fn build_report(
         }
     }
     let registered: Vec<_> = models.iter().map(|model| &model.registered).collect();
-    let mut checked = check_with_receipts(
+    let mut checked = check_with_criteria(
         &report,
         &folder_reader(proof_dir),
         &registered,
         tolerance,
-        assessor.receipts(),
+        assessor.criteria(),
     )
     .map_err(Failure::input)?;
     for (number, score) in rerun_scores {

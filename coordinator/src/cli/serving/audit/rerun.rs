@@ -2,18 +2,16 @@
 //! cluster if the weights are only there.
 
 use super::runner::Runner;
-use crate::cli::cluster::local_cluster::JobOrigin;
-use crate::cli::cluster::local_cluster::LocalCluster;
+use crate::cli::cluster::local_cluster::{LocalCluster, permit};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, read_bounded, write_atomic};
 use crate::cli::common::output::{Out, hex};
-use crate::cli::proving::prove::{at_coordinator, permit};
 use crate::cli::proving::verify::MAX_PROOF_BYTES;
-use crate::cli::remote::{self, ClusterClient};
 use crate::cli::serving::args::AuditArgs;
 use crate::cli::serving::stores::{ReportSize, estimate_proof_bytes};
 use obelysk_coordinator_core::DEFAULT_PRIORITY;
-use obelysk_endpoint::audit::{ReportEntry, check_proof_matches};
+use obelysk_coordinator_server::AUDIT_CLIENT;
+use obelysk_endpoint::audit::{Criteria, ReportEntry, check_proof_matches};
 use obelysk_endpoint::encode;
 use obelysk_endpoint::log::{Body, Decoding, Kind, Line};
 use obelysk_model::infer::int16::score::Measured;
@@ -21,9 +19,11 @@ use obelysk_node::ModelFolder;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::service::generate::Prompt;
 use obelysk_protocol::circuit::Sampling;
-use obelysk_protocol::circuit::lists::SequenceLists;
+use obelysk_protocol::circuit::lists::{self, MAX_MASK_VALUES, SequenceLists};
 use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::{CompletionScore, Rejection, Tolerance, VerifyOptions, verify};
+use obelysk_runtime::cluster::remote::{self, ClusterClient};
+use obelysk_runtime::cluster::submit::JobClient;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -44,8 +44,8 @@ pub struct ModelAnswers<'a> {
     remote: Option<&'a ClusterClient>,
     /// Answers that have no proof yet.
     pending: Vec<IndexedAnswer>,
-    /// The answers that an upstream served or that have a top-k or top-p, by their indices in the
-    /// report. Their proofs state token lists.
+    /// The answers that an upstream served or that have a schema, top-k or top-p, by their indices
+    /// in the report. Their proofs state token lists.
     decodings: BTreeMap<usize, Decoding>,
     /// The lists and gaps of those answers, once the model has run over them.
     measured: BTreeMap<usize, Measured>,
@@ -126,6 +126,7 @@ impl<'a> ModelAnswers<'a> {
         &mut self,
         out: &Out,
         tolerance: Tolerance,
+        criteria: &Criteria,
         entries: &mut [ReportEntry],
     ) -> Result<(), Failure> {
         if self.pending.is_empty() {
@@ -166,6 +167,25 @@ impl<'a> ModelAnswers<'a> {
                 _ if self.decodings.contains_key(&answer.0) => listed.push(answer),
                 key => by_sampling.entry(key).or_default().push(answer),
             }
+        }
+        let is_constrained =
+            |answer: &mut &IndexedAnswer| self.decodings[&answer.0].constraint.is_some();
+        for (entry_index, line, body) in listed.extract_if(.., is_constrained) {
+            let decoding = &self.decodings[entry_index];
+            let inputs = criteria
+                .models
+                .get(&line.model_id)
+                .zip(decoding.constraint.as_ref());
+            let given = decoding.given_completion(&body.ids, line.sequence());
+            let measured =
+                match inputs.map(|(model, constraint)| model.masks(constraint, line, body)) {
+                    Some(Ok(masks)) => runner.reproduce_masked(self.model, &given, masks)?,
+                    _ => None,
+                };
+            entries[*entry_index].same = Some(measured.is_some());
+            self.measured
+                .extend(measured.map(|measured| (*entry_index, measured)));
+            bar.inc(1);
         }
         for group in listed.chunks(RERUN_BATCH_SIZE) {
             let given = |(entry_index, line, body): &&IndexedAnswer| {
@@ -241,7 +261,7 @@ impl<'a> ModelAnswers<'a> {
         entries: &mut [ReportEntry],
     ) -> Result<Result<(), Rejection>, Failure> {
         let bytes = read_bounded(file, MAX_PROOF_BYTES)?;
-        let options = VerifyOptions::any_statement();
+        let options = VerifyOptions::any_statement().any_masks(true);
         let verdict = match verify(&self.model.registered, &bytes, &options) {
             Ok(verdict) => verdict,
             Err(error) => return Ok(Err(error)),
@@ -249,8 +269,16 @@ impl<'a> ModelAnswers<'a> {
         let accepted = verdict.accepted();
         let name = format!("{}.obk", blake3::hash(&bytes).to_hex());
         for sequence_index in 0..accepted.sequences.len().max(1) {
-            for (entry_index, ..) in self.pending.extract_if(.., |(_, line, body)| {
-                check_proof_matches(accepted, sequence_index, line, body).is_ok()
+            for (entry_index, ..) in self.pending.extract_if(.., |(entry_index, line, body)| {
+                let proved = verdict.scores().get(sequence_index);
+                let measured = self
+                    .measured
+                    .get(entry_index)
+                    .map(|measured| &measured.score);
+                let [proved, expected] =
+                    [proved, measured].map(|score| score.map_or(&[][..], CompletionScore::masks));
+                proved == expected
+                    && check_proof_matches(accepted, sequence_index, line, body).is_ok()
             }) {
                 entries[entry_index].proof = Some((name.clone(), sequence_index));
             }
@@ -290,9 +318,17 @@ impl<'a> ModelAnswers<'a> {
         let is_encoder = !self.model.registered.descriptor.generates();
         while outcome.is_ok() && !self.pending.is_empty() {
             let mut rows = 0;
-            let fits_in_proof = |(_, _, body): &&IndexedAnswer| {
+            let mut batch_lists = Vec::new();
+            let fits_in_proof = |(entry_index, _, body): &&IndexedAnswer| {
                 rows += body.ids.len();
-                rows <= MAX_PROOF_ROWS && !is_encoder
+                batch_lists.extend(
+                    self.measured
+                        .get(entry_index)
+                        .map(|measured| measured.lists.clone()),
+                );
+                rows <= MAX_PROOF_ROWS
+                    && !is_encoder
+                    && lists::encode(&batch_lists).len() <= MAX_MASK_VALUES
             };
             let batch_len = self.pending.iter().take_while(fits_in_proof).count().max(1);
             let group: Vec<IndexedAnswer> = self.pending.drain(..batch_len).collect();
@@ -329,16 +365,8 @@ impl<'a> ModelAnswers<'a> {
             let proved = permit(self.model, &mut spec).and_then(|()| match &prover {
                 Prover::Local(cluster) => Ok(cluster.prove(out, &spec)?.into()),
                 Prover::Coordinator(address) => {
-                    let credential = args.client.as_deref();
-                    at_coordinator(
-                        out,
-                        home,
-                        self.model,
-                        &spec,
-                        address,
-                        credential,
-                        JobOrigin::audit(DEFAULT_PRIORITY),
-                    )
+                    let client = JobClient::new(home, address, args.client.as_deref())?;
+                    Ok(client.prove(out, self.model, &spec, AUDIT_CLIENT, DEFAULT_PRIORITY)?)
                 }
             });
             outcome = proved.and_then(|result| {

@@ -2,15 +2,15 @@
 
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
-use crate::cli::remote::{ClusterClient, generation_cache_bytes};
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError, measure};
-use obelysk_model::infer::{InferError, sample_batch};
+use obelysk_model::infer::{BatchGenerator, InferError, sample_batch};
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_node::ModelFolder;
 use obelysk_node::service::generate::{Prompt, Request};
 use obelysk_protocol::circuit::Sampling;
-use obelysk_protocol::circuit::lists::check_model;
-use obelysk_sdk::internal::score::measure_on_cluster;
+use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask, check_model};
+use obelysk_runtime::cluster::remote::{ClusterClient, generation_cache_bytes};
+use obelysk_runtime::inference::score::measure_on_cluster;
 
 /// The local or remote runner of a model.
 pub enum Runner<'a> {
@@ -57,6 +57,44 @@ impl<'a> Runner<'a> {
                 )?)
             }
         }
+    }
+
+    /// Generates a logged answer again from its masks. Returns `None` if the model gives another.
+    pub fn reproduce_masked(
+        &self,
+        model: &ModelFolder,
+        given: &GivenCompletion,
+        masks: Vec<TokenMask>,
+    ) -> Result<Option<Measured>, Failure> {
+        let descriptor = &model.registered.descriptor;
+        let measured = Measured::from_lists(descriptor, given, SequenceLists::masked(masks));
+        let (Ok(measured), Ok(())) = (measured, check_model(&model.registered)) else {
+            return Ok(None);
+        };
+        let masks = &measured.lists.masks;
+        let sampling = given.sequence().sampling;
+        let mut prompt = given.ids();
+        let logged = prompt.split_off(given.sequence().prompt as usize);
+        let completion = match self {
+            Self::Cluster(remote) => {
+                remote.complete_masked(model, Prompt::new(prompt, masks.len(), sampling), masks)?
+            }
+            Self::Local(weights) => {
+                let mut generator = BatchGenerator::new(descriptor)?;
+                let sequence = generator.join_sampled(&prompt, sampling)?;
+                let mut completion = Vec::new();
+                let mut is_full = false;
+                while !is_full && let Some(mask) = masks.get(completion.len()) {
+                    generator.set_mask(sequence, mask.clone())?;
+                    for token in generator.step(&**weights as &dyn WeightSource)? {
+                        completion.push(token.id);
+                        is_full = token.last;
+                    }
+                }
+                completion
+            }
+        };
+        Ok((completion == logged).then_some(measured))
     }
 
     /// Runs the model over logged answers. Returns `None` for those that it cannot have given.

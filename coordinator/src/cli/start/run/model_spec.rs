@@ -6,14 +6,14 @@ use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use crate::cli::model::register::{self, cache_folder, find_preset, is_model_file};
-use crate::cli::pocket::{self, POCKET};
-use crate::cli::remote::{self, ClusterClient, GenerateOn};
 use obelysk_model::fetch::Source;
 use obelysk_model::import::file::FileFormat;
 use obelysk_model::preset::{self, Preset};
 use obelysk_node::ModelFolder;
 use obelysk_node::model_folder::REGISTERED_FILE;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
+use obelysk_runtime::cluster::remote::{self, ClusterClient, GenerateOn};
+use obelysk_runtime::models::pocket::{self, POCKET};
 use std::ffi::OsString;
 use std::path::Path;
 

@@ -77,6 +77,7 @@ pub fn summary(run: &Run<'_>) -> Value {
         "security_bits": verify_result["security_bits"], "proof": run.path(PROOF_FILE), "proof_dir": run.folder,
         "proof_bytes": verify_result["proof_bytes"], "audit": audit["report"], "audit_holds": audit["holds"], "stored": audit["stored"],
         "uploaded": audit["uploaded"], "embedding": verify_result["embedding"],
+        "classification": verify_result["classification"],
         "submitted": chain_outcome(run).1, "steps": steps.collect::<Vec<_>>(),
         "warnings": verify_result["warnings"],
         "total_seconds": state.steps.iter().map(|record| record.seconds).sum::<f64>(), "timestamp": format_timestamp(last_end_unix_s * 1000),
@@ -134,6 +135,11 @@ pub fn print(out: &Out, run: &Run<'_>) {
     out.heading("done");
     let answers = summary["answers"].as_array().into_iter().flatten();
     answers.for_each(|answer| out.field("answer", answer));
+    let classification = &summary["classification"];
+    if classification.is_object() {
+        out.field("label", &classification["label"]);
+        out.field("scores", &classification["scores"]);
+    }
     if let Some(embedding) = summary["embedding"].as_array() {
         let location = run.path(SUMMARY_FILE);
         let length = embedding.len();

@@ -64,7 +64,7 @@ pub fn run(out: &Out, home: &Home, args: &GenerateBenchArgs) -> Result<(), Failu
         ));
     }
     let stopwatch = Stopwatch::start();
-    let cache_bytes = crate::cli::remote::generation_cache_bytes();
+    let cache_bytes = obelysk_runtime::cluster::remote::generation_cache_bytes();
     let model = StoredModel::open(&folder.path, cache_bytes)?;
     let offload = devices.load(&model, cache_bytes, |text| out.note(text))?;
     let load_seconds = stopwatch.seconds();

@@ -10,7 +10,7 @@ use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::{WeightSource as _, preset};
 use obelysk_node::ModelFolder;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_sdk::internal::register::commit_folder;
+use obelysk_runtime::register::commit_folder;
 use std::num::NonZeroUsize;
 use std::path::Path;
 

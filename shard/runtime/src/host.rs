@@ -1,0 +1,60 @@
+//! Defines how long operations report their progress. This crate never prints.
+
+use obelysk_protocol::wire::Event;
+use serde_json::Value;
+use std::pin::Pin;
+
+/// The program that runs an operation. It shows progress and owns the allocator.
+pub trait Host: Sync {
+    /// Reports something that the user should know, but that is not an error.
+    fn note(&self, text: &str);
+    /// Starts a stage with a known number of steps.
+    fn bar(&self, steps: usize, label: &'static str) -> Box<dyn Stage + '_>;
+    /// Starts a stage that counts bytes. Its length is set later.
+    fn byte_bar(&self, label: String) -> Box<dyn Stage + '_>;
+    /// Starts a stage of unknown length.
+    fn spinner(&self, label: &'static str) -> Box<dyn Stage + '_>;
+    /// Receives the fidelity report of hidden weights, which is not stored.
+    fn fidelity(&self, _report: &Value) {}
+    /// Returns freed memory to the operating system, if the allocator can.
+    fn release_memory(&self) {}
+    /// Returns the receiver of a cluster job's events, which is dropped when the job ends. The job
+    /// has `items_per_kind` work items in each phase.
+    fn watch_job(&self, _items_per_kind: usize) -> Box<dyn FnMut(&Event) + '_> {
+        Box::new(|_| ())
+    }
+    /// Completes when the user cancels a cluster job.
+    fn interrupted(&self) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(std::future::pending())
+    }
+}
+
+/// The progress of one stage of an operation, such as a download. It is unrelated to the stages of
+/// pipeline-parallel generation.
+pub trait Stage: Sync {
+    /// Sets the number of steps.
+    fn set_length(&self, steps: u64);
+    /// Sets the number of finished steps.
+    fn set_position(&self, done: u64);
+    /// Adds to the number of finished steps.
+    fn inc(&self, steps: u64);
+    /// Describes the current step.
+    fn set_message(&self, message: &str);
+    /// Like [`Host::note`], while the stage is shown.
+    fn note(&self, text: &str);
+    /// Ends the stage, whether or not it succeeded.
+    fn finish(&self);
+}
+
+/// Formats a byte count in binary units, such as MiB.
+pub fn format_bytes(bytes: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    match bytes.checked_ilog(1024).unwrap_or(0) {
+        0 => format!("{bytes} B"),
+        power => format!(
+            "{:.2} {}",
+            bytes as f64 / 1024u64.pow(power) as f64,
+            UNITS[power as usize]
+        ),
+    }
+}

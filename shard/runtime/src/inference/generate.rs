@@ -1,0 +1,213 @@
+//! Generates completions with a decoder's integer model, on this machine or on a cluster.
+
+use super::generation_devices::GenerationDevices;
+use crate::cluster::remote::{self, ClusterClient};
+use crate::error::{Error, RequestError};
+use crate::host::Host;
+use crate::models::model_files::{ModelFileError, ModelFiles};
+use crate::models::model_folder::ModelFolder;
+use crate::text::prompts::Prompt;
+use obelysk_model::infer::int16::accelerator::Offload;
+use obelysk_model::infer::sample_batch_with;
+use obelysk_model::{StoredModel, WeightSource};
+use obelysk_net::service::generate::{Prompt as RemotePrompt, Request};
+use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
+use obelysk_protocol::circuit::{Sampling, Sequence};
+use std::collections::BTreeMap;
+
+/// The tokens that a proof covers.
+#[derive(Clone, Debug, Default)]
+pub struct Tokens {
+    /// An encoder's input, or the concatenated sequences of a decoder. Each sequence is a prompt
+    /// followed by its completion.
+    pub ids: Vec<u32>,
+    /// The prompt length, completion length and sampling parameters of each sequence in `ids`.
+    pub sequences: Vec<Sequence>,
+}
+
+/// Fails unless the model is a decoder.
+pub fn require_decoder(model: &ModelFolder) -> Result<(), Error> {
+    if model.registered.descriptor.generates() {
+        Ok(())
+    } else {
+        Err(RequestError::NotADecoder.into())
+    }
+}
+
+/// Splits the prompts into consecutive groups that each fit into one proof, which has at most
+/// `max_rows` rows: one per token that the model reads. This bounds the size of the KV cache and of
+/// each request to a cluster.
+fn split_into_groups(mut prompts: &[Prompt], max_rows: usize) -> Vec<&[Prompt]> {
+    let mut groups = Vec::new();
+    while !prompts.is_empty() {
+        let mut rows = 0;
+        let fitting = prompts.iter().take(MAX_SEQUENCES).take_while(|prompt| {
+            rows += prompt.rows();
+            rows <= max_rows
+        });
+        let (group, rest) = prompts.split_at(fitting.count().max(1));
+        groups.push(group);
+        prompts = rest;
+    }
+    groups
+}
+
+/// Completes the prompts. Generation runs on the nodes of `remote` if
+/// [`remote::select`] chooses them, and otherwise on `devices`.
+pub fn complete_all(
+    host: &dyn Host,
+    model: &ModelFolder,
+    prompts: &[Prompt],
+    sampling: Option<Sampling>,
+    ignore_eos: bool,
+    remote: Option<&ClusterClient>,
+    devices: &GenerationDevices,
+) -> Result<Tokens, Error> {
+    let descriptor = &model.registered.descriptor;
+    let eos = if ignore_eos {
+        Vec::new()
+    } else {
+        eos_tokens(host, model)?
+    };
+    let groups = split_into_groups(prompts, descriptor.max_tokens());
+    let mut completions = Vec::new();
+    if let Some(remote) = remote::select(remote, model)? {
+        for group in groups {
+            let prompts = group
+                .iter()
+                .map(|prompt| RemotePrompt::new(prompt.ids.clone(), prompt.max_tokens, sampling));
+            completions.extend(remote.complete(
+                host,
+                model,
+                Request::new(model.id, prompts.collect(), eos.clone()),
+            )?);
+        }
+    } else {
+        let cache_bytes = remote::generation_cache_bytes();
+        let weights = open_weights(host, model, cache_bytes, devices)?;
+        let bar = if groups.len() > 1 {
+            host.bar(prompts.len(), "generating")
+        } else {
+            host.spinner("generating")
+        };
+        let outcome = devices
+            .load(&weights, cache_bytes, |text| bar.note(text))
+            .and_then(|offload| {
+                for group in groups {
+                    completions.extend(complete(
+                        descriptor,
+                        &weights,
+                        offload.as_ref(),
+                        sampling,
+                        group,
+                        &eos,
+                    )?);
+                    bar.inc(group.len() as u64);
+                }
+                Ok(())
+            });
+        bar.finish();
+        outcome?;
+    }
+    let mut tokens = Tokens::default();
+    for (prompt, completion) in prompts.iter().zip(completions) {
+        let sequence = Sequence::greedy(prompt.ids.len() as u32, completion.len() as u32);
+        tokens.sequences.push(Sequence {
+            sampling,
+            ..sequence
+        });
+        tokens.ids.extend(prompt.ids.iter().chain(&completion));
+    }
+    Ok(tokens)
+}
+
+/// Checks that one proof holds these prompts with their longest completions.
+pub fn require_one_proof<'a>(
+    model: &ModelFolder,
+    prompts: impl IntoIterator<Item = &'a Prompt>,
+) -> Result<(), RequestError> {
+    let mut rows = 0;
+    let mut tokens = 0;
+    for prompt in prompts {
+        rows += prompt.rows();
+        tokens += prompt.max_tokens;
+    }
+    let max_rows = model.registered.max_tokens();
+    if rows > max_rows {
+        return Err(RequestError::TooManyRows { rows, max_rows });
+    }
+    let max = model.registered.descriptor.max_tokens();
+    if tokens > max {
+        return Err(RequestError::TooManyGenerated { tokens, max });
+    }
+    Ok(())
+}
+
+/// Opens the weights of a model that generates on `devices`, with a cache of `cache_bytes`.
+pub fn open_weights(
+    host: &dyn Host,
+    model: &ModelFolder,
+    cache_bytes: usize,
+    devices: &GenerationDevices,
+) -> Result<StoredModel, Error> {
+    // Weights that GPUs hold need not fit the host's memory.
+    let gpu_bytes = model
+        .registered
+        .descriptor
+        .int16()
+        .map_or(0, |_| devices.free_weight_bytes());
+    remote::require_weights(host, model, cache_bytes.max(gpu_bytes))?;
+    Ok(StoredModel::open(&model.path, cache_bytes)?)
+}
+
+/// Returns the completions in prompt order. Prompts with the same token limit are batched, so that
+/// they share passes over the weights.
+fn complete(
+    descriptor: &Descriptor,
+    weights: &dyn WeightSource,
+    offload: Option<&Offload<'_>>,
+    sampling: Option<Sampling>,
+    prompts: &[Prompt],
+    eos: &[u32],
+) -> Result<Vec<Vec<u32>>, Error> {
+    let mut by_limit: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+    for (i, prompt) in prompts.iter().enumerate() {
+        by_limit.entry(prompt.max_tokens).or_default().push(i);
+    }
+    let mut completions = vec![Vec::new(); prompts.len()];
+    for (limit, prompt_indices) in by_limit {
+        let ids: Vec<&[u32]> = prompt_indices
+            .iter()
+            .map(|&i| prompts[i].ids.as_slice())
+            .collect();
+        for (i, completion) in prompt_indices.into_iter().zip(sample_batch_with(
+            descriptor,
+            weights,
+            offload.cloned(),
+            &ids,
+            sampling,
+            limit,
+            eos,
+        )?) {
+            completions[i] = completion;
+        }
+    }
+    Ok(completions)
+}
+
+/// Returns the model's end-of-sequence (EOS) tokens. If the model defines none, or one of its files
+/// is missing, the list is empty and completions run to the token limit.
+pub(super) fn eos_tokens(host: &dyn Host, model: &ModelFolder) -> Result<Vec<u32>, Error> {
+    let (eos, reason) = match ModelFiles::of(model).eos_tokens() {
+        Ok(eos) => (
+            eos.content,
+            "the model's files define no end-of-sequence token".to_owned(),
+        ),
+        Err(error @ ModelFileError::Missing { .. }) => (Vec::new(), error.to_string()),
+        Err(error) => return Err(error.into()),
+    };
+    if eos.is_empty() {
+        host.note(&format!("completions will run to --max-tokens: {reason}"));
+    }
+    Ok(eos)
+}

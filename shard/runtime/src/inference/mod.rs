@@ -1,0 +1,5 @@
+//! Runs a registered decoder without proving: generates completions, and scores given ones.
+
+pub mod generate;
+pub mod generation_devices;
+pub mod score;

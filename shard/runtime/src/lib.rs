@@ -1,0 +1,32 @@
+//! Runs registered models on one machine, for the SDK, a cluster's nodes and the servers.
+//!
+//! [`models`] and [`text`] are all that a verifier needs. The feature `prover` adds the modules
+//! that register, generate, prove and talk to a cluster.
+//!
+//! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
+#![forbid(unsafe_code)]
+
+#[cfg(feature = "prover")]
+pub mod cluster;
+#[cfg(feature = "prover")]
+mod compat;
+pub mod error;
+pub mod host;
+#[cfg(feature = "prover")]
+pub mod inference;
+#[cfg(feature = "prover")]
+pub mod machine;
+pub mod models;
+#[cfg(feature = "prover")]
+pub mod proving;
+#[cfg(feature = "prover")]
+pub mod register;
+pub mod text;
+
+pub use error::Error;
+
+/// The CPU kernels that nodes of this release use.
+#[cfg(feature = "prover")]
+pub type NodeBackend = obelysk_shard::kernels::simd::Simd;
+/// The hash suite of models that are not verified on chain, including the calibration model.
+pub type NodeSuite = obelysk_protocol::transcript::Blake2s;

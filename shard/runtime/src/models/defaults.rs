@@ -1,0 +1,155 @@
+//! Lists the defaults of each release, and selects those of a home folder. They decide wherever
+//! releases gave different results for one input, and neither result was wrong.
+
+use super::home::write_atomic;
+use crate::Error;
+#[cfg(feature = "prover")]
+use crate::register::{Basis, Format, Precision, Recipe, TestText, Trees};
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+
+/// Environment variable that names the release whose defaults apply.
+pub const VARIABLE: &str = "OBELYSK_DEFAULTS";
+/// File in a home folder that names the release whose defaults the folder began with.
+const RECORD_FILE: &str = "defaults.json";
+const RECORD_FORMAT: u32 = 1;
+
+/// The defaults of one release.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Defaults {
+    /// The first release that had them.
+    pub release: &'static str,
+    /// The defaults that determine a model's id.
+    #[cfg(feature = "prover")]
+    pub recipe: Recipe,
+    /// Whether low fidelity stops a registration.
+    pub refuses_low_fidelity: bool,
+    /// Whether `serve` puts a newline between the text parts of a message.
+    pub separates_text_parts: bool,
+    /// Whether `serve` moves a model's reasoning from `content` to fields of its own.
+    pub separates_reasoning: bool,
+    /// Whether a payment of `all` leaves digits and dust that could identify the payer.
+    pub rounds_payments: bool,
+}
+
+/// Every release that changed a default, oldest first. Never edit an entry: append one.
+pub const RELEASES: &[Defaults] = &[
+    Defaults {
+        release: "4107a5c",
+        #[cfg(feature = "prover")]
+        recipe: Recipe {
+            format: Format::V2,
+            trees: Trees::Separate,
+            hidden_trees: Trees::Separate,
+            basis: Some(Basis::Original),
+            precision: Some(Precision::Standard),
+            test_text: Some(TestText::Full),
+            slices_large_layers: false,
+        },
+        refuses_low_fidelity: false,
+        separates_text_parts: false,
+        separates_reasoning: false,
+        rounds_payments: false,
+    },
+    Defaults {
+        release: "7ca264fa",
+        #[cfg(feature = "prover")]
+        recipe: Recipe {
+            format: Format::V3,
+            trees: Trees::Joint,
+            hidden_trees: Trees::Separate,
+            basis: None,
+            precision: None,
+            test_text: None,
+            slices_large_layers: true,
+        },
+        refuses_low_fidelity: true,
+        separates_text_parts: true,
+        separates_reasoning: false,
+        rounds_payments: true,
+    },
+    Defaults {
+        release: "0.2.0",
+        #[cfg(feature = "prover")]
+        recipe: Recipe {
+            format: Format::V3,
+            trees: Trees::Groups,
+            hidden_trees: Trees::Groups,
+            basis: None,
+            precision: None,
+            test_text: None,
+            slices_large_layers: true,
+        },
+        refuses_low_fidelity: true,
+        separates_text_parts: true,
+        separates_reasoning: true,
+        rounds_payments: true,
+    },
+];
+
+/// The defaults of a new home folder.
+pub const LATEST: Defaults = RELEASES[RELEASES.len() - 1];
+/// The defaults of the last release that wrote no record.
+const UNRECORDED: Defaults = RELEASES[1];
+
+#[derive(Deserialize, Serialize)]
+struct Record {
+    format: u32,
+    release: String,
+}
+
+impl Default for Defaults {
+    fn default() -> Self {
+        LATEST
+    }
+}
+
+impl Defaults {
+    /// Returns the defaults that the environment names, or else those of the folder `home`.
+    pub(super) fn select(home: &Path, is_new: bool) -> Result<Self, Error> {
+        if let Some(release) = std::env::var_os(VARIABLE).filter(|value| !value.is_empty()) {
+            return Self::named(release.to_string_lossy().trim())
+                .ok_or_else(|| Error::UnknownDefaults(format!("`{}`", release.display())));
+        }
+        let path = home.join(RECORD_FILE);
+        if !path.is_file() {
+            return Ok(if is_new { LATEST } else { UNRECORDED });
+        }
+        let bytes = std::fs::read(&path).map_err(|error| Error::Read(path.clone(), error))?;
+        serde_json::from_slice::<Record>(&bytes)
+            .ok()
+            .filter(|record| record.format == RECORD_FORMAT)
+            .and_then(|record| Self::named(&record.release))
+            .ok_or_else(|| Error::UnknownDefaults(path.display().to_string()))
+    }
+
+    fn named(release: &str) -> Option<Self> {
+        RELEASES
+            .iter()
+            .copied()
+            .find(|known| known.release == release)
+    }
+
+    /// Records these defaults in the folder `home`, unless it has a record.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub(super) fn record(self, home: &Path) -> Result<(), Error> {
+        let path = home.join(RECORD_FILE);
+        if path.exists() {
+            return Ok(());
+        }
+        let record = Record {
+            format: RECORD_FORMAT,
+            release: self.release.to_owned(),
+        };
+        write_atomic(&path, &serde_json::to_vec(&record)?)
+    }
+}
+
+/// Lists the values of [`VARIABLE`], for messages.
+pub(crate) fn release_names() -> String {
+    let names: Vec<_> = RELEASES.iter().map(|known| known.release).collect();
+    names.join(" or ")
+}

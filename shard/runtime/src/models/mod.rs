@@ -1,0 +1,18 @@
+//! Finds and opens registered models, and authenticates their files.
+
+pub mod defaults;
+pub mod home;
+pub mod known;
+#[cfg(feature = "prover")]
+pub mod local_source;
+pub mod manifest;
+pub mod model_files;
+pub mod model_folder;
+pub mod pocket;
+#[cfg(feature = "prover")]
+pub mod reproduce;
+#[cfg(feature = "prover")]
+pub mod resolve;
+pub mod sources;
+#[cfg(feature = "prover")]
+mod weights;

@@ -1,0 +1,100 @@
+//! Opens models by name. Built-in names and `hf:` names are downloaded and registered on first use.
+
+use super::home::HomeFolder;
+use super::local_source::LocalSource;
+use super::model_folder::ModelFolder;
+use super::pocket::POCKET;
+use super::sources::{default_name, parse_source};
+use crate::Error;
+use crate::host::Host;
+use crate::register::{RegisterOptions, Weights, open_encoder, register_with_encoder};
+use obelysk_model::fetch::Source;
+use std::path::Path;
+
+/// Opens a model by registered name, folder, `registered.obr` file, built-in name or `hf:` name, in
+/// that order of precedence.
+///
+/// The last two are registered here from their published weights, so the result is always a
+/// registration that this home folder made or that the caller named by its path.
+pub fn open(host: &dyn Host, home: &HomeFolder, model: &str) -> Result<ModelFolder, Error> {
+    open_with(host, home, model, RegisterOptions::default())
+}
+
+/// Like [`open`], but a model that must be registered first gets these options. They should only
+/// select a device, so that a name always stands for the same model id.
+pub fn open_with(
+    host: &dyn Host,
+    home: &HomeFolder,
+    model: &str,
+    options: RegisterOptions,
+) -> Result<ModelFolder, Error> {
+    let names = home.names();
+    let is_registered = |name: &str| names.iter().any(|known| known == name);
+    let Some(name) = default_name(model).filter(|_| !is_registered(model)) else {
+        return home.open(model);
+    };
+    if Path::new(model).exists() {
+        // The folder may have come from a prover, and must not pass for the published model.
+        host.note(&format!(
+            "using the local path ./{model}, which may not be the published model of that name"
+        ));
+        return home.open(model);
+    }
+    if is_registered(&name) {
+        return home.open(&name);
+    }
+    if model != POCKET {
+        let label = parse_source(model)?.label();
+        let origin = label.strip_prefix("hf:").unwrap_or(&label);
+        host.note(&format!(
+            "{name} is not registered yet: downloading and registering {origin} (first use only)"
+        ));
+    }
+    let options = first_use_options(model, options);
+    let registered = fetch_and_register(host, home, model, &name, &options)?;
+    home.record_first_use(&registered)?;
+    Ok(registered)
+}
+
+/// Adds the options with which every release registers a published model on first use.
+pub(super) fn first_use_options(model: &str, options: RegisterOptions) -> RegisterOptions {
+    if model == POCKET {
+        options.weights(Weights::Int8)
+    } else {
+        options
+    }
+}
+
+/// Registers a folder, a model file, a built-in name or any other source under `name`, downloading
+/// it if necessary.
+pub fn fetch_and_register(
+    host: &dyn Host,
+    home: &HomeFolder,
+    source: &str,
+    name: &str,
+    options: &RegisterOptions,
+) -> Result<ModelFolder, Error> {
+    // Check the name, the options and the GPU before a download that may be long.
+    check_request(home, source, name, options)?;
+    let encoder = open_encoder(host, home, options)?;
+    let source = LocalSource::open(host, home, source)?;
+    register_with_encoder(host, &encoder, home, source.folder(), name, options)
+}
+
+/// Refuses a name or options that are wrong whatever the source holds.
+pub fn check_request(
+    home: &HomeFolder,
+    source: &str,
+    name: &str,
+    options: &RegisterOptions,
+) -> Result<(), Error> {
+    home.model(name)?;
+    options.check_security()?;
+    if matches!(
+        parse_source(source),
+        Ok(Source::Hub { .. } | Source::Pypi(_))
+    ) {
+        options.check_for_float_model()?;
+    }
+    Ok(())
+}

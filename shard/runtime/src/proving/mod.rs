@@ -1,0 +1,10 @@
+//! Proves jobs. [`prove`] checks a job and its proof, and [`local_prover`] hands it to
+//! `obelysk-shard` with the kernels of a CPU or of GPUs.
+
+pub mod admission;
+pub mod device;
+mod gpu_fault;
+pub mod hidden;
+pub mod job_bytes;
+pub mod local_prover;
+pub mod prove;

@@ -1,0 +1,638 @@
+//! Turns a model source into a registered model by quantising and committing it. Each
+//! step runs separately and reports its progress.
+
+mod basis;
+pub mod encoder;
+mod features;
+mod format;
+mod groups;
+mod joint;
+mod layout;
+mod options;
+mod precision;
+mod progress;
+mod quantising;
+mod recipe;
+mod recompute;
+mod security;
+mod slices;
+mod streaming;
+mod test_text;
+mod trees;
+
+pub use basis::{Basis, BasisGuess};
+pub use features::FeaturePolicy;
+pub use format::Format;
+pub use groups::GroupDigests;
+pub use layout::{Layout, LayoutRequest};
+pub use options::{RegisterOptions, Suite, Weights};
+pub use precision::Precision;
+pub use progress::folder_bytes;
+pub use quantising::{Purpose, QuantiseRequest, Quantiser};
+pub use recipe::Recipe;
+pub use recompute::{RecomputedRegistration, recompute};
+pub use security::Security;
+pub use test_text::{Plans, SAMPLE_NOT_CONCLUSIVE, TestText, TestTextGuess};
+pub use trees::Trees;
+
+use crate::error::{Error, RegistrationError};
+use crate::host::{Host, format_bytes};
+use crate::models::home::{HomeFolder, write_atomic};
+use crate::models::manifest::{self, FIDELITY_FILE, MANIFEST_FILE};
+use crate::models::model_files::{GENERATION_FILES, ModelFiles, TOKENIZER_FILE};
+use crate::models::model_folder::{ModelFolder, REGISTERED_FILE};
+use crate::proving::device::DeviceChoice;
+use crate::proving::{hidden, local_prover};
+use encoder::Encoder;
+use joint::JointCommit;
+use obelysk_cuda::CudaBackend;
+use obelysk_model::fetch::space;
+use obelysk_model::import::{ModelConfig, import_model, read_config};
+use obelysk_model::validate::default_outline;
+use obelysk_model::{IntegerModel, StoredModel, WeightSource as _, store};
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
+use obelysk_protocol::circuit::segment_count;
+use obelysk_protocol::transcript::{Digest, HashSuite as _, Poseidon252};
+use obelysk_shard::registration::{Codewords, Committer};
+use quantising::QuantiseOutput;
+use std::path::{Path, PathBuf};
+
+/// The log2 of the inverse code rate that encoders and int8 decoders use for on-chain verification.
+pub const CHAIN_RATE: u8 = 4;
+/// Disk usage above which the user is told in advance how much space is needed.
+const DISK_NOTICE_BYTES: u64 = 64 << 20;
+
+/// Options for committing to the weights.
+#[derive(Clone, Copy, Debug)]
+pub struct CommitOptions {
+    /// Id of the hash suite.
+    suite: u8,
+    /// Whether the encoded weights are stored on disk or recomputed during proving.
+    codewords: Codewords,
+    /// The level that every proof must reach. It does not change the committed weights.
+    security: Security,
+    hidden: bool,
+}
+
+impl CommitOptions {
+    fn of(options: &RegisterOptions) -> Self {
+        Self {
+            suite: options.suite.id(),
+            codewords: options.codewords,
+            security: options.security,
+            hidden: options.hidden,
+        }
+    }
+
+    /// Returns these options if a segment can be committed as soon as it is quantised. The row
+    /// length of shared trees depends on the finished descriptor, and hidden weights are committed
+    /// with a secret, after all segments have been quantised.
+    fn while_quantising(self, trees: Trees) -> Option<Self> {
+        (trees == Trees::Separate && !self.hidden).then_some(self)
+    }
+
+    fn warn_if_slow(self, host: &dyn Host, encoder: &Encoder<'_>, segments: usize) {
+        if self.suite == Poseidon252::ID && !encoder.has_gpu() {
+            host.note(&format!(
+                "{segments} segments will be hashed with Poseidon, which takes ten or more \
+                 core-seconds for each"
+            ));
+        }
+    }
+
+    /// Returns a label that changes whenever these options could change the files of committed
+    /// weights.
+    fn label(self) -> String {
+        let max_stored_bytes = match self.codewords {
+            Codewords::UpTo(bytes) => bytes,
+            Codewords::Kept => u64::MAX,
+            Codewords::Recomputed => 0,
+        };
+        format!("suite {}, codewords up to {max_stored_bytes}", self.suite)
+    }
+}
+
+/// Opens the device that `options` select. Call this before a download or other long work, so that
+/// a missing GPU is reported at once.
+pub fn open_encoder<'a>(
+    host: &'a dyn Host,
+    home: &HomeFolder,
+    options: &RegisterOptions,
+) -> Result<Encoder<'a>, Error> {
+    let device = options
+        .gpu
+        .map_or(DeviceChoice::Cpu, |index| DeviceChoice::Cuda(vec![index]));
+    let encoder = match device.open(&home.kernel_cache())?.pop() {
+        Some(gpu) => Encoder::on_backend(CudaBackend::new(gpu), options.gpu_only),
+        None => Encoder::default(),
+    };
+    Ok(encoder.reporting_to(host))
+}
+
+/// Registers the float or integer model in `source` under `name`.
+pub fn register(
+    host: &dyn Host,
+    home: &HomeFolder,
+    source: &Path,
+    name: &str,
+    options: &RegisterOptions,
+) -> Result<ModelFolder, Error> {
+    let encoder = open_encoder(host, home, options)?;
+    register_with_encoder(host, &encoder, home, source, name, options)
+}
+
+/// Like [`register`], with an encoder that is already open.
+pub fn register_with_encoder(
+    host: &dyn Host,
+    encoder: &Encoder<'_>,
+    home: &HomeFolder,
+    source: &Path,
+    name: &str,
+    options: &RegisterOptions,
+) -> Result<ModelFolder, Error> {
+    let RegisterOptions {
+        replace,
+        suite,
+        weights,
+        hidden,
+        accept_low_fidelity,
+        format,
+        security,
+        ..
+    } = *options;
+    let defaults = home.defaults();
+    let layout = LayoutRequest::for_folders(options, defaults.recipe, source, &home.model(name)?)?;
+    let trees = layout.trees();
+    let for_contract = suite == Suite::Poseidon252;
+    if hidden && (for_contract || weights == Some(Weights::Int8)) {
+        return Err(RegistrationError::HiddenOptions.into());
+    }
+    let is_integer_model = source.join("descriptor.bin").is_file();
+    let is_int16 = is_integer_model && check_integer_source(source, options)?;
+    if for_contract && read_config(source).is_ok_and(|config| config.is_classifier()) {
+        return Err(RegistrationError::ClassifierInContract.into());
+    }
+    let commit_options = CommitOptions::of(options);
+    if for_contract && trees == Trees::Groups {
+        host.note(
+            "contracts cannot verify layer groups: for Starknet, use --trees joint or separate",
+        );
+    }
+    // Slices count as layers, so with `slice_weights` only the quantiser knows their number.
+    if options.groups.is_some() && options.slice_weights.is_none() && !is_integer_model {
+        check_layout(&layout, &import_model(source)?.config)?;
+    }
+    // A level that is out of reach is refused before anything is quantised or copied.
+    if security != Security::default() {
+        if is_integer_model {
+            security.parameters(StoredModel::open(source, 0)?.descriptor(), suite.id())?;
+        } else {
+            security.check_config(&import_model(source)?.config, suite.id())?;
+        }
+    }
+    // Services register their models on every start, and must get the same id after an upgrade.
+    let existing = ModelFolder::open_any(&home.model(name)?)
+        .ok()
+        .filter(|_| !replace);
+    let existing_descriptor = existing.as_ref().map(|model| &model.registered.descriptor);
+    let request = QuantiseRequest {
+        blowup_log: None,
+        weights: weights.or(hidden.then_some(Weights::Int16)),
+        hidden,
+        accept_low_fidelity,
+        commit_options: commit_options.while_quantising(trees),
+        trees,
+        test_text: options
+            .test_text
+            .or_else(|| Some(TestTextGuess::new(existing.as_ref()?, source).likely)),
+        defaults,
+        purpose: Purpose::Register,
+        format: format
+            .or_else(|| public_int16_format(existing_descriptor?))
+            .unwrap_or(defaults.recipe.format),
+        basis: options.basis.or_else(|| Basis::of(existing.as_ref()?)),
+        precision: options.precision.or(existing_descriptor.map(Precision::of)),
+        slice_weights: options
+            .slice_weights
+            .or_else(|| slices::weights_limit(existing.as_ref()?, source)),
+        features: match existing_descriptor {
+            Some(Descriptor::Decoder(_)) if !for_contract => FeaturePolicy::KeepInt8,
+            _ => FeaturePolicy::for_suite(suite),
+        },
+    };
+    let mut quantiser =
+        Quantiser::new(host, source, home.unfinished_folder(name)).with_encoder(encoder.clone());
+    let installed = home.install(name, replace, |dest| {
+        if is_integer_model {
+            format.map_or(Ok(()), |format| check_format(source, format))?;
+            check_disk_for_copy(host, source, dest)?;
+            copy_integer_model(
+                source,
+                dest,
+                (for_contract && !is_int16).then_some(CHAIN_RATE),
+            )?;
+            return commit_integer_model(host, encoder, commit_options, &layout, dest, None);
+        }
+        let quantised = if for_contract {
+            quantise_for_contract(host, &mut quantiser, request, dest)?
+        } else {
+            quantiser.quantise(request, dest)?
+        };
+        if hidden {
+            host.fidelity(&quantised.report);
+        }
+        write_registration(host, encoder, quantised, commit_options, &layout, dest)
+    });
+    quantiser.finish(installed.is_ok());
+    let model = installed?;
+    encoder.report_usage();
+    // This process ran the bounds check on the weights that it committed.
+    home.record_checked(&model)?;
+    if trees == Trees::Joint
+        && options.trees.is_none()
+        && options.groups.is_none()
+        && existing.is_none()
+        && !for_contract
+    {
+        host.note(
+            "this model has joint trees, as in earlier releases; clusters prove faster with \
+             --trees groups",
+        );
+    }
+    if model.registered.params().is_stretched {
+        host.note(
+            "at this security level, proofs cannot use mode 0, and earlier releases cannot verify \
+             them",
+        );
+    }
+    if format.is_none()
+        && defaults.recipe.format != Format::V2
+        && model
+            .registered
+            .descriptor
+            .int16()
+            .is_some_and(|d| !d.has_one_witness())
+    {
+        host.note(
+            "this model keeps format 2, and therefore its id. Verifiers must check its weights to \
+             know that a prompt has only one answer; register the float model with --replace to \
+             make that check unnecessary",
+        );
+    }
+    Ok(model)
+}
+
+/// Refuses a number of groups that a float model cannot have, before any work is spent on it.
+fn check_layout(layout: &LayoutRequest, config: &ModelConfig) -> Result<(), Error> {
+    let layers = match config {
+        ModelConfig::Encoder(config) => config.layers,
+        ModelConfig::Decoder(config) => config.layers,
+    };
+    // The quantiser reports every other obstacle.
+    match default_outline(config).map(|outline| layout.resolve(outline, layers)) {
+        Ok(Err(error @ Error::Registration(RegistrationError::Groups(_)))) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses options that contradict how the integer model in `source` was quantised. Returns whether
+/// it is an int16 decoder.
+fn check_integer_source(source: &Path, options: &RegisterOptions) -> Result<bool, Error> {
+    let model = StoredModel::open(source, 0)?;
+    let int16 = model.descriptor().int16();
+    match (int16.is_some_and(|d| d.hidden_weights), options.hidden) {
+        (false, true) => return Err(RegistrationError::QuantisedPublic.into()),
+        (true, false) => return Err(RegistrationError::QuantisedHidden.into()),
+        _ => {}
+    }
+    if options.suite == Suite::Poseidon252 && model.descriptor().is_classifier() {
+        return Err(RegistrationError::ClassifierInContract.into());
+    }
+    if options.slice_weights.is_some() {
+        return Err(RegistrationError::SlicesNeedFloatDecoder.into());
+    }
+    if options.precision.is_some() {
+        return Err(RegistrationError::PrecisionNeedsFloatDecoder.into());
+    }
+    if options.basis.is_some() {
+        return Err(RegistrationError::BasisNeedsFloatDecoder.into());
+    }
+    if options.suite == Suite::Poseidon252
+        && Precision::of(model.descriptor()) == Precision::Extended
+    {
+        return Err(RegistrationError::UnsupportedPrecision.into());
+    }
+    if let Some(feature) = int16.and_then(Int16Model::layer_feature_name) {
+        FeaturePolicy::for_suite(options.suite)
+            .check(Some(feature), options.format.unwrap_or_default())?;
+    }
+    Ok(int16.is_some())
+}
+
+/// Returns the format of an int16 decoder with public weights.
+fn public_int16_format(descriptor: &Descriptor) -> Option<Format> {
+    descriptor
+        .int16()
+        .is_some_and(|d| !d.hidden_weights)
+        .then(|| Format::of(descriptor))
+}
+
+/// Completes the folder of a quantised model, and commits its weights if that was not done while
+/// they were in memory.
+fn write_registration(
+    host: &dyn Host,
+    encoder: &Encoder<'_>,
+    quantised: QuantiseOutput,
+    commit_options: CommitOptions,
+    layout: &LayoutRequest,
+    dest: &Path,
+) -> Result<(), Error> {
+    let Some((descriptor, roots)) = quantised.committed else {
+        let checkpoint = quantised.checkpoint.as_deref();
+        return commit_integer_model(host, encoder, commit_options, layout, dest, checkpoint);
+    };
+    host.release_memory();
+    let spinner = host.spinner("checking circuits");
+    let manifest = file_digest(&dest.join(MANIFEST_FILE))?;
+    let security = commit_options
+        .security
+        .parameters(&descriptor, commit_options.suite)?;
+    let registered = Committer::new(commit_options.suite, dest, commit_options.codewords)
+        .finish_with(encoder, descriptor, &roots, manifest);
+    spinner.finish();
+    let mut registered = registered?;
+    registered.security = security;
+    // This file is written last, because its presence marks the folder as complete.
+    Ok(std::fs::write(
+        dest.join(REGISTERED_FILE),
+        registered.write(),
+    )?)
+}
+
+/// Quantises a model whose proofs a contract will verify.
+///
+/// Unless a precision was requested, int8 is tried first because its proofs are shorter. Int16
+/// weights keep their usual code rate, because [`CHAIN_RATE`] would take four times the hashing to
+/// save a tenth of the transactions.
+fn quantise_for_contract(
+    host: &dyn Host,
+    quantiser: &mut Quantiser<'_>,
+    request: QuantiseRequest,
+    dest: &Path,
+) -> Result<QuantiseOutput, Error> {
+    if request.weights == Some(Weights::Int16)
+        || request.basis == Some(Basis::Rotated)
+        || request.precision == Some(Precision::Extended)
+        || request.slice_weights.is_some()
+    {
+        return quantiser.quantise(request, dest);
+    }
+    match quantiser.quantise(
+        QuantiseRequest {
+            blowup_log: Some(CHAIN_RATE),
+            weights: Some(Weights::Int8),
+            ..request
+        },
+        dest,
+    ) {
+        Err(int8_failure)
+            if request.weights.is_none()
+                && matches!(
+                    int8_failure,
+                    Error::Quantise(_) | Error::Registration(RegistrationError::LowFidelity(_))
+                ) =>
+        {
+            host.note("this model cannot use int8 weights: trying 16 bits");
+            let int16_result = quantiser.quantise(
+                QuantiseRequest {
+                    weights: Some(Weights::Int16),
+                    ..request
+                },
+                dest,
+            );
+            int16_result.map_err(|failure| match (&int8_failure, &failure) {
+                // Low fidelity is the more useful cause, because the user can accept it.
+                (
+                    Error::Registration(_),
+                    Error::Registration(RegistrationError::FeatureInContract(_)),
+                )
+                | (_, Error::Quantise(_)) => int8_failure,
+                _ => failure,
+            })
+        }
+        result => result,
+    }
+}
+
+/// Returns the path where renewing a model saves the previous registration, against which earlier
+/// proofs are verified. It is kept next to `link`, the file of the link proof, which shows that
+/// both registrations commit to the same hidden weights.
+pub fn old_registration_path(link_path: &Path) -> PathBuf {
+    link_path.with_extension("old.obr")
+}
+
+/// Replaces the registration of a model with hidden weights by a fresh one. A copy of the old
+/// registration and then the link proof are written before the old model is removed.
+pub fn renew(
+    host: &dyn Host,
+    encoder: &Encoder<'_>,
+    home: &HomeFolder,
+    name: &str,
+    old: &ModelFolder,
+    link_path: &Path,
+) -> Result<ModelFolder, Error> {
+    if old.registered.epoch.is_none() {
+        return Err(RegistrationError::NotHidden.into());
+    }
+    if home.model(name)? != old.path {
+        return Err(RegistrationError::RenewByName.into());
+    }
+    let old_path = old_registration_path(link_path);
+    let registration = old.registered.write();
+    if std::fs::read(&old_path).is_ok_and(|found| found != registration) {
+        return Err(RegistrationError::OldRegistrationExists(old_path).into());
+    }
+    write_atomic(&old_path, &registration)?;
+    home.install(name, true, |dest| {
+        copy_integer_model(&old.path, dest, None)?;
+        let bar = host.bar(
+            segment_count(&old.registered.descriptor),
+            "committing weights",
+        );
+        let renewed = hidden::renew_with(encoder, old, dest, &|done| bar.set_position(done as u64));
+        bar.finish();
+        let (registered, bytes) = renewed?;
+        encoder.report_usage();
+        write_atomic(link_path, &bytes)?;
+        std::fs::write(dest.join(REGISTERED_FILE), registered.write())?;
+        Ok(())
+    })
+}
+
+/// Copies an integer model with its auxiliary files. The manifest is copied unchanged to preserve
+/// the model id, so the other files must match it.
+fn copy_integer_model(source: &Path, dest: &Path, new_blowup_log: Option<u8>) -> Result<(), Error> {
+    if source.join(MANIFEST_FILE).is_file() {
+        ModelFiles::at(source, file_digest(&source.join(MANIFEST_FILE))?).check()?;
+    }
+    store::copy(source, dest)?;
+    if let Some(blowup_log) = new_blowup_log {
+        store::set_rate(dest, blowup_log)?;
+    }
+    for name in [TOKENIZER_FILE, FIDELITY_FILE, MANIFEST_FILE]
+        .into_iter()
+        .chain(GENERATION_FILES)
+    {
+        if source.join(name).is_file() {
+            std::fs::copy(source.join(name), dest.join(name))?;
+        }
+    }
+    if dest.join(TOKENIZER_FILE).is_file() {
+        IntegerModel::load_tokenizer(dest)?;
+    }
+    write_missing_manifest(dest)
+}
+
+/// Gives an integer model of unknown origin a manifest.
+fn write_missing_manifest(dest: &Path) -> Result<(), Error> {
+    if !dest.join(MANIFEST_FILE).is_file() {
+        let hidden = StoredModel::open(dest, 0)?
+            .descriptor()
+            .int16()
+            .is_some_and(|d| d.hidden_weights);
+        let manifest = if hidden {
+            manifest::for_hidden_weights(dest)?
+        } else {
+            manifest::for_integer_model(dest)?
+        };
+        std::fs::write(dest.join(MANIFEST_FILE), manifest)?;
+    }
+    Ok(())
+}
+
+/// Checks that the integer model in `source` has the requested format. Formats bound the weights
+/// differently, so the format is fixed at quantisation.
+fn check_format(source: &Path, format: Format) -> Result<(), Error> {
+    let model = StoredModel::open(source, 0)?;
+    if model.descriptor().int16().is_some() && Format::of(model.descriptor()) != format {
+        return Err(RegistrationError::OtherFormat.into());
+    }
+    Ok(())
+}
+
+fn file_digest(file: &Path) -> Result<Digest, Error> {
+    Ok(blake3::hash(&std::fs::read(file)?).into())
+}
+
+/// Checks that the weights of the integer model in `source` fit on the disk of `dest`.
+fn check_disk_for_copy(host: &dyn Host, source: &Path, dest: &Path) -> Result<(), Error> {
+    let segments = manifest::file_names(source, |name| {
+        store::segment_index_from_name(name).is_some()
+    });
+    let bytes = segments
+        .iter()
+        .filter_map(|name| source.join(name).metadata().ok())
+        .map(|file| file.len())
+        .sum();
+    check_disk(host, dest, "integer weights", bytes)
+}
+
+/// Checks that `needed` more bytes fit on the disk of `folder`.
+fn check_disk(
+    host: &dyn Host,
+    folder: &Path,
+    description: &'static str,
+    needed_bytes: u64,
+) -> Result<(), Error> {
+    let free = space::free(folder)?;
+    if needed_bytes > DISK_NOTICE_BYTES {
+        host.note(&format!(
+            "{description} take {} of disk, {} are free",
+            format_bytes(needed_bytes),
+            format_bytes(free)
+        ));
+    }
+    if needed_bytes > free {
+        return Err(RegistrationError::DiskFull {
+            what: description,
+            needed: needed_bytes,
+            free,
+            folder: folder.to_owned(),
+        }
+        .into());
+    }
+    Ok(())
+}
+
+/// Registers the integer model in `dest` in place, with the layout that `model register` gives a
+/// new name. It writes a manifest if there is none, the trees and the registration.
+pub fn commit_folder(
+    host: &dyn Host,
+    encoder: &Encoder<'_>,
+    options: &RegisterOptions,
+    recipe: Recipe,
+    dest: &Path,
+) -> Result<ModelFolder, Error> {
+    let layout = LayoutRequest::new(options, recipe)?;
+    write_missing_manifest(dest)?;
+    commit_integer_model(
+        host,
+        encoder,
+        CommitOptions::of(options),
+        &layout,
+        dest,
+        None,
+    )?;
+    Ok(ModelFolder::open_any(dest)?)
+}
+
+/// Checks and commits the integer model in `dest`, one segment at a time. Shared trees of public
+/// weights resume from `checkpoint`.
+fn commit_integer_model(
+    host: &dyn Host,
+    encoder: &Encoder<'_>,
+    commit_options: CommitOptions,
+    layout: &LayoutRequest,
+    dest: &Path,
+    checkpoint: Option<&Path>,
+) -> Result<(), Error> {
+    let CommitOptions {
+        suite,
+        codewords,
+        hidden,
+        ..
+    } = commit_options;
+    let layout = layout.apply(dest)?;
+    let groups = layout.groups.as_ref();
+    let model = &StoredModel::open(dest, 0)?;
+    let manifest = file_digest(&dest.join(MANIFEST_FILE))?;
+    let security = layout.blank_registration()?.security;
+    let needed = layout.committed_bytes(codewords);
+    check_disk(host, dest, "encoded weights", needed)?;
+    commit_options.warn_if_slow(host, encoder, model.segments());
+    let bar = host.bar(model.segments(), "committing weights");
+    let progress = |done: usize| bar.set_position(done as u64);
+    let registered = if hidden {
+        hidden::register_with(encoder, model, groups, security, manifest, dest, &progress)?
+    } else if layout.trees != Trees::Separate {
+        let commit = JointCommit {
+            host,
+            encoder,
+            model,
+            groups,
+            security,
+            manifest,
+            dest,
+            checkpoint,
+        };
+        commit.run(suite, &progress)
+    } else {
+        local_prover::register_with(
+            encoder, suite, model, security, manifest, dest, codewords, &progress,
+        )
+    };
+    bar.finish();
+    // This file is written last, because its presence marks the folder as complete.
+    std::fs::write(dest.join(REGISTERED_FILE), registered?.write())?;
+    Ok(())
+}

@@ -1,0 +1,268 @@
+//! Defines the options for registering a model.
+
+use super::{Basis, Format, Precision, Security, TestText, Trees};
+use crate::Error;
+use crate::NodeSuite;
+use crate::error::RegistrationError;
+use crate::proving::device::DeviceChoice;
+use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
+use obelysk_shard::registration::Codewords;
+
+/// The hash function that proofs use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
+#[non_exhaustive]
+pub enum Suite {
+    /// Fast on CPUs and GPUs.
+    Blake2s,
+    /// Cheap to verify in a Starknet contract.
+    Poseidon252,
+}
+
+impl Suite {
+    pub(super) const fn id(self) -> u8 {
+        match self {
+            Self::Blake2s => NodeSuite::ID,
+            Self::Poseidon252 => Poseidon252::ID,
+        }
+    }
+}
+
+/// Precision of a decoder's weights.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
+#[non_exhaustive]
+pub enum Weights {
+    /// 8 bits with one scale per channel. Use it for on-chain verification.
+    Int8,
+    /// 16 bits with one scale per matrix. Precise enough to preserve the answers of published
+    /// models.
+    Int16,
+}
+
+/// Options for `Home::register`. The defaults are those of
+/// `obelysk model register`.
+///
+/// ```
+/// # use obelysk_runtime::register as obelysk_sdk;
+/// use obelysk_sdk::{RegisterOptions, Weights};
+///
+/// let options = RegisterOptions::default().weights(Weights::Int8).replace(true);
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct RegisterOptions {
+    pub(super) replace: bool,
+    pub(super) suite: Suite,
+    pub(super) codewords: Codewords,
+    pub(super) weights: Option<Weights>,
+    pub(super) hidden: bool,
+    pub(super) accept_low_fidelity: bool,
+    pub(super) test_text: Option<TestText>,
+    pub(super) basis: Option<Basis>,
+    pub(super) precision: Option<Precision>,
+    pub(super) slice_weights: Option<u64>,
+    pub(super) format: Option<Format>,
+    pub(super) security: Security,
+    pub(super) trees: Option<Trees>,
+    pub(super) groups: Option<usize>,
+    pub(super) row_log: Option<u8>,
+    /// The index of the GPU that encodes and hashes the weights.
+    pub(super) gpu: Option<usize>,
+    pub(super) gpu_only: bool,
+}
+
+impl Default for RegisterOptions {
+    fn default() -> Self {
+        Self {
+            replace: false,
+            suite: Suite::Blake2s,
+            codewords: Codewords::default(),
+            weights: None,
+            hidden: false,
+            accept_low_fidelity: false,
+            test_text: None,
+            basis: None,
+            precision: None,
+            slice_weights: None,
+            format: None,
+            security: Security::default(),
+            trees: None,
+            groups: None,
+            row_log: None,
+            gpu: None,
+            gpu_only: false,
+        }
+    }
+}
+
+impl RegisterOptions {
+    /// Replaces a different model that is registered under the same name.
+    #[must_use]
+    pub fn replace(mut self, replace: bool) -> Self {
+        self.replace = replace;
+        self
+    }
+
+    /// Sets the hash suite of the model's proofs. The default is [`Suite::Blake2s`].
+    #[must_use]
+    pub fn suite(mut self, suite: Suite) -> Self {
+        self.suite = suite;
+        self
+    }
+
+    /// Sets whether the encoded weights are stored on disk or, by default, recomputed during
+    /// proving.
+    #[must_use]
+    pub fn codewords(mut self, codewords: Codewords) -> Self {
+        self.codewords = codewords;
+        self
+    }
+
+    /// Sets the precision of a decoder's weights. The default is int16 where the architecture
+    /// allows it.
+    #[must_use]
+    pub fn weights(mut self, weights: impl Into<Option<Weights>>) -> Self {
+        self.weights = weights.into();
+        self
+    }
+
+    /// Keeps the weights secret: neither the registration nor the proofs reveal them. Requires an
+    /// int16 decoder and the default suite.
+    #[must_use]
+    pub fn hidden(mut self, hidden: bool) -> Self {
+        self.hidden = hidden;
+        self
+    }
+
+    /// Accepts an integer model whose output differs substantially from the original's.
+    #[must_use]
+    pub fn accept_low_fidelity(mut self, accept_low_fidelity: bool) -> Self {
+        self.accept_low_fidelity = accept_low_fidelity;
+        self
+    }
+
+    /// Sets the part of the test text on which an int16 decoder's fidelity is measured. It changes
+    /// the model id, but no weight. The default is a sample above 17 million weights, or with
+    /// separate trees above 537 million.
+    #[must_use]
+    pub fn test_text(mut self, test_text: impl Into<Option<TestText>>) -> Self {
+        self.test_text = test_text.into();
+        self
+    }
+
+    /// Sets the basis of an int16 decoder's residual stream. It is part of the model id. Without
+    /// this option, a registered name keeps its basis. Otherwise models with layer features or
+    /// above 268 million weights are rotated, where the architecture allows it.
+    #[must_use]
+    pub fn basis(mut self, basis: impl Into<Option<Basis>>) -> Self {
+        self.basis = basis.into();
+        self
+    }
+
+    /// Cuts an int16 decoder's layers into slices of at most this many weights, so that no machine
+    /// needs a whole layer. Slices are part of the model id. Without this option, a registered name
+    /// keeps its slices, and otherwise the limit is 2^30.
+    #[must_use]
+    pub fn slice_weights(mut self, max_weights: impl Into<Option<u64>>) -> Self {
+        self.slice_weights = max_weights.into();
+        self
+    }
+
+    /// Sets the precision of a 16-bit decoder's intermediate values, which is part of the model id.
+    /// Without this option, a registered name keeps its precision, and wide models get the
+    /// extended one.
+    #[must_use]
+    pub fn precision(mut self, precision: impl Into<Option<Precision>>) -> Self {
+        self.precision = precision.into();
+        self
+    }
+
+    /// Sets the registration format of an int16 decoder. An integer model keeps its own format, and
+    /// therefore its id.
+    #[must_use]
+    pub fn format(mut self, format: impl Into<Option<Format>>) -> Self {
+        self.format = format.into();
+        self
+    }
+
+    /// Sets the security level that every proof of the model reaches. It is part of the model id.
+    #[must_use]
+    pub fn security(mut self, security: Security) -> Self {
+        self.security = security;
+        self
+    }
+
+    /// Sets which segments share their Merkle trees. It is part of the model id. Without this
+    /// option, a name that is already registered keeps its trees, as does a source that is a
+    /// registered model. Otherwise they are [`Trees::Groups`], except with the Poseidon252 suite,
+    /// stored codewords or the defaults of an earlier release.
+    #[must_use]
+    pub fn trees(mut self, trees: impl Into<Option<Trees>>) -> Self {
+        self.trees = trees.into();
+        self
+    }
+
+    /// Divides the layers into this many groups, instead of a number that follows from the model's
+    /// shape. One proof uses at most one node per group, and each group makes it larger. One group
+    /// means [`Trees::Joint`]. It is part of the model id.
+    #[must_use]
+    pub fn groups(mut self, count: impl Into<Option<usize>>) -> Self {
+        self.groups = count.into();
+        self
+    }
+
+    /// Gives shared trees rows of `2^row_log` cells, instead of a length that follows from the
+    /// model's shape. Longer rows make the proofs of large models smaller, and take more memory. It
+    /// is part of the model id.
+    #[must_use]
+    pub fn row_log(mut self, row_log: impl Into<Option<u8>>) -> Self {
+        self.row_log = row_log.into();
+        self
+    }
+
+    /// Refuses a security level that no model reaches with these options, before any download.
+    pub(crate) fn check_security(&self) -> Result<(), Error> {
+        self.security.check_suite(self.suite.id())
+    }
+
+    /// Refuses options with which no float model can be registered, before any download.
+    pub(crate) fn check_for_float_model(&self) -> Result<(), Error> {
+        // A name that is already registered may have shared trees.
+        let trees = self.chosen_trees(Some(Trees::Joint))?;
+        let for_contract = self.suite == Suite::Poseidon252;
+        let is_int8 = self.weights == Some(Weights::Int8);
+        let is_extended = self.precision == Some(Precision::Extended);
+        let error = if self.hidden && (for_contract || is_int8) {
+            RegistrationError::HiddenOptions
+        } else if self.row_log.is_some() && trees == Trees::Separate {
+            RegistrationError::RowLogNeedsJointTrees
+        } else if is_int8 && self.basis == Some(Basis::Rotated) {
+            RegistrationError::BasisNeedsFloatDecoder
+        } else if is_int8 && self.slice_weights.is_some() {
+            RegistrationError::SlicesNeedFloatDecoder
+        } else if is_int8 && is_extended {
+            RegistrationError::PrecisionNeedsFloatDecoder
+        } else if is_extended && !self.hidden && (for_contract || self.format == Some(Format::V2)) {
+            RegistrationError::UnsupportedPrecision
+        } else {
+            return Ok(());
+        };
+        Err(error.into())
+    }
+
+    /// Encodes and hashes the weights on this device; of several GPUs, the first is used. The model
+    /// id and all files are the same as with the CPU, which always calibrates and quantises. If the
+    /// GPU fails, the CPU takes over and an `Event::Note` says so.
+    #[must_use]
+    pub fn device(mut self, device: DeviceChoice) -> Self {
+        self.gpu = device.first();
+        self
+    }
+
+    /// Makes a failure of the selected GPU an error, instead of a reason to continue on the CPU.
+    #[must_use]
+    pub fn gpu_only(mut self, gpu_only: bool) -> Self {
+        self.gpu_only = gpu_only;
+        self
+    }
+}

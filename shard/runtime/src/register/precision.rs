@@ -1,0 +1,92 @@
+//! Decides whether an int16 decoder gets extended precision, which changes its circuits and its id.
+
+use super::FeaturePolicy;
+use crate::Error;
+use crate::error::RegistrationError;
+use obelysk_model::steps::Plan;
+use obelysk_protocol::circuit::descriptor::Descriptor;
+
+/// The precision of a 16-bit decoder's intermediate values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
+#[non_exhaustive]
+pub enum Precision {
+    /// Needs no layer features, so format 2 and the contract support it.
+    Standard,
+    /// Scales the residual stream per layer and keeps more bits of attention's output, which wide
+    /// models need.
+    Extended,
+}
+
+impl Precision {
+    /// Returns the precision of a model. Only int16 decoders can have extended precision.
+    pub(super) fn of(descriptor: &Descriptor) -> Self {
+        let mut layers = descriptor
+            .int16()
+            .into_iter()
+            .flat_map(|model| &model.layers);
+        if layers.any(|layer| layer.features().mix_fraction != 0) {
+            Self::Extended
+        } else {
+            Self::Standard
+        }
+    }
+
+    /// Applies the requested precision, or the model's default, to a plan that has its format and
+    /// basis.
+    #[doc(hidden)]
+    pub fn apply(
+        requested: Option<Self>,
+        plan: Plan,
+        policy: FeaturePolicy,
+    ) -> Result<Plan, Error> {
+        let has_one_witness = plan
+            .layout()
+            .int16()
+            .is_some_and(|model| model.has_one_witness());
+        let is_supported = has_one_witness && policy != FeaturePolicy::ForContract;
+        match requested {
+            Some(Self::Extended) if is_supported => Ok(plan.with_extended_precision()),
+            Some(Self::Extended) => Err(RegistrationError::UnsupportedPrecision.into()),
+            None if is_supported && plan.is_extended_by_default() => {
+                Ok(plan.with_extended_precision())
+            }
+            _ => Ok(plan),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::register::Format;
+    use obelysk_model::quantise::QuantiseOptions;
+    use obelysk_model::tiny::{self, Family, Options};
+
+    #[test]
+    fn a_wide_model_is_extended_by_default_where_that_is_supported() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options {
+            width: 4096,
+            layers: 1,
+            ..Options::for_family(Family::Llama)
+        };
+        tiny::write(Family::Llama, dir.path(), 1, &options).unwrap();
+        let original = Plan::read(dir.path(), &QuantiseOptions::default()).unwrap();
+        let rotated = original.clone().with_rotated_basis().unwrap();
+        for (plan, policy, format, is_extended) in [
+            (&rotated, FeaturePolicy::Use, Format::V3, true),
+            (&original, FeaturePolicy::Use, Format::V3, false),
+            (&rotated, FeaturePolicy::Use, Format::V2, false),
+            (&rotated, FeaturePolicy::ForContract, Format::V3, false),
+        ] {
+            let plan = plan.clone().with_sections(&format.sections()).unwrap();
+            let plan = Precision::apply(None, plan, policy).unwrap();
+            assert_eq!(
+                plan.first_feature().is_some(),
+                is_extended,
+                "{policy:?} {format:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! Converts between texts and the token ids that proofs cover.
+
+pub mod detokenizer;
+pub mod encoder_output;
+pub mod hidden_text;
+pub mod prompts;
+pub mod texts;

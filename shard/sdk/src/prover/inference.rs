@@ -1,0 +1,104 @@
+//! Defines the result of running a model, before it is proved.
+
+use crate::{CompletionEnd, CompletionScore, Model, ModelId, Sequence, SequenceText};
+use obelysk_runtime::inference::generate::Tokens;
+use obelysk_runtime::inference::score::MeasuredBatch;
+use obelysk_runtime::text::texts::split_sequences;
+
+/// One run of a model that can be proved: prompts with their completions, or an encoder's input.
+/// Of several completions, the methods for a single one return the first.
+#[derive(Clone, Debug)]
+pub struct Inference {
+    /// The id of the model that this inference belongs to.
+    pub(super) model: ModelId,
+    pub(super) measured: MeasuredBatch,
+    texts: Vec<SequenceText>,
+    ends: Vec<Option<CompletionEnd>>,
+}
+
+impl Inference {
+    pub(super) fn new(model: &Model, measured: MeasuredBatch) -> Self {
+        let Tokens { ids, sequences } = &measured.tokens;
+        let decoder = model.text_decoder();
+        Self {
+            model: model.id(),
+            texts: decoder.decode_sequences(ids, sequences),
+            ends: decoder.completion_ends(ids, sequences),
+            measured,
+        }
+    }
+
+    /// Creates an inference whose proof states only its tokens.
+    pub(super) fn exact(model: &Model, tokens: Tokens) -> Self {
+        Self::new(
+            model,
+            MeasuredBatch {
+                tokens,
+                ..MeasuredBatch::default()
+            },
+        )
+    }
+
+    /// Returns the completion's text, with special tokens written out. It is empty for an encoder,
+    /// and if the model has no usable tokenizer.
+    #[must_use]
+    pub fn completion(&self) -> &str {
+        self.texts.first().map_or("", |text| &text.completion)
+    }
+
+    /// Returns the token ids of the prompt, or of an encoder's input.
+    #[must_use]
+    pub fn prompt_ids(&self) -> &[u32] {
+        self.split().0
+    }
+
+    /// Returns the token ids of the completion.
+    #[must_use]
+    pub fn completion_ids(&self) -> &[u32] {
+        self.split().1
+    }
+
+    /// Returns the gaps and log-probabilities of each completion, as a verifier will obtain them.
+    /// The list is empty for a generated answer without log-probabilities, top-k or top-p.
+    #[must_use]
+    pub fn scores(&self) -> &[CompletionScore] {
+        &self.measured.scores
+    }
+
+    /// Returns how the completion ends, if the model has end-of-sequence tokens.
+    #[must_use]
+    pub fn end(&self) -> Option<CompletionEnd> {
+        self.ends.first().copied().flatten()
+    }
+
+    /// Returns the token ids of all prompts, each followed by its completion.
+    #[must_use]
+    pub fn ids(&self) -> &[u32] {
+        &self.measured.tokens.ids
+    }
+
+    /// Returns the lengths and sampling parameters of the sequences in [`Self::ids`].
+    #[must_use]
+    pub fn sequences(&self) -> &[Sequence] {
+        &self.measured.tokens.sequences
+    }
+
+    /// Returns the prompt and completion of each sequence. The list is empty for an encoder, and if
+    /// the model has no usable tokenizer.
+    #[must_use]
+    pub fn texts(&self) -> &[SequenceText] {
+        &self.texts
+    }
+
+    /// Returns how each completion ends, if that is known.
+    #[must_use]
+    pub fn ends(&self) -> &[Option<CompletionEnd>] {
+        &self.ends
+    }
+
+    /// Returns the token ids of the prompt and of the completion.
+    fn split(&self) -> (&[u32], &[u32]) {
+        let Tokens { ids, sequences } = &self.measured.tokens;
+        split_sequences(ids, sequences).next().unwrap_or((ids, &[]))
+    }
+}

@@ -1,0 +1,168 @@
+//! Turns an inference into a proof: plans the job, then runs it in this process or on a cluster.
+
+use crate::error::RequestError;
+use crate::{Error, Inference, Mode, Model, Proof, ProveOptions, Prover};
+use obelysk_runtime::cluster::remote;
+use obelysk_runtime::proving::device::min_gpus_per_segment;
+use obelysk_runtime::proving::job_bytes::JobSpec;
+use obelysk_runtime::proving::prove::{self, DevicePlan, PendingJob, ProofWithCost};
+
+/// A proof that has passed every check but is not yet started, from [`Prover::plan`]. Dropping it
+/// does not use up a proof of hidden weights.
+#[must_use]
+pub struct Job<'a> {
+    prover: &'a mut Prover,
+    pub(crate) model: &'a Model,
+    pub(crate) pending: PendingJob,
+    mode: Mode,
+    priority: u8,
+    gpus_per_segment: usize,
+}
+
+impl std::fmt::Debug for Job<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Job")
+            .field("model", self.model)
+            .field("mode", &self.mode)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Prover {
+    /// Proves an inference, and verifies the proof before returning it.
+    ///
+    /// # Errors
+    /// As [`Self::plan`] and [`Job::run`].
+    pub fn prove(
+        &mut self,
+        model: &Model,
+        inference: &Inference,
+        options: &ProveOptions,
+    ) -> Result<Proof, Error> {
+        self.plan(model, inference, options)?.run()
+    }
+
+    /// Checks that a sampled or greedy answer could be proved with these options, before time is
+    /// spent on generating it. Returns the mode of that proof.
+    ///
+    /// # Errors
+    /// [`Error::Request`] if the options do not suit the model or a cluster, and
+    /// [`Error::NoWeights`].
+    pub fn check(
+        &self,
+        model: &Model,
+        options: &ProveOptions,
+        is_sampled: bool,
+    ) -> Result<Mode, Error> {
+        let mode = self.check_options(model, options, is_sampled)?;
+        // An encoder runs only inside its proof. For a decoder, generating gives the remedy.
+        if self.cluster.is_none() && !model.is_decoder() {
+            remote::require_weights(self.reporter.host(), &model.folder, usize::MAX)?;
+        }
+        Ok(mode)
+    }
+
+    fn check_options(
+        &self,
+        model: &Model,
+        options: &ProveOptions,
+        is_sampled: bool,
+    ) -> Result<Mode, Error> {
+        let registered = &model.folder.registered;
+        let mode = options.mode.unwrap_or(registered.default_mode());
+        prove::check_hiding(&model.folder, options.hide, is_sampled)?;
+        if self.cluster.is_some() {
+            prove::check_nodes_can_prove(registered, mode)?;
+        }
+        Ok(mode)
+    }
+
+    /// Plans the proof of an inference, without starting it.
+    ///
+    /// # Errors
+    /// Fails if the options do not suit the model, a GPU cannot be opened, or the inference is
+    /// another model's or too large for one proof.
+    pub fn plan<'a>(
+        &'a mut self,
+        model: &'a Model,
+        inference: &Inference,
+        options: &ProveOptions,
+    ) -> Result<Job<'a>, Error> {
+        if inference.model != model.id() {
+            return Err(RequestError::OtherModel.into());
+        }
+        let is_sampled = inference.sequences().iter().any(|s| s.sampling.is_some());
+        let mode = self.check_options(model, options, is_sampled)?;
+        let tokens = inference.measured.tokens.clone();
+        let lists = &inference.measured.lists;
+        let pending = PendingJob::with_lists(&model.folder, tokens, lists, mode, options.hide)?;
+        self.link_gpus()?;
+        let gpus_per_segment =
+            min_gpus_per_segment(&model.folder, pending.spec(), &self.gpus, self.split)?;
+        Ok(Job {
+            prover: self,
+            model,
+            pending,
+            mode,
+            priority: options.priority,
+            gpus_per_segment,
+        })
+    }
+}
+
+impl Job<'_> {
+    /// Returns the proof mode.
+    #[must_use]
+    pub fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    /// Returns the least number of this machine's GPUs that share a segment, if they prove.
+    #[must_use]
+    pub fn gpus_per_segment(&self) -> Option<usize> {
+        let is_on_gpus = self.prover.cluster.is_none() && !self.prover.gpus.is_empty();
+        is_on_gpus.then_some(self.gpus_per_segment)
+    }
+
+    /// Makes the proof, and verifies it. With hidden weights, this uses up one of their proofs.
+    ///
+    /// # Errors
+    /// Fails if the weights are missing, their proofs are used up, or a device or the cluster
+    /// fails.
+    pub fn run(self) -> Result<Proof, Error> {
+        let Self {
+            model,
+            priority,
+            gpus_per_segment,
+            ..
+        } = self;
+        self.run_with(|prover, spec| {
+            let host = prover.reporter.host();
+            if let Some(cluster) = &prover.cluster {
+                return cluster.jobs.prove(
+                    host,
+                    &model.folder,
+                    spec,
+                    &cluster.client_name,
+                    priority,
+                );
+            }
+            let devices = DevicePlan {
+                gpus: std::mem::take(&mut prover.gpus),
+                gpus_per_segment,
+                gpu_only: prover.gpu_only,
+            };
+            prove::prove_in_process(host, &model.folder, spec, devices)
+        })
+    }
+
+    /// Counts the proof if the weights are hidden, and has `prove` make and verify it.
+    pub(crate) fn run_with<E: From<Error>>(
+        self,
+        prove: impl FnOnce(&mut Prover, &JobSpec) -> Result<ProofWithCost, E>,
+    ) -> Result<Proof, E> {
+        let spec = self.pending.into_permitted_spec(&self.model.folder)?;
+        let proved = prove(self.prover, &spec)?;
+        Ok(Proof::new(self.model, proved, &spec, self.mode))
+    }
+}

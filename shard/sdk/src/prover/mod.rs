@@ -1,0 +1,140 @@
+//! Defines the prover: the devices or the cluster on which models run. Everything that the feature
+//! `prover` adds is below this module. A request passes through `generate.rs`, then `job.rs`.
+
+mod cluster;
+mod generate;
+mod home;
+mod inference;
+mod job;
+mod model;
+mod proof;
+mod request;
+
+pub use cluster::Cluster;
+pub use inference::Inference;
+pub use job::Job;
+pub use proof::{Proof, ProveOptions};
+pub use request::Request;
+
+use crate::error::RequestError;
+use crate::progress::Reporter;
+use crate::{DeviceChoice, Error, Home};
+use obelysk_cuda::gpu::Gpu;
+use obelysk_runtime::cluster::remote::ClusterClient;
+use obelysk_runtime::proving::device;
+use std::path::PathBuf;
+
+/// Generates, scores and proves on the CPU, on GPUs or on a cluster, with the same results on each.
+/// The `obelysk` command uses it, and the methods of [`Model`](crate::Model) and [`Cluster`] are
+/// shortcuts for it. With a cluster, its methods panic in an async task, because they block.
+///
+/// ```no_run
+/// use obelysk_sdk::{DeviceChoice, Home, ProveOptions, Request};
+///
+/// let home = Home::find()?;
+/// let mut prover = home.prover(DeviceChoice::Cuda(vec![0, 1]))?.gpu_only(true);
+/// let model = home.open_for_proving("smollm2", &prover)?;
+/// let request = Request::batch([("Once upon".into(), 8), ("In the".into(), 16)]);
+/// let answers = prover.generate(&model, &request)?;
+/// prover.prove(&model, &answers, &ProveOptions::default())?.save("proof.obk")?;
+/// # Ok::<(), obelysk_sdk::Error>(())
+/// ```
+pub struct Prover {
+    reporter: Reporter,
+    device: DeviceChoice,
+    kernel_cache: PathBuf,
+    /// The open GPUs. A proof consumes them, and the next call opens them again.
+    gpus: Vec<Gpu>,
+    /// Whether linking the open GPUs has been tried.
+    is_linked: bool,
+    descriptions: Vec<String>,
+    gpu_only: bool,
+    split: Option<u32>,
+    cluster: Option<Cluster>,
+}
+
+impl std::fmt::Debug for Prover {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Prover")
+            .field("device", &self.device)
+            .field("cluster", &self.cluster)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Prover {
+    fn new(home: Option<&Home>, device: DeviceChoice) -> Result<Self, Error> {
+        let kernel_cache = match home {
+            Some(home) => home.folder.kernel_cache(),
+            None if device == DeviceChoice::Cpu => PathBuf::new(),
+            None => Home::find()?.folder.kernel_cache(),
+        };
+        let gpus = device.open(&kernel_cache)?;
+        Ok(Self {
+            reporter: home.map(|home| home.reporter.clone()).unwrap_or_default(),
+            descriptions: gpus.iter().map(device::describe).collect(),
+            device,
+            kernel_cache,
+            gpus,
+            is_linked: false,
+            gpu_only: false,
+            split: None,
+            cluster: None,
+        })
+    }
+
+    /// Makes a GPU's failure an error, instead of a reason to continue on the CPU.
+    #[must_use]
+    pub fn gpu_only(mut self, gpu_only: bool) -> Self {
+        self.gpu_only = gpu_only;
+        self
+    }
+
+    /// Splits each segment across at least this many GPUs. The default is as many as it needs.
+    ///
+    /// # Errors
+    /// [`RequestError::TooFewGpus`] if fewer are selected.
+    pub fn split(mut self, gpus_per_segment: Option<u32>) -> Result<Self, Error> {
+        let count = self.descriptions.len();
+        let requested = gpus_per_segment.unwrap_or(1) as usize;
+        if requested > count.max(1) {
+            return Err(RequestError::TooFewGpus { requested, count }.into());
+        }
+        self.split = gpus_per_segment.filter(|&gpus| gpus > 0);
+        Ok(self)
+    }
+
+    /// Proves on this cluster, or with `None` in this process. The prover's own devices still
+    /// generate whatever [`Cluster::generate_on`] leaves to this machine.
+    #[must_use]
+    pub fn cluster(mut self, cluster: Option<Cluster>) -> Self {
+        self.cluster = cluster;
+        self
+    }
+
+    /// Describes each GPU's name, architecture and memory, for display.
+    #[must_use]
+    pub fn gpus(&self) -> &[String] {
+        &self.descriptions
+    }
+
+    /// Enables direct copies between the GPUs now, instead of at the start of the next request.
+    /// Returns the name of the library that makes them, if this call enabled them.
+    ///
+    /// # Errors
+    /// [`Error::Device`] if the GPUs cannot be opened again after a proof.
+    pub fn link_gpus(&mut self) -> Result<Option<String>, Error> {
+        if self.gpus.is_empty() {
+            self.gpus = self.device.open(&self.kernel_cache)?;
+            self.is_linked = false;
+        }
+        if std::mem::replace(&mut self.is_linked, true) {
+            return Ok(None);
+        }
+        Ok(device::link(self.reporter.host(), &mut self.gpus))
+    }
+
+    fn remote(&self) -> Option<&ClusterClient> {
+        self.cluster.as_ref().and_then(Cluster::remote)
+    }
+}

@@ -1,0 +1,198 @@
+//! Defines a proof and the options for making one.
+
+use crate::{
+    Classification, DeviceChoice, Error, HiddenParts, Mode, Model, PhaseTime, TextOpening,
+};
+use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::proof::Header;
+use obelysk_runtime::models::home::write_atomic;
+use obelysk_runtime::proving::job_bytes::JobSpec;
+use obelysk_runtime::proving::prove::ProofWithCost;
+use obelysk_runtime::text::hidden_text;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const DEFAULT_PRIORITY: u8 = 5;
+const MAX_PRIORITY: u8 = 9;
+
+/// Options for proving. The defaults are those of `obelysk prove`.
+#[derive(Clone, Debug)]
+pub struct ProveOptions {
+    /// The proof mode, or `None` for the default of the registration.
+    pub(crate) mode: Option<Mode>,
+    /// The parts of the text that the proof hides, if any.
+    pub(crate) hide: Option<HiddenParts>,
+    pub(crate) device: DeviceChoice,
+    pub(crate) priority: u8,
+}
+
+impl Default for ProveOptions {
+    fn default() -> Self {
+        Self {
+            mode: None,
+            hide: None,
+            device: DeviceChoice::Cpu,
+            priority: DEFAULT_PRIORITY,
+        }
+    }
+}
+
+impl ProveOptions {
+    /// Sets the proof mode. With joint trees, the default is [`Mode::Aggregated`] (mode 2), and all
+    /// modes give proofs of the same size. With separate trees, the default is [`Mode::Forked`]
+    /// (mode 1), and mode 2 gives a smaller proof.
+    #[must_use]
+    pub fn mode(mut self, mode: Mode) -> Self {
+        self.mode = Some(mode);
+        self
+    }
+
+    /// Hides the prompt, the completion or both; [`Proof::opening`] reveals them. Requires hidden
+    /// weights.
+    #[must_use]
+    pub fn hide(mut self, parts: HiddenParts) -> Self {
+        self.hide = Some(parts).filter(|parts| parts.prompt || parts.completion);
+        self
+    }
+
+    /// Selects the GPUs for a proof in this process. If one fails while proving, the CPU takes
+    /// over. A cluster and a [`Prover`](crate::Prover) use their own devices instead.
+    #[must_use]
+    pub fn device(mut self, device: DeviceChoice) -> Self {
+        self.device = device;
+        self
+    }
+
+    /// Sets the job's priority on a cluster, from 0 to 9. The default is 5, and larger values count
+    /// as 9.
+    #[must_use]
+    pub fn priority(mut self, priority: u8) -> Self {
+        self.priority = priority.min(MAX_PRIORITY);
+        self
+    }
+}
+
+/// A proof that has passed verification.
+#[derive(Clone)]
+pub struct Proof {
+    /// The proof's bytes and the cost of making it.
+    proved: ProofWithCost,
+    opening: Option<TextOpening>,
+    mode: Mode,
+    token_ids: Vec<u32>,
+    classification: Option<Classification>,
+}
+
+impl std::fmt::Debug for Proof {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Proof")
+            .field("bytes", &self.bytes().len())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Proof {
+    pub(crate) fn new(model: &Model, proved: ProofWithCost, spec: &JobSpec, mode: Mode) -> Self {
+        // The proof has been verified, wherever it was made.
+        let header = Header::read(&mut Reader::new(&proved.proof)).ok();
+        Self {
+            classification: header.and_then(|header| model.text_decoder().classify(&header.output)),
+            proved,
+            mode,
+            token_ids: spec.token_ids().to_vec(),
+            opening: spec.text().cloned(),
+        }
+    }
+
+    /// Returns the bytes of the proof, as `obelysk prove` writes them.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        &self.proved.proof
+    }
+
+    /// Returns the hidden text, if the proof hides any. Anyone who has it can read that text.
+    #[must_use]
+    pub fn opening(&self) -> Option<&TextOpening> {
+        self.opening.as_ref()
+    }
+
+    /// Returns the wall-clock time of proving, without loading the weights.
+    #[must_use]
+    pub fn proving_time(&self) -> Duration {
+        duration(self.proved.seconds)
+    }
+
+    /// Returns the CPU time of this process and all nodes.
+    #[must_use]
+    pub fn cpu_time(&self) -> Duration {
+        duration(self.proved.core_seconds)
+    }
+
+    /// Returns the largest resident memory of any one process.
+    #[must_use]
+    pub fn peak_memory_bytes(&self) -> u64 {
+        self.proved.peak_memory_bytes
+    }
+
+    /// Returns the number of nodes that contributed, or 0 for a proof made in this process.
+    #[must_use]
+    pub fn nodes(&self) -> usize {
+        self.proved.nodes
+    }
+
+    /// Returns the time of each phase. Their names are for display, and may change.
+    #[must_use]
+    pub fn phases(&self) -> &[PhaseTime] {
+        &self.proved.phases
+    }
+
+    /// Returns the proof mode.
+    #[must_use]
+    pub fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    /// Returns the token ids that the proof states. A hidden token is
+    /// [`HIDDEN_ID`](obelysk_protocol::circuit::input::HIDDEN_ID).
+    #[must_use]
+    pub fn token_ids(&self) -> &[u32] {
+        &self.token_ids
+    }
+
+    /// Returns the label and scores of a classifier or a reranker.
+    #[must_use]
+    pub fn classification(&self) -> Option<&Classification> {
+        self.classification.as_ref()
+    }
+
+    /// Returns the file in which [`Self::save`] to `path` puts the opening, if there is one.
+    #[must_use]
+    pub fn opening_path(&self, path: impl AsRef<Path>) -> Option<PathBuf> {
+        self.opening
+            .is_some()
+            .then(|| hidden_text::path(path.as_ref()))
+    }
+
+    /// Writes the proof to a file atomically. If it hides text, the opening goes to a private file
+    /// next to it, with `.opening` appended to the name.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written.
+    pub fn save(&self, path: impl AsRef<Path>) -> Result<(), Error> {
+        if let Some(opening) = &self.opening {
+            hidden_text::write(path.as_ref(), opening)?;
+        }
+        write_atomic(path.as_ref(), self.bytes())
+    }
+}
+
+impl AsRef<[u8]> for Proof {
+    fn as_ref(&self) -> &[u8] {
+        self.bytes()
+    }
+}
+
+/// Converts seconds that a cluster may have reported, and that can therefore be any number.
+fn duration(seconds: f64) -> Duration {
+    Duration::try_from_secs_f64(seconds).unwrap_or_default()
+}
