@@ -72,7 +72,7 @@ pub fn operator_audit(home: &TestHome, args: &[&str]) -> RunOutput {
     )
 }
 
-fn auditor_check(home: &TestHome, args: &[&str]) -> RunOutput {
+pub fn auditor_check(home: &TestHome, args: &[&str]) -> RunOutput {
     let key = log_key(home);
     let command = [
         "audit",
@@ -87,7 +87,7 @@ fn auditor_check(home: &TestHome, args: &[&str]) -> RunOutput {
 }
 
 #[track_caller]
-fn assert_fails(output: RunOutput, reason: &str) {
+pub fn assert_fails(output: RunOutput, reason: &str) {
     let stdout = output.expect(1).stdout;
     assert!(stdout.contains(reason), "{stdout}");
 }
@@ -143,7 +143,7 @@ fn sign_as_server(home: &TestHome, mut saved: Value) -> Value {
 }
 
 /// Signs a response anew with its request, id and time, and keeps the digests of its answers.
-fn sign_envelope(home: &TestHome, mut saved: Value) -> Value {
+pub fn sign_envelope(home: &TestHome, mut saved: Value) -> Value {
     let request = digest(&saved["request"]);
     let mut last = match &mut saved["response"] {
         Value::Array(events) => events.last_mut().unwrap(),
@@ -170,7 +170,7 @@ fn sign_envelope(home: &TestHome, mut saved: Value) -> Value {
 }
 
 /// Returns the JSON pointer of each value that is neither a list nor an object.
-fn pointers(path: &str, value: &Value) -> Vec<String> {
+pub fn pointers(path: &str, value: &Value) -> Vec<String> {
     match value {
         Value::Array(items) => (0..)
             .zip(items)
@@ -248,6 +248,12 @@ pub fn assert_changes_are_rejected(home: &TestHome, saved: &[Value]) {
         "/finish_reason",
         "/embedding",
         "/embedding/0",
+        "/label",
+        "/probs/0",
+        "/num_classes",
+        "/relevance_score",
+        "/scores/0",
+        "/scores/1",
         "/id",
         "/call_id",
         "/item_id",

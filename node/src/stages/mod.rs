@@ -259,6 +259,7 @@ impl StageContext {
             weight_bytes: self.host.offered_weight_bytes() as u64,
             sequence_bytes: self.host.sequence_bytes as u64,
             can_score: true,
+            can_mask: true,
             can_prove_groups: true,
             gpu_bytes: self.host.gpus.total_bytes,
             can_verify_drafts: true,

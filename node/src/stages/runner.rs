@@ -24,6 +24,8 @@ use obelysk_net::service::stages::{
 };
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_protocol::circuit::lists::TokenMask;
+use obelysk_protocol::circuit::sampling::NoiseSource;
 use tokio::runtime::Handle;
 
 use super::group_states::{MirroredRows, RowsKey, group_starts};
@@ -92,6 +94,13 @@ struct ScoreRequest {
     sequence: u64,
     given: GivenCompletion,
     tokens: Range<usize>,
+}
+
+/// A token that a pass requests from a mask.
+struct MaskedRequest {
+    after: stage::Prefix,
+    noise: Option<NoiseSource>,
+    mask: TokenMask,
 }
 
 impl Runner {
@@ -279,6 +288,7 @@ impl Runner {
         };
         let mut stage_chunks = Vec::new();
         let mut score_requests = Vec::new();
+        let mut masked_requests = Vec::new();
         for chunk in chunks {
             let value_count = chunk
                 .rows
@@ -302,6 +312,19 @@ impl Runner {
                     let prompt = take_ids(&mut input, sampling.map_or(0, |_| *prompt_tokens))?;
                     let noise = sampling.map(|params| Sampling::from(params).for_prompt(&prompt));
                     stage_chunk.with_next_tokens(draft_tokens.saturating_add(1), noise)
+                }
+                ChunkKind::Masked {
+                    prompt_tokens,
+                    mask_words,
+                    sampling,
+                } => {
+                    let prompt = take_ids(&mut input, *prompt_tokens)?;
+                    masked_requests.push(MaskedRequest {
+                        after: stage::Prefix::new(chunk.sequence, chunk.rows.end),
+                        noise: sampling.map(|params| Sampling::from(params).for_prompt(&prompt)),
+                        mask: TokenMask::from_words(take_ids(&mut input, *mask_words)?),
+                    });
+                    stage_chunk
                 }
                 ChunkKind::Padding(preceding_rows) => stage_chunk.padding(prefix(*preceding_rows)),
                 ChunkKind::Scored {
@@ -333,7 +356,12 @@ impl Runner {
             segments,
         };
         let progress = || _ = self.outbox.send_heartbeat();
-        let values = stage.try_run(descriptor, &source, &stage_chunks, &progress)?;
+        let mut values = stage.try_run(descriptor, &source, &stage_chunks, &progress)?;
+        for MaskedRequest { after, noise, mask } in masked_requests {
+            let id = stage.masked_token(descriptor, &source, after, noise, mask)?;
+            values.push(id.cast_signed());
+            progress();
+        }
         let mut scored = Vec::new();
         for ScoreRequest {
             sequence,

@@ -212,7 +212,7 @@ export interface ResponseOptions {
   unfinished?: boolean;
   /** A party that you trust ran `obelysk model check --source`. Removes the warnings about the registration. */
   weightsChecked?: boolean;
-  /** `registered.obr` and `MODEL_FILES` by name, or in Node their folder, instead of downloading them. */
+  /** `registered.obr`, `MODEL_FILES` and any `sentence.json` or `classifier.json` by name, or in Node their folder, instead of downloading them. */
   files?: Record<string, Bytes | undefined> | string;
   /** The response's proofs, instead of downloading them. */
   proofs?: Bytes[];
@@ -238,6 +238,8 @@ export interface VerifiedChoice {
   seed: number | null;
   /** Whether the server could have chosen that seed, or declined the requested sampling. */
   serverChoseSampling: boolean;
+  /** Whether it follows the request's schema. A server may decline that for strict tools. */
+  constrained: boolean;
 }
 
 export interface VerifiedResponse {

@@ -7,5 +7,6 @@
 
 pub mod json;
 pub mod reply;
+pub mod schema;
 pub mod seed;
 pub mod verify;

@@ -3,7 +3,7 @@
 use super::tolerance::Tolerance;
 use crate::circuit::PublicInput;
 use crate::circuit::descriptor::Descriptor;
-use crate::circuit::lists::{self, ListsError, MassTable, ScoredRow, Truncation};
+use crate::circuit::lists::{self, ListsError, MassTable, ScoredRow, TokenMask, Truncation};
 
 /// A token with its log-probability.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -37,6 +37,7 @@ pub struct CompletionScore {
     tokens: Vec<TokenScore>,
     truncation: Option<Truncation>,
     logprob_error: Option<f64>,
+    masks: Vec<TokenMask>,
 }
 
 impl CompletionScore {
@@ -87,6 +88,7 @@ impl CompletionScore {
             scores.push(Self {
                 tokens: completion.iter().enumerate().map(token).collect(),
                 truncation: lists.truncation,
+                masks: lists.masks.clone(),
                 logprob_error: logprob_error.filter(|_| !lists.scores.is_empty()),
             });
         }
@@ -103,6 +105,13 @@ impl CompletionScore {
     #[must_use]
     pub const fn truncation(&self) -> Option<Truncation> {
         self.truncation
+    }
+
+    /// Returns the sets from which the tokens of a constrained answer were chosen. Its choices and
+    /// gaps consider only those. Any other answer has none.
+    #[must_use]
+    pub fn masks(&self) -> &[TokenMask] {
+        &self.masks
     }
 
     /// Returns the number of tokens that are the model's own choice.

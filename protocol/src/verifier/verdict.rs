@@ -13,7 +13,7 @@ use super::score::CompletionScore;
 use super::text::{self, TextOpening};
 use super::tolerance::Tolerance;
 use crate::circuit::input::HIDDEN_ID;
-use crate::circuit::lists::Truncation;
+use crate::circuit::lists::{Truncation, has_masks};
 use crate::circuit::sampling::{MAX_TEMPERATURE, TEMPERATURE_PARTS};
 use crate::circuit::{PublicInput, Sampling, Sequence};
 use crate::transcript::{Blake2s, Digest, Poseidon252};
@@ -94,6 +94,7 @@ pub struct VerifyOptions {
     truncation: Option<Truncation>,
     any_truncation: bool,
     any_gaps: bool,
+    any_masks: bool,
 }
 
 impl VerifyOptions {
@@ -138,6 +139,16 @@ impl VerifyOptions {
             any_truncation,
             ..self
         }
+    }
+
+    /// Accepts constrained answers, with a warning. No other option implies this one.
+    ///
+    /// # Soundness
+    /// Masks can dictate an answer. The caller must compare [`CompletionScore::masks`] of every
+    /// answer that it uses with masks that it computed itself, or require that there are none.
+    #[must_use]
+    pub fn any_masks(self, any_masks: bool) -> Self {
+        Self { any_masks, ..self }
     }
 
     /// Sets the sampling policy.
@@ -287,6 +298,8 @@ pub enum Warning {
     /// The verdict relies on a tolerance, log-probabilities or a temperature. The registrar chose
     /// their unit, and the verifier has not compared the registration with its source.
     UncheckedScale,
+    /// An answer was chosen from masks, which the caller must compare with its own.
+    Masked,
 }
 
 /// Formats "sequence 3" or "sequences 0, 1 and 5 more".
@@ -316,6 +329,9 @@ impl fmt::Display for Warning {
                 "whoever registered the model could have chosen a scale of its logits at which any \
                  text fits a tolerance, looks likely or is sampled; rule that out with `obelysk \
                  model check REGISTRATION --source SOURCE`",
+            ),
+            Self::Masked => f.write_str(
+                "whoever chose the allowed tokens of a constrained answer could have dictated it",
             ),
             Self::UncomparedSeeds(sequences) => write!(
                 f,
@@ -351,6 +367,13 @@ pub enum Rejection {
         "the proof is valid, but its answer was sampled with another temperature or seed ({0})"
     )]
     OtherSampling(Sampling),
+    /// The proof has a constrained answer, and the caller does not compare masks.
+    #[error(
+        "the proof has an answer that a JSON schema constrained, and a schema can dictate the \
+         answer: check it against your request, with `verify_response` or `obelysk verify \
+         --response`"
+    )]
+    Masked,
     /// A sampled answer was expected.
     #[error("the proof is valid, but its answer is greedy, not sampled")]
     NotSampled,
@@ -457,6 +480,11 @@ pub fn verify(
     proof: &[u8],
     options: &VerifyOptions,
 ) -> Result<Verdict, Rejection> {
+    // This comes first, because the circuits of masks take much memory.
+    let is_masked = read_header(proof).is_ok_and(|header| has_masks(&header.input()));
+    if is_masked && !options.any_masks {
+        return Err(Rejection::Masked);
+    }
     let (mut accepted, model) = verify_proof(model, proof, options.opening.as_ref())?;
     if !options.hidden_text && accepted.ids.contains(&HIDDEN_ID) {
         return Err(VerifyError::HiddenText.into());
@@ -485,6 +513,7 @@ pub fn verify(
         .or_else(|| scale_warning(&model, source_checked).filter(|_| uses_scale))
         .into_iter()
         .chain(seed_warning)
+        .chain(is_masked.then_some(Warning::Masked))
         .chain(options.check_gaps(&scores)?)
         .collect();
     // The header's id was just compared with the registration's, which is slow to hash again.

@@ -21,10 +21,13 @@ pub(super) fn check(
     let table = MassTable::new(model).ok();
     let padded_rows = TokenBlocks::of_head(rows.len()).rows();
     let is_false = |(index, row): (usize, &HeadRow)| {
-        if row.list.others.is_empty() && row.mass.is_none() {
+        if row.list.others.is_empty() && row.mass.is_none() && row.mask.is_none() {
             return row.list.anchor != trace.tokens[index];
         }
         let sums = trace.acc.iter().skip(index).step_by(padded_rows);
+        if let Some(mask) = &row.mask {
+            return mask.choose(&logits(model, row, sums)) != Some(row.list.anchor);
+        }
         let Some(gaps) = row.list.gaps(&logits(model, row, sums)) else {
             return true;
         };

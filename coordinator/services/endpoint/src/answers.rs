@@ -10,6 +10,8 @@ use crate::model::Model;
 use crate::proofs::Proofs;
 use crate::seed::Derivation;
 use crate::slots::SlotGuard;
+use crate::structured::{self, MaskFailure};
+use obelysk_protocol::circuit::lists::MAX_MASKED_TOKENS;
 use obelysk_response::reply::{EncodedPrompt, Reply, ReplyDecoder, Request, Step};
 use serde_json::Value;
 use std::sync::Arc;
@@ -280,10 +282,19 @@ impl Generation {
             .as_ref()
             .ok_or_else(thread_stopped_error)?;
         let tokenizer = &self.model.about.tokenizer;
+        let mask_failure = MaskFailure::default();
+        let mut masks = None;
+        if let Some(constraint) = self.decoding.constraint.clone() {
+            masks = Some(
+                structured::masks(self.model.clone(), constraint, mask_failure.clone()).await?,
+            );
+            self.max_tokens = self.max_tokens.min(MAX_MASKED_TOKENS);
+        }
         let mut tokens = completer.stream(
             prompt,
             self.answer.sampling,
             self.decoding.truncation,
+            masks,
             self.max_tokens,
         );
         let mut ids = Vec::new();
@@ -292,6 +303,7 @@ impl Generation {
                 token = tokens.next() => token.unwrap_or_else(|| Err(thread_stopped_error())),
                 () = sender.closed() => return Ok(ids),
             };
+            let token = token.map_err(|error| mask_failure.get().cloned().unwrap_or(error));
             if self.answer.ids.len() == self.answer.prompt_tokens {
                 // Only the first report of a request is read, so a full channel is no loss.
                 let _ = self.started.try_send(token.clone().map(drop));

@@ -4,7 +4,7 @@
 use crate::engine::{Finish, Token};
 use crate::error::ApiError;
 use axum::http::StatusCode;
-use obelysk_net::service::generate::{self, DraftSource, Prompt, Request, Update};
+use obelysk_net::service::generate::{self, DraftSource, NextMask, Prompt, Request, Update};
 use obelysk_net::service::score::{self, TooFar};
 use obelysk_net::service::{Dialer, ServiceError, catalog};
 use obelysk_protocol::circuit::lists::SequenceLists;
@@ -101,6 +101,7 @@ impl ClusterCompleter {
     pub(crate) fn complete(
         &self,
         prompt: Prompt,
+        masks: Option<Box<NextMask<'static>>>,
     ) -> UnboundedReceiver<Result<Token, ServiceError>> {
         let (tokens, receiver) = unbounded_channel();
         let Self {
@@ -129,7 +130,18 @@ impl ClusterCompleter {
             };
             let generated = async {
                 let _slot = slots.acquire().await;
-                generate::generate(&mut dialer, &mut request, &mut forward).await
+                match masks {
+                    Some(mut masks) => {
+                        generate::generate_masked(
+                            &mut dialer,
+                            &mut request,
+                            &mut *masks,
+                            &mut forward,
+                        )
+                        .await
+                    }
+                    None => generate::generate(&mut dialer, &mut request, &mut forward).await,
+                }
             };
             tokio::select! {
                 Err(error) = generated => drop(tokens.send(Err(error))),

@@ -12,13 +12,14 @@ use obelysk_model::infer::{self, BatchGenerator, InferError};
 use obelysk_model::store::StoreError;
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_net::service::ServiceError;
-use obelysk_net::service::generate::Prompt;
+use obelysk_net::service::generate::{NextMask, Prompt};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::lists::Truncation;
+use obelysk_response::schema::{SchemaError, Vocabulary};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 /// The reason why a completion ended.
@@ -57,6 +58,7 @@ struct CompletionRequest {
     prompt: Vec<u32>,
     sampling: Option<Sampling>,
     truncation: Option<Truncation>,
+    masks: Option<Box<NextMask<'static>>>,
     max_tokens: usize,
     tokens: UnboundedSender<Result<Token, GenerationError>>,
 }
@@ -64,12 +66,16 @@ struct CompletionRequest {
 /// A sequence that is being generated.
 struct ActiveSequence {
     remaining_tokens: usize,
+    completion: Vec<u32>,
+    masks: Option<Box<NextMask<'static>>>,
     tokens: UnboundedSender<Result<Token, GenerationError>>,
 }
 
 /// Generates completions with one model.
 pub struct Completer {
     location: Location,
+    /// The bytes of the model's tokens, once an answer has had a schema.
+    pub(crate) vocabulary: OnceLock<Result<Arc<Vocabulary>, SchemaError>>,
 }
 
 /// The place where a model's tokens are generated.
@@ -137,6 +143,7 @@ impl Completer {
             )
         });
         Self {
+            vocabulary: OnceLock::new(),
             location: Location::Thread {
                 requests,
                 is_on_cpu,
@@ -147,6 +154,7 @@ impl Completer {
     /// Creates a completer that generates on a cluster and has no local thread.
     pub(crate) const fn on_cluster(cluster: ClusterCompleter) -> Self {
         Self {
+            vocabulary: OnceLock::new(),
             location: Location::Cluster(cluster),
         }
     }
@@ -154,6 +162,7 @@ impl Completer {
     /// Creates a completer that an upstream generates for.
     pub(crate) const fn on_upstream(upstream: Upstream, cluster: Option<ClusterCompleter>) -> Self {
         Self {
+            vocabulary: OnceLock::new(),
             location: Location::Upstream { upstream, cluster },
         }
     }
@@ -186,22 +195,29 @@ impl Completer {
         )
     }
 
+    /// Whether tokens can be chosen from masks.
+    pub(crate) const fn can_mask(&self) -> bool {
+        self.can_truncate() || matches!(self.location, Location::Cluster(_))
+    }
+
     /// Generates up to `max_tokens` tokens after a prompt, greedily or by sampling. `truncation`
     /// requires [`Self::can_truncate`]. The stream is empty if the model's thread has exited.
+    /// `masks` require [`Self::can_mask`].
     pub(crate) fn stream(
         &self,
         prompt: Vec<u32>,
         sampling: Option<Sampling>,
         truncation: Option<Truncation>,
+        masks: Option<Box<NextMask<'static>>>,
         max_tokens: usize,
     ) -> TokenStream {
         match &self.location {
-            Location::Thread { .. } => {
-                TokenStream::Local(self.send_to_thread(prompt, sampling, truncation, max_tokens))
-            }
+            Location::Thread { .. } => TokenStream::Local(
+                self.send_to_thread(prompt, sampling, truncation, masks, max_tokens),
+            ),
             Location::Cluster(cluster) => {
                 let prompt = Prompt::new(prompt, max_tokens.max(1), sampling);
-                TokenStream::Cluster(cluster.complete(prompt))
+                TokenStream::Cluster(cluster.complete(prompt, masks))
             }
             Location::Upstream { upstream, .. } => {
                 TokenStream::Upstream(upstream.stream(prompt, sampling, max_tokens))
@@ -218,7 +234,7 @@ impl Completer {
         sampling: Option<Sampling>,
         max_tokens: usize,
     ) -> Tokens {
-        self.send_to_thread(prompt, sampling, None, max_tokens)
+        self.send_to_thread(prompt, sampling, None, None, max_tokens)
     }
 
     fn send_to_thread(
@@ -226,6 +242,7 @@ impl Completer {
         prompt: Vec<u32>,
         sampling: Option<Sampling>,
         truncation: Option<Truncation>,
+        masks: Option<Box<NextMask<'static>>>,
         max_tokens: usize,
     ) -> Tokens {
         let (tokens, receiver) = unbounded_channel();
@@ -235,6 +252,7 @@ impl Completer {
                 prompt,
                 sampling,
                 truncation,
+                masks,
                 max_tokens,
                 tokens,
             });
@@ -279,6 +297,8 @@ fn run_batch_loop(
                             sequence,
                             ActiveSequence {
                                 remaining_tokens: request.max_tokens.max(1),
+                                completion: Vec::new(),
+                                masks: request.masks,
                                 tokens: request.tokens,
                             },
                         )),
@@ -290,6 +310,18 @@ fn run_batch_loop(
                 Err(TryRecvError::Disconnected) => break,
             }
         }
+        // A sequence without a next mask ends. The source of its masks knows the reason.
+        active.retain(|&sequence, state| {
+            let Some(next_mask) = &mut state.masks else {
+                return true;
+            };
+            let is_set = next_mask(&state.completion)
+                .is_some_and(|mask| generator.set_mask(sequence, mask).is_ok());
+            if !is_set {
+                generator.leave(sequence);
+            }
+            is_set
+        });
         match generator.try_step(weights as &dyn WeightSource) {
             Ok(generated) => {
                 for token in generated {
@@ -297,6 +329,7 @@ fn run_batch_loop(
                         continue;
                     };
                     state.remaining_tokens -= 1;
+                    state.completion.push(token.id);
                     let at_limit = token.last || state.remaining_tokens == 0;
                     let end = if end_tokens.contains(&token.id) {
                         Some(Finish::Stop)
@@ -377,5 +410,9 @@ pub fn encode(weights: &StoredModel, ids: &[u32]) -> Result<Vec<i64>, EncodeErro
         .norm
         .u;
     }
-    Ok(infer::pool(&hidden_state, tokens, rows))
+    Ok(infer::pool(
+        &hidden_state,
+        encoder.pooled_tokens(tokens),
+        rows,
+    ))
 }

@@ -37,6 +37,7 @@ pub mod seed;
 mod server;
 mod service;
 mod slots;
+mod structured;
 mod tree;
 pub mod upstream;
 #[doc(hidden)]

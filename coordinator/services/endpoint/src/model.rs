@@ -12,10 +12,14 @@ use obelysk_model::embedding::embedding;
 use obelysk_model::import::{ImportError, SentenceSettings, TextTokenizer};
 use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::accelerator::Offload;
-use obelysk_protocol::circuit::lists::{check_logprobs, check_model};
+use obelysk_protocol::circuit::lists::{MAX_MASKED_LOGITS, check_logprobs, check_model};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_response::reply::{Abilities, Dialect, EncodedPrompt, Prompt};
+use obelysk_response::reply::{
+    Abilities, Dialect, EncodedPrompt, EncoderAnswer, EncoderOptions, EncoderTask, Prompt,
+};
+use obelysk_response::schema::{SchemaError, Vocabulary};
+use obelysk_text::classifier::Classifier;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -49,6 +53,8 @@ pub struct Model {
     pub completer: Option<Completer>,
     /// Maximum number of tokens in a prompt and its completion together.
     pub longest: usize,
+    /// The head, if the model is a classifier.
+    pub(crate) classifier: Option<Classifier>,
 }
 
 impl Model {
@@ -91,6 +97,7 @@ impl Model {
             id,
             completer,
             longest: max_tokens,
+            classifier: None,
             about: served,
         }
     }
@@ -125,8 +132,18 @@ impl Model {
             can_truncate: completer.is_some_and(|completer| completer.can_truncate()),
             can_score: completer.is_some()
                 && int16_model.is_some_and(|model| check_logprobs(model).is_ok()),
+            can_constrain: completer.is_some_and(Completer::can_mask)
+                && int16_model.is_some_and(|model| model.head_outputs() <= MAX_MASKED_LOGITS),
             upstream: self.upstream_name(),
         }
+    }
+
+    /// Returns the bytes of a decoder's tokens. The first call blocks while it decodes them.
+    pub(crate) fn vocabulary(&self) -> Result<Arc<Vocabulary>, SchemaError> {
+        let completer = self.completer.as_ref().ok_or(SchemaError::Vocabulary)?;
+        let size = self.about.registered.descriptor.vocab();
+        let build = || Vocabulary::new(&self.about.tokenizer, size, &self.about.ends);
+        completer.vocabulary.get_or_init(build).clone()
     }
 
     /// Tokenises and validates a prompt. A template may insert the Unix time `created`.
@@ -143,6 +160,7 @@ impl Model {
         let param = match kind {
             Kind::Chat => "messages",
             Kind::Completion => "prompt",
+            Kind::Embedding if matches!(prompt, Prompt::Pair(_)) => "documents",
             Kind::Embedding => "input",
         };
         let invalid = |error: &dyn std::fmt::Display| {
@@ -168,15 +186,22 @@ impl Model {
                     self.about.name
                 )));
             }
-            Prompt::Ids(ids) => ids.clone().into(),
+            Prompt::Ids(_) | Prompt::Pair(_) => {
+                prompt.encode(&self.about.tokenizer, None, dialect)?
+            }
             Prompt::Conversation(_) | Prompt::Messages(_) => {
                 let template = self.template()?.clone().at_time(created);
                 prompt.encode(&self.about.tokenizer, Some(template.as_ref()), dialect)?
             }
         };
         let ids = &encoded.ids;
-        let vocab = self.about.registered.descriptor.vocab();
-        if let Some((position, &id)) = ids.iter().enumerate().find(|&(_, &id)| id >= vocab) {
+        let descriptor = &self.about.registered.descriptor;
+        let vocab = descriptor.vocab();
+        if let Some((position, &id)) = ids
+            .iter()
+            .enumerate()
+            .find(|&(_, &id)| !descriptor.accepts_id(id))
+        {
             return Err(invalid(&InferError::Vocabulary {
                 id,
                 position,
@@ -220,6 +245,47 @@ impl Model {
         ApiError::invalid_field("context_length_exceeded", param, text)
     }
 
+    /// Checks that the model can perform an encoder's task, or with `None` that it generates text.
+    pub(crate) fn check_task(&self, task: Option<EncoderTask>) -> Result<(), ApiError> {
+        use EncoderTask::{Classify, Embed, Rerank};
+        let labels = self.classifier.as_ref().map(|head| head.labels().len());
+        let problem = match (task, self.completer.is_some(), labels) {
+            (None, true, _)
+            | (Some(Embed), false, None)
+            | (Some(Classify), _, Some(_))
+            | (Some(Rerank), _, Some(1)) => return Ok(()),
+            (Some(Embed), true, _) => {
+                "this model generates text and is not an embedding model: use an encoder such as \
+                 `minilm`"
+            }
+            (_, true, _) => "this model generates text: use a classifier or a reranker",
+            (_, _, None) => "this is an embedding model: use /v1/embeddings",
+            (_, _, Some(1)) => "this is a reranker: use /v1/rerank or /classify",
+            _ => "this is a classifier with several labels: use /classify",
+        };
+        Err(ApiError::invalid_field(
+            "unsupported_value",
+            "model",
+            problem,
+        ))
+    }
+
+    /// Like [`Self::embed`], for any task of an encoder.
+    pub(crate) fn run_encoder(
+        &self,
+        options: EncoderOptions,
+        ids: &[u32],
+    ) -> Result<(Vec<i64>, EncoderAnswer), ApiError> {
+        let Some(classifier) = &self.classifier else {
+            return self.embed(ids).map(|(sums, vector)| (sums, vector.into()));
+        };
+        let state = encode(&self.about.weights, ids).map_err(ApiError::internal)?;
+        let result = classifier
+            .classify(&state)
+            .ok_or_else(|| ApiError::internal("the head does not fit the model"))?;
+        Ok((state, options.answer(result)))
+    }
+
     /// Computes an embedding, and returns the integer sums that its proof states together with the
     /// vector. This blocks while the model runs.
     ///
@@ -232,7 +298,8 @@ impl Model {
             .registered
             .descriptor
             .encoder()
-            .ok_or_else(|| ApiError::internal("the model is not an encoder"))?;
+            .filter(|encoder| !encoder.is_classifier())
+            .ok_or_else(|| ApiError::internal("the model is not an embedding model"))?;
         let vector = embedding(self.about.sentence, &encoder.output, &sums, ids.len());
         Ok((sums, vector))
     }

@@ -12,6 +12,8 @@ use obelysk_net::error::TransportError;
 use obelysk_net::service::ServiceError;
 use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::score::Scoring;
+use obelysk_protocol::circuit::lists::SequenceLists;
+use obelysk_response::schema::{Constraint, SchemaError};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
@@ -26,6 +28,8 @@ enum MeasureError {
     Score(#[from] ScoreError),
     #[error(transparent)]
     Cluster(#[from] ServiceError),
+    #[error(transparent)]
+    Schema(#[from] SchemaError),
 }
 
 /// Measures an answer for a waiting client.
@@ -59,6 +63,22 @@ pub fn for_proof(model: &Model, given: &[GivenCompletion]) -> Result<Vec<Measure
             .map(|given| Ok(locally(model, given)?))
             .collect(),
     };
+    outcome.map_err(|error| prove_error(&error))
+}
+
+/// Computes the masks of the constrained answers of one proof. The model need not run for that.
+pub fn masks_for_proof(
+    model: &Model,
+    constraint: &Constraint,
+    given: &[GivenCompletion],
+) -> Result<Vec<Measured>, ProveError> {
+    let descriptor = &model.about.registered.descriptor;
+    let with_masks = |given: &GivenCompletion| {
+        let completion = given.ids().split_off(given.sequence().prompt as usize);
+        let lists = SequenceLists::masked(constraint.masks(&model.vocabulary()?, &completion)?);
+        Ok(Measured::from_lists(descriptor, given, lists)?)
+    };
+    let outcome: Result<_, MeasureError> = given.iter().map(with_masks).collect();
     outcome.map_err(|error| prove_error(&error))
 }
 

@@ -115,6 +115,7 @@ impl Service {
     pub fn model_json(&self, model: &Model) -> Value {
         let descriptor = &model.about.registered.descriptor;
         let kind = match (descriptor.generates(), &model.about.template) {
+            _ if descriptor.is_classifier() => "classifier",
             (false, _) => "embedding",
             (true, None) => "completion",
             (true, Some(_)) => "chat",
@@ -267,7 +268,7 @@ impl Service {
         }
     }
 
-    /// Handles a chat, completion or embedding request.
+    /// Handles a chat or completion request, or one to an encoder.
     ///
     /// # Errors
     /// [`ApiError`], if the request fails before the response starts.
@@ -303,8 +304,10 @@ impl Service {
             .answer(caller, Api::Responses, &sent, &fields.into_body(), adapter)
             .await;
         response.map_err(|mut error| {
-            if error.param.as_deref() == Some("messages") {
-                error.param = Some("input".to_owned());
+            match error.param.as_deref() {
+                Some("messages") => error.param = Some("input".to_owned()),
+                Some("response_format") => error.param = Some("text.format".to_owned()),
+                _ => {}
             }
             error
         })
@@ -332,26 +335,12 @@ impl Service {
         rules.strict_parameters |= api == Api::Responses;
         let seed = random().ok_or_else(|| ApiError::internal("the system has no randomness"))?;
         rules.random_seed = u64::from_le_bytes(seed);
-        let mut request = read_request(kind, body, rules, abilities)?;
+        let mut request = match api.encoder_task() {
+            Some(task) => task.read(body, rules)?,
+            None => read_request(kind, body, rules, abilities)?,
+        };
         let model = self.model(&request.model, caller)?.clone();
-        match (kind == Kind::Embedding, model.completer.is_some()) {
-            (true, true) => {
-                return Err(ApiError::invalid_field(
-                    "unsupported_value",
-                    "model",
-                    "this model generates text and is not an embedding model: use an encoder such \
-                     as `minilm`",
-                ));
-            }
-            (false, false) => {
-                return Err(ApiError::invalid_field(
-                    "unsupported_value",
-                    "model",
-                    "this is an embedding model: use /v1/embeddings",
-                ));
-            }
-            _ => {}
-        }
+        model.check_task(api.encoder_task())?;
         if request.prove == Some(true) && !self.should_prove(&request) {
             request.ignored.push("prove".to_owned());
         }
@@ -376,10 +365,11 @@ impl Service {
             .into_iter()
             .flat_map(|prompt| vec![prompt; request.choices_per_prompt])
             .collect();
+        crate::structured::prepare(&model, &mut request, &prompts).await?;
         let sent = serde_json::from_slice(sent).map_err(ApiError::internal)?;
         let issuer = ReceiptIssuer::new(&self.recorder, api, model.id, &sent, &request, created);
         if kind == Kind::Embedding {
-            self.handle_embeddings(&model, caller, &request, &ids_of(&prompts), issuer)
+            self.handle_encoder(&model, caller, &request, &ids_of(&prompts), issuer)
                 .await
         } else {
             request.derivations = self.derive_seeds(&model, &request, &prompts).await?;
@@ -445,7 +435,7 @@ impl Service {
         Ok(response)
     }
 
-    async fn handle_embeddings(
+    async fn handle_encoder(
         &self,
         model: &Arc<Model>,
         caller: &Caller,
@@ -471,14 +461,16 @@ impl Service {
             ));
         }
         let prove = self.should_prove(request);
-        let mut data = Vec::new();
+        let options = request.encoder;
+        let mut answers = Vec::new();
         let mut proofs = Vec::new();
         for (index, (ids, (_, original_prompt))) in texts.iter().zip(&request.prompts).enumerate() {
             let encoder = model.clone();
             let input_ids = ids.clone();
-            let (sums, vector) = tokio::task::spawn_blocking(move || encoder.embed(&input_ids))
-                .await
-                .map_err(ApiError::internal)??;
+            let (sums, answer) =
+                tokio::task::spawn_blocking(move || encoder.run_encoder(options, &input_ids))
+                    .await
+                    .map_err(ApiError::internal)??;
             let id = ProofId(
                 random().ok_or_else(|| ApiError::internal("the system has no randomness"))?,
             );
@@ -493,20 +485,9 @@ impl Service {
             tokio::spawn(async move { recorder.record(entry).await })
                 .await
                 .map_err(ApiError::internal)??;
-            let bytes = || {
-                vector
-                    .iter()
-                    .flat_map(|value| value.to_le_bytes())
-                    .collect::<Vec<u8>>()
-            };
-            let embedding = if request.base64 {
-                json!(data_encoding::BASE64.encode(&bytes()))
-            } else {
-                json!(vector)
-            };
-            data.push(json!({ "object": "embedding", "index": index, "embedding": embedding }));
             proofs.push(id);
-            issuer.add(index, id, &DeliveredAnswer::of_vector(&vector));
+            issuer.add(index, id, &DeliveredAnswer::of_encoder(&answer));
+            answers.push(answer);
         }
         let mut builder = ResponseBuilder::new(
             request,
@@ -517,7 +498,7 @@ impl Service {
             issuer.created(),
         );
         builder.set_receipt(issuer.sign(&builder));
-        let mut response = error::json_response(&builder.embeddings_response(&data));
+        let mut response = error::json_response(&builder.encoder_response(request, &answers));
         add_proof_id_header(&mut response, &proofs);
         Ok(response)
     }

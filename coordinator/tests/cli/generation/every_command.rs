@@ -5,6 +5,8 @@ use super::{Cluster, SETTINGS, register_source, used_forward_items};
 use crate::checkpoint_server::CheckpointServer;
 use crate::engine_server::Dialect;
 use crate::nodes::{coordinator_with, token};
+use crate::receipts::{CHAT, exchange, with};
+use crate::structured;
 use crate::toy::{RunOutput, TestHome};
 use crate::upstream::{InexactEngine, fetch_proof};
 use obelysk_model::tiny::{self, Family, Options};
@@ -54,6 +56,7 @@ fn every_command_works_with_a_model_that_the_cluster_registered_or_names_a_remed
     let folder = score_and_prove(&cluster, &local);
     let upstream = InexactEngine::start(&local, Dialect::Vllm);
     serve_and_audit(&cluster, &local, &upstream);
+    serve_with_a_schema(&cluster, &local);
     cluster
         .run(&words("run --prompt Hi --max-tokens 2 --skip-setup"))
         .expect(0);
@@ -123,6 +126,26 @@ fn serve_and_audit(cluster: &Cluster, local: &TestHome, upstream: &InexactEngine
         .expect(0);
     let audited = cluster.run(&words(&format!("{AUDIT} --prove")));
     assert_eq!(audited.expect(0).json()["proved"], 2);
+}
+
+/// Generates, proves and audits a sampled answer whose masks only the client computes.
+fn serve_with_a_schema(cluster: &Cluster, local: &TestHome) {
+    let server = cluster.serve(&["--state", "schemas"]);
+    let request = with(
+        &structured::request(),
+        json!({ "temperature": 2, "seed": 1 }),
+    );
+    let response = &exchange(&server, CHAT, &request)["response"];
+    assert_eq!(response["choices"][0]["finish_reason"], "stop");
+    fetch_proof(
+        local,
+        &server,
+        &response["obelysk"]["proofs"][0]["id"],
+        "p.obk",
+    );
+    structured::verify(local, &request, response).expect(0);
+    let audit = format!("{AUDIT} schemas --evaluate --allow-seeds any --allow-schemas --out rerun");
+    cluster.run(&words(&audit)).expect(0);
 }
 
 fn use_the_registration_alone(client: &TestHome, folder: &str) {

@@ -87,7 +87,7 @@ fn every_request_that_a_release_answered_is_answered() {
     // Both releases refused these.
     let refused = json!({
         "logit_bias": { "5": 1 }, "max_tokens": "4", "n": 2, "presence_penalty": 1,
-        "response_format": { "type": "json_object" }, "stream": "yes",
+        "response_format": { "type": "grammar" }, "stream": "yes",
     });
     for (name, value) in refused.as_object().unwrap() {
         assert_refused(&server, name, value);

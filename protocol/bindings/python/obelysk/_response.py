@@ -1,5 +1,6 @@
 """Verifies a whole API response. This module converts arguments and downloads what the library asks for."""
 
+import importlib
 import json
 import os
 import time
@@ -35,6 +36,8 @@ class VerifiedChoice:
     """The seed, if the answer was sampled."""
     server_chose_sampling: bool
     """Whether the server could have chosen that seed, or declined the requested sampling."""
+    constrained: bool = False
+    """Whether it follows the request's schema. A server may decline that for strict tools."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +100,8 @@ def verify_response(
         "proofs": [len(proof) for proof in given_proofs],
     }
     bodies = [_body(_request_fields(request) if isinstance(request, Mapping) else request), _body(response)]
-    contents: dict[str, Bytes] = {**_read_files({} if files is None else files, ("registered.obr", *MODEL_FILES))}
+    names = ("registered.obr", "sentence.json", "classifier.json", *MODEL_FILES)
+    contents: dict[str, Bytes] = {**_read_files({} if files is None else files, names)}
     deadline = time.monotonic() + timeout
     while True:
         listing = [{"name": name, "bytes": len(content)} for name, content in contents.items()]
@@ -131,7 +135,17 @@ def _request_fields(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields that OpenAI's client sends for these arguments."""
     fields = {name: value for name, value in arguments.items() if name not in _TRANSPORT_ARGUMENTS}
     fields |= arguments.get("extra_body") or {}
+    if isinstance(model := fields.get("response_format"), type):
+        fields["response_format"] = {"type": "json_schema", "json_schema": _named_schema(model)}
+    if isinstance(model := fields.pop("text_format", None), type):
+        fields["text"] = {**(fields.get("text") or {}), "format": {"type": "json_schema", **_named_schema(model)}}
     return {name: value for name, value in fields.items() if type(value).__name__ not in _OMITTED_TYPES}
+
+
+def _named_schema(model: type) -> dict[str, Any]:
+    """Return the schema that OpenAI's `parse` methods send for a Pydantic model."""
+    function = importlib.import_module("openai").pydantic_function_tool(model)["function"]
+    return {"name": function["name"], "schema": function["parameters"], "strict": True}
 
 
 def _body(value: object) -> bytes:

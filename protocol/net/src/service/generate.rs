@@ -7,6 +7,7 @@
 
 use std::time::{Duration, Instant};
 
+use obelysk_protocol::circuit::lists::TokenMask;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use serde::{Deserialize, Serialize};
 
@@ -18,10 +19,17 @@ use crate::identity::Id;
 
 /// The service's name.
 pub const SERVICE: &str = "generate/1";
+/// The name of the service for one prompt whose tokens are chosen from masks. Before each token, the
+/// client sends a frame whose payload is its mask.
+pub const MASKED_SERVICE: &str = "masked/1";
 /// Time to keep reconnecting after losing a coordinator that accepted the request. A restart takes
 /// seconds; a new machine takes minutes.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
+
+/// Returns the mask of the token that follows a completion, or `None` to give up. It is called with
+/// a growing completion, and perhaps several times with the same one.
+pub type NextMask<'a> = dyn FnMut(&[u32]) -> Option<TokenMask> + Send + 'a;
 
 /// A prompt and its completion so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +48,12 @@ pub struct Prompt {
     /// What to measure, if the completion is given instead of generated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scoring: Option<Scoring>,
+    /// Whether each token waits for a mask from the client.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_masked: bool,
+    /// At the coordinator, the mask of the next token, once it has arrived.
+    #[serde(skip)]
+    pub next_mask: Option<TokenMask>,
 }
 
 impl Prompt {
@@ -53,6 +67,8 @@ impl Prompt {
             sampling: sampling.map(Into::into),
             finished: max_tokens == 0,
             scoring: None,
+            is_masked: false,
+            next_mask: None,
         }
     }
 
@@ -172,7 +188,24 @@ pub async fn generate(
     request: &mut Request,
     on_update: &mut (dyn FnMut(&Update) + Send),
 ) -> Result<(), ServiceError> {
-    run_request(dialer, SERVICE, request, on_update).await
+    run_request(dialer, SERVICE, request, &mut |_| None, on_update).await
+}
+
+/// Like [`generate`], for a request with one prompt, whose tokens are chosen from masks.
+///
+/// # Errors
+/// As [`generate`], or `next_mask` gives up.
+pub async fn generate_masked(
+    dialer: &mut Dialer,
+    request: &mut Request,
+    next_mask: &mut NextMask<'_>,
+    on_update: &mut (dyn FnMut(&Update) + Send),
+) -> Result<(), ServiceError> {
+    request
+        .prompts
+        .iter_mut()
+        .for_each(|prompt| prompt.is_masked = true);
+    run_request(dialer, MASKED_SERVICE, request, next_mask, on_update).await
 }
 
 /// Sends the request to a service until all its prompts are finished. `on_update` receives only
@@ -181,13 +214,14 @@ pub(super) async fn run_request(
     dialer: &mut Dialer,
     service: &str,
     request: &mut Request,
+    next_mask: &mut NextMask<'_>,
     on_update: &mut (dyn FnMut(&Update) + Send),
 ) -> Result<(), ServiceError> {
     let mut last_contact: Option<Instant> = None;
     while request.prompts.iter().any(|prompt| !prompt.finished) {
         let outcome = match dialer.open(service).await {
             Ok(mut stream) => {
-                let outcome = stream_completions(&mut stream, request, on_update).await;
+                let outcome = stream_completions(&mut stream, request, next_mask, on_update).await;
                 stream.close().await;
                 // The coordinator was not lost, so the caller decides whether to try again.
                 if matches!(outcome, Err(ServiceError::Unavailable(_))) {
@@ -220,10 +254,27 @@ pub(super) async fn run_request(
 async fn stream_completions(
     stream: &mut LeaderStream,
     request: &mut Request,
+    next_mask: &mut NextMask<'_>,
     on_update: &mut (dyn FnMut(&Update) + Send),
 ) -> Result<(), ServiceError> {
     send(&mut stream.send, request, &[]).await?;
+    let mut sent_mask = None;
     while request.prompts.iter().any(|prompt| !prompt.finished) {
+        if let [prompt] = &request.prompts[..]
+            && prompt.is_masked
+            && sent_mask.is_none()
+        {
+            let mask = next_mask(&prompt.completion)
+                .ok_or_else(|| ServiceError::refused("no token is allowed"))?;
+            let bytes: Vec<u8> = mask
+                .words()
+                .iter()
+                .flat_map(|word| word.to_le_bytes())
+                .collect();
+            // A coordinator that stopped reading has sent the reason, which is received below.
+            let _ = send(&mut stream.send, &(), &bytes).await;
+            sent_mask = Some(mask);
+        }
         let (update, _) = receive(&mut stream.recv, 0)
             .await?
             .ok_or(TransportError::Truncated("before the last token"))?;
@@ -231,8 +282,10 @@ async fn stream_completions(
             Update::Token {
                 prompt, id, last, ..
             } => {
+                let is_allowed = sent_mask.take().is_none_or(|mask| mask.allows(*id));
                 let expects_token = |prompt: &&mut Prompt| {
                     !prompt.finished
+                        && is_allowed
                         && prompt.scoring.is_none()
                         && (*last || prompt.completion.len() + 1 < prompt.max_tokens)
                 };

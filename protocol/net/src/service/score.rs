@@ -132,7 +132,7 @@ impl ScoredTokens {
                     && scoring.top_logprobs.is_none() == lists.scores.is_empty()
             }
         };
-        if !is_as_requested {
+        if !is_as_requested || !lists.masks.is_empty() {
             return Err(unexpected());
         }
         scoring.done = self.tokens.end;
@@ -167,7 +167,7 @@ pub async fn score(
             on_update(update);
         };
         let mut request = Request::new(model, group.to_vec(), Vec::new());
-        run_request(dialer, SERVICE, &mut request, &mut collect).await?;
+        run_request(dialer, SERVICE, &mut request, &mut |_| None, &mut collect).await?;
         for (text, parts) in group.iter().zip(parts) {
             results.push(match parts.last().and_then(|part| part.too_far) {
                 Some(too_far) => Err(too_far),

@@ -102,6 +102,17 @@ pub enum ChunkKind {
         /// Sampling parameters, or `None` for greedy tokens.
         sampling: Option<SamplingParams>,
     },
+    /// Rows of a text, after which the last stage picks a token from a mask. In the payload, the
+    /// prompt's ids and the mask's words follow the chunk's rows. In the output, such tokens follow
+    /// those of all other kinds.
+    Masked {
+        /// Number of tokens in the prompt.
+        prompt_tokens: usize,
+        /// Number of words in the mask.
+        mask_words: usize,
+        /// Sampling parameters, or `None` for a greedy token.
+        sampling: Option<SamplingParams>,
+    },
     /// Padding rows that follow this sequence and fill up the rows of a proof, whose token count is
     /// padded.
     Padding(Prefix),
@@ -251,6 +262,9 @@ pub enum FromNode {
         /// Whether the node understands [`ChunkKind::Scored`], which earlier releases do not.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         can_score: bool,
+        /// Whether the node understands [`ChunkKind::Masked`], which earlier releases do not.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        can_mask: bool,
         /// Whether the node knows layer groups, which earlier releases do not.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         can_prove_groups: bool,

@@ -88,6 +88,7 @@ fn headers_match_golden_bytes() {
             weight_bytes: 3,
             sequence_bytes: 4,
             can_score: false,
+            can_mask: false,
             can_prove_groups: false,
             gpu_bytes: None,
             can_verify_drafts: false,

@@ -3,6 +3,7 @@
 
 use super::error::RequestError;
 use super::fields::{Fields, Kind, TokenOptions};
+use crate::schema::Constraint;
 use obelysk_protocol::circuit::lists::Truncation;
 use serde_json::Value;
 
@@ -15,6 +16,8 @@ pub struct Abilities {
     pub can_truncate: bool,
     /// Whether log-probabilities can be returned.
     pub can_score: bool,
+    /// Whether answers can be made to follow a schema.
+    pub can_constrain: bool,
     /// The name of the engine that generates, unless it is Obelysk's own.
     pub upstream: Option<&'static str>,
 }
@@ -31,6 +34,8 @@ pub struct RequestedDecoding {
     pub top_logprobs: Option<u32>,
     /// Whether the client also receives the log-probabilities of the prompt's tokens.
     pub scores_prompt: bool,
+    /// The schema that the answers follow.
+    pub constraint: Option<Constraint>,
 }
 
 impl Abilities {
@@ -40,6 +45,7 @@ impl Abilities {
         logit_fraction: Some(20),
         can_truncate: true,
         can_score: true,
+        can_constrain: true,
         upstream: None,
     };
 
@@ -87,6 +93,7 @@ impl Abilities {
             truncation,
             top_logprobs,
             scores_prompt,
+            constraint: None,
         })
     }
 }

@@ -31,6 +31,11 @@ pub fn is_marker(name: &str) -> bool {
     [CHANNEL, MESSAGE, "<|constrain|>"].contains(&name) || ENDS.contains(&name)
 }
 
+/// Returns the header of the final answer.
+pub fn final_prefix() -> String {
+    format!("{CHANNEL}final{MESSAGE}")
+}
+
 /// Returns the beginning of a call of the tool `name`, or of any tool.
 pub fn call_prefix(name: Option<&str>) -> String {
     let rest = name.map(|name| format!(".{name} <|constrain|>json{MESSAGE}"));

@@ -5,7 +5,7 @@ use super::error::RequestError;
 use super::fields::Fields;
 use super::messages::{self, MessageError, Roles};
 use super::prompt::{Chat, Prompt};
-use super::tools;
+use super::{response_format, tools};
 use obelysk_text::chat::{Conversation, PromptEnd};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -22,6 +22,8 @@ pub struct ChatPrompt {
     pub original: Value,
     /// The parameters that were consumed but are not obeyed.
     pub ignored: Vec<String>,
+    /// Whether a call is demanded, and all its candidates are strict.
+    pub has_strict_call: bool,
 }
 
 /// Consumes the parameters that determine a chat's prompt.
@@ -39,13 +41,26 @@ pub fn take(fields: &mut Fields, dialect: Dialect) -> Result<ChatPrompt, Request
     if dialect == Dialect::ConcatenatedParts {
         sent.iter_mut().for_each(messages::concatenate_parts);
     }
-    let has_options = conversation != Conversation::default();
+    let is_structured = response_format::is_structured(fields);
+    let has_options = is_structured || conversation != Conversation::default();
     if has_options {
         original = json!({
             "messages": original, "tools": conversation.tools, "chat_template_kwargs": conversation.variables,
             "add_generation_prompt": conversation.end == PromptEnd::NewReply,
             "continue_final_message": conversation.end == PromptEnd::InsideLastMessage,
         });
+    }
+    if is_structured {
+        if offer.rules.has_tools() {
+            return Err(response_format::conflict("`tools`"));
+        }
+        if conversation.end != PromptEnd::NewReply {
+            return Err(response_format::conflict(
+                "`continue_final_message` or `add_generation_prompt`",
+            ));
+        }
+        // The prompt does not depend on the schema, which is logged with the decoding.
+        original[response_format::NAME] = json!({ "type": "json_object" });
     }
     if let Some(choice) = offer.demand {
         if conversation.end != PromptEnd::NewReply {
@@ -68,6 +83,7 @@ pub fn take(fields: &mut Fields, dialect: Dialect) -> Result<ChatPrompt, Request
         Prompt::Conversation(Chat {
             conversation,
             rules: offer.rules,
+            is_structured,
         })
     } else {
         Prompt::Messages(messages::read(&sent, Roles::Standard).map_err(invalid_message)?)
@@ -76,6 +92,7 @@ pub fn take(fields: &mut Fields, dialect: Dialect) -> Result<ChatPrompt, Request
         prompt,
         original,
         ignored: offer.ignored,
+        has_strict_call: offer.has_strict_call,
     })
 }
 

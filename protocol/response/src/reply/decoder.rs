@@ -6,6 +6,7 @@ use super::output::Reply;
 use super::tags::{TagParser, TagSyntax};
 use super::text::{Detokeniser, StopMatcher, Symbol, special_name};
 use super::tools::CallRules;
+use crate::schema::Constraint;
 use obelysk_text::tokenizer::Tokenize;
 
 /// The way in which a model marks the parts of a reply.
@@ -35,6 +36,16 @@ pub struct ReplyFormat {
     pub(super) rules: CallRules,
     /// The beginning of a call with which the prompt ends, if the request demands one.
     pub(super) call_prefix: String,
+}
+
+impl ReplyFormat {
+    /// Returns the constraint on the rest of a demanded call, if there can be one.
+    pub(super) fn call_constraint(&self) -> Option<Constraint> {
+        match &self.syntax {
+            Syntax::Tags(tags) => tags.notation?.constraint(&self.rules),
+            Syntax::Plain | Syntax::Channels => None,
+        }
+    }
 }
 
 /// The output that one token, or the end of the answer, releases.

@@ -43,7 +43,15 @@ impl<'a> LogprobWriter<'a> {
 
     /// Returns a token's bytes, which may be only a part of a character.
     pub fn bytes(&self, id: u32) -> Option<Vec<u8>> {
-        let text = self.text(id);
+        self.bytes_of(id, self.text(id))
+    }
+
+    /// Like [`Self::bytes`], but a special token has none.
+    pub(crate) fn content_bytes(&self, id: u32) -> Option<Vec<u8>> {
+        self.bytes_of(id, self.decode(id, false))
+    }
+
+    fn bytes_of(&self, id: u32, text: String) -> Option<Vec<u8>> {
         if !text.contains(char::REPLACEMENT_CHARACTER) {
             return Some(text.into_bytes());
         }

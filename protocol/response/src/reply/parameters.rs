@@ -142,7 +142,9 @@ const NO_ECHO: &str = "only /v1/completions repeats the prompt";
 const NO_PENALTIES: &str = "penalties are not applied: remove it";
 const NO_BIAS: &str = "logits cannot be biased: remove it";
 const NO_LOGPROBS: &str = "log-probabilities need an int16 decoder whose weights are public";
-const NO_STRUCTURE: &str = "structured output is not available: describe the format in the prompt";
+const NO_STRUCTURE: &str = "use `response_format` with a JSON schema";
+const NO_SCHEMA: &str = "structured output needs an int16 decoder with public weights and the \
+                         default suite, which generates on this server's CPU or on a cluster";
 const NO_FUNCTIONS: &str = "use `tools` and `tool_choice`, which replace it";
 const NO_TOOLS: &str = "use /v1/chat/completions or /v1/responses";
 const NO_SUFFIX: &str = "texts are completed at their end only";
@@ -186,7 +188,7 @@ const PARAMETERS: &[Parameter] = &[
         "response_format",
         Object,
         &[r#"{"type":"text"}"#],
-        NO_STRUCTURE,
+        NO_SCHEMA,
     ),
     sampler("seed", ANY_INTEGER, &["-1"]),
     harmless("service_tier", Text),

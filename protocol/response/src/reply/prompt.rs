@@ -18,6 +18,8 @@ use serde_json::Value;
 pub enum Prompt {
     /// Plain text.
     Text(String),
+    /// A reranker's query and document.
+    Pair([String; 2]),
     /// Token ids.
     Ids(Vec<u32>),
     /// A conversation.
@@ -31,6 +33,8 @@ pub enum Prompt {
 pub struct Chat {
     pub(super) conversation: Conversation,
     pub(super) rules: CallRules,
+    /// Whether the answer is JSON from its first token on.
+    pub(super) is_structured: bool,
 }
 
 /// A tokenised prompt.
@@ -91,6 +95,15 @@ impl Prompt {
         let mut text = match self {
             Self::Ids(ids) => return Ok(ids.clone().into()),
             Self::Text(text) => return Ok(tokenise("prompt", text, true)?.into()),
+            Self::Pair([query, document]) => {
+                let refused = || {
+                    RequestError::invalid_value("documents", "is refused by the model's tokenizer")
+                };
+                return Ok(tokenizer
+                    .pair_to_ids(query, document)
+                    .ok_or_else(refused)?
+                    .into());
+            }
             Self::Messages(messages) => template?.render(messages).map_err(refused)?,
             Self::Conversation(chat) => {
                 continued = chat
@@ -102,6 +115,10 @@ impl Prompt {
                 render(chat, tokenizer, template?, &mut format)?
             }
         };
+        if matches!(self, Self::Conversation(chat) if chat.is_structured) {
+            begin_content(&mut text, tokenizer);
+            return Ok(tokenise("messages", &text, false)?.into());
+        }
         let is_inline = dialect != Dialect::Current;
         if !format.rules.has_tools() {
             if is_inline {
@@ -126,7 +143,7 @@ impl Prompt {
         match self {
             Self::Text(text) => text.clone(),
             Self::Ids(ids) => tokenizer.to_text(ids, false).unwrap_or_default(),
-            Self::Messages(_) | Self::Conversation(_) => String::new(),
+            Self::Pair(_) | Self::Messages(_) | Self::Conversation(_) => String::new(),
         }
     }
 }
@@ -237,11 +254,7 @@ fn begin_call(prompt: &mut String, format: &mut ReplyFormat) {
         Syntax::Plain => String::new(),
         Syntax::Channels => channels::call_prefix(name),
         Syntax::Tags(syntax) => {
-            match syntax.open_block.take() {
-                // Qwen's templates write empty reasoning in this way.
-                Some(_) if prompt.ends_with("<think>\n") => *prompt += "\n</think>\n\n",
-                open_block => prompt.extend(open_block.map(|tags| tags.closing)),
-            }
+            close_block(prompt, syntax);
             syntax
                 .notation
                 .map(|notation| notation.call_prefix(name))
@@ -249,4 +262,21 @@ fn begin_call(prompt: &mut String, format: &mut ReplyFormat) {
         }
     };
     *prompt += &format.call_prefix;
+}
+
+/// Ends the prompt where the content begins, so that the model skips its reasoning.
+fn begin_content(prompt: &mut String, tokenizer: &dyn Tokenize) {
+    let mut syntax = TagSyntax::default();
+    find_open_block(prompt, "", &mut syntax);
+    close_block(prompt, &mut syntax);
+    prompt.extend(channels::are_used(tokenizer).then(channels::final_prefix));
+}
+
+/// Closes the block of reasoning inside which the prompt ends, if there is one.
+fn close_block(prompt: &mut String, syntax: &mut TagSyntax) {
+    match syntax.open_block.take() {
+        // Qwen's templates write empty reasoning in this way.
+        Some(_) if prompt.ends_with("<think>\n") => *prompt += "\n</think>\n\n",
+        open_block => prompt.extend(open_block.map(|tags| tags.closing)),
+    }
 }

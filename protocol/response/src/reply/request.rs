@@ -2,11 +2,15 @@
 
 use super::abilities::{Abilities, RequestedDecoding};
 use super::conversation;
+use super::decoder::ReplyFormat;
 use super::dialect::Dialect;
+use super::encoders::EncoderOptions;
 use super::error::RequestError;
 use super::fields::{Fields, Kind, SeedSource, TokenOptions};
 use super::parameters::{MAX_CHOICES, UNSET};
 use super::prompt::Prompt;
+use super::response_format;
+use super::tools::STRICT;
 use crate::seed::Derivation;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
@@ -60,6 +64,8 @@ pub struct Request {
     pub user: String,
     /// Whether the client wants a proof; `None` if the request does not say.
     pub prove: Option<bool>,
+    /// The task and its parameters, if the model is an encoder.
+    pub encoder: EncoderOptions,
     /// Whether embeddings are encoded as base64.
     pub base64: bool,
     /// The embedding size that the client requires, if any.
@@ -79,6 +85,8 @@ pub struct Request {
     pub choices_per_prompt: usize,
     /// Names of the fields that were ignored.
     pub ignored: Vec<String>,
+    /// Whether a demanded call of strict tools is left for [`Self::constrain_call`].
+    pub has_strict_call: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -105,6 +113,17 @@ enum Input {
 }
 
 impl Request {
+    /// Makes a demanded call of strict tools follow their schemas, if these and the notation in the
+    /// prompt's `format` are supported. Otherwise `tools.strict` stays ignored.
+    pub fn constrain_call(&mut self, format: &ReplyFormat) {
+        if self.has_strict_call
+            && let Some(constraint) = format.call_constraint()
+        {
+            self.decoding.constraint = Some(constraint);
+            self.ignored.retain(|name| name != STRICT);
+        }
+    }
+
     /// Returns the prompt of each answer, in order.
     pub fn answer_prompts(&self) -> impl Iterator<Item = &(Prompt, Value)> {
         self.prompts
@@ -149,12 +168,17 @@ pub fn read_request(
         fields.require("model", "the name of a model: GET /v1/models lists them")?;
     let token_options = fields.token_options(kind)?;
     let has_seed = fields.seed().is_some();
-    let abilities = abilities(&model);
+    let mut abilities = abilities(&model);
+    let is_structured = abilities.can_constrain
+        && kind != Kind::Embedding
+        && response_format::is_structured(&fields);
+    abilities.can_truncate &= !is_structured;
     let sampling = abilities
         .logit_fraction
         .filter(|_| kind != Kind::Embedding)
         .and_then(|fraction| fields.take_sampling(fraction, rules.random_seed));
-    let decoding = abilities.take_decoding(&mut fields, kind, token_options, sampling.is_some())?;
+    let mut decoding =
+        abilities.take_decoding(&mut fields, kind, token_options, sampling.is_some())?;
     let seed_source = if sampling.is_some() {
         fields.take_seed_source(has_seed)?
     } else {
@@ -167,15 +191,35 @@ pub fn read_request(
         1
     };
     let mut ignored = Vec::new();
+    let mut has_strict_call = false;
+    // A stop sequence would cut JSON off, and still give the finish reason of a whole answer.
+    let has_stops = fields
+        .get("stop")
+        .is_some_and(|stops| !stops.as_array().is_some_and(Vec::is_empty));
     let prompts = match kind {
         Kind::Chat => {
             let chat = conversation::take(&mut fields, rules.dialect)?;
             ignored = chat.ignored;
+            // This must not depend on the abilities, which an auditor does not know.
+            let has_no_lists = token_options.logprobs.is_none()
+                && token_options.top_k.is_none()
+                && token_options.top_p.is_none();
+            has_strict_call =
+                chat.has_strict_call && abilities.can_constrain && has_no_lists && !has_stops;
             vec![(chat.prompt, chat.original)]
         }
         Kind::Completion => parse_prompts("prompt", &mut fields)?,
         Kind::Embedding => parse_prompts("input", &mut fields)?,
     };
+    if is_structured {
+        if decoding.top_logprobs.is_some() {
+            return Err(response_format::conflict("`logprobs`"));
+        }
+        if has_stops {
+            return Err(response_format::conflict("`stop`"));
+        }
+        decoding.constraint = Some(response_format::take(&mut fields)?);
+    }
     // Parameters of another route are not consumed, so they are reported as ignored.
     let generates = kind != Kind::Embedding;
     let options: StreamOptions = fields
@@ -208,6 +252,7 @@ pub fn read_request(
         return_ids: generates && fields.take("return_token_ids", flag_type)?.unwrap_or(false),
         user: safety_identifier?.or(user?).unwrap_or_default(),
         prove: fields.take("prove", flag_type)?,
+        encoder: EncoderOptions::default(),
         base64: !generates
             && fields
                 .take::<String>("encoding_format", "a text")?
@@ -222,6 +267,7 @@ pub fn read_request(
         decoding,
         seed_source,
         derivations: Vec::new(),
+        has_strict_call,
         choices_per_prompt,
         ignored: [fields.finish(rules.strict_sampling)?, ignored].concat(),
     })

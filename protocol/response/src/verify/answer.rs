@@ -166,7 +166,8 @@ impl<'a> Replay<'a> {
         is_requested && candidate.score.truncation() == self.request.decoding.truncation
     }
 
-    /// Checks the gaps, length and log-probabilities of a sequence with the right prompt and seed.
+    /// Checks the masks, gaps, length and log-probabilities of a sequence with the right prompt and
+    /// seed.
     fn judge(
         &self,
         index: usize,
@@ -175,6 +176,13 @@ impl<'a> Replay<'a> {
     ) -> Result<Answer<'a>, Mismatch> {
         let prompt_tokens = self.prompt(index).ids.len();
         let ids = &candidate.ids[prompt_tokens..];
+        let masks = candidate.score.masks();
+        let constrained = self.request.decoding.constraint.is_some();
+        if constrained == masks.is_empty()
+            || self.model.masks(&self.request, ids).as_deref() != Some(masks)
+        {
+            return Err(Mismatch::Masks(index));
+        }
         let scores = candidate.score.tokens();
         let (echoed, generated) = scores.split_at(scores.len().saturating_sub(ids.len()));
         if generated.len() != ids.len() || !self.exchange.options.tolerance.admits_tokens(generated)
@@ -221,6 +229,7 @@ impl<'a> Replay<'a> {
                 exact: generated.iter().all(|token| token.choice == token.id),
                 seed,
                 server_chose_sampling: seed != required.seed || self.declined_sampling,
+                constrained,
             },
         })
     }

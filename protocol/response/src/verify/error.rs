@@ -62,6 +62,9 @@ pub enum Mismatch {
     /// This choice was decoded with other parameters.
     #[error("choice {0} was not proved with the request's temperature, seed, top-k and top-p")]
     Sampling(usize),
+    /// This choice was decoded under another schema, or only one of proof and request has a schema.
+    #[error("choice {0} was not chosen from exactly the tokens that the request allows")]
+    Masks(usize),
     /// A seed is not the one that follows from the request's nonce.
     #[error(transparent)]
     Seed(#[from] SeedError),

@@ -7,6 +7,7 @@
 
 mod answer;
 mod compare;
+mod encoders;
 mod error;
 mod evidence;
 mod exchange;
@@ -18,7 +19,7 @@ pub use error::{Mismatch, ResponseError, printable};
 pub use evidence::{Download, Evidence, model_files};
 pub use exchange::{Exchange, MAX_SKEW_SECONDS};
 
-use crate::reply::Dialect;
+use crate::reply::{Dialect, Kind};
 use evidence::Collector;
 use obelysk_protocol::verifier::{self, Tolerance, VerifyOptions};
 use obelysk_text::files::CoveredFiles;
@@ -98,6 +99,8 @@ pub struct VerifiedChoice {
     pub seed: Option<u64>,
     /// Whether the server could have chosen that seed, or declined the requested sampling.
     pub server_chose_sampling: bool,
+    /// Whether it follows the request's schema. A server may decline that for strict tools.
+    pub constrained: bool,
 }
 
 /// The result of [`Exchange::verify`], unless it fails.
@@ -135,10 +138,11 @@ impl Exchange {
         let Some(proofs) = collector.proofs()? else {
             return Ok(Progress::Downloads(collector.missing));
         };
-        // A proof may also have the answers to other requests, so sampling and gaps are judged
-        // later, for each answer that this response uses.
+        // A proof may also have the answers to other requests, so sampling, gaps and masks are
+        // judged later, for each answer that this response uses.
         let is_known = is_known(&self.model_id);
         let options = VerifyOptions::any_statement()
+            .any_masks(true)
             .weights_checked(self.options.weights_checked || is_known)
             .source_checked(self.options.source_checked || is_known);
         let verdicts = proofs
@@ -148,6 +152,9 @@ impl Exchange {
             .collect::<Result<_, _>>()
             .map_err(Mismatch::Proof)?;
         let model = ProvedModel::load(self, &files, registered, verdicts)?;
+        if self.kind == Kind::Embedding {
+            return self.check_encoder(&files, &model).map(Progress::Verified);
+        }
         let check = |dialect| Replay::new(self, &model, dialect)?.check();
         let verified = check(Dialect::Current).or_else(|error| {
             let mut older = Dialect::ALL

@@ -3,12 +3,17 @@
 use super::answer::Answer;
 use super::error::{ResponseError, malformed, printable, unusable_request};
 use super::{Exchange, MAX_SKEW_SECONDS, VerifiedResponse};
-use crate::reply::{Abilities, Dialect, EncodedPrompt, Kind, Request, RequestRules, read_request};
-use obelysk_protocol::circuit::lists::check_model;
+use crate::reply::{
+    Abilities, Dialect, EncodedPrompt, Kind, Request, RequestRules, STRICT, read_request,
+};
+use crate::schema::Vocabulary;
+use obelysk_protocol::circuit::lists::{MAX_MASKED_TOKENS, TokenMask, check_model};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Verdict, Warning};
 use obelysk_text::chat::Template;
 use obelysk_text::files::CoveredFiles;
+use std::cell::OnceCell;
+use std::sync::Arc;
 use tokenizers::Tokenizer;
 
 /// An interval that changes every part of a date and a time of day.
@@ -21,6 +26,7 @@ pub(super) struct ProvedModel {
     template: Option<Template>,
     pub eos_ids: Vec<u32>,
     pub verdicts: Vec<Verdict>,
+    vocabulary: OnceCell<Option<Arc<Vocabulary>>>,
 }
 
 impl ProvedModel {
@@ -40,7 +46,20 @@ impl ProvedModel {
             template,
             eos_ids: files.eos_ids()?,
             verdicts,
+            vocabulary: OnceCell::new(),
         })
+    }
+
+    /// Returns the masks from which a request's answer must be chosen, or `None` if it cannot be.
+    pub fn masks(&self, request: &Request, completion: &[u32]) -> Option<Vec<TokenMask>> {
+        let Some(constraint) = &request.decoding.constraint else {
+            return Some(Vec::new());
+        };
+        let size = self.registered.descriptor.vocab();
+        let build = || Vocabulary::new(&self.tokenizer, size, &self.eos_ids).ok();
+        constraint
+            .masks(self.vocabulary.get_or_init(build).as_ref()?, completion)
+            .ok()
     }
 
     fn encode(
@@ -99,6 +118,7 @@ impl<'a> Replay<'a> {
             .as_array()
             .into_iter()
             .flatten();
+        let declined_strict = declared.clone().any(|name| name == STRICT);
         for name in declared.filter(|name| !unobeyable.iter().any(|other| *name == other)) {
             match name.as_str() {
                 Some("temperature") => abilities.logit_fraction = None,
@@ -106,12 +126,18 @@ impl<'a> Replay<'a> {
                 _ => {}
             }
         }
-        let request = read(abilities)?;
+        let mut request = read(abilities)?;
+        let declined_sampling = request.ignored != unobeyable;
         let prompts = model.encode(&request, dialect, exchange.created)?;
+        if let [prompt] = &prompts[..]
+            && !declined_strict
+        {
+            request.constrain_call(&prompt.format);
+        }
         Ok(Self {
             exchange,
             model,
-            declined_sampling: request.ignored != unobeyable,
+            declined_sampling,
             request,
             prompts,
         })
@@ -215,6 +241,7 @@ impl<'a> Replay<'a> {
         answer.completion.finish_reason == "length"
             && !self.exchange.is_unfinished(answer.index)
             && Some(answer.ids.len()) != self.request.max_tokens
+            && !(answer.summary.constrained && answer.ids.len() == MAX_MASKED_TOKENS)
             && answer.summary.prompt_tokens + answer.ids.len() < context
     }
 

@@ -7,4 +7,5 @@ mod prompts;
 mod published;
 mod reasoning;
 mod requests;
+mod schemas;
 mod text;

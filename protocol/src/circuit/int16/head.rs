@@ -1,7 +1,8 @@
 //! Builds an int16 decoder's head segment, which proves that each claimed token is the argmax of
 //! the logits, with ties going to the smallest index. For a sampled completion, public Gumbel noise
 //! is first added to the logits. In a row with a token list, the anchor takes the claimed token's
-//! place, and public offsets bring the gaps of the other listed tokens to 0.
+//! place, and public offsets bring the gaps of the other listed tokens to 0. In a row with a mask,
+//! the gaps of forbidden tokens are not range-checked.
 //!
 //! This segment's rows are the *checked* rows, those whose next token is claimed, and they form
 //! blocks of their own. The normalised stream arrives on the full token axis, and a public
@@ -9,7 +10,7 @@
 
 use super::super::builder::Builder;
 use super::super::descriptor::{Bias, Int16Model};
-use super::super::expr::Expr;
+use super::super::expr::{Expr, Source};
 use super::super::input::TokenBlocks;
 use super::super::lists::{self, DIFFERENCE_LIMIT, HeadRow, MASS_GAP_LOGS, MAX_LISTED, MassTable};
 use super::super::sampling::{LogitNoise, MAX_NOISE, Noise};
@@ -256,7 +257,10 @@ fn constrain_argmax(
         let low_part =
             builder.bound_column(&format!("{name}.0"), log_size, (0, (1 << low_log) - 1));
         let high_part = match mass_table {
-            None => gap_high_part(builder, &format!("{name}.1"), log_size),
+            None => {
+                let allowed = listed::allowed_tokens(builder, block_rows, i, logits);
+                gap_high_part(builder, &format!("{name}.1"), log_size, allowed)
+            }
             Some(table) => {
                 let columns = MassColumns::new(builder, table, &name, log_size);
                 mass_limbs.push(columns.limbs);
@@ -354,23 +358,33 @@ fn before_target(builder: &mut Builder, targets: &[u32], first: u32, log_channel
 
 /// Adds the range-checked high part of a gap. In the one-witness circuits its largest value is
 /// excluded: otherwise two logits that are 2^30 - 1 apart could each pass as the largest mod p.
-fn gap_high_part(builder: &mut Builder, name: &str, log_size: usize) -> u32 {
+///
+/// Where `allowed` is 0 the part is free, so the token's equation says nothing about its logit.
+/// Windows then hold only for the other cells, and nothing else reads such a cell.
+fn gap_high_part(
+    builder: &mut Builder,
+    name: &str,
+    log_size: usize,
+    allowed: Option<Source>,
+) -> u32 {
     let bits = GAP_LOGS[1];
     let max = (1i64 << GAP_LOGS[1]) - 1;
-    if !builder.hidden_weights {
-        return builder.bound_column(name, log_size, (0, max));
-    }
     let part = builder.column(name, log_size);
+    if !builder.hidden_weights {
+        let table = builder.range_table(bits);
+        builder.lookup_where(table, vec![Expr::col(part)], log_size, allowed);
+        return part;
+    }
     let values = builder.distinct(vec![TableColumn::Identity { offset: 0 }]);
     let table = builder.table("gap", TAG_GAP, bits, RowIndex::First { offset: 0 }, || {
         values
     });
     builder.assume_window(part, (0, max - 1));
-    builder.lookup(
+    builder.lookup_where(
         table,
         vec![Expr::constant(max) - Expr::col(part)],
         log_size,
-        false,
+        allowed,
     );
     part
 }

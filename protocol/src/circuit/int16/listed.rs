@@ -1,8 +1,8 @@
 //! Builds the parts of the head that token lists add: the offsets that bring the gaps of listed
-//! tokens to 0, and the sums from which log-probabilities follow.
+//! tokens to 0, the masks of constrained answers, and the sums from which log-probabilities follow.
 
 use super::super::builder::Builder;
-use super::super::expr::Expr;
+use super::super::expr::{Expr, Source};
 use super::super::lists::{HeadRow, MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable};
 use super::super::sampling::{LogitNoise, Noise};
 use super::super::segment::{Coord, Eval, PublicColumn, Relation};
@@ -71,6 +71,31 @@ impl ListOffsets {
             })))
         })
     }
+}
+
+/// Returns the 0/1 column of the allowed tokens in a block of logits, if any row has a mask.
+pub(super) fn allowed_tokens(
+    builder: &mut Builder,
+    rows: &[HeadRow],
+    block: usize,
+    logits: Blocks,
+) -> Option<Source> {
+    rows.iter().find(|row| row.mask.is_some())?;
+    let row_log = builder.circuit().token_log;
+    let mut values = vec![1; 1 << (row_log + logits.log)];
+    for (cells, id) in values
+        .chunks_mut(1 << row_log)
+        .zip((block << logits.log) as u32..)
+    {
+        for (cell, row) in cells.iter_mut().zip(rows) {
+            *cell = i32::from(row.mask.as_ref().is_none_or(|mask| mask.allows(id)));
+        }
+    }
+    Some(Source::Public(builder.public(PublicColumn::Table {
+        values: Arc::new(values),
+        skip: 0,
+        log_channels: logits.log,
+    })))
 }
 
 /// Adds the lookup table of `(high part of a gap, low limb, high limb)`.

@@ -1,6 +1,6 @@
 //! Checks token lists against their model, and checks the tokens of truncated answers.
 
-use super::{MASS_LIMB_LOG, SequenceLists, check_logprobs, decode};
+use super::{MASS_LIMB_LOG, MAX_MASKED_LOGITS, SequenceLists, check_logprobs, decode};
 use crate::circuit::PublicInput;
 use crate::circuit::descriptor::{Descriptor, Int16Model};
 use crate::verifier::registered::Registered;
@@ -91,15 +91,24 @@ pub fn check(model: &Int16Model, input: &PublicInput) -> Result<(), ListsError> 
     logit_fraction(model)?;
     let max_mass = ((1u64 << MASS_LIMB_LOG) - 1) * model.head_outputs() as u64;
     for SequenceLists {
-        choices, scores, ..
+        choices,
+        scores,
+        masks,
+        ..
     } in decode(input)?
     {
         let lists = choices.values().chain(scores.iter().map(|row| &row.list));
         if lists
             .flat_map(|list| list.tokens())
             .any(|token| token.id >= model.vocab)
+            || masks.iter().any(|mask| !mask.fits(model.vocab))
         {
             return Err(ListsError::Malformed("a token is outside the vocabulary"));
+        }
+        if !masks.is_empty() && model.head_outputs() > MAX_MASKED_LOGITS {
+            return Err(ListsError::Malformed(
+                "the vocabulary is too large for masks",
+            ));
         }
         if !scores.is_empty() {
             check_logprobs(model)?;

@@ -2,25 +2,48 @@
 //! "Token lists"). The encoding is canonical, and a statement of exact answers has no values.
 
 use super::{
-    DIFFERENCE_LIMIT, ListedToken, ListsError, MAX_LISTED, ScoredRow, SequenceLists, TokenList,
-    Truncation, completions,
+    DIFFERENCE_LIMIT, ListedToken, ListsError, MAX_LISTED, MAX_MASKED_LOGITS, MAX_MASKED_TOKENS,
+    MaskEncoder, ScoredRow, SequenceLists, TokenList, TokenMask, Truncation, completions,
 };
 use crate::circuit::PublicInput;
 
 /// The number of this encoding.
 const FORMAT: u32 = 1;
+/// The number of the encoding in which masks follow the lists.
+const MASKED_FORMAT: u32 = 2;
 /// Maximum number of output values. The longest proof has room for its largest top-k in every row.
 pub const MAX_OUTPUT_VALUES: usize = 1 << 19;
+
+/// Returns whether a statement announces masks. It is not validated.
+#[must_use]
+pub fn has_masks(input: &PublicInput) -> bool {
+    !input.sequences.is_empty()
+        && input
+            .output
+            .first()
+            .is_some_and(|&value| value as u32 == MASKED_FORMAT)
+}
 
 /// Returns the output values for the lists of all sequences.
 #[must_use]
 pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
-    let is_listed = |(lists, _): &(&SequenceLists, u32)| **lists != SequenceLists::default();
+    let is_listed = |(lists, _): &(&SequenceLists, u32)| {
+        lists.truncation.is_some() || !lists.choices.is_empty() || !lists.scores.is_empty()
+    };
     let listed: Vec<_> = sequences.iter().zip(0u32..).filter(is_listed).collect();
-    if listed.is_empty() {
+    let masked = sequences.iter().zip(0u32..);
+    let masked: Vec<_> = masked
+        .filter(|(lists, _)| !lists.masks.is_empty())
+        .collect();
+    if listed.is_empty() && masked.is_empty() {
         return Vec::new();
     }
-    let mut pairs = vec![[FORMAT, listed.len() as u32]];
+    let format = if masked.is_empty() {
+        FORMAT
+    } else {
+        MASKED_FORMAT
+    };
+    let mut pairs = vec![[format, listed.len() as u32]];
     let put_list = |pairs: &mut Vec<[u32; 2]>, list: &TokenList| {
         pairs.push([list.anchor, list.others.len() as u32]);
         let others = list.others.iter();
@@ -38,6 +61,12 @@ pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
             pairs.push(row.mass);
             put_list(&mut pairs, &row.list);
         }
+    }
+    pairs.extend((format == MASKED_FORMAT).then_some([masked.len() as u32, 0]));
+    let mut encoder = MaskEncoder::default();
+    for (lists, index) in masked {
+        pairs.push([index, 0]);
+        pairs.extend(lists.masks.iter().flat_map(|mask| encoder.encode(mask)));
     }
     let value = |[low, high]: [u32; 2]| (u64::from(low) | u64::from(high) << 32).cast_signed();
     pairs.into_iter().map(value).collect()
@@ -57,10 +86,13 @@ pub fn decode(input: &PublicInput) -> Result<Vec<SequenceLists>, ListsError> {
     let completions: Vec<&[u32]> = completions(input).collect();
     let mut reader = PairReader(input.output.iter());
     let [format, count] = reader.pair()?;
-    if format != FORMAT {
+    if ![FORMAT, MASKED_FORMAT].contains(&format) {
         return Err(ListsError::Format(format));
     }
-    require(count > 0, "they cover no sequence")?;
+    require(
+        count > 0 || format == MASKED_FORMAT,
+        "they cover no sequence",
+    )?;
     let mut previous = None;
     for _ in 0..count {
         let [index, scores] = reader.pair()?;
@@ -73,6 +105,13 @@ pub fn decode(input: &PublicInput) -> Result<Vec<SequenceLists>, ListsError> {
         require(index < all_lists.len(), "a sequence does not exist")?;
         let is_sampled = input.sequences[index].sampling.is_some();
         all_lists[index] = reader.sequence(completions[index], is_sampled, scores as usize)?;
+    }
+    if format == MASKED_FORMAT {
+        reader.masks(&completions, &mut all_lists)?;
+        require(
+            encode(&all_lists) == input.output,
+            "the masks are not canonical",
+        )?;
     }
     require(reader.0.next().is_none(), "values follow the last list")?;
     Ok(all_lists)
@@ -133,6 +172,58 @@ impl PairReader<'_> {
         }
         require(lists != SequenceLists::default(), "a sequence has no list")?;
         Ok(lists)
+    }
+
+    /// Adds the masks to the lists of all sequences. The caller checks that they are canonical.
+    fn masks(
+        &mut self,
+        completions: &[&[u32]],
+        all_lists: &mut [SequenceLists],
+    ) -> Result<(), ListsError> {
+        let generated: usize = completions.iter().map(|ids| ids.len()).sum();
+        require(
+            generated <= MAX_MASKED_TOKENS,
+            "a proof with masks has too many tokens",
+        )?;
+        let is_unscored = all_lists.iter().all(|lists| lists.scores.is_empty());
+        require(is_unscored, "a proof has both masks and log-probabilities")?;
+        let mut bases = vec![TokenMask::default()];
+        for _ in 0..self.single()? {
+            let index = self.single()? as usize;
+            let lists = all_lists
+                .get_mut(index)
+                .ok_or(ListsError::Malformed("a sequence does not exist"))?;
+            require(
+                *lists == SequenceLists::default(),
+                "a masked sequence has other lists",
+            )?;
+            for &served in completions[index] {
+                let mask = self.mask(&bases)?;
+                require(mask.allows(served), "a mask omits its served token")?;
+                bases.push(mask.clone());
+                lists.masks.push(mask);
+            }
+        }
+        Ok(())
+    }
+
+    fn mask(&mut self, bases: &[TokenMask]) -> Result<TokenMask, ListsError> {
+        let [base, count] = self.pair()?;
+        let base = bases
+            .get(base as usize)
+            .ok_or(ListsError::Malformed("a mask's base does not exist"))?;
+        if count == 0 {
+            return Ok(base.clone());
+        }
+        let mut words = base.words().to_vec();
+        for _ in 0..count {
+            let [index, bits] = self.pair()?;
+            let index = index as usize;
+            require(index < MAX_MASKED_LOGITS / 32, "a mask is too long")?;
+            words.resize(words.len().max(index.saturating_add(1)), 0);
+            words[index] ^= bits;
+        }
+        Ok(TokenMask::from_words(words))
     }
 
     fn list(&mut self, served: u32) -> Result<TokenList, ListsError> {

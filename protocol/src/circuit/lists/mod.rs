@@ -6,17 +6,21 @@
 //! Tokens are ranked by logit, and equal logits by the smaller id. A row without a list has the
 //! served token as its anchor, so the served token is the model's own choice.
 //!
+//! A row may have a [`TokenMask`] instead. Only the tokens in it are then ranked.
+//!
 //! The lists of a proof are stored in [`PublicInput::output`], which a decoder does not use
 //! otherwise.
 
 mod check;
 #[deny(clippy::arithmetic_side_effects)]
 mod encoding;
+mod mask;
 mod mass;
 mod truncation;
 
 pub use check::{ListsError, check, check_choices, check_descriptor, check_model};
-pub use encoding::{MAX_OUTPUT_VALUES, decode, encode};
+pub use encoding::{MAX_OUTPUT_VALUES, decode, encode, has_masks};
+pub use mask::{MAX_MASK_VALUES, MAX_MASKED_LOGITS, MAX_MASKED_TOKENS, MaskEncoder, TokenMask};
 pub use mass::{MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable, check_logprobs};
 pub use truncation::{DEFAULT_TOP_K, MAX_TOP_K, Truncation, TruncationError};
 
@@ -175,9 +179,20 @@ pub struct SequenceLists {
     /// One row for each token of the completion, or none. If the deciding logits have no noise,
     /// these rows replace `choices`.
     pub scores: Vec<ScoredRow>,
+    /// The allowed tokens at each position of a constrained answer, which has no other lists.
+    pub masks: Vec<TokenMask>,
 }
 
 impl SequenceLists {
+    /// Returns the lists of an answer whose tokens were chosen from these masks.
+    #[must_use]
+    pub fn masked(masks: Vec<TokenMask>) -> Self {
+        Self {
+            masks,
+            ..Self::default()
+        }
+    }
+
     /// Returns whether the logits that decide the tokens include noise. A truncated answer's noise
     /// is added by the verifier, outside the circuit.
     #[must_use]
@@ -211,6 +226,8 @@ pub struct HeadRow {
     pub list: TokenList,
     /// The claimed sums of a [`ScoredRow`].
     pub mass: Option<[u32; 2]>,
+    /// The tokens that are compared with the anchor, unless all are.
+    pub mask: Option<TokenMask>,
 }
 
 /// Returns the rows of the head. Every token of a completion has one row. A sampled completion
@@ -237,10 +254,12 @@ pub fn head_rows(input: &PublicInput) -> Result<Vec<HeadRow>, ListsError> {
             },
             list,
             mass,
+            mask: None,
         };
         if has_noise || lists.scores.is_empty() {
-            let choice = |(index, row): (usize, &CheckedRow)| {
-                head_row(row, lists.choice(is_sampled, index, row.target), None)
+            let choice = |(index, row): (usize, &CheckedRow)| HeadRow {
+                mask: lists.masks.get(index).cloned(),
+                ..head_row(row, lists.choice(is_sampled, index, row.target), None)
             };
             rows.extend(served.iter().enumerate().map(choice));
         }

@@ -14,6 +14,7 @@ use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::{IntegerModel, infer};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Sections};
+use obelysk_protocol::circuit::lists::{self, SequenceLists, TokenMask};
 use obelysk_protocol::circuit::{self, PublicInput, exp_tables, segment_count};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
@@ -248,6 +249,40 @@ fn proof_of_a_layer_with_features_matches_the_cpu() {
     job.assert_matches_cpu(&backend, Mode::Aggregated);
     let launched = backend.device().launched();
     assert!(launched.contains("claim_vectors") && launched.contains("route_tokens"));
+}
+
+#[test]
+#[ignore = "long: interprets a whole proof"]
+fn proof_with_masks_matches_the_cpu() {
+    fn prove<B: Backend>(backend: &B, model: &IntegerModel) -> Vec<u8> {
+        let masks = [7, 8].map(|id| TokenMask::from_iter([id]));
+        let input = PublicInput {
+            ids: vec![3, 7, 8],
+            sequences: vec![circuit::Sequence::greedy(1, 2)],
+            output: lists::encode(&[SequenceLists::masked(masks.into())]),
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let registered = register_with_codewords::<Blake2s, B>(
+            backend,
+            model,
+            TOY_SECURITY,
+            [7; 32],
+            dir.path(),
+            Codewords::Kept,
+            &|_| (),
+        );
+        let loaded =
+            LoadedModel::<Blake2s, B>::new(registered.unwrap(), model.clone(), dir.path().into());
+        let proved = prove_with_mode(backend, &loaded, &input, Mode::Aggregated, &|_, _, _| ());
+        proved.unwrap().0.write()
+    }
+    let Some(host) = host() else { return };
+    let model = with_long_rows(toy::int16(&Int16Toy {
+        layers: 1,
+        fraction: Some(24),
+        ..Int16Toy::default()
+    }));
+    assert!(prove(&CudaBackend::new(host), &model) == prove(&Simd::default(), &model));
 }
 
 #[test]

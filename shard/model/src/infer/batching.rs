@@ -7,12 +7,13 @@
 
 use super::InferError;
 use super::int16::accelerator::{GenerationError, Offload, TokenRequest};
+use super::int16::score::Restriction;
 use super::offloaded::OffloadedSequences;
 use super::sequences::{InputToken, Sequences};
 use super::source::Source;
 use super::{decoder, int16};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
-use obelysk_protocol::circuit::lists::Truncation;
+use obelysk_protocol::circuit::lists::{TokenMask, Truncation};
 use obelysk_protocol::circuit::sampling::{Noise, NoiseSource, Sampling};
 use obelysk_protocol::circuit::segment_count;
 use std::collections::BTreeMap;
@@ -60,10 +61,10 @@ pub struct BatchGenerator<'d> {
     logit_fraction: Option<u8>,
     /// Noise source of each sequence that is sampled.
     noise_sources: BTreeMap<usize, NoiseSource>,
-    /// The model, if it supports top-k and top-p.
+    /// The model, if it supports restrictions.
     int16_model: Option<&'d Int16Model>,
-    /// Top-k and top-p of each sequence that has them.
-    truncations: BTreeMap<usize, Truncation>,
+    /// The mask, or the top-k and top-p, of each sequence that has one.
+    restrictions: BTreeMap<usize, Restriction>,
     /// Tokens that each sequence still has to feed, in the order in which the sequences joined.
     pending: Vec<(usize, Vec<u32>)>,
 }
@@ -117,7 +118,7 @@ impl<'d> BatchGenerator<'d> {
             logit_fraction,
             noise_sources: BTreeMap::new(),
             int16_model: None,
-            truncations: BTreeMap::new(),
+            restrictions: BTreeMap::new(),
             pending: Vec::new(),
         }
     }
@@ -185,15 +186,33 @@ impl<'d> BatchGenerator<'d> {
             return Err(InferError::Kind("generation".to_owned(), kind));
         }
         let sequence = self.join_sampled(prompt, Some(sampling))?;
-        self.truncations.insert(sequence, truncation);
+        self.restrictions
+            .insert(sequence, Restriction::Truncated(truncation));
         Ok(sequence)
+    }
+
+    /// Chooses a sequence's next tokens from `mask`, which replaces any earlier mask, top-k or top-p.
+    ///
+    /// # Errors
+    /// Fails unless an int16 decoder generates on the CPU, and the mask fits its vocabulary.
+    pub fn set_mask(&mut self, sequence: usize, mask: TokenMask) -> Result<(), InferError> {
+        let fits = self.int16_model.is_some_and(|model| mask.fits(model.vocab));
+        if !fits || self.offloaded.is_some() {
+            return Err(InferError::Kind(
+                "generation".to_owned(),
+                "available with this mask",
+            ));
+        }
+        self.restrictions
+            .insert(sequence, Restriction::Masked(mask));
+        Ok(())
     }
 
     /// Removes a sequence. Its index may be reused.
     pub fn leave(&mut self, sequence: usize) {
         self.pending.retain(|(other, _)| *other != sequence);
         self.noise_sources.remove(&sequence);
-        self.truncations.remove(&sequence);
+        self.restrictions.remove(&sequence);
         self.session.sequences().leave(sequence);
         if let Some(offloaded) = &mut self.offloaded {
             offloaded.leave(sequence);
@@ -295,7 +314,7 @@ impl<'d> BatchGenerator<'d> {
         }
         // Run on a pool thread, which distributes work to the other threads much faster than an
         // outside thread does.
-        let truncations = &self.truncations;
+        let restrictions = &self.restrictions;
         let int16_model = self.int16_model;
         rayon::scope(|_| {
             for lost_tokens in lost_tokens.chunks(MAX_ROWS_PER_STEP) {
@@ -305,9 +324,9 @@ impl<'d> BatchGenerator<'d> {
             if output_rows.is_empty() {
                 return Ok(Vec::new());
             }
-            let truncation = |row: u32| truncations.get(&tokens[row as usize].sequence).copied();
-            let is_truncated = output_rows.iter().any(|&row| truncation(row).is_some());
-            let Some(model) = int16_model.filter(|_| is_truncated) else {
+            let restriction = |row: u32| restrictions.get(&tokens[row as usize].sequence);
+            let is_restricted = output_rows.iter().any(|&row| restriction(row).is_some());
+            let Some(model) = int16_model.filter(|_| is_restricted) else {
                 return Ok(session.next_tokens(source, &x, output_rows, &noise, tokens.len())?);
             };
             let rows = output_rows.iter().zip(&noise);
@@ -319,7 +338,7 @@ impl<'d> BatchGenerator<'d> {
                 source,
                 &x,
                 &requests,
-                &truncation,
+                &restriction,
             )?)
         })
     }

@@ -39,6 +39,8 @@ pub struct Criteria {
     pub scope: Scope,
     /// The seeds that pass without a client's confirmation.
     pub allow_seeds: AllowSeeds,
+    /// Whether an answer with a schema passes without a client's receipt.
+    pub allow_schemas: bool,
     /// The clients' own copies of their requests, which confirm the sampling seeds.
     pub requests: ClientRequests,
     /// The audited models, by their ids in hexadecimal.
@@ -89,6 +91,7 @@ pub struct AssessedAnswer {
     /// A warning if its prompt follows from the logged messages only in an earlier dialect.
     dialect_warning: Option<&'static str>,
     prompt_date: PromptDate,
+    has_unconfirmed_schema: bool,
     pub(super) completion_match: CompletionMatch,
     /// `None` for an embedding, and without a tokenizer.
     ending: Option<Ending>,
@@ -266,6 +269,11 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Vec<String> {
             "the chat template inserts a date that no client's saved `time` fixes, so the \
              operator could have tried several dates and kept the answer it preferred",
         ),
+        (
+            count_passing(answers, |answer| answer.has_unconfirmed_schema),
+            "no receipt confirms the JSON schema, with which the operator could have dictated the \
+             answer; they passed only because of --allow-schemas",
+        ),
         in_dialect(Dialect::InlineReasoning),
         in_dialect(Dialect::ConcatenatedParts),
         (
@@ -323,6 +331,7 @@ fn assess_answer(
         prompt_match: PromptMatch::Plain,
         dialect_warning: None,
         prompt_date: PromptDate::Fixed,
+        has_unconfirmed_schema: false,
         completion_match: CompletionMatch::Same,
         ending: None,
         seed_key: None,
@@ -366,6 +375,7 @@ fn assess_answer(
         body: &body,
         derivation: derivation.as_ref(),
         truncation: entry.decoding().and_then(|decoding| decoding.truncation),
+        constraint: entry.decoding().and_then(|decoding| decoding.constraint),
         model,
     };
     answer.seed = matcher.match_entry(&checked);
@@ -380,6 +390,16 @@ fn assess_answer(
         || logged_request(&line, &body).is_some_and(|prompt| model.uses_date(&prompt))
     {
         answer.prompt_date = PromptDate::Unconfirmed;
+    }
+    if checked.constraint.is_none() && body.asked.get("response_format").is_some() {
+        let reason = "its logged request asks for JSON, but no schema constrained it";
+        answer.failure.get_or_insert_with(|| reason.to_owned());
+    }
+    answer.has_unconfirmed_schema = checked.constraint.is_some() && criteria.receipts().is_none();
+    if answer.has_unconfirmed_schema && !criteria.allow_schemas {
+        let reason = "the operator could have dictated it with its JSON schema: confirm that with \
+                      --receipts, or accept it with --allow-schemas";
+        answer.failure.get_or_insert_with(|| reason.to_owned());
     }
     answer.decoded = decoded.filter(|_| proved);
     if let Some(refusal) = answer

@@ -53,6 +53,9 @@ pub enum AnswerError {
     /// The entry names no upstream, but its tokens are not all the model's choices.
     #[error("its proof is valid, but shows that the model would have chosen other tokens")]
     NotExact,
+    /// The masks of a constrained answer cannot be computed, for the given reason.
+    #[error("its schema cannot be checked: {0}")]
+    Schema(String),
     /// An upstream served the answer, and its gaps exceed the tolerance.
     #[error("{}", describe_gaps(*tolerance, *least))]
     Gaps {

@@ -406,6 +406,42 @@ pub fn check_with_receipts(
     tolerance: Tolerance,
     receipts: Option<&ClientReceipts>,
 ) -> Result<CheckedReport, String> {
+    check_report(report, files, models, tolerance, receipts, &BTreeMap::new())
+}
+
+/// As [`check_with_receipts`], with the receipts and the tokenizers of `criteria`. Only this
+/// function finds an answer with a schema proved.
+///
+/// # Errors
+/// As [`check_with_receipts`].
+///
+/// # Soundness
+/// The operator logged that schema. An [`Assessment`] must decide whether a client asked for it.
+pub fn check_with_criteria(
+    report: &Report,
+    files: &dyn Fn(&str) -> Result<Vec<u8>, String>,
+    models: &[&Registered],
+    tolerance: Tolerance,
+    criteria: &Criteria,
+) -> Result<CheckedReport, String> {
+    check_report(
+        report,
+        files,
+        models,
+        tolerance,
+        criteria.receipts(),
+        &criteria.models,
+    )
+}
+
+fn check_report(
+    report: &Report,
+    files: &dyn Fn(&str) -> Result<Vec<u8>, String>,
+    models: &[&Registered],
+    tolerance: Tolerance,
+    receipts: Option<&ClientReceipts>,
+    audited: &BTreeMap<String, AuditedModel>,
+) -> Result<CheckedReport, String> {
     if report.is_sealed() {
         return Err("its texts are encrypted: decrypt them first".to_owned());
     }
@@ -480,6 +516,16 @@ pub fn check_with_receipts(
                 .scores()
                 .get(*index)
                 .ok_or(AnswerError::OtherAnswer)?;
+            let masks = match &decoding.constraint {
+                Some(constraint) => audited
+                    .get(&line.model_id)
+                    .unwrap_or(&AuditedModel::default())
+                    .masks(constraint, &line, &body)?,
+                None => Vec::new(),
+            };
+            if score.masks() != masks {
+                return Err(AnswerError::OtherAnswer);
+            }
             if decoding.upstream.is_some() {
                 scores.insert(number, score.clone());
             }
@@ -529,9 +575,13 @@ fn verify_inclusion(
 }
 
 fn verify_proof(bytes: &[u8], model: &Registered) -> Result<Verdict, AnswerError> {
-    // Any sampling and any gaps are accepted here, because the caller judges each answer's own.
-    verify(model, bytes, &VerifyOptions::any_statement())
-        .map_err(|error| AnswerError::InvalidProof(error.to_string()))
+    // Any sampling, gaps and masks are accepted here, because the caller judges each answer's own.
+    verify(
+        model,
+        bytes,
+        &VerifyOptions::any_statement().any_masks(true),
+    )
+    .map_err(|error| AnswerError::InvalidProof(error.to_string()))
 }
 
 /// Checks that the proof's sequence at `index` is the logged answer. Its gaps are not judged.

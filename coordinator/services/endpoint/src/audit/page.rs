@@ -323,6 +323,14 @@ fn render_answer(
         html += "<p>The prompt and the answer are encrypted for the report's recipients.</p>";
     } else if let Some((line, body)) = entry.read().filter(|_| !entry.erased) {
         html += &render_texts(answer, &line, &body);
+        if let Some(constraint) = entry.decoding().and_then(|decoding| decoding.constraint) {
+            let schema = escape_html(constraint.schema());
+            html += &format!("<p>The answer had to follow this schema: <code>{schema}</code></p>");
+            if !constraint.prefix().is_empty() {
+                let prefix = escape_html(constraint.prefix());
+                html += &format!("<p>It continues this JSON: <code>{prefix}</code></p>");
+            }
+        }
     }
     html.extend(entry.checks.iter().map(render_content_check));
     html + "</article>"

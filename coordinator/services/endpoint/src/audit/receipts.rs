@@ -7,7 +7,9 @@ use super::texts::{DecodedText, Ending};
 use crate::answers::{CANCELLED, FAILED};
 use crate::receipt::{Api, ClientReceipts, DeliveredAnswer, End, Exchange, MAX_SKEW_SECONDS};
 use obelysk_model::import::TextTokenizer;
-use obelysk_response::reply::{Dialect, EncodedPrompt, Prompt, Reply, ReplyDecoder, Request};
+use obelysk_response::reply::{
+    Dialect, EncodedPrompt, Prompt, Reply, ReplyDecoder, Request, STRICT,
+};
 
 /// The reason why an entry is not shown to be what the client received.
 #[derive(Debug, thiserror::Error)]
@@ -82,8 +84,16 @@ pub(super) fn compare(
         "temperature, top_k or top_p",
     )?;
 
-    if api == Api::Embeddings {
-        let digest = decoded.embedding_digest.ok_or(Mismatch::NoFiles)?;
+    if api.encoder_task().is_some() {
+        let result = decoded.classification.clone();
+        require(
+            result.is_none() == (api == Api::Embeddings),
+            "kind of request",
+        )?;
+        let digest = match result {
+            Some(result) => DeliveredAnswer::of_encoder(&request.encoder.answer(result)).digest(),
+            None => decoded.embedding_digest.ok_or(Mismatch::NoFiles)?,
+        };
         return require(digest == signed.digest, "answer").map(|()| date);
     }
     // A stream can also fail after its answer was logged as complete.
@@ -96,6 +106,10 @@ pub(super) fn compare(
         let encoded = model
             .encode_in(prompt, exchange.receipt.created, dialect)
             .ok_or(Mismatch::Other("prompt"))?;
+        require(
+            has_requested_schema(exchange, request, &encoded, entry),
+            "schema",
+        )?;
         let mut reply = replay(request, encoded, entry, tokenizer, decoded.ending)?;
         if request.token_options.echo {
             reply.content.insert_str(0, &prompt.echo(tokenizer));
@@ -196,4 +210,18 @@ fn has_requested_sampling(
         .is_some_and(|requested| requested.temperature == logged.temperature)
         && (entry.truncation == request.decoding.truncation
             || (entry.truncation.is_none() && (ignores("top_k") || ignores("top_p"))))
+}
+
+/// Whether an entry has exactly the schema of its request, or like it has none.
+fn has_requested_schema(
+    exchange: &Exchange,
+    request: &Request,
+    prompt: &EncodedPrompt,
+    entry: &CheckedEntry<'_>,
+) -> bool {
+    let mut request = request.clone();
+    if !exchange.receipt.ignores(STRICT) {
+        request.constrain_call(&prompt.format);
+    }
+    request.decoding.constraint == entry.constraint
 }

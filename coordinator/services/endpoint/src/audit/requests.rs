@@ -14,6 +14,7 @@ use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_response::reply::{
     Abilities, Fields, Prompt, Request, RequestRules, read_request, to_chat_request,
 };
+use obelysk_response::schema::Constraint;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,6 +57,7 @@ pub(super) struct CheckedEntry<'a> {
     pub derivation: Option<&'a Derivation>,
     /// The top-k and top-p with which the answer was sampled.
     pub truncation: Option<Truncation>,
+    pub constraint: Option<Constraint>,
     pub model: &'a AuditedModel,
 }
 
@@ -245,7 +247,11 @@ impl ClientRequests {
         // A server may ignore top-k and top-p, which `Matcher::warnings` reports, but not add them.
         let same_truncation =
             entry.truncation.is_none() || entry.truncation == request.decoding.truncation;
+        // The schema of a call depends on the chat template, and only receipts confirm it.
+        let same_schema =
+            request.has_strict_call || entry.constraint == request.decoding.constraint;
         if !same_seed
+            || !same_schema
             || !same_model
             || !same_truncation
             || expected.temperature != logged.temperature

@@ -1,17 +1,22 @@
 //! Compares the logged texts of an audited answer with its token ids. A proof covers only the ids,
 //! so the texts count only as far as they match them.
 
+use super::AnswerError;
 use crate::answers::{CANCELLED, FAILED};
 use crate::engine::Finish;
 use crate::log::{Body, Kind, Line};
 use crate::receipt::DeliveredAnswer;
 use obelysk_model::chat::{ChatTemplate, Message};
 use obelysk_model::import::TextTokenizer;
+use obelysk_protocol::circuit::lists::TokenMask;
 use obelysk_protocol::transcript::Digest;
 use obelysk_response::reply::{
     Abilities, Dialect, EncodedPrompt, Prompt, RequestRules, decode_as_served, read_request,
 };
+use obelysk_response::schema::{Constraint, SchemaError, Vocabulary};
+use obelysk_text::classifier::Classification;
 use serde_json::{Value, json};
+use std::sync::{Arc, OnceLock};
 
 const DAY_SECONDS: u64 = 86_400;
 
@@ -30,6 +35,11 @@ pub struct AuditedModel {
     pub is_decoder: bool,
     /// Whether its registration has an epoch.
     pub has_hidden_weights: bool,
+    /// Its end-of-sequence tokens.
+    pub end_tokens: Vec<u32>,
+    /// The size of its registered vocabulary.
+    pub vocab: u32,
+    pub(super) vocabulary: OnceLock<Result<Arc<Vocabulary>, SchemaError>>,
 }
 
 /// The decoded token ids of one answer.
@@ -42,6 +52,7 @@ pub struct DecodedText {
     pub(super) ending: Ending,
     /// For an embedding, the digest that its receipt must have.
     pub(super) embedding_digest: Option<Digest>,
+    pub(super) classification: Option<Classification>,
 }
 
 /// The way a completion's tokens end.
@@ -67,6 +78,7 @@ impl DecodedText {
             end_token: String::new(),
             ending: Ending::Unknown,
             embedding_digest: None,
+            classification: None,
         }
     }
 
@@ -75,6 +87,15 @@ impl DecodedText {
     pub fn with_embedding(self, vector: &[f32]) -> Self {
         Self {
             embedding_digest: Some(DeliveredAnswer::of_vector(vector).digest()),
+            ..self
+        }
+    }
+
+    /// Records a classifier's result.
+    #[must_use]
+    pub fn with_classification(self, result: Classification) -> Self {
+        Self {
+            classification: Some(result),
             ..self
         }
     }
@@ -146,6 +167,9 @@ pub(super) fn logged_request(line: &Line, body: &Body) -> Option<Prompt> {
 
 /// Parses a prompt or messages in the form in which the log has them.
 fn parse_prompt(kind: Kind, original: &Value, dialect: Dialect) -> Option<Prompt> {
+    if let Some(pair) = original.get("pair").filter(|_| kind == Kind::Embedding) {
+        return serde_json::from_value(pair.clone()).ok().map(Prompt::Pair);
+    }
     let (kind, field) = if kind == Kind::Chat {
         (Kind::Chat, "messages")
     } else {
@@ -165,7 +189,11 @@ fn parse_prompt(kind: Kind, original: &Value, dialect: Dialect) -> Option<Prompt
         dialect,
         ..RequestRules::default()
     };
-    let mut prompts = read_request(kind, request.as_bytes(), rules, |_| Abilities::default())
+    let abilities = Abilities {
+        can_constrain: true,
+        ..Abilities::default()
+    };
+    let mut prompts = read_request(kind, request.as_bytes(), rules, |_| abilities)
         .ok()?
         .prompts;
     prompts
@@ -175,6 +203,31 @@ fn parse_prompt(kind: Kind, original: &Value, dialect: Dialect) -> Option<Prompt
 }
 
 impl AuditedModel {
+    /// Returns the masks that a schema gives the tokens of a logged answer.
+    ///
+    /// # Errors
+    /// The model's files are missing, or the answer does not follow the schema.
+    pub fn masks(
+        &self,
+        constraint: &Constraint,
+        line: &Line,
+        body: &Body,
+    ) -> Result<Vec<TokenMask>, AnswerError> {
+        let no_files = || {
+            AnswerError::Schema("put the model's public files beside its registration".to_owned())
+        };
+        let tokenizer = self.tokenizer.as_ref().ok_or_else(no_files)?;
+        let completion = body
+            .ids
+            .get(line.prompt_tokens as usize..)
+            .ok_or(AnswerError::MissingPrompt)?;
+        self.vocabulary
+            .get_or_init(|| Vocabulary::new(tokenizer, self.vocab, &self.end_tokens))
+            .clone()
+            .and_then(|vocabulary| constraint.masks(&vocabulary, completion))
+            .map_err(|error| AnswerError::Schema(error.to_string()))
+    }
+
     /// Tokenises a prompt as at this Unix time, because a template may insert the date. Returns `None`
     /// if that fails or the required files are missing.
     fn encode(&self, request_prompt: &Prompt, unix_seconds: u64) -> Option<Vec<u32>> {
@@ -260,7 +313,7 @@ impl AuditedModel {
     pub(super) const fn has_files_for(&self, request_prompt: &Prompt) -> bool {
         match request_prompt {
             Prompt::Ids(_) => true,
-            Prompt::Text(_) => self.tokenizer.is_some(),
+            Prompt::Text(_) | Prompt::Pair(_) => self.tokenizer.is_some(),
             Prompt::Messages(_) | Prompt::Conversation(_) => {
                 self.tokenizer.is_some() && self.template.is_some()
             }

@@ -4,6 +4,7 @@ use obelysk_model::infer::int16::score::GivenCompletion;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::lists::{Truncation, TruncationError};
 use obelysk_response::reply::RequestedDecoding;
+use obelysk_response::schema::Constraint;
 use serde::{Deserialize, Serialize};
 
 /// How an answer was decoded and scored. The default is a plain answer of Obelysk's own engine.
@@ -19,6 +20,8 @@ pub struct Decoding {
     pub top_logprobs: Option<u32>,
     /// Whether the client also received the log-probabilities of the prompt's tokens.
     pub scores_prompt: bool,
+    /// The schema that the answer follows.
+    pub constraint: Option<Constraint>,
 }
 
 /// The JSON form of [`Decoding`]. An unknown key could change what the answer claims to be, so it
@@ -36,6 +39,8 @@ struct Fields {
     top_logprobs: Option<u32>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     scores_prompt: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    constraint: Option<Constraint>,
 }
 
 /// The key that a body of [`super::VERSION_DECODING`] adds.
@@ -104,6 +109,7 @@ impl From<RequestedDecoding> for Decoding {
             truncation: requested.truncation,
             top_logprobs: requested.top_logprobs,
             scores_prompt: requested.scores_prompt,
+            constraint: requested.constraint,
         }
     }
 }
@@ -116,6 +122,7 @@ impl From<Decoding> for Fields {
             top_p: decoding.truncation.map(Truncation::top_p),
             top_logprobs: decoding.top_logprobs,
             scores_prompt: decoding.scores_prompt,
+            constraint: decoding.constraint,
         }
     }
 }
@@ -129,6 +136,7 @@ impl TryFrom<Fields> for Decoding {
             truncation: Truncation::new(fields.top_k, fields.top_p)?,
             top_logprobs: fields.top_logprobs,
             scores_prompt: fields.scores_prompt,
+            constraint: fields.constraint,
         })
     }
 }

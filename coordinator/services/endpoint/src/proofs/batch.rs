@@ -6,7 +6,7 @@ use crate::log::Decoding;
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
-use obelysk_protocol::circuit::lists::SequenceLists;
+use obelysk_protocol::circuit::lists::{MAX_MASKED_TOKENS, SequenceLists};
 use obelysk_protocol::transcript::Digest;
 use std::time::{Duration, Instant};
 
@@ -179,6 +179,10 @@ pub fn take_batch(
     batching: &Batching,
 ) -> Result<Batch, Option<Duration>> {
     let first = queue.first().ok_or(None)?;
+    let max_rows = match first.decoding.constraint {
+        Some(_) => batching.rows.min(MAX_MASKED_TOKENS),
+        None => batching.rows,
+    };
     let mut rows = first.rows();
     let mut chosen_indices = vec![0];
     let mut is_full = !first.has_completion() || first.failed_attempts > 0;
@@ -188,7 +192,7 @@ pub fn take_batch(
         .skip(1)
         .filter(|(_, other)| other.can_join(first))
     {
-        if is_full || rows + other.rows() > batching.rows || chosen_indices.len() == MAX_SEQUENCES {
+        if is_full || rows + other.rows() > max_rows || chosen_indices.len() == MAX_SEQUENCES {
             is_full = true;
             break;
         }
@@ -196,7 +200,7 @@ pub fn take_batch(
         chosen_indices.push(i);
     }
     let remaining = batching.wait.saturating_sub(first.queued_at.elapsed());
-    if !is_full && rows < batching.rows && !remaining.is_zero() {
+    if !is_full && rows < max_rows && !remaining.is_zero() {
         return Err(Some(remaining));
     }
     let mut batch = Batch {

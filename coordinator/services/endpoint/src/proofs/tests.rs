@@ -231,7 +231,7 @@ async fn an_identical_answer_for_the_same_key_reuses_the_proof() {
         panic!("expected a batch")
     };
     proofs.finish_batch(
-        batch,
+        *batch,
         &outcome::Event::Proved {
             file: [0; 32],
             bytes: 5,
@@ -265,7 +265,7 @@ async fn several_proofs_are_in_flight_and_end_in_any_order() {
     let proofs = Proofs::restore(folder.path(), &log_dir, &lines, &[[1; 32]], NO_WAIT).unwrap();
     let take_next_batch = || {
         if let NextAction::Prove(batch) = proofs.wait_for_next_action() {
-            batch
+            *batch
         } else {
             panic!("expected a batch")
         }

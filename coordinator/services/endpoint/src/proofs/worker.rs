@@ -10,6 +10,7 @@ use crate::scoring;
 use crate::upstream::MAX_USUAL_TOLERANCE;
 use obelysk_net::backoff::Backoff;
 use obelysk_net::identity::{unix_now, write_private};
+use obelysk_protocol::circuit::lists::{self, MAX_MASK_VALUES};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::{CompletionScore, VerifyOptions, verify};
 use std::collections::BTreeSet;
@@ -56,7 +57,7 @@ pub trait Prover: Send {
 
 /// The next action of a proving thread.
 pub(super) enum NextAction {
-    Prove(Batch),
+    Prove(Box<Batch>),
     /// No batch became ready within the sweep interval.
     Idle,
     Stop,
@@ -79,7 +80,7 @@ pub fn work(
             last_sweep = Some(Instant::now());
         }
         let mut batch = match proofs.wait_for_next_action() {
-            NextAction::Prove(batch) => batch,
+            NextAction::Prove(batch) => *batch,
             NextAction::Idle => continue,
             NextAction::Stop => return,
         };
@@ -139,8 +140,18 @@ pub fn work(
     }
 }
 
-/// Runs the model over the answers whose proof states gaps or log-probabilities.
+/// Computes the masks, gaps or log-probabilities that the proof states.
 fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), ProveError> {
+    if let Some(constraint) = &batch.decoding.constraint {
+        batch.measured = scoring::masks_for_proof(model, constraint, &batch.to_measure())?;
+        // Each answer fits by itself, and is proved alone after a failure.
+        if lists::encode(&batch.lists()).len() > MAX_MASK_VALUES {
+            return Err(ProveError::Failed(
+                "the masks need several proofs".to_owned(),
+            ));
+        }
+        return Ok(());
+    }
     for measured in scoring::for_proof(model, &batch.to_measure())? {
         let least = measured.score.least_tolerance();
         let is_usual = least.is_some_and(|least| least.nats() <= MAX_USUAL_TOLERANCE);
@@ -161,7 +172,7 @@ fn verify_batch_proof(model: &Model, batch: &Batch, proof: Vec<u8>) -> Result<Ve
     let verdict = verify(
         &model.about.registered,
         &proof,
-        &VerifyOptions::any_statement(),
+        &VerifyOptions::any_statement().any_masks(batch.decoding.constraint.is_some()),
     )
     .map_err(|error| ProveError::Failed(error.to_string()))?;
     let accepted = verdict.accepted();
@@ -272,7 +283,7 @@ impl Proofs {
                     }
                     drop(inner);
                     self.notify();
-                    return NextAction::Prove(batch);
+                    return NextAction::Prove(Box::new(batch));
                 }
                 Err(wait) => wait.unwrap_or(SWEEP_INTERVAL).min(SWEEP_INTERVAL),
             };

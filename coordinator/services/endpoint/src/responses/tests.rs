@@ -133,11 +133,6 @@ fn errors_name_the_parameters_of_this_api() {
         ("max_output_tokens", json!(0), "max_output_tokens"),
         ("messages", json!([]), "messages"),
         ("text", json!("json"), "text"),
-        (
-            "text",
-            json!({ "format": { "type": "json_object" } }),
-            "text.format",
-        ),
     ] {
         let mut body = json!({ "input": "Hi" });
         body[name] = value;

@@ -66,6 +66,12 @@ pub fn to_chat_request(
         settings[name] = sent(name, Value::Null);
     }
 
+    if let format @ Value::Object(_) = &sent("text", Value::Null)["format"]
+        && format["type"] != "text"
+    {
+        settings["text"]["format"] = format.clone();
+    }
+
     let instructions: Option<String> = fields.take("instructions", "a text")?;
     let mut history = History {
         lookup,
@@ -119,9 +125,12 @@ fn translate_options(fields: &mut Fields) -> Result<(), RequestError> {
         fields.set("tool_choice", nested);
     }
     let text: Value = fields.take("text", "an object")?.unwrap_or_default();
-    if !text["format"].is_null() && text["format"]["type"] != "text" {
-        let hint = "structured output is not available: describe the format in the prompt";
-        return Err(RequestError::unsupported_parameter("text.format", hint));
+    let format = &text["format"];
+    if !format.is_null() && format["type"] != "text" {
+        fields.set(
+            "response_format",
+            json!({ "type": format["type"], "json_schema": format, "schema": format["schema"] }),
+        );
     }
     if !text["verbosity"].is_null() {
         fields.set("verbosity", text["verbosity"].clone());

@@ -10,6 +10,9 @@ const MAX_TOOLS: usize = 128;
 /// Maximum length of a tool's name. OpenAI allows 64, and the Model Context Protocol 128.
 const MAX_NAME_BYTES: usize = 128;
 
+/// The name under which `ignored` says that arguments need not follow their schema.
+pub const STRICT: &str = "tools.strict";
+
 /// The tools that a request offers to the model.
 #[derive(Default)]
 pub struct ToolOffer {
@@ -21,6 +24,8 @@ pub struct ToolOffer {
     pub demand: Option<Value>,
     /// The parameters that are not obeyed.
     pub ignored: Vec<String>,
+    /// Whether a call is demanded, and all its candidates are strict.
+    pub has_strict_call: bool,
 }
 
 /// Consumes `tools`, `tool_choice` and `parallel_tool_calls`.
@@ -65,12 +70,16 @@ pub fn take_offer(fields: &mut Fields) -> Result<ToolOffer, RequestError> {
         names.push(name);
         offer.tools.push(definition);
     }
-    // Nothing forces the arguments to follow the schema.
-    if sent.iter().any(|tool| tool["function"]["strict"] == true) {
-        offer.ignored.push("tools.strict".to_owned());
+    // Only `Request::constrain_call` makes arguments follow their schema.
+    let is_strict = |tool: &Value| tool["function"]["strict"] == true;
+    if sent.iter().any(is_strict) {
+        offer.ignored.push(STRICT.to_owned());
     }
+    let is_allowed = |tool: &Value| chosen_name.is_none_or(|name| tool["function"]["name"] == name);
+    offer.has_strict_call =
+        demands_call && sent.iter().filter(|tool| is_allowed(tool)).all(is_strict);
     let mut allowed = offer.tools.clone();
-    allowed.retain(|tool| chosen_name.is_none_or(|name| tool["function"]["name"] == name));
+    allowed.retain(is_allowed);
     if allowed.is_empty() {
         let text = "`tool_choice` demands a tool that is not in `tools`";
         return Err(RequestError::invalid_field(

@@ -1,7 +1,7 @@
 //! Decides which calls an answer may make, and what types their arguments have.
 
 use crate::reply::output::ToolCall;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -60,6 +60,20 @@ impl CallRules {
             self.remaining_calls -= calls.len();
         }
         is_allowed
+    }
+
+    /// Returns the schema of one call in JSON, whose arguments are under `key`.
+    pub(super) fn call_schema(&self, key: &str) -> Option<Value> {
+        let call = |(name, parameters): (&String, &Value)| {
+            let mut arguments = (parameters["type"] == "object").then(|| parameters.clone())?;
+            // References then still start at the tool's own schema.
+            arguments["$id"] = json!(name);
+            Some(
+                json!({ "properties": { "name": { "const": name }, key: arguments }, "required": ["name", key] }),
+            )
+        };
+        let calls: Value = self.schemas.iter().map(call).collect::<Option<_>>()?;
+        Some(json!({ "anyOf": calls }))
     }
 
     /// Returns the JSON types that a tool's schema names for one of its parameters.

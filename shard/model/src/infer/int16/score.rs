@@ -13,7 +13,7 @@ use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Bias, Descriptor, Int16Model};
 use obelysk_protocol::circuit::int16::ABSENT;
 use obelysk_protocol::circuit::lists::{
-    self, ListsError, MassTable, ScoredRow, SequenceLists, TokenList, Truncation,
+    self, ListsError, MassTable, ScoredRow, SequenceLists, TokenList, TokenMask, Truncation,
 };
 use obelysk_protocol::circuit::sampling::Noise;
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
@@ -357,19 +357,26 @@ fn head_logits(model: &Int16Model, weights: &PackedWeights, x: &[i32]) -> Vec<Ve
     (0..rows).into_par_iter().map(row_logits).collect()
 }
 
+/// A limit on the tokens from which the next one is chosen.
+pub(in crate::infer) enum Restriction {
+    Truncated(Truncation),
+    Masked(TokenMask),
+}
+
 /// Returns the token that follows each requested row of the residual stream `x`, when some rows
-/// have top-k or top-p and so need whole rows of logits.
-pub(in crate::infer) fn next_tokens(
+/// have a restriction and so need whole rows of logits.
+pub(in crate::infer) fn next_tokens<'r>(
     model: &Int16Model,
     source: &dyn Source,
     x: &[i32],
     requests: &[TokenRequest],
-    truncation: &(dyn Fn(u32) -> Option<Truncation> + Sync),
+    restriction: &(dyn Fn(u32) -> Option<&'r Restriction> + Sync),
 ) -> Result<Vec<u32>, InferError> {
     let width = model.width as usize;
     let choose = |(mut logits, request): (Vec<i32>, &TokenRequest)| {
         let logits = &mut logits[..model.vocab as usize];
-        if let Some((truncation, noise)) = truncation(request.row).zip(request.noise) {
+        let restriction = restriction(request.row);
+        if let Some((Restriction::Truncated(truncation), noise)) = restriction.zip(request.noise) {
             let list = TokenList::from_logits(logits, truncation.candidates(model.vocab), None)?;
             return truncation.choose(&list, &noise, model.vocab);
         }
@@ -377,7 +384,10 @@ pub(in crate::infer) fn next_tokens(
             .noise
             .iter()
             .for_each(|noise| noise.add_to(0, logits));
-        Some(TokenList::from_logits(logits, 1, None)?.anchor)
+        match restriction {
+            Some(Restriction::Masked(mask)) => mask.choose(logits),
+            _ => Some(TokenList::from_logits(logits, 1, None)?.anchor),
+        }
     };
     let mut ids = Vec::new();
     for requests in requests.chunks(ROWS_PER_HEAD_PASS) {

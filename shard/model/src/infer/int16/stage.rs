@@ -17,11 +17,11 @@ use super::accelerator::{
 };
 use super::decode::{ForwardPass, next_tokens};
 use super::forward::embed_tokens;
-use super::score::{GivenCompletion, ScoreError, list_tokens};
+use super::score::{self, GivenCompletion, Restriction, ScoreError, list_tokens};
 use super::shape;
 
 use obelysk_protocol::circuit::descriptor::Int16Model;
-use obelysk_protocol::circuit::lists::SequenceLists;
+use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask};
 use obelysk_protocol::circuit::sampling::{Noise, NoiseSource};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -607,6 +607,34 @@ impl Stage {
             .flatten()
             .ok_or(InferError::Sequence(sequence as usize))?;
         list_tokens(descriptor, source, given, tokens.start, states, progress)
+    }
+
+    /// Returns the token of `mask` that follows these rows, which must have passed this stage. The
+    /// head runs on the CPU, as for [`Self::score`].
+    ///
+    /// # Errors
+    /// Fails if the stage lacks the head or the rows, if weights cannot be read, or if no token is
+    /// allowed.
+    pub fn masked_token(
+        &self,
+        descriptor: &Int16Model,
+        source: &dyn Source,
+        after: Prefix,
+        noise: Option<NoiseSource>,
+        mask: TokenMask,
+    ) -> Result<u32, InferError> {
+        let missing = || InferError::Sequence(after.sequence as usize);
+        let position = after.rows.checked_sub(1).ok_or_else(missing)?;
+        let rows = self.sequence_with_prefix(after)?.boundaries.last();
+        let state = rows
+            .filter(|_| self.has_head(descriptor))
+            .and_then(|rows| rows.chunks_exact(descriptor.width as usize).nth(position))
+            .ok_or_else(missing)?;
+        let noise = noise.and_then(|noise| noise.noise(descriptor.head.fraction?, position as u32));
+        let request = TokenRequest { row: 0, noise };
+        let mask = Restriction::Masked(mask);
+        let ids = score::next_tokens(descriptor, source, state, &[request], &|_| Some(&mask))?;
+        ids.first().copied().ok_or_else(missing)
     }
 
     /// Removes sequences from the stage and returns their saved rows, from which a proof's hidden

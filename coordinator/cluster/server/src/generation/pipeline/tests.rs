@@ -290,3 +290,29 @@ fn drafts_save_round_trips_unless_a_stage_is_too_old_for_them() {
     });
     assert_eq!(round_trips, [25, 9]);
 }
+
+#[test]
+fn a_masked_sequence_waits_for_each_mask_and_takes_only_its_tokens() {
+    let mut pipeline = pipeline(&[1]);
+    let mut prompt = Prompt::new(vec![5; 3], 2, None);
+    prompt.is_masked = true;
+    let masked = pipeline.start(prompt, Vec::new());
+    assert!(pipeline.next_passes().is_empty());
+    // Otherwise a job that omits the masks could get the last stage blamed.
+    assert!(!pipeline.is_own_text(masked));
+    pipeline.prompt_mut(masked).unwrap().next_mask = Some([7].into_iter().collect());
+    let plain = pipeline.start(Prompt::new(vec![6; 3], 1, None), Vec::new());
+    let answer = |pipeline: &mut Pipeline, ids: &[i32]| {
+        let pass = pipeline.next_passes().remove(0);
+        pipeline.handle_output(pass.hop.host, pass.number, &to_payload(ids), Vec::new())
+    };
+    assert_eq!(
+        answer(&mut pipeline, &[7, 8]),
+        Err(InvalidOutput::Forbidden)
+    );
+    pipeline.set_route(route(&[2]));
+    let outputs = answer(&mut pipeline, &[8, 7]).unwrap();
+    assert_eq!(tokens_of(&outputs, masked), [(7, false)]);
+    assert_eq!(tokens_of(&outputs, plain), [(8, true)]);
+    assert!(pipeline.next_passes().is_empty());
+}

@@ -1,0 +1,63 @@
+//! Defines the reasons why an answer cannot follow a schema.
+
+use super::MAX_SCHEMA_BYTES;
+use super::compile::{MAX_DEPTH, MAX_SIZE};
+use crate::reply::RequestError;
+
+/// The reason why there are no masks.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SchemaError {
+    /// The schema or a part of it has another type.
+    #[error("a schema must be an object, true or false")]
+    NotSchema,
+    /// A keyword is unsupported or has an invalid value.
+    #[error("the schema's keyword `{keyword}` {problem}")]
+    Keyword {
+        /// The keyword.
+        keyword: String,
+        /// What is wrong with it.
+        problem: &'static str,
+    },
+    /// The schema's text is too long.
+    #[error("the schema has more than {MAX_SCHEMA_BYTES} bytes: shorten it")]
+    TooManyBytes,
+    /// Its grammar is too large.
+    #[error(
+        "the schema expands to more than {MAX_SIZE} states: use fewer alternatives, or smaller limits on lengths"
+    )]
+    TooManyStates,
+    /// References form a cycle or a long chain.
+    #[error(
+        "`$ref`, `anyOf` and `allOf` are nested more than {MAX_DEPTH} deep without an object or array between them"
+    )]
+    TooDeep,
+    /// The schema has no texts.
+    #[error("no value satisfies the schema")]
+    Unsatisfiable,
+    /// Matching exceeds its limit on work.
+    #[error(
+        "the schema is too ambiguous: let the alternatives of each `anyOf` differ in their first property"
+    )]
+    TooAmbiguous,
+    /// The masks exceed the size of a statement.
+    #[error(
+        "the answer's allowed tokens do not fit into one proof: remove `minLength` and `maxLength`, or ask for less"
+    )]
+    TooManyMasks,
+    /// No token continues the text.
+    #[error("the model lacks an end token, or a token for a character that the schema needs")]
+    Vocabulary,
+    /// A token is not in its mask.
+    #[error("the answer does not follow the schema")]
+    Violated,
+    /// A later release logged the constraint.
+    #[error("the schema is for grammar {0}, which this release does not know: use a newer one")]
+    Grammar(u32),
+}
+
+impl From<SchemaError> for RequestError {
+    fn from(error: SchemaError) -> Self {
+        Self::invalid_field("unsupported_value", "response_format", error.to_string())
+    }
+}
