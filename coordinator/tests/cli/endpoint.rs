@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 /// A running `obelysk serve` process, which is killed on drop.
 pub struct Server {
     child: Child,
-    address: String,
+    pub address: String,
 }
 
 impl Drop for Server {

@@ -90,7 +90,7 @@ export async function verifyResponse(request, response, modelId, options = {}) {
     proofs: givenProofs.map((proof) => proof.length),
   };
   const bodies = [await bodyOf(request), await bodyOf(response)];
-  const found = selectFiles(files, ["registered.obr", ...MODEL_FILES]);
+  const found = selectFiles(files, ["registered.obr", "sentence.json", "classifier.json", ...MODEL_FILES]);
   const library = await Library.of(module ?? loadModule(new URL("./obelysk_text.wasm", import.meta.url)));
   const deadline = Date.now() + timeout * 1000;
   for (;;) {

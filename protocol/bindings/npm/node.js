@@ -35,7 +35,8 @@ export async function createVerifier(registration, module) {
 
 export async function verifyResponse(request, response, modelId, options = {}) {
   if (Object.prototype.toString.call(options) !== "[object Object]") throw new TypeError("the options must be an object");
-  const files = typeof options.files === "string" ? await readFolder(options.files, ["registered.obr", ...MODEL_FILES]) : options.files;
+  const names = ["registered.obr", "sentence.json", "classifier.json", ...MODEL_FILES];
+  const files = typeof options.files === "string" ? await readFolder(options.files, names) : options.files;
   // A copy would lose inherited options.
   return verify(request, response, modelId, { __proto__: options, files, module: options.module ?? loadModule("./obelysk_text.wasm") });
 }

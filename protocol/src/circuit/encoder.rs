@@ -6,7 +6,7 @@
 
 use super::attention::{ExpTables, Heads, MAX_SCORE_SHIFT, attention};
 use super::builder::{BuildError, Builder};
-use super::descriptor::{Encoder, LayerSpec, Residual};
+use super::descriptor::{Encoder, LayerSpec, Residual, TypedToken};
 use super::expr::Expr;
 use super::input::PublicInput;
 use super::linear::{
@@ -69,6 +69,8 @@ pub fn build(
         transformer_layer(&mut builder, model, layer, exp_tables);
     } else {
         builder.circuit().name = "head".to_owned();
+        // To a classifier's head, every row after the first is padding.
+        builder.circuit().tokens = model.pooled_tokens(input.ids.len());
         build_pooling_head(&mut builder, model);
     }
     builder.finish()
@@ -238,8 +240,10 @@ fn build_embedding(builder: &mut Builder, model: &Encoder, input: &PublicInput) 
     let blocks = Blocks::of(model.width as usize);
     let log_size = builder.circuit().token_log + blocks.log;
     let (position_row, type_row, rows) = embed_rows(model);
-    let token_entries =
-        |(&id, t): (&u32, u32)| [(t, id), (t, position_row as u32 + t), (t, type_row as u32)];
+    let token_entries = |(&id, t): (&u32, u32)| {
+        let TypedToken { token, token_type } = TypedToken::of(id);
+        [token, position_row as u32 + t, type_row as u32 + token_type].map(|row| (t, row))
+    };
     let selection = builder.selection(
         log2_ceil(rows),
         input.ids.iter().zip(0..).flat_map(token_entries).collect(),

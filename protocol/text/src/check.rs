@@ -320,7 +320,7 @@ impl Checker<'_> {
         let prompt = sequence
             .prompt
             .as_ref()
-            .map(|ids| self.detokenizer.decode_full(ids));
+            .map(|ids| self.detokenizer.decode_input(ids));
         let pieces = sequence.completion.as_ref().map(|ids| {
             let visible = self.detokenizer.without_eos(ids, &self.eos_ids);
             let mut pieces = self.detokenizer.pieces(self.context(sequence), visible);

@@ -5,7 +5,7 @@
 //! responds differently to each list, so a reader must know whether the displayed text identifies
 //! the ids exactly.
 
-use crate::tokenizer::Tokenize;
+use crate::tokenizer::{SECOND_TYPE_OFFSET, Tokenize};
 use serde::Serialize;
 
 /// A placeholder prefix: a text that every tokenizer can encode and that does not merge with
@@ -30,6 +30,11 @@ pub struct Detokenizer<T> {
     tokenizer: T,
     /// The token ids of [`ANCHOR`].
     anchor: Vec<u32>,
+}
+
+fn without_types(ids: &[u32]) -> Vec<u32> {
+    let token = |&id: &u32| id.checked_sub(SECOND_TYPE_OFFSET).unwrap_or(id);
+    ids.iter().map(token).collect()
 }
 
 impl<T: Tokenize> Detokenizer<T> {
@@ -72,6 +77,25 @@ impl<T: Tokenize> Detokenizer<T> {
             exact: exact.is_some(),
             text: exact.unwrap_or(with_special),
         }
+    }
+
+    /// Decodes an encoder's input as one text. It is not exact if a token has the second type.
+    pub fn decode_input(&self, ids: &[u32]) -> DecodedText {
+        let tokens = without_types(ids);
+        let mut decoded = self.decode_full(&tokens);
+        decoded.exact &= tokens == ids;
+        decoded
+    }
+
+    /// Returns the two texts that give exactly these ids, including their token types.
+    pub fn decode_text_pair(&self, ids: &[u32]) -> Option<[String; 2]> {
+        let tokens = without_types(ids);
+        let [_, inner @ .., separator] = tokens.as_slice() else {
+            return None;
+        };
+        let mut parts = inner.split(|token| token == separator);
+        let texts = [parts.next()?, parts.next_back()?].map(|part| self.decode(part, true));
+        (self.tokenizer.pair_to_ids(&texts[0], &texts[1])? == ids).then_some(texts)
     }
 
     /// Decodes ids that follow the tokens in `before`, with all special tokens written out. The

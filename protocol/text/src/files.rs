@@ -4,6 +4,8 @@
 //! [`CoveredFiles`] borrows the bytes that it hashed, so nothing else can be parsed in their place.
 
 use crate::chat::{self, ChatError, Template};
+use crate::classifier::{CLASSIFIER_FILE, Classifier};
+use crate::embedding::SETTINGS_FILE;
 use crate::{eos, tokenizer};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -13,6 +15,8 @@ use tokenizers::Tokenizer;
 
 const MANIFEST_FILE: &str = "manifest.json";
 const TOKENIZER_FILE: &str = "tokenizer.json";
+/// The files that give meaning to an encoder's output. Comparing texts does not need them.
+pub const ENCODER_FILES: [&str; 2] = [SETTINGS_FILE, CLASSIFIER_FILE];
 /// The first manifest format that lists the files with the chat template and the end tokens.
 const COMPLETE_FORMAT: u32 = 2;
 /// Advice appended to errors about a missing or invalid file.
@@ -57,6 +61,8 @@ struct ManifestEntry {
 pub struct CoveredFiles<'a> {
     files: BTreeMap<&'static str, &'a [u8]>,
     lists_all_files: bool,
+    /// Those of the [`ENCODER_FILES`] that the manifest lists, if the right contents were given.
+    encoder_files: BTreeMap<&'static str, Option<&'a [u8]>>,
 }
 
 impl<'a> CoveredFiles<'a> {
@@ -99,9 +105,15 @@ impl<'a> CoveredFiles<'a> {
                 (bytes, _) => files.extend(bytes.map(|&bytes| (name, bytes))),
             }
         }
+        let encoder_file = |name| {
+            let entry = manifest.files.iter().find(|entry| entry.name == name)?;
+            let is_listed = |bytes: &&[u8]| blake3::hash(bytes).to_hex().as_str() == entry.blake3;
+            Some((name, given.get(name).copied().filter(is_listed)))
+        };
         Ok(Self {
             files,
             lists_all_files,
+            encoder_files: ENCODER_FILES.into_iter().filter_map(encoder_file).collect(),
         })
     }
 
@@ -119,6 +131,35 @@ impl<'a> CoveredFiles<'a> {
         let name = TOKENIZER_FILE;
         let bytes = self.files.get(name).ok_or(FileError::Missing(name))?;
         tokenizer::parse(bytes).map_err(|source| FileError::Invalid { name, source })
+    }
+
+    /// Loads the head of a classifier with `width` channels.
+    ///
+    /// # Errors
+    /// Fails if its file is missing, changed or invalid.
+    pub fn classifier(&self, width: usize) -> Result<Classifier, FileError> {
+        let name = CLASSIFIER_FILE;
+        let bytes = self.encoder_file(name)?.ok_or(FileError::Missing(name))?;
+        Classifier::parse(bytes, width).map_err(|error| FileError::Invalid {
+            name,
+            source: error.into(),
+        })
+    }
+
+    /// Returns whether the model's embeddings have length 1.
+    ///
+    /// # Errors
+    /// Fails if its settings are missing, changed or invalid.
+    pub fn normalises_embeddings(&self) -> Result<bool, FileError> {
+        let bytes = self.encoder_file(SETTINGS_FILE)?.unwrap_or(b"{}");
+        Ok(parse_json::<serde_json::Value>(SETTINGS_FILE, bytes)?["unscaled"] != true)
+    }
+
+    fn encoder_file(&self, name: &'static str) -> Result<Option<&'a [u8]>, FileError> {
+        let listed = self.encoder_files.get(name);
+        listed
+            .map(|bytes| bytes.ok_or(FileError::DigestMismatch(name)))
+            .transpose()
     }
 
     /// Loads the chat template, if the model has one.

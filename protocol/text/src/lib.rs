@@ -7,7 +7,9 @@
 
 pub mod chat;
 pub mod check;
+pub mod classifier;
 pub mod detokenizer;
+pub mod embedding;
 pub mod eos;
 pub mod files;
 pub mod tokenizer;

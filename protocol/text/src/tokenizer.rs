@@ -4,11 +4,19 @@ pub mod format_v2;
 
 use tokenizers::Tokenizer;
 
+/// The id of a token of type 1 is the token plus this number, as in a classifier's statement.
+pub const SECOND_TYPE_OFFSET: u32 = 1_000_000_000;
+
 /// Converts between text and token ids. The methods return `None` if the tokenizer fails.
 pub trait Tokenize {
     /// Encodes a text, with the special tokens that the model puts around it if `add_special` is
     /// set.
     fn to_ids(&self, text: &str, add_special: bool) -> Option<Vec<u32>>;
+
+    /// Encodes a classifier's pair of texts, with its special tokens and token types.
+    fn pair_to_ids(&self, _text: &str, _text_pair: &str) -> Option<Vec<u32>> {
+        None
+    }
 
     /// Decodes token ids. Unknown ids are skipped, and so are special tokens unless `show_special`
     /// is set.
@@ -24,6 +32,17 @@ impl Tokenize for Tokenizer {
     fn to_ids(&self, text: &str, add_special: bool) -> Option<Vec<u32>> {
         let encoding = self.encode(text, add_special).ok()?;
         Some(encoding.get_ids().to_vec())
+    }
+
+    fn pair_to_ids(&self, text: &str, text_pair: &str) -> Option<Vec<u32>> {
+        let encoding = self.encode((text, text_pair), true).ok()?;
+        let tokens = encoding.get_ids().iter().zip(encoding.get_type_ids());
+        tokens
+            .map(|(&token, &token_type)| {
+                (token < SECOND_TYPE_OFFSET && token_type <= 1)
+                    .then(|| token + token_type * SECOND_TYPE_OFFSET)
+            })
+            .collect()
     }
 
     fn to_text(&self, ids: &[u32], show_special: bool) -> Option<String> {

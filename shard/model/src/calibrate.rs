@@ -224,10 +224,10 @@ impl Calibration {
     /// Runs the float model on one input and adds its values to the statistics.
     fn record(&mut self, graph: &Graph, ids: &[u32]) -> Result<(), CalibrateError> {
         let values = evaluate(graph, ids)?;
-        let output_node = graph.nodes.len() - 1;
-        for (id, (ranges, value)) in self.nodes.iter_mut().zip(&values.nodes).enumerate() {
+        for ((ranges, value), node) in self.nodes.iter_mut().zip(&values.nodes).zip(&graph.nodes) {
             // The pooled output has no token axis.
-            ranges.extend(value, if id == output_node { 1 } else { values.tokens });
+            let is_pooled = matches!(node.op, Op::Pool { .. });
+            ranges.extend(value, if is_pooled { 1 } else { values.tokens });
         }
         let mut linear_inputs: Vec<NodeId> = graph
             .nodes

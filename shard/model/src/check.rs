@@ -208,6 +208,9 @@ impl<'a> Checker<'a> {
 
 fn check_encoder(descriptor: &Encoder) -> CheckResult {
     check_dimensions(descriptor)?;
+    if descriptor.is_classifier() {
+        return Ok(());
+    }
     for (at, bits) in [
         ("output gain", &descriptor.output.gain_bits),
         ("output bias", &descriptor.output.bias_bits),

@@ -1,9 +1,9 @@
 //! Computes a text's embedding from the pooled sums that an encoder's proof states. The formula is
 //! public, so any verifier can apply it.
 
-use crate::import::{Pooling, SentenceSettings};
-use crate::tables::NORM_UNIT;
+use crate::import::SentenceSettings;
 use obelysk_protocol::circuit::descriptor::OutputSpec;
+use obelysk_text::embedding::EmbeddingFormula;
 
 /// Returns `(o_c / T * sqrt(d) / 32000) * gain_c + bias_c` for each channel `c`, where `o` is
 /// `sums`, `T` is `tokens`, `d` is the width and 32000 is `NORM_UNIT`. The vector is L2-normalised
@@ -15,22 +15,12 @@ pub fn embedding(
     sums: &[i64],
     tokens: usize,
 ) -> Vec<f32> {
-    let unit = (sums.len() as f64).sqrt() / NORM_UNIT / tokens.max(1) as f64;
-    let affine = output
-        .gain_bits
-        .iter()
-        .zip(&output.bias_bits)
-        .map(|(&g, &b)| (f32::from_bits(g), f32::from_bits(b)));
-    let mean = sums
-        .iter()
-        .zip(affine)
-        .map(|(&o, (gain, bias))| o as f64 * unit * f64::from(gain) + f64::from(bias));
-    let pooling = if settings.unscaled {
-        Pooling::Mean
-    } else {
-        Pooling::MeanNormalised
+    let formula = EmbeddingFormula {
+        gain_bits: &output.gain_bits,
+        bias_bits: &output.bias_bits,
+        normalises: !settings.unscaled,
     };
-    pooling.apply_to_mean(mean.collect())
+    formula.apply(sums, tokens)
 }
 
 #[cfg(test)]

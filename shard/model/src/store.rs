@@ -7,12 +7,12 @@
 //! Version 2 holds int16 weights: each matrix's data are the low bytes, and the high bytes follow.
 
 use crate::check::{CheckError, check};
-use crate::import::sentence::SETTINGS_FILE;
 use crate::import::{ImportError, TextTokenizer};
 use crate::source::WeightSource;
 use crate::weights::{IntegerModel, Matrix, SegmentWeights, Weights};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::{DecodeError, decode, encode};
+use obelysk_text::files::ENCODER_FILES;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -203,14 +203,17 @@ pub fn verified_digest(folder: &Path, index: usize) -> Result<[u8; DIGEST_BYTES]
     }
 }
 
-/// Copies a stored model's descriptor, its segments and, if present, its encoder settings file. The
+/// Copies a stored model's descriptor, its segments and, if present, an encoder's own files. The
 /// weights are not validated: the code that opens the copy checks them.
 ///
 /// # Errors
 /// Fails if the descriptor cannot be decoded or a file cannot be read or written.
 pub fn copy(from: &Path, to: &Path) -> Result<(), StoreError> {
     let segments = read_descriptor(from)?.layer_count() + 2;
-    let settings = Some(from.join(SETTINGS_FILE)).filter(|path| path.is_file());
+    let settings = ENCODER_FILES
+        .iter()
+        .map(|name| from.join(name))
+        .filter(|path| path.is_file());
     for path in std::iter::once(descriptor_path(from))
         .chain((0..segments).map(|index| segment_path(from, index)))
         .chain(settings)

@@ -21,7 +21,7 @@ use crate::fetch::{self, Record};
 use crate::graph::Graph;
 use crate::graph::decoder::FloatDecoder;
 use crate::import::{
-    DecoderSpec, ImportedModel, ModelConfig, dequantised_from, file, import_model,
+    ClassifierHeads, DecoderSpec, ImportedModel, ModelConfig, dequantised_from, file, import_model,
     omits_vision_tower,
 };
 use crate::preset::{Preset, PresetError};
@@ -425,7 +425,10 @@ fn check_shapes(
     imported: &ImportedModel,
 ) -> Result<String, crate::import::ImportError> {
     let head_is_untied = match &imported.config {
-        ModelConfig::Encoder(_) => Graph::from_imported(imported).map(|_| false)?,
+        ModelConfig::Encoder(_) => {
+            ClassifierHeads::read(folder, imported, &Graph::from_imported(imported)?)?;
+            false
+        }
         ModelConfig::Decoder(config) => FloatDecoder::build(imported)?.config.tied != config.tied,
     };
     let format = match dequantised_from(folder)? {

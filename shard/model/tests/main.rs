@@ -1,6 +1,7 @@
 //! Tests the path from published files to the integer model: fetching, importing, comparing the
 //! float executor with other implementations, and running real weights.
 
+mod classifiers;
 mod decoder_float;
 mod decoder_import;
 mod encoder;

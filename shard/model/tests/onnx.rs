@@ -55,7 +55,15 @@ fn embed(folder: &Path, ids: &[u32]) -> Vec<f32> {
 fn every_style_of_export_gives_the_embedding_of_onnxruntime() {
     let reference: Reference = serde_json::from_slice(&read("onnxruntime.json")).unwrap();
     let repository = Repository::new();
-    for name in ["eager-11.onnx", "sdpa-17.onnx", "external.onnx"] {
+    for name in [
+        "eager-11.onnx",
+        "sdpa-17.onnx",
+        "external.onnx",
+        "v5-sdpa-17.onnx",
+        "dynamo-eager-18.onnx",
+        "dynamo-sdpa-20.onnx",
+        "dynamo-sdpa-23.onnx",
+    ] {
         let unpacked = unpack(&repository.model(), &read(name)).unwrap();
         let found = embed(unpacked.path(), &reference.ids);
         assert_eq!(found.len(), reference.mean.len());
@@ -103,7 +111,17 @@ fn other_graphs_are_refused_with_the_first_operator_that_does_not_fit() {
     // A scalar follows the tag of the raw data field and its length.
     let raw_data = |value: f32| [&b"\x4a\x04"[..], &value.to_le_bytes()].concat();
     let constant = |old: f32, new: f32| replaced(&raw_data(old), &raw_data(new));
+    let fused = read("dynamo-sdpa-23.onnx");
+    let attribute = |old: &[u8], new: &[u8]| patched(&fused, find(&fused, old), new);
     for (bytes, operator) in [
+        (
+            attribute(b"is_causal\x18\0", b"is_causal\x18\x01"),
+            "`Attention`",
+        ),
+        (
+            attribute(b"scale\x15\0\0\0", b"scale\x15\0\0\x40"),
+            "`Attention`",
+        ),
         (replaced(b"Erf", b"Sin"), "`Sin`"),
         (replaced(b"Softmax", b"Hardmax"), "`Hardmax`"),
         (constant(std::f32::consts::SQRT_2, 1.4), "`Div`"),
@@ -157,7 +175,7 @@ fn external_data_must_be_complete_and_in_the_folder() {
 fn damaged_files_are_refused_without_a_panic() {
     let repository = Repository::new();
     let path = repository.model();
-    for name in ["eager-11.onnx", "sdpa-17.onnx"] {
+    for name in ["eager-11.onnx", "sdpa-17.onnx", "dynamo-sdpa-23.onnx"] {
         let bytes = read(name);
         for length in [1, 100, bytes.len() / 2, bytes.len() - 1] {
             assert_refused(&path, &bytes[..length], &["truncated"]);

@@ -78,7 +78,7 @@ function showModel() {
 async function loadModels() {
   models = (await json("/v1/models")).data;
   const option = ({ id }) => element("option", { value: id }, id);
-  const generativeModels = models.filter((model) => model.obelysk.kind !== "embedding");
+  const generativeModels = models.filter((model) => ["chat", "completion"].includes(model.obelysk.kind));
   form.elements.model.replaceChildren(...generativeModels.map(option));
   // Embedding models are available only through the API.
   form.hidden = generativeModels.length === 0;

@@ -68,7 +68,7 @@ export async function judgeFile(verify, tolerance) {
   if (!accepted && result.reason.includes("another top-k or top-p")) return unverified(`${result.reason}: check it with obelysk verify`);
   if (!accepted) return refusal(result);
   if (accepted.sequences.length === 0) {
-    const summary = "The proof states the model's embedding of the text below.";
+    const summary = "The proof states the encoder's output for the text below.";
     return { ...acceptance(accepted, true), summary, facts: proofFacts(accepted), sequences: [describePrompt(accepted.texts[0])] };
   }
   const sequences = accepted.texts.map((texts, index) => {

@@ -53,8 +53,6 @@ pub struct Model {
     pub completer: Option<Completer>,
     /// Maximum number of tokens in a prompt and its completion together.
     pub longest: usize,
-    /// The head, if the model is a classifier.
-    pub(crate) classifier: Option<Classifier>,
 }
 
 impl Model {
@@ -97,7 +95,6 @@ impl Model {
             id,
             completer,
             longest: max_tokens,
-            classifier: None,
             about: served,
         }
     }
@@ -246,9 +243,13 @@ impl Model {
     }
 
     /// Checks that the model can perform an encoder's task, or with `None` that it generates text.
-    pub(crate) fn check_task(&self, task: Option<EncoderTask>) -> Result<(), ApiError> {
+    pub(crate) fn check_task(
+        &self,
+        task: Option<EncoderTask>,
+        classifier: Option<&Classifier>,
+    ) -> Result<(), ApiError> {
         use EncoderTask::{Classify, Embed, Rerank};
-        let labels = self.classifier.as_ref().map(|head| head.labels().len());
+        let labels = classifier.map(|head| head.labels().len());
         let problem = match (task, self.completer.is_some(), labels) {
             (None, true, _)
             | (Some(Embed), false, None)
@@ -273,10 +274,11 @@ impl Model {
     /// Like [`Self::embed`], for any task of an encoder.
     pub(crate) fn run_encoder(
         &self,
+        classifier: Option<&Classifier>,
         options: EncoderOptions,
         ids: &[u32],
     ) -> Result<(Vec<i64>, EncoderAnswer), ApiError> {
-        let Some(classifier) = &self.classifier else {
+        let Some(classifier) = classifier else {
             return self.embed(ids).map(|(sums, vector)| (sums, vector.into()));
         };
         let state = encode(&self.about.weights, ids).map_err(ApiError::internal)?;

@@ -6,7 +6,9 @@ use crate::id::{CHAT_PREFIX, COMPLETION_PREFIX, ProofId};
 use crate::log::Kind;
 use crate::model::Model;
 use crate::sampling_json::SamplingJson;
-use obelysk_response::reply::{Prompt, Reply, Request, finish_reason, usage};
+use obelysk_response::reply::{
+    EncoderAnswer, EncoderResponse, Prompt, Reply, Request, finish_reason, usage,
+};
 use serde_json::{Map, Value, json};
 
 /// One complete answer of a non-streaming response.
@@ -224,14 +226,16 @@ impl ResponseBuilder {
         Value::Object(response)
     }
 
-    /// Builds the response to an embedding request.
+    /// Builds the response of an encoder.
     #[must_use]
-    pub fn embeddings_response(&self, data: &[Value]) -> Value {
-        let tokens: usize = self.prompts.iter().map(Vec::len).sum();
-        json!({
-            "object": "list", "data": data, "model": self.model, "usage": { "prompt_tokens": tokens, "total_tokens": tokens },
-            "obelysk": self.proofs,
-        })
+    pub fn encoder_response(&self, request: &Request, answers: &[EncoderAnswer]) -> Value {
+        let response = EncoderResponse {
+            id_digits: self.id_digits(),
+            created: self.created,
+            tokens: self.prompts.iter().map(Vec::len).sum(),
+            extension: self.proofs.clone(),
+        };
+        response.write(request, answers)
     }
 
     fn chunk(&self, choices: Vec<Value>) -> Map<String, Value> {

@@ -28,7 +28,7 @@ const MAX_WAIT_S: u64 = 60;
 const MAX_LISTED_PROOFS: usize = 100;
 /// Model files that verifiers can download. They need not be trusted, because the model id covers
 /// them all.
-const MODEL_FILES: [&str; 8] = [
+const MODEL_FILES: [&str; 9] = [
     "registered.obr",
     "manifest.json",
     "tokenizer.json",
@@ -37,6 +37,7 @@ const MODEL_FILES: [&str; 8] = [
     "generation_config.json",
     "config.json",
     "sentence.json",
+    "classifier.json",
 ];
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -54,6 +55,10 @@ pub fn router(service: Arc<Service>) -> Router {
         .route("/v1/completions", post(completions))
         .route("/v1/responses", post(responses))
         .route("/v1/embeddings", post(embeddings))
+        .route("/classify", post(classify))
+        .route("/rerank", post(rerank))
+        .route("/v1/rerank", post(rerank))
+        .route("/v2/rerank", post(rerank))
         .route("/v1/proofs", get(proofs))
         .route("/v1/proofs/{id}", get(proof).post(demand_proof))
         .route("/v1/proofs/{id}/entry", get(entry))
@@ -179,6 +184,22 @@ async fn embeddings(
     body: Body,
 ) -> HandlerResult {
     service.handle_request(&caller, Api::Embeddings, body).await
+}
+
+async fn classify(
+    State(service): ServiceState,
+    Extension(caller): CallerExtension,
+    body: Body,
+) -> HandlerResult {
+    service.handle_request(&caller, Api::Classify, body).await
+}
+
+async fn rerank(
+    State(service): ServiceState,
+    Extension(caller): CallerExtension,
+    body: Body,
+) -> HandlerResult {
+    service.handle_request(&caller, Api::Rerank, body).await
 }
 
 async fn proofs(

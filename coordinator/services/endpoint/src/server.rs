@@ -69,6 +69,8 @@ pub struct EndpointOptions {
     pub data_key: Option<crate::log::DataKey>,
     /// The engines that generate in place of Obelysk's own, by model name.
     pub upstreams: BTreeMap<String, crate::upstream::Upstream>,
+    /// The heads of the classifiers, by model name.
+    pub classifiers: BTreeMap<String, obelysk_text::classifier::Classifier>,
 }
 
 /// A running API server.
@@ -140,6 +142,7 @@ impl Endpoint {
             dialect,
             data_key,
             upstreams,
+            classifiers,
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
@@ -196,6 +199,7 @@ impl Endpoint {
         };
         let keys = Authenticator::new(keys);
         let service = Service {
+            classifiers: Arc::new(classifiers),
             models,
             recorder,
             slots,

@@ -25,8 +25,9 @@ use obelysk_response::reply::{
     Abilities, EncodedPrompt, Fields, MAX_BODY_BYTES, Request, RequestRules, ResponseWriter,
     read_request, to_chat_request,
 };
+use obelysk_text::classifier::Classifier;
 use serde_json::{Value, json};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,6 +55,8 @@ pub struct Service {
     pub config: EndpointConfig,
     /// The served models.
     pub models: Vec<Arc<Model>>,
+    /// The heads of the classifiers, by model name.
+    pub classifiers: Arc<BTreeMap<String, Classifier>>,
     /// The answer log and the proof queue.
     pub recorder: AnswerRecorder,
     /// The limit on running and queued answers; each answer holds one slot.
@@ -340,7 +343,7 @@ impl Service {
             None => read_request(kind, body, rules, abilities)?,
         };
         let model = self.model(&request.model, caller)?.clone();
-        model.check_task(api.encoder_task())?;
+        model.check_task(api.encoder_task(), self.classifiers.get(&model.about.name))?;
         if request.prove == Some(true) && !self.should_prove(&request) {
             request.ignored.push("prove".to_owned());
         }
@@ -467,10 +470,12 @@ impl Service {
         for (index, (ids, (_, original_prompt))) in texts.iter().zip(&request.prompts).enumerate() {
             let encoder = model.clone();
             let input_ids = ids.clone();
-            let (sums, answer) =
-                tokio::task::spawn_blocking(move || encoder.run_encoder(options, &input_ids))
-                    .await
-                    .map_err(ApiError::internal)??;
+            let heads = self.classifiers.clone();
+            let run =
+                move || encoder.run_encoder(heads.get(&encoder.about.name), options, &input_ids);
+            let (sums, answer) = tokio::task::spawn_blocking(run)
+                .await
+                .map_err(ApiError::internal)??;
             let id = ProofId(
                 random().ok_or_else(|| ApiError::internal("the system has no randomness"))?,
             );

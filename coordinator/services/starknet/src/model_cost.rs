@@ -32,7 +32,9 @@ pub fn unsupported(model: &Registered) -> Option<String> {
             "the model has {feature}, which the contract does not verify"
         ));
     }
-    let reason = if model.suite() != Poseidon252::ID {
+    let reason = if model.descriptor.is_classifier() {
+        "the model is a classifier, whose label the contract cannot verify"
+    } else if model.suite() != Poseidon252::ID {
         "the contract needs a model with public weights, registered with --suite poseidon252"
     } else if model.is_grouped() {
         "the contract cannot verify layer groups: register the model with --trees joint"

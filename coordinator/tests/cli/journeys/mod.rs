@@ -6,6 +6,7 @@
 //! it to [`CHOICES`], and `every_pair_is_covered` lists the pairs that need a journey.
 
 mod administration;
+mod classifiers;
 mod cluster;
 mod repeated;
 mod steps;

@@ -17,7 +17,7 @@ pub const MAX_NAME_BYTES: usize = 64;
 pub const MAX_FILE_BYTES: u64 = 256 << 20;
 /// The files that clients may fetch. Weights and keys are for nodes only, and so is anything else
 /// that was in a pushed folder.
-pub const CLIENT_FILES: [&str; 9] = [
+pub const CLIENT_FILES: [&str; 10] = [
     REGISTERED_FILE,
     "manifest.json",
     "tokenizer.json",
@@ -26,6 +26,7 @@ pub const CLIENT_FILES: [&str; 9] = [
     "generation_config.json",
     "config.json",
     "sentence.json",
+    "classifier.json",
     "fidelity.json",
 ];
 

@@ -21,7 +21,7 @@ pub enum Kind {
     Chat,
     /// A text completion.
     Completion,
-    /// An embedding.
+    /// An encoder's output: an embedding, or the state from which a classifier's scores follow.
     Embedding,
 }
 

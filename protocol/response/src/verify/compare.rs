@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 /// The fields that contain answers. Programs act on anything in them, such as an added
 /// `function_call`, so nothing may be added.
-const ANSWER_FIELDS: [&str; 4] = ["choices", "output", "item", "part"];
+const ANSWER_FIELDS: [&str; 6] = ["choices", "output", "item", "part", "data", "results"];
 /// The fields that the helpers of OpenAI's clients add to answers.
 const CLIENT_FIELDS: [&str; 2] = ["parsed", "parsed_arguments"];
 /// The fields that may be an empty text instead of null.

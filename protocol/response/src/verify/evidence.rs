@@ -6,7 +6,7 @@
 use super::error::{ResponseError, printable, quoted};
 use super::exchange::Exchange;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_text::files::FileError;
+use obelysk_text::files::{ENCODER_FILES, FileError};
 use obelysk_text::{chat, eos};
 use serde::Serialize;
 use serde_json::Value;
@@ -31,6 +31,7 @@ pub fn model_files() -> impl Iterator<Item = &'static str> {
         .into_iter()
         .chain(chat::FILES)
         .chain(eos::FILES)
+        .chain(ENCODER_FILES)
 }
 
 /// The files that a caller has. None of them is trusted.

@@ -1,5 +1,6 @@
 //! Reads a request and its response, and makes the checks that need no proof.
 
+use super::encoders::is_for_encoder;
 use super::error::{Mismatch, ResponseError, malformed, quoted, unusable_request};
 use super::{ResponseOptions, stream};
 use crate::reply::{
@@ -47,6 +48,9 @@ impl Exchange {
     ) -> Result<Self, ResponseError> {
         let response = parse_response(response)?;
         let mut fields = Fields::read_leniently(request, false).map_err(unusable_request)?;
+        if is_for_encoder(&fields, &response) {
+            return Self::of_encoder(request, response, model_id, options);
+        }
         let kind = kind_of(&fields)?;
         let mut context = None;
         let mut body = request.to_vec();
@@ -106,6 +110,11 @@ impl Exchange {
             .iter()
             .find_map(|prefix| u128::from_str_radix(id.strip_prefix(prefix)?, 16).ok())
             .ok_or_else(|| malformed("its `id` names no proof"))?;
+        self.read_time()?;
+        self.check_named_model()
+    }
+
+    pub(super) fn read_time(&mut self) -> Result<(), Mismatch> {
         // Python's client turns `created_at` into a float.
         let created = self.response[self.time_field()].as_f64();
         self.created = created
@@ -115,6 +124,10 @@ impl Exchange {
         if let Some(skew) = skew.filter(|&skew| skew > MAX_SKEW_SECONDS) {
             return Err(Mismatch::Time(skew));
         }
+        Ok(())
+    }
+
+    pub(super) fn check_named_model(&self) -> Result<(), Mismatch> {
         let named = &self.claims()["model_id"];
         if !named.is_null() && *named != hex::encode(self.model_id) {
             return Err(Mismatch::Model(quoted(named)));
@@ -148,7 +161,11 @@ impl Exchange {
     }
 
     pub(super) fn proof_id(&self, index: usize) -> String {
-        format!("prf_{:032x}", self.id.wrapping_add(index as u128))
+        let consecutive = self.id.wrapping_add(index as u128);
+        format!(
+            "prf_{:032x}",
+            self.listed_proof(index).unwrap_or(consecutive)
+        )
     }
 }
 
@@ -159,9 +176,6 @@ fn parse_response(bytes: &[u8]) -> Result<Value, ResponseError> {
         .or_else(events)
         .unwrap_or_default();
     let problem = match &response {
-        _ if response["object"] == "list" => {
-            "is an embedding, which this call does not cover: verify its proof with the text"
-        }
         Value::Array(events) if events.is_empty() => {
             "has no chunks: a stream can be read only once, so keep its chunks in a list"
         }

@@ -5,6 +5,31 @@
 
 use super::{NormSpec, Requant, Stop};
 
+/// A classifier's input id is the token, plus this number if the token has type 1. It exceeds every
+/// vocabulary.
+pub const SECOND_TYPE_OFFSET: u32 = 1_000_000_000;
+
+/// An input id of an encoder, split into its parts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TypedToken {
+    /// The row of the word table.
+    pub token: u32,
+    /// The row of the token-type table: 0 or 1.
+    pub token_type: u32,
+}
+
+impl TypedToken {
+    /// Splits an id. [`Encoder::accepts_id`] says whether a model has both rows.
+    #[must_use]
+    pub fn of(id: u32) -> Self {
+        Self {
+            token: id.checked_sub(SECOND_TYPE_OFFSET).unwrap_or(id),
+            token_type: (id >= SECOND_TYPE_OFFSET).into(),
+        }
+    }
+}
+
 /// A registered encoder, without weights.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Encoder {
@@ -14,7 +39,7 @@ pub struct Encoder {
     pub vocab: u32,
     /// Number of rows of the position embedding table.
     pub positions: u32,
-    /// Number of rows of the token-type table. Only type 0 is used.
+    /// Number of rows of the token-type table. Only classifiers use another type than 0.
     pub types: u32,
     /// Hidden width d.
     pub width: u32,
@@ -40,7 +65,29 @@ pub struct Encoder {
     pub output: OutputSpec,
 }
 
-/// The embedding. It sums int8 rows as `a = word[id] + position[t] + type[0]`, scales them by
+impl Encoder {
+    /// Returns whether this is a classifier (`docs/specification/classifiers.md`): an encoder
+    /// without an embedding formula.
+    #[must_use]
+    pub const fn is_classifier(&self) -> bool {
+        self.output.gain_bits.is_empty() && self.output.bias_bits.is_empty()
+    }
+
+    /// Returns the number of leading tokens whose states the output sums, in a text of `tokens`.
+    #[must_use]
+    pub const fn pooled_tokens(&self, tokens: usize) -> usize {
+        if self.is_classifier() { 1 } else { tokens }
+    }
+
+    /// Returns whether an input may contain this id.
+    #[must_use]
+    pub fn accepts_id(&self, id: u32) -> bool {
+        let TypedToken { token, token_type } = TypedToken::of(id);
+        token < self.vocab && (token_type == 0 || (self.is_classifier() && token_type < self.types))
+    }
+}
+
+/// The embedding. It sums int8 rows as `a = word + position + type`, scales them by
 /// `2^w x + rho = scale_c a + 2^(w-1)`, and normalises x.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EmbedSpec {
@@ -97,7 +144,9 @@ pub struct LayerSpec {
 /// The proven output is `o_c = sum_{t<T} u(t, c)`, the sum of channel c of the last norm's output u
 /// over the T tokens. The embedding is `normalise((o_c/T * sqrt(d)/32000) * gain_c + bias_c)`,
 /// where d is the width and 32000 is the L2 length to which the integer norm scales a row.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// A classifier has the empty default.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OutputSpec {
     /// Final norm's gain, IEEE-754 bits of f32.
     pub gain_bits: Vec<u32>,

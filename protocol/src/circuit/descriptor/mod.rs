@@ -12,7 +12,10 @@ mod encoder;
 mod features;
 mod heads;
 mod int16;
+mod latents;
+mod norm_shape;
 mod sections;
+mod sigmoid;
 mod slice;
 
 pub use bias::{BIAS_RADIX, Bias};
@@ -20,11 +23,16 @@ pub use decoder::{
     Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, Head, HeadNorm, Rotary, Rotated,
     ScoreCap, TokenEmbed,
 };
-pub use encoder::{EmbedSpec, Encoder, LayerSpec, OutputSpec, Residual};
+pub use encoder::{
+    EmbedSpec, Encoder, LayerSpec, OutputSpec, Residual, SECOND_TYPE_OFFSET, TypedToken,
+};
 pub use features::{Experts, FeatureMatrix, LayerFeatures, PostNorm, QkNorm, SoftCap};
 pub use heads::HeadOrder;
 pub use int16::{Int16Head, Int16Layer, Int16Model, ResidualProjection};
+pub use latents::Latents;
+pub use norm_shape::NormShape;
 pub use sections::{SectionError, Sections};
+pub use sigmoid::SigmoidRouting;
 pub use slice::Slice;
 
 #[doc(hidden)]
@@ -44,7 +52,7 @@ use super::segment::log2_ceil;
 /// A registered model, without weights.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Descriptor {
-    /// An encoder, which computes pooled sentence embeddings.
+    /// An encoder, which embeds or classifies texts.
     Encoder(Encoder),
     /// An int8 decoder: greedy generation with 8-bit weights.
     Decoder(Decoder),
@@ -175,6 +183,19 @@ impl Descriptor {
     #[must_use]
     pub const fn generates(&self) -> bool {
         !matches!(self, Self::Encoder(_))
+    }
+
+    /// Returns whether the model is a classifier or a reranker.
+    #[must_use]
+    pub fn is_classifier(&self) -> bool {
+        self.encoder().is_some_and(Encoder::is_classifier)
+    }
+
+    /// Returns whether an input may contain this id.
+    #[must_use]
+    pub fn accepts_id(&self, id: u32) -> bool {
+        self.encoder()
+            .map_or(id < self.vocab(), |model| model.accepts_id(id))
     }
 
     /// Returns the encoder, or `None` for another kind of model.

@@ -113,7 +113,7 @@ pub fn version(descriptor: &Descriptor) -> u16 {
     let has_features = descriptor
         .int16()
         .is_some_and(Int16Model::has_layer_features);
-    if descriptor.sections().is_empty() && !has_features {
+    if descriptor.sections().is_empty() && !has_features && !descriptor.is_classifier() {
         VERSION
     } else {
         VERSION_WITH_SECTIONS

@@ -18,6 +18,8 @@ const LAYER_FEATURES_TAG: u8 = 2;
 /// The field that errors name for that section.
 pub(super) const FEATURES_FIELD: &str = "section.layer_features";
 const INVALID_FEATURES: DecodeError = DecodeError::Flag(FEATURES_FIELD, LAYER_FEATURES_TAG);
+/// Tag of the section that marks a classifier, whose payload is empty.
+const CLASSIFIER_TAG: u8 = 16;
 /// The field that [`DecodeError::Flag`] names for an unknown tag.
 pub(super) const UNKNOWN_TAG_FIELD: &str = "section.tag";
 
@@ -37,6 +39,9 @@ impl Writer {
                 payload.i32_vec(layer.feature_words());
             }
             entries.push((LAYER_FEATURES_TAG, payload.0));
+        }
+        if descriptor.is_classifier() {
+            entries.push((CLASSIFIER_TAG, Vec::new()));
         }
         self.0.push(entries.len() as u8);
         for (tag, payload) in entries {
@@ -71,6 +76,10 @@ impl Reader<'_> {
                     decoded.sections = decoded.sections.with_one_witness();
                 }
                 LAYER_FEATURES_TAG => decoded.layer_features = Some(self.layer_features()?),
+                CLASSIFIER_TAG => {
+                    self.length("section.classifier", 0)?;
+                    decoded.is_classifier = true;
+                }
                 _ => return Err(DecodeError::Flag(UNKNOWN_TAG_FIELD, tag)),
             }
         }
@@ -96,6 +105,7 @@ impl Reader<'_> {
 #[derive(Default)]
 pub(super) struct DecodedSections {
     sections: Sections,
+    is_classifier: bool,
     layer_features: Option<Vec<LayerFeatures>>,
 }
 
@@ -103,6 +113,9 @@ impl DecodedSections {
     /// Adds the sections to a descriptor with the kind byte `kind`.
     pub(super) fn apply(self, descriptor: &mut Descriptor, kind: u8) -> Result<(), DecodeError> {
         let wrong_kind = || DecodeError::Flag("kind", kind);
+        if self.is_classifier != descriptor.is_classifier() {
+            return Err(wrong_kind());
+        }
         descriptor
             .set_sections(&self.sections)
             .map_err(|_| wrong_kind())?;

@@ -4,7 +4,7 @@
 //! The limits are far looser than the targets in `docs/reference/fidelity.md`. They catch a
 //! conversion that broke, not one that is merely coarse.
 
-use super::{Cosine, DecoderFidelity, Fidelity};
+use super::{ClassifierFidelity, Cosine, DecoderFidelity, Fidelity};
 use thiserror::Error;
 
 /// Maximum KL divergence of a decoder, in nats. Published models stay below 0.001.
@@ -22,6 +22,8 @@ const ERROR_MARGIN: f64 = 10.0;
 const WIDE_MARGIN_AGREEMENT: f64 = 0.95;
 /// Smallest mean cosine of an encoder's embeddings.
 const MIN_EMBEDDING_COSINE: f64 = 0.95;
+/// Largest error of a classifier's logits, relative to their size.
+const MAX_LOGIT_ERROR: f64 = 0.1;
 
 /// Error for an integer model that is too far from its float model.
 #[derive(Clone, Debug, PartialEq, Error)]
@@ -102,20 +104,43 @@ impl Fidelity {
             "embeddings have a mean cosine of {:.4} (at least {MIN_EMBEDDING_COSINE} is needed)",
             self.embedding.mean
         );
-        let name = |i: usize| {
-            i.checked_sub(1)
-                .map_or_else(|| "the embedding".to_owned(), |l| format!("layer {l}"))
-        };
-        let layers = self
-            .layers
-            .iter()
-            .enumerate()
-            .map(|(i, cosine)| (name(i), cosine));
+        let pooling = ("the pooling".to_owned(), &self.embedding);
         Err(blame_largest_drop(
             measured,
-            layers.chain([("the pooling".to_owned(), &self.embedding)]),
+            encoder_parts(&self.layers).chain([pooling]),
         ))
     }
+}
+
+impl ClassifierFidelity {
+    /// Checks that the classifier passes the fidelity gate.
+    ///
+    /// # Errors
+    /// [`LowFidelity`] if its logits are off by more than 10 %.
+    pub fn check(&self) -> Result<(), LowFidelity> {
+        if self.relative_logit_error <= MAX_LOGIT_ERROR {
+            return Ok(());
+        }
+        let measured = format!(
+            "logits are off by {:.1} % (at most {:.0} % is allowed)",
+            100.0 * self.relative_logit_error,
+            100.0 * MAX_LOGIT_ERROR
+        );
+        let logits = super::summarise(&[self.logit_cosine]);
+        let head = ("the head".to_owned(), &logits);
+        Err(blame_largest_drop(
+            measured,
+            encoder_parts(&self.layers).chain([head]),
+        ))
+    }
+}
+
+/// Names the cosines after an encoder's embedding and after each of its layers.
+fn encoder_parts(cosines: &[Cosine]) -> impl Iterator<Item = (String, &Cosine)> {
+    let layers = (0..).map(|layer| format!("layer {layer}"));
+    std::iter::once("the embedding".to_owned())
+        .chain(layers)
+        .zip(cosines)
 }
 
 /// Builds the error that names the part at which the cosine drops most. `parts` must be in

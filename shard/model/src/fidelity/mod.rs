@@ -1,11 +1,13 @@
 //! Measures how far the integer model is from the float model, on text that was not used for
 //! calibration.
 
+mod classifier;
 pub(crate) mod decoder;
 mod gate;
 pub(crate) mod int16;
 mod logits;
 
+pub use classifier::{ClassifierFidelity, classifier_inputs, compare_classifier};
 pub use decoder::{DecoderFidelity, compare_decoder};
 pub use gate::LowFidelity;
 

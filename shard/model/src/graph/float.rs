@@ -5,6 +5,7 @@ use super::{Activation, Graph, Op};
 use crate::import::{FloatTensor, Pooling};
 use crate::tables::gelu;
 use obelysk_parallel::prelude::*;
+use obelysk_protocol::circuit::descriptor::TypedToken;
 use thiserror::Error;
 
 /// Number of inputs per block of a matrix product. Each block's partial sum is accumulated in f32.
@@ -120,16 +121,20 @@ fn embed(
             positions,
         });
     }
-    if let Some(&id) = ids.iter().find(|&&id| id as usize >= vocab) {
+    let has_rows = |id: TypedToken| {
+        (id.token as usize) < vocab && (id.token_type as usize) < token_type.shape[0]
+    };
+    if let Some(&id) = ids.iter().find(|&&id| !has_rows(TypedToken::of(id))) {
         return Err(FloatError::Vocabulary { id, vocab });
     }
     let mut out = Vec::with_capacity(width * ids.len());
     for c in 0..width {
         for (t, &id) in ids.iter().enumerate() {
+            let id = TypedToken::of(id);
             out.push(
-                word.data[id as usize * width + c]
+                word.data[id.token as usize * width + c]
                     + position.data[t * width + c]
-                    + token_type.data[c],
+                    + token_type.data[id.token_type as usize * width + c],
             );
         }
     }

@@ -28,7 +28,7 @@ pub type NodeId = usize;
 /// An operation.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// Sums three embeddings: the word by token id, the position by index, and token type 0.
+    /// Sums three embeddings: the word by token id, the position by index, and the token type.
     Embed {
         /// Word embeddings, `[vocab, width]`.
         word: FloatTensor,
@@ -133,12 +133,15 @@ impl Graph {
     /// # Errors
     /// Fails on an unknown architecture, or on a tensor that is missing or has the wrong shape.
     pub fn from_parts(config: &EncoderConfig, tensors: &TensorStore) -> Result<Self, ImportError> {
-        match config.architecture.as_str() {
-            "BertModel" | "BertForMaskedLM" | "BertForPreTraining" | "bert" => {
-                bert::build(config, tensors)
-            }
-            other => Err(ImportError::Architecture(other.to_owned())),
-        }
+        bert::build(config, tensors)
+    }
+
+    /// Returns whether this is a classifier's graph, which ends with the last layer's norm.
+    #[must_use]
+    pub fn is_classifier(&self) -> bool {
+        self.nodes
+            .last()
+            .is_some_and(|node| matches!(node.op, Op::Norm { .. }))
     }
 
     /// Returns the index of the node called `name`.

@@ -3,7 +3,8 @@
 
 use super::ImportError;
 use super::decoder::DecoderSpec;
-use super::family::{Family, check_common_settings};
+use super::encoders::Architecture;
+use super::families::Family;
 use super::fields::Fields;
 use super::multimodal::text_settings;
 use super::sentence::{SentencePipeline, reject_embedding_decoder};
@@ -87,18 +88,23 @@ impl ModelConfig {
     /// settings.
     pub(super) fn read(folder: &Path) -> Result<(Self, Option<SentencePipeline>), ImportError> {
         let mut fields = text_settings(Fields::read(&folder.join("config.json"))?)?;
-        let (family, architecture) = Family::detect(&mut fields)?;
-        check_common_settings(family, &mut fields)?;
-        if family == Family::Bert {
-            let sentence = SentencePipeline::read(folder)?;
-            let config = EncoderConfig::read(architecture, fields, sentence.pooling)?;
-            return Ok((Self::Encoder(config), Some(sentence)));
+        if let Some(encoder) = Architecture::detect(&fields) {
+            check_common_settings(&mut fields)
+                .into_iter()
+                .collect::<Result<(), _>>()?;
+            fields.require_if_present("attention_chunk_size", &json!(null), "none")?;
+            let (config, sentence) = encoder.read(fields, folder)?;
+            return Ok((Self::Encoder(config), sentence));
         }
-        reject_embedding_decoder(architecture, folder)?;
-        Ok((
-            Self::Decoder(DecoderSpec::read(family, architecture, fields, folder)?),
-            None,
-        ))
+        let config = fields.read_all(|fields| {
+            for result in check_common_settings(fields) {
+                fields.defer(result);
+            }
+            let family = Family::detect(fields)?;
+            fields.defer(reject_embedding_decoder(family.architecture, folder));
+            DecoderSpec::read(family, fields, folder)
+        })?;
+        Ok((Self::Decoder(config), None))
     }
 
     /// Returns the maximum number of tokens in a sequence.
@@ -108,6 +114,12 @@ impl ModelConfig {
             Self::Encoder(config) => config.positions,
             Self::Decoder(config) => config.positions,
         }
+    }
+
+    /// Returns whether the model is a classifier or a reranker.
+    #[must_use]
+    pub fn is_classifier(&self) -> bool {
+        matches!(self, Self::Encoder(config) if Architecture::of(config).is_ok_and(|found| found.is_classifier))
     }
 
     /// Returns the architecture name as published.
@@ -121,54 +133,31 @@ impl ModelConfig {
 }
 
 impl EncoderConfig {
-    fn read(architecture: &str, mut fields: Fields, pooling: Pooling) -> Result<Self, ImportError> {
-        let defaults = Family::Bert.defaults();
-        match fields.take_string("hidden_act")?.as_deref() {
-            None | Some("gelu") => {}
-            Some(other) => {
-                return Err(fields.unsupported_error("hidden_act", &other.into(), "gelu"));
-            }
-        }
-        fields.require_if_present("position_embedding_type", &json!("absolute"), "absolute")?;
-        fields.require_if_present(
-            "is_decoder",
-            &json!(false),
-            "false (bidirectional attention)",
-        )?;
-        let config = Self {
-            architecture: architecture.to_owned(),
-            vocab: fields.take_size_or("vocab_size", MAX_DIMENSION, defaults.vocab)?,
-            width: fields.take_size_or("hidden_size", MAX_DIMENSION, defaults.width)?,
-            layers: fields.take_size_or("num_hidden_layers", MAX_DIMENSION, defaults.layers)?,
-            heads: fields.take_size_or("num_attention_heads", MAX_DIMENSION, defaults.heads)?,
-            ffn: fields.take_size_or("intermediate_size", MAX_DIMENSION, defaults.ffn)?,
-            positions: fields.take_size_or(
-                "max_position_embeddings",
-                MAX_DIMENSION,
-                defaults.positions,
-            )?,
-            types: fields.take_size_or("type_vocab_size", MAX_DIMENSION, 2)?,
-            norm_eps: fields.take_epsilon("layer_norm_eps", defaults.norm_eps)?,
-            activation: HiddenAct::Gelu,
-            pooling,
-        };
-        if !config.width.is_multiple_of(config.heads) {
-            let heads = json!(format!(
-                "{} with hidden_size {}",
-                config.heads, config.width
-            ));
-            return Err(fields.unsupported_error(
-                "num_attention_heads",
-                &heads,
-                "a divisor of hidden_size",
-            ));
-        }
-        Ok(config)
-    }
-
     /// Returns the number of channels per head.
     #[must_use]
     pub fn head_dim(&self) -> usize {
         self.width / self.heads
     }
+}
+
+/// Checks each of the settings that `transformers` reads for every model.
+fn check_common_settings(fields: &mut Fields) -> [Result<(), ImportError>; 4] {
+    [
+        super::quantised::take_format(fields).map(drop),
+        fields.require_if_present(
+            "is_encoder_decoder",
+            &json!(false),
+            "false (a single stack of layers)",
+        ),
+        fields.require_if_present(
+            "add_cross_attention",
+            &json!(false),
+            "false (no cross-attention)",
+        ),
+        fields.require_if_present(
+            "transformers_weights",
+            &json!("model.safetensors"),
+            "its weights in model.safetensors, or shards with an index",
+        ),
+    ]
 }

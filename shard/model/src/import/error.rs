@@ -106,10 +106,10 @@ pub enum ImportError {
     /// The architecture is not supported.
     #[error(
         "architecture `{0}` is not supported here; supported: BertModel, BertForMaskedLM \
-         (encoders), LlamaForCausalLM, Qwen2ForCausalLM, Qwen3ForCausalLM, MistralForCausalLM, \
-         Phi3ForCausalLM, Gemma2ForCausalLM, GPT2LMHeadModel, Gemma3ForCausalLM, \
-         SmolLM3ForCausalLM, GraniteForCausalLM, GraniteMoeForCausalLM, MixtralForCausalLM, \
-         Qwen3MoeForCausalLM, OlmoeForCausalLM, Llama4ForCausalLM, GptOssForCausalLM (decoders)"
+         (encoders), BertForSequenceClassification, DistilBertForSequenceClassification, \
+         RobertaForSequenceClassification (classifiers), \
+         {decoders} (decoders)",
+        decoders = super::decoder_architectures().join(", ")
     )]
     Architecture(String),
     /// The model is a decoder that was published as an embedding model.
@@ -142,8 +142,8 @@ pub enum ImportError {
     #[error(
         "{0} cannot have int8 weights: int8 decoders do not support LayerNorm, position tables, \
          ungated feed-forward blocks, experts, slices, residual multipliers or rotations that \
-         differ by layer; register it with --weights int16, or for a contract use a \
-         model of another architecture"
+         are partial or differ by layer; register it with --weights int16, or for a contract use \
+         a model of another architecture"
     )]
     NotQuantisable(String),
     /// An unsupported setting would change the computed function.

@@ -7,20 +7,21 @@
 //! setting.
 
 mod byte_source;
+mod classifier;
 mod config;
 mod decoder;
 mod encoded;
+pub(crate) mod encoders;
 mod error;
 mod experts;
 pub(crate) mod extras;
-mod family;
+mod families;
 mod fields;
 pub mod file;
 mod fp8;
 mod gguf;
-mod gpt2;
-mod gpt_oss;
-mod llama4;
+pub(crate) mod heads;
+pub(crate) mod layout;
 mod multimodal;
 mod mxfp4;
 mod names;
@@ -32,14 +33,16 @@ mod shards;
 pub(crate) mod slices;
 mod tensors;
 mod tokenizer;
+mod unsupported;
 mod windows;
 
 pub use byte_source::{ByteRange, ByteSource};
+pub use classifier::ClassifierHeads;
 pub use config::{EncoderConfig, HiddenAct, ModelConfig, Pooling};
 pub use decoder::DecoderSpec;
 pub use error::ImportError;
-pub use experts::ExpertConfig;
-pub use gpt_oss::ClampedSwiglu;
+pub use experts::{ClampedSwiglu, ExpertConfig};
+pub use families::decoder_architectures;
 pub use multimodal::omits_vision_tower;
 pub use quantised::dequantised_from;
 pub use sentence::SentenceSettings;
@@ -50,6 +53,7 @@ pub use tokenizer::TextTokenizer;
 pub use crate::compat::import::*;
 
 pub(crate) use error::{ADAPTER_FILE, ADAPTER_HINT, detect_wrong_format, unsupported_weights_hint};
+pub(crate) use experts::ExpertGroups;
 pub(crate) use tensors::Region;
 
 use std::path::Path;

@@ -8,12 +8,14 @@ mod file;
 mod format_v2_tests;
 mod resolve;
 mod special;
+mod word_list;
 
 pub(super) use class::{QWEN2_PATTERN, SPACE_MARKER};
 pub(super) use resolve::MISTRAL_PATTERN;
 
 use super::sentence::{SETTINGS_FILE, SentenceSettings};
 use super::{ImportError, detect_wrong_format, read_file};
+use obelysk_protocol::circuit::descriptor::TypedToken;
 use obelysk_text::tokenizer::{self, Tokenize, format_v2};
 use std::path::Path;
 use std::sync::Arc;
@@ -53,10 +55,11 @@ impl TextTokenizer {
     /// Fails on missing or invalid files, and on unsupported settings.
     pub fn published(folder: &Path) -> Result<Self, ImportError> {
         let path = folder.join(TOKENIZER_FILE);
-        if !path.is_file() {
-            return Err(ImportError::NoTokenizer(folder.to_owned()));
-        }
-        let bytes = read_file(&path)?;
+        let bytes = if path.is_file() {
+            read_file(&path)?
+        } else {
+            word_list::tokenizer_file(folder)?
+        };
         let published = Self::from_bytes(&bytes)?;
         let converted =
             format_v2::convert_to_v1(&bytes).map_err(|e| ImportError::Tokenizer(e.to_string()))?;
@@ -119,6 +122,15 @@ impl TextTokenizer {
             }),
             None => Ok(ids),
         }
+    }
+
+    /// Encodes a classifier's pair of texts, with its special tokens and token types.
+    ///
+    /// # Errors
+    /// Fails if the tokenizer fails.
+    pub fn encode_pair(&self, text: &str, text_pair: &str) -> Result<Vec<u32>, ImportError> {
+        self.pair_to_ids(text, text_pair)
+            .ok_or_else(|| ImportError::Tokenizer("cannot encode this pair of texts".to_owned()))
     }
 
     /// Like [`Self::encode`], but truncates the result to `max_tokens` and to the model's length
@@ -221,7 +233,9 @@ impl TextTokenizer {
             .rev()
             .take_while(|sequence| sequence.is_none())
             .count();
-        ids.strip_prefix(&sample[..before])
+        let tokens: Vec<u32> = ids.iter().map(|&id| TypedToken::of(id).token).collect();
+        tokens
+            .strip_prefix(&sample[..before])
             .is_some_and(|rest| rest.ends_with(&sample[sample.len() - after..]))
     }
 
@@ -252,6 +266,10 @@ impl Tokenize for TextTokenizer {
         } else {
             self.encode_plain(text).ok()
         }
+    }
+
+    fn pair_to_ids(&self, text: &str, text_pair: &str) -> Option<Vec<u32>> {
+        self.inner.pair_to_ids(text, text_pair)
     }
 
     fn to_text(&self, ids: &[u32], show_special: bool) -> Option<String> {

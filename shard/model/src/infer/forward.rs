@@ -18,7 +18,9 @@ use super::{
 use crate::tables;
 use crate::weights::{Matrix, SegmentWeights, slot};
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::{Encoder, LayerSpec, NormSpec, Requant, Residual};
+use obelysk_protocol::circuit::descriptor::{
+    Encoder, LayerSpec, NormSpec, Requant, Residual, TypedToken,
+};
 
 /// Runs the embedding segment on `ids`, padded to `t_pad` tokens with zero embeddings.
 ///
@@ -37,9 +39,10 @@ pub fn embed(
     for (c, out) in a.chunks_exact_mut(t_pad).enumerate() {
         let row = matrix.row(c);
         for ((t, &id), out) in ids.iter().enumerate().zip(out) {
-            *out = i32::from(row[id as usize])
+            let id = TypedToken::of(id);
+            *out = i32::from(row[id.token as usize])
                 + i32::from(row[axis.positions + t])
-                + i32::from(row[axis.types]);
+                + i32::from(row[axis.types + id.token_type as usize]);
         }
     }
     let shift = descriptor.embed.shift;

@@ -246,7 +246,7 @@ pub struct ModelTrace {
     pub embed: EmbedTrace,
     /// The layers (segments 1..=L).
     pub layers: Vec<LayerTrace>,
-    /// Proven output: `sum_{t < tokens} u(t, c)`.
+    /// Proven output: `sum_{t < tokens} u(t, c)`, or `u(0, c)` for a classifier.
     pub pooled: Vec<i64>,
 }
 
@@ -290,7 +290,7 @@ pub fn run(model: &IntegerModel, ids: &[u32]) -> Result<ModelTrace, InferError> 
         layers.push(layer(descriptor, spec, segment(l + 1)?, u, tokens, t_pad)?);
     }
     let u = layers.last().map_or(&embed.norm.u, |t| &t.ffn.norm.u);
-    let pooled = pool(u, tokens, t_pad);
+    let pooled = pool(u, descriptor.pooled_tokens(tokens), t_pad);
     Ok(ModelTrace {
         tokens,
         t_pad,
@@ -400,7 +400,7 @@ fn check_embed<'w>(
     if let Some((position, &id)) = ids
         .iter()
         .enumerate()
-        .find(|&(_, &id)| id >= descriptor.vocab)
+        .find(|&(_, &id)| !descriptor.accepts_id(id))
     {
         return Err(InferError::Vocabulary {
             id,

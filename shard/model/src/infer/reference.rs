@@ -16,7 +16,9 @@ use super::{
 };
 use crate::tables;
 use crate::weights::{Matrix, SegmentWeights, slot};
-use obelysk_protocol::circuit::descriptor::{Encoder, LayerSpec, NormSpec, Requant, Residual};
+use obelysk_protocol::circuit::descriptor::{
+    Encoder, LayerSpec, NormSpec, Requant, Residual, TypedToken,
+};
 
 /// Runs the embedding segment on `ids`, padded to `t_pad` tokens.
 ///
@@ -38,9 +40,10 @@ pub fn embed(
         let row = matrix.row(c);
         for t in 0..t_pad {
             let sum = ids.get(t).map_or(0, |&id| {
-                i64::from(row[id as usize])
+                let id = TypedToken::of(id);
+                i64::from(row[id.token as usize])
                     + i64::from(row[axis.positions + t])
-                    + i64::from(row[axis.types])
+                    + i64::from(row[axis.types + id.token_type as usize])
             });
             let total =
                 i64::from(descriptor.embed.scale[c]) * sum + rounding_term(descriptor.embed.shift);

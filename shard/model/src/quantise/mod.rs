@@ -203,10 +203,12 @@ pub fn quantise(
         .layers
         .last()
         .map_or(pattern.embed_norm, |l| l.ffn_norm);
-    descriptor.output = OutputSpec {
-        gain_bits: final_norm.gain.iter().map(|v| v.to_bits()).collect(),
-        bias_bits: final_norm.bias.iter().map(|v| v.to_bits()).collect(),
-    };
+    if !graph.is_classifier() {
+        descriptor.output = OutputSpec {
+            gain_bits: final_norm.gain.iter().map(|v| v.to_bits()).collect(),
+            bias_bits: final_norm.bias.iter().map(|v| v.to_bits()).collect(),
+        };
+    }
     let weights = Weights { segments };
     let descriptor = Descriptor::Encoder(descriptor);
     check(&descriptor, &weights)?;

@@ -212,9 +212,11 @@ impl<'g> PostNormEncoder<'g> {
             heads = layer_heads;
             layers.push(layer);
         }
-        match cursor.next_node()? {
-            (_, Op::Pool { input }) if *input == x => {}
-            (id, _) => return cursor.mismatch(id),
+        if cursor.next < graph.nodes.len() {
+            match cursor.next_node()? {
+                (_, Op::Pool { input }) if *input == x => {}
+                (id, _) => return cursor.mismatch(id),
+            }
         }
         let width = word.shape[1];
         let ffn = layers.first().map_or(width, |l| l.up.weight.shape[0]);

@@ -1,12 +1,13 @@
 //! Defines the part of an answer that a receipt covers. The server and the auditor derive it from
 //! the generated tokens, and the client reads it from the response.
 
+use super::classifiers::{read_labels, read_scores};
 use super::{Api, digest};
 use crate::answers::FAILED;
 use crate::engine::Finish;
 use data_encoding::BASE64;
 use obelysk_protocol::transcript::Digest;
-use obelysk_response::reply::Reply;
+use obelysk_response::reply::{EncoderAnswer, Reply};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -46,7 +47,10 @@ struct Call {
 pub struct DeliveredAnswer {
     #[serde(skip_serializing_if = "String::is_empty")]
     reasoning: String,
-    /// The text outside reasoning and tool calls, or an embedding in base64.
+    /// A classifier's label.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    label: String,
+    /// The text outside reasoning and tool calls, or an embedding or scores in base64.
     text: String,
     calls: Vec<Call>,
     /// The way it ends.
@@ -54,7 +58,7 @@ pub struct DeliveredAnswer {
 }
 
 /// The answers of a response, by their indices.
-type Answers = BTreeMap<usize, DeliveredAnswer>;
+pub(super) type Answers = BTreeMap<usize, DeliveredAnswer>;
 
 impl DeliveredAnswer {
     /// Returns what a client receives of a reply, whose content includes any echoed prompt.
@@ -62,8 +66,8 @@ impl DeliveredAnswer {
         let mut answer = Self {
             reasoning: reply.reasoning,
             text: reply.content,
-            calls: Vec::new(),
             end,
+            ..Self::default()
         };
         // The Responses API sends calls only with the end of the answer.
         if api != Api::Responses || end != End::Error {
@@ -90,6 +94,14 @@ impl DeliveredAnswer {
         }
     }
 
+    /// Returns what a client receives of any encoder.
+    pub fn of_encoder(answer: &EncoderAnswer) -> Self {
+        Self {
+            label: answer.label.clone(),
+            ..Self::of_vector(&answer.values)
+        }
+    }
+
     /// Returns the digest that a receipt has for this answer.
     pub fn digest(&self) -> Digest {
         digest(&json!(self))
@@ -99,7 +111,7 @@ impl DeliveredAnswer {
     /// Returns `None` if it is malformed, or if clients could read different answers from it.
     pub fn read_all(api: Api, response: &Value) -> Option<Answers> {
         let has_only = |own| {
-            let names = ["choices", "data", "output", "response", "delta"];
+            let names = ["choices", "data", "output", "response", "delta", "results"];
             events(response)
                 .iter()
                 .all(|event| lacks_others(event, &names, own))
@@ -111,6 +123,8 @@ impl DeliveredAnswer {
             }
             Api::Completions if has_only(&["choices"]) => read_choices(response, "text"),
             Api::Embeddings if has_only(&["data"]) => read_embeddings(response),
+            Api::Classify if has_only(&["data"]) => read_labels(response),
+            Api::Rerank if has_only(&["results"]) => read_scores(response),
             Api::Responses if is_stream && has_only(&["response", "delta"]) => {
                 Some([(0, read_response_events(events(response))?)].into())
             }
@@ -216,7 +230,9 @@ fn read_embeddings(response: &Value) -> Option<Answers> {
             }
             numbers => serde_json::from_value(numbers.clone()).ok()?,
         };
-        (item["index"] == index).then(|| (index, DeliveredAnswer::of_vector(&vector)))
+        // The server chooses the receipt's API, so an embedding must not also read as a label.
+        (item["index"] == index && lacks_others(item, &["label", "probs"], &[]))
+            .then(|| (index, DeliveredAnswer::of_vector(&vector)))
     };
     response["data"]
         .as_array()?

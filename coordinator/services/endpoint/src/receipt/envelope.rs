@@ -1,10 +1,11 @@
 //! Checks what surrounds the answers of a response: its time, ids and roles. Clients and the server
 //! build later prompts from these, so a receipt allows only one value for each.
 
+use super::classifiers::has_signed_envelope;
 use super::delivered::{events, list};
 use super::{Api, Receipt};
 use crate::id::{CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX};
-use obelysk_response::reply::call_id;
+use obelysk_response::reply::{EncoderTask, call_id};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -12,6 +13,8 @@ use std::collections::BTreeMap;
 pub(super) fn matches(receipt: &Receipt, response: &Value) -> bool {
     match receipt.api {
         Api::Embeddings => true,
+        Api::Classify => has_signed_envelope(EncoderTask::Classify, receipt, response),
+        Api::Rerank => has_signed_envelope(EncoderTask::Rerank, receipt, response),
         Api::Completions => chunks_match(receipt, response, COMPLETION_PREFIX),
         Api::Chat => {
             chunks_match(receipt, response, CHAT_PREFIX) && messages_match(receipt, response)

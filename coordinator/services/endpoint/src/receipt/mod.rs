@@ -2,6 +2,7 @@
 //! cannot deny a response that has a valid receipt. Specified in
 //! `docs/specification/service-formats.md`.
 
+mod classifiers;
 mod delivered;
 mod envelope;
 mod issuer;
@@ -16,6 +17,7 @@ pub use saved::{ClientReceipts, ReceiptError, ReceiptsError};
 use crate::id::in_hex;
 use crate::log::Kind;
 use obelysk_protocol::transcript::Digest;
+use obelysk_response::reply::EncoderTask;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -32,6 +34,8 @@ pub(crate) enum Api {
     Completions,
     Embeddings,
     Responses,
+    Classify,
+    Rerank,
 }
 
 impl Api {
@@ -40,7 +44,17 @@ impl Api {
         match self {
             Self::Chat | Self::Responses => Kind::Chat,
             Self::Completions => Kind::Completion,
-            Self::Embeddings => Kind::Embedding,
+            Self::Embeddings | Self::Classify | Self::Rerank => Kind::Embedding,
+        }
+    }
+
+    /// Returns its task, if it is an API of encoders.
+    pub const fn encoder_task(self) -> Option<EncoderTask> {
+        match self {
+            Self::Chat | Self::Completions | Self::Responses => None,
+            Self::Embeddings => Some(EncoderTask::Embed),
+            Self::Classify => Some(EncoderTask::Classify),
+            Self::Rerank => Some(EncoderTask::Rerank),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Reads the requests and responses that clients saved, and checks each against its receipt.
 
+use super::classifiers::has_ranking_of;
 use super::delivered::events;
 use super::{
     Api, DeliveredAnswer, End, FORMAT, MAX_SKEW_SECONDS, Receipt, SignedAnswer, digest, envelope,
@@ -193,7 +194,9 @@ impl ClientReceipts {
         check_request(&receipt, &saved.request, extension)?;
         let mut answers = DeliveredAnswer::read_all(receipt.api, &saved.response)
             .ok_or(ReceiptError::Response)?;
-        if !envelope::matches(&receipt, &saved.response) {
+        if !envelope::matches(&receipt, &saved.response)
+            || (receipt.api == Api::Rerank && !has_ranking_of(&saved.request, &saved.response))
+        {
             return Err(ReceiptError::Unsigned);
         }
         if saved
@@ -271,6 +274,9 @@ impl ClientReceipts {
         body: &Value,
         response: &Value,
     ) -> Result<Request, RequestError> {
+        if let Some(task) = api.encoder_task() {
+            return task.read(body.to_string().as_bytes(), RequestRules::default());
+        }
         let mut fields = Fields::read_leniently(body.to_string().as_bytes(), false)?;
         if api == Api::Responses {
             let lookup = |id: &str| self.stored_items.get(id).cloned();

@@ -7,7 +7,7 @@ use super::{Cells, ForwardPass, STREAM_LIMBS};
 use crate::device::Device;
 use obelysk_model::weights::EmbedAxis;
 use obelysk_protocol::circuit::PublicInput;
-use obelysk_protocol::circuit::descriptor::{Decoder, Encoder};
+use obelysk_protocol::circuit::descriptor::{Decoder, Encoder, TypedToken};
 
 /// The base in which an int8 decoder's embedding is split into int8 matrices.
 const LIMB_BASE: u32 = 255;
@@ -19,13 +19,16 @@ impl<D: Device> ForwardPass<'_, D> {
         encoder: &Encoder,
         input: &PublicInput,
     ) -> Option<Cells<D>> {
-        // One matrix holds the tables of tokens, positions and token types. Every token has type 0.
+        // One matrix holds the tables of tokens, positions and token types.
         let axis = EmbedAxis::new(encoder);
         let tokens = input.ids.len();
+        let typed = || input.ids.iter().map(|&id| TypedToken::of(id));
         let selections = [
-            input.ids.clone(),
+            typed().map(|id| id.token).collect(),
             (axis.positions as u32..).take(tokens).collect(),
-            vec![axis.types as u32; tokens],
+            typed()
+                .map(|id| axis.types as u32 + id.token_type)
+                .collect(),
         ]
         .map(|inputs| Selection {
             matrix: 0,

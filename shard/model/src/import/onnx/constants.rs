@@ -17,6 +17,8 @@ pub(super) fn evaluate(node: &Node, inputs: &[&Array]) -> Option<Array> {
         ("Sub", [x, _]) => combine(inputs, x.is_float, |v| v[0] - v[1]),
         ("Mul", [x, _]) => combine(inputs, x.is_float, |v| v[0] * v[1]),
         ("Div", [x, _]) => combine(inputs, x.is_float, |v| v[0] / v[1]),
+        ("Max", [x, _]) => combine(inputs, x.is_float, |v| v[0].max(v[1])),
+        ("Min", [x, _]) => combine(inputs, x.is_float, |v| v[0].min(v[1])),
         ("Equal", [_, _]) => combine(inputs, false, |v| (v[0] == v[1]).into()),
         ("GreaterOrEqual", [_, _]) => combine(inputs, false, |v| (v[0] >= v[1]).into()),
         ("And", [_, _]) => combine(inputs, false, |v| v[0] * v[1]),
@@ -39,9 +41,18 @@ pub(super) fn evaluate(node: &Node, inputs: &[&Array]) -> Option<Array> {
             x.with_shape(vec![element_count(outer)?, element_count(inner)?])
         }
         ("Unsqueeze", [x, rest @ ..]) => unsqueeze(x, &axes(node, rest)?),
+        ("Squeeze", [x]) if node.attribute("axes").is_none() => {
+            x.with_shape(x.shape.iter().copied().filter(|&size| size != 1).collect())
+        }
         ("Squeeze", [x, rest @ ..]) => squeeze(x, &axes(node, rest)?),
         ("Concat", [_, ..]) => concat(inputs, node.integer_or("axis", 0)?),
         ("Gather", [x, indices]) => gather(x, indices, node.integer_or("axis", 0)?),
+        ("GatherElements", [x, indices]) => {
+            gather_elements(x, indices, node.integer_or("axis", 0)?)
+        }
+        ("GatherND", [x, indices]) if node.integer_or("batch_dims", 0)? == 0 => {
+            gather_nd(x, indices)
+        }
         ("Slice", [x, starts, ends, rest @ ..]) => slice(x, starts, ends, rest),
         ("Range", [start, limit, step]) => range(start, limit.scalar()?, step.scalar()?),
         _ => None,
@@ -114,18 +125,50 @@ fn squeeze(x: &Array, axes: &[i64]) -> Option<Array> {
     x.with_shape(shape)
 }
 
-/// Joins lists. Exporters only concatenate shapes.
 fn concat(inputs: &[&Array], axis: i64) -> Option<Array> {
-    resolve_index(axis, 1)?;
-    let mut values = Vec::new();
+    let first = inputs.first()?;
+    let axis = resolve_index(axis, first.shape.len())?;
+    let mut shape = first.shape.clone();
+    let mut length = 0usize;
     for input in inputs {
-        if input.shape.len() != 1 {
-            return None;
-        }
-        values.extend(input.integers()?);
+        shape[axis] = *input.shape.get(axis)?;
+        length = length
+            .checked_add(shape[axis])
+            .filter(|_| input.shape == shape)?;
     }
-    Array::from_fn(vec![values.len()], false, |index| {
-        Some(values[index[0]] as f64)
+    shape[axis] = length;
+    Array::from_fn(shape, first.is_float, |index| {
+        let mut index = index.to_vec();
+        for input in inputs {
+            match index[axis].checked_sub(input.shape[axis]) {
+                Some(rest) => index[axis] = rest,
+                None => return input.at(&index),
+            }
+        }
+        None
+    })
+}
+
+fn gather_elements(x: &Array, indices: &Array, axis: i64) -> Option<Array> {
+    let axis =
+        resolve_index(axis, x.shape.len()).filter(|_| x.shape.len() == indices.shape.len())?;
+    Array::from_fn(indices.shape.clone(), x.is_float, |index| {
+        let mut source = index.to_vec();
+        source[axis] = resolve_index(indices.at(index)? as i64, x.shape[axis])?;
+        let is_inside = source.iter().zip(&x.shape).all(|(at, size)| at < size);
+        x.at(&source).filter(|_| is_inside)
+    })
+}
+
+/// Gathers single elements, whose coordinates are along the last axis of `indices`.
+fn gather_nd(x: &Array, indices: &Array) -> Option<Array> {
+    let shape = indices.shape.strip_suffix(&[x.shape.len()])?;
+    Array::from_fn(shape.to_vec(), x.is_float, |index| {
+        let coordinate = |(axis, &size): (usize, &usize)| {
+            resolve_index(indices.at(&[index, &[axis]].concat())? as i64, size)
+        };
+        let source: Option<Vec<usize>> = x.shape.iter().enumerate().map(coordinate).collect();
+        x.at(&source?)
     })
 }
 

@@ -123,6 +123,8 @@ pub(super) enum Step {
     Product(StepId, Weight),
     Linear(Linear),
     Heads(Heads),
+    /// The same without the batch axis, which was the first.
+    UnbatchedHeads(Heads),
     Scores(Scores),
     Probabilities(Scores),
     /// Whether each probability is NaN. None is, because no token is masked.
@@ -207,6 +209,7 @@ impl Steps {
             Step::Product(_, matrix) => matrix.columns,
             Step::Linear(linear)
             | Step::Heads(Heads { linear, .. })
+            | Step::UnbatchedHeads(Heads { linear, .. })
             | Step::Context(Attention { value: linear, .. }, _)
             | Step::Attention(Attention { value: linear, .. })
             | Step::AttentionSum { output: linear, .. }
@@ -231,6 +234,7 @@ impl Steps {
                 has_batch: false, ..
             } => vec![tokens, width],
             Step::Heads(heads) => split(heads.count, heads.axes),
+            Step::UnbatchedHeads(heads) => split(heads.count, heads.axes).split_off(1),
             Step::Context(attention, axes) => split(attention.heads, axes),
             Step::Scores(scores) | Step::Probabilities(scores) | Step::NanProbabilities(scores) => {
                 vec![1, scores.heads, tokens, tokens]
@@ -257,6 +261,9 @@ impl Steps {
             ("MatMul", &[Id(a), Id(b)]) => self.multiply_heads(a, b)?,
             ("Reshape", [Id(x), Known(target)]) => self.reshape(node, *x, target)?,
             ("Transpose", &[Id(x)]) => self.transpose(x, node.integers("perm")?)?,
+            ("Attention", [Id(query), Id(key), Id(value), mask @ ..]) => {
+                self.attend(node, [*query, *key, *value], mask)?
+            }
             ("Softmax", &[Id(x)]) => self.softmax(node, x)?,
             ("IsNaN", &[Id(x)]) => match self.get(x) {
                 Step::Probabilities(scores) => Step::NanProbabilities(scores),
@@ -526,7 +533,18 @@ impl Steps {
         if node.integer_or("allowzero", 0)? != 0 && constants::has_zero(target) {
             return None;
         }
-        let shape = reshaped(&self.shape(x), &target.integers()?)?;
+        let before = self.shape(x);
+        let shape = reshaped(&before, &target.integers()?)?;
+        match self.get(x) {
+            context @ Step::Context(..) if shape == before => return Some(context),
+            Step::Heads(heads) if heads.axes[0] == 0 && shape == before[1..] => {
+                return Some(Step::UnbatchedHeads(heads));
+            }
+            Step::UnbatchedHeads(heads) if shape.strip_prefix(&[1]) == Some(&before[..]) => {
+                return Some(Step::Heads(heads));
+            }
+            _ => {}
+        }
         if !shape.starts_with(&[1, self.tokens]) {
             return None;
         }
@@ -549,6 +567,10 @@ impl Steps {
     }
 
     fn transpose(&self, x: StepId, permutation: &[i64]) -> Option<Step> {
+        if let (Step::UnbatchedHeads(mut heads), [0, 2, 1]) = (self.get(x), permutation) {
+            heads.axes.swap(2, 3);
+            return Some(Step::UnbatchedHeads(heads));
+        }
         let permutation: [i64; 4] = permutation.try_into().ok()?;
         if !(0..4).all(|axis| permutation.contains(&axis)) {
             return None;
@@ -591,6 +613,53 @@ impl Steps {
             }
             _ => None,
         }
+    }
+
+    /// Takes all steps of attention at once, as the operator of set 23 does.
+    fn attend(&self, node: &Node, inputs: [StepId; 3], mask: &[Operand]) -> Option<Step> {
+        let [Step::Heads(query), Step::Heads(key), Step::Heads(value)] =
+            inputs.map(|x| self.get(x))
+        else {
+            return None;
+        };
+        let heads = query.count;
+        let is_plain = |part: &Heads| {
+            part.axes == BY_HEAD
+                && part.scale == 1.0
+                && part.count == heads
+                && part.linear.input == query.linear.input
+        };
+        let scale = 1.0 / ((query.linear.matrix.columns / heads) as f64).sqrt();
+        let is_neutral = |(name, attribute): &(String, Attribute)| match (name.as_str(), attribute)
+        {
+            ("is_causal" | "qk_matmul_output_mode", Attribute::Integer(0))
+            | ("softcap", Attribute::Float(0.0)) => true,
+            ("scale", &Attribute::Float(found)) => is_close(found.into(), scale),
+            ("q_num_heads" | "kv_num_heads", &Attribute::Integer(found)) => found == heads as i64,
+            _ => false,
+        };
+        let hides_nothing = match mask {
+            [] => true,
+            [Operand::Known(mask)] => {
+                let shape = [1, heads, self.tokens, self.tokens];
+                // A float mask is added to the scores, and any other says which keys are visible.
+                let neutral = f64::from(!mask.is_float);
+                broadcast_shape(&shape, &mask.shape)? == shape
+                    && mask.shape.last() == Some(&self.tokens)
+                    && mask.values.iter().all(|&entry| entry == neutral)
+            }
+            _ => false,
+        };
+        let attention = Attention {
+            query: query.linear,
+            key: key.linear,
+            value: value.linear,
+            heads,
+        };
+        (hides_nothing
+            && [query, key, value].iter().all(is_plain)
+            && node.attributes.iter().all(is_neutral))
+        .then_some(Step::Context(attention, BY_HEAD))
     }
 
     fn softmax(&self, node: &Node, x: StepId) -> Option<Step> {

@@ -15,12 +15,33 @@ const END_OF_TEXT: &str = "<|endoftext|>";
 /// SentencePiece's replacement for a space.
 pub(in crate::import) const SPACE_MARKER: &str = "▁";
 
+/// The model types for which `AutoTokenizer` uses the generic class, whichever is declared.
+const ALWAYS_GENERIC: &[&str] = &[
+    "ernie4_5",
+    "glm",
+    "glm4",
+    "glm4_moe",
+    "glm4_moe_lite",
+    "granite",
+    "granitemoe",
+    "granitemoeshared",
+    "llava",
+    "ministral",
+    "ministral3",
+    "mistral",
+    "mistral3",
+    "mixtral",
+    "phi3",
+    "smolvlm",
+];
+
 /// A tokenizer class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TokenizerClass {
     /// `PreTrainedTokenizerFast`, which uses `tokenizer.json` as it is.
     Generic,
     Bert,
+    Roberta,
     Gpt2,
     GptNeoX,
     Qwen2,
@@ -40,18 +61,26 @@ impl TokenizerClass {
             (Some("olmoe"), _) if name.is_none_or(|name| name.starts_with("GPTNeoX")) => {
                 Self::GptNeoX
             }
+            (Some("distilbert"), _) if name.is_none_or(|name| name.starts_with("DistilBert")) => {
+                Self::Bert
+            }
+            (Some("roberta"), _) if name.is_none_or(|name| name.starts_with("Roberta")) => {
+                Self::Roberta
+            }
             (_, Some(class)) if has_custom_code => class,
             // transformers 5 forces its Qwen2 class even on a publisher who declares that the file
             // is to be used as it is.
             (_, Some(Self::Generic)) => Self::Generic,
             // These model types override the declared class.
-            (Some("mistral" | "mixtral" | "phi3" | "granite" | "granitemoe"), _) => Self::Generic,
+            (Some(name), _) if ALWAYS_GENERIC.contains(&name) => Self::Generic,
             (Some("qwen2"), _) => Self::Qwen2,
             (_, Some(class)) => class,
-            (Some("qwen3" | "qwen3_moe"), None) => Self::Qwen2,
+            (Some("qwen3" | "qwen3_moe" | "qwen2_vl" | "qwen2_5_vl" | "qwen3_vl"), None) => {
+                Self::Qwen2
+            }
             (Some("bert"), None) => Self::Bert,
             (Some("gpt2"), None) => Self::Gpt2,
-            (Some("gemma2" | "gemma3" | "gemma3_text"), None) => Self::Gemma,
+            (Some("gemma" | "gemma2" | "gemma3" | "gemma3_text"), None) => Self::Gemma,
             _ => Self::Generic,
         }
     }
@@ -77,7 +106,7 @@ impl TokenizerClass {
         match self {
             Self::Generic => true,
             Self::Bert => matches!(model, ModelWrapper::WordPiece(_)),
-            Self::Gpt2 | Self::GptNeoX | Self::Qwen2 => is_bpe && is_byte_level,
+            Self::Roberta | Self::Gpt2 | Self::GptNeoX | Self::Qwen2 => is_bpe && is_byte_level,
             Self::Llama | Self::Gemma => is_bpe && !is_byte_level,
         }
     }
@@ -92,6 +121,13 @@ impl TokenizerClass {
                 ("pad_token", "[PAD]"),
                 ("cls_token", "[CLS]"),
                 ("mask_token", "[MASK]"),
+            ],
+            Self::Roberta => &[
+                ("bos_token", "<s>"),
+                ("eos_token", "</s>"),
+                ("unk_token", "<unk>"),
+                ("pad_token", "<pad>"),
+                ("mask_token", "<mask>"),
             ],
             Self::Gpt2 => &[
                 ("bos_token", END_OF_TEXT),
@@ -149,7 +185,7 @@ impl TokenizerClass {
             Self::Gpt2 if file.part("pre_tokenizer")["type"] == "Sequence" && !add_prefix_space => {
                 return;
             }
-            Self::Gpt2 => {
+            Self::Roberta | Self::Gpt2 => {
                 file.set_part("normalizer", &Value::Null);
                 file.set_part("pre_tokenizer", &byte_level(true));
             }
