@@ -62,17 +62,33 @@ def branch(name: str) -> list[Gadget]:
     return [residual_stream(f"{name}_branch"), *norm(f"{name}_post_norm"), residual_stream(name)]
 
 
+def ranking(title: str, name: str) -> list[Gadget]:
+    return [
+        # Keys have 29 bits, but the ranking needs only this looser bound.
+        Gadget(f"{title}: keys", rf"{name}\.key", bounded_inputs=True, bound=(-(2**29), 2**29)),
+        Gadget(f"{title}: ranking", rf"{name}\.(selected\d+|unused|key\d+|gap\d*)", bounded_inputs=True),
+    ]
+
+
 QK_NORM = [
-    Gadget("QK norm: bytes", r"[qk]\.\d+\.(low|high)"),
-    *norm(r"[qk]_norm\.\d+"),
+    Gadget("QK norm: bytes", r"[qkv]\.\d+\.(low|high)"),
+    *norm(r"[qkv]_norm\.\d+"),
     Gadget("QK norm: product with the gain", r"[qk]\.\d+\.scaled"),
+]
+
+LATENTS = [
+    Gadget("latents: projection", r"(q_latent|kv_latent|shared_key)\.\d+\.y"),
+    Gadget("latents: bytes", r"(q|kv)_latent\.\d+\.(low|high)"),
+    *norm(r"(q|kv)_latent_norm\.\d+"),
 ]
 
 ROUTER = [
     Gadget("router: logits", r"router\.\d+\.logit\.[01]"),
-    # Keys have 29 bits, but the ranking needs only this looser bound.
-    Gadget("router: keys", r"router\.\d+\.key", bounded_inputs=True, bound=(-(2**29), 2**29)),
-    Gadget("router: ranking", r"router\.\d+\.(selected\d+|unused|key\d+|gap\d*)", bounded_inputs=True),
+    Gadget("router: sigmoid", r"router\.\d+\.(sigmoid|score)"),
+    *ranking("members of a group", r"router\.\d+\.member"),
+    Gadget("router: best affinities", r"router\.\d+\.affinity\d", bounded_inputs=True, constrained_inputs=True, bound=(0, 2**20)),
+    *ranking("groups", r"router\.\d+\.group"),
+    *ranking("router", r"router\.\d+"),
     Gadget("router: softmax", r"router\.\d+\.(lambda\.[01]|(sink\.)?(index|beyond|p|before)|mass\.(below|above))"),
     Gadget("router: slot weights", r"router\.\d+\.weight\d+", bounded_inputs=True, constrained_inputs=True, bound=(0, 2**15)),
 ]
@@ -95,6 +111,7 @@ EMBEDDING = [
 LAYER = [
     Gadget("stream shift", r"shifted\.\d+\.[01]"),
     Gadget("gains", r"(q|k|o|down)\.gain\.\d+\.[01]"),
+    *LATENTS,
     Gadget("projection", r"[qkv]\.\d+\.y"),
     *QK_NORM,
     Gadget("rotation", r"[qk]\.turn\.\d+"),

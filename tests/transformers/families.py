@@ -38,6 +38,19 @@ MXFP4 = {"quantization_config": {"quant_method": "mxfp4", "dequantize": True}}
 VISION = {"hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 0, "num_attention_heads": 1}
 VISION |= {"image_size": 4, "patch_size": 2}
 VISION |= dict.fromkeys(["vision_output_dim", "projector_input_dim", "projector_output_dim"], 4)
+QWEN_VISION = {"depth": 0, "hidden_size": 4, "embed_dim": 4, "out_hidden_size": 16, "num_heads": 1, "patch_size": 2}
+QWEN_VISION |= {"num_position_embeddings": 4}
+MROPE = {"rope_scaling": {"type": "mrope", "mrope_section": [2, 1, 1]}}
+ALTERNATING = {"sliding_window": 4, "layer_types": ["sliding_attention", "full_attention"]}
+GEMMA4 = ALTERNATING | {"head_dim": 6, "global_head_dim": 16, "hidden_size_per_layer_input": 0, "num_key_value_heads": 2}
+GEMMA4 |= {"pad_token_id": 0}
+SIGMOID = {"n_routed_experts": 6, "num_experts_per_tok": 2, "moe_intermediate_size": 4, "first_k_dense_replace": 1}
+LATENTS = {"q_lora_rank": 12, "kv_lora_rank": 8, "qk_rope_head_dim": 6, "qk_nope_head_dim": 4, "num_key_value_heads": 2}
+LONGROPE = {"type": "longrope", "short_factor": [1.0, 1.5, 2.0], "long_factor": [3.0] * 3}
+
+
+def wrapping(text: Settings, vision: Settings) -> Settings:
+    return {"text_config": SHAPE | NO_TOKENS | text, "vision_config": vision}
 
 
 def with_vision(text: Settings) -> Settings:
@@ -77,6 +90,34 @@ FAMILIES: dict[str, list[Settings]] = {
     "llama4": [with_vision(LLAMA4 | {"interleave_moe_layer_step": 2, "use_qk_norm": False})],
     "gpt_oss": [GPT_OSS, {"sliding_window": 4, "swiglu_limit": 1.0, "swiglu_alpha": 1.2} | YARN],
     "gpt_oss_mxfp4": [GPT_OSS | MXFP4 | {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1}],
+    "llama": [{"attention_bias": True}],
+    "phi3": [{"partial_rotary_factor": 0.75}, {"rope_scaling": LONGROPE, "original_max_position_embeddings": 64}],
+    "qwen3_mixed": [{"model_type": "qwen3_moe", "num_experts": 8, "moe_intermediate_size": 4, "mlp_only_layers": [0]}],
+    "granitemoeshared": [{"num_local_experts": 3, "shared_intermediate_size": 6, "attention_bias": True} | MULTIPLIERS],
+    "gemma": [{"head_dim": 12, "hidden_act": "gelu"}],
+    "ministral": [ALTERNATING | {"head_dim": 8}],
+    "ministral3": [{"head_dim": 8}],
+    "ernie4_5": [{"head_dim": 8}],
+    "seed_oss": [{"head_dim": 8}],
+    "glm": [{"head_dim": 12}],
+    "glm4": [{"head_dim": 12}, YARN],
+    "glm4_moe": [SIGMOID | {"head_dim": 12, "use_qk_norm": True, "attention_bias": True}, YARN],
+    "glm4_moe_lite": [SIGMOID | LATENTS | {"v_head_dim": 12}],
+    "deepseek_v3": [
+        SIGMOID | LATENTS | {"v_head_dim": 4, "n_routed_experts": 12, "n_group": 4, "topk_group": 2, "first_k_dense_replace": 0},
+        {"n_group": 2, "topk_group": 1, "rope_interleave": False} | yarn(mscale=2.0, mscale_all_dim=0.5),
+    ],
+    "gemma4_text": [GEMMA4 | {"attention_k_eq_v": True, "num_global_key_value_heads": 1}, {"rms_norm_eps": 0.1}],
+    "gemma4": [wrapping(GEMMA4 | {"final_logit_softcapping": 2.0}, VISION | {"position_embedding_size": 4})],
+    "gemma4_unified": [wrapping(GEMMA4, {"patch_size": 1, "mm_embed_dim": 4, "mm_posemb_size": 4, "output_proj_dims": 4})],
+    "mistral3": [wrapping({"model_type": "mistral", "head_dim": 8}, VISION | {"model_type": "pixtral"})],
+    "llava": [wrapping({"model_type": "qwen2"}, VISION | {"model_type": "clip_vision_model"})],
+    "idefics3": [wrapping({}, VISION)],
+    "smolvlm": [wrapping({}, VISION)],
+    # The text model's settings are at the top level, as in the published checkpoints.
+    "qwen2_vl": [MROPE | {"vision_config": QWEN_VISION}],
+    "qwen2_5_vl": [wrapping(MROPE, QWEN_VISION)],
+    "qwen3_vl": [wrapping({"head_dim": 8}, QWEN_VISION | {"deepstack_visual_indexes": []})],
 }
 
 
@@ -99,6 +140,9 @@ def write_checkpoint(settings: Settings, folder: Path) -> None:
     model = model_class(settings).from_config(AutoConfig.for_model(**floats))
     for weight in model.parameters():
         weight += 0.3 * torch.randn_like(weight)
+    for name, buffer in model.named_buffers():
+        if name.endswith(("layer_scalar", "e_score_correction_bias")):
+            buffer.uniform_(0.05, 0.5)
     model.bfloat16().save_pretrained(folder)
     if "quantization_config" in settings:
         replace_experts_with_mxfp4(folder / "model.safetensors")

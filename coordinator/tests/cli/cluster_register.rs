@@ -335,16 +335,27 @@ fn nodes_measure_a_sample_and_then_the_full_text_if_it_is_poor() {
 #[test]
 #[ignore = "long: the journeys cover its main path"]
 fn nodes_give_a_sliced_mixture_of_experts_its_local_id() {
+    assert_nodes_give_the_local_id(tiny::Variant::GptOss, "--slice-weights=30000");
+}
+
+#[test]
+#[ignore = "long: the journeys cover its main path"]
+fn nodes_give_gemma4_and_deepseek_their_local_ids() {
+    assert_nodes_give_the_local_id(tiny::Variant::Gemma4, "--slice-weights=1000000");
+    assert_nodes_give_the_local_id(tiny::Variant::DeepSeekV3, "--slice-weights=16000");
+}
+
+fn assert_nodes_give_the_local_id(variant: tiny::Variant, slices: &str) {
     let cluster = Cluster::start_with(Family::Llama, Options::for_family(Family::Llama));
     let sandbox = &cluster.sandbox;
     let source = format!("buckets/{BUCKET}/tiny");
-    let variant = tiny::Variant::GptOss;
+
     variant
         .write(&sandbox.path(&source), 1, &variant.options())
         .unwrap();
     let server = cluster.start_mirror();
     let _node = cluster.start_node("only", None, &[]);
-    let slices = "--slice-weights=30000";
+
     let precision = "--precision=extended";
     let url = format!("{}/folder", server.url());
     let result = cluster

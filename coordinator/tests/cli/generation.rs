@@ -337,9 +337,13 @@ fn a_client_without_weights_gets_the_same_tokens_and_proofs_as_a_local_run() {
 /// Returns a home with a mixture of experts, and a cluster that has it. Llama 4's layers are
 /// sliced, and its shared expert reads the norm of the slice before it.
 fn mixture_on_cluster() -> (TestHome, Cluster) {
+    variant_on_cluster(Variant::Llama4Scout)
+}
+
+fn variant_on_cluster(variant: Variant) -> (TestHome, Cluster) {
     let registrar = TestHome::empty();
     std::fs::create_dir(registrar.path("source")).unwrap();
-    let variant = Variant::Llama4Scout;
+
     let options = Options {
         layers: 1,
         positions: 600,
@@ -383,6 +387,15 @@ fn prove_batch(registrar: &TestHome, cluster: &Cluster, sequences: usize, tokens
 fn slices_of_a_mixture_generate_and_score_as_a_local_run_does() {
     let (registrar, cluster) = mixture_on_cluster();
     prove_batch(&registrar, &cluster, 2, 5);
+}
+
+#[test]
+#[ignore = "long: registers two models and starts two clusters"]
+fn gemma4_and_deepseek_generate_and_score_as_a_local_run_does() {
+    for variant in [Variant::Gemma4, Variant::DeepSeekV3] {
+        let (registrar, cluster) = variant_on_cluster(variant);
+        prove_batch(&registrar, &cluster, 2, 5);
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use crate::stand_in::stand_in;
 use crate::toy::TestHome;
-use obelysk_model::tiny::{self, Family, Options};
+use obelysk_model::tiny::{self, Family, Options, Variant};
 use obelysk_test_driver::StandIn;
 use serde_json::Value;
 
@@ -66,6 +66,30 @@ fn public_weights_give_the_bytes_of_the_cpu() {
     assert!(on_gpu == on_cpu);
     let on_cpu = home.run(&prove_args("cpu", "cpu.obk")).expect(0).json();
     assert_gpu_proof_matches(&home, &machine, &on_cpu);
+}
+
+#[test]
+#[ignore = "long: interprets two whole proofs"]
+fn gemma4_and_deepseek_give_the_bytes_of_the_cpu() {
+    let Some(machine) = stand_in() else { return };
+    for variant in [Variant::Gemma4, Variant::DeepSeekV3] {
+        let home = TestHome::empty();
+        std::fs::create_dir(home.path("source")).unwrap();
+        let options = Options {
+            width: 32,
+            heads: 1,
+            kv_heads: 1,
+            ffn: 16,
+            layers: 1,
+            positions: 128,
+            ..variant.options()
+        };
+        variant.write(&home.path("source"), 1, &options).unwrap();
+        home.run(&["model", "register", "source", "--name", "gpu"])
+            .expect(0);
+        let on_cpu = home.run(&prove_args("gpu", "cpu.obk")).expect(0).json();
+        assert_gpu_proof_matches(&home, &machine, &on_cpu);
+    }
 }
 
 /// Each registration draws a new secret, so both devices prove with the GPU's. The CPU's proof

@@ -7,7 +7,7 @@ use crate::models::{
     build_circuit, build_layer, layer_with_largest_activation, tiny_model,
 };
 use obelysk_protocol::circuit::descriptor::{
-    Experts, Int16Model, LayerFeatures, PostNorm, QkNorm, Slice, SoftCap,
+    Experts, Int16Model, Latents, LayerFeatures, PostNorm, QkNorm, SigmoidRouting, Slice, SoftCap,
 };
 use obelysk_protocol::circuit::{BuildError, Circuit, PublicInput, Sequence};
 
@@ -63,6 +63,7 @@ pub fn for_each_case(export: &mut dyn FnMut(Case) -> Result<()>) -> Result<()> {
         .chain(router_models())
         .chain(slice_models())
         .chain(mix_models())
+        .chain(latent_models())
     {
         add(
             format!("{} heads, {:?}", model.heads, model.layers[0].features()),
@@ -143,6 +144,23 @@ fn router_models() -> Vec<Int16Model> {
         mixture(tiny_model(GATED, 1), 4, 3, true),
         mixture(wide_tile, 2, 2, true),
     ]
+}
+
+/// Returns latents with a value norm, and sigmoid routing with and without groups.
+fn latent_models() -> [Int16Model; 3] {
+    let sigmoid = |count: u32, groups, active| {
+        with_features(tiny_model(GATED, 1), |features| {
+            let mut bias = vec![SigmoidRouting::MAX_BIAS; count as usize];
+            bias[1..3].fill(0);
+            features.experts = Some(Experts::new(count, active, true, GATED.score_shift));
+            features.sigmoid_routing = Some(SigmoidRouting::new(groups, 1, bias));
+        })
+    };
+    let latents = with_features(tiny_model(GATED, 1), |features| {
+        features.latents = Some(Latents::new([4, 2, 2], [EPS; 2]));
+        features.value_norm = Some(EPS);
+    });
+    [latents, sigmoid(3, 1, 2), sigmoid(4, 2, 1)]
 }
 
 /// Returns slices with sinks at every score shift, slices of each kind of experts, and post-norms

@@ -10,42 +10,111 @@
 #define ROUTER_EXCLUDED (1 << 27)
 // The number of columns of a token and an expert, apart from one for each slot.
 #define ROUTER_KINDS 9
+// Affinities, which sigmoid routing ranks, are below this limit.
+#define AFFINITY_LIMIT (1 << 20)
+
+// Returns the key by which candidate e is ranked: its value, followed by the byte 255 - e.
+__device__ __forceinline__ i32 ranking_key(i32 value, u32 e) { return value * 256 + 255 - (i32)e; }
 
 // The router's accumulators for one token, which are `rows` apart. There are `count` experts,
-// followed by padding. `bias` may be null.
+// followed by padding. `bias` may be null. With sigmoid routing, `values` and `scores` take the
+// place of the logits; otherwise they are null.
 struct RouterRow {
-    const i32 *acc, *bias;
+    const i32 *acc, *bias, *values, *scores;
     u64 rows;
     u32 count, renormalise, shift;
     // The key of the last slot that has been chosen.
     i32 last_key;
 
-    // Returns the key by which expert e is ranked: its logit, followed by the byte 255 - e.
-    __device__ i32 key(u32 e) const {
-        i32 logit = (i32)((u32)acc[e * rows] + (bias && e < count ? (u32)bias[e] : 0)) >> ROUTER_DROP_BITS;
-        return logit * 256 + 255 - (i32)e;
-    }
+    __device__ i32 logit(u32 e) const { return (i32)((u32)acc[e * rows] + (bias && e < count ? (u32)bias[e] : 0)) >> ROUTER_DROP_BITS; }
+
+    __device__ i32 key(u32 e) const { return ranking_key(values ? values[e * rows] : logit(e), e); }
 
     // Returns the shifted score of expert e, once all slots are chosen.
     __device__ i32 score(u32 e) const {
         i32 own = key(e);
         bool is_excluded = e >= count || (renormalise && own < last_key);
-        return ((own >> 8) * ROUTER_SCALE - (is_excluded ? ROUTER_EXCLUDED : 0)) >> shift;
+        return ((scores ? scores[e * rows] : (own >> 8) * ROUTER_SCALE) - (is_excluded ? ROUTER_EXCLUDED : 0)) >> shift;
     }
 };
 
+// Ranks one token's `count` candidates within each group, where e is in group e % groups. Channels
+// are `n` apart, and the first `padded` hold the keys. Appends the columns unused and gap, and for
+// each slot the gap to any previous one, its key and its bits. Stores the slots' values in `values`
+// unless that is null, and returns the end of the columns.
+__device__ __forceinline__ i32* rank_candidates(i32* keys, u64 n, u32 count, u32 padded, u32 groups, u32 slots, i32* values) {
+    i32* out = keys;
+#pragma unroll 1
+    for (u32 group = 0; group < groups; group++) {
+        i32 last = 1 << 30;
+        out = keys + 3 * padded * n;
+#pragma unroll 1
+        for (u32 slot = 0; slot < slots; slot++) {
+            i32 best = -(1 << 30);
+#pragma unroll 1
+            for (u32 e = group; e < count; e += groups)
+                if (keys[e * n] < last && keys[e * n] > best) best = keys[e * n];
+            if (slot > 0) {
+                out[group * n] = (last - best - 1) >> 16;
+                out += groups * n;
+            }
+            out[group * n] = last = best;
+            if (values) values[(slot * groups + group) * n] = best >> 8;
+#pragma unroll 1
+            for (u32 e = group; e < padded; e += groups) out[(groups + e) * n] = keys[e * n] == best;
+            out += (groups + padded) * n;
+        }
+#pragma unroll 1
+        for (u32 e = group; e < padded; e += groups) {
+            bool is_unused = e < count && keys[e * n] < last;
+            keys[(padded + e) * n] = is_unused;
+            keys[(2 * padded + e) * n] = is_unused ? (last - keys[e * n] - 1) >> 16 : 0;
+        }
+    }
+    return out;
+}
+
+// Prepares sigmoid routing for `n` tokens, one thread for each. `out` receives the experts' values,
+// scores and sigmoids. With several groups, their two best affinities follow, and then the columns
+// of the rankings within and among them.
+extern "C" __global__ void route_sigmoids(const i32* acc, const i32* bias, const i32* sigmoids, const i32* scores, const i32* choice_bias, u32 count, u32 padded, u32 groups, u32 active_groups, u64 n, i32* out) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
+        RouterRow row = {acc + i, bias, 0, 0, n, count, 0, 0, 0};
+        i32 *values = out + i, *best = values + 3 * padded * n, *member_keys = best + 2 * groups * n;
+#pragma unroll 1
+        for (u32 e = 0; e < padded; e++) {
+            u32 index = (u32)((row.logit(e) >> ROUTER_LOW_BITS) + 32768) & 65535;
+            i32 affinity = sigmoids[index] + (e < count ? choice_bias[e] : 0);
+            values[e * n] = affinity;
+            values[(padded + e) * n] = scores[index];
+            values[(2 * padded + e) * n] = sigmoids[index];
+            if (groups > 1) member_keys[e * n] = ranking_key(affinity, e);
+        }
+        if (groups == 1) continue;
+        i32* group_keys = rank_candidates(member_keys, n, count, padded, groups, 2, best);
+#pragma unroll 1
+        for (u32 g = 0; g < groups; g++) group_keys[g * n] = ranking_key(best[g * n] + best[(groups + g) * n] - AFFINITY_LIMIT, g);
+        rank_candidates(group_keys, n, groups, groups, 1, active_groups, 0);
+        // The experts of an unused group become negative, and so rank below all others.
+#pragma unroll 1
+        for (u32 e = 0; e < padded; e++) values[e * n] -= group_keys[(groups + e % groups) * n] * AFFINITY_LIMIT;
+    }
+}
+
 // Chooses the experts of `n` tokens, one thread for each, and stores their indices and weights slot
 // by slot. Experts are padded to 2^padded_log. With `has_sink`, the softmax includes a score of 0.
+// `sigmoids` is the output of `route_sigmoids`, or null.
 //
 // `cells` has the columns of a token and an expert: those of `put_weight`, the logit's two limbs,
 // key, unused, gap, and a bit for each slot. `tokens` has the columns of a token: those of
 // `put_normaliser`, those of any sink, and each slot's key, weight and gap to the next slot.
-extern "C" __global__ void route_tokens(const i32* acc, const i32* bias, const i32* exp_at, const i32* exp_before, u32 count, u32 padded_log, u32 slots, u32 renormalise, u32 has_sink, u32 shift, u32 token_log, const u64* cells, const u64* tokens, u64 n, u32* experts, i32* weights) {
+extern "C" __global__ void route_tokens(const i32* acc, const i32* bias, const i32* sigmoids, const i32* exp_at, const i32* exp_before, u32 count, u32 padded_log, u32 slots, u32 renormalise, u32 has_sink, u32 shift, u32 token_log, const u64* cells, const u64* tokens, u64 n, u32* experts, i32* weights) {
     u32 cell_kinds = ROUTER_KINDS + slots, cell_log = token_log + padded_log;
     u32 first_slot_kind = has_sink ? 8 : 4, token_kinds = first_slot_kind + 3 * slots - 1;
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
-        RouterRow row = {acc + i, bias, n, count, renormalise, shift, 1 << 30};
+        RouterRow row = {acc + i, bias, sigmoids ? sigmoids + i : 0, sigmoids ? sigmoids + i + (n << padded_log) : 0, n, count, renormalise, shift, 1 << 30};
 #pragma unroll 1
         for (u32 slot = 0; slot < slots; slot++) {
             i32 best = -(1 << 30);
@@ -60,6 +129,9 @@ extern "C" __global__ void route_tokens(const i32* acc, const i32* bias, const i
         }
         // Search for lambda as `block_softmax` does.
         i32 lambda = row.score(experts[i]);
+        // A bias can give the first slot to an expert that does not have the largest score.
+#pragma unroll 1
+        for (u32 slot = 1; sigmoids && slot < slots; slot++) lambda = max(lambda, row.score(experts[slot * n + i]));
         if (has_sink && lambda < 0) lambda = 0;
 #pragma unroll 1
         for (i32 jump = 1 << (WEIGHT_LOG - 1); jump > 0; jump /= 2) {
@@ -75,7 +147,7 @@ extern "C" __global__ void route_tokens(const i32* acc, const i32* bias, const i
             i32 key = row.key(e);
             bool is_unused = e < count && key < row.last_key;
             put_weight(cells, cell_kinds, 0, cell_log, cell, lambda - row.score(e), exp_at, exp_before, mass, mass_before);
-            for (u32 limb = 0; limb < 2; limb++) put(cells, cell_kinds, 4 + limb, cell_log, cell, part_of(key >> 8, ROUTER_LOW_BITS, limb, 2));
+            for (u32 limb = 0; limb < 2; limb++) put(cells, cell_kinds, 4 + limb, cell_log, cell, part_of(row.logit(e), ROUTER_LOW_BITS, limb, 2));
             put(cells, cell_kinds, 6, cell_log, cell, key);
             put(cells, cell_kinds, 7, cell_log, cell, is_unused);
             put(cells, cell_kinds, 8, cell_log, cell, is_unused ? (row.last_key - key - 1) >> 16 : 0);

@@ -26,11 +26,12 @@ extern "C" __global__ void qk_norm_inputs(const u32* y, u64 rows, u32 token_log,
 }
 
 // Multiplies a QK norm's output by its gains, and restores the order of the queries or keys. Gains
-// have 14 fractional bits. In all kernels, each gain is repeated for one block of rows.
+// have 14 fractional bits. In all kernels, each gain is repeated for one block of rows. Null
+// gains are all one.
 extern "C" __global__ void qk_norm_outputs(const u32* normed, const u32* gains, u64 rows, u32 token_log, u32 low_log, u32 part_log, u32 groups, u64 n, i32* out) {
     u64 step = (u64)gridDim.x * blockDim.x;
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step)
-        out[i] = (short)round_off(gains[i / rows << token_log] * normed[by_heads(i, rows, token_log, low_log, part_log, groups)], 14);
+        out[i] = (short)round_off((gains ? gains[i / rows << token_log] : 1u << 14) * normed[by_heads(i, rows, token_log, low_log, part_log, groups)], 14);
 }
 
 // Multiplies the norm of `x` by the two limbs of its gains, which gives the accumulators that

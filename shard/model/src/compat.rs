@@ -2,6 +2,7 @@
 //! compiling. Do not use them in new code.
 
 mod decoder_config;
+mod decoder_layer;
 mod float_model;
 
 pub(crate) mod root {
@@ -34,6 +35,7 @@ pub(crate) mod graph {
 }
 
 pub(crate) mod graph_decoder {
+    pub use super::decoder_layer::DecoderLayer;
     pub use super::float_model::DecoderGraph;
 }
 

@@ -10,7 +10,9 @@ mod features;
 mod int16;
 
 pub use decoder::{DecoderToy, decoder, decoder_mut, decoder_of};
-pub use features::{SLICES, all_features, clip_activation, int16_with_features, slices};
+pub use features::{
+    SLICES, all_features, clip_activation, int16_with_features, latent_features, slices,
+};
 pub use int16::{Int16Toy, int16, int16_of};
 
 use crate::bounds;

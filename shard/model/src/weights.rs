@@ -335,11 +335,12 @@ pub fn int16_segment_shapes(descriptor: &Int16Model, index: usize) -> Vec<(Strin
     let mut out = match index.checked_sub(1).map(|l| descriptor.layers.get(l)) {
         None => vec![("embed", descriptor.embed_inputs(), width)],
         Some(Some(layer)) if !layer.has_attention() => Vec::new(),
-        Some(Some(_)) => {
+        Some(Some(layer)) => {
+            let inputs = descriptor.attention_inputs(layer);
             vec![
-                ("q", width, query_width),
-                ("k", width, kv_width),
-                ("v", width, kv_width),
+                ("q", inputs, query_width),
+                ("k", inputs, kv_width),
+                ("v", inputs, kv_width),
                 ("o", query_width, width),
             ]
         }

@@ -100,6 +100,12 @@ fn unsupported_settings_are_rejected_with_their_value() {
         (
             Phi3,
             "partial_rotary_factor",
+            json!(0.3),
+            "partial_rotary_factor 0.3",
+        ),
+        (
+            Llama,
+            "partial_rotary_factor",
             json!(0.75),
             "partial_rotary_factor 0.75",
         ),
@@ -530,7 +536,7 @@ fn unexpected_tensors_are_rejected() {
 }
 
 #[test]
-fn output_biases_must_be_zero() {
+fn output_biases_must_be_zero_for_int8_weights() {
     let folder = write_model(
         Family::Llama,
         Options {
@@ -554,7 +560,9 @@ fn output_biases_must_be_zero() {
         }
         vec![(name.to_owned(), dtype, shape, data)]
     });
-    let text = import_and_build(folder.path()).err().unwrap().to_string();
+    let (_, graph) = import_and_build(folder.path()).unwrap();
+    assert_eq!(graph.float_layer(1).unwrap().o_bias.unwrap()[2], 0.5);
+    let text = graph.layer(1).unwrap_err().to_string();
     assert!(
         text.contains("attention_bias") && text.contains("model.layers.1.self_attn.o_proj.bias"),
         "{text}"

@@ -22,6 +22,12 @@ fn published_dimensions_pass_validation() {
         "hidden_size": 4096, "moe_intermediate_size": 1536, "num_hidden_layers": 94,
         "num_attention_heads": 64, "head_dim": 128, "norm_topk_prob": true,
     });
+    let gemma4_31b = json!({
+        "hidden_size": 5376, "intermediate_size": 21_504, "num_hidden_layers": 60,
+        "num_attention_heads": 32, "num_key_value_heads": 16, "num_global_key_value_heads": 4,
+        "attention_k_eq_v": true, "hidden_size_per_layer_input": 0,
+    });
+    let deepseek = json!({ "max_position_embeddings": 163_840 });
     let folder = write_model(Variant::Granite);
     let folder = folder.path();
     for (model_type, mut settings, layers, billions) in [
@@ -31,6 +37,8 @@ fn published_dimensions_pass_validation() {
         ("gpt_oss", json!({}), 252, 124),
         ("mixtral", json!({}), 96, 46),
         ("qwen3_moe", qwen3_235b, 376, 235),
+        ("gemma4_text", gemma4_31b, 60, 39),
+        ("deepseek_v3", deepseek, 586, 683),
     ] {
         settings["model_type"] = model_type.into();
         edit_json(folder, "config.json", |config| *config = settings);
@@ -39,7 +47,9 @@ fn published_dimensions_pass_validation() {
         };
         assert_eq!(config.layers, layers);
         assert_eq!(validate::weight_count(&config) / 1_000_000_000, billions);
-        assert!((0..layers).all(|l| config.layer_weights(l) <= DecoderSpec::DEFAULT_SLICE_WEIGHTS));
+        // DeepSeek-V3 would have too many slices of the default size.
+        let limit = DecoderSpec::DEFAULT_SLICE_WEIGHTS << u8::from(model_type == "deepseek_v3");
+        assert!((0..layers).all(|l| config.layer_weights(l) <= limit));
         assert!(config.positions > 16_384 || model_type == "llama4_text");
         Plan::read(folder, &QuantiseOptions::default()).unwrap();
         let options = EstimateOptions {

@@ -29,7 +29,14 @@ pub fn assert_slices_agree(folder: &Path, max_weights: u64) {
     for l in 0..config.layers {
         let layer = sliced.float_layer(l).unwrap();
         let matrices = [
-            layer.q, layer.k, layer.v, layer.o, layer.gate, layer.up, layer.down,
+            layer.latents,
+            layer.q,
+            layer.k,
+            layer.v,
+            layer.o,
+            layer.gate,
+            layer.up,
+            layer.down,
         ];
         let weights = matrices.concat().len() as u64;
         assert_eq!(weights, config.layer_weights(l));
@@ -51,7 +58,7 @@ fn sliced_models_equal_whole_ones() {
         );
     }
     for variant in Variant::ALL {
-        if variant != Variant::Gemma3 {
+        if !matches!(variant, Variant::Gemma3 | Variant::Gemma4) {
             assert_slices_agree(write_model(variant).path(), 16_000);
         }
     }

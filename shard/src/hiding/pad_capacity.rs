@@ -101,7 +101,8 @@ fn distinct_segments(descriptor: &Descriptor) -> Vec<usize> {
             layer.window,
             [features.stream_shift, features.mix_fraction, layer.o.low],
             features.qk_norm.map(|norm| norm.per_head),
-            features.score_cap.is_some(),
+            [features.score_cap.is_some(), features.value_norm.is_some()],
+            features.latents.map(|latents| latents.channels),
             features
                 .post_norms
                 .map(|norms| norms.map(|norm| norm.keeps_fraction)),

@@ -77,17 +77,41 @@ fn qwen3_and_gemma2_are_proved_with_int16_weights() {
 #[test]
 fn every_variant_is_proved_from_its_published_folder() {
     for variant in sample(3, Variant::ALL) {
-        let name = format!("{variant:?}");
-        let folder = tempfile::tempdir().unwrap();
-        variant.write(folder.path(), 1, &variant.options()).unwrap();
-        let imported = import_model(folder.path()).unwrap();
-        if variant == Variant::GptOss {
-            assert_cannot_be_hidden(&imported);
-        } else {
-            quantise_faithfully(&name, &imported, true);
-        }
-        prove_and_verify(quantise_faithfully(&name, &imported, false));
+        prove_variant(variant);
     }
+}
+
+#[test]
+fn gemma4_and_deepseek_are_proved() {
+    prove_variant(Variant::Gemma4);
+    prove_variant(Variant::DeepSeekV3);
+}
+
+#[test]
+fn layer_scalars_cost_no_precision_however_small_their_product() {
+    let folder = tempfile::tempdir().unwrap();
+    // The product of these layers' scalars is about 2^-28.
+    let options = tiny::Options {
+        layers: 12,
+        heads: 2,
+        ffn: 32,
+        ..Variant::Gemma4.options()
+    };
+    Variant::Gemma4.write(folder.path(), 1, &options).unwrap();
+    quantise_faithfully("deep", &import_model(folder.path()).unwrap(), false);
+}
+
+fn prove_variant(variant: Variant) {
+    let name = format!("{variant:?}");
+    let folder = tempfile::tempdir().unwrap();
+    variant.write(folder.path(), 1, &variant.options()).unwrap();
+    let imported = import_model(folder.path()).unwrap();
+    if matches!(variant, Variant::GptOss | Variant::DeepSeekV3) {
+        assert_cannot_be_hidden(&imported);
+    } else {
+        quantise_faithfully(&name, &imported, true);
+    }
+    prove_and_verify(quantise_faithfully(&name, &imported, false));
 }
 
 fn assert_cannot_be_hidden(imported: &ImportedModel) {

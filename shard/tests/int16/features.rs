@@ -7,7 +7,9 @@ use super::toys::{SEQUENCE_LENGTHS, input, toys};
 use crate::common::{assert_proof_is_deterministic, at_half_rate, with_cheap_code};
 use crate::decoder::fixture::ModelFixture;
 use obelysk_model::IntegerModel;
-use obelysk_model::toy::{Int16Toy, SLICES, all_features, int16_with_features, slices};
+use obelysk_model::toy::{
+    Int16Toy, SLICES, all_features, int16_with_features, latent_features, slices,
+};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::{Experts, LayerFeatures, QkNorm};
 use obelysk_protocol::masks::Key;
@@ -125,6 +127,20 @@ fn hidden_weights_gains_and_biases_verify() {
 }
 
 #[test]
+#[ignore = "long: the journeys cover hidden weights"]
+fn hidden_latents_and_value_norms_verify() {
+    let toy = Int16Toy {
+        hidden_weights: true,
+        biases: true,
+        layers: 1,
+        ..toys()[0]
+    };
+    let model = at_half_rate(int16_with_features(&toy, &[latent_features(&toy)]), 15);
+    let row_log = row_log_for_pads(&model.descriptor).unwrap();
+    assert_verifies_when_hidden(at_half_rate(model, row_log));
+}
+
+#[test]
 fn hidden_slices_verify() {
     let toy = Int16Toy {
         hidden_weights: true,
@@ -165,6 +181,28 @@ fn golden_proof_with_all_features_verifies() {
 fn write_golden_proof_with_all_features() {
     let model = at_half_rate(with_all_features(&toys()[0]), 15);
     let input = input(&model, SEQUENCE_LENGTHS[1], 1);
+    write_golden(model, &input, "features-2.obk");
+}
+
+#[test]
+fn golden_proof_with_latents_verifies() {
+    let read = |name: &str| fs::read(format!("{GOLDEN}/features-3/proofs/{name}")).unwrap();
+    let registered = Registered::read(&read("registered.obr")).unwrap();
+    assert!(registered.write() == read("registered.obr"));
+    let features = registered.descriptor.int16().unwrap().layers[0].features();
+    assert_eq!(features, latent_features(&Int16Toy::default()));
+    verify_reduced::<Blake2s>(&registered, &read("features-2.obk")).unwrap();
+}
+
+#[test]
+#[ignore = "writes golden files"]
+fn write_golden_proof_with_latents() {
+    let toy = Int16Toy {
+        layers: 1,
+        ..Int16Toy::default()
+    };
+    let model = at_half_rate(int16_with_features(&toy, &[latent_features(&toy)]), 15);
+    let input = input(&model, &[(3, 2)], 1);
     write_golden(model, &input, "features-2.obk");
 }
 

@@ -10,6 +10,7 @@ mod forged_slices;
 mod hidden_aggregated;
 mod hidden_text;
 mod hiding;
+mod latents;
 mod leakage;
 mod link;
 mod logit_cap;

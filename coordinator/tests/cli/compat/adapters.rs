@@ -10,6 +10,12 @@ fn the_released_decoder_types_hold_every_newer_family() {
     for variant in Variant::ALL {
         let folder = tempfile::tempdir().unwrap();
         variant.write(folder.path(), 1, &variant.options()).unwrap();
+        if matches!(variant, Variant::Gemma4 | Variant::DeepSeekV3) {
+            // No release could import these.
+            let error = import(folder.path()).err().unwrap();
+            assert!(error.to_string().contains("call `import_model`"));
+            continue;
+        }
         let current = FloatDecoder::build(&import_model(folder.path()).unwrap()).unwrap();
         let sliced = current.config.with_slice_weights(10_000).ok();
         for spec in sliced.iter().chain([&current.config]) {

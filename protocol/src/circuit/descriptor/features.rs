@@ -6,7 +6,7 @@
 //! after the 65,536 entries of its activation table. Earlier releases reject a longer table, so no
 //! valid layer changes its meaning. No other file depends on where the words are.
 
-use super::{Bias, Int16Layer, Int16Model, Slice};
+use super::{Bias, Int16Layer, Int16Model, Latents, SigmoidRouting, Slice};
 use crate::circuit::encode::ACTIVATION_ROWS;
 use crate::circuit::segment::MatrixShape;
 
@@ -41,6 +41,13 @@ pub struct LayerFeatures {
     /// Number of bits that attention's output, the mix, keeps below the unit of the values. An
     /// average over many keys is much smaller than a value, and would otherwise lose precision.
     pub mix_fraction: u8,
+    /// The epsilon of an RMSNorm of each value head. It has no gains, and reads 256 times the
+    /// projection's output.
+    pub value_norm: Option<u64>,
+    /// A projection between the layer's norm and its queries, keys and values.
+    pub latents: Option<Latents>,
+    /// Routing by sigmoids in place of the experts' logits.
+    pub sigmoid_routing: Option<SigmoidRouting>,
 }
 
 /// RMSNorms of the queries and keys. Their gains are weights.
@@ -205,6 +212,8 @@ pub enum FeatureMatrix {
     GateBias,
     /// The experts' up biases, likewise.
     UpBias,
+    /// The projection to the [`Latents`].
+    Latent,
 }
 
 impl FeatureMatrix {
@@ -219,6 +228,7 @@ impl FeatureMatrix {
             "router",
             "gate.offset",
             "up.offset",
+            "latent",
         ][self as usize]
     }
 
@@ -231,7 +241,7 @@ impl FeatureMatrix {
             Self::KGain => Some(Bias::K),
             Self::OGain => Some(Bias::O),
             Self::DownGain => Some(Bias::Down),
-            Self::Router | Self::GateBias | Self::UpBias => None,
+            Self::Router | Self::GateBias | Self::UpBias | Self::Latent => None,
         }
     }
 }
@@ -302,6 +312,7 @@ impl Int16Model {
         [
             (any(|f| f.experts.is_some()), "a mixture of experts"),
             (any(|f| f.slice.is_some()), "sliced layers"),
+            (any(|f| f.latents.is_some()), "latent attention"),
             (any(|f| !f.sinks.is_empty()), "attention sinks"),
             (any(|f| f.qk_norm.is_some()), "norms of queries and keys"),
             (any(|f| f.post_norms.is_some()), "norms after its branches"),
@@ -340,6 +351,9 @@ impl Int16Model {
         let with_shape = |matrix: FeatureMatrix| {
             let (inputs, outputs) = match matrix.projection() {
                 Some(projection) => self.bias_sides(projection),
+                None if matrix == FeatureMatrix::Latent => {
+                    (self.width as usize, self.attention_inputs(layer))
+                }
                 None if matrix == FeatureMatrix::Router => {
                     (self.width as usize, expert_side(self.tile_n_log))
                 }
@@ -358,6 +372,7 @@ impl Int16Model {
             (FeatureMatrix::Router, features.experts.is_some()),
             (FeatureMatrix::GateBias, has_biases),
             (FeatureMatrix::UpBias, has_biases),
+            (FeatureMatrix::Latent, features.latents.is_some()),
         ]
         .into_iter()
         .filter(|&(_, is_present)| is_present)

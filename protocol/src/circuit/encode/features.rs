@@ -1,7 +1,9 @@
 //! Encodes a layer's features as 32-bit words: for each feature, in ascending order of tags, its
 //! tag and then its fields. A 64-bit field takes two words, the low one first.
 
-use crate::circuit::descriptor::{Experts, LayerFeatures, PostNorm, QkNorm, Slice, SoftCap};
+use crate::circuit::descriptor::{
+    Experts, Latents, LayerFeatures, PostNorm, QkNorm, SigmoidRouting, Slice, SoftCap,
+};
 
 const STREAM_SHIFT_TAG: u32 = 1;
 const FREQUENCIES_TAG: u32 = 2;
@@ -20,6 +22,9 @@ const ROUTER_BIAS_TAG: u32 = 14;
 const POST_NORM_FRACTIONS_TAG: u32 = 15;
 const LOGIT_CAP_TAG: u32 = 16;
 const MIX_FRACTION_TAG: u32 = 17;
+const VALUE_NORM_TAG: u32 = 18;
+const LATENTS_TAG: u32 = 19;
+const SIGMOID_ROUTING_TAG: u32 = 20;
 
 /// Maximum number of words of one layer, most of which are frequencies and biases.
 pub(super) const MAX_WORDS: usize = 1 << 15;
@@ -130,6 +135,20 @@ impl LayerFeatures {
         if self.mix_fraction != 0 {
             words.extend([MIX_FRACTION_TAG, self.mix_fraction.into()]);
         }
+        if let Some(eps) = self.value_norm {
+            words.push(VALUE_NORM_TAG);
+            words.extend(halves(eps));
+        }
+        if let Some(latents) = self.latents {
+            words.push(LATENTS_TAG);
+            words.extend(latents.channels);
+            words.extend(latents.eps.into_iter().flat_map(halves));
+        }
+        if let Some(routing) = &self.sigmoid_routing {
+            words.extend([SIGMOID_ROUTING_TAG, routing.groups, routing.active_groups]);
+            words.push(routing.bias.len() as u32);
+            words.extend(routing.bias.iter().map(|bias| bias.cast_unsigned()));
+        }
         words.into_iter().map(u32::cast_signed).collect()
     }
 
@@ -188,6 +207,15 @@ impl LayerFeatures {
                     features.logit_cap = Some(SoftCap::new(words.word()?, words.long()?));
                 }
                 MIX_FRACTION_TAG => features.mix_fraction = words.byte()?,
+                VALUE_NORM_TAG => features.value_norm = Some(words.long()?),
+                LATENTS_TAG => {
+                    let channels = [words.word()?, words.word()?, words.word()?];
+                    features.latents = Some(Latents::new(channels, [words.long()?, words.long()?]));
+                }
+                SIGMOID_ROUTING_TAG => {
+                    let routing = SigmoidRouting::new(words.word()?, words.word()?, words.list()?);
+                    features.sigmoid_routing = Some(routing);
+                }
                 _ => return None,
             }
         }

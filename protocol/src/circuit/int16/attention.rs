@@ -15,14 +15,14 @@ use super::super::descriptor::{Bias, FeatureMatrix, Int16Layer};
 use super::super::expr::{Expr, Source};
 use super::super::passes::{Pass, VisibleKeys};
 use super::super::segment::{Coord, Eval, Factor, PublicColumn, log2_ceil};
-use super::super::shape::{Blocks, Logical, join, kappa, rho};
+use super::super::shape::{Logical, join, kappa, rho};
 use super::features::DeclaredFeatures;
 use super::mix::{self, MixFormat};
 use super::projection::Projection;
 use super::residual::BranchInput;
 use super::rope::apply_rope;
 use super::softmax::Softmax;
-use super::{Context, claim_input, qk_norm, soft_cap};
+use super::{Context, claim_input, latents, qk_norm, soft_cap};
 use std::sync::Arc;
 
 /// Returns the largest magnitude of a score, which registration proves for every head. The
@@ -126,25 +126,28 @@ pub(super) fn build(
         qk_part_log: model.qk_part_log(),
         qk_parts: model.qk_parts(),
     };
-    let width = model.width as usize;
-    let values = Blocks {
-        count: shape.value_parts * shape.head_blocks,
-        log: shape.value_part_log + shape.heads_log,
-    };
+    let latents = latents::build(builder, context, features, u);
+    let u = latents.as_deref().unwrap_or(u);
+    let width = model.attention_inputs(layer);
+    let values = model.value_norm_shape();
     let q = Projection::with_registered_bias(builder, model, width, Bias::Q, &layer.q_bias)
         .project_all(builder, "q", &u[pass.blocks.start - keys.blocks.start..]);
     let k = Projection::with_registered_bias(builder, model, width, Bias::K, &layer.k_bias)
         .project_all(builder, "k", u);
-    let v =
-        Projection::new(builder, width, values, &features.spec.v_bias).project_all(builder, "v", u);
+    let mut v = Projection::new(builder, width, values.blocks, &features.spec.v_bias)
+        .project_all(builder, "v", u);
+    if let Some(eps) = features.spec.value_norm {
+        v = qk_norm::apply(builder, "v", values, eps, None, &v);
+    }
     let [q, k] = [
         ("q", q, FeatureMatrix::QGain, pass.blocks.start),
         ("k", k, FeatureMatrix::KGain, keys.blocks.start),
     ]
     .map(|(name, mut columns, gains, first_block)| {
         if let Some((norm, matrix)) = features.spec.qk_norm.zip(features.matrix(gains)) {
-            let eps = norm.eps[usize::from(gains == FeatureMatrix::KGain)];
-            columns = qk_norm::apply(builder, context, name, norm.per_head, eps, matrix, &columns);
+            let side = usize::from(gains == FeatureMatrix::KGain);
+            let shape = model.qk_norm_shape(side, norm.per_head);
+            columns = qk_norm::apply(builder, name, shape, norm.eps[side], Some(matrix), &columns);
         }
         if model.rotates() {
             let frequencies = features

@@ -62,7 +62,7 @@ pub(super) fn build(
     let stacked_inputs = model.feed_forward_sides(layer)[0].inputs;
     let gate = Projection::new(builder, stacked_inputs, blocks, &[]);
     let up = Projection::new(builder, stacked_inputs, blocks, &[]);
-    let router = Router::new(builder, experts, router, &features.spec.router_bias);
+    let router = Router::new(builder, experts, router, &features.spec);
     let [stream_axes, inner_axes] =
         [model.width, model.inner_width(layer)].map(|channels| RoutedAxes {
             channel_log: log2_ceil(channels as usize),

@@ -9,7 +9,7 @@ use super::super::expr::Expr;
 use super::super::segment::{Factor, MatrixShape, log2_ceil};
 use super::super::shape::{Blocks, tiled};
 use super::rope::MAX_FREQUENCY_SETS;
-use super::{MAX_BLOCKS, StreamBits, biases_are_valid, residual};
+use super::{MAX_BLOCKS, StreamBits, biases_are_valid, latents, residual, sigmoid};
 use std::collections::BTreeSet;
 
 /// Checks the ranges of a layer's features, and that they suit the model.
@@ -43,6 +43,8 @@ pub(super) fn check(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'stat
     }
     check_vectors(model, &features)?;
     check_slice(model, &features)?;
+    latents::check(model, &features)?;
+    sigmoid::check(model, &features)?;
     features
         .experts
         .map_or(Ok(()), |experts| check_experts(model, layer, experts))
@@ -100,6 +102,8 @@ fn check_slice(model: &Int16Model, features: &LayerFeatures) -> Result<(), &'sta
                 || !features.sinks.is_empty()
                 || !features.v_bias.is_empty()
                 || features.mix_fraction != 0
+                || features.value_norm.is_some()
+                || features.latents.is_some()
         }
     };
     if has_unused_features {
@@ -194,7 +198,7 @@ fn check_experts(
 #[derive(Clone, Copy)]
 pub(super) struct DeclaredMatrix {
     kind: FeatureMatrix,
-    index: usize,
+    pub index: usize,
     shape: MatrixShape,
 }
 
@@ -208,9 +212,11 @@ impl DeclaredFeatures {
     /// Declares the matrices. Call it before any projection is declared, so that they precede the
     /// matrices of hidden biases.
     pub fn new(builder: &mut Builder, model: &Int16Model, layer: &Int16Layer) -> Self {
+        let spec = layer.features();
         let mut matrices = Vec::new();
         for (kind, shape) in model.feature_matrices(layer) {
-            let blocks = Blocks::of(shape.outputs);
+            let latents = spec.latents.filter(|_| kind == FeatureMatrix::Latent);
+            let blocks = latents.map_or(Blocks::of(shape.outputs), |latents| latents.blocks());
             let shape = MatrixShape {
                 outputs: 1 << blocks.log,
                 ..shape
@@ -220,10 +226,7 @@ impl DeclaredFeatures {
                 matrices.push(DeclaredMatrix { kind, index, shape });
             }
         }
-        Self {
-            spec: layer.features(),
-            matrices,
-        }
+        Self { spec, matrices }
     }
 
     /// Returns the blocks of a matrix, or none if the layer lacks its feature.

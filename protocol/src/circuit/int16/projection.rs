@@ -64,6 +64,17 @@ impl Projection {
         }
     }
 
+    /// Wraps blocks of outputs that are already declared, and have no biases.
+    pub(super) fn declared(inputs: usize, blocks: Blocks, matrices: Vec<usize>) -> Self {
+        Self {
+            blocks,
+            input_vars: log2_ceil(inputs),
+            matrices,
+            biases: Vec::new(),
+            hidden_bias: None,
+        }
+    }
+
     /// Declares a weight matrix whose biases are either public (`public_bias`) or hidden in an
     /// extra registered matrix.
     pub(super) fn with_registered_bias(

@@ -1,49 +1,43 @@
-//! Constrains the RMSNorms of queries and keys, and their gains.
+//! Constrains the RMSNorms of projections: queries and keys with their gains, values and latents.
 //!
 //! The norm reads `256 y` for a projection's output y, so that its smallest epsilon is negligible.
 //! Its rows are (token, head), or tokens if one norm covers all heads. With its output n and a gain
 //! G, the result is `floor((G n + 2^13) / 2^14)`.
 
 use super::super::builder::Builder;
-use super::super::descriptor::QkNorm;
+use super::super::descriptor::{NormShape, QkNorm};
 use super::super::expr::Expr;
 use super::features::DeclaredMatrix;
 use super::projection::WINDOW;
 use super::residual::byte_pair_table;
 use super::scale::NormRows;
-use super::{Context, Limbs, StreamBits, norm};
+use super::{Limbs, StreamBits, norm};
 
 /// The size of `256 y`.
 const INPUT_BITS: StreamBits = StreamBits(24);
 
-/// Normalises queries or keys and applies their gains. `columns` and the result are indexed by
+/// Normalises a projection and applies any gains. `columns` and the result are indexed by
 /// token block, and then by part of a head and block of heads.
 pub(super) fn apply(
     builder: &mut Builder,
-    context: &Context<'_>,
     name: &str,
-    per_head: bool,
+    shape: NormShape,
     eps: u64,
-    matrix: DeclaredMatrix,
+    gains: Option<DeclaredMatrix>,
     columns: &[Vec<u32>],
 ) -> Vec<Vec<u32>> {
-    let log_size = matrix.log_size(builder);
-    let count = columns.first().map_or(0, Vec::len);
+    let NormShape {
+        blocks,
+        groups,
+        heads_log,
+    } = shape;
+    let count = blocks.count;
+    let token_log = builder.circuit().token_log;
+    let log_size = token_log + blocks.log;
     let one = 1i64 << QkNorm::GAIN_LOG;
     let gains: Vec<Expr> = (0..count)
-        .map(|block| matrix.gains(builder, block, 0, (-one, one - 1)))
+        .filter_map(|block| Some(gains?.gains(builder, block, 0, (-one, one - 1))))
         .collect();
-    // The columns `group`, `group + groups`, … share a norm.
-    let groups = if per_head {
-        count / context.model.qk_parts()
-    } else {
-        1
-    };
-    let heads_log = if per_head {
-        context.model.order().low_log()
-    } else {
-        0
-    };
     let mut out = vec![vec![0; count]; columns.len()];
     for (t, columns) in columns.iter().enumerate() {
         let column_name = |i: usize| format!("{name}.{}", t * count + i);
@@ -59,13 +53,17 @@ pub(super) fn apply(
             };
             let rows = NormRows {
                 name: &format!("{name}_norm.{t}.{group}"),
-                log: context.tokens.log + heads_log,
+                log: token_log + heads_log,
             };
             let normed = norm::norm_rows(builder, rows, &x, INPUT_BITS, eps);
             for (i, normed) in members.zip(normed.blocks) {
+                let Some(gain) = gains.get(i) else {
+                    out[t][i] = normed;
+                    continue;
+                };
                 let name = format!("{}.scaled", column_name(i));
                 out[t][i] = builder.bound_column(&name, log_size, WINDOW);
-                let remainder = gains[i].clone() * Expr::col(normed) + Expr::constant(one / 2)
+                let remainder = gain.clone() * Expr::col(normed) + Expr::constant(one / 2)
                     - Expr::col(out[t][i]).scale(one);
                 builder.virtual_range(&name, remainder, QkNorm::GAIN_LOG, log_size, &[]);
             }

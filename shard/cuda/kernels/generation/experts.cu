@@ -10,20 +10,48 @@ struct Route { u32 expert; i32 weight; };
 // The routes from place `first` of an expert's queue.
 struct Batch { u32 expert, first; };
 
+// Returns the key by which a group is ranked: the sum of its two best affinities, then its index.
+__device__ __forceinline__ i32 group_key(const i32* affinities, u32 experts, u32 groups, u32 group) {
+    i32 best = 0, second = 0;
+#pragma unroll 1
+    for (u32 e = group; e < experts; e += groups) {
+        second = max(second, min(best, affinities[e]));
+        best = max(best, affinities[e]);
+    }
+    return (best + second) * 256 + 255 - (i32)group;
+}
+
 // Chooses and weighs the experts of one row in each block, which has a thread for each expert. A
-// queue has room for all rows. `acc` is overwritten.
-extern "C" __global__ void route_rows(u32* acc, const u32* bias, u32 experts, u32 active, u32 renormalise, u32 has_sink, u32 shift, const u32* exponentials, Route* routes, u32* counts, u32* queues, Batch* batches) {
+// queue has room for all rows. `acc` is overwritten. With sigmoid routing, `sigmoids` has the
+// table's sigmoids, its scores and the experts' biases; otherwise it is null.
+extern "C" __global__ void route_rows(u32* acc, const u32* bias, const i32* sigmoids, u32 groups, u32 active_groups, u32 experts, u32 active, u32 renormalise, u32 has_sink, u32 shift, const u32* exponentials, Route* routes, u32* counts, u32* queues, Batch* batches) {
     u64* shared = shared_array<u64>();
     acc += (u64)blockIdx.x * experts;
     u32 expert = threadIdx.x, slot = active;
     bool exists = expert < experts;
     i32 logit = exists ? (i32)(acc[expert] + bias[expert]) >> LOGIT_DROP_LOG : 0;
-    u64 key = exists ? (u64)descending((u32)logit) << 32 | expert : ~0ull;
+    i32 value = logit, score = logit * (1 << LOGIT_SCALE_LOG) >> shift;
+    if (sigmoids && exists) {
+        u32 index = (u32)((logit >> LOGIT_LOW_LOG) + 32768) & 65535;
+        value = sigmoids[index] + sigmoids[2 * 65536 + expert];
+        score = sigmoids[65536 + index] >> shift;
+        acc[expert] = (u32)value;
+    }
+    if (groups > 1) {
+        __syncthreads();
+        i32 own = group_key((const i32*)acc, experts, groups, expert % groups);
+        u32 better = 0;
+#pragma unroll 1
+        for (u32 group = 0; group < groups; group++) better += group_key((const i32*)acc, experts, groups, group) > own;
+        // Affinities are not negative, so the experts of an unused group rank last.
+        if (better >= active_groups) value = -1;
+        __syncthreads();
+    }
+    u64 key = exists ? (u64)descending((u32)value) << 32 | expert : ~0ull;
 #pragma unroll 1
     for (u32 i = 0; i < active; i++)
         if (block_reduce(slot < active ? ~0ull : key, Least(), shared) == key) slot = i;
     bool is_counted = renormalise ? slot < active : exists;
-    i32 score = logit * (1 << LOGIT_SCALE_LOG) >> shift;
     if (exists) acc[expert] = (u32)score;
     // A sigmoid is the softmax of its argument against a sink at zero.
     i64 lambda = softmax_normaliser(exponentials, Logits{(const i32*)acc, expert, is_counted ? experts : 0, has_sink && expert == 0, 0});

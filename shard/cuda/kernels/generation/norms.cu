@@ -1,25 +1,45 @@
-// QK norms and post-norms (`docs/specification/layer-features.md`). Both rewrite the accumulators
-// of a product, so the kernel that follows is the same as in a layer without them.
+// Norms of heads, latents and branches (`docs/specification/layer-features.md`). Each leaves its
+// result where the next kernel reads it in a layer without that norm.
 
 // Normalises queries and keys and applies their gains, and leaves accumulators that `store_heads`
-// rounds to the results. A row has `query_norms` norms of queries and `key_norms` of keys, and a
-// block handles one of them. `gains` is indexed like `bias`.
-extern "C" __global__ void normalise_heads(const u32* bias, const u32* sources, const u32* gains, u32 query_width, u32 key_width, u32 query_norms, u32 key_norms, u64 query_eps, u64 key_eps, const u32* reciprocals, u32* acc) {
-    u32 row = blockIdx.x / (query_norms + key_norms), norm = blockIdx.x % (query_norms + key_norms);
-    bool is_key = norm >= query_norms;
-    u32 channels = is_key ? key_width / key_norms : query_width / query_norms;
-    sources += is_key ? query_width + (norm - query_norms) * channels : norm * channels;
+// rounds to the results. A row has `query_norms` norms of queries, `key_norms` of keys and
+// `value_norms` of values, and a block handles one of them. `gains` is indexed like `bias`, and
+// values have none.
+extern "C" __global__ void normalise_heads(const u32* bias, const u32* sources, const u32* gains, u32 query_width, u32 key_width, u32 query_norms, u32 key_norms, u32 value_norms, u64 query_eps, u64 key_eps, u64 value_eps, const u32* reciprocals, u32* acc) {
+    u32 qk_norms = query_norms + key_norms, row = blockIdx.x / (qk_norms + value_norms), norm = blockIdx.x % (qk_norms + value_norms);
+    bool is_query = norm < query_norms, is_value = norm >= qk_norms;
+    u32 channels = (is_query ? query_width : key_width) / (is_query ? query_norms : is_value ? value_norms : key_norms);
+    sources += is_query ? norm * channels : query_width + (is_value ? key_width + (norm - qk_norms) * channels : (norm - query_norms) * channels);
     acc += (u64)row * (query_width + 2 * key_width);
     u64 squares = 0;
 #pragma unroll 1
     for (u32 c = threadIdx.x; c < channels; c += blockDim.x) squares += square(256 * round_accumulator(acc[sources[c]], bias[sources[c]]));
-    i64 mantissa = norm_mantissa(squares, is_key ? key_eps : query_eps, reciprocals);
+    i64 mantissa = norm_mantissa(squares, is_query ? query_eps : is_value ? value_eps : key_eps, reciprocals);
 #pragma unroll 1
     for (u32 c = threadIdx.x; c < channels; c += blockDim.x) {
         u32 n = sources[c];
         i32 normed = (short)(scale_element(256 * round_accumulator(acc[n], bias[n]), mantissa) >> 14);
-        acc[n] = ((u32)coarsen(gains[n] * (u32)normed, QK_GAIN_LOG) << 15) - bias[n];
+        acc[n] = ((u32)(is_value ? normed : coarsen(gains[n] * (u32)normed, QK_GAIN_LOG)) << 15) - bias[n];
     }
+}
+
+// Turns the accumulators of `width` latents into the input of the next product. A block handles one
+// of a row's three parts. The last has no norm, and includes the padding up to `stride`.
+extern "C" __global__ void normalise_latents(const u32* acc, u32 query_end, u32 kv_end, u32 width, u32 stride, u64 query_eps, u64 kv_eps, const u32* reciprocals, unsigned char* digits) {
+    u32 row = blockIdx.x / 3, part = blockIdx.x % 3;
+    acc += (u64)row * width;
+    if (part == 2) {
+#pragma unroll 1
+        for (u32 c = kv_end + threadIdx.x; c < stride; c += blockDim.x) put_digits(digits, stride, row, c, c < width ? round_accumulator(acc[c], 0) : 0);
+        return;
+    }
+    u32 first = (part ? query_end : 0) + threadIdx.x, end = part ? kv_end : query_end;
+    u64 squares = 0;
+#pragma unroll 1
+    for (u32 c = first; c < end; c += blockDim.x) squares += square(256 * round_accumulator(acc[c], 0));
+    i64 mantissa = norm_mantissa(squares, part ? kv_eps : query_eps, reciprocals);
+#pragma unroll 1
+    for (u32 c = first; c < end; c += blockDim.x) put_digits(digits, stride, row, c, (short)(scale_element(256 * round_accumulator(acc[c], 0), mantissa) >> 14));
 }
 
 // Normalises a branch's output for one row in each block, and replaces the row's two columns of

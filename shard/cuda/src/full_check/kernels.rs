@@ -325,7 +325,7 @@ fn joint_tree<S: HashSuite, D: Device>(
 /// Checks the generation module. The first generator on a GPU compares it with the CPU.
 pub(super) fn generation<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     let shape = Int16Toy::default();
-    let model = toy::int16_with_features(&shape, &[toy::all_features(&shape)]);
+    let model = toy::int16_with_features(&shape, &[toy::latent_features(&shape)]);
     Generator::new(&gpu.generation_gpus(), toy::int16_of(&model), 0..1)?;
     Ok(())
 }

@@ -5,7 +5,7 @@ use crate::{CudaBackend, Device};
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::sample_batch;
 use obelysk_model::toy::{self, DecoderToy, Int16Toy};
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::descriptor::{Descriptor, Experts, SigmoidRouting};
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Blake2s;
@@ -63,7 +63,13 @@ pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), Chec
         ..int16_toy()
     };
     let [_, clamped, scaled, _] = toy::slices(&shape);
-    let features = [toy::all_features(&shape), clamped, scaled];
+    let mut first = toy::all_features(&shape);
+    let latent = toy::latent_features(&shape);
+    first.latents = latent.latents;
+    first.value_norm = latent.value_norm;
+    first.experts = Some(Experts::new(4, 2, true, 11));
+    first.sigmoid_routing = Some(SigmoidRouting::new(2, 1, vec![0, 900, 70, 5]));
+    let features = [first, clamped, scaled];
     let mut model = with_row_log(toy::int16_with_features(&shape, &features), ROW_LOG);
     if let Descriptor::Language(model) = &mut model.descriptor {
         // The device searches for clipped values, but this limit is too high for it to warn.

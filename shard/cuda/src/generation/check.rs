@@ -29,10 +29,17 @@ pub(super) enum Check {
     Plain,
     DenseFeatures,
     Experts,
+    /// Latents, value norms and sigmoid routing.
+    Latents,
 }
 
 impl Check {
-    pub const ALL: [Self; 3] = [Self::Plain, Self::DenseFeatures, Self::Experts];
+    pub const ALL: [Self; 4] = [
+        Self::Plain,
+        Self::DenseFeatures,
+        Self::Experts,
+        Self::Latents,
+    ];
 
     fn applies_to(self, model: &Int16Model) -> bool {
         let has_experts = |layer: &Int16Layer| layer.features().experts.is_some();
@@ -40,6 +47,9 @@ impl Check {
             Self::Plain => true,
             Self::DenseFeatures => model.has_layer_features(),
             Self::Experts => model.layers.iter().any(has_experts),
+            Self::Latents => model.layers.iter().map(Int16Layer::features).any(|f| {
+                f.latents.is_some() || f.value_norm.is_some() || f.sigmoid_routing.is_some()
+            }),
         }
     }
 
@@ -53,6 +63,7 @@ impl Check {
         let [attention, clamped, mut scaled, _] = toy::slices(&shape);
         match self {
             Self::Plain => toy::int16(&shape),
+            Self::Latents => toy::int16_with_features(&shape, &[toy::latent_features(&shape)]),
             Self::DenseFeatures => {
                 let mut features = toy::all_features(&shape);
                 features.experts = None;

@@ -42,6 +42,7 @@ impl Mixture<'_> {
         let launcher = self.launcher;
         let work = launcher.workspace;
         launcher.multiply(self.layer.weights, router.planes, norm, work.row_count)?;
+        let sigmoid = self.layer.features.sigmoid_routing.as_ref();
         let threads = block_threads(self.experts.count as usize);
         launcher.gpu.launch(
             "route_rows",
@@ -53,6 +54,9 @@ impl Mixture<'_> {
             &[
                 &launcher.at(work.accumulators),
                 &self.layer.weights.at(router.bias),
+                &self.layer.weights.at_or_null(self.layout.sigmoids),
+                &sigmoid.map_or(1, |routing| routing.groups),
+                &sigmoid.map_or(1, |routing| routing.active_groups),
                 &self.experts.count,
                 &self.experts.active,
                 &u8::from(self.experts.renormalise),

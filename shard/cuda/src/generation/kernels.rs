@@ -4,7 +4,9 @@
 use crate::source::{ParamKind, declarations};
 use obelysk_protocol::circuit::descriptor::{Experts, PostNorm, QkNorm, SoftCap};
 use obelysk_protocol::circuit::exp_tables;
-use obelysk_protocol::circuit::int16::{EXACT, INDEX, SIGMA, WEIGHTED_FRACTION_LOG, reciprocals};
+use obelysk_protocol::circuit::int16::{
+    EXACT, INDEX, LOGIT_LOW_LOG, SIGMA, WEIGHTED_FRACTION_LOG, reciprocals,
+};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
@@ -82,6 +84,7 @@ pub fn text() -> &'static str {
             ("QK_GAIN_LOG", QkNorm::GAIN_LOG),
             ("GAIN_LOW_LOG", PostNorm::LOW_LOG.into()),
             ("LOGIT_DROP_LOG", Experts::LOGIT_DROP_LOG),
+            ("LOGIT_LOW_LOG", LOGIT_LOW_LOG),
             ("LOGIT_SCALE_LOG", Experts::LOGIT_SCALE_LOG),
             ("WEIGHTED_FRACTION_LOG", WEIGHTED_FRACTION_LOG),
             ("FIRST_SIGMA", *SIGMA.start()),

@@ -10,6 +10,7 @@ use obelysk_model::weights::{Matrix, SegmentWeights, int16_segment_shapes};
 use obelysk_protocol::circuit::descriptor::{
     Bias, Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures,
 };
+use obelysk_protocol::circuit::int16::SigmoidTable;
 use std::collections::BTreeMap;
 
 /// Bits that are rounded off the accumulator of a projection that follows a norm.
@@ -22,6 +23,7 @@ pub(super) struct LayerLayout {
 }
 
 pub(super) struct AttentionLayout {
+    pub latents: Option<Planes>,
     pub qkv: Projection,
     /// Offset of the QK norms' gains, which are indexed like the outputs of `qkv`.
     pub qk_gains: Option<usize>,
@@ -35,6 +37,8 @@ pub(super) struct AttentionLayout {
 pub(super) struct FeedForwardLayout {
     pub inner: usize,
     pub router: Option<Projection>,
+    /// Offset of the [`sigmoid_arrays`].
+    pub sigmoids: Option<usize>,
     /// The gate projection, followed by the up projection if there is one. Each expert has its own
     /// biases.
     pub gate_and_up: Projection,
@@ -50,6 +54,13 @@ pub(super) struct BranchLayout {
     pub gains: Option<usize>,
 }
 
+/// Returns the table and the biases of sigmoid routing, in the order of `route_rows`.
+fn sigmoid_arrays(features: &LayerFeatures) -> Option<[&[i32]; 3]> {
+    let routing = features.sigmoid_routing.as_ref()?;
+    let [sigmoids, scores] = SigmoidTable::of(features.experts?).columns();
+    Some([sigmoids, scores, &routing.bias])
+}
+
 impl LayerLayout {
     pub fn new(offsets: &mut Offsets, model: &Int16Model, spec: &Int16Layer) -> Self {
         let size = Dimensions::of(model);
@@ -63,7 +74,13 @@ impl LayerLayout {
         };
         let qk_width = size.query_width() + size.key_width();
         let attention = spec.has_attention().then(|| AttentionLayout {
-            qkv: Projection::new(offsets, size.width, size.all_heads() * size.head_dim),
+            latents: (features.latents)
+                .map(|latents| Planes::repeated(offsets, size.width, latents.width(), 1)),
+            qkv: Projection::new(
+                offsets,
+                model.attention_inputs(spec),
+                size.all_heads() * size.head_dim,
+            ),
             qk_gains: features.qk_norm.map(|_| offsets.add::<i32>(qk_width)),
             cap: features.score_cap.map(|cap| CapTable::new(offsets, cap)),
             sinks: (!features.sinks.is_empty()).then(|| offsets.add::<i32>(size.query_heads)),
@@ -76,6 +93,8 @@ impl LayerLayout {
         let feed_forward = spec.has_feed_forward().then(|| FeedForwardLayout {
             inner,
             router: experts.map(|count| Projection::new(offsets, size.width, count)),
+            sigmoids: sigmoid_arrays(&features)
+                .map(|arrays| offsets.add::<i32>(arrays.iter().map(|array| array.len()).sum())),
             gate_and_up: Projection {
                 planes: Planes::repeated(offsets, size.width, outputs, matrices),
                 bias: offsets.add::<i32>(matrices * outputs),
@@ -144,6 +163,9 @@ impl Uploader<'_> {
             stacked.resize(end, 0);
         }
         layout.qkv.upload(buffer, &qkv, &[&stacked])?;
+        if let Some(planes) = layout.latents {
+            planes.upload(buffer, &[self.matrices[FeatureMatrix::Latent.name()]])?;
+        }
         if let Some(offset) = layout.qk_gains {
             let gains = [0, 1].map(|i| self.gains(gains::QK[i], qkv[i].outputs));
             buffer.upload(offset, &gains.concat())?;
@@ -184,6 +206,9 @@ impl Uploader<'_> {
             layout.gate_and_up.upload(buffer, &gate_and_up, &[bias])?;
             return down.planes.upload(buffer, &[self.matrices["down"]]);
         };
+        if let Some((offset, arrays)) = layout.sigmoids.zip(sigmoid_arrays(&self.features)) {
+            buffer.upload(offset, &arrays.concat())?;
+        }
         let router_matrix = self.matrices[FeatureMatrix::Router.name()];
         router.upload(buffer, &[router_matrix], &[&self.features.router_bias])?;
         for (planes, matrices, inputs) in [

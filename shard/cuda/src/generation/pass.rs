@@ -14,7 +14,7 @@ use super::workspace::Workspace;
 use crate::DeviceError;
 use obelysk_model::infer::int16::accelerator::Overflow;
 use obelysk_protocol::circuit::descriptor::{
-    Int16Layer, Int16Model, LayerFeatures, NormSpec, PostNorm, QkNorm, ResidualProjection,
+    Int16Layer, Int16Model, Latents, LayerFeatures, NormSpec, PostNorm, ResidualProjection,
 };
 
 /// Most columns that are multiplied without tiles. With fewer than three tiles across, the
@@ -46,7 +46,7 @@ pub(super) struct Layer<'a> {
     pub index: usize,
     pub spec: &'a Int16Layer,
     pub weights: &'a Buffer,
-    features: LayerFeatures,
+    pub features: LayerFeatures,
     /// The layer's place in the pages of KV caches.
     cache_layer: usize,
 }
@@ -206,14 +206,21 @@ impl Launcher<'_> {
         &self,
         layer: &Layer<'_>,
         layout: &AttentionLayout,
-        norm: Address,
+        mut norm: Address,
     ) -> Result<(), DeviceError> {
         let rows = self.workspace.row_count;
+        if let Some((latents, planes)) = layer.features.latents.zip(layout.latents) {
+            self.multiply(layer.weights, planes, norm, rows)?;
+            self.normalise_latents(latents)?;
+            norm = self.digits();
+        }
         self.multiply(layer.weights, layout.qkv.planes, norm, rows)?;
         let bias = layer.weights.at(layout.qkv.bias);
-        if let Some((qk_norm, gains)) = layer.features.qk_norm.zip(layout.qk_gains) {
-            self.normalise_heads(qk_norm, bias, layer.weights.at(gains))?;
-        }
+        self.normalise_heads(
+            &layer.features,
+            bias,
+            layer.weights.at_or_null(layout.qk_gains),
+        )?;
         self.store_heads(layer, bias)?;
         self.attend(layer, layout)?;
         self.split_mix(layer)?;
@@ -288,22 +295,47 @@ impl Launcher<'_> {
         )
     }
 
+    fn normalise_latents(&self, latents: Latents) -> Result<(), DeviceError> {
+        let [queries, keys_and_values, _] = latents.parts();
+        self.gpu.launch(
+            "normalise_latents",
+            Grid::for_reductions(3 * self.workspace.row_count, queries.len()),
+            &[
+                &self.at(self.workspace.accumulators),
+                &queries.end,
+                &keys_and_values.end,
+                &latents.width(),
+                &stride(latents.width()),
+                &latents.eps[0],
+                &latents.eps[1],
+                &self.table_buffer.at(self.tables.reciprocals),
+                &self.digits(),
+            ],
+        )
+    }
+
+    /// Applies any norms of the queries, keys and values.
     fn normalise_heads(
         &self,
-        norm: QkNorm,
+        features: &LayerFeatures,
         bias: Address,
         gains: Address,
     ) -> Result<(), DeviceError> {
         let size = self.size;
-        let [query_norms, key_norms] = if norm.per_head {
-            [size.query_heads, size.kv_heads]
-        } else {
-            [1, 1]
+        let ([query_norms, key_norms], channels) = match features.qk_norm {
+            Some(norm) if norm.per_head => ([size.query_heads, size.kv_heads], size.head_dim),
+            Some(_) => ([1, 1], size.query_width()),
+            None => ([0, 0], size.head_dim),
         };
-        let blocks = self.workspace.row_count * (query_norms + key_norms);
+        let value_norms = features.value_norm.map_or(0, |_| size.kv_heads);
+        let blocks = self.workspace.row_count * (query_norms + key_norms + value_norms);
+        if blocks == 0 {
+            return Ok(());
+        }
+        let [query_eps, key_eps] = features.qk_norm.map_or([0; 2], |norm| norm.eps);
         self.gpu.launch(
             "normalise_heads",
-            Grid::for_reductions(blocks, size.query_width() / query_norms),
+            Grid::for_reductions(blocks, channels),
             &[
                 &bias,
                 &self.table_buffer.at(self.tables.head_sources),
@@ -312,8 +344,10 @@ impl Launcher<'_> {
                 &size.key_width(),
                 &query_norms,
                 &key_norms,
-                &norm.eps[0],
-                &norm.eps[1],
+                &value_norms,
+                &query_eps,
+                &key_eps,
+                &features.value_norm.unwrap_or(0),
                 &self.table_buffer.at(self.tables.reciprocals),
                 &self.at(self.workspace.accumulators),
             ],

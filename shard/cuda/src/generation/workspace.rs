@@ -78,6 +78,10 @@ impl RowSizes {
             accumulators: (size.all_heads() * size.head_dim).max(2 * size.width),
             ..Self::default()
         };
+        for latents in layers.iter().filter_map(|layer| layer.features().latents) {
+            most.digits = most.digits.max(stride(latents.width()));
+            most.accumulators = most.accumulators.max(latents.width());
+        }
         for layer in layers.iter().filter(|layer| layer.has_feed_forward()) {
             let inner = model.inner_width(layer) as usize;
             let experts = layer.features().experts;

@@ -8,7 +8,7 @@ use obelysk_model::IntegerModel;
 use obelysk_model::infer::int16;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::descriptor::{
-    Descriptor, Experts, Int16Model, LayerFeatures, QkNorm,
+    Descriptor, Experts, Int16Model, Latents, LayerFeatures, QkNorm, SigmoidRouting,
 };
 use obelysk_protocol::circuit::{self, PublicInput, Segments, exp_tables};
 use obelysk_shard::job::forward_state;
@@ -108,10 +108,13 @@ fn varied_features(shape: &Int16Toy) -> [LayerFeatures; 2] {
     second.qk_norm = Some(QkNorm::new(false, [1 << 33, 1 << 14]));
     second.sinks.clone_from(&toy::slices(shape)[0].sinks);
     second.experts = Some(Experts::new(5, 3, false, 9));
+    let mut first = toy::all_features(shape);
+    first.experts = Some(Experts::new(6, 2, true, 11));
+    first.sigmoid_routing = Some(SigmoidRouting::new(2, 1, vec![0, 9000, 70, 5, 0, 30_000]));
     for norm in second.post_norms.iter_mut().flatten() {
         norm.keeps_fraction = true;
     }
-    [toy::all_features(shape), second]
+    [first, second]
 }
 
 /// Checks whole layers whose heads and channels form several blocks, and one with hidden biases.
@@ -132,6 +135,28 @@ pub fn layers<D: Device>(backend: &CudaBackend<D>) {
         backend,
         &model_with(hidden, &[toy::all_features(&hidden)]),
         &[(1, 1)],
+    );
+}
+
+#[test]
+fn latents_and_sigmoid_routing_match_the_cpu() {
+    let Some(host) = host() else { return };
+    let shape = Int16Toy {
+        kv_heads: 6,
+        head_dim: 12,
+        group: 1,
+        ..Int16Toy::default()
+    };
+    let mut features = [toy::latent_features(&shape), toy::latent_features(&shape)];
+    features[1].sigmoid_routing = Some(SigmoidRouting::new(
+        1,
+        1,
+        (0..12).map(|e| e << 13).collect(),
+    ));
+    assert_layers_match(
+        &CudaBackend::new(host),
+        &model_with(shape, &features),
+        &[(3, 2)],
     );
 }
 
@@ -207,6 +232,8 @@ fn passes_match_the_cpu() {
     let [mut attention, experts, _, dense] = toy::slices(&shape);
     attention.qk_norm = toy::all_features(&shape).qk_norm;
     attention.stream_shift = 1;
+    attention.latents = Some(Latents::new([8; 3], [1 << 14; 2]));
+    attention.value_norm = Some(1 << 14);
     let mut model = model_with(shape, &[attention, experts, dense]);
     for (layer, i) in descriptor_mut(&mut model).layers.iter_mut().zip(1..) {
         layer.attn_norm.eps = i << 32;

@@ -8,6 +8,7 @@
 pub(crate) mod blocks;
 mod experts;
 pub(crate) mod gains;
+pub(crate) mod latents;
 
 use super::{CheckError, CheckResult, check_length, check_norm};
 use crate::biases::Biases;
@@ -17,7 +18,9 @@ use crate::weights::{LayerMatrices, Matrix, SegmentWeights, int16_segment_shapes
 use crate::wide;
 use gains::{checked_gains, max_normed_score};
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::{Bias, Int16Layer, Int16Model, ResidualProjection};
+use obelysk_protocol::circuit::descriptor::{
+    Bias, Int16Layer, Int16Model, NormSpec, ResidualProjection,
+};
 use obelysk_protocol::circuit::encode::{MAX_CHANNELS, MAX_LAYERS, MAX_NAME, MAX_VOCAB};
 use obelysk_protocol::circuit::int16::{
     CAPPED_LOGIT_BOUND, READER_TOP, StreamBits, dimensions, high_top, logit_bound, low_top,
@@ -169,13 +172,20 @@ fn check_attention(
     hidden_biases: &Biases,
     at: &str,
 ) -> CheckResult {
-    let qk_norm = layer.features().qk_norm;
+    let features = layer.features();
+    if let Some(spec) = features.latents {
+        latents::check(descriptor, at, spec, layer_matrices)?;
+    }
+    if let Some(eps) = features.value_norm {
+        check_norm(&format!("{at} v"), &NormSpec { eps })?;
+    }
+    let qk_norm = features.qk_norm;
     let [q, k, v] = layer_matrices.qkv();
     let q_bias = hidden_biases.hidden_or(Bias::Q, &layer.q_bias);
     let k_bias = hidden_biases.hidden_or(Bias::K, &layer.k_bias);
     check_norm_reader(&format!("{at} q"), q, q_bias, READER_TOP)?;
     check_norm_reader(&format!("{at} k"), k, k_bias, READER_TOP)?;
-    check_norm_reader(&format!("{at} v"), v, &layer.features().v_bias, READER_TOP)?;
+    check_norm_reader(&format!("{at} v"), v, &features.v_bias, READER_TOP)?;
     if descriptor.rotates() && qk_norm.is_none() {
         check_rotary(
             &format!("{at} q rotated"),
@@ -198,7 +208,10 @@ fn check_attention(
                 |i: usize| checked_gains(descriptor, at, layer_matrices, QK[i], norm.eps[i]);
             max_normed_score(descriptor, &gains(0)?, &gains(1)?)
         }
-        None => max_score_magnitude(descriptor, q, q_bias, k, k_bias),
+        None => {
+            max_score_magnitude(descriptor, q, q_bias, k, k_bias)
+                * latents::score_stretch(features.latents.is_some())
+        }
     };
     let limit = score_bound(layer.score_shift);
     if bound.is_nan() || bound > limit as f64 {

@@ -234,5 +234,6 @@ fn unpack(packed: &[f64], frequencies: usize) -> Option<Extras> {
                 frequencies: rope[1..].to_vec(),
                 layers: layers.iter().map(|&flag| flag == 1.0).collect(),
             }),
+        ..Extras::default()
     })
 }

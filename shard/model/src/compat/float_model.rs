@@ -10,8 +10,8 @@ use crate::graph::decoder::{DecoderLayer, DecoderLayerTensors, FloatDecoder, Ten
 use crate::graph::decoder_forward::{self, Observer};
 use crate::graph::{FloatError, Graph};
 use crate::import::{
-    EncoderConfig, ImportError, ImportedModel, ModelConfig, TensorStore, TextTokenizer,
-    import_model,
+    DecoderSpec, EncoderConfig, ImportError, ImportedModel, ModelConfig, TensorStore,
+    TextTokenizer, import_model,
 };
 use crate::preset::{Preset, PresetError};
 use crate::quantise::{
@@ -68,7 +68,17 @@ pub fn import(folder: &Path) -> Result<Imported, ImportError> {
     Ok(Imported {
         config: match model.config {
             ModelConfig::Encoder(config) => Config::Encoder(config),
-            ModelConfig::Decoder(spec) => Config::Decoder(DecoderConfig::from(&spec)),
+            ModelConfig::Decoder(spec) => {
+                let config = DecoderConfig::from(&spec);
+                if DecoderSpec::from(&config) != spec {
+                    return Err(ImportError::OtherWeights {
+                        folder: folder.to_owned(),
+                        found: "has settings that `DecoderConfig` cannot hold; call `import_model`"
+                            .to_owned(),
+                    });
+                }
+                Config::Decoder(config)
+            }
         },
         tensors: model.tensors,
         tokenizer: model.tokenizer,
@@ -153,11 +163,11 @@ impl DecoderGraph {
     }
 
     pub fn float_layer(&self, index: usize) -> Result<DecoderLayer, ImportError> {
-        self.current().float_layer(index)
+        self.current().float_layer(index).map(Into::into)
     }
 
     pub fn layer(&self, index: usize) -> Result<DecoderLayer, ImportError> {
-        self.current().layer(index)
+        self.current().layer(index).map(Into::into)
     }
 
     pub fn head(&self) -> Result<Vec<f32>, ImportError> {
@@ -203,7 +213,14 @@ pub fn layer(
     tokens: usize,
     observer: &mut Observer<'_>,
 ) -> Vec<f32> {
-    decoder_forward::layer(&config.into(), index, weights, stream, tokens, observer)
+    decoder_forward::layer(
+        &config.into(),
+        index,
+        &weights.clone().into(),
+        stream,
+        tokens,
+        observer,
+    )
 }
 
 pub fn logits(

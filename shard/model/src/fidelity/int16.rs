@@ -6,7 +6,7 @@
 use super::FidelityError;
 use super::decoder::{DecoderTotals, stream_cosine};
 use super::logits::LogitPair;
-use crate::graph::decoder::{DecoderLayer, FloatDecoder};
+use crate::graph::decoder::{FloatDecoder, FloatLayer};
 use crate::graph::decoder_forward as float;
 use crate::import::DecoderSpec;
 use crate::infer::InferError;
@@ -33,7 +33,7 @@ pub(crate) struct LayerPair<'a> {
     pub config: &'a DecoderSpec,
     /// Index of the layer in `config`.
     pub float_index: usize,
-    pub float: &'a DecoderLayer,
+    pub float: &'a FloatLayer,
     pub descriptor: &'a Int16Model,
     /// Index of the layer in `descriptor`.
     pub integer_index: usize,

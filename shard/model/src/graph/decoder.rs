@@ -8,10 +8,14 @@
 
 mod feed_forward;
 mod feed_forward_layout;
+mod heads;
+mod latents;
+mod layer_scalars;
 mod layout;
 
 use crate::import::{ByteRange, DecoderSpec, ImportError, ImportedModel, ModelConfig, TensorStore};
 use feed_forward_layout::FeedForwardTensors;
+use layer_scalars::StreamScaling;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -28,7 +32,7 @@ pub use crate::compat::graph_decoder::*;
 /// `gate_bias` then holds the [experts' biases](Self::expert_biases), followed by the
 /// [attention sinks](Self::sinks). In a slice, the fields of the absent block are empty.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct DecoderLayer {
+pub struct FloatLayer {
     /// Gain of the norm before attention, `[d]`.
     pub attn_norm: Vec<f32>,
     /// Query projection, `[heads * head_dim, d]`.
@@ -72,9 +76,14 @@ pub struct DecoderLayer {
     pub down_bias: Option<Vec<f32>>,
     /// Gain of the norm after the feed-forward block, `[d]`.
     pub post_ffn_norm: Option<Vec<f32>>,
+    /// Projection to the latents, `[latents, d]`, or empty. `q`, `k` and `v` then read the latents.
+    pub latents: Vec<f32>,
+    /// With sigmoid routing, each expert's bias in the ranking.
+    pub choice_bias: Vec<f32>,
+    pub(crate) stream: StreamScaling,
 }
 
-impl DecoderLayer {
+impl FloatLayer {
     /// Returns the sink's logit for each query head, or nothing. `config` is the
     /// [layer's](DecoderSpec::layer_config).
     #[must_use]
@@ -87,22 +96,24 @@ impl DecoderLayer {
         &stored[stored.len().saturating_sub(config.heads)..]
     }
 
-    /// Converts Llama 4's attention, which rotates neighbouring channels and has no gains.
-    fn convert_llama4_attention(&mut self, config: &DecoderSpec) {
-        for matrix in [&mut self.q, &mut self.k] {
-            separate_pairs(matrix, config.head_dim, config.width);
-        }
-        for bias in self.q_bias.iter_mut().chain(&mut self.k_bias) {
-            separate_pairs(bias, config.head_dim, 1);
-        }
-        self.q_norm = config.qk_norm.then(|| vec![1.0; config.head_dim]);
-        self.k_norm.clone_from(&self.q_norm);
-    }
-
     /// Folds the constant factors of layer `l` into its weights.
     fn fold_multipliers(&mut self, config: &DecoderSpec, l: usize) {
         scale(&mut self.o, config.branch_scale());
         scale(&mut self.down, config.branch_scale());
+        scale(
+            self.o_bias.as_deref_mut().unwrap_or_default(),
+            config.branch_scale(),
+        );
+        if config.experts().is_some() {
+            scale(&mut self.down, config.extras.expert_scale);
+        }
+        for gain in self
+            .post_attn_norm
+            .iter_mut()
+            .chain(&mut self.post_ffn_norm)
+        {
+            scale(gain, self.stream.factor());
+        }
         let factor = config.query_key_scale(l);
         for (matrix, bias, gain) in [
             (&mut self.q, &mut self.q_bias, &mut self.q_norm),
@@ -115,15 +126,6 @@ impl DecoderLayer {
                 scale(bias.as_deref_mut().unwrap_or_default(), factor);
             }
         }
-    }
-}
-
-/// Moves the even rows of each head before its odd rows.
-fn separate_pairs(matrix: &mut [f32], head_dim: usize, row_len: usize) {
-    for head in matrix.chunks_exact_mut(head_dim * row_len) {
-        let rows = |first| head.chunks_exact(row_len).skip(first).step_by(2);
-        let separated = rows(0).chain(rows(1)).collect::<Vec<_>>().concat();
-        head.copy_from_slice(&separated);
     }
 }
 
@@ -181,7 +183,7 @@ impl FloatDecoder {
             head,
         } = layout::outer_tensors(config);
         let layers: Vec<_> = (0..config.layers)
-            .map(|l| layout::layer(config, l))
+            .map(|l| layout::layer(config, l, tensors))
             .collect();
         let config = config.clone();
         let tensors = tensors.clone();
@@ -227,26 +229,45 @@ impl FloatDecoder {
     /// # Errors
     /// Fails if a file is unreadable, a value is not finite, or the model [cannot be
     /// quantised](DecoderSpec::quantisable).
-    pub fn layer(&self, i: usize) -> Result<DecoderLayer, ImportError> {
+    pub fn layer(&self, i: usize) -> Result<FloatLayer, ImportError> {
         self.config.quantisable()?;
-        self.float_layer(i)
+        let mut layer = self.float_layer(i)?;
+        if layer
+            .o_bias
+            .take()
+            .is_some_and(|bias| bias.iter().any(|&b| b != 0.0))
+        {
+            return Err(output_bias_error(
+                i,
+                "no bias on o_proj, or register it with --weights int16",
+            ));
+        }
+        Ok(layer)
     }
 
     /// Reads the weights of layer `i` of any model.
     ///
     /// # Errors
     /// Fails if a file is unreadable or a value is not finite.
-    pub fn float_layer(&self, i: usize) -> Result<DecoderLayer, ImportError> {
+    pub fn float_layer(&self, i: usize) -> Result<FloatLayer, ImportError> {
         let layer = &self.layers[i];
-        let config = &self.config;
+        let config = &self.config.layer_config(i);
         let mut weights = if config.has_attention(i) {
             self.read_attention(layer)?
         } else {
-            DecoderLayer::default()
+            FloatLayer::default()
         };
-        if config.is_llama4() {
-            weights.convert_llama4_attention(&config.layer_config(i));
+        if let Some(spec) = config.extras.latents {
+            self.read_latents(i, spec, &mut weights)?;
         }
+        if config.has_attention(i) {
+            weights.reshape_heads(config, i);
+        }
+        if config.qk_norm && config.layout().qk_norm_follows_rotation {
+            weights.q_norm = Some(vec![1.0; config.head_dim]);
+            weights.k_norm.clone_from(&weights.q_norm);
+        }
+        weights.stream = self.stream_scaling(i)?;
         if let Some(part) = config.feed_forward_part(i) {
             weights.ffn_norm = self.read_gain(&layer.ffn_norm)?;
             weights.ffn_norm_bias = self.read_optional(&layer.ffn_norm_bias)?;
@@ -263,8 +284,8 @@ impl FloatDecoder {
         Ok(weights)
     }
 
-    fn read_attention(&self, layer: &DecoderLayerTensors) -> Result<DecoderLayer, ImportError> {
-        Ok(DecoderLayer {
+    fn read_attention(&self, layer: &DecoderLayerTensors) -> Result<FloatLayer, ImportError> {
+        Ok(FloatLayer {
             attn_norm: self.read_gain(&layer.attn_norm)?,
             q: self.read(&layer.q)?,
             k: self.read(&layer.k)?,
@@ -278,7 +299,7 @@ impl FloatDecoder {
             q_norm: self.read_optional_gain(&layer.q_norm)?,
             k_norm: self.read_optional_gain(&layer.k_norm)?,
             post_attn_norm: self.read_optional_gain(&layer.post_attn_norm)?,
-            ..DecoderLayer::default()
+            ..FloatLayer::default()
         })
     }
 
@@ -288,6 +309,9 @@ impl FloatDecoder {
         let mut parts = Vec::from_iter(layout::sinks(&self.config, l));
         if self.config.has_attention(l) {
             parts.extend(layer.attention().cloned());
+            if let Some(spec) = self.config.extras.latents {
+                parts.extend(latents::locate(&self.config, l, spec));
+            }
         }
         if let Some(part) = self.config.feed_forward_part(l) {
             parts.extend(layer.feed_forward_vectors().cloned());
@@ -365,7 +389,7 @@ impl FloatDecoder {
     /// Returns the byte ranges of a segment's tensors. Segment 0 is the embedding, followed by the
     /// layers and the head. A slice lists whole tensors, because downloads are verified by tensor.
     pub(crate) fn ranges(&self, segment: usize) -> Vec<ByteRange> {
-        let parts: Vec<TensorRef> = match segment.checked_sub(1) {
+        let mut parts: Vec<TensorRef> = match segment.checked_sub(1) {
             None => std::iter::once(&self.embed)
                 .chain(&self.positions)
                 .cloned()
@@ -377,6 +401,8 @@ impl FloatDecoder {
                 .cloned()
                 .collect(),
         };
+        // Every segment's description has the last norm, whose epsilon depends on all scalars.
+        parts.extend(layer_scalars::locate(&self.config));
         // A fused tensor holds several parts.
         let names: BTreeSet<&str> = parts.iter().map(|part| part.name.as_str()).collect();
         let mut ranges: Vec<ByteRange> = names
@@ -460,7 +486,11 @@ impl FloatDecoder {
         let outer = outer.chain(&self.positions).chain(&self.norm_bias);
         let mut used = BTreeSet::new();
         let layers = (0..self.layers.len()).flat_map(|l| self.layer_parts(l));
-        for part in outer.cloned().chain(layers) {
+        for part in outer
+            .cloned()
+            .chain(layers)
+            .chain(layer_scalars::locate(&self.config))
+        {
             self.tensors.check(&part.name, &part.shape)?;
             used.insert(part.name);
         }
@@ -472,38 +502,44 @@ impl FloatDecoder {
             let is_derivable = is_mask
                 || name.ends_with("rotary_emb.inv_freq")
                 || (self.config.tied && name == "lm_head.weight");
-            if !is_derivable && !self.is_zero_output_bias(name)? {
+            if !is_derivable && !self.is_draft_tensor(name) && !self.is_zero_output_bias(name)? {
                 return Err(ImportError::UnusedTensor(name.to_owned()));
             }
         }
         Ok(())
     }
 
-    /// Returns whether `name` is an all-zero bias of an output projection. `transformers` adds this
-    /// bias together with the q, k and v biases. It can only be dropped if it is zero, so other
-    /// values are an error.
+    /// Returns whether `name` belongs to a layer for multi-token prediction. Such a layer follows
+    /// the last one and only drafts tokens, so `transformers` ignores it too.
+    fn is_draft_tensor(&self, name: &str) -> bool {
+        let index = name
+            .strip_prefix("model.layers.")
+            .and_then(|rest| rest.split('.').next()?.parse().ok());
+        index.is_some_and(|l: usize| {
+            l >= self.config.transformer_layers()
+                && self
+                    .tensors
+                    .contains(&layout::part_name(l, "eh_proj.weight"))
+        })
+    }
+
+    /// Returns whether `name` is an all-zero bias of an output projection that has none in its
+    /// family. It can only be dropped if it is zero, so other values are an error.
     fn is_zero_output_bias(&self, name: &str) -> Result<bool, ImportError> {
         let config = &self.config;
-        if config.position_table
-            || !config.qkv_bias
-            || !(0..config.transformer_layers())
-                .any(|l| name == layout::part_name(l, "self_attn.o_proj.bias"))
-        {
+        let layer = (0..config.transformer_layers())
+            .find(|&l| name == layout::part_name(l, "self_attn.o_proj.bias"));
+        let Some(layer) = layer.filter(|_| config.qkv_bias && !config.position_table) else {
             return Ok(false);
-        }
+        };
         let bias = self.tensors.get(name, &[config.width])?;
         if bias.data.iter().all(|&b| b == 0.0) {
             return Ok(true);
         }
-        let setting = "attention_bias".to_owned();
-        let value = format!("true with non-zero values in {name}");
-        let supported = "biases on q_proj, k_proj and v_proj only";
-        Err(ImportError::Setting {
-            file: "config.json".into(),
-            setting,
-            value,
-            supported,
-        })
+        Err(output_bias_error(
+            layer,
+            "biases on q_proj, k_proj and v_proj only",
+        ))
     }
 
     /// Ties the head to the embedding, as `transformers` does. If only one of the two is stored, it
@@ -518,5 +554,15 @@ impl FloatDecoder {
             _ => self.head = self.embed.clone(),
         }
         Ok(())
+    }
+}
+
+fn output_bias_error(layer: usize, supported: &'static str) -> ImportError {
+    let name = layout::part_name(layer, "self_attn.o_proj.bias");
+    ImportError::Setting {
+        file: "config.json".into(),
+        setting: "attention_bias".to_owned(),
+        value: format!("true with non-zero values in {name}"),
+        supported,
     }
 }

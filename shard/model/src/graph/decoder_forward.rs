@@ -6,10 +6,11 @@
 //! outside the vocabulary and more tokens than positions are rejected.
 
 use super::attention::causal_attention;
-use super::decoder::{DecoderLayer, FloatDecoder};
+use super::decoder::{FloatDecoder, FloatLayer};
 use super::experts::{self, Routed};
 use super::float::FloatError;
 use super::matmul::PackedMatrix;
+use crate::import::heads::LatentSpec;
 use crate::import::{DecoderSpec, HiddenAct, ImportError};
 use crate::tables::gelu;
 use crate::vector::exp_in_place;
@@ -154,7 +155,7 @@ pub fn embed(graph: &FloatDecoder, ids: &[u32]) -> Result<Vec<f32>, FloatError> 
 pub fn layer(
     config: &DecoderSpec,
     l: usize,
-    weights: &DecoderLayer,
+    weights: &FloatLayer,
     x: &[f32],
     tokens: usize,
     observer: &mut Observer,
@@ -169,6 +170,10 @@ pub fn layer(
         stream.iter_mut().zip(&branch).for_each(|(x, b)| *x += b);
     }
     observe(Stage::Out, &stream);
+    if weights.stream.halvings != 0 {
+        let factor = 0.5f32.powi(weights.stream.halvings.into());
+        stream.iter_mut().for_each(|x| *x *= factor);
+    }
     if config.shares_norm(l + 1) {
         stream.extend(input.shared);
     }
@@ -178,7 +183,7 @@ pub fn layer(
 fn stream_after_attention(
     config: &DecoderSpec,
     l: usize,
-    weights: &DecoderLayer,
+    weights: &FloatLayer,
     state: &[f32],
     tokens: usize,
     observe: &mut dyn FnMut(Stage, &[f32]),
@@ -202,7 +207,7 @@ impl FeedForwardInput {
     fn new(
         config: &DecoderSpec,
         l: usize,
-        weights: &DecoderLayer,
+        weights: &FloatLayer,
         state: &[f32],
         mid: &[f32],
         tokens: usize,
@@ -210,10 +215,11 @@ impl FeedForwardInput {
         if !config.has_feed_forward(l) {
             return Self::default();
         }
+        let eps = weights.stream.norm_eps(config);
         if !config.is_sliced() {
             let bias = weights.ffn_norm_bias.as_deref();
             return Self {
-                normed: norm(config, mid, &weights.ffn_norm, bias, tokens),
+                normed: norm(config, eps, mid, &weights.ffn_norm, bias, tokens),
                 shared: Vec::new(),
             };
         }
@@ -221,7 +227,7 @@ impl FeedForwardInput {
         let shared = if config.shares_norm(l) {
             state[mid.len()..].to_vec()
         } else {
-            norm(config, mid, &vec![1.0; config.width], None, tokens)
+            norm(config, eps, mid, &vec![1.0; config.width], None, tokens)
         };
         let rows = shared.chunks_exact(tokens).zip(&weights.ffn_norm);
         let normed = rows
@@ -236,7 +242,7 @@ impl FeedForwardInput {
 pub(crate) fn branch_inputs(
     config: &DecoderSpec,
     l: usize,
-    weights: &DecoderLayer,
+    weights: &FloatLayer,
     x: &[f32],
     tokens: usize,
 ) -> [Vec<f32>; 2] {
@@ -259,7 +265,7 @@ pub(crate) fn branch_inputs(
 pub(crate) fn routes(
     config: &DecoderSpec,
     l: usize,
-    weights: &DecoderLayer,
+    weights: &FloatLayer,
     x: &[f32],
     tokens: usize,
 ) -> (Vec<f32>, Routed) {
@@ -272,7 +278,7 @@ pub(crate) fn routes(
 fn mix_and_ffn_input(
     config: &DecoderSpec,
     l: usize,
-    weights: &DecoderLayer,
+    weights: &FloatLayer,
     x: &[f32],
     tokens: usize,
 ) -> [Vec<f32>; 2] {
@@ -337,7 +343,14 @@ pub(crate) fn logits_by_id(
 fn final_norm(graph: &FloatDecoder, x: &[f32], tokens: usize) -> Result<Vec<f32>, FloatError> {
     let gain = graph.final_norm()?;
     let bias = graph.final_norm_bias()?;
-    Ok(norm(&graph.config, x, &gain, bias.as_deref(), tokens))
+    Ok(norm(
+        &graph.config,
+        graph.final_norm_eps()?,
+        x,
+        &gain,
+        bias.as_deref(),
+        tokens,
+    ))
 }
 
 fn cap_logits(config: &DecoderSpec, logits: &mut [f32]) {
@@ -361,7 +374,7 @@ fn check_token_count(config: &DecoderSpec, tokens: usize) -> Result<(), FloatErr
 pub(crate) fn attention_output(
     config: &DecoderSpec,
     l: usize,
-    weights: &DecoderLayer,
+    weights: &FloatLayer,
     qkv: [&[f32]; 3],
     tokens: usize,
     observe: &mut dyn FnMut(Stage, &[f32]),
@@ -383,25 +396,39 @@ pub(crate) fn attention_output(
 pub(crate) fn attention_block(
     config: &DecoderSpec,
     l: usize,
-    weights: &DecoderLayer,
+    weights: &FloatLayer,
     x: &[f32],
     tokens: usize,
     observe: &mut dyn FnMut(Stage, &[f32]),
 ) -> Vec<f32> {
     let normed = norm(
         config,
+        weights.stream.norm_eps(config),
         x,
         &weights.attn_norm,
         weights.attn_norm_bias.as_deref(),
         tokens,
     );
     observe(Stage::AttnNorm, &normed);
-    let packed = PackedMatrix::new(&normed, tokens);
+    let mut packed = PackedMatrix::new(&normed, tokens);
+    if let Some(spec) = config.extras.latents {
+        let mut latents = packed.apply_weights(&weights.latents, None);
+        for part in &spec.shape().parts()[..2] {
+            let gain = vec![spec.gain(part.len()); part.len()];
+            let cells = &mut latents[part.start * tokens..part.end * tokens];
+            norm_in_place(cells, &gain, LatentSpec::NORM_EPS, tokens);
+        }
+        packed = PackedMatrix::new(&latents, tokens);
+    }
     let mut q = packed.apply_weights(&weights.q, weights.q_bias.as_deref());
     observe(Stage::QPre, &q);
     let mut k = packed.apply_weights(&weights.k, weights.k_bias.as_deref());
     observe(Stage::KPre, &k);
-    let v = packed.apply_weights(&weights.v, weights.v_bias.as_deref());
+    let mut v = packed.apply_weights(&weights.v, weights.v_bias.as_deref());
+    if config.extras.has_value_norm {
+        let gain = vec![1.0; config.head_dim];
+        apply_head_norm_and_rotary(config, &mut v, Some(&gain), &[], tokens);
+    }
     observe(Stage::V, &v);
     let rotations = rotary_table(config, l, tokens);
     apply_head_norm_and_rotary(
@@ -422,7 +449,7 @@ pub(crate) fn attention_block(
     observe(Stage::K, &k);
     let mut out = attention_output(config, l, weights, [&q, &k, &v], tokens, observe);
     if let Some(gain) = &weights.post_attn_norm {
-        out = norm(config, &out, gain, None, tokens);
+        out = norm(config, config.norm_eps, &out, gain, None, tokens);
         observe(Stage::PostAttnNorm, &out);
     }
     out
@@ -431,7 +458,7 @@ pub(crate) fn attention_block(
 /// Computes the input of a dense block's down projection.
 fn down_input(
     config: &DecoderSpec,
-    weights: &DecoderLayer,
+    weights: &FloatLayer,
     normed: &[f32],
     tokens: usize,
     observe: &mut dyn FnMut(Stage, &[f32]),
@@ -452,7 +479,7 @@ fn down_input(
 
 fn feed_forward_block(
     config: &DecoderSpec,
-    weights: &DecoderLayer,
+    weights: &FloatLayer,
     normed: &[f32],
     tokens: usize,
     observe: &mut dyn FnMut(Stage, &[f32]),
@@ -471,7 +498,7 @@ fn feed_forward_block(
     };
     observe(Stage::Down, &out);
     if let Some(gain) = &weights.post_ffn_norm {
-        out = norm(config, &out, gain, None, tokens);
+        out = norm(config, config.norm_eps, &out, gain, None, tokens);
         observe(Stage::PostFfnNorm, &out);
     }
     out
@@ -515,6 +542,7 @@ fn silu(values: &mut [f32]) {
 /// Computes `x / rms(x) * gain + bias` for each token. For LayerNorm, the mean is subtracted first.
 fn norm(
     config: &DecoderSpec,
+    eps: f64,
     x: &[f32],
     gain: &[f32],
     bias: Option<&[f32]>,
@@ -524,7 +552,7 @@ fn norm(
     if config.layer_norm {
         centre(&mut out, tokens);
     }
-    norm_in_place(&mut out, gain, config.norm_eps, tokens);
+    norm_in_place(&mut out, gain, eps, tokens);
     for (row, &b) in out.chunks_exact_mut(tokens).zip(bias.unwrap_or_default()) {
         row.iter_mut().for_each(|v| *v += b);
     }

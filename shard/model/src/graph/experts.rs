@@ -5,10 +5,10 @@
 //! logits. A tie goes to the expert with the smaller index. For a slice, every `config`
 //! here is the [layer's](DecoderSpec::layer_config).
 
-use super::decoder::DecoderLayer;
+use super::decoder::FloatLayer;
 use super::decoder_forward::activate_all;
 use super::matmul::PackedMatrix;
-use crate::import::{DecoderSpec, ExpertConfig};
+use crate::import::{DecoderSpec, ExpertConfig, ExpertGroups};
 
 /// The matrices of one expert, with one row per output.
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +34,7 @@ pub struct ExpertBiases<'a> {
     pub router: &'a [f32],
 }
 
-impl DecoderLayer {
+impl FloatLayer {
     /// Returns the biases of the experts and the router, if the layer has any.
     #[must_use]
     pub fn expert_biases(&self, config: &DecoderSpec) -> Option<ExpertBiases<'_>> {
@@ -104,14 +104,14 @@ struct Batch {
 /// Routes the tokens of `normed`, the `d x tokens` input of the feed-forward block, and runs their
 /// experts up to the down projection. The result is empty for a dense layer.
 #[must_use]
-pub fn route(config: &DecoderSpec, layer: &DecoderLayer, normed: &[f32], tokens: usize) -> Routed {
+pub fn route(config: &DecoderSpec, layer: &FloatLayer, normed: &[f32], tokens: usize) -> Routed {
     let Some(experts) = config.experts().filter(|_| tokens > 0) else {
         return Routed::default();
     };
     let biases = layer.expert_biases(config);
     let logits = PackedMatrix::new(normed, tokens)
         .apply_weights(layer.router(config), biases.map(|biases| biases.router));
-    let mut routed = Routed::choose(experts, &logits, config.ffn);
+    let mut routed = Routed::choose(experts, &logits, &layer.choice_bias, config.ffn);
     let mut gate = vec![0f32; experts.active * config.ffn * tokens];
     let mut up = gate.clone();
     for (index, batch) in routed.used_batches() {
@@ -148,6 +148,19 @@ pub fn route(config: &DecoderSpec, layer: &DecoderLayer, normed: &[f32], tokens:
     }
 }
 
+/// Sorts the experts by affinity, and keeps the groups whose two best have the largest sums.
+fn rank_in_groups(ranking: &mut Vec<usize>, groups: ExpertGroups, affinity: impl Fn(usize) -> f64) {
+    let affinities: Vec<f64> = (0..ranking.len()).map(affinity).collect();
+    ranking.sort_by(|&a, &b| affinities[b].total_cmp(&affinities[a]));
+    let sum = |group: usize| -> f64 {
+        let members = ranking.iter().filter(|&e| e % groups.count == group);
+        members.take(2).map(|&e| affinities[e]).sum()
+    };
+    let mut best: Vec<usize> = (0..groups.count).collect();
+    best.sort_by(|&a, &b| sum(b).total_cmp(&sum(a)));
+    ranking.retain(|e| best[..groups.active].contains(&(e % groups.count)));
+}
+
 impl Routed {
     /// Returns the inputs of one expert's down projection, `ffn x` the tokens of that expert.
     #[must_use]
@@ -158,7 +171,7 @@ impl Routed {
     }
 
     /// Returns the sum of the experts' down projections, `d x tokens`.
-    pub(super) fn output(&self, config: &DecoderSpec, layer: &DecoderLayer) -> Vec<f32> {
+    pub(super) fn output(&self, config: &DecoderSpec, layer: &FloatLayer) -> Vec<f32> {
         let mut out = vec![0f32; config.width * self.tokens];
         for (index, batch) in self.used_batches() {
             let values = PackedMatrix::new(&self.down_inputs(index), batch.tokens.len())
@@ -169,7 +182,7 @@ impl Routed {
     }
 
     /// Chooses each token's experts and their weights from the router's `experts x tokens` logits.
-    fn choose(experts: ExpertConfig, logits: &[f32], ffn: usize) -> Self {
+    fn choose(experts: ExpertConfig, logits: &[f32], choice_bias: &[f32], ffn: usize) -> Self {
         let tokens = logits.len() / experts.count;
         let mut routed = Self {
             experts: vec![0; experts.active * tokens],
@@ -182,19 +195,29 @@ impl Routed {
         for t in 0..tokens {
             let logit = |expert: usize| f64::from(logits[expert * tokens + t]);
             let mut ranking: Vec<usize> = (0..experts.count).collect();
-            ranking.sort_by(|&a, &b| logit(b).total_cmp(&logit(a)));
+            let sigmoid = |expert: usize| 1.0 / (1.0 + libm::exp(-logit(expert)));
+            if let Some(groups) = experts.sigmoid_groups {
+                rank_in_groups(&mut ranking, groups, |e| {
+                    sigmoid(e) + f64::from(choice_bias[e])
+                });
+            } else {
+                ranking.sort_by(|&a, &b| logit(b).total_cmp(&logit(a)));
+            }
             if experts.renormalise {
                 ranking.truncate(experts.active);
             }
-            let exponential = |expert: usize| libm::exp(logit(expert) - logit(ranking[0]));
-            let mut total: f64 = ranking.iter().copied().map(exponential).sum();
+            let share = |expert: usize| match experts.sigmoid_groups {
+                Some(_) => sigmoid(expert).max(f64::MIN_POSITIVE),
+                None => libm::exp(logit(expert) - logit(ranking[0])),
+            };
+            let mut total: f64 = ranking.iter().copied().map(share).sum();
             if experts.scales_input {
                 // The sigmoid is the softmax against a logit of zero.
                 total += libm::exp(-logit(ranking[0]));
             }
             for (slot, &expert) in ranking.iter().take(experts.active).enumerate() {
                 routed.experts[slot * tokens + t] = expert;
-                routed.weights[slot * tokens + t] = (exponential(expert) / total) as f32;
+                routed.weights[slot * tokens + t] = (share(expert) / total) as f32;
                 routed.batches[expert].tokens.push(t);
                 routed.batches[expert].starts.push(slot * ffn * tokens + t);
             }

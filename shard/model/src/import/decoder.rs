@@ -1,5 +1,5 @@
-//! Parses the `config.json` of the decoder families. Every field that affects the computed function
-//! is either read or rejected with an error that names the field and its value.
+//! Defines the settings of a decoder, and reads those that its families share. Every field that
+//! affects the computed function is either read or rejected with its name and value.
 //!
 //! Absent fields get the defaults of the `transformers` configuration classes. Fields that a
 //! family's class does not read are not read here either.
@@ -7,10 +7,10 @@
 use super::ImportError;
 use super::config::{HiddenAct, MAX_DIMENSION};
 use super::extras::Extras;
-use super::family::{DefaultTokens, Defaults, Family};
+use super::families::{DefaultTokens, Defaults, Family};
 use super::fields::Fields;
 use super::multimodal::text_settings;
-use super::{ExpertConfig, gpt_oss, gpt2, llama4, rope, windows};
+use super::{rope, windows};
 use serde_json::json;
 use std::path::Path;
 
@@ -94,92 +94,24 @@ impl DecoderSpec {
     /// Builds the configuration from the fields of `config.json`, and from `generation_config.json`
     /// in `folder` if it exists.
     pub(super) fn read(
-        family: Family,
-        name: &str,
-        mut fields: Fields,
+        family: &Family,
+        fields: &mut Fields,
         folder: &Path,
     ) -> Result<Self, ImportError> {
-        fields.require_if_present("is_causal", &json!(true), "true (causal attention)")?;
-        if family == Family::Gpt2 {
-            return gpt2::read(name, fields, folder);
-        }
-        let defaults = family.defaults();
-        let shape = Shape::read(&defaults, &mut fields)?;
-        let positions =
-            fields.take_size_or("max_position_embeddings", MAX_DIMENSION, defaults.positions)?;
-        let unrotated = rope::unrotated_layers(family, &mut fields, shape.layers)?;
-        let windows = windows::read(family, &mut fields, &unrotated, positions)?;
-        if family == Family::GptOss {
-            gpt_oss::set_default_rope(&mut fields);
-        }
-        let rope = if family == Family::Gemma3 {
-            rope::read_by_layer_type(&mut fields, shape.head_dim, positions, &windows)?
-        } else {
-            rope::read(&mut fields, shape.head_dim, positions, defaults.rope_theta)?
-                .skip_layers(unrotated)
-        };
-        let ffn_field = match family {
-            Family::Qwen3Moe => "moe_intermediate_size",
-            _ => "intermediate_size",
-        };
-        let special_ids = SpecialTokenIds::read(defaults.special_tokens, &mut fields, folder)?;
-        let is_gemma = family.is_gemma();
-        let config = Self {
-            architecture: name.to_owned(),
-            vocab: fields.take_size_or("vocab_size", MAX_DIMENSION, defaults.vocab)?,
-            width: shape.width,
-            layers: shape.layers,
-            heads: shape.heads,
-            kv_heads: shape.kv_heads,
-            head_dim: shape.head_dim,
-            ffn: fields.take_size_or(ffn_field, MAX_DIMENSION, defaults.ffn)?,
-            positions: rope.positions,
-            norm_eps: fields.take_epsilon("rms_norm_eps", defaults.norm_eps)?,
-            layer_norm: false,
-            activation: read_activation(family, &mut fields)?,
-            gated: true,
-            position_table: false,
-            rope: rope.inverse_frequencies,
-            rope_amplitude: rope.amplitude,
-            attention_scale: read_attention_scale(family, &mut fields, shape.head_dim)?,
-            windows,
-            score_cap: read_soft_cap(family, &mut fields, "attn_logit_softcapping", 50.0)?,
-            logit_cap: read_soft_cap(family, &mut fields, "final_logit_softcapping", 30.0)?,
-            embed_scale: if is_gemma {
-                (shape.width as f64).sqrt()
-            } else {
-                read_multiplier(family, &mut fields, "embedding_multiplier")?
-            },
-            qk_norm: matches!(
-                family,
-                Family::Qwen3 | Family::Qwen3Moe | Family::Olmoe | Family::Gemma3
-            ),
-            post_norms: is_gemma,
-            norm_offset: if is_gemma { 1.0 } else { 0.0 },
-            tied: fields.take_flag("tie_word_embeddings", is_gemma || family == Family::SmolLm3)?,
-            qkv_bias: read_qkv_bias(family, &mut fields)?,
-            inner_bias: false,
-            bos: special_ids.bos,
-            eos: special_ids.eos,
-            extras: Box::new(Extras {
-                experts: ExpertConfig::read(family, &mut fields)?,
-                qk_norm_per_head: family != Family::Olmoe,
-                branch_scale: read_multiplier(family, &mut fields, "residual_multiplier")?,
-                logit_scale: 1.0 / read_multiplier(family, &mut fields, "logits_scaling")?,
-                second_rope: rope.second,
-                ..Extras::default()
-            }),
-        };
-        reject_unsupported(family, &mut fields)?;
-        let config = match family {
-            Family::Llama4 => llama4::complete(config, &mut fields)?,
-            Family::GptOss => gpt_oss::complete(config, &mut fields)?,
-            _ => config,
-        };
-        // A model that cannot be sliced keeps its layers, and is checked as it is.
-        Ok(config
-            .with_slice_weights(Self::DEFAULT_SLICE_WEIGHTS)
-            .unwrap_or(config))
+        fields.require("is_causal", &json!(true), "true (causal attention)");
+        let mut config = (family.read)(family, fields)?;
+        windows::refuse_unread(&config, fields)?;
+        let special_ids = SpecialTokenIds::read(family.defaults.special_tokens, fields, folder)?;
+        config.bos = special_ids.bos;
+        config.eos = special_ids.eos;
+        // Slices grow where they would be too many. A model that cannot be sliced keeps its layers,
+        // and is checked as it is.
+        let sliced = [1, 2, 4].into_iter().find_map(|factor| {
+            config
+                .with_slice_weights(factor * Self::DEFAULT_SLICE_WEIGHTS)
+                .ok()
+        });
+        Ok(sliced.unwrap_or(config))
     }
 
     /// Returns the number of query heads per key and value head.
@@ -203,6 +135,60 @@ impl DecoderSpec {
             return Ok(());
         }
         Err(ImportError::NotQuantisable(self.architecture.clone()))
+    }
+}
+
+impl Family {
+    /// Reads the sizes, a SiLU gate and one rotation for all layers.
+    pub(super) fn read_like_llama(&self, fields: &mut Fields) -> Result<DecoderSpec, ImportError> {
+        fields.require("hidden_act", &json!("silu"), "silu");
+        let mut config = self.read_sizes(fields)?;
+        rope::read(&mut config, fields, &self.defaults)?;
+        Ok(config)
+    }
+
+    /// Reads the sizes. All else is as in Llama, but the rotation is still missing.
+    pub(super) fn read_sizes(&self, fields: &mut Fields) -> Result<DecoderSpec, ImportError> {
+        let defaults = &self.defaults;
+        let shape = Shape::read(defaults, fields)?;
+        Ok(DecoderSpec {
+            architecture: self.architecture.to_owned(),
+            vocab: fields.take_size_or("vocab_size", MAX_DIMENSION, defaults.vocab)?,
+            width: shape.width,
+            layers: shape.layers,
+            heads: shape.heads,
+            kv_heads: shape.kv_heads,
+            head_dim: shape.head_dim,
+            ffn: fields.take_size_or(defaults.ffn_field, MAX_DIMENSION, defaults.ffn)?,
+            positions: fields.take_size_or(
+                "max_position_embeddings",
+                MAX_DIMENSION,
+                defaults.positions,
+            )?,
+            norm_eps: fields.take_epsilon("rms_norm_eps", defaults.norm_eps)?,
+            layer_norm: false,
+            activation: HiddenAct::Silu,
+            gated: true,
+            position_table: false,
+            rope: Vec::new(),
+            rope_amplitude: 1.0,
+            attention_scale: 1.0 / (shape.head_dim as f64).sqrt(),
+            windows: vec![None; shape.layers],
+            score_cap: None,
+            logit_cap: None,
+            embed_scale: 1.0,
+            qk_norm: false,
+            post_norms: false,
+            norm_offset: 0.0,
+            tied: fields.take_flag("tie_word_embeddings", defaults.tied)?,
+            qkv_bias: (defaults.attention_bias).map_or(Ok(false), |default| {
+                fields.take_flag("attention_bias", default)
+            })?,
+            inner_bias: false,
+            bos: None,
+            eos: Vec::new(),
+            extras: Box::default(),
+        })
     }
 }
 
@@ -271,97 +257,6 @@ impl Shape {
     }
 }
 
-fn read_activation(family: Family, fields: &mut Fields) -> Result<HiddenAct, ImportError> {
-    if family.is_gemma() {
-        // Gemma's class has its own field for this and does not read `hidden_act`.
-        fields.require_if_present(
-            "hidden_activation",
-            &json!("gelu_pytorch_tanh"),
-            "gelu_pytorch_tanh",
-        )?;
-        return Ok(HiddenAct::GeluTanh);
-    }
-    fields.require_if_present("hidden_act", &json!("silu"), "silu")?;
-    Ok(HiddenAct::Silu)
-}
-
-fn read_attention_scale(
-    family: Family,
-    fields: &mut Fields,
-    head_dim: usize,
-) -> Result<f64, ImportError> {
-    if family.is_granite() {
-        return read_multiplier(family, fields, "attention_multiplier");
-    }
-    if !family.is_gemma() {
-        return Ok(1.0 / (head_dim as f64).sqrt());
-    }
-    Ok(1.0
-        / fields
-            .take_positive("query_pre_attn_scalar")?
-            .unwrap_or(256.0)
-            .sqrt())
-}
-
-/// Reads a soft cap. Gemma 2's class applies the default cap unless the config sets it to `null`.
-fn read_soft_cap(
-    family: Family,
-    fields: &mut Fields,
-    name: &str,
-    default: f64,
-) -> Result<Option<f64>, ImportError> {
-    match family {
-        Family::Gemma2 if !fields.has(name) => Ok(Some(default)),
-        Family::Gemma2 => fields.take_positive(name),
-        // Gemma 3's class has a cap on scores too, but its attention does not apply it.
-        Family::Gemma3 if name == "final_logit_softcapping" => fields.take_positive(name),
-        _ => Ok(None),
-    }
-}
-
-/// Reads one of Granite's multipliers, which are 1 in other families.
-fn read_multiplier(family: Family, fields: &mut Fields, name: &str) -> Result<f64, ImportError> {
-    if !family.is_granite() {
-        return Ok(1.0);
-    }
-    let value = fields.take_positive(name)?.unwrap_or(1.0);
-    // The limits keep weights within the range of an f32 when a multiplier is folded into them.
-    if !(1e-6..=1e6).contains(&value) {
-        return Err(fields.unsupported_error(name, &json!(value), "a number from 1e-6 to 1e6"));
-    }
-    Ok(value)
-}
-
-fn read_qkv_bias(family: Family, fields: &mut Fields) -> Result<bool, ImportError> {
-    match family {
-        Family::Qwen2 => Ok(true),
-        Family::Mistral | Family::Mixtral | Family::Phi3 => Ok(false),
-        _ => fields.take_flag("attention_bias", family == Family::GptOss),
-    }
-}
-
-/// Rejects the settings of a family's class that have no counterpart here.
-fn reject_unsupported(family: Family, fields: &mut Fields) -> Result<(), ImportError> {
-    match family {
-        Family::Llama | Family::Granite | Family::SmolLm3 => fields.require_if_present(
-            "mlp_bias",
-            &json!(false),
-            "false: no biases in the feed-forward block",
-        ),
-        Family::Gemma2 | Family::Gemma3 => fields.require_if_present(
-            "use_bidirectional_attention",
-            &json!(false),
-            "false (causal attention)",
-        ),
-        Family::Olmoe => fields.require_if_present(
-            "clip_qkv",
-            &json!(null),
-            "null: no clipping of queries, keys and values",
-        ),
-        _ => Ok(()),
-    }
-}
-
 /// The BOS and EOS token ids.
 pub(super) struct SpecialTokenIds {
     pub bos: Option<u32>,
@@ -377,17 +272,17 @@ impl SpecialTokenIds {
         folder: &Path,
     ) -> Result<Self, ImportError> {
         let mut generation = Fields::read_if_exists(&folder.join("generation_config.json"))?;
-        let mut ids = |name: &str, default: Option<u32>| -> Result<Vec<u32>, ImportError> {
-            let default = default.filter(|_| !fields.has(name));
+        let mut ids = |name: &str, default: &[u32]| -> Result<Vec<u32>, ImportError> {
+            let default = if fields.has(name) { &[] } else { default };
             let from_config = fields.take_token_ids(name)?;
             let from_generation = generation.take_token_ids(name)?;
             Ok(if from_generation.is_empty() {
-                from_config.into_iter().chain(default).collect()
+                [&from_config[..], default].concat()
             } else {
                 from_generation
             })
         };
-        let bos = ids("bos_token_id", class_defaults.bos)?;
+        let bos = ids("bos_token_id", class_defaults.bos.as_slice())?;
         Ok(Self {
             bos: bos.first().copied(),
             eos: ids("eos_token_id", class_defaults.eos)?,
@@ -399,7 +294,6 @@ impl SpecialTokenIds {
 pub(super) fn end_tokens(folder: &Path) -> Result<Vec<u32>, ImportError> {
     let mut fields = text_settings(Fields::read_if_exists(&folder.join("config.json"))?)?;
     let class_defaults = Family::detect(&mut fields)
-        .map(|(family, _)| family.defaults().special_tokens)
-        .unwrap_or_default();
+        .map_or(DefaultTokens::NONE, |family| family.defaults.special_tokens);
     Ok(SpecialTokenIds::read(class_defaults, &mut fields, folder)?.eos)
 }

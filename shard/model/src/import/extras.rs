@@ -1,5 +1,6 @@
 //! Defines the settings of a [`DecoderSpec`] that only newer decoder families have.
 
+use super::heads::{LatentSpec, StoredHeads};
 use super::slices::Part;
 use super::{ClampedSwiglu, DecoderSpec, ExpertConfig};
 
@@ -31,6 +32,15 @@ pub(crate) struct Extras {
     pub bias_channel: Option<usize>,
     /// The contents of each slice. Empty if the model is not sliced.
     pub parts: Vec<Part>,
+    /// The checkpoint's heads in each transformer layer. Empty if they have the circuits' shape.
+    pub stored_heads: Vec<StoredHeads>,
+    pub latents: Option<LatentSpec>,
+    /// Whether each head of the values is normalised, without gains.
+    pub has_value_norm: bool,
+    /// Whether a stored scalar multiplies the residual stream after each layer. Needs post-norms.
+    pub has_layer_scalars: bool,
+    /// Factor on the outputs of the routed experts.
+    pub expert_scale: f64,
 }
 
 impl Default for Extras {
@@ -45,6 +55,11 @@ impl Default for Extras {
             clamped_swiglu: None,
             bias_channel: None,
             parts: Vec::new(),
+            stored_heads: Vec::new(),
+            latents: None,
+            has_value_norm: false,
+            has_layer_scalars: false,
+            expert_scale: 1.0,
         }
     }
 }

@@ -6,6 +6,8 @@
 //! error that names the file, the field and the value.
 
 use super::ImportError;
+use super::config::MAX_DIMENSION;
+use super::error::unsupported_file;
 use super::tensors::read_json;
 use serde_json::{Map, Value};
 use std::path::{Path, PathBuf};
@@ -20,6 +22,8 @@ pub(super) struct Fields {
     /// Dotted path of this object in the file, which errors put before a field's name.
     prefix: String,
     map: Map<String, Value>,
+    /// The settings that were refused so far, for [`Self::read_all`].
+    refusals: Vec<ImportError>,
 }
 
 impl Fields {
@@ -28,6 +32,7 @@ impl Fields {
         Ok(Self {
             file: file.to_owned(),
             prefix: String::new(),
+            refusals: Vec::new(),
             map: read_json(file)?,
         })
     }
@@ -40,6 +45,7 @@ impl Fields {
         Ok(Self {
             file: file.to_owned(),
             prefix: String::new(),
+            refusals: Vec::new(),
             map: Map::new(),
         })
     }
@@ -74,6 +80,18 @@ impl Fields {
         self.map.insert(name.to_owned(), value);
     }
 
+    /// Sets a field that is absent or `null`.
+    pub(super) fn set_default(&mut self, name: &str, value: Value) {
+        if self.peek(name).is_null() {
+            self.set(name, value);
+        }
+    }
+
+    /// Returns the names of the unread fields.
+    pub(super) fn names(&self) -> Vec<String> {
+        self.map.keys().cloned().collect()
+    }
+
     /// Takes a field that is an object.
     pub(super) fn take_object(&mut self, name: &str) -> Result<Option<Self>, ImportError> {
         match self.take(name) {
@@ -82,6 +100,7 @@ impl Fields {
                 file: self.file.clone(),
                 prefix: format!("{}{name}.", self.prefix),
                 map,
+                refusals: Vec::new(),
             })),
             Some(other) => Err(self.unsupported_error(name, &other, "an object or null")),
         }
@@ -134,6 +153,52 @@ impl Fields {
             Some(n) => Ok(Some(n)),
             None => Err(self.unsupported_error(name, &value, "a positive number")),
         }
+    }
+
+    /// Takes a number of layers or channels, which may be zero.
+    pub(super) fn take_count(&mut self, name: &str, default: usize) -> Result<usize, ImportError> {
+        let Some(value) = self.take(name) else {
+            return Ok(default);
+        };
+        let count = value.as_u64().filter(|&n| n <= MAX_DIMENSION as u64);
+        count
+            .map(|n| n as usize)
+            .ok_or_else(|| self.unsupported_error(name, &value, "an integer from 0 to 2^27"))
+    }
+
+    /// Takes a factor that is folded into weights, and is 1 by default. Its limits keep them within
+    /// the range of an f32.
+    pub(super) fn take_multiplier(&mut self, name: &str) -> Result<f64, ImportError> {
+        let value = self.take_positive(name)?.unwrap_or(1.0);
+        if !(1e-6..=1e6).contains(&value) {
+            return Err(self.unsupported_error(name, &value.into(), "a number from 1e-6 to 1e6"));
+        }
+        Ok(value)
+    }
+
+    /// Takes a list of layer indices.
+    pub(super) fn take_layers(&mut self, name: &str) -> Result<Option<Vec<usize>>, ImportError> {
+        let list = self.take(name).unwrap_or_default();
+        serde_json::from_value(list.clone())
+            .map_err(|_| self.unsupported_error(name, &list, "a list of layer indices"))
+    }
+
+    /// Takes a list with one of two `kinds` for each layer, and returns which have the second.
+    pub(super) fn take_layer_kinds(
+        &mut self,
+        name: &str,
+        layers: usize,
+        kinds: [&str; 2],
+        supported: &'static str,
+    ) -> Result<Option<Vec<bool>>, ImportError> {
+        let Some(list) = self.take_strings(name)? else {
+            return Ok(None);
+        };
+        if list.len() != layers || list.iter().any(|kind| !kinds.contains(&kind.as_str())) {
+            self.refuse(name, &list.into(), supported);
+            return Ok(None);
+        }
+        Ok(Some(list.iter().map(|kind| kind == kinds[1]).collect()))
     }
 
     /// Takes a norm's epsilon, which must be in (0, 1).
@@ -216,6 +281,50 @@ impl Fields {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Runs `read`, and fails with everything that it refused, so that a user learns it all at once.
+    /// [`Self::defer`], [`Self::require`] and [`Self::refuse`] take effect only through this call,
+    /// and so must not be used on a nested object.
+    pub(super) fn read_all<T>(
+        mut self,
+        read: impl FnOnce(&mut Self) -> Result<T, ImportError>,
+    ) -> Result<T, ImportError> {
+        let result = read(&mut self);
+        if self.refusals.is_empty() {
+            return result;
+        }
+        self.refusals.extend(result.err());
+        if self.refusals.len() == 1 {
+            return Err(self.refusals.remove(0));
+        }
+        let file = self.file.display().to_string();
+        let mut problems = format!("has {} unsupported settings:", self.refusals.len());
+        for refusal in &self.refusals {
+            problems += "\n- ";
+            problems += refusal
+                .to_string()
+                .trim_start_matches(&file)
+                .trim_start_matches([':', ' ']);
+        }
+        Err(unsupported_file(&self.file, problems))
+    }
+
+    /// Records an error for [`Self::read_all`], so that reading can continue.
+    pub(super) fn defer<T>(&mut self, result: Result<T, ImportError>) -> Option<T> {
+        result.map_err(|error| self.refusals.push(error)).ok()
+    }
+
+    /// Like [`Self::require_if_present`], but defers the error.
+    pub(super) fn require(&mut self, name: &str, expected: &Value, supported: &'static str) {
+        let result = self.require_if_present(name, expected, supported);
+        self.defer(result);
+    }
+
+    /// Defers an [`Self::unsupported_error`].
+    pub(super) fn refuse(&mut self, name: &str, value: &Value, supported: &'static str) {
+        self.refusals
+            .push(self.unsupported_error(name, value, supported));
     }
 
     /// Builds the error for a field with an unsupported value. `supported` describes the valid

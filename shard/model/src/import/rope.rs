@@ -2,20 +2,22 @@
 //! config specifies.
 //!
 //! Supported scalings are none, `linear`, `llama3` (Llama 3.1), `longrope`/`su` (Phi-3), `yarn`,
-//! and `dynamic`, which has no effect within a model's maximum length. Other scalings and partial
-//! rotation are rejected by name. For longrope only the short factors are used. They apply up to
-//! the original length, so the model is limited to that length.
+//! `proportional` (Gemma 4), and `dynamic`, which has no effect within a model's maximum length.
+//! Others are rejected by name. For longrope only the short factors are used. They apply up to the
+//! original length, so the model is limited to that length.
 
-use super::ImportError;
 use super::config::MAX_DIMENSION;
 use super::extras::SecondRope;
-use super::family::Family;
+use super::families::Defaults;
 use super::fields::Fields;
+use super::heads::StoredHeads;
+use super::{DecoderSpec, ImportError};
 use serde_json::{Value, json};
 use std::f64::consts::TAU;
 
 /// Default RoPE base of Gemma 3's sliding-window layers.
 const DEFAULT_LOCAL_THETA: f64 = 10_000.0;
+const PARTIAL: &str = "partial_rotary_factor";
 const FULL_ROTATION: &str = "1.0: all channels rotate";
 const ORIGINAL_LENGTH: &str = "original_max_position_embeddings";
 
@@ -28,35 +30,34 @@ pub(super) struct Rope {
     pub amplitude: f64,
     /// Number of positions for which `inverse_frequencies` is valid.
     pub positions: usize,
-    /// The frequencies of the layers that do not use `inverse_frequencies`.
-    pub second: Option<SecondRope>,
 }
 
 impl Rope {
-    /// Turns the rotation off in the marked layers.
-    pub(super) fn skip_layers(self, layers: Vec<bool>) -> Self {
-        let frequencies = vec![0.0; self.inverse_frequencies.len()];
-        let second = layers.contains(&true).then_some(SecondRope {
-            frequencies,
-            amplitude_ratio: 1.0 / self.amplitude,
-            layers,
-        });
-        Self { second, ..self }
+    /// Makes this the model's rotation. Any further pairs of a head get the frequency zero.
+    fn apply(self, config: &mut DecoderSpec) {
+        config.rope = self.inverse_frequencies;
+        config.rope.resize(config.head_dim / 2, 0.0);
+        config.rope_amplitude = self.amplitude;
+        config.positions = self.positions;
     }
 }
 
-/// Returns for each layer whether it has no rotation, as some of SmolLM3's and Llama 4's do.
-pub(super) fn unrotated_layers(
-    family: Family,
+/// Turns the rotation off in the layers that `no_rope_layers` or its interval mark, and returns them.
+pub(super) fn skip_layers(
+    config: &mut DecoderSpec,
     fields: &mut Fields,
-    layers: usize,
 ) -> Result<Vec<bool>, ImportError> {
-    if !matches!(family, Family::SmolLm3 | Family::Llama4) {
-        return Ok(vec![false; layers]);
-    }
-    // Llama 4's class treats an empty list as absent.
-    let is_given = |list: &Value| family != Family::Llama4 || *list != json!([]);
-    let Some(list) = fields.take("no_rope_layers").filter(is_given) else {
+    let layers = unrotated_layers(fields, config.layers)?;
+    config.extras.second_rope = layers.contains(&true).then(|| SecondRope {
+        frequencies: vec![0.0; config.rope.len()],
+        amplitude_ratio: 1.0 / config.rope_amplitude,
+        layers: layers.clone(),
+    });
+    Ok(layers)
+}
+
+fn unrotated_layers(fields: &mut Fields, layers: usize) -> Result<Vec<bool>, ImportError> {
+    let Some(list) = fields.take("no_rope_layers") else {
         let period = fields.take_size_or("no_rope_layer_interval", MAX_DIMENSION, 4)?;
         return Ok((1..=layers).map(|n| n.is_multiple_of(period)).collect());
     };
@@ -67,14 +68,16 @@ pub(super) fn unrotated_layers(
         .ok_or_else(|| fields.unsupported_error("no_rope_layers", &list, "0 or 1 for each layer"))
 }
 
-/// Reads Gemma 3's two rotations: one for full attention, and one for the layers with a window.
+/// Reads two rotations: for full attention, and for the layers with a window, which must be known.
+/// `head_dims` has the stored width of their heads.
 pub(super) fn read_by_layer_type(
+    config: &mut DecoderSpec,
     fields: &mut Fields,
-    head_dim: usize,
-    positions: usize,
-    windows: &[Option<usize>],
-) -> Result<Rope, ImportError> {
-    check_full_rotation(fields, head_dim)?;
+    defaults: &Defaults,
+    head_dims: [usize; 2],
+) -> Result<(), ImportError> {
+    let positions = config.positions;
+    fields.require(PARTIAL, &json!(1.0), FULL_ROTATION);
     let mut full = fields.take_object("rope_scaling")?;
     let mut sliding = None;
     if let Some(mut by_type) = fields.take_object("rope_parameters")? {
@@ -92,28 +95,35 @@ pub(super) fn read_by_layer_type(
         // Gemma 3's class does not read this older name of `rope_type`.
         scaling.take("type");
     }
-    let mut read_one = |theta_field: &str, default_theta: f64, mut scaling: Option<Fields>| {
-        if let Some(scaling) = &mut scaling {
-            // `transformers` ignores this setting of YaRN within a layer type.
-            scaling.take("truncate");
-        }
-        let theta = fields.take_positive(theta_field)?.unwrap_or(default_theta);
-        scaled_rope(scaling, head_dim, theta, positions, None)
-    };
-    let rope = read_one("rope_theta", Family::Gemma3.defaults().rope_theta, full)?;
-    let local = read_one("rope_local_base_freq", DEFAULT_LOCAL_THETA, sliding)?;
-    Ok(Rope {
-        positions: rope.positions.min(local.positions),
-        second: Some(SecondRope {
-            frequencies: local.inverse_frequencies,
-            amplitude_ratio: local.amplitude / rope.amplitude,
-            layers: windows.iter().map(Option::is_some).collect(),
-        }),
-        ..rope
-    })
+    let mut read_one =
+        |theta_field: &str, default_theta: f64, mut scaling: Option<Fields>, head_dim| {
+            check_even(fields, head_dim)?;
+            if let Some(scaling) = &mut scaling {
+                // `transformers` ignores this setting of YaRN within a layer type.
+                scaling.take("truncate");
+            }
+            let theta = fields.take_positive(theta_field)?.unwrap_or(default_theta);
+            scaled_rope(scaling, head_dim, theta, positions, None)
+        };
+    let rope = read_one("rope_theta", defaults.rope_theta, full, head_dims[0])?;
+    let mut local = read_one(
+        "rope_local_base_freq",
+        DEFAULT_LOCAL_THETA,
+        sliding,
+        head_dims[1],
+    )?;
+    local.inverse_frequencies.resize(config.head_dim / 2, 0.0);
+    config.extras.second_rope = Some(SecondRope {
+        frequencies: local.inverse_frequencies,
+        amplitude_ratio: local.amplitude / rope.amplitude,
+        layers: config.windows.iter().map(Option::is_some).collect(),
+    });
+    rope.apply(config);
+    config.positions = config.positions.min(local.positions);
+    Ok(())
 }
 
-fn check_full_rotation(fields: &mut Fields, head_dim: usize) -> Result<(), ImportError> {
+pub(super) fn check_even(fields: &Fields, head_dim: usize) -> Result<(), ImportError> {
     if !head_dim.is_multiple_of(2) {
         return Err(fields.unsupported_error(
             "head_dim",
@@ -121,25 +131,104 @@ fn check_full_rotation(fields: &mut Fields, head_dim: usize) -> Result<(), Impor
             "an even number: rotation works on pairs",
         ));
     }
-    fields.require_if_present("partial_rotary_factor", &json!(1.0), FULL_ROTATION)
+    Ok(())
 }
 
-/// Reads the RoPE-related fields of a model with one rotation.
+/// Returns the name of the scaling object. The older one takes precedence.
+fn scaling_field(fields: &Fields) -> &'static str {
+    let older = fields.peek("rope_scaling");
+    if older.is_null() || *older == json!({}) {
+        "rope_parameters"
+    } else {
+        "rope_scaling"
+    }
+}
+
+/// Returns the scaling object, or `null`, if the rotation has not been read yet.
+pub(super) fn peek_scaling(fields: &Fields) -> &Value {
+    fields.peek(scaling_field(fields))
+}
+
+/// Returns the factor that latent attention puts on the whole score under a rotary scaling.
+pub(super) fn score_factor(fields: &Fields) -> f64 {
+    let scaling = peek_scaling(fields);
+    let kind = scaling["rope_type"].as_str().or(scaling["type"].as_str());
+    match (
+        kind,
+        scaling["factor"].as_f64(),
+        scaling["mscale_all_dim"].as_f64(),
+    ) {
+        (Some(kind), Some(factor), Some(weight)) if kind != "default" => {
+            yarn_magnitude(factor, weight).powi(2)
+        }
+        _ => 1.0,
+    }
+}
+
+fn yarn_magnitude(factor: f64, weight: f64) -> f64 {
+    1.0 + 0.1 * weight * libm::log(factor.max(1.0))
+}
+
+/// Reads a model's one rotation, which may cover only the first channels of a head.
 pub(super) fn read(
+    config: &mut DecoderSpec,
     fields: &mut Fields,
-    head_dim: usize,
-    positions: usize,
-    default_theta: f64,
-) -> Result<Rope, ImportError> {
-    check_full_rotation(fields, head_dim)?;
-    let theta = fields.take_positive("rope_theta")?.unwrap_or(default_theta);
-    let original_length = fields.take_size(ORIGINAL_LENGTH, positions)?;
-    // The older key takes precedence over the newer one, and values inside the scaling object over
-    // top-level values.
-    let older = fields.take_object("rope_scaling")?;
-    let newer = fields.take_object("rope_parameters")?;
-    let scaling = older.filter(|o| !o.is_empty()).or(newer);
-    scaled_rope(scaling, head_dim, theta, positions, original_length)
+    defaults: &Defaults,
+) -> Result<(), ImportError> {
+    check_even(fields, config.head_dim)?;
+    let mut channels = config.head_dim;
+    if let Some(default) = defaults.partial_rotation {
+        let mut scaling = peek_scaling(fields).clone();
+        if scaling["rope_type"] == "proportional" {
+            fields.refuse(
+                "rope_type",
+                &scaling["rope_type"],
+                "another scaling in this family",
+            );
+        }
+        // Values inside the scaling object take precedence over top-level values.
+        if let Some(share) = scaling
+            .as_object_mut()
+            .and_then(|scaling| scaling.remove(PARTIAL))
+        {
+            fields.set(PARTIAL, share);
+            fields.set(scaling_field(fields), scaling);
+        }
+        let share = fields.take_positive(PARTIAL)?.unwrap_or(default);
+        channels = (channels as f64 * share) as usize;
+        if !(2..=config.head_dim).contains(&channels) || !channels.is_multiple_of(2) {
+            return Err(fields.unsupported_error(PARTIAL, &json!(share), "whole pairs of a head"));
+        }
+    }
+    if channels < config.head_dim {
+        let heads = StoredHeads {
+            rotary: 0..channels,
+            ..config.stored_heads(0)
+        };
+        config.extras.stored_heads = vec![heads; config.layers];
+    }
+    read_for_channels(config, fields, defaults, channels)
+}
+
+/// Reads a rotation of so many `channels` of a head.
+pub(super) fn read_for_channels(
+    config: &mut DecoderSpec,
+    fields: &mut Fields,
+    defaults: &Defaults,
+    channels: usize,
+) -> Result<(), ImportError> {
+    check_even(fields, channels)?;
+    fields.require(PARTIAL, &json!(1.0), FULL_ROTATION);
+    let theta = fields
+        .take_positive("rope_theta")?
+        .unwrap_or(defaults.rope_theta);
+    let original_length = fields.take_size(ORIGINAL_LENGTH, config.positions)?;
+    let scaling = fields.take_object(scaling_field(fields))?;
+    let rope = scaled_rope(scaling, channels, theta, config.positions, original_length);
+    if let Some(rope) = fields.defer(rope) {
+        rope.apply(config);
+    }
+    Ok(())
 }
 
 /// Computes a rotation from its scaling object and the top-level `theta` and `original_length`.
@@ -156,7 +245,7 @@ fn scaled_rope(
     for kind in ["full_attention", "sliding_attention"] {
         scaling.require_if_present(kind, &Value::Null, "one rotation for all layers")?;
     }
-    scaling.require_if_present("partial_rotary_factor", &json!(1.0), FULL_ROTATION)?;
+
     let theta = scaling.take_positive("rope_theta")?.unwrap_or(theta);
     let legacy_type = scaling.take("type");
     let kind = scaling
@@ -174,6 +263,14 @@ fn scaled_rope(
                 .iter_mut()
                 .for_each(|f| *f /= factor);
         }
+        Some("proportional") => {
+            let share = scaling.take_positive(PARTIAL)?.unwrap_or(1.0);
+            let factor = scaling.take_positive("factor")?.unwrap_or(1.0);
+            let rotated = (share * head_dim as f64 / 2.0) as usize;
+            for (pair, f) in rope.inverse_frequencies.iter_mut().enumerate() {
+                *f = if pair < rotated { *f / factor } else { 0.0 };
+            }
+        }
         Some("llama3") => apply_llama3_scaling(&mut rope, &mut scaling)?,
         Some("yarn") => apply_yarn_scaling(&mut rope, &mut scaling, theta, original_length)?,
         Some("longrope" | "su") => {
@@ -183,10 +280,11 @@ fn scaled_rope(
             return Err(scaling.unsupported_error(
                 "rope_type",
                 &kind,
-                "default, dynamic, linear, llama3, yarn, longrope or su",
+                "default, dynamic, linear, llama3, yarn, proportional, longrope or su",
             ));
         }
     }
+    scaling.require_if_present(PARTIAL, &json!(1.0), FULL_ROTATION)?;
     Ok(rope)
 }
 
@@ -198,7 +296,6 @@ fn unscaled_rope(head_dim: usize, theta: f64, positions: usize) -> Rope {
         inverse_frequencies: inverse,
         amplitude: 1.0,
         positions,
-        second: None,
     }
 }
 
@@ -318,7 +415,7 @@ fn apply_yarn_scaling(
         let scaled_share = ((i as f64 - low) / ramp_width).clamp(0.0, 1.0);
         *f *= 1.0 - scaled_share + scaled_share / factor;
     }
-    let magnitude = |weight: f64| 1.0 + 0.1 * weight * libm::log(factor.max(1.0));
+    let magnitude = |weight: f64| yarn_magnitude(factor, weight);
     let weights = fields
         .take_positive("mscale")?
         .zip(fields.take_positive("mscale_all_dim")?);

@@ -116,8 +116,9 @@ impl DecoderSpec {
         if !has_attention {
             config.ffn = part.channels.len();
         }
-        // Llama 4 normalises only the queries and keys that it rotates.
-        config.qk_norm &= has_attention && (!self.is_llama4() || self.layer_rope(l) == self.rope);
+        let is_rotated = self.layer_rope(l) == self.rope;
+        config.qk_norm &= has_attention && (is_rotated || !self.layout().qk_norm_follows_rotation);
+        config.extras.latents = self.extras.latents.filter(|_| has_attention);
         config.extras.experts = self.experts().filter(|_| part.block == Block::Experts);
         config.extras.has_sinks &= has_attention;
         config
@@ -131,7 +132,7 @@ impl DecoderSpec {
 
     /// Returns the model with slices of at most `max_weights` weights, or with whole layers if they
     /// are no larger. Attention and 16 inner channels are never split, and so may exceed the limit.
-    /// Llama 4 is always sliced.
+    /// A model with shared experts, or with dense layers among sparse ones, is always sliced.
     ///
     /// # Errors
     /// Fails if layers above the limit cannot be sliced, or if there would be too many slices.
@@ -142,7 +143,9 @@ impl DecoderSpec {
             .map(|part| Part::whole(part.layer, part.block, part.inner))
             .collect();
         let mut layers = blocks.chunk_by(|a, b| a.layer == b.layer);
-        if !self.is_llama4() && layers.all(|layer| self.total_weights(layer) <= max_weights) {
+        let is_dense = |part: &Part| matches!(part.block, Block::Dense | Block::SharedExpert);
+        let is_mixed = self.experts().is_some() && blocks.iter().any(is_dense);
+        if !is_mixed && layers.all(|layer| self.total_weights(layer) <= max_weights) {
             return Ok(self.with_parts(Vec::new()));
         }
         let error = |found: String| ImportError::OtherWeights {
@@ -195,7 +198,7 @@ impl DecoderSpec {
     fn block_weights(&self, block: Block, channels: usize) -> u64 {
         let dense = channels as u64 * if self.gated { 3 } else { 2 };
         let rows = match (block, self.experts()) {
-            (Block::Attention, _) => 2 * (self.heads + self.kv_heads) as u64 * self.head_dim as u64,
+            (Block::Attention, _) => return self.attention_weights(),
             // Each expert also has a row in the router.
             (Block::Experts, Some(experts)) => experts.count as u64 * (dense + 1),
             _ => dense,
@@ -218,6 +221,27 @@ impl DecoderSpec {
             channels: start..whole.inner.min(start + step),
             ..whole.clone()
         })
+    }
+
+    /// Returns a mixture of experts with a slice for each block. `dense` gives the inner width of
+    /// the layers without experts. The others have a shared expert of `shared` channels, unless
+    /// that is 0.
+    pub(super) fn with_blocks(
+        &self,
+        dense: impl Fn(usize) -> Option<usize>,
+        shared: usize,
+    ) -> Self {
+        let mut parts = Vec::new();
+        for l in 0..self.layers {
+            parts.push(Part::whole(l, Block::Attention, 0));
+            if let Some(inner) = dense(l) {
+                parts.push(Part::whole(l, Block::Dense, inner));
+            } else {
+                parts.push(Part::whole(l, Block::Experts, self.ffn));
+                parts.extend((shared > 0).then(|| Part::whole(l, Block::SharedExpert, shared)));
+            }
+        }
+        self.with_parts(parts)
     }
 
     /// Returns the model with these slices as its layers, or with whole layers if there are none.

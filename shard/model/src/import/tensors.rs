@@ -139,7 +139,7 @@ impl TensorStore {
         } in headers
         {
             for (name, info) in tensors {
-                is_multimodal |= multimodal::text_tensor_name(&name).is_some();
+                is_multimodal |= multimodal::marks_multimodal(&name);
                 let start = data_start + info.data_offsets.0 as u64;
                 if matches!(info.dtype, Dtype::F8_E4M3 | Dtype::F8_E5M2) {
                     fp8_weights.push(StoredTensor {

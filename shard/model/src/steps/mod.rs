@@ -198,7 +198,8 @@ impl Steps {
         let mut descriptor = plan.dimensions.clone();
         // `stream_log` is the width of the residual stream's values in bits.
         descriptor.stream_log = scales.format.bits.0;
-        descriptor.head.norm = int16::norm_spec(plan.config(), scales.head_fraction);
+        let eps = self.graph.final_norm_eps()?;
+        descriptor.head.norm = int16::norm_spec(plan.config(), eps, scales.head_fraction);
         let mut logit_fraction = 0;
         let mut logit_cap = None;
         let weights = if segment == 0 {

@@ -292,6 +292,9 @@ impl Plan {
             writer.put_f64s(&[scan.max_stream_value, scan.max_activation]);
             writer.put_per_token(&scan.squared_lengths);
             writer.put(&scan.supported_formats, |set| set.0.to_le_bytes());
+            if self.config().extras.has_layer_scalars {
+                writer.0.push(scan.halvings.cast_unsigned());
+            }
         })
     }
 
@@ -306,7 +309,13 @@ impl Plan {
             let squared_lengths = reader.read_per_token(&self.calibration)?;
             let supported_formats = [reader.read_array()?, reader.read_array()?]
                 .map(|bits| StreamFormatSet(u128::from_le_bytes(bits)));
+            let halvings = if self.config().extras.has_layer_scalars {
+                i8::from_le_bytes(reader.read_array()?)
+            } else {
+                0
+            };
             Ok(LayerScan {
+                halvings,
                 max_stream_value,
                 max_activation,
                 squared_lengths,

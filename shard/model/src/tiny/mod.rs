@@ -6,6 +6,8 @@
 //! written anyway, to test that the importer rejects them. The tokenizer has a token for every
 //! byte, so it can encode any text.
 
+mod deepseek_v3;
+mod gemma4;
 mod gpt2;
 mod seeded;
 mod tokenizer;

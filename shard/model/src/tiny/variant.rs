@@ -1,7 +1,7 @@
 //! Writes tiny checkpoints of the families that only the int16 decoder supports. Each is derived
 //! from the checkpoint of a related [`Family`].
 
-use super::{Family, Options, Rope, Tensors, uniform, unit_gain_spread};
+use super::{Family, Options, Rope, Tensors, deepseek_v3, gemma4, uniform, unit_gain_spread};
 use crate::toy::Prng;
 use serde_json::{Value, json};
 use std::io;
@@ -13,7 +13,7 @@ const EXPERTS: usize = 5;
 const ACTIVE_EXPERTS: usize = 2;
 
 /// A decoder family that extends a [`Family`]. The mixtures have five experts, two of them active,
-/// or one in Llama 4.
+/// or one in Llama 4. DeepSeek-V3 has two groups of four.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Variant {
@@ -37,11 +37,15 @@ pub enum Variant {
     Llama4Maverick,
     /// `GptOssForCausalLM`, with a limit so low that the clamps take effect.
     GptOss,
+    /// Dense `Gemma4ForCausalLM`.
+    Gemma4,
+    /// `DeepseekV3ForCausalLM`.
+    DeepSeekV3,
 }
 
 impl Variant {
     /// All variants.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::Granite,
         Self::GraniteMoe,
         Self::Mixtral,
@@ -52,6 +56,8 @@ impl Variant {
         Self::Llama4Scout,
         Self::Llama4Maverick,
         Self::GptOss,
+        Self::Gemma4,
+        Self::DeepSeekV3,
     ];
 
     /// Returns options for a small model. With experts, `ffn` is the inner width of one.
@@ -78,6 +84,15 @@ impl Variant {
                 bias: true,
                 ..base
             },
+            Self::Gemma4 => Options {
+                head_dim: 16,
+                ..base
+            },
+            Self::DeepSeekV3 => Options {
+                width: 32,
+                ffn: 32,
+                ..base
+            },
             Self::Gemma3 => Options {
                 rope: Rope::Linear,
                 ..base
@@ -102,13 +117,16 @@ impl Variant {
     fn base(self) -> Family {
         match self {
             Self::Qwen3Moe => Family::Qwen3,
-            Self::Gemma3 => Family::Gemma2,
+            Self::Gemma3 | Self::Gemma4 => Family::Gemma2,
             _ => Family::Mistral,
         }
     }
 
-    fn has_experts(self) -> bool {
-        !matches!(self, Self::Granite | Self::Gemma3 | Self::SmolLm3)
+    fn has_five_experts(self) -> bool {
+        !matches!(
+            self,
+            Self::Granite | Self::Gemma3 | Self::SmolLm3 | Self::Gemma4 | Self::DeepSeekV3
+        )
     }
 
     fn config(self, options: &Options) -> Value {
@@ -123,11 +141,13 @@ impl Variant {
             Self::SmolLm3 => ("SmolLM3", "smollm3"),
             Self::Llama4Scout | Self::Llama4Maverick => ("Llama4", "llama4_text"),
             Self::GptOss => ("GptOss", "gpt_oss"),
+            Self::Gemma4 => ("Gemma4", "gemma4_text"),
+            Self::DeepSeekV3 => ("DeepseekV3", "deepseek_v3"),
         };
         config["architectures"] = json!([format!("{class}ForCausalLM")]);
         config["model_type"] = json!(model_type);
         config["pad_token_id"] = Value::Null;
-        if self.has_experts() {
+        if self.has_five_experts() {
             let count = match self {
                 Self::Qwen3Moe | Self::Olmoe => "num_experts",
                 _ => "num_local_experts",
@@ -166,6 +186,8 @@ impl Variant {
                 config["intermediate_size_mlp"] = json!(2 * options.ffn);
             }
             Self::GptOss => config["swiglu_limit"] = json!(2.0),
+            Self::Gemma4 => gemma4::adapt_config(&mut config, options),
+            Self::DeepSeekV3 => deepseek_v3::adapt_config(&mut config, options),
             Self::Mixtral | Self::Olmoe => {}
         }
         config
@@ -217,7 +239,7 @@ impl Variant {
     /// Adds the norms and the experts of layer `l`.
     fn adapt_layer(self, l: usize, options: &Options, rng: &mut Prng, tensors: &mut Tensors) {
         let prefix = format!("model.layers.{l}");
-        if self.has_experts() {
+        if self.has_five_experts() {
             tensors.retain(|name, _| !name.starts_with(&format!("{prefix}.mlp.")));
         }
         for (name, shape, spread) in self.stacked_tensors(l, options) {
@@ -263,6 +285,8 @@ impl Variant {
                 return;
             }
             Self::Granite | Self::Gemma3 | Self::SmolLm3 | Self::GptOss => return,
+            Self::Gemma4 => return gemma4::adapt_layer(l, options, rng, tensors),
+            Self::DeepSeekV3 => return deepseek_v3::adapt_layer(l, options, rng, tensors),
         };
         matrix(&format!("{block}.gate"), &[EXPERTS, width]);
         for e in 0..EXPERTS {

@@ -5,8 +5,8 @@ use super::int16::{Int16Toy, build, max_weight};
 use crate::gains;
 use crate::weights::{IntegerModel, Matrix, expert_bias_matrix, router_matrix, stacked_matrix};
 use obelysk_protocol::circuit::descriptor::{
-    Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, PostNorm, QkNorm, Sections,
-    Slice, SoftCap,
+    Experts, FeatureMatrix, Int16Layer, Int16Model, Latents, LayerFeatures, PostNorm, QkNorm,
+    Sections, SigmoidRouting, Slice, SoftCap,
 };
 
 /// Number of layers that [`slices`] describes.
@@ -35,6 +35,19 @@ pub fn all_features(toy: &Int16Toy) -> LayerFeatures {
     features.score_cap = Some(SoftCap::new(1 << 21, u64::MAX - u64::MAX / 64));
     features.post_norms = Some([PostNorm::new(1 << 14, 4), PostNorm::new(1 << 30, 3)]);
     features.experts = toy.gated.then_some(Experts::new(3, 2, true, 11));
+    features
+}
+
+/// Returns latents, a value norm, and sigmoid routing to three of twelve experts in two of four
+/// groups. The toy must be gated.
+#[must_use]
+pub fn latent_features(toy: &Int16Toy) -> LayerFeatures {
+    let mut features = LayerFeatures::default();
+    features.latents = Some(Latents::new([16, 24, 8], [1 << 14, 1 << 30]));
+    features.value_norm = Some(1 << 28);
+    features.experts = Some(Experts::new(12, 3, true, 11));
+    let bias = Prng::new(toy.seed).vector(12, 0, 1 << 16);
+    features.sigmoid_routing = (!toy.hidden_weights).then(|| SigmoidRouting::new(4, 2, bias));
     features
 }
 
@@ -108,6 +121,49 @@ pub(super) fn add_matrices(
             matrices.push(gains::matrix(model, kind, &values));
         }
     }
+    add_experts(rng, toy, model, layer, matrices);
+    if let Some(latents) = layer.features().latents {
+        add_latents(rng, toy, latents, matrices);
+    }
+}
+
+/// Adds the projection to the latents, and lets `q`, `k` and `v` read them.
+fn add_latents(rng: &mut Prng, toy: &Int16Toy, latents: Latents, matrices: &mut Vec<Matrix>) {
+    let inputs = latents.width();
+    let parts = latents.parts();
+    let reader = Int16Toy {
+        width: inputs as u32,
+        ..*toy
+    };
+    for (matrix, own_parts) in matrices.iter_mut().zip([[0, 0], [1, 2], [1, 1]]) {
+        let max = max_weight(&reader, &matrix.name);
+        let weight = |i: usize| {
+            let part = &parts[own_parts[i / inputs % matrix.outputs.div_ceil(2) % 2]];
+            i16::from(part.contains(&(i % inputs))) * rng.range(-max, max) as i16
+        };
+        let weights: Vec<i16> = (0..inputs * matrix.outputs).map(weight).collect();
+        *matrix = Matrix::from_int16(&matrix.name, inputs, matrix.outputs, &weights);
+    }
+    let width = toy.width as usize;
+    let max = max_weight(toy, "v") / (parts[2].len().isqrt() as i32 + 1);
+    let weights: Vec<i16> = (0..width * inputs)
+        .map(|_| rng.range(-max, max) as i16)
+        .collect();
+    matrices.push(Matrix::from_int16(
+        FeatureMatrix::Latent.name(),
+        width,
+        inputs,
+        &weights,
+    ));
+}
+
+fn add_experts(
+    rng: &mut Prng,
+    toy: &Int16Toy,
+    model: &Int16Model,
+    layer: &Int16Layer,
+    matrices: &mut Vec<Matrix>,
+) {
     let Some(experts) = layer.features().experts else {
         return;
     };

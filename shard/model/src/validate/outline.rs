@@ -9,9 +9,9 @@ use crate::quantise::{QuantiseOptions, decoder, int16};
 use crate::tables::{gate_table, gelu, gelu_table, gelu_tanh, score_cap_table, silu};
 use obelysk_protocol::circuit::descriptor::{
     Accumulated, Branch, BranchNorm, Decoder, DecoderLayer, Descriptor, EmbedSpec, Encoder,
-    Experts, Head, HeadNorm, Int16Head, Int16Layer, Int16Model, LayerFeatures, LayerSpec, NormSpec,
-    OutputSpec, PostNorm, QkNorm, Requant, Residual, ResidualProjection, Rotary, Rotated, ScoreCap,
-    SoftCap, Stop,
+    Experts, Head, HeadNorm, Int16Head, Int16Layer, Int16Model, Latents, LayerFeatures, LayerSpec,
+    NormSpec, OutputSpec, PostNorm, QkNorm, Requant, Residual, ResidualProjection, Rotary, Rotated,
+    ScoreCap, SoftCap, Stop,
 };
 use obelysk_protocol::circuit::encode::MAX_LAYERS;
 use obelysk_protocol::circuit::rotary::rotation_bounds;
@@ -240,6 +240,12 @@ fn layer_features(config: &DecoderSpec, l: usize) -> LayerFeatures {
     features.qk_norm = config
         .qk_norm
         .then(|| QkNorm::new(config.qk_norm_per_head(), [eps; 2]));
+    features.value_norm = config.extras.has_value_norm.then_some(eps);
+    features.latents =
+        (config.extras.latents).map(|spec| Latents::new(spec.shape().channels, [eps; 2]));
+    features.sigmoid_routing = config
+        .experts()
+        .and_then(|experts| Some(experts.sigmoid_groups?.routing(vec![0; experts.count])));
     features.score_cap = config.score_cap.map(|_| SCORE_CAP);
     features.post_norms = config.post_norms.then_some([PostNorm::new(eps, 1); 2]);
     features.experts = config.experts().map(|experts| {

@@ -71,7 +71,7 @@ fn newer_families_pass_and_idle_experts_cost_no_time_per_token() {
         let dense_seconds = (estimate.parameters * estimate.tokens) as f64 / estimate.rate;
         assert_eq!(
             estimate.core_seconds < 0.9 * dense_seconds,
-            config.contains("of 5 experts"),
+            config.contains("of 5 experts") || config.contains("of 8 experts"),
             "{variant:?}"
         );
     }

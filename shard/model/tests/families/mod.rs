@@ -1,9 +1,9 @@
-//! Tests the import of mixtures of experts, Granite, Gemma 3, SmolLM3, Llama 4, gpt-oss and YaRN.
+//! Tests the import of the decoder families against `transformers`, and their refusals.
 //! `tests/transformers/families.py` writes the reference data in this folder.
 
 use crate::decoder_import::{edit_json, import_and_build, rewrite_tensors};
 use obelysk_model::graph::decoder_forward::{Stage, forward};
-use obelysk_model::import::{ImportError, omits_vision_tower};
+use obelysk_model::import::{ImportError, decoder_architectures, omits_vision_tower};
 use obelysk_model::tiny::Variant;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -35,6 +35,7 @@ fn logits_match_transformers() {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("families");
     // Only this model's tokenizer is kept.
     let folder = write_model(Variant::Granite);
+    let mut untested = decoder_architectures();
     for line in std::fs::read_to_string(data.join("cases.jsonl"))
         .unwrap()
         .lines()
@@ -46,7 +47,9 @@ fn logits_match_transformers() {
             std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
             let is_multimodal = config["vision_config"].is_object();
             assert_eq!(omits_vision_tower(folder.path()).unwrap(), is_multimodal);
-            let (_, graph) = import_and_build(folder.path()).unwrap();
+            let (_, graph) =
+                import_and_build(folder.path()).unwrap_or_else(|error| panic!("{error}: {config}"));
+            untested.retain(|name| *name != graph.config.architecture);
             let logits = forward(&graph, &case.ids, &mut |_, _, _, _| ()).unwrap();
             let last = &logits[logits.len() - graph.config.vocab..];
             for (ours, theirs) in last.iter().zip(&case.logits) {
@@ -54,6 +57,9 @@ fn logits_match_transformers() {
             }
         }
     }
+    // `decoder_float.rs` compares these with candle or with their published formulas.
+    let older = ["Gemma2ForCausalLM", "GPT2LMHeadModel"];
+    assert_eq!(untested, older, "add a case to families.py");
 }
 
 #[test]
@@ -81,8 +87,8 @@ fn tiny_variants_run_only_their_active_experts_and_have_no_int8_form() {
 #[test]
 fn unsupported_settings_are_refused_with_their_cause() {
     use Variant::{
-        Gemma3, GptOss, Granite, GraniteMoe, Llama4Maverick, Llama4Scout, Mixtral, Olmoe, Qwen3Moe,
-        SmolLm3,
+        DeepSeekV3, Gemma3, Gemma4, GptOss, Granite, GraniteMoe, Llama4Maverick, Llama4Scout,
+        Mixtral, Olmoe, Qwen3Moe, SmolLm3,
     };
     for (variant, field, value, phrase) in [
         (GraniteMoe, "num_local_experts", json!(4), "4 experts"),
@@ -93,9 +99,37 @@ fn unsupported_settings_are_refused_with_their_cause() {
         (Olmoe, "num_experts_per_tok", json!(6), "per token"),
         (Olmoe, "num_experts_per_tok", json!(0), "positive"),
         (Olmoe, "clip_qkv", json!(8.0), "clip_qkv"),
-        (Qwen3Moe, "mlp_only_layers", json!([0]), "every layer"),
-        (Qwen3Moe, "decoder_sparse_step", json!(2), "every layer"),
+        (Olmoe, "mlp_only_layers", json!([0]), "every layer"),
+        (Olmoe, "decoder_sparse_step", json!(2), "every layer"),
         (Qwen3Moe, "n_shared_experts", json!(1), "shared experts"),
+        (Qwen3Moe, "mlp_only_layers", json!([0]), "mlp.gate_proj"),
+        (DeepSeekV3, "n_group", json!(3), "equal groups"),
+        (
+            DeepSeekV3,
+            "num_experts_per_tok",
+            json!(5),
+            "enough experts",
+        ),
+        (DeepSeekV3, "qk_rope_head_dim", json!(7), "even"),
+        (
+            DeepSeekV3,
+            "kv_lora_rank",
+            json!(1u64 << 40),
+            "kv_lora_rank",
+        ),
+        (Gemma4, "num_global_key_value_heads", json!(3), "divisor"),
+        (
+            Gemma4,
+            "per_layer_config",
+            json!({ "0": { "head_dim": 4 } }),
+            "per_layer_config",
+        ),
+        (
+            Gemma4,
+            "per_layer_config",
+            json!({ "9": {} }),
+            "per_layer_config",
+        ),
         (Granite, "mlp_bias", json!(true), "mlp_bias"),
         (Granite, "logits_scaling", json!(1e-99), "logits_scaling"),
         (Gemma3, "sliding_window", json!(null), "sliding_window"),
@@ -127,7 +161,7 @@ fn unsupported_families_are_refused_from_their_config_alone() {
     let folder = tempfile::tempdir().unwrap();
     for (config, phrase) in [
         (
-            json!({ "model_type": "llava", "vision_config": {} }),
+            json!({ "model_type": "blip", "vision_config": {} }),
             "vision model",
         ),
         (
@@ -146,6 +180,57 @@ fn unsupported_families_are_refused_from_their_config_alone() {
     ] {
         std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
         assert_refused(folder.path(), phrase);
+    }
+}
+
+#[test]
+fn a_refusal_lists_everything_that_is_missing() {
+    let folder = tempfile::tempdir().unwrap();
+    let gemma = json!({ "num_kv_shared_layers": 4, "enable_moe_block": true });
+    let kimi = json!({ "model_type": "deepseek_v3", "n_routed_experts": 384, "q_lora_rank": null });
+    let qwen = json!({ "model_type": "qwen3_5_text" });
+    for (mut config, phrases) in [
+        (
+            json!({ "model_type": "gemma4", "text_config": gemma }),
+            ["embeddings per layer", "an earlier layer", "experts beside"],
+        ),
+        (kimi, ["3 unsupported settings", "2 to 256", "q_lora_rank"]),
+        (
+            json!({ "model_type": "qwen3_5", "text_config": qwen, "vision_config": {} }),
+            ["linear attention", "convolution", "a gate on attention"],
+        ),
+    ] {
+        config["quantization_config"] = json!({ "quant_method": "awq" });
+        std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
+        for phrase in phrases.into_iter().chain(["awq"]) {
+            assert_refused(folder.path(), phrase);
+        }
+    }
+}
+
+#[test]
+fn the_manual_lists_every_family() {
+    let manual = std::fs::read_to_string("../../../docs/reference/architectures.md").unwrap();
+    for name in decoder_architectures() {
+        assert!(manual.contains(&format!("`{name}`")), "{name}");
+    }
+}
+
+#[test]
+fn a_further_layer_is_ignored_only_if_it_drafts_tokens() {
+    for (marker, is_draft) in [("eh_proj", true), ("input_layernorm", false)] {
+        let folder = write_model(Variant::DeepSeekV3);
+        rewrite_tensors(folder.path(), |name, dtype, shape, bytes| {
+            let mut names = vec![name.to_owned()];
+            if name == "model.norm.weight" {
+                names.extend([marker, "enorm"].map(|part| format!("model.layers.2.{part}.weight")));
+            }
+            names
+                .into_iter()
+                .map(|name| (name, dtype, shape.clone(), bytes.clone()))
+                .collect()
+        });
+        assert_eq!(import_and_build(folder.path()).is_ok(), is_draft);
     }
 }
 

@@ -7,7 +7,7 @@
 //! previous entry. The `turn` columns hold queries and keys after the rotary embedding.
 
 use super::super::{ColumnBuilder, centred};
-use super::features::{fill_qk_norm, fill_soft_cap};
+use super::features::{fill_latents, fill_projection_norm, fill_qk_norm, fill_soft_cap};
 use super::softmax::{SoftmaxTables, fill_normaliser};
 use super::{fill_branch_input, fill_projection};
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
@@ -86,6 +86,13 @@ pub(super) fn fill(
         .zip(&trace.qkv)
     {
         fill_projection(builder, rows, name, trace);
+    }
+    if let Some((spec, latents)) = features.latents.zip(feature_trace.latents.as_ref()) {
+        fill_latents(builder, key_rows, spec, latents);
+    }
+    if let Some((eps, norm)) = features.value_norm.zip(feature_trace.value_norm.as_ref()) {
+        let shape = model.value_norm_shape();
+        fill_projection_norm(builder, key_rows, "v", shape, eps, &trace.qkv[2].y, norm);
     }
     if let Some((norm, normed)) = features.qk_norm.zip(feature_trace.qk_norm.as_ref()) {
         for (side, rows) in [rows, key_rows].into_iter().enumerate() {

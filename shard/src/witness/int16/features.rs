@@ -1,11 +1,11 @@
 //! Fills the columns of a layer's optional norms, soft caps and stream shift.
 
 use super::super::{centred, column};
-use super::{ColumnBuilder, RowBlock, fill_residual_add, norm};
-use obelysk_model::infer::int16::{NormTrace, PostNormTrace, QkNormTrace};
+use super::{ColumnBuilder, RowBlock, fill_projection, fill_residual_add, norm};
+use obelysk_model::infer::int16::{LatentsTrace, NormTrace, PostNormTrace, QkNormTrace};
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Int16Model, PostNorm, QkNorm, ResidualProjection,
+    Int16Model, Latents, NormShape, PostNorm, QkNorm, ResidualProjection,
 };
 use obelysk_protocol::circuit::int16::ScoreCapTable;
 use obelysk_protocol::circuit::shape::Blocks;
@@ -113,20 +113,51 @@ pub(super) fn fill_qk_norm(
 ) {
     let name = ["q", "k"][side];
     fill_gains(builder, rows, name, 0, &trace.gains);
+    builder.set_cells(rows, name, ".scaled", &trace.scaled);
+    let shape = model.qk_norm_shape(side, spec.per_head);
+    fill_projection_norm(builder, rows, name, shape, spec.eps[side], y, &trace.norm);
+}
+
+/// Fills the projection to the latents, and their norms.
+pub(super) fn fill_latents(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TokenBlocks,
+    spec: Latents,
+    trace: &LatentsTrace,
+) {
+    for (i, (name, part)) in Latents::NAMES.into_iter().zip(&trace.parts).enumerate() {
+        fill_projection(builder, rows, name, part);
+        if let Some(norm) = trace.norms.get(i) {
+            fill_projection_norm(
+                builder,
+                rows,
+                name,
+                spec.norm_shape(i),
+                spec.eps[i],
+                &part.y,
+                norm,
+            );
+        }
+    }
+}
+
+/// Fills the norms of the projection `name`, whose output is `y`.
+pub(super) fn fill_projection_norm(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TokenBlocks,
+    name: &str,
+    shape: NormShape,
+    eps: u64,
+    y: &[i16],
+    trace: &NormTrace,
+) {
     builder.set_cells_with(rows, name, ".low", y.len(), |k| (y[k] & 255).into());
     builder.set_cells_with(rows, name, ".high", y.len(), |k| (y[k] >> 8).into());
-    builder.set_cells(rows, name, ".scaled", &trace.scaled);
-    let Blocks { count, log } = model.blocks_of([Bias::Q, Bias::K][side]);
-    let groups = if spec.per_head {
-        count / model.qk_parts()
-    } else {
-        1
-    };
-    let heads_log = if spec.per_head {
-        model.order().low_log()
-    } else {
-        0
-    };
+
+    let Blocks { count, log } = shape.blocks;
+    let NormShape {
+        groups, heads_log, ..
+    } = shape;
     // Heads are the low bits of a channel, so a group's cells are one block of rows (token, head).
     let norm_rows = TokenBlocks {
         log: rows.log + heads_log,
@@ -140,14 +171,14 @@ pub(super) fn fill_qk_norm(
             let y = cells(y, rows, block, &channels);
             let x: Vec<i32> = y.into_iter().map(|y| i32::from(y) << 8).collect();
             let norm = NormTrace {
-                s: cells(&trace.norm.s, rows, block, &heads),
-                sigma: cells(&trace.norm.sigma, rows, block, &heads),
-                recip: cells(&trace.norm.recip, rows, block, &heads),
-                mantissa: cells(&trace.norm.mantissa, rows, block, &heads),
-                u: cells(&trace.norm.u, rows, block, &channels),
+                s: cells(&trace.s, rows, block, &heads),
+                sigma: cells(&trace.sigma, rows, block, &heads),
+                recip: cells(&trace.recip, rows, block, &heads),
+                mantissa: cells(&trace.mantissa, rows, block, &heads),
+                u: cells(&trace.u, rows, block, &channels),
             };
             let name = format!("{name}_norm.{block}.{group}");
-            norm::fill_block(builder, norm_rows, 0, &name, &x, &norm, spec.eps[side]);
+            norm::fill_block(builder, norm_rows, 0, &name, &x, &norm, eps);
         }
     }
 }

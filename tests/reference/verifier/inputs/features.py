@@ -90,6 +90,8 @@ def read_feature(reader: Reader, tag: int, features: Features) -> None:
             features.logit_cap = SoftCap(reader.u32("cap"), reader.u64("decay"))
         case 17:
             features.mix_fraction_bits = read_nonzero_byte(reader, "fraction of the mix")
+        case 18 | 19:
+            raise Unsupported("value norms and latents")
         case _:
             raise reader.error(f"unknown feature {tag}")
 

@@ -12,15 +12,18 @@ use obelysk_cuda::host::Host;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::toy::{self, Int16Toy};
-use obelysk_protocol::circuit::descriptor::{Experts, LayerFeatures, QkNorm};
+use obelysk_protocol::circuit::descriptor::{
+    Experts, Latents, LayerFeatures, QkNorm, SigmoidRouting,
+};
 use std::sync::Arc;
 
 /// The kernels that only layers with features launch.
-pub const KERNELS: [&str; 6] = [
+pub const KERNELS: [&str; 7] = [
     "activate_experts",
     "multiply_experts",
     "normalise_branch",
     "normalise_heads",
+    "normalise_latents",
     "route_rows",
     "sum_routes",
 ];
@@ -122,6 +125,29 @@ fn experts_match_the_cpu_with_and_without_tensor_cores() {
         assert_pipeline_matches(&gpus, &many, &[3], 2);
         assert_pipeline_matches(&gpus, &extreme, &[3], 2);
     }
+}
+
+#[test]
+fn latents_and_sigmoid_routing_match_the_cpu() {
+    let Some(host) = devices::host() else { return };
+    let shape = Int16Toy {
+        kv_heads: 2,
+        ..llama()
+    };
+    // Its norms and its router take more than one warp.
+    let mut wide = toy::latent_features(&shape);
+    wide.latents = Some(Latents::new([136, 8, 16], [1 << 33, 1 << 14]));
+    wide.experts = Some(Experts::new(40, 2, true, 5));
+    wide.sigmoid_routing = Some(SigmoidRouting::new(8, 3, vec![7; 40]));
+    let mut ungrouped = toy::latent_features(&shape);
+    ungrouped.qk_norm = toy::all_features(&shape).qk_norm;
+    ungrouped.sigmoid_routing = Some(SigmoidRouting::new(
+        1,
+        1,
+        (0..12).map(|e| e << 13).collect(),
+    ));
+    let model = toy::int16_with_features(&shape, &[wide, ungrouped]);
+    assert_pipeline_matches(&[unchecked(host.with_thread_order(3))], &model, &[2, 4], 3);
 }
 
 #[test]

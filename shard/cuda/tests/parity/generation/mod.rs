@@ -303,7 +303,10 @@ fn every_layout_matches_the_cpu_and_every_kernel_is_launched() {
     }
     assert_eq!(gpus[0].used_bytes(), 0);
     assert!(host.launched().is_disjoint(&features::KERNELS.into()));
-    let with_features = toy::int16_with_features(&llama(), &[toy::all_features(&llama())]);
+    let with_features = toy::int16_with_features(
+        &llama(),
+        &[toy::all_features(&llama()), toy::latent_features(&llama())],
+    );
     assert_batch_matches(&gpus, &with_features);
     let mut launched = host.launched();
     launched.insert("multiply_plain");

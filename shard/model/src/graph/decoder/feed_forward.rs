@@ -1,7 +1,7 @@
 //! Reads the matrices of a feed-forward block, or only the inner channels of one slice.
 
 use super::feed_forward_layout::{BiasTensors, FeedForwardTensors, MatrixRef};
-use super::{DecoderLayer, FloatDecoder};
+use super::{FloatDecoder, FloatLayer, TensorRef};
 use crate::import::slices::Part;
 use crate::import::{ImportError, Region};
 use std::ops::Range;
@@ -12,13 +12,14 @@ impl FloatDecoder {
         &self,
         part: &Part,
         tensors: &FeedForwardTensors,
-        weights: &mut DecoderLayer,
+        weights: &mut FloatLayer,
     ) -> Result<(), ImportError> {
         let width = self.config.width;
         let channels = part.channels.len();
         let stored_end = self.config.bias_channel().unwrap_or(part.inner);
         let stored = part.channels.start..part.channels.end.min(stored_end);
-        let router = self.read_optional(&tensors.router)?.unwrap_or_default();
+        let router = self.read_by_expert(&tensors.router)?;
+        weights.choice_bias = self.read_by_expert(&tensors.choice_bias)?;
         let len = channels * width;
         weights.gate = vec![0.0; tensors.gate.len() * len + router.len()];
         weights.up = vec![0.0; tensors.up.len() * len];
@@ -39,6 +40,19 @@ impl FloatDecoder {
             Some(biases) => self.read_expert_biases(part, biases, weights),
             None => Ok(()),
         }
+    }
+
+    /// Reads a tensor with a row for each expert, in the circuits' order. An absent one is empty.
+    fn read_by_expert(&self, tensor: &Option<TensorRef>) -> Result<Vec<f32>, ImportError> {
+        let Some((stored, experts)) = self.read_optional(tensor)?.zip(self.config.experts()) else {
+            return Ok(Vec::new());
+        };
+        let len = stored.len() / experts.count;
+        Ok(experts
+            .stored_order()
+            .flat_map(|e| &stored[e * len..][..len])
+            .copied()
+            .collect())
     }
 
     /// Writes some outputs and inputs of a matrix into `out`, whose rows have `row_len` values.
@@ -101,7 +115,7 @@ impl FloatDecoder {
         &self,
         part: &Part,
         tensors: &BiasTensors,
-        weights: &mut DecoderLayer,
+        weights: &mut FloatLayer,
     ) -> Result<(), ImportError> {
         let config = &self.config;
         let Some((swiglu, bias_channel)) = config.clamped_swiglu().zip(config.bias_channel())

@@ -1,8 +1,9 @@
 //! Maps a feed-forward block, dense or with experts, to checkpoint tensors.
 
 use super::layout::{DecoderLayerTensors, TensorRef, part_name, whole_tensor};
-use crate::import::DecoderSpec;
+use crate::import::layout::ExpertLayout;
 use crate::import::slices::{Block, Part};
+use crate::import::{DecoderSpec, ExpertConfig};
 
 /// The location of one matrix, which may share its tensor with others.
 #[derive(Clone)]
@@ -48,13 +49,15 @@ pub(super) struct FeedForwardTensors {
     pub up: Vec<MatrixRef>,
     pub down: Vec<MatrixRef>,
     pub biases: Option<BiasTensors>,
+    /// The biases of sigmoid routing, `[experts]`.
+    pub choice_bias: Option<TensorRef>,
 }
 
 impl FeedForwardTensors {
     /// Returns the locations of the block that `part` belongs to. `layer` has those of a dense one.
     pub fn locate(config: &DecoderSpec, part: &Part, layer: &DecoderLayerTensors) -> Self {
         if let Some(experts) = config.experts().filter(|_| part.block == Block::Experts) {
-            return Self::locate_experts(config, part, experts.count);
+            return Self::locate_experts(config, part, experts);
         }
         let matrix = |tensor: &TensorRef| MatrixRef::new(tensor.clone(), 0);
         Self {
@@ -65,72 +68,68 @@ impl FeedForwardTensors {
         }
     }
 
-    fn locate_experts(config: &DecoderSpec, part: &Part, count: usize) -> Self {
+    fn locate_experts(config: &DecoderSpec, part: &Part, experts: ExpertConfig) -> Self {
+        let count = experts.count;
+        let layout = config.layout();
         let width = config.width;
         let inner = config.bias_channel().unwrap_or(part.inner);
         let tensor = |name: &str, shape: &[usize]| whole_tensor(part_name(part.layer, name), shape);
-        let router = |name: &str| Some(tensor(&format!("{name}.weight"), &[count, width]));
-        let separate = |block: &str, [gate, up, down]: [&str; 3]| {
-            let matrices = |name: &str, shape: [usize; 2]| {
-                let names = (0..count).map(|e| format!("{block}.experts.{e}.{name}.weight"));
-                names
-                    .map(|name| MatrixRef::new(tensor(&name, &shape), 0))
-                    .collect()
-            };
-            Self {
-                router: router(&format!("{block}.gate")),
-                gate: matrices(gate, [inner, width]),
-                up: matrices(up, [inner, width]),
-                down: matrices(down, [width, inner]),
-                biases: None,
-            }
+        let router =
+            |name: &str, shape: &[usize]| tensor(&format!("{}.{name}", layout.router), shape);
+        let routing = Self {
+            router: Some(router("weight", &[count, width])),
+            choice_bias: (experts.sigmoid_groups)
+                .map(|_| router("e_score_correction_bias", &[count])),
+            ..Self::default()
         };
-        let stacked_by_input = |block: &str, first_up: usize, output_step: usize| {
-            let stack = |name: &str, inputs: usize, outputs: usize| TensorRef {
-                by_input: true,
-                ..tensor(
-                    &format!("{block}.experts.{name}"),
-                    &[count, inputs, outputs],
-                )
-            };
-            let fused = stack("gate_up_proj", width, 2 * inner);
-            Self {
-                router: router(&format!("{block}.router")),
-                gate: unstack(&fused, 0, output_step),
-                up: unstack(&fused, first_up, output_step),
-                down: unstack(&stack("down_proj", inner, width), 0, 1),
-                biases: None,
-            }
-        };
-        match config.architecture.as_str() {
-            "GraniteMoeForCausalLM" => {
-                let fused = tensor(
-                    "block_sparse_moe.input_linear.weight",
-                    &[count, 2 * inner, width],
-                );
-                let down = tensor(
-                    "block_sparse_moe.output_linear.weight",
-                    &[count, width, inner],
-                );
+        match layout.experts {
+            ExpertLayout::Separate(names) => {
+                let matrices = |name: &str, shape: [usize; 2]| {
+                    let own = |e| tensor(&format!("{}.{e}.{name}.weight", names.block), &shape);
+                    experts
+                        .stored_order()
+                        .map(|e| MatrixRef::new(own(e), 0))
+                        .collect()
+                };
+                let [gate, up, down] = names.matrices;
                 Self {
-                    router: router("block_sparse_moe.router.layer"),
-                    gate: unstack(&fused, 0, 1),
-                    up: unstack(&fused, inner, 1),
-                    down: unstack(&down, 0, 1),
-                    biases: None,
+                    gate: matrices(gate, [inner, width]),
+                    up: matrices(up, [inner, width]),
+                    down: matrices(down, [width, inner]),
+                    ..routing
                 }
             }
-            "Llama4ForCausalLM" => stacked_by_input("feed_forward", inner, 1),
-            "GptOssForCausalLM" => Self {
-                biases: Some(BiasTensors {
-                    gate_and_up: tensor("mlp.experts.gate_up_proj_bias", &[count, 2 * inner]),
-                    down: tensor("mlp.experts.down_proj_bias", &[count, width]),
-                    router: tensor("mlp.router.bias", &[count]),
-                }),
-                ..stacked_by_input("mlp", 1, 2)
-            },
-            "MixtralForCausalLM" => separate("block_sparse_moe", ["w1", "w3", "w2"]),
-            _ => separate("mlp", ["gate_proj", "up_proj", "down_proj"]),
+            ExpertLayout::Stacked {
+                gate_and_up,
+                down,
+                by_input,
+                is_interleaved,
+            } => {
+                let stack = |name: &str, inputs: usize, outputs: usize| {
+                    let shape = if by_input {
+                        [count, inputs, outputs]
+                    } else {
+                        [count, outputs, inputs]
+                    };
+                    TensorRef {
+                        by_input,
+                        ..tensor(name, &shape)
+                    }
+                };
+                let fused = stack(gate_and_up, width, 2 * inner);
+                let (first_up, step) = if is_interleaved { (1, 2) } else { (inner, 1) };
+                Self {
+                    gate: unstack(experts, &fused, 0, step),
+                    up: unstack(experts, &fused, first_up, step),
+                    down: unstack(experts, &stack(down, inner, width), 0, 1),
+                    biases: experts.has_biases.then(|| BiasTensors {
+                        gate_and_up: tensor(&format!("{gate_and_up}_bias"), &[count, 2 * inner]),
+                        down: tensor(&format!("{down}_bias"), &[count, width]),
+                        router: router("bias", &[count]),
+                    }),
+                    ..routing
+                }
+            }
         }
     }
 
@@ -138,6 +137,7 @@ impl FeedForwardTensors {
     pub fn into_tensors(self) -> Vec<TensorRef> {
         let matrices = [self.gate, self.up, self.down].into_iter().flatten();
         let mut tensors = Vec::from_iter(self.router);
+        tensors.extend(self.choice_bias);
         tensors.extend(
             matrices
                 .filter(|matrix| matrix.index == 0)
@@ -151,11 +151,16 @@ impl FeedForwardTensors {
 }
 
 /// Returns each expert's matrix in a tensor whose first axis is the expert.
-fn unstack(stack: &TensorRef, first_output: usize, output_step: usize) -> Vec<MatrixRef> {
+fn unstack(
+    experts: ExpertConfig,
+    stack: &TensorRef,
+    first_output: usize,
+    output_step: usize,
+) -> Vec<MatrixRef> {
     let matrix = |index| MatrixRef {
         first_output,
         output_step,
         ..MatrixRef::new(stack.clone(), index)
     };
-    (0..stack.shape[0]).map(matrix).collect()
+    experts.stored_order().map(matrix).collect()
 }

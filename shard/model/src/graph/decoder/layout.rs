@@ -2,8 +2,8 @@
 //! family.
 
 use super::feed_forward_layout::FeedForwardTensors;
-use crate::import::DecoderSpec;
 use crate::import::slices::Block;
+use crate::import::{DecoderSpec, TensorStore};
 use std::ops::Range;
 
 /// A part of a stored tensor.
@@ -19,7 +19,7 @@ pub struct TensorRef {
     pub by_input: bool,
 }
 
-/// Locations of a layer's tensors. Shapes are as in [`DecoderLayer`](super::DecoderLayer). Optional
+/// Locations of a layer's tensors. Shapes are as in [`FloatLayer`](super::FloatLayer). Optional
 /// tensors exist only in some model families. In a mixture of experts, `gate` locates the router
 /// and `down` the first expert's projection. A slice locates whole tensors, and only the fields
 /// of its own block are meaningful.
@@ -143,11 +143,18 @@ pub(super) fn outer_tensors(config: &DecoderSpec) -> OuterTensors {
 }
 
 /// Returns the locations of the tensors of layer `l`.
-pub(super) fn layer(config: &DecoderSpec, l: usize) -> DecoderLayerTensors {
+pub(super) fn layer(config: &DecoderSpec, l: usize, tensors: &TensorStore) -> DecoderLayerTensors {
     if config.position_table {
         return gpt2_layer(config, l);
     }
-    let dense = llama_layer(config, l);
+    let mut dense = llama_layer(config, l);
+    // Models that were converted from Qwen2 lack this bias, which `transformers` then sets to zero.
+    dense
+        .o_bias
+        .take_if(|bias| !config.has_sinks() && !tensors.contains(&bias.name));
+    if let Some(spec) = config.extras.latents {
+        super::latents::locate_heads(config, l, spec, &mut dense);
+    }
     let experts = config
         .feed_forward_part(l)
         .map(|part| FeedForwardTensors::locate(config, &part, &dense));
@@ -182,35 +189,38 @@ fn llama_layer(config: &DecoderSpec, l: usize) -> DecoderLayerTensors {
     let width = config.width;
     let feed_forward = config.feed_forward_part(l);
     let ffn_width = feed_forward.as_ref().map_or(config.ffn, |part| part.inner);
+    let layout = config.layout();
     let mlp = match feed_forward.map(|part| part.block) {
-        Some(Block::SharedExpert) => "feed_forward.shared_expert",
-        _ if config.is_llama4() => "feed_forward",
-        _ => "mlp",
+        Some(Block::SharedExpert) => layout.shared_expert,
+        _ => layout.dense,
     };
+    let heads = config.stored_heads(l);
     let l = config.transformer_layer(l);
-    let query_channels = config.heads * config.head_dim;
-    let kv_channels = config.kv_heads * config.head_dim;
+    let query_channels = config.heads * heads.dim;
+    let kv_channels = heads.kv_heads * heads.dim;
     let part = |name: &str, shape: &[usize]| whole_tensor(part_name(l, name), shape);
     // A fused matrix stacks its parts along the rows.
-    let is_fused = config.architecture == "Phi3ForCausalLM";
-    let matrix = |name: &str, fused_name: &str, outputs: usize, first_row: usize, total: usize| {
-        if !is_fused {
-            return part(&format!("{name}.weight"), &[outputs, width]);
-        }
-        TensorRef {
-            rows: first_row..first_row + outputs,
-            ..part(&format!("{fused_name}.weight"), &[total, width])
-        }
+    let matrix = |name: &str, rows: Range<usize>, total: usize| TensorRef {
+        rows,
+        ..part(&format!("{name}.weight"), &[total, width])
     };
     let attention = |name: &str, n: usize, first_row: usize| {
+        if !layout.has_fused_qkv {
+            return matrix(name, 0..n, n);
+        }
         matrix(
-            name,
             "self_attn.qkv_proj",
-            n,
-            first_row,
+            first_row..first_row + n,
             query_channels + 2 * kv_channels,
         )
     };
+    let values = if heads.keys_are_values {
+        "self_attn.k_proj"
+    } else {
+        "self_attn.v_proj"
+    };
+    let [gate, up, down] = mlp.matrices.map(|name| format!("{}.{name}", mlp.block));
+    let gate_rows = if gate == up { 2 * ffn_width } else { ffn_width };
     let bias = |name: &str, n: usize| {
         config
             .qkv_bias
@@ -218,19 +228,17 @@ fn llama_layer(config: &DecoderSpec, l: usize) -> DecoderLayerTensors {
     };
     let head_norm = |name: &str, all_channels: usize| {
         let channels = if config.qk_norm_per_head() {
-            config.head_dim
+            heads.dim
         } else {
             all_channels
         };
-        // Llama 4's norm has no gains.
-        (config.qk_norm && !config.is_llama4())
+        (config.qk_norm && !layout.qk_norm_follows_rotation)
             .then(|| part(&format!("self_attn.{name}_norm.weight"), &[channels]))
     };
     let norm = |name: &str| part(&format!("{name}_layernorm.weight"), &[width]);
-    // With four norms per layer, `post_attention` normalises the attention output. With two, it is
-    // the norm before the feed-forward block.
+    let [after_attention, before_ffn, after_ffn] = layout.inner_norms;
     let ffn_norm = if config.post_norms {
-        "pre_feedforward"
+        before_ffn
     } else {
         "post_attention"
     };
@@ -238,41 +246,24 @@ fn llama_layer(config: &DecoderSpec, l: usize) -> DecoderLayerTensors {
         attn_norm: norm("input"),
         q: attention("self_attn.q_proj", query_channels, 0),
         k: attention("self_attn.k_proj", kv_channels, query_channels),
-        v: attention(
-            "self_attn.v_proj",
-            kv_channels,
-            query_channels + kv_channels,
-        ),
+        v: attention(values, kv_channels, query_channels + kv_channels),
         o: part("self_attn.o_proj.weight", &[width, query_channels]),
         attn_norm_bias: None,
         q_bias: bias("q", query_channels),
         k_bias: bias("k", kv_channels),
         v_bias: bias("v", kv_channels),
-        // Only gpt-oss, the family with sinks, may have a bias here that is not zero.
-        o_bias: bias("o", width).filter(|_| config.has_sinks()),
+        o_bias: bias("o", width).filter(|_| layout.has_output_bias),
         q_norm: head_norm("q", query_channels),
         k_norm: head_norm("k", kv_channels),
-        post_attn_norm: config.post_norms.then(|| norm("post_attention")),
+        post_attn_norm: config.post_norms.then(|| norm(after_attention)),
         ffn_norm: norm(ffn_norm),
         ffn_norm_bias: None,
-        gate: matrix(
-            &format!("{mlp}.gate_proj"),
-            "mlp.gate_up_proj",
-            ffn_width,
-            0,
-            2 * ffn_width,
-        ),
+        gate: matrix(&gate, 0..ffn_width, gate_rows),
         gate_bias: None,
-        up: Some(matrix(
-            &format!("{mlp}.up_proj"),
-            "mlp.gate_up_proj",
-            ffn_width,
-            ffn_width,
-            2 * ffn_width,
-        )),
-        down: part(&format!("{mlp}.down_proj.weight"), &[width, ffn_width]),
+        up: Some(matrix(&up, gate_rows - ffn_width..gate_rows, gate_rows)),
+        down: part(&format!("{down}.weight"), &[width, ffn_width]),
         down_bias: None,
-        post_ffn_norm: config.post_norms.then(|| norm("post_feedforward")),
+        post_ffn_norm: config.post_norms.then(|| norm(after_ffn)),
     }
 }
 

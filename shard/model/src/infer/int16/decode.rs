@@ -27,7 +27,7 @@ use crate::weights::LayerMatrices;
 use crate::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Experts, Int16Layer, Int16Model, LayerFeatures, NormSpec,
+    Bias, Experts, FeatureMatrix, Int16Layer, Int16Model, Latents, LayerFeatures, NormSpec,
 };
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::sampling::Noise;
@@ -378,7 +378,11 @@ impl<'a> ForwardPass<'a> {
         } = layer;
         let token_count = self.tokens.len();
         let matrices = layer.matrices.qkv();
-        let acc = multiply_all(matrices, u);
+        let latents = layer
+            .features
+            .latents
+            .map(|spec| self.latents(layer, spec, u));
+        let acc = multiply_all(matrices, latents.as_deref().unwrap_or(u));
         let (q, kv_acc) = acc.split_at(matrices[0].outputs * token_count);
         let (k, v) = kv_acc.split_at(kv_acc.len() / 2);
         let queries =
@@ -408,9 +412,24 @@ impl<'a> ForwardPass<'a> {
         multiply_all([o], &inputs)
     }
 
+    /// Returns the latents of the normalised stream `u`, as padded columns for a matrix product.
+    fn latents(&self, layer: &Layer<'_>, spec: Latents, u: &[i16]) -> Vec<i16> {
+        let rows = self.tokens.len();
+        let acc = multiply_all([layer.matrices.feature(FeatureMatrix::Latent)], u);
+        let mut out = vec![0i16; rows * stride(spec.width())];
+        for (row, out) in out.chunks_exact_mut(stride(spec.width())).enumerate() {
+            for (out, &acc) in out.iter_mut().zip(acc[row..].iter().step_by(rows)) {
+                *out = round_accumulator(acc, 0);
+            }
+            for (part, eps) in spec.parts().into_iter().zip(spec.eps) {
+                normalise_projection(eps, part.len(), &mut out[part]);
+            }
+        }
+        out
+    }
+
     /// Rounds the accumulators of the queries (`kind` 0), keys (1) or values (2), and returns them
-    /// row by row, grouped by head. Queries and keys are normalised and rotated if the layer says
-    /// so.
+    /// row by row, grouped by head. They are normalised and rotated if the layer says so.
     fn gather_heads(&self, layer: &Layer<'_>, kind: usize, acc: &[i32], bias: &[i32]) -> Vec<i16> {
         let order = &self.channel_orders[kind];
         let token_count = self.tokens.len();
@@ -427,14 +446,14 @@ impl<'a> ForwardPass<'a> {
                     );
                 }
                 let Some(&gain_matrix) = gains::QK.get(kind) else {
+                    if let Some(eps) = layer.features.value_norm {
+                        normalise_projection(eps, dim, out);
+                    }
                     return;
                 };
                 if let Some(norm) = layer.features.qk_norm {
-                    let x: Vec<i32> = out.iter().copied().map(qk_norm_input).collect();
-                    let group = if norm.per_head { dim } else { x.len() };
-                    for (x, out) in x.chunks_exact(group).zip(out.chunks_exact_mut(group)) {
-                        normalise_row(norm.eps[kind], x, out);
-                    }
+                    let group = if norm.per_head { dim } else { out.len() };
+                    normalise_projection(norm.eps[kind], group, out);
                     let gains = &layer.matrices.feature(gain_matrix).gains;
                     for (out, &n) in out.iter_mut().zip(order) {
                         *out = apply_qk_gain(gains[n], *out);
@@ -664,6 +683,14 @@ fn with_norm(x: &[i32], u: &[i16], width: usize) -> Vec<i32> {
         state.extend(u[..width].iter().map(|&u| i32::from(u)));
     }
     state
+}
+
+/// Normalises every `group` consecutive outputs of a projection.
+fn normalise_projection(eps: u64, group: usize, y: &mut [i16]) {
+    let x: Vec<i32> = y.iter().copied().map(qk_norm_input).collect();
+    for (x, out) in x.chunks_exact(group).zip(y.chunks_exact_mut(group)) {
+        normalise_row(eps, x, out);
+    }
 }
 
 fn normalise_row(eps: u64, x: &[i32], out: &mut [i16]) {

@@ -4,17 +4,16 @@
 //! not at all. All values are indexed by `[channel][row]`.
 
 use super::super::kernel::accumulate_inputs;
-use super::attention::{exp_weight, exponentials, normaliser};
-use super::feature_trace::{ExpertsTrace, SlotTrace};
+use super::feature_trace::{ExpertsTrace, GroupsTrace, SlotTrace};
 use super::features::coarsen;
 use super::forward::{activate, add_biases, round_accumulator, split_limbs};
+use super::routing::route;
 use super::trace::ProjectionTrace;
 use crate::packed::PackedMatrix;
 use crate::weights::{LayerMatrices, Matrix};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer};
 use obelysk_protocol::circuit::int16::{MASS_LOG, WEIGHTED_FRACTION_LOG, coarse_activation};
-use std::cmp::Reverse;
 
 /// A matrix in which experts are stacked along the inputs.
 pub(super) trait StackedMatrix: Sync {
@@ -58,6 +57,7 @@ pub(super) struct Mixture {
     width: usize,
     router: Vec<i32>,
     lambda: Vec<i32>,
+    groups: Vec<GroupsTrace>,
     batches: Vec<ExpertBatch>,
 }
 
@@ -74,11 +74,27 @@ impl Mixture {
             .feature(FeatureMatrix::Router)
             .product_from(0, u, rows);
         router.truncate(experts.padded_count() * rows);
-        add_biases(&mut router, &layer.features().router_bias, rows, rows);
+        let features = layer.features();
+        add_biases(&mut router, &features.router_bias, rows, rows);
         let mut routes = vec![Vec::new(); experts.count as usize];
-        let lambda = (0..rows)
-            .map(|row| route(experts, &router, row, &mut routes))
-            .collect();
+        let mut lambda = Vec::new();
+        let mut groups = Vec::new();
+        for row in 0..rows {
+            let logits: Vec<i32> = (0..routes.len())
+                .map(|expert| router[expert * rows + row] >> Experts::LOGIT_DROP_LOG)
+                .collect();
+            let token = route(experts, features.sigmoid_routing.as_ref(), &logits);
+            for (slot, (&expert, weight)) in token.experts.iter().zip(token.weights).enumerate() {
+                routes[expert].push(Route {
+                    expert,
+                    row,
+                    slot,
+                    weight,
+                });
+            }
+            lambda.push(token.lambda);
+            groups.extend(token.groups);
+        }
         routes.retain(|routes| !routes.is_empty());
         let batches = routes
             .into_par_iter()
@@ -90,6 +106,7 @@ impl Mixture {
             width: u.len() / rows,
             router,
             lambda,
+            groups,
             batches,
         }
     }
@@ -148,6 +165,7 @@ impl Mixture {
         ExpertsTrace {
             router: self.router,
             lambda: self.lambda,
+            groups: self.groups,
             slots,
         }
     }
@@ -169,34 +187,6 @@ impl Mixture {
         }
         out
     }
-}
-
-/// Appends a row to the routes of the experts that it uses, and returns its softmax normaliser.
-fn route(experts: Experts, router: &[i32], row: usize, routes: &mut [Vec<Route>]) -> i32 {
-    let rows = router.len() / experts.padded_count();
-    let logit = |expert: usize| router[expert * rows + row] >> Experts::LOGIT_DROP_LOG;
-    let mut ranking: Vec<usize> = (0..routes.len()).collect();
-    ranking.sort_unstable_by_key(|&expert| (Reverse(logit(expert)), expert));
-    if experts.renormalise {
-        ranking.truncate(experts.active as usize);
-    }
-    let scores: Vec<i32> = ranking
-        .iter()
-        .map(|&expert| logit(expert) << Experts::LOGIT_SCALE_LOG >> experts.logit_shift)
-        // A sigmoid is the softmax of its argument against zero.
-        .chain(experts.scales_input.then_some(0))
-        .collect();
-    let lambda = normaliser(&scores, exponentials());
-    for (slot, &expert) in ranking.iter().enumerate().take(experts.active as usize) {
-        let weight = exp_weight(exponentials(), (lambda - scores[slot]).into());
-        routes[expert].push(Route {
-            expert,
-            row,
-            slot,
-            weight,
-        });
-    }
-    lambda
 }
 
 /// Runs the expert that all of `routes` lead to.

@@ -4,6 +4,7 @@
 
 use super::trace::{NormTrace, ProjectionTrace, ResidualAddTrace};
 use obelysk_protocol::circuit::Pass;
+use obelysk_protocol::circuit::descriptor::{Latents, NormSpec};
 
 /// Trace of a layer's features. A field is `None` if the layer lacks that feature.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,6 +19,58 @@ pub struct FeatureTrace {
     pub experts: Option<ExpertsTrace>,
     /// The pass, if it covers only some token blocks.
     pub pass: Option<Pass>,
+    /// The norm of the values, whose per-row values are indexed by `[head][row]`.
+    pub value_norm: Option<NormTrace>,
+    /// The latents, which have the rows of the keys.
+    pub latents: Option<LatentsTrace>,
+}
+
+/// Trace of the latents.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LatentsTrace {
+    /// The projection to each part.
+    pub parts: [ProjectionTrace; 3],
+    /// The norms of `256 y` for the first two parts.
+    pub norms: [NormTrace; 2],
+}
+
+impl LatentsTrace {
+    /// Cuts the projection into its parts, and normalises them with `norm`.
+    pub(super) fn new(
+        spec: Latents,
+        all: &ProjectionTrace,
+        norm: fn(&NormSpec, &[i32], usize) -> NormTrace,
+    ) -> Self {
+        let rows = all.y.len() / spec.width();
+        let parts = spec.parts().map(|part| {
+            let cells = part.start * rows..part.end * rows;
+            ProjectionTrace {
+                acc: all.acc[cells.clone()].to_vec(),
+                y: all.y[cells].to_vec(),
+            }
+        });
+        let norms = [0, 1].map(|i| {
+            let x: Vec<i32> = parts[i].y.iter().map(|&y| 256 * i32::from(y)).collect();
+            norm(&NormSpec { eps: spec.eps[i] }, &x, rows)
+        });
+        Self { parts, norms }
+    }
+
+    /// Returns the input of the queries, keys and values.
+    pub(super) fn output(&self) -> Vec<i16> {
+        [&self.norms[0].u[..], &self.norms[1].u, &self.parts[2].y].concat()
+    }
+}
+
+/// One row's choice among groups of experts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupsTrace {
+    /// The two best experts of each group, best first.
+    pub members: Vec<[usize; 2]>,
+    /// The active groups, best first.
+    pub active: Vec<usize>,
 }
 
 /// Trace of the norm of the queries or the keys. Channels are in proof order.
@@ -57,6 +110,8 @@ pub struct ExpertsTrace {
     pub lambda: Vec<i32>,
     /// Slot `i` holds each row's expert with the `i`-th largest logit.
     pub slots: Vec<SlotTrace>,
+    /// Each row's groups. Empty without sigmoid routing.
+    pub groups: Vec<GroupsTrace>,
 }
 
 /// Trace of one slot, in which every row runs through one expert.

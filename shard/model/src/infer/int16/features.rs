@@ -106,7 +106,7 @@ pub(super) fn qk_norm(
     let spec = NormSpec { eps };
     let x: Vec<i32> = y.iter().copied().map(qk_norm_input).collect();
     let norm = if per_head {
-        norm_heads(descriptor, &spec, &x, rows)
+        norm_heads(descriptor, descriptor.qk_part_log(), &spec, &x, rows)
     } else {
         norm(&spec, &x, rows)
     };
@@ -121,11 +121,29 @@ pub(super) fn qk_norm(
     }
 }
 
+/// Normalises each head of the values `y`.
+pub(super) fn value_norm(descriptor: &Int16Model, eps: u64, y: &[i16], rows: usize) -> NormTrace {
+    let x: Vec<i32> = y.iter().copied().map(qk_norm_input).collect();
+    norm_heads(
+        descriptor,
+        descriptor.order().part_log(),
+        &NormSpec { eps },
+        &x,
+        rows,
+    )
+}
+
 /// Normalises each head separately, by treating every pair (head, row) as a row.
-fn norm_heads(descriptor: &Int16Model, spec: &NormSpec, x: &[i32], rows: usize) -> NormTrace {
+fn norm_heads(
+    descriptor: &Int16Model,
+    part_log: usize,
+    spec: &NormSpec,
+    x: &[i32],
+    rows: usize,
+) -> NormTrace {
     let channels = x.len() / rows;
     let heads = channels / descriptor.head_dim as usize;
-    let layout = HeadLayout::new(descriptor, heads as u32, descriptor.qk_part_log());
+    let layout = HeadLayout::new(descriptor, heads as u32, part_log);
     let starts = (0..channels).map(|i| layout.channel(i % heads, i / heads) * rows);
     let lines: Vec<&[i32]> = starts.clone().map(|at| &x[at..at + rows]).collect();
     let trace = norm(spec, &lines.concat(), heads * rows);

@@ -5,8 +5,8 @@ use super::super::forward::AttentionOutput;
 use super::super::kernel::accumulate;
 use super::attention::{HeadLayout, attention};
 use super::experts::Mixture;
-use super::feature_trace::{FeatureTrace, PostNormTrace};
-use super::features::{ScoreScale, coarsen, post_norm, qk_norm};
+use super::feature_trace::{FeatureTrace, LatentsTrace, PostNormTrace};
+use super::features::{ScoreScale, coarsen, post_norm, qk_norm, value_norm};
 use super::forward::{
     activate, add_biases, add_to_stream, gated_product, norm, rotate_pair, round_accumulator,
     split_limbs,
@@ -214,19 +214,35 @@ impl LayerPass<'_> {
         }
     }
 
-    /// Computes the queries, keys and values, and any QK norms.
+    /// Computes the queries, keys and values, with any latents before them and norms after them.
     fn project_qkv(&mut self, keys: &VisibleKeys) {
         let biases = [
             [&self.spec.q_bias[..], self.hidden_biases.hidden(Bias::Q)],
             [&self.spec.k_bias[..], self.hidden_biases.hidden(Bias::K)],
             [&self.features.v_bias[..], &[]],
         ];
-        let blocks = [&self.pass.blocks, &keys.blocks, &keys.blocks];
+        let key_rows = self.pass.rows_of(&keys.blocks);
+        let rows = key_rows.len();
+        let mut u = row_range(&self.trace.u, self.pass.tokens.rows(), &key_rows);
+        if let Some(spec) = self.features.latents {
+            let all = project(
+                self.matrices.feature(FeatureMatrix::Latent),
+                [&[]; 2],
+                &u,
+                rows,
+            );
+            let latents = LatentsTrace::new(spec, &all, norm);
+            u = latents.output().into();
+            self.feature_trace.latents = Some(latents);
+        }
         self.trace.qkv = std::array::from_fn(|i| {
-            let rows = self.pass.rows_of(blocks[i]);
-            let u = row_range(&self.trace.u, self.pass.tokens.rows(), &rows);
-            project(self.matrices.qkv()[i], biases[i], &u, rows.len())
+            // The queries belong to the same tokens as the last keys.
+            let own = if i == 0 { self.rows } else { rows };
+            let u = row_range(&u, rows, &(rows - own..rows));
+            project(self.matrices.qkv()[i], biases[i], &u, own)
         });
+        self.feature_trace.value_norm = (self.features.value_norm)
+            .map(|eps| value_norm(self.descriptor, eps, &self.trace.qkv[2].y, rows));
         self.feature_trace.qk_norm = self.features.qk_norm.map(|spec| {
             [0, 1].map(|i| {
                 let y = &self.trace.qkv[i].y;
@@ -264,6 +280,7 @@ impl LayerPass<'_> {
                 .map(|(heads, y)| rotate_heads(descriptor, heads, y, &tables[0]));
             [q, k] = trace.turned.each_ref();
         }
+        let value_norm = self.feature_trace.value_norm.as_ref();
         let AttentionOutput {
             scores,
             lambda,
@@ -271,7 +288,7 @@ impl LayerPass<'_> {
         } = attention(
             descriptor,
             &ScoreScale::new(self.spec),
-            [q, k, &trace.qkv[2].y],
+            [q, k, value_norm.map_or(&trace.qkv[2].y, |norm| &norm.u)],
             &keys.ranges,
             self.pass.tokens.log,
         );

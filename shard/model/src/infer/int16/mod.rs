@@ -18,6 +18,7 @@ mod forward;
 mod layer;
 mod range;
 pub mod reference;
+mod routing;
 pub mod score;
 mod shape;
 pub mod stage;
@@ -29,7 +30,9 @@ use crate::weights::{IntegerModel, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 
-pub use feature_trace::{ExpertsTrace, FeatureTrace, PostNormTrace, QkNormTrace, SlotTrace};
+pub use feature_trace::{
+    ExpertsTrace, FeatureTrace, GroupsTrace, LatentsTrace, PostNormTrace, QkNormTrace, SlotTrace,
+};
 pub use features::LogitCap;
 pub(crate) use forward::head_accumulators;
 pub use forward::{embed, head, normalised_stream};

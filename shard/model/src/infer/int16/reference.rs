@@ -11,7 +11,7 @@
 mod features;
 
 use super::super::InferError;
-use super::feature_trace::{FeatureTrace, QkNormTrace};
+use super::feature_trace::{FeatureTrace, LatentsTrace};
 use super::forward::sampling_noise;
 use super::trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,
@@ -21,7 +21,7 @@ use crate::biases::Biases;
 use crate::gains;
 use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Int16Layer, Int16Model, NormSpec, ResidualProjection,
+    Bias, FeatureMatrix, Int16Layer, Int16Model, NormSpec, ResidualProjection,
 };
 use obelysk_protocol::circuit::int16::{
     EXACT, INDEX, SIGMA, ScoreCapTable, StreamBits, reciprocals, visible,
@@ -121,15 +121,16 @@ pub fn layer_with_features(
         .map(|&x| rounded(x.into(), options.stream_shift) as i32)
         .collect();
     if spec.has_attention() {
-        feature_trace.qk_norm =
-            project_qkv(descriptor, spec, &matrices, &hidden_biases, &mut trace);
+        feature_trace = project_qkv(descriptor, spec, &matrices, &hidden_biases, &mut trace);
         let norms = feature_trace.qk_norm.as_ref();
         let qk = [0, 1].map(|i| {
             norms
                 .map_or(&trace.qkv[i].y, |norms| &norms[i].scaled)
                 .clone()
         });
-        attend(descriptor, spec, qk, input, &mut trace);
+        let value_norm = feature_trace.value_norm.as_ref();
+        let v = value_norm.map_or(&trace.qkv[2].y, |norm| &norm.u).clone();
+        attend(descriptor, spec, qk, &v, input, &mut trace);
         let mix: Vec<i32> = trace
             .mix_acc
             .iter()
@@ -171,14 +172,14 @@ pub fn layer_with_features(
     Ok((trace, feature_trace))
 }
 
-/// Fills in the queries, keys and values, and returns any QK norms.
+/// Fills in the queries, keys and values, and returns any latents and norms.
 fn project_qkv(
     descriptor: &Int16Model,
     spec: &Int16Layer,
     matrices: &LayerMatrices<'_, Matrix>,
     hidden_biases: &Biases,
     trace: &mut Int16LayerTrace,
-) -> Option<[QkNormTrace; 2]> {
+) -> FeatureTrace {
     let options = spec.features();
     let rows = trace.u.len() / descriptor.width as usize;
     let biases = [
@@ -186,19 +187,41 @@ fn project_qkv(
         [&spec.k_bias[..], hidden_biases.hidden(Bias::K)],
         [&options.v_bias[..], &[]],
     ];
-    trace.qkv = [0, 1, 2].map(|i| project(matrices.qkv()[i], biases[i], &trace.u, rows));
-    let norm = options.qk_norm?;
-    Some([0, 1].map(|i| {
-        let gains = matrices.feature(gains::QK[i]);
-        features::qk_norm(
-            descriptor,
-            norm.per_head,
-            norm.eps[i],
-            gains,
-            &trace.qkv[i].y,
+    let latents = options.latents.map(|spec| {
+        let all = project(
+            matrices.feature(FeatureMatrix::Latent),
+            [&[]; 2],
+            &trace.u,
             rows,
-        )
-    }))
+        );
+        LatentsTrace::new(spec, &all, norm)
+    });
+    let u = latents
+        .as_ref()
+        .map_or_else(|| trace.u.clone(), LatentsTrace::output);
+    trace.qkv = [0, 1, 2].map(|i| project(matrices.qkv()[i], biases[i], &u, rows));
+    let qk_norm = options.qk_norm.map(|norm| {
+        [0, 1].map(|i| {
+            let gains = matrices.feature(gains::QK[i]);
+            features::qk_norm(
+                descriptor,
+                norm.per_head,
+                norm.eps[i],
+                gains,
+                &trace.qkv[i].y,
+                rows,
+            )
+        })
+    });
+    let part_log = descriptor.order().part_log();
+    let value_norm = (options.value_norm)
+        .map(|eps| features::norm_heads(descriptor, part_log, true, eps, &trace.qkv[2].y, rows));
+    FeatureTrace {
+        qk_norm,
+        value_norm,
+        latents,
+        ..FeatureTrace::default()
+    }
 }
 
 /// Rotates the queries and keys `qk`, and fills in the trace up to the attention output.
@@ -206,6 +229,7 @@ fn attend(
     descriptor: &Int16Model,
     spec: &Int16Layer,
     mut qk: [Vec<i16>; 2],
+    v: &[i16],
     input: &PublicInput,
     trace: &mut Int16LayerTrace,
 ) {
@@ -228,14 +252,7 @@ fn attend(
             .for_each(|score| *score = table.apply(*score));
     }
     trace.lambda = normalisers(descriptor, spec, &capped, &visible_rows);
-    trace.mix_acc = mix(
-        descriptor,
-        spec,
-        &capped,
-        &trace.lambda,
-        &trace.qkv[2].y,
-        &visible_rows,
-    );
+    trace.mix_acc = mix(descriptor, spec, &capped, &trace.lambda, v, &visible_rows);
     // Drop the attention weights' 15 fractional bits.
     trace.mix = trace
         .mix_acc
@@ -264,7 +281,7 @@ fn feed_forward(
         .gate
         .y
         .iter()
-        .map(|&y| spec.activation[(i32::from(y) + (1 << 15)) as usize])
+        .map(|&y| spec.activation_table()[(i32::from(y) + (1 << 15)) as usize])
         .collect();
     match spec.gated {
         None => trace.inner = activation,

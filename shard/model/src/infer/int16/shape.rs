@@ -179,7 +179,15 @@ fn check_features(descriptor: &Int16Model, spec: &Int16Layer) -> ShapeResult {
     for norm in features.post_norms.iter().flatten() {
         super::super::check_shift("shift", norm.shift.max(1))?;
     }
+    for part in features.latents.iter().flat_map(|latents| latents.parts()) {
+        check_size("channels of a latent", part.len(), part.len().max(1))?;
+    }
     if let Some(experts) = features.experts {
+        let unsuitable = features
+            .sigmoid_routing
+            .iter()
+            .filter(|routing| !routing.suits(experts));
+        check_size("invalid sigmoid routings", unsuitable.count(), 0)?;
         let count = experts.count as usize;
         let active = experts.active as usize;
         check_size(

@@ -17,7 +17,7 @@ use super::order;
 use super::stats::LayerStats;
 use crate::bounds;
 use crate::calibrate::{Moments, Ranges};
-use crate::graph::decoder::DecoderLayer as FloatLayer;
+use crate::graph::decoder::FloatLayer;
 use crate::graph::decoder_forward::Stage;
 use crate::import::{DecoderSpec, HiddenAct};
 use crate::tables::{gate_table, gelu, gelu_tanh, score_cap_table, silu};

@@ -3,7 +3,7 @@
 
 use super::order;
 use crate::calibrate::{Moments, Ranges};
-use crate::graph::decoder::DecoderLayer;
+use crate::graph::decoder::FloatLayer;
 use crate::graph::decoder_forward::{Stage, layer};
 use crate::import::DecoderSpec;
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ impl LayerStats {
     pub fn collect(
         config: &DecoderSpec,
         layer_index: usize,
-        weights: &DecoderLayer,
+        weights: &FloatLayer,
         mix_order: &[usize],
         streams: &mut [(Vec<f32>, usize)],
     ) -> Self {
@@ -64,7 +64,7 @@ impl LayerStats {
 
     fn observe(
         &mut self,
-        weights: &DecoderLayer,
+        weights: &FloatLayer,
         mix_order: &[usize],
         stage: Stage,
         values: &[f32],

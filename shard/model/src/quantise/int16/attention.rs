@@ -12,12 +12,14 @@
 //! projection `o`. A stream format is the residual stream's bit width and number of fractional
 //! bits.
 
-use super::super::QuantiseError;
-use super::LayerContext;
+use super::super::{QuantiseError, norm_unit};
 use super::folded::{FoldedMatrix, finest_scale, round_biases};
 use super::normed_projection::{NormedProjection, centre};
+use super::qk_norm::NORM_INPUT_UNIT;
 use super::scores::{SCORE_FRACTION, ScoreFormat};
 use super::stream::{Branch, InputBounds, InputEncoding, StreamFormat, StreamFormatSet};
+use super::{LayerContext, integer_epsilon};
+use crate::check::int16::latents::score_stretch;
 use crate::check::int16::max_score_magnitude;
 use crate::tables::NORM_L2;
 use crate::weights::Matrix;
@@ -63,6 +65,8 @@ pub(super) struct ValueOutput {
     pub v_bias: Vec<i32>,
     /// See [`LayerFeatures::mix_fraction`].
     pub mix_fraction: u8,
+    /// See [`LayerFeatures::value_norm`].
+    pub value_norm: Option<u64>,
 }
 
 /// Returns the checkpoint's channel index for every position in proof order, the layout that the
@@ -92,12 +96,9 @@ impl LayerContext<'_> {
     pub fn quantise_query_key(&self) -> Result<QueryKey, QuantiseError> {
         let descriptor = self.descriptor;
         let float_layer = self.float_layer;
-        let norm = (
-            &float_layer.attn_norm[..],
-            float_layer.attn_norm_bias.as_deref(),
-        );
+
         let projection = |weight, bias: &Option<Vec<f32>>, heads| {
-            NormedProjection::new(self.config, weight, bias.as_deref(), norm)
+            self.head_projection(weight, bias.as_deref())
                 .permuted(&proof_order(descriptor, heads, descriptor.qk_part_log()))
         };
         let q = projection(&float_layer.q, &float_layer.q_bias, descriptor.heads);
@@ -130,6 +131,7 @@ impl LayerContext<'_> {
             ];
             let fits = |[q, k]: &[Matrix; 2]| {
                 max_score_magnitude(descriptor, q, &biases[0], k, &biases[1])
+                    * score_stretch(self.config.extras.latents.is_some())
                     <= score_bound(scores.shift) as f64
             };
             let scaled = [("q", &q.matrix, scale_q), ("k", &k.matrix, scale_k)];
@@ -218,8 +220,8 @@ impl LayerContext<'_> {
         let max_pair_length = max_pair_length.fold(f64::MIN_POSITIVE, f64::max);
         // Leave room for rounding the weights. Half a unit on each of the `2 * width` weights adds
         // less than `sqrt(width)` to the singular value.
-        let limit =
-            MAX_PAIR_LENGTH as f64 - (f64::from(descriptor.width).sqrt() + 1.0) * NORM_L2 as f64;
+        let limit = MAX_PAIR_LENGTH as f64
+            - ((projection.matrix.inputs() as f64).sqrt() + 1.0) * NORM_L2 as f64;
         scale.min(limit / max_pair_length)
     }
 
@@ -229,15 +231,7 @@ impl LayerContext<'_> {
         let descriptor = self.descriptor;
         let float_layer = self.float_layer;
         let part_log = descriptor.order().part_log();
-        let mut v = NormedProjection::new(
-            self.config,
-            &float_layer.v,
-            float_layer.v_bias.as_deref(),
-            (
-                &float_layer.attn_norm,
-                float_layer.attn_norm_bias.as_deref(),
-            ),
-        );
+        let mut v = self.head_projection(&float_layer.v, float_layer.v_bias.as_deref());
         // With sinks, attention weights sum to less than one, so the values keep their biases.
         let folded = if self.config.has_sinks() {
             Vec::new()
@@ -268,6 +262,13 @@ impl LayerContext<'_> {
             feedback: &self.observed.o_feedback,
             has_one_witness: descriptor.has_one_witness(),
         };
+        if self.config.extras.has_value_norm {
+            return (
+                v,
+                branch,
+                self.mix_encodings(norm_unit(self.config.head_dim)),
+            );
+        }
         // The unit of a 16-bit value is `2^15 / scale`.
         let encodings = (0..=MAX_VALUE_COARSENING)
             .flat_map(|bits| self.mix_encodings(32_768.0 / finest_v * 2f64.powi(bits)));
@@ -316,15 +317,27 @@ impl LayerContext<'_> {
             .ok_or_else(|| self.scale_error("o"))?;
         let encoding = encodings[params.encoding_index];
         let unit = encoding.unit * 2f64.powi(encoding.extra_bits.into());
+        // Convert the chosen unit back to a scale: `scale = 2^15 / unit`.
+        let mut scale = 32_768.0 / unit;
+        let mut value_norm = None;
+        if self.config.extras.has_value_norm {
+            // The norm sets the unit, and cancels the scale of its input.
+            scale = self.publishable_scale(finest_scale(&v.matrix, &v.bias, READER_TOP));
+            value_norm = Some(integer_epsilon(
+                self.config.norm_eps,
+                self.config.head_dim,
+                scale / NORM_INPUT_UNIT,
+            ));
+        }
         let matrices = [
-            // Convert the chosen unit back to a scale: `scale = 2^15 / unit`.
-            v.matrix.round("v", 32_768.0 / unit, v.matrix.outputs()),
+            v.matrix.round("v", scale, v.matrix.outputs()),
             branch.round(&params),
         ];
         Ok(ValueOutput {
             matrices,
             o: params.spec,
-            v_bias: round_biases(&v.bias, 32_768.0 / unit),
+            v_bias: round_biases(&v.bias, scale),
+            value_norm,
             mix_fraction: encoding.extra_bits,
         })
     }

@@ -2,7 +2,7 @@
 //! one scale, which its longest row sets, so one outlying row would cost all others their
 //! precision. The norms' gains must already be folded into the matrices.
 
-use crate::graph::decoder::DecoderLayer;
+use crate::graph::decoder::FloatLayer;
 use crate::import::DecoderSpec;
 use obelysk_parallel::prelude::*;
 
@@ -12,8 +12,8 @@ const MAX_FACTOR: f64 = 4096.0;
 const MAX_COLUMN_BOOST: f64 = 8.0;
 
 /// Balances queries against keys, and values against the output projection.
-pub(super) fn balance_attention(config: &DecoderSpec, layer: &mut DecoderLayer) {
-    let width = config.width;
+pub(super) fn balance_attention(config: &DecoderSpec, layer: &mut FloatLayer) {
+    let width = config.attention_inputs();
     if !config.qk_norm && !config.position_table {
         let [q, k] = query_key_factors(
             config,
@@ -22,6 +22,10 @@ pub(super) fn balance_attention(config: &DecoderSpec, layer: &mut DecoderLayer) 
         );
         scale_outputs(&mut layer.q, layer.q_bias.as_deref_mut(), &q);
         scale_outputs(&mut layer.k, layer.k_bias.as_deref_mut(), &k);
+    }
+    // A norm of the values ties all of a head's rows to one unit.
+    if config.extras.has_value_norm {
+        return;
     }
     // Only with sinks does the values' bias share their accumulator.
     let bias = layer.v_bias.as_deref().filter(|_| config.has_sinks());
@@ -34,7 +38,7 @@ pub(super) fn balance_attention(config: &DecoderSpec, layer: &mut DecoderLayer) 
 }
 
 /// Balances the up projection against the down projection. A clamp ties all rows to one unit.
-pub(super) fn balance_feed_forward(config: &DecoderSpec, layer: &mut DecoderLayer) {
+pub(super) fn balance_feed_forward(config: &DecoderSpec, layer: &mut FloatLayer) {
     if !config.gated || config.clamped_swiglu().is_some() || layer.expert_biases(config).is_some() {
         return;
     }
@@ -47,7 +51,7 @@ pub(super) fn balance_feed_forward(config: &DecoderSpec, layer: &mut DecoderLaye
 }
 
 /// Multiplies the rows of the up projection by `factors`, and divides the columns of `down`.
-fn scale_inner_channels(config: &DecoderSpec, layer: &mut DecoderLayer, factors: &[f32]) {
+fn scale_inner_channels(config: &DecoderSpec, layer: &mut FloatLayer, factors: &[f32]) {
     scale_outputs(&mut layer.up, None, factors);
     let inverses: Vec<f32> = factors.iter().map(|factor| 1.0 / factor).collect();
     // Each expert has its own down matrix.

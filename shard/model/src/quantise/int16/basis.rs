@@ -5,7 +5,7 @@
 
 use super::balance::{balance_attention, balance_feed_forward, scale_inputs};
 use super::rotation::Rotation;
-use crate::graph::decoder::{DecoderLayer, FloatDecoder};
+use crate::graph::decoder::{FloatDecoder, FloatLayer};
 use crate::import::{DecoderSpec, ImportError};
 use crate::quantise::feedback::DAMPING;
 
@@ -62,17 +62,22 @@ impl FloatModel<'_> {
     }
 
     /// Reads a layer. If it is rotated or refined, its inner channels are also balanced.
-    pub(super) fn layer(&self, index: usize) -> Result<DecoderLayer, ImportError> {
+    pub(super) fn layer(&self, index: usize) -> Result<FloatLayer, ImportError> {
         let config = &self.graph.config.layer_config(index);
         let mut layer = self.graph.float_layer(index)?;
         if self.rotation.is_none() && !self.is_refined() {
             return Ok(layer);
         }
         if config.has_attention(index) {
-            self.rotate_readers(
-                &mut layer.attn_norm,
-                [&mut layer.q, &mut layer.k, &mut layer.v],
-            );
+            if let Some(spec) = config.extras.latents {
+                self.rotate_readers(&mut layer.attn_norm, [&mut layer.latents]);
+                super::latents::fit_shared_key(spec, &mut layer);
+            } else {
+                self.rotate_readers(
+                    &mut layer.attn_norm,
+                    [&mut layer.q, &mut layer.k, &mut layer.v],
+                );
+            }
             self.rotate_writers(
                 layer
                     .o_bias

@@ -6,7 +6,7 @@ use super::block_feedback::BlockFeedback;
 use super::experts::ExpertInputs;
 use super::post_norm::BranchOutput;
 use super::scan::{LayerCalibration, ResidualStreams, stream_stats};
-use crate::graph::decoder::DecoderLayer;
+use crate::graph::decoder::FloatLayer;
 use crate::graph::decoder_forward::{self, Stage, branch_inputs};
 
 /// The statistics of a layer's inner values. The default has no error feedback.
@@ -26,7 +26,7 @@ impl Observations {
     pub fn new(
         float: FloatModel<'_>,
         index: usize,
-        layer: &DecoderLayer,
+        layer: &FloatLayer,
         input: &ResidualStreams,
         calibration: &LayerCalibration,
     ) -> Self {
@@ -64,9 +64,11 @@ impl Observations {
         let token_weights = [0, 1].map(|i| out.branch_outputs[i].token_weights(&in_stream[i]));
         if config.has_attention(index) {
             out.o_feedback = BlockFeedback::new(&mix, &token_weights[0], float.damping());
-            // A QK norm leaves the projections all their bits.
+            // A QK norm leaves the projections all their bits. With latents, feedback would move
+            // weights outside a row's part.
+            let is_plain = !config.qk_norm && config.extras.latents.is_none();
             out.query_key_feedback =
-                (float.is_refined() && !config.qk_norm).then(|| norm_feedback(float, input));
+                (float.is_refined() && is_plain).then(|| norm_feedback(float, input));
         }
         if config.has_feed_forward(index) {
             out.down_feedback = match expert_inputs {

@@ -147,7 +147,7 @@ pub(crate) fn quantise_head(
     if float.rotation.is_some() {
         float.rotate_readers(&mut gain, [&mut weight]);
     }
-    let mut head = NormedProjection::new(&graph.config, &weight, None, (&gain, bias.as_deref()));
+    let mut head = NormedProjection::new(&weight, None, (&gain, bias.as_deref()));
     if graph.config.logit_cap.is_none() {
         // An offset common to all logits changes no probability but costs bits, so it is removed.
         // With a soft cap the offset does change probabilities, so it must stay.

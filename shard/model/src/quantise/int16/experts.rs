@@ -10,7 +10,7 @@ use super::normed_projection::{NormedProjection, centre};
 use crate::graph::experts::Routed;
 use crate::weights::{Matrix, router_matrix, stacked_matrix};
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::Experts;
+use obelysk_protocol::circuit::descriptor::{Experts, SigmoidRouting};
 use obelysk_protocol::circuit::int16::READER_TOP;
 
 /// Fractional bits of the router's accumulators, apart from its shift.
@@ -84,6 +84,7 @@ pub(super) struct Router {
     pub experts: Experts,
     pub matrix: Matrix,
     pub bias: Vec<i32>,
+    pub sigmoid: Option<SigmoidRouting>,
 }
 
 impl LayerContext<'_> {
@@ -99,8 +100,8 @@ impl LayerContext<'_> {
         let NormedProjection {
             matrix: mut router,
             mut bias,
-        } = NormedProjection::new(self.config, layer.router(self.config), bias, norm);
-        if !config.scales_input {
+        } = NormedProjection::new(layer.router(self.config), bias, norm);
+        if !config.scales_input && config.sigmoid_groups.is_none() {
             // A softmax depends only on differences of logits, and centred rows are shorter.
             router = router.centred();
             centre(&mut bias);
@@ -120,11 +121,28 @@ impl LayerContext<'_> {
         experts.scales_input = config.scales_input;
         experts.has_biases = config.has_biases;
         let weights = concatenate(vec![router.round("router", scale(shift), config.count)]);
+        let sigmoid = match config.sigmoid_groups {
+            Some(groups) => Some(groups.routing(self.quantise_choice_bias()?)),
+            None => None,
+        };
         Ok(Some(Router {
+            sigmoid,
             experts,
             bias: round_biases(&bias, scale(shift)),
             matrix: router_matrix(self.descriptor, experts, &weights),
         }))
+    }
+
+    /// Rounds the biases of sigmoid routing. Only their differences matter, so the least becomes 0.
+    fn quantise_choice_bias(&self) -> Result<Vec<i32>, QuantiseError> {
+        let biases = self.float_layer.choice_bias.iter().copied().map(f64::from);
+        let least = biases.clone().fold(f64::INFINITY, f64::min);
+        let one = f64::from(1 << SigmoidRouting::FRACTION_LOG);
+        let rounded = biases.map(|bias| ((bias - least) * one).round_ties_even() as i32);
+        rounded
+            .map(|bias| (bias <= SigmoidRouting::MAX_BIAS).then_some(bias))
+            .collect::<Option<_>>()
+            .ok_or_else(|| self.scale_error("e_score_correction_bias"))
     }
 
     /// Builds a projection of `outputs` outputs from `parts`, whose rows are those of one expert

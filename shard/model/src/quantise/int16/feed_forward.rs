@@ -122,7 +122,6 @@ impl LayerContext<'_> {
             .as_deref()
             .filter(|_| self.config.experts().is_none());
         let gate = NormedProjection::new(
-            self.config,
             &float_layer.gate[..gate_rows * self.config.width],
             biases.map(|biases| biases.gate).or(dense_bias),
             norm,
@@ -130,7 +129,7 @@ impl LayerContext<'_> {
         let up = self.config.gated.then(|| {
             let bias = biases.map(|biases| biases.up);
             self.prepare_up(
-                NormedProjection::new(self.config, &float_layer.up, bias, norm),
+                NormedProjection::new(&float_layer.up, bias, norm),
                 limit,
                 up_coarsening,
             )

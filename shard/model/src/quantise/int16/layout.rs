@@ -45,6 +45,9 @@ pub(crate) fn initial_descriptor(config: &DecoderSpec, options: &QuantiseOptions
     };
     let mut layer_weights = 0;
     let mut inner_log = config.ffn.trailing_zeros();
+    if let Some(latents) = config.extras.latents {
+        inner_log = inner_log.min(latents.shape().blocks().log as u32);
+    }
     for index in distinct_layers(config) {
         let layer = config.layer_config(index);
         layer_weights = layer_weights.max(projection_weights(&layer, &descriptor, index));
@@ -137,7 +140,7 @@ pub(crate) fn stored_layer_weights(
 /// Returns the number of weights in a layer's projections, with the padding between experts.
 fn projection_weights(layer: &DecoderSpec, descriptor: &Int16Model, index: usize) -> usize {
     let feed_forward = feed_forward_weights(descriptor, layer.ffn, layer.gated, layer.experts());
-    usize::from(layer.has_attention(index)) * attention_weights(descriptor)
+    usize::from(layer.has_attention(index)) * layer.attention_weights() as usize
         + usize::from(layer.has_feed_forward(index)) * feed_forward
 }
 

@@ -17,6 +17,7 @@ mod embedding_and_head;
 mod experts;
 mod feed_forward;
 mod folded;
+mod latents;
 mod layout;
 mod logit_cap;
 mod normed_projection;
@@ -34,7 +35,7 @@ use super::{QuantiseError, QuantiseOptions, Quantised, TensorScale};
 use crate::biases;
 use crate::bounds;
 use crate::check::{CheckError, check};
-use crate::graph::decoder::{DecoderLayer, FloatDecoder};
+use crate::graph::decoder::{FloatDecoder, FloatLayer};
 use crate::import::{DecoderSpec, ImportedModel};
 use crate::weights::{IntegerModel, SegmentWeights, Weights, expert_bias_matrix};
 use calibration::Observations;
@@ -164,7 +165,11 @@ pub fn quantise_int16(
     let head = quantise_head(
         float,
         &descriptor,
-        &norm_spec(&graph.config, stream_scales[0].head_fraction),
+        &norm_spec(
+            &graph.config,
+            graph.final_norm_eps()?,
+            stream_scales[0].head_fraction,
+        ),
         &streams,
     )?;
     descriptor.head = head.spec;
@@ -211,7 +216,10 @@ pub(crate) fn check_can_hide(
         return Ok(());
     }
     let has_biases = config.layer_norm || config.qkv_bias || config.inner_bias;
-    let reason = if config.has_sinks() || config.experts().is_some_and(|experts| experts.has_biases)
+    let reason = if config.has_sinks()
+        || config
+            .experts()
+            .is_some_and(|experts| experts.has_biases || experts.sigmoid_groups.is_some())
     {
         "attention sinks and the biases of routers cannot be hidden: remove --hidden"
     } else if config.is_sliced() && has_biases {
@@ -228,6 +236,8 @@ pub(crate) fn first_feature(config: &DecoderSpec) -> Option<&'static str> {
         (config.experts().is_some(), "a mixture of experts"),
         (config.is_sliced(), "sliced layers"),
         (config.has_sinks(), "attention sinks"),
+        (config.extras.latents.is_some(), "latent attention"),
+        (config.extras.has_value_norm, "a norm of the values"),
         (config.qk_norm, "norms of queries and keys"),
         (config.post_norms, "norms after its branches"),
         (config.score_cap.is_some(), "a soft cap on attention scores"),
@@ -301,7 +311,7 @@ struct LayerContext<'a> {
     /// The configuration as this layer or slice has it.
     config: &'a DecoderSpec,
     descriptor: &'a Int16Model,
-    float_layer: &'a DecoderLayer,
+    float_layer: &'a FloatLayer,
     /// Largest activation observed in calibration.
     max_activation: f64,
     /// See [`FloatModel::bounds_by_block`].
@@ -350,6 +360,7 @@ impl LayerContext<'_> {
             features.sinks = self.quantise_sinks()?;
             features.mix_fraction = value_output.mix_fraction;
             features.v_bias = value_output.v_bias;
+            features.value_norm = value_output.value_norm;
             matrices.extend(query_key.matrices.into_iter().chain(value_output.matrices));
             feature_matrices.splice(..0, query_key.gains);
         }
@@ -366,15 +377,19 @@ impl LayerContext<'_> {
                 router.experts.up_clamp = block.up_clamp;
                 features.experts = Some(router.experts);
                 features.router_bias = router.bias;
+                features.sigmoid_routing = router.sigmoid;
                 feature_matrices.push(router.matrix);
             }
         }
+        let (latents, latent_matrix) = self.quantise_latents().unzip();
+        features.latents = latents;
         spec.set_features(&features);
         matrices.extend(feature_matrices);
         let kinds = [FeatureMatrix::GateBias, FeatureMatrix::UpBias];
         for (biases, kind) in expert_biases.iter().flatten().zip(kinds) {
             matrices.push(expert_bias_matrix(self.descriptor, &spec, kind, biases));
         }
+        matrices.extend(latent_matrix);
         Ok((spec, SegmentWeights { matrices }))
     }
 
@@ -382,19 +397,20 @@ impl LayerContext<'_> {
     /// the block that it lacks.
     fn blank_layer(&self, scales: StreamScales) -> Int16Layer {
         let fraction = scales.format.fraction;
+        let eps = self.float_layer.stream.norm_eps(self.config);
         let projection = ResidualProjection {
             low: 8,
             shift: 0,
             bias: Vec::new(),
         };
         Int16Layer {
-            attn_norm: norm_spec(self.config, fraction + i32::from(scales.shift)),
+            attn_norm: norm_spec(self.config, eps, fraction + i32::from(scales.shift)),
             q_bias: Vec::new(),
             k_bias: Vec::new(),
             score_shift: 1,
             window: 0,
             o: projection.clone(),
-            ffn_norm: norm_spec(self.config, fraction),
+            ffn_norm: norm_spec(self.config, eps, fraction),
             gate_bias: Vec::new(),
             activation: vec![0; ACTIVATION_ROWS],
             gated: self.config.gated.then_some(8),
@@ -423,15 +439,15 @@ fn publishable_scale(descriptor: &Int16Model, scale: f64) -> f64 {
 
 /// Returns the norm, with its integer epsilon, for a residual stream with `fraction` fractional
 /// bits.
-pub(crate) fn norm_spec(config: &DecoderSpec, fraction: i32) -> NormSpec {
+pub(crate) fn norm_spec(config: &DecoderSpec, eps: f64, fraction: i32) -> NormSpec {
     NormSpec {
-        eps: integer_epsilon(config, config.width, 2f64.powi(fraction)),
+        eps: integer_epsilon(eps, config.width, 2f64.powi(fraction)),
     }
 }
 
 /// Returns the epsilon of a norm over `channels` integers that are `scale` times the real values.
-fn integer_epsilon(config: &DecoderSpec, channels: usize, scale: f64) -> u64 {
-    let eps = (config.norm_eps * channels as f64 * (scale * scale)).round() as u64;
+fn integer_epsilon(eps: f64, channels: usize, scale: f64) -> u64 {
+    let eps = (eps * channels as f64 * (scale * scale)).round() as u64;
     eps.clamp(bounds::NORM_EPS_MIN, bounds::NORM_EPS_MAX)
 }
 

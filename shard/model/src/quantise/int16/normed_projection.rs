@@ -2,7 +2,6 @@
 
 use super::super::norm_unit;
 use super::folded::FoldedMatrix;
-use crate::import::DecoderSpec;
 
 /// A projection of a norm's output with the norm's gain and bias folded in, before rounding.
 pub(super) struct NormedProjection<'a> {
@@ -14,13 +13,8 @@ pub(super) struct NormedProjection<'a> {
 impl<'a> NormedProjection<'a> {
     /// Folds `norm`, a (gain, bias) pair, into a checkpoint matrix of shape `[outputs, width]` and
     /// its optional `bias`.
-    pub fn new(
-        config: &DecoderSpec,
-        weight: &'a [f32],
-        bias: Option<&[f32]>,
-        norm: (&[f32], Option<&[f32]>),
-    ) -> Self {
-        let unit = norm_unit(config.width);
+    pub fn new(weight: &'a [f32], bias: Option<&[f32]>, norm: (&[f32], Option<&[f32]>)) -> Self {
+        let unit = norm_unit(norm.0.len());
         let matrix = FoldedMatrix::new(
             weight,
             norm.0.iter().map(|&gain| f64::from(gain) * unit).collect(),
@@ -35,7 +29,7 @@ impl<'a> NormedProjection<'a> {
         ];
         for (folded_bias, row) in folded_bias
             .iter_mut()
-            .zip(weight.chunks_exact(config.width))
+            .zip(weight.chunks_exact(norm.0.len()))
         {
             *folded_bias = row
                 .iter()

@@ -113,7 +113,11 @@ impl FloatPostNorm<'_> {
         let input = self.input_format(stream)?;
         let shift = self.shift(stream)?;
         let gains: Vec<i32> = self.rounded_gains(stream, shift).collect();
-        let mut spec = PostNorm::new(norm_spec(self.context.config, input.fraction).eps, shift);
+        let config = self.context.config;
+        let mut spec = PostNorm::new(
+            norm_spec(config, config.norm_eps, input.fraction).eps,
+            shift,
+        );
         let mut magnitudes: Vec<f32> = self.gains.iter().map(|gain| gain.abs()).collect();
         magnitudes.sort_by(f32::total_cmp);
         let limit = MAX_PLAIN_GAIN_RATIO * magnitudes[magnitudes.len() / 2];

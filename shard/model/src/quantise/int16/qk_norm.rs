@@ -13,7 +13,7 @@ use obelysk_protocol::circuit::descriptor::{FeatureMatrix, QkNorm};
 use obelysk_protocol::circuit::int16::{READER_TOP, score_bound};
 
 /// Accumulator units in one unit of a norm's input, which is 256 times the 16-bit output.
-const NORM_INPUT_UNIT: f64 = 128.0;
+pub(super) const NORM_INPUT_UNIT: f64 = 128.0;
 
 impl LayerContext<'_> {
     /// Quantises the query and key `projections`, and the `gains` of their norms.
@@ -30,8 +30,13 @@ impl LayerContext<'_> {
                 READER_TOP,
             ))
         });
-        let eps = [0, 1]
-            .map(|i| integer_epsilon(self.config, gains[i].len(), scales[i] / NORM_INPUT_UNIT));
+        let eps = [0, 1].map(|i| {
+            integer_epsilon(
+                self.config.norm_eps,
+                gains[i].len(),
+                scales[i] / NORM_INPUT_UNIT,
+            )
+        });
         let gains = self.balanced_gains(gains);
         let gain_one = 1 << QkNorm::GAIN_LOG;
         for scores in ScoreFormat::candidates(self.config) {

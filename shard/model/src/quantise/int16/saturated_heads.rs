@@ -9,7 +9,7 @@ use super::balance::scale_outputs;
 use super::scan::ResidualStreams;
 use super::scores::SCORE_FRACTION;
 use crate::check::int16::singular_value_bound;
-use crate::graph::decoder::DecoderLayer;
+use crate::graph::decoder::FloatLayer;
 use crate::graph::decoder_forward::{Stage, attention_block, attention_output};
 use crate::import::DecoderSpec;
 use crate::quantise::norm_unit;
@@ -40,11 +40,15 @@ struct Candidate {
 pub(super) fn soften(
     config: &DecoderSpec,
     index: usize,
-    layer: &mut DecoderLayer,
+    layer: &mut FloatLayer,
     input: &ResidualStreams,
     token_weights: &[Vec<f64>],
 ) {
-    if !config.has_attention(index) || config.qk_norm || config.score_cap.is_some() {
+    if !config.has_attention(index)
+        || config.qk_norm
+        || config.score_cap.is_some()
+        || config.extras.latents.is_some()
+    {
         return;
     }
     let mut candidates = list_candidates(&score_bounds(config, layer));
@@ -124,7 +128,7 @@ fn list_candidates(bounds: &[f64]) -> Vec<Candidate> {
 }
 
 /// Bounds the scores of each key/value head in nats, as the registration check will.
-fn score_bounds(config: &DecoderSpec, layer: &DecoderLayer) -> Vec<f64> {
+fn score_bounds(config: &DecoderSpec, layer: &FloatLayer) -> Vec<f64> {
     let dim = config.head_dim;
     let lengths = |matrix: &[f32], bias: &Option<Vec<f32>>| -> Vec<f64> {
         let length = |(head, weights): (usize, &[f32])| {

@@ -42,6 +42,8 @@ pub(crate) struct LayerScan {
     /// The residual stream formats that the output projection supports, and those that the down
     /// projection supports.
     pub supported_formats: [StreamFormatSet; 2],
+    /// Number of times that the stream is halved after the layer. Each adds a fractional bit.
+    pub halvings: i8,
 }
 
 /// The calibration data used to round a layer, available once all layers have been scanned.
@@ -95,7 +97,10 @@ pub(crate) fn scan_layer(
 ) -> Result<LayerScan, QuantiseError> {
     let config = &float.graph.config.layer_config(layer_index);
     let float_layer = float.layer(layer_index)?;
-    let mut scan = LayerScan::default();
+    let mut scan = LayerScan {
+        halvings: float_layer.stream.halvings,
+        ..LayerScan::default()
+    };
     let mut observed = Observations::default();
     for x in streams.iter_mut() {
         *x = layer(

@@ -34,33 +34,43 @@ impl StreamScales {
         embedding: &EmbeddingScan,
         layers: &[LayerScan],
     ) -> Vec<Self> {
-        let finest = |max_value: f64, layer: Option<&LayerScan>| {
+        // The integers stay as they are where the real stream is halved, and so gain fractional bits.
+        let gained = |segment: usize| {
+            segment
+                .checked_sub(2)
+                .map_or(0, |l| i32::from(layers[l].halvings))
+        };
+        let finest = |max_value: f64, max_entry: f64, layer: Option<&LayerScan>| {
             let is_supported = |format: &StreamFormat| {
                 let mut sets = layer.iter().flat_map(|layer| layer.supported_formats);
                 format.bits == common.bits && sets.all(|set| set.contains(*format))
             };
-            StreamFormat::candidates(width, max_value, embedding.max_entry)
+            StreamFormat::candidates(width, max_value, max_entry)
                 .find(is_supported)
                 .unwrap_or(common)
                 .fraction
         };
-        let mut fraction = finest(embedding.max_stream_value, None);
+        let mut max_entry = embedding.max_entry;
+        let mut fraction = finest(embedding.max_stream_value, max_entry, None);
         let mut fractions = vec![fraction];
-        for layer in layers {
-            fraction = fraction.min(finest(layer.max_stream_value, Some(layer)));
+        for (layer, segment) in layers.iter().zip(1..) {
+            max_entry *= 0.5f64.powi(gained(segment));
+            let own = finest(layer.max_stream_value, max_entry, Some(layer));
+            fraction = own.min(fraction + gained(segment));
             fractions.push(fraction);
         }
         fractions.push(fraction);
         for segment in (0..layers.len()).rev() {
             let limit = fractions[segment + 1] + i32::from(LayerFeatures::MAX_STREAM_SHIFT);
-            fractions[segment] = fractions[segment].min(limit);
+            fractions[segment] = fractions[segment].min(limit - gained(segment + 1));
         }
         let scales = |segment: usize| Self {
             format: StreamFormat {
                 fraction: fractions[segment],
                 ..common
             },
-            shift: (fractions[segment.saturating_sub(1)] - fractions[segment]) as u8,
+            shift: (fractions[segment.saturating_sub(1)] + gained(segment) - fractions[segment])
+                as u8,
             head_fraction: fraction,
         };
         (0..fractions.len()).map(scales).collect()

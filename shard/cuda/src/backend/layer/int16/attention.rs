@@ -6,6 +6,7 @@ use crate::backend::launch::{Buffer, THREADS_PER_BLOCK, WARP_SIZE};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::Pass;
+use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Latents};
 use std::ops::Range;
 
 /// Column suffixes for a key of a softmax: its index into the exponential table, a flag that the
@@ -58,7 +59,13 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let spec = self.spec();
         let features = spec.features();
         let keys = pass.keys(self.input.input, spec.window);
-        let [q, k, v] = self.queries_keys_values(&keys.blocks, normed)?;
+        let latents = match features.latents {
+            Some(latents) => Some(self.over(&keys.blocks).latents(latents, normed)?),
+            None => None,
+        };
+        let [q, k, v] =
+            self.queries_keys_values(&keys.blocks, latents.as_ref().unwrap_or(normed))?;
+        drop(latents);
         let visible: Vec<[u32; 2]> = keys.ranges.iter().map(|&range| range.into()).collect();
         let attention = Attention {
             sums: self.pass.allocate_cells(q.len),
@@ -80,6 +87,29 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         drop(attention);
         self.write_two_limbs(&mix, "mix", spec.o.low)?;
         self.multiply_next(1, &mix, 2, spec.o.low)
+    }
+
+    /// Computes the latents of the current rows. Like `normed`, the result has all rows of the text,
+    /// but the others are not written.
+    fn latents(&mut self, spec: Latents, normed: &Cells<D>) -> Option<Cells<D>> {
+        let rows = self.rows();
+        let text_rows = self.input.positions.len();
+        let matrix = self.pass.matrices[self.matrix_index(FeatureMatrix::Latent)?];
+        let inputs = self.pass.limb_inputs(&self.select_rows(normed), rows, 1, 0);
+        let acc = self.pass.multiply(&[matrix], None, &inputs, rows)?;
+        let out = self.pass.allocate_cells(spec.width() * text_rows);
+        for (i, (name, part)) in Latents::NAMES.into_iter().zip(spec.parts()).enumerate() {
+            let acc = acc.slice(part.start * rows, part.len() * rows);
+            let mut y = self.finish_projection(name, &acc, &[])?;
+            if let Some(&eps) = spec.eps.get(i) {
+                y = self.projection_norm(name, spec.norm_shape(i), eps, None, &y)?;
+            }
+            self.replace_rows(
+                &out.slice(part.start * text_rows, part.len() * text_rows),
+                &y,
+            );
+        }
+        Some(out)
     }
 
     /// Returns the queries of the current rows, and the keys and values of `key_blocks`.
@@ -109,7 +139,10 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let len = acc.len / 2;
         let features = spec.features();
         let mut k = keys.finish_projection("k", &acc.slice(0, len), &spec.k_bias)?;
-        let v = keys.finish_projection("v", &acc.slice(len, len), &features.v_bias)?;
+        let mut v = keys.finish_projection("v", &acc.slice(len, len), &features.v_bias)?;
+        if let Some(eps) = features.value_norm {
+            v = keys.projection_norm("v", model.value_norm_shape(), eps, None, &v)?;
+        }
         if let Some(norm) = features.qk_norm {
             q = self.qk_norm(norm, 0, &q)?;
             k = self.over(key_blocks).qk_norm(norm, 1, &k)?;

@@ -156,7 +156,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     }
 
     /// Overwrites the current rows of an array that has all rows of the text.
-    fn replace_rows(&self, all: &Cells<D>, new: &Cells<D>) {
+    pub(super) fn replace_rows(&self, all: &Cells<D>, new: &Cells<D>) {
         let args = [
             new.arg(),
             self.rows_arg(),

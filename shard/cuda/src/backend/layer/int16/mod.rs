@@ -11,6 +11,7 @@ mod norm;
 mod residual;
 mod rope;
 mod router;
+mod sigmoid;
 mod soft_cap;
 
 use super::super::launch::Buffer;

@@ -1,12 +1,12 @@
-//! Computes RMSNorms: of the residual stream, of queries and keys, and of a branch's output.
+//! Computes RMSNorms: of the residual stream, of projections, and of a branch's output.
 
 use super::super::STREAM_LIMBS;
 use super::super::column_store::{ColumnTargets, block_names, part_block_names};
-use super::{Cells, Int16Pass, optional_targets, u32_arg, u64_arg};
+use super::{Cells, Int16Pass, NULL, optional_targets, u32_arg, u64_arg};
 use crate::device::{Arg, Device};
 use obelysk_model::gains;
 use obelysk_protocol::circuit::TokenBlocks;
-use obelysk_protocol::circuit::descriptor::{FeatureMatrix, NormSpec, PostNorm, QkNorm};
+use obelysk_protocol::circuit::descriptor::{FeatureMatrix, NormShape, NormSpec, PostNorm, QkNorm};
 use obelysk_protocol::circuit::int16::{SIGMA, reciprocals};
 
 // `features.cu` repeats these constants.
@@ -67,6 +67,21 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let model = self.input.model;
         let name = ["q", "k"][side];
         let gains = self.gains(gains::QK[side], 0)?;
+        let shape = model.qk_norm_shape(side, spec.per_head);
+        let scaled = self.projection_norm(name, shape, spec.eps[side], Some(&gains), y)?;
+        self.write_column(&scaled, name, ".scaled")?;
+        Some(scaled)
+    }
+
+    /// Normalises the output `y` of the projection `name`, and applies any gains.
+    pub(super) fn projection_norm(
+        &mut self,
+        name: &str,
+        shape: NormShape,
+        eps: u64,
+        gains: Option<&Cells<D>>,
+        y: &Cells<D>,
+    ) -> Option<Cells<D>> {
         self.write_limbs(
             y,
             &self.existing_blocks(name, ".low"),
@@ -74,17 +89,13 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             8,
         )?;
         // Each head is a row of the norm, and heads form `groups` blocks of `2^low_log`.
-        let (heads, low_log) = if spec.per_head {
-            ([model.heads, model.kv_heads][side], model.order().low_log())
-        } else {
-            (1, 0)
-        };
-        let groups = heads as usize >> low_log;
+        let low_log = shape.heads_log;
+        let groups = shape.groups;
         let order = [
             self.rows_arg(),
             self.token_arg(),
             u32_arg(low_log),
-            u32_arg(model.qk_part_log()),
+            u32_arg(shape.blocks.log - low_log),
             u32_arg(groups),
         ];
         let x = self.compute_cells("qk_norm_inputs", y.len, &[&[y.arg()][..], &order].concat());
@@ -93,13 +104,10 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             log: self.blocks.log + low_log,
             count: blocks.len(),
         };
-        let normed = self
-            .with_blocks(rows)
-            .write_norm(&blocks, &x, spec.eps[side])?;
-        let args = [&[normed.values.arg(), gains.arg()][..], &order].concat();
-        let scaled = self.compute_cells("qk_norm_outputs", y.len, &args);
-        self.write_column(&scaled, name, ".scaled")?;
-        Some(scaled)
+        let normed = self.with_blocks(rows).write_norm(&blocks, &x, eps)?;
+        let gains = gains.map_or(NULL, Cells::arg);
+        let args = [&[normed.values.arg(), gains][..], &order].concat();
+        Some(self.compute_cells("qk_norm_outputs", y.len, &args))
     }
 
     /// Normalises a branch's output, and returns its products with the two limbs of the gains.

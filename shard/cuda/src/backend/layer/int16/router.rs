@@ -4,7 +4,7 @@
 use super::super::column_store::block_names;
 use super::super::gather::NO_INDEX;
 use super::attention::{WEIGHT_COLUMNS, softmax_row_columns};
-use super::{Cells, Int16Pass};
+use super::{Cells, Int16Pass, NULL};
 use crate::backend::multiply::ROUTED_COLUMNS;
 use crate::device::{Arg, Device};
 use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix};
@@ -98,13 +98,19 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let blocks = block_names("router", self.blocks.count);
         let cells = self.take_targets(&blocks, &cell_suffixes(spec), spec.padded_count() * rows)?;
         let tokens = self.take_targets(&blocks, &token_suffixes(spec), rows)?;
-        let (_bias_buffer, bias) = self.upload_biases(&self.spec().features().router_bias);
+        let features = self.spec().features();
+        let (_bias_buffer, bias) = self.upload_biases(&features.router_bias);
+        let sigmoids = match &features.sigmoid_routing {
+            Some(routing) => Some(self.sigmoid_routing(spec, routing, &acc, bias)?),
+            None => None,
+        };
         let [exp_at, exp_before] = self.exp_tables();
         let experts = self.pass.allocate_cells(spec.active as usize * rows);
         let weights = self.pass.allocate_cells(experts.len);
         let args = [
             acc.arg(),
             bias,
+            sigmoids.as_ref().map_or(NULL, Cells::arg),
             exp_at.arg(),
             exp_before.arg(),
             Arg::U32(spec.count),

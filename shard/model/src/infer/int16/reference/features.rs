@@ -1,13 +1,17 @@
 //! Defines the layer features, element by element and in the order of
 //! `docs/specification/layer-features.md`.
 
-use super::super::feature_trace::{ExpertsTrace, PostNormTrace, QkNormTrace, SlotTrace};
+use super::super::feature_trace::{
+    ExpertsTrace, GroupsTrace, PostNormTrace, QkNormTrace, SlotTrace,
+};
 use super::super::trace::{NormTrace, ResidualAddTrace};
 use super::{add, channel_index, exponential, norm, normaliser, products, rounded, weight};
 use crate::weights::{LayerMatrices, Matrix};
 use obelysk_protocol::circuit::descriptor::{
-    Experts, FeatureMatrix, Int16Layer, Int16Model, NormSpec, PostNorm,
+    Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, NormSpec, PostNorm,
+    SigmoidRouting,
 };
+use obelysk_protocol::circuit::int16::SigmoidTable;
 
 /// Returns one limb of a channel's gain.
 fn gain_limb(gains: &Matrix, channel: usize, limb: usize) -> i64 {
@@ -18,28 +22,20 @@ fn gain_limb(gains: &Matrix, channel: usize, limb: usize) -> i64 {
     )
 }
 
-/// Normalises the queries or keys `y`, and applies their gains.
-pub(super) fn qk_norm(
+/// Normalises the heads of a projection `y`, separately or together.
+pub(super) fn norm_heads(
     descriptor: &Int16Model,
+    part_log: usize,
     per_head: bool,
     eps: u64,
-    gains: &Matrix,
     y: &[i16],
     rows: usize,
-) -> QkNormTrace {
+) -> NormTrace {
     let channels = y.len() / rows;
     let dim = descriptor.head_dim as usize;
     let heads = channels / dim;
     let by_head: Vec<usize> = (0..channels)
-        .map(|i| {
-            channel_index(
-                descriptor,
-                heads,
-                descriptor.qk_part_log(),
-                i / dim,
-                i % dim,
-            )
-        })
+        .map(|i| channel_index(descriptor, heads, part_log, i / dim, i % dim))
         .collect();
     let mut all = NormTrace {
         u: vec![0; y.len()],
@@ -55,6 +51,20 @@ pub(super) fn qk_norm(
         all.recip.extend(trace.recip);
         all.mantissa.extend(trace.mantissa);
     }
+    all
+}
+
+/// Normalises the queries or keys `y`, and applies their gains.
+pub(super) fn qk_norm(
+    descriptor: &Int16Model,
+    per_head: bool,
+    eps: u64,
+    gains: &Matrix,
+    y: &[i16],
+    rows: usize,
+) -> QkNormTrace {
+    let channels = y.len() / rows;
+    let all = norm_heads(descriptor, descriptor.qk_part_log(), per_head, eps, y, rows);
     let scaled = |i: usize| rounded(gain_limb(gains, i / rows, 0) * i64::from(all.u[i]), 14) as i16;
     QkNormTrace {
         scaled: (0..y.len()).map(scaled).collect(),
@@ -117,7 +127,7 @@ pub(super) fn experts(
     let mut trace = route(
         spec,
         matrices.feature(FeatureMatrix::Router),
-        &layer.features().router_bias,
+        &layer.features(),
         &u,
         rows,
     );
@@ -148,7 +158,7 @@ pub(super) fn experts(
                 up = up.max(min).min(max);
                 slot.clamped.push(up);
             }
-            let f = i64::from(layer.activation[(i32::from(gate) + (1 << 15)) as usize]);
+            let f = i64::from(layer.activation_table()[(i32::from(gate) + (1 << 15)) as usize]);
             let m = rounded(w * i64::from(up), 11);
             let product = f * m.div_euclid(16) + rounded(f, 4) * m.rem_euclid(16);
             slot.act.push(f as i32);
@@ -174,10 +184,18 @@ pub(super) fn experts(
 }
 
 /// Returns a trace with the router's values, and the expert and weight of every slot.
-fn route(spec: Experts, router: &Matrix, bias: &[i32], u: &[i32], rows: usize) -> ExpertsTrace {
+fn route(
+    spec: Experts,
+    router: &Matrix,
+    features: &LayerFeatures,
+    u: &[i32],
+    rows: usize,
+) -> ExpertsTrace {
+    let bias = &features.router_bias;
     let mut trace = ExpertsTrace {
         router: products(router, u, rows)[..spec.padded_count() * rows].to_vec(),
         lambda: Vec::new(),
+        groups: Vec::new(),
         slots: vec![SlotTrace::default(); spec.active as usize],
     };
     for t in 0..rows {
@@ -186,12 +204,22 @@ fn route(spec: Experts, router: &Matrix, bias: &[i32], u: &[i32], rows: usize) -
         }
         let all = || 0..spec.count as usize;
         let r = |e: usize| i64::from(trace.router[e * rows + t]) >> 10;
-        let z = |e: usize| (16 * r(e)) >> spec.logit_shift;
-        let rank = |e: usize| {
-            all()
-                .filter(|&other| r(other) > r(e) || (r(other) == r(e) && other < e))
-                .count()
-        };
+        let mut values: Vec<i64> = all().map(r).collect();
+        let mut unshifted: Vec<i64> = all().map(|e| 16 * r(e)).collect();
+        if let Some(routing) = &features.sigmoid_routing {
+            let table = SigmoidTable::of(spec);
+            for e in all() {
+                values[e] = (table.sigmoid(r(e) as i32) + routing.bias[e]).into();
+                unshifted[e] = table.score(r(e) as i32).into();
+            }
+            let groups = choose_groups(routing, &values);
+            for e in all().filter(|e| !groups.active.contains(&(e % routing.groups as usize))) {
+                values[e] = i64::MIN;
+            }
+            trace.groups.push(groups);
+        }
+        let z = |e: usize| unshifted[e] >> spec.logit_shift;
+        let rank = |e: usize| rank_among(all(), &values, e);
         let is_chosen = |e: &usize| rank(*e) < spec.active as usize;
         let scores: Vec<i64> = all()
             .filter(|e| !spec.renormalise || is_chosen(e))
@@ -207,6 +235,37 @@ fn route(spec: Experts, router: &Matrix, bias: &[i32], u: &[i32], rows: usize) -
         }
     }
     trace
+}
+
+/// Returns how many of `others` rank before `own`.
+fn rank_among(others: impl Iterator<Item = usize>, values: &[i64], own: usize) -> usize {
+    others
+        .filter(|&i| values[i] > values[own] || (values[i] == values[own] && i < own))
+        .count()
+}
+
+/// Chooses the groups whose two best affinities have the largest sums.
+fn choose_groups(routing: &SigmoidRouting, affinities: &[i64]) -> GroupsTrace {
+    let groups = routing.groups as usize;
+    let mut members = vec![[0; 2]; groups];
+    let mut sums = vec![0; groups];
+    for (e, affinity) in affinities.iter().enumerate() {
+        let rank = rank_among(
+            (e % groups..affinities.len()).step_by(groups),
+            affinities,
+            e,
+        );
+        if rank < 2 {
+            members[e % groups][rank] = e;
+            sums[e % groups] += affinity;
+        }
+    }
+    let mut active = vec![0; groups];
+    for group in 0..groups {
+        active[rank_among(0..groups, &sums, group)] = group;
+    }
+    active.truncate(routing.active_groups as usize);
+    GroupsTrace { members, active }
 }
 
 /// Multiplies every row of `v` by the weights of that row's expert.

@@ -1,20 +1,36 @@
-//! Parses the `config.json` of GPT-2, whose class has its own names for most sizes but also accepts
-//! the standard names.
+//! GPT-2, whose class has its own names for most sizes but also accepts the standard names.
 
-use super::ImportError;
-use super::config::{HiddenAct, MAX_DIMENSION};
-use super::decoder::{DecoderSpec, MAX_LAYERS, SpecialTokenIds};
-use super::family::Family;
-use super::fields::Fields;
+use super::{DefaultTokens, Defaults, Family, llama};
+use crate::import::config::MAX_DIMENSION;
+use crate::import::decoder::MAX_LAYERS;
+use crate::import::fields::Fields;
+use crate::import::layout::Layout;
+use crate::import::{DecoderSpec, HiddenAct, ImportError};
 use serde_json::json;
-use std::path::Path;
 
-pub(super) fn read(
-    name: &str,
-    mut fields: Fields,
-    folder: &Path,
-) -> Result<DecoderSpec, ImportError> {
-    let defaults = Family::Gpt2.defaults();
+pub(super) const FAMILY: Family = Family {
+    architecture: "GPT2LMHeadModel",
+    model_type: "gpt2",
+    defaults: Defaults {
+        vocab: 50_257,
+        width: 768,
+        layers: 12,
+        heads: 12,
+        positions: 1024,
+        norm_eps: 1e-5,
+        tied: true,
+        special_tokens: DefaultTokens {
+            bos: Some(50_256),
+            eos: &[50_256],
+        },
+        ..llama::FAMILY.defaults
+    },
+    layout: Layout::LLAMA,
+    read,
+};
+
+fn read(family: &Family, fields: &mut Fields) -> Result<DecoderSpec, ImportError> {
+    let defaults = &family.defaults;
     let mut size = |gpt2_name: &str, standard_name: &str, limit: usize, default: usize| {
         let name = if fields.has(gpt2_name) {
             gpt2_name
@@ -42,14 +58,14 @@ pub(super) fn read(
     }
     let head_dim = width / heads;
     let scales_attention = fields.take_flag("scale_attn_weights", true)?;
-    fields.require_if_present(
+    fields.require(
         "scale_attn_by_inverse_layer_idx",
         &json!(false),
         "false (the same attention scale in all layers)",
-    )?;
-    let special = SpecialTokenIds::read(defaults.special_tokens, &mut fields, folder)?;
+    );
+
     Ok(DecoderSpec {
-        architecture: name.to_owned(),
+        architecture: family.architecture.to_owned(),
         vocab: fields.take_size_or("vocab_size", MAX_DIMENSION, defaults.vocab)?,
         width,
         layers,
@@ -62,7 +78,7 @@ pub(super) fn read(
         positions,
         norm_eps: fields.take_epsilon("layer_norm_epsilon", defaults.norm_eps)?,
         layer_norm: true,
-        activation: read_activation(&mut fields)?,
+        activation: read_activation(fields)?,
         gated: false,
         position_table: true,
         rope: Vec::new(),
@@ -72,18 +88,18 @@ pub(super) fn read(
         } else {
             1.0
         },
-        windows: super::windows::read(Family::Gpt2, &mut fields, &vec![true; layers], positions)?,
+        windows: vec![None; layers],
         score_cap: None,
         logit_cap: None,
         embed_scale: 1.0,
         qk_norm: false,
         post_norms: false,
         norm_offset: 0.0,
-        tied: fields.take_flag("tie_word_embeddings", true)?,
+        tied: fields.take_flag("tie_word_embeddings", defaults.tied)?,
         qkv_bias: true,
         inner_bias: true,
-        bos: special.bos,
-        eos: special.eos,
+        bos: None,
+        eos: Vec::new(),
         extras: Box::default(),
     })
 }
