@@ -5,6 +5,7 @@
 mod cycles;
 mod documents;
 mod layering;
+mod limits;
 mod settings;
 mod sources;
 

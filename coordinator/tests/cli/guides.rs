@@ -1,0 +1,300 @@
+//! Runs the commands of the guides, and parses those of the whole manual.
+//!
+//! The shell blocks of a guide run in order, in a home folder of their own. Every command must
+//! succeed, and print the lines shown below it, where `...` matches anything. A toy checkpoint
+//! stands in for `smollm2` and `./checkpoint`, and servers listen on free loopback ports.
+//!
+//! A block that cannot run has `<!-- needs: WHAT -->` on the line before it. Its subcommands,
+//! options and values are still parsed, but a missing required option goes unnoticed.
+
+use crate::nodes::Running;
+use crate::toy::{Snapshot, TestHome};
+use obelysk_model::tiny::{self, Family, Options};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+/// Commands that keep running until the end of their page.
+const SERVICES: [&str; 3] = [
+    "obelysk serve",
+    "obelysk coordinator serve",
+    "obelysk node join",
+];
+/// Text that stands for a value from an earlier output, and what precedes that value there.
+const PLACEHOLDERS: [(&str, &str); 5] = [
+    ("ADDRESS", "\naddress "),
+    ("TOKEN", "\nobelysk node join "),
+    ("ROOT", "\nroot "),
+    ("ID", "\"id\":\""),
+    ("http://127.0.0.1:8000/v1", "\nAPI base URL "),
+];
+/// The guide in which every command needs a large model or a long simulation.
+const LARGE_MODELS: &str = "large-models.md";
+const RANDOMNESS: &str = "00112233445566778899aabbccddeeff";
+/// Time for one command, which is generous because other tests share the cores.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+static MODELS: LazyLock<Snapshot> = LazyLock::new(|| {
+    let home = TestHome::empty();
+    let folder = home.path("checkpoint");
+    std::fs::create_dir_all(&folder).unwrap();
+    let options = Options {
+        vocab: tiny::MIN_VOCAB,
+        layers: 1,
+        ..Options::for_family(Family::Llama)
+    };
+    tiny::write(Family::Llama, &folder, 7, &options).unwrap();
+    home.write_short_texts("checkpoint");
+    home.run(&["model", "register", "checkpoint", "--name", "smollm2"])
+        .expect(0);
+    Snapshot::of(&home)
+});
+
+/// A command of the manual.
+struct Step {
+    command: String,
+    expected_lines: Vec<String>,
+    can_run: bool,
+}
+
+fn pages(folder: &str) -> Vec<PathBuf> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut pages: Vec<PathBuf> = std::fs::read_dir(root.join(folder))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
+        .collect();
+    pages.sort();
+    pages
+}
+
+/// Returns the commands in a page's `console` and `sh` blocks.
+fn steps(page: &Path) -> Vec<Step> {
+    let text = std::fs::read_to_string(page).unwrap().replace("\\\n", "");
+    let parts: Vec<&str> = text.split("```").collect();
+    let mut steps: Vec<Step> = Vec::new();
+    for pair in parts.chunks_exact(2) {
+        let line_before = pair[0].trim_end().lines().last().unwrap_or_default();
+        let mut lines = pair[1].lines().map(str::trim);
+        let prompt = match lines.next() {
+            Some("console") => "$ ",
+            Some("sh") => "",
+            _ => continue,
+        };
+        for line in lines.filter(|line| !line.is_empty()) {
+            if let Some(command) = line.strip_prefix(prompt) {
+                steps.push(Step {
+                    command: command.to_owned(),
+                    expected_lines: Vec::new(),
+                    can_run: !line_before.contains("<!-- needs: ") && !page.ends_with(LARGE_MODELS),
+                });
+            } else if let Some(step) = steps.last_mut() {
+                step.expected_lines.push(line.to_owned());
+            }
+        }
+    }
+    steps
+}
+
+/// Returns whether a whole line fits a pattern in which `...` matches anything.
+fn matches(pattern: &str, line: &str) -> bool {
+    let Some((start, rest)) = pattern.split_once("...") else {
+        return pattern == line;
+    };
+    line.strip_prefix(start).is_some_and(|tail| {
+        (0..=tail.len()).any(|at| tail.get(at..).is_some_and(|end| matches(rest, end)))
+    })
+}
+
+/// The state of a reader who follows one guide.
+struct Session {
+    services: Vec<Running>,
+    values: BTreeMap<&'static str, String>,
+    home: TestHome,
+}
+
+impl Session {
+    fn new() -> Self {
+        let values = [
+            ("HEX", RANDOMNESS),
+            ("0.0.0.0:7450", "127.0.0.1:0 --config quiet.toml"),
+            ("c1.example", "127.0.0.1"),
+            ("obelysk serve", "obelysk serve --port 0 --batch-wait 1s"),
+            ("~/.local/share/obelysk", "home"),
+        ];
+        let home = MODELS.restore();
+        home.write("quiet.toml", b"metrics_listen = \"\"\n");
+        Self {
+            services: Vec::new(),
+            values: values.map(|(name, value)| (name, value.to_owned())).into(),
+            home,
+        }
+    }
+
+    fn substitute(&self, text: &str) -> String {
+        self.values
+            .iter()
+            .fold(text.to_owned(), |text, (name, value)| {
+                text.replace(name, value)
+            })
+    }
+
+    /// Starts a command in a shell, with both of its outputs going to `log`.
+    fn start(&self, line: &str, log: &Path) -> Running {
+        let binary = PathBuf::from(self.home.command(&[]).get_program());
+        let folder = binary.parent().unwrap().display();
+        let output = File::create(log).unwrap();
+        let child = Command::new("sh")
+            .args(["-c", &format!("exec {}", self.substitute(line))])
+            .current_dir(self.home.path(""))
+            .env_clear()
+            .env(
+                "PATH",
+                format!("{folder}:{}", std::env::var("PATH").unwrap()),
+            )
+            .env("HOME", self.home.path(""))
+            .env("OBELYSK_HOME", self.home.path("home"))
+            .env("HF_HUB_OFFLINE", "1")
+            .stdin(Stdio::null())
+            .stdout(output.try_clone().unwrap())
+            .stderr(output)
+            .spawn();
+        Running::new(child.unwrap())
+    }
+
+    /// Records the values of placeholders that an output contains.
+    fn learn(&mut self, output: &str) {
+        for (name, prefix) in PLACEHOLDERS {
+            if let Some((_, rest)) = output.split_once(prefix)
+                && let Some((value, _)) = rest.trim_start().split_once([' ', '"', '\n'])
+            {
+                self.values.insert(name, value.to_owned());
+            }
+        }
+    }
+
+    /// Runs a command to its end, or a service until it has printed the expected lines.
+    fn run(&mut self, step: &Step) {
+        let is_service = SERVICES.iter().any(|name| step.command.starts_with(name));
+        let log = self.home.path(&format!("{}.log", self.services.len()));
+        let mut process = self.start(&step.command, &log);
+        let started = Instant::now();
+        loop {
+            let is_running = process.is_running();
+            let output = format!(
+                "\n{}",
+                String::from_utf8_lossy(&std::fs::read(&log).unwrap())
+            );
+            self.learn(&output);
+            let mut lines = output.lines();
+            let missing = step.expected_lines.iter().find(|expected| {
+                let pattern = self.substitute(expected);
+                pattern != "..." && !lines.any(|line| matches(&pattern, line.trim()))
+            });
+            if !is_running {
+                assert_eq!(process.exit_code(), Some(0), "{}{output}", step.command);
+                assert_eq!(missing, None, "{}{output}", step.command);
+                return;
+            }
+            if is_service && missing.is_none() {
+                self.services.push(process);
+                return;
+            }
+            assert!(started.elapsed() < TIMEOUT, "{}{output}", step.command);
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+}
+
+/// Follows the guides that register the built-in model, or all the others.
+fn follow_guides(with_pocket: bool) {
+    let mut count = 0;
+    for page in pages("docs/guides") {
+        let mut steps = steps(&page);
+        steps.retain(|step| step.can_run);
+        let uses_pocket = steps
+            .iter()
+            .any(|step| step.command.contains("pocket") || step.command == "obelysk demo");
+        if uses_pocket == with_pocket {
+            println!("{}", page.display());
+            let mut session = Session::new();
+            for step in &steps {
+                session.run(step);
+            }
+            count += steps.len();
+        }
+    }
+    assert!(count >= 10, "only {count} commands ran");
+}
+
+#[test]
+fn the_guides_work_with_a_toy_model() {
+    follow_guides(false);
+}
+
+#[test]
+#[ignore = "long: registers the built-in model for each page"]
+fn the_guides_work_with_the_built_in_model() {
+    follow_guides(true);
+}
+
+/// Splits a command into words, up to a comment or a shell operator, with valid placeholders.
+fn arguments(line: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    let mut rest = line.trim_start();
+    while !rest.is_empty() && !rest.starts_with(['#', '&', '|', '>']) {
+        let end = rest
+            .chars()
+            .next()
+            .filter(|c| ['"', '\''].contains(c))
+            .unwrap_or(' ');
+        let inner = rest.strip_prefix(end).unwrap_or(rest);
+        let (word, tail) = inner.split_once(end).unwrap_or((inner, ""));
+        words.push(match word {
+            "ROOT" => format!("1:{RANDOMNESS}{RANDOMNESS}"),
+            "HEX" => RANDOMNESS.to_owned(),
+            "N" => "2".to_owned(),
+            _ => word.to_owned(),
+        });
+        rest = tail.trim_start();
+    }
+    words
+}
+
+#[test]
+fn the_commands_of_the_manual_parse() {
+    let home = TestHome::empty();
+    // The parser reads from left to right, so it reports a bad argument before it prints the help.
+    let parse = |line: &str| {
+        home.command(&[])
+            .args(arguments(line))
+            .arg("--help")
+            .output()
+            .unwrap()
+    };
+    for wrong in [
+        "prove --tolerance 1",
+        "prove --max-tokens many",
+        "model prove",
+    ] {
+        assert!(!parse(wrong).status.success(), "{wrong}");
+    }
+    let mut errors = Vec::new();
+    for page in ["", "docs/guides", "docs/reference"].map(pages).concat() {
+        for step in steps(&page) {
+            if let Some(output) = step.command.strip_prefix("obelysk ").map(parse)
+                && !output.status.success()
+            {
+                errors.push(format!(
+                    "{}\n{}",
+                    step.command,
+                    String::from_utf8_lossy(&output.stderr)
+                ));
+            }
+        }
+    }
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+}
