@@ -246,7 +246,11 @@ fn commands_generate_and_prove_through_the_sdk() {
     let mut violations = Vec::new();
     for file in files("coordinator/src", ".rs") {
         let code = read(&file);
-        let found = steps.into_iter().filter(|step| has_word(&code, step));
+        // Benchmarks time single steps.
+        let is_benchmark = file.contains("/bench/");
+        let found = steps
+            .into_iter()
+            .filter(|step| !is_benchmark && has_word(&code, step));
         let internal = Some("obelysk_sdk::internal").filter(|path| code.contains(path));
         violations.extend(found.chain(internal).map(|name| format!("{file}: {name}")));
     }
