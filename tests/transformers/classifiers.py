@@ -9,6 +9,7 @@ the same best passage. The first input is also proved and verified.
 
 import itertools
 import json
+import os
 import random
 import subprocess
 import sys
@@ -135,6 +136,7 @@ def compare(obelysk: str, name: str, folder: str) -> bool:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("OBELYSK_LOG", "warn")
     with tempfile.TemporaryDirectory() as scratch:
         passed = [compare(sys.argv[1], name, scratch) for name in sys.argv[2:] or MODELS]
     sys.exit(0 if all(passed) else 1)

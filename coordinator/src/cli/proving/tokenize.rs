@@ -46,7 +46,8 @@ pub fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
     };
     let folder = model_file.as_ref().map_or(path, LocalSource::folder);
     let staging = tempfile::tempdir()?;
-    let files = if !is_registered && folder.join(TOKENIZER_FILE).is_file() {
+    let has = |name: &str| folder.join(name).is_file();
+    let files = if !is_registered && (has(TOKENIZER_FILE) || has("vocab.txt")) {
         stage_tokenizer_files(folder, staging.path())?
     } else {
         ModelFiles::of(&register::open(out, home, &args.model)?)

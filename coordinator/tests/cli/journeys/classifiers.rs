@@ -13,6 +13,7 @@ use obelysk_sdk::{Model, ResponseError, ResponseVerifier, Verifier};
 use serde_json::{Value, json};
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/formats/files");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/classifier-1");
 const HEAD_FILE: &str = "home/models/tiny/classifier.json";
 const PROVE: &str = "prove --model tiny --text Café? --text-pair no --out p.obk";
 const RERANK: &str = "/v1/rerank";
@@ -36,6 +37,7 @@ fn best_of_transformers(family: &str) -> Value {
 fn a_label_is_shown_only_for_the_proved_texts_and_the_registered_head() {
     let home = TestHome::empty();
     let run = |line: &str| run(&home, line);
+    run("tokenize --model @/distilbert --prompt a").expect(0);
     run("model register @/distilbert --name tiny").expect(0);
     let label = best_of_transformers("distilbert")["label"].to_string();
     let verify = "verify p.obk --model tiny";
@@ -147,10 +149,15 @@ fn a_cluster_gives_a_client_without_weights_the_proof_of_one_process() {
     )
     .expect(0);
     cluster.run("model push tiny");
-    registrar.run(PROVE);
     let proved = client.run(&format!("{PROVE} {flags}"));
-    assert!(client.home.read("p.obk") == registrar.home.read("p.obk"));
+    // The golden proof was made in one process.
+    assert!(client.home.read("p.obk") == std::fs::read(format!("{GOLDEN}/proof.obk")).unwrap());
+    let golden = Model::open(GOLDEN).unwrap();
+    let verified = Verifier::new(&golden)
+        .verify(client.home.read("p.obk"))
+        .unwrap();
     let score = proved["classification"]["scores"][0].as_f64().unwrap();
+    assert_eq!(verified.classification().unwrap().scores, [score as f32]);
     assert!((score - best_of_transformers("bert")["score"].as_f64().unwrap()).abs() < 0.005);
 }
 
