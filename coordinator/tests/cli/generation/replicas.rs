@@ -145,9 +145,9 @@ fn one_stage_generates_and_two_nodes_prove_without_fetching_a_state() {
     cluster.push_model(&registrar);
     cluster.restart_coordinator();
     // In this order, the node that cannot generate gets the second group.
-    cluster.add_node_with(TestHome::empty(), &[SMALL_STAGE]);
-    cluster.wait_for_placement(1);
     cluster.add_node_with(TestHome::empty(), &[]);
+    cluster.wait_for_placement(1);
+    cluster.add_node_with(TestHome::empty(), &[SMALL_STAGE]);
     cluster.wait_for_placement(2);
     let proved = cluster.prove_like(
         &registrar,
