@@ -22,3 +22,7 @@ TEMPLATE = r"""
 if __name__ == "__main__":
     shutil.copytree(sys.argv[1], sys.argv[2], dirs_exist_ok=True)
     Path(sys.argv[2], "chat_template.jinja").write_text(TEMPLATE)
+    # The pocket decoder brings long texts of its own, which make registering slow.
+    for text in (Path(sys.argv[2], name) for name in ("calibration.txt", "eval.txt")):
+        if text.exists():
+            text.write_text(text.read_text()[:2000])

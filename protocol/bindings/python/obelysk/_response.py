@@ -157,7 +157,9 @@ def _body(value: object) -> bytes:
 def _plain(value: Any) -> object:
     """Convert an object of OpenAI's client to the JSON that it was read from."""
     if hasattr(value, "model_dump"):
-        return value.model_dump(mode="json", by_alias=True, exclude_unset=True)
+        # Pydantic 2 warns about the type of `parsed`, and Pydantic 1 has no such option.
+        quiet = {"warnings": False} if hasattr(value, "__pydantic_serializer__") else {}
+        return value.model_dump(mode="json", by_alias=True, exclude_unset=True, **quiet)
     if isinstance(value, Mapping):
         return dict(value)
     if isinstance(value, Iterable):
