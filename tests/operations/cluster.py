@@ -68,7 +68,7 @@ class Cluster:
         self.administer(first)
         if program != "previous":
             self.publish("toy")
-        # A model's files are replicated only after `model push` has returned.
+        # `model push` waits only for a majority, and `recovery` may keep any coordinator.
         for other in self.coordinators[1:]:
             folders = f"c1/coordinator/blobs/blobs {other.name}/coordinator/blobs/blobs"
             wait_until(f"{other.name} has the model", partial(run, f"diff -r {folders} && echo same"))

@@ -88,7 +88,8 @@ class Load:
         self.record_jobs()
         print(dict(Counter(self.finished)))
         assert not self.errors, self.errors
-        assert all(len(outcomes) <= 1 for outcomes in self.outcomes.values()), "a job's outcome changed"
+        changed = {job: outcomes for job, outcomes in self.outcomes.items() if len(outcomes) > 1}
+        assert not changed, f"the outcomes of jobs changed: {changed}"
         done = sum(outcome.startswith("done") for outcomes in self.outcomes.values() for outcome in outcomes)
         assert self.proofs() <= done <= len(self.outcomes) <= self.proofs() + abandoned, (done, len(self.outcomes))
         assert all(node["state"] != "quarantined" for node in obelysk("node list"))

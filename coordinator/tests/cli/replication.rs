@@ -398,6 +398,7 @@ fn a_follower_keeps_only_the_model_and_the_proof_of_an_ended_job() {
     wait_for_group(&home, admin, 2);
     home.run(&["model", "push", "toy"]).expect(0);
     let model = blobs(&home, "home/coordinator");
+    assert!(blobs(&home, "c1").is_superset(&model), "push waits");
     let _node = node(&home, &crate::nodes::token(&home), &[]);
     let proof = home.prove(
         &["--ids", IDS, "--coordinator", &leader.address(&home)],
