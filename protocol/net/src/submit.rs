@@ -126,12 +126,8 @@ pub async fn submit(
         others,
         priority,
     } = submitter;
-    // A character takes at most four bytes in UTF-8.
-    let name = name
-        .chars()
-        .filter(|c| !c.is_control())
-        .take(MAX_NAME_BYTES / 4)
-        .collect();
+    let mut name: String = name.chars().filter(|c| !c.is_control()).collect();
+    name.truncate(name.floor_char_boundary(MAX_NAME_BYTES));
     let mut addresses = vec![address.clone()];
     addresses.extend(
         others

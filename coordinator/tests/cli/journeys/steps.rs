@@ -273,19 +273,7 @@ impl<'a> Journey<'a> {
     /// the flags with which the client verifies against this model.
     fn prove(&self, model_id: &Value) -> String {
         let client = self.client();
-        let mut sampling = self.sampling_flags();
-        // A cluster that submits proves a sampled answer only for `serve`, later in the journey.
-        if self.cluster.is_some() && self.has(Poseidon) && self.has(Ungrouped) && self.has(Sampled)
-        {
-            let line = format!(
-                "prove {PROMPT} --out p.obk --max-tokens 3 {sampling} {}",
-                self.prover_flags
-            );
-            let refusal = client.try_run(&line).expect(3);
-            assert!((refusal.stdout + &refusal.stderr).contains("a completion is sampled"));
-            sampling = "";
-        }
-        let mut request = format!("{PROMPT} --max-tokens 3 {sampling}");
+        let mut request = format!("{PROMPT} --max-tokens 3 {}", self.sampling_flags());
         let answer = client.run(&format!("generate {request} {}", self.prover_flags));
         assert_eq!(
             answer["ids"],
@@ -308,7 +296,7 @@ impl<'a> Journey<'a> {
             proved["model_folder"].as_str().unwrap(),
             model_id.as_str().unwrap()
         );
-        let verdict = self.verify("p.obk", &model, sampling);
+        let verdict = self.verify("p.obk", &model, self.sampling_flags());
         assert_eq!(verdict["ids"], answer["ids"]);
         // Proofs of hidden weights are randomised, and a cluster's Poseidon model grinds for long.
         let is_slow = self.has(Poseidon) && self.has(ClusterRegistered);
@@ -358,9 +346,7 @@ impl<'a> Journey<'a> {
                 assert!(outcome.contains("layer groups"), "{outcome}");
                 assert!(server.requests().is_empty());
             }
-            Chain::Unavailable(server)
-                if self.has(Poseidon) && self.has(Sampled) && self.cluster.is_none() =>
-            {
+            Chain::Unavailable(server) if self.has(Poseidon) && self.has(Sampled) => {
                 assert!(outcome.contains("a completion is sampled"), "{outcome}");
                 assert!(server.requests().is_empty());
             }
@@ -368,7 +354,12 @@ impl<'a> Journey<'a> {
                 assert!(!server.requests().is_empty(), "{outcome}")
             }
             Chain::Unavailable(server) => {
-                assert!(outcome.contains("poseidon252"), "{outcome}");
+                let reason = if self.has(Experts) && self.cluster.is_some() {
+                    "mixture of experts"
+                } else {
+                    "poseidon252"
+                };
+                assert!(outcome.contains(reason), "{outcome}");
                 assert!(server.requests().is_empty());
             }
         }
