@@ -179,7 +179,8 @@ fn order_candidates(offsets: &[f64], candidates: &[Candidate]) -> Vec<usize> {
             .chain(centres.iter().map(|(centre, _)| *centre))
             .chain([last])
             .collect();
-        let gap_width = |gap: usize| points[gap + 1] - points[gap];
+        // Of equal gaps the last one wins. Lower precision keeps rounding errors from deciding.
+        let gap_width = |gap: usize| (points[gap + 1] - points[gap]) as f32;
         let widest_gap = (0..=centres.len())
             .max_by(|a, b| gap_width(*a).total_cmp(&gap_width(*b)))
             .unwrap_or(0);
