@@ -129,18 +129,8 @@ impl FunctionLayout {
     /// Computes the layout for a model.
     ///
     /// # Errors
-    /// [`BuildError`] if no circuits can be built from the descriptor, or if it has layer
-    /// features.
+    /// [`BuildError`] if no circuits can be built from the descriptor.
     pub fn of_model(descriptor: &Descriptor, exp: &ExpTables) -> Result<Self, BuildError> {
-        if let Some(feature) = descriptor
-            .int16()
-            .and_then(|model| model.layer_feature_name())
-        {
-            return Err(BuildError::Shape {
-                segment: descriptor.name().to_owned(),
-                reason: format!("the model has {feature}, which the contract does not verify"),
-            });
-        }
         let input = smallest_input(descriptor);
         let mut out = Self::empty(usize::from(descriptor.row_log()));
         (0..segment_count(descriptor)).try_for_each(|s| {

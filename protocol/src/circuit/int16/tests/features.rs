@@ -6,7 +6,6 @@ use crate::circuit::descriptor::{
 };
 use crate::circuit::encode::{decode, encode};
 use crate::circuit::exp_tables;
-use crate::circuit::functions::FunctionLayout;
 use crate::circuit::int16::{ScoreCapTable, dimensions, score_bound};
 
 const QWEN3_30B: Dimensions = Dimensions {
@@ -151,10 +150,8 @@ fn inconsistent_slices_sinks_and_caps_are_rejected() {
 }
 
 #[test]
-fn features_need_one_witness_and_no_contract() {
+fn features_need_one_witness() {
     let descriptor = model(&[all_features()]);
-    let error = FunctionLayout::of_model(&descriptor, &exp_tables()).unwrap_err();
-    assert!(error.to_string().contains("the contract does not verify"));
     let mut model = descriptor.int16().unwrap().clone();
     model.hidden_weights = false;
     assert!(dimensions(&model).unwrap_err().contains("format 3"));
