@@ -6,6 +6,7 @@ use crate::receipts::{
     CHAT, RESPONSES, assert_fails, auditor_check, exchange, operator_audit, save, sign_envelope,
     with,
 };
+use crate::seeds::{copy_private_folder, golden_path};
 use crate::toy::{RunOutput, TestHome};
 use crate::upstream::{InexactEngine, audit, decoder_home, fetch_proof};
 use obelysk_endpoint::audit::{self as audits, AnswerError, Finding, Report};
@@ -13,7 +14,7 @@ use obelysk_endpoint::log;
 use obelysk_node::ModelFolder;
 use serde_json::{Value, json};
 
-fn json_format(schema: &Value) -> Value {
+pub fn json_format(schema: &Value) -> Value {
     json!({ "type": "json_schema", "json_schema": { "name": "n", "schema": schema } })
 }
 
@@ -85,6 +86,27 @@ fn a_constrained_answer_is_accepted_only_with_its_own_schema() {
     assert_fails(
         verify(&home, &short, &plain["response"]),
         "the tokens that the request allows",
+    );
+}
+
+/// Masks are recomputed from the schema, so any change to the grammar rejects stored proofs.
+#[test]
+fn a_stored_constrained_answer_and_its_log_stay_valid() {
+    let home = decoder_home();
+    copy_private_folder(&golden_path("schema-1"), &home.path("stored"));
+    home.write("p.obk", &home.read("stored/p.obk"));
+    let saved: Value = serde_json::from_slice(&home.read("stored/receipts.jsonl")).unwrap();
+    verify(&home, &saved["request"], &saved["response"]).expect(0);
+    let args = [
+        "--prove",
+        "--proof",
+        "p.obk",
+        "--receipts",
+        "stored/receipts.jsonl",
+    ];
+    assert_eq!(
+        audit(&home, "stored/serve", &args).expect(0).json()["proved"],
+        1
     );
 }
 
