@@ -94,6 +94,9 @@ fn dim(text: impl Into<String>) -> Span<'static> {
 fn summary_lines(state: &TopState, snapshot: &Snapshot) -> Vec<Line<'static>> {
     let status = &snapshot.status;
     let rates = state.rates();
+    // Nodes report CPU time only when an item ends, so its rate is zero during a long item.
+    let busy_workers = snapshot.workers.iter().filter(|worker| worker.busy);
+    let busy_cores: u64 = busy_workers.map(|worker| u64::from(worker.cores)).sum();
     // The first event counter is the number of accepted results. The others count problems.
     let problem_counts: Vec<u64> = status.events[1..].to_vec();
     let names = [
@@ -123,9 +126,8 @@ fn summary_lines(state: &TopState, snapshot: &Snapshot) -> Vec<Line<'static>> {
             format_counts(names, &problem_counts).replace("none", "no problems")
         )),
         Line::from(format!(
-            "{:.1} items/s · {:.1} cores busy · {}/s in, {}/s out · blobs {} of {}",
+            "{:.1} items/s · {busy_cores} cores busy · {}/s in, {}/s out · blobs {} of {}",
             rates.items,
-            rates.busy_cores,
             format_size(rates.received_bytes as u64),
             format_size(rates.sent_bytes as u64),
             // These are the bytes that the blob store uses, and its capacity.
@@ -420,7 +422,7 @@ mod tests {
             "4 wanted",
             "12.5 core-seconds queued",
             "14 accepted, 1 redone, 2 lost, 1 quarantined",
-            "2.0 items/s · 3.0 cores busy",
+            "2.0 items/s · 4 cores busy",
             "job abababab  running  55 %  1 min 35 s left",
             "forward  █████",
             "prove    █4?!o",
