@@ -11,6 +11,7 @@ mod toys;
 mod wide_toys;
 
 mod calls;
+mod features;
 mod forecast;
 mod golden;
 mod int16;

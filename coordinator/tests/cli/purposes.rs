@@ -91,12 +91,8 @@ fn impossible_combinations_are_refused_before_any_download() {
             "cannot reach 128 bits",
         ),
         (
-            "smollm2 --for starknet --precision extended",
+            "smollm2 --for starknet --precision extended --format 2",
             "extended precision",
-        ),
-        (
-            "qwen3-14b --for starknet --weights int16",
-            "queries and keys",
         ),
         ("smollm2 --for private --weights int8", "remove --weights"),
         ("minilm --for private", "is an encoder"),

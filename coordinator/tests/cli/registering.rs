@@ -508,7 +508,6 @@ fn extended_precision_is_kept_by_a_name_and_recomputed_from_a_bare_registration(
     for (flag, cause) in [
         ("--weights=int8", "--precision"),
         ("--format=2", "extended precision"),
-        ("--suite=poseidon252", "extended precision"),
     ] {
         let stderr = register(&sandbox, "m", &[extended, flag]).expect(2).stderr;
         assert!(stderr.contains(cause), "{stderr}");
@@ -523,13 +522,9 @@ fn extended_precision_is_kept_by_a_name_and_recomputed_from_a_bare_registration(
         "home/models/m",
         "--name=c",
         "--suite=poseidon252",
+        "--json",
     ]);
-    assert!(
-        for_contract
-            .expect(2)
-            .stderr
-            .contains("--precision standard")
-    );
+    assert_ne!(model_id(&for_contract.expect(0)), first);
     sandbox.write("bare.obr", &sandbox.read("home/models/m/registered.obr"));
     sandbox
         .run(&["model", "check", "bare.obr", "--source", "float"])
@@ -585,11 +580,7 @@ fn layer_features_give_way_to_int8_or_are_refused_with_the_cause() {
     assert_eq!(id("format-2", &["--format", "2"]), int8);
     assert_ne!(id("new", &[]), int8);
     id("hidden", &["--hidden"]);
-    for [flag, value] in [
-        ["--format", "2"],
-        ["--suite", "poseidon252"],
-        ["--basis", "rotated"],
-    ] {
+    for [flag, value] in [["--format", "2"], ["--basis", "rotated"]] {
         let stderr = register(&sandbox, "m", &["--weights", "int16", flag, value])
             .expect(2)
             .stderr;

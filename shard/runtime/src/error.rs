@@ -473,7 +473,7 @@ pub enum RegistrationError {
          float model"
     )]
     OtherFormat,
-    /// The model's int16 form needs this layer feature, which the contract cannot verify.
+    /// Only earlier releases return this: they refused layer features for the contract.
     #[error(
         "this model has {0}, which the contract cannot verify with int16 weights: remove --suite \
          poseidon252"
@@ -488,11 +488,8 @@ pub enum RegistrationError {
     /// A precision was requested for an encoder, for int8 weights or for an integer model.
     #[error("--precision applies only when a float decoder is quantised to int16: remove it")]
     PrecisionNeedsFloatDecoder,
-    /// Extended precision was requested for format 2 or for the contract.
-    #[error(
-        "neither format 2 nor the contract supports extended precision: register the float model \
-         with --precision standard"
-    )]
+    /// Extended precision was requested for format 2.
+    #[error("format 2 does not support extended precision: use --format 3 or --precision standard")]
     UnsupportedPrecision,
     /// Slices were requested for an encoder, for int8 weights or for an integer model.
     #[error("--slice-weights applies only when a float decoder is quantised to int16: remove it")]

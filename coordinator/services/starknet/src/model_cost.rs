@@ -26,12 +26,6 @@ const BLOCK_ROWS: u32 = 64;
 /// Returns the reason why the contract verifies no proof of this kind of registration, if any.
 #[must_use]
 pub fn unsupported(model: &Registered) -> Option<String> {
-    let int16 = model.descriptor.int16();
-    if let Some(feature) = int16.and_then(|model| model.layer_feature_name()) {
-        return Some(format!(
-            "the model has {feature}, which the contract does not verify"
-        ));
-    }
     let reason = if model.descriptor.is_classifier() {
         "the model is a classifier, whose label the contract cannot verify"
     } else if model.suite() != Poseidon252::ID {

@@ -149,7 +149,8 @@ pub struct ContractForecast {
 }
 
 /// Finds, from a float model's shape, a form whose shortest proof fits the contract. Without
-/// `weights` it prefers int16, which keeps the model's answers and which clusters support.
+/// `weights` it prefers int16, which keeps the model's answers and which clusters support,
+/// if a typical text fits.
 pub fn forecast_contract(
     config: &ModelConfig,
     weights: Option<Weights>,
@@ -159,7 +160,7 @@ pub fn forecast_contract(
     let options = RegisterOptions::default()
         .suite(Suite::Poseidon252)
         .trees(trees);
-    let forecast = |outline| -> Result<ContractForecast, Failure> {
+    let forecast = |outline, rows: usize| -> Result<ContractForecast, Failure> {
         let mut outline = with_all_layers(outline, config, recipe)?;
         let weights = match &mut outline {
             Descriptor::Encoder(model) => {
@@ -175,8 +176,10 @@ pub fn forecast_contract(
         let layers = outline.layer_count();
         let layout = LayoutRequest::new(&options, recipe)?.resolve(outline, layers)?;
         let registered = layout.blank_registration()?;
-        let shortest = blank_input(&registered.descriptor, 1);
-        JobCost::new(&registered, &shortest, Mode::Aggregated).map_err(Failure::input)?;
+        // A decoder's last token has a position, but no row.
+        let max_rows = (registered.descriptor.positions() as usize).saturating_sub(1);
+        let input = blank_input(&registered.descriptor, rows.min(max_rows).max(1));
+        JobCost::new(&registered, &input, Mode::Aggregated).map_err(Failure::input)?;
         Ok(ContractForecast {
             weights,
             registered,
@@ -187,10 +190,11 @@ pub fn forecast_contract(
         ModelConfig::Encoder(_) => None,
     };
     match (weights, int8) {
-        (Some(Weights::Int8), Some(int8)) => forecast(int8),
-        (None, Some(int8)) => forecast(default_outline(config)?)
-            .or_else(|failure| forecast(int8).map_err(|_| failure)),
-        _ => forecast(default_outline(config)?),
+        (Some(Weights::Int8), Some(int8)) => forecast(int8, 1),
+        (None, Some(int8)) => forecast(default_outline(config)?, ESTIMATED_TOKENS)
+            .or_else(|_| forecast(int8, 1))
+            .or_else(|_| forecast(default_outline(config)?, 1)),
+        _ => forecast(default_outline(config)?, 1),
     }
 }
 

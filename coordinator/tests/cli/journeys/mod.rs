@@ -67,7 +67,6 @@ const REFUSED: &[([Choice; 2], &str)] = &[
     ([Upstream, Hidden], "hidden weights"),
     ([Upstream, Poseidon], "registered for a contract"),
     ([Hidden, Poseidon], "hidden"),
-    ([Experts, Poseidon], "the contract cannot verify"),
 ];
 
 macro_rules! journeys {
@@ -84,8 +83,8 @@ macro_rules! journeys {
 }
 
 journeys! {
-    local_poseidon:      OneProcess                                      Cpu Greedy   Plain  Dense   Poseidon Ungrouped;
-    local_sampled:       OneProcess                                      Cpu Sampled  Plain  Dense   Blake2s  Grouped;
+    local_poseidon:      OneProcess                                      Cpu Greedy   Plain  Experts Poseidon Ungrouped;
+    local_sampled:       OneProcess                                      Cpu Sampled  Plain  Experts Blake2s  Ungrouped;
     local_upstream:      OneProcess                                      Cpu Upstream Plain  Dense   Blake2s  Grouped;
     local_gpu:           OneProcess                                      Gpu Greedy   Hidden Experts Blake2s  Grouped;
     registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Poseidon Ungrouped;

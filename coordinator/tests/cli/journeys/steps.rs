@@ -13,6 +13,7 @@ use crate::endpoint::Server;
 use crate::engine_server::Dialect;
 use crate::onchain::TestChain;
 use crate::stand_in::stand_in;
+use crate::structured::json_format;
 use crate::upstream::{InexactEngine, fetch_proof};
 
 const PROMPT: &str = "--model tiny --prompt Hi";
@@ -51,6 +52,9 @@ pub fn run(choices: &[Choice]) {
     let model = journey.prove(&model_id);
     journey.submit();
     journey.serve_and_audit(&model);
+    if journey.can_follow_schemas() {
+        journey.follow_a_schema(&model);
+    }
 }
 
 /// Returns the message with which the first command that knows both choices refuses them.
@@ -200,6 +204,10 @@ impl<'a> Journey<'a> {
 
     fn client(&self) -> &Machine {
         self.buyer.as_ref().unwrap_or(&self.owner)
+    }
+
+    fn can_follow_schemas(&self) -> bool {
+        !self.has(Upstream) && self.has(Plain) && self.has(Blake2s)
     }
 
     fn hashes_slowly(&self) -> bool {
@@ -354,15 +362,43 @@ impl<'a> Journey<'a> {
                 assert!(!server.requests().is_empty(), "{outcome}")
             }
             Chain::Unavailable(server) => {
-                let reason = if self.has(Experts) && self.cluster.is_some() {
-                    "mixture of experts"
-                } else {
-                    "poseidon252"
-                };
-                assert!(outcome.contains(reason), "{outcome}");
+                assert!(outcome.contains("poseidon252"), "{outcome}");
                 assert!(server.requests().is_empty());
             }
         }
+    }
+
+    fn schema_request(&self) -> Value {
+        json!({
+            "model": "tiny", "prompt": "Hi", "max_tokens": 4, "seed": 42,
+            "temperature": if self.has(Sampled) { 0.8 } else { 0.0 },
+            "response_format": json_format(&json!({ "type": "integer", "minimum": 10, "maximum": 99 })),
+        })
+    }
+
+    fn follow_a_schema(&self, model: &str) {
+        let client = self.client();
+        let serve = format!(
+            "serve --model tiny --port 0 --batch-wait 1s {}",
+            self.prover_flags
+        );
+        let server = Server::spawn(&mut client.command(&serve));
+        let request = self.schema_request();
+        let reply = server.post("/v1/completions", &[], &request);
+        assert_eq!(reply.status, 200, "{}", reply.body);
+        let response = reply.json();
+        let text = response["choices"][0]["text"].as_str().unwrap();
+        assert!((10..100).contains(&text.trim().parse::<u32>().unwrap()));
+        let proof = &response["obelysk"]["proofs"][0]["id"];
+        fetch_proof(&client.home, &server, proof, "schema.obk");
+        client
+            .home
+            .write("request.json", request.to_string().as_bytes());
+        client.home.write("response.json", reply.body.as_bytes());
+        let verdict = client.run(&format!(
+            "verify schema.obk {model} --prompt-from request.json --response response.json"
+        ));
+        assert_eq!(verdict["accepted"], true);
     }
 
     fn serve_and_audit(&self, model: &str) {
@@ -380,6 +416,11 @@ impl<'a> Journey<'a> {
         let server = Server::spawn(&mut client.command(&serve));
         if let Some(upstream) = &upstream {
             upstream.set_error(300);
+        }
+        if !self.can_follow_schemas() {
+            let refusal = server.post("/v1/completions", &[], &self.schema_request());
+            assert_eq!(refusal.status, 400, "{}", refusal.body);
+            assert_eq!(refusal.json()["error"]["param"], "response_format");
         }
         let mut request = json!({
             "model": "tiny", "prompt": "Hi", "max_tokens": 3, "return_token_ids": true,

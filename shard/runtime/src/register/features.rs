@@ -1,9 +1,7 @@
-//! Decides what happens to a model whose int16 form needs layer features, which neither format 2
-//! nor the contract supports.
+//! Decides what happens to a model whose int16 form needs layer features, which format 2 cannot
+//! describe.
 
 use super::{Format, Suite};
-use crate::Error;
-use crate::error::RegistrationError;
 use obelysk_model::steps::Plan;
 
 /// How a registration treats layer features.
@@ -14,7 +12,7 @@ pub enum FeaturePolicy {
     Use,
     /// Int8 weights are preferred to them, because the name is registered with those.
     KeepInt8,
-    /// They are refused, because a contract must verify the proofs.
+    /// They are used only if needed or requested, because they cost gas.
     ForContract,
 }
 
@@ -24,19 +22,6 @@ impl FeaturePolicy {
         match suite {
             Suite::Blake2s => Self::Use,
             Suite::Poseidon252 => Self::ForContract,
-        }
-    }
-
-    /// Refuses a model that has `feature`, if this policy or the format rules it out.
-    pub fn check(self, feature: Option<&'static str>, format: Format) -> Result<(), Error> {
-        match feature {
-            Some(feature) if self == Self::ForContract => {
-                Err(RegistrationError::FeatureInContract(feature).into())
-            }
-            Some(feature) if format == Format::V2 => {
-                Err(RegistrationError::FeatureInFormat2(feature).into())
-            }
-            _ => Ok(()),
         }
     }
 

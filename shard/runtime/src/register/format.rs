@@ -1,6 +1,8 @@
 //! Defines the registration formats available to an int16 decoder with public weights. All other
 //! models use format 2.
 
+use crate::Error;
+use crate::error::RegistrationError;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Sections};
 use obelysk_protocol::circuit::encode;
 
@@ -21,6 +23,17 @@ pub enum Format {
 }
 
 impl Format {
+    /// Refuses a model that has a layer feature, if this format cannot describe it.
+    #[doc(hidden)]
+    pub fn check_feature(self, feature: Option<&'static str>) -> Result<(), Error> {
+        match feature {
+            Some(feature) if self == Self::V2 => {
+                Err(RegistrationError::FeatureInFormat2(feature).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the format of a descriptor.
     #[doc(hidden)]
     pub fn of(descriptor: &Descriptor) -> Self {

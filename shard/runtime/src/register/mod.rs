@@ -317,15 +317,8 @@ fn check_integer_source(source: &Path, options: &RegisterOptions) -> Result<bool
     if options.basis.is_some() {
         return Err(RegistrationError::BasisNeedsFloatDecoder.into());
     }
-    if options.suite == Suite::Poseidon252
-        && Precision::of(model.descriptor()) == Precision::Extended
-    {
-        return Err(RegistrationError::UnsupportedPrecision.into());
-    }
-    if let Some(feature) = int16.and_then(Int16Model::layer_feature_name) {
-        FeaturePolicy::for_suite(options.suite)
-            .check(Some(feature), options.format.unwrap_or_default())?;
-    }
+    let feature = int16.and_then(Int16Model::layer_feature_name);
+    options.format.unwrap_or_default().check_feature(feature)?;
     Ok(int16.is_some())
 }
 
@@ -410,13 +403,9 @@ fn quantise_for_contract(
                 },
                 dest,
             );
-            int16_result.map_err(|failure| match (&int8_failure, &failure) {
-                // Low fidelity is the more useful cause, because the user can accept it.
-                (
-                    Error::Registration(_),
-                    Error::Registration(RegistrationError::FeatureInContract(_)),
-                )
-                | (_, Error::Quantise(_)) => int8_failure,
+            int16_result.map_err(|failure| match failure {
+                // The first cause is more useful, because the user can accept low fidelity.
+                Error::Quantise(_) => int8_failure,
                 _ => failure,
             })
         }

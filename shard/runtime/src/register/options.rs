@@ -242,7 +242,7 @@ impl RegisterOptions {
             RegistrationError::SlicesNeedFloatDecoder
         } else if is_int8 && is_extended {
             RegistrationError::PrecisionNeedsFloatDecoder
-        } else if is_extended && !self.hidden && (for_contract || self.format == Some(Format::V2)) {
+        } else if is_extended && !self.hidden && self.format == Some(Format::V2) {
             RegistrationError::UnsupportedPrecision
         } else {
             return Ok(());

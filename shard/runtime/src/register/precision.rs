@@ -11,7 +11,7 @@ use obelysk_protocol::circuit::descriptor::Descriptor;
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Precision {
-    /// Needs no layer features, so format 2 and the contract support it.
+    /// Needs no layer features, so format 2 supports it.
     Standard,
     /// Scales the residual stream per layer and keeps more bits of attention's output, which wide
     /// models need.
@@ -44,11 +44,12 @@ impl Precision {
             .layout()
             .int16()
             .is_some_and(|model| model.has_one_witness());
-        let is_supported = has_one_witness && policy != FeaturePolicy::ForContract;
+        // For the contract, a model without features keeps the id that earlier releases gave it.
+        let is_optional = policy == FeaturePolicy::ForContract && plan.first_feature().is_none();
         match requested {
-            Some(Self::Extended) if is_supported => Ok(plan.with_extended_precision()),
+            Some(Self::Extended) if has_one_witness => Ok(plan.with_extended_precision()),
             Some(Self::Extended) => Err(RegistrationError::UnsupportedPrecision.into()),
-            None if is_supported && plan.is_extended_by_default() => {
+            None if has_one_witness && !is_optional && plan.is_extended_by_default() => {
                 Ok(plan.with_extended_precision())
             }
             _ => Ok(plan),

@@ -269,9 +269,7 @@ impl<'a> Quantiser<'a> {
         let plan = if request.hidden {
             plan
         } else {
-            request
-                .features
-                .check(plan.first_feature(), request.format)?;
+            request.format.check_feature(plan.first_feature())?;
             plan.with_sections(&request.format.sections())?
         };
         let plan = Basis::apply(request.basis.or(recipe.basis), plan)?;

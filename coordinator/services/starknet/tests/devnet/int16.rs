@@ -216,3 +216,15 @@ async fn one_witness_circuits_are_verified_by_the_contract() {
     check_single_call(&verifier).await;
     assert_verdicts_agree(&verifier, &honest_submission, 2).await;
 }
+
+#[tokio::test]
+async fn layer_features_are_verified_by_the_contract() {
+    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/chain/features");
+    let name = "layer_features_are_verified_by_the_contract";
+    let Some(verifier) = VerifierFixture::with_proof_folder(name, &files).await else {
+        return;
+    };
+    let submission = verifier.submission(Felt::ZERO);
+    verifier.register(&submission).await;
+    assert_verdicts_agree(&verifier, &submission, TAMPERED_FELTS).await;
+}

@@ -128,7 +128,7 @@ impl<'a> Pipeline<'a> {
             })?;
         let plan = options.recipe.slice(plan, options.slice_weights, format)?;
         let policy = FeaturePolicy::for_suite(options.suite);
-        policy.check(plan.first_feature(), format)?;
+        format.check_feature(plan.first_feature())?;
         let plan = Basis::apply(options.basis, plan.with_sections(&format.sections())?)?;
         let plan = Precision::apply(options.precision, plan, policy)?;
         if security != Security::default() {

@@ -5,7 +5,6 @@ use crate::circuit::descriptor::{
     Descriptor, Experts, LayerFeatures, PostNorm, QkNorm, Sections, Slice, SoftCap,
 };
 use crate::circuit::encode::{decode, encode};
-use crate::circuit::exp_tables;
 use crate::circuit::int16::{ScoreCapTable, dimensions, score_bound};
 
 const QWEN3_30B: Dimensions = Dimensions {
