@@ -158,9 +158,8 @@ def fit(model: Any, layout: str, ids: Tensor) -> None:
     hooks = []
     for layer in model.model.layers:
         attention = layer.self_attn
-        for name in ("q_norm", "k_norm", "q_a_layernorm"):
-            if hasattr(attention, name):
-                hooks.append(getattr(attention, name).register_forward_pre_hook(fit_head_norm))
+        norms = [getattr(attention, name) for name in ("q_norm", "k_norm", "q_a_layernorm") if hasattr(attention, name)]
+        hooks.extend(norm.register_forward_pre_hook(fit_head_norm) for norm in norms)
         if layout == "gemma4_text":
             hooks.append(attention.v_proj.register_forward_pre_hook(partial(fit_value_norm, attention)))
         if layout == "deepseek_v3":
