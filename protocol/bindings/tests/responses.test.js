@@ -37,7 +37,8 @@ for (const row of rows.filter(({ request, response }) => Array.isArray(response)
       );
     const turn = { request: row.request, chunks: row.response, modelId, stopped: row.options.unfinished === true };
     const { tone, facts } = await page.judgeTurn(worker, turn, 0);
-    assert.equal(tone, row.code === 0 ? "verified" : "failed");
+    // The exit codes stand for accepted, rejected and no verdict.
+    assert.equal(tone, ["verified", "failed", "caution"][row.code]);
     assert.deepEqual(facts.filter(({ name }) => name === "Warning").map(({ value }) => value), row.verdict.warnings ?? []);
   });
 }
