@@ -45,7 +45,7 @@ save_cache() {
     [[ -n $cache ]] && ((free >= 20)) || { echo "not cached: that needs a cache folder and 20 GiB of free disk ($free GiB are free)"; return 0; }
     # sources.json is written last, and marks the cache as complete.
     rm -rf "$cache" && mkdir -p "$cache/target" &&
-        (cd target && cp -a --parents debug/{.fingerprint,build,deps,examples} doc .rustdoc_fingerprint.json tmp/*kernels-* "$cache/target") &&
+        (cd target && cp -a --parents debug/{.fingerprint,build,deps,examples} tmp/*kernels-* "$cache/target") &&
         delete_programs_with_paths "$cache/target/debug/deps" &&
         python3 .ci/source_times.py save "$cache/sources.json" && du -sh "$cache" || rm -rf "$cache"
 }
