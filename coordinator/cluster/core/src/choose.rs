@@ -237,7 +237,7 @@ impl State {
     /// Returns the factor by which an item takes longer on a node other than the assigned one,
     /// which has already committed to the segment's values and caches them.
     ///
-    /// As measured with the pocket decoder (`docs/reference/performance.md`), committing takes 0.7
+    /// As measured with the pocket decoder and separate trees, committing takes 0.7
     /// times as long as proving and 8 times as long as opening. A node that steals a commit must
     /// also prove the segment. If it has work of its own (see its rank), that proof is delayed or
     /// another node redoes the commit. There is no penalty while the assigned node works on another

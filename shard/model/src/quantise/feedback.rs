@@ -71,37 +71,45 @@ impl Feedback {
         self.columns.iter().step_by(self.inputs + 1).sum()
     }
 
-    /// Rounds one row of weights to int8 in units of `step`.
-    pub fn round(&self, row: &[f64], step: f64, out: &mut [i8]) {
+    /// Rounds up to [`LANES`] rows to int8, each in units of its step, and writes them to `out` one
+    /// after another.
+    pub fn round_int8(&self, rows: &[&[f64]], steps: &[f64], out: &mut [i8]) {
         if self.columns.is_empty() {
-            return super::linear::round_row(row.iter().copied(), step, out);
+            let outputs = out.chunks_exact_mut(self.inputs);
+            for ((row, &step), out) in rows.iter().zip(steps).zip(outputs) {
+                super::linear::round_row(row.iter().copied(), step, out);
+            }
+            return;
         }
-        let round = |target: f64| (target / step).round_ties_even().clamp(-127.0, 127.0);
-        self.propagate_errors(row, |k, target| {
-            out[k] = round(target) as i8;
-            f64::from(out[k]) * step
+        let mut weights: Vec<[f64; LANES]> = (0..self.inputs)
+            .map(|k| std::array::from_fn(|lane| rows.get(lane).map_or(0.0, |row| row[k])))
+            .collect();
+        self.propagate_errors(&mut weights, |k, lane, target| {
+            let Some(step) = steps.get(lane) else {
+                return 0.0;
+            };
+            let rounded = (target / step).round_ties_even().clamp(-127.0, 127.0) as i8;
+            out[lane * self.inputs + k] = rounded;
+            f64::from(rounded) * step
         });
     }
 
-    /// Rounds a row from its first weight to its last. `round` receives each weight's index and
-    /// error-adjusted target, and returns the rounded value. The error is fed into the later
-    /// weights.
-    fn propagate_errors(&self, row: &[f64], mut round: impl FnMut(usize, f64) -> f64) {
-        let mut errors: Vec<f64> = Vec::with_capacity(self.inputs);
-        for (k, (&w, column)) in row
-            .iter()
-            .zip(self.columns.chunks_exact(self.inputs.max(1)))
-            .enumerate()
-        {
-            let target = w + crate::wide!(dot(&errors, column));
-            errors.push(w - round(k, target));
-        }
+    /// Rounds several rows in place to integers of magnitude at most `max_weight`. `rows[k][lane]`
+    /// is weight `k` of row `lane`.
+    pub fn round_rows(&self, rows: &mut [[f64; LANES]], max_weight: f64) {
+        self.propagate_errors(rows, |_, _, target| {
+            target.round_ties_even().clamp(-max_weight, max_weight)
+        });
     }
 
-    /// Rounds several rows in place to integers of magnitude at most `max_weight`. `rows[k][lane]`
-    /// is weight `k` of row `lane`. Each row gets the same sums in the same order as in
-    /// [`Self::propagate_errors`], but the coefficients are read once for all rows.
-    pub fn round_rows(&self, rows: &mut [[f64; LANES]], max_weight: f64) {
+    /// Rounds rows from their first weight to their last. `round` receives each weight's index, lane
+    /// and error-adjusted target, and returns the rounded value. The error is fed into the later
+    /// weights of its row. The rows are independent, but the coefficients are read once for all.
+    fn propagate_errors(
+        &self,
+        rows: &mut [[f64; LANES]],
+        mut round: impl FnMut(usize, usize, f64) -> f64,
+    ) {
         let mut errors = vec![[0f64; LANES]; rows.len()];
         crate::wide!(for (k, (weights, column)) in rows
             .iter_mut()
@@ -110,34 +118,12 @@ impl Feedback {
         {
             let correction = crate::vector::lane_dots(&errors[..k], &column[..k]);
             for lane in 0..LANES {
-                let rounded = (weights[lane] + correction[lane])
-                    .round_ties_even()
-                    .clamp(-max_weight, max_weight);
+                let rounded = round(k, lane, weights[lane] + correction[lane]);
                 errors[k][lane] = weights[lane] - rounded;
                 weights[lane] = rounded;
             }
         });
     }
-}
-
-/// Returns the dot product over the length of `a`, computed as four interleaved partial sums.
-#[inline(always)]
-fn dot(a: &[f64], b: &[f64]) -> f64 {
-    let mut sums = [0f64; 4];
-    let a4 = a.chunks_exact(4);
-    let b4 = b[..a.len()].chunks_exact(4);
-    let tail: f64 = a4
-        .remainder()
-        .iter()
-        .zip(b4.remainder())
-        .map(|(a, b)| a * b)
-        .sum();
-    for (a, b) in a4.zip(b4) {
-        for (s, (a, b)) in sums.iter_mut().zip(a.iter().zip(b)) {
-            *s += a * b;
-        }
-    }
-    sums.iter().sum::<f64>() + tail
 }
 
 #[cfg(test)]
@@ -175,9 +161,9 @@ mod tests {
         feedback.round_rows(&mut rounded_together, 127.0);
         for lane in 0..LANES {
             let mut rounded_alone = vec![0i8; n];
-            feedback.round(
-                &rows.iter().map(|weights| weights[lane]).collect::<Vec<_>>(),
-                1.0,
+            feedback.round_int8(
+                &[&rows.iter().map(|weights| weights[lane]).collect::<Vec<_>>()],
+                &[1.0],
                 &mut rounded_alone,
             );
             assert!(
@@ -210,7 +196,7 @@ mod tests {
         for _ in 0..50 {
             let row: Vec<f64> = (0..n).map(|_| random_real()).collect();
             let mut q = vec![0i8; n];
-            feedback.round(&row, 0.02, &mut q);
+            feedback.round_int8(&[&row], &[0.02], &mut q);
             feedback_loss += loss(&h, &row, &q, 0.02);
             let nearest: Vec<i8> = row.iter().map(|w| (w / 0.02).round() as i8).collect();
             nearest_loss += loss(&h, &row, &nearest, 0.02);

@@ -305,17 +305,28 @@ impl LayerQuantiser<'_, '_> {
             .choose_accumulator_shift(self.calibration.node(linear.id), self.options.headroom);
         let residual_shift = self.options.residual_shift;
         let unit_in = norm_unit(norm_in.gain.len());
+        // Bound the sum for the largest 16-bit values of the skip connection and of `t^`.
+        let fits = |gain: i32, mult: i32, bias: i32| {
+            let magnitude =
+                i64::from(gain).abs() * 32_767 + (i64::from(mult) << 15) + i64::from(bias).abs();
+            bounds::residual_fits(magnitude, residual_shift)
+        };
         for fraction in (0..=self.options.residual_fraction).rev() {
             // Before its final shift, the sum is `gain * skip + mult * t^ + bias`, with `unit`
             // integer steps per real unit.
             let unit = 2f64.powi(fraction + i32::from(residual_shift));
-            let (mult, data) =
-                round_branch_rows(folded, e, unit * 2f64.powi(i32::from(e)), input_range);
             let gain: Vec<i32> = norm_in
                 .gain
                 .iter()
                 .map(|&g| (f64::from(g) * unit_in * unit).round() as i32)
                 .collect();
+            // Rounding is slow, and can only raise the multipliers.
+            let finest = finest_multipliers(folded, unit * 2f64.powi(i32::from(e)));
+            if !gain.iter().zip(finest).all(|(&g, m)| fits(g, m, 0)) {
+                continue;
+            }
+            let (mult, data) =
+                round_branch_rows(folded, e, unit * 2f64.powi(i32::from(e)), input_range);
             let mean_error = folded.mean_rounding_error(&data, |n| {
                 f64::from(mult[n]) / (unit * 2f64.powi(i32::from(e)))
             });
@@ -325,13 +336,8 @@ impl LayerQuantiser<'_, '_> {
                     ((f64::from(b) + linear_bias + mean_error) * unit).round() as i32
                 })
                 .collect();
-            // Bound the sum for the largest 16-bit values of the skip connection and of `t^`.
-            let fits = gain.iter().zip(&bias).zip(&mult).all(|((&g, &b), &m)| {
-                let magnitude =
-                    i64::from(g).abs() * 32_767 + (i64::from(m) << 15) + i64::from(b).abs();
-                bounds::residual_fits(magnitude, residual_shift)
-            });
-            if fits {
+            let mut channels = gain.iter().zip(&mult).zip(&bias);
+            if channels.all(|((&g, &m), &b)| fits(g, m, b)) {
                 self.push_scale(tensor, Some(e), None, fraction);
                 let residual = Residual {
                     shift: residual_shift,
@@ -358,6 +364,15 @@ impl LayerQuantiser<'_, '_> {
     }
 }
 
+/// Returns the smallest multiplier with which each row's weights fit int8.
+pub(super) fn finest_multipliers(folded: &FoldedLinear, unit: f64) -> Vec<i32> {
+    folded
+        .step
+        .iter()
+        .map(|step| (step * unit).ceil().clamp(1.0, 1e9) as i32)
+        .collect()
+}
+
 /// Returns the multipliers and the int8 weights of a layer whose output is `t^`. A row's multiplier
 /// is the number of residual units per unit of `t^`. It is increased for any row that could exceed
 /// the accumulator's range. `unit` is the number of residual units per real unit, times `2^e`.
@@ -370,23 +385,23 @@ pub(super) fn round_branch_rows(
     let lo = *input_range.start();
     let hi = *input_range.end();
     let limit = bounds::accumulator_limit(e);
-    let mut mult: Vec<i32> = folded
-        .step
-        .iter()
-        .map(|step| (step * unit).ceil().clamp(1.0, 1e9) as i32)
-        .collect();
-    loop {
-        let data = folded.round(|n| f64::from(mult[n]) / unit);
-        let mut admissible = true;
-        for (row, m) in data.chunks_exact(folded.inputs).zip(&mut mult) {
+    let mut mult = finest_multipliers(folded, unit);
+    let mut data = vec![0; mult.len() * folded.inputs];
+    let mut pending: Vec<usize> = (0..mult.len()).collect();
+    while !pending.is_empty() {
+        let rounded = folded.round_rows(&pending, |n| f64::from(mult[n]) / unit);
+        for (row, n) in rounded
+            .chunks_exact(folded.inputs)
+            .zip(std::mem::take(&mut pending))
+        {
             if bounds::window_bound(row, lo, hi) > limit {
-                // Make this row's step about 2% coarser and round again.
-                *m += *m / 50 + 1;
-                admissible = false;
+                // Make this row's step about 2% coarser and round it again.
+                mult[n] += mult[n] / 50 + 1;
+                pending.push(n);
+            } else {
+                data[n * folded.inputs..][..folded.inputs].copy_from_slice(row);
             }
         }
-        if admissible {
-            return (mult, data);
-        }
     }
+    (mult, data)
 }

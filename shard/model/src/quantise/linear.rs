@@ -4,7 +4,7 @@
 //! Inference shifts an accumulator right by `e` bits and clips it to 16 bits. It then multiplies by
 //! the row's multiplier `m`, adds its bias `b`, and shifts right by `k` bits.
 
-use super::feedback::Feedback;
+use super::feedback::{Feedback, LANES};
 use super::pattern::{LinearView, NormView};
 use crate::bounds::{E_RANGE, M_RANGE};
 use crate::calibrate::{Moments, Ranges};
@@ -277,12 +277,21 @@ impl FoldedLinear {
 
     /// Rounds the weights to int8. In row `n`, one accumulator unit has the real value `step(n)`.
     pub fn round(&self, step: impl Fn(usize) -> f64 + Sync) -> Vec<i8> {
-        let mut data = vec![0i8; self.weight.len()];
-        let rows = data
-            .par_chunks_exact_mut(self.inputs)
-            .zip(self.weight.par_chunks_exact(self.inputs));
-        rows.enumerate()
-            .for_each(|(n, (out, row))| self.feedback.round(row, step(n), out));
+        self.round_rows(&Vec::from_iter(0..self.step.len()), step)
+    }
+
+    /// Like [`Self::round`], for only the rows with these indices.
+    pub fn round_rows(&self, indices: &[usize], step: impl Fn(usize) -> f64 + Sync) -> Vec<i8> {
+        let mut data = vec![0i8; indices.len() * self.inputs];
+        let batches = data
+            .par_chunks_mut(LANES * self.inputs)
+            .zip(indices.par_chunks(LANES));
+        batches.for_each(|(out, indices)| {
+            let row = |&n: &usize| &self.weight[n * self.inputs..][..self.inputs];
+            let rows: Vec<&[f64]> = indices.iter().map(row).collect();
+            let steps: Vec<f64> = indices.iter().map(|&n| step(n)).collect();
+            self.feedback.round_int8(&rows, &steps, out);
+        });
         data
     }
 }

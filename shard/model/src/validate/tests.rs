@@ -250,7 +250,7 @@ fn integer_models_are_checked_and_estimated_directly() {
 #[test]
 fn minilm_estimate_is_close_to_the_measurement() {
     // Measured for all-MiniLM-L6-v2 at 512 tokens: 1.83 GiB peak memory, including the values of
-    // other segments, and 17 core-seconds (docs/reference/performance.md).
+    // other segments, and 17 core-seconds, with separate trees.
     let config = EncoderConfig {
         architecture: "BertModel".into(),
         vocab: 30_522,

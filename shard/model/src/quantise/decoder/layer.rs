@@ -649,11 +649,7 @@ impl LayerQuantiser<'_> {
                     &BRANCH_INPUT_RANGE,
                 );
             }
-            let mult: Vec<i32> = folded
-                .step
-                .iter()
-                .map(|step| (step * unit).ceil().clamp(1.0, 1e9) as i32)
-                .collect();
+            let mult = super::super::layer::finest_multipliers(folded, unit);
             let data = folded.round(|n| f64::from(mult[n]) / unit);
             (mult, data)
         };
