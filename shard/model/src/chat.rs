@@ -116,6 +116,3 @@ fn read_optional_file(path: &Path) -> Result<Option<String>, ChatError> {
     };
     read_bounded_text(path, file).map(Some)
 }
-
-#[cfg(test)]
-mod tests;

@@ -494,6 +494,3 @@ fn check_checksums(validation: &mut Validation, folder: &Path) {
         },
     );
 }
-
-#[cfg(test)]
-mod tests;

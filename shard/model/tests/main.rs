@@ -1,7 +1,9 @@
 //! Tests the path from published files to the integer model: fetching, importing, comparing the
 //! float executor with other implementations, and running real weights.
 
+mod chat;
 mod classifiers;
+mod costs;
 mod decoder_float;
 mod decoder_import;
 mod encoder;
@@ -17,9 +19,14 @@ mod minilm;
 mod mock_hub;
 mod mxfp4;
 mod onnx;
+mod presets;
 mod published;
+mod quantise_int16;
 mod real_weights;
 mod reference;
 mod sentence;
 mod slices;
+mod steps;
+mod tokenizer;
 mod unpacked;
+mod validate;

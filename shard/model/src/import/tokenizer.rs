@@ -4,8 +4,6 @@
 
 mod class;
 mod file;
-#[cfg(test)]
-mod format_v2_tests;
 mod resolve;
 mod special;
 mod word_list;
@@ -278,40 +276,5 @@ impl Tokenize for TextTokenizer {
 
     fn spelling(&self, id: u32) -> Option<String> {
         self.inner.id_to_token(id)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::tiny::{self, BOS, Family, Options};
-
-    #[test]
-    fn every_chunk_starts_with_the_leading_special_tokens() {
-        for (family, has_bos) in [(Family::Gemma2, true), (Family::Qwen3, false)] {
-            let folder = tempfile::tempdir().unwrap();
-            tiny::write(family, folder.path(), 1, &Options::for_family(family)).unwrap();
-            let tokenizer = TextTokenizer::published(folder.path()).unwrap();
-            let text = "One text, and no end to it. ".repeat(9);
-            let chunks = tokenizer.encode_chunks(&text, 50, 100).unwrap();
-            let last = chunks.len() - 1;
-            assert!(
-                last > 1
-                    && chunks[..last].iter().all(|chunk| chunk.len() == 50)
-                    && chunks[last].len() <= 50
-            );
-            assert!(
-                chunks.iter().all(|chunk| (chunk[0] == BOS) == has_bos),
-                "{family:?}"
-            );
-            let joined: Vec<u32> = chunks
-                .iter()
-                .flat_map(|chunk| &chunk[usize::from(has_bos)..])
-                .copied()
-                .collect();
-            assert_eq!(joined, tokenizer.encode_plain(&text).unwrap());
-            assert_eq!(tokenizer.encode_chunks(&text, 50, 2).unwrap(), chunks[..2]);
-            assert!(tokenizer.encode_chunks("", 50, 2).unwrap().is_empty());
-        }
     }
 }

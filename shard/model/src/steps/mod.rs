@@ -20,10 +20,8 @@
 mod plan;
 mod record;
 mod slices;
-#[cfg(test)]
-mod tests;
 
-pub use plan::{AssembleOutput, Plan, is_sampled_by_default, test_pieces};
+pub use plan::{AssembleOutput, Plan, is_sampled_by_default, layer_weights, test_pieces};
 pub use record::is_intact;
 
 pub(crate) use plan::{MAX_TEST_CHUNKS, step_memory_bytes, table_weights};

@@ -65,7 +65,8 @@ fn measured_weights(config: &DecoderSpec) -> u64 {
 }
 
 /// Returns the number of weights in the matrices of the largest layer or slice.
-pub(crate) fn layer_weights(config: &DecoderSpec) -> u64 {
+#[must_use]
+pub fn layer_weights(config: &DecoderSpec) -> u64 {
     int16::distinct_layers(config)
         .map(|index| config.layer_weights(index))
         .fold(0, u64::max)

@@ -450,6 +450,3 @@ fn integer_epsilon(eps: f64, channels: usize, scale: f64) -> u64 {
     let eps = (eps * channels as f64 * (scale * scale)).round() as u64;
     eps.clamp(bounds::NORM_EPS_MIN, bounds::NORM_EPS_MAX)
 }
-
-#[cfg(test)]
-mod tests;

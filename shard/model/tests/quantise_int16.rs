@@ -1,11 +1,15 @@
 //! Tests that tiny checkpoints of every shape quantise to int16 decoders that pass the registration
 //! check and closely match their float models.
 
-use super::*;
-use crate::fidelity::{DecoderFidelity, compare_decoder};
-use crate::import::import_model;
-use crate::tiny::{self, Family, Options, Rope, WeightFormat};
-use crate::toy::Prng;
+use obelysk_model::check::check;
+use obelysk_model::fidelity::{DecoderFidelity, compare_decoder};
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::import::import_model;
+use obelysk_model::quantise::{
+    QuantiseError, QuantiseOptions, Quantised, quantise_int16, quantise_with_text,
+};
+use obelysk_model::tiny::{self, Family, Options, Rope, WeightFormat};
+use obelysk_model::toy::Prng;
 use safetensors::SafeTensors;
 use std::path::Path;
 use tempfile::TempDir;
@@ -249,7 +253,7 @@ fn an_imported_model_is_measured_against_its_reference() {
     )
     .unwrap();
     let imported = import_model(folder.path()).unwrap();
-    let text = crate::calibrate::builtin_sentences()
+    let text = obelysk_model::calibrate::builtin_sentences()
         .collect::<Vec<_>>()
         .join("\n");
     let (model, reference) =

@@ -1,8 +1,11 @@
 //! Tests chat templates in the common published styles, their errors and their resource limits.
 
-use super::*;
-use crate::import::TextTokenizer;
+use obelysk_model::chat::*;
+use obelysk_model::import::TextTokenizer;
 use obelysk_text::chat::MAX_TEMPLATE_BYTES;
+use obelysk_text::chat::{CONFIG_FILE, TEMPLATE_FILE, Template};
+use std::collections::BTreeMap;
+use std::path::Path;
 
 /// ChatML style: turns between markers, with a default system prompt.
 const CHATML: &str = r"{%- if messages[0].role == 'system' %}

@@ -1,7 +1,8 @@
-//! Tests that a `tokenizer.json` of format 2.0 gives the ids of its equivalent in format 1.0.
+//! Tests how texts are cut into chunks, and that a `tokenizer.json` of format 2.0 gives the ids of
+//! its equivalent in format 1.0.
 
-use crate::import::{ImportError, TextTokenizer};
-use crate::tiny::{self, Family, Options};
+use obelysk_model::import::{ImportError, TextTokenizer};
+use obelysk_model::tiny::{self, BOS, Family, Options};
 use serde_json::{Value, json};
 
 /// The pattern at which tokenizers 1.0 splits for a byte-level vocabulary.
@@ -125,5 +126,34 @@ fn unsupported_components_are_reported_by_name() {
         for value in [json!(3), json!([1]), json!("x"), json!({})] {
             error_with(name, value);
         }
+    }
+}
+
+#[test]
+fn every_chunk_starts_with_the_leading_special_tokens() {
+    for (family, has_bos) in [(Family::Gemma2, true), (Family::Qwen3, false)] {
+        let folder = tempfile::tempdir().unwrap();
+        tiny::write(family, folder.path(), 1, &Options::for_family(family)).unwrap();
+        let tokenizer = TextTokenizer::published(folder.path()).unwrap();
+        let text = "One text, and no end to it. ".repeat(9);
+        let chunks = tokenizer.encode_chunks(&text, 50, 100).unwrap();
+        let last = chunks.len() - 1;
+        assert!(
+            last > 1
+                && chunks[..last].iter().all(|chunk| chunk.len() == 50)
+                && chunks[last].len() <= 50
+        );
+        assert!(
+            chunks.iter().all(|chunk| (chunk[0] == BOS) == has_bos),
+            "{family:?}"
+        );
+        let joined: Vec<u32> = chunks
+            .iter()
+            .flat_map(|chunk| &chunk[usize::from(has_bos)..])
+            .copied()
+            .collect();
+        assert_eq!(joined, tokenizer.encode_plain(&text).unwrap());
+        assert_eq!(tokenizer.encode_chunks(&text, 50, 2).unwrap(), chunks[..2]);
+        assert!(tokenizer.encode_chunks("", 50, 2).unwrap().is_empty());
     }
 }

@@ -1,11 +1,13 @@
 //! Tests validation of intact, damaged and incomplete model folders, and of presets.
 
-use super::*;
-use crate::fetch::{Hub, Source, fetch};
-use crate::import::{EncoderConfig, HiddenAct, Pooling};
-use crate::quantise::{QuantiseOptions, quantise_with_text};
-use crate::tiny::{self, ALL, Family, Options};
-use crate::{preset, toy};
+use obelysk_model::fetch::{Hub, Source, fetch};
+use obelysk_model::import::{EncoderConfig, HiddenAct, ModelConfig, Pooling, import_model};
+use obelysk_model::preset::Preset;
+use obelysk_model::quantise::{QuantiseOptions, quantise_with_text};
+use obelysk_model::tiny::{self, ALL, Family, Options};
+use obelysk_model::validate::{self, *};
+use obelysk_model::{preset, toy};
+use std::path::Path;
 
 const OPTIONS: EstimateOptions = EstimateOptions {
     tokens: 64,
@@ -39,7 +41,7 @@ fn intact_models_pass() {
     for family in ALL {
         let base = tempfile::tempdir().unwrap();
         let model_folder = fetch_tiny_model(family, base.path());
-        let validation = super::folder(&model_folder, None, OPTIONS);
+        let validation = validate::folder(&model_folder, None, OPTIONS);
         assert!(validation.passed(), "{family:?}: {validation:?}");
         assert_eq!(outcome(&validation, "checksums").0, Outcome::Passed);
         let estimate = validation.needs.unwrap();
@@ -64,7 +66,7 @@ fn newer_families_pass_and_idle_experts_cost_no_time_per_token() {
     for variant in tiny::Variant::ALL {
         let base = tempfile::tempdir().unwrap();
         variant.write(base.path(), 1, &variant.options()).unwrap();
-        let validation = super::folder(base.path(), None, OPTIONS);
+        let validation = validate::folder(base.path(), None, OPTIONS);
         assert!(validation.passed(), "{variant:?}: {validation:?}");
         let (_, config) = outcome(&validation, "config and headers");
         let estimate = validation.needs.unwrap();
@@ -88,7 +90,7 @@ fn each_kind_of_damage_fails_its_check() {
     let last = bytes.len() - 2;
     bytes[last] ^= 1;
     std::fs::write(&weights, &bytes).unwrap();
-    let validation = super::folder(&model_folder, None, OPTIONS);
+    let validation = validate::folder(&model_folder, None, OPTIONS);
     let (checksums, detail) = outcome(&validation, "checksums");
     assert!(
         checksums == Outcome::Failed && detail.contains("model.safetensors"),
@@ -99,7 +101,7 @@ fn each_kind_of_damage_fails_its_check() {
     );
     // Truncate the file.
     std::fs::write(&weights, &good[..good.len() - 10]).unwrap();
-    let validation = super::folder(&model_folder, None, OPTIONS);
+    let validation = validate::folder(&model_folder, None, OPTIONS);
     let (headers, detail) = outcome(&validation, "config and headers");
     assert!(
         headers == Outcome::Failed && detail.contains("model.safetensors"),
@@ -113,7 +115,7 @@ fn each_kind_of_damage_fails_its_check() {
     map["intermediate_size"] = (map["intermediate_size"].as_u64().unwrap() * 2).into();
     std::fs::write(model_folder.join("config.json"), map.to_string()).unwrap();
     let (shapes, detail) = outcome(
-        &super::folder(&model_folder, None, OPTIONS),
+        &validate::folder(&model_folder, None, OPTIONS),
         "shapes and formats",
     );
     assert!(
@@ -122,7 +124,7 @@ fn each_kind_of_damage_fails_its_check() {
     );
     std::fs::remove_file(&weights).unwrap();
     assert_eq!(
-        outcome(&super::folder(&model_folder, None, OPTIONS), "files").0,
+        outcome(&validate::folder(&model_folder, None, OPTIONS), "files").0,
         Outcome::Failed
     );
 }
@@ -133,7 +135,7 @@ fn a_model_that_does_not_match_its_preset_fails() {
     let model_folder = fetch_tiny_model(Family::Llama, base.path());
     let llama = preset::named("llama3-8b").unwrap();
     let (result, detail) = outcome(
-        &super::folder(&model_folder, Some(&llama), OPTIONS),
+        &validate::folder(&model_folder, Some(&llama), OPTIONS),
         "preset",
     );
     assert!(
@@ -144,11 +146,11 @@ fn a_model_that_does_not_match_its_preset_fails() {
 
 #[test]
 fn an_integer_model_is_compared_with_its_preset() {
-    let validate = |model: &crate::IntegerModel, preset: &Preset| {
+    let validate = |model: &obelysk_model::IntegerModel, preset: &Preset| {
         let folder = tempfile::tempdir().unwrap();
         model.save(folder.path(), None).unwrap();
         outcome(
-            &super::folder(folder.path(), Some(preset), OPTIONS),
+            &validate::folder(folder.path(), Some(preset), OPTIONS),
             "preset",
         )
     };
@@ -157,7 +159,7 @@ fn an_integer_model_is_compared_with_its_preset() {
         let folder = tempfile::tempdir().unwrap();
         tiny::write(family, folder.path(), 1, &Options::for_family(family)).unwrap();
         let imported = import_model(folder.path()).unwrap();
-        let text = crate::calibrate::builtin_sentences().collect::<String>();
+        let text = obelysk_model::calibrate::builtin_sentences().collect::<String>();
         let (model, _) =
             quantise_with_text(&imported, &text, &QuantiseOptions::default(), &|_, _| ()).unwrap();
         let ModelConfig::Decoder(config) = &imported.config else {
@@ -200,8 +202,8 @@ fn an_int16_decoder_has_the_size_of_its_outline() {
     for family in [Family::Llama, Family::Gpt2] {
         tiny::write(family, folder.path(), 1, &Options::for_family(family)).unwrap();
         let imported = import_model(folder.path()).unwrap();
-        let outline = outline::for_default_registration(&imported.config).unwrap();
-        let text = crate::calibrate::builtin_sentences().collect::<String>();
+        let outline = default_outline(&imported.config).unwrap();
+        let text = obelysk_model::calibrate::builtin_sentences().collect::<String>();
         let (model, _) =
             quantise_with_text(&imported, &text, &QuantiseOptions::default(), &|_, _| ()).unwrap();
         let layers = model.descriptor.layer_count() as u64;
@@ -222,7 +224,7 @@ fn integer_models_are_checked_and_estimated_directly() {
     let folder = tempfile::tempdir().unwrap();
     let model = toy::model(3);
     model.save(folder.path(), None).unwrap();
-    let validation = super::folder(
+    let validation = validate::folder(
         folder.path(),
         None,
         EstimateOptions {
@@ -239,7 +241,7 @@ fn integer_models_are_checked_and_estimated_directly() {
     std::fs::remove_file(folder.path().join("segment-0001.bin")).unwrap();
     assert_eq!(
         outcome(
-            &super::folder(folder.path(), None, OPTIONS),
+            &validate::folder(folder.path(), None, OPTIONS),
             "integer model"
         )
         .0,
@@ -264,7 +266,7 @@ fn minilm_estimate_is_close_to_the_measurement() {
         activation: HiddenAct::Gelu,
         pooling: Pooling::MeanNormalised,
     };
-    let outline = outline::for_default_registration(&ModelConfig::Encoder(config)).unwrap();
+    let outline = default_outline(&ModelConfig::Encoder(config)).unwrap();
     let estimate = ResourceEstimate::estimate(&outline, 6, 512, DEFAULT_RATE).unwrap();
     let memory = estimate.memory_bytes as f64 / GIB;
     assert!((1.0..4.0).contains(&memory), "{memory} GiB");
@@ -286,7 +288,7 @@ fn minilm_estimate_is_close_to_the_measurement() {
 fn gpt2_estimate_matches_its_registered_file_sizes() {
     let gpt2 = preset::named("gpt2").unwrap();
     let estimate = |tokens: usize| {
-        super::preset(&gpt2, EstimateOptions { tokens, ..OPTIONS })
+        validate::preset(&gpt2, EstimateOptions { tokens, ..OPTIONS })
             .needs
             .unwrap()
     };
@@ -333,7 +335,7 @@ fn memory_estimates_for_long_texts_match_measurements() {
     let layers = [(1024, 1.86), (2048, 3.29), (4096, 6.0)].map(|measured| ("layer", measured));
     let heads = [(256, 1.57), (1024, 3.48), (4096, 7.68)].map(|measured| ("head", measured));
     for (name, (tokens, peak)) in layers.into_iter().chain(heads) {
-        let estimate = super::preset(&smollm2, EstimateOptions { tokens, ..OPTIONS })
+        let estimate = validate::preset(&smollm2, EstimateOptions { tokens, ..OPTIONS })
             .needs
             .unwrap();
         let memory = estimate
@@ -353,7 +355,7 @@ fn memory_estimates_for_long_texts_match_measurements() {
 #[test]
 fn presets_can_be_estimated_without_downloading_them() {
     for preset in preset::all().unwrap() {
-        let validation = super::preset(
+        let validation = validate::preset(
             &preset,
             EstimateOptions {
                 tokens: 128,

@@ -2,12 +2,13 @@
 //! the same model and fidelity report as whole-model quantisation, and must reject mismatched or
 //! damaged records (the checksummed byte strings that they exchange).
 
-use super::*;
-use crate::fidelity::compare_decoder;
-use crate::import::{ByteSource, import_model};
-use crate::quantise::{QuantiseOptions, quantise_int16};
-use crate::tiny::{self, Family, Options};
-use crate::{preset, validate};
+use obelysk_model::fidelity::compare_decoder;
+use obelysk_model::graph::decoder::FloatDecoder;
+use obelysk_model::import::{ByteRange, ByteSource, TensorStore, import_model};
+use obelysk_model::quantise::{QuantiseOptions, quantise_int16};
+use obelysk_model::steps::*;
+use obelysk_model::tiny::{self, Family, Options};
+use obelysk_model::{SegmentWeights, preset, validate};
 use obelysk_protocol::circuit::descriptor::Sections;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -264,10 +265,10 @@ fn extended_precision_passes_the_check_and_follows_every_kind_of_model() {
         for layer in &assembled.descriptor.int16().unwrap().layers {
             assert_eq!(layer.features().mix_fraction > 0, layer.has_attention());
         }
-        let weights = crate::weights::Weights {
+        let weights = obelysk_model::weights::Weights {
             segments: outputs.weights,
         };
-        crate::check::check(&assembled.descriptor, &weights).unwrap();
+        obelysk_model::check::check(&assembled.descriptor, &weights).unwrap();
     }
 }
 
@@ -277,7 +278,7 @@ fn slices_are_quantised_one_at_a_time_in_the_rotated_basis() {
         let folder = write_checkpoint(Family::Llama);
         variant.write(folder.path(), 1, &variant.options()).unwrap();
         let whole = Plan::read(folder.path(), &QuantiseOptions::default()).unwrap();
-        let limit = super::plan::layer_weights(whole.config()) / 2;
+        let limit = layer_weights(whole.config()) / 2;
         let plan = whole.clone().with_slice_weights(limit).unwrap();
         assert!(plan.segments() > whole.segments() && plan.digest() != whole.digest());
         let (steps, outputs) = run_plan(folder.path(), plan.with_rotated_basis().unwrap());
@@ -419,7 +420,8 @@ fn a_sample_measures_the_same_segments_but_keeps_its_results_apart() {
     let sample = plan.sample().unwrap();
     assert!(sample.test_tokens() <= 1024 && sample.sample().is_none());
     let found = plan.find_by_digest(&sample.digest()).unwrap();
-    assert_eq!(found.test_chunks, sample.test_chunks);
+    assert_eq!(found.digest(), sample.digest());
+    assert_eq!(found.test_tokens(), sample.test_tokens());
     assert!(plan.find_by_digest(&[0; 32]).is_none());
 
     let imported = import_model(folder.path()).unwrap();
