@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use obelysk_test_driver::StandIn;
+use obelysk_test_support::quick_or_long;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -15,8 +16,10 @@ use crate::cluster_register::isolate_environment;
 use crate::nodes::Running;
 use crate::toy::{RunOutput, TestHome};
 
-/// Upper bound for any wait, even on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(300);
+/// Upper bound for any wait, even on a busy machine. Long tests prove published models.
+fn timeout() -> Duration {
+    Duration::from_secs(quick_or_long(300, 1800))
+}
 
 /// Polls until `poll` returns a value.
 #[track_caller]
@@ -26,7 +29,7 @@ pub fn wait_until<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> 
         if let Some(found) = poll() {
             return found;
         }
-        assert!(started.elapsed() < TIMEOUT, "timed out: {description}");
+        assert!(started.elapsed() < timeout(), "timed out: {description}");
         std::thread::sleep((started.elapsed() / 8).max(Duration::from_millis(5)));
     }
 }
@@ -204,6 +207,17 @@ impl Cluster {
     #[track_caller]
     pub fn run(&self, line: &str) -> Value {
         self.coordinators[0].run(&format!("{line} {}", self.admin))
+    }
+
+    /// Kills the coordinator that leads.
+    pub fn kill_leader(&mut self) {
+        let members = self.run("coordinator members");
+        let mut members = members["members"].as_array().unwrap().iter();
+        let leader = members.find(|member| member["leads"] == true).unwrap();
+        let is_leader = |machine: &mut Machine| machine.started()["coordinator"] == leader["id"];
+        let index = self.coordinators.iter_mut().position(is_leader).unwrap();
+        let mut machine = self.coordinators.remove(index);
+        machine.process.as_mut().unwrap().kill();
     }
 
     /// Starts nodes, and waits until they have joined.

@@ -13,9 +13,9 @@ use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Machine, wait_until};
+use crate::checkpoint_server::CheckpointServer;
 use crate::onchain::TestChain;
 
-const PROMPT: [u64; 6] = [3, 1, 4, 1, 5, 9];
 /// Eight tokens, so that the claim packs them into two felts.
 const PROVE: &str = "prove --model tiny --ids 3,1,4,1,5,9 --max-tokens 2 --ignore-eos --out p.obk";
 
@@ -112,6 +112,94 @@ fn set_gas_price(chain: &TestChain, fri: u64) {
         .unwrap();
 }
 
+/// Three coordinators that submit their proofs through a [`SlowNetwork`].
+struct SubmittingCluster<'a> {
+    cluster: Cluster,
+    chain: &'a TestChain,
+    owner: &'a Machine,
+    network: Arc<Mutex<SlowNetwork>>,
+    _proxy: MockServer,
+    /// The flags that name the network and the paying account.
+    payment: String,
+    sent_before: u64,
+}
+
+impl<'a> SubmittingCluster<'a> {
+    fn start(chain: &'a TestChain, owner: &'a Machine) -> Self {
+        chain.write_account_file(&owner.home.path("account.json"));
+        let network = Arc::new(Mutex::new(SlowNetwork::default()));
+        let proxy = MockServer::start({
+            let network = network.clone();
+            let node = chain.devnet.url().to_owned();
+            move |request| network.lock().unwrap().respond(&node, &request.body)
+        });
+        let payment = format!(
+            "--network devnet --account {} --rpc {} --max-fee 100",
+            owner.path("account.json"),
+            proxy.url()
+        );
+        let flags = format!("--submit --contract {:#x} {payment}", chain.contract);
+        let mut cluster = Cluster::start(3, "auto", &flags);
+        cluster.add_nodes(1, None);
+        Self {
+            cluster,
+            chain,
+            owner,
+            network,
+            _proxy: proxy,
+            payment,
+            sent_before: chain.transactions_sent(),
+        }
+    }
+
+    fn transactions_sent(&self) -> u64 {
+        self.chain.transactions_sent() - self.sent_before
+    }
+
+    /// Runs a `prove` command on the cluster, and returns its result.
+    fn prove(&self, command: &str) -> Value {
+        let flags = self.cluster.client_flags(self.owner);
+        let line = format!("{command} --for starknet {flags}");
+        let output = self.owner.try_run(&line).expect(0);
+        assert!(
+            output.stderr.contains("will be submitted to contract"),
+            "{}",
+            output.stderr
+        );
+        output.json()
+    }
+
+    /// Kills the leader while a transaction is on its way, and checks that the next one finishes the
+    /// submission for the estimated gas, without paying twice.
+    fn assert_outlives_leader(&mut self, proved: &Value) {
+        wait_until("a transaction is on its way", || {
+            self.network.lock().unwrap().is_cut.then_some(())
+        });
+        self.cluster.kill_leader();
+        self.network.lock().unwrap().is_cut = false;
+        let survivor = &self.cluster.coordinators[0];
+        let result = wait_for_state(survivor, "verified");
+        println!("{result}; estimate: {}", proved["starknet"]);
+
+        // The result counts the successful transactions of both leaders. One more registered the model.
+        let figure = |unit| -> u64 {
+            result
+                .split(", ")
+                .find_map(|part| part.strip_suffix(unit))
+                .unwrap()
+                .parse()
+                .unwrap()
+        };
+        assert_eq!(self.transactions_sent(), figure(" transactions") + 1);
+        let gas = figure(" L2 gas");
+        assert!(proved["starknet"]["l2_gas"].as_u64().unwrap().abs_diff(gas) * 100 <= gas * 15);
+        assert_eq!(
+            survivor.run("top --count 1")["submissions"][0]["text"],
+            result
+        );
+    }
+}
+
 #[test]
 fn a_submission_outlives_its_leader_and_a_contract_acts_on_the_answer() {
     let folder = tempfile::tempdir().unwrap();
@@ -119,95 +207,72 @@ fn a_submission_outlives_its_leader_and_a_contract_acts_on_the_answer() {
         return;
     };
     let owner = model_owner();
-    chain.write_account_file(&owner.home.path("account.json"));
-    let network = Arc::new(Mutex::new(SlowNetwork::default()));
-    let proxy = MockServer::start({
-        let network = network.clone();
-        let node = chain.devnet.url().to_owned();
-        move |request| network.lock().unwrap().respond(&node, &request.body)
-    });
-    let payment = format!(
-        "--network devnet --account {} --rpc {} --max-fee 100",
-        owner.path("account.json"),
-        proxy.url()
-    );
-    let flags = format!("--submit --contract {:#x} {payment}", chain.contract);
-    let mut cluster = Cluster::start(3, "auto", &flags);
-    cluster.add_nodes(1, None);
-    owner.run(&format!("model push tiny {}", cluster.admin));
-    let sent_before = chain.transactions_sent();
+    let mut submitter = SubmittingCluster::start(&chain, &owner);
+    owner.run(&format!("model push tiny {}", submitter.cluster.admin));
 
     set_gas_price(&chain, 1_000_000_000_000_000);
-    let output = owner
-        .try_run(&format!(
-            "{PROVE} --for starknet {}",
-            cluster.client_flags(&owner)
-        ))
-        .expect(0);
-    assert!(
-        output.stderr.contains("will be submitted to contract"),
-        "{}",
-        output.stderr
-    );
-    let proved = output.json();
-    let reason = wait_for_state(&cluster.coordinators[0], "delayed");
+    let proved = submitter.prove(PROVE);
+    let reason = wait_for_state(&submitter.cluster.coordinators[0], "delayed");
     assert!(reason.contains("the spending limit stopped it"), "{reason}");
-    assert_eq!(chain.transactions_sent(), sent_before);
+    assert_eq!(submitter.transactions_sent(), 0);
 
     set_gas_price(&chain, 1_000_000_000);
-    wait_until("a transaction is on its way", || {
-        network.lock().unwrap().is_cut.then_some(())
-    });
-    let members = cluster.run("coordinator members");
-    let leader = members["members"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|member| member["leads"] == true)
-        .unwrap();
-    cluster.coordinators.retain_mut(|machine| {
-        let is_leader = machine.started()["coordinator"] == leader["id"];
-        if is_leader {
-            machine.process.as_mut().unwrap().kill();
-        }
-        !is_leader
-    });
-    assert_eq!(cluster.coordinators.len(), 2);
-    network.lock().unwrap().is_cut = false;
-    let survivor = &cluster.coordinators[0];
-    let result = wait_for_state(survivor, "verified");
-    println!(
-        "{result}; {} sent; estimate: {}",
-        chain.transactions_sent() - sent_before,
-        proved["starknet"]
-    );
-
-    // The result counts the successful transactions of both leaders. One more registered the model.
-    let figure = |unit| -> u64 {
-        result
-            .split(", ")
-            .find_map(|part| part.strip_suffix(unit))
-            .unwrap()
-            .parse()
-            .unwrap()
-    };
-    assert_eq!(
-        chain.transactions_sent() - sent_before,
-        figure(" transactions") + 1
-    );
-    let gas = figure(" L2 gas");
-    assert!(proved["starknet"]["l2_gas"].as_u64().unwrap().abs_diff(gas) * 100 <= gas * 15);
-    assert_eq!(
-        survivor.run("top --count 1")["submissions"][0]["text"],
-        result
-    );
-    drop(cluster);
-
-    let ids: Vec<u64> = serde_json::from_value(proved["ids"].clone()).unwrap();
-    check_example_contract(&chain, &owner, &payment, &ids[PROMPT.len()..]);
+    submitter.assert_outlives_leader(&proved);
+    check_example_contract(submitter, "tiny", &proved, 2);
 }
 
-fn check_example_contract(chain: &TestChain, owner: &Machine, payment: &str, answer: &[u64]) {
+#[test]
+#[ignore = "long: registers SmolLM2 with Poseidon, and verifies its proof on chain"]
+fn a_contract_acts_on_a_chat_answer_of_a_published_model() {
+    const ANSWER_TOKENS: usize = 25;
+    let published = std::env::var_os("OBELYSK_PUBLISHED");
+    let checkpoint = published.map(|folder| Path::new(&folder).join("smollm2"));
+    let Some(checkpoint) = checkpoint.filter(|folder| folder.is_dir()) else {
+        eprintln!("SKIPPED: set OBELYSK_PUBLISHED to a folder that contains smollm2");
+        return;
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let Some(chain) = TestChain::new("a_contract_acts_on_a_chat_answer", folder.path()) else {
+        return;
+    };
+    set_gas_price(&chain, 1_000_000_000);
+    let client = Machine::new("auto", None);
+    let mut submitter = SubmittingCluster::start(&chain, &client);
+    let server = CheckpointServer::start(&checkpoint);
+    submitter.cluster.run(&format!(
+        "model register {}/folder --name chat --for starknet --trust-nodes --coordinator {}",
+        server.url(),
+        submitter.cluster.address
+    ));
+
+    client
+        .home
+        .write("question.txt", b"Which planet is known as the red planet?");
+    let proved = submitter.prove(&format!(
+        "prove --model chat --chat --batch question.txt --max-tokens {ANSWER_TOKENS} \
+         --ignore-eos --out p.obk"
+    ));
+    let answer = proved["texts"][0]["completion"].as_str().unwrap();
+    assert!(answer.contains("Mars"), "{answer}");
+    submitter.assert_outlives_leader(&proved);
+    check_example_contract(submitter, "chat", &proved, ANSWER_TOKENS);
+}
+
+fn check_example_contract(
+    submitter: SubmittingCluster,
+    model: &str,
+    proved: &Value,
+    answer_tokens: usize,
+) {
+    drop(submitter.cluster);
+    let SubmittingCluster {
+        chain,
+        owner,
+        payment,
+        ..
+    } = submitter;
+    let ids: Vec<u64> = serde_json::from_value(proved["ids"].clone()).unwrap();
+    let (prompt, answer) = ids.split_at(ids.len() - answer_tokens);
     let artifacts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../protocol/cairo/artifacts");
     let [sierra, casm] = ["example.sierra.json", "example.casm.json"].map(|name| {
         std::fs::copy(artifacts.join(name), owner.path(name)).unwrap();
@@ -218,9 +283,15 @@ fn check_example_contract(chain: &TestChain, owner: &Machine, payment: &str, ans
     ));
     let class = Artifact::read(&sierra, &casm).unwrap().hash();
     let felt = |value: &Value| Felt::from_hex(value.as_str().unwrap()).unwrap();
-    let key = felt(&owner.run("chain key p.obk --model tiny")["key"]);
+    let key = felt(&owner.run(&format!("chain key p.obk --model {model}"))["key"]);
     let deploy = |key: Felt, token: u64| {
-        let arguments = format!("{:#x} {key:#x} {token} 6 3 1 4 1 5 9", chain.contract);
+        let prompt_ids: Vec<_> = prompt.iter().map(u64::to_string).collect();
+        let arguments = format!(
+            "{:#x} {key:#x} {token} {} {}",
+            chain.contract,
+            prompt.len(),
+            prompt_ids.join(" ")
+        );
         felt(&owner.run(&format!("chain deploy {class:#x} {arguments} {payment}"))["contract"])
     };
     let node = chain.devnet.chain();
@@ -266,25 +337,18 @@ fn check_example_contract(chain: &TestChain, owner: &Machine, payment: &str, ans
         }
     };
     let contract = deploy(key, answer[0]);
-    decide(
-        contract,
-        &PROMPT,
-        &[answer[0], answer[1] + 1],
-        "not verified",
-    );
+    let mut other_answer = answer.to_vec();
+    other_answer[1] += 1;
+    decide(contract, prompt, &other_answer, "not verified");
     // These ids have the verified claim, but move a token of the prompt into the answer.
-    decide(
-        contract,
-        &PROMPT[..5],
-        &[&PROMPT[5..], answer].concat(),
-        "another prompt",
-    );
-    decide(contract, &PROMPT, answer, "approved");
-    decide(contract, &PROMPT, answer, "already decided");
-    decide(deploy(key, answer[0] + 1), &PROMPT, answer, "rejected");
+    let (shorter, longer) = ids.split_at(prompt.len() - 1);
+    decide(contract, shorter, longer, "another prompt");
+    decide(contract, prompt, answer, "approved");
+    decide(contract, prompt, answer, "already decided");
+    decide(deploy(key, answer[0] + 1), prompt, answer, "rejected");
     decide(
         deploy(key + Felt::ONE, answer[0]),
-        &PROMPT,
+        prompt,
         answer,
         "not verified",
     );
