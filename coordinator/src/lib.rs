@@ -6,10 +6,13 @@
 //! the durable log; [`identity`] manages membership; [`server`] handles network I/O and timers.
 //! [`netem`] emulates a faulty network for tests and benchmarks. These are all independent of the
 //! proof system. [`checker`] checks proofs, and [`onchain`] submits them to a contract.
+//! Applications need only [`SdkExtension`].
 #![forbid(unsafe_code)]
 
 mod compat;
+pub mod local_cluster;
 pub mod onchain;
+mod sdk_extension;
 
 pub use obelysk_coordinator_checker as checker;
 pub use obelysk_coordinator_core as core;
@@ -52,6 +55,7 @@ pub use blobs::{BlobError, Blobs};
 pub use checker::{ProofChecker, SuiteChecker};
 pub use identity::Admissions;
 pub use replica::{Replica, ReplicaError};
+pub use sdk_extension::SdkExtension;
 pub use server::{
     Coordinator, CoordinatorConfig, CoordinatorError, CoordinatorState, Delivery, Destination,
     Handle, JobHandle, JobResult, LocalConfig, Phase, Progress, Submitter, submit_remote,

@@ -1,4 +1,4 @@
-//! Defines the tasks of a distributed model registration, and computes them on a node from a remote
+//! Computes the tasks of a distributed model registration on a node from a remote
 //! checkpoint. Registration quantises a model and commits to its weights, one segment (the
 //! embedding, a layer or the head) at a time.
 //!
@@ -7,7 +7,7 @@
 
 mod joint_tree;
 
-pub use joint_tree::{RANGES, TreeStep};
+pub use obelysk_runtime::register::tasks::{Checkpoint, RANGES, Step, TaskSpec, TreeStep};
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -15,14 +15,13 @@ use std::sync::{Arc, OnceLock};
 use obelysk_model::check::check_segment_weights;
 use obelysk_model::fetch::Hub;
 use obelysk_model::fetch::remote::{
-    FileDigests, Links, RemoteError, RemoteTensors, TensorCache, WeightsFile, digest_file,
+    Links, RemoteError, RemoteTensors, TensorCache, WeightsFile, digest_file,
 };
 use obelysk_model::import::TensorStore;
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::{Plan, StepError, Steps};
 use obelysk_model::store::{load_segment, segment_file, write_segment};
 use obelysk_model::{SegmentWeights, StoredModel, WeightSource as _};
-use obelysk_net::identity::Id;
 use obelysk_net::service::tasks::{Cause, TaskFailure};
 use obelysk_protocol::circuit::descriptor::Sections;
 use obelysk_protocol::circuit::encode::decode;
@@ -30,78 +29,8 @@ use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use obelysk_runtime::register::GroupDigests;
 use obelysk_shard::registration::{Codewords, Committer, GroupWeights, RegisterError};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use crate::Encoder;
-
-/// The computation that a task asks for. Alongside it, the node receives access data: the JSON of
-/// the checkpoint's download [`Links`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum TaskSpec {
-    /// Hashes a weights file. Input: its [`WeightsFile`]. Output: its [`FileDigests`].
-    Digest {
-        /// Identifies the file's content, so that a file which has changed is hashed again.
-        version: String,
-    },
-    /// Runs one step for one segment. Inputs: the [`Checkpoint`], the `files`, and then the step's
-    /// own inputs.
-    Step {
-        /// The digest of the plan (the model's shape, the options and the tokenised texts that all
-        /// steps share), which a node of another release may compute differently.
-        plan: Id<32>,
-        /// The names of the checkpoint's small files.
-        files: Vec<String>,
-        /// The step to run.
-        step: Step,
-        /// Index of the segment.
-        segment: usize,
-        /// The largest number of weights in a slice of a layer, unless it is the default.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        slice_weights: Option<u64>,
-    },
-    /// Builds a part of the joint tree of weights.
-    JointTree {
-        /// The hash suite of the tree.
-        suite: u8,
-        /// The part to build.
-        step: TreeStep,
-    },
-    /// Builds a layer group's tree of weights. Inputs: the descriptor, the files of the group's
-    /// segments. Output: its [`GroupDigests`].
-    GroupTree {
-        /// The hash suite of the tree.
-        suite: u8,
-        /// Index of the group's first segment.
-        first_segment: usize,
-    },
-}
-
-/// A step of [`Steps`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Step {
-    /// Scans a segment's activations before quantisation. Input: the residual stream. Outputs: the
-    /// next residual stream, and a summary of value ranges and admissible scales.
-    Scan,
-    /// Quantises a segment and commits to its weights. Inputs: the settings, the residual stream.
-    /// Outputs: the description (the segment's part of the descriptor), the segment's file, its
-    /// root.
-    Quantise {
-        /// The hash suite of the root.
-        suite: u8,
-    },
-    /// Like [`Self::Quantise`], without the root: shared trees are built afterwards.
-    QuantiseOnly,
-    /// Measures how closely the quantised segment follows the float one. Inputs: the description,
-    /// the segment's file, the float and integer residual streams. Outputs: the next residual
-    /// streams, the statistics.
-    Measure,
-}
-
-/// The weights files of a checkpoint with their digests. It identifies content only, and names no
-/// server.
-pub type Checkpoint = Vec<(WeightsFile, FileDigests)>;
 
 static RELEASE_MEMORY: OnceLock<fn()> = OnceLock::new();
 
@@ -153,7 +82,7 @@ impl Executor {
         match serde_json::from_str(spec).map_err(|_| release_mismatch())? {
             TaskSpec::JointTree { suite, step } => {
                 tracing::info!(?step, "building the tree of a model's weights");
-                step.run(suite, &self.encoder, inputs, scratch)
+                joint_tree::run(step, suite, &self.encoder, inputs, scratch)
             }
             TaskSpec::GroupTree {
                 suite,

@@ -29,6 +29,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-test-driver",
         "obelysk-cuda",
         "obelysk-runtime",
+        "obelysk-sdk-core",
         "obelysk-sdk",
         "obelysk-node",
         "obelysk-coordinator-checker",
@@ -48,6 +49,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-net",
         "obelysk-pool",
         "obelysk-runtime",
+        "obelysk-sdk-core",
         "obelysk-sdk",
         "obelysk-endpoint",
         "obelysk-coordinator-consensus",
@@ -139,8 +141,10 @@ fn crates_depend_only_on_those_below() {
         if !is_workspace_crate(crate_name) {
             violations.push(format!("{crate_name} is not listed in ORDERS"));
         }
+        // The doctests of the SDK's core use the crate that re-exports it.
+        let with_tests = crate_name != "obelysk-sdk-core";
         let upward_dependencies =
-            dependencies(&package, true)
+            dependencies(&package, with_tests)
                 .into_iter()
                 .filter(|dependency_name| {
                     is_workspace_crate(dependency_name)
@@ -204,29 +208,37 @@ fn protocol_and_provers_have_only_allowed_dependencies() {
     assert_no_violations("forbidden dependencies", &violations);
 }
 
-/// `.ci/long` also compiles the SDK in this form.
+/// `.ci/long` also compiles the core alone.
 #[test]
-fn a_program_that_only_verifies_builds_no_prover() {
-    let tree = |flags| {
-        run_cargo(&format!(
-            "tree -p obelysk-sdk -e normal --prefix none {flags}"
-        ))
-    };
-    let contains = |tree: &str, name| {
-        tree.lines()
-            .any(|line| line.split(' ').next() == Some(name))
-    };
-    let default = tree("");
-    let verifier = tree("--no-default-features");
-    for name in [
-        "obelysk-shard",
-        "obelysk-cuda",
-        "obelysk-net",
-        "tokio",
-        "quinn",
+fn the_sdk_always_has_the_prover_and_its_core_alone_does_not() {
+    for (package, has_prover) in [
+        ("obelysk-sdk --no-default-features", true),
+        (
+            "obelysk-sdk --no-default-features --features prover,clap",
+            true,
+        ),
+        ("obelysk-sdk-core", false),
     ] {
-        assert!(contains(&default, name), "the default lacks {name}");
-        assert!(!contains(&verifier, name), "a verifier builds {name}");
+        let tree = run_cargo(&format!(
+            "tree -p {package} -e normal --prefix none --format {{p}}:{{f}}"
+        ));
+        let line_of = |name| {
+            tree.lines()
+                .find(|line| line.split(' ').next() == Some(name))
+        };
+        let (_, features) = line_of("obelysk-sdk-core")
+            .and_then(|line| line.rsplit_once(':'))
+            .expect("the core is built");
+        assert_eq!(has_word(features, "prover"), has_prover, "{package}");
+        for name in [
+            "obelysk-shard",
+            "obelysk-cuda",
+            "obelysk-net",
+            "tokio",
+            "quinn",
+        ] {
+            assert_eq!(line_of(name).is_some(), has_prover, "{package}: {name}");
+        }
     }
 }
 
@@ -242,6 +254,12 @@ fn commands_generate_and_prove_through_the_sdk() {
         "PendingJob",
         "prove_in_process",
         "accept_from_cluster",
+        "check_registration",
+        "fetch_to_folder",
+        "quantise_to_folder",
+        "register_on_cluster",
+        "push_model",
+        "choose_options",
     ];
     let mut violations = Vec::new();
     for file in files("coordinator/src", ".rs") {
@@ -256,7 +274,7 @@ fn commands_generate_and_prove_through_the_sdk() {
     }
     assert_no_violations("commands must use the SDK's public API", &violations);
     assert!(
-        !read("shard/sdk/src/lib.rs").contains("doc(hidden)"),
+        !read("shard/sdk/core/src/lib.rs").contains("doc(hidden)"),
         "code that the SDK shares with other crates belongs in obelysk-runtime"
     );
 }

@@ -394,7 +394,7 @@ pub struct RegisterArgs {
     /// Choose the advanced options for a purpose, and print the limits that follow. Separate
     /// several purposes with commas.
     #[arg(long = "for", value_enum, value_name = "PURPOSE", value_delimiter = ',', conflicts_with_all = ["suite", "codewords"])]
-    pub purposes: Vec<crate::cli::model::purpose::Purpose>,
+    pub purposes: Vec<obelysk_sdk::Purpose>,
     /// Replace an existing model with the same name.
     #[arg(long)]
     pub replace: bool,
@@ -573,7 +573,7 @@ pub struct ProveArgs {
         default_value_t,
         requires = "coordinator"
     )]
-    pub generate_on: obelysk_runtime::cluster::remote::GenerateOn,
+    pub generate_on: obelysk_sdk::GenerateOn,
     /// Options of speculative decoding.
     #[command(flatten)]
     pub draft: crate::cli::common::generation_device::DraftArgs,

@@ -19,6 +19,7 @@ use args::{Cli, Command, CoordinatorCommand, JobCommand, LogFormat, NodeCommand}
 use common::exit::{Code, Failure};
 use common::home::Home;
 use common::output::{Out, heartbeat};
+use obelysk_coordinator::local_cluster::LOG_VARIABLE;
 use obelysk_pool::command::{PoolCommand, ShieldedCommand};
 use serving::relay::args::RelayCommand;
 use std::process::ExitCode;
@@ -26,9 +27,6 @@ use tools::bench::args::BenchCommand;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
-
-/// Environment variable with the log filter, for example `debug` or `obelysk_node=trace`.
-const LOG_VARIABLE: &str = "OBELYSK_LOG";
 
 /// Parses the arguments, runs the command and turns its outcome into an exit code.
 pub fn main() -> ExitCode {

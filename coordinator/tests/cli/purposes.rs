@@ -66,6 +66,16 @@ fn a_model_for_starknet_fits_the_contract() {
 }
 
 #[test]
+#[ignore = "long: hashes a model with Poseidon"]
+fn a_name_with_int8_weights_keeps_its_id_for_starknet() {
+    let home = checkpoint();
+    let switches = words("--suite poseidon252 --weights int8 --accept-low-fidelity");
+    let first = register(&home, "m", &switches).expect(0);
+    let again = register(&home, "m", &words("--for starknet --accept-low-fidelity")).expect(0);
+    assert_eq!(model_id(&again), model_id(&first));
+}
+
+#[test]
 fn impossible_combinations_are_refused_before_any_download() {
     let home = TestHome::empty();
     let hub = MockServer::start(|_| Response::new(404, ""));

@@ -3,8 +3,11 @@
 
 use crate::nodes::{coordinator, node, token};
 use crate::toy::TestHome;
+use obelysk_coordinator::SdkExtension;
 use obelysk_model::tiny::{self, Family, Options};
-use obelysk_sdk::{Error, Home, Model, ProveOptions, RegisterOptions, Request, Verifier};
+use obelysk_sdk::{
+    DeviceChoice, Error, Home, Model, ProveOptions, Purpose, RegisterOptions, Request, Verifier,
+};
 use serde_json::json;
 
 /// Registers a tiny decoder as `tiny` through the SDK.
@@ -111,10 +114,10 @@ fn the_sdk_a_cluster_and_the_command_give_the_same_proof_and_verdicts() {
 #[test]
 fn a_program_without_the_model_fetches_its_registration_and_proves_on_a_cluster() {
     let owner = TestHome::empty();
-    let (_, original) = register_tiny(&owner);
+    let (owner_home, original) = register_tiny(&owner);
     let (_coordinator, address) = coordinator(&owner);
     let _node = node(&owner, &token(&owner), &[]);
-    owner.run(&["model", "push", "tiny"]).expect(0);
+    owner_home.push(&original, None).unwrap();
     owner
         .run(&["client", "create", "app", "--out", "app.toml"])
         .expect(0);
@@ -144,6 +147,31 @@ fn a_program_without_the_model_fetches_its_registration_and_proves_on_a_cluster(
     assert_eq!(json!(verified.texts()), json!(answers.texts()));
     let lengths: Vec<_> = verified.texts().iter().map(|text| text.tokens[1]).collect();
     assert_eq!(lengths, [2, 1]);
+}
+
+#[test]
+fn local_nodes_and_starknet_need_the_extension() {
+    let sandbox = TestHome::empty();
+    let (home, model) = register_tiny(&sandbox);
+    let answer = model.generate(&Request::new("Hi").max_tokens(1)).unwrap();
+    let prove = |home: &Home| {
+        home.prover(DeviceChoice::Cpu)?
+            .nodes(1)
+            .prove(&model, &answer, &ProveOptions::default())
+    };
+    assert!(matches!(prove(&home), Err(Error::NeedsExtension(_))));
+    let options = RegisterOptions::default().purpose(Purpose::Starknet);
+    assert!(matches!(
+        home.register("pocket", "chain", &options),
+        Err(Error::NeedsExtension(_))
+    ));
+
+    let home = home.extension(SdkExtension::default().program(sandbox.path("missing")));
+    assert!(matches!(prove(&home), Err(Error::Cluster(_))));
+    let home = home.extension(SdkExtension::default().program(env!("CARGO_BIN_EXE_obelysk")));
+    let proof = prove(&home).unwrap();
+    assert_eq!(proof.nodes(), 1);
+    assert!(proof.bytes() == model.prove(&answer).unwrap().bytes());
 }
 
 #[test]

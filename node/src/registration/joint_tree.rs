@@ -12,81 +12,60 @@ use obelysk_shard::prover::joint_tree::{JointTree, JointTreeBuilder};
 use obelysk_shard::registration::{
     EncodeTask, WEIGHT_TREE_FILE, WeightEncoder as _, code_shape, weight_stack,
 };
-use serde::{Deserialize, Serialize};
 
-use super::{load_weights, node_failure, read_file, release_memory, release_mismatch, write_file};
+use super::{
+    RANGES, TreeStep, load_weights, node_failure, read_file, release_memory, release_mismatch,
+    write_file,
+};
 use crate::Encoder;
 
-/// Number of ranges into which the positions are divided. One range of all segments of a 70B model
-/// takes under 3 GB.
-pub const RANGES: usize = 16;
-
-/// A task that builds a part of the joint tree.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum TreeStep {
-    /// Encodes a segment's weights. Inputs: the descriptor, the segment's file. Outputs: the
-    /// segment's digest, then its parts of the leaves in each of the [`RANGES`].
-    Parts {
-        /// Index of the segment.
-        segment: usize,
-    },
-    /// Hashes one range of leaves. Inputs: each segment's parts in that range. Output: the leaves.
-    Leaves,
-    /// Hashes the inner nodes. Inputs: the leaves of each range. Outputs: the root, the tree's
-    /// file.
-    Nodes,
+/// Computes the task, and returns its output files in `scratch`.
+pub(super) fn run(
+    step: TreeStep,
+    suite: u8,
+    encoder: &Encoder<'_>,
+    inputs: &[PathBuf],
+    scratch: &Path,
+) -> Result<Vec<PathBuf>, TaskFailure> {
+    match suite {
+        Blake2s::ID => run_with::<Blake2s>(step, encoder, inputs, scratch),
+        Poseidon252::ID => run_with::<Poseidon252>(step, encoder, inputs, scratch),
+        _ => Err(release_mismatch()),
+    }
 }
 
-impl TreeStep {
-    /// Computes the task, and returns its output files in `scratch`.
-    pub(super) fn run(
-        self,
-        suite: u8,
-        encoder: &Encoder<'_>,
-        inputs: &[PathBuf],
-        scratch: &Path,
-    ) -> Result<Vec<PathBuf>, TaskFailure> {
-        match suite {
-            Blake2s::ID => self.run_with::<Blake2s>(encoder, inputs, scratch),
-            Poseidon252::ID => self.run_with::<Poseidon252>(encoder, inputs, scratch),
-            _ => Err(release_mismatch()),
+fn run_with<S: HashSuite>(
+    step: TreeStep,
+    encoder: &Encoder<'_>,
+    inputs: &[PathBuf],
+    scratch: &Path,
+) -> Result<Vec<PathBuf>, TaskFailure> {
+    match (step, inputs) {
+        (TreeStep::Parts { segment }, [descriptor, weights]) => {
+            let descriptor = decode(&read_file(descriptor)?).map_err(node_failure)?;
+            let weights = load_weights(weights, segment, scratch)?;
+            let stack = weight_stack(&descriptor, &weights.matrices);
+            drop(weights);
+            release_memory();
+            let task = EncodeTask::new(stack, code_shape(&descriptor));
+            let parts = encoder.weight_parts::<S>(task).map_err(node_failure)?;
+            write_ranges::<S>(&parts, scratch)
         }
-    }
-
-    fn run_with<S: HashSuite>(
-        self,
-        encoder: &Encoder<'_>,
-        inputs: &[PathBuf],
-        scratch: &Path,
-    ) -> Result<Vec<PathBuf>, TaskFailure> {
-        match (self, inputs) {
-            (Self::Parts { segment }, [descriptor, weights]) => {
-                let descriptor = decode(&read_file(descriptor)?).map_err(node_failure)?;
-                let weights = load_weights(weights, segment, scratch)?;
-                let stack = weight_stack(&descriptor, &weights.matrices);
-                drop(weights);
-                release_memory();
-                let task = EncodeTask::new(stack, code_shape(&descriptor));
-                let parts = encoder.weight_parts::<S>(task).map_err(node_failure)?;
-                write_ranges::<S>(&parts, scratch)
-            }
-            (Self::Leaves, [_, ..]) => {
-                let leaves = hash_leaves::<S>(inputs)?;
-                Ok(vec![write_file(scratch, "leaves", leaves.as_flattened())?])
-            }
-            (Self::Nodes, _) if inputs.len() == RANGES => {
-                let mut leaves = Vec::new();
-                for range in inputs {
-                    leaves.extend(read_digests(range)?);
-                }
-                let tree = JointTree::from_leaves::<S>(leaves).ok_or_else(release_mismatch)?;
-                let path = scratch.join(WEIGHT_TREE_FILE);
-                tree.write(&path).map_err(node_failure)?;
-                Ok(vec![write_file(scratch, "root", &tree.root())?, path])
-            }
-            _ => Err(release_mismatch()),
+        (TreeStep::Leaves, [_, ..]) => {
+            let leaves = hash_leaves::<S>(inputs)?;
+            Ok(vec![write_file(scratch, "leaves", leaves.as_flattened())?])
         }
+        (TreeStep::Nodes, _) if inputs.len() == RANGES => {
+            let mut leaves = Vec::new();
+            for range in inputs {
+                leaves.extend(read_digests(range)?);
+            }
+            let tree = JointTree::from_leaves::<S>(leaves).ok_or_else(release_mismatch)?;
+            let path = scratch.join(WEIGHT_TREE_FILE);
+            tree.write(&path).map_err(node_failure)?;
+            Ok(vec![write_file(scratch, "root", &tree.root())?, path])
+        }
+        _ => Err(release_mismatch()),
     }
 }
 

@@ -194,6 +194,32 @@ pub enum Error {
     #[cfg(feature = "prover")]
     #[error(transparent)]
     Identity(#[from] obelysk_net::identity::IdentityError),
+    /// This work needs `Home::extension`.
+    #[error("{0} needs the crate `obelysk`: pass its `SdkExtension` to `Home::extension`")]
+    NeedsExtension(&'static str),
+    /// The admin credential file does not exist.
+    #[error(
+        "the admin credential file {} does not exist; run this on the coordinator's machine as \
+         its user, or pass a copy with --admin FILE (`obelysk coordinator serve` writes it)",
+        .0.display()
+    )]
+    AdminCredentialMissing(PathBuf),
+    /// The admin credential was issued by another cluster.
+    #[error(
+        "the administrator's file belongs to another cluster; pass this cluster's file with \
+         --admin FILE"
+    )]
+    AdminOfOtherCluster,
+    /// A checkpoint cannot be read from its server.
+    #[error(transparent)]
+    Remote(#[from] obelysk_model::fetch::remote::RemoteError),
+    /// A model's files cannot be listed for a cluster.
+    #[cfg(feature = "prover")]
+    #[error(transparent)]
+    Listing(#[from] obelysk_net::models::FolderError),
+    /// An output folder exists, and cannot be reused for this reason.
+    #[error("{} already exists, and {}; remove it or choose another folder", .0.display(), .1)]
+    OutputOccupied(PathBuf, String),
 }
 
 /// Quantisation errors are unwrapped, because callers use them to recognise a model that cannot be
@@ -406,6 +432,9 @@ pub enum RequestError {
          them: remove --gpu-only"
     )]
     MeasuredOnCpu,
+    /// The coordinator of local nodes did not admit the job, for this reason.
+    #[error("{0}")]
+    RefusedByNodes(String),
 }
 
 /// The reason why a model cannot be registered or renewed. Renewing masks hidden weights with fresh
@@ -563,6 +592,24 @@ pub enum RegistrationError {
     /// The model cannot have the requested groups.
     #[error(transparent)]
     Groups(verifier::groups::GroupsError),
+    /// An option or another purpose contradicts a purpose.
+    #[error("{0}")]
+    PurposeConflict(&'static str),
+    /// The contract could not verify this model's proofs, for this reason.
+    #[error("{0}")]
+    NotForContract(String),
+    /// The model has more layers than this limit.
+    #[error("a model can have at most {0} layers")]
+    TooManyLayers(usize),
+    /// No statement about this registration is valid.
+    #[error(transparent)]
+    NoStatement(VerifyError),
+    /// A cluster does not register this source with this name and these options.
+    #[error("{0}")]
+    NotOnCluster(String),
+    /// The registration cannot be compared with this source, or without one.
+    #[error("{0}")]
+    Uncheckable(String),
 }
 
 /// A failure of a cluster or of the network.
@@ -590,6 +637,18 @@ pub enum ClusterError {
     /// The user cancelled the job.
     #[error("interrupted; the coordinator cancels the job")]
     Interrupted,
+    /// A request to the coordinator failed.
+    #[error(transparent)]
+    Transport(#[from] obelysk_net::error::TransportError),
+    /// None of the coordinators at these addresses leads the cluster.
+    #[error("no coordinator is accepting admin requests ({}): {}", .0.join(", "), .1)]
+    NoLeader(Vec<String>, obelysk_net::error::TransportError),
+    /// The nodes or the coordinator could not finish a registration.
+    #[error("{0}")]
+    Registration(String),
+    /// The node processes on this machine could not start or prove.
+    #[error("{0}")]
+    LocalNodes(String),
 }
 
 /// The reason why a prover's own output was discarded.

@@ -11,6 +11,8 @@ pub mod cluster;
 #[cfg(feature = "prover")]
 mod compat;
 pub mod error;
+#[cfg(feature = "prover")]
+pub mod extension;
 pub mod host;
 #[cfg(feature = "prover")]
 pub mod inference;

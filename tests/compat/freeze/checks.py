@@ -11,7 +11,7 @@ from syntax import Generics, Syntax, UnnameableError, angled, names
 NAME = "$name"
 # Ends a line that is only a guess, because rustdoc does not say whether it is true. It is dropped if it does not compile.
 GUESS = " // Send"
-SDK = "obelysk_sdk"
+SDK = "obelysk_sdk_core"
 STATIC = "'static"
 # Begins a comment about something that is not frozen.
 OMITTED = "// Not frozen: "

@@ -1,28 +1,26 @@
 //! The admin client, which sends requests to a running coordinator using the admin credential file.
 //! Also implements `obelysk token …` (join tokens), `obelysk node list|drain|evict` and
-//! `obelysk model push|withdraw`. Of several coordinators, only the Raft leader accepts changes.
+//! `obelysk model withdraw`. Of several coordinators, only the Raft leader accepts changes.
 
-use super::coordinator::copies;
 use super::local_cluster::runtime;
 use crate::cli::args::{AdminArgs, TokenArgs, TokenCommand};
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
-use crate::cli::common::home::{Home, name_of};
+use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
+use obelysk_node::CoordinatorAddress;
 use obelysk_node::error::TransportError;
 use obelysk_node::identity::{
     Credential, Id, Token, TokenSeed, coordinators, new_admin, new_client, send_request_within,
     unix_now,
 };
-use obelysk_node::models::ModelManifest;
-use obelysk_node::service::{Dialer, ServiceError, catalog};
+use obelysk_node::service::Dialer;
 use obelysk_node::transport::quinn::{Connection, Endpoint};
-use obelysk_node::transport::{CLOSE_DONE, MemorySource, connect, offer};
-use obelysk_node::{CoordinatorAddress, ModelFolder};
+use obelysk_node::transport::{CLOSE_DONE, connect};
 use obelysk_protocol::wire::{
-    BlobRef, ClientEntry, ClientsAfter, MAX_CONTROL_BYTES, Message, ModelEntry, ModelPublish,
-    ModelWithdraw, ModelsAfter, NodeDrain, NodeEntry, NodeEvict, NodeState, NodesAfter, TokenEntry,
-    TokenNew, TokenRevoke, TokensAfter,
+    ClientEntry, ClientsAfter, MAX_CONTROL_BYTES, Message, ModelWithdraw, NodeDrain, NodeEntry,
+    NodeEvict, NodeState, NodesAfter, TokenEntry, TokenNew, TokenRevoke, TokensAfter,
 };
+use obelysk_runtime::cluster::{admin, credentials};
 use std::path::PathBuf;
 
 /// Name of the admin credential file in a coordinator's state folder.
@@ -33,11 +31,7 @@ const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// Loads the admin credential from `--admin`, or by default from the home folder.
 pub fn load_admin_credential(home: &Home, args: &AdminArgs) -> Result<Credential, Failure> {
-    let path = args
-        .admin
-        .clone()
-        .unwrap_or_else(|| home.root().join("coordinator").join(ADMIN_FILE));
-    read_credential(&path)?.ok_or_else(|| missing_credential_error(&path))
+    Ok(credentials::admin_credential(home, args.admin.as_deref())?)
 }
 
 /// An authenticated connection to a coordinator for admin requests.
@@ -88,32 +82,14 @@ impl AdminClient {
         ))
     }
 
-    /// Tries the known coordinators, and any that they name, until it finds the leader. Without
-    /// `require_leader`, it falls back to a follower.
     async fn connect(home: &Home, args: &AdminArgs, require_leader: bool) -> Result<Self, Failure> {
         let credential = load_admin_credential(home, args)?;
-        let mut dialer = Dialer::new(
-            credential.coordinator_addresses()?,
-            Some(credential.client_identity()),
-        );
-        let contact = if require_leader {
-            dialer.connect().await
-        } else {
-            dialer.connect_any().await
-        };
-        match contact {
-            Ok(contact) => Ok(Self {
-                credential,
-                connection: contact.connection,
-                _endpoint: contact.endpoint,
-            }),
-            Err(error) if credential.addresses.len() < 2 => Err(error).code(Code::Cluster),
-            Err(error) => Err(anyhow::anyhow!(
-                "no coordinator is accepting admin requests ({}): {error}",
-                credential.addresses.join(", ")
-            ))
-            .code(Code::Cluster),
-        }
+        let contact = admin::connect(&credential, require_leader).await?;
+        Ok(Self {
+            credential,
+            connection: contact.connection,
+            _endpoint: contact.endpoint,
+        })
     }
 
     /// Returns the credential that this client authenticates with.
@@ -123,10 +99,7 @@ impl AdminClient {
 
     /// Returns a dialer that opens services with this admin credential, each on its own connection.
     pub fn dialer(&self) -> Result<Dialer, Failure> {
-        Ok(Dialer::new(
-            self.credential.coordinator_addresses()?,
-            Some(self.credential.client_identity()),
-        ))
+        Ok(admin::dialer(&self.credential)?)
     }
 
     /// Sends one request and waits for the response.
@@ -161,21 +134,6 @@ impl AdminClient {
             {
                 Message::Nodes(page) if page.nodes.is_empty() => return Ok(entries),
                 Message::Nodes(page) => entries.extend(page.nodes),
-                other => return Err(unexpected_response(&other)),
-            }
-        }
-    }
-
-    async fn list_models(&self) -> Result<Vec<ModelEntry>, Failure> {
-        let mut entries: Vec<ModelEntry> = Vec::new();
-        loop {
-            let model = entries.last().map_or([0; 32], |entry| entry.model);
-            match self
-                .request(Message::ModelsAfter(ModelsAfter { model }))
-                .await?
-            {
-                Message::Models(page) if page.models.is_empty() => return Ok(entries),
-                Message::Models(page) => entries.extend(page.models),
                 other => return Err(unexpected_response(&other)),
             }
         }
@@ -272,30 +230,12 @@ impl AdminClient {
 
 /// Reads an admin or client credential file. Returns `None` if the file does not exist.
 pub fn read_credential(path: &std::path::Path) -> Result<Option<Credential>, Failure> {
-    Ok(obelysk_runtime::cluster::credentials::read_credential(
-        path,
-    )?)
-}
-
-fn missing_credential_error(path: &std::path::Path) -> Failure {
-    let text = format!(
-        "the admin credential file {} does not exist; run this on the coordinator's machine as \
-         its user, or pass a copy with --admin FILE (`obelysk coordinator serve` writes it)",
-        path.display()
-    );
-    Failure::input(text)
+    Ok(credentials::read_credential(path)?)
 }
 
 /// Returns the error for a response that does not match the request.
 pub fn unexpected_response(message: &Message) -> Failure {
-    let error = TransportError::Unexpected {
-        expected: "a response to an admin request",
-        got: message.id(),
-    };
-    Failure {
-        code: Code::Cluster,
-        error: error.into(),
-    }
+    obelysk_sdk::Error::from(admin::unexpected_response(message)).into()
 }
 
 /// Returns the only id that starts with `prefix`. Fails if there is no match or more than one.
@@ -469,109 +409,13 @@ pub fn drain_or_evict(
     })
 }
 
-/// Runs `model push`.
-pub fn push(out: &Out, home: &Home, model: &ModelFolder, admin: &AdminArgs) -> Result<(), Failure> {
-    crate::cli::cluster::local_cluster::check_provable_on_nodes(model)?;
-    obelysk_runtime::cluster::remote::require_local_weights(
-        model,
-        "push it from a machine that has them; a model that the cluster registered needs no push",
-    )?;
-    if model.registered.descriptor.generates()
-        && !obelysk_runtime::cluster::remote::runs_on_stages(model)
-    {
-        out.note(
-            "clients need this model's weights: nodes prove it, but generate only with int16 \
-             decoders whose weights are public",
-        );
-    }
-    let descriptor = &model.registered.descriptor;
-    if descriptor.generates() && descriptor.int16().is_none() {
-        out.note(
-            "nodes prove with int8 weights but do not generate with them, so each client needs \
-             this model's folder, unless it is the built-in `pocket`; for generation on the nodes, \
-             register it with --weights int16",
-        );
-    }
-    // Only registrations with hidden weights have an epoch.
-    if model.registered.epoch.is_some() {
-        out.note(
-            "the model's hidden weights are sent to this cluster's coordinators, and each node \
-             receives those of the segments that it works on",
-        );
-    }
-    runtime()?.block_on(async {
-        let admin_client = AdminClient::open(home, admin).await?;
-        // The first message on a connection must be an admin request. This request also shows
-        // whether the model is already published.
-        let already_published = admin_client
-            .list_models()
-            .await?
-            .iter()
-            .any(|entry| entry.model == model.id);
-        let spinner = out.spinner("reading the model's files");
-        // This manifest lists the files to upload. It is not the manifest that the model id covers.
-        let manifest_result = ModelManifest::from_folder(model);
-        spinner.finish_and_clear();
-        let (manifest, files) = manifest_result.code(Code::Input)?;
-        let manifest_bytes = manifest.encode();
-        let manifest_blob = MemorySource {
-            blob: BlobRef::of(&manifest_bytes),
-            bytes: std::sync::Arc::new(manifest_bytes),
-        };
-        let bar = out.bar(files.len() + 1, "sending");
-        for file in &files {
-            bar.set_message(
-                manifest
-                    .files
-                    .get(bar.position() as usize)
-                    .map_or_else(String::new, |file| {
-                        crate::cli::common::output::escape::one_line(&file.name)
-                    }),
-            );
-            // `offer` uploads a blob. Its lease epoch is 0, because no lease is involved.
-            offer(&admin_client.connection, 0, file)
-                .await
-                .code(Code::Cluster)?;
-            bar.inc(1);
-        }
-        offer(&admin_client.connection, 0, &manifest_blob)
-            .await
-            .code(Code::Cluster)?;
-        bar.finish_and_clear();
-        if already_published {
-            out.note("this model was published before; its files now match the local copy");
-        }
-        admin_client
-            .execute(
-                out,
-                Message::ModelPublish(ModelPublish {
-                    model: model.id,
-                    manifest: manifest_blob.blob,
-                }),
-            )
-            .await?;
-        // A model given as a folder may have a name that the catalog does not allow. Clients then
-        // find it by its id.
-        let name = name_of(model);
-        if catalog::is_valid_name(&name) {
-            match catalog::set_name(&mut admin_client.dialer()?, model.id, &name).await {
-                Err(error @ ServiceError::Unsupported(_)) => {
-                    out.note(&format!("clients cannot fetch `{name}` by name: {error}"))
-                }
-                result => result.code(Code::Cluster)?,
-            }
-        }
-        copies::wait_for_majority(out, admin_client.dialer()?).await;
-        admin_client.close();
-        Ok(())
-    })
-}
-
 /// Runs `model withdraw`.
 pub fn withdraw(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(), Failure> {
     runtime()?.block_on(async {
         let admin_client = AdminClient::open(home, admin).await?;
-        let models = admin_client.list_models().await?;
+        let models = admin::list_models(&admin_client.connection)
+            .await
+            .code(Code::Cluster)?;
         let model = find_by_prefix(
             "published model",
             id,

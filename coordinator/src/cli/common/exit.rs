@@ -1,6 +1,7 @@
 //! Defines the CLI's exit codes and the error type that carries an exit code.
 
 use obelysk_model::fetch::FetchError;
+use obelysk_model::fetch::remote::RemoteError;
 use obelysk_sdk::Error;
 
 /// The process exit code of a failed command.
@@ -56,6 +57,10 @@ fn code_of(error: &Error) -> Code {
     match error {
         Error::Rejected(_) => Code::Rejected,
         Error::Cluster(_)
+        | Error::Remote(
+            RemoteError::Unreachable { .. }
+            | RemoteError::Fetch(FetchError::Network { .. } | FetchError::Interrupted { .. }),
+        )
         | Error::Fetch(FetchError::Network { .. } | FetchError::Interrupted { .. }) => {
             Code::Cluster
         }

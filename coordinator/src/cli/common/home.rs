@@ -2,11 +2,12 @@
 
 use super::exit::Failure;
 use super::output::Out;
+use obelysk_coordinator::SdkExtension;
 use obelysk_node::ModelFolder;
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
+pub use obelysk_runtime::models::home::name_of;
 use obelysk_runtime::models::home::{self, HomeFolder};
-pub use obelysk_runtime::models::home::{UNFINISHED_PREFIX, name_of};
-use obelysk_sdk::Error;
+use obelysk_sdk::{Error, Model};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -30,7 +31,16 @@ impl Home {
 
     /// Returns the SDK's handle to this folder, which reports its progress through `out`.
     pub fn sdk(&self, out: &Out) -> obelysk_sdk::Home {
-        obelysk_sdk::Home::from_folder(self.0.clone(), Arc::new(out.clone())).prefer_paths(true)
+        obelysk_sdk::Home::from_folder(self.0.clone(), Arc::new(out.clone()))
+            .prefer_paths(true)
+            .extension(SdkExtension::default().program(this_program()))
+    }
+
+    /// Like [`Self::open`], for a command that goes on with the SDK.
+    pub fn open_registered(&self, out: &Out, model: &str) -> Result<Model, Failure> {
+        self.sdk(out)
+            .open_registered(model)
+            .map_err(|error| self.explain(error))
     }
 
     /// Opens a model that is already registered. [`crate::cli::model::register::open`] also
@@ -89,6 +99,15 @@ impl Home {
             ));
         }
         Ok(opened)
+    }
+}
+
+/// Returns the running binary, on Linux even if its file has been replaced by another release.
+pub fn this_program() -> PathBuf {
+    if cfg!(target_os = "linux") {
+        "/proc/self/exe".into()
+    } else {
+        std::env::current_exe().unwrap_or_else(|_| "obelysk".into())
     }
 }
 

@@ -3,28 +3,26 @@
 //! Renewing it creates a fresh registration and a *link*, a proof that both commit to the same
 //! weights.
 
-use super::check::span_circuits;
-use super::purpose::Limits;
-use super::register::{QuantiseRequest, Quantiser, RegisterOptions, Trees};
-use super::{existing_output, register, validate};
+use super::{register, validate};
 use crate::cli::args::{ModelCommand, SourceArgs};
 use crate::cli::cluster::admin_client;
 use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::home::{Home, UNFINISHED_PREFIX, name_of, read_bounded};
+use crate::cli::common::home::{Home, name_of, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::proving::verify::MAX_PROOF_BYTES;
 use obelysk_model::preset;
 use obelysk_node::ModelFolder;
-use obelysk_node::NodeSuite;
 use obelysk_node::hidden::ProofCounter;
 use obelysk_node::models::RegisteredFolder as _;
 use obelysk_protocol::circuit::{encode, segment_count};
 use obelysk_protocol::verifier::aggregate::Statement;
 use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
-use obelysk_protocol::verifier::{link, soundness, stretching};
+use obelysk_protocol::verifier::{soundness, stretching};
 use obelysk_runtime::models::known;
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::pocket::POCKET;
+use obelysk_runtime::register::check::span_circuits;
+use obelysk_sdk::{Download, Limits, Model, RegisterOptions, Trees};
 use obelysk_shard::registration::blank_input;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -57,23 +55,26 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             if name.is_some() {
                 out.note("--name changes nothing: a model gets its name when it is registered");
             }
-            let defaults = home.defaults();
-            let request = QuantiseRequest {
-                weights,
-                accept_low_fidelity,
-                test_text,
-                basis,
-                precision,
-                slice_weights,
-                format: format.unwrap_or(defaults.recipe.format),
-                trees: defaults.recipe.trees,
-                defaults,
-                ..QuantiseRequest::default()
-            };
-            quantise(out, home, &source, request, &dest)
+            let options = RegisterOptions::default()
+                .weights(weights)
+                .accept_low_fidelity(accept_low_fidelity)
+                .test_text(test_text)
+                .basis(basis)
+                .precision(precision)
+                .slice_weights(slice_weights)
+                .format(format);
+            let report = home.sdk(out).quantise(&source, &dest, &options)?;
+            out.json(&json!({ "folder": dest, "fidelity": report }));
+            out.field("folder", dest.display());
+            print_fidelity(out, &report);
+            Ok(())
         }
         ModelCommand::Push { model, admin } => {
-            admin_client::push(out, home, &register::open(out, home, &model)?, &admin)
+            let model = register::open_model(out, home, &model)?;
+            let confirmation = home.sdk(out).push(&model, admin.admin.as_deref())?;
+            out.json(&json!({ "done": confirmation }));
+            out.line(confirmation);
+            Ok(())
         }
         ModelCommand::Withdraw { id, admin } => admin_client::withdraw(out, home, &id, &admin),
         ModelCommand::Register(args) => register::run(out, home, args),
@@ -84,9 +85,12 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             out: link,
             encoder,
         } => renew(out, home, &model, &link, &encoder.into_options()?),
-        ModelCommand::Same { old, new, link } => {
-            verify_same_weights(out, &home.open(&old)?, &home.open(&new)?, &link)
-        }
+        ModelCommand::Same { old, new, link } => verify_same_weights(
+            out,
+            &home.open_registered(out, &old)?,
+            &home.open_registered(out, &new)?,
+            &link,
+        ),
         ModelCommand::Show {
             model: Some(model),
             tokens,
@@ -117,14 +121,13 @@ fn fetch(
             preset.repository, preset.licence
         ));
     }
-    let dest = dest.map_or_else(|| register::cache_folder(home, &source), Path::to_owned);
-    let record = if dest.exists() {
-        let record = existing_output::fetched(&source, &dest)?;
-        out.note("fetched already; to look for a newer revision, remove the folder");
-        record
-    } else {
-        register::fetch_into(out, &source, &dest)?
-    };
+    // With `--preset`, a folder of the same name must not take precedence.
+    let source = text.map_or_else(|| source.label(), str::to_owned);
+    let Download {
+        folder: dest,
+        record,
+        ..
+    } = home.sdk(out).fetch(&source, dest)?;
     out.json(&json!({
         "source": record.source, "revision": record.revision, "folder": dest, "files": record.files,
         "preset": preset.map(|preset| preset.name),
@@ -144,59 +147,41 @@ fn fetch(
     Ok(())
 }
 
-fn quantise(
-    out: &Out,
-    home: &Home,
-    source_arg: &str,
-    request: QuantiseRequest,
-    dest: &Path,
-) -> Result<(), Failure> {
-    if dest.exists() && obelysk_model::StoredModel::open(dest, 0).is_err() {
-        return Err(existing_output::occupied(
-            dest,
-            "it is not a quantised model",
-        ));
+/// Prints the limits of a model that was registered for a purpose.
+pub fn print_limits(out: &Out, limits: &Limits) {
+    let size = format_size(limits.proof_bytes);
+    out.field(
+        "proof size",
+        format_args!("about {size} for {} tokens", limits.tokens),
+    );
+    if let Some(cost) = &limits.starknet {
+        for line in &cost.lines {
+            out.field("on Starknet", line);
+        }
+        return;
     }
-    let source = register::LocalSource::open(out, home, source_arg)?;
-    let parent = dest
-        .parent()
-        .filter(|p| !p.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
-    std::fs::create_dir_all(parent)?;
-    let staging = tempfile::Builder::new()
-        .prefix(".quantise-")
-        .tempdir_in(parent)?;
-    let staged_model = staging.path().join("model");
-    let resume_folder = parent.join(format!(
-        "{UNFINISHED_PREFIX}{}",
-        dest.file_name().unwrap_or_default().display()
-    ));
-    let mut quantiser = Quantiser::new(out, source.folder(), resume_folder);
-    let quantised = quantiser
-        .quantise(request, &staged_model)
-        .map_err(Failure::from)
-        .and_then(|quantised| existing_output::install(&staged_model, dest).map(|()| quantised));
-    quantiser.finish(quantised.is_ok());
-    let report = quantised?.report;
-    out.json(&json!({ "folder": dest, "fidelity": report }));
-    out.field("folder", dest.display());
-    print_fidelity(out, &report);
-    Ok(())
+    out.field("longest text", format_args!("{} tokens", limits.max_tokens));
+    if limits.trees == Trees::Joint {
+        out.field(
+            "in a cluster",
+            "the coordinator does much of each proof's work",
+        );
+    }
 }
 
 /// Prints the result of a successful registration.
-pub fn print_registered(out: &Out, name: &str, model: &ModelFolder, limits: Option<&Limits>) {
-    let max_proofs = model.registered.max_proofs();
-    let mut result = json!({ "name": name, "model_id": hex(&model.id), "folder": model.path, "hidden": max_proofs.is_some(), "proofs_left": max_proofs });
+pub fn print_registered(out: &Out, name: &str, model: &Model, limits: Option<&Limits>) {
+    let max_proofs = model.registration().max_proofs();
+    let mut result = json!({ "name": name, "model_id": hex(&model.id()), "folder": model.path(), "hidden": max_proofs.is_some(), "proofs_left": max_proofs });
     if let Some(limits) = limits {
         limits.add_json(&mut result);
     }
     out.json(&result);
     out.field("registered", name);
-    out.field("model id", hex(&model.id));
-    out.field("folder", model.path.display());
+    out.field("model id", hex(&model.id()));
+    out.field("folder", model.path().display());
     if let Some(limits) = limits {
-        limits.print(out);
+        print_limits(out, limits);
     }
     if let Some(max_proofs) = max_proofs {
         out.field(
@@ -218,11 +203,10 @@ fn renew(
     link_path: &Path,
     options: &RegisterOptions,
 ) -> Result<(), Failure> {
-    let old = home.open(name)?;
-    let encoder = register::open_encoder(out, home, options)?;
-    let model = register::renew(out, &encoder, home, name, &old, link_path)?;
+    let old = home.open_registered(out, name)?;
+    let model = home.sdk(out).renew(name, link_path, options)?;
     print_registered(out, name, &model, None);
-    out.field("same weights as", hex(&old.id));
+    out.field("same weights as", hex(&old.id()));
     out.field("link proof", link_path.display());
     out.field(
         "earlier proofs",
@@ -236,15 +220,15 @@ fn renew(
 
 fn verify_same_weights(
     out: &Out,
-    old: &ModelFolder,
-    new: &ModelFolder,
+    old: &Model,
+    new: &Model,
     link_path: &Path,
 ) -> Result<(), Failure> {
     let bytes = read_bounded(link_path, MAX_PROOF_BYTES)?;
-    let outcome = link::verify::<NodeSuite>(&old.registered, &new.registered, &bytes);
+    let outcome = old.verify_link(new, &bytes);
     out.json(&json!({
         "accepted": outcome.is_ok(), "security_bits": outcome.as_ref().ok(), "reason": outcome.as_ref().err().map(ToString::to_string),
-        "old": hex(&old.id), "new": hex(&new.id),
+        "old": hex(&old.id()), "new": hex(&new.id()),
     }));
     match outcome {
         Ok(bits) => {
@@ -254,8 +238,8 @@ fn verify_same_weights(
                 ": both registrations have the same weights",
             );
             out.field("security", format_args!("{bits:.1} bits"));
-            out.field("old", hex(&old.id));
-            out.field("new", hex(&new.id));
+            out.field("old", hex(&old.id()));
+            out.field("new", hex(&new.id()));
             Ok(())
         }
         Err(reason) => {
@@ -390,7 +374,8 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         out.note(&cause);
     }
     // A budget lists the security bits of each challenge, and the weakest determines the result.
-    // `Forked` is mode 1 and `Aggregated` is mode 2, which is also limited by its joint opening.
+    // `Forked` is mode 1 and `Aggregated` is mode 2, which is also limited by its aggregated
+    // opening.
     let statement =
         Statement::for_registered_suite(registered, blank_input(descriptor, tokens), MODE_FORKED)?;
     let circuits = span_circuits(registered, &statement)?;
@@ -398,11 +383,11 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     let aggregated_budget =
         soundness::aggregated_budget_for(registered, registered.segments(&statement.input));
     let mode2_segment_budget = soundness::budget(registered, Mode::Aggregated, &circuits);
-    let joint_bits =
+    let aggregated_bits =
         soundness::minimum(&aggregated_budget).min(soundness::minimum(&mode2_segment_budget));
-    // With shared trees, every mode has the joint opening.
+    // With shared trees, every mode has the aggregated opening.
     let bits = if registered.is_joint() {
-        joint_bits
+        aggregated_bits
     } else {
         soundness::minimum(&budget)
     };
@@ -442,7 +427,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         "row_log": descriptor.row_log(), "blowup_log": descriptor.blowup_log(), "tile_logs": [descriptor.tile_k_log(), descriptor.tile_n_log()],
         "queries": registered.security.queries, "grinding": { "seed": seed_grinding, "fold": registered.security.g_fold, "query": registered.security.g_query },
         "suite": registered.suite(), "functions": registered.tables.map(|root| hex(&root)), "roots": roots, "tokens": tokens, "security_bits": bits, "security": table(&budget),
-        "hidden": registered.epoch.is_some(), "proofs_left": proofs_left, "joint_security_bits": joint_bits, "joint_security": table(&aggregated_budget), "fidelity": fidelity,
+        "hidden": registered.epoch.is_some(), "proofs_left": proofs_left, "joint_security_bits": aggregated_bits, "joint_security": table(&aggregated_budget), "fidelity": fidelity,
         "format": encode::version(descriptor), "one_answer": registered.fixes_one_answer(), "trees": trees, "groups": group_sizes,
         "experts": experts.map(|experts| json!({ "count": experts.count, "active": experts.active })),
     }));
@@ -527,7 +512,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     } else {
         "In mode 2 (one joint opening of all segments)"
     };
-    out.heading(&format!("{opening}: {joint_bits:.1} bits"));
+    out.heading(&format!("{opening}: {aggregated_bits:.1} bits"));
     print_security(out, &aggregated_budget);
     match &fidelity {
         Some(report) => print_fidelity(out, report),

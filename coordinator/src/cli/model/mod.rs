@@ -2,8 +2,6 @@
 
 pub mod check;
 pub mod commands;
-pub mod existing_output;
-pub mod purpose;
 pub mod register;
 pub mod register_cluster;
 pub mod validate;

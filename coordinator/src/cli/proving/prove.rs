@@ -6,13 +6,11 @@ use super::hidden_text;
 use super::prompts::{PromptSource, Prompts, ProofScope, usable_prompts};
 use super::proof_report::ProofReport;
 use crate::cli::args::ProveArgs;
-use crate::cli::cluster::local_cluster;
 use crate::cli::common::device;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use obelysk_coordinator_server::STARKNET_CLIENT;
-use obelysk_runtime::proving::prove::check_nodes_can_prove;
 use obelysk_sdk::error::RequestError;
 use obelysk_sdk::{Inference, Job, Mode, Model, ProveOptions, Prover};
 use obelysk_starknet::model_cost::{JobCost, unsupported};
@@ -42,11 +40,7 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     }
     let job = prover.plan(&model, &inference, &options)?;
     let chain_cost = announce(out, &model, &job, args)?;
-    let proof = if args.nodes == 0 || args.coordinator.is_some() {
-        job.run()?
-    } else {
-        local_cluster::prove(out, home, job, args.nodes)?
-    };
+    let proof = job.run()?;
     proof.save(&args.out)?;
 
     ProofReport {
@@ -74,7 +68,7 @@ fn open_prover(out: &Out, sdk: &obelysk_sdk::Home, args: &ProveArgs) -> Result<P
     }
     let prover = device::open_prover(out, sdk, &args.device)?.split(args.split)?;
     let Some(address) = &args.coordinator else {
-        return Ok(prover);
+        return Ok(prover.nodes(args.nodes));
     };
     let cluster = sdk
         .cluster(address, args.client.as_deref())?
@@ -94,17 +88,14 @@ fn check(
     options: &ProveOptions,
     args: &ProveArgs,
 ) -> Result<(), Failure> {
-    let registered = &model.folder().registered;
+    let registered = model.registration();
     if args.verifier.is_some()
         && let Some(reason) = unsupported(registered)
     {
         return Err(unsubmittable(reason));
     }
     let is_sampled = args.completions.sampling.temperature.unwrap_or(0) > 0;
-    let mode = prover.check(model, options, is_sampled)?;
-    if args.nodes > 0 {
-        check_nodes_can_prove(registered, mode)?;
-    }
+    prover.check(model, options, is_sampled)?;
     Ok(())
 }
 
@@ -156,7 +147,7 @@ fn announce(
     job: &Job<'_>,
     args: &ProveArgs,
 ) -> Result<Option<JobCost>, Failure> {
-    let forecast = || JobCost::new(&model.folder().registered, &job.spec().input(), job.mode());
+    let forecast = || JobCost::new(model.registration(), &job.input(), job.mode());
     let chain_cost = args
         .verifier
         .is_some()

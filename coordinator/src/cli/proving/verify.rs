@@ -89,8 +89,8 @@ fn verify_and_print(
     mut caveats: Vec<String>,
 ) -> Result<(), Failure> {
     let verification = verifier.prepare(proof_bytes)?;
-    let model = verification.model();
-    let decoder = verification.text_decoder();
+    let model = verification.model().folder();
+    let decoder = verification.model().text_decoder();
     let notes = verification.notes().to_vec();
     notes.iter().for_each(|note| out.note(note));
     let started = Instant::now();

@@ -44,7 +44,7 @@ pub struct EndpointArgs {
         default_value_t,
         requires = "coordinator"
     )]
-    pub generate_on: obelysk_runtime::cluster::remote::GenerateOn,
+    pub generate_on: obelysk_sdk::GenerateOn,
     /// Options of speculative decoding.
     #[command(flatten)]
     pub draft: crate::cli::common::generation_device::DraftArgs,

@@ -3,7 +3,7 @@
 //! owner's authorisation for one proof. `ProveError::Away` marks a failure as retryable.
 
 use crate::cli::cluster::client_credentials::Client;
-use crate::cli::cluster::local_cluster::{LocalCluster, permit, runtime};
+use crate::cli::cluster::local_cluster::{LocalCluster, permit, runtime, start_nodes};
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::job_progress::StepCounter;
@@ -88,7 +88,7 @@ impl BatchProver {
                 let folder = ModelFolder::open_any(&model.about.folder)?;
                 (
                     model.id,
-                    LocalCluster::start(&Out::silent(), &self.home, &folder, nodes, true)?,
+                    start_nodes(&Out::silent(), &self.home, &folder, nodes, true)?,
                 )
             }
         };
@@ -162,6 +162,7 @@ impl BatchProver {
         };
         cluster
             .prove_with_progress(spec, on_event)
+            .map_err(Failure::from)
             .map(|result| result.proof)
             .map_err(|failure| {
                 // After any failure, start the next proof with fresh processes.

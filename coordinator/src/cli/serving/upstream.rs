@@ -20,7 +20,7 @@ use obelysk_runtime::host::{Host, Stage};
 use std::path::PathBuf;
 
 /// The environment variable with the upstream's API key.
-pub const KEY_VARIABLE: &str = "OBELYSK_UPSTREAM_KEY";
+pub const KEY_VARIABLE: &str = obelysk_coordinator::local_cluster::UPSTREAM_KEY_VARIABLE;
 /// Maximum size of a key file, far above any real key.
 const MAX_KEY_BYTES: u64 = 16 << 10;
 /// The prompt of the trial answer that `serve` asks for before it starts.

@@ -2,7 +2,6 @@
 //! three local nodes and verifies the proof.
 
 use crate::cli::args::DemoArgs;
-use crate::cli::cluster::local_cluster;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, format_size, hex};
@@ -17,7 +16,7 @@ use obelysk_protocol::verifier::{self, Verdict};
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::pocket::POCKET;
 use obelysk_runtime::models::sources::{MINILM_NAME, MINILM_SOURCE};
-use obelysk_sdk::{DeviceChoice, Inference, Model, Prompt, Proof, Request};
+use obelysk_sdk::{DeviceChoice, Inference, Model, Prompt, Proof, RegisterOptions, Request};
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -53,23 +52,24 @@ pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
             let (model, float_folder) = prepare_minilm(out, home, source.as_deref())?;
             return run_encoder(out, home, args, &model, float_folder);
         }
-        (name, None) => register::open(out, home, name).and_then(register::with_weights)?,
+        (name, None) => {
+            let model = register::open_model(out, home, name)?;
+            register::with_weights(model.folder().clone())?;
+            model
+        }
         (name, Some(source)) => {
-            // Check the name before the download.
-            home.model(name)?;
-            let source = register::LocalSource::open(out, home, source)?;
-            let options = register::RegisterOptions::default()
+            let options = RegisterOptions::default()
                 .replace(true)
                 .test_text(args.test_text);
-            register::register_with(out, home, source.folder(), name, &options)?
+            home.sdk(out).register(source, name, &options)?
         }
     };
-    if model.registered.epoch.is_some() {
+    if model.registration().epoch.is_some() {
         return Err(Failure::input(
             "this model's weights are hidden, so its proofs are counted: use `obelysk prove`",
         ));
     }
-    if model.registered.descriptor.generates() {
+    if model.is_decoder() {
         run_decoder(out, home, args, &model)
     } else {
         run_encoder(out, home, args, &model, None)
@@ -91,12 +91,8 @@ pub fn default_text(model: &ModelFolder, is_pocket: bool) -> (String, bool) {
 }
 
 /// Completes a prompt, proves the completion and verifies the proof.
-fn run_decoder(
-    out: &Out,
-    home: &Home,
-    args: &DemoArgs,
-    model: &ModelFolder,
-) -> Result<(), Failure> {
+fn run_decoder(out: &Out, home: &Home, args: &DemoArgs, opened: &Model) -> Result<(), Failure> {
+    let model = opened.folder();
     let (default_text, is_chat) = default_text(model, args.model == POCKET);
     let text = args.text.as_deref().unwrap_or(&default_text);
     let prompt = if is_chat {
@@ -104,13 +100,12 @@ fn run_decoder(
     } else {
         text.into()
     };
-    let opened = Model::from_folder(&home.sdk(out), model.clone());
     let inference = opened.generate(&Request::new(prompt).max_tokens(args.max_tokens))?;
     let Outcome {
         proof,
         verdict,
         verify_seconds: seconds,
-    } = prove_and_verify(out, home, &opened, &inference, args)?;
+    } = prove_and_verify(out, home, opened, &inference, args)?;
     let accepted = verdict.accepted();
     let text_decoder = opened.text_decoder();
     let fidelity = crate::cli::model::commands::fidelity_report(out, model);
@@ -156,14 +151,14 @@ fn prove_and_verify(
     inference: &Inference,
     args: &DemoArgs,
 ) -> Result<Outcome, Failure> {
+    let options = prove::options(args.mode)?;
     let mut prover = home.sdk(out).prover(DeviceChoice::Cpu)?;
-    let job = prover.plan(model, inference, &prove::options(args.mode)?)?;
-    let proof = if job.mode() == Mode::Sequential {
+    if prover.check(model, &options, false)? == Mode::Sequential {
         out.note("mode 0 is proved in this process, without nodes");
-        job.run()?
     } else {
-        local_cluster::prove(out, home, job, args.nodes.unwrap_or(DEFAULT_NODES))?
-    };
+        prover = prover.nodes(args.nodes.unwrap_or(DEFAULT_NODES));
+    }
+    let proof = prover.prove(model, inference, &options)?;
     proof.save(&args.out)?;
     let model = model.folder();
     let bytes = std::fs::read(&args.out)?;
@@ -204,17 +199,17 @@ fn run_encoder(
     out: &Out,
     home: &Home,
     args: &DemoArgs,
-    model: &ModelFolder,
+    opened: &Model,
     float_folder: Option<PathBuf>,
 ) -> Result<(), Failure> {
     let text = args.text.as_deref().unwrap_or(DEFAULT_SENTENCE);
-    let opened = Model::from_folder(&home.sdk(out), model.clone());
+    let model = opened.folder();
     let inference = opened.encoder_input(text)?;
     let Outcome {
         proof,
         verdict,
         verify_seconds: seconds,
-    } = prove_and_verify(out, home, &opened, &inference, args)?;
+    } = prove_and_verify(out, home, opened, &inference, args)?;
     let accepted = verdict.accepted();
     let text_decoder = opened.text_decoder();
     let embedding = verify::embedding(model, text_decoder, accepted);
@@ -262,7 +257,7 @@ fn prepare_minilm(
     out: &Out,
     home: &Home,
     source_override: Option<&str>,
-) -> Result<(ModelFolder, Option<PathBuf>), Failure> {
+) -> Result<(Model, Option<PathBuf>), Failure> {
     if source_override.is_none() && home.names().iter().any(|name| name == MINILM_NAME) {
         let cached_folder = std::iter::once(MINILM_SOURCE)
             .chain(EARLIER_MINILM_SOURCES)
@@ -270,11 +265,13 @@ fn prepare_minilm(
         let cached_folder = cached_folder
             .map(|source| register::cache_folder(home, &source))
             .find(|folder| folder.is_dir());
-        return Ok((home.open(MINILM_NAME)?, cached_folder));
+        return Ok((home.open_registered(out, MINILM_NAME)?, cached_folder));
     }
-    let source = register::LocalSource::open(out, home, source_override.unwrap_or(MINILM_SOURCE))?;
+    let source = source_override.unwrap_or(MINILM_SOURCE);
+    let options = RegisterOptions::default().replace(source_override.is_some());
+    let model = home.sdk(out).register(source, MINILM_NAME, &options)?;
+    let source = register::LocalSource::open(out, home, source)?;
     let folder = source.folder();
-    let model = register::register(out, home, folder, MINILM_NAME, source_override.is_some())?;
     // An integer model has no float model to compare with, and a model file's folder is temporary.
     let is_float_folder = source.path().is_dir() && !folder.join("descriptor.bin").is_file();
     let float_folder = is_float_folder.then(|| folder.to_owned());

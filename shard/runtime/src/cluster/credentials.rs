@@ -1,12 +1,12 @@
 //! Finds a client's credential for a cluster, and runs network calls from blocking code.
 
+use super::blocking::Runtime;
 use crate::error::Error;
 use crate::models::home::HomeFolder;
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::identity::{Credential, MAX_CREDENTIAL_BYTES, read_private};
 use obelysk_net::transport::ClientIdentity;
 use std::path::Path;
-use std::pin::Pin;
 
 /// Name of the default client credential file in the home folder.
 const CLIENT_FILE: &str = "client.toml";
@@ -14,15 +14,16 @@ const CLIENT_FILE: &str = "client.toml";
 /// Name of the admin credential file that a coordinator writes into its folder.
 const ADMIN_FILE: &str = "admin.toml";
 
-/// Runs `work` to completion on a new tokio runtime. The future is boxed, because tokio's scheduler
-/// would otherwise be compiled again for each caller.
+/// Runs `work` to completion on a new runtime.
 pub fn block_on<T>(work: impl Future<Output = T>) -> Result<T, Error> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .map_err(Error::Runtime)?;
-    let work: Pin<Box<dyn Future<Output = T> + '_>> = Box::pin(work);
-    Ok(runtime.block_on(work))
+    Ok(Runtime::new()?.block_on(work))
+}
+
+/// Reads the admin credential from `file`, or else from the home folder.
+pub fn admin_credential(home: &HomeFolder, file: Option<&Path>) -> Result<Credential, Error> {
+    let default = || home.root().join("coordinator").join(ADMIN_FILE);
+    let path = file.map_or_else(default, Path::to_owned);
+    read_credential(&path)?.ok_or(Error::AdminCredentialMissing(path))
 }
 
 /// Reads an admin or client credential file. Returns `None` if the file does not exist.

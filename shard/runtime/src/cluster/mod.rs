@@ -1,5 +1,8 @@
 //! Acts as the client of a running cluster.
 
+pub mod admin;
+pub mod blocking;
+pub(crate) mod copies;
 pub mod credentials;
 pub mod remote;
 pub mod submit;

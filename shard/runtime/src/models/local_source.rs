@@ -69,3 +69,8 @@ impl LocalSource {
         &self.path
     }
 }
+
+/// Returns whether `model register` would read the source as a GGUF or ONNX file.
+pub fn is_model_file(source: &str) -> bool {
+    FileFormat::of(Path::new(source)).is_some() && sources::default_name(source).is_none()
+}

@@ -1,7 +1,8 @@
 //! Decides what happens to a model whose int16 form needs layer features, which format 2 cannot
 //! describe.
 
-use super::{Format, Suite};
+use super::purpose::Purpose;
+use super::{Format, RegisterOptions, Suite};
 use obelysk_model::steps::Plan;
 
 /// How a registration treats layer features.
@@ -12,15 +13,16 @@ pub enum FeaturePolicy {
     Use,
     /// Int8 weights are preferred to them, because the name is registered with those.
     KeepInt8,
-    /// They are used only if needed or requested, because they cost gas.
+    /// They are used only if needed or requested, so that earlier releases' ids stay.
     ForContract,
 }
 
 impl FeaturePolicy {
     /// Returns the policy for a new name.
-    pub fn for_suite(suite: Suite) -> Self {
-        match suite {
+    pub fn for_options(options: &RegisterOptions) -> Self {
+        match options.suite {
             Suite::Blake2s => Self::Use,
+            Suite::Poseidon252 if options.is_for(Purpose::Starknet) => Self::Use,
             Suite::Poseidon252 => Self::ForContract,
         }
     }

@@ -2,21 +2,28 @@
 //! step runs separately and reports its progress.
 
 mod basis;
+pub mod check;
+pub mod contract;
 pub mod encoder;
 mod features;
 mod format;
 mod groups;
 mod joint;
 mod layout;
+pub mod limits;
+pub mod on_cluster;
 mod options;
+pub mod output_folder;
 mod precision;
 mod progress;
+pub mod purpose;
 mod quantising;
 mod recipe;
 mod recompute;
 mod security;
 mod slices;
 mod streaming;
+pub mod tasks;
 mod test_text;
 mod trees;
 
@@ -28,7 +35,7 @@ pub use layout::{Layout, LayoutRequest};
 pub use options::{RegisterOptions, Suite, Weights};
 pub use precision::Precision;
 pub use progress::folder_bytes;
-pub use quantising::{Purpose, QuantiseRequest, Quantiser};
+pub use quantising::{QuantiseGoal, QuantiseRequest, Quantiser};
 pub use recipe::Recipe;
 pub use recompute::{RecomputedRegistration, recompute};
 pub use security::Security;
@@ -206,7 +213,7 @@ pub fn register_with_encoder(
             .test_text
             .or_else(|| Some(TestTextGuess::new(existing.as_ref()?, source).likely)),
         defaults,
-        purpose: Purpose::Register,
+        goal: QuantiseGoal::Register,
         format: format
             .or_else(|| public_int16_format(existing_descriptor?))
             .unwrap_or(defaults.recipe.format),
@@ -217,7 +224,7 @@ pub fn register_with_encoder(
             .or_else(|| slices::weights_limit(existing.as_ref()?, source)),
         features: match existing_descriptor {
             Some(Descriptor::Decoder(_)) if !for_contract => FeaturePolicy::KeepInt8,
-            _ => FeaturePolicy::for_suite(suite),
+            _ => FeaturePolicy::for_options(options),
         },
     };
     let mut quantiser =

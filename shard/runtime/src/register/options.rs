@@ -1,10 +1,12 @@
 //! Defines the options for registering a model.
 
+use super::purpose::Purpose;
 use super::{Basis, Format, Precision, Security, TestText, Trees};
 use crate::Error;
 use crate::NodeSuite;
 use crate::error::RegistrationError;
 use crate::proving::device::DeviceChoice;
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_shard::registration::Codewords;
 
@@ -40,6 +42,17 @@ pub enum Weights {
     Int16,
 }
 
+impl Weights {
+    /// Returns the weights of a decoder.
+    pub(super) const fn of(descriptor: &Descriptor) -> Option<Self> {
+        match descriptor {
+            Descriptor::Encoder(_) => None,
+            Descriptor::Decoder(_) => Some(Self::Int8),
+            Descriptor::Language(_) => Some(Self::Int16),
+        }
+    }
+}
+
 /// Options for `Home::register`. The defaults are those of
 /// `obelysk model register`.
 ///
@@ -51,6 +64,8 @@ pub enum Weights {
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct RegisterOptions {
+    /// One bit for each [`Purpose`].
+    purposes: u8,
     pub(super) replace: bool,
     pub(super) suite: Suite,
     pub(super) codewords: Codewords,
@@ -74,6 +89,7 @@ pub struct RegisterOptions {
 impl Default for RegisterOptions {
     fn default() -> Self {
         Self {
+            purposes: 0,
             replace: false,
             suite: Suite::Blake2s,
             codewords: Codewords::default(),
@@ -96,6 +112,22 @@ impl Default for RegisterOptions {
 }
 
 impl RegisterOptions {
+    /// Adds a purpose, from which the suite, trees and weights follow. Options that contradict it,
+    /// and models that cannot serve it, are refused before weights are downloaded.
+    #[must_use]
+    pub fn purpose(mut self, purpose: Purpose) -> Self {
+        self.purposes |= 1 << purpose as u8;
+        self
+    }
+
+    pub(super) const fn is_for(&self, purpose: Purpose) -> bool {
+        self.purposes & (1 << purpose as u8) != 0
+    }
+
+    pub(super) const fn has_purpose(&self) -> bool {
+        self.purposes != 0
+    }
+
     /// Replaces a different model that is registered under the same name.
     #[must_use]
     pub fn replace(mut self, replace: bool) -> Self {

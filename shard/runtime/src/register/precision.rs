@@ -4,7 +4,12 @@ use super::FeaturePolicy;
 use crate::Error;
 use crate::error::RegistrationError;
 use obelysk_model::steps::Plan;
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, LayerFeatures};
+
+/// The widths from which [`Plan::is_extended_by_default`] can be true, with and without other layer
+/// features. A forecast has no plan, because that needs the tokenizer.
+const MIN_WIDTH_WITH_FEATURES: u32 = 1024;
+const MIN_PLAIN_WIDTH: u32 = 4096;
 
 /// The precision of a 16-bit decoder's intermediate values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +34,30 @@ impl Precision {
             Self::Extended
         } else {
             Self::Standard
+        }
+    }
+
+    /// Gives an outline the wider attention output of extended precision, if the model may get it.
+    pub(super) fn apply_to_outline(requested: Option<Self>, model: &mut Int16Model) {
+        let min_width = if model.has_layer_features() {
+            MIN_WIDTH_WITH_FEATURES
+        } else {
+            MIN_PLAIN_WIDTH
+        };
+        let is_extended =
+            requested.map_or(model.width >= min_width, |found| found == Self::Extended);
+        if !is_extended || !model.has_one_witness() {
+            return;
+        }
+        for layer in model
+            .layers
+            .iter_mut()
+            .filter(|layer| layer.has_attention())
+        {
+            let mut features = layer.features();
+            features.mix_fraction = LayerFeatures::MAX_MIX_FRACTION;
+            layer.o.low += features.mix_fraction;
+            layer.set_features(&features);
         }
     }
 
@@ -60,7 +89,8 @@ impl Precision {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::register::Format;
+    use crate::register::purpose::Purpose;
+    use crate::register::{Format, RegisterOptions, Suite};
     use obelysk_model::quantise::QuantiseOptions;
     use obelysk_model::tiny::{self, Family, Options};
 
@@ -68,18 +98,22 @@ mod tests {
     fn a_wide_model_is_extended_by_default_where_that_is_supported() {
         let dir = tempfile::tempdir().unwrap();
         let options = Options {
-            width: 4096,
+            width: MIN_PLAIN_WIDTH as usize,
             layers: 1,
             ..Options::for_family(Family::Llama)
         };
         tiny::write(Family::Llama, dir.path(), 1, &options).unwrap();
         let original = Plan::read(dir.path(), &QuantiseOptions::default()).unwrap();
         let rotated = original.clone().with_rotated_basis().unwrap();
+        let poseidon = RegisterOptions::default().suite(Suite::Poseidon252);
+        let suite_only = FeaturePolicy::for_options(&poseidon);
+        let for_starknet = FeaturePolicy::for_options(&poseidon.purpose(Purpose::Starknet));
         for (plan, policy, format, is_extended) in [
             (&rotated, FeaturePolicy::Use, Format::V3, true),
             (&original, FeaturePolicy::Use, Format::V3, false),
             (&rotated, FeaturePolicy::Use, Format::V2, false),
-            (&rotated, FeaturePolicy::ForContract, Format::V3, false),
+            (&rotated, suite_only, Format::V3, false),
+            (&rotated, for_starknet, Format::V3, true),
         ] {
             let plan = plan.clone().with_sections(&format.sections()).unwrap();
             let plan = Precision::apply(None, plan, policy).unwrap();

@@ -41,7 +41,7 @@ const TEST_CHUNKS: usize = 44;
 
 /// The reason for quantising a float model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Purpose {
+pub enum QuantiseGoal {
     /// To store the result.
     #[default]
     Register,
@@ -65,7 +65,7 @@ pub struct QuantiseRequest {
     /// If set, each segment of a streamed model is committed while it is in memory.
     pub commit_options: Option<CommitOptions>,
     /// The reason for quantising.
-    pub purpose: Purpose,
+    pub goal: QuantiseGoal,
     /// The registration format, for models that have several.
     pub format: Format,
     /// The trees of the registration that the model is quantised for.
@@ -443,7 +443,7 @@ fn apply_fidelity_gate(
     request: QuantiseRequest,
 ) -> Result<(), Error> {
     match verdict {
-        Err(low_fidelity) if request.purpose != Purpose::Register => {
+        Err(low_fidelity) if request.goal != QuantiseGoal::Register => {
             host.note(&low_fidelity.to_string())
         }
         Err(low_fidelity) if request.accept_low_fidelity => host.note(&format!(

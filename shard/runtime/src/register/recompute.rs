@@ -4,7 +4,7 @@
 use super::encoder::Encoder;
 use super::layout::has_chosen_rate;
 use super::{
-    Basis, CommitOptions, Format, Precision, Purpose, QuantiseRequest, Quantiser, Security,
+    Basis, CommitOptions, Format, Precision, QuantiseGoal, QuantiseRequest, Quantiser, Security,
     TestText, check_disk_for_copy, commit_integer_model, copy_integer_model, write_registration,
 };
 use super::{LayoutRequest, Weights, slices};
@@ -68,7 +68,7 @@ pub fn recompute(
             basis: Some(basis),
             precision: Some(Precision::of(descriptor)),
             slice_weights: slices::weights_limit(claimed, source),
-            purpose: Purpose::Check,
+            goal: QuantiseGoal::Check,
             format: Format::of(descriptor),
             ..QuantiseRequest::default()
         };

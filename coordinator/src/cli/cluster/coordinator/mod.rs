@@ -1,7 +1,6 @@
 //! Implements `obelysk coordinator`, which runs a coordinator and manages those of a cluster.
 
 pub mod alive;
-pub mod copies;
 pub mod daemon;
 pub mod evidence;
 pub mod raft_membership;

@@ -9,7 +9,7 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 /// Environment variable that contains a join token.
-pub const TOKEN_VARIABLE: &str = "OBELYSK_TOKEN";
+pub const TOKEN_VARIABLE: &str = obelysk_coordinator::local_cluster::TOKEN_VARIABLE;
 
 /// Returns the join token, if one was given. The argument takes precedence (`-` reads one line from
 /// standard input), then the file, then the environment.

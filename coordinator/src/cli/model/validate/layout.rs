@@ -9,8 +9,8 @@ use obelysk_model::{StoredModel, WeightSource as _};
 use obelysk_node::ModelFolder;
 use obelysk_node::prover_engine::largest_item_of;
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::encode::MAX_LAYERS;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::register::contract::with_all_layers;
 use obelysk_shard::prover::group_tree::GroupTree;
 use obelysk_shard::registration::weight_tree_bytes;
 use serde::Serialize;
@@ -63,36 +63,11 @@ pub fn registration(
 
 /// Returns the outline of a float model with all its layers.
 fn whole_outline(config: &ModelConfig, recipe: Recipe) -> Result<Descriptor, Failure> {
-    with_all_layers(validate::default_outline(config)?, config, recipe)
-}
-
-/// Gives an outline the number of layers of `config`, and the format of `recipe`.
-pub fn with_all_layers(
-    mut outline: Descriptor,
-    config: &ModelConfig,
-    recipe: Recipe,
-) -> Result<Descriptor, Failure> {
-    fn repeat<T: Clone>(layers: &mut Vec<T>, count: usize) {
-        *layers = layers.iter().cycle().take(count).cloned().collect();
-    }
-    let count = match config {
-        ModelConfig::Encoder(config) => config.layers,
-        ModelConfig::Decoder(config) => config.layers,
-    };
-    if count > MAX_LAYERS {
-        return Err(Failure::input(format!(
-            "a model can have at most {MAX_LAYERS} layers"
-        )));
-    }
-    if outline.int16().is_some() {
-        outline.set_sections(&recipe.format.sections())?;
-    }
-    match &mut outline {
-        Descriptor::Encoder(model) => repeat(&mut model.layers, count),
-        Descriptor::Decoder(model) => repeat(&mut model.layers, count),
-        Descriptor::Language(model) => repeat(&mut model.layers, count),
-    }
-    Ok(outline)
+    Ok(with_all_layers(
+        validate::default_outline(config)?,
+        config,
+        recipe,
+    )?)
 }
 
 /// Replaces the memory and disk space of separate trees in `estimate` and `costs` by those of

@@ -3,13 +3,13 @@
 
 pub mod layout;
 
-use super::purpose::forecast_contract;
 use super::register::{self, LocalSource, Trees};
 use crate::cli::args::SourceArgs;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
 use layout::LayoutSummary;
+use obelysk_coordinator::SdkExtension;
 use obelysk_model::fetch::{Source, space};
 use obelysk_model::import::{ModelConfig, read_config};
 use obelysk_model::preset::Preset;
@@ -17,6 +17,9 @@ use obelysk_model::validate::{
     self, Cost, Costs, DEFAULT_RATE, EstimateOptions, Outcome, ResourceEstimate, Validation,
 };
 use obelysk_node::model_folder::REGISTERED_FILE;
+use obelysk_runtime::extension::Extension as _;
+use obelysk_runtime::register::contract;
+use obelysk_sdk::RegisterOptions;
 use obelysk_starknet::model_cost::ModelCost;
 use serde_json::json;
 use std::path::Path;
@@ -149,8 +152,14 @@ fn starknet_cost(home: &Home, folder: &Path, preset: Option<&Preset>) -> Result<
         Some(preset) if !folder.is_dir() => ModelConfig::Decoder(validate::preset_config(preset)),
         _ => read_config(folder)?,
     };
-    let forecast = forecast_contract(&config, None, Some(Trees::Joint), home.defaults().recipe)?;
-    let cost = ModelCost::new(&forecast.registered).map_err(Failure::input)?;
+    let options = RegisterOptions::default().trees(Trees::Joint);
+    let forecast = contract::forecast(
+        &config,
+        &options,
+        home.defaults().recipe,
+        &|model, input| SdkExtension::default().check_contract(model, input),
+    )?;
+    let cost = ModelCost::new(&forecast).map_err(Failure::input)?;
     Ok(cost.lines().join("; "))
 }
 

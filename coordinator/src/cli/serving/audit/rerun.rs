@@ -2,7 +2,7 @@
 //! cluster if the weights are only there.
 
 use super::runner::Runner;
-use crate::cli::cluster::local_cluster::{LocalCluster, permit};
+use crate::cli::cluster::local_cluster::{LocalCluster, permit, start_nodes};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, read_bounded, write_atomic};
 use crate::cli::common::output::{Out, hex};
@@ -32,7 +32,7 @@ const RERUN_BATCH_SIZE: usize = 16;
 /// Maximum number of rows (tokens) in a proof of several answers, as in `obelysk serve`.
 const MAX_PROOF_ROWS: usize = 1024;
 /// Mode 2 opens all segments together, which gives the smallest proofs.
-const MODE_JOINT_OPENING: u8 = 2;
+const AGGREGATED_MODE: u8 = 2;
 
 /// An answer's index in the report, with its log line and body.
 type IndexedAnswer = (usize, Line, Body);
@@ -106,8 +106,8 @@ impl<'a> ModelAnswers<'a> {
         } else {
             self.pending.len()
         };
-        // The joint opening about halves a proof. Hidden weights cannot use it, and the estimate
-        // for joint trees already includes it.
+        // The aggregated opening about halves a proof. Hidden weights cannot use it, and the
+        // estimate for joint trees already includes it.
         let registered = &self.model.registered;
         let divisor = if registered.epoch.is_some() || registered.is_joint() {
             1
@@ -310,7 +310,7 @@ impl<'a> ModelAnswers<'a> {
         }
         let prover = match self.remote.and(args.coordinator.as_deref()) {
             Some(address) => Prover::Coordinator(address),
-            None => Prover::Local(Box::new(LocalCluster::start(
+            None => Prover::Local(Box::new(start_nodes(
                 out, home, self.model, args.nodes, false,
             )?)),
         };
@@ -342,12 +342,12 @@ impl<'a> ModelAnswers<'a> {
                 .flat_map(|(_, _, body)| body.ids.clone())
                 .collect();
             // Only registrations with hidden weights have an epoch. Without layer groups, nodes
-            // cannot prove their joint opening, so they are proved in mode 1.
+            // cannot prove their aggregated opening, so they are proved in mode 1.
             let registered = &self.model.registered;
             let mode = if registered.epoch.is_some() && !registered.is_grouped() {
                 MODE_FORKED
             } else {
-                MODE_JOINT_OPENING
+                AGGREGATED_MODE
             };
             let lists_of = |(entry_index, ..): &IndexedAnswer| {
                 let measured = self.measured.get(entry_index);

@@ -8,7 +8,7 @@
 
 use super::args::ClusterBenchArgs;
 use super::{Model, input_variant};
-use crate::cli::cluster::local_cluster::LocalCluster;
+use crate::cli::cluster::local_cluster::start_nodes;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
@@ -134,7 +134,7 @@ fn measure(
     };
     let started = Instant::now();
     let cpu_before = usage::cpu_time();
-    let cluster = LocalCluster::start(out, home, folder, args.nodes, false)?;
+    let cluster = start_nodes(out, home, folder, args.nodes, false)?;
     let seconds = started.elapsed().as_secs_f64();
     let own_core_seconds = (usage::cpu_time() - cpu_before).as_secs_f64();
     let start = Cost {
@@ -156,7 +156,7 @@ fn measure(
         };
         // This process sends or receives every frame in the cluster.
         let before = frames();
-        let (cost, result) = measure_cost(nodes_cpu_time, || cluster.prove(out, &spec))?;
+        let (cost, result) = measure_cost(nodes_cpu_time, || Ok(cluster.prove(out, &spec)?))?;
         if &result.proof == bytes {
             let traffic = frames().since(before);
             return Ok((cost, traffic.control.both(), traffic.bulk.both()));

@@ -12,9 +12,12 @@ use super::driver::{Driver, Input, Job};
 use super::groups;
 use super::joint_tree::{self, part_bytes};
 use super::schedule::NodeRequirements;
-use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::output::Out;
-use crate::cli::model::register::{
+use crate::error::{ClusterError, Error, RegistrationError};
+use crate::host::Host;
+use crate::models::manifest::{FIDELITY_FILE, MANIFEST_FILE};
+use crate::models::model_folder::ModelFolder;
+use crate::register::tasks::{Checkpoint, RANGES, Step, TaskSpec};
+use crate::register::{
     Basis, FeaturePolicy, GroupDigests, Layout, LayoutRequest, Plans, Precision, RegisterOptions,
     SAMPLE_NOT_CONCLUSIVE, Security, Trees,
 };
@@ -25,14 +28,11 @@ use obelysk_model::quantise::{QuantiseError, QuantiseOptions};
 use obelysk_model::steps::{AssembleOutput, Plan, StepError, Steps};
 use obelysk_model::store::segment_file;
 use obelysk_model::validate::default_outline;
-use obelysk_node::ModelFolder;
-use obelysk_node::identity::Id;
-use obelysk_node::models::{ModelFile, ModelManifest, REGISTERED_FILE, WEIGHT_TREE_FILE};
-use obelysk_node::registration::{Checkpoint, RANGES, Step, TaskSpec};
-use obelysk_node::service::tasks::Blob;
+use obelysk_net::identity::Id;
+use obelysk_net::models::{ModelFile, ModelManifest, REGISTERED_FILE, WEIGHT_TREE_FILE};
+use obelysk_net::service::tasks::Blob;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_runtime::models::manifest::{FIDELITY_FILE, MANIFEST_FILE};
 use obelysk_shard::registration::{Codewords, Committer, committed_bytes_of};
 use std::path::Path;
 use std::sync::Arc;
@@ -99,7 +99,8 @@ impl<'a> Pipeline<'a> {
         folder: &'a Path,
         suite: u8,
         options: &Options<'_>,
-    ) -> Result<Self, Failure> {
+        policy: FeaturePolicy,
+    ) -> Result<Self, Error> {
         let Options {
             format,
             security,
@@ -114,20 +115,23 @@ impl<'a> Pipeline<'a> {
         let layout = LayoutRequest::new(&local_options, options.recipe)?;
         let plan =
             Plan::read(folder, &QuantiseOptions::default()).map_err(|error| match error {
-                StepError::Import(ImportError::Architecture(name)) => Failure::input(format!(
-                    "{name} is an encoder, and a cluster registers only decoders: \
+                StepError::Import(ImportError::Architecture(name)) => {
+                    RegistrationError::NotOnCluster(format!(
+                        "{name} is an encoder, and a cluster registers only decoders: \
                      {REGISTER_LOCALLY_HINT}"
-                )),
+                    ))
+                    .into()
+                }
                 StepError::Quantise(QuantiseError::Step { architecture, step }) => {
-                    Failure::input(format!(
+                    RegistrationError::NotOnCluster(format!(
                         "{architecture} has {step}, so it needs int8 weights, which are not \
                          quantised layer by layer: {REGISTER_LOCALLY_HINT}"
                     ))
+                    .into()
                 }
-                other => other.into(),
+                other => Error::from(other),
             })?;
         let plan = options.recipe.slice(plan, options.slice_weights, format)?;
-        let policy = FeaturePolicy::for_suite(options.suite);
         format.check_feature(plan.first_feature())?;
         let plan = Basis::apply(options.basis, plan.with_sections(&format.sections())?)?;
         let plan = Precision::apply(options.precision, plan, policy)?;
@@ -241,10 +245,10 @@ impl<'a> Pipeline<'a> {
     /// Runs the tasks for all segments on the nodes, and assembles the model.
     pub fn run(
         &self,
-        out: &Out,
+        host: &dyn Host,
         driver: &mut Driver<'_>,
         accept_low_fidelity: bool,
-    ) -> Result<AssembledModel, Failure> {
+    ) -> Result<AssembledModel, Error> {
         let checkpoint = self.hash_files(driver)?;
         let mut common = CommonInputs {
             files: Vec::new(),
@@ -271,7 +275,7 @@ impl<'a> Pipeline<'a> {
             &download(driver, &measured, STATISTICS_OUTPUT)?,
         )?;
         if self.sample.is_some() && !assembled.fidelity.passes_by_wide_margin() {
-            out.note(SAMPLE_NOT_CONCLUSIVE);
+            host.note(SAMPLE_NOT_CONCLUSIVE);
             let measured = self.measure_full_text(driver, &common, &quantised)?;
             assembled = self.plan().assemble(
                 &descriptions,
@@ -281,9 +285,10 @@ impl<'a> Pipeline<'a> {
         if let Err(low_fidelity) = assembled.fidelity.check()
             && !accept_low_fidelity
         {
-            return Err(Failure::input(format!(
+            return Err(RegistrationError::NotOnCluster(format!(
                 "{low_fidelity}. To publish it anyway, run this again with --accept-low-fidelity"
-            )));
+            ))
+            .into());
         }
         self.commit(driver, &checkpoint, assembled, &quantised)
     }
@@ -295,7 +300,7 @@ impl<'a> Pipeline<'a> {
         checkpoint: &Checkpoint,
         assembled: AssembleOutput,
         quantised: &[Vec<Blob>],
-    ) -> Result<AssembledModel, Failure> {
+    ) -> Result<AssembledModel, Error> {
         let weights: Vec<Blob> = quantised
             .iter()
             .map(|outputs| outputs[WEIGHTS_OUTPUT])
@@ -336,7 +341,7 @@ impl<'a> Pipeline<'a> {
 
     /// Has the nodes hash the checkpoint's files. The model id covers the BLAKE3 digest of each
     /// whole file, which no server provides.
-    fn hash_files(&self, driver: &mut Driver<'_>) -> Result<Checkpoint, Failure> {
+    fn hash_files(&self, driver: &mut Driver<'_>) -> Result<Checkpoint, Error> {
         let mut jobs = Vec::new();
         for file in self.source.files() {
             jobs.push(Job {
@@ -367,7 +372,7 @@ impl<'a> Pipeline<'a> {
         &self,
         driver: &mut Driver<'_>,
         common: &CommonInputs,
-    ) -> Result<Vec<Vec<Blob>>, Failure> {
+    ) -> Result<Vec<Vec<Blob>>, Error> {
         let mut stream = driver.add_input(Vec::new());
         let mut jobs = Vec::new();
         // The head is not calibrated.
@@ -390,7 +395,7 @@ impl<'a> Pipeline<'a> {
         common: &CommonInputs,
         scans: &[Vec<Blob>],
         settings: Vec<Vec<u8>>,
-    ) -> Result<Vec<Vec<Blob>>, Failure> {
+    ) -> Result<Vec<Vec<Blob>>, Error> {
         let empty = driver.add_input(Vec::new());
         let mut streams = empty;
         let quantise = match self.layout.trees() {
@@ -445,7 +450,7 @@ impl<'a> Pipeline<'a> {
         driver: &mut Driver<'_>,
         common: &CommonInputs,
         quantised: &[Vec<Blob>],
-    ) -> Result<Vec<Vec<Blob>>, Failure> {
+    ) -> Result<Vec<Vec<Blob>>, Error> {
         let mut streams = driver.add_input(Vec::new());
         let mut jobs = Vec::new();
         for (segment, outputs) in quantised.iter().enumerate() {
@@ -471,7 +476,7 @@ impl<'a> Pipeline<'a> {
         step: Step,
         segment: usize,
         inputs: &[Input],
-    ) -> Result<Job, Failure> {
+    ) -> Result<Job, Error> {
         let segment_name = match segment {
             0 => "the embedding".to_owned(),
             _ if segment + 1 == plan.segments() => "the head".to_owned(),
@@ -507,7 +512,7 @@ impl<'a> Pipeline<'a> {
         checkpoint: &Checkpoint,
         report: &[u8],
         mut registered: Registered,
-    ) -> Result<AssembledModel, Failure> {
+    ) -> Result<AssembledModel, Error> {
         let mut manifest_entries = Vec::new();
         for (file, digests) in checkpoint {
             let digest = blake3::Hash::from_hex(&digests.blake3)
@@ -564,7 +569,7 @@ fn download(
     driver: &mut Driver<'_>,
     outputs: &[Vec<Blob>],
     index: usize,
-) -> Result<Vec<Vec<u8>>, Failure> {
+) -> Result<Vec<Vec<u8>>, Error> {
     outputs
         .iter()
         .map(|outputs| driver.download(outputs[index]))
@@ -572,12 +577,12 @@ fn download(
 }
 
 /// Downloads an output that is one digest.
-pub(super) fn download_digest(driver: &mut Driver<'_>, output: Blob) -> Result<Digest, Failure> {
+pub(super) fn download_digest(driver: &mut Driver<'_>, output: Blob) -> Result<Digest, Error> {
     Digest::try_from(driver.download(output)?).map_err(|_| invalid_output("a root"))
 }
 
 /// The names of the files in a folder, sorted.
-fn file_names(folder: &Path) -> Result<Vec<String>, Failure> {
+fn file_names(folder: &Path) -> Result<Vec<String>, Error> {
     let files = std::fs::read_dir(folder)?
         .flatten()
         .filter(|entry| entry.path().is_file());
@@ -588,14 +593,11 @@ fn file_names(folder: &Path) -> Result<Vec<String>, Failure> {
     Ok(names)
 }
 
-pub(super) fn invalid_output(what: &str) -> Failure {
-    let error = anyhow::anyhow!(
+pub(super) fn invalid_output(what: &str) -> Error {
+    let error = format!(
         "the nodes returned {what} that cannot be read; install this release on all of them"
     );
-    Failure {
-        code: Code::Cluster,
-        error,
-    }
+    ClusterError::Registration(error).into()
 }
 
 #[cfg(test)]

@@ -2,10 +2,9 @@
 //! the nodes repeating hours of work.
 
 use super::Options;
-use crate::cli::common::exit::Failure;
-use crate::cli::common::home::Home;
-use crate::cli::common::output::hex;
-use crate::cli::model::existing_output::digests;
+use crate::Error;
+use crate::models::home::HomeFolder;
+use crate::register::output_folder::digests;
 use obelysk_files::Access;
 use obelysk_model::fetch::remote::PinnedCheckpoint;
 use obelysk_protocol::wire::BlobRef;
@@ -18,12 +17,12 @@ pub struct CachedResult(PathBuf);
 impl CachedResult {
     /// `small_files` is the folder into which `source` was pinned.
     pub fn new(
-        home: &Home,
+        home: &HomeFolder,
         source: &PinnedCheckpoint,
         small_files: &Path,
         options: Options<'_>,
         replicas: usize,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let options = Options {
             replace: false,
             ..options
@@ -33,14 +32,14 @@ impl CachedResult {
             .iter()
             .map(|file| source.version(file))
             .collect();
-        // A change of the debug format only causes a cache miss.
+        // A change of the debug format causes a cache miss, after which `--replace` is needed.
         let key = format!(
             "{options:?} {replicas} {versions:?} {:?}",
             digests(small_files)?
         );
         let name = format!(
             "registration-{}.json",
-            hex(&BlobRef::of(key.as_bytes()).digest)
+            hex::encode(BlobRef::of(key.as_bytes()).digest)
         );
         Ok(Self(home.cache().join(name)))
     }
@@ -48,7 +47,7 @@ impl CachedResult {
     /// Returns the earlier result if it is for this model.
     pub fn read(&self, model: &[u8; 32]) -> Option<Value> {
         let result: Value = serde_json::from_slice(&std::fs::read(&self.0).ok()?).ok()?;
-        (result["model_id"] == hex(model)).then_some(result)
+        (result["model_id"] == hex::encode(model)).then_some(result)
     }
 
     /// Stores the result. The model is published by then, so a failure is only logged.

@@ -3,10 +3,10 @@
 
 use super::driver::{Driver, Input, Job};
 use super::pipeline::invalid_output;
-use crate::cli::common::exit::Failure;
-use crate::cli::model::register::GroupDigests;
-use obelysk_node::registration::TaskSpec;
-use obelysk_node::service::tasks::Blob;
+use crate::Error;
+use crate::register::GroupDigests;
+use crate::register::tasks::TaskSpec;
+use obelysk_net::service::tasks::Blob;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::encode;
 use obelysk_protocol::verifier::groups::Groups;
@@ -18,7 +18,7 @@ pub fn commit(
     descriptor: &Descriptor,
     groups: &Groups,
     weights: &[Blob],
-) -> Result<Vec<GroupDigests>, Failure> {
+) -> Result<Vec<GroupDigests>, Error> {
     let descriptor = driver.add_input(encode(descriptor));
     let mut jobs = Vec::new();
     for (index, segments) in groups.ranges().iter().enumerate() {

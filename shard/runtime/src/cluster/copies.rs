@@ -3,24 +3,27 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, ensure};
-use obelysk_node::error::TransportError;
-use obelysk_node::identity::{send_request_within, unix_now};
-use obelysk_node::service::Dialer;
-use obelysk_node::transport::CLOSE_DONE;
-use obelysk_node::transport::quinn::Connection;
+use obelysk_net::error::TransportError;
+use obelysk_net::identity::{send_request_within, unix_now};
+use obelysk_net::service::Dialer;
+use obelysk_net::transport::CLOSE_DONE;
+use obelysk_net::transport::quinn::Connection;
 use obelysk_protocol::wire::{Kept, KeptGet, MAX_CONTROL_BYTES, Message, PeersGet};
 
-use crate::cli::common::output::Out;
+use crate::host::Host;
 
+/// The reason why the wait ended early. It is only shown.
+type Cause = Box<dyn std::error::Error>;
+
+const UNEXPECTED_RESPONSE: &str = "the coordinator sent an unexpected response";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The wait ends if no coordinator gains a file for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Waits until a majority of the voters has every published file. The model is usable in any case,
 /// so a failure is only reported.
-pub async fn wait_for_majority(out: &Out, mut dialer: Dialer) {
-    let spinner = out.spinner("copying the model to the other coordinators");
+pub async fn wait_for_majority(host: &dyn Host, mut dialer: Dialer) {
+    let spinner = host.spinner("copying the model to the other coordinators");
     let outcome = async {
         let contact = dialer.connect().await?;
         let outcome = poll(&contact.connection).await;
@@ -28,16 +31,16 @@ pub async fn wait_for_majority(out: &Out, mut dialer: Dialer) {
         outcome
     }
     .await;
-    spinner.finish_and_clear();
+    spinner.finish();
     if let Err(error) = outcome {
-        out.note(&format!(
+        host.note(&format!(
             "the model is published, but may be on only one coordinator so far ({error}); if that \
              one is lost, publish it again"
         ));
     }
 }
 
-async fn poll(leader: &Connection) -> anyhow::Result<()> {
+async fn poll(leader: &Connection) -> Result<(), Cause> {
     let mut most_bytes = 0;
     let mut advanced_at = Instant::now();
     loop {
@@ -47,7 +50,7 @@ async fn poll(leader: &Connection) -> anyhow::Result<()> {
             // A lone coordinator has no members.
             Err(TransportError::Refused { retry: false, .. }) => return Ok(()),
             Err(error) => return Err(error.into()),
-            Ok(_) => bail!("the coordinator sent an unexpected response"),
+            Ok(_) => return Err(UNEXPECTED_RESPONSE.into()),
         };
         // A follower that has not read the manifest yet lacks nothing, but knows fewer files.
         let expected = stored(leader, peers.own).await?.blobs;
@@ -66,19 +69,18 @@ async fn poll(leader: &Connection) -> anyhow::Result<()> {
         if bytes > most_bytes {
             (most_bytes, advanced_at) = (bytes, Instant::now());
         }
-        ensure!(
-            advanced_at.elapsed() < STALL_TIMEOUT,
-            "the others have stopped fetching it"
-        );
+        if advanced_at.elapsed() >= STALL_TIMEOUT {
+            return Err("the others have stopped fetching it".into());
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns how many of the files that the log names are on a member's disk.
-async fn stored(leader: &Connection, id: u64) -> anyhow::Result<Kept> {
+async fn stored(leader: &Connection, id: u64) -> Result<Kept, Cause> {
     let request = Message::KeptGet(KeptGet { id });
     match send_request_within(leader, &request, MAX_CONTROL_BYTES).await? {
         Message::Kept(status) => Ok(status),
-        _ => bail!("the coordinator sent an unexpected response"),
+        _ => Err(UNEXPECTED_RESPONSE.into()),
     }
 }

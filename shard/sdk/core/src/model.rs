@@ -1,6 +1,10 @@
 //! Defines a registered model.
 
 use crate::{Error, Home, ModelId};
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::{VerifyError, link};
+use obelysk_runtime::NodeSuite;
+use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::model_folder::ModelFolder;
 use obelysk_runtime::text::texts::TextDecoder;
 use std::path::Path;
@@ -69,5 +73,26 @@ impl Model {
     #[must_use]
     pub fn warning(&self) -> Option<&str> {
         self.warning.as_deref()
+    }
+
+    /// Returns the registration: the model's dimensions, commitments and security parameters.
+    #[must_use]
+    pub fn registration(&self) -> &Registered {
+        &self.folder.registered
+    }
+
+    /// Returns the decoder of this model's token ids. It uses only files that the model id covers.
+    pub fn text_decoder(&self) -> &TextDecoder {
+        self.text_decoder
+            .get_or_init(|| TextDecoder::load(&ModelFiles::of(&self.folder)))
+    }
+
+    /// Verifies the link proof of `Home::renew`, which shows that `renewed` has this model's hidden
+    /// weights. Returns its security in bits.
+    ///
+    /// # Errors
+    /// The reason why the proof is rejected.
+    pub fn verify_link(&self, renewed: &Self, proof: &[u8]) -> Result<f64, VerifyError> {
+        link::verify::<NodeSuite>(self.registration(), renewed.registration(), proof)
     }
 }

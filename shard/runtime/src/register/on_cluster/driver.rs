@@ -4,12 +4,11 @@
 
 use super::schedule::{PendingTask, Scheduler, Verdict, describe_node};
 use super::session::Session;
-use super::source::source_failure;
-use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::output::Out;
+use crate::error::{ClusterError, Error, RegistrationError};
+use crate::host::Host;
 use obelysk_model::fetch::remote::{PinnedCheckpoint, RemoteError};
-use obelysk_node::identity::NodeKeyId;
-use obelysk_node::service::tasks::{Blob, Cause, Event, Request, Response, Task, TaskId, Worker};
+use obelysk_net::identity::NodeKeyId;
+use obelysk_net::service::tasks::{Blob, Cause, Event, Request, Response, Task, TaskId, Worker};
 use obelysk_protocol::wire::BlobRef;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -61,7 +60,7 @@ struct ReadyTask<'j> {
 
 /// Runs tasks for one checkpoint on a cluster.
 pub struct Driver<'a> {
-    out: &'a Out,
+    host: &'a dyn Host,
     session: Session<'a>,
     scheduler: Scheduler,
     source: &'a PinnedCheckpoint,
@@ -80,14 +79,11 @@ pub struct Driver<'a> {
     pub totals: Totals,
 }
 
-fn cluster_failure(text: impl std::fmt::Display) -> Failure {
-    Failure {
-        code: Code::Cluster,
-        error: anyhow::anyhow!("{text}"),
-    }
+fn cluster_failure(text: impl std::fmt::Display) -> Error {
+    ClusterError::Registration(text.to_string()).into()
 }
 
-fn unexpected_response() -> Failure {
+fn unexpected_response() -> Error {
     cluster_failure(
         "unexpected response from the coordinator; install the same release on both machines",
     )
@@ -95,14 +91,14 @@ fn unexpected_response() -> Failure {
 
 impl<'a> Driver<'a> {
     pub fn new(
-        out: &'a Out,
+        host: &'a dyn Host,
         session: Session<'a>,
         scheduler: Scheduler,
         source: &'a PinnedCheckpoint,
         timeout: Duration,
     ) -> Self {
         Self {
-            out,
+            host,
             session,
             scheduler,
             source,
@@ -124,7 +120,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Downloads a small output.
-    pub fn download(&mut self, blob: Blob) -> Result<Vec<u8>, Failure> {
+    pub fn download(&mut self, blob: Blob) -> Result<Vec<u8>, Error> {
         let (_, bytes) = self.session.call(&Request::Get(blob), &[])?;
         if BlobRef::of(&bytes) == blob.into() {
             Ok(bytes)
@@ -134,20 +130,20 @@ impl<'a> Driver<'a> {
     }
 
     /// Sends a request whose response only signals success.
-    pub fn send(&mut self, request: &Request, payload: &[u8]) -> Result<(), Failure> {
+    pub fn send(&mut self, request: &Request, payload: &[u8]) -> Result<(), Error> {
         self.session.call(request, payload).map(drop)
     }
 
     fn note_once(&mut self, text: String) {
         if self.printed_notes.insert(text.clone()) {
-            self.out.note(&text);
+            self.host.note(&text);
         }
     }
 
     /// Runs the jobs, giving priority to earlier ones, and returns the outputs of each. Results
     /// that the coordinator has stored are reused.
-    pub fn run(&mut self, label: &'static str, jobs: &[Job]) -> Result<Vec<Vec<Blob>>, Failure> {
-        let bar = self.out.bar(jobs.len(), label);
+    pub fn run(&mut self, label: &'static str, jobs: &[Job]) -> Result<Vec<Vec<Blob>>, Error> {
+        let bar = self.host.bar(jobs.len(), label);
         let mut outputs = vec![None; jobs.len()];
         let mut workers = None::<Vec<Worker>>;
         let result = (|| loop {
@@ -161,7 +157,7 @@ impl<'a> Driver<'a> {
             }
             workers = Some(self.poll(&ready_tasks)?);
         })();
-        bar.finish_and_clear();
+        bar.finish();
         result.map(|()| outputs.into_iter().flatten().collect())
     }
 
@@ -171,7 +167,7 @@ impl<'a> Driver<'a> {
         &mut self,
         jobs: &'j [Job],
         outputs: &mut [Option<Vec<Blob>>],
-    ) -> Result<Vec<ReadyTask<'j>>, Failure> {
+    ) -> Result<Vec<ReadyTask<'j>>, Error> {
         self.restore_results();
         let mut ready_tasks = Vec::new();
         for (job_index, job) in jobs.iter().enumerate() {
@@ -197,7 +193,7 @@ impl<'a> Driver<'a> {
                     outvoted,
                 } if agreed.len() == job.output_count => {
                     for node in outvoted {
-                        self.out.note(&format!(
+                        self.host.note(&format!(
                             "node {node} gave a wrong result when {label}: other nodes outvoted \
                              it, and it gets no more tasks; check the machine, or remove it with \
                              `obelysk node evict`"
@@ -213,7 +209,9 @@ impl<'a> Driver<'a> {
                     )));
                 }
                 Verdict::Refused(reason) => {
-                    return Err(Failure::input(format!("{label}: {reason}")));
+                    return Err(
+                        RegistrationError::NotOnCluster(format!("{label}: {reason}")).into(),
+                    );
                 }
                 Verdict::NoAgreement(nodes) => {
                     return Err(cluster_failure(format!(
@@ -237,7 +235,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Waits briefly for results and failures, and returns the current workers.
-    fn poll(&mut self, ready: &[ReadyTask<'_>]) -> Result<Vec<Worker>, Failure> {
+    fn poll(&mut self, ready: &[ReadyTask<'_>]) -> Result<Vec<Worker>, Error> {
         let (Response::Status(workers, events), _) = self.session.call(&Request::Poll, &[])? else {
             return Err(unexpected_response());
         };
@@ -278,11 +276,11 @@ impl<'a> Driver<'a> {
 
     /// Checks the source after a node failed to read the checkpoint. If the server is at fault, no
     /// other node can read it either.
-    fn check_source(&mut self) -> Result<(), Failure> {
+    fn check_source(&mut self) -> Result<(), Error> {
         self.download_links = None;
         match self.source.check_unchanged() {
             Err(error @ (RemoteError::Changed { .. } | RemoteError::NoRanges { .. })) => {
-                Err(source_failure(error))
+                Err(error.into())
             }
             // The nodes retry, and report the reason if they keep failing.
             Ok(()) | Err(_) => Ok(()),
@@ -291,7 +289,7 @@ impl<'a> Driver<'a> {
 
     /// Assigns ready tasks to free nodes and reports slow ones, or waits if there are too few
     /// usable nodes.
-    fn dispatch(&mut self, ready: &[ReadyTask<'_>], workers: &[Worker]) -> Result<(), Failure> {
+    fn dispatch(&mut self, ready: &[ReadyTask<'_>], workers: &[Worker]) -> Result<(), Error> {
         let pending: Vec<PendingTask> = ready
             .iter()
             .map(|ready| PendingTask {
@@ -326,17 +324,14 @@ impl<'a> Driver<'a> {
     }
 
     /// Starts a task on a node, uploading any inputs that the coordinator lacks.
-    fn start_task(&mut self, node: NodeKeyId, task: &Task) -> Result<(), Failure> {
+    fn start_task(&mut self, node: NodeKeyId, task: &Task) -> Result<(), Error> {
         let (links, created_at) = match self
             .download_links
             .take()
             .filter(|(_, created_at)| created_at.elapsed() < MAX_LINK_AGE)
         {
             Some(fresh) => fresh,
-            None => (
-                serde_json::to_vec(&self.source.links().map_err(source_failure)?)?,
-                Instant::now(),
-            ),
+            None => (serde_json::to_vec(&self.source.links()?)?, Instant::now()),
         };
         let request = Request::Start(node, task.clone());
         if let (Response::Missing(blobs), _) = self.session.call(&request, &links)? {
@@ -360,7 +355,7 @@ impl<'a> Driver<'a> {
 
     /// Handles the case in which no node can run the next task: reports why, and fails after the
     /// timeout.
-    fn wait_for_nodes(&mut self, next: &ReadyTask<'_>, workers: &[Worker]) -> Result<(), Failure> {
+    fn wait_for_nodes(&mut self, next: &ReadyTask<'_>, workers: &[Worker]) -> Result<(), Error> {
         let waited = self.stuck_since.get_or_insert_with(Instant::now).elapsed();
         if waited < REPORT_DELAY.min(self.timeout) {
             return Ok(());

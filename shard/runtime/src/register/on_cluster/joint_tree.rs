@@ -3,9 +3,9 @@
 
 use super::driver::{Driver, Input, Job};
 use super::pipeline::download_digest;
-use crate::cli::common::exit::Failure;
-use obelysk_node::registration::{RANGES, TaskSpec, TreeStep};
-use obelysk_node::service::tasks::Blob;
+use crate::Error;
+use crate::register::tasks::{RANGES, TaskSpec, TreeStep};
+use obelysk_net::service::tasks::Blob;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::encode;
 use obelysk_protocol::transcript::Digest;
@@ -32,9 +32,9 @@ pub fn build(
     suite: u8,
     descriptor: &Descriptor,
     weights: &[Blob],
-) -> Result<WeightTree, Failure> {
+) -> Result<WeightTree, Error> {
     let job = |label: String, step, inputs, output_count| {
-        Ok::<_, Failure>(Job {
+        Ok::<_, Error>(Job {
             label,
             spec: serde_json::to_string(&TaskSpec::JointTree { suite, step })?,
             inputs,

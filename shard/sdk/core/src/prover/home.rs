@@ -1,12 +1,14 @@
-//! Adds the methods of [`Home`] that may register a model, or that lead to a prover.
+//! Adds the methods of [`Home`] that may register a model on first use, or that lead to a prover.
 
 use crate::{
     Cluster, DeviceChoice, Error, Home, Model, ModelId, Prover, RegisterOptions, Rejection,
 };
 use obelysk_runtime::cluster::remote;
+use obelysk_runtime::extension::Extension;
 use obelysk_runtime::models::reproduce::{self, OnFailure, Target};
 use obelysk_runtime::models::{known, resolve};
 use std::path::Path;
+use std::sync::Arc;
 
 impl Home {
     /// Lets a path in the working directory take precedence over a preset of the same name, with a
@@ -119,30 +121,15 @@ impl Home {
         Ok(opened)
     }
 
-    /// Quantises a model, commits to its weights and stores it under `name`. The source is a folder
-    /// with a float or integer model, a preset, or `hf:OWNER/NAME[@REVISION]`.
-    ///
-    /// ```no_run
-    /// use obelysk_sdk::{Home, RegisterOptions};
-    ///
-    /// let options = RegisterOptions::default().hidden(true);
-    /// let model = Home::find()?.register("checkpoints/mine", "mine", &options)?;
-    /// # Ok::<(), obelysk_sdk::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    /// Fails if the source cannot be read or quantised, the selected GPU cannot be opened, the
-    /// security level is out of reach, or the name belongs to another model. A model that already
-    /// has the name is then unchanged.
-    pub fn register(
-        &self,
-        source: &str,
-        name: &str,
-        options: &RegisterOptions,
-    ) -> Result<Model, Error> {
-        let folder =
-            resolve::fetch_and_register(self.reporter.host(), &self.folder, source, name, options)?;
-        Ok(self.model(folder))
+    /// Adds what this crate leaves out to stay small: [`Prover::nodes`],
+    /// [`Purpose::Starknet`](crate::Purpose::Starknet) and `s3://` sources. Pass `SdkExtension` of
+    /// the package `obelysk`.
+    #[must_use]
+    pub fn extension(self, extension: impl Extension + 'static) -> Self {
+        Self {
+            extension: Some(Arc::new(extension)),
+            ..self
+        }
     }
 
     /// Returns a handle to the cluster whose coordinator printed this address on startup. Nothing

@@ -183,12 +183,12 @@ impl<'a> Verifier<'a> {
         let verification = self.prepare(proof.as_ref())?;
         let verdict = verification.run()?;
         let accepted = verdict.accepted();
-        let texts = verification.text_decoder();
+        let texts = verification.model().text_decoder();
         let warnings = verdict.warnings().iter().map(ToString::to_string);
         Ok(Verified {
             texts: texts.decode_sequences(&accepted.ids, &accepted.sequences),
             ends: texts.completion_ends(&accepted.ids, &accepted.sequences),
-            embedding: embedding(verification.model(), texts, accepted),
+            embedding: embedding(&verification.model().folder, texts, accepted),
             classification: texts.classify(&accepted.output),
             warnings: self
                 .model
@@ -203,8 +203,11 @@ impl<'a> Verifier<'a> {
         })
     }
 
-    /// Runs the first half of [`Self::verify`]. The command line also reports on rejected proofs.
-    #[doc(hidden)]
+    /// Runs the first half of [`Self::verify`]: reads the model's files and tokenises the expected
+    /// texts. Use it to time verification alone, or to report on a rejected proof.
+    ///
+    /// # Errors
+    /// An expectation cannot be checked.
     pub fn prepare<'b>(&'b self, proof: &'b [u8]) -> Result<Verification<'b>, Error> {
         Verification::new(
             self.model.home.as_ref().map(|home| &home.folder),

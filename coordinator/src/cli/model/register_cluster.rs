@@ -1,7 +1,11 @@
-//! Defines the flags of `obelysk model register` that run the registration on a cluster.
+//! Defines the flags and the output of `obelysk model register --coordinator`.
 
+use super::commands::print_limits;
+use crate::cli::common::output::{Out, format_size, hex};
 use clap::Args;
+use obelysk_sdk::{ClusterRegisterOptions, PublishedModel};
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Options for registering a model on a cluster.
 #[derive(Debug, Args)]
@@ -32,4 +36,35 @@ pub struct ClusterArgs {
         requires = "coordinator"
     )]
     pub wait: u64,
+}
+
+impl ClusterArgs {
+    /// Returns the cluster that is to register the model, if there is one.
+    pub fn into_options(self) -> Option<ClusterRegisterOptions> {
+        Some(
+            ClusterRegisterOptions::new(self.coordinator?)
+                .credential(self.admin)
+                .trust_nodes(self.trust_nodes)
+                .share_hub_token(self.share_hub_token)
+                .timeout(Duration::from_secs(self.wait)),
+        )
+    }
+}
+
+/// Prints the result of a registration by a cluster.
+pub fn print(out: &Out, name: &str, model: &PublishedModel) {
+    out.json(model.report());
+    out.field("registered", name);
+    out.field("model id", hex(&model.id()));
+    if !model.is_new() {
+        return;
+    }
+    out.field("source", model.source());
+    out.field("published", format_size(model.size_bytes()));
+    if let Some(limits) = model.limits() {
+        print_limits(out, limits);
+    }
+    for node in model.outvoted_nodes() {
+        out.field("outvoted node", node);
+    }
 }

@@ -1,9 +1,9 @@
 //! Assigns registration tasks to nodes and decides by vote which result counts. This module does no
 //! I/O and reads no clock: the caller passes the time.
 
-use crate::cli::common::output::format_size;
-use obelysk_node::identity::NodeKeyId;
-use obelysk_node::service::tasks::{Blob, Cause, TaskFailure, TaskId, TaskResult, Worker};
+use crate::host::format_bytes;
+use obelysk_net::identity::NodeKeyId;
+use obelysk_net::service::tasks::{Blob, Cause, TaskFailure, TaskId, TaskResult, Worker};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -230,15 +230,15 @@ impl Scheduler {
         if resources.memory_bytes > 0 && resources.memory_bytes < memory_bytes {
             return Some(format!(
                 "has {} of memory, and needs {}",
-                format_size(resources.memory_bytes),
-                format_size(memory_bytes)
+                format_bytes(resources.memory_bytes),
+                format_bytes(memory_bytes)
             ));
         }
         if resources.disk_bytes < disk_bytes {
             return Some(format!(
                 "has {} of free disk, and needs {}",
-                format_size(resources.disk_bytes),
-                format_size(disk_bytes)
+                format_bytes(resources.disk_bytes),
+                format_bytes(disk_bytes)
             ));
         }
         self.nodes.get(&worker.node)?.exclusion_reason.clone()
@@ -374,8 +374,8 @@ impl Scheduler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use obelysk_node::identity::Id;
-    use obelysk_node::service::tasks::Resources;
+    use obelysk_net::identity::Id;
+    use obelysk_net::service::tasks::Resources;
 
     const TASK: TaskId = Id([9; 32]);
     const PENDING: [PendingTask; 1] = [PendingTask {

@@ -1,19 +1,18 @@
-//! Turns an inference into a proof: plans the job, then runs it in this process or on a cluster.
+//! Turns an inference into a proof: plans the job, then runs it in this process or on nodes.
 
 use crate::error::RequestError;
-use crate::{Error, Inference, Mode, Model, Proof, ProveOptions, Prover};
+use crate::{Error, Inference, Mode, Model, Proof, ProveOptions, Prover, PublicInput};
 use obelysk_runtime::cluster::remote;
 use obelysk_runtime::proving::device::min_gpus_per_segment;
-use obelysk_runtime::proving::job_bytes::JobSpec;
-use obelysk_runtime::proving::prove::{self, DevicePlan, PendingJob, ProofWithCost};
+use obelysk_runtime::proving::prove::{self, DevicePlan, PendingJob};
 
 /// A proof that has passed every check but is not yet started, from [`Prover::plan`]. Dropping it
 /// does not use up a proof of hidden weights.
 #[must_use]
 pub struct Job<'a> {
     prover: &'a mut Prover,
-    pub(crate) model: &'a Model,
-    pub(crate) pending: PendingJob,
+    model: &'a Model,
+    pending: PendingJob,
     mode: Mode,
     priority: u8,
     gpus_per_segment: usize,
@@ -71,7 +70,8 @@ impl Prover {
         let registered = &model.folder.registered;
         let mode = options.mode.unwrap_or(registered.default_mode());
         prove::check_hiding(&model.folder, options.hide, is_sampled)?;
-        if self.cluster.is_some() {
+        self.local_nodes()?;
+        if self.proves_on_nodes() {
             prove::check_nodes_can_prove(registered, mode)?;
         }
         Ok(mode)
@@ -117,10 +117,16 @@ impl Job<'_> {
         self.mode
     }
 
+    /// Returns what the proof will state, from which its size and fees follow.
+    #[must_use]
+    pub fn input(&self) -> PublicInput {
+        self.pending.spec().input()
+    }
+
     /// Returns the least number of this machine's GPUs that share a segment, if they prove.
     #[must_use]
     pub fn gpus_per_segment(&self) -> Option<usize> {
-        let is_on_gpus = self.prover.cluster.is_none() && !self.prover.gpus.is_empty();
+        let is_on_gpus = !self.prover.proves_on_nodes() && !self.prover.gpus.is_empty();
         is_on_gpus.then_some(self.gpus_per_segment)
     }
 
@@ -130,39 +136,24 @@ impl Job<'_> {
     /// Fails if the weights are missing, their proofs are used up, or a device or the cluster
     /// fails.
     pub fn run(self) -> Result<Proof, Error> {
-        let Self {
-            model,
-            priority,
-            gpus_per_segment,
-            ..
-        } = self;
-        self.run_with(|prover, spec| {
-            let host = prover.reporter.host();
-            if let Some(cluster) = &prover.cluster {
-                return cluster.jobs.prove(
-                    host,
-                    &model.folder,
-                    spec,
-                    &cluster.client_name,
-                    priority,
-                );
-            }
+        let Self { prover, model, .. } = self;
+        let folder = &model.folder;
+        let spec = self.pending.into_permitted_spec(folder)?;
+        let host = prover.reporter.host();
+        let proved = if let Some(cluster) = &prover.cluster {
+            cluster
+                .jobs
+                .prove(host, folder, &spec, &cluster.client_name, self.priority)
+        } else if let Some((extension, home)) = prover.local_nodes()? {
+            extension.prove_on_nodes(host, &home.folder, folder, &spec, prover.nodes)
+        } else {
             let devices = DevicePlan {
                 gpus: std::mem::take(&mut prover.gpus),
-                gpus_per_segment,
+                gpus_per_segment: self.gpus_per_segment,
                 gpu_only: prover.gpu_only,
             };
-            prove::prove_in_process(host, &model.folder, spec, devices)
-        })
-    }
-
-    /// Counts the proof if the weights are hidden, and has `prove` make and verify it.
-    pub(crate) fn run_with<E: From<Error>>(
-        self,
-        prove: impl FnOnce(&mut Prover, &JobSpec) -> Result<ProofWithCost, E>,
-    ) -> Result<Proof, E> {
-        let spec = self.pending.into_permitted_spec(&self.model.folder)?;
-        let proved = prove(self.prover, &spec)?;
-        Ok(Proof::new(self.model, proved, &spec, self.mode))
+            prove::prove_in_process(host, folder, &spec, devices)
+        };
+        Ok(Proof::new(model, proved?, &spec, self.mode))
     }
 }

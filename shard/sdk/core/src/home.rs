@@ -15,19 +15,27 @@ pub struct Home {
     pub(crate) folder: HomeFolder,
     pub(crate) reporter: Reporter,
     pub(crate) prefers_paths: bool,
+    #[cfg(feature = "prover")]
+    pub(crate) extension: Option<std::sync::Arc<dyn obelysk_runtime::extension::Extension>>,
 }
 
 impl Home {
+    pub(crate) fn new(folder: HomeFolder) -> Self {
+        Self {
+            folder,
+            reporter: Reporter::default(),
+            prefers_paths: false,
+            #[cfg(feature = "prover")]
+            extension: None,
+        }
+    }
+
     /// Uses the command line's home folder: `$OBELYSK_HOME`, or else the platform's data folder.
     ///
     /// # Errors
     /// [`Error::NoHome`] if the environment names neither, or [`Error::UnknownDefaults`].
     pub fn find() -> Result<Self, Error> {
-        Ok(Self {
-            folder: HomeFolder::find(None)?,
-            reporter: Reporter::default(),
-            prefers_paths: false,
-        })
+        Ok(Self::new(HomeFolder::find(None)?))
     }
 
     /// Uses this folder. It is created when something is first stored.
@@ -35,11 +43,7 @@ impl Home {
     /// # Errors
     /// Fails if the path cannot be made absolute, or with [`Error::UnknownDefaults`].
     pub fn at(path: impl Into<PathBuf>) -> Result<Self, Error> {
-        Ok(Self {
-            folder: HomeFolder::find(Some(path.into()))?,
-            reporter: Reporter::default(),
-            prefers_paths: false,
-        })
+        Ok(Self::new(HomeFolder::find(Some(path.into()))?))
     }
 
     /// Sets a callback for progress and notes. Models that are opened afterwards use it too. It may
@@ -71,7 +75,7 @@ impl Home {
 
     /// Like [`Self::open`], for a program that only verifies. A preset whose id ships with this
     /// crate is opened without its weights: only its tokenizer is downloaded. `model` can also be
-    /// such an id in hexadecimal. Without the feature `prover`, any other model must already be
+    /// such an id in hexadecimal. With only `obelysk-sdk-core`, any other model must already be
     /// registered.
     ///
     /// # Errors
@@ -82,11 +86,17 @@ impl Home {
             #[cfg(feature = "prover")]
             None => self.open(model),
             #[cfg(not(feature = "prover"))]
-            None => {
-                self.check_unambiguous(model)?;
-                Ok(self.model(self.folder.open(model)?))
-            }
+            None => self.open_registered(model),
         }
+    }
+
+    /// Opens a model by registered name, folder or `registered.obr` file. Nothing is downloaded.
+    ///
+    /// # Errors
+    /// [`Error::UnknownModel`], [`Error::NotRegistered`] or [`Error::AmbiguousModel`].
+    pub fn open_registered(&self, model: &str) -> Result<Model, Error> {
+        self.check_unambiguous(model)?;
+        Ok(self.model(self.folder.open(model)?))
     }
 
     pub(crate) fn check_unambiguous(&self, model: &str) -> Result<(), Error> {

@@ -8,6 +8,7 @@ mod inference;
 mod job;
 mod model;
 mod proof;
+mod register;
 mod request;
 
 pub use cluster::Cluster;
@@ -21,12 +22,13 @@ use crate::progress::Reporter;
 use crate::{DeviceChoice, Error, Home};
 use obelysk_cuda::gpu::Gpu;
 use obelysk_runtime::cluster::remote::ClusterClient;
+use obelysk_runtime::extension::Extension;
 use obelysk_runtime::proving::device;
 use std::path::PathBuf;
 
 /// Generates, scores and proves on the CPU, on GPUs or on a cluster, with the same results on each.
 /// The `obelysk` command uses it, and the methods of [`Model`](crate::Model) and [`Cluster`] are
-/// shortcuts for it. With a cluster, its methods panic in an async task, because they block.
+/// shortcuts for it. With a cluster or nodes, its methods panic in an async task.
 ///
 /// ```no_run
 /// use obelysk_sdk::{DeviceChoice, Home, ProveOptions, Request};
@@ -51,6 +53,9 @@ pub struct Prover {
     gpu_only: bool,
     split: Option<u32>,
     cluster: Option<Cluster>,
+    /// The number of node processes that each proof starts.
+    nodes: u32,
+    home: Option<Home>,
 }
 
 impl std::fmt::Debug for Prover {
@@ -80,6 +85,8 @@ impl Prover {
             gpu_only: false,
             split: None,
             cluster: None,
+            nodes: 0,
+            home: home.cloned(),
         })
     }
 
@@ -112,6 +119,14 @@ impl Prover {
         self
     }
 
+    /// Starts this many node processes on this machine's CPU for each proof, unless a cluster is
+    /// set. The default, 0, proves in this process. Requires [`Home::extension`].
+    #[must_use]
+    pub fn nodes(mut self, nodes: u32) -> Self {
+        self.nodes = nodes;
+        self
+    }
+
     /// Describes each GPU's name, architecture and memory, for display.
     #[must_use]
     pub fn gpus(&self) -> &[String] {
@@ -132,6 +147,24 @@ impl Prover {
             return Ok(None);
         }
         Ok(device::link(self.reporter.host(), &mut self.gpus))
+    }
+
+    fn proves_on_nodes(&self) -> bool {
+        self.cluster.is_some() || self.nodes > 0
+    }
+
+    /// Returns what starts local nodes and their home folder, if they are to prove.
+    fn local_nodes(&self) -> Result<Option<(&dyn Extension, &Home)>, Error> {
+        match &self.home {
+            _ if self.nodes == 0 || self.cluster.is_some() => Ok(None),
+            Some(
+                home @ Home {
+                    extension: Some(extension),
+                    ..
+                },
+            ) => Ok(Some((&**extension, home))),
+            _ => Err(Error::NeedsExtension("starting local nodes")),
+        }
     }
 
     fn remote(&self) -> Option<&ClusterClient> {

@@ -1,12 +1,12 @@
 //! Maintains the connection to the coordinator's task service, and reconnects when the coordinator
 //! restarts or the leader changes.
 
-use crate::cli::cluster::local_cluster::Runtime;
-use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
-use crate::cli::common::output::Out;
-use obelysk_node::error::TransportError;
-use obelysk_node::service::tasks::{MAX_PAYLOAD_BYTES, Request, Response, SERVICE, TaskResult};
-use obelysk_node::service::{self, Dialer, LeaderStream, ServiceError};
+use crate::cluster::blocking::Runtime;
+use crate::error::{ClusterError, Error};
+use crate::host::Host;
+use obelysk_net::error::TransportError;
+use obelysk_net::service::tasks::{MAX_PAYLOAD_BYTES, Request, Response, SERVICE, TaskResult};
+use obelysk_net::service::{self, Dialer, LeaderStream, ServiceError};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A registration run that is open at the coordinator.
 pub struct Session<'a> {
-    out: &'a Out,
+    host: &'a dyn Host,
     runtime: &'a Runtime,
     dialer: Dialer,
     open_request: Request,
@@ -33,14 +33,14 @@ pub struct Session<'a> {
 impl<'a> Session<'a> {
     /// Connects and sends `open`, which must be a [`Request::Open`].
     pub fn open(
-        out: &'a Out,
+        host: &'a dyn Host,
         runtime: &'a Runtime,
         dialer: Dialer,
         open: Request,
         timeout: Duration,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let mut session = Self {
-            out,
+            host,
             runtime,
             dialer,
             open_request: open,
@@ -110,7 +110,7 @@ impl<'a> Session<'a> {
         &mut self,
         request: &Request,
         payload: &[u8],
-    ) -> Result<(Response, Vec<u8>), Failure> {
+    ) -> Result<(Response, Vec<u8>), Error> {
         let runtime = self.runtime;
         self.retrying(|session| runtime.block_on(session.try_call(request, payload)))
     }
@@ -119,29 +119,26 @@ impl<'a> Session<'a> {
     fn retrying<T>(
         &mut self,
         attempt: impl Fn(&mut Self) -> Result<T, ServiceError>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, Error> {
         let mut lost_at = None;
         loop {
             let error = match attempt(self) {
                 Err(error) if error.is_temporary() => error,
-                response => return response.code(Code::Cluster),
+                response => return Ok(response.map_err(ClusterError::from)?),
             };
             let lost_at = *lost_at.get_or_insert_with(|| {
-                self.out.note(&format!(
+                self.host.note(&format!(
                     "lost the coordinator ({error}); waiting up to {} s for it",
                     self.timeout.as_secs()
                 ));
                 Instant::now()
             });
             if lost_at.elapsed() >= self.timeout {
-                let error = anyhow::anyhow!(
+                let error = format!(
                     "the coordinator is still unreachable: {error}; start it and run this command \
                      again, which keeps the finished layers"
                 );
-                return Err(Failure {
-                    code: Code::Cluster,
-                    error,
-                });
+                return Err(ClusterError::Registration(error).into());
             }
             std::thread::sleep(REDIAL_PAUSE);
         }

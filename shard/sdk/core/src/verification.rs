@@ -8,7 +8,7 @@
 //! support. It has another id, but commits to the same weights and computes the same function.
 
 use crate::error::{Error, ExpectationError, Rejection, RequestError};
-use crate::{Prompt, Tolerance, Truncation};
+use crate::{Model, Prompt, Tolerance, Truncation};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::Accepted;
 use obelysk_protocol::verifier::text::TextOpening;
@@ -19,6 +19,7 @@ use obelysk_runtime::models::model_folder::{ModelFolder, model_of_proof};
 use obelysk_runtime::text::hidden_text::is_hidden;
 use obelysk_runtime::text::prompts::PromptEncoder;
 use obelysk_runtime::text::texts::{CompletionEnd, TextDecoder, split_sequences};
+use std::sync::Arc;
 
 /// The caller's expectations. The methods of [`crate::Verifier`] describe each.
 #[derive(Clone, Debug, Default)]
@@ -94,19 +95,19 @@ impl Expectations {
     }
 }
 
-/// One proof with expectations that are ready to be checked.
+/// One proof with expectations that are ready to be checked, from
+/// [`Verifier::prepare`](crate::Verifier::prepare).
 pub struct Verification<'a> {
     expected: &'a Expectations,
     proof: &'a [u8],
     /// The id of the registration that the caller gave.
     given_id: Digest,
     /// The model with the registration that the proof refers to.
-    model: ModelFolder,
+    model: Model,
     /// Whether the home folder records that the weights have been checked.
     weights_checked: bool,
     /// Whether that check compared them with a source.
     source_checked: bool,
-    text_decoder: TextDecoder,
     /// The token ids of an encoder's expected input.
     text_ids: Option<Vec<u32>>,
     /// The token ids of the selected sequence's expected prompt.
@@ -185,10 +186,12 @@ impl<'a> Verification<'a> {
             expected,
             proof,
             given_id: given_model.id,
-            model,
+            model: Model {
+                text_decoder: Arc::new(text_decoder.into()),
+                ..Model::new(model, None)
+            },
             weights_checked,
             source_checked,
-            text_decoder,
             text_ids,
             prompt_ids,
             notes,
@@ -196,13 +199,8 @@ impl<'a> Verification<'a> {
     }
 
     /// Returns the model with the registration that the proof refers to.
-    pub fn model(&self) -> &ModelFolder {
+    pub fn model(&self) -> &Model {
         &self.model
-    }
-
-    /// Returns the decoder for the proof's token ids.
-    pub fn text_decoder(&self) -> &TextDecoder {
-        &self.text_decoder
     }
 
     /// Returns warnings about what the model's files and the expectations leave unchecked.
@@ -210,13 +208,17 @@ impl<'a> Verification<'a> {
         &self.notes
     }
 
-    /// Verifies the proof, and returns the first expectation that it does not meet.
+    /// Verifies the proof. Show [`Self::notes`] and the given model's [`Model::warning`] with the
+    /// verdict's warnings, and mark hidden tokens as the prover's choice.
+    ///
+    /// # Errors
+    /// The proof is invalid, or does not meet an expectation.
     pub fn run(&self) -> Result<Verdict, Rejection> {
         // The expected id may be that of the given registration or of its earlier form.
         if let Some(expected) = self
             .expected
             .model_id
-            .filter(|id| ![self.given_id, self.model.id].contains(id))
+            .filter(|id| ![self.given_id, self.model.id()].contains(id))
         {
             return Err(Rejection::ModelId {
                 found: self.given_id,
@@ -228,7 +230,7 @@ impl<'a> Verification<'a> {
             .options()
             .weights_checked(self.weights_checked)
             .source_checked(self.source_checked);
-        let verdict = verifier::verify(&self.model.registered, self.proof, &options)?;
+        let verdict = verifier::verify(self.model.registration(), self.proof, &options)?;
         let accepted = verdict.accepted();
         if self
             .text_ids
@@ -266,10 +268,11 @@ impl<'a> Verification<'a> {
             }
             if sequence == expected.selected_sequence && expected.completion.is_some() {
                 let (prompt, completion) = sequences[sequence];
-                if !self
-                    .text_decoder
-                    .has_usual_tokens(prompt, completion, expected.must_end_at_eos)
-                {
+                if !self.model.text_decoder().has_usual_tokens(
+                    prompt,
+                    completion,
+                    expected.must_end_at_eos,
+                ) {
                     return Err(Rejection::Completion);
                 }
             }
@@ -311,7 +314,8 @@ impl<'a> Verification<'a> {
         }
         if expected.completion.as_ref().is_some_and(|text| {
             !self
-                .text_decoder
+                .model
+                .text_decoder()
                 .matches_until_stop(prompt, completion, &expected.stops, text)
         }) {
             return Err(Rejection::Completion);
@@ -329,7 +333,8 @@ impl<'a> Verification<'a> {
             return Err(Rejection::CompletionIds);
         }
         let ends = self
-            .text_decoder
+            .model
+            .text_decoder()
             .completion_ends(&accepted.ids, &accepted.sequences);
         for (i, end) in ends.into_iter().enumerate().filter(|&(i, _)| must_end(i)) {
             match end {

@@ -1,0 +1,91 @@
+//! Gives the SDK what needs a coordinator, the Starknet client or the S3 client.
+
+use crate::blobs::BucketLinks;
+use crate::local_cluster::LocalCluster;
+use obelysk_node::job_bytes::JobSpec;
+use obelysk_node::{ModelFolder, usage};
+use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::cluster::blocking::Runtime;
+use obelysk_runtime::extension::{Extension, LinkSigner};
+use obelysk_runtime::host::Host;
+use obelysk_runtime::models::home::HomeFolder;
+use obelysk_runtime::proving::prove::ProofWithCost;
+use obelysk_runtime::register::CHAIN_RATE;
+use obelysk_sdk::error::RegistrationError;
+use obelysk_sdk::{ContractCost, Error, Mode};
+use obelysk_starknet::model_cost::{JobCost, ModelCost};
+use std::path::PathBuf;
+use std::time::Duration;
+
+// The forecasts of fees must assume the code rate with which models are registered.
+const _: () = assert!(CHAIN_RATE == obelysk_starknet::forecast::CHAIN_RATE);
+
+/// Lets the SDK start local nodes, register for Starknet and read `s3://` sources. Pass it to
+/// [`obelysk_sdk::Home::extension`].
+#[derive(Clone, Debug)]
+pub struct SdkExtension {
+    program: PathBuf,
+}
+
+impl Default for SdkExtension {
+    fn default() -> Self {
+        Self {
+            program: "obelysk".into(),
+        }
+    }
+}
+
+impl SdkExtension {
+    /// Sets the `obelysk` executable that local nodes run. By default it is found on the `PATH`.
+    #[must_use]
+    pub fn program(mut self, path: impl Into<PathBuf>) -> Self {
+        self.program = path.into();
+        self
+    }
+}
+
+impl Extension for SdkExtension {
+    fn prove_on_nodes(
+        &self,
+        host: &dyn Host,
+        home: &HomeFolder,
+        model: &ModelFolder,
+        spec: &JobSpec,
+        nodes: u32,
+    ) -> Result<ProofWithCost, Error> {
+        let cpu_before = usage::cpu_time();
+        let cluster = LocalCluster::start(host, &self.program, home, model, nodes, false)?;
+        // The coordinator runs in this process, and verifies the proof.
+        let result = cluster.prove(host, spec);
+        cluster.stop();
+        let mut proved = ProofWithCost::from(result?);
+        proved.core_seconds += (usage::cpu_time() - cpu_before).as_secs_f64();
+        Ok(proved)
+    }
+
+    fn check_contract(&self, model: &Registered, input: &PublicInput) -> Result<(), String> {
+        JobCost::new(model, input, Mode::Aggregated)
+            .map(drop)
+            .map_err(|error| error.to_string())
+    }
+
+    fn contract_cost(&self, model: &Registered) -> Result<ContractCost, String> {
+        let estimate = ModelCost::new(model).map_err(|error| error.to_string())?;
+        let mut cost = ContractCost::default();
+        cost.report = serde_json::json!(estimate);
+        cost.lines = estimate.lines().into();
+        Ok(cost)
+    }
+
+    fn link_signer(&self, url: &str, lifetime: Duration) -> Result<LinkSigner, Error> {
+        let bucket = BucketLinks::with_env_credentials(url)
+            .map_err(|error| RegistrationError::NotOnCluster(error.to_string()))?;
+        let runtime = Runtime::new()?;
+        Ok(Box::new(move |name| {
+            runtime
+                .block_on(bucket.link(name, lifetime))
+                .map_err(|error| error.to_string())
+        }))
+    }
+}

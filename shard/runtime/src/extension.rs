@@ -1,0 +1,38 @@
+//! Defines the work that the SDK leaves to the crates above it, so that an application builds a
+//! coordinator, a Starknet client and an S3 client only if it needs them.
+
+use crate::Error;
+use crate::host::Host;
+use crate::models::home::HomeFolder;
+use crate::models::model_folder::ModelFolder;
+use crate::proving::job_bytes::JobSpec;
+use crate::proving::prove::ProofWithCost;
+use crate::register::limits::ContractCost;
+use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::verifier::registered::Registered;
+use std::time::Duration;
+
+/// Returns a link to a file of a bucket's folder, or the reason why there is none.
+pub type LinkSigner = Box<dyn Fn(&str) -> Result<String, String> + Send + Sync>;
+
+/// Implemented by `obelysk_coordinator::SdkExtension`.
+pub trait Extension: std::fmt::Debug + Send + Sync {
+    /// Starts node processes, proves a job on them, and verifies the proof.
+    fn prove_on_nodes(
+        &self,
+        host: &dyn Host,
+        home: &HomeFolder,
+        model: &ModelFolder,
+        spec: &JobSpec,
+        nodes: u32,
+    ) -> Result<ProofWithCost, Error>;
+
+    /// Fails with the reason why the contract could not verify the proof of this input.
+    fn check_contract(&self, model: &Registered, input: &PublicInput) -> Result<(), String>;
+
+    /// Estimates a model's fees, or fails with the reason why none of its proofs fits the contract.
+    fn contract_cost(&self, model: &Registered) -> Result<ContractCost, String>;
+
+    /// Returns a signer for `s3://BUCKET/FOLDER`, with the environment's credentials.
+    fn link_signer(&self, url: &str, lifetime: Duration) -> Result<LinkSigner, Error>;
+}

@@ -1,0 +1,282 @@
+//! Registers a model on a cluster. Its nodes do the work, and this process only directs them.
+//!
+//! This process downloads the small files and tensor headers of the checkpoint (the published float
+//! model), but never a weight matrix. It needs no state: the coordinator stores every result under
+//! the digest of its task, so the same command can resume from any machine.
+
+mod driver;
+mod groups;
+mod joint_tree;
+mod pipeline;
+mod request;
+mod result_cache;
+mod schedule;
+mod session;
+mod source;
+
+use super::{
+    Basis, FeaturePolicy, Format, Precision, Recipe, RegisterOptions, Security, Suite, TestText,
+    Trees, Weights, limits, purpose,
+};
+use crate::cluster::blocking::Runtime;
+use crate::cluster::copies;
+use crate::cluster::credentials::admin_credential;
+use crate::error::{ClusterError, Error, RegistrationError};
+use crate::extension::Extension;
+use crate::host::Host;
+use crate::models::home::HomeFolder;
+use crate::models::local_source::is_model_file;
+use driver::Driver;
+use obelysk_net::CoordinatorAddress;
+use obelysk_net::identity::Id;
+use obelysk_net::service::tasks::Request;
+use obelysk_net::service::{Dialer, catalog};
+use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
+use obelysk_protocol::wire::BlobRef;
+use obelysk_shard::registration::Codewords;
+use pipeline::Pipeline;
+pub use request::{ClusterRegisterOptions, PublishedModel};
+use result_cache::CachedResult;
+use schedule::Scheduler;
+use session::Session;
+
+/// Advice for models that a cluster cannot register.
+const REGISTER_LOCALLY_HINT: &str =
+    "register it without --coordinator, and run `obelysk model push`";
+
+/// The options that a cluster obeys, with the home folder's defaults filled in.
+#[derive(Clone, Copy, Debug)]
+struct Options<'a> {
+    source: &'a str,
+    name: &'a str,
+    replace: bool,
+    suite: Suite,
+    weights: Option<Weights>,
+    hidden: bool,
+    accept_low_fidelity: bool,
+    test_text: Option<TestText>,
+    basis: Option<Basis>,
+    precision: Option<Precision>,
+    slice_weights: Option<u64>,
+    format: Format,
+    recipe: Recipe,
+    security: Security,
+    trees: Option<Trees>,
+    groups: Option<usize>,
+}
+
+impl<'a> Options<'a> {
+    fn new(
+        home: &HomeFolder,
+        source: &'a str,
+        name: &'a str,
+        chosen: &RegisterOptions,
+    ) -> Result<Self, Error> {
+        if chosen.row_log.is_some() || chosen.codewords != Codewords::Recomputed {
+            let reason = "a cluster supports neither --row-log nor --codewords";
+            return Err(RegistrationError::NotOnCluster(format!(
+                "{reason}: {REGISTER_LOCALLY_HINT}"
+            ))
+            .into());
+        }
+        let defaults = home.defaults();
+        let recipe = defaults.recipe;
+        Ok(Self {
+            source,
+            name,
+            replace: chosen.replace,
+            suite: chosen.suite,
+            weights: chosen.weights,
+            hidden: chosen.hidden,
+            accept_low_fidelity: chosen.accept_low_fidelity || !defaults.refuses_low_fidelity,
+            test_text: chosen.test_text.or(recipe.test_text),
+            basis: chosen.basis.or(recipe.basis),
+            precision: chosen.precision.or(recipe.precision),
+            slice_weights: chosen.slice_weights,
+            format: chosen.format.unwrap_or(recipe.format),
+            recipe,
+            security: chosen.security,
+            trees: chosen.trees,
+            groups: chosen.groups,
+        })
+    }
+
+    /// Returns the id of the hash suite. Fails unless a cluster can produce the same model as a
+    /// single machine would with these options.
+    fn supported_suite(&self) -> Result<u8, Error> {
+        let refuse = |reason: &str| {
+            Err(
+                RegistrationError::NotOnCluster(format!("{reason}: {REGISTER_LOCALLY_HINT}"))
+                    .into(),
+            )
+        };
+        match (self.suite, self.weights) {
+            _ if is_model_file(self.source) => refuse("nodes cannot read a GGUF or ONNX file"),
+            _ if self.hidden => refuse(
+                "hidden weights are not registered by a cluster, because every node would read \
+                 the whole checkpoint and would need the secret that masks the commitments",
+            ),
+            (_, Some(Weights::Int8)) => refuse(
+                "a cluster registers int16 weights only, because int8 is not quantised layer by \
+                 layer",
+            ),
+            (Suite::Poseidon252, None) => refuse(
+                "for a contract, int8 weights are tried first, but a cluster produces only int16. \
+                 Pass --weights int16, or else",
+            ),
+            (Suite::Poseidon252, Some(Weights::Int16)) => Ok(Poseidon252::ID),
+            (Suite::Blake2s, _) => Ok(Blake2s::ID),
+        }
+    }
+}
+
+/// Registers a model on a cluster, and publishes it there.
+pub fn register_on_cluster(
+    host: &dyn Host,
+    home: &HomeFolder,
+    extension: Option<&dyn Extension>,
+    source: &str,
+    name: &str,
+    requested: &RegisterOptions,
+    cluster: &ClusterRegisterOptions,
+) -> Result<PublishedModel, Error> {
+    let chosen = purpose::choose_options(host, home, extension, source, name, requested, None)?;
+    let options = Options::new(home, source, name, &chosen)?;
+    // This only validates the name.
+    home.model(name)?;
+    let suite = options.supported_suite()?;
+    options.security.check_suite(suite)?;
+    let runtime = Runtime::new()?;
+    let mut dialer = dialer(home, cluster)?;
+    let published = runtime
+        .block_on(catalog::find(&mut dialer, name))
+        .map_err(ClusterError::from)?;
+    let folder = tempfile::tempdir()?;
+    let source = source::pin(
+        host,
+        extension,
+        source,
+        cluster.share_hub_token,
+        folder.path(),
+    )?;
+    // This many different nodes must agree on each result.
+    let replicas = if cluster.trust_nodes { 1 } else { 2 };
+    let cached = CachedResult::new(home, &source, folder.path(), options, replicas)?;
+    if let Ok(model) = published
+        && !options.replace
+    {
+        if let Some(mut result) = cached.read(&model) {
+            result["results"] = 0.into();
+            host.note("this checkpoint is published with these options already");
+            return Ok(PublishedModel {
+                id: model,
+                is_new: false,
+                limits: None,
+                report: result,
+            });
+        }
+        let message = format!(
+            "`{name}` is published in this cluster already (id {}); pass --replace, or choose \
+             another name",
+            hex::encode(model)
+        );
+        return Err(RegistrationError::NotOnCluster(message).into());
+    }
+    let pipeline = Pipeline::new(
+        source,
+        folder.path(),
+        suite,
+        &options,
+        FeaturePolicy::for_options(&chosen),
+    )?;
+    let label = pipeline.source().label();
+
+    let timeout = cluster.timeout;
+    let open_request = Request::Open {
+        name: options.name.to_owned(),
+        source: label.to_owned(),
+    };
+    let mut session = Session::open(host, &runtime, dialer, open_request, timeout)?;
+    match session.earlier_source.as_deref() {
+        Some(earlier) if earlier == label => {
+            host.note(&format!("resuming the registration of `{name}`"))
+        }
+        Some(earlier) => host.note(&format!(
+            "an unfinished registration of `{name}` read {earlier}, and this one reads {label}; \
+             if their files differ, all layers are recomputed. To finish the earlier one, stop \
+             this command and give {earlier} as the source"
+        )),
+        None => {}
+    }
+    // Results for a different source are not reused, but still take up space in the store.
+    let reused_bytes = if session.earlier_source.as_deref() == Some(label) {
+        session.stored_bytes()
+    } else {
+        0
+    };
+    session.call(
+        &Request::CheckSpace(pipeline.store_bytes().saturating_sub(reused_bytes)),
+        &[],
+    )?;
+    if cluster.trust_nodes {
+        host.note(
+            "--trust-nodes: each result comes from one node, and nothing checks that it matches \
+             the checkpoint",
+        );
+    }
+    let mut driver = Driver::new(
+        host,
+        session,
+        Scheduler::new(replicas, pipeline.requirements()),
+        pipeline.source(),
+        timeout,
+    );
+    let assembled = pipeline.run(host, &mut driver, options.accept_low_fidelity)?;
+
+    // This manifest lists the model's files and their blobs in the coordinator's store.
+    let manifest_bytes = assembled.manifest.encode();
+    for bytes in assembled.small_files.iter().chain([&manifest_bytes]) {
+        driver.send(&Request::Put, bytes)?;
+    }
+    driver.send(
+        &Request::Publish(
+            Id(assembled.manifest.model),
+            BlobRef::of(&manifest_bytes).into(),
+        ),
+        &[],
+    )?;
+    let dialer = self::dialer(home, cluster)?;
+    runtime.block_on(copies::wait_for_majority(host, dialer));
+    let model_id = hex::encode(assembled.manifest.model);
+    let mut result = serde_json::json!({
+        "name": name, "model_id": model_id, "source": label, "bytes": assembled.manifest.bytes(), "replicas": replicas,
+        "results": driver.totals.results, "wrong_nodes": driver.totals.outvoted, "fidelity": assembled.report,
+    });
+    let limits = chosen
+        .has_purpose()
+        .then(|| limits::estimate(host, extension, &assembled.registered))
+        .transpose()?;
+    if let Some(limits) = &limits {
+        limits.add_json(&mut result);
+    }
+    cached.write(&result);
+    Ok(PublishedModel {
+        id: assembled.manifest.model,
+        is_new: true,
+        limits,
+        report: result,
+    })
+}
+
+fn dialer(home: &HomeFolder, cluster: &ClusterRegisterOptions) -> Result<Dialer, Error> {
+    let address: CoordinatorAddress = cluster.address.parse()?;
+    let credential = admin_credential(home, cluster.credential.as_deref())?;
+    // The pin is the fingerprint of the cluster's certificate authority.
+    if credential.pin != address.fingerprint {
+        return Err(Error::AdminOfOtherCluster);
+    }
+    let addresses = [address]
+        .into_iter()
+        .chain(credential.coordinator_addresses()?);
+    Ok(Dialer::new(addresses, Some(credential.client_identity())))
+}

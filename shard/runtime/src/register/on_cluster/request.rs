@@ -1,0 +1,104 @@
+//! Defines the options and the result of a registration by a cluster.
+
+use crate::register::limits::Limits;
+use serde_json::Value;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The cluster that registers a model, and how far its nodes are trusted.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct ClusterRegisterOptions {
+    pub(super) address: String,
+    pub(super) credential: Option<PathBuf>,
+    pub(super) trust_nodes: bool,
+    pub(super) share_hub_token: bool,
+    pub(super) timeout: Duration,
+}
+
+impl ClusterRegisterOptions {
+    /// Selects the cluster whose coordinator printed this address on startup.
+    pub fn new(address: impl Into<String>) -> Self {
+        Self {
+            address: address.into(),
+            credential: None,
+            trust_nodes: false,
+            share_hub_token: false,
+            timeout: DEFAULT_TIMEOUT,
+        }
+    }
+
+    /// Sets the admin credential file. The default is `coordinator/admin.toml` in the home folder.
+    pub fn credential(mut self, file: impl Into<Option<PathBuf>>) -> Self {
+        self.credential = file.into();
+        self
+    }
+
+    /// Accepts each result from one node instead of comparing two. This halves the work, but a
+    /// single faulty node can then alter the model.
+    pub fn trust_nodes(mut self, trust_nodes: bool) -> Self {
+        self.trust_nodes = trust_nodes;
+        self
+    }
+
+    /// Sends the hub access token to the nodes if they have no other way to read the weights.
+    pub fn share_hub_token(mut self, share: bool) -> Self {
+        self.share_hub_token = share;
+        self
+    }
+
+    /// Limits the wait for missing nodes or an unreachable coordinator. The default is two minutes.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+}
+
+/// A model that a cluster has registered and published.
+#[derive(Clone, Debug)]
+pub struct PublishedModel {
+    pub(super) id: [u8; 32],
+    pub(super) is_new: bool,
+    pub(super) limits: Option<Limits>,
+    pub(super) report: Value,
+}
+
+impl PublishedModel {
+    /// Returns the model id.
+    pub const fn id(&self) -> [u8; 32] {
+        self.id
+    }
+
+    /// Returns `false` if an earlier call had published this checkpoint with these options.
+    pub const fn is_new(&self) -> bool {
+        self.is_new
+    }
+
+    /// Returns the source, with the revision that was read.
+    pub fn source(&self) -> &str {
+        self.report["source"].as_str().unwrap_or_default()
+    }
+
+    /// Returns the size of the published files.
+    pub fn size_bytes(&self) -> u64 {
+        self.report["bytes"].as_u64().unwrap_or_default()
+    }
+
+    /// Returns the nodes whose results other nodes contradicted.
+    pub fn outvoted_nodes(&self) -> impl Iterator<Item = &str> {
+        let nodes = self.report["wrong_nodes"].as_array();
+        nodes.into_iter().flatten().filter_map(Value::as_str)
+    }
+
+    /// Returns the limits of a new model that was registered for a purpose.
+    pub const fn limits(&self) -> Option<&Limits> {
+        self.limits.as_ref()
+    }
+
+    /// Returns the result of `obelysk model register --coordinator --json`, with the fidelity.
+    pub const fn report(&self) -> &Value {
+        &self.report
+    }
+}

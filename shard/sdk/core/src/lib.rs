@@ -1,0 +1,69 @@
+//! Implements `obelysk-sdk`, which re-exports this crate with the feature `prover`.
+//!
+//! A program that only verifies can depend on this crate instead. It gets the same [`Verifier`] and
+//! [`verify_response`], and builds no prover, GPU or cluster code.
+#![forbid(unsafe_code)]
+
+mod bridge;
+pub mod error;
+mod home;
+mod model;
+mod progress;
+mod prompt;
+#[cfg(feature = "prover")]
+mod prover;
+mod response;
+mod verification;
+mod verifier;
+
+pub use error::{Error, Rejection};
+pub use home::Home;
+pub use model::Model;
+pub use obelysk_model::chat::Message;
+pub use obelysk_model::infer::int16::score::GivenCompletion;
+pub use obelysk_protocol::circuit::lists::Truncation;
+pub use obelysk_protocol::circuit::{Sampling, Sequence};
+pub use obelysk_protocol::verifier::mode::Mode;
+pub use obelysk_protocol::verifier::registered::Registered;
+pub use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
+pub use obelysk_protocol::verifier::{
+    CompletionScore, SamplingPolicy, TokenLogprob, TokenScore, Tolerance, Verdict, Warning,
+};
+pub use obelysk_response::verify::{
+    Mismatch, ResponseError, ResponseOptions, VerifiedChoice, VerifiedResponse,
+};
+#[doc(inline)]
+pub use obelysk_runtime::text::texts::{CompletionEnd, SequenceText, TextDecoder};
+pub use obelysk_text::classifier::Classification;
+pub use progress::Event;
+pub use prompt::{Prompt, sampling};
+pub use response::{ResponseVerifier, verify_response};
+pub use verification::Verification;
+pub use verifier::{Verified, Verifier};
+
+#[cfg(feature = "prover")]
+#[doc(inline)]
+pub use {
+    obelysk_net::service::generate::DraftSource,
+    obelysk_protocol::circuit::PublicInput,
+    obelysk_runtime::cluster::remote::GenerateOn,
+    obelysk_runtime::proving::{device::DeviceChoice, prove::PhaseTime},
+    obelysk_runtime::register::limits::{ContractCost, Limits},
+    obelysk_runtime::register::on_cluster::{ClusterRegisterOptions, PublishedModel},
+    obelysk_runtime::register::{
+        Basis, Format, Precision, RegisterOptions, Security, Suite, TestText, Trees, Weights,
+    },
+    obelysk_runtime::register::{output_folder::Download, purpose::Purpose},
+    obelysk_shard::registration::Codewords,
+    prover::{Cluster, Inference, Job, Proof, ProveOptions, Prover, Request},
+};
+
+/// The result of [`Home::check`].
+#[cfg(feature = "prover")]
+pub mod check {
+    #[doc(inline)]
+    pub use obelysk_runtime::register::check::{Check, CheckReport, Outcome, SourceKind};
+}
+
+/// The id of a registered model: a digest of its registration.
+pub type ModelId = [u8; 32];
