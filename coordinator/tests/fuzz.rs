@@ -23,7 +23,7 @@ use obelysk_shard::registration::register;
 use obelysk_test_support::sample;
 use std::path::PathBuf;
 use std::time::Duration;
-use targets::{DECODER, ENCODER, JOINT, JobFixture, TARGETS};
+use targets::{AGGREGATED, DECODER, ENCODER, JobFixture, TARGETS};
 
 /// Maximum size of a seed. A fuzzer starts faster with small seeds.
 const MAX_SEED_BYTES: usize = 13 << 10;
@@ -115,7 +115,7 @@ fn write_seeds() {
     write_log_seeds();
     write_frame_seeds();
     write_proof_seeds();
-    write_joint_seeds();
+    write_aggregated_seeds();
     for (model, name, fixture) in [(0, "encoder", &*ENCODER), (1, "decoder", &*DECODER)] {
         write_job_seeds(model, name, fixture);
     }
@@ -425,21 +425,21 @@ fn length_prefixed(blobs: [&[u8]; 4]) -> Vec<u8> {
 
 /// Writes the steps of an honest job in aggregated mode (mode 2). The answers of its last step
 /// belong to a proof that is never published.
-fn write_joint_seeds() {
-    for (number, step) in JOINT.steps.iter().enumerate() {
+fn write_aggregated_seeds() {
+    for (number, step) in AGGREGATED.steps.iter().enumerate() {
         let write_seed = |name: &str, head: [u8; 2], blobs: &[&[u8]]| {
             let blobs = blobs
                 .iter()
                 .flat_map(|blob| [&(blob.len() as u32).to_le_bytes()[..], blob].concat());
             let bytes: Vec<u8> = head.into_iter().chain(blobs).collect();
             if bytes.len() <= MAX_SEED_BYTES {
-                write_seed_file("joint", &format!("{name}-{number}"), &bytes);
+                write_seed_file("aggregated", &format!("{name}-{number}"), &bytes);
             } else {
                 println!("{name}-{number} has {} bytes: left out", bytes.len());
             }
         };
         write_seed_file(
-            "joint",
+            "aggregated",
             &format!("record-{number}"),
             &[&[0, 0], &step.record[..]].concat(),
         );
@@ -448,7 +448,7 @@ fn write_joint_seeds() {
             [1, 1],
             &[&step.record, &step.before[1], &step.parts[1]],
         );
-        let join_seed_name = if number + 1 == JOINT.steps.len() {
+        let join_seed_name = if number + 1 == AGGREGATED.steps.len() {
             "refused-join"
         } else {
             "join"

@@ -291,7 +291,7 @@ impl Job {
     }
 
     /// Returns the inputs of the segment's joint item.
-    fn joint_inputs(&self, segment: usize) -> Vec<&[u8]> {
+    fn aggregated_inputs(&self, segment: usize) -> Vec<&[u8]> {
         [
             self.state_before(segment),
             vec![&self.proves[segment], &self.opens[segment], &self.challenge],
@@ -312,14 +312,14 @@ impl Job {
         })
     }
 
-    fn check_joint(
+    fn check_aggregated(
         &self,
         fixture: &Fixture,
         segment: usize,
         step: &[u8],
         (previous_part, part): (&[u8], &[u8]),
     ) -> Verdict {
-        let inputs = [self.joint_inputs(segment), vec![previous_part]].concat();
+        let inputs = [self.aggregated_inputs(segment), vec![previous_part]].concat();
         fixture.checker.check(
             &self.spec.encode(),
             WorkKind::Joint,
@@ -351,12 +351,17 @@ impl Job {
                     engine(number, segment),
                     &self.spec,
                     item,
-                    &self.joint_inputs(segment),
+                    &self.aggregated_inputs(segment),
                     &step,
                 )
                 .unwrap();
                 assert_eq!(
-                    self.check_joint(fixture, segment, &step, (&previous_parts[segment], &part)),
+                    self.check_aggregated(
+                        fixture,
+                        segment,
+                        &step,
+                        (&previous_parts[segment], &part)
+                    ),
                     Verdict::Accept,
                     "step {number}, segment {segment}"
                 );
@@ -864,7 +869,7 @@ fn a_used_engine_answers_new_query_positions_like_a_fresh_one() {
             engine,
             &job.spec,
             (WorkKind::Joint, 1),
-            &job.joint_inputs(1),
+            &job.aggregated_inputs(1),
             step,
         )
         .unwrap()
@@ -943,7 +948,7 @@ fn a_wrong_part_is_rejected_at_its_step_and_a_different_history_is_a_dispute() {
     } in &aggregation.steps
     {
         for segment in [0, parts.len() - 1] {
-            let rejection_reason = |part: &[u8]| match job.check_joint(
+            let rejection_reason = |part: &[u8]| match job.check_aggregated(
                 fixture,
                 segment,
                 step,
@@ -969,11 +974,11 @@ fn a_wrong_part_is_rejected_at_its_step_and_a_different_history_is_a_dispute() {
             let mut other = parts[segment].clone();
             other[0] ^= 1;
             assert!(matches!(
-                job.check_joint(fixture, segment, step, (&previous_parts[segment], &other)),
+                job.check_aggregated(fixture, segment, step, (&previous_parts[segment], &other)),
                 Verdict::Dispute(_)
             ));
             assert!(matches!(
-                job.check_joint(
+                job.check_aggregated(
                     fixture,
                     segment,
                     step,
@@ -1026,7 +1031,7 @@ fn a_false_share_with_the_right_value_is_caught_by_the_query_answers() {
                 row[1] += z - ONE;
                 let part = [&parts[segment][..32], &encode_felts(&row)].concat();
                 assert_eq!(
-                    job.check_joint(fixture, segment, step, (&previous_parts[segment], &part)),
+                    job.check_aggregated(fixture, segment, step, (&previous_parts[segment], &part)),
                     Verdict::Accept
                 );
                 forged = Some(part);
@@ -1037,14 +1042,14 @@ fn a_false_share_with_the_right_value_is_caught_by_the_query_answers() {
                 let forged = forged.as_ref().unwrap();
                 let answers = [blake3::hash(forged).as_bytes(), &parts[segment][32..]].concat();
                 let Verdict::Reject(reason) =
-                    job.check_joint(fixture, segment, step, (forged, &answers))
+                    job.check_aggregated(fixture, segment, step, (forged, &answers))
                 else {
                     panic!("accepted")
                 };
                 assert!(reason.contains("other data"), "{reason}");
                 // The answers of an honest node that takes over do not validate it either.
                 assert!(matches!(
-                    job.check_joint(fixture, segment, step, (forged, &parts[segment])),
+                    job.check_aggregated(fixture, segment, step, (forged, &parts[segment])),
                     Verdict::Dispute(_)
                 ));
             }
@@ -1067,8 +1072,8 @@ fn encode_felts(values: &[QM31]) -> Vec<u8> {
 }
 
 /// Some claims verify in their forked transcript but do not match the node's values. In aggregated
-/// mode (mode 2) no check rejects them before the joint opening, so a node must refuse to continue
-/// from them.
+/// mode (mode 2) no check rejects them before the aggregated opening, so a node must refuse to
+/// continue from them.
 #[test]
 fn a_node_refuses_to_continue_from_claims_that_contradict_its_values() {
     let AggregatedJob { fixture, job, .. } = &*DECODER_JOB;
@@ -1087,7 +1092,7 @@ fn a_node_refuses_to_continue_from_claims_that_contradict_its_values() {
             altered_challenge.clone(),
             [job.state_before(1), vec![&job.proves[1]]].concat(),
         ),
-        (WorkKind::Joint, step, job.joint_inputs(1)),
+        (WorkKind::Joint, step, job.aggregated_inputs(1)),
     ] {
         if kind == WorkKind::Joint {
             *inputs.last_mut().unwrap() = &altered_challenge;

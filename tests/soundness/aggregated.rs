@@ -7,8 +7,8 @@
 //! `aggregated_forger` describes the protocol's steps and symbols.
 
 use crate::aggregated_forger::{
-    Cheat, FinalCheck, NoCheat, OFFSET, OracleState, attempt, compensate_in_message, honest,
-    joint_error, prove, toy_without_grinding, verdict,
+    Cheat, FinalCheck, NoCheat, OFFSET, OracleState, aggregated_error, attempt,
+    compensate_in_message, honest, prove, toy_without_grinding, verdict,
 };
 use crate::harness::{Forger, IDS, Toy, segment_error, toy};
 use obelysk_model::IntegerModel;
@@ -82,7 +82,7 @@ fn attempt_changed_weight(cheat: &dyn Cheat) -> Result<(), VerifyError> {
 }
 
 fn merkle_error(oracle: usize, source: MerkleError) -> Result<(), VerifyError> {
-    joint_error(OpeningError::Oracle { oracle, source })
+    aggregated_error(OpeningError::Oracle { oracle, source })
 }
 
 /// Sends a false value at the joint point for one oracle, so that the joint sumcheck passes. If
@@ -107,7 +107,7 @@ impl Cheat for FalseValue {
 fn forging_a_weight_is_rejected_however_far_the_error_is_propagated() {
     assert_eq!(
         attempt_changed_weight(&NoCheat),
-        joint_error(OpeningError::Joint)
+        aggregated_error(OpeningError::Joint)
     );
     // Hide the error in the changed oracle itself, in the other oracle of the same segment, and in
     // an oracle of another segment.
@@ -117,7 +117,7 @@ fn forging_a_weight_is_rejected_however_far_the_error_is_propagated() {
                 oracle,
                 adjusts_message: false
             }),
-            joint_error(OpeningError::Fold),
+            aggregated_error(OpeningError::Fold),
             "{oracle}"
         );
         assert_eq!(
@@ -125,7 +125,7 @@ fn forging_a_weight_is_rejected_however_far_the_error_is_propagated() {
                 oracle,
                 adjusts_message: true
             }),
-            joint_error(INCONSISTENT(1)),
+            aggregated_error(INCONSISTENT(1)),
             "{oracle}"
         );
     }
@@ -155,13 +155,13 @@ fn forging_values_that_cancel_across_segments_is_rejected() {
         attempt(&CancellingValues {
             adjusts_message: false
         }),
-        joint_error(OpeningError::Fold)
+        aggregated_error(OpeningError::Fold)
     );
     assert_eq!(
         attempt(&CancellingValues {
             adjusts_message: true
         }),
-        joint_error(INCONSISTENT(1))
+        aggregated_error(INCONSISTENT(1))
     );
 }
 
@@ -201,7 +201,7 @@ fn forging_values_after_the_combination_is_rejected() {
             attempt_changed_weight(&LateValues {
                 absorbs_values: absorbed
             }),
-            joint_error(OpeningError::Fold)
+            aggregated_error(OpeningError::Fold)
         );
     }
 }
@@ -255,7 +255,7 @@ fn substituted_oracle_data_is_rejected_by_its_merkle_tree() {
         attempt_changed_weight(&SubstitutedWeights {
             opens_changed_tree: false
         }),
-        joint_error(INCONSISTENT(0))
+        aggregated_error(INCONSISTENT(0))
     );
     assert_eq!(
         attempt_changed_weight(&SubstitutedWeights {
@@ -301,11 +301,11 @@ impl Cheat for Omission {
 fn forging_by_leaving_an_oracle_out_is_rejected() {
     assert_eq!(
         attempt(&Omission::Combination(false)),
-        joint_error(OpeningError::Fold)
+        aggregated_error(OpeningError::Fold)
     );
     assert_eq!(
         attempt(&Omission::Combination(true)),
-        joint_error(INCONSISTENT(0))
+        aggregated_error(INCONSISTENT(0))
     );
     assert_eq!(
         attempt(&Omission::Leaves),
@@ -323,7 +323,7 @@ fn forging_by_leaving_an_oracle_out_is_rejected() {
     let verdict = verify::<Blake2s>(&toy_without_grinding().registered, &proof).map(|_| ());
     assert_eq!(
         verdict,
-        joint_error(OpeningError::ProofShape {
+        aggregated_error(OpeningError::ProofShape {
             field: Field::Oracles
         })
     );
@@ -370,7 +370,7 @@ fn forging_a_round_polynomial_is_rejected() {
         FalseRounds::OffsetInRound(5),
     ];
     for cheat in &cheats {
-        assert_eq!(attempt(cheat), joint_error(OpeningError::Joint));
+        assert_eq!(attempt(cheat), aggregated_error(OpeningError::Joint));
     }
 }
 
@@ -392,7 +392,7 @@ fn forging_with_the_kernel_of_another_point_is_rejected() {
     ] {
         assert_eq!(
             attempt(&SwappedKernels(a, b)),
-            joint_error(OpeningError::Joint),
+            aggregated_error(OpeningError::Joint),
             "{a} {b}"
         );
     }
@@ -493,11 +493,11 @@ fn forging_by_parts_of_another_proof_is_rejected() {
     // against.
     assert_eq!(
         verdict_after(&|p| p.segments[1].opening = other.segments[1].opening.clone()),
-        joint_error(OpeningError::Joint)
+        aggregated_error(OpeningError::Joint)
     );
     assert_eq!(
         verdict_after(&|p| p.opening = other.opening.clone()),
-        joint_error(OpeningError::Joint)
+        aggregated_error(OpeningError::Joint)
     );
     let trees = verdict_after(&|p| {
         let other_tree = other

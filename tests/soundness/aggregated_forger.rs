@@ -266,7 +266,7 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
             },
         });
     }
-    let opening = Some(prove_joint_opening(
+    let opening = Some(prove_aggregated_opening(
         &mut main_state,
         &params,
         &closing_digests,
@@ -297,7 +297,7 @@ pub fn prove(forger: &Forger, cheat: &dyn Cheat) -> Proof {
 
 /// Proves the aggregated opening of all oracles. `joint_trees` is empty for a separate
 /// registration.
-pub fn prove_joint_opening(
+pub fn prove_aggregated_opening(
     transcript: &mut Transcript<Blake2s>,
     params: &OpeningParams,
     closing_digests: &[Digest],
@@ -488,7 +488,7 @@ pub fn attempt(cheat: &dyn Cheat) -> Result<(), VerifyError> {
 }
 
 /// Wraps an error of the aggregated opening as the verifier reports it.
-pub fn joint_error(e: OpeningError) -> Result<(), VerifyError> {
+pub fn aggregated_error(e: OpeningError) -> Result<(), VerifyError> {
     Err(VerifyError::Opening(e.to_string()))
 }
 

@@ -6,7 +6,7 @@
 //! into the main transcript before the aggregated opening of all segments starts.
 
 use crate::aggregated_forger::{
-    Cheat, NoCheat, attempt, honest, joint_error, prove, toy_without_grinding, verdict,
+    Cheat, NoCheat, aggregated_error, attempt, honest, prove, toy_without_grinding, verdict,
 };
 use crate::harness::{Forger, toy};
 use obelysk_model::toy::Prng;
@@ -104,7 +104,7 @@ fn forging_the_order_in_which_forks_are_joined_is_rejected() {
     for order in &orders {
         assert_eq!(
             attempt(order),
-            joint_error(OpeningError::Joint),
+            aggregated_error(OpeningError::Joint),
             "{order:?}"
         );
     }
@@ -119,7 +119,10 @@ impl Cheat for ValuesUnbound {
 
 #[test]
 fn values_missing_from_the_transcript_are_rejected() {
-    assert_eq!(attempt(&ValuesUnbound), joint_error(OpeningError::Fold));
+    assert_eq!(
+        attempt(&ValuesUnbound),
+        aggregated_error(OpeningError::Fold)
+    );
 }
 
 #[test]
@@ -259,7 +262,7 @@ fn noise_after_a_valid_prefix_of_mode_2_is_rejected() {
 }
 
 #[test]
-fn every_value_of_the_joint_opening_is_checked() {
+fn every_value_of_the_aggregated_opening_is_checked() {
     let toy = toy_without_grinding();
     let honest_proof = prove(&honest(toy), &NoCheat);
     type List = fn(&mut Proof) -> Vec<&mut QM31>;
@@ -289,7 +292,7 @@ fn every_value_of_the_joint_opening_is_checked() {
         for i in 0..list(&mut honest_proof.clone()).len() {
             let mut proof = honest_proof.clone();
             *list(&mut proof)[i] += ONE;
-            assert_eq!(verdict(toy, &proof), joint_error(step), "{name} {i}");
+            assert_eq!(verdict(toy, &proof), aggregated_error(step), "{name} {i}");
         }
     }
     // A segment's fork does not check its row polynomials; the checks after the join do.
@@ -299,7 +302,7 @@ fn every_value_of_the_joint_opening_is_checked() {
             proof.segments[l].opening.rows[0][k].poly.0[1] += ONE;
             assert_eq!(
                 verdict(toy, &proof),
-                joint_error(OpeningError::Joint),
+                aggregated_error(OpeningError::Joint),
                 "segment {l}, row round {k}"
             );
         }

@@ -1,7 +1,7 @@
 //! Attacks on layer groups: on the boundaries within and between them, on shared tables, on the rows
 //! of merged layers, on the groups' order and transcripts, and on their bytes.
 
-use crate::aggregated_forger::{NoCheat, joint_error};
+use crate::aggregated_forger::{NoCheat, aggregated_error};
 use crate::groups_forger::{GroupCheat, Pieces, prove};
 use crate::harness::{Forger, segment_error};
 use crate::int16_forger::{Case, Stage, forger, recompute};
@@ -109,7 +109,7 @@ fn assert_rejected(pieces: &Pieces, group: usize, reason: Result<(), VerifyError
 }
 
 fn wrong_root(oracle: usize) -> Result<(), VerifyError> {
-    joint_error(OpeningError::Oracle {
+    aggregated_error(OpeningError::Oracle {
         oracle,
         source: MerkleError::Root,
     })
@@ -299,7 +299,7 @@ fn an_opening_must_follow_its_groups_index_and_closing_digests() {
         assert_rejected(
             &prove(&WITNESS, &SIZES, cheat),
             1,
-            joint_error(OpeningError::Joint),
+            aggregated_error(OpeningError::Joint),
         );
     }
 }

@@ -1,7 +1,9 @@
 //! A prover of format 4 that commits to any witness, and in which a test can replace each step that
 //! layer groups add. It builds whole trees, independently of the real prover.
 
-use crate::aggregated_forger::{Cheat, NO_GRINDING, NoCheat, OracleState, prove_joint_opening};
+use crate::aggregated_forger::{
+    Cheat, NO_GRINDING, NoCheat, OracleState, prove_aggregated_opening,
+};
 use crate::harness::{Forger, backend, prove_claims, stack_columns};
 use crate::joint_forger::{JointTree, Rooted, honest_part, symbols};
 use obelysk_model::IntegerModel;
@@ -291,7 +293,7 @@ fn prove_group(
     }
     cheat.closing_digests(&mut digests);
     let mut transcript = cheat.fork(registered, seed, group.index());
-    proof.opening = Some(prove_joint_opening(
+    proof.opening = Some(prove_aggregated_opening(
         &mut transcript,
         &cheat.opening_params(params),
         &digests,

@@ -2,7 +2,9 @@
 //! committed ones, parts of the wrong kind, proofs of the other kind of registration, derived
 //! values, and damaged bytes.
 
-use crate::aggregated_forger::{Cheat, NoCheat, joint_error, prove, toy_without_grinding, verdict};
+use crate::aggregated_forger::{
+    Cheat, NoCheat, aggregated_error, prove, toy_without_grinding, verdict,
+};
 use crate::harness::{Forger, IDS, Toy, honest};
 use crate::joint_forger::{JointTree, honest_part, packed};
 use obelysk_model::IntegerModel;
@@ -86,7 +88,7 @@ fn verify_bytes(bytes: &[u8]) -> Result<(), VerifyError> {
 }
 
 fn merkle_error(oracle: usize, source: MerkleError) -> Result<(), VerifyError> {
-    joint_error(OpeningError::Oracle { oracle, source })
+    aggregated_error(OpeningError::Oracle { oracle, source })
 }
 
 /// Commits to the values with other parts, and proves honestly.
@@ -173,7 +175,7 @@ fn symbols_swapped_back_to_match_a_swapped_tree_contradict_the_claims() {
     }
     assert_eq!(
         attempt(&Swapped),
-        joint_error(OpeningError::Inconsistent { layer: 0 })
+        aggregated_error(OpeningError::Inconsistent { layer: 0 })
     );
 }
 

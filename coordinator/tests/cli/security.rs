@@ -481,7 +481,8 @@ fn forging_by_grinding_theta_like_a_fold_is_rejected() {
         reduced.extend(fork.reduced);
     }
 
-    // Replay the joint opening up to the last nonce of θ, after which a fold would fail instead.
+    // Replay the aggregated opening up to the last nonce of θ, after which a fold would fail
+    // instead.
     let mut opening = proof.opening.clone().unwrap();
     let coordinates = opening.theta_nonces.len();
     let mut transcript = joined.clone();

@@ -1,5 +1,5 @@
-//! Tests aggregated mode (mode 2) over real connections. Nodes compute one joint opening for all
-//! segments, and crash or return wrong results in each of its steps. The proof must always be
+//! Tests aggregated mode (mode 2) over real connections. Nodes compute one aggregated opening for
+//! all segments, and crash or return wrong results in each of its steps. The proof must always be
 //! byte-identical to the single-process proof.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use crate::loopback::{
     FaultyEngine, Outcome, TIMEOUT, admissions, config, node, prove, prove_on, start,
     wait_for_nodes,
 };
-use crate::toy::{expected_proof, joint_spec, toy};
+use crate::toy::{aggregated_spec, expected_proof, toy};
 use obelysk_coordinator::evidence::{Case, Evidence};
 use obelysk_coordinator::{Coordinator, CoordinatorConfig, CoordinatorState, Handle, SuiteChecker};
 use obelysk_model::toy::{SMALL, Shape, model_with_shape};
@@ -188,13 +188,14 @@ async fn any_number_of_nodes_matches_the_single_process_proof() {
             .collect();
         wait_for_nodes(&handle, nodes).await;
         let events = FIXTURE.assert_matches_local_proof(&handle).await;
-        let joint_step_count = events
+        let aggregated_step_count = events
             .iter()
             .filter(|event| event.phase == "joint")
             .map(|event| event.total)
             .max();
         assert!(
-            joint_step_count.is_some() && !events.iter().any(|event| event.text.contains("again")),
+            aggregated_step_count.is_some()
+                && !events.iter().any(|event| event.text.contains("again")),
             "{nodes} nodes: {events:?}"
         );
         handle.shutdown().await;
@@ -202,7 +203,7 @@ async fn any_number_of_nodes_matches_the_single_process_proof() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_killed_in_a_joint_step_is_replaced_without_repeating_other_work() {
+async fn a_node_killed_in_an_aggregated_step_is_replaced_without_repeating_other_work() {
     let row_log = FIXTURE.row_log();
     for target_step in sample(
         1,
@@ -342,7 +343,7 @@ fn corrupt_row_preserving_value(part: &[u8], record: &JointRecord) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_liar_in_a_joint_step_is_quarantined_there_and_others_finish() {
+async fn a_liar_in_an_aggregated_step_is_quarantined_there_and_others_finish() {
     let row_log = FIXTURE.row_log();
     let lies = [
         (JointStep::Round(0), false),
@@ -474,7 +475,7 @@ async fn evidence_against_a_liar_can_be_rechecked_independently() {
 async fn a_node_that_corrupts_any_byte_of_a_part_is_identified() {
     // The job has five segments and four joint steps. In a toy part, bytes 0, 32 and 64 begin the
     // previous part's digest, the share, and a suffix that only the last step checks.
-    let spec = joint_spec(5, 1, 4);
+    let spec = aggregated_spec(5, 1, 4);
     for (byte, referee) in [0, 32, 64]
         .into_iter()
         .flat_map(|byte| [(byte, None), (byte, Some(toy() as Arc<dyn Engine>))])

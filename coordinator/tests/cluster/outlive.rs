@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::bucket_server::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 use crate::loopback::{FaultyEngine, Outcome, TIMEOUT, config, start, wait_for_nodes};
-use crate::toy::{MODEL, expected_proof, joint_spec, spec, toy};
+use crate::toy::{MODEL, aggregated_spec, expected_proof, spec, toy};
 use obelysk_coordinator::blobs::StoreSettings;
 use obelysk_coordinator::consensus::Solo;
 use obelysk_coordinator::core::Work;
@@ -232,7 +232,7 @@ async fn sigkill_of_the_coordinator_in_any_phase_loses_no_accepted_work() {
     ];
     let segments = 5;
     let seed = 300;
-    let spec = joint_spec(segments, seed, 4);
+    let spec = aggregated_spec(segments, seed, 4);
     let reconnects = Arc::new(Mutex::new(0));
     let client = tokio::spawn({
         let spec = spec.clone();
@@ -329,7 +329,7 @@ async fn a_coordinator_with_blobs_in_a_bucket_resumes_after_sigkill() {
     let nodes = ["a", "b", "c"].map(|name| coordinator.spawn_node(name, &runs));
     let segments = 5;
     let seed = 303;
-    let spec = joint_spec(segments, seed, 4);
+    let spec = aggregated_spec(segments, seed, 4);
     let client = tokio::spawn({
         let spec = spec.clone();
         async move { submit_remote(&address, "laptop", &spec, MODEL, |_| ()).await }

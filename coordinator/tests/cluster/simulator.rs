@@ -13,8 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::toy::{
-    CompletedStep, MODEL, Toy, compute, expected_proof, forge_plausible_result, join_results,
-    joint_spec, spec,
+    CompletedStep, MODEL, Toy, aggregated_spec, compute, expected_proof, forge_plausible_result,
+    join_results, spec,
 };
 use obelysk_coordinator::core::{
     Effect, Input, JobEvent, JobId, Needs, NodeId, Policy, State, Work,
@@ -71,7 +71,7 @@ struct Simulation {
     quarantined: BTreeSet<NodeId>,
     faults_left: u64,
     /// The current joint step.
-    joint_step: Option<u32>,
+    aggregated_step: Option<u32>,
     /// The joint step in which the node that runs segment 0 is killed.
     kill_at_step: Option<u32>,
     /// Event trace. It is recorded only when needed, because tracing every run is slow.
@@ -129,7 +129,7 @@ impl Simulation {
             accepted: BTreeSet::new(),
             quarantined: BTreeSet::new(),
             faults_left,
-            joint_step: None,
+            aggregated_step: None,
             kill_at_step: None,
             log: traced.then(Vec::new),
             outcome: None,
@@ -307,7 +307,7 @@ impl Simulation {
                 ..
             } => {
                 self.accepted.retain(|work| work.kind != WorkKind::Joint);
-                self.joint_step = Some(number);
+                self.aggregated_step = Some(number);
             }
             Effect::Quarantine { node, .. } => {
                 self.quarantined.insert(node);
@@ -358,10 +358,10 @@ impl Simulation {
             return;
         }
         let duration = 10 + self.random.below(200);
-        let is_first_joint_item = Work::new(WorkKind::Joint, 0) == work;
-        if is_first_joint_item
+        let is_first_aggregated_item = Work::new(WorkKind::Joint, 0) == work;
+        if is_first_aggregated_item
             && self.kill_at_step.is_some()
-            && self.joint_step == self.kill_at_step
+            && self.aggregated_step == self.kill_at_step
         {
             self.kill_at_step = None;
             return self.die(node, duration);
@@ -550,7 +550,7 @@ fn simulate(seed: u64, steps: u8, traced: bool) -> Result<(bool, bool), String> 
     let spec = if steps == 0 {
         spec(segments, seed)
     } else {
-        joint_spec(segments, seed, steps)
+        aggregated_spec(segments, seed, steps)
     };
     let mut simulation = Simulation::new(seed, traced);
     let fault_free = simulation.faults_left == 0;
@@ -653,7 +653,7 @@ fn every_run_ends_with_the_same_proof_or_a_clear_error() {
 }
 
 #[test]
-fn losing_a_node_in_any_joint_step_does_not_change_the_proof() {
+fn losing_a_node_in_any_aggregated_step_does_not_change_the_proof() {
     const STEPS: u8 = 8;
     let seeds: u32 = quick_or_long(4, 40);
     let mut runs_with_death = 0;
@@ -661,7 +661,7 @@ fn losing_a_node_in_any_joint_step_does_not_change_the_proof() {
         (0..u64::from(seeds)).flat_map(|seed| (0..u32::from(STEPS)).map(move |step| (seed, step)))
     {
         let segments = 1 + (seed % 5) as u32;
-        let spec = joint_spec(1 + (seed % 5) as u32, seed, STEPS);
+        let spec = aggregated_spec(1 + (seed % 5) as u32, seed, STEPS);
         let mut simulation = Simulation::new(seed, true);
         simulation.faults_left = 0;
         simulation.machines = (1..=3)

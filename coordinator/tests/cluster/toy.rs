@@ -35,12 +35,12 @@ pub fn spec(segments: u32, seed: u64) -> Vec<u8> {
 }
 
 /// Like [`spec`], but with `steps` joint steps.
-pub fn joint_spec(segments: u32, seed: u64, steps: u8) -> Vec<u8> {
+pub fn aggregated_spec(segments: u32, seed: u64, steps: u8) -> Vec<u8> {
     [&spec(segments, seed)[..], &[steps][..]].concat()
 }
 
 /// Returns the number of joint steps, which follows the 12 bytes of segment count and seed.
-fn joint_step_count(spec: &[u8]) -> usize {
+fn aggregated_step_count(spec: &[u8]) -> usize {
     spec.get(12).map_or(0, |steps| usize::from(*steps))
 }
 
@@ -152,8 +152,8 @@ pub fn compute(
     extra: &[u8],
     size: usize,
 ) -> Result<Vec<u8>, EngineError> {
-    if joint_step_count(spec) > 0 && kind >= WorkKind::Prove {
-        return compute_joint(kind, spec, segment, inputs, extra);
+    if aggregated_step_count(spec) > 0 && kind >= WorkKind::Prove {
+        return compute_aggregated(kind, spec, segment, inputs, extra);
     }
     let missing = || EngineError::Malformed("too few inputs".to_owned());
     let input_boundary = if segment == 0 {
@@ -183,7 +183,7 @@ pub fn compute(
 }
 
 /// Like [`compute`], for the items after the challenge in a job with joint steps.
-fn compute_joint(
+fn compute_aggregated(
     kind: WorkKind,
     spec: &[u8],
     segment: u32,
@@ -261,7 +261,7 @@ pub fn forge_plausible_result(
 }
 
 /// Checks the verifiable portion of a result after the challenge, in a job with joint steps.
-fn check_joint(
+fn check_aggregated(
     kind: WorkKind,
     spec: &[u8],
     segment: u32,
@@ -296,9 +296,10 @@ fn check_joint(
             if output[32..64] != share(opening, segment, step_challenge) {
                 return reject("share does not fit");
             }
-            let is_last_step = step_challenges(extra).len() == joint_step_count(spec);
+            let is_last_step = step_challenges(extra).len() == aggregated_step_count(spec);
             let valid = !is_last_step
-                || compute_joint(kind, spec, segment, item_inputs, extra).as_deref() == Ok(output);
+                || compute_aggregated(kind, spec, segment, item_inputs, extra).as_deref()
+                    == Ok(output);
             return if valid {
                 Verdict::Accept
             } else {
@@ -318,7 +319,7 @@ fn check_joint(
 
 /// Returns the proof that a fault-free run produces.
 pub fn expected_proof(spec: &[u8], size: usize) -> Vec<u8> {
-    let joint_steps = joint_step_count(spec);
+    let aggregated_steps = aggregated_step_count(spec);
     let segments = segment_count(spec).expect("a toy spec");
     let mut boundaries: Vec<Vec<u8>> = Vec::new();
     let mut commits = Vec::new();
@@ -332,7 +333,7 @@ pub fn expected_proof(spec: &[u8], size: usize) -> Vec<u8> {
     let challenge = challenge(&parts);
     let commitment = |segment: u32| commits[segment as usize].as_slice();
     let add_suffix = |checked_prefix: Vec<u8>, segment: u32| {
-        if joint_steps > 0 {
+        if aggregated_steps > 0 {
             with_unchecked_suffix(&checked_prefix, commitment(segment))
         } else {
             checked_prefix
@@ -358,7 +359,7 @@ pub fn expected_proof(spec: &[u8], size: usize) -> Vec<u8> {
         opens: &open_slices,
     });
     let mut last_parts = Vec::new();
-    for step in 0..joint_steps {
+    for step in 0..aggregated_steps {
         last_parts = (0..segments)
             .map(|segment| {
                 honest_part(
@@ -369,7 +370,7 @@ pub fn expected_proof(spec: &[u8], size: usize) -> Vec<u8> {
                 )
             })
             .collect::<Vec<_>>();
-        if step + 1 < joint_steps {
+        if step + 1 < aggregated_steps {
             record = next_record(
                 &record,
                 &last_parts.iter().map(Vec::as_slice).collect::<Vec<_>>(),
@@ -438,8 +439,8 @@ impl Checker for Toy {
         extra: &[u8],
         output: &[u8],
     ) -> Verdict {
-        if joint_step_count(spec) > 0 && kind >= WorkKind::Prove {
-            return check_joint(kind, spec, segment, inputs, extra, output);
+        if aggregated_step_count(spec) > 0 && kind >= WorkKind::Prove {
+            return check_aggregated(kind, spec, segment, inputs, extra, output);
         }
         let honest_result = || compute(kind, spec, segment, inputs, extra, self.size);
         match kind {
@@ -482,7 +483,7 @@ impl Checker for Toy {
         step: &[u8],
         parts: &[&[u8]],
     ) -> Result<JoinOutcome, CheckError> {
-        match (joint_step_count(spec), step_challenges(step).len()) {
+        match (aggregated_step_count(spec), step_challenges(step).len()) {
             (0, _) => self.finish(spec, pieces).map(JoinOutcome::Proof),
             (_, 0) => Ok(JoinOutcome::Step(first_record(&pieces))),
             (total_steps, steps_done) if steps_done < total_steps => {

@@ -292,7 +292,7 @@ impl Forger {
             });
         }
         let opening = (statement.mode == Mode::Aggregated as u8)
-            .then(|| prove_joint_opening(&mut main, &params, &folded_claims));
+            .then(|| prove_aggregated_opening(&mut main, &params, &folded_claims));
         let header = Header {
             version: PROTOCOL_VERSION,
             suite: Suite::ID,
@@ -439,7 +439,7 @@ impl Forger {
 }
 
 /// Mode 2: proves the aggregated opening of all folded claims, which need not be true.
-fn prove_joint_opening(
+fn prove_aggregated_opening(
     transcript: &mut Transcript<Suite>,
     params: &OpeningParams,
     folded_claims: &[FoldedClaim<'_>],

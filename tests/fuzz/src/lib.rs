@@ -5,17 +5,17 @@
 //! file to generate the committed seeds and to replay them in every test run. The targets in
 //! `fuzz_targets` start from those seeds.
 
+mod aggregated;
 mod jobs;
 mod joining;
-mod joint;
 mod log;
 mod model_files;
 mod proofs;
 mod wire;
 
+pub use aggregated::{AGGREGATED, aggregated};
 pub use jobs::{DECODER, ENCODER, JobFixture, jobs, results};
 pub use joining::{certificates, state, tokens};
-pub use joint::{JOINT, joint};
 pub use log::log;
 pub use model_files::model_files;
 pub use proofs::{JOINT_CHOICE, MODES, honest_header, proof, registered};
@@ -34,7 +34,7 @@ pub const TARGETS: [Target; 12] = [
     ("messages", messages),
     ("jobs", jobs),
     ("results", results),
-    ("joint", joint),
+    ("aggregated", aggregated),
     ("registered", registered),
     ("proof", proof),
     ("model_files", model_files),

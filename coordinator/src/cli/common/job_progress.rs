@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn joint_steps_do_not_count_as_work_items() {
+    fn aggregated_steps_do_not_count_as_work_items() {
         let mut steps = StepCounter::default();
         assert_eq!(steps.record("forward", 6, 6), 6);
         assert_eq!(steps.record("commit", 2, 6), 8);

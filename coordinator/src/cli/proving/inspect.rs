@@ -1,7 +1,7 @@
 //! Implements `obelysk inspect`, which prints a proof file's header and the sizes of its parts
 //! without verifying the proof. Each segment has claims and a commitment opening, except that in
-//! mode 2, and with joint trees, one *joint opening* covers all segments. With layer groups, each
-//! group has one, and its spans are listed as segments.
+//! mode 2, and with joint trees, one *aggregated opening* covers all segments. With layer groups,
+//! each group has one, and its spans are listed as segments.
 
 use super::hidden_text;
 use super::texts::sampling_params;
@@ -36,7 +36,7 @@ struct SegmentSizes {
 #[derive(Debug)]
 struct GroupSizes {
     spans: Vec<SegmentSizes>,
-    /// The bytes of the joint opening, if the proof's mode has one.
+    /// The bytes of the aggregated opening, if the proof's mode has one.
     opening: Option<usize>,
 }
 
@@ -137,7 +137,7 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     let groups = groups.as_deref();
     let segments: Option<Vec<_>> =
         groups.map(|groups| groups.iter().flat_map(|group| &group.spans).collect());
-    let joint_opening_bytes: Option<usize> =
+    let aggregated_opening_bytes: Option<usize> =
         groups.and_then(|groups| groups.iter().map(|group| group.opening).sum());
     let layer_groups: Option<Vec<_>> = groups
         .filter(|_| header.is_grouped())
@@ -154,7 +154,7 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
         "version": header.version, "suite": header.suite, "mode": header.mode, "model_id": hex(&header.model_id),
         "ids": hidden_text::json_ids(&header.ids), "sequences": sequences, "sampling": sampling_params(&header.sequences), "output": header.output, "roots": roots, "seed_nonce": header.seed_nonce,
         "proof_bytes": bytes.len(), "header_bytes": header_bytes, "segments": segments,
-        "joint_opening_bytes": joint_opening_bytes, "groups": layer_groups, "verified": false,
+        "joint_opening_bytes": aggregated_opening_bytes, "groups": layer_groups, "verified": false,
     }));
     out.heading(&format!(
         "{} ({}), not verified",
@@ -303,7 +303,7 @@ fn read_group(
         });
     }
     let remaining_after_segments = reader.remaining();
-    let joint_opening = (!model.registered.opens_each(statement.mode))
+    let aggregated_opening = (!model.registered.opens_each(statement.mode))
         .then(|| match model.registered.epoch {
             Some(_) => read_masked_all(reader, &params, &row_counts),
             None => CombinedProof::read(reader, &params, &row_counts.concat()),
@@ -311,6 +311,6 @@ fn read_group(
         .transpose()?;
     Ok(GroupSizes {
         spans: sizes,
-        opening: joint_opening.map(|_| remaining_after_segments - reader.remaining()),
+        opening: aggregated_opening.map(|_| remaining_after_segments - reader.remaining()),
     })
 }

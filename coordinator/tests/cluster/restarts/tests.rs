@@ -5,7 +5,7 @@ use super::{BOUNDARY_BYTES, Bug, Simulation, is_large_cluster, key_of};
 use obelysk_test_support::SplitMix64;
 use obelysk_test_support::quick_or_long;
 
-use crate::toy::{expected_proof, joint_spec, spec};
+use crate::toy::{aggregated_spec, expected_proof, spec};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Number of simulated runs in a normal test, which takes a few seconds.
@@ -31,7 +31,7 @@ fn simulate(seed: u64, bug: Bug, traced: bool) -> Result<(bool, usize), String> 
     let spec = if seed.is_multiple_of(2) {
         spec(segments, seed)
     } else {
-        joint_spec(segments, seed, 1 + (seed % 7) as u8)
+        aggregated_spec(segments, seed, 1 + (seed % 7) as u8)
     };
     let mut simulation = Simulation::new(seed, &spec, segments, bug, traced);
     let liars: Vec<u8> = simulation

@@ -252,8 +252,8 @@ fn accepted_results(log: &[LogEntry]) -> Vec<&LogEntry> {
         match entry.event.as_str() {
             "accepted" => accepted.push(entry),
             "redo" => accepted.retain(|event| event.work != entry.work),
-            // Restarting the joint opening of all segments discards every result of the previous
-            // attempt.
+            // Restarting the aggregated opening of all segments discards every result of the
+            // previous attempt.
             "joining" if entry.text == "joint step 0" => {
                 accepted.retain(|event| !event.work.starts_with("joint/"))
             }

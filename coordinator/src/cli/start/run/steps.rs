@@ -40,9 +40,9 @@ pub const PROOF_FILE: &str = "proof.obk";
 pub const AUDIT_FOLDER: &str = "audit";
 /// File with the receipt of the on-chain submission.
 const RECEIPT_FILE: &str = "chain_receipt.json";
-/// The proof mode with one joint opening of all segments. It gives the smallest proofs, and it is
-/// the mode that contracts verify.
-const JOINT_MODE: &str = "2";
+/// The proof mode with one aggregated opening of all segments. It gives the smallest proofs, and it
+/// is the mode that contracts verify.
+const AGGREGATED_MODE: &str = "2";
 /// The proof mode for hidden weights.
 const HIDDEN_MODE: &str = "1";
 
@@ -660,7 +660,7 @@ impl<'a> Run<'a> {
         if has_hidden_weights {
             HIDDEN_MODE
         } else {
-            JOINT_MODE
+            AGGREGATED_MODE
         }
     }
 

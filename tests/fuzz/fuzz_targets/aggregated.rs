@@ -3,5 +3,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    obelysk_fuzz::joint(data);
+    obelysk_fuzz::aggregated(data);
 });

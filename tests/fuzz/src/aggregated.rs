@@ -25,7 +25,7 @@ pub struct Step {
 
 /// An honest run of a job in mode 2, with the results of every stage and every step of the
 /// aggregated opening.
-pub struct JointFixture {
+pub struct AggregatedFixture {
     spec: Vec<u8>,
     /// Each segment's outgoing hidden state.
     hidden: Vec<Vec<u8>>,
@@ -40,13 +40,14 @@ pub struct JointFixture {
 }
 
 /// An honest run of the toy decoder's job.
-pub static JOINT: LazyLock<JointFixture> = LazyLock::new(|| JointFixture::run(&DECODER));
+pub static AGGREGATED: LazyLock<AggregatedFixture> =
+    LazyLock::new(|| AggregatedFixture::run(&DECODER));
 
 fn slices(blobs: &[Vec<u8>]) -> Vec<&[u8]> {
     blobs.iter().map(Vec::as_slice).collect()
 }
 
-impl JointFixture {
+impl AggregatedFixture {
     fn run(fixture: &JobFixture) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         fixture.model.save(folder.path(), None).expect("saved");
@@ -83,7 +84,7 @@ impl JointFixture {
             let inputs: Vec<Vec<u8>> = inputs.iter().map(|blob| blob.to_vec()).collect();
             engine.run(&request, &inputs, &|_| ()).expect("works").blob
         };
-        let mut joint = Self {
+        let mut aggregated = Self {
             spec: spec.clone(),
             hidden: Vec::new(),
             commits: Vec::new(),
@@ -93,49 +94,49 @@ impl JointFixture {
             steps: Vec::new(),
         };
         for s in 0..fixture.segments() {
-            let hidden = work(WorkKind::Forward, s, &joint.incoming_state(s), &[]);
-            let commit = work(WorkKind::Commit, s, &joint.incoming_state(s), &[]);
-            joint.hidden.push(hidden);
-            joint.commits.push(commit);
+            let hidden = work(WorkKind::Forward, s, &aggregated.incoming_state(s), &[]);
+            let commit = work(WorkKind::Commit, s, &aggregated.incoming_state(s), &[]);
+            aggregated.hidden.push(hidden);
+            aggregated.commits.push(commit);
         }
-        joint.challenge = fixture
+        aggregated.challenge = fixture
             .checker
-            .challenge(&spec, &slices(&joint.commits))
+            .challenge(&spec, &slices(&aggregated.commits))
             .expect("the challenge is drawn");
         for s in 0..fixture.segments() {
             let claims = work(
                 WorkKind::Prove,
                 s,
-                &joint.incoming_state(s),
-                &joint.challenge,
+                &aggregated.incoming_state(s),
+                &aggregated.challenge,
             );
             let opened = work(
                 WorkKind::Open,
                 s,
-                &[joint.incoming_state(s), vec![&claims]].concat(),
-                &joint.challenge,
+                &[aggregated.incoming_state(s), vec![&claims]].concat(),
+                &aggregated.challenge,
             );
-            joint.proves.push(claims);
-            joint.opens.push(opened);
+            aggregated.proves.push(claims);
+            aggregated.opens.push(opened);
         }
-        let mut before = joint.opens.clone();
+        let mut before = aggregated.opens.clone();
         let mut parts = Vec::new();
         let mut record = Vec::new();
         // The last step returns an error, because a proof with such weak security parameters is
         // never published.
-        while let Ok(Joined::Step(step)) = joint.join(&record, &slices(&parts)) {
+        while let Ok(Joined::Step(step)) = aggregated.join(&record, &slices(&parts)) {
             record = step;
             parts = (0..fixture.segments())
-                .map(|s| work(WorkKind::Joint, s, &joint.inputs(s), &record))
+                .map(|s| work(WorkKind::Joint, s, &aggregated.inputs(s), &record))
                 .collect();
-            joint.steps.push(Step {
+            aggregated.steps.push(Step {
                 record: record.clone(),
                 before,
                 parts: parts.clone(),
             });
             before = parts.clone();
         }
-        joint
+        aggregated
     }
 
     /// Returns the hidden state that enters segment `s`, or nothing for the first segment.
@@ -178,11 +179,11 @@ impl JointFixture {
 /// - decode a record;
 /// - check a record, a previous part and a new part for the segment that the second byte selects;
 /// - let the coordinator continue from a record and the parts of all segments.
-pub fn joint(data: &[u8]) -> bool {
+pub fn aggregated(data: &[u8]) -> bool {
     let Some(([choice, segment], mut rest)) = data.split_first_chunk::<2>() else {
         return false;
     };
-    let joint = &*JOINT;
+    let aggregated = &*AGGREGATED;
     let segment = usize::from(*segment) % DECODER.segments();
     match choice % 3 {
         0 => {
@@ -199,9 +200,9 @@ pub fn joint(data: &[u8]) -> bool {
         }
         1 => {
             let [record, before, part] = std::array::from_fn(|_| take_blob(&mut rest));
-            let inputs = [joint.inputs(segment), vec![before]].concat();
+            let inputs = [aggregated.inputs(segment), vec![before]].concat();
             DECODER.checker.check(
-                &joint.spec,
+                &aggregated.spec,
                 WorkKind::Joint,
                 segment as u32,
                 &inputs,
@@ -214,7 +215,7 @@ pub fn joint(data: &[u8]) -> bool {
             let parts: Vec<&[u8]> = (0..DECODER.segments())
                 .map(|_| take_blob(&mut rest))
                 .collect();
-            match joint.join(record, &parts) {
+            match aggregated.join(record, &parts) {
                 Ok(Joined::Proof(_)) => panic!("a proof of a weak model was published"),
                 Ok(Joined::Step(_)) => true,
                 Err(_) => false,
