@@ -1,0 +1,70 @@
+//! Defines the flags and the output of `obelysk model register --coordinator`.
+
+use super::commands::print_limits;
+use crate::cli::common::output::{Out, format_size, hex};
+use clap::Args;
+use obelysk_sdk::{ClusterRegisterOptions, PublishedModel};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Options for registering a model on a cluster.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Registration by a cluster")]
+pub struct ClusterArgs {
+    /// Register on the cluster at this address: its nodes download, quantise and commit the layers,
+    /// and the model is published there. SOURCE must be a preset, `hf:OWNER/NAME`,
+    /// `s3://BUCKET/FOLDER` or `https://HOST/FOLDER`. Run the command again to resume.
+    #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["codewords", "device"])]
+    pub coordinator: Option<String>,
+    /// Admin credentials file written by `coordinator serve` [default: `coordinator/admin.toml` in
+    /// the home folder].
+    #[arg(long, value_name = "FILE", requires = "coordinator")]
+    pub admin: Option<PathBuf>,
+    /// Accept each result from one node instead of comparing two. This halves the work, but a
+    /// single faulty node can then alter the model.
+    #[arg(long, requires = "coordinator")]
+    pub trust_nodes: bool,
+    /// Send your hub access token to the nodes if the hub offers them no other way to read the
+    /// weights.
+    #[arg(long, requires = "coordinator")]
+    pub share_hub_token: bool,
+    /// Seconds to wait for missing nodes or an unreachable coordinator.
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 120,
+        requires = "coordinator"
+    )]
+    pub wait: u64,
+}
+
+impl ClusterArgs {
+    /// Returns the cluster that is to register the model, if there is one.
+    pub fn into_options(self) -> Option<ClusterRegisterOptions> {
+        Some(
+            ClusterRegisterOptions::new(self.coordinator?)
+                .credential(self.admin)
+                .trust_nodes(self.trust_nodes)
+                .share_hub_token(self.share_hub_token)
+                .timeout(Duration::from_secs(self.wait)),
+        )
+    }
+}
+
+/// Prints the result of a registration by a cluster.
+pub fn print(out: &Out, name: &str, model: &PublishedModel) {
+    out.json(model.report());
+    out.field("registered", name);
+    out.field("model id", hex(&model.id()));
+    if !model.is_new() {
+        return;
+    }
+    out.field("source", model.source());
+    out.field("published", format_size(model.size_bytes()));
+    if let Some(limits) = model.limits() {
+        print_limits(out, limits);
+    }
+    for node in model.outvoted_nodes() {
+        out.field("outvoted node", node);
+    }
+}
