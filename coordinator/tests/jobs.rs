@@ -3,7 +3,7 @@
 //! the check of its own step.
 //!
 //! The engine is a node's prover, and the checker is the coordinator's verifier of results. In
-//! aggregated mode (mode 2), a job ends with joint steps, to each of which every segment
+//! aggregated mode (mode 2), a job ends with aggregated steps, to each of which every segment
 //! contributes a part.
 
 use obelysk_coordinator::SuiteChecker;
@@ -11,11 +11,11 @@ use obelysk_model::infer::decoder::generate;
 use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, DecoderToy, Int16Toy};
 use obelysk_model::{IntegerModel, StoredModel, infer};
+use obelysk_node::aggregated_bytes::{AggregatedRecord, AggregatedStep};
 use obelysk_node::engine::{
     CheckError, Checker, Engine, EngineError, JoinOutcome, Pieces, Verdict, WorkKind, WorkRequest,
 };
 use obelysk_node::job_bytes::{JobSpec, Permit};
-use obelysk_node::joint_bytes::{JointRecord, JointStep};
 use obelysk_node::{ModelFolder, NodeBackend, NodeSuite, SuiteEngine, hidden, local_prover};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -330,7 +330,7 @@ impl Job {
         )
     }
 
-    /// Runs all joint steps, and asserts that the checker accepts each part.
+    /// Runs all aggregated steps, and asserts that the checker accepts each part.
     /// `engine(step, segment)` selects the engine for each part.
     fn aggregate<'a>(
         &self,
@@ -370,7 +370,7 @@ impl Job {
             let parts: Vec<Vec<u8>> = (0..self.proves.len()).map(part).collect();
             outcome = self.join(fixture, &step, &parts).unwrap();
             steps.push(FinishedStep {
-                record: JointRecord::decode(&step).unwrap(),
+                record: AggregatedRecord::decode(&step).unwrap(),
                 step,
                 previous_parts: std::mem::replace(&mut previous_parts, parts.clone()),
                 parts,
@@ -380,16 +380,16 @@ impl Job {
     }
 }
 
-/// A joint step, with the parts of all segments before it and in it.
+/// An aggregated step, with the parts of all segments before it and in it.
 struct FinishedStep {
-    record: JointRecord,
+    record: AggregatedRecord,
     /// The encoded record.
     step: Vec<u8>,
     previous_parts: Vec<Vec<u8>>,
     parts: Vec<Vec<u8>>,
 }
 
-/// The joint steps of a job, and the proof that they end with.
+/// The aggregated steps of a job, and the proof that they end with.
 struct Aggregation {
     steps: Vec<FinishedStep>,
     proof: Vec<u8>,
@@ -881,8 +881,8 @@ fn a_used_engine_answers_new_query_positions_like_a_fresh_one() {
         ..
     } in &aggregation.steps
     {
-        if record.step(row_log) == JointStep::Answers {
-            let other = JointRecord {
+        if record.step(row_log) == AggregatedStep::Answers {
+            let other = AggregatedRecord {
                 positions: record.positions[1..].to_vec(),
                 ..record.clone()
             }
@@ -958,7 +958,7 @@ fn a_wrong_part_is_rejected_at_its_step_and_a_different_history_is_a_dispute() {
                 other => panic!("{:?} of segment {segment}: {other:?}", record.step(row_log)),
             };
             let bad = match record.step(row_log) {
-                JointStep::Answers => {
+                AggregatedStep::Answers => {
                     let mut bad = parts[segment].clone();
                     let last = bad.len() - 1;
                     bad[last] ^= 1;
@@ -1021,7 +1021,7 @@ fn a_false_share_with_the_right_value_is_caught_by_the_query_answers() {
     } in &aggregation.steps
     {
         match record.step(row_log) {
-            JointStep::Fold => {
+            AggregatedStep::Fold => {
                 // Shift the row in a direction that preserves its value at the joint point `zeta`.
                 // The weights of the first two entries differ only in a factor, `1 - z` for the
                 // first and `z` for the second, so the two changes cancel out.
@@ -1036,7 +1036,7 @@ fn a_false_share_with_the_right_value_is_caught_by_the_query_answers() {
                 );
                 forged = Some(part);
             }
-            JointStep::Answers => {
+            AggregatedStep::Answers => {
                 // If the forged share is accepted, its author's query answers expose it, whatever
                 // the later challenges are.
                 let forged = forged.as_ref().unwrap();

@@ -16,8 +16,8 @@ mod spill;
 
 pub use cache::OpeningCache;
 
+use crate::aggregated_bytes::{AggregatedRecord, AggregatedStep, Payload, part_after};
 use crate::engine::EngineError;
-use crate::joint_bytes::{JointRecord, JointStep, Payload, part_after};
 use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::opening::{Residual, TreeOpening};
@@ -102,18 +102,18 @@ impl<B: Backend> OpeningState<B> {
     }
 
     /// Returns the number of steps up to and including the one that `record` requests.
-    fn steps_through(&self, record: &JointRecord) -> usize {
+    fn steps_through(&self, record: &AggregatedRecord) -> usize {
         match record.step(self.row_log) {
-            JointStep::Round(round) => round + 1,
-            JointStep::Values => self.row_log + 1,
-            JointStep::Fold => self.row_log + 2,
-            JointStep::Answers => self.row_log + 3,
+            AggregatedStep::Round(round) => round + 1,
+            AggregatedStep::Values => self.row_log + 1,
+            AggregatedStep::Fold => self.row_log + 2,
+            AggregatedStep::Answers => self.row_log + 3,
         }
     }
 
     /// Returns whether this state can continue to the record's step, which requires that the
     /// completed steps used the record's challenges.
-    fn can_continue_to(&self, record: &JointRecord, segment: usize) -> bool {
+    fn can_continue_to(&self, record: &AggregatedRecord, segment: usize) -> bool {
         let target = self.steps_through(record);
         (self.steps_done < target || (self.steps_done == target && self.last_part.is_some()))
             && (self.delta.is_empty()
@@ -124,7 +124,7 @@ impl<B: Backend> OpeningState<B> {
     }
 
     /// Reads spilled rows back from disk if any step up to the record's step needs them.
-    fn restore_rows(&mut self, backend: &B, record: &JointRecord) -> io::Result<()> {
+    fn restore_rows(&mut self, backend: &B, record: &AggregatedRecord) -> io::Result<()> {
         // Step `n` of the sumcheck follows `n` challenges. Step `row_log + 1`, which combines the
         // rows, always needs them.
         let sumcheck_reads_rows = |step: usize| {
@@ -164,7 +164,7 @@ impl<B: Backend> OpeningState<B> {
     pub fn part(
         &mut self,
         backend: &B,
-        record: &JointRecord,
+        record: &AggregatedRecord,
         segment: usize,
         open_trees: &OpenTrees<'_>,
     ) -> Result<Vec<u8>, EngineError> {
@@ -189,7 +189,7 @@ impl<B: Backend> OpeningState<B> {
     fn run_next_step(
         &mut self,
         backend: &B,
-        record: &JointRecord,
+        record: &AggregatedRecord,
         segment: usize,
         open_trees: &OpenTrees<'_>,
     ) -> Result<Payload, EngineError> {

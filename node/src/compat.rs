@@ -8,6 +8,13 @@ pub(crate) mod root {
     pub use crate::JoinOutcome as Joined;
     pub use crate::local_prover as whole;
     pub use crate::model_cache as library;
+
+    #[doc(hidden)]
+    pub mod joint_bytes {
+        pub use crate::aggregated_bytes::{
+            AggregatedRecord as JointRecord, AggregatedStep as JointStep, Payload, part, read_part,
+        };
+    }
 }
 
 pub(crate) mod calibration {
@@ -52,7 +59,7 @@ impl<S: obelysk_protocol::transcript::HashSuite, D: obelysk_cuda::Device>
     }
 }
 
-impl crate::joint_bytes::JointRecord {
+impl crate::aggregated_bytes::AggregatedRecord {
     #[doc(hidden)]
     pub fn own<'a>(
         &self,

@@ -323,7 +323,7 @@ impl Tree {
         [&AUDIT_MAGIC[..], &[self as u8], answers_record].concat()
     }
 
-    /// Returns the tree that a joint step audits, if any, and the rest of the step's record.
+    /// Returns the tree that an aggregated step audits, if any, and the rest of the step's record.
     #[must_use]
     pub fn audited_by(record: &[u8]) -> (Option<Self>, &[u8]) {
         match record.strip_prefix(&AUDIT_MAGIC) {

@@ -9,13 +9,13 @@
 #![forbid(unsafe_code)]
 
 mod aggregated;
+pub mod aggregated_bytes;
 pub mod calibration;
 mod compat;
 pub mod config;
 pub mod device;
 pub mod group_memory;
 mod heartbeat;
-pub mod joint_bytes;
 pub mod joint_trees;
 pub mod metrics;
 pub mod model_cache;

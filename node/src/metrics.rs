@@ -136,7 +136,7 @@ impl Default for NodeMetrics {
         };
         // Create these series up front. Otherwise each would first appear with a non-zero value,
         // and its first increase would be missed.
-        // `ALL` has the four kinds that every job goes through, and omits joint steps.
+        // `ALL` has the four kinds that every job goes through, and omits aggregated steps.
         for kind in WorkKind::ALL {
             let _ = metrics
                 .items

@@ -22,13 +22,13 @@ mod limits;
 pub use limits::{CacheLimits, largest_item_of};
 
 use crate::aggregated::{OpeningCache, OpeningState};
+use crate::aggregated_bytes::{AggregatedRecord, AggregatedStep};
 use crate::engine::{Engine, EngineError, WorkKind, WorkOutput, WorkRequest};
 use crate::hidden::Share;
 use crate::job_bytes::{
     CommitBlob, JobBytesError, JobSpec, OpenJob, claims_to_bytes, decode_claims, hidden_from_bytes,
     hidden_to_bytes, state_salt, strip_salt,
 };
-use crate::joint_bytes::{JointRecord, JointStep};
 use crate::joint_trees::{JobChallenge, Tree};
 use crate::local_prover::TILE_MEMORY_DIVISOR;
 use crate::model_folder::ModelFolder;
@@ -59,8 +59,8 @@ const MAX_STATEMENTS: usize = 4;
 const MAX_VALUE_DIGESTS: usize = 4096;
 /// Device memory divided by this number caches committed values.
 const COMMITTED_MEMORY_DIVISOR: usize = 3;
-/// Device memory divided by this number caches the state between joint steps.
-const JOINT_MEMORY_DIVISOR: usize = 8;
+/// Device memory divided by this number caches the state between aggregated steps.
+const AGGREGATED_MEMORY_DIVISOR: usize = 8;
 /// Memory for finished pieces of layer groups: those of a whole proof of a large model.
 const PIECE_CACHE_BYTES: usize = 32 << 20;
 
@@ -95,7 +95,7 @@ impl<B: Backend> Caches<B> {
             committed_hidden: BoundedCache::new(limits.committed_bytes),
             statements: BoundedCache::new(MAX_STATEMENTS),
             item_bytes: BoundedCache::new(MAX_STATEMENTS),
-            joint: OpeningCache::new(limits.joint_bytes, limits.spill_folder.clone()),
+            joint: OpeningCache::new(limits.aggregated_bytes, limits.spill_folder.clone()),
             groups: GroupCache::new(),
             gpu_states: gpu_states::GpuStates::default(),
             pieces: BoundedCache::new(PIECE_CACHE_BYTES),
@@ -186,7 +186,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     }
 
     /// Divides `bytes` of device memory: a third for committed values, an eighth for the state
-    /// between joint steps, and a quarter for weight tiles. The rest is for the running item.
+    /// between aggregated steps, and a quarter for weight tiles. The rest is for the running item.
     #[must_use]
     pub fn with_device_memory(self, bytes: usize) -> Self {
         self.with_device_caches(bytes, bytes)
@@ -207,7 +207,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         self.limits = self
             .limits
             .with_committed_bytes(group_bytes / COMMITTED_MEMORY_DIVISOR)
-            .with_joint_bytes(first_gpu_bytes / JOINT_MEMORY_DIVISOR);
+            .with_aggregated_bytes(first_gpu_bytes / AGGREGATED_MEMORY_DIVISOR);
         self.caches = Caches::new(&self.limits);
         self.caches
             .committed_hidden
@@ -429,8 +429,8 @@ impl<'a, S: HashSuite, B: Backend> DecodedItem<'a, S, B> {
         self.model.registered.segments(&self.input).count()
     }
 
-    /// Returns whether all segments are opened together, in joint steps.
-    fn has_joint_opening(&self) -> bool {
+    /// Returns whether all segments are opened together, in aggregated steps.
+    fn has_aggregated_opening(&self) -> bool {
         self.spec.mode == MODE_AGGREGATED || self.model.registered.is_joint()
     }
 
@@ -451,7 +451,7 @@ impl<'a, S: HashSuite, B: Backend> DecodedItem<'a, S, B> {
 
     /// Returns the cache key of the joint state: a digest of everything that the segment's part in
     /// the aggregated opening depends on.
-    fn joint_key(&self, challenge: &[u8], claims: &[u8]) -> Key {
+    fn aggregated_key(&self, challenge: &[u8], claims: &[u8]) -> Key {
         let lengths = [challenge.len(), claims.len()]
             .map(|n| (n as u64).to_le_bytes())
             .concat();
@@ -605,12 +605,12 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
             }
             WorkKind::Open => {
                 let claims_blob = inputs.last().map_or(&[][..], Vec::as_slice);
-                if item.has_joint_opening() {
+                if item.has_aggregated_opening() {
                     let (state, encoded_sumchecks) =
                         self.reduce_segment(&item, &request.extra, claims_blob, progress)?;
                     self.caches.joint.insert(
                         self.backend(),
-                        item.joint_key(&request.extra, claims_blob),
+                        item.aggregated_key(&request.extra, claims_blob),
                         state,
                     );
                     encoded_sumchecks
@@ -618,7 +618,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                     self.open_segment(&item, &request.extra, claims_blob, progress)?
                 }
             }
-            WorkKind::Joint => self.run_joint_step(&item, &request.extra, inputs, progress)?,
+            WorkKind::Joint => self.run_aggregated_step(&item, &request.extra, inputs, progress)?,
         })
     }
 
@@ -687,9 +687,9 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         ))
     }
 
-    /// Computes the segment's part in a joint step of mode 2. The last inputs are the results of
+    /// Computes the segment's part in an aggregated step of mode 2. The last inputs are the results of
     /// prove and open, and the challenge.
-    fn run_joint_step(
+    fn run_aggregated_step(
         &self,
         item: &DecodedItem<'_, S, B>,
         record_bytes: &[u8],
@@ -697,8 +697,8 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         progress: &dyn Fn(u32),
     ) -> Result<Vec<u8>, EngineError> {
         let (audited_tree, record_bytes) = Tree::audited_by(record_bytes);
-        let record = JointRecord::decode(record_bytes).map_err(malformed)?;
-        if !item.has_joint_opening()
+        let record = AggregatedRecord::decode(record_bytes).map_err(malformed)?;
+        if !item.has_aggregated_opening()
             || !record.fits(item.segments(), &item.model.registered.opening())
         {
             return Err(EngineError::Malformed(
@@ -713,7 +713,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                 "a joint step takes claims, rows and challenge".to_owned(),
             ));
         };
-        let key = item.joint_key(challenge, claims_blob);
+        let key = item.aggregated_key(challenge, claims_blob);
         let mut state = match self
             .caches
             .joint
@@ -739,7 +739,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
             .map_err(job_error)
         };
         let mut part = state.part(self.backend(), &record, item.segment, &open_trees)?;
-        if record.step(item.model.registered.opening().h as usize) != JointStep::Answers {
+        if record.step(item.model.registered.opening().h as usize) != AggregatedStep::Answers {
             self.caches.joint.insert(self.backend(), key, state);
             return Ok(part);
         }

@@ -14,9 +14,9 @@ use crate::toy::{aggregated_spec, expected_proof, toy};
 use obelysk_coordinator::evidence::{Case, Evidence};
 use obelysk_coordinator::{Coordinator, CoordinatorConfig, CoordinatorState, Handle, SuiteChecker};
 use obelysk_model::toy::{SMALL, Shape, model_with_shape};
+use obelysk_node::aggregated_bytes::{AggregatedRecord, AggregatedStep};
 use obelysk_node::engine::{Engine, Verdict, WorkKind, WorkOutput, WorkRequest};
 use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::joint_bytes::{JointRecord, JointStep};
 use obelysk_node::{ModelFolder, NodeBackend, NodeSuite, SuiteEngine};
 use obelysk_protocol::field::{ONE, QM31};
 use obelysk_protocol::transcript::{HashSuite, Poseidon252};
@@ -150,15 +150,15 @@ async fn start_with_checker(checker: SuiteChecker, state: CoordinatorState) -> H
         .expect("starts")
 }
 
-/// An engine that passes the output of each joint step through `tamper`, along with the step's
+/// An engine that passes the output of each aggregated step through `tamper`, along with the step's
 /// record of the challenges drawn so far.
 struct TamperingEngine<F> {
     engine: SuiteEngine,
     tamper: F,
 }
 
-impl<F: Fn(JointStep, &JointRecord, WorkOutput) -> WorkOutput + Send + Sync + 'static> Engine
-    for TamperingEngine<F>
+impl<F: Fn(AggregatedStep, &AggregatedRecord, WorkOutput) -> WorkOutput + Send + Sync + 'static>
+    Engine for TamperingEngine<F>
 {
     fn models(&self) -> Vec<[u8; 32]> {
         self.engine.models()
@@ -170,7 +170,7 @@ impl<F: Fn(JointStep, &JointRecord, WorkOutput) -> WorkOutput + Send + Sync + 's
             return Ok(output);
         }
         let record =
-            JointRecord::decode(&request.extra).expect("the coordinator sends a valid record");
+            AggregatedRecord::decode(&request.extra).expect("the coordinator sends a valid record");
         Ok((self.tamper)(
             record.step(FIXTURE.row_log()),
             &record,
@@ -208,17 +208,17 @@ async fn a_node_killed_in_an_aggregated_step_is_replaced_without_repeating_other
     for target_step in sample(
         1,
         [
-            JointStep::Round(0),
-            JointStep::Round(row_log / 2),
-            JointStep::Values,
-            JointStep::Fold,
-            JointStep::Answers,
+            AggregatedStep::Round(0),
+            AggregatedStep::Round(row_log / 2),
+            AggregatedStep::Values,
+            AggregatedStep::Fold,
+            AggregatedStep::Answers,
         ],
     ) {
         let handle = FIXTURE.start().await;
         let reached = Arc::new(AtomicBool::new(false));
         let reached_flag = reached.clone();
-        let tamper = move |step: JointStep, _: &JointRecord, output: WorkOutput| {
+        let tamper = move |step: AggregatedStep, _: &AggregatedRecord, output: WorkOutput| {
             if step == target_step {
                 reached_flag.store(true, Ordering::SeqCst);
                 std::thread::sleep(Duration::from_secs(2));
@@ -253,7 +253,7 @@ async fn a_node_killed_in_an_aggregated_step_is_replaced_without_repeating_other
 }
 
 /// Each model's registration selects its hash suite, and both nodes hold models of both suites. The
-/// first node is killed during a joint step of the Poseidon model.
+/// first node is killed during an aggregated step of the Poseidon model.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the journeys prove with each suite on a cluster"]
 async fn one_cluster_proves_models_of_both_suites() {
@@ -263,8 +263,8 @@ async fn one_cluster_proves_models_of_both_suites() {
     let handle = start_with_checker(checker, CoordinatorState::in_memory()).await;
     let reached = Arc::new(AtomicBool::new(false));
     let reached_flag = reached.clone();
-    let tamper = move |_: JointStep, record: &JointRecord, output: WorkOutput| {
-        if record.step(POSEIDON_FIXTURE.row_log()) == JointStep::Values
+    let tamper = move |_: AggregatedStep, record: &AggregatedRecord, output: WorkOutput| {
+        if record.step(POSEIDON_FIXTURE.row_log()) == AggregatedStep::Values
             && !reached_flag.swap(true, Ordering::SeqCst)
         {
             std::thread::sleep(Duration::from_secs(2));
@@ -313,10 +313,10 @@ fn decode_felts(data: &[u8]) -> Vec<QM31> {
         .collect()
 }
 
-/// Corrupts a node's part of a joint step (its result for one segment) at a position that the
+/// Corrupts a node's part of an aggregated step (its result for one segment) at a position that the
 /// step's check covers.
-fn corrupt_part(part: &[u8], step: JointStep) -> Vec<u8> {
-    if step == JointStep::Answers {
+fn corrupt_part(part: &[u8], step: AggregatedStep) -> Vec<u8> {
+    if step == AggregatedStep::Answers {
         let mut out = part.to_vec();
         *out.last_mut().expect("not empty") ^= 1;
         return out;
@@ -331,7 +331,7 @@ fn corrupt_part(part: &[u8], step: JointStep) -> Vec<u8> {
 
 /// Corrupts a share of the combined row in a way that preserves its value at the joint point
 /// `zeta`, at which the joint sumcheck ends.
-fn corrupt_row_preserving_value(part: &[u8], record: &JointRecord) -> Vec<u8> {
+fn corrupt_row_preserving_value(part: &[u8], record: &AggregatedRecord) -> Vec<u8> {
     let mut out = part[..32].to_vec();
     let mut row = decode_felts(&part[32..]);
     // With `z = zeta[0]`, the first two entries have weights proportional to `1 - z` and `z`, so
@@ -346,28 +346,29 @@ fn corrupt_row_preserving_value(part: &[u8], record: &JointRecord) -> Vec<u8> {
 async fn a_liar_in_an_aggregated_step_is_quarantined_there_and_others_finish() {
     let row_log = FIXTURE.row_log();
     let lies = [
-        (JointStep::Round(0), false),
-        (JointStep::Round(row_log - 1), false),
-        (JointStep::Values, false),
-        (JointStep::Fold, false),
-        (JointStep::Fold, true),
-        (JointStep::Answers, false),
+        (AggregatedStep::Round(0), false),
+        (AggregatedStep::Round(row_log - 1), false),
+        (AggregatedStep::Values, false),
+        (AggregatedStep::Fold, false),
+        (AggregatedStep::Fold, true),
+        (AggregatedStep::Answers, false),
     ];
     for (target_step, consistent_at_point) in sample(2, lies) {
         let handle = FIXTURE.start().await;
-        let tamper = move |step: JointStep, record: &JointRecord, output: WorkOutput| match step
-            == target_step
-        {
-            true if consistent_at_point => WorkOutput {
-                blob: corrupt_row_preserving_value(&output.blob, record),
-                ..output
-            },
-            true => WorkOutput {
-                blob: corrupt_part(&output.blob, step),
-                ..output
-            },
-            false => output,
-        };
+        let tamper =
+            move |step: AggregatedStep, record: &AggregatedRecord, output: WorkOutput| match step
+                == target_step
+            {
+                true if consistent_at_point => WorkOutput {
+                    blob: corrupt_row_preserving_value(&output.blob, record),
+                    ..output
+                },
+                true => WorkOutput {
+                    blob: corrupt_part(&output.blob, step),
+                    ..output
+                },
+                false => output,
+            };
         let liar = node(
             &handle,
             "liar",
@@ -413,8 +414,8 @@ async fn evidence_against_a_liar_can_be_rechecked_independently() {
     // Pairs of the correct output and the corrupted output that the node sent.
     let outputs = Arc::new(std::sync::Mutex::new(Vec::new()));
     let recorded = outputs.clone();
-    let tamper = move |step: JointStep, _: &JointRecord, output: WorkOutput| {
-        if step != JointStep::Values {
+    let tamper = move |step: AggregatedStep, _: &AggregatedRecord, output: WorkOutput| {
+        if step != AggregatedStep::Values {
             return output;
         }
         let blob = corrupt_part(&output.blob, step);
@@ -473,7 +474,7 @@ async fn evidence_against_a_liar_can_be_rechecked_independently() {
 /// which settles disputes).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_corrupts_any_byte_of_a_part_is_identified() {
-    // The job has five segments and four joint steps. In a toy part, bytes 0, 32 and 64 begin the
+    // The job has five segments and four aggregated steps. In a toy part, bytes 0, 32 and 64 begin the
     // previous part's digest, the share, and a suffix that only the last step checks.
     let spec = aggregated_spec(5, 1, 4);
     for (byte, referee) in [0, 32, 64]

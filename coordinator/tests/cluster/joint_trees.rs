@@ -9,8 +9,8 @@ use crate::aggregated::{Fixture, prove_locally};
 use crate::loopback::{Outcome, node, prove_on, wait_for_nodes};
 use obelysk_coordinator::ProofChecker;
 use obelysk_model::toy::{SMALL, Shape};
+use obelysk_node::aggregated_bytes::{AggregatedRecord, AggregatedStep, Payload, read_part};
 use obelysk_node::job_bytes::{CommitBlob, JobSpec, decode_claims};
-use obelysk_node::joint_bytes::{JointRecord, JointStep, Payload, read_part};
 use obelysk_node::joint_trees::{JobChallenge, Tree, WeightPaths};
 use obelysk_node::{
     Checker as _, Engine, JoinOutcome, NodeBackend, NodeSuite, Pieces, SuiteEngine, Verdict,
@@ -70,9 +70,9 @@ fn intercepted(
     Arc::new(Intercepted { honest, intercept })
 }
 
-/// Returns the record of a joint step or audit, if it has the query positions.
-fn queries_of(request: &WorkRequest) -> Option<JointRecord> {
-    let record = JointRecord::decode(Tree::audited_by(&request.extra).1).ok()?;
+/// Returns the record of an aggregated step or audit, if it has the query positions.
+fn queries_of(request: &WorkRequest) -> Option<AggregatedRecord> {
+    let record = AggregatedRecord::decode(Tree::audited_by(&request.extra).1).ok()?;
     (request.kind == WorkKind::Joint && !record.positions.is_empty()).then_some(record)
 }
 
@@ -127,7 +127,8 @@ fn prove_with_new_leader(fixture: &Fixture) -> (Vec<u8>, Vec<usize>) {
     let mut step = Vec::new();
     let mut parts = opens.clone();
     loop {
-        let is_last = JointRecord::decode(&step).is_ok_and(|record| !record.positions.is_empty());
+        let is_last =
+            AggregatedRecord::decode(&step).is_ok_and(|record| !record.positions.is_empty());
         let new_leader = is_last.then(|| fixture.checker());
         let leader = new_leader.as_ref().unwrap_or(&checker);
         match leader.join(&spec, pieces, &step, &slices(&parts)) {
@@ -277,7 +278,7 @@ async fn a_node_that_sends_false_parts_is_named() {
     assert_liar_is_named(liar, "the audited values are not the committed ones").await;
 }
 
-/// Returns a segment's oracles, from the inputs of one of its joint steps.
+/// Returns a segment's oracles, from the inputs of one of its aggregated steps.
 fn oracles_of(segment: usize, inputs: &[Vec<u8>]) -> Vec<ReducedOracle> {
     let [.., claims, rows, challenge] = inputs else {
         panic!("not the inputs of a joint step")
@@ -351,7 +352,10 @@ async fn a_node_that_opens_false_symbols_is_named() {
                 .map(|oracle| oracle.residual.coefficients.len())
                 .collect();
             let (answers, paths) = WeightPaths::split_from(&true_answers).expect("valid");
-            let step = (JointStep::Answers, &FIXTURE.folder.registered.opening());
+            let step = (
+                AggregatedStep::Answers,
+                &FIXTURE.folder.registered.opening(),
+            );
             let Ok((previous, Payload::Trees(mut openings))) = read_part(answers, step, &rows)
             else {
                 panic!("not answers")

@@ -246,7 +246,7 @@ async fn sigkill_of_the_coordinator_in_any_phase_loses_no_accepted_work() {
         }
     });
     let mut checkpoints = Vec::new();
-    // Unlike `WorkKind::ALL`, `EVERY` includes the joint steps of mode 2.
+    // Unlike `WorkKind::ALL`, `EVERY` includes the aggregated steps of mode 2.
     for kind in WorkKind::EVERY {
         // Wait until the second item of this kind has started, so that one item may be accepted
         // while another is not.

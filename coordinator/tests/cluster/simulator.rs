@@ -1,6 +1,6 @@
 //! Simulates thousands of cluster runs against the pure scheduler in virtual time, with kills,
 //! stalls, lies, failures, duplicates and late results. Some runs have a referee (the coordinator's
-//! own prover, which settles disputes) or joint steps (the rounds of mode 2's single opening, which
+//! own prover, which settles disputes) or aggregated steps (the rounds of mode 2's single opening, which
 //! all nodes compute together).
 //!
 //! Invariants of every run: the job ends, either with the same bytes as a fault-free run or with a
@@ -70,9 +70,9 @@ struct Simulation {
     accepted: BTreeSet<Work>,
     quarantined: BTreeSet<NodeId>,
     faults_left: u64,
-    /// The current joint step.
+    /// The current aggregated step.
     aggregated_step: Option<u32>,
-    /// The joint step in which the node that runs segment 0 is killed.
+    /// The aggregated step in which the node that runs segment 0 is killed.
     kill_at_step: Option<u32>,
     /// Event trace. It is recorded only when needed, because tracing every run is slow.
     log: Option<Vec<String>>,
@@ -530,7 +530,7 @@ pub const fn is_audited(idle: bool, sequence: u64) -> bool {
     !idle || sequence.is_multiple_of(16)
 }
 
-/// Simulates a job with `steps` joint steps. A failed run is repeated with tracing. Returns whether
+/// Simulates a job with `steps` aggregated steps. A failed run is repeated with tracing. Returns whether
 /// the job was proved, and whether success was guaranteed.
 fn simulate_with_diagnostics(seed: u64, steps: u8) -> Result<(bool, bool), String> {
     let attempt = |traced| {
@@ -628,7 +628,7 @@ fn every_run_ends_with_the_same_proof_or_a_clear_error() {
         Some(seed) => seed..seed + 1,
         None => 0..env_number("OBELYSK_SIM_LIVES").unwrap_or(quick_or_long(200, 3000)),
     };
-    // Each seed runs once without joint steps, as in forked mode (mode 1), and once with joint
+    // Each seed runs once without aggregated steps, as in forked mode (mode 1), and once with joint
     // steps.
     let total = 2 * (seeds.end - seeds.start);
     let mut proved = 0;

@@ -1,7 +1,7 @@
 //! A toy stand-in for the prover. Every result is a hash of its inputs, so tests can tell correct
 //! results from wrong ones without real proving.
 //!
-//! A job may have joint steps, the rounds of the single opening that all nodes compute together in
+//! A job may have aggregated steps, the rounds of the single opening that all nodes compute together in
 //! aggregated mode (mode 2). Each segment contributes one part to each step. In such a job the
 //! checker (the coordinator's verifier of results) can verify only a prefix of each proof, opening
 //! and part until the last step, which alone binds them to the root. A lie can therefore go
@@ -34,12 +34,12 @@ pub fn spec(segments: u32, seed: u64) -> Vec<u8> {
     [&segments.to_le_bytes()[..], &seed.to_le_bytes()[..]].concat()
 }
 
-/// Like [`spec`], but with `steps` joint steps.
+/// Like [`spec`], but with `steps` aggregated steps.
 pub fn aggregated_spec(segments: u32, seed: u64, steps: u8) -> Vec<u8> {
     [&spec(segments, seed)[..], &[steps][..]].concat()
 }
 
-/// Returns the number of joint steps, which follows the 12 bytes of segment count and seed.
+/// Returns the number of aggregated steps, which follows the 12 bytes of segment count and seed.
 fn aggregated_step_count(spec: &[u8]) -> usize {
     spec.get(12).map_or(0, |steps| usize::from(*steps))
 }
@@ -93,7 +93,7 @@ fn with_unchecked_suffix(checked_prefix: &[u8], commitment: &[u8]) -> Vec<u8> {
     .concat()
 }
 
-/// Splits a record, the coordinator's request for a joint step, into the challenges drawn before
+/// Splits a record, the coordinator's request for an aggregated step, into the challenges drawn before
 /// each step so far.
 fn step_challenges(record: &[u8]) -> Vec<&[u8]> {
     record.chunks(32).collect()
@@ -182,7 +182,7 @@ pub fn compute(
     })
 }
 
-/// Like [`compute`], for the items after the challenge in a job with joint steps.
+/// Like [`compute`], for the items after the challenge in a job with aggregated steps.
 fn compute_aggregated(
     kind: WorkKind,
     spec: &[u8],
@@ -260,7 +260,7 @@ pub fn forge_plausible_result(
     })
 }
 
-/// Checks the verifiable portion of a result after the challenge, in a job with joint steps.
+/// Checks the verifiable portion of a result after the challenge, in a job with aggregated steps.
 fn check_aggregated(
     kind: WorkKind,
     spec: &[u8],
@@ -523,7 +523,7 @@ pub fn toy() -> Arc<Toy> {
     Arc::new(Toy { size: 64 })
 }
 
-/// A joint step, and each segment's part of it.
+/// An aggregated step, and each segment's part of it.
 pub struct CompletedStep {
     pub blob: BlobRef,
     pub bytes: Vec<u8>,

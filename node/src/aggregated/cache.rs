@@ -4,7 +4,7 @@
 //! shrunk and spilled, and evicted only if they cannot be spilled to disk.
 
 use super::OpeningState;
-use crate::joint_bytes::JointRecord;
+use crate::aggregated_bytes::AggregatedRecord;
 use obelysk_model::bounded_cache::Key;
 use obelysk_shard::job::Backend;
 use std::path::PathBuf;
@@ -54,7 +54,7 @@ impl<B: Backend> OpeningCache<B> {
         &self,
         backend: &B,
         key: &Key,
-        record: &JointRecord,
+        record: &AggregatedRecord,
         segment: usize,
     ) -> Option<OpeningState<B>> {
         let mut entries = self.entries();

@@ -58,7 +58,7 @@ pub(super) struct EffectiveLimits {
 pub struct CacheLimits {
     pub(super) weight_bytes: usize,
     pub(super) committed_bytes: usize,
-    pub(super) joint_bytes: usize,
+    pub(super) aggregated_bytes: usize,
     pub(super) spill_folder: PathBuf,
     budget: MemoryBudget,
     /// Live size of the weights that generation holds in memory.
@@ -79,7 +79,7 @@ impl CacheLimits {
         Self {
             weight_bytes: budget.weight_bytes(),
             committed_bytes: budget.committed_bytes(),
-            joint_bytes: budget.joint_bytes(),
+            aggregated_bytes: budget.aggregated_bytes(),
             spill_folder: std::env::temp_dir(),
             budget,
             resident_weight_bytes: ResidentBytes::default(),
@@ -107,7 +107,7 @@ impl CacheLimits {
     pub(super) fn limits_during_item(&self, item_bytes: usize) -> EffectiveLimits {
         let reserved_bytes = item_bytes
             .saturating_add(self.budget.reserve_bytes())
-            .saturating_add(self.joint_bytes);
+            .saturating_add(self.aggregated_bytes);
         let free_bytes = self.proving_bytes().saturating_sub(reserved_bytes);
         let committed_bytes = self.committed_bytes.min(free_bytes);
         EffectiveLimits {
@@ -126,7 +126,7 @@ impl CacheLimits {
     ) -> EffectiveLimits {
         let free_bytes = gpu_bytes
             .saturating_sub(item_bytes)
-            .saturating_sub(self.joint_bytes);
+            .saturating_sub(self.aggregated_bytes);
         let committed_bytes = self.committed_bytes.min(free_bytes);
         EffectiveLimits {
             weight_bytes: tile_bytes.min(free_bytes - committed_bytes),
@@ -158,11 +158,11 @@ impl CacheLimits {
         }
     }
 
-    /// Sets the limit for the state of segments between joint steps. Any excess is spilled to disk.
+    /// Sets the limit for the state of segments between aggregated steps. Any excess is spilled to disk.
     #[must_use]
-    pub fn with_joint_bytes(self, joint_bytes: usize) -> Self {
+    pub fn with_aggregated_bytes(self, aggregated_bytes: usize) -> Self {
         Self {
-            joint_bytes,
+            aggregated_bytes,
             ..self
         }
     }
@@ -186,7 +186,7 @@ mod tests {
     fn a_gpus_caches_leave_room_for_the_item() {
         let limits = CacheLimits::default()
             .with_committed_bytes(8)
-            .with_joint_bytes(3);
+            .with_aggregated_bytes(3);
         for (item_bytes, weight_bytes, committed_bytes) in
             [(7, 6, 8), (10, 3, 8), (16, 0, 5), (30, 0, 0)]
         {

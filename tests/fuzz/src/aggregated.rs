@@ -3,11 +3,11 @@
 //! Both go through the coordinator's checker of node results.
 
 use super::jobs::{DECODER, JobFixture, take_blob};
+use obelysk_node::aggregated_bytes::AggregatedRecord;
 use obelysk_node::engine::{
     Checker as _, Engine as _, Joined, Pieces, Verdict, WorkKind, WorkRequest,
 };
 use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::joint_bytes::JointRecord;
 use obelysk_node::{ModelFolder, NodeBackend, NodeSuite, ProverEngine};
 use obelysk_protocol::verifier::proof::MODE_AGGREGATED;
 use obelysk_shard::registration::register;
@@ -187,7 +187,7 @@ pub fn aggregated(data: &[u8]) -> bool {
     let segment = usize::from(*segment) % DECODER.segments();
     match choice % 3 {
         0 => {
-            let Ok(record) = JointRecord::decode(rest) else {
+            let Ok(record) = AggregatedRecord::decode(rest) else {
                 return false;
             };
             assert_eq!(record.encode(), rest);

@@ -5,15 +5,15 @@
 //! query answers), and each segment contributes one *part* to each step. A part is checked on its
 //! own against its segment's claim, values and Merkle trees. When all parts of a step have arrived
 //! they are summed, the transcript advances, and the next step is issued. A step depends only on
-//! its [`JointRecord`] and its parts, so any coordinator can recompute it. The *combined row* is a
+//! its [`AggregatedRecord`] and its parts, so any coordinator can recompute it. The *combined row* is a
 //! random linear combination of all committed rows; the segments' shares of it are large and are
 //! summed as they arrive (see [`super::share_sums`]).
 
 use std::sync::Arc;
 
 use obelysk_model::bounded_cache::Key;
+use obelysk_node::aggregated_bytes::{AggregatedRecord, AggregatedStep, Payload, read_part};
 use obelysk_node::engine::{CheckError, Checker as _, JoinOutcome, LoadPart, Pieces, Verdict};
-use obelysk_node::joint_bytes::{JointRecord, JointStep, Payload, read_part};
 use obelysk_node::joint_trees::Tree;
 use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
@@ -31,7 +31,7 @@ use super::error::SegmentError;
 use super::joint_trees::{Answers, Audit, OpenedTrees};
 use super::{Job, ProofChecker, SegmentResults, StepBlobs, cache_key, reject, results_error};
 
-/// The accepted parts of a joint step, one for each segment.
+/// The accepted parts of an aggregated step, one for each segment.
 pub(super) struct StepParts<'a> {
     pub(super) count: usize,
     /// Blob references of the parts. Empty if the caller does not have them.
@@ -96,7 +96,7 @@ pub(super) fn into_openings(payload: Payload) -> Vec<TreeOpening<M31>> {
 
 impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     /// Verifies a segment in its forked transcript, up to the aggregated opening. The result is
-    /// cached because every joint step needs it.
+    /// cached because every aggregated step needs it.
     pub(super) fn verify_fork_cached(
         &self,
         job: &Job,
@@ -124,10 +124,10 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         )
     }
 
-    /// Checks one segment's part of a joint step. `inputs` are the hidden state before the segment
+    /// Checks one segment's part of an aggregated step. `inputs` are the hidden state before the segment
     /// (except for segment 0), the results of prove and open, the challenge, and the segment's part
     /// of the previous step.
-    pub(super) fn check_joint(
+    pub(super) fn check_aggregated(
         &self,
         job: &Job,
         segment: usize,
@@ -143,7 +143,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         };
         let params = job.model.opening();
         let (audited_tree, record_bytes) = Tree::audited_by(record_bytes);
-        let record = JointRecord::decode(record_bytes).map_err(reject)?;
+        let record = AggregatedRecord::decode(record_bytes).map_err(reject)?;
         let verified_fork = self
             .verify_fork_cached(
                 job,
@@ -179,7 +179,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         // At the queried positions, its codeword must equal the segment's weighted symbols.
         let matches_share = |symbols: Vec<QM31>| {
             let (_, share) =
-                read_part(previous, (JointStep::Fold, &params), &rows).map_err(reject)?;
+                read_part(previous, (AggregatedStep::Fold, &params), &rows).map_err(reject)?;
             let share = into_felts(share).unwrap_or_default();
             require(
                 share_symbols(&self.backend, &params, share, &record.positions) == symbols,
@@ -203,7 +203,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             };
             return self.check_audit(job, &verified_fork, &audit);
         }
-        if step == JointStep::Answers && job.model.is_joint() {
+        if step == AggregatedStep::Answers && job.model.is_joint() {
             let answers = Answers::read(job, &verified_fork, output).map_err(reject)?;
             follows_previous(&answers.previous)?;
             let symbols = answers.weighted_symbols::<S>(job, segment, oracles, theta, positions)?;
@@ -217,7 +217,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 matches_claim(&share, claim),
                 "the share of the round contradicts the segment's claim",
             ),
-            Payload::Felts(values) if step == JointStep::Values => {
+            Payload::Felts(values) if step == AggregatedStep::Values => {
                 let is_valid = weighted_values(oracles, delta, &record.zeta, &values) == claim;
                 require(
                     is_valid,
@@ -264,7 +264,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         B: 'static,
     {
         let job = self.decode_job(spec)?;
-        if job.has_joint_opening() {
+        if job.has_aggregated_opening() {
             self.next_step(&job, results, step, parts)
         } else {
             self.finish(spec, results).map(JoinOutcome::Proof)
@@ -299,7 +299,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             .map(verify_segment)
             .collect::<Result<Vec<_>, _>>()?;
         let params = job.model.opening();
-        let resume_rounds = |record: &JointRecord| {
+        let resume_rounds = |record: &AggregatedRecord| {
             self.resume_sumcheck(job, results.challenge, &verified_forks, record)
                 .map_err(results_error)
         };
@@ -308,9 +308,9 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 .iter()
                 .map(|fork| fork.reduced.len() as u32)
                 .collect();
-            let initial_record = JointRecord {
+            let initial_record = AggregatedRecord {
                 counts: oracle_counts,
-                ..JointRecord::default()
+                ..AggregatedRecord::default()
             };
             let joint = resume_rounds(&initial_record)?;
             let delta = joint
@@ -326,7 +326,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 .copied()
                 .collect();
             return Ok(JoinOutcome::Step(
-                JointRecord {
+                AggregatedRecord {
                     delta,
                     claims: joint.claims().to_vec(),
                     ..initial_record
@@ -340,7 +340,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                  not belong to its root; register the model again",
             ));
         }
-        let record = JointRecord::decode(step).map_err(results_error)?;
+        let record = AggregatedRecord::decode(step).map_err(results_error)?;
         if parts.count != segment_count || !record.fits(segment_count, &params) {
             return Err(results_error("the parts do not belong to this joint step"));
         }
@@ -360,7 +360,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 .collect::<Result<Vec<_>, CheckError>>()
         };
         match current_step {
-            JointStep::Round(_) => {
+            AggregatedStep::Round(_) => {
                 let mut joint = resume_rounds(&record)?;
                 let shares: Vec<_> = all_parts()?
                     .into_iter()
@@ -377,7 +377,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 let zeta = joint.zeta().to_vec();
                 let claims = joint.claims().to_vec();
                 Ok(JoinOutcome::Step(
-                    JointRecord {
+                    AggregatedRecord {
                         polys,
                         zeta,
                         claims,
@@ -386,7 +386,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                     .encode(),
                 ))
             }
-            JointStep::Values => {
+            AggregatedStep::Values => {
                 let values: Vec<Vec<QM31>> =
                     all_parts()?.into_iter().filter_map(into_felts).collect();
                 let fold = resume_rounds(&record)?
@@ -396,7 +396,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 let nonces = fold.theta_nonces().to_vec();
                 let theta = fold.thetas().iter().take(values.len()).copied().collect();
                 Ok(JoinOutcome::Step(
-                    JointRecord {
+                    AggregatedRecord {
                         values,
                         theta_nonces: nonces,
                         theta,
@@ -405,7 +405,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                     .encode(),
                 ))
             }
-            JointStep::Fold => {
+            AggregatedStep::Fold => {
                 let mut fold = self
                     .resume_fold(resume_rounds(&record)?, &record, &verified_forks)
                     .map_err(results_error)?;
@@ -425,7 +425,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 }
                 self.issue_query_step(fold, record).map_err(results_error)
             }
-            JointStep::Answers => {
+            AggregatedStep::Answers => {
                 let openings = if job.model.is_joint() {
                     match self.open_joint_trees(
                         job,
@@ -464,7 +464,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         job: &Job,
         challenge: &[u8],
         verified_forks: &[Arc<VerifiedFork>],
-        record: &JointRecord,
+        record: &AggregatedRecord,
     ) -> Result<AggregatorRounds<S>, SegmentError> {
         // The transcript up to the seed does not depend on the boundary values, so zeros serve as
         // placeholders.
@@ -499,7 +499,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     fn resume_fold(
         &self,
         joint: AggregatorRounds<S>,
-        record: &JointRecord,
+        record: &AggregatedRecord,
         verified_forks: &[Arc<VerifiedFork>],
     ) -> Result<AggregatorFold<S, B>, AggregateError> {
         let values: Vec<Vec<QM31>> = (0..verified_forks.len())
@@ -512,7 +512,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     fn issue_query_step(
         &self,
         fold: AggregatorFold<S, B>,
-        record: JointRecord,
+        record: AggregatedRecord,
     ) -> Result<JoinOutcome, AggregateError> {
         let queries = fold.fold(&self.backend)?;
         let partial_proof = queries.without_trees(&self.backend);
@@ -524,7 +524,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         }
         .write(&mut opening);
         Ok(JoinOutcome::Step(
-            JointRecord {
+            AggregatedRecord {
                 positions: queries.positions().to_vec(),
                 opening,
                 ..record
@@ -537,12 +537,12 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
 /// Assembles the aggregated opening proof from the record and the segments' Merkle openings.
 fn assemble_opening(
     params: &OpeningParams,
-    record: JointRecord,
+    record: AggregatedRecord,
     oracles: Vec<TreeOpening<M31>>,
 ) -> Result<CombinedProof, CheckError> {
     let partial_proof = CombinedProof::read(&mut Reader::new(&record.opening), params, &[])
         .map_err(results_error)?;
-    let JointRecord {
+    let AggregatedRecord {
         values,
         theta_nonces,
         ..

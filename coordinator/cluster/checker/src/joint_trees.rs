@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
+use obelysk_node::aggregated_bytes::{AggregatedStep, read_part};
 use obelysk_node::engine::{CheckError, LoadPart, Verdict};
 use obelysk_node::job_bytes::JobBytesError;
-use obelysk_node::joint_bytes::{JointStep, read_part};
 use obelysk_node::joint_trees::{
     JobChallenge, SegmentValues, Tree, WeightPaths, decode_weight_parts, split_commit,
 };
@@ -61,7 +61,7 @@ fn opened_parts<S: HashSuite>(
 impl Answers {
     pub(super) fn read(job: &Job, fork: &VerifiedFork, part: &[u8]) -> Result<Self, JobBytesError> {
         let (part, weight_paths) = WeightPaths::split_from(part)?;
-        let step = (JointStep::Answers, &job.model.opening());
+        let step = (AggregatedStep::Answers, &job.model.opening());
         let (previous, payload) = read_part(part, step, &oracle_rows(fork))?;
         Ok(Self {
             previous,

@@ -128,7 +128,7 @@ struct VerifiedClaims<S: HashSuite> {
 /// A result to check, and the public input of its work item.
 #[derive(Clone, Copy)]
 struct StepBlobs<'a> {
-    /// The challenge, or for a joint step its record.
+    /// The challenge, or for an aggregated step its record.
     public_input: &'a [u8],
     output: &'a [u8],
 }
@@ -164,8 +164,8 @@ impl Job {
         items_per_kind(&self.model, self.spec.input().tokens())
     }
 
-    /// Returns whether all segments are opened together, in joint steps.
-    fn has_joint_opening(&self) -> bool {
+    /// Returns whether all segments are opened together, in aggregated steps.
+    fn has_aggregated_opening(&self) -> bool {
         !self.model.is_grouped() && (self.spec.mode == MODE_AGGREGATED || self.model.is_joint())
     }
 
@@ -584,7 +584,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             claims,
             opening_bytes: output,
         };
-        let result = if job.has_joint_opening() {
+        let result = if job.has_aggregated_opening() {
             self.verify_fork_cached(job, challenge_bytes, segment, results)
                 .map(drop)
         } else {
@@ -758,7 +758,7 @@ fn decode_opening_proof(
 ) -> Result<OpeningProof, SegmentError> {
     let mut reader = Reader::new(bytes);
     let shape = opening_shape(circuit, &job.model.opening());
-    let opening = if job.has_joint_opening() {
+    let opening = if job.has_aggregated_opening() {
         OpeningProof::read_rows(&mut reader, &shape)
     } else {
         OpeningProof::read(&mut reader, &shape)
@@ -873,10 +873,10 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
             }
             WorkKind::Prove => self.check_prove(&job, segment, inputs, blobs),
             WorkKind::Open => self.check_open(&job, segment, inputs, blobs),
-            WorkKind::Joint if !job.has_joint_opening() => {
+            WorkKind::Joint if !job.has_aggregated_opening() => {
                 Err(reject("this job has no joint steps"))
             }
-            WorkKind::Joint => self.check_joint(&job, segment, inputs, blobs),
+            WorkKind::Joint => self.check_aggregated(&job, segment, inputs, blobs),
         };
         outcome.err().unwrap_or(Verdict::Accept)
     }
@@ -978,7 +978,7 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
 
     fn finish(&self, spec: &[u8], results: Pieces<'_>) -> Result<Vec<u8>, CheckError> {
         let job = self.decode_job(spec)?;
-        if job.has_joint_opening() {
+        if job.has_aggregated_opening() {
             return Err(results_error("the segments are not opened yet"));
         }
         self.stitch(&job, results, None)

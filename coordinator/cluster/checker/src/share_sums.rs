@@ -25,7 +25,7 @@ struct RunningSum<B: CommitKernels> {
     sum: Option<B::Ext>,
 }
 
-/// Running sums by job and joint step.
+/// Running sums by job and aggregated step.
 pub(super) struct ShareSums<B: CommitKernels> {
     sums: BoundedCache<Mutex<RunningSum<B>>>,
     /// Held while a sum is looked up or created, so that two concurrent first shares do not each

@@ -157,7 +157,7 @@ impl Checker for SuiteChecker {
             .join_streamed(spec, results, step, count, load)
     }
 
-    /// Like `join_streamed`, but with the blob reference of each segment's part of the joint step.
+    /// Like `join_streamed`, but with the blob reference of each segment's part of the aggregated step.
     fn join_named(
         &self,
         spec: &[u8],

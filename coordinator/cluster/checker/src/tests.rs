@@ -1,13 +1,13 @@
 //! Tests mode 2 (one aggregated opening for all segments) with little memory: a node commits to
-//! each segment only once, and the checker loads one segment's part of a joint step at a time.
+//! each segment only once, and the checker loads one segment's part of an aggregated step at a time.
 
 use super::SuiteChecker;
 use obelysk_model::toy::{SMALL, model_with_shape};
+use obelysk_node::aggregated_bytes::{AggregatedRecord, AggregatedStep};
 use obelysk_node::engine::{
     Checker as _, Engine as _, JoinOutcome, Pieces, Verdict, WorkKind, WorkRequest,
 };
 use obelysk_node::job_bytes::JobSpec;
-use obelysk_node::joint_bytes::{JointRecord, JointStep};
 use obelysk_node::machine::MemoryBudget;
 use obelysk_node::{CacheLimits, ModelFolder, NodeBackend, NodeSuite, ProverEngine};
 use obelysk_protocol::verifier::mode::Mode;
@@ -187,10 +187,10 @@ fn count_commits(limits: CacheLimits) -> u64 {
             .unwrap();
         // `h` is log2 of the row length. In the `Fold` step, each segment sends its share of the
         // random linear combination of all committed rows.
-        if JointRecord::decode(&step)
+        if AggregatedRecord::decode(&step)
             .unwrap()
             .step(folder.registered.opening().h as usize)
-            == JointStep::Fold
+            == AggregatedStep::Fold
         {
             assert!(
                 last_loaded_part.borrow().ptr_eq(&Weak::new()),
@@ -215,25 +215,25 @@ fn count_commits(limits: CacheLimits) -> u64 {
 }
 
 #[test]
-fn three_segments_on_one_node_commit_once_each_however_little_memory_joint_steps_have() {
+fn three_segments_on_one_node_commit_once_each_however_little_memory_aggregated_steps_have() {
     // Everything fits; the rows of two segments fit; nothing fits.
-    for joint_bytes in [1 << 30, 70 << 10, 0] {
+    for aggregated_bytes in [1 << 30, 70 << 10, 0] {
         let limits = CacheLimits::default()
             .with_committed_bytes(1 << 30)
-            .with_joint_bytes(joint_bytes);
-        assert_eq!(count_commits(limits), 3, "with {joint_bytes} bytes");
+            .with_aggregated_bytes(aggregated_bytes);
+        assert_eq!(count_commits(limits), 3, "with {aggregated_bytes} bytes");
     }
 }
 
 #[test]
-fn without_memory_for_committed_values_joint_rounds_still_commit_nothing() {
+fn without_memory_for_committed_values_aggregated_rounds_still_commit_nothing() {
     // Each of the 3 segments is committed to 4 times: for commit, prove, open and the query
     // answers.
     assert_eq!(
         count_commits(
             CacheLimits::default()
                 .with_committed_bytes(0)
-                .with_joint_bytes(0)
+                .with_aggregated_bytes(0)
         ),
         4 * 3
     );
@@ -243,7 +243,7 @@ fn without_memory_for_committed_values_joint_rounds_still_commit_nothing() {
 fn caches_shrink_for_an_item_that_needs_their_memory() {
     let limits = CacheLimits::from_budget(MemoryBudget::new(1 << 10))
         .with_committed_bytes(1 << 30)
-        .with_joint_bytes(0);
+        .with_aggregated_bytes(0);
     assert_eq!(count_commits(limits), 4 * 3);
 }
 
@@ -252,7 +252,7 @@ fn without_memory_or_disk_the_proof_is_the_same() {
     let missing = FIXTURE.folder.path.join("missing");
     let limits = CacheLimits::default()
         .with_committed_bytes(0)
-        .with_joint_bytes(0)
+        .with_aggregated_bytes(0)
         .with_spill_folder(missing);
     assert!(count_commits(limits) > 4 * 3);
 }

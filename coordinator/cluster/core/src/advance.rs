@@ -1,7 +1,7 @@
 //! The steps of a job that the coordinator performs without a node: opening the job, deriving the
 //! Fiat-Shamir challenge once all commits (the segments' commitments) are accepted, stitching the
 //! proof once all segment results are accepted, and closing the job. In mode 2, stitching is
-//! preceded by *joint steps*, in which all segments contribute to one common opening.
+//! preceded by *aggregated steps*, in which all segments contribute to one common opening.
 
 use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
@@ -125,9 +125,9 @@ impl State {
         }
     }
 
-    /// Starts the next joint step, `step`, provided that `previous_step` is the step that the
+    /// Starts the next aggregated step, `step`, provided that `previous_step` is the step that the
     /// checker was given to combine.
-    pub(super) fn on_joint_step(
+    pub(super) fn on_aggregated_step(
         &mut self,
         id: JobId,
         previous_step: Option<BlobRef>,
@@ -145,7 +145,7 @@ impl State {
             return;
         }
         job.needs_advance = true;
-        if let Some(number) = job.start_joint_step(step) {
+        if let Some(number) = job.start_aggregated_step(step) {
             emit_event(id, JobEvent::Joining { number }, effects);
         }
     }
@@ -226,18 +226,20 @@ fn advance_job(id: JobId, job: &mut Job, effects: &mut Vec<Effect>) {
     // `revision` increases whenever the job's results or challenge change. The aggregated opening
     // continues only if the results that it covers are still the same.
     if job
-        .joint_opening
+        .aggregated_opening
         .as_ref()
         .is_some_and(|joint| joint.revision != job.revision)
     {
         let basis = job.covered_results();
         let revision = job.revision;
-        match &mut job.joint_opening {
+        match &mut job.aggregated_opening {
             Some(joint) if Some(&joint.covered_results) == basis.as_ref() => {
                 joint.revision = revision
             }
             _ => job
-                .abandon_joint_opening("the results that the joint opening covers have changed")
+                .abandon_aggregated_opening(
+                    "the results that the joint opening covers have changed",
+                )
                 .into_iter()
                 .for_each(|event| emit_event(id, event, effects)),
         }

@@ -5,7 +5,7 @@
 use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
 
-use crate::job::{CoveredResults, Job, JoinRequest, JointOpening, ResultRecord};
+use crate::job::{AggregatedOpening, CoveredResults, Job, JoinRequest, ResultRecord};
 use crate::outcome::JobEvent;
 use crate::types::Work;
 
@@ -23,7 +23,7 @@ impl Job {
     /// missing.
     pub(super) fn join_request(&self) -> Option<JoinRequest> {
         let covered_results = self.covered_results()?;
-        let joint = match &self.joint_opening {
+        let joint = match &self.aggregated_opening {
             None => None,
             Some(joint) => Some((joint.step, self.outputs(WorkKind::Joint)?)),
         };
@@ -35,13 +35,13 @@ impl Job {
 
     /// Advances to the step with the given public bytes, provided that the pending request is still
     /// current. Returns the step's number.
-    pub(super) fn start_joint_step(&mut self, step: BlobRef) -> Option<u32> {
+    pub(super) fn start_aggregated_step(&mut self, step: BlobRef) -> Option<u32> {
         let request = self.pending_join.take()?;
         if self.join_request().as_ref() != Some(&request) {
             return None;
         }
         // The first step builds on the segments' openings, and each later step on the previous one.
-        let kind = if self.joint_opening.is_some() {
+        let kind = if self.aggregated_opening.is_some() {
             WorkKind::Joint
         } else {
             WorkKind::Open
@@ -50,10 +50,10 @@ impl Job {
             .map(|segment| self.accepted(kind, segment).cloned())
             .collect();
         let number = self
-            .joint_opening
+            .aggregated_opening
             .as_ref()
             .map_or(0, |joint| joint.number + 1);
-        self.joint_opening = Some(JointOpening {
+        self.aggregated_opening = Some(AggregatedOpening {
             covered_results: request.covered_results,
             revision: self.revision,
             step,
@@ -61,14 +61,14 @@ impl Job {
             previous_parts: previous_parts?,
         });
         for segment in 0..self.segments {
-            self.reset_joint_item(Work::new(WorkKind::Joint, segment));
+            self.reset_aggregated_item(Work::new(WorkKind::Joint, segment));
         }
         Some(number)
     }
 
     /// Abandons the aggregated opening. It restarts once all segment results are accepted.
-    pub(super) fn abandon_joint_opening(&mut self, reason: &str) -> Vec<JobEvent> {
-        if self.joint_opening.take().is_none() {
+    pub(super) fn abandon_aggregated_opening(&mut self, reason: &str) -> Vec<JobEvent> {
+        if self.aggregated_opening.take().is_none() {
             return Vec::new();
         }
         let works = (0..self.segments).map(|segment| Work::new(WorkKind::Joint, segment));
@@ -83,8 +83,8 @@ impl Job {
     }
 
     /// Returns whether the aggregated opening depends on this blob.
-    pub(super) fn joint_opening_uses(&self, blob: BlobRef) -> bool {
-        self.joint_opening.as_ref().is_some_and(|joint| {
+    pub(super) fn aggregated_opening_uses(&self, blob: BlobRef) -> bool {
+        self.aggregated_opening.as_ref().is_some_and(|joint| {
             joint.step == blob
                 || joint
                     .previous_parts

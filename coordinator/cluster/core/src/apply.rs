@@ -115,7 +115,7 @@ impl State {
             }
             Input::Finished { job, result } => self.on_finished(job, result, &mut effects),
             Input::Joined { job, after, step } => {
-                self.on_joint_step(job, after, step, &mut effects)
+                self.on_aggregated_step(job, after, step, &mut effects)
             }
             Input::NodeHolds {
                 node,

@@ -349,7 +349,7 @@ impl ChoiceContext<'_> {
 }
 
 /// Returns whether an item of this kind may go to another node while its assigned node is busy. The
-/// forward pass is sequential, so its next step gains nothing from a second node. A joint step is
+/// forward pass is sequential, so its next step gains nothing from a second node. An aggregated step is
 /// slow on a node that does not have the segment's rows in memory.
 pub(super) const fn is_stealable(kind: WorkKind) -> bool {
     !matches!(kind, WorkKind::Forward | WorkKind::Joint)

@@ -54,7 +54,7 @@ impl Costs {
     #[must_use]
     pub fn time_left_ms(&self, job: &JobView, nodes: usize) -> Option<u64> {
         let mut remaining_ms = 0_u64;
-        // `ALL` is forward, commit, prove and open. It omits the joint steps of mode 2.
+        // `ALL` is forward, commit, prove and open. It omits the aggregated steps of mode 2.
         for kind in WorkKind::ALL {
             let items = u64::from(job.segments.saturating_sub(job.accepted(kind)));
             if items == 0 {

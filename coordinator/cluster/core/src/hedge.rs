@@ -153,7 +153,7 @@ impl State {
         else {
             return (Vec::new(), IdleNodes::new());
         };
-        // `EVERY` includes the joint steps of mode 2.
+        // `EVERY` includes the aggregated steps of mode 2.
         for kind in WorkKind::EVERY {
             let min_timeout_ms = self.base_timeout_ms(job, kind, top_speed);
             for (since_ms, work) in job.agenda.running(kind) {

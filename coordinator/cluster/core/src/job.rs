@@ -5,7 +5,7 @@
 //! mode 2, which all segments compute together in steps.
 //!
 //! `WorkKind::ALL` lists the kinds of work that every job has: forward, commit, prove and open.
-//! `WorkKind::EVERY` adds the joint steps.
+//! `WorkKind::EVERY` adds the aggregated steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -158,7 +158,7 @@ pub(super) struct CoveredResults {
 
 /// The state of the aggregated opening at its current step.
 #[derive(Debug, Clone)]
-pub(super) struct JointOpening {
+pub(super) struct AggregatedOpening {
     pub(super) covered_results: CoveredResults,
     /// The job's `revision` when `covered_results` was last confirmed to be current.
     pub(super) revision: u64,
@@ -229,7 +229,7 @@ pub(super) struct Job {
     pub(super) pending_challenge_commits: Option<Vec<BlobRef>>,
     /// The join request that the checker is currently processing.
     pub(super) pending_join: Option<JoinRequest>,
-    pub(super) joint_opening: Option<JointOpening>,
+    pub(super) aggregated_opening: Option<AggregatedOpening>,
     /// The assigned (preferred) node of each segment.
     assigned_nodes: BTreeMap<u32, NodeId>,
     /// Nodes excluded from this job after a dispute that no third party could settle.
@@ -288,7 +288,7 @@ impl Job {
             revision: 0,
             pending_challenge_commits: None,
             pending_join: None,
-            joint_opening: None,
+            aggregated_opening: None,
             assigned_nodes: BTreeMap::new(),
             excluded_nodes: BTreeSet::new(),
             unresolved_disputes: 0,
@@ -445,7 +445,7 @@ impl Job {
 
     /// Resets a joint item for a new step, discarding its result and all other state of the
     /// previous step.
-    pub(super) fn reset_joint_item(&mut self, work: Work) {
+    pub(super) fn reset_aggregated_item(&mut self, work: Work) {
         self.retract(work, "a new step");
         self.item_entry(work).reset();
     }

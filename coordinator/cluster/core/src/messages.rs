@@ -2,7 +2,7 @@
 //! containing their bytes.
 //!
 //! An *epoch* is the unique number of a lease. The *checker* is the part of the coordinator that
-//! verifies results. A *joint step* is one step of mode 2's single opening of all segments.
+//! verifies results. A *aggregated step* is one step of mode 2's single opening of all segments.
 
 use std::collections::BTreeSet;
 
@@ -162,7 +162,7 @@ pub enum Input {
         /// The proof, or an error message.
         result: Result<BlobRef, String>,
     },
-    /// Answer to [`Effect::Finish`] when all segments must first run a joint step.
+    /// Answer to [`Effect::Finish`] when all segments must first run an aggregated step.
     Joined {
         /// The job's id.
         job: JobId,
@@ -304,7 +304,7 @@ pub enum Effect {
         /// The results of all commit items, by segment.
         commits: Vec<BlobRef>,
     },
-    /// Combine all segment results, producing either the verified proof or the next joint step.
+    /// Combine all segment results, producing either the verified proof or the next aggregated step.
     Finish {
         /// The job's id.
         job: JobId,
@@ -318,7 +318,7 @@ pub enum Effect {
         proves: Vec<BlobRef>,
         /// All openings, by segment.
         opens: Vec<BlobRef>,
-        /// The joint step that was just completed, if any, and each segment's result for it.
+        /// The aggregated step that was just completed, if any, and each segment's result for it.
         joint: Option<(BlobRef, Vec<BlobRef>)>,
     },
     /// Exclude a node from the cluster permanently.

@@ -8,7 +8,7 @@
 use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
 
-use crate::job::{Item, Job, JointOpening};
+use crate::job::{AggregatedOpening, Item, Job};
 use crate::outcome::JobEvent;
 use crate::types::{Needs, NodeId, Work};
 
@@ -35,7 +35,7 @@ impl Job {
                 inputs.push(self.output(WorkKind::Prove, work.segment)?);
             }
             WorkKind::Joint => {
-                let joint = self.joint_opening.as_ref()?;
+                let joint = self.aggregated_opening.as_ref()?;
                 let [proof, opening] =
                     [WorkKind::Prove, WorkKind::Open].map(|kind| self.output(kind, work.segment));
                 inputs.extend([proof?, opening?, self.current_challenge()?]);
@@ -67,12 +67,17 @@ impl Job {
                     is_accepted(WorkKind::Prove) && self.current_challenge().is_some()
                 }
                 WorkKind::Joint => {
-                    let has_previous_step =
-                        |joint: &JointOpening| joint.previous_parts.len() > work.segment as usize;
+                    let has_previous_step = |joint: &AggregatedOpening| {
+                        joint.previous_parts.len() > work.segment as usize
+                    };
                     let has_results = is_accepted(WorkKind::Prove)
                         && is_accepted(WorkKind::Open)
                         && self.current_challenge().is_some();
-                    has_results && self.joint_opening.as_ref().is_some_and(has_previous_step)
+                    has_results
+                        && self
+                            .aggregated_opening
+                            .as_ref()
+                            .is_some_and(has_previous_step)
                 }
             }
     }
@@ -100,7 +105,7 @@ impl Job {
     }
 
     /// Returns the earlier result of the same segment that may be the real cause of an item's
-    /// rejection, and that result's author. The author of a joint step is responsible for all of
+    /// rejection, and that result's author. The author of an aggregated step is responsible for all of
     /// the segment's earlier steps.
     pub(super) fn suspect_result(&self, work: Work) -> Option<(Work, NodeId)> {
         let same_segment = |kind| Work::new(kind, work.segment);
@@ -110,9 +115,9 @@ impl Job {
             WorkKind::Prove => same_segment(WorkKind::Commit),
             WorkKind::Open => same_segment(WorkKind::Prove),
             WorkKind::Joint => {
-                let joint = self.joint_opening.as_ref()?;
+                let joint = self.aggregated_opening.as_ref()?;
                 let author = joint.previous_parts.get(work.segment as usize)?.node;
-                // The first joint step builds on the segment's opening, and a later one on the
+                // The first aggregated step builds on the segment's opening, and a later one on the
                 // previous run of the same item.
                 return Some((
                     if joint.number == 0 {
@@ -130,7 +135,7 @@ impl Job {
     /// Retracts the result that [`Job::suspect_result`] returned.
     pub(super) fn retract_suspect(&mut self, suspect: Work, reason: &str) -> Vec<JobEvent> {
         let mut events = match suspect.kind {
-            WorkKind::Joint | WorkKind::Open => self.abandon_joint_opening(reason),
+            WorkKind::Joint | WorkKind::Open => self.abandon_aggregated_opening(reason),
             _ => Vec::new(),
         };
         events.extend(self.retract(suspect, reason));
@@ -165,7 +170,7 @@ impl Job {
             WorkKind::Commit => self.accepted(WorkKind::Prove, segment).is_some(),
             WorkKind::Prove => self.accepted(WorkKind::Open, segment).is_some(),
             // In mode 2 an opening may still turn out to be wrong. The node that runs the first
-            // joint step then reports it, and the opening's author is known.
+            // aggregated step then reports it, and the opening's author is known.
             WorkKind::Open => true,
             WorkKind::Joint => false,
         }

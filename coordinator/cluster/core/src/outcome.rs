@@ -30,10 +30,10 @@ pub enum JobEvent {
     Challenged,
     /// All segment results were accepted; the complete proof is being verified.
     Finishing,
-    /// A joint step has started: one step of mode 2's single opening, in which all segments take
+    /// An aggregated step has started: one step of mode 2's single opening, in which all segments take
     /// part.
     Joining {
-        /// Number of joint steps already completed.
+        /// Number of aggregated steps already completed.
         number: u32,
     },
     /// A result contradicts an earlier one; a third party decides.

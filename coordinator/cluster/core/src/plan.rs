@@ -53,7 +53,7 @@ impl State {
         };
 
         let load = |segment: &u32| {
-            // `ALL` is forward, commit, prove and open. It omits the joint steps of mode 2.
+            // `ALL` is forward, commit, prove and open. It omits the aggregated steps of mode 2.
             let work_items = WorkKind::ALL.map(|kind| Work::new(kind, *segment));
             let cost = work_items
                 .iter()

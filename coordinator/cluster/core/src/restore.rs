@@ -116,16 +116,17 @@ impl State {
             if is_challenge_lost {
                 job.set_challenge(None);
             }
-            let is_joint_blob_lost = job.joint_opening_uses(blob);
-            if is_challenge_lost || is_joint_blob_lost || !events.is_empty() {
+            let is_aggregated_blob_lost = job.aggregated_opening_uses(blob);
+            if is_challenge_lost || is_aggregated_blob_lost || !events.is_empty() {
                 // Abandon any challenge derivation or join in progress: its result is ignored.
                 job.pending_challenge_commits = None;
                 job.pending_join = None;
                 job.needs_advance = true;
             }
-            if is_joint_blob_lost {
-                events
-                    .extend(job.abandon_joint_opening("one of its blobs was lost from the store"));
+            if is_aggregated_blob_lost {
+                events.extend(
+                    job.abandon_aggregated_opening("one of its blobs was lost from the store"),
+                );
             }
             events
                 .into_iter()

@@ -63,7 +63,7 @@ impl State {
                 .mean_cost(*model, kind)
                 .map(|mean| mean.saturating_mul(u64::from(*segments)))
         };
-        // `ALL` is forward, commit, prove and open. It omits the joint steps of mode 2.
+        // `ALL` is forward, commit, prove and open. It omits the aggregated steps of mode 2.
         let requested_us: u64 = WorkKind::ALL
             .into_iter()
             .filter_map(total_cost)

@@ -376,11 +376,11 @@ mod tests {
 
     fn start_step(job: &mut Job, bytes: &[u8]) -> Option<u32> {
         job.pending_join = job.join_request();
-        job.start_joint_step(BlobRef::of(bytes))
+        job.start_aggregated_step(BlobRef::of(bytes))
     }
 
     #[test]
-    fn a_joint_step_inherits_no_state_from_the_previous_step() {
+    fn an_aggregated_step_inherits_no_state_from_the_previous_step() {
         let mut job = job_done_through(WorkKind::Open);
         let work = Work::new(WorkKind::Joint, 0);
         assert_eq!(start_step(&mut job, b"first"), Some(0));
@@ -411,7 +411,7 @@ mod tests {
         add_dispute(&mut job, work, dependencies);
         job.drop_stale_dispute(work);
         assert!(job.items[&work].dispute.is_some());
-        job.abandon_joint_opening("its inputs have changed");
+        job.abandon_aggregated_opening("its inputs have changed");
         assert!(job.items[&work].dispute.is_none());
     }
 
@@ -438,7 +438,7 @@ mod tests {
                 panic!("not leased")
             };
             if let Some(job) = state.jobs.get_mut(&ID).filter(|_| abandoned) {
-                job.abandon_joint_opening("given up");
+                job.abandon_aggregated_opening("given up");
                 assert_eq!(start_step(job, b"another"), Some(0));
             }
             let effects: Vec<Effect> = [90, 180]

@@ -201,12 +201,12 @@ impl State {
                 .is_some_and(|request| request.joint.is_none()),
             waiting_since_ms: job.waiting_since_ms,
             core_us: WorkKind::ALL.map(|kind| {
-                let joint_core_us = if kind == WorkKind::Open {
+                let aggregated_core_us = if kind == WorkKind::Open {
                     job.core_us(WorkKind::Joint)
                 } else {
                     0
                 };
-                job.core_us(kind).saturating_add(joint_core_us)
+                job.core_us(kind).saturating_add(aggregated_core_us)
             }),
         }
     }

@@ -198,8 +198,8 @@ impl Watcher {
     pub(super) fn send_result(self, job: JobId, outcome: Result<ProvedJob, String>) {
         // A job in mode 2 can end in the joint phase, in which case finishing took only the time
         // since the last event.
-        let in_joint_opening = self.phase.name == WorkKind::Joint.name();
-        let finish_s = if in_joint_opening {
+        let in_aggregated_opening = self.phase.name == WorkKind::Joint.name();
+        let finish_s = if in_aggregated_opening {
             self.last_event_at.elapsed()
         } else {
             self.phase.since.elapsed()

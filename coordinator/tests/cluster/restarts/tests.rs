@@ -27,7 +27,7 @@ fn simulate(seed: u64, bug: Bug, traced: bool) -> Result<(bool, usize), String> 
     } else {
         1 + SplitMix64::new(!seed).below(5) as u32
     };
-    // Every other run has joint steps, as in aggregated mode (mode 2).
+    // Every other run has aggregated steps, as in aggregated mode (mode 2).
     let spec = if seed.is_multiple_of(2) {
         spec(segments, seed)
     } else {

@@ -99,7 +99,7 @@ impl MemoryBudget {
     /// Returns the budget for the state that segments keep between the steps of the aggregated
     /// opening, the single opening that all nodes compute together in mode 2.
     #[must_use]
-    pub const fn joint_bytes(self) -> usize {
+    pub const fn aggregated_bytes(self) -> usize {
         self.bytes / 24
     }
 
@@ -125,7 +125,7 @@ mod tests {
         let cached = budget.generation_bytes()
             + budget.weight_bytes()
             + budget.committed_bytes()
-            + budget.joint_bytes();
+            + budget.aggregated_bytes();
         assert_eq!(
             (budget.generation_bytes(), budget.total_bytes() - cached),
             (12 << 30, 3 << 30)

@@ -11,7 +11,7 @@
 //! | prove | boundary values before and after, as many as limbs, then the claims as in `proof.obk`;
 //! with hidden weights the whole segment as there |
 //! | open | the opening as in `proof.obk`; in mode 2 its rows; with hidden weights nothing |
-//! | joint | see `obelysk_node::joint_bytes` |
+//! | joint | see `obelysk_node::aggregated_bytes` |
 //!
 //! `obelysk_node::joint_trees` describes what joint trees add. With layer groups, an item covers a
 //! group: prove returns the group's piece of the proof, and open nothing.

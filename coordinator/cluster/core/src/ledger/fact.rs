@@ -102,7 +102,7 @@ impl Entry {
 
 impl ProofUsage {
     fn from_report(report: &Report, roster: &Roster) -> Self {
-        // `EVERY` includes the joint steps of mode 2, which `ALL` omits.
+        // `EVERY` includes the aggregated steps of mode 2, which `ALL` omits.
         let kind_by_name = |name: &str| {
             WorkKind::EVERY
                 .into_iter()

@@ -153,11 +153,11 @@ pub const JOINING: &str = "joining";
 
 /// Returns the text of a [`JOINING`] event.
 #[must_use]
-pub fn joint_step_text(number: u32) -> String {
+pub fn aggregated_step_text(number: u32) -> String {
     format!("joint step {number}")
 }
 
-/// Returns whether a work item's name is that of a joint step.
+/// Returns whether a work item's name is that of an aggregated step.
 #[must_use]
 pub fn is_joint(work: &str) -> bool {
     work.strip_prefix(WorkKind::Joint.name())
@@ -186,7 +186,7 @@ pub fn replay<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Replay {
                     .push((entry.work.clone(), entry.node.clone(), entry.digest.clone()))
             }
             "redo" => replay.pieces.retain(|(work, ..)| *work != entry.work),
-            JOINING if entry.text == joint_step_text(0) => {
+            JOINING if entry.text == aggregated_step_text(0) => {
                 replay.pieces.retain(|(work, ..)| !is_joint(work))
             }
             DONE | FAILED => replay.end = Some(entry.clone()),
@@ -436,9 +436,9 @@ mod tests {
     }
 
     #[test]
-    fn restarting_the_joint_opening_discards_its_earlier_parts() {
+    fn restarting_the_aggregated_opening_discards_its_earlier_parts() {
         let step = |number, step_number| Entry {
-            text: joint_step_text(step_number),
+            text: aggregated_step_text(step_number),
             ..entry(number, JOINING, "")
         };
         let accepted = |number, work| entry(number, "accepted", work);

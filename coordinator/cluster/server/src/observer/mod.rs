@@ -447,7 +447,7 @@ impl Observer {
                         .core_seconds
                         .get_or_create(&metrics::kind_label(work.kind))
                         .inc_by(lease.core_us as f64 / 1e6);
-                    // Joint steps are counted as openings.
+                    // Aggregated steps are counted as openings.
                     record.summary.core_us[usize::from(work.kind.min(WorkKind::Open).code())] +=
                         lease.core_us;
                     let wall_ms = u64::try_from(
@@ -480,7 +480,12 @@ impl Observer {
             JobEvent::Challenged => "challenged",
             JobEvent::Finishing => "finishing",
             JobEvent::Joining { number } => {
-                describe(&mut entry, None, None, &journal::joint_step_text(*number));
+                describe(
+                    &mut entry,
+                    None,
+                    None,
+                    &journal::aggregated_step_text(*number),
+                );
                 journal::JOINING
             }
             JobEvent::Disputed { work, node, reason } => {

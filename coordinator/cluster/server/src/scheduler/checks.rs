@@ -24,10 +24,10 @@ use crate::store::{BlobUnavailable, Store, StoreError};
 
 /// A check needs about this multiple of its blobs' size in memory, because it decodes them.
 const CHECK_MEMORY_FACTOR: u64 = 2;
-/// The memory factor for a joint step's result. It can be a segment's share of the combined row
+/// The memory factor for an aggregated step's result. It can be a segment's share of the combined row
 /// (the linear combination of committed rows that is opened), which is also multiplied with a
 /// kernel (a claim's public vector), or encoded.
-const JOINT_MEMORY_FACTOR: u64 = 5;
+const AGGREGATED_MEMORY_FACTOR: u64 = 5;
 /// Deriving the challenge needs this multiple of the largest commit's size. With joint trees, it
 /// encodes the commits one at a time and builds one Merkle tree over them.
 const CHALLENGE_MEMORY_FACTOR: u64 = 48;
@@ -146,7 +146,7 @@ impl Scheduler {
             .filter(|_| skips_state)
             .map(|state| std::mem::replace(state, BlobRef::of(&[])));
         let memory_factor = if work.kind == WorkKind::Joint {
-            JOINT_MEMORY_FACTOR
+            AGGREGATED_MEMORY_FACTOR
         } else {
             CHECK_MEMORY_FACTOR
         };

@@ -274,7 +274,7 @@ fn a_transient_blob_does_not_wait_behind_results() {
 }
 
 #[test]
-fn large_parts_of_joint_steps_go_to_disk_and_small_ones_once_memory_is_used_up() {
+fn large_parts_of_aggregated_steps_go_to_disk_and_small_ones_once_memory_is_used_up() {
     let dir = tempfile::tempdir().expect("folder");
     let runtime = runtime();
     let _runtime_guard = runtime.enter();

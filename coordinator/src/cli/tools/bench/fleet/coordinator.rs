@@ -5,8 +5,8 @@ use super::workload::Workload;
 use crate::cli::model::register::Trees;
 use crate::cli::tools::bench::coordinator_cost::CoordinatorCost;
 use obelysk_coordinator::core::{Needs, Work};
+use obelysk_node::aggregated_bytes::AggregatedStep;
 use obelysk_node::engine::WorkKind;
-use obelysk_node::joint_bytes::JointStep;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
@@ -102,11 +102,11 @@ impl Task {
         task
     }
 
-    /// Returns the work between two joint steps, of which the first is `finished`.
-    pub fn join(workload: &Workload, finished: Option<JointStep>) -> Self {
+    /// Returns the work between two aggregated steps, of which the first is `finished`.
+    pub fn join(workload: &Workload, finished: Option<AggregatedStep>) -> Self {
         let share_bytes = workload.share_bytes();
         match finished {
-            Some(JointStep::Fold) => {
+            Some(AggregatedStep::Fold) => {
                 Self::reading(share_bytes, 12).plus(FOLD_S_PER_BYTE * share_bytes as f64)
             }
             _ => Self::reading(workload.proof_bytes, 4),

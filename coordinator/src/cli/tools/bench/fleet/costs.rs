@@ -7,8 +7,8 @@ use super::workload::{Unit, Workload};
 use crate::cli::model::register::Trees;
 use obelysk_coordinator::core::Work;
 use obelysk_cuda::estimate::GpuSpec;
+use obelysk_node::aggregated_bytes::AggregatedStep;
 use obelysk_node::engine::WorkKind;
-use obelysk_node::joint_bytes::JointStep;
 
 /// The layer and the text for which the tables were made.
 const LAYER_WEIGHT_BYTES: f64 = 1_711_276_032.0;
@@ -169,22 +169,22 @@ impl Costs<'_> {
         self.device.upload_s * unit.weight_bytes as f64 / LAYER_WEIGHT_BYTES
     }
 
-    /// Returns the time of an item. `step` is the number of the job's joint step.
+    /// Returns the time of an item. `step` is the number of the job's aggregated step.
     pub fn item(&self, work: Work, step: u32) -> f64 {
         let workload = self.workload;
         let unit = workload.unit(work);
         let is_grouped = workload.trees == Trees::Groups;
         let open = self.open(unit);
         // The shares of an opening's steps are estimates.
-        match (work.kind, workload.joint_step(step)) {
+        match (work.kind, workload.aggregated_step(step)) {
             (WorkKind::Forward, _) if is_grouped && unit.state_bytes == 0 => 0.0,
             (WorkKind::Forward, _) => self.forward(unit),
             (WorkKind::Commit, _) => self.commit(unit),
             (WorkKind::Prove, _) if is_grouped => self.prove(unit) + open,
             (WorkKind::Prove, _) => self.prove(unit),
-            (WorkKind::Open, _) if !workload.has_joint_opening => open,
-            (WorkKind::Open, _) | (_, JointStep::Answers) => open / 2.0,
-            (_, JointStep::Fold) => open / 30.0,
+            (WorkKind::Open, _) if !workload.has_aggregated_opening => open,
+            (WorkKind::Open, _) | (_, AggregatedStep::Answers) => open / 2.0,
+            (_, AggregatedStep::Fold) => open / 30.0,
             _ => open / 180.0 + open / 30.0 / f64::from(1 << step),
         }
     }

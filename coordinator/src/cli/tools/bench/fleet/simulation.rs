@@ -13,8 +13,8 @@ use crate::cli::tools::bench::coordinator_cost::CoordinatorCost;
 use obelysk_coordinator::core::{
     Effect, Input, JobFailure, JobId, Needs, NodeId, Policy, State, Work,
 };
+use obelysk_node::aggregated_bytes::AggregatedStep;
 use obelysk_node::engine::{Verdict, WorkKind};
-use obelysk_node::joint_bytes::JointStep;
 use obelysk_protocol::wire::{BlobRef, PERMILLE};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ const TICK_MS: u64 = 1000;
 const HEARTBEAT_MS: u64 = 10_000;
 /// The messages of one lease, as `bench cluster` measures them.
 const LEASE_BYTES: u64 = 700;
-/// Parts of a joint step up to this size stay in the coordinator's memory.
+/// Parts of an aggregated step up to this size stay in the coordinator's memory.
 const MAX_TRANSIENT_BYTES: u64 = 1 << 20;
 /// A month of virtual time, after which a run counts as stuck.
 const MAX_TIME_MS: u64 = 30 * 86_400_000;
@@ -99,9 +99,9 @@ struct Simulation<'a> {
     nodes: BTreeMap<NodeId, Node>,
     /// The digests of the states that generation left on the nodes, and that the coordinator lacks.
     withheld_states: BTreeSet<[u8; 32]>,
-    /// The current joint step of each job.
-    joint_steps: BTreeMap<JobId, u32>,
-    /// Work items (with their joint step) that some node has started.
+    /// The current aggregated step of each job.
+    aggregated_steps: BTreeMap<JobId, u32>,
+    /// Work items (with their aggregated step) that some node has started.
     started_items: BTreeSet<(JobId, Work, u32)>,
     /// Core-seconds of work items, counting each item only once.
     useful_core_s: f64,
@@ -125,7 +125,7 @@ pub fn run(scenario: Scenario<'_>) -> Result<Outcome, SimulationError> {
         coordinator: Coordinator::new(scenario.coordinator),
         nodes: BTreeMap::new(),
         withheld_states: BTreeSet::new(),
-        joint_steps: BTreeMap::new(),
+        aggregated_steps: BTreeMap::new(),
         started_items: BTreeSet::new(),
         useful_core_s: 0.0,
         submitted_jobs: 0,
@@ -374,18 +374,18 @@ impl Simulation<'_> {
         Ok(())
     }
 
-    /// Simulates assembling a job's proof, or combining the nodes' parts of the joint step
+    /// Simulates assembling a job's proof, or combining the nodes' parts of the aggregated step
     /// `finished_step`.
     fn finish_step(&mut self, job: JobId, finished_step: Option<BlobRef>) {
         let workload = self.workload;
-        let number = finished_step.and(self.joint_steps.get(&job).copied());
-        let step = number.map(|number| workload.joint_step(number));
-        if !workload.has_joint_opening || step == Some(JointStep::Answers) {
+        let number = finished_step.and(self.aggregated_steps.get(&job).copied());
+        let step = number.map(|number| workload.aggregated_step(number));
+        if !workload.has_aggregated_opening || step == Some(AggregatedStep::Answers) {
             let result = Ok(blob(job, "proof", workload.proof_bytes));
             return self.schedule_task(Task::assemble(workload), Input::Finished { job, result });
         }
         let next = number.map_or(0, |number| number + 1);
-        self.joint_steps.insert(job, next);
+        self.aggregated_steps.insert(job, next);
         self.schedule_task(
             Task::join(workload, step),
             Input::Joined {
@@ -417,7 +417,7 @@ impl Simulation<'_> {
     /// `ready_ms`. The node finishes the item even if it is revoked in the meantime.
     fn compute(&mut self, node: NodeId, epoch: u64, job: JobId, work: Work, ready_ms: u64) {
         let costs = self.scenario.costs;
-        let step = self.joint_steps.get(&job).copied();
+        let step = self.aggregated_steps.get(&job).copied();
         let step = step.filter(|_| work.kind == WorkKind::Joint).unwrap_or(0);
         let mut core_s = costs.item(work, step);
         if self.started_items.insert((job, work, step)) {

@@ -5,9 +5,9 @@ use crate::cli::common::exit::Failure;
 use crate::cli::model::register::Trees;
 use obelysk_coordinator::core::Work;
 use obelysk_model::weights::segment_shapes;
+use obelysk_node::aggregated_bytes::{AggregatedRecord, AggregatedStep, Payload, part};
 use obelysk_node::engine::WorkKind;
 use obelysk_node::job_bytes::{Challenge, CommitBlob, JobSpec, hidden_to_bytes};
-use obelysk_node::joint_bytes::{JointRecord, JointStep, Payload, part};
 use obelysk_node::joint_trees::{JobChallenge, SegmentValues};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::field::{M31, QM31, QM31_BYTES};
@@ -38,7 +38,7 @@ pub struct Unit {
     commit_bytes: u64,
     /// A group's piece, or a segment's claims.
     prove_bytes: u64,
-    /// A segment's opening, or its answers in a joint opening.
+    /// A segment's opening, or its answers in an aggregated opening.
     opening_bytes: u64,
 }
 
@@ -51,10 +51,10 @@ pub struct Workload {
     pub layer_weight_bytes: u64,
     /// The number of leaves of a Merkle tree.
     pub positions: u64,
-    pub has_joint_opening: bool,
+    pub has_aggregated_opening: bool,
     pub spec_bytes: u64,
     pub challenge_bytes: u64,
-    /// The public input of a joint step.
+    /// The public input of an aggregated step.
     pub record_bytes: u64,
     pub proof_bytes: u64,
     row_log: u32,
@@ -94,7 +94,7 @@ impl Workload {
             tokens: statement.input.tokens(),
             layer_weight_bytes: segments[1].weight_bytes,
             positions: 1 << model.opening().log_n(),
-            has_joint_opening: trees == Trees::Joint
+            has_aggregated_opening: trees == Trees::Joint
                 || (trees == Trees::Separate && mode == MODE_AGGREGATED),
             spec_bytes,
             challenge_bytes,
@@ -109,13 +109,13 @@ impl Workload {
         &self.units[work.segment as usize]
     }
 
-    /// Returns the step of the joint opening that has this number.
-    pub fn joint_step(&self, number: u32) -> JointStep {
+    /// Returns the step of the aggregated opening that has this number.
+    pub fn aggregated_step(&self, number: u32) -> AggregatedStep {
         match number.checked_sub(self.row_log) {
-            None => JointStep::Round(number as usize),
-            Some(0) => JointStep::Values,
-            Some(1) => JointStep::Fold,
-            Some(_) => JointStep::Answers,
+            None => AggregatedStep::Round(number as usize),
+            Some(0) => AggregatedStep::Values,
+            Some(1) => AggregatedStep::Fold,
+            Some(_) => AggregatedStep::Answers,
         }
     }
 
@@ -124,19 +124,21 @@ impl Workload {
         part_bytes(1 << self.row_log)
     }
 
-    /// Returns the size of an item's result. `step` is the number of the job's joint step.
+    /// Returns the size of an item's result. `step` is the number of the job's aggregated step.
     pub fn result_bytes(&self, work: Work, step: u32) -> u64 {
         let unit = self.unit(work);
-        match (work.kind, self.joint_step(step)) {
+        match (work.kind, self.aggregated_step(step)) {
             (WorkKind::Forward, _) => unit.state_bytes,
             (WorkKind::Commit, _) => unit.commit_bytes,
             (WorkKind::Prove, _) => unit.prove_bytes,
             // The few rounds of the row step are counted among the answers.
-            (WorkKind::Open, _) if self.has_joint_opening => 0,
-            (WorkKind::Open, _) | (_, JointStep::Answers) => unit.opening_bytes,
-            (_, JointStep::Round(_)) => part(&[], &Payload::Round(Default::default())).len() as u64,
-            (_, JointStep::Values) => part_bytes(ORACLES_PER_SEGMENT),
-            (_, JointStep::Fold) => self.share_bytes(),
+            (WorkKind::Open, _) if self.has_aggregated_opening => 0,
+            (WorkKind::Open, _) | (_, AggregatedStep::Answers) => unit.opening_bytes,
+            (_, AggregatedStep::Round(_)) => {
+                part(&[], &Payload::Round(Default::default())).len() as u64
+            }
+            (_, AggregatedStep::Values) => part_bytes(ORACLES_PER_SEGMENT),
+            (_, AggregatedStep::Fold) => self.share_bytes(),
         }
     }
 }
@@ -232,16 +234,16 @@ fn challenge_bytes(trees: Trees, units: usize) -> u64 {
 }
 
 fn record_bytes(segments: usize) -> u64 {
-    let record = JointRecord {
+    let record = AggregatedRecord {
         counts: vec![ORACLES_PER_SEGMENT as u32; segments],
         delta: vec![QM31::default(); ORACLES_PER_SEGMENT * segments],
         claims: vec![QM31::default(); segments],
-        ..JointRecord::default()
+        ..AggregatedRecord::default()
     };
     record.encode().len() as u64
 }
 
-/// Returns the size of a joint step's part that has this many field elements.
+/// Returns the size of an aggregated step's part that has this many field elements.
 fn part_bytes(felts: usize) -> u64 {
     (part(&[], &Payload::Felts(Vec::new())).len() + felts * QM31_BYTES) as u64
 }

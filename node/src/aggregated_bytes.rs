@@ -3,7 +3,7 @@
 //! with rows of `2^h` elements. Its folded row is a random combination of those rows, and the
 //! combined row is a random combination of all folded rows.
 //!
-//! Each step's public input is a [`JointRecord`] of the challenges drawn so far, and each segment
+//! Each step's public input is a [`AggregatedRecord`] of the challenges drawn so far, and each segment
 //! answers with its contribution, called a part. All encodings are little-endian, bounded and
 //! canonical.
 //!
@@ -36,7 +36,7 @@ const MAX_OPENING_BYTES: usize = 1 << 26;
 
 /// The step of the aggregated opening that a segment must compute next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum JointStep {
+pub enum AggregatedStep {
     /// The round of the joint sumcheck with this index.
     Round(usize),
     /// Evaluate the segment's folded rows at the joint point.
@@ -50,7 +50,7 @@ pub enum JointStep {
 /// All challenges drawn so far, and the state that the coordinator needs to continue. Vectors that
 /// belong to later steps are still empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct JointRecord {
+pub struct AggregatedRecord {
     /// Number of oracles of each segment.
     pub counts: Vec<u32>,
     /// Batching coefficient of each oracle in the joint sumcheck, concatenated over all segments.
@@ -73,15 +73,15 @@ pub struct JointRecord {
     pub opening: Vec<u8>,
 }
 
-impl JointRecord {
+impl AggregatedRecord {
     /// Returns the next step, for rows of `2^row_log` elements.
     #[must_use]
-    pub fn step(&self, row_log: usize) -> JointStep {
+    pub fn step(&self, row_log: usize) -> AggregatedStep {
         match self.polys.len() {
-            round if round < row_log => JointStep::Round(round),
-            _ if self.theta.is_empty() => JointStep::Values,
-            _ if self.positions.is_empty() => JointStep::Fold,
-            _ => JointStep::Answers,
+            round if round < row_log => AggregatedStep::Round(round),
+            _ if self.theta.is_empty() => AggregatedStep::Values,
+            _ if self.positions.is_empty() => AggregatedStep::Fold,
+            _ => AggregatedStep::Answers,
         }
     }
 
@@ -233,7 +233,7 @@ pub(crate) fn part_after(previous: &Digest, payload: &Payload) -> Vec<u8> {
     out
 }
 
-/// A segment's result in one joint step.
+/// A segment's result in one aggregated step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Payload {
     /// The segment's share of a sumcheck round polynomial.
@@ -251,7 +251,7 @@ pub enum Payload {
 /// [`JobBytesError`] if the bytes are not exactly one part of this step.
 pub fn read_part(
     data: &[u8],
-    (step, params): (JointStep, &OpeningParams),
+    (step, params): (AggregatedStep, &OpeningParams),
     row_counts: &[usize],
 ) -> Result<(Digest, Payload), JobBytesError> {
     let blob_name = "joint part";
@@ -259,17 +259,17 @@ pub fn read_part(
     let mut reader = Reader::new(data);
     let digest = reader.digest().map_err(&to_error)?;
     let payload = match step {
-        JointStep::Round(_) => Payload::Round([
+        AggregatedStep::Round(_) => Payload::Round([
             reader.felt().map_err(&to_error)?,
             reader.felt().map_err(&to_error)?,
             reader.felt().map_err(&to_error)?,
         ]),
-        JointStep::Values => Payload::Felts(
+        AggregatedStep::Values => Payload::Felts(
             reader
                 .many(row_counts.len(), Reader::felt)
                 .map_err(&to_error)?,
         ),
-        JointStep::Fold => {
+        AggregatedStep::Fold => {
             let bytes = reader.take(QM31_BYTES << params.h).map_err(&to_error)?;
             let share = element_bytes::elements(bytes).ok_or_else(|| JobBytesError::Content {
                 what: blob_name,
@@ -277,7 +277,7 @@ pub fn read_part(
             })?;
             Payload::Felts(share)
         }
-        JointStep::Answers => {
+        AggregatedStep::Answers => {
             let trees = row_counts
                 .iter()
                 .map(|row_count| TreeOpening::read(&mut reader, params, *row_count))
@@ -294,8 +294,8 @@ mod tests {
     use super::*;
     use obelysk_protocol::field::{ONE, ZERO};
 
-    fn record() -> JointRecord {
-        JointRecord {
+    fn record() -> AggregatedRecord {
+        AggregatedRecord {
             counts: vec![1, 2],
             delta: vec![ONE, ZERO, ONE],
             polys: vec![RoundPoly([ONE, ONE]); 2],
@@ -312,32 +312,32 @@ mod tests {
     #[test]
     fn records_round_trip_and_malformed_encodings_are_rejected() {
         let blob = record().encode();
-        assert_eq!(JointRecord::decode(&blob), Ok(record()));
+        assert_eq!(AggregatedRecord::decode(&blob), Ok(record()));
         let longer = [&blob[..], &[0]].concat();
         assert!(
-            (0..blob.len()).all(|n| JointRecord::decode(&blob[..n]).is_err())
-                && JointRecord::decode(&longer).is_err()
+            (0..blob.len()).all(|n| AggregatedRecord::decode(&blob[..n]).is_err())
+                && AggregatedRecord::decode(&longer).is_err()
         );
         for bad in [
-            JointRecord {
+            AggregatedRecord {
                 positions: vec![5, 1],
                 ..record()
             },
-            JointRecord {
+            AggregatedRecord {
                 counts: vec![0, 0],
                 delta: vec![],
                 ..record()
             },
-            JointRecord {
+            AggregatedRecord {
                 theta: vec![ONE],
                 values: vec![ONE],
                 ..record()
             },
         ] {
-            assert!(JointRecord::decode(&bad.encode()).is_err(), "{bad:?}");
+            assert!(AggregatedRecord::decode(&bad.encode()).is_err(), "{bad:?}");
         }
         let huge = [&MAGIC[..], &2_u32.to_le_bytes(), &[255; 8]].concat();
-        assert!(JointRecord::decode(&huge).is_err());
+        assert!(AggregatedRecord::decode(&huge).is_err());
     }
 
     #[test]
@@ -345,19 +345,19 @@ mod tests {
         let full = record();
         assert_eq!(
             (full.step(2), full.step(3)),
-            (JointStep::Answers, JointStep::Round(2))
+            (AggregatedStep::Answers, AggregatedStep::Round(2))
         );
-        let fold = JointRecord {
+        let fold = AggregatedRecord {
             positions: vec![],
             ..full.clone()
         };
-        let values = JointRecord {
+        let values = AggregatedRecord {
             theta: vec![],
             ..fold.clone()
         };
         assert_eq!(
             (fold.step(2), values.step(2)),
-            (JointStep::Fold, JointStep::Values)
+            (AggregatedStep::Fold, AggregatedStep::Values)
         );
         assert_eq!(
             (
@@ -388,7 +388,7 @@ mod tests {
                 ..params
             }
         ));
-        let [last, beyond] = [7, 8].map(|p| JointRecord {
+        let [last, beyond] = [7, 8].map(|p| AggregatedRecord {
             positions: vec![1, 5, p],
             ..record()
         });
