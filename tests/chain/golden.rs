@@ -2,16 +2,19 @@
 //! stable because model keys are stored in on-chain registries, and journals identify sessions by
 //! their calldata.
 
+use crate::groups;
 use crate::programs::{greedy_shape, weightless_registration};
 use crate::toys::{SEQUENCE_LENGTHS, toys};
 use obelysk_model::toy;
+use obelysk_protocol::chain::calls::{descriptor, key};
 use obelysk_protocol::chain::{Felt, Program, Shape, programs};
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_starknet::session::Step;
 use obelysk_starknet::submit::Submission;
 use std::path::Path;
 
-/// Expected results of `submission_hashes` for the golden int8 and int16 proofs.
+/// Expected results of `submission_hashes` for the golden proofs.
 const INT8_HASHES: [&str; 4] = [
     "0x745b446f650995c722e67de7509a7fbcaf1c689498cdbe9a0816a6c82c99a7e",
     "0x408a0a647ca0a1f42b597c1379587a605316118e1589f8b53b55bcf4f59fb32",
@@ -23,6 +26,24 @@ const INT16_HASHES: [&str; 4] = [
     "0x634b4a102fbfa509795fa0656e925f54b55ba51c408173e80cc49797613a793",
     "0x2bc5da32c808dba37db088227dc665db7d4399a10a50270f26f62a507111019",
     "0x68595226797a33b272b3a3852211242e9ceb54718df682133250ed2995ff404",
+];
+const JOINT_HASHES: [&str; 4] = [
+    "0x24a0447608367a23d044a75df05e48cf9109ce83ef7d423f0ac59fbdd19410f",
+    "0x2661d2d9d87638a1546b204dcdb2686b0dec0792b0e24d62065e57d2dcc2c1b",
+    "0x8a9c9185bd9e5cf583bc30902f6f094d529335174fb3a06b106a51cde36507",
+    "0x301d25551d1e4b5d9daeb8f8512af92fbe5afd46e50edda7166570ea39e2a49",
+];
+const GROUPS_HASHES: [&str; 4] = [
+    "0x2c490ce1847b9b3aa9ecc133066bfbf91feaf3116a0ed64034ea6b9658eb03d",
+    "0x1d33b813f5818693293a2007d79c1a1bc043e5dd3153190003ae7dd63df7b5b",
+    "0x3722c345ec0f058ac69b7340aba52b85ae0fb49f558e1dbc6a5099ae9c145f0",
+    "0x6863400f645ce293c1e33b9d5831aae8caadbba050e1c118d70b44297716739",
+];
+const DIVIDED_HASHES: [&str; 4] = [
+    "0x41362a85c6d892e91b7177f4cc9a50fb391a95464b1f0077399faeca82322eb",
+    "0x59fbc29a8151af08772a5cbf5b8c90c5d4469d378b39c831d89a5e5aba0799c",
+    "0x42437525fcfff21afa26e5c46468848ceb11ab27b3e5e4237aa9505cab36728",
+    "0x6eb14f495990fbbee3a2d4df43fcb910708cce4d1716cb876e6d56faea4839",
 ];
 
 /// Returns the golden registration and proof of an int8 decoder.
@@ -91,5 +112,40 @@ fn encoder_and_int8_decoder_programs_are_unchanged() {
     assert_eq!(
         format!("{:#x}", Program::hash(&hashes)),
         "0x68db3116f718f873d3209b8fe81a2e053cb3ca7ec477c2914728881bea4303d"
+    );
+}
+
+#[test]
+fn joint_tree_transactions_are_unchanged() {
+    let (model, proof) = crate::joint::golden("proof-mode-0.obk");
+    assert_eq!(submission_hashes(&model, &proof), JOINT_HASHES);
+}
+
+#[test]
+fn transactions_of_groups_and_divided_segments_are_unchanged() {
+    for (file, hashes) in [
+        (groups::SHORT, GROUPS_HASHES),
+        (groups::LONG, DIVIDED_HASHES),
+    ] {
+        let (model, proof) = groups::golden(file);
+        assert_eq!(submission_hashes(&model, &proof), hashes);
+    }
+}
+
+/// The second layer is cut like the first, and the third has fewer items.
+#[test]
+fn the_key_of_several_divided_layers_is_unchanged() {
+    let (mut model, _) = groups::golden(groups::SHORT);
+    let Descriptor::Language(decoder) = &mut model.descriptor else {
+        panic!("expected an int16 decoder")
+    };
+    decoder.layers = vec![decoder.layers[0].clone(); 3];
+    decoder.layers[2].window = 300;
+    model.roots.resize(5, model.roots[2]);
+    let shape = greedy_shape(&[(600, 4)]);
+    let felts = descriptor(&model, &shape, &programs(&model, &shape).unwrap()).unwrap();
+    assert_eq!(
+        format!("{:#x}", key(&felts)),
+        "0x294d36ace50c1913901ad6289a2145612f7893118a83930e334cd18c0bae44f"
     );
 }

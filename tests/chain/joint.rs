@@ -133,7 +133,7 @@ fn plans_cover_everything_once_within_any_limits() {
 }
 
 #[test]
-fn earlier_contract_class_is_refused_for_joint_trees_only() {
+fn earlier_contract_class_is_refused_only_for_what_it_lacks() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let class = std::fs::read(root.join("../protocol/cairo/artifacts/obelysk.sierra.json"));
     let class: serde_json::Value = serde_json::from_slice(&class.unwrap()).unwrap();
@@ -147,4 +147,14 @@ fn earlier_contract_class_is_refused_for_joint_trees_only() {
     let error = joint.check_supported_by(&earlier, Felt::ONE).unwrap_err();
     let message = error.to_string();
     assert!(message.contains("chain publish") && message.contains("--trees separate"));
+
+    let previous = Abi::parse(&text.replace("\"group_", "\"other_")).unwrap();
+    let (model, proof) = crate::groups::golden(crate::groups::SHORT);
+    let grouped = ChainModel::new(&model, &proof).unwrap();
+    joint.check_supported_by(&previous, Felt::ONE).unwrap();
+    grouped.check_supported_by(&current, Felt::ONE).unwrap();
+    let error = grouped
+        .check_supported_by(&previous, Felt::ONE)
+        .unwrap_err();
+    assert!(error.to_string().contains("layer groups"));
 }

@@ -14,6 +14,7 @@ mod calls;
 mod features;
 mod forecast;
 mod golden;
+mod groups;
 mod int16;
 mod joint;
 mod one_witness;

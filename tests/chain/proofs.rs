@@ -17,6 +17,7 @@ use obelysk_protocol::verifier::aggregate::{
     ForkSeeds, SegmentBoundaries, SegmentInstance, StatementView as _, input_for_segment,
     next_start, open_statement, segment_fork, verify_claims, verify_reduced, verify_segment,
 };
+use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::logup;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::OpeningProof;
@@ -28,7 +29,7 @@ use obelysk_protocol::verifier::value::Clear;
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::prove_with_mode;
-use obelysk_shard::registration::register;
+use obelysk_shard::registration::{register, register_groups};
 use obelysk_test_support::sample;
 use std::path::Path;
 use std::sync::OnceLock;
@@ -48,6 +49,19 @@ impl<S: HashSuite> TestProver<S> {
         Self {
             _folder: Some(folder),
             ..prover
+        }
+    }
+
+    pub fn with_groups(model: IntegerModel, security: SecurityParams, groups: &Groups) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let backend = Simd::default();
+        let path = folder.path();
+        let registered =
+            register_groups::<S, _>(&backend, &model, groups, security, [7; 32], path, &|_| ());
+        Self {
+            backend,
+            loaded: LoadedModel::new(registered.unwrap(), model, path.to_path_buf()),
+            _folder: Some(folder),
         }
     }
 

@@ -200,7 +200,7 @@ fn validate_assumes_the_layout_that_register_chooses() {
 }
 
 #[test]
-fn starknet_commands_refuse_groups_or_forecast_joint_trees() {
+fn chain_cost_counts_groups_only_if_registered_for_the_contract() {
     let sandbox = TestHome::empty();
     sandbox.save_integer_toy("integer", 5);
     let forecast = |trees: &str| {
@@ -213,11 +213,11 @@ fn starknet_commands_refuse_groups_or_forecast_joint_trees() {
     };
     assert_eq!(forecast("groups"), forecast("joint"));
     let command = "model register integer --name c --suite poseidon252 --groups 2 --row-log 6";
+    run(&sandbox, command).expect(0);
+    let cost = run(&sandbox, "chain cost --model c").expect(0).json();
     assert!(
-        run(&sandbox, command)
-            .expect(0)
-            .stderr
-            .contains("cannot verify layer groups")
+        cost["submit"]["calls"]
+            .to_string()
+            .contains("the opening of group 1")
     );
-    assert_refused(&sandbox, "chain cost --model c", "layer groups");
 }

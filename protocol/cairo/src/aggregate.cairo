@@ -69,7 +69,16 @@ pub fn segment_fork(s: Box<Statement>, start: felt252, index: u32) -> Transcript
     fork(start, PROTOCOL_VERSION, SUITE, mode_byte(s), FORK_SEGMENT, index)
 }
 
-/// Returns whether a segment's fork starts from the previous segment's closing digest.
+/// Returns the transcript in which one of several layer groups is opened.
+pub fn group_fork(seed: felt252, group: u32) -> Transcript {
+    let mut t: Transcript = TranscriptTrait::new('obelysk group');
+    t.absorb_digest('seed', seed);
+    t.absorb_u64('group', group.into());
+    t
+}
+
+/// Returns whether a segment's fork starts from the previous segment's closing digest. `index`
+/// counts from the start of the segment's layer group.
 pub fn chained(s: Box<Statement>, index: u32) -> bool {
     s.mode == SEQUENTIAL && index != 0
 }

@@ -11,6 +11,7 @@
 
 use crate::field::{QM31, zero};
 use crate::field::kernel::{line, not_step};
+use crate::transcript::power;
 
 /// A left block whose right sibling has not been pushed yet. Larger pending blocks are below it on
 /// the stack.
@@ -31,6 +32,20 @@ pub struct Blocks {
 /// Returns an empty sequence of blocks, to be evaluated at `z`.
 pub fn new(z: Span<QM31>) -> Blocks {
     Blocks { z, top: Default::default() }
+}
+
+/// Returns a sequence that begins with `count` zeros.
+pub fn after_zeros(z: Span<QM31>, mut count: u32) -> Blocks {
+    let (mut blocks, mut level) = (new(z), z.len());
+    while count != 0 {
+        level -= 1;
+        let size = power(level);
+        if count >= size {
+            blocks.push(level, zero());
+            count -= size;
+        }
+    }
+    blocks
 }
 
 #[generate_trait]

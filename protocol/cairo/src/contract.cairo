@@ -15,6 +15,7 @@
 //! are described in `entry.cairo`.
 
 use crate::libraries::segments::JointSegment;
+use crate::parts::{Context, Part};
 use crate::session::Held;
 
 #[starknet::interface]
@@ -48,6 +49,10 @@ pub trait IObelysk<T> {
     );
     /// Starts the opening of a session with joint trees, from a summary of each segment.
     fn joint_opening(ref self: T, held: Held, summaries: Span<Span<felt252>>, head: Span<felt252>);
+    /// Like `joint_opening`, for one of several layer groups.
+    fn group_opening(ref self: T, held: Held, group: u32, summaries: Span<Span<felt252>>, head: Span<felt252>);
+    /// Verifies the next parts of a segment that is too large for `joint_segments`.
+    fn segment_parts(ref self: T, held: Held, context: Context, parts: Span<Part>);
     /// Verifies segments of a session with joint trees.
     fn joint_segments(ref self: T, held: Held, zeta: Span<felt252>, segments: Span<JointSegment>);
     /// Continues an opening: verifies `steps` oracle trees and fold layers, then `run` positions of
@@ -119,6 +124,7 @@ pub mod Obelysk {
     use crate::joint_session;
     use crate::libraries::segments::{ISegmentsDispatcherTrait, JointSegment};
     use crate::libraries::segments_library;
+    use crate::parts::{Context, Part};
     use crate::registry::{model_id, register};
     use crate::session::{Caller, Held, close, join, open, open_trees, part, segment};
     use crate::soundness::MINIMUM_SECURITY_BITS;
@@ -223,7 +229,15 @@ pub mod Obelysk {
         }
 
         fn joint_opening(ref self: ContractState, held: Held, summaries: Span<Span<felt252>>, head: Span<felt252>) {
-            joint_session::join(caller(held.salt), held.statement, held.carry, summaries, head)
+            joint_session::join(caller(held.salt), held.statement, held.carry, 0, summaries, head)
+        }
+
+        fn group_opening(ref self: ContractState, held: Held, group: u32, summaries: Span<Span<felt252>>, head: Span<felt252>) {
+            joint_session::join(caller(held.salt), held.statement, held.carry, group, summaries, head)
+        }
+
+        fn segment_parts(ref self: ContractState, held: Held, context: Context, parts: Span<Part>) {
+            joint_session::parts(caller(held.salt), held.statement, held.carry, context, parts)
         }
 
         fn joint_segments(ref self: ContractState, held: Held, zeta: Span<felt252>, segments: Span<JointSegment>) {

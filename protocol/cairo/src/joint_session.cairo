@@ -6,33 +6,48 @@
 //! of each segment (`opening/summary.cairo`), and a segment is verified with the caller's values of
 //! zeta and of its fork's start. Each side stores a hash of what it assumed and what it found.
 //! `close` accepts only if the two agree for every segment, so the order of the calls is irrelevant.
+//!
+//! Each layer group has its own opening, whose index is the number of segments plus the group's.
 
 use core::poseidon::poseidon_hash_span;
 use obelysk_bounded::{Counting, range};
-use crate::aggregate::{absorb_closings, chained};
+use crate::aggregate::{chained, group_fork};
 use crate::libraries::openings::IOpeningsDispatcherTrait;
 use crate::libraries::segments::{ISegmentsDispatcherTrait, JointSegment};
 use crate::libraries::{openings_library, segments_library};
 use crate::opening::joint::Roots;
-use crate::registry::{segment_count, weight_root};
+use crate::parts::{Context, Part, Progress};
+use crate::registry::{Descriptor, LayerGroup, segment_count};
 use crate::session::{Caller, Carry, part, resume, under_way};
 use crate::store;
-use crate::transcript::Transcript;
+use crate::transcript::{Transcript, TranscriptTrait};
 
-/// Starts the opening of all segments from their summaries. `head` holds the opening's proof data
-/// up to the queries.
-pub fn join(caller: Caller, statement: Span<felt252>, carry: Carry, summaries: Span<Span<felt252>>, head: Span<felt252>) {
+/// Starts the opening of a layer group from the summaries of its segments. `head` holds the
+/// opening's proof data up to the queries.
+#[inline(never)]
+pub fn join(
+    caller: Caller, statement: Span<felt252>, carry: Carry, group: u32, summaries: Span<Span<felt252>>, head: Span<felt252>,
+) {
     let (s, session) = resume(caller, statement, carry);
     assert(s.model.joint, 'session: separate trees');
-    let slot = part(session, segment_count(s.model));
+    assert(group < s.model.groups.len(), 'join: index');
+    let LayerGroup { first, end, root } = *s.model.groups.at(group);
+    assert(summaries.len() == end - first, 'closings: number');
+    let slot = part(session, segment_count(s.model) + group);
     assert(store::read(store::OPENING, slot) == 0, 'join: twice');
+    // A single group is opened in the main transcript.
+    let mut t = if s.model.groups.len() == 1 {
+        Transcript { state: carry.state }
+    } else {
+        group_fork(carry.seed, group)
+    };
     let mut closings = array![];
     for summary in summaries {
-        closings.append(*(*summary).at(0));
+        let closing = *(*summary).at(0);
+        t.absorb_digest('closing', closing);
+        closings.append(closing);
     }
-    let mut t = Transcript { state: carry.state };
-    absorb_closings(ref t, s, closings.span());
-    let roots = Roots { weights: weight_root(s.model), tables: s.model.tables, values: *s.roots.at(0) };
+    let roots = Roots { weights: root, tables: s.model.tables, values: *s.roots.at(group) };
     let (started, zeta_hash) = openings_library().start_joint(t.state, s.model.security, roots, summaries, head);
     let mut assumed = array![];
     for summary in summaries {
@@ -64,15 +79,41 @@ pub fn segments(caller: Caller, statement: Span<felt252>, carry: Carry, zeta: Sp
     }
 }
 
-/// Checks that all `count` segments of a session have been verified, with the results that its
-/// opening assumed.
-pub fn check_segments(session: felt252, count: u32) {
-    let mut found = array![];
-    let mut each_index = range(0, count);
-    while let Some(index) = each_index.step() {
-        found.append(store::read(store::SEGMENT, part(session, index)));
+/// Verifies the next parts of a divided segment, and records its summary after the last one.
+pub fn parts(caller: Caller, statement: Span<felt252>, carry: Carry, context: Context, parts: Span<Part>) {
+    let (s, session) = resume(caller, statement, carry);
+    assert(s.model.joint, 'session: separate trees');
+    assert(context.index < segment_count(s.model), 'segment: index');
+    let slot = part(session, context.index);
+    assert(store::read(store::SEGMENT, slot) == 0, 'segment: twice');
+    let before = Progress {
+        expected: store::read(store::EXPECTED, slot),
+        transcript: store::read(store::TRANSCRIPT, slot),
+        sums: store::read(store::SUMS, slot),
+    };
+    let (after, summary) = segments_library().verify_parts(statement, carry.seed, context, parts, before);
+    if summary == 0 {
+        store::write(store::EXPECTED, slot, after.expected);
+        store::write(store::TRANSCRIPT, slot, after.transcript);
+        store::write(store::SUMS, slot, after.sums);
+    } else {
+        store::write(store::SEGMENT, slot, record(context.start, poseidon_hash_span(context.zeta), summary));
     }
-    assert(store::read(store::SEGMENT, part(session, count)) == poseidon_hash_span(found.span()), 'close: segments');
+}
+
+/// Checks that the segments of every layer group have been verified, with the results that the
+/// group's opening assumed.
+pub fn check_groups(session: felt252, model: Box<Descriptor>) {
+    let mut opening = segment_count(model);
+    for group in model.groups {
+        let mut found = array![];
+        let mut each_index = range(*group.first, *group.end);
+        while let Some(index) = each_index.step() {
+            found.append(store::read(store::SEGMENT, part(session, index)));
+        }
+        assert(store::read(store::SEGMENT, part(session, opening)) == poseidon_hash_span(found.span()), 'close: segments');
+        opening += 1;
+    }
 }
 
 /// Returns the stored state of a segment: the start of its fork, and the hashes of zeta and of its

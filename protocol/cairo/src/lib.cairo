@@ -17,6 +17,7 @@ pub mod logup;
 pub mod merkle;
 pub mod mle;
 pub mod opening;
+pub mod parts;
 pub mod plan;
 pub mod points;
 pub mod product;

@@ -5,8 +5,8 @@
 //! The batch's items are weighted by powers of one challenge: first the LogUp tree's numerator and
 //! denominator, then the constraints, then the relations. The rounds of the final sumcheck turn the
 //! claim C into `A C + B`, which must equal the batch's value X at r. Both C and X are linear in
-//! the items, so each item is read once, after the rounds, and added to `X - A C`. [`verify`]
-//! compares that sum with B.
+//! the items, so each item is read once, after the rounds, and added to `X - A C`. That sum is B
+//! exactly if [`total`] equals [`target`].
 //!
 //! `r` is the final sumcheck's end point, `rho` is the random point at which lookups and
 //! constraints are claimed, and `lambda` is the batching challenge. `2^max_log` is the size of the
@@ -21,9 +21,10 @@
 //!   < max_log} (1 - r_j)`;
 //! - `E_n` times the values at r of all factors for any other monomial.
 
-use crate::blocks::{BlocksTrait, new as blocks};
+use crate::blocks::{BlocksTrait, after_zeros};
 use crate::field::kernel::eq_step;
 use crate::field::{QM31, from_base, m31, mul_add, mul_base, no_sum, one, sub_m31, zero};
+use crate::final_sumcheck::Reduced;
 use crate::points::{Points, RowPoint, Rows, mask_eval, param_eval, public_eval, range};
 use crate::program::Circuit;
 use crate::relations::relations;
@@ -120,18 +121,27 @@ const DEGREE: NonZero<u32> = 16384;
 /// Added to a source's cache key when the source is evaluated at r rather than at rho.
 const AT_R: felt252 = 0x10000;
 
-/// Reads the leaves, constraints and relations up to the program's last word. Panics unless their
-/// contributions sum to `intercept`, the B from the rounds.
+/// Reads the leaves, constraints and relations up to the program's last word, and returns the sum
+/// of their contributions. The leaves start at index `first_leaf` of the tree, and `power` is the
+/// weight of the batch item before the first constraint or relation.
 #[inline(never)]
-pub fn verify(w: Words, env: Box<Env>, lookups: Box<Lookups>, values: Box<Values>, lambda: QM31, intercept: QM31) {
-    let mut w = w;
+pub fn total(
+    mut w: Words, env: Box<Env>, lookups: Box<Lookups>, values: Box<Values>, lambda: QM31, first_leaf: u32, mut power: QM31,
+) -> QM31 {
     let mut known: Nullable<Known> = Default::default();
-    let mut sum = leaves(ref w, env, ref known, lookups, lambda);
-    let mut power = lambda;
+    let mut sum = leaves(ref w, env, ref known, lookups, lambda, first_leaf);
     sum = sum + constraints(ref w, env, ref known, lambda, ref power);
     sum = sum + relations(ref w, env, values, lambda, ref power);
     w.end();
-    assert(sum == intercept, 'final claim');
+    sum
+}
+
+/// Returns the value that the contributions of all items of a segment must sum to.
+#[inline(never)]
+pub fn target(l: Box<Lookups>, lambda: QM31, rounds: Box<Reduced>) -> QM31 {
+    // Leaves beyond the last block are 0 / 1 and contribute A lambda, so each block holds only its
+    // difference from A lambda.
+    rounds.intercept - rounds.slope * (lambda - mul_add(lambda, l.denominator, l.numerator))
 }
 
 /// The environment in which the LogUp tree's leaves are evaluated.
@@ -149,12 +159,12 @@ struct Tree {
 /// Returns the contribution of the numerators and denominators of all leaves: the batch items with
 /// weights 1 and lambda.
 #[inline(never)]
-fn leaves(ref w: Words, env: Box<Env>, ref known: Nullable<Known>, l: Box<Lookups>, lambda: QM31) -> QM31 {
+fn leaves(ref w: Words, env: Box<Env>, ref known: Nullable<Known>, l: Box<Lookups>, lambda: QM31, first: u32) -> QM31 {
     let header = env.circuit.header;
     let point = range(env.rho.z, 0, header.tree_log);
     let base = env.slope * (l.beta - one());
     let tree = BoxTrait::new(Tree { point, alphas: powers(l.alpha, header.tuple_len), lambda, base, tables: l.tables });
-    let (mut placed, mut left) = (blocks(point), header.leaves);
+    let (mut placed, mut left) = (after_zeros(point, first), header.leaves);
     while left != 0 {
         let kind = w.next();
         let log = w.next();
@@ -162,9 +172,7 @@ fn leaves(ref w: Words, env: Box<Env>, ref known: Nullable<Known>, l: Box<Lookup
         placed.push(log, value);
         left -= 1;
     }
-    // Leaves beyond the last block are 0 / 1 and contribute A lambda, so each block holds only its
-    // difference from A lambda.
-    placed.value() + env.slope * (lambda - mul_add(lambda, l.denominator, l.numerator))
+    placed.value()
 }
 
 /// Reads a block of `2^log` leaves and returns its contribution minus A lambda.

@@ -25,23 +25,15 @@ pub fn claim(ref t: Transcript, accumulators: Span<QM31>) -> (QM31, QM31) {
     (lambda, claim)
 }
 
-/// Reads the products and compares their values at kappa with the reduced claim. Then absorbs the
-/// claims and weights.
+/// Reads the products and returns their batched value at kappa, which must be the reduced claim.
 ///
 /// # Soundness
-/// The error is `3 / q` per round and `products / q` for lambda. The claims and weights are only
-/// absorbed, so the caller must prove them.
-pub fn verify(
-    ref t: Transcript,
-    ref w: Words,
-    c: Box<Circuit>,
-    rows: Rows,
-    points: Box<Points>,
-    lambda: QM31,
-    end: QM31,
-    claims: Span<QM31>,
-    weights: Span<QM31>,
-) {
+/// The error is `3 / q` per round and `products / q` for lambda. The caller must absorb the claims
+/// and weights, and prove them.
+#[inline(never)]
+pub fn sum(
+    ref w: Words, c: Box<Circuit>, rows: Rows, points: Box<Points>, lambda: QM31, claims: Span<QM31>, weights: Span<QM31>,
+) -> QM31 {
     let corners = corners(points.kappa);
     let selections = selections(c, rows, points);
     let (mut power, mut expected, mut left) = (one(), zero(), c.header.products);
@@ -57,9 +49,7 @@ pub fn verify(
         power = power * lambda;
         left -= 1;
     }
-    assert(end == expected, 'products');
-    t.absorb_felts('product.claims', claims);
-    t.absorb_felts('product.weights', weights);
+    expected
 }
 
 /// Evaluates every selection at kappa once, because each is a factor of many products.

@@ -22,6 +22,9 @@ pub const DESCRIPTOR_TAG: felt252 = 'obelysk descriptor 1.2.2';
 pub const SECOND_TAG: felt252 = 'obelysk descriptor 2.2.2';
 /// The first felt of a descriptor in encoding 3, which is encoding 2 for a model with joint trees.
 pub const JOINT_TAG: felt252 = 'obelysk descriptor 3.2.2';
+/// The first felt of a descriptor in encoding 4, which is encoding 3 with layer groups or divided
+/// segments.
+pub const GROUPS_TAG: felt252 = 'obelysk descriptor 4.2.2';
 /// Maximum number of tokens in a proof.
 const MAX_TOKENS: u32 = 1024;
 /// Maximum number of segments in a model. Each has at most three oracles, and an opening allows
@@ -35,6 +38,14 @@ const ENCODER: u32 = 0;
 const DECODER: u32 = 1;
 /// Model kind: an int16 decoder, whose rows are split into blocks.
 const LANGUAGE: u32 = 2;
+
+/// The segments from `first` up to but excluding `end`, whose weights are in one tree.
+#[derive(Copy, Drop)]
+pub struct LayerGroup {
+    pub first: u32,
+    pub end: u32,
+    pub root: felt252,
+}
 
 /// A parsed descriptor.
 #[derive(Copy, Drop)]
@@ -51,8 +62,10 @@ pub struct Descriptor {
     pub decoder: bool,
     /// Whether the model is an int16 decoder.
     pub language: bool,
-    /// Whether all segments share one tree of weights and one of values.
+    /// Whether the segments of a group share one tree of weights and one of values.
     pub joint: bool,
+    /// The layer groups. Empty with separate trees.
+    pub groups: Span<LayerGroup>,
     /// Number of channels in the hidden state.
     pub width: u32,
     /// Maximum sequence length.
@@ -78,7 +91,7 @@ pub fn read(felts: Span<felt252>) -> Box<Descriptor> {
     let mut rest = felts;
     let tag = take(ref rest);
     let registration = take(ref rest);
-    let joint = tag == JOINT_TAG;
+    let joint = tag == JOINT_TAG || tag == GROUPS_TAG;
     assert(tag == DESCRIPTOR_TAG || tag == SECOND_TAG || joint, 'descriptor: tag');
     let mut numbers = integers(take_felts(ref rest, 11));
     let numbers: @Box<[u32; 11]> = numbers.multi_pop_front().unwrap();
@@ -95,12 +108,18 @@ pub fn read(felts: Span<felt252>) -> Box<Descriptor> {
     let sequences = integers(take_felts(ref rest, 2 * n_sequences));
     let segments = take_felts(ref rest, 2 * n_segments);
     assert(rest.is_empty(), 'descriptor: length');
+    let groups = if joint {
+        layer_groups(segments)
+    } else {
+        array![].span()
+    };
+    assert(groups.len() < 2 || tag == GROUPS_TAG, 'descriptor: weights');
     let security = Security { h, blowup_log, queries, g_seed, g_fold, g_query };
     let (key, decoder) = (poseidon_hash_span(felts), kind != ENCODER);
     BoxTrait::new(
         Descriptor {
             key, registration, security, vocab, decoder, language, joint, width, positions, ids, tables, dimensions,
-            sequences, segments,
+            sequences, segments, groups,
         },
     )
 }
@@ -115,26 +134,34 @@ pub fn segment_of(d: Box<Descriptor>, index: u32) -> (felt252, felt252) {
     (*d.segments.at(2 * index), *d.segments.at(2 * index + 1))
 }
 
-/// Returns the first weight root that is not zero. With joint trees, it is the only one.
-pub fn weight_root(d: Box<Descriptor>) -> felt252 {
-    let (mut root, mut index) = (0, 0);
-    while root == 0 {
-        assert(index < segment_count(d), 'descriptor: weights');
-        root = *d.segments.at(2 * index);
-        index += 1;
+/// Returns the maximal runs of segments with the same weight root. A segment without weights stays
+/// in the group before it.
+#[inline(never)]
+fn layer_groups(mut segments: Span<felt252>) -> Span<LayerGroup> {
+    let mut groups = array![];
+    let (mut first, mut end, mut root) = (0, 0, 0);
+    while let Some(segment) = segments.multi_pop_front::<2>() {
+        let [own, _] = (*segment).unbox();
+        if own != 0 && own != root {
+            if root != 0 {
+                groups.append(LayerGroup { first, end, root });
+                first = end;
+            }
+            root = own;
+        }
+        end += 1;
     }
-    root
+    groups.append(LayerGroup { first, end, root });
+    groups.span()
 }
 
-/// Checks that a descriptor with joint trees has one weight root, which is not that of its tables.
-fn check_joint_root(d: Box<Descriptor>) {
-    let joint_root = weight_root(d);
-    assert(joint_root != d.tables, 'descriptor: weights');
-    let mut each_index = range(0, segment_count(d));
-    while let Some(index) = each_index.step() {
-        let (root, _) = segment_of(d, index);
-        assert(root == 0 || root == joint_root, 'descriptor: weights');
+/// Returns the index of the layer group that has a segment.
+pub fn group_of(d: Box<Descriptor>, segment: u32) -> u32 {
+    let mut index = 0;
+    while *d.groups.at(index).end <= segment {
+        index += 1;
     }
+    index
 }
 
 /// Rejects a descriptor that no registration could produce, or that gives an opening fewer than
@@ -150,8 +177,8 @@ fn check(d: Box<Descriptor>, floor: u32) {
         let (_, program) = segment_of(d, index);
         assert(program != 0, 'descriptor: program');
     }
-    if d.joint {
-        check_joint_root(d);
+    for group in d.groups {
+        assert(*group.root != 0 && *group.root != d.tables, 'descriptor: weights');
     }
     let longest = if d.decoder {
         longest_sequence(d.sequences, d.ids)

@@ -12,20 +12,19 @@
 //! is an oracle's rows before encoding.
 
 use crate::field::{QM31, mul_add, zero};
-use crate::final_sumcheck::{Reduced, check_shape, rounds, stack_value};
+use crate::final_sumcheck::{check_shape, rounds, stack_value};
 use crate::logup;
 use crate::mle::{eq_vector, inner};
-use crate::plan::{Column, Env, Lookups, Values, eq_prefixes, signed_ext, verify as verify_plan};
+use crate::plan::{Column, Env, Lookups, Values, eq_prefixes, signed_ext, target, total};
 use crate::points::{Points, Rows, range, row_point, rows_of};
 use crate::product;
 use crate::product::corners;
 use crate::program::{Circuit, Header, column_logs, open};
 use crate::soundness::log2_ceil;
-use crate::stream::StreamTrait;
+use crate::stream::{Stream, StreamTrait};
 use crate::sumcheck::rounds3;
 use crate::tiles::{table_weights, tile_point, tile_weights};
 use crate::transcript::{Transcript, TranscriptTrait};
-use crate::words::Words;
 
 /// A boundary between two segments: its random point, and the values that both segments must open
 /// to, one per limb.
@@ -82,18 +81,15 @@ pub struct TileClaim {
 
 /// The values read and the challenges drawn up to the end of the product sumcheck.
 #[derive(Copy, Drop)]
-struct Claimed {
-    lookups: Box<Lookups>,
-    points: Box<Points>,
-    values: Box<Values>,
+pub struct Claimed {
+    pub lookups: Box<Lookups>,
+    pub points: Box<Points>,
+    pub values: Box<Values>,
     /// Values of the matrices at (kappa, rho).
-    weights: Span<QM31>,
+    pub weights: Span<QM31>,
     /// The products' batching challenge. `end` is the reduced claim after their rounds.
-    lambda: QM31,
-    end: QM31,
-    /// Polynomials of the final rounds, and values of the columns.
-    polys: Span<QM31>,
-    columns: Span<QM31>,
+    pub lambda: QM31,
+    pub end: QM31,
 }
 
 /// Verifies everything up to the openings, consuming the claims and nonces from the front of
@@ -101,40 +97,61 @@ struct Claimed {
 ///
 /// # Soundness
 /// The caller must open the returned claims on the roots absorbed before the seed.
-pub fn verify_claims(
-    ref t: Transcript, program: Span<felt252>, input: @SegmentInput, ref data: Span<felt252>,
-) -> OpeningClaims {
-    verify_boxed(ref t, program, BoxTrait::new(*input), ref data).unbox()
-}
-
-/// Works like [`verify_claims`], but with boxed values, which keep the state that is live across
-/// each check small.
 #[inline(never)]
-pub fn verify_boxed(
+pub fn verify_claims(
     ref t: Transcript, program: Span<felt252>, input: Box<SegmentInput>, ref data: Span<felt252>,
 ) -> Box<OpeningClaims> {
     let (mut w, c) = open(program);
     let (header, h) = (c.header, input.h);
     check_shape(c, h);
-    let elements = take(ref data, felts_of_elements(header));
+    let mut stream = StreamTrait::new(take(ref data, felts_of_elements(header)));
     let nonces = take(ref data, felts_of_nonces(header, h));
-    let claimed = claims(ref t, header, input, elements);
+    let claimed = claims(ref t, header, input, ref stream);
+    let polys = stream.qm31s(4 * header.max_log);
+    let columns = stream.qm31s(header.columns);
+    stream.close();
     let rows = Rows { ids: input.ids, targets: input.targets };
-    product::verify(ref t, ref w, c, rows, claimed.points, claimed.lambda, claimed.end, claimed.values.claims, claimed.weights);
-    let reduced = last(ref t, w, c, input, claimed, nonces);
-    let value = stack_value(c.groups, reduced.r, claimed.columns);
-    let weights = join_tiles(ref t, c, claimed.points, h, claimed.weights);
-    let tables = join_tables(ref t, c, claimed.points, h, claimed.lookups.tables);
-    BoxTrait::new(OpeningClaims { r: reduced.r, value, value_rows: header.value_rows, weights, tables })
+    let products = product::sum(ref w, c, rows, claimed.points, claimed.lambda, claimed.values.claims, claimed.weights);
+    assert(products == claimed.end, 'products');
+
+    // The final sumcheck: the rounds, then all leaves, constraints and relations at their end point.
+    let lambda = t.draw('final.lambda');
+    let reduced = rounds(ref t, c, h, input.g_fold, polys, columns, nonces);
+    let env = environment(c, input, claimed.points, claimed.values, columns, reduced.r, reduced.slope);
+    let sum = total(w, env, claimed.lookups, claimed.values, lambda, 0, lambda);
+    assert(sum == target(claimed.lookups, lambda, reduced), 'final claim');
+
+    let value = stack_value(c.groups, reduced.r, columns);
+    opening_claims(ref t, c, claimed.points, h, claimed.weights, claimed.lookups.tables, reduced.r, value)
+}
+
+/// Batches the claims on the matrices, and those on the functions. `value` is that of the stacked
+/// columns at `r`.
+#[inline(never)]
+pub fn opening_claims(
+    ref t: Transcript,
+    c: Box<Circuit>,
+    points: Box<Points>,
+    h: u32,
+    weights: Span<QM31>,
+    tables: Span<QM31>,
+    r: Span<QM31>,
+    value: QM31,
+) -> Box<OpeningClaims> {
+    let weights = join_tiles(ref t, c, points, h, weights);
+    let tables = join_tables(ref t, c, points, h, tables);
+    BoxTrait::new(OpeningClaims { r, value, value_rows: c.header.value_rows, weights, tables })
 }
 
 /// Runs the steps up to and including the product rounds (boundaries, LogUp, tables and
-/// accumulators), and reads the remaining claims.
+/// accumulators), and absorbs the claims on the products' factors.
+///
+/// # Soundness
+/// The caller must compare the products at kappa with the returned `end`.
 #[inline(never)]
-fn claims(ref t: Transcript, header: Box<Header>, input: Box<SegmentInput>, elements: Span<felt252>) -> Box<Claimed> {
+pub fn claims(ref t: Transcript, header: Box<Header>, input: Box<SegmentInput>, ref stream: Stream) -> Box<Claimed> {
     check_boundary(input.boundary_in, header.in_vars, header.in_limbs);
     check_boundary(input.boundary_out, header.out_vars, header.out_limbs);
-    let mut stream = StreamTrait::new(elements);
     t.absorb_felts('boundary.in', input.boundary_in.values);
     t.absorb_felts('boundary.out', input.boundary_out.values);
     let alpha = t.draw('alpha');
@@ -148,11 +165,10 @@ fn claims(ref t: Transcript, header: Box<Header>, input: Box<SegmentInput>, elem
     let (lambda, claim) = product::claim(ref t, part);
     let (kappa, end) = rounds3(ref t, 'product.round', ref stream, header.product_vars, claim);
     let accumulators = part;
-    let mut part = stream.qm31s(header.claims + header.matrices + 4 * header.max_log + header.columns);
-    stream.close();
-    let claims = take_elements(ref part, header.claims);
-    let weights = take_elements(ref part, header.matrices);
-    let polys = take_elements(ref part, 4 * header.max_log);
+    let claims = stream.qm31s(header.claims);
+    let weights = stream.qm31s(header.matrices);
+    t.absorb_felts('product.claims', claims);
+    t.absorb_felts('product.weights', weights);
     let lookups = Lookups { alpha, beta, numerator: leaf.numerator, denominator: leaf.denominator, tables };
     let points = Points { rho, kappa, boundary_in: input.boundary_in.point, boundary_out: input.boundary_out.point };
     let values = Values {
@@ -166,38 +182,39 @@ fn claims(ref t: Transcript, header: Box<Header>, input: Box<SegmentInput>, elem
             weights,
             lambda,
             end,
-            polys,
-            columns: part,
         },
     )
 }
 
-/// Verifies the final sumcheck: draws lambda, runs the rounds, and evaluates all leaves,
-/// constraints and relations at the end point.
+/// Returns the environment in which items are evaluated, given the columns' values `at_r`.
 #[inline(never)]
-fn last(
-    ref t: Transcript, w: Words, c: Box<Circuit>, input: Box<SegmentInput>, claimed: Box<Claimed>, nonces: Span<felt252>,
-) -> Box<Reduced> {
+pub fn environment(
+    c: Box<Circuit>,
+    input: Box<SegmentInput>,
+    points: Box<Points>,
+    values: Box<Values>,
+    at_r: Span<QM31>,
+    r: Span<QM31>,
+    slope: QM31,
+) -> Box<Env> {
     let header = c.header;
-    let lambda = t.draw('final.lambda');
-    let reduced = rounds(ref t, c, input.h, input.g_fold, claimed.polys, claimed.columns, nonces);
-    let corners = corners(range(reduced.r, 0, header.max_log));
-    let eq = eq_prefixes(claimed.points.rho, reduced.r, corners, header.max_log);
-    let columns = columns(column_logs(c.groups, header.columns), claimed.columns, eq);
-    let env = Env {
-        circuit: c,
-        points: claimed.points,
-        rows: Rows { ids: input.ids, targets: input.targets },
-        columns,
-        accumulators: claimed.values.accumulators,
-        rho: row_point(c, claimed.points.rho),
-        r: row_point(c, reduced.r),
-        slope: reduced.slope,
-        eq,
-        corners,
-    };
-    verify_plan(w, BoxTrait::new(env), claimed.lookups, claimed.values, lambda, reduced.intercept);
-    reduced
+    let corners = corners(range(r, 0, header.max_log));
+    let eq = eq_prefixes(points.rho, r, corners, header.max_log);
+    let columns = columns(column_logs(c.groups, header.columns), at_r, eq);
+    BoxTrait::new(
+        Env {
+            circuit: c,
+            points,
+            rows: Rows { ids: input.ids, targets: input.targets },
+            columns,
+            accumulators: values.accumulators,
+            rho: row_point(c, points.rho),
+            r: row_point(c, r),
+            slope,
+            eq,
+            corners,
+        },
+    )
 }
 
 /// Checks that a boundary has exactly the numbers of coordinates and limbs that the circuit

@@ -14,7 +14,7 @@
 
 use core::poseidon::poseidon_hash_span;
 use crate::aggregate::{absorb_closings, chained, open_statement};
-use crate::joint_session::check_segments;
+use crate::joint_session::check_groups;
 use crate::libraries::openings::IOpeningsDispatcherTrait;
 use crate::libraries::segments::ISegmentsDispatcherTrait;
 use crate::libraries::{openings_library, segments_library};
@@ -195,8 +195,8 @@ pub fn open_trees(
 }
 
 /// Closes a session and accepts its proof. In modes 0 and 1, `closings` holds the closing digests
-/// of all segments, whose openings must be finished. In mode 2 and with joint trees, `closings` is
-/// empty and `digest` is the final digest of the combined opening, which must be finished.
+/// of all segments, whose openings must be finished. With several layer groups, it holds the final
+/// digests of their openings. Otherwise it is empty, and `digest` is that of the only opening.
 pub fn close(
     caller: Caller, statement: Span<felt252>, carry: Carry, closings: Span<felt252>, digest: felt252,
 ) -> (felt252, Box<Accepted>) {
@@ -210,13 +210,20 @@ pub fn close(
             i += 1;
         }
         assert(digest_of(Transcript { state: carry.state }, s, closings) == digest, 'close: digest');
+    } else if s.model.groups.len() > 1 {
+        assert(closings.len() == s.model.groups.len(), 'close: number of groups');
+        let (mut t, mut i) = (Transcript { state: carry.state }, segments);
+        for closing in closings {
+            assert(store::read(store::OPENING, part(session, i)) == done(*closing), 'close: not opened');
+            t.absorb_digest('closing', *closing);
+            i += 1;
+        }
+        assert(t.digest() == digest, 'close: digest');
     } else {
         assert(closings.is_empty(), 'close: number of segments');
         assert(store::read(store::OPENING, part(session, segments)) == done(digest), 'close: not opened');
     }
-    if s.model.joint {
-        check_segments(session, segments);
-    }
+    check_groups(session, s.model);
     store::write(store::SESSION, session, CLOSED);
     (session, accept(s, digest))
 }

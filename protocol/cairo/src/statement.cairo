@@ -12,7 +12,7 @@ use obelysk_bounded::{Counting, range};
 use crate::field::QM31;
 use crate::opening::packed::{felts_of, take, take_felts, take_u64, take_words, unpack_many};
 use crate::points::rows_of;
-use crate::registry::{Descriptor, registered, segment_count};
+use crate::registry::{Descriptor, group_of, registered, segment_count};
 use crate::soundness::log2_ceil;
 
 /// Weight-binding mode 0: like mode 1, but each segment's transcript starts from the previous
@@ -51,7 +51,7 @@ pub struct Statement {
     pub nonce: u64,
     /// Public input and claimed output.
     pub input: Box<Input>,
-    /// Root of each segment's value oracle or, with joint trees, the one root of all values.
+    /// Root of each segment's value oracle or, with joint trees, of each layer group's values.
     pub roots: Span<felt252>,
     /// The values of each boundary at its point, one per limb.
     pub boundaries: Span<QM31>,
@@ -93,7 +93,7 @@ pub fn take_commitments(
 ) -> Box<Statement> {
     assert(mode <= AGGREGATED, 'statement: mode');
     let segments = segment_count(model);
-    let roots = take_felts(ref felts, if model.joint { 1 } else { segments });
+    let roots = take_felts(ref felts, if model.joint { model.groups.len() } else { segments });
     let n_boundaries = (segments - 1) * boundary_limbs(model);
     let boundaries = unpack_many(take_felts(ref felts, felts_of(n_boundaries)), n_boundaries).span();
     BoxTrait::new(Statement { model, mode, nonce, input, roots, boundaries })
@@ -129,7 +129,7 @@ pub fn opens_each(s: Box<Statement>) -> bool {
 
 /// Returns the root of the tree that holds a segment's values.
 pub fn value_root(s: Box<Statement>, index: u32) -> felt252 {
-    *s.roots.at(if s.model.joint { 0 } else { index })
+    *s.roots.at(if s.model.joint { group_of(s.model, index) } else { index })
 }
 
 /// Returns the number of columns (limbs) in a boundary. An int16 decoder (`language`) has two for

@@ -19,6 +19,11 @@ pub const SESSION: felt252 = 'session';
 pub const SEGMENT: felt252 = 'segment';
 /// Keyed by session and index: a hash of an opening's progress.
 pub const OPENING: felt252 = 'opening';
+/// Keyed by session and index: the three felts of a divided segment's `Progress`. The first tells
+/// whether the others have been written.
+pub const EXPECTED: felt252 = 'expected';
+pub const TRANSCRIPT: felt252 = 'transcript';
+pub const SUMS: felt252 = 'sums';
 /// Keyed by list and point: the list's value at the point, packed with a 1.
 pub const VALUE: felt252 = 'value';
 

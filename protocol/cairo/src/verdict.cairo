@@ -67,6 +67,15 @@ pub fn verify_segment(
     let (_, program_hash) = segment_of(s.model, index);
     assert(poseidon_hash_span(program) == program_hash, 'segment: program');
     check_lookups(tree_log(program), start_grinding(s));
+    let mut t = segment_fork(s, start, index);
+    let claims = verify_claims(ref t, program, segment_input(s, seed, index), ref data);
+    let reduced = reduce_rows(ref t, s, index, claims, ref data);
+    (t, reduced)
+}
+
+/// Returns the public data of a segment.
+#[inline(never)]
+pub fn segment_input(s: Box<Statement>, seed: felt252, index: u32) -> Box<SegmentInput> {
     let (point_in, point_out) = boundary_points(s, seed, index);
     let (values_in, values_out) = neighbours(s, index);
     let security = s.model.security;
@@ -79,11 +88,16 @@ pub fn verify_segment(
         boundary_out: Boundary { point: point_out, values: values_out },
         output: s.input.output,
     };
-    let mut t = segment_fork(s, start, index);
-    let claims = verify_claims(ref t, program, @input, ref data);
-    let oracles = oracle_claims(s, index, claims);
-    let reduced = verify_rows(ref t, @opening_params(security), oracles.span(), ref data);
-    (t, reduced)
+    BoxTrait::new(input)
+}
+
+/// Runs the row step for a segment's claims, with the row sumchecks at the front of `data`.
+#[inline(never)]
+pub fn reduce_rows(
+    ref t: Transcript, s: Box<Statement>, index: u32, claims: Box<OpeningClaims>, ref data: Span<felt252>,
+) -> Array<Reduced> {
+    let oracles = oracle_claims(s, index, claims.unbox());
+    verify_rows(ref t, @opening_params(s.model.security), oracles.span(), ref data)
 }
 
 /// Returns the oracles of a segment's opening with their claims, in the order weights, tables,

@@ -4,15 +4,19 @@
 //! No verification result depends on these numbers. The estimate only decides which calls share a
 //! transaction, and the node is consulted before a transaction is sent. However, journals record a
 //! session by its transactions, so changing a rate could split a resumed session differently from
-//! how it began. `tests/chain/golden.rs` guards against such changes.
+//! how it began. The rates also decide how a large segment is divided, and so its model key.
+//! `tests/chain/golden.rs` guards against such changes.
 
-use super::Shape;
 use super::calldata::{ClaimsShape, TreeShape};
+use super::calls::CALL_FELTS;
 use super::felts::{HALVES, SYMBOLS, extension_felts};
 use super::lists::{lists, public_reads};
 use super::program::{Entries, LeafKind, Program, Public};
+use super::{ProgramError, Shape};
+use crate::circuit::segment::Factor;
 use crate::verifier::opening::row_vars;
 use crate::verifier::registered::Registered;
+use std::collections::BTreeSet;
 
 /// Maximum estimated gas of the calls that share a transaction. A transaction may use 1.11 billion
 /// gas; the margin covers estimation error and accounts that are charged by Cairo steps, which pay
@@ -20,6 +24,10 @@ use crate::verifier::registered::Registered;
 pub const SHARED_GAS: u64 = 680_000_000;
 /// Like [`SHARED_GAS`], for an account that is charged by gas. The margin covers estimation error.
 pub const FULL_GAS: u64 = 1_020_000_000;
+/// The most gas that a transaction may use.
+pub(super) const MAX_GAS: u64 = 1_110_000_000;
+/// Felts of a segment within its call besides program and data: index, start and two lengths.
+const SEGMENT_FELTS: usize = 4;
 /// Number of felts in a descriptor before its sequences and segments.
 const DESCRIPTOR_FELTS: usize = 17;
 /// L2 gas per felt of an `open_trees` call.
@@ -52,6 +60,40 @@ const LEAF_FELT_GAS: u64 = 45_000;
 const PART_GAS: u64 = 15_000;
 /// Gas per felt of a fold layer's opened leaves.
 const LAYER_FELT_GAS: u64 = 100_000;
+/// Fixed gas of a part of a divided segment, and of a call with parts.
+const PART_STEP_GAS: u64 = 4_000_000;
+/// Gas per felt of a part, for receiving, hashing and unpacking it.
+const PART_FELT_GAS: u64 = 36_000;
+/// Gas per round of a sumcheck.
+const ROUND_GAS: u64 = 110_000;
+/// Gas per multiplication in a part, with the reading of its operands.
+const MULTIPLICATION_GAS: u64 = 25_000;
+/// The contract caches a relation's point if it has fewer coordinates than this.
+const CACHED_COORDINATES: usize = 15;
+
+/// An amount of calldata and of gas.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Load {
+    pub felts: usize,
+    pub gas: u64,
+}
+
+impl Load {
+    pub const fn plus(self, other: Self) -> Self {
+        Self {
+            felts: self.felts + other.felts,
+            gas: self.gas + other.gas,
+        }
+    }
+
+    /// Returns the load of a call with this calldata, including the account's encoding.
+    pub const fn in_transaction(self) -> Self {
+        Self {
+            felts: self.felts + CALL_FELTS,
+            ..self
+        }
+    }
+}
 
 /// Returns the size of a statement in felts. `programs` are the segments' circuits as the contract
 /// reads them.
@@ -75,7 +117,11 @@ pub fn statement_felts(model: &Registered, shape: &Shape, programs: &[Program]) 
     4 + descriptor
         + HALVES.felts(shape.ids() as usize)
         + HALVES.felts(2 * output)
-        + if model.is_joint() { 1 } else { programs.len() }
+        + if model.is_joint() {
+            model.groups().count()
+        } else {
+            programs.len()
+        }
         + boundaries
 }
 
@@ -107,16 +153,35 @@ pub(super) fn joint_segment_felts(row_length_log: usize) -> usize {
     2 + extension_felts(row_length_log)
 }
 
-/// Estimates the gas of one segment in a `joint_segments` call.
-pub(super) fn joint_segment_gas(program: &Program, row_length_log: usize) -> u64 {
+/// Returns the load of a `joint_segments` call without any segment.
+pub(super) fn empty_batch(statement_felts: usize, row_length_log: usize) -> Load {
+    // The salt, the length-prefixed statement, the seed and the transcript.
+    let prefix = statement_felts + 4;
+    Load {
+        felts: prefix + joint_segment_felts(row_length_log),
+        gas: felts_gas("joint_segments", prefix),
+    }
+}
+
+/// Returns the load that a segment adds to a `joint_segments` call.
+pub(super) fn whole_segment(
+    program: &Program,
+    row_length_log: usize,
+) -> Result<Load, ProgramError> {
+    Ok(Load {
+        felts: SEGMENT_FELTS + program.felts()? + data_felts(program, row_length_log),
+        gas: segment_gas(program, row_length_log) + slots_gas(program, row_length_log),
+    })
+}
+
+/// Estimates the gas of padding the last row of a segment's weights, and of their kernel.
+fn slots_gas(program: &Program, row_length_log: usize) -> u64 {
     let sizes = &program.sizes;
     let slots = 1_usize << row_length_log.saturating_sub(sizes.tile_k_log + sizes.tile_n_log);
     let tiles: usize = program.matrices.iter().map(|(k, n)| k * n).sum();
     let padding = (sizes.weight_rows * slots).saturating_sub(tiles);
     let kernel_slots = if tiles == 0 { 0 } else { slots };
-    segment_gas(program, row_length_log)
-        + kernel_slots as u64 * SLOT_GAS
-        + padding as u64 * PADDING_SLOT_GAS
+    kernel_slots as u64 * SLOT_GAS + padding as u64 * PADDING_SLOT_GAS
 }
 
 /// Estimates the gas of opening a tree whose leaves have `parts` parts, or 0 if it is not a joint
@@ -136,15 +201,30 @@ pub(super) fn layer_gas(shape: TreeShape) -> u64 {
 /// Estimates the gas of a `segment` call.
 #[must_use]
 pub fn segment_gas(program: &Program, row_length_log: usize) -> u64 {
+    data_felts(program, row_length_log) as u64 * CLAIM_FELT_GAS
+        + term_count(program) as u64 * TERM_GAS
+        + tiles_gas(program)
+        + public_data_gas(program)
+}
+
+/// Counts the leaves, the columns of tables and the terms of expressions.
+fn term_count(program: &Program) -> usize {
     let inputs = program.leaves.iter().map(|leaf| match &leaf.kind {
         LeafKind::Lookup { inputs, .. } => 1 + inputs.iter().map(Vec::len).sum::<usize>(),
         LeafKind::Table { columns, .. } => 1 + columns.len(),
     });
-    let terms: usize = inputs
+    inputs
         .chain(program.constraints.iter().map(|(_, terms)| terms.len()))
-        .sum();
-    let tiles =
-        program.matrices.iter().map(|(k, n)| k * n).sum::<usize>() + program.sizes.table_tiles;
+        .sum()
+}
+
+fn tiles_gas(program: &Program) -> u64 {
+    let weight_tiles: usize = program.matrices.iter().map(|(k, n)| k * n).sum();
+    (weight_tiles + program.sizes.table_tiles) as u64 * TILE_GAS
+}
+
+/// Estimates the gas of evaluating selections, masks and the lists within a program.
+fn public_data_gas(program: &Program) -> u64 {
     let rows = 1 << program.sizes.token_log;
     let coordinates = program
         .selections
@@ -169,25 +249,60 @@ pub fn segment_gas(program: &Program, row_length_log: usize) -> u64 {
             .count();
         SYMBOLS.felts(list.values.len()) * points
     });
-    let counts = [
-        data_felts(program, row_length_log),
-        terms,
-        tiles,
-        coordinates.sum::<usize>() + masks,
-        inline_list_felts.sum(),
-    ];
-    let rates = [
-        CLAIM_FELT_GAS,
-        TERM_GAS,
-        TILE_GAS,
-        COORDINATE_GAS,
-        LIST_FELT_GAS + HASHED_FELT_GAS,
-    ];
-    counts
-        .into_iter()
-        .zip(rates)
-        .map(|(count, rate)| count as u64 * rate)
-        .sum()
+    (coordinates.sum::<usize>() + masks) as u64 * COORDINATE_GAS
+        + inline_list_felts.sum::<usize>() as u64 * (LIST_FELT_GAS + HASHED_FELT_GAS)
+}
+
+/// Estimates the gas of a `segment_parts` call without its parts.
+pub(super) const fn parts_call_gas(statement_felts: usize, context_felts: usize) -> u64 {
+    PART_STEP_GAS + statement_felts as u64 * JOIN_FELT_GAS + context_felts as u64 * HASHED_FELT_GAS
+}
+
+/// Estimates the gas of receiving a part of `felts` felts.
+pub(super) const fn part_gas(felts: usize) -> u64 {
+    PART_STEP_GAS + felts as u64 * PART_FELT_GAS
+}
+
+/// Estimates the gas of LogUp and of the product sumcheck's rounds.
+pub(super) const fn product_rounds_gas(shape: &ClaimsShape) -> u64 {
+    let rounds = shape.tree_log * (shape.tree_log + 1) / 2 + shape.product_vars;
+    rounds as u64 * ROUND_GAS + shape.products as u64 * MULTIPLICATION_GAS
+}
+
+/// Estimates the gas of the final sumcheck's rounds and of the stacked columns.
+pub(super) const fn final_rounds_gas(shape: &ClaimsShape) -> u64 {
+    shape.max_log as u64 * ROUND_GAS + 2 * shape.columns as u64 * MULTIPLICATION_GAS
+}
+
+/// Estimates the gas of a part's products, leaves, constraints and relations.
+pub(super) fn items_gas(program: &Program) -> u64 {
+    let mut multiplications = term_count(program)
+        + 2 * program.columns()
+        + 3 * program.leaves.len()
+        + 2 * program.constraints.len()
+        + program.products.len();
+    for factor in program.products.iter().flat_map(|product| &product.factors) {
+        multiplications += match factor {
+            Factor::Eq { coords, .. } => 1 + coords.len(),
+            _ => 1,
+        };
+    }
+    let mut cached = BTreeSet::new();
+    for relation in &program.relations {
+        multiplications += 4;
+        for (_, eval) in &relation.terms {
+            multiplications += 3 + eval.blocks.len();
+            if eval.lo.len() >= CACHED_COORDINATES || cached.insert(&eval.lo) {
+                multiplications += eval.lo.len();
+            }
+        }
+    }
+    multiplications as u64 * MULTIPLICATION_GAS + public_data_gas(program)
+}
+
+/// Estimates the gas of a segment's row step and summary.
+pub(super) fn rows_gas(program: &Program, row_length_log: usize) -> u64 {
+    tiles_gas(program) + slots_gas(program, row_length_log)
 }
 
 /// Estimates the gas of evaluating a list of `felts` felts at one point.

@@ -135,7 +135,7 @@ pub(super) fn detach_lists(
         }
         if cost::segment_felts(
             statement_felts,
-            program.write()?.len(),
+            program.felts()?,
             cost::data_felts(program, row_length_log),
         ) > max_felts
         {
@@ -232,9 +232,17 @@ pub fn evaluations(programs: &[Program]) -> Vec<Evaluation> {
     for (segment, program) in programs.iter().enumerate() {
         let reads = public_reads(program);
         for list in lists(program).filter(|list| list.apart) {
-            let felts = list.felts();
-            let coordinates = list.coordinates.into_iter().flatten().collect::<Vec<_>>();
+            // Lists are equal if their felts are, but packing every copy would be slow.
+            let mut values: Vec<u32> = list.values.iter().map(|value| value.0).collect();
+            values.resize(values.len().next_multiple_of(SYMBOLS.per_felt()), 0);
+            let coordinates = list
+                .coordinates
+                .iter()
+                .cloned()
+                .flatten()
+                .collect::<Vec<_>>();
             let variables = coordinates.len();
+            let key = (values, variables);
             for at_r in [false, true]
                 .into_iter()
                 .filter(|&at_r| reads.contains(&(list.source, at_r)))
@@ -245,7 +253,7 @@ pub fn evaluations(programs: &[Program]) -> Vec<Evaluation> {
                     coordinates: coordinates.clone(),
                 };
                 let latest_evaluation = latest_call
-                    .get(&(felts.clone(), variables))
+                    .get(&key)
                     .and_then(|&call_index: &usize| out.get_mut(call_index));
                 if let Some(evaluation) = latest_evaluation.filter(|evaluation| {
                     evaluation.places.len() < MAX_POINTS
@@ -253,9 +261,9 @@ pub fn evaluations(programs: &[Program]) -> Vec<Evaluation> {
                 }) {
                     evaluation.places.push(site);
                 } else {
-                    latest_call.insert((felts.clone(), variables), out.len());
+                    latest_call.insert(key.clone(), out.len());
                     out.push(Evaluation {
-                        list: felts.clone(),
+                        list: list.felts(),
                         variables,
                         places: vec![site],
                     });

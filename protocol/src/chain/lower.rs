@@ -1,13 +1,13 @@
 //! Lowers a circuit to a [`Program`], the form that the verifier contract interprets, given a
 //! description of how its public data depend on the token ids.
 
+use super::ProgramError;
 use super::program::{
     Entries, Group, Leaf, LeafKind, Product, Program, ProgramSelection, Public, Relation, RowBlock,
     Sizes, TableClaim, TableColumn, Term, Values,
 };
 use crate::circuit::expr::{Expr, Source};
 use crate::circuit::functions::{FunctionLayout, function_of};
-use crate::circuit::sampling::LogitNoise;
 use crate::circuit::segment::{Circuit, LeafKind as CircuitLeafKind, PublicColumn, Selection};
 use crate::circuit::table::{Field, Table, TableColumn as CircuitTableColumn};
 use crate::field::{M31, signed};
@@ -34,14 +34,15 @@ pub(super) struct AnnotatedCircuit<'a> {
 }
 
 impl AnnotatedCircuit<'_> {
-    pub fn lower(self) -> Program {
+    /// Fails if programs cannot express a part of the circuit.
+    pub fn lower(self) -> Result<Program, ProgramError> {
         let circuit = self.circuit;
         let lower_selection = |(selection, (entries, rows)): (&Selection, _)| ProgramSelection {
             vars: selection.vars,
             entries,
             rows,
         };
-        Program {
+        Ok(Program {
             sizes: self.sizes(),
             stack: group_columns(circuit),
             mask: reads_mask(circuit).then(|| circuit.visible.clone()),
@@ -54,7 +55,7 @@ impl AnnotatedCircuit<'_> {
                     apart: false,
                 })
                 .collect(),
-            publics: self.publics(),
+            publics: self.publics().ok_or_else(|| unsupported("public column"))?,
             matrices: circuit
                 .matrices
                 .iter()
@@ -73,7 +74,7 @@ impl AnnotatedCircuit<'_> {
                     factors: product.factors.clone(),
                 })
                 .collect(),
-            leaves: lower_leaves(circuit),
+            leaves: lower_leaves(circuit).ok_or_else(|| unsupported("lookup table"))?,
             constraints: circuit
                 .constraints
                 .iter()
@@ -92,7 +93,7 @@ impl AnnotatedCircuit<'_> {
                 .map(lower_selection)
                 .collect(),
             tables: self.tables,
-        }
+        })
     }
 
     fn sizes(&self) -> Sizes {
@@ -130,9 +131,9 @@ impl AnnotatedCircuit<'_> {
         }
     }
 
-    fn publics(&self) -> Vec<Public> {
-        let lower_public =
-            |(column, block): (&PublicColumn, &Option<(usize, RowBlock)>)| match column {
+    fn publics(&self) -> Option<Vec<Public>> {
+        let lower_public = |(column, block): (&PublicColumn, &Option<(usize, RowBlock)>)| {
+            Some(match column {
                 PublicColumn::Table {
                     values,
                     skip,
@@ -147,18 +148,17 @@ impl AnnotatedCircuit<'_> {
                     heads_log: *heads_log,
                     visible: visible.to_vec(),
                 },
-                // Noise columns never occur here: shapes with sampled completions are rejected
-                // before lowering.
-                PublicColumn::Below { log_channels, .. }
-                | PublicColumn::Noise(LogitNoise { log_channels, .. }) => {
-                    let (block, rows) = block.unwrap_or_default();
+                PublicColumn::Noise(_) => return None,
+                PublicColumn::Below { log_channels, .. } => {
+                    let (block, rows) = (*block)?;
                     Public::Below {
                         log_channels: *log_channels,
                         block,
                         rows,
                     }
                 }
-            };
+            })
+        };
         self.circuit
             .public
             .iter()
@@ -166,6 +166,12 @@ impl AnnotatedCircuit<'_> {
             .map(lower_public)
             .collect()
     }
+}
+
+fn unsupported(what: &str) -> ProgramError {
+    ProgramError::Contract(format!(
+        "it has a kind of {what} that programs cannot express"
+    ))
 }
 
 fn to_field(values: &[i32]) -> Vec<M31> {
@@ -234,7 +240,7 @@ fn lower_expression(circuit: &Circuit, expr: &Expr) -> Vec<Term> {
     out
 }
 
-fn lower_leaves(circuit: &Circuit) -> Vec<Leaf> {
+fn lower_leaves(circuit: &Circuit) -> Option<Vec<Leaf>> {
     let count_functions = |table: &Table| {
         table
             .columns
@@ -277,7 +283,7 @@ fn lower_leaves(circuit: &Circuit) -> Vec<Leaf> {
                 .columns
                 .iter()
                 .map(|column| lower_table_column(column, &mut claim))
-                .collect();
+                .collect::<Option<_>>()?;
             Some(Leaf {
                 log: leaf.log_size,
                 tag: table.tag,
@@ -288,16 +294,12 @@ fn lower_leaves(circuit: &Circuit) -> Vec<Leaf> {
             })
         }
     };
-    circuit
-        .leaves()
-        .into_iter()
-        .filter_map(lower_leaf)
-        .collect()
+    circuit.leaves().into_iter().map(lower_leaf).collect()
 }
 
-fn lower_table_column(column: &CircuitTableColumn, next_claim: &mut usize) -> TableColumn {
+fn lower_table_column(column: &CircuitTableColumn, next_claim: &mut usize) -> Option<TableColumn> {
     let mut take_claim = || std::mem::replace(next_claim, *next_claim + 1);
-    match column {
+    Some(match column {
         CircuitTableColumn::Identity { offset } => TableColumn::Identity(signed(*offset)),
         CircuitTableColumn::R1Value { e } => TableColumn::R1Value(*e),
         CircuitTableColumn::R1Saturated { e } => TableColumn::R1Saturated(*e),
@@ -306,13 +308,13 @@ fn lower_table_column(column: &CircuitTableColumn, next_claim: &mut usize) -> Ta
             let field = |f: &Field| (f.from.into(), f.len.into(), signed(f.scale));
             TableColumn::Fields(signed(*offset), fields.iter().map(field).collect())
         }
-        // `Later` (a column with its first row removed) never occurs here: `for_opening` has
-        // replaced every such column with a registered function.
-        CircuitTableColumn::LowBits | CircuitTableColumn::Later(_) => TableColumn::LowBits,
+        // `for_opening` replaces every such column with a registered function.
+        CircuitTableColumn::Later(_) => return None,
+        CircuitTableColumn::LowBits => TableColumn::LowBits,
         CircuitTableColumn::TopBit => TableColumn::TopBit,
         CircuitTableColumn::HalfFunction(_) => TableColumn::HalfFunction(take_claim()),
         CircuitTableColumn::Function(_) => TableColumn::Function(take_claim()),
-    }
+    })
 }
 
 fn lower_relations(circuit: &Circuit) -> Vec<Relation> {

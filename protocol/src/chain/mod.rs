@@ -14,6 +14,7 @@ pub mod interpret;
 pub mod joint;
 pub mod lists;
 mod lower;
+mod parts;
 mod probe;
 pub mod program;
 mod session;
@@ -21,7 +22,8 @@ mod words;
 
 pub use error::{ProgramError, ReadError};
 pub use felts::{Felts, HALVES, NONCES, Packing, SYMBOLS, WORDS, put_extension};
-pub use probe::{Shape, programs};
+pub use parts::Division;
+pub use probe::{Shape, approximate_programs, programs};
 pub use program::Program;
 pub use session::{
     OpeningTrace, SegmentTrace, Session, SessionError, parse, session, session_with,

@@ -6,7 +6,7 @@
 //! dependencies that a program can express; any other difference is an error.
 
 use super::error::ProgramError;
-use super::lists::{self, lists};
+use super::lists;
 use super::lower::AnnotatedCircuit;
 use super::program::{Entries, Program, RowBlock, TableClaim};
 use crate::circuit::descriptor::{Descriptor, MAX_INT8_TOKENS};
@@ -75,11 +75,47 @@ const MAX_IDS: u64 = 2 * MAX_INT8_TOKENS as u64;
 /// sampled, a circuit exceeds the program format, or public data depend on the token ids in a way
 /// that programs cannot express.
 pub fn programs(model: &Registered, shape: &Shape) -> Result<Vec<Program>, ProgramError> {
-    if model.is_grouped() {
-        return Err(ProgramError::Contract(
-            "it has several layer groups; register it with --trees joint".to_owned(),
-        ));
+    let out = derive_programs(model, shape, &|_| None)?;
+    // The contract sees only the registered felts, so reject any program that does not decode from
+    // them unchanged.
+    for (segment, program) in out.iter().enumerate() {
+        if !program.round_trips()? {
+            return Err(ProgramError::Unreadable { segment });
+        }
     }
+    Ok(out)
+}
+
+/// Like [`programs`], but faster and only fit for estimates: layers of an int16 decoder with the same
+/// window and features all get the program of the first one.
+///
+/// # Errors
+/// As [`programs`].
+pub fn approximate_programs(
+    model: &Registered,
+    shape: &Shape,
+) -> Result<Vec<Program>, ProgramError> {
+    let layers = model
+        .descriptor
+        .int16()
+        .into_iter()
+        .flat_map(|model| &model.layers);
+    let kinds: Vec<_> = layers
+        .map(|layer| (layer.window, layer.features()))
+        .collect();
+    // Layer 0 is segment 1.
+    derive_programs(model, shape, &|segment| {
+        let (kind, earlier) = kinds.get(..segment)?.split_last()?;
+        Some(earlier.iter().position(|other| other == kind)? + 1)
+    })
+}
+
+/// Derives the programs. `substitute` may name an earlier segment whose program a segment copies.
+fn derive_programs(
+    model: &Registered,
+    shape: &Shape,
+    substitute: &dyn Fn(usize) -> Option<usize>,
+) -> Result<Vec<Program>, ProgramError> {
     let descriptor = &model.descriptor;
     let vocab = model.descriptor.vocab();
     if shape.ids() > MAX_IDS || vocab < 2 {
@@ -107,6 +143,10 @@ pub fn programs(model: &Registered, shape: &Shape) -> Result<Vec<Program>, Progr
     let layout = FunctionLayout::of_model(descriptor, &tables)?;
     let mut out = Vec::new();
     for segment in 0..segment_count(descriptor) {
+        if let Some(earlier) = substitute(segment) {
+            out.extend_from_within(earlier..=earlier);
+            continue;
+        }
         let mut probes = Vec::new();
         for input in inputs
             .iter()
@@ -126,17 +166,6 @@ pub fn programs(model: &Registered, shape: &Shape) -> Result<Vec<Program>, Progr
         )?);
     }
     lists::detach_lists(model, shape, &mut out)?;
-    // The contract sees only the registered felts, so reject any program that does not decode from
-    // them unchanged.
-    for (segment, program) in out.iter().enumerate() {
-        let detached: Vec<_> = lists(program)
-            .filter(|list| list.apart)
-            .map(|list| list.felts())
-            .collect();
-        if Program::read_with(&program.write()?, &detached).as_ref() != Ok(program) {
-            return Err(ProgramError::Unreadable { segment });
-        }
-    }
     Ok(out)
 }
 
@@ -278,7 +307,7 @@ fn common_program(
             layout,
             circuit,
         }
-        .lower();
+        .lower()?;
         match &common {
             None => common = Some(program),
             Some(first) => first_difference(first, &program)

@@ -18,6 +18,7 @@ use crate::verifier::aggregate::{
     segment_fork,
 };
 use crate::verifier::bytes::Reader;
+use crate::verifier::groups::group_fork;
 use crate::verifier::opening::{
     Claim, CombinedProof, Field, OpeningError, OracleClaim, absorb_all,
 };
@@ -25,6 +26,7 @@ use crate::verifier::proof::{Header, Proof, SegmentProof, opening_shape, read_se
 use crate::verifier::registered::Registered;
 use crate::verifier::segment::{Boundary, TileClaim};
 use crate::verifier::statement::{LazyStatement, StatementView as _};
+use std::ops::Range;
 
 /// The transcript states, intermediate values and calldata from verifying one segment.
 #[derive(Clone, Debug)]
@@ -74,9 +76,11 @@ pub struct Session {
     /// One trace per segment.
     pub segments: Vec<SegmentTrace>,
     /// In mode 2 and with joint trees, the state of the main transcript just before the aggregated
-    /// opening of all segments, after that opening's statement is absorbed.
+    /// opening of all segments, after that opening's statement is absorbed. With layer groups, it is
+    /// that of the last group's transcript.
     pub joined: Option<Digest>,
-    /// One opening per segment in modes 0 and 1; a single opening in mode 2 and with joint trees.
+    /// One opening per segment in modes 0 and 1; a single opening in mode 2; with joint trees, one
+    /// per layer group.
     pub openings: Vec<OpeningTrace>,
     /// Final digest of the main transcript, which identifies the proof.
     pub digest: Digest,
@@ -176,111 +180,146 @@ pub fn session_with(
 ) -> Result<Session, SessionError> {
     let header = &proof.header;
     let (outline, mut transcript, seed) = open_statement::<Poseidon252>(model, header)?;
-    let opened = (*transcript.state(), seed);
-    let public_values = PublicValues::of(&outline.input);
-    let params = model.opening();
-    let found = proof.segments.len();
-    let expected = programs.len();
-    if found != expected || header.roots.len() != if model.is_joint() { 1 } else { expected } {
-        return Err(VerifyError::Count {
-            step: "segments",
-            found,
-            expected,
+    let groups = model.groups();
+    let expected = groups.ranges().last().map_or(0, |range| range.end);
+    for found in [proof.segments.len(), programs.len()] {
+        if found != expected {
+            return Err(VerifyError::Count {
+                step: "segments",
+                found,
+                expected,
+            }
+            .into());
         }
-        .into());
     }
-    let opens_per_segment = model.opens_each(outline.mode);
-    if proof.opening.is_some() == opens_per_segment {
-        return Err(opening_error(OpeningError::ProofShape {
-            field: Field::Combined,
-        }));
+    if proof.opening.is_some() == (model.opens_each(outline.mode) || model.is_grouped()) {
+        return Err(misplaced_opening());
     }
-    let mut segments: Vec<SegmentTrace> = Vec::new();
-    let mut openings = Vec::new();
-    let mut fork_seed = seed;
-    for (index, (program, segment)) in programs.iter().zip(&proof.segments).enumerate() {
-        let boundary_values = SegmentBoundaries::select(
-            &header.boundaries,
-            model.descriptor.boundary_columns(outline.input.tokens()),
-            index,
-        );
-        let boundary = |boundary_index: Option<usize>, values: &[_]| match boundary_index
-            .filter(|boundary_index| boundary_index + 1 < expected)
-        {
-            Some(boundary_index) => Boundary {
-                point: boundary_point::<Poseidon252>(&seed, &outline, model, boundary_index),
+    let mut tracer = Tracer {
+        model,
+        proof,
+        public_values: PublicValues::of(&outline.input),
+        outline,
+        session: Session {
+            opened: (*transcript.state(), seed),
+            segments: Vec::new(),
+            joined: None,
+            openings: Vec::new(),
+            digest: Digest::default(),
+            programs,
+        },
+    };
+    for (group, segments) in groups.ranges().iter().enumerate() {
+        if model.is_grouped() {
+            let mut fork = group_fork::<Poseidon252>(model, &seed, group);
+            tracer.trace_group(&mut fork, group, segments.clone())?;
+            absorb_closing(&mut transcript, &fork.digest());
+        } else {
+            tracer.trace_group(&mut transcript, group, segments.clone())?;
+        }
+    }
+    tracer.session.digest = transcript.digest();
+    Ok(tracer.session)
+}
+
+fn misplaced_opening() -> SessionError {
+    opening_error(OpeningError::ProofShape {
+        field: Field::Combined,
+    })
+}
+
+/// Adds the traces of a proof's segments and openings to a session.
+struct Tracer<'a> {
+    model: &'a Registered,
+    proof: &'a Proof,
+    outline: LazyStatement,
+    public_values: PublicValues,
+    session: Session,
+}
+
+impl Tracer<'_> {
+    /// Verifies the segments of a layer group, and the heads of their openings. A proof of an
+    /// earlier format has one group.
+    fn trace_group(
+        &mut self,
+        transcript: &mut Transcript<Poseidon252>,
+        group: usize,
+        segments: Range<usize>,
+    ) -> Result<(), SessionError> {
+        let Self { model, proof, .. } = *self;
+        let params = model.opening();
+        let opens_per_segment = model.opens_each(self.outline.mode);
+        let mut fork_seed = self.session.opened.1;
+        let mut shared_opening = proof.opening.as_ref();
+        let mut rows = Vec::new();
+        for index in segments.clone() {
+            let segment = &proof.segments[index];
+            // `open_statement` has checked the number of roots.
+            let instance = ProgramInstance {
+                index,
+                program: &self.session.programs[index],
+                root: proof.header.roots[if model.is_joint() { group } else { index }],
+            };
+            let (mut trace, mut fork) = trace_segment(
+                model,
+                &self.outline,
+                fork_seed,
+                &self.public_values,
+                instance,
+                self.boundaries(index),
+                segment,
+            )
+            .map_err(|e| in_segment(index, e))?;
+            // The last segment of one of several groups holds the group's opening.
+            let ends_group = model.is_grouped() && index + 1 == segments.end;
+            match &segment.opening.combined {
+                Some(combined) if opens_per_segment => {
+                    let opening = trace_opening(&mut fork, &params, &trace.rows, combined, None);
+                    self.session
+                        .openings
+                        .push(opening.map_err(|e| in_segment(index, e))?);
+                    trace.closing = fork.digest();
+                }
+                Some(combined) if ends_group => shared_opening = Some(combined),
+                None if !opens_per_segment && !ends_group => {}
+                _ => return Err(in_segment(index, misplaced_opening())),
+            }
+            absorb_closing(transcript, &trace.closing);
+            fork_seed = next_start(self.outline.mode, fork_seed, trace.closing);
+            rows.extend(trace.rows.clone());
+            self.session.segments.push(trace);
+        }
+        if let Some(combined) = shared_opening {
+            absorb_all(transcript, &params, rows.len());
+            self.session.joined = Some(*transcript.state());
+            let programs = &self.session.programs[segments];
+            let layout = model.is_joint().then(|| JointLayout::new(params, programs));
+            let opening = trace_opening(transcript, &params, &rows, combined, layout.as_ref())?;
+            self.session.openings.push(opening);
+        }
+        Ok(())
+    }
+
+    /// Returns the boundaries before and after a segment.
+    fn boundaries(&self, index: usize) -> [Boundary; 2] {
+        let limbs = self
+            .model
+            .descriptor
+            .boundary_columns(self.outline.input.tokens());
+        let values = SegmentBoundaries::select(&self.proof.header.boundaries, limbs, index);
+        let seed = &self.session.opened.1;
+        let boundary = |before: Option<usize>, values: &[_]| match before {
+            Some(before) if before + 1 < self.proof.segments.len() => Boundary {
+                point: boundary_point::<Poseidon252>(seed, &self.outline, self.model, before),
                 values: values.to_vec(),
             },
-            None => Boundary::default(),
+            _ => Boundary::default(),
         };
-        let boundaries = [
-            boundary(index.checked_sub(1), boundary_values.incoming),
-            boundary(Some(index), boundary_values.outgoing),
-        ];
-        let instance = ProgramInstance {
-            index,
-            program,
-            root: header.roots[if model.is_joint() { 0 } else { index }],
-        };
-        let (mut trace, mut fork) = trace_segment(
-            model,
-            &outline,
-            fork_seed,
-            &public_values,
-            instance,
-            boundaries,
-            segment,
-        )
-        .map_err(|e| in_segment(index, e))?;
-        match &segment.opening.combined {
-            Some(combined) if opens_per_segment => {
-                openings.push(
-                    trace_opening(&mut fork, &params, &trace.rows, combined, None)
-                        .map_err(|e| in_segment(index, e))?,
-                );
-                trace.closing = fork.digest();
-            }
-            None if !opens_per_segment => {}
-            _ => {
-                return Err(in_segment(
-                    index,
-                    opening_error(OpeningError::ProofShape {
-                        field: Field::Combined,
-                    }),
-                ));
-            }
-        }
-        absorb_closing(&mut transcript, &trace.closing);
-        fork_seed = next_start(outline.mode, fork_seed, trace.closing);
-        segments.push(trace);
+        [
+            boundary(index.checked_sub(1), values.incoming),
+            boundary(Some(index), values.outgoing),
+        ]
     }
-    let mut joined = None;
-    if let Some(combined) = &proof.opening {
-        let rows: Vec<RowTrace> = segments
-            .iter()
-            .flat_map(|segment| segment.rows.clone())
-            .collect();
-        absorb_all(&mut transcript, &params, rows.len());
-        joined = Some(*transcript.state());
-        let layout = model
-            .is_joint()
-            .then(|| JointLayout::new(params, &programs));
-        openings.push(trace_opening(
-            &mut transcript,
-            &params,
-            &rows,
-            combined,
-            layout.as_ref(),
-        )?);
-    }
-    Ok(Session {
-        opened,
-        segments,
-        joined,
-        openings,
-        digest: transcript.digest(),
-        programs,
-    })
 }
 
 /// Verifies the head of an opening, after its row rounds, and encodes the opening. `layout` is

@@ -15,7 +15,7 @@ use obelysk_protocol::chain::calls::{Limits, MAX_CALL, MAX_CARRIED, takes_second
 use obelysk_protocol::chain::cost;
 use obelysk_protocol::chain::joint::{Plan, Work};
 use obelysk_protocol::chain::lists::evaluations;
-use obelysk_protocol::chain::{HALVES, NONCES, Program, SYMBOLS, Shape, programs};
+use obelysk_protocol::chain::{Division, HALVES, NONCES, Program, SYMBOLS, Shape, programs};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::opening::{OpeningParams, STEP, row_vars};
@@ -84,8 +84,8 @@ fn extension_felts(elements: usize) -> usize {
     SYMBOLS.felts(4 * elements)
 }
 
-/// Returns the registration that a model would have with `--trees joint`, because no contract
-/// verifies layer groups.
+/// Returns the registration that a model would have with `--trees joint`, which has the fewest
+/// openings.
 fn with_one_group(mut model: Registered) -> Result<Registered, ChainError> {
     // Only with groups do large models get a rate above 1/4.
     if let Descriptor::Language(descriptor) = &mut model.descriptor {
@@ -140,14 +140,19 @@ impl Forecast {
         programs: &[Program],
     ) -> Result<Self, ChainError> {
         let positions = typical_positions(&model.opening());
-        let carried = Self::from_programs(model, shape, programs, &positions, MAX_CARRIED)?;
         if !model.is_joint() {
-            return Ok(carried);
+            return Self::from_programs(model, shape, programs, &positions, MAX_CARRIED);
         }
-        let plan = Plan::new(model, shape, programs, &positions, Limits::FULL);
+        let division = Division::new(model, shape, programs).map_err(input_error)?;
+        let positions = vec![&positions[..]; model.groups().count()];
+        let within = |limits| {
+            Plan::for_groups(model, shape, programs, &division, &positions, limits)
+                .map(|plan| Self::from_plan(plan, limits))
+                .map_err(input_error)
+        };
         Ok(Self {
-            carried_transactions: Some(carried.transactions()),
-            ..Self::from_plan(plan.map_err(input_error)?, Limits::FULL)
+            carried_transactions: Some(within(Limits::any_account(MAX_CARRIED))?.transactions()),
+            ..within(Limits::FULL)?
         })
     }
 

@@ -7,7 +7,7 @@ use crate::forecast::{Forecast, JOIN_LABEL, input_error};
 use crate::network::Network;
 use crate::session::MAX_STEPS;
 use obelysk_protocol::chain::calls::{self, MAX_CALL};
-use obelysk_protocol::chain::{Shape, programs};
+use obelysk_protocol::chain::{Program, ProgramError, Shape, approximate_programs, programs};
 use obelysk_protocol::circuit::descriptor::MAX_INT8_TOKENS;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
@@ -30,8 +30,6 @@ pub fn unsupported(model: &Registered) -> Option<String> {
         "the model is a classifier, whose label the contract cannot verify"
     } else if model.suite() != Poseidon252::ID {
         "the contract needs a model with public weights, registered with --suite poseidon252"
-    } else if model.is_grouped() {
-        "the contract cannot verify layer groups: register the model with --trees joint"
     } else {
         return None;
     };
@@ -59,16 +57,21 @@ impl JobCost {
     /// # Errors
     /// The reason why that proof could not be submitted, and what to change.
     pub fn new(model: &Registered, input: &PublicInput, mode: Mode) -> Result<Self, ChainError> {
-        Self::of_shape(model, &Shape::of(input), mode)
+        Self::of_shape(model, &Shape::of(input), mode, programs)
     }
 
-    fn of_shape(model: &Registered, shape: &Shape, mode: Mode) -> Result<Self, ChainError> {
+    fn of_shape(
+        model: &Registered,
+        shape: &Shape,
+        mode: Mode,
+        programs: fn(&Registered, &Shape) -> Result<Vec<Program>, ProgramError>,
+    ) -> Result<Self, ChainError> {
         if let Some(reason) = unsupported(model) {
             return Err(ChainError::Input(reason));
         }
         model.opening().validate().map_err(input_error)?;
         let programs = programs(model, shape).map_err(input_error)?;
-        calls::descriptor(model, shape, &programs).map_err(input_error)?;
+        calls::check_contract_limits(model, programs.len()).map_err(input_error)?;
         let forecast = Forecast::at_typical_positions(model, shape, &programs)?;
         let cost = Self {
             tokens: shape.ids(),
@@ -160,7 +163,7 @@ impl ModelCost {
             } else {
                 Shape::Text(tokens as usize)
             };
-            JobCost::of_shape(model, &shape, Mode::Aggregated)
+            JobCost::of_shape(model, &shape, Mode::Aggregated, approximate_programs)
         };
         let typical_tokens = TYPICAL_TOKENS.min(model.descriptor.positions());
         let typical = cost(typical_tokens).ok();
@@ -170,15 +173,25 @@ impl ModelCost {
         let mut longest = typical.map_or_else(|| cost(tokens_of(1)), Ok)?;
         let first_rows = typical.map_or(1, |_| typical_tokens) + 1;
         let has_blocks = model.descriptor.int16().is_some();
-        // Long texts take long to forecast and rarely fit, so bisection would be slower.
-        for rows in first_rows..=MAX_INT8_TOKENS as u32 {
-            let is_full = rows.is_power_of_two() || has_blocks && rows.is_multiple_of(BLOCK_ROWS);
-            if is_full && u64::from(tokens_of(rows)) > longest.tokens {
-                let Ok(found) = cost(tokens_of(rows)) else {
-                    break;
-                };
+        let is_full =
+            |rows: &u32| rows.is_power_of_two() || has_blocks && rows.is_multiple_of(BLOCK_ROWS);
+        let mut lengths: Vec<u32> = (first_rows..=MAX_INT8_TOKENS as u32)
+            .filter(is_full)
+            .map(tokens_of)
+            .filter(|&tokens| u64::from(tokens) > longest.tokens)
+            .collect();
+        lengths.dedup();
+        // The longest text usually fits, so the bisection starts with it.
+        let mut untried = lengths.as_slice();
+        let mut next = untried.len().saturating_sub(1);
+        while let Some(&tokens) = untried.get(next) {
+            untried = if let Ok(found) = cost(tokens) {
                 longest = found;
-            }
+                &untried[next + 1..]
+            } else {
+                &untried[..next]
+            };
+            next = untried.len() / 2;
         }
         Ok(Self {
             typical: typical.unwrap_or(longest),

@@ -10,7 +10,7 @@
 use crate::chain::Chain;
 use crate::deploy::{self, DEPLOYER};
 use crate::events::EmittedEvent;
-use crate::release::{RECORDS, VERIFIER, missing_libraries};
+use crate::release::{PREVIOUS_VERIFIER, RECORDS, VERIFIER, missing_libraries};
 use crate::transaction::contract_address;
 use crate::{Account, ChainError, Felt};
 use starknet_rust_core::types::BlockId;
@@ -21,7 +21,8 @@ use std::path::Path;
 pub use crate::compat::origin::*;
 
 /// Verifier classes of earlier releases, whose deployed contracts are still trusted.
-const EARLIER_VERIFIERS: [Felt; 2] = [
+const EARLIER_VERIFIERS: [Felt; 3] = [
+    PREVIOUS_VERIFIER,
     Felt::from_hex_unchecked("0x15a7ed2f9fec26111de4b31fd5dc81f7342a0338a8af7cb5652c47c19b81c48"),
     Felt::from_hex_unchecked("0x34b5018a302c6a246974de600a8ef2300c079ddc22bd13d2f614b5cd22f33bb"),
 ];

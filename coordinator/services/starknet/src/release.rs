@@ -13,10 +13,11 @@ use std::path::Path;
 
 /// Address of [`VERIFIER`] on every network where it is deployed.
 pub const VERIFIER_ADDRESS: &str =
-    "0x64760b4afb4b400b0650f3cea4d3162cfa3fa94f342a92f8a8b9ff3e92dfb8c";
+    "0x5ec09b6508a35c2a222fdf755aeedc07d10b4eb7e694862eba3f71ea4dc8baf";
 /// Addresses of the verifiers that earlier releases published, newest first. None of them accepts
-/// joint trees.
+/// layer groups or divided segments, and only the newest accepts joint trees.
 pub const EARLIER_ADDRESSES: &[&str] = &[
+    "0x64760b4afb4b400b0650f3cea4d3162cfa3fa94f342a92f8a8b9ff3e92dfb8c",
     "0x3c57fa209a1cea9ed42fd1ed41d785f949edbde41f07d863509d5b818d23506",
     FORMER_ADDRESS,
 ];
@@ -28,12 +29,27 @@ pub const FORMER_ADDRESS: &str =
 pub const VERIFIER: Contract = Contract::new(
     "verifier",
     "obelysk",
-    "0x575bd0d245ec1a8f4ccd6be7c4b78c9e48224f06451a9713b2df5df8d67f979",
-    1_750_000_000,
+    "0x5ab1a3a64892fa335cd0c40e0ac344ca729c8527802087fb36d5aae544c5ba9",
+    1_970_000_000,
 );
 /// The library classes that [`VERIFIER`] runs. Their class hashes are constants of its code, so its
 /// own class hash covers them. They are declared, but never deployed.
 pub const LIBRARIES: &[Contract] = &[
+    Contract::library(
+        "segments",
+        "0x2bb9696c398bb5345a0131652e3c693cf0d79958cbf572aba4505e68ee524eb",
+        3_910_000_000,
+    ),
+    Contract::library(
+        "openings",
+        "0x6fc0586c80675aed0c80cb2b57537b3002ef91e8c80a1b1fdb946fdbc7115ca",
+        1_930_000_000,
+    ),
+];
+/// Class hash of the newest earlier verifier, the first that had libraries.
+pub(crate) const PREVIOUS_VERIFIER: Felt =
+    Felt::from_hex_unchecked("0x575bd0d245ec1a8f4ccd6be7c4b78c9e48224f06451a9713b2df5df8d67f979");
+const PREVIOUS_LIBRARIES: &[Contract] = &[
     Contract::library(
         "segments",
         "0x68d592433afc8d148461141da86ade2d42541b5b85576f99a970a2bb6d7c7d0",
@@ -69,10 +85,12 @@ pub const CONTRACTS: [Contract; 3] = [VERIFIER, RECORDS, ACCOUNT];
 /// L2 gas budgeted for a deployment, which cannot be simulated before its class is declared.
 pub(crate) const DEPLOY_GAS: u64 = 2_000_000;
 
-/// Returns the library classes that a class needs, which are none unless it is [`VERIFIER`]'s.
+/// Returns the library classes that a class needs, which are none unless it is a verifier's.
 pub fn libraries(class: Felt) -> &'static [Contract] {
     if class == VERIFIER.class {
         LIBRARIES
+    } else if class == PREVIOUS_VERIFIER {
+        PREVIOUS_LIBRARIES
     } else {
         &[]
     }

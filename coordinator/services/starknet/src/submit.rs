@@ -155,12 +155,28 @@ impl ChainModel {
     }
 
     /// Checks that a verifier with this ABI supports the model's encoding. Classes that support
-    /// encoding 2 have the `evaluate` entry point, and those that support joint trees
-    /// `joint_opening`.
+    /// encoding 2 have the `evaluate` entry point, those that support joint trees `joint_opening`,
+    /// and those that support layer groups and divided segments `group_opening`.
     ///
     /// # Errors
     /// Returns `Input` if the encoding is not supported.
     pub fn check_supported_by(&self, abi: &Abi, contract: Felt) -> Result<(), ChainError> {
+        if calls::has_fourth_encoding(&self.descriptor) {
+            let arguments = [
+                SESSION_HANDLE_TYPE,
+                U32_TYPE,
+                NESTED_SPAN_TYPE,
+                FELT_SPAN_TYPE,
+            ];
+            return match abi.require("group_opening", &arguments) {
+                Err(ChainError::NoEntryPoint { .. }) => Err(ChainError::Input(format!(
+                    "the verifier at {contract:#x} is of an earlier class, which supports neither \
+                     layer groups nor layers larger than a transaction, so nothing was sent: \
+                     `obelysk chain publish` deploys the current verifier at {VERIFIER_ADDRESS}"
+                ))),
+                result => result,
+            };
+        }
         if self.has_joint_trees {
             let arguments = [SESSION_HANDLE_TYPE, NESTED_SPAN_TYPE, FELT_SPAN_TYPE];
             return abi.require("joint_opening", &arguments).map_err(|error| match error {
@@ -350,7 +366,8 @@ impl Submission {
 
 /// Returns the verifier to use for the address `contract`. This release's default address falls
 /// back to the newest verifier of an earlier release if the network lacks the current one, or if
-/// `has_session` reports that a session was started there.
+/// `has_session` reports that a session was started there. To find sessions at older verifiers too,
+/// use [`resolve_verifier_for`].
 ///
 /// # Errors
 /// Fails if the node is unreachable.
@@ -370,7 +387,10 @@ pub async fn resolve_verifier(
 
 /// Like [`resolve_verifier`], but considers all earlier verifiers, and also falls back to one that
 /// has the model if the current verifier does not.
-pub(crate) async fn resolve_verifier_for(
+///
+/// # Errors
+/// Fails if the node is unreachable.
+pub async fn resolve_verifier_for(
     chain: &Chain,
     contract: Felt,
     model: &ChainModel,

@@ -97,7 +97,7 @@ journeys! {
     replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket Cpu Sampled  Hidden Experts Blake2s  Grouped;
     replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket Gpu Upstream Plain  Dense   Blake2s  Grouped;
     replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket Cpu Sampled  Plain  Dense   Poseidon Ungrouped;
-    #[ignore = "long: Poseidon hashes slowly, and no contract verifies the result"]
+    #[ignore = "long: Poseidon hashes slowly"]
     poseidon_groups:     OneCoordinator    Pushed            Quic Folder Cpu Greedy   Plain  Dense   Poseidon Grouped;
     #[ignore = "long: the stand-in GPU interprets every Poseidon hash"]
     local_gpu_poseidon:  OneProcess                                      Gpu Greedy   Plain  Dense   Poseidon Ungrouped;

@@ -350,10 +350,6 @@ impl<'a> Journey<'a> {
         };
         match &self.chain {
             Chain::Devnet { .. } => assert!(outcome.contains("\"verified\""), "{outcome}"),
-            Chain::Unavailable(server) if self.has(Poseidon) && self.has(Grouped) => {
-                assert!(outcome.contains("layer groups"), "{outcome}");
-                assert!(server.requests().is_empty());
-            }
             Chain::Unavailable(server) if self.has(Poseidon) && self.has(Sampled) => {
                 assert!(outcome.contains("a completion is sampled"), "{outcome}");
                 assert!(server.requests().is_empty());

@@ -1,6 +1,8 @@
 //! The library class that verifies segments, up to and including the row step of their openings,
 //! and evaluates the lists that their programs refer to.
 
+use crate::parts::{Context, Part, Progress};
+
 /// What a segment with separate trees leaves to be opened.
 #[derive(Copy, Drop, Serde)]
 pub struct SegmentResult {
@@ -16,7 +18,7 @@ pub struct SegmentResult {
 #[derive(Copy, Drop, Serde)]
 pub struct JointSegment {
     pub index: u32,
-    /// The seed or, in mode 0 after the first segment, the previous segment's closing digest.
+    /// The seed or, in mode 0 after the first segment of a group, the previous segment's closing digest.
     pub start: felt252,
     pub program: Span<felt252>,
     /// The claims and row sumchecks.
@@ -42,6 +44,10 @@ pub trait ISegments<T> {
     fn verify_joint(
         self: @T, statement: Span<felt252>, seed: felt252, zeta: Span<felt252>, segments: Span<JointSegment>,
     ) -> Span<felt252>;
+    /// See `parts::verify`.
+    fn verify_parts(
+        self: @T, statement: Span<felt252>, seed: felt252, context: Context, parts: Span<Part>, progress: Progress,
+    ) -> (Progress, felt252);
 }
 
 #[starknet::contract]
@@ -51,6 +57,7 @@ pub mod Segments {
     use crate::opening::packed::unpack_many;
     use crate::opening::shape::write_numbered;
     use crate::opening::summary::write_summary;
+    use crate::parts::{Context, Part, Progress};
     use crate::statement::read;
     use crate::transcript::TranscriptTrait;
     use crate::verdict::verify_segment;
@@ -93,6 +100,12 @@ pub mod Segments {
                 hashes.append(poseidon_hash_span(summary.span()));
             }
             hashes.span()
+        }
+
+        fn verify_parts(
+            self: @ContractState, statement: Span<felt252>, seed: felt252, context: Context, parts: Span<Part>, progress: Progress,
+        ) -> (Progress, felt252) {
+            crate::parts::verify(read(statement), seed, BoxTrait::new(context), parts, progress)
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::verifier::logup::GkrLayer;
 use crate::verifier::opening::{GrindingRound, OpeningProof, row_vars};
 use crate::verifier::product::ProductProof;
 use crate::verifier::segment::ClaimsProof;
+use std::ops::Range;
 
 /// Lengths of the lists in a segment's [`ClaimsProof`]. They follow from the program (the segment's
 /// circuit as the contract reads it), so the calldata omits them.
@@ -38,6 +39,16 @@ pub struct ClaimsShape {
     pub nonces: usize,
 }
 
+/// The positions of lists in the stream of a segment's claims, which ends with the columns.
+pub(in crate::chain) struct ClaimsLayout {
+    pub tables: Range<usize>,
+    pub accumulators: Range<usize>,
+    pub claims: Range<usize>,
+    pub weights: Range<usize>,
+    pub final_rounds: Range<usize>,
+    pub columns: Range<usize>,
+}
+
 impl ClaimsShape {
     /// Returns the lengths for a program whose oracles have rows of length `2^row_length_log`.
     #[must_use]
@@ -57,19 +68,30 @@ impl ClaimsShape {
         }
     }
 
-    /// Returns the number of extension-field elements in the claims. LogUp layer `depth` has
+    /// Returns the positions of the extension-field elements. LogUp layer `depth` has
     /// `depth` round polynomials of 3 elements, and 4 child values. A round has 3 elements in the
     /// product sumcheck, and 4 in the final sumcheck.
+    pub(in crate::chain) fn layout(&self) -> ClaimsLayout {
+        let mut end: usize = (0..self.tree_log).map(|depth| 3 * depth + 4).sum();
+        let mut next = |count: usize| {
+            end += count;
+            end - count..end
+        };
+        let tables = next(self.tables);
+        let accumulators = next(self.products);
+        next(3 * self.product_vars);
+        ClaimsLayout {
+            tables,
+            accumulators,
+            claims: next(self.claims),
+            weights: next(self.matrices),
+            final_rounds: next(4 * self.max_log),
+            columns: next(self.columns),
+        }
+    }
+
     fn element_count(&self) -> usize {
-        let logup: usize = (0..self.tree_log).map(|depth| 3 * depth + 4).sum();
-        logup
-            + self.tables
-            + self.products
-            + 3 * self.product_vars
-            + self.claims
-            + self.matrices
-            + 4 * self.max_log
-            + self.columns
+        self.layout().columns.end
     }
 
     /// Returns the number of felts that the encoded claims occupy.

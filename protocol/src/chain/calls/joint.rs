@@ -2,114 +2,200 @@
 
 use super::super::felts::{HALVES, put_extension};
 use super::super::interpret::RowTrace;
-use super::super::joint::{JointLayout, Plan, Work};
-use super::super::lists::evaluations;
+use super::super::joint::{JointLayout, Plan, PlannedCall, Work};
+use super::super::lists::{Evaluation, evaluations};
 use super::super::session::{OpeningTrace, Session};
-use super::super::{Felt, Program, ReadError};
+use super::super::{Division, Felt, Program, ReadError};
 use super::opening::QueryState;
+use super::parts::PartsCalldata;
 use super::{CallError, CallPrefix, ContractCall, Limits, evaluate_call, put_list, shape_of};
 use crate::field::QM31;
 use crate::verifier::mode::MODE_SEQUENTIAL;
 use crate::verifier::proof::Header;
 use crate::verifier::registered::Registered;
 use starknet_types_core::hash::{Poseidon, StarkHash as _};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Range;
 
 /// Returns the calls of the session, and the estimated gas of each.
 pub(super) fn calls(
     model: &Registered,
     header: &Header,
     session: &Session,
+    division: &Division,
     prefix: &CallPrefix<'_>,
     limits: Limits,
 ) -> Result<(Vec<ContractCall>, Vec<u64>), CallError> {
     let programs = &session.programs;
-    let opening = session
-        .openings
-        .first()
-        .filter(|_| session.segments.len() == programs.len())
-        .ok_or(ReadError::Shape { what: "openings" })?;
-    let positions = &opening.shape.positions;
-    let plan = Plan::new(model, &shape_of(header), programs, positions, limits)?;
-    let evaluations = evaluations(programs);
-    let rows: Vec<&RowTrace> = session.segments.iter().flat_map(|s| &s.rows).collect();
-    let layout = JointLayout::new(model.opening(), programs);
-    let mut state = QueryState::with_trees(opening, &rows, layout.trees)?;
-    let mut calls = Vec::new();
-    for planned in &plan.calls {
-        let (entry, calldata) = match &planned.work {
-            Work::Open => ("open", prefix.open_calldata()),
-            Work::Opening => ("joint_opening", opening_calldata(prefix, session, opening)),
-            Work::Evaluate(list) => (
-                "evaluate",
-                evaluate_call(&evaluations[*list], session).calldata,
-            ),
-            Work::Segments(indices) => {
-                let mut calldata = prefix.encode();
-                let mut zeta = Vec::new();
-                put_extension(&opening.reading.zeta, &mut zeta);
-                put_list(&zeta, &mut calldata);
-                calldata.push(Felt::from(indices.len()));
-                for &index in indices {
-                    put_segment(header, session, index, &mut calldata)?;
-                }
-                ("joint_segments", calldata)
-            }
-            Work::Trees { steps, run } => {
-                let mut calldata = vec![
-                    prefix.salt,
-                    Poseidon::hash_array(prefix.statement),
-                    Felt::from(programs.len()),
-                    Felt::from_bytes_be(&opening.digest),
-                ];
-                put_list(&state.write(), &mut calldata);
-                calldata.extend([Felt::from(*steps), Felt::from(*run)]);
-                put_list(&state.take(*steps, *run)?, &mut calldata);
-                ("open_trees", calldata)
-            }
-            Work::Close => ("close", prefix.close_calldata(&[], session)),
-        };
-        calls.push(ContractCall {
-            entry,
-            label: planned.label.clone(),
-            calldata,
-        });
+    let groups = model.groups();
+    let ranges = groups.ranges();
+    let segment_count = ranges.last().map_or(0, |range| range.end);
+    if session.openings.len() != ranges.len()
+        || [session.segments.len(), programs.len()] != [segment_count; 2]
+    {
+        return Err(ReadError::Shape { what: "openings" }.into());
     }
+    let openings = &session.openings;
+    let positions: Vec<&[usize]> = openings.iter().map(|o| &o.shape.positions[..]).collect();
+    let plan = Plan::for_groups(
+        model,
+        &shape_of(header),
+        programs,
+        division,
+        &positions,
+        limits,
+    )?;
+    let mut encoder = Encoder {
+        header,
+        session,
+        division,
+        prefix,
+        groups: ranges,
+        evaluations: evaluations(programs),
+        states: Vec::new(),
+        divided: BTreeMap::new(),
+    };
+    for (range, opening) in ranges.iter().zip(openings) {
+        let segments = &session.segments[range.clone()];
+        let rows: Vec<&RowTrace> = segments.iter().flat_map(|s| &s.rows).collect();
+        let layout = JointLayout::new(model.opening(), &programs[range.clone()]);
+        encoder
+            .states
+            .push(QueryState::with_trees(opening, &rows, layout.trees)?);
+    }
+    let calls = plan.calls.iter().map(|planned| encoder.call(planned));
+    let calls = calls.collect::<Result<_, _>>()?;
     Ok((calls, plan.calls.iter().map(|call| call.gas).collect()))
 }
 
-/// Appends a segment's index, the start of its fork, its program and its data.
-fn put_segment(
-    header: &Header,
-    session: &Session,
-    index: usize,
-    out: &mut Vec<Felt>,
-) -> Result<(), CallError> {
-    let start = match index.checked_sub(1) {
-        Some(previous) if header.mode == MODE_SEQUENTIAL => session.segments[previous].closing,
-        _ => session.opened.1.0,
-    };
-    out.extend([Felt::from(index), Felt::from_bytes_be(&start)]);
-    put_list(&session.programs[index].write()?, out);
-    put_list(&session.segments[index].data, out);
-    Ok(())
+/// Encodes the calls of a plan in order.
+struct Encoder<'a> {
+    header: &'a Header,
+    session: &'a Session,
+    division: &'a Division,
+    prefix: &'a CallPrefix<'a>,
+    /// The segments of each layer group.
+    groups: &'a [Range<usize>],
+    evaluations: Vec<Evaluation>,
+    /// The state of each group's opening.
+    states: Vec<QueryState<'a>>,
+    /// The divided segments that have been begun.
+    divided: BTreeMap<usize, PartsCalldata>,
 }
 
-fn opening_calldata(
-    prefix: &CallPrefix<'_>,
-    session: &Session,
-    opening: &OpeningTrace,
-) -> Vec<Felt> {
-    let mut out = prefix.encode();
-    out.push(Felt::from(session.segments.len()));
-    let h = opening.shape.params.h as usize;
-    for (segment, program) in session.segments.iter().zip(&session.programs) {
-        let mut summary = vec![Felt::from_bytes_be(&segment.closing)];
-        put_rows(program, h, &mut summary);
-        put_oracles(&segment.rows, &opening.reading.zeta, &mut summary);
-        put_list(&summary, &mut out);
+impl Encoder<'_> {
+    fn call(&mut self, planned: &PlannedCall) -> Result<ContractCall, CallError> {
+        let group = planned.group;
+        let (entry, calldata) = match &planned.work {
+            Work::Open => ("open", self.prefix.open_calldata()),
+            Work::Opening if self.is_grouped() => ("group_opening", self.opening(group)),
+            Work::Opening => ("joint_opening", self.opening(group)),
+            Work::Evaluate(list) => {
+                return Ok(evaluate_call(&self.evaluations[*list], self.session));
+            }
+            Work::Segments(indices) => ("joint_segments", self.segments(group, indices)?),
+            Work::Parts { segment, parts } => {
+                ("segment_parts", self.parts(group, *segment, parts.clone())?)
+            }
+            Work::Trees { steps, run } => ("open_trees", self.trees(group, *steps, *run)?),
+            Work::Close => ("close", self.close()),
+        };
+        Ok(ContractCall {
+            entry,
+            label: planned.label.clone(),
+            calldata,
+        })
     }
-    put_list(&opening.data.head, &mut out);
-    out
+
+    const fn is_grouped(&self) -> bool {
+        self.groups.len() > 1
+    }
+
+    fn opening(&self, group: usize) -> Vec<Felt> {
+        let opening = &self.session.openings[group];
+        let mut out = self.prefix.encode();
+        out.extend(self.is_grouped().then(|| Felt::from(group)));
+        out.push(Felt::from(self.groups[group].len()));
+        let h = opening.shape.params.h as usize;
+        for index in self.groups[group].clone() {
+            let segment = &self.session.segments[index];
+            let mut summary = vec![Felt::from_bytes_be(&segment.closing)];
+            put_rows(&self.session.programs[index], h, &mut summary);
+            put_oracles(&segment.rows, &opening.reading.zeta, &mut summary);
+            put_list(&summary, &mut out);
+        }
+        put_list(&opening.data.head, &mut out);
+        out
+    }
+
+    fn segments(&self, group: usize, indices: &[usize]) -> Result<Vec<Felt>, CallError> {
+        let mut out = self.prefix.encode();
+        put_zeta(&self.session.openings[group], &mut out);
+        out.push(Felt::from(indices.len()));
+        for &index in indices {
+            self.put_fork(group, index, &mut out);
+            put_list(&self.session.programs[index].write()?, &mut out);
+            put_list(&self.session.segments[index].data, &mut out);
+        }
+        Ok(out)
+    }
+
+    fn parts(
+        &mut self,
+        group: usize,
+        segment: usize,
+        parts: Range<usize>,
+    ) -> Result<Vec<Felt>, CallError> {
+        let opening = &self.session.openings[group];
+        let mut out = self.prefix.encode();
+        self.put_fork(group, segment, &mut out);
+        put_zeta(opening, &mut out);
+        let h = opening.shape.params.h as usize;
+        let calldata = match self.divided.entry(segment) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                entry.insert(PartsCalldata::new(self.session, self.division, segment, h)?)
+            }
+        };
+        calldata.put(parts, &mut out);
+        Ok(out)
+    }
+
+    fn trees(&mut self, group: usize, steps: usize, run: usize) -> Result<Vec<Felt>, CallError> {
+        let mut out = vec![
+            self.prefix.salt,
+            Poseidon::hash_array(self.prefix.statement),
+            Felt::from(self.session.segments.len() + group),
+            Felt::from_bytes_be(&self.session.openings[group].digest),
+        ];
+        put_list(&self.states[group].write(), &mut out);
+        out.extend([Felt::from(steps), Felt::from(run)]);
+        put_list(&self.states[group].take(steps, run)?, &mut out);
+        Ok(out)
+    }
+
+    fn close(&self) -> Vec<Felt> {
+        let openings = self.session.openings.iter().filter(|_| self.is_grouped());
+        let digests: Vec<Felt> = openings.map(|o| Felt::from_bytes_be(&o.digest)).collect();
+        self.prefix.close_calldata(&digests, self.session)
+    }
+
+    /// Appends a segment's index and the start of its fork.
+    fn put_fork(&self, group: usize, index: usize, out: &mut Vec<Felt>) {
+        let start = if self.header.mode == MODE_SEQUENTIAL && index > self.groups[group].start {
+            self.session.segments[index - 1].closing
+        } else {
+            self.session.opened.1.0
+        };
+        out.extend([Felt::from(index), Felt::from_bytes_be(&start)]);
+    }
+}
+
+fn put_zeta(opening: &OpeningTrace, out: &mut Vec<Felt>) {
+    let mut zeta = Vec::new();
+    put_extension(&opening.reading.zeta, &mut zeta);
+    put_list(&zeta, out);
 }
 
 /// Appends the rows of a segment's weight, table and value oracles, with 0 for a missing one.

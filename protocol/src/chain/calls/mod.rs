@@ -7,10 +7,12 @@
 //! A session is `open`, a `segment` call for each segment, `join` and `open_trees` calls for each
 //! opening, and `close`. `evaluate` calls carry *detached lists*: lists of model parameters that
 //! are sent apart from a segment's program (its circuit as the contract reads it). A proof with
-//! joint trees has `joint_segments` and `joint_opening` in place of `segment` and `join`.
+//! joint trees has `joint_segments` and `joint_opening` in place of `segment` and `join`. Layer
+//! groups each have a `group_opening`, and a divided segment has `segment_parts` calls.
 
 mod joint;
 mod opening;
+mod parts;
 mod split;
 mod statement;
 
@@ -20,8 +22,8 @@ pub use split::{
     split_with_gas, split_within,
 };
 pub use statement::{
-    claim, dequantize_bits, descriptor, key, matmul_dims, public_data, statement,
-    takes_second_encoding,
+    check_contract_limits, claim, dequantize_bits, descriptor, has_fourth_encoding, key,
+    matmul_dims, public_data, statement, takes_second_encoding,
 };
 
 use super::calldata::OpeningData;
@@ -30,7 +32,7 @@ use super::felts::{HALVES, put_extension};
 use super::interpret::RowTrace;
 use super::lists::{Evaluation, evaluations};
 use super::session::{OpeningTrace, Session};
-use super::{Felt, Program, ProgramError, ReadError, Shape};
+use super::{Division, Felt, Program, ProgramError, ReadError, Shape};
 use crate::circuit::PublicInput;
 use crate::verifier::proof::{Header, Proof};
 use crate::verifier::registered::Registered;
@@ -211,7 +213,25 @@ pub fn session_calls_for(
     salt: Felt,
     limits: Limits,
 ) -> Result<SessionCalls, CallError> {
-    let descriptor = descriptor(model, &shape_of(&proof.header), &session.programs)?;
+    let division = Division::new(model, &shape_of(&proof.header), &session.programs)?;
+    session_calls_with_division(model, proof, session, salt, limits, &division)
+}
+
+/// Like [`session_calls_for`], with this division of the session's programs.
+///
+/// # Errors
+/// As [`session_calls`].
+#[doc(hidden)]
+pub fn session_calls_with_division(
+    model: &Registered,
+    proof: &Proof,
+    session: &Session,
+    salt: Felt,
+    limits: Limits,
+    division: &Division,
+) -> Result<SessionCalls, CallError> {
+    let shape = shape_of(&proof.header);
+    let descriptor = statement::descriptor_with(model, &shape, &session.programs, division)?;
     let statement = statement(&proof.header, &descriptor);
     let seed_and_state = [
         Felt::from_bytes_be(&session.opened.1.0),
@@ -223,7 +243,7 @@ pub fn session_calls_for(
         seed_and_state,
     };
     let (calls, gas) = if model.is_joint() {
-        joint::calls(model, &proof.header, session, &prefix, limits)?
+        joint::calls(model, &proof.header, session, division, &prefix, limits)?
     } else {
         separate_calls(model, proof, session, &prefix, limits.felts())?
     };

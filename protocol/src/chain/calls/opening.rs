@@ -103,7 +103,7 @@ impl<'a> QueryState<'a> {
     /// Like [`Self::new`], for oracles that are committed in these trees.
     pub fn with_trees(
         trace: &'a OpeningTrace,
-        rows: &'a [&'a RowTrace],
+        rows: &[&RowTrace],
         trees: Vec<OracleTree>,
     ) -> Result<Self, ReadError> {
         let OpeningTrace {

@@ -5,7 +5,7 @@
 
 use super::super::felts::{HALVES, put_extension};
 use super::super::lists::lists;
-use super::super::{Felt, Program, ProgramError, Shape};
+use super::super::{Division, Felt, Program, ProgramError, Shape};
 use crate::circuit::descriptor::Descriptor;
 use crate::transcript::{HashSuite as _, Poseidon252, digest_of_large};
 use crate::verifier::aggregate::MINIMUM_SECURITY_BITS;
@@ -21,6 +21,15 @@ const DESCRIPTOR_TAG: &[u8] = b"obelysk descriptor 1.2.2";
 const DESCRIPTOR_TAG_V2: &[u8] = b"obelysk descriptor 2.2.2";
 /// First felt of a descriptor in encoding 3, which is encoding 2 for a model with joint trees.
 const DESCRIPTOR_TAG_V3: &[u8] = b"obelysk descriptor 3.2.2";
+/// First felt of a descriptor in encoding 4, which is encoding 3 with layer groups or divided
+/// segments.
+const DESCRIPTOR_TAG_V4: &[u8] = b"obelysk descriptor 4.2.2";
+
+/// Returns whether a descriptor has layer groups or divided segments.
+#[must_use]
+pub fn has_fourth_encoding(descriptor: &[Felt]) -> bool {
+    descriptor.first() == Some(&short_string(DESCRIPTOR_TAG_V4))
+}
 
 /// Returns whether a model needs descriptor encoding 2 or later: it is an int16 decoder, its
 /// programs have detached lists (parameter lists that are sent in calls of their own), or it has
@@ -49,6 +58,21 @@ pub fn descriptor(
     shape: &Shape,
     programs: &[Program],
 ) -> Result<Vec<Felt>, ProgramError> {
+    descriptor_with(
+        model,
+        shape,
+        programs,
+        &Division::new(model, shape, programs)?,
+    )
+}
+
+/// Like [`descriptor`], for segments that are already divided.
+pub(super) fn descriptor_with(
+    model: &Registered,
+    shape: &Shape,
+    programs: &[Program],
+    division: &Division,
+) -> Result<Vec<Felt>, ProgramError> {
     let model_descriptor = &model.descriptor;
     let wrong_suite = || {
         ProgramError::Shape(format!(
@@ -71,7 +95,9 @@ pub fn descriptor(
         Descriptor::Decoder(_) => 1,
         Descriptor::Language(_) => 2,
     };
-    let tag = if model.is_joint() {
+    let tag = if model.is_grouped() || division.has_parts() {
+        DESCRIPTOR_TAG_V4
+    } else if model.is_joint() {
         DESCRIPTOR_TAG_V3
     } else if takes_second_encoding(model, programs) {
         DESCRIPTOR_TAG_V2
@@ -114,7 +140,10 @@ pub fn descriptor(
     for (i, program) in programs.iter().enumerate() {
         let weights = model.roots.get(i).copied().flatten();
         out.push(weights.map_or(Felt::ZERO, |root| Felt::from_bytes_be(&root)));
-        out.push(Program::hash(&program.write()?));
+        out.push(match division.encode(i)?.first() {
+            Some(part) => part.hash,
+            None => Program::hash(&program.write()?),
+        });
     }
     Ok(out)
 }
@@ -127,7 +156,10 @@ const ORACLES_PER_SEGMENT: usize = 3;
 
 /// Checks the requirements that the contract places on every model. The number of queries is
 /// checked later, with the proof.
-fn check_contract_limits(model: &Registered, segments: usize) -> Result<(), ProgramError> {
+///
+/// # Errors
+/// [`ProgramError::Contract`] if the contract would not register the model.
+pub fn check_contract_limits(model: &Registered, segments: usize) -> Result<(), ProgramError> {
     let refuse = |reason: String| Err(ProgramError::Contract(reason));
     if model.descriptor.is_classifier() {
         return refuse("it is a classifier".to_owned());

@@ -111,6 +111,15 @@ pub struct ClaimsTrace {
     pub tables: Option<TileClaim>,
 }
 
+impl ClaimsTrace {
+    /// Returns the factor by which the final sumcheck's rounds multiply its claim. It depends only
+    /// on their challenges.
+    pub(super) fn final_slope(&self, program: &Program) -> QM31 {
+        let challenges = self.r.iter().take(program.sizes.max_log);
+        challenges.fold(ONE, |slope, &x| slope * RoundPoly([ZERO; 4]).eval(ONE, x))
+    }
+}
+
 /// The map `claim -> slope * claim + offset`. A round polynomial is sent without its value at 1,
 /// which follows from the claim, so each sumcheck round is an affine map of the claim, and so is
 /// any sequence of rounds.

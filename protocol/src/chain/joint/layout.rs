@@ -22,7 +22,7 @@ const TREE_COUNT_ERROR: ReadError = ReadError::Shape {
 pub(in crate::chain) struct OracleTree {
     /// Whether a leaf has one part for each oracle. Otherwise all oracles are the same matrix.
     pub is_joint: bool,
-    /// The index of each oracle among all oracles of the proof.
+    /// The index of each oracle among all oracles of the opening.
     pub oracles: Vec<usize>,
     /// The number of rows of each oracle.
     pub rows: Vec<usize>,
@@ -82,7 +82,7 @@ pub struct JointLayout {
 }
 
 impl JointLayout {
-    /// Derives the trees from the programs of all segments.
+    /// Derives the trees from the programs of all segments of a layer group.
     #[must_use]
     pub fn new(params: OpeningParams, programs: &[Program]) -> Self {
         let mut trees = [true, false, true].map(|is_joint| OracleTree {

@@ -1,11 +1,12 @@
 //! Encodes a proof with joint trees for the contract, and plans its session.
 //!
-//! Such a proof has three Merkle trees of oracles: all weights, the function tables and all values.
+//! Each layer group has three Merkle trees of oracles: weights, function tables and values.
 //! Its segments need much gas and little calldata, and its trees the reverse. The contract accepts
 //! them in any order, so the plan puts both into every transaction.
 
 mod layout;
 mod plan;
+mod sizes;
 
 pub use layout::JointLayout;
 pub(super) use layout::OracleTree;

@@ -3,21 +3,21 @@
 //!
 //! Each transaction first takes the lists and segments that fit its limits on felts and gas, and is
 //! then filled with the next positions of the Merkle trees. A fold layer cannot be divided, so the
-//! segments with the least calldata are saved for the transactions that need room for one.
+//! segments with the least calldata are saved for the transactions that need room for one. The
+//! openings of layer groups are independent, so any of them may fill what is left.
 
 use super::super::calldata::TreeShape;
-use super::super::calls::{CALL_FELTS, INVOKE_FELTS, Limits};
-use super::super::felts::{HALVES, NONCES, extension_felts};
+use super::super::calls::{INVOKE_FELTS, Limits};
+use super::super::cost::{self, Load};
 use super::super::lists::{Evaluation, evaluations};
-use super::super::{Program, ProgramError, Shape, cost};
-use super::layout::{JointLayout, OracleTree};
-use crate::verifier::opening::{STEP, row_vars};
+use super::super::parts::empty_call;
+use super::super::{Division, Program, ProgramError, Shape};
+use super::sizes::{Cursor, OpeningSizes};
 use crate::verifier::registered::Registered;
+use std::ops::Range;
 
 /// Felts of an `open_trees` call besides its state and data: six numbers and two lengths.
 const TREES_CALL_FELTS: usize = 8;
-/// Felts of a segment within its call besides program and data: index, start and two lengths.
-const SEGMENT_FELTS: usize = 4;
 
 /// The part of the verification that one call performs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +40,13 @@ pub enum Work {
     },
     /// Closes the session.
     Close,
+    /// Verifies the next parts of a divided segment.
+    Parts {
+        /// Index of the segment.
+        segment: usize,
+        /// Indices of the parts.
+        parts: Range<usize>,
+    },
 }
 
 /// One call of a plan.
@@ -48,6 +55,8 @@ pub enum Work {
 pub struct PlannedCall {
     /// The part of the verification that this call performs.
     pub work: Work,
+    /// The layer group of the segments or the opening, and 0 for other work.
+    pub group: usize,
     /// Human-readable name.
     pub label: String,
     /// Exact length of the calldata.
@@ -72,67 +81,46 @@ pub struct Plan {
     pub path_felts: usize,
 }
 
-/// An amount of calldata and of gas.
-#[derive(Clone, Copy, Debug, Default)]
-struct Load {
-    felts: usize,
-    gas: u64,
-}
-
-impl Load {
-    const fn plus(self, other: Self) -> Self {
-        Self {
-            felts: self.felts + other.felts,
-            gas: self.gas + other.gas,
-        }
-    }
-
-    /// Returns the load of a call with this calldata, including the account's encoding.
-    const fn in_transaction(self) -> Self {
-        Self {
-            felts: self.felts + CALL_FELTS,
-            ..self
-        }
-    }
-}
-
 /// A list or a segment that is still to be sent.
 #[derive(Clone, Copy)]
 enum Pending {
     List(usize),
     Segment(usize),
+    /// A divided segment, from its part `next` on.
+    Parts {
+        segment: usize,
+        next: usize,
+    },
 }
 
-/// The position of an opening's query phase.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Cursor {
-    /// Number of oracle trees and fold layers that are complete.
-    step: usize,
-    /// Number of opened positions of the next tree.
-    opened: usize,
+#[derive(Clone, Copy)]
+struct SegmentSize {
+    group: usize,
+    /// What a whole segment adds to a `joint_segments` call, or a divided one's call without parts.
+    load: Load,
 }
 
 #[derive(Clone)]
 struct Planner<'a> {
-    layout: JointLayout,
-    positions: &'a [usize],
-    layers: Vec<TreeShape>,
+    openings: &'a [OpeningSizes<'a>],
+    evaluations: &'a [Evaluation],
+    division: &'a Division,
     limits: Limits,
-    evaluations: Vec<Evaluation>,
-    /// The load that each segment adds to a `joint_segments` call.
-    segments: Vec<Load>,
-    /// A `joint_segments` call without any segment.
-    empty_batch: Load,
+    statement_felts: usize,
+    /// log2 of the row length.
+    h: usize,
+    segments: Vec<SegmentSize>,
     pending: Vec<Pending>,
-    cursor: Cursor,
+    /// The position of each opening that has been started.
+    cursors: Vec<Cursor>,
     /// The load of the current transaction.
     used: Load,
     plan: Plan,
 }
 
 impl Plan {
-    /// Plans the session of a joint registration's proof that is opened at these ascending
-    /// positions. A call that exceeds the limits by itself gets its own transaction.
+    /// Plans the session of a joint registration's proof whose groups are all opened at these
+    /// ascending positions. A call that exceeds the limits by itself gets its own transaction.
     ///
     /// # Errors
     /// [`ProgramError::Limit`] if a program exceeds the format.
@@ -143,68 +131,169 @@ impl Plan {
         positions: &[usize],
         limits: Limits,
     ) -> Result<Self, ProgramError> {
+        let division = Division::new(model, shape, programs)?;
+        let positions = vec![positions; model.groups().count()];
+        Self::for_groups(model, shape, programs, &division, &positions, limits)
+    }
+
+    /// Like [`Self::new`], given the division of the programs and the positions of each group.
+    ///
+    /// # Errors
+    /// As [`Self::new`], and [`ProgramError::Shape`] if a group lacks programs or positions.
+    pub fn for_groups(
+        model: &Registered,
+        shape: &Shape,
+        programs: &[Program],
+        division: &Division,
+        positions: &[&[usize]],
+        limits: Limits,
+    ) -> Result<Self, ProgramError> {
         let params = model.opening();
-        let h = params.h as usize;
-        let layout = JointLayout::new(params, programs);
-        let statement = cost::statement_felts(model, shape, programs);
-        // The salt, the length-prefixed statement, the seed and the transcript.
-        let prefix = statement + 4;
+        // A forecast may repeat a layer's program, so the last group takes all that are left.
+        let mut groups = model.groups().ranges().to_vec();
+        if let Some(last) = groups.last_mut() {
+            last.end = programs.len();
+        }
+        if positions.len() != groups.len() || groups.iter().any(Range::is_empty) {
+            let reason = "a layer group lacks programs or positions";
+            return Err(ProgramError::Shape(reason.to_owned()));
+        }
+        let openings: Vec<_> = groups
+            .iter()
+            .zip(positions)
+            .map(|(range, positions)| {
+                OpeningSizes::new(params, &programs[range.clone()], positions)
+            })
+            .collect();
         let mut planner = Planner {
-            layers: layout.layer_shapes(positions),
-            layout,
-            positions,
+            openings: &openings,
+            evaluations: &evaluations(programs),
+            division,
             limits,
-            evaluations: evaluations(programs),
+            statement_felts: cost::statement_felts(model, shape, programs),
+            h: params.h as usize,
             segments: Vec::new(),
-            empty_batch: Load {
-                felts: prefix + cost::joint_segment_felts(h),
-                gas: cost::felts_gas("joint_segments", prefix),
-            },
             pending: Vec::new(),
-            cursor: Cursor::default(),
+            cursors: Vec::new(),
             used: Load::default(),
             plan: Self::default(),
         };
-        for (index, program) in programs.iter().enumerate() {
-            planner.add_pending(index, program)?;
-        }
-        planner.defer_first_segment();
-        planner.next_transaction();
-        planner.push_fixed(Work::Open, "open", "open the session", statement + 2);
-        let opening = prefix + opening_felts(&planner.layout, programs);
-        planner.push_fixed(Work::Opening, "joint_opening", "the opening", opening);
-        loop {
-            planner.fill_transaction();
-            if planner.pending.is_empty() && planner.cursor.step == planner.step_count() {
-                break;
+        for (group, range) in groups.into_iter().enumerate() {
+            for index in range {
+                planner.add_pending(group, index, &programs[index])?;
             }
-            planner.next_transaction();
         }
-        planner.push_fixed(Work::Close, "close", "close the session", prefix + 2);
-        Ok(planner.plan)
+        Ok(planner.finish())
     }
 }
 
 impl Planner<'_> {
     /// Queues a segment, after the lists that it is the first to read.
-    fn add_pending(&mut self, index: usize, program: &Program) -> Result<(), ProgramError> {
+    fn add_pending(
+        &mut self,
+        group: usize,
+        index: usize,
+        program: &Program,
+    ) -> Result<(), ProgramError> {
         for (list, evaluation) in self.evaluations.iter().enumerate() {
             if evaluation.segment() == index {
                 self.plan.program_felts += evaluation.felts();
                 self.pending.push(Pending::List(list));
             }
         }
-        let h = self.layout.params.h as usize;
-        let program_felts = program.write()?.len();
-        let claim_felts = cost::data_felts(program, h);
-        self.plan.program_felts += program_felts;
-        self.plan.claim_felts += claim_felts;
-        self.segments.push(Load {
-            felts: SEGMENT_FELTS + program_felts + claim_felts,
-            gas: cost::joint_segment_gas(program, h),
-        });
-        self.pending.push(Pending::Segment(index));
+        let parts = self.division.parts(index);
+        let load = if parts.is_empty() {
+            self.plan.program_felts += program.felts()?;
+            self.plan.claim_felts += cost::data_felts(program, self.h);
+            self.pending.push(Pending::Segment(index));
+            cost::whole_segment(program, self.h)?
+        } else {
+            for part in parts {
+                self.plan.program_felts += part.code_felts();
+                self.plan.claim_felts += part.data_felts();
+            }
+            self.pending.push(Pending::Parts {
+                segment: index,
+                next: 0,
+            });
+            empty_call(self.statement_felts, program, self.h)
+        };
+        self.segments.push(SegmentSize { group, load });
         Ok(())
+    }
+
+    /// Plans all calls, from `open` to `close`.
+    fn finish(mut self) -> Plan {
+        self.defer_first_segment();
+        self.next_transaction();
+        let open = entry_load("open", self.statement_felts + 2);
+        self.push_fixed(Work::Open, 0, "open the session".to_owned(), open);
+        self.start_opening();
+        loop {
+            self.fill_transaction();
+            if self.pending.is_empty() && self.first_incomplete_group().is_none() {
+                break;
+            }
+            self.next_transaction();
+        }
+        let digests = if self.is_grouped() {
+            self.openings.len()
+        } else {
+            0
+        };
+        let close = entry_load("close", self.prefix_felts() + 2 + digests);
+        self.push_fixed(Work::Close, 0, "close the session".to_owned(), close);
+        self.plan
+    }
+
+    const fn is_grouped(&self) -> bool {
+        self.openings.len() > 1
+    }
+
+    /// Returns the felts of the salt, the length-prefixed statement, the seed and the transcript.
+    const fn prefix_felts(&self) -> usize {
+        self.statement_felts + 4
+    }
+
+    /// Returns the load of a `joint_segments` call without any segment.
+    fn empty_batch(&self) -> Load {
+        let mut load = cost::empty_batch(self.statement_felts, self.h);
+        // Reading a long statement takes much gas. Sessions of encoding 3 do not count it, because
+        // their journals depend on their packing.
+        if self.is_grouped() || self.division.has_parts() {
+            load.gas = cost::parts_call_gas(self.statement_felts, 0);
+        }
+        load
+    }
+
+    fn first_incomplete_group(&self) -> Option<usize> {
+        (0..self.openings.len()).find(|&group| {
+            let cursor = self.cursors.get(group);
+            cursor.is_none_or(|&cursor| !self.openings[group].is_complete(cursor))
+        })
+    }
+
+    /// Adds the group to a label, if there are several.
+    fn in_group(&self, label: &str, group: usize) -> String {
+        if self.is_grouped() {
+            format!("{label} of group {group}")
+        } else {
+            label.to_owned()
+        }
+    }
+
+    /// Returns the load of the call that starts a group's opening.
+    fn start_load(&self, group: usize) -> Load {
+        let arguments = usize::from(self.is_grouped()) + self.openings[group].start_felts;
+        entry_load("joint_opening", self.prefix_felts() + arguments)
+    }
+
+    /// Starts the opening of the next group.
+    fn start_opening(&mut self) {
+        let group = self.cursors.len();
+        let label = self.in_group("the opening", group);
+        self.push_fixed(Work::Opening, group, label, self.start_load(group));
+        self.cursors.push(Cursor::default());
     }
 
     /// Moves the embedding to the end of the queue, beside the head. Both have less calldata than a
@@ -218,11 +307,13 @@ impl Planner<'_> {
     /// next fold layer and starting with the last segment does.
     fn fill_transaction(&mut self) {
         let mut alternative = self.clone();
-        let before = self.cursor;
-        self.fill_with_segments();
-        self.fill_with_trees();
-        let is_folding = (self.layout.trees.len()..self.step_count()).contains(&before.step);
-        if self.cursor != before || !is_folding {
+        let before = self.cursors.clone();
+        let is_folding = self.first_incomplete_group().is_some_and(|group| {
+            let cursor = before.get(group);
+            cursor.is_some_and(|&cursor| !self.openings[group].is_at_oracle_tree(cursor))
+        });
+        self.fill_in_order();
+        if self.cursors != before || !is_folding {
             return;
         }
         // A segment may only be moved ahead of lists that it does not read.
@@ -233,10 +324,25 @@ impl Planner<'_> {
             return;
         }
         alternative.pending.insert(0, Pending::Segment(last));
-        alternative.fill_with_segments();
-        alternative.fill_with_trees();
-        if alternative.cursor != before {
+        alternative.fill_in_order();
+        if alternative.cursors != before {
             *self = alternative;
+        }
+    }
+
+    fn fill_in_order(&mut self) {
+        // A call has segments of only one group, so another call may still fit.
+        while self.fill_with_segments() {}
+        for group in 0..self.openings.len() {
+            if group == self.cursors.len() {
+                if !self.is_transaction_empty()
+                    && !self.fits(self.start_load(group).in_transaction())
+                {
+                    break;
+                }
+                self.start_opening();
+            }
+            self.fill_with_trees(group);
         }
     }
 
@@ -257,10 +363,11 @@ impl Planner<'_> {
         total.felts <= self.limits.felts() && total.gas <= self.limits.gas()
     }
 
-    fn push(&mut self, work: Work, label: String, load: Load) {
+    fn push(&mut self, work: Work, group: usize, label: String, load: Load) {
         self.used = self.used.plus(load.in_transaction());
         self.plan.calls.push(PlannedCall {
             work,
+            group,
             label,
             felts: load.felts,
             gas: load.gas,
@@ -268,22 +375,22 @@ impl Planner<'_> {
     }
 
     /// Adds a call that cannot be divided or moved.
-    fn push_fixed(&mut self, work: Work, entry: &str, label: &str, felts: usize) {
-        let gas = cost::felts_gas(entry, felts);
-        let load = Load { felts, gas };
+    fn push_fixed(&mut self, work: Work, group: usize, label: String, load: Load) {
         if !self.fits(load.in_transaction()) {
             self.next_transaction();
         }
-        self.push(work, label.to_owned(), load);
+        self.push(work, group, label, load);
     }
 
-    /// Adds every pending list that fits, then one call with every segment that fits and whose lists
-    /// have been sent.
-    fn fill_with_segments(&mut self) {
+    /// Adds every pending list and part that fits, then one call with every whole segment of one
+    /// group that fits. A segment waits for its lists. Returns whether there was such a call.
+    fn fill_with_segments(&mut self) -> bool {
         let mut batch = Vec::new();
-        let mut batch_load = self.empty_batch;
-        for item in std::mem::take(&mut self.pending) {
+        let mut batch_group = None;
+        let mut batch_load = self.empty_batch();
+        for mut item in std::mem::take(&mut self.pending) {
             let is_first = self.is_transaction_empty() && batch.is_empty();
+            let reserved = batch_group.map_or_else(Load::default, |_| batch_load.in_transaction());
             match item {
                 Pending::List(list) => {
                     let evaluation = &self.evaluations[list];
@@ -291,32 +398,67 @@ impl Planner<'_> {
                         felts: evaluation.felts(),
                         gas: evaluation.gas(),
                     };
-                    let reserved = if batch.is_empty() {
-                        Load::default()
-                    } else {
-                        batch_load.in_transaction()
-                    };
                     if is_first || self.fits(reserved.plus(load.in_transaction())) {
-                        self.push(Work::Evaluate(list), evaluation.label(), load);
+                        self.push(Work::Evaluate(list), 0, evaluation.label(), load);
                         continue;
                     }
                 }
                 Pending::Segment(index) => {
-                    let load = batch_load.plus(self.segments[index]);
-                    if (is_first || self.fits(load.in_transaction())) && !self.awaits_list(index) {
+                    let SegmentSize { group, load } = self.segments[index];
+                    let load = batch_load.plus(load);
+                    if (is_first || self.fits(load.in_transaction()))
+                        && batch_group.is_none_or(|other| other == group)
+                        && !self.awaits_list(index)
+                    {
                         batch.push(index);
+                        batch_group = Some(group);
                         batch_load = load;
+                        continue;
+                    }
+                }
+                Pending::Parts {
+                    segment,
+                    ref mut next,
+                } => {
+                    *next = self.fill_with_parts(segment, *next, reserved);
+                    if *next == self.division.parts(segment).len() {
                         continue;
                     }
                 }
             }
             self.pending.push(item);
         }
-        if !batch.is_empty() {
-            let indices: Vec<String> = batch.iter().map(usize::to_string).collect();
-            let label = format!("segment {}", indices.join(" + "));
-            self.push(Work::Segments(batch), label, batch_load);
+        let Some(group) = batch_group else {
+            return false;
+        };
+        let indices: Vec<String> = batch.iter().map(usize::to_string).collect();
+        let label = format!("segment {}", indices.join(" + "));
+        self.push(Work::Segments(batch), group, label, batch_load);
+        true
+    }
+
+    /// Adds one call with as many parts from `first` on as fit beside `reserved`. Returns the index
+    /// of the next part.
+    fn fill_with_parts(&mut self, segment: usize, first: usize, reserved: Load) -> usize {
+        let SegmentSize { group, mut load } = self.segments[segment];
+        let parts = self.division.parts(segment);
+        let mut end = first;
+        for part in &parts[first..] {
+            let more = load.plus(part.load());
+            let is_alone = self.is_transaction_empty() && reserved.felts == 0 && end == first;
+            if !is_alone && !self.fits(reserved.plus(more.in_transaction())) {
+                break;
+            }
+            load = more;
+            end += 1;
         }
+        if end == first || self.awaits_list(segment) {
+            return first;
+        }
+        let label = format!("segment {segment} up to part {end} of {}", parts.len());
+        let parts = first..end;
+        self.push(Work::Parts { segment, parts }, group, label, load);
+        end
     }
 
     /// Returns whether a segment reads a list that is in the queue.
@@ -326,32 +468,25 @@ impl Planner<'_> {
                 let places = &self.evaluations[list].places;
                 places.iter().any(|site| site.segment == segment)
             }
-            Pending::Segment(_) => false,
+            Pending::Segment(_) | Pending::Parts { .. } => false,
         })
     }
 
-    fn step_count(&self) -> usize {
-        self.layout.trees.len() + self.layers.len()
-    }
-
-    /// Adds one call with as much of the trees as fits.
-    fn fill_with_trees(&mut self) {
-        let state = TREES_CALL_FELTS + self.state_felts();
-        let mut load = Load {
-            felts: state,
-            gas: cost::felts_gas("open_trees", state),
-        };
-        let mut cursor = self.cursor;
+    /// Adds one call with as much of a group's trees as fits.
+    fn fill_with_trees(&mut self, group: usize) {
+        let opening = &self.openings[group];
+        let mut cursor = self.cursors[group];
+        let state = TREES_CALL_FELTS + opening.state_felts(cursor);
+        let mut load = entry_load("open_trees", state);
         let mut run = 0;
         let mut shapes = Vec::new();
-        while cursor.step < self.step_count() {
+        while !opening.is_complete(cursor) {
             let fits = |(_, more): &(TreeShape, Load)| self.fits(load.plus(*more).in_transaction());
-            let mut next = self.piece(cursor, self.positions.len());
+            let mut next = opening.piece(cursor, opening.positions.len());
             if !fits(&next) {
-                let is_oracle_tree = cursor.step < self.layout.trees.len();
-                let longest_run = (cursor.opened + 1..self.positions.len())
-                    .take_while(|_| is_oracle_tree)
-                    .map(|end| self.piece(cursor, end))
+                let longest_run = (cursor.opened + 1..opening.positions.len())
+                    .take_while(|_| opening.is_at_oracle_tree(cursor))
+                    .map(|end| opening.piece(cursor, end))
                     .take_while(fits)
                     .last();
                 match longest_run {
@@ -373,9 +508,8 @@ impl Planner<'_> {
             cursor.opened = 0;
         }
         // A call that mostly repeats the state is not worth its gas while other transactions follow.
-        let is_worthwhile = load.felts >= 2 * state
-            || cursor.step == self.step_count()
-            || self.is_transaction_empty();
+        let is_worthwhile =
+            load.felts >= 2 * state || opening.is_complete(cursor) || self.is_transaction_empty();
         if shapes.is_empty() || !is_worthwhile {
             return;
         }
@@ -383,70 +517,16 @@ impl Planner<'_> {
             self.plan.path_felts += shape.nodes;
             self.plan.leaf_felts += shape.felts() - shape.nodes;
         }
-        let steps = cursor.step - self.cursor.step;
-        self.cursor = cursor;
+        let steps = cursor.step - self.cursors[group].step;
+        self.cursors[group] = cursor;
         let part = if run > 0 { " and a part" } else { "" };
-        self.push(
-            Work::Trees { steps, run },
-            format!("{steps} trees{part}"),
-            load,
-        );
-    }
-
-    /// Returns the shape and load of the next tree up to position `end`, or of the next fold layer.
-    fn piece(&self, cursor: Cursor, end: usize) -> (TreeShape, Load) {
-        let (shape, gas) = if let Some(tree) = self.layout.trees.get(cursor.step) {
-            let positions = &self.positions[cursor.opened..end];
-            let shape = self.layout.tree_shape(tree, positions);
-            let parts = if tree.is_joint { tree.rows.len() } else { 0 };
-            (shape, cost::tree_gas(shape, parts, tree.rows.iter().sum()))
-        } else {
-            let shape = self.layers[cursor.step - self.layout.trees.len()];
-            (shape, cost::layer_gas(shape))
-        };
-        let felts = shape.felts();
-        (shape, Load { felts, gas })
-    }
-
-    /// Returns the size of the opening's state at the cursor.
-    fn state_felts(&self) -> usize {
-        let trees = self.layout.trees.iter().skip(self.cursor.step);
-        let layers_done = self.cursor.step.saturating_sub(self.layout.trees.len());
-        let layers_left = self.layers.len() - layers_done;
-        let positions = layers_done
-            .checked_sub(1)
-            .map_or(self.positions.len(), |last| self.layers[last].leaves);
-        let values = positions + layers_left * STEP as usize + self.layout.params.clear_len();
-        1 + HALVES.felts(positions)
-            + layers_left
-            + extension_felts(values)
-            + trees.map(pending_tree_felts).sum::<usize>()
+        let label = self.in_group(&format!("{steps} trees{part}"), group);
+        self.push(Work::Trees { steps, run }, group, label, load);
     }
 }
 
-/// Returns the size of a tree in an opening's state.
-fn pending_tree_felts(tree: &OracleTree) -> usize {
-    let challenges = tree.rows.iter().map(|&rows| 1 + row_vars(rows) as usize);
-    let listed_rows = if tree.is_joint { tree.rows.len() } else { 0 };
-    2 + HALVES.felts(listed_rows) + extension_felts(challenges.sum())
-}
-
-/// Returns the size of the summaries and the head in a `joint_opening` call.
-fn opening_felts(layout: &JointLayout, programs: &[Program]) -> usize {
-    let params = &layout.params;
-    let summary = |program: &Program| {
-        let (weights, tables, values) = program.oracle_rows(params.h as usize);
-        let oracles = [weights, tables, Some(values)].into_iter().flatten();
-        // The length, the closing digest and the rows precede the stream.
-        3 + extension_felts(oracles.map(|rows| 2 + row_vars(rows) as usize).sum())
-    };
-    let oracles = layout.oracle_count();
-    let head = params.h as usize
-        + extension_felts(oracles)
-        + NONCES.felts(row_vars(oracles) as usize)
-        + params.layers() as usize
-        + 2 * params.folds() as usize
-        + extension_felts(params.clear_len())
-        + 1;
-    2 + programs.iter().map(summary).sum::<usize>() + head
+/// Returns the load of a call whose gas follows from its size.
+fn entry_load(entry: &str, felts: usize) -> Load {
+    let gas = cost::felts_gas(entry, felts);
+    Load { felts, gas }
 }

@@ -12,6 +12,7 @@ mod read;
 mod write;
 
 use super::felts::Felts;
+use super::lists::lists;
 use super::{ProgramError, ReadError};
 use crate::circuit::expr::Source;
 use crate::circuit::segment::{Coord, Eval, Factor, Value};
@@ -300,7 +301,23 @@ impl Program {
     /// # Errors
     /// [`ProgramError::Limit`] if the circuit exceeds the program format.
     pub fn write(&self) -> Result<Vec<Felt>, ProgramError> {
-        write::write_program(self)
+        write::write_program(self, |list| Self::hash(&list.felts()))
+    }
+
+    /// Returns the length of [`Self::write`]'s result, without the time that hashing lists takes.
+    pub(super) fn felts(&self) -> Result<usize, ProgramError> {
+        write::program_felts(self)
+    }
+
+    /// Returns whether the encoded program decodes to this one. The decoder skips the hashes of
+    /// detached lists, so they are not computed.
+    pub(super) fn round_trips(&self) -> Result<bool, ProgramError> {
+        let felts = write::write_program(self, |_| Felt::ZERO)?;
+        let detached = lists(self).filter(|list| list.apart);
+        let detached: Vec<_> = detached.map(|list| list.felts()).collect();
+        let mut reader = Felts::new(&felts);
+        let decoded = read::read_program(&mut reader, &detached);
+        Ok(decoded.as_ref() == Ok(self) && reader.finish().is_ok())
     }
 
     /// Decodes the output of [`Self::write`]. Never panics, and allocates memory in proportion to

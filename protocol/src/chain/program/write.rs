@@ -8,7 +8,7 @@ use super::{
 };
 use crate::chain::ProgramError;
 use crate::chain::felts::{SYMBOLS, WORDS};
-use crate::chain::lists::lists;
+use crate::chain::lists::{List, lists};
 use crate::chain::words::{
     COEFFICIENT_BOUND, DETACHED_FLAG, INDEX_BOUND, SOURCE_BOUND, WordWriter,
 };
@@ -18,7 +18,40 @@ use starknet_types_core::felt::Felt;
 
 type WriteResult = Result<(), ProgramError>;
 
-pub(super) fn write_program(program: &Program) -> Result<Vec<Felt>, ProgramError> {
+/// Encodes a program. `hash` gives the felt that stands for a detached list.
+pub(super) fn write_program(
+    program: &Program,
+    hash: fn(&List<'_>) -> Felt,
+) -> Result<Vec<Felt>, ProgramError> {
+    let writer = write_words(program)?;
+    let data = list_data(program, hash);
+    let mut out = vec![
+        Felt::from(WORDS.felts(writer.words.len()) as u64),
+        Felt::from(writer.coefficients.len() as u64),
+        Felt::from(data.len() as u64),
+    ];
+    WORDS.put(&writer.words, &mut out);
+    SYMBOLS.put(&writer.coefficients, &mut out);
+    out.extend(data);
+    Ok(out)
+}
+
+/// Returns the length of [`write_program`]'s result.
+pub(super) fn program_felts(program: &Program) -> Result<usize, ProgramError> {
+    let writer = write_words(program)?;
+    let data = lists(program).map(|list| {
+        if list.apart {
+            1
+        } else {
+            SYMBOLS.felts(list.values.len())
+        }
+    });
+    Ok(3 + WORDS.felts(writer.words.len())
+        + SYMBOLS.felts(writer.coefficients.len())
+        + data.sum::<usize>())
+}
+
+fn write_words(program: &Program) -> Result<WordWriter, ProgramError> {
     let mut writer = WordWriter::default();
     write_header(&mut writer, program)?;
     write_stack(&mut writer, program)?;
@@ -49,16 +82,7 @@ pub(super) fn write_program(program: &Program) -> Result<Vec<Felt>, ProgramError
         .relations
         .iter()
         .try_for_each(|relation| write_relation(&mut writer, relation))?;
-    let data = list_data(program);
-    let mut out = vec![
-        Felt::from(WORDS.felts(writer.words.len()) as u64),
-        Felt::from(writer.coefficients.len() as u64),
-        Felt::from(data.len() as u64),
-    ];
-    WORDS.put(&writer.words, &mut out);
-    SYMBOLS.put(&writer.coefficients, &mut out);
-    out.extend(data);
-    Ok(out)
+    Ok(writer)
 }
 
 fn write_header(writer: &mut WordWriter, program: &Program) -> WriteResult {
@@ -396,11 +420,11 @@ fn write_relation(writer: &mut WordWriter, relation: &Relation) -> WriteResult {
 
 /// Returns the values of the parameters, then of the public tables. Each list starts in a new felt,
 /// and a detached list is replaced by its hash.
-fn list_data(program: &Program) -> Vec<Felt> {
+fn list_data(program: &Program, hash: fn(&List<'_>) -> Felt) -> Vec<Felt> {
     lists(program)
         .flat_map(|list| {
             if list.apart {
-                vec![Program::hash(&list.felts())]
+                vec![hash(&list)]
             } else {
                 list.felts()
             }

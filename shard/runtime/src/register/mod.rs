@@ -173,11 +173,6 @@ pub fn register_with_encoder(
         return Err(RegistrationError::ClassifierInContract.into());
     }
     let commit_options = CommitOptions::of(options);
-    if for_contract && trees == Trees::Groups {
-        host.note(
-            "contracts cannot verify layer groups: for Starknet, use --trees joint or separate",
-        );
-    }
     // Slices count as layers, so with `slice_weights` only the quantiser knows their number.
     if options.groups.is_some() && options.slice_weights.is_none() && !is_integer_model {
         check_layout(&layout, &import_model(source)?.config)?;

@@ -23,9 +23,9 @@ use obelysk_starknet::transaction::Call;
 use std::path::{Path, PathBuf};
 
 /// Offset of the first segment's weight root in a `register_model` call with one sequence.
-const FIRST_ROOT: usize = 20;
+pub const FIRST_ROOT: usize = 20;
 
-fn golden_folder(name: &str) -> PathBuf {
+pub fn golden_folder(name: &str) -> PathBuf {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/chain");
     golden.join(name)
 }
@@ -218,9 +218,9 @@ async fn close_with_forgeries(verifier: &VerifierFixture, submission: &Submissio
         .await;
 }
 
-/// Submits the proof of mode 0 with the command, and compares its gas with the estimate.
-async fn check_submit_command(verifier: VerifierFixture) {
-    let bytes = std::fs::read(golden_folder("joint").join("proof-mode-0.obk")).expect("reads");
+/// Submits a proof with the command, and compares its gas with the estimate.
+pub async fn check_submit_command(verifier: VerifierFixture, file: &Path) {
+    let bytes = std::fs::read(file).expect("reads");
     let model = &verifier.model;
     let proof = parse(model, &bytes).expect("parses");
     let trace = session(model, &proof).expect("a valid proof");
@@ -228,7 +228,7 @@ async fn check_submit_command(verifier: VerifierFixture) {
     let calls = calls.expect("fits");
     let cli = CliFixture::with_node(verifier.node).await;
     let line = format!(
-        "submit p.obk --model m --network devnet --rpc {} --account",
+        "submit p.obk --model m --register --network devnet --rpc {} --account",
         cli.node.url()
     );
     let args = Submit::parse_from(line.split(' ').chain(cli.account_file.to_str())).args;
@@ -271,5 +271,5 @@ async fn joint_trees_are_verified_by_the_contract() {
         .model
         .is_verified(verifier.node.chain(), verifier.contract);
     assert!(verdict.await.expect("answers"));
-    check_submit_command(verifier).await;
+    check_submit_command(verifier, &golden_folder("joint").join("proof-mode-0.obk")).await;
 }

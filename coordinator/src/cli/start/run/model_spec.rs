@@ -88,12 +88,6 @@ impl ModelSpec {
                     "no contract verifies proofs of `{default_name}`: {remedy}"
                 )));
             }
-            if for_contract && model.registered.is_grouped() {
-                return Err(Failure::input(format!(
-                    "no contract verifies proofs of `{default_name}`, because it has layer groups: \
-                     register it with --trees joint"
-                )));
-            }
             return Ok(Self {
                 name: default_name,
                 origin,
