@@ -89,8 +89,8 @@ fn impossible_combinations_are_refused_before_any_download() {
             "cannot verify hidden weights",
         ),
         (
-            "smollm2 --for starknet --groups 2",
-            "cannot verify layer groups",
+            "smollm2 --for starknet,small-proofs --groups 2",
+            "need joint trees",
         ),
         (
             "smollm2 --for starknet --suite blake2s",

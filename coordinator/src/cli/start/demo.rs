@@ -270,9 +270,13 @@ fn prepare_minilm(
     let source = source_override.unwrap_or(MINILM_SOURCE);
     let options = RegisterOptions::default().replace(source_override.is_some());
     let model = home.sdk(out).register(source, MINILM_NAME, &options)?;
+    // A model file is unpacked into a temporary folder, which is gone by now.
+    if register::is_model_file(source) {
+        return Ok((model, None));
+    }
     let source = register::LocalSource::open(out, home, source)?;
     let folder = source.folder();
-    // An integer model has no float model to compare with, and a model file's folder is temporary.
+    // An integer model has no float model to compare with.
     let is_float_folder = source.path().is_dir() && !folder.join("descriptor.bin").is_file();
     let float_folder = is_float_folder.then(|| folder.to_owned());
     Ok((model, float_folder))

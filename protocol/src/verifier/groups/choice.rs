@@ -9,7 +9,7 @@ use crate::verifier::size::{self, SegmentSize};
 use std::ops::{Range, RangeInclusive};
 
 /// From this many weights on, a model's groups are chosen for speed instead of the proof's size.
-const LARGE_MODEL_WEIGHTS: u64 = 1_000_000_000;
+pub const LARGE_MODEL_WEIGHTS: u64 = 1_000_000_000;
 /// The numbers of groups among which a smaller model chooses.
 const SMALL_MODEL_GROUPS: RangeInclusive<usize> = 2..=4;
 /// The size that a smaller model's proofs of 64 tokens should not exceed.

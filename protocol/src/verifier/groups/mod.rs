@@ -10,7 +10,7 @@ mod piece;
 mod registration;
 mod verify;
 
-pub use choice::{GroupChoice, choose};
+pub use choice::{GroupChoice, LARGE_MODEL_WEIGHTS, choose};
 pub use layout::{Group, ProofLayout, span_circuit};
 pub use piece::{AssembleError, GroupProof, assemble, assemble_bytes, read_boundaries};
 pub use registration::{Groups, GroupsError};

@@ -1,13 +1,17 @@
 //! Finds, from a float model's shape alone, the form in which a contract can verify it.
 
 use super::limits::ESTIMATED_TOKENS;
-use super::{Basis, CHAIN_RATE, LayoutRequest, Precision, Recipe, RegisterOptions, Suite, Weights};
+use super::{
+    Basis, CHAIN_RATE, LayoutRequest, Precision, Recipe, RegisterOptions, Suite, Trees, Weights,
+};
 use crate::error::{Error, RegistrationError};
 use obelysk_model::import::ModelConfig;
 use obelysk_model::validate::{default_outline, int8_outline};
-use obelysk_protocol::circuit::PublicInput;
+use obelysk_model::weights::segment_shapes;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::MAX_LAYERS;
+use obelysk_protocol::circuit::{PublicInput, segment_count};
+use obelysk_protocol::verifier::groups::LARGE_MODEL_WEIGHTS;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::registration::blank_input;
 
@@ -27,9 +31,6 @@ pub fn forecast(
     check: ContractCheck<'_>,
 ) -> Result<Registered, Error> {
     recipe.format = options.format.unwrap_or(recipe.format);
-    let layout_options = RegisterOptions::default()
-        .suite(Suite::Poseidon252)
-        .trees(options.trees);
     let attempt = |outline, rows: usize| -> Result<Registered, Error> {
         let mut outline = with_all_layers(outline, config, recipe)?;
         match &mut outline {
@@ -40,6 +41,10 @@ pub fn forecast(
             }
         }
         let layers = outline.layer_count();
+        let layout_options = RegisterOptions::default()
+            .suite(Suite::Poseidon252)
+            .groups(options.groups)
+            .trees(options.chosen_trees(Some(default_trees(&outline)))?);
         let layout = LayoutRequest::new(&layout_options, recipe)?.resolve(outline, layers)?;
         let registered = layout.blank_registration()?;
         // A decoder's last token has a position, but no row.
@@ -61,6 +66,19 @@ pub fn forecast(
             .or_else(|_| attempt(int8, 1))
             .or_else(|_| attempt(default_outline(config)?, 1)),
         _ => attempt(default_outline(config)?, 1),
+    }
+}
+
+/// Every layer group costs the gas of another opening, so only models that need a cluster get them.
+fn default_trees(outline: &Descriptor) -> Trees {
+    let shapes = (0..segment_count(outline)).flat_map(|segment| segment_shapes(outline, segment));
+    let weights: u64 = shapes
+        .map(|(_, inputs, outputs)| (inputs * outputs) as u64)
+        .sum();
+    if weights >= LARGE_MODEL_WEIGHTS {
+        Trees::Groups
+    } else {
+        Trees::Joint
     }
 }
 
@@ -97,6 +115,22 @@ mod tests {
     use crate::models::defaults::LATEST;
     use obelysk_model::preset;
     use obelysk_model::validate::preset_config;
+
+    #[test]
+    fn only_large_models_get_layer_groups_unless_the_options_decide() {
+        let default = RegisterOptions::default();
+        for (name, options, groups) in [
+            ("smollm2", default, 1),
+            ("smollm2", default.groups(3), 3),
+            ("smollm2-1.7b", default, 8),
+            ("smollm2-1.7b", default.trees(Trees::Joint), 1),
+        ] {
+            let config = ModelConfig::Decoder(preset_config(&preset::named(name).unwrap()));
+            let model = forecast(&config, &options, LATEST.recipe, &|_, _| Ok(())).unwrap();
+            assert!(model.is_joint());
+            assert_eq!(model.groups().count(), groups, "{name}");
+        }
+    }
 
     #[test]
     fn int16_is_chosen_unless_only_int8_fits_a_typical_text() {

@@ -74,6 +74,9 @@ pub fn choose_options(
         expected.weights = options.weights.or(Weights::of(descriptor));
         expected.precision = options.precision.or(Some(Precision::of(descriptor)));
         expected.format = options.format.or(Some(Format::of(descriptor)));
+    } else if !options.is_for(Purpose::SmallProofs) {
+        // The model's size is known now, so the forecast can choose the trees.
+        expected.trees = requested.trees;
     }
     let spinner = host.spinner("checking that a contract can verify this model");
     let forecast = contract::forecast(
@@ -83,7 +86,10 @@ pub fn choose_options(
         &|model, input| extension.check_contract(model, input),
     );
     spinner.finish();
-    Ok(options.weights(options.weights.or(Weights::of(&forecast?.descriptor))))
+    let forecast = forecast?;
+    Ok(options
+        .weights(options.weights.or(Weights::of(&forecast.descriptor)))
+        .trees(Trees::of(&forecast)))
 }
 
 /// Returns the existing registration if it is for a contract, and is not being replaced.
@@ -108,10 +114,10 @@ fn with_switches(
     }
     if options.is_for(Purpose::Starknet) {
         options.suite = Suite::Poseidon252;
-        let kept = kept_registration(&options, existing)
-            .map(Trees::of)
-            .filter(|&trees| trees != Trees::Groups);
-        options.trees = options.trees.or(kept).or(Some(Trees::Joint));
+        if options.groups.is_none() {
+            let kept = kept_registration(&options, existing).map(Trees::of);
+            options.trees = options.trees.or(kept).or(Some(Trees::Joint));
+        }
     }
     Ok(options)
 }
@@ -124,8 +130,6 @@ fn conflict(options: &RegisterOptions) -> Option<&'static str> {
     let has_several_trees = has_groups || options.trees == Some(Trees::Separate);
     if options.is_for(Purpose::Starknet) && options.hidden {
         Some("a contract cannot verify hidden weights: choose --for starknet or --for private")
-    } else if options.is_for(Purpose::Starknet) && has_groups {
-        Some("a contract cannot verify layer groups: remove --groups and --trees")
     } else if options.is_for(Purpose::Private) && has_public_format {
         Some("hidden weights have 16 bits and their own format: remove --weights and --format")
     } else if options.is_for(Purpose::SmallProofs) && has_several_trees {

@@ -29,7 +29,7 @@ pub struct Recipe {
 impl Recipe {
     /// Returns the trees of a new registration for which the user chose none.
     ///
-    /// Contracts refuse layer groups, and those of earlier releases refuse joint trees too.
+    /// The contracts of earlier releases refuse layer groups, and the first ones joint trees too.
     #[must_use]
     pub fn trees_for(self, suite: Suite, hidden: bool) -> Trees {
         match suite {

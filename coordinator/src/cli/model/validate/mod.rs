@@ -3,7 +3,7 @@
 
 pub mod layout;
 
-use super::register::{self, LocalSource, Trees};
+use super::register::{self, LocalSource};
 use crate::cli::args::SourceArgs;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
@@ -152,10 +152,9 @@ fn starknet_cost(home: &Home, folder: &Path, preset: Option<&Preset>) -> Result<
         Some(preset) if !folder.is_dir() => ModelConfig::Decoder(validate::preset_config(preset)),
         _ => read_config(folder)?,
     };
-    let options = RegisterOptions::default().trees(Trees::Joint);
     let forecast = contract::forecast(
         &config,
-        &options,
+        &RegisterOptions::default(),
         home.defaults().recipe,
         &|model, input| SdkExtension::default().check_contract(model, input),
     )?;

@@ -161,7 +161,15 @@ pub fn register_on_cluster(
     )?;
     // This many different nodes must agree on each result.
     let replicas = if cluster.trust_nodes { 1 } else { 2 };
-    let cached = CachedResult::new(home, &source, folder.path(), options, replicas)?;
+    let is_for_starknet = chosen.is_for(purpose::Purpose::Starknet);
+    let cached = CachedResult::new(
+        home,
+        &source,
+        folder.path(),
+        options,
+        is_for_starknet,
+        replicas,
+    )?;
     if let Ok(model) = published
         && !options.replace
     {

@@ -21,6 +21,7 @@ impl CachedResult {
         source: &PinnedCheckpoint,
         small_files: &Path,
         options: Options<'_>,
+        is_for_starknet: bool,
         replicas: usize,
     ) -> Result<Self, Error> {
         let options = Options {
@@ -32,9 +33,11 @@ impl CachedResult {
             .iter()
             .map(|file| source.version(file))
             .collect();
+        // This purpose also chooses the precision, which the options do not show.
+        let purpose = if is_for_starknet { " starknet" } else { "" };
         // A change of the debug format causes a cache miss, after which `--replace` is needed.
         let key = format!(
-            "{options:?} {replicas} {versions:?} {:?}",
+            "{options:?}{purpose} {replicas} {versions:?} {:?}",
             digests(small_files)?
         );
         let name = format!(
