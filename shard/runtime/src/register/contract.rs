@@ -7,11 +7,9 @@ use super::{
 use crate::error::{Error, RegistrationError};
 use obelysk_model::import::ModelConfig;
 use obelysk_model::validate::{default_outline, int8_outline};
-use obelysk_model::weights::segment_shapes;
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::MAX_LAYERS;
-use obelysk_protocol::circuit::{PublicInput, segment_count};
-use obelysk_protocol::verifier::groups::LARGE_MODEL_WEIGHTS;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::registration::blank_input;
 
@@ -44,7 +42,7 @@ pub fn forecast(
         let layout_options = RegisterOptions::default()
             .suite(Suite::Poseidon252)
             .groups(options.groups)
-            .trees(options.chosen_trees(Some(default_trees(&outline)))?);
+            .trees(options.chosen_trees(Some(Trees::Joint))?);
         let layout = LayoutRequest::new(&layout_options, recipe)?.resolve(outline, layers)?;
         let registered = layout.blank_registration()?;
         // A decoder's last token has a position, but no row.
@@ -66,19 +64,6 @@ pub fn forecast(
             .or_else(|_| attempt(int8, 1))
             .or_else(|_| attempt(default_outline(config)?, 1)),
         _ => attempt(default_outline(config)?, 1),
-    }
-}
-
-/// Every layer group costs the gas of another opening, so only models that need a cluster get them.
-fn default_trees(outline: &Descriptor) -> Trees {
-    let shapes = (0..segment_count(outline)).flat_map(|segment| segment_shapes(outline, segment));
-    let weights: u64 = shapes
-        .map(|(_, inputs, outputs)| (inputs * outputs) as u64)
-        .sum();
-    if weights >= LARGE_MODEL_WEIGHTS {
-        Trees::Groups
-    } else {
-        Trees::Joint
     }
 }
 
@@ -117,14 +102,10 @@ mod tests {
     use obelysk_model::validate::preset_config;
 
     #[test]
-    fn only_large_models_get_layer_groups_unless_the_options_decide() {
+    fn the_forecast_has_the_requested_layer_groups() {
         let default = RegisterOptions::default();
-        for (name, options, groups) in [
-            ("smollm2", default, 1),
-            ("smollm2", default.groups(3), 3),
-            ("smollm2-1.7b", default, 8),
-            ("smollm2-1.7b", default.trees(Trees::Joint), 1),
-        ] {
+        for (name, options, groups) in [("smollm2", default, 1), ("smollm2", default.groups(3), 3)]
+        {
             let config = ModelConfig::Decoder(preset_config(&preset::named(name).unwrap()));
             let model = forecast(&config, &options, LATEST.recipe, &|_, _| Ok(())).unwrap();
             assert!(model.is_joint());

@@ -74,9 +74,6 @@ pub fn choose_options(
         expected.weights = options.weights.or(Weights::of(descriptor));
         expected.precision = options.precision.or(Some(Precision::of(descriptor)));
         expected.format = options.format.or(Some(Format::of(descriptor)));
-    } else if !options.is_for(Purpose::SmallProofs) {
-        // The model's size is known now, so the forecast can choose the trees.
-        expected.trees = requested.trees;
     }
     let spinner = host.spinner("checking that a contract can verify this model");
     let forecast = contract::forecast(
@@ -86,10 +83,7 @@ pub fn choose_options(
         &|model, input| extension.check_contract(model, input),
     );
     spinner.finish();
-    let forecast = forecast?;
-    Ok(options
-        .weights(options.weights.or(Weights::of(&forecast.descriptor)))
-        .trees(Trees::of(&forecast)))
+    Ok(options.weights(options.weights.or(Weights::of(&forecast?.descriptor))))
 }
 
 /// Returns the existing registration if it is for a contract, and is not being replaced.
