@@ -170,7 +170,7 @@ fn all_passed(checks: &[Check]) -> bool {
 pub struct CheckReport {
     /// The source's folder or file on this machine.
     pub source_path: Option<PathBuf>,
-    /// What the source holds.
+    /// The contents of the source.
     pub source_kind: Option<SourceKind>,
     /// The parts, up to the first group of them that failed.
     pub checks: Vec<Check>,

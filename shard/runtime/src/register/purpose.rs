@@ -16,7 +16,7 @@ use obelysk_model::validate::preset_config;
 use obelysk_protocol::verifier::registered::Registered;
 use std::path::Path;
 
-/// What a model is registered for.
+/// The intended use of a registered model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
