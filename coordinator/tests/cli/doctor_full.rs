@@ -46,6 +46,14 @@ fn a_healthy_gpu_passes_and_the_report_lists_every_kernel() {
     assert_eq!(gpu["modules"].as_array().unwrap().len(), 3);
     assert!(measured["rates"]["per_second"]["hashes"].as_f64() > Some(0.0));
     assert!(measured["uploads"]["ordered_bytes_per_second"].as_f64() > Some(0.0));
+    for source in ["measured", "estimated"] {
+        let times = &measured["default_proof"][source];
+        assert!(times["gpu_seconds"].as_f64() > Some(0.0), "{measured}");
+        assert!(
+            times["wall_seconds"].as_f64() >= times["gpu_seconds"].as_f64(),
+            "{measured}"
+        );
+    }
     let checks = report["checks"].as_array().unwrap().iter();
     let listed: BTreeSet<&str> = checks
         .filter_map(|check| check["kernels"].as_array())

@@ -698,9 +698,9 @@ impl Builder {
 
     /// Checks that `|expr| + slack < p` for every admitted witness, in each of the cases.
     fn check(&mut self, name: &str, expr: &Expr, slack: i64, cases: &[Case]) {
-        let single_case = vec![Case::new()];
+        let single_case = [Case::new()];
         for case in if cases.is_empty() {
-            &single_case
+            &single_case[..]
         } else {
             cases
         } {
@@ -740,6 +740,11 @@ impl Builder {
             let mut h = 1i128;
             for &f in term.factors {
                 let (a, b) = self.source_window(f)?;
+                // Most columns are not negative, so their bounds multiply.
+                if l >= 0 && a >= 0 && l <= h && a <= b {
+                    (l, h) = (l * a, h * b);
+                    continue;
+                }
                 let corners = [l * a, l * b, h * a, h * b];
                 l = corners.into_iter().fold(i128::MAX, i128::min);
                 h = corners.into_iter().fold(i128::MIN, i128::max);

@@ -126,6 +126,11 @@ impl Expr {
 
     /// Sorts the monomials, merges those with equal sources, and drops those that cancel.
     fn normalise(mut monomials: Vec<Monomial>) -> Self {
+        let is_normal =
+            monomials.iter().all(|m| m.1 != 0) && monomials.is_sorted_by(|a, b| a.0[..] < b.0[..]);
+        if is_normal {
+            return Self { monomials };
+        }
         // The input is usually two sorted runs, which a stable sort merges in one pass.
         monomials.sort_by(|a, b| a.0.cmp(&b.0));
         monomials.dedup_by(|next, previous| {
@@ -163,6 +168,11 @@ impl Expr {
         })
     }
 
+    /// Returns the memory that the monomials take.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.monomials.capacity() * size_of::<Monomial>()
+    }
+
     /// Returns the largest number of factors in a monomial.
     #[must_use]
     pub fn degree(&self) -> usize {
@@ -182,18 +192,25 @@ impl Expr {
     /// monomials that become equal.
     #[must_use]
     pub fn substitute(&self, values: &[(Source, i64)]) -> Self {
+        // Most factors lie outside the range of the substituted sources, and need no search.
+        let sources = values.iter().map(|&(source, _)| source);
+        let (Some(first), Some(last)) = (sources.clone().min(), sources.max()) else {
+            return self.clone();
+        };
         let substitute_term = |term: Term<'_>| {
             let mut monomial: Monomial = (SmallVec::new(), term.coef);
             for &f in term.factors {
-                match values.iter().find(|(s, _)| *s == f) {
+                let candidates = if first <= f && f <= last { values } else { &[] };
+                match candidates.iter().find(|(s, _)| *s == f) {
+                    Some((_, 0)) => return None,
                     Some((_, v)) => monomial.1 *= v,
                     None => monomial.0.push(f),
                 }
             }
-            monomial
+            Some(monomial)
         };
         // A case of a one-hot vector cancels most monomials, which then need no sorting.
-        let monomials = self.terms().map(substitute_term).filter(|m| m.1 != 0);
+        let monomials = self.terms().filter_map(substitute_term);
         Self::normalise(monomials.collect())
     }
 }
@@ -228,8 +245,10 @@ impl Mul for Expr {
         let mut out = Vec::with_capacity(self.monomials.len() * other.monomials.len());
         for (left_factors, left_coef) in &self.monomials {
             out.extend(other.monomials.iter().map(|(right_factors, right_coef)| {
-                let mut factors = left_factors.clone();
-                factors.extend_from_slice(right_factors);
+                let mut factors = SmallVec::from_slice(left_factors);
+                right_factors
+                    .iter()
+                    .for_each(|&factor| factors.push(factor));
                 factors.sort_unstable();
                 (factors, left_coef * right_coef)
             }));

@@ -225,7 +225,7 @@ impl Merger {
         let mut columns = Vec::new();
         for (id, mut column) in layer.columns.drain(..).enumerate() {
             columns.push(multiplicities.get(&id).copied().unwrap_or_else(|| {
-                column.name = format!("{}.{}", layer.name, column.name);
+                column.name = [&layer.name, ".", &column.name].concat();
                 merged.columns.push(column);
                 merged.columns.len() as u32 - 1
             }));

@@ -18,6 +18,7 @@ pub mod input;
 pub mod int16;
 pub mod linear;
 pub mod lists;
+mod memory;
 pub mod merge;
 pub mod norm;
 pub mod passes;

@@ -445,7 +445,9 @@ impl Circuit {
     /// Returns the number of variables of the LogUp tree, or 0 if there are no lookups.
     #[must_use]
     pub fn tree_log(&self) -> usize {
-        let total: u64 = self.leaves().iter().map(|l| 1u64 << l.log_size).sum();
+        let lookups = self.lookups.iter().map(|lookup| lookup.log_size);
+        let logs = lookups.chain(self.tables.iter().map(|table| table.log_size));
+        let total: u64 = logs.map(|log| 1u64 << log).sum();
         if total == 0 {
             0
         } else {
@@ -457,16 +459,21 @@ impl Circuit {
     /// end to end, largest first: the offset of each column by id, and the total number of cells.
     #[must_use]
     pub fn placement(&self) -> (Vec<u64>, u64) {
-        let mut order: Vec<usize> = (0..self.columns.len()).collect();
-        order.sort_by(|&a, &b| self.columns[b].log_size.cmp(&self.columns[a].log_size));
-        let (sorted_offsets, total) =
-            consecutive_offsets(order.iter().map(|&i| self.columns[i].log_size));
-        let mut offsets = vec![0; order.len()];
-        order
-            .into_iter()
-            .zip(sorted_offsets)
-            .for_each(|(i, offset)| offsets[i] = offset);
-        (offsets, total)
+        // Each entry is first the number of cells in columns of one size, and then their offset.
+        let mut next = vec![0u64; self.max_log() + 1];
+        for column in &self.columns {
+            next[column.log_size] += 1 << column.log_size;
+        }
+        let mut total = 0;
+        for cells in next.iter_mut().rev() {
+            total += std::mem::replace(cells, total);
+        }
+        let place = |column: &Column| {
+            let offset = next[column.log_size];
+            next[column.log_size] += 1 << column.log_size;
+            offset
+        };
+        (self.columns.iter().map(place).collect(), total)
     }
 
     /// Like [`Self::placement`], but in `usize`, for provers, which hold all cells in memory.

@@ -203,7 +203,10 @@ impl TableColumn {
         let rows = 1i64 << log_size;
         let min_max = |f: &[i32]| {
             let (low, high) = f.iter().fold((i32::MAX, i32::MIN), |(low, high), &v| {
-                (low.min(v), high.max(v))
+                (
+                    if v < low { v } else { low },
+                    if v > high { v } else { high },
+                )
             });
             (i64::from(low), i64::from(high))
         };

@@ -1,6 +1,6 @@
 //! Computes the weights of many aligned blocks of one hypercube.
 
-use super::{ONE, QM31};
+use super::{ONE, QM31, multiply};
 
 /// The weights at a point `z`. Blocks that are near each other share the factors of their high
 /// bits, so a block takes about two multiplications if the blocks are visited in order.
@@ -35,7 +35,7 @@ impl<'a> BlockWeights<'a> {
             } else {
                 ONE - self.z[bit]
             };
-            self.prefixes.push(self.prefixes[known] * factor);
+            self.prefixes.push(multiply(self.prefixes[known], factor));
         }
         self.prefixes[vars - log_size]
     }

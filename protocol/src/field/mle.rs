@@ -1,7 +1,7 @@
 //! Evaluates multilinear extensions (MLEs) over the Boolean hypercube. Variables are ordered lowest
 //! first.
 
-use super::{M31, ONE, QM31, ZERO, signed};
+use super::{M31, ONE, QM31, ZERO, multiply, signed};
 
 /// Returns `eq(z, i)` for all `i` in `[0, 2^n)`. Bit `k` of `i` is matched with `z[k]`.
 #[must_use]
@@ -11,7 +11,7 @@ pub fn eq_vector(z: &[QM31]) -> Vec<QM31> {
     for &t in z {
         let len = out.len();
         for i in 0..len {
-            let hi = out[i] * t;
+            let hi = multiply(out[i], t);
             out[i] -= hi;
             out.push(hi);
         }
@@ -25,8 +25,8 @@ pub fn eq_vector(z: &[QM31]) -> Vec<QM31> {
 pub fn eq_eval(a: &[QM31], b: &[QM31]) -> QM31 {
     debug_assert_eq!(a.len(), b.len());
     a.iter().zip(b).fold(ONE, |acc, (&x, &y)| {
-        let xy = x * y;
-        acc * (xy + xy + ONE - x - y)
+        let xy = multiply(x, y);
+        multiply(acc, xy + xy + ONE - x - y)
     })
 }
 
@@ -40,11 +40,7 @@ pub fn eq_at_index(index: usize, z: &[QM31]) -> QM31 {
 #[must_use]
 pub fn eq_at_offset(index: u64, z: &[QM31]) -> QM31 {
     z.iter().enumerate().fold(ONE, |acc, (k, &t)| {
-        if index >> k & 1 == 1 {
-            acc * t
-        } else {
-            acc * (ONE - t)
-        }
+        multiply(acc, if index >> k & 1 == 1 { t } else { ONE - t })
     })
 }
 
@@ -65,11 +61,11 @@ pub fn lt_mle(bound: usize, z: &[QM31]) -> QM31 {
     let mut prefix = ONE;
     let mut below = ZERO;
     for (k, &t) in z.iter().enumerate().rev() {
+        let with_one = multiply(prefix, t);
+        prefix -= with_one;
         if bound >> k & 1 == 1 {
-            below += prefix * (ONE - t);
-            prefix *= t;
-        } else {
-            prefix *= ONE - t;
+            below += prefix;
+            prefix = with_one;
         }
     }
     below
@@ -79,7 +75,7 @@ pub fn lt_mle(bound: usize, z: &[QM31]) -> QM31 {
 #[must_use]
 pub fn fold(v: &[QM31], r: QM31) -> Vec<QM31> {
     v.chunks_exact(2)
-        .map(|p| p[0] + r * (p[1] - p[0]))
+        .map(|p| p[0] + multiply(r, p[1] - p[0]))
         .collect()
 }
 
@@ -102,17 +98,17 @@ pub fn mle_eval_base(v: &[M31], z: &[QM31]) -> QM31 {
 /// Evaluates the multilinear extension of a vector of small integers at `z`. The vector has at most
 /// `2^z.len()` entries and is padded with zeros.
 ///
-/// The vector is processed in rows of `2^10`, so no allocation has its full size and each row costs
+/// The vector is processed in rows, so no allocation has its full size and each row costs
 /// one extension-field multiplication.
 #[must_use]
 pub fn mle_eval_ints(v: &[i32], z: &[QM31]) -> QM31 {
     debug_assert!(v.len() <= 1 << z.len());
-    let (low, high) = z.split_at(z.len().min(INT_ROW_LOG));
+    let (low, high) = z.split_at((z.len() / 2 + 1).min(z.len()).min(INT_ROW_LOG));
     let weights = IntWeights::new(&eq_vector(low));
     let rows = eq_vector(high);
     v.chunks(1 << low.len())
         .zip(rows)
-        .fold(ZERO, |acc, (row, e)| acc + e * weights.inner(row))
+        .fold(ZERO, |acc, (row, e)| acc + multiply(e, weights.inner(row)))
 }
 
 /// log2 of the number of integer products that are added up before a reduction mod p.
@@ -176,7 +172,9 @@ fn wide_inner_product(v: &[i32], w: &[i32]) -> M31 {
 /// Returns the inner product over the common prefix of two vectors.
 #[must_use]
 pub fn inner(a: &[QM31], b: &[QM31]) -> QM31 {
-    a.iter().zip(b).fold(ZERO, |acc, (&x, &y)| acc + x * y)
+    a.iter()
+        .zip(b)
+        .fold(ZERO, |acc, (&x, &y)| acc + multiply(x, y))
 }
 
 #[cfg(test)]

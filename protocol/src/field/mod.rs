@@ -7,6 +7,7 @@
 
 mod block_weights;
 mod mle;
+mod multiply;
 mod poly;
 
 pub(crate) use block_weights::BlockWeights;
@@ -14,6 +15,7 @@ pub use mle::{
     IntWeights, eq_at_index, eq_at_offset, eq_eval, eq_vector, fold, identity_mle, inner, lt_mle,
     mle_eval, mle_eval_base, mle_eval_ints,
 };
+pub use multiply::multiply;
 pub use poly::RoundPoly;
 pub use stwo::core::fields::FieldExpOps;
 pub use stwo::core::fields::m31::{M31, P};
@@ -55,11 +57,9 @@ pub fn signed_ext(v: i64) -> QM31 {
 /// Returns the canonical little-endian bytes of an extension element.
 #[must_use]
 pub fn to_bytes(v: QM31) -> [u8; QM31_BYTES] {
-    let mut out = [0u8; QM31_BYTES];
-    for (chunk, c) in out.chunks_exact_mut(4).zip(v.to_m31_array()) {
-        chunk.copy_from_slice(&c.0.to_le_bytes());
-    }
-    out
+    let [a, b, c, d] = v.to_m31_array();
+    (u128::from(a.0) | u128::from(b.0) << 32 | u128::from(c.0) << 64 | u128::from(d.0) << 96)
+        .to_le_bytes()
 }
 
 /// Parses canonical bytes; `None` if any coordinate is `>= p` (the encoding would not be unique).

@@ -66,10 +66,11 @@ impl HashSuite for Blake2s {
             Datum::Felts(values) => Self::absorb_bytes(
                 state,
                 label,
-                &values
+                values
                     .iter()
-                    .flat_map(|v| to_bytes(*v))
-                    .collect::<Vec<u8>>(),
+                    .map(|&v| to_bytes(v))
+                    .collect::<Vec<_>>()
+                    .as_flattened(),
             ),
             Datum::U32s(values) => Self::absorb_bytes(
                 state,

@@ -8,12 +8,14 @@ pub use super::boundary::{
     boundary_count, boundary_point, input_for_segment, input_for_span, segment_before,
 };
 use super::bytes::Reader;
+use super::cache::VerifierCache;
 use super::error::VerifyError;
 use super::groups::{self, GroupInstance, ProofLayout};
 pub use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 use super::mode::Mode;
 use super::proof::{Header, Proof};
 use super::registered::Registered;
+use super::seed::open_statement_with;
 pub use super::seed::{
     absorb_closing, absorb_roots, input_digest, main_transcript, open_statement,
 };
@@ -75,11 +77,20 @@ pub fn verify_secure<S: HashSuite>(
     model: &Registered,
     bytes: &[u8],
 ) -> Result<Accepted, VerifyError> {
+    verify_secure_with::<S>(model, bytes, None)
+}
+
+/// Like [`verify_secure`], with an optional cache.
+pub(super) fn verify_secure_with<S: HashSuite>(
+    model: &Registered,
+    bytes: &[u8],
+    cache: Option<&VerifierCache>,
+) -> Result<Accepted, VerifyError> {
     // Nobody can check the bounds of hidden weights, so their circuits must not rely on them.
     if model.epoch.is_some() && !model.descriptor.int16().is_some_and(|d| d.hidden_weights) {
         return Err(VerifyError::Hiding);
     }
-    let accepted = verify_statement::<S>(model, bytes)?;
+    let accepted = parse_and_verify::<S>(model, bytes, cache, None)?;
     // The registrar chose the queries and the grinding. With too few, equations that hold mean
     // nothing.
     if !soundness::is_sufficient(accepted.security_bits) {
@@ -90,24 +101,17 @@ pub fn verify_secure<S: HashSuite>(
     Ok(accepted)
 }
 
-/// Parses a proof and checks its equations, whatever it states.
-fn verify_statement<S: HashSuite>(
-    model: &Registered,
-    bytes: &[u8],
-) -> Result<Accepted, VerifyError> {
-    parse_and_verify::<S>(model, bytes, None)
-}
-
 /// Verifies a proof while it parses it, and adds its segments and its opening to `parsed`.
 fn parse_and_verify<S: HashSuite>(
     model: &Registered,
     bytes: &[u8],
+    cache: Option<&VerifierCache>,
     parsed: Option<&mut Proof>,
 ) -> Result<Accepted, VerifyError> {
     let mut reader = Reader::new(bytes);
     // The header has the statement and all commitments, which determine the seed.
     let header = Header::read(&mut reader).map_err(malformed)?;
-    let (statement, transcript, seed) = open_statement::<S>(model, &header)?;
+    let (statement, transcript, seed) = open_statement_with::<S>(model, &header, cache)?;
     // The rest is parsed one span at a time, in the lengths that its circuit prescribes.
     let parts = &mut ByteSource {
         reader: &mut reader,
@@ -195,7 +199,7 @@ pub fn read_proof<S: HashSuite>(model: &Registered, bytes: &[u8]) -> Result<Proo
         segments: Vec::new(),
         opening: None,
     };
-    parse_and_verify::<S>(model, bytes, Some(&mut proof))?;
+    parse_and_verify::<S>(model, bytes, None, Some(&mut proof))?;
     Ok(proof)
 }
 
@@ -305,5 +309,5 @@ pub fn verify_reduced<S: HashSuite>(
     model: &Registered,
     bytes: &[u8],
 ) -> Result<Accepted, VerifyError> {
-    verify_statement::<S>(model, bytes).and_then(reject_lists)
+    parse_and_verify::<S>(model, bytes, None, None).and_then(reject_lists)
 }

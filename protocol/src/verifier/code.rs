@@ -13,7 +13,7 @@
 //!
 //! Only the prover encodes whole rows; this module never allocates a codeword.
 
-use crate::field::{M31, ONE, QM31};
+use crate::field::{M31, ONE, QM31, multiply};
 use stwo::core::circle::{CirclePointIndex, M31_CIRCLE_LOG_ORDER};
 
 /// log2 of the largest supported codeword length. The circle group has order `2^31`, and a canonic
@@ -216,7 +216,7 @@ fn batch_inverse(values: &[M31]) -> Vec<M31> {
 pub fn fold_pair(p: QM31, n: QM31, t_inv: M31, alpha: QM31) -> QM31 {
     // 2^30 is the inverse of 2 modulo 2^31 - 1.
     let half = M31::from_u32_unchecked(1 << 30);
-    ((ONE - alpha) * (p + n) + alpha * ((p - n) * t_inv)) * half
+    (multiply(ONE - alpha, p + n) + multiply(alpha, (p - n) * t_inv)) * half
 }
 
 #[cfg(test)]

@@ -13,10 +13,10 @@ use super::points::{coordinates, low_corner};
 use super::value::{Checks, Sum, Value};
 use crate::circuit::expr::Source;
 use crate::circuit::segment::{Circuit, log2_ceil};
-use crate::field::{BlockWeights, QM31, RoundPoly, ZERO, eq_eval};
+use crate::field::{BlockWeights, QM31, RoundPoly, ZERO, eq_eval, multiply};
 use crate::transcript::{HashSuite, Transcript};
 use smallvec::SmallVec;
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 
 /// The proof of the final sumcheck: round polynomials, column values and grinding nonces.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -41,8 +41,12 @@ pub struct RowShape {
 /// Returns the number of rows of length `2^h` that hold all of the circuit's committed columns.
 #[must_use]
 pub fn value_rows(circuit: &Circuit, row_log: usize) -> usize {
-    // `placement` returns the columns' offsets in the stack, and their total number of cells.
-    let rows = circuit.placement().1.div_ceil(1 << row_log).max(1);
+    let cells: u64 = circuit
+        .columns
+        .iter()
+        .map(|column| 1u64 << column.log_size)
+        .sum();
+    let rows = cells.div_ceil(1 << row_log).max(1);
     // The cap is far above any valid oracle, yet low enough that all derived sizes can be computed.
     usize::try_from(rows)
         .unwrap_or(usize::MAX)
@@ -175,30 +179,26 @@ fn summand_at<V: Value>(
     for group in &plan.linear {
         let eq = eq(&group.point)?;
         for &(col, coefficient) in &group.terms {
-            total.add(eq * coefficient, &[column_value(columns, col)?]);
+            total.add(multiply(eq, coefficient), &[column_value(columns, col)?]);
         }
     }
     let mut public_values = BTreeMap::new();
     for group in &plan.chips {
         let eq = eq(&group.point)?;
         for (coefficient, factors) in &group.terms {
-            let mut weight = eq * *coefficient;
+            let mut weight = multiply(eq, *coefficient);
             // Public factors are evaluated once and multiplied into the weight. Committed factors
             // stay separate, because their values may be masked.
             let mut committed: SmallVec<[V; 3]> = SmallVec::new();
             for &source in factors {
-                match (source, public_values.get(&source)) {
-                    (Source::Col(col), _) => committed.push(column_value(columns, col)?),
-                    (_, Some(&value)) => weight *= value,
-                    (_, None) => {
-                        weight *= *public_values.entry(source).or_insert(source_eval(
-                            circuit,
-                            r,
-                            source,
-                            &[],
-                        )?)
-                    }
+                if let Source::Col(col) = source {
+                    committed.push(column_value(columns, col)?);
+                    continue;
                 }
+                weight *= match public_values.entry(source) {
+                    Entry::Occupied(value) => *value.get(),
+                    Entry::Vacant(slot) => *slot.insert(source_eval(circuit, r, source, &[])?),
+                };
             }
             total.add(weight, &committed);
         }

@@ -28,6 +28,7 @@
 //! | hidden weights | [`hiding`], then [`affine`], [`mod@line`] and [`link`] |
 //! | hidden prompts and completions | [`text`] |
 //! | more security than the field's size allows | [`stretching`] |
+//! | many proofs of one model | [`VerifierCache`] |
 //! | contracts | [`tables`] |
 //! | proofs without layer groups | [`earlier_formats`] |
 //!
@@ -43,6 +44,7 @@ pub mod aggregate;
 mod boundary;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod bytes;
+mod cache;
 pub mod code;
 pub mod earlier_formats;
 pub mod error;
@@ -83,6 +85,7 @@ pub mod value;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod verdict;
 
+pub use cache::VerifierCache;
 pub use error::VerifyError;
 pub use score::{CompletionScore, TokenLogprob, TokenScore};
 pub use tolerance::{Tolerance, ToleranceError};

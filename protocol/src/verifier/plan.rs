@@ -15,7 +15,9 @@ use super::tables;
 use super::value::Value;
 use crate::circuit::expr::{Expr, Source, Term};
 use crate::circuit::segment::{self, Circuit, LeafKind};
-use crate::field::{BlockWeights, ONE, QM31, ZERO, eq_vector, mle_eval_ints, signed, signed_ext};
+use crate::field::{
+    BlockWeights, ONE, QM31, ZERO, eq_vector, mle_eval_ints, multiply, signed, signed_ext,
+};
 use std::collections::BTreeMap;
 
 /// The linear terms that share one point: `sum_x eq(point, x) sum_i coef_i column_i(x)`.
@@ -82,6 +84,8 @@ struct PlanBuilder<'a, V: Value> {
     claim: V::Form,
     /// The linear terms of each distinct point. A column may occur more than once in a group.
     linear: Vec<LinearGroup>,
+    /// For each prefix of `rho` that has been used, its index in `linear`. Most terms are at one.
+    rho_groups: Vec<Option<usize>>,
     /// The non-linear monomials with their coefficients, by log2 of their rows. They too may
     /// repeat.
     monomials: BTreeMap<usize, Vec<(&'a [Source], QM31)>>,
@@ -113,6 +117,7 @@ pub fn plan<V: Value>(
         accumulators: input.accumulators,
         claim: V::Form::from(ZERO),
         linear: Vec::new(),
+        rho_groups: vec![None; points.rho.len() + 1],
         monomials: BTreeMap::new(),
         public_values: BTreeMap::new(),
     };
@@ -136,7 +141,7 @@ pub fn plan<V: Value>(
                 builder.add_linear_term(
                     &lo,
                     col,
-                    item_weight * signed(*coef) * points.block_weight(eval, b)?,
+                    multiply(item_weight * signed(*coef), points.block_weight(eval, b)?),
                 );
             }
         }
@@ -214,13 +219,12 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
                             )?),
                         },
                     };
-                    let constant = numerator_weight * block_weight * numerator
-                        + denominator_weight
-                            * block_weight
-                            * (input.beta - signed_ext(i64::from(table.tag)));
+                    let weight = multiply(denominator_weight, block_weight);
+                    let constant = multiply(multiply(numerator_weight, block_weight), numerator)
+                        + multiply(weight, input.beta - signed_ext(i64::from(table.tag)));
                     self.claim -= constant.into();
                     for (entry, &a) in lookup.inputs.iter().zip(&alphas[1..]) {
-                        self.add_expr(entry, n, -(denominator_weight * block_weight * a))?;
+                        self.add_expr(entry, n, -multiply(weight, a))?;
                     }
                 }
                 LeafKind::Table(i) => {
@@ -257,9 +261,9 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
             match factors {
                 [] => self.claim -= weight.into(),
                 [Source::Col(column)] => {
-                    let log = self.circuit.columns[*column as usize].log_size;
-                    let point = self.points.rho_range(0, log)?;
-                    self.add_linear_term(point, *column, weight);
+                    let group =
+                        self.group_at_rho(self.circuit.columns[*column as usize].log_size)?;
+                    self.linear[group].terms.push((*column, weight));
                 }
                 [Source::Sum(i)] => {
                     let sum = self.virtual_column_value(*i)?;
@@ -302,13 +306,28 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
 
     /// Adds `coef` times the value of column `col` at `point`.
     fn add_linear_term(&mut self, point: &[QM31], col: u32, coef: QM31) {
-        match self.linear.iter_mut().find(|group| group.point == point) {
-            Some(group) => group.terms.push((col, coef)),
-            None => self.linear.push(LinearGroup {
+        let group = self.group_at(point);
+        self.linear[group].terms.push((col, coef));
+    }
+
+    /// Returns the index of a point's linear group, which is added if it is new.
+    fn group_at(&mut self, point: &[QM31]) -> usize {
+        let known = self.linear.iter().position(|group| group.point == point);
+        known.unwrap_or_else(|| {
+            self.linear.push(LinearGroup {
                 point: point.to_vec(),
-                terms: vec![(col, coef)],
-            }),
-        }
+                terms: Vec::new(),
+            });
+            self.linear.len() - 1
+        })
+    }
+
+    /// Like [`Self::group_at`], for `rho[..vars]`.
+    fn group_at_rho(&mut self, vars: usize) -> Result<usize, VerifyError> {
+        let point = self.points.rho_range(0, vars)?;
+        let group = self.rho_groups[vars].unwrap_or_else(|| self.group_at(point));
+        self.rho_groups[vars] = Some(group);
+        Ok(group)
     }
 
     fn finish(self) -> Result<Plan<V::Form>, VerifyError> {

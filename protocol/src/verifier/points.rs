@@ -7,7 +7,8 @@
 use super::error::VerifyError;
 use crate::circuit::segment::{Circuit, Coord, Eval, Factor, PublicColumn, Selection, log2_ceil};
 use crate::field::{
-    IntWeights, ONE, QM31, ZERO, eq_at_index, eq_eval, eq_vector, inner, lt_mle, signed_ext,
+    IntWeights, ONE, QM31, ZERO, eq_at_index, eq_eval, eq_vector, inner, lt_mle, multiply,
+    signed_ext,
 };
 
 /// The field element 1/2, which is `2^30` because `2^31 = 1` mod p.
@@ -275,7 +276,9 @@ pub fn public_eval(
             Ok(values
                 .chunks_exact(1 << token_log)
                 .zip(&channels)
-                .fold(ZERO, |acc, (values, &e)| acc + e * rows.inner(values)))
+                .fold(ZERO, |acc, (values, &e)| {
+                    acc + multiply(e, rows.inner(values))
+                }))
         }
         PublicColumn::Keys { visible, heads_log } => visible_keys_eval(
             visible,
@@ -385,7 +388,7 @@ pub fn tile_weights(
                 input_weights
                     .iter()
                     .take(input_tiles)
-                    .map(|&wk| weight * wk),
+                    .map(|&wk| multiply(weight, wk)),
             );
         }
     }
@@ -410,7 +413,7 @@ pub fn tile_point(circuit: &Circuit, points: &Points) -> Result<Vec<QM31>, Verif
 /// additional variables `z`.
 #[must_use]
 pub fn low_corner(z: &[QM31]) -> QM31 {
-    z.iter().fold(ONE, |acc, &v| acc * (ONE - v))
+    z.iter().fold(ONE, |acc, &v| multiply(acc, ONE - v))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use super::points::{Points, coordinates, low_corner, public_factor};
 use super::sumcheck;
 use super::value::{Checks, Sum, Value, weighted};
 use crate::circuit::segment::{Circuit, Factor};
-use crate::field::{ONE, QM31, RoundPoly};
+use crate::field::{ONE, QM31, RoundPoly, multiply};
 use crate::transcript::{HashSuite, Transcript};
 use smallvec::SmallVec;
 
@@ -122,7 +122,7 @@ pub fn absorb_claims<S: HashSuite, V: Value>(
 /// Returns the first `n` powers `1, x, x^2, ..`.
 #[must_use]
 pub fn powers(x: QM31, n: usize) -> Vec<QM31> {
-    std::iter::successors(Some(ONE), |&p| Some(p * x))
+    std::iter::successors(Some(ONE), |&p| Some(multiply(p, x)))
         .take(n)
         .collect()
 }

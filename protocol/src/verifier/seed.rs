@@ -3,13 +3,14 @@
 //! statement and the roots of all values before it.
 
 use super::boundary::boundary_count;
+use super::cache::VerifierCache;
 use super::error::VerifyError;
 use super::proof::Header;
 use super::registered::Registered;
 use super::statement::{LazyStatement, StatementView, check_input, check_suite};
 use super::{joint, stretching};
 use crate::PROTOCOL_VERSION;
-use crate::circuit::Sequence;
+use crate::circuit::{PublicInput, Sequence};
 use crate::transcript::{Digest, HashSuite, Seed, Transcript};
 
 /// Checks a proof's header against the registered model. Returns the statement, the main transcript
@@ -21,6 +22,15 @@ use crate::transcript::{Digest, HashSuite, Seed, Transcript};
 pub fn open_statement<S: HashSuite>(
     model: &Registered,
     header: &Header,
+) -> Result<(LazyStatement, Transcript<S>, Seed), VerifyError> {
+    open_statement_with(model, header, None)
+}
+
+/// Like [`open_statement`], with an optional cache, which the statement goes on using.
+pub(super) fn open_statement_with<S: HashSuite>(
+    model: &Registered,
+    header: &Header,
+    cache: Option<&VerifierCache>,
 ) -> Result<(LazyStatement, Transcript<S>, Seed), VerifyError> {
     let check_field = |field: &'static str, found: String, expected: String| {
         if found == expected {
@@ -37,8 +47,10 @@ pub fn open_statement<S: HashSuite>(
     // where the transcript would give a failed equation.
     check_field("hash suite", header.suite.to_string(), S::ID.to_string())?;
     check_suite::<S>(model)?;
-    let registration = model.write();
-    let model_id = Registered::id_from_bytes::<S>(&registration);
+    let RegistrationHashes { model_id, state } = match cache {
+        Some(cache) => cache.registration_hashes::<S>(model.write(), header.mode),
+        None => RegistrationHashes::new::<S>(&model.write(), header.mode),
+    };
     check_field(
         "model id",
         hex::encode(header.model_id),
@@ -77,11 +89,13 @@ pub fn open_statement<S: HashSuite>(
         header.boundaries.len(),
         boundary_count(model, &input),
     )?;
-    let statement = LazyStatement::with_model_id(model, input, header.mode, model_id)?;
+    let statement =
+        LazyStatement::with_model_id(model, input, header.mode, model_id)?.with_cache(cache);
     // seed = H(registration, statement, roots, nonce). Every challenge derives from it, so the
     // prover is bound to all values of all groups before it sees the first one.
-    let mut transcript = statement_transcript::<S>(&registration, &statement)
-        .with_stretching(model.params().is_stretched);
+    let mut transcript = Transcript::from_state(state).with_stretching(model.params().is_stretched);
+    absorb_input(&mut transcript, &statement.input);
+    absorb_output(&mut transcript, &statement.input);
     absorb_roots(&mut transcript, &header.roots);
     // Each attempt at a lucky seed costs 2^seed_bits hashes. This lifts the lookup challenges,
     // whose error grows with the number of lookups, to the registered level.
@@ -99,49 +113,75 @@ pub fn main_transcript<S: HashSuite>(
     model: &Registered,
     statement: &impl StatementView,
 ) -> Transcript<S> {
-    statement_transcript(&model.write(), statement).with_stretching(model.params().is_stretched)
+    let mut transcript = input_transcript(model, statement);
+    absorb_output(&mut transcript, statement.input());
+    transcript.with_stretching(model.params().is_stretched)
 }
 
-/// Like [`main_transcript`], but takes the registration's canonical bytes.
-fn statement_transcript<S: HashSuite>(
-    registration: &[u8],
-    statement: &impl StatementView,
-) -> Transcript<S> {
-    let mut transcript = input_transcript(registration, statement);
+fn absorb_output<S: HashSuite>(transcript: &mut Transcript<S>, input: &PublicInput) {
     // Two's complement, low half first.
     transcript.absorb_u32s(
         "output",
-        &statement
-            .input()
+        &input
             .output
             .iter()
             .flat_map(|&v| [v as u32, (v >> 32) as u32])
             .collect::<Vec<_>>(),
     );
-    transcript
 }
 
 /// Returns a digest of the statement without the claimed output, which is unknown until the model
 /// has run. [`crate::masks::Key::job`] takes this digest.
 #[must_use]
 pub fn input_digest<S: HashSuite>(model: &Registered, statement: &impl StatementView) -> Digest {
-    input_transcript::<S>(&model.write(), statement).digest()
+    input_transcript::<S>(model, statement).digest()
 }
 
 /// Returns the main transcript just before it absorbs the claimed output.
 fn input_transcript<S: HashSuite>(
-    registration: &[u8],
+    model: &Registered,
     statement: &impl StatementView,
 ) -> Transcript<S> {
-    let input = statement.input();
+    let mut transcript =
+        registration_transcript(&model.write(), statement.mode(), statement.model_id());
+    absorb_input(&mut transcript, statement.input());
+    transcript
+}
+
+/// The two hashes that read a whole registration.
+#[derive(Clone, Copy)]
+pub(super) struct RegistrationHashes {
+    model_id: Digest,
+    /// The state of the main transcript before the input.
+    state: Digest,
+}
+
+impl RegistrationHashes {
+    pub fn new<S: HashSuite>(registration: &[u8], mode: u8) -> Self {
+        let model_id = Registered::id_from_bytes::<S>(registration);
+        let state = *registration_transcript::<S>(registration, mode, &model_id).state();
+        Self { model_id, state }
+    }
+}
+
+/// Returns the main transcript just before it absorbs the input.
+fn registration_transcript<S: HashSuite>(
+    registration: &[u8],
+    mode: u8,
+    model_id: &Digest,
+) -> Transcript<S> {
     let mut transcript = Transcript::<S>::new("obelysk");
     transcript.absorb_u64("version", u64::from(PROTOCOL_VERSION));
     transcript.absorb_bytes("suite", &[S::ID]);
-    transcript.absorb_bytes("mode", &[statement.mode()]);
-    transcript.absorb_digest("model", statement.model_id());
+    transcript.absorb_bytes("mode", &[mode]);
+    transcript.absorb_digest("model", model_id);
     // Absorbs the descriptor, registered roots and security parameters in full, because the model
     // id only names them.
     transcript.absorb_large("registration", registration);
+    transcript
+}
+
+fn absorb_input<S: HashSuite>(transcript: &mut Transcript<S>, input: &PublicInput) {
     transcript.absorb_u32s("ids", &input.ids);
     transcript.absorb_u32s(
         "sequences",
@@ -151,7 +191,6 @@ fn input_transcript<S: HashSuite>(
             .flat_map(Sequence::words)
             .collect::<Vec<_>>(),
     );
-    transcript
 }
 
 /// Absorbs every segment's value root, the Merkle root of its committed columns, or the one root of

@@ -4,7 +4,9 @@
 //! Inputs that the model does not support are rejected. Circuits depend only on the model and the
 //! input, so each party builds the circuits that it needs.
 
+use super::cache::VerifierCache;
 use super::error::VerifyError;
+use super::groups::SpanCircuit;
 use super::mode::Mode;
 use super::registered::Registered;
 use crate::circuit::attention::ExpTables;
@@ -16,6 +18,7 @@ use crate::circuit::segment::Circuit;
 use crate::circuit::{self, PublicInput, exp_tables};
 use crate::transcript::{Digest, HashSuite};
 use std::borrow::Cow;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 #[doc(hidden)]
@@ -56,6 +59,7 @@ pub struct LazyStatement {
     /// Layout of the committed function tables (lookup tables of functions such as activations), if
     /// the model has them. Computed when the first circuit is built.
     function_layout: OnceLock<Arc<FunctionLayout>>,
+    cache: Option<VerifierCache>,
 }
 
 /// The statement of one proof with all its circuits.
@@ -135,7 +139,37 @@ impl LazyStatement {
             model_id,
             exp_tables: exp_tables(),
             function_layout: OnceLock::new(),
+            cache: None,
         })
+    }
+
+    /// Makes the verifier look for this statement's circuits in a cache.
+    ///
+    /// # Soundness
+    /// The statement must be used only with its own model, or later proofs get that other
+    /// model's circuits.
+    #[must_use]
+    pub fn with_cache(self, cache: Option<&VerifierCache>) -> Self {
+        Self {
+            cache: cache.cloned(),
+            ..self
+        }
+    }
+
+    pub(super) const fn exp_tables(&self) -> &ExpTables {
+        &self.exp_tables
+    }
+
+    /// Returns the circuit of a span, from the cache if there is one.
+    pub(super) fn span_circuit(
+        &self,
+        model: &Registered,
+        span: &Range<usize>,
+    ) -> Result<Arc<SpanCircuit>, VerifyError> {
+        match &self.cache {
+            Some(cache) => cache.span_circuit(model, self, span),
+            None => SpanCircuit::build(model, self, span).map(Arc::new),
+        }
     }
 
     /// Returns the layout of the function tables if they are committed. The first call builds a

@@ -144,7 +144,7 @@ pub fn text_boundary_value<S: HashSuite>(
 /// The proof shows only that such tokens exist. The prover chose a hidden prompt, and may have
 /// written any answer into it. For sampled answers, the caveats of `verify_sampled` apply.
 pub fn verify(model: &Registered, bytes: &[u8]) -> Result<Accepted, VerifyError> {
-    verify_proof(model, bytes, None).and_then(|(accepted, _)| reject_lists(accepted))
+    verify_proof(model, bytes, None, None).and_then(|(accepted, _)| reject_lists(accepted))
 }
 
 /// Like [`verify`], and also checks that the opening's tokens are the proved ones. The result
@@ -157,7 +157,7 @@ pub fn verify_opened(
     bytes: &[u8],
     opening: &TextOpening,
 ) -> Result<Accepted, VerifyError> {
-    verify_proof(model, bytes, Some(opening)).and_then(|(accepted, _)| reject_lists(accepted))
+    verify_proof(model, bytes, Some(opening), None).and_then(|(accepted, _)| reject_lists(accepted))
 }
 
 /// Returns all token ids of a proof, including the hidden ones from its opening.

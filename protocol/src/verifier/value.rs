@@ -6,7 +6,7 @@
 //! touch the transcript.
 
 use super::error::VerifyError;
-use crate::field::{ONE, QM31, ZERO};
+use crate::field::{ONE, QM31, ZERO, multiply};
 use std::borrow::Cow;
 use std::fmt::Debug;
 use std::ops::{AddAssign, Mul, SubAssign};
@@ -76,7 +76,7 @@ impl Sum<Self> for QM31 {
     fn add(&mut self, weight: QM31, factors: &[Self]) {
         *self += factors
             .iter()
-            .fold(weight, |product, &factor| product * factor);
+            .fold(weight, |product, &factor| multiply(product, factor));
     }
 }
 

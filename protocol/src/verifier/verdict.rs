@@ -4,8 +4,9 @@
 //! The command line and the Node and Python packages call [`verify`], and so should Rust programs.
 //! It works on token ids: tokenizers, chat templates and end tokens are left to the caller.
 
-use super::aggregate::{Accepted, verify_secure};
+use super::aggregate::{Accepted, verify_secure_with};
 use super::bytes::Reader;
+use super::cache::VerifierCache;
 use super::error::VerifyError;
 use super::proof::Header;
 use super::registered::Registered;
@@ -95,6 +96,7 @@ pub struct VerifyOptions {
     any_truncation: bool,
     any_gaps: bool,
     any_masks: bool,
+    cache: Option<VerifierCache>,
 }
 
 impl VerifyOptions {
@@ -198,6 +200,15 @@ impl VerifyOptions {
     pub fn source_checked(self, source_checked: bool) -> Self {
         Self {
             source_checked: Some(source_checked),
+            ..self
+        }
+    }
+
+    /// Shares work between all proofs that are verified with this cache.
+    #[must_use]
+    pub fn cache(self, cache: &VerifierCache) -> Self {
+        Self {
+            cache: Some(cache.clone()),
             ..self
         }
     }
@@ -485,7 +496,12 @@ pub fn verify(
     if is_masked && !options.any_masks {
         return Err(Rejection::Masked);
     }
-    let (mut accepted, model) = verify_proof(model, proof, options.opening.as_ref())?;
+    let (mut accepted, model) = verify_proof(
+        model,
+        proof,
+        options.opening.as_ref(),
+        options.cache.as_ref(),
+    )?;
     if !options.hidden_text && accepted.ids.contains(&HIDDEN_ID) {
         return Err(VerifyError::HiddenText.into());
     }
@@ -563,8 +579,9 @@ pub(super) fn verify_proof<'a>(
     model: &'a Registered,
     proof: &[u8],
     opening: Option<&TextOpening>,
+    cache: Option<&VerifierCache>,
 ) -> Result<(Accepted, Cow<'a, Registered>), VerifyError> {
-    let (mut accepted, model) = match verify_with_registered_suite(model, proof) {
+    let (mut accepted, model) = match verify_with_registered_suite(model, proof, cache) {
         Err(
             mismatch @ VerifyError::Statement {
                 field: "model id", ..
@@ -572,7 +589,7 @@ pub(super) fn verify_proof<'a>(
         ) => {
             let former = former_registration(model, proof).ok_or(mismatch)?;
             (
-                verify_with_registered_suite(&former, proof)?,
+                verify_with_registered_suite(&former, proof, cache)?,
                 Cow::Owned(former),
             )
         }
@@ -585,11 +602,15 @@ pub(super) fn verify_proof<'a>(
 }
 
 /// Verifies a proof under exactly this registration, with the hash suite that it names.
-fn verify_with_registered_suite(model: &Registered, proof: &[u8]) -> Result<Accepted, VerifyError> {
+fn verify_with_registered_suite(
+    model: &Registered,
+    proof: &[u8],
+    cache: Option<&VerifierCache>,
+) -> Result<Accepted, VerifyError> {
     if model.tables.is_some() {
-        verify_secure::<Poseidon252>(model, proof)
+        verify_secure_with::<Poseidon252>(model, proof, cache)
     } else {
-        verify_secure::<Blake2s>(model, proof)
+        verify_secure_with::<Blake2s>(model, proof, cache)
     }
 }
 

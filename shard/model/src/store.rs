@@ -6,13 +6,16 @@
 //! count, (name, inputs, outputs, int8 data)*, BLAKE3 of the preceding bytes`, little-endian.
 //! Version 2 holds int16 weights: each matrix's data are the low bytes, and the high bytes follow.
 
+mod segment_reader;
+
 use crate::check::{CheckError, check};
 use crate::import::{ImportError, TextTokenizer};
 use crate::source::WeightSource;
-use crate::weights::{IntegerModel, Matrix, SegmentWeights, Weights};
+use crate::weights::{IntegerModel, SegmentWeights, Weights};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::{DecodeError, decode, encode};
 use obelysk_text::files::ENCODER_FILES;
+use segment_reader::ReadError;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -268,11 +271,15 @@ pub(crate) fn read_segment(
     index: usize,
 ) -> Result<(SegmentWeights, [u8; DIGEST_BYTES]), StoreError> {
     let path = segment_path(folder, index);
-    let bytes = read(&path)?;
-    match decode_segment(&bytes) {
-        Ok(segment) => Ok((segment, *bytes.last_chunk().unwrap_or(&[0; DIGEST_BYTES]))),
-        Err(reason) => Err(StoreError::Segment { path, reason }),
-    }
+    let decode = || {
+        let mut file = File::open(&path).map_err(ReadError::Io)?;
+        let len = file.metadata().map_err(ReadError::Io)?.len();
+        segment_reader::decode(&mut file, len)
+    };
+    decode().map_err(|error| match error {
+        ReadError::Io(source) => StoreError::File { path, source },
+        ReadError::Invalid(reason) => StoreError::Segment { path, reason },
+    })
 }
 
 pub(crate) fn segment_path(folder: &Path, index: usize) -> PathBuf {
@@ -365,61 +372,11 @@ fn stream_segment(
 /// # Errors
 /// Returns a description of the defect if the bytes are not a valid segment.
 pub fn decode_segment(bytes: &[u8]) -> Result<SegmentWeights, &'static str> {
-    const TRUNCATED: &str = "the file is truncated";
-    let split = bytes.len().checked_sub(DIGEST_BYTES).ok_or(TRUNCATED)?;
-    let (body, digest) = bytes.split_at(split);
-    let mut rest = body;
-    let mut take = |n: usize| -> Result<&[u8], &'static str> {
-        let (head, tail) = rest.split_at_checked(n).ok_or(TRUNCATED)?;
-        rest = tail;
-        Ok(head)
-    };
-    if take(4)? != MAGIC {
-        return Err("the file is not a weight segment");
-    }
-    let version = take(2)?;
-    let is_int16 = VERSIONS
-        .iter()
-        .position(|v| version == v.to_le_bytes())
-        .ok_or("the file has an unsupported format version")?
-        == 1;
-    if blake3::hash(body).as_bytes() != digest {
-        return Err("the BLAKE3 digest does not match");
-    }
-    let matrix_count = take(2)?;
-    let matrix_count = u16::from_le_bytes([matrix_count[0], matrix_count[1]]);
-    if matrix_count > MAX_MATRICES {
-        return Err("too many matrices");
-    }
-    let mut matrices = Vec::new();
-    for _ in 0..matrix_count {
-        let length = usize::from(take(1)?[0]);
-        if length > MAX_NAME_BYTES {
-            return Err("a matrix name is too long");
-        }
-        let name =
-            String::from_utf8(take(length)?.to_vec()).map_err(|_| "a matrix name is not UTF-8")?;
-        let mut read_dimension =
-            || take(4).map(|b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]) as usize);
-        let inputs = read_dimension()?;
-        let outputs = read_dimension()?;
-        let weight_count = inputs.checked_mul(outputs).ok_or(TRUNCATED)?;
-        let mut read_digits =
-            |n: usize| take(n).map(|bytes| bytes.iter().map(|b| b.cast_signed()).collect());
-        let data = read_digits(weight_count)?;
-        let high = read_digits(if is_int16 { weight_count } else { 0 })?;
-        matrices.push(Matrix {
-            name,
-            inputs,
-            outputs,
-            data,
-            high,
-        });
-    }
-    if rest.is_empty() {
-        Ok(SegmentWeights { matrices })
-    } else {
-        Err("bytes follow the last matrix")
+    match segment_reader::decode(&mut &bytes[..], bytes.len() as u64) {
+        Ok((segment, _)) => Ok(segment),
+        Err(ReadError::Invalid(reason)) => Err(reason),
+        // Reading from a slice cannot fail.
+        Err(ReadError::Io(_)) => Err("there is not enough memory for the weights"),
     }
 }
 

@@ -59,6 +59,8 @@ pub(super) struct Pipeline<'a, S: HashSuite, B: Backend> {
     pub segments: Vec<AssignedSegment<B>>,
     /// The root of the joint tree of values, once it is known.
     pub joint_root: Option<Digest>,
+    /// Number of spans from the end that were proved before the others.
+    moved_spans: usize,
 }
 
 /// The state of one span that is assigned to a device.
@@ -135,6 +137,7 @@ pub(super) fn create_pipelines<'a, S: HashSuite, B: Backend>(
             layout,
             segments,
             joint_root,
+            moved_spans: 0,
         })
         .collect()
 }
@@ -533,9 +536,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         // memory, so it goes first if the mode allows. A GPU makes room for it instead.
         let mut order: Vec<usize> = (0..self.segments.len()).collect();
         let may_reorder = self.joint_root.is_some() && mode != Mode::Sequential;
-        let moved = usize::from(may_reorder && self.available_bytes().is_none());
-        let moved = moved.min(order.len());
+        let has_head = self
+            .segments
+            .last()
+            .is_some_and(|last| last.span.end == self.layout.count());
+        let moved = usize::from(has_head && may_reorder && self.available_bytes().is_none());
         order.rotate_right(moved);
+        self.moved_spans = moved;
         for (step, &index) in order.iter().enumerate() {
             let (previous, next) = &starts[index];
             self.make_room(index, &statement.input);
@@ -583,8 +590,9 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             assigned.weight_codewords = weight_codewords;
             committed.drop_columns();
             // The folded rows take the place of the tiles, which are quick to lay out again for the
-            // queries.
-            if self.joint_root.is_some() && backend.own_memory().is_none() {
+            // queries. Those begin with the last span, which therefore retains its tiles.
+            let is_last = step + 1 == order.len();
+            if self.joint_root.is_some() && backend.own_memory().is_none() && !is_last {
                 model.evict_span(job::registered_span(self.layout, &span));
             }
             assigned.cached = Some(CachedSegment::Ready(committed));
@@ -601,7 +609,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         Ok(reduced)
     }
 
-    /// Opens the Merkle trees of this device's segments (mode 2). It starts with the last segment,
+    /// Opens the Merkle trees of this device's segments (mode 2). It starts with the last one proved,
     /// because the most recently loaded data may still be cached.
     pub fn answer(
         &mut self,
@@ -611,11 +619,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let backend = self.backend;
         let model = self.model;
         let mut trees = Vec::new();
-        for index in (0..self.segments.len()).rev() {
+        let mut order: Vec<usize> = (0..self.segments.len()).rev().collect();
+        order.rotate_left(self.moved_spans);
+        for (step, &index) in order.iter().enumerate() {
             if self.segments[index].cached.is_none() {
                 self.make_room(index, input);
             }
-            let next_span = match index.checked_sub(1) {
+            let next_span = match order.get(step + 1).copied() {
                 Some(next) => self
                     .next_span(next)
                     .filter(|_| self.segments[next].needs_weights_to_answer()),
@@ -630,7 +640,15 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 job::answer_at(backend, model, &committed, codewords, positions)
             };
             trees.push(model.preparing(backend, input, &span, next_span, answer)?);
+            // The next span's tiles can then take the same memory.
+            if self.joint_root.is_some()
+                && backend.own_memory().is_none()
+                && self.layout.first_pass(span.start) == span.start
+            {
+                model.evict_span(job::registered_span(self.layout, &span));
+            }
         }
+        trees.rotate_right(self.moved_spans);
         trees.reverse();
         Ok(trees)
     }

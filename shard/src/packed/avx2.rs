@@ -2,6 +2,7 @@
 #![expect(unsafe_code, reason = "uses instructions that not every CPU supports")]
 
 use super::Unit;
+use super::lockstep::{lockstep, sums};
 use std::arch::x86_64::*;
 
 /// An AVX2 register of eight 32-bit words.
@@ -11,6 +12,17 @@ pub struct Avx2(__m256i);
 
 /// Blend mask that selects the odd lanes.
 const ODD: i32 = 0b1010_1010;
+
+/// Hides a shuffle's pattern from the compiler, which would replace one shuffle with two.
+#[inline]
+#[target_feature(enable = "avx2")]
+fn opaque(mut pattern: __m256i) -> __m256i {
+    // SAFETY: the block has no instruction.
+    unsafe {
+        std::arch::asm!("/* {} */", inout(ymm_reg) pattern, options(pure, nomem, nostack, preserves_flags));
+    }
+    pattern
+}
 
 // SAFETY: every function here runs only after [`super::Registers`] has detected the instructions on
 // this CPU.
@@ -93,9 +105,13 @@ impl Unit for Avx2 {
     fn rotated<const R: i32, const L: i32>(self) -> Self {
         unsafe {
             match R {
-                16 => Self(_mm256_shufflehi_epi16::<0b10_11_00_01>(
-                    _mm256_shufflelo_epi16::<0b10_11_00_01>(self.0),
-                )),
+                16 => {
+                    let bytes = _mm256_setr_epi8(
+                        2, 3, 0, 1, 6, 7, 4, 5, 10, 11, 8, 9, 14, 15, 12, 13, 2, 3, 0, 1, 6, 7, 4,
+                        5, 10, 11, 8, 9, 14, 15, 12, 13,
+                    );
+                    Self(_mm256_shuffle_epi8(self.0, opaque(bytes)))
+                }
                 8 => {
                     let bytes = _mm256_setr_epi8(
                         1, 2, 3, 0, 5, 6, 7, 4, 9, 10, 11, 8, 13, 14, 15, 12, 1, 2, 3, 0, 5, 6, 7,
@@ -148,6 +164,17 @@ impl Unit for Avx2 {
             let low = _mm256_blend_epi32::<ODD>(self.0, _mm256_slli_epi64::<32>(odd.0));
             (Self(high), Self(low))
         }
+    }
+
+    #[inline(always)]
+    fn times_four(v: [Self; 4], factors: [[Self; 2]; 4]) -> [Self; 4] {
+        let products =
+            lockstep!(k => [v[k].products(factors[k][0]), v[k].odd().products(factors[k][1])]);
+        let words = lockstep!(k => products[k][0].split(products[k][1]));
+        sums(
+            lockstep!(k => words[k].0),
+            lockstep!(k => words[k].1.halved()),
+        )
     }
 
     #[inline(always)]

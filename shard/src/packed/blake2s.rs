@@ -1,5 +1,6 @@
 //! Runs sixteen Blake2s compressions (RFC 7693) in parallel SIMD lanes.
 
+use super::lockstep::lockstep;
 use super::{N_LANES, Unit};
 
 /// The Blake2s initialisation vector.
@@ -80,7 +81,7 @@ fn run_rounds<U: Unit>(start: &[U; 8], message: &[U; 16], [low, high, last]: [u3
         U::splat(IV[6] ^ last),
         U::splat(IV[7]),
     ];
-    let mut v = [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p];
+    let mut v = [[a, b, c, d], [e, f, g, h], [i, j, k, l], [m, n, o, p]];
     round::<U, 0>(&mut v, message);
     round::<U, 1>(&mut v, message);
     round::<U, 2>(&mut v, message);
@@ -91,6 +92,7 @@ fn run_rounds<U: Unit>(start: &[U; 8], message: &[U; 16], [low, high, last]: [u3
     round::<U, 7>(&mut v, message);
     round::<U, 8>(&mut v, message);
     round::<U, 9>(&mut v, message);
+    let v = v.as_flattened();
     let mut end = *start;
     for (i, end) in end.iter_mut().enumerate() {
         *end = end.xor(v[i]).xor(v[i + 8]);
@@ -99,30 +101,32 @@ fn run_rounds<U: Unit>(start: &[U; 8], message: &[U; 16], [low, high, last]: [u3
 }
 
 #[inline(always)]
-fn round<U: Unit, const R: usize>(v: &mut [U; 16], m: &[U; 16]) {
+fn round<U: Unit, const R: usize>(v: &mut [[U; 4]; 4], m: &[U; 16]) {
     let s = SIGMA[R];
-    for i in 0..4 {
-        mix(v, [i, 4 + i, 8 + i, 12 + i], m[s[2 * i]], m[s[2 * i + 1]]);
-    }
-    for i in 0..4 {
-        mix(
-            v,
-            [i, 4 + (i + 1) % 4, 8 + (i + 2) % 4, 12 + (i + 3) % 4],
-            m[s[8 + 2 * i]],
-            m[s[9 + 2 * i]],
-        );
-    }
+    // The state is a matrix, whose columns are mixed first, and then its diagonals.
+    let columns = mix(
+        *v,
+        lockstep!(k => m[s[2 * k]]),
+        lockstep!(k => m[s[2 * k + 1]]),
+    );
+    let diagonals = mix(
+        lockstep!(row => lockstep!(k => columns[row][(k + row) % 4])),
+        lockstep!(k => m[s[8 + 2 * k]]),
+        lockstep!(k => m[s[9 + 2 * k]]),
+    );
+    *v = lockstep!(row => lockstep!(k => diagonals[row][(k + 4 - row) % 4]));
 }
 
-/// The mixing function G of RFC 7693.
+/// Applies the mixing function G of RFC 7693 to four columns.
 #[inline(always)]
-fn mix<U: Unit>(v: &mut [U; 16], [a, b, c, d]: [usize; 4], x: U, y: U) {
-    v[a] = v[a].add(v[b]).add(x);
-    v[d] = v[d].xor(v[a]).rotated::<16, 16>();
-    v[c] = v[c].add(v[d]);
-    v[b] = v[b].xor(v[c]).rotated::<12, 20>();
-    v[a] = v[a].add(v[b]).add(y);
-    v[d] = v[d].xor(v[a]).rotated::<8, 24>();
-    v[c] = v[c].add(v[d]);
-    v[b] = v[b].xor(v[c]).rotated::<7, 25>();
+fn mix<U: Unit>([a, b, c, d]: [[U; 4]; 4], x: [U; 4], y: [U; 4]) -> [[U; 4]; 4] {
+    let a = lockstep!(k => a[k].add(x[k]).add(b[k]));
+    let d = lockstep!(k => d[k].xor(a[k]).rotated::<16, 16>());
+    let c = lockstep!(k => c[k].add(d[k]));
+    let b = lockstep!(k => b[k].xor(c[k]).rotated::<12, 20>());
+    let a = lockstep!(k => a[k].add(y[k]).add(b[k]));
+    let d = lockstep!(k => d[k].xor(a[k]).rotated::<8, 24>());
+    let c = lockstep!(k => c[k].add(d[k]));
+    let b = lockstep!(k => b[k].xor(c[k]).rotated::<7, 25>());
+    [a, b, c, d]
 }

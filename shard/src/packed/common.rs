@@ -3,6 +3,7 @@
 
 use super::{PackedM31, PackedQM31, Unit};
 use bytemuck::Pod;
+use obelysk_protocol::field::ONE;
 use std::ops::{Add, Mul, Sub};
 
 /// A pack of base-field or extension-field elements. Multiplying by base elements costs a quarter
@@ -14,12 +15,12 @@ pub trait Packed<U: Unit>:
     fn split(self, other: Self) -> (Self, Self);
     /// Multiplies by the extension elements `d`.
     fn times(self, d: PackedQM31<U>) -> PackedQM31<U>;
-    /// Multiplies two lines, each given by its values at 0 and 1, and a weight. Returns the values
+    /// Multiplies two lines, each given by its values at 0 and 1, and any weight. Returns the values
     /// at 0 and 1 and the leading coefficient.
     fn weighted_line_product(
         a: [Self; 2],
         b: [Self; 2],
-        weight: PackedQM31<U>,
+        weight: Option<&PackedQM31<U>>,
     ) -> [PackedQM31<U>; 3];
 }
 
@@ -38,8 +39,10 @@ impl<U: Unit> Packed<U> for PackedM31<U> {
     fn weighted_line_product(
         a: [Self; 2],
         b: [Self; 2],
-        weight: PackedQM31<U>,
+        weight: Option<&PackedQM31<U>>,
     ) -> [PackedQM31<U>; 3] {
+        let one = PackedQM31::broadcast(ONE);
+        let weight = *weight.unwrap_or(&one);
         let leading = (a[1] - a[0]) * (b[1] - b[0]);
         [
             weight * (a[0] * b[0]),
@@ -64,9 +67,12 @@ impl<U: Unit> Packed<U> for PackedQM31<U> {
     fn weighted_line_product(
         a: [Self; 2],
         b: [Self; 2],
-        weight: PackedQM31<U>,
+        weight: Option<&PackedQM31<U>>,
     ) -> [PackedQM31<U>; 3] {
-        let a = [a[0] * weight, a[1] * weight];
+        let a = match weight {
+            Some(&weight) => [a[0] * weight, a[1] * weight],
+            None => a,
+        };
         [a[0] * b[0], a[1] * b[1], (a[1] - a[0]) * (b[1] - b[0])]
     }
 }

@@ -1,6 +1,7 @@
 //! Implements arithmetic on packs of sixteen extension-field (QM31) elements, stored coordinate by
 //! coordinate.
 
+use super::lockstep::{self, lockstep};
 use super::{N_LANES, PackedM31, Plain, Unit, difference, element, packs, reduced, shared, sum};
 use obelysk_protocol::field::{P, QM31};
 use std::ops::{Add, AddAssign, Mul, MulAssign, Sub};
@@ -60,12 +61,7 @@ pub(super) fn wide_product<U: Unit>(a: Coordinates<U>, b: Coordinates<U>) -> [Co
 #[inline(always)]
 fn multiply<U: Unit>(a: Coordinates<U>, b: Coordinates<U>) -> Coordinates<U> {
     let [even, odd] = wide_product(a, b);
-    [
-        reduce_wide(even[0], odd[0]),
-        reduce_wide(even[1], odd[1]),
-        reduce_wide(even[2], odd[2]),
-        reduce_wide(even[3], odd[3]),
-    ]
+    lockstep::reduce_wide(even, odd)
 }
 
 /// Reduces the 64-bit sums of the even and odd lanes and merges them into one register of field
@@ -133,12 +129,9 @@ impl<U: Unit> Multiplier<U> {
 
     #[inline(always)]
     fn apply(&self, even: Coordinates<U>) -> Coordinates<U> {
-        let odd = [even[0].odd(), even[1].odd(), even[2].odd(), even[3].odd()];
-        let mut out = even;
-        for (out, &row) in out.iter_mut().zip(&self.matrix) {
-            *out = reduce_wide(dot(even, row), dot(odd, row));
-        }
-        out
+        let even_sums = lockstep!(c => dot(even, self.matrix[c]));
+        let odd = lockstep!(c => even[c].odd());
+        lockstep::reduce_wide(even_sums, lockstep!(c => dot(odd, self.matrix[c])))
     }
 }
 
@@ -161,6 +154,15 @@ impl<U: Unit> PackedQM31<U> {
         for coordinate in &self.0 {
             U::prefetch(coordinate);
         }
+    }
+
+    /// Returns `self + v · factor`, with fewer values in flight than the operators would have.
+    #[inline(always)]
+    pub fn plus_scaled(&self, v: &Self, factor: &Multiplier<U>) -> Self {
+        Self::from_registers(
+            #[inline(always)]
+            |i| lockstep::sums(factor.apply(v.at(i)), self.at(i)),
+        )
     }
 
     /// Returns register `i` of each coordinate.
@@ -305,7 +307,7 @@ impl<U: Unit> Mul<PackedM31<U>> for PackedQM31<U> {
             let [a, b, c, d] = packs!(U, i => {
                 let (v, factor) = (self.at(i), o.at(i).factor());
                 let factor = [factor, factor.odd()];
-                [v[0].times(factor), v[1].times(factor), v[2].times(factor), v[3].times(factor)]
+                U::times_four(v, [factor; 4])
             });
             Self([PackedM31(a), PackedM31(b), PackedM31(c), PackedM31(d)])
         })

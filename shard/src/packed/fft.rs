@@ -6,6 +6,7 @@
 //! register pair. Before each of them, an interleave moves the highest bit of the lane index into
 //! the register index.
 
+use super::lockstep::{self, lockstep};
 use super::{N_LANES, PackedM31, Unit, difference, enabled, product, reduced, sum};
 
 /// log2 of the minimum row length, which is two packs.
@@ -84,13 +85,14 @@ fn transform_row<U: Unit>(
     let (low, high) = to.split_at_mut(2 * quarter);
     let (a, b) = low.split_at_mut(quarter);
     let (c, d) = high.split_at_mut(quarter);
-    for (i, (((a, b), c), d)) in a.iter_mut().zip(b).zip(c).zip(d).enumerate() {
-        [*a, *b, *c, *d] = top_layers.apply([
-            from[i],
-            from[quarter + i],
-            from[2 * quarter + i],
-            from[3 * quarter + i],
-        ]);
+    let from = lockstep!(k => from[k * quarter..][..quarter].as_chunks::<2>().0);
+    for (i, (((a, b), c), d)) in pairs(a)
+        .zip(pairs(b))
+        .zip(pairs(c))
+        .zip(pairs(d))
+        .enumerate()
+    {
+        [*a, *b, *c, *d] = top_layers.apply(lockstep!(k => from[k][i]));
     }
     for (i, part) in to.chunks_exact_mut(quarter).enumerate() {
         transform_block(part, twiddles, i, filter);
@@ -128,6 +130,21 @@ fn butterfly<U: Unit>(a: U, b: U, twiddle: U) -> (U, U) {
     sum_and_difference(a, b.times([twiddle; 2]))
 }
 
+/// Returns `a ± twiddle b` for four registers. The twiddles have the form of [`Unit::times`].
+#[inline(always)]
+fn butterflies<U: Unit>(a: [U; 4], b: [U; 4], twiddles: [[U; 2]; 4]) -> ([U; 4], [U; 4]) {
+    let products = U::times_four(b, twiddles);
+    (
+        lockstep::sums(a, products),
+        lockstep::differences(a, products),
+    )
+}
+
+#[inline(always)]
+fn pairs<U>(registers: &mut [U]) -> std::slice::IterMut<'_, [U; 2]> {
+    registers.as_chunks_mut().0.iter_mut()
+}
+
 /// The twiddles for two consecutive layers of a block.
 struct TwoLayerTwiddles<U> {
     first: U,
@@ -146,12 +163,19 @@ impl<U: Unit> TwoLayerTwiddles<U> {
     }
 
     #[inline(always)]
-    fn apply(&self, [a, b, c, d]: [U; 4]) -> [U; 4] {
-        let (a, c) = butterfly(a, c, self.first);
-        let (b, d) = butterfly(b, d, self.first);
-        let (a, b) = butterfly(a, b, self.second[0]);
-        let (c, d) = butterfly(c, d, self.second[1]);
-        [a, b, c, d]
+    fn apply(&self, [a, b, c, d]: [[U; 2]; 4]) -> [[U; 2]; 4] {
+        let [s, t] = self.second;
+        let ([a0, a1, b0, b1], [c0, c1, d0, d1]) = butterflies(
+            [a[0], a[1], b[0], b[1]],
+            [c[0], c[1], d[0], d[1]],
+            [[self.first; 2]; 4],
+        );
+        let ([a0, a1, c0, c1], [b0, b1, d0, d1]) = butterflies(
+            [a0, a1, c0, c1],
+            [b0, b1, d0, d1],
+            [[s; 2], [s; 2], [t; 2], [t; 2]],
+        );
+        [[a0, a1], [b0, b1], [c0, c1], [d0, d1]]
     }
 }
 
@@ -198,7 +222,7 @@ fn apply_two_layers<U: Unit>(block: &mut [U], twiddles: &TwoLayerTwiddles<U>) {
     let (low, high) = block.split_at_mut(block.len() / 2);
     let (a, b) = low.split_at_mut(low.len() / 2);
     let (c, d) = high.split_at_mut(high.len() / 2);
-    for (((a, b), c), d) in a.iter_mut().zip(b).zip(c).zip(d) {
+    for (((a, b), c), d) in pairs(a).zip(pairs(b)).zip(pairs(c)).zip(pairs(d)) {
         [*a, *b, *c, *d] = twiddles.apply([*a, *b, *c, *d]);
     }
 }
@@ -286,6 +310,17 @@ fn apply_lane_layer<U: Unit, const N: usize, const STEP: usize>(
         return;
     };
     let twiddles = &twiddles[layer][block_index << STEP..][..N << STEP];
+    if let Some(pairs) = pairs.as_mut_array::<4>() {
+        let mixed = lockstep!(k => pairs[k][0].interleave(pairs[k][1]));
+        let factors = lockstep!(k => U::repeat(&twiddles[k << STEP..], STEP).factor_from_twice());
+        let (a, b) = butterflies(
+            lockstep!(k => mixed[k].0),
+            lockstep!(k => mixed[k].1),
+            lockstep!(k => [factors[k], factors[k].odd()]),
+        );
+        *pairs = lockstep!(k => [a[k], b[k]]);
+        return;
+    }
     for (k, [a, b]) in pairs.iter_mut().enumerate() {
         let (low, high) = a.interleave(*b);
         let twiddles = U::repeat(&twiddles[k << STEP..], STEP).factor_from_twice();

@@ -17,6 +17,7 @@ pub mod blake2s;
 mod common;
 mod extension;
 pub mod fft;
+pub(crate) mod lockstep;
 #[cfg(target_arch = "aarch64")]
 mod neon;
 mod portable;

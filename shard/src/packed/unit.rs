@@ -1,6 +1,7 @@
 //! Defines [`Unit`], the SIMD register operations that packed field arithmetic needs from each
 //! instruction set.
 
+use super::lockstep::lockstep;
 use super::reduced;
 use std::fmt::Debug;
 
@@ -86,6 +87,12 @@ pub trait Unit: Copy + Debug + Send + Sync + 'static {
     fn times(self, [even, odd]: [Self; 2]) -> Self {
         let (high, low) = self.products(even).split(self.odd().products(odd));
         reduced(high.add(low.halved()))
+    }
+
+    /// Applies [`Self::times`] to four registers.
+    #[inline(always)]
+    fn times_four(v: [Self; 4], factors: [[Self; 2]; 4]) -> [Self; 4] {
+        lockstep!(k => v[k].times(factors[k]))
     }
 
     /// Interleaves two registers as `a0 b0 a1 b1 …`.

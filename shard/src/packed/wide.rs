@@ -4,7 +4,8 @@
 //! makes room for the next four.
 
 use super::extension::{Coordinates, reduce_wide, wide_product};
-use super::{N_LANES, PackedM31, PackedQM31, Unit, cast_packs, packs, reduced, shared};
+use super::lockstep::{self, lockstep};
+use super::{N_LANES, PackedM31, PackedQM31, Unit, cast_packs, packs, shared};
 use obelysk_protocol::field::{M31, P, QM31};
 
 /// Number of products that fit in a 64-bit lane.
@@ -117,16 +118,15 @@ fn multiply_add<U: Unit>([even, odd]: [U; 2], v: U, weight: M31) -> [U; 2] {
 /// the lowest 31 into the high word and so shortens the reduction.
 #[inline(always)]
 fn combine_two<U: Unit>(weights: [[u32; 4]; 2], a: U, b: U) -> Coordinates<U> {
-    let mut out = [a; 4];
-    for (c, out) in out.iter_mut().enumerate() {
-        let x = U::splat(2 * weights[0][c]);
-        let y = U::splat(2 * weights[1][c]);
-        let even = a.products(x).add_wide(b.products(y));
-        let odd = a.odd().products(x).add_wide(b.odd().products(y));
-        let (high, low) = even.split(odd);
-        *out = reduced(reduced(high).add(low.halved()));
-    }
-    out
+    let x = lockstep!(c => U::splat(2 * weights[0][c]));
+    let y = lockstep!(c => U::splat(2 * weights[1][c]));
+    let even = lockstep!(c => a.products(x[c]).add_wide(b.products(y[c])));
+    let odd = lockstep!(c => a.odd().products(x[c]).add_wide(b.odd().products(y[c])));
+    let words = lockstep!(c => even[c].split(odd[c]));
+    lockstep::sums(
+        lockstep::reduced(lockstep!(c => words[c].0)),
+        lockstep!(c => words[c].1.halved()),
+    )
 }
 
 /// Combines register `k` of pack `i` of every term.
@@ -152,10 +152,7 @@ fn combine_many<U: Unit>(terms: &[Term<'_>], i: usize, k: usize) -> Coordinates<
             }
         }
     }
-    for (even, &odd) in even.iter_mut().zip(&odd) {
-        *even = reduce_wide(*even, odd);
-    }
-    even
+    lockstep::reduce_wide(even, odd)
 }
 
 /// Returns 64-bit lanes below `3 · 2^32` with the same values mod p. It uses `2^32 = 2` mod p.

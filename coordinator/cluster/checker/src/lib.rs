@@ -48,6 +48,7 @@ use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::circuit::{PublicInput, Segments, segment_count};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Transcript};
+use obelysk_protocol::verifier::VerifierCache;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
     ForkSeeds, LazyStatement, SegmentBoundaries, SegmentInstance, StatementView as _, VerifiedFork,
@@ -114,6 +115,7 @@ pub struct ProofChecker<S: HashSuite, B: Backend> {
     /// Joint trees of values, by root.
     value_trees: BoundedCache<JointTree>,
     verified_pieces: BoundedCache<VerifiedGroup>,
+    verifier_cache: VerifierCache,
     /// The memory that this process may use, or 0 if it is unknown.
     memory_bytes: u64,
 }
@@ -270,6 +272,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             share_sums: share_sums::ShareSums::new(),
             value_trees: BoundedCache::new(VALUE_TREE_CACHE_BYTES),
             verified_pieces: BoundedCache::new(MAX_VERIFIED_PIECES),
+            verifier_cache: VerifierCache::default(),
             memory_bytes: machine::memory().total,
         }
     }
@@ -356,7 +359,9 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             .finalize();
         self.statements.get_or_compute(key.into(), || {
             let challenge = JobChallenge::decode(challenge_bytes, &job.model, job.segment_count())?;
-            Ok((challenge.challenge().open::<S>(&job.model, &job.spec)?, 1))
+            let mut open_job = challenge.challenge().open::<S>(&job.model, &job.spec)?;
+            open_job.statement = open_job.statement.with_cache(Some(&self.verifier_cache));
+            Ok((open_job, 1))
         })
     }
 

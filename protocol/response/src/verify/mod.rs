@@ -145,6 +145,10 @@ impl Exchange {
             .any_masks(true)
             .weights_checked(self.options.weights_checked || is_known)
             .source_checked(self.options.source_checked || is_known);
+        let options = match proofs.len() {
+            1 => options,
+            _ => options.cache(&verifier::VerifierCache::default()),
+        };
         let verdicts = proofs
             .iter()
             .map(|proof| verifier::verify(&registered, proof, &options));

@@ -24,6 +24,7 @@ mod projection;
 mod qk_norm;
 mod ranking;
 mod residual;
+mod reuse;
 mod rope;
 mod router;
 mod scale;
@@ -41,6 +42,7 @@ pub use hidden_text::vocabulary_blocks;
 pub use projection::TOP as READER_TOP;
 pub use ranking::expert_key;
 pub use residual::{high_top, low_top};
+pub(crate) use reuse::{TextShape, TextValues};
 pub use rope::{RopeCache, rope_tables};
 pub use router::{EXCLUDED_OFFSET, LOGIT_LOW_LOG};
 pub use scale::{EXACT, INDEX, SIGMA, reciprocals};
@@ -135,6 +137,7 @@ impl Limbs {
 /// The inputs that all steps of building a segment share.
 struct Context<'a> {
     model: &'a Int16Model,
+    /// A layer may depend on the input only as `reuse.rs` describes.
     input: &'a PublicInput,
     tables: &'a ExpTables,
     tokens: TokenBlocks,

@@ -6,6 +6,7 @@
 
 use super::super::builder::Builder;
 use super::super::expr::Expr;
+use super::super::input::{PublicInput, TokenBlocks};
 use super::super::rotary::{coefficients, cos_sin};
 use super::super::segment::PublicColumn;
 use super::Context;
@@ -122,7 +123,7 @@ pub(super) fn apply_rope(
     let heads_log = order.low_log();
     let pairs_log = context.model.qk_part_log();
     let log_size = context.tokens.log + heads_log + pairs_log;
-    let positions = row_positions(context);
+    let positions = row_positions(context.input);
     let block_tables = context.tables.rope_cache.get_or_compute(
         frequencies,
         &positions,
@@ -164,13 +165,8 @@ pub(super) fn apply_rope(
 }
 
 /// Returns the position of every row. Padding rows have position 0.
-fn row_positions(context: &Context<'_>) -> Vec<u32> {
-    let mut positions: Vec<u32> = context
-        .input
-        .rows()
-        .iter()
-        .map(|row| row.position)
-        .collect();
-    positions.resize(context.tokens.rows(), 0);
+pub(super) fn row_positions(input: &PublicInput) -> Vec<u32> {
+    let mut positions: Vec<u32> = input.rows().iter().map(|row| row.position).collect();
+    positions.resize(TokenBlocks::blocks(input.tokens()).rows(), 0);
     positions
 }

@@ -5,11 +5,12 @@
 use crate::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};
 use crate::circuit::merge::merge;
 use crate::circuit::{Circuit, PublicInput, Segments, TokenBlocks};
+use crate::verifier::earlier_formats;
 use crate::verifier::error::VerifyError;
 use crate::verifier::registered::Registered;
 use crate::verifier::segment::registered_rows;
 use crate::verifier::span::check_registered;
-use crate::verifier::statement::StatementView;
+use crate::verifier::statement::{LazyStatement, StatementView};
 use std::borrow::Cow;
 use std::ops::Range;
 
@@ -189,6 +190,29 @@ pub fn span_circuit<'a>(
     span: Range<usize>,
 ) -> Result<Cow<'a, Circuit>, VerifyError> {
     circuit_and_weight_rows(model, statement, span).map(|(circuit, _)| circuit)
+}
+
+/// What the verifier derives from a statement for one span.
+#[derive(Clone, Debug)]
+pub(in crate::verifier) struct SpanCircuit {
+    pub circuit: Circuit,
+    /// The rows of weights of each segment that has any.
+    pub weight_rows: Vec<usize>,
+}
+
+impl SpanCircuit {
+    pub fn build(
+        model: &Registered,
+        statement: &LazyStatement,
+        span: &Range<usize>,
+    ) -> Result<Self, VerifyError> {
+        let (circuit, weight_rows) = circuit_and_weight_rows(model, statement, span.clone())?;
+        earlier_formats::check_sequential(model, statement.mode, &circuit)?;
+        Ok(Self {
+            circuit: circuit.into_owned(),
+            weight_rows,
+        })
+    }
 }
 
 /// Returns the circuit of a span, and the rows of weights of each segment that has any.

@@ -11,6 +11,7 @@ mod registration;
 mod verify;
 
 pub use choice::{GroupChoice, LARGE_MODEL_WEIGHTS, choose};
+pub(super) use layout::SpanCircuit;
 pub use layout::{Group, ProofLayout, span_circuit};
 pub use piece::{AssembleError, GroupProof, assemble, assemble_bytes, read_boundaries};
 pub use registration::{Groups, GroupsError};

@@ -1,7 +1,6 @@
 //! Verifies one group: each span in its own fork, and then one opening of all their claims
 //! (`docs/specification/layer-groups.md`, "Transcript").
 
-use super::layout::circuit_and_weight_rows;
 use super::{Group, ProofLayout, read_boundaries};
 use crate::field::QM31;
 use crate::transcript::{Digest, HashSuite, Seed, Transcript};
@@ -85,14 +84,18 @@ pub(in crate::verifier) fn verify_spans<S: HashSuite>(
 
     for (position, span) in group.spans().iter().enumerate() {
         // The verifier builds the circuit itself, so no proof can choose its own equations.
-        let (circuit, weight_rows) = circuit_and_weight_rows(model, statement, span.clone())?;
-        earlier_formats::check_sequential(model, mode, &circuit)?;
-        oracles.push_span(span.start, weight_rows, circuit.function_claims() > 0);
-        let mut proof = parts.segment(&circuit, mode)?;
+        let built = statement.span_circuit(model, span)?;
+        let circuit = &built.circuit;
+        oracles.push_span(
+            span.start,
+            built.weight_rows.clone(),
+            circuit.function_claims() > 0,
+        );
+        let mut proof = parts.segment(circuit, mode)?;
         let closing = verify_span::<S>(
             instance,
             seeds,
-            SegmentInstance::of_span(span.clone(), &circuit, instance.roots[position]),
+            SegmentInstance::of_span(span.clone(), circuit, instance.roots[position]),
             instance.boundaries[position],
             &mut proof,
             parts.is_compact(),
@@ -106,7 +109,7 @@ pub(in crate::verifier) fn verify_spans<S: HashSuite>(
         // The digest binds the span's roots, row counts and claims before the opening batches them.
         absorb_closing(transcript, &closing);
         seeds.start = earlier_formats::next_start(mode, seeds.start, closing);
-        let budget = soundness::budget(model, mode, std::slice::from_ref(&*circuit));
+        let budget = soundness::budget(model, mode, std::slice::from_ref(circuit));
         security_bits = soundness::weaker(security_bits, soundness::minimum(&budget));
     }
 

@@ -6,7 +6,7 @@
 //! steps of an opening.
 
 use super::OpeningError;
-use crate::field::{QM31, QM31_BYTES, RoundPoly, eq_at_index, eq_eval, eq_vector, inner};
+use crate::field::{QM31, QM31_BYTES, RoundPoly, eq_at_index, eq_eval, eq_vector, inner, multiply};
 use crate::transcript::{Digest, HashSuite, Transcript};
 use crate::verifier::value;
 
@@ -471,7 +471,7 @@ impl Residual {
         for (row, row_weights) in weights.chunks(1 << slots_log).enumerate() {
             let row_coefficient = eq_at_index(row, beta);
             for (slot, w) in out.iter_mut().zip(row_weights) {
-                *slot += row_coefficient * *w;
+                *slot += multiply(row_coefficient, *w);
             }
         }
         out

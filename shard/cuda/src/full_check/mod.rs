@@ -5,11 +5,13 @@
 //! The inputs are small and seeded, so the check finds code that a driver, a compiler or an
 //! architecture gets wrong. It is not a test of the GPU's memory.
 
+mod default_proof;
 mod group;
 mod kernels;
 mod proofs;
 mod rates;
 
+pub use default_proof::{DefaultProof, GroupTimes};
 pub use rates::{Rates, UploadRates};
 
 use crate::device::{Device, DeviceError, DeviceInfo, is_responsive};
@@ -24,6 +26,8 @@ use std::time::Instant;
 pub const RATES_CHECK: &str = "peak rates";
 /// Name of the check that measures [`DeviceResults::uploads`].
 pub const UPLOADS_CHECK: &str = "uploads";
+/// Name of the check that measures [`DeviceResults::default_proof`].
+pub const DEFAULT_PROOF_CHECK: &str = "default proof";
 /// Name of the last check, which fails if a kernel was never launched.
 pub const COVERAGE_CHECK: &str = "every kernel";
 
@@ -98,6 +102,8 @@ pub struct DeviceResults {
     pub rates: Option<Rates>,
     /// The bandwidth of uploads, unless its check failed.
     pub uploads: Option<UploadRates>,
+    /// The times of a proof with layer groups, unless its check failed.
+    pub default_proof: Option<DefaultProof>,
     /// Kernels that are meant for other architectures, and are therefore not launched.
     pub kernels_for_other_gpus: &'static [&'static str],
 }
@@ -129,6 +135,7 @@ pub fn check_device<D: Device>(
     runner.run("encoder proof", proofs::encoder_in_tiles);
     let rates = runner.run(RATES_CHECK, rates::peak_rates);
     let uploads = runner.run(UPLOADS_CHECK, |gpu| rates::uploads(gpu.device(), rates));
+    let default_proof = runner.run(DEFAULT_PROOF_CHECK, |gpu| default_proof::check(gpu, rates));
     let mut checks = runner.results;
     let kernels_for_other_gpus = kernels_for_other_gpus(&backend.device().facts());
     checks.push(check_coverage(&checks, kernels_for_other_gpus));
@@ -136,6 +143,7 @@ pub fn check_device<D: Device>(
         checks,
         rates,
         uploads,
+        default_proof,
         kernels_for_other_gpus,
     }
 }

@@ -21,14 +21,14 @@ use obelysk_shard::registration::{Codewords, register_groups, register_with_code
 use std::path::Path;
 
 /// Few queries and proof-of-work bits. They are not secure, but these proofs are only compared.
-const TOY_SECURITY: SecurityParams = SecurityParams {
+pub(super) const TOY_SECURITY: SecurityParams = SecurityParams {
     queries: 12,
     g_seed: 3,
     g_fold: 2,
     g_query: 4,
 };
 /// Stands for the digest of a model's manifest.
-const MANIFEST: [u8; 32] = [7; 32];
+pub(super) const MANIFEST: [u8; 32] = [7; 32];
 /// log2 of the length of a committed row. The toys' own rows are too short to fill a thread block.
 const ROW_LOG: u8 = 10;
 /// The same for hidden weights, whose rows must also hold the pads of a short text.

@@ -24,6 +24,8 @@ use std::sync::Arc;
 /// The caller's expectations. The methods of [`crate::Verifier`] describe each.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Expectations {
+    /// Shared by all proofs that a verifier and its clones check.
+    pub cache: verifier::VerifierCache,
     pub model_id: Option<Digest>,
     pub text: Option<String>,
     pub text_pair: Option<String>,
@@ -85,6 +87,7 @@ impl Expectations {
         let applies_to_one = self.only_selected_sequence
             || (!applies_to_all && (self.prompt.is_some() || self.completion.is_some()));
         VerifyOptions::default()
+            .cache(&self.cache)
             .sampling(self.sampling.unwrap_or_default())
             .sequence(applies_to_one.then_some(self.selected_sequence))
             .tolerance(self.tolerance)

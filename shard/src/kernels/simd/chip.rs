@@ -5,6 +5,8 @@
 //! chunks, so there is no per-element dispatch.
 
 use super::SimdExt;
+use super::combine::combination;
+use super::common_factors::{Factored, Monomial, factor_out};
 use super::ext::{bind, in_pairs, sum_tasks};
 use super::proof::Column;
 use super::shared::SharedPacks;
@@ -17,7 +19,7 @@ use crate::packed::{
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::Circuit;
-use obelysk_protocol::field::{QM31, ZERO, signed_ext};
+use obelysk_protocol::field::{ONE, QM31, ZERO, signed_ext};
 use std::borrow::Cow;
 
 /// Number of output packs per parallel task.
@@ -57,6 +59,12 @@ impl Rows {
 
 /// The sumcheck state of a chip group.
 pub struct Chip {
+    /// The products with a common factor, and the other monomials.
+    parts: Vec<Part>,
+}
+
+/// Monomials whose sources are all in the same field.
+struct Part {
     sources: Vec<Rows>,
     /// Each monomial's coefficient and the indices of its factors in `sources`.
     terms: Vec<(QM31, Vec<usize>)>,
@@ -79,36 +87,86 @@ pub(super) fn repeat_column(values: &[PackedM31], len: usize, log: usize) -> Vec
 
 impl Chip {
     pub(super) fn new(
+        registers: Registers,
         circuit: &Circuit,
         log: usize,
-        terms: &[(QM31, Vec<Source>)],
+        terms: &[Monomial],
         columns: &[Column],
     ) -> Self {
+        let rows = |source: Source| match circuit.witness_index(source).map(|index| &columns[index])
+        {
+            Some(col) if col.len == 1 << log => col.packs.clone(),
+            Some(col) => repeat_column(&col.packs, col.len, log).into(),
+            None => Column::new(&derived_rows(circuit, source, log)).packs,
+        };
+        let combine = |terms: &[(Source, QM31)]| {
+            let rows: Vec<SharedPacks> = terms.iter().map(|&(source, _)| rows(source)).collect();
+            let terms = rows
+                .iter()
+                .zip(terms)
+                .map(|(rows, &(_, weight))| (&**rows, weight));
+            Rows::Ext(combination(registers, 1 << log, &terms.collect::<Vec<_>>()))
+        };
+        let Factored { products, others } = factor_out(terms);
+        let pairs = products
+            .par_iter()
+            .map(|(common, terms)| [combine(&[(*common, ONE)]), combine(terms)]);
+        let factored = Part {
+            sources: pairs.into_vec().into_flattened(),
+            terms: (0..products.len())
+                .map(|i| (ONE, vec![2 * i, 2 * i + 1]))
+                .collect(),
+            unbound_vars: log,
+        };
+        let mut parts = vec![factored, Part::new(log, &others, &rows)];
+        parts.retain(|part| !part.terms.is_empty());
+        Self { parts }
+    }
+
+    /// Returns the round polynomial at X = 0..=3, with the rows weighted by the eq vector `rest`.
+    pub(super) fn round(&self, registers: Registers, rest: &SimdExt) -> Evals {
+        sum_tasks(
+            self.parts
+                .par_iter()
+                .map(|part| part.round(registers, rest)),
+        )
+    }
+
+    /// Binds the lowest variable to `r`.
+    pub(super) fn bind(&mut self, registers: Registers, r: QM31) {
+        self.parts
+            .iter_mut()
+            .for_each(|part| part.bind(registers, r));
+    }
+
+    /// Returns the sum of the monomials once every variable is bound.
+    pub(super) fn value(&self) -> QM31 {
+        self.parts.iter().map(Part::value).sum()
+    }
+}
+
+impl Part {
+    fn new(log: usize, terms: &[Monomial], rows: &(dyn Fn(Source) -> SharedPacks + Sync)) -> Self {
         let mut unique_sources: Vec<Source> =
             terms.iter().flat_map(|t| t.1.iter().copied()).collect();
         unique_sources.sort_unstable();
         unique_sources.dedup();
-        let n = 1usize << log;
-        let rows = |s: &Source| match circuit.witness_index(*s).map(|index| &columns[index]) {
-            Some(col) if col.len == n => Rows::Base(col.packs.clone()),
-            Some(col) => Rows::Base(repeat_column(&col.packs, col.len, log).into()),
-            None => Rows::Base(Column::new(&derived_rows(circuit, *s, log)).packs),
-        };
         let index = |s: &Source| unique_sources.binary_search(s).unwrap_or(0);
         let terms = terms
             .iter()
             .map(|(w, f)| (*w, f.iter().map(index).collect()))
             .collect();
         Self {
-            sources: unique_sources.par_iter().map(rows).collect(),
+            sources: unique_sources
+                .par_iter()
+                .map(|&source| Rows::Base(rows(source)))
+                .collect(),
             terms,
             unbound_vars: log,
         }
     }
 
-    /// Returns the round polynomial at X = 0..=3, with the rows weighted by the eq vector `rest`,
-    /// which has length `2^(unbound_vars - 1)`.
-    pub(super) fn round(&self, registers: Registers, rest: &SimdExt) -> Evals {
+    fn round(&self, registers: Registers, rest: &SimdExt) -> Evals {
         // All sources are in the same field, so one of these is empty.
         let base: Vec<_> = self.sources.iter().filter_map(Rows::base).collect();
         let ext: Vec<_> = self.sources.iter().filter_map(Rows::ext).collect();
@@ -132,8 +190,7 @@ impl Chip {
         std::array::from_fn(|x| quadratic[x] + general[x])
     }
 
-    /// Binds the lowest variable to `r`.
-    pub(super) fn bind(&mut self, registers: Registers, r: QM31) {
+    fn bind(&mut self, registers: Registers, r: QM31) {
         self.unbound_vars -= 1;
         let len = 1 << self.unbound_vars;
         self.sources.par_iter_mut().for_each(|s| {
@@ -144,8 +201,7 @@ impl Chip {
         });
     }
 
-    /// Returns the sum of the monomials once every variable is bound.
-    pub(super) fn value(&self) -> QM31 {
+    fn value(&self) -> QM31 {
         let values: Vec<QM31> = self.sources.iter().map(Rows::first).collect();
         self.terms.iter().fold(ZERO, |a, (w, f)| {
             a + f.iter().fold(*w, |p, &s| p * values[s])
@@ -181,6 +237,7 @@ fn chunk_sums<U: Unit, V: Packed<U>>(
     let mut general: Vec<[PackedQM31<U>; 4]> =
         crate::zeroed::vec(usize::from(has_general) * weights.len());
     for (w, factors) in terms {
+        let weight = (*w != ONE).then_some(PackedQM31::<U>::broadcast(*w));
         let w = PackedQM31::<U>::broadcast(*w);
         match *factors.as_slice() {
             [] => {}
@@ -188,7 +245,7 @@ fn chunk_sums<U: Unit, V: Packed<U>>(
                 for (i, sums) in quadratic.iter_mut().enumerate() {
                     let (a0, a1) = ends(sources[a], i);
                     let (b0, b1) = ends(sources[b], i);
-                    let products = V::weighted_line_product([a0, a1], [b0, b1], w);
+                    let products = V::weighted_line_product([a0, a1], [b0, b1], weight.as_ref());
                     for (sum, &product) in sums.iter_mut().zip(&products) {
                         *sum += product;
                     }

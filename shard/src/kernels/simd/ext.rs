@@ -160,7 +160,7 @@ pub(super) fn weighted_sum(registers: Registers, terms: &[(&SimdExt, QM31)]) -> 
             vectorised!(registers, U => {
                 let w = Multiplier::<U>::new(*w);
                 for (o, &x) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(&v.packs[chunk * PACKS_PER_TASK..])) {
-                    *o += x * w;
+                    *o = o.plus_scaled(&x, &w);
                 }
             });
         }
@@ -181,7 +181,7 @@ pub(super) fn sum_slots(registers: Registers, v: &SimdExt, weights: &[QM31]) -> 
                     let weight = Multiplier::<U>::new(weight);
                     let slot = cast_packs::<_, U>(&slot[chunk * PACKS_PER_TASK..]);
                     for (out, &x) in cast_packs_mut::<_, U>(out).iter_mut().zip(slot) {
-                        *out += x * weight;
+                        *out = out.plus_scaled(&x, &weight);
                     }
                 }
             });
@@ -262,7 +262,7 @@ pub(super) fn bind(registers: Registers, v: &SimdExt, r: QM31) -> SimdExt {
             let r = Multiplier::<U>::new(r);
             for (o, p) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(v).chunks_exact(2)) {
                 let (even, odd) = p[0].deinterleave(p[1]);
-                *o = even + (odd - even) * r;
+                *o = even.plus_scaled(&(odd - even), &r);
             }
         });
     })

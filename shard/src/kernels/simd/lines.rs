@@ -67,7 +67,7 @@ impl Lines {
                 // The other two factors arrive from main memory meanwhile.
                 n0[i].prefetch();
                 d0[i].prefetch();
-                *n1 += d1[i] * mu;
+                *n1 = n1.plus_scaled(&d1[i], &mu);
             }
         });
         Self::new(registers, [d0, n1], Some([n0, d1]))
@@ -209,7 +209,7 @@ fn bind_factor(
             for pack in later.unwrap_or_default() {
                 pack.prefetch();
             }
-            factor[i] = line[0] + line[1] * r;
+            factor[i] = line[0].plus_scaled(&line[1], &r);
         }
     });
     factor.truncate(len);

@@ -10,6 +10,7 @@ mod base_lines;
 mod chip;
 mod combine;
 mod commit;
+mod common_factors;
 mod encode;
 mod ext;
 mod fractions;

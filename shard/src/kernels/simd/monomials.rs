@@ -1,7 +1,8 @@
 //! Evaluates a sum of monomials of base-field columns, row by row.
 
+use crate::packed::lockstep::lockstep;
 use crate::packed::{N_LANES, PackedM31, Registers, Unit, vectorised};
-use obelysk_protocol::field::{M31, P, signed};
+use obelysk_protocol::field::{M31, P};
 
 /// Number of packs whose sums stay in registers while all monomials are added.
 const PACKS_PER_STEP: usize = 4;
@@ -59,17 +60,14 @@ impl<'a> Monomials<'a> {
         for &(coefficient, end) in &self.terms {
             let mut products = load::<U>(self.factors[start], row);
             for factor in &self.factors[start + 1..end] {
-                for (product, &v) in products.iter_mut().zip(&load(factor, row)) {
-                    *product = *product * v;
-                }
+                let values = load(factor, row);
+                products = lockstep!(k => products[k] * values[k]);
             }
-            for (sum, &product) in sums.iter_mut().zip(&products) {
-                *sum += match coefficient.0 {
-                    1 => product,
-                    c if c == P - 1 => -product,
-                    _ => product * PackedM31::broadcast(coefficient),
-                };
-            }
+            sums = match coefficient.0 {
+                1 => lockstep!(k => sums[k] + products[k]),
+                c if c == P - 1 => lockstep!(k => sums[k] - products[k]),
+                _ => lockstep!(k => sums[k] + products[k] * PackedM31::broadcast(coefficient)),
+            };
             start = end;
         }
         sums
@@ -79,9 +77,5 @@ impl<'a> Monomials<'a> {
 #[inline(always)]
 fn load<U: Unit>(values: &[M31], row: usize) -> [PackedM31<U>; PACKS_PER_STEP] {
     let values = &values[row..][..PACKS_PER_STEP * N_LANES];
-    let mut packs = [PackedM31::broadcast(signed(0)); PACKS_PER_STEP];
-    for (pack, values) in packs.iter_mut().zip(values.chunks_exact(N_LANES)) {
-        *pack = PackedM31::load(values);
-    }
-    packs
+    lockstep!(k => PackedM31::load(&values[k * N_LANES..]))
 }

@@ -401,7 +401,7 @@ impl ProofKernels for Simd {
         terms: &[(QM31, Vec<Source>)],
         columns: &[Column],
     ) -> Chip {
-        Chip::new(circuit, log_size, terms, columns)
+        Chip::new(self.registers, circuit, log_size, terms, columns)
     }
 
     fn chip_round(&self, chip: &Chip, eq_rest: &SimdExt) -> Evals {

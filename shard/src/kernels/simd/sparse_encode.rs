@@ -1,4 +1,4 @@
-//! Computes a few symbols of the codeword of a row that does not fit in the cache.
+//! Computes a few symbols of the codeword of a long row.
 //!
 //! The row is cut into *pieces* of 128 cells. After all FFT layers above a piece, each wanted piece
 //! of the codeword is a linear combination of the row's pieces. The row is read once, in *strips*:
@@ -16,8 +16,8 @@ use bytemuck::{Zeroable, cast_slice, cast_slice_mut};
 use obelysk_protocol::field::{M31, signed};
 use std::ops::Range;
 
-/// log2 of the shortest row for which this is used. Shorter rows fit in the L2 cache.
-pub(super) const MIN_ROW_LOG: u32 = 18;
+/// log2 of the shortest row for which this is used: one strip.
+pub(super) const MIN_ROW_LOG: u32 = (TOP_LAYERS + PIECE_LOG) as u32;
 /// log2 of the number of pieces in a strip, which then takes 128 KiB.
 const TOP_LAYERS: usize = 8;
 const PIECE_LOG: usize = 7;
@@ -261,10 +261,13 @@ mod tests {
 
     #[test]
     fn symbols_of_long_rows_are_those_of_their_codewords() {
-        let code = CodeShape {
-            h: MIN_ROW_LOG,
-            blowup_log: 2,
-        };
+        [MIN_ROW_LOG, MIN_ROW_LOG + 2]
+            .into_iter()
+            .for_each(compare_symbols);
+    }
+
+    fn compare_symbols(h: u32) {
+        let code = CodeShape { h, blowup_log: 2 };
         let scramble = |i: usize| i.wrapping_mul(0x9e37_79b1) >> 7;
         let digits: Vec<i8> = (0..4 << code.h).map(|i| scramble(i) as i8).collect();
         let last = (1 << code.log_n()) - 1;

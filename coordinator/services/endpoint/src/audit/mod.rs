@@ -29,7 +29,7 @@ use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::Accepted;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, verify};
+use obelysk_protocol::verifier::{Tolerance, Verdict, VerifierCache, VerifyOptions, verify};
 pub use page::{page, render, render_rejection};
 pub use requests::ClientRequests;
 pub use sample::{detectable_fraction, sample};
@@ -478,6 +478,7 @@ fn check_report(
         .zip(models)
         .map(|(id, model)| (hex::encode(id), (id, *model)))
         .collect();
+    let cache = VerifierCache::default();
     let mut verified_proofs = BTreeMap::new();
     let mut scores = BTreeMap::new();
     let mut check_entry = |number, entry: &ReportEntry| -> Result<Finding, AnswerError> {
@@ -506,9 +507,9 @@ fn check_report(
             return Ok(Finding::Logged(Gap::Proof));
         };
         let cache_key = (file.clone(), line.model_id.clone());
-        let verdict = verified_proofs
-            .entry(cache_key)
-            .or_insert_with(|| verify_proof(&files(file).map_err(AnswerError::ProofFile)?, model));
+        let verdict = verified_proofs.entry(cache_key).or_insert_with(|| {
+            verify_proof(&files(file).map_err(AnswerError::ProofFile)?, model, &cache)
+        });
         let verdict = verdict.as_ref().map_err(Clone::clone)?;
         check_proof_matches(verdict.accepted(), *index, &line, &body)?;
         if !is_embedding {
@@ -574,12 +575,16 @@ fn verify_inclusion(
     Ok((line, Some(body)))
 }
 
-fn verify_proof(bytes: &[u8], model: &Registered) -> Result<Verdict, AnswerError> {
+fn verify_proof(
+    bytes: &[u8],
+    model: &Registered,
+    cache: &VerifierCache,
+) -> Result<Verdict, AnswerError> {
     // Any sampling, gaps and masks are accepted here, because the caller judges each answer's own.
     verify(
         model,
         bytes,
-        &VerifyOptions::any_statement().any_masks(true),
+        &VerifyOptions::any_statement().any_masks(true).cache(cache),
     )
     .map_err(|error| AnswerError::InvalidProof(error.to_string()))
 }

@@ -35,8 +35,9 @@ use obelysk_model::infer::generate_batch;
 use obelysk_node::{DeviceChoice, NodeBackend, NodeSuite, local_prover, usage};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
-use obelysk_protocol::verifier::aggregate::{LazyStatement, verify_registered};
+use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::groups::{ProofLayout, span_circuit};
+use obelysk_protocol::verifier::{VerifierCache, VerifyOptions, verify};
 use obelysk_shard::ceilings::{self, Ceilings};
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::peak::{self, Operations};
@@ -78,6 +79,8 @@ struct Row {
     /// `work_seconds` divided by the CPU time of the proving phases.
     fraction: f64,
     verify_seconds: f64,
+    /// The time of each further proof of this shape, with a [`VerifierCache`].
+    verify_further_seconds: f64,
     proof_bytes: usize,
     peak_memory_bytes: u64,
     security_bits: f64,
@@ -185,10 +188,14 @@ fn measure(
     let core_seconds = (usage::cpu_time() - cpu_before).as_secs_f64();
     spinner.finish_and_clear();
     let bytes = proof.write();
-    let start = Instant::now();
-    let accepted =
-        on_threads(1, || verify_registered(&model.registered, &bytes))?.code(Code::Internal)?;
-    let verify_seconds = start.elapsed().as_secs_f64();
+    let options = VerifyOptions::default().cache(&VerifierCache::default());
+    let timed_verification = || {
+        let start = Instant::now();
+        let verdict = verify(&model.registered, &bytes, &options).code(Code::Internal)?;
+        Ok::<_, Failure>((verdict, start.elapsed().as_secs_f64()))
+    };
+    let (verdict, verify_seconds) = timed_verification()?;
+    let (_, verify_further_seconds) = timed_verification()?;
     let work = work_by_phase(model, &input)?;
     let phase_core_seconds = |phase: &str| spans.phase_core_seconds(phase);
     let with_ceiling = PHASES.iter().zip(&work).map(|(&phase, phase_work)| {
@@ -221,9 +228,10 @@ fn measure(
         work_seconds,
         fraction: work_seconds / proving_seconds,
         verify_seconds,
+        verify_further_seconds,
         proof_bytes: bytes.len(),
         peak_memory_bytes: usage::peak_memory_bytes(),
-        security_bits: accepted.security_bits,
+        security_bits: verdict.accepted().security_bits,
         parameter_tokens_per_core_second: (model.model.cells()? * tokens) as f64 / core_seconds,
         phases: with_ceiling.chain(without_ceiling).collect(),
         spans,
@@ -390,7 +398,10 @@ fn print_row(out: &Out, row: &Row) {
     );
     out.field(
         "verification",
-        format_args!("{:.3} s on one core", row.verify_seconds),
+        format_args!(
+            "{:.3} s on one core; {:.3} s for each further proof",
+            row.verify_seconds, row.verify_further_seconds
+        ),
     );
     out.field(
         "proof",

@@ -5,7 +5,10 @@ use super::{Check, Outcome, gpu};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
-use obelysk_cuda::full_check::{self, CheckError, CheckResult, DeviceResults};
+use obelysk_cuda::estimate::GpuSpec;
+use obelysk_cuda::full_check::{
+    self, CheckError, CheckResult, DefaultProof, DeviceResults, GroupTimes,
+};
 use obelysk_cuda::gpu::probe::{self, GpuInfo};
 use obelysk_cuda::gpu::{Gpu, nccl};
 use obelysk_cuda::metered::Metered;
@@ -16,6 +19,8 @@ use std::time::Instant;
 
 const WRONG_RESULT_REMEDY: &str =
     "do not use this GPU; attach the report to an issue, and try another driver or NVRTC";
+/// The GPU whose estimate is shown for one that the cost model does not know.
+const REFERENCE_GPU: &str = "h100";
 const DEVICE_REMEDY: &str = "fix this, then run the check again";
 
 /// Checks the machine and its selected GPUs, and adds the results to `checks`. The report has only
@@ -59,7 +64,20 @@ pub fn run(
         let report = &mut reports[index];
         let prefix = format!("cuda:{}", report.ordinal);
         let on_start = |name| spinner.set_message(format!("{prefix} {name}"));
-        let results = full_check::check_device(backend, &on_start);
+        let mut results = full_check::check_device(backend, &on_start);
+        on_start("estimate");
+        let facts = backend.device().facts();
+        let spec = GpuSpec::of_device(&facts.name, facts.architecture)
+            .or_else(|| GpuSpec::named(REFERENCE_GPU));
+        if let Some((proof, spec)) = results.default_proof.as_mut().zip(spec)
+            && let Err(error) = proof.estimate(spec, &home.cache().join("shim"))
+        {
+            gpu_checks.push(Check::warned(
+                format!("{prefix} estimate"),
+                error,
+                DEVICE_REMEDY,
+            ));
+        }
         gpu_checks.extend(to_checks(&prefix, &results.checks, Some(&results)));
         report.measured = Some(results);
     }
@@ -165,6 +183,21 @@ fn remedy(error: &CheckError) -> &'static str {
     }
 }
 
+fn describe_times(proof: &DefaultProof) -> String {
+    let describe = |times: GroupTimes| {
+        let [wall, gpu] = [times.wall_seconds, times.gpu_seconds].map(|seconds| seconds * 1e3);
+        format!("{wall:.0} ms ({gpu:.0} ms on the GPU)")
+    };
+    let mut text = format!(
+        "same as the CPU: a group takes {}",
+        describe(proof.measured)
+    );
+    if let Some((gpu, times)) = proof.estimated_for.zip(proof.estimated) {
+        text += &format!("; the estimate for {gpu} is {}", describe(times));
+    }
+    text
+}
+
 fn describe_success(result: &CheckResult, device: Option<&DeviceResults>) -> String {
     let per_second = |bytes: f64| format!("{}/s", format_size(bytes as u64));
     let rates = device.and_then(|device| device.rates);
@@ -185,6 +218,14 @@ fn describe_success(result: &CheckResult, device: Option<&DeviceResults>) -> Str
             per_second(uploads.ordered_bytes_per_second),
             per_second(uploads.overlapped_bytes_per_second)
         ),
+        (
+            full_check::DEFAULT_PROOF_CHECK,
+            ..,
+            Some(DeviceResults {
+                default_proof: Some(proof),
+                ..
+            }),
+        ) => describe_times(proof),
         (full_check::COVERAGE_CHECK, .., Some(device)) => format!(
             "all {} kernels for this architecture were launched",
             full_check::all_kernels().len() - device.kernels_for_other_gpus.len()

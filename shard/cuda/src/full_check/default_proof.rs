@@ -1,0 +1,205 @@
+//! Proves a random model with the rows and spans of a default registration, and times its group of
+//! layers beside the cost model's estimate.
+
+use super::proofs::{MANIFEST, TOY_SECURITY};
+use super::{CheckError, CheckedBackend, Rates, ensure_equal};
+use crate::estimate::{GpuSpec, SampleGroup, estimate_group, prove_group_alone};
+use crate::{CudaBackend, Device};
+use obelysk_model::WeightSource;
+use obelysk_model::infer::generate_batch;
+use obelysk_model::random_model::{RandomModel, Shape};
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_shard::job::{LoadedModel, forward_state};
+use obelysk_shard::kernels::simd::Simd;
+use obelysk_shard::local::prove;
+use obelysk_shard::registration::register_groups;
+use serde::Serialize;
+use std::path::Path;
+use std::time::Instant;
+
+/// Multiplications per second below which a device gets a toy. Any real GPU is far above this, and
+/// an emulated one would need hours for the full size.
+const MIN_GPU_RATE: f64 = 2e10;
+
+/// The model and the text that are proved.
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Workload {
+    /// The shape, as `obelysk bench layer --shape` takes it.
+    shape: &'static str,
+    /// Layers of the model, of which one group is proved.
+    model_layers: u32,
+    vocab: u32,
+    tokens: u32,
+    /// Whether the queries and the grinding are those of a real registration.
+    is_secure: bool,
+}
+
+/// The layers of SmolLM2-135M, with two blocks of tokens.
+const FULL: Workload = Workload {
+    shape: "576,9,3,64,1536",
+    model_layers: 30,
+    vocab: 1024,
+    tokens: 128,
+    is_secure: true,
+};
+const TOY: Workload = Workload {
+    shape: "32,2,1,16,32",
+    model_layers: 1,
+    vocab: 16,
+    tokens: 2,
+    is_secure: false,
+};
+
+impl Workload {
+    fn sample(&self) -> Result<SampleGroup, CheckError> {
+        let shape: Shape = self.shape.parse().map_err(CheckError::stopped)?;
+        let shape = Shape {
+            layers: self.model_layers,
+            vocab: self.vocab,
+            ..shape
+        };
+        let build = |shape: &Shape| RandomModel::int16(shape, 1).with_context(self.tokens + 1);
+        SampleGroup::new(&shape, self.vocab, &build).map_err(CheckError::stopped)
+    }
+
+    fn input(&self, sample: &dyn WeightSource) -> Result<PublicInput, CheckError> {
+        let mut ids: Vec<u32> = (0..self.tokens).collect();
+        let completions = generate_batch(sample.descriptor(), sample, &[&ids], 1, &[]);
+        ids.extend(completions.map_err(CheckError::stopped)?.concat());
+        Ok(PublicInput {
+            ids,
+            sequences: vec![Sequence::greedy(self.tokens, 1)],
+            output: Vec::new(),
+        })
+    }
+}
+
+/// The time to commit and prove a group whose weights are resident.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[non_exhaustive]
+pub struct GroupTimes {
+    /// Time in kernels and copies, by the GPU's clock.
+    pub gpu_seconds: f64,
+    /// Time by the host's clock.
+    pub wall_seconds: f64,
+}
+
+/// The times of the default proof's group of layers.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct DefaultProof {
+    #[serde(flatten)]
+    workload: Workload,
+    /// Number of layers in the group.
+    pub layers: usize,
+    /// The times on this device.
+    pub measured: GroupTimes,
+    /// The GPU that [`Self::estimate`] assumed.
+    pub estimated_for: Option<&'static str>,
+    /// The cost model's times for that GPU.
+    pub estimated: Option<GroupTimes>,
+}
+
+impl DefaultProof {
+    /// Adds the cost model's estimate. Its kernels are cached in `kernel_cache`.
+    ///
+    /// # Errors
+    /// [`CheckError::Stopped`] if the kernels cannot be compiled, or a file cannot be written.
+    pub fn estimate(
+        &mut self,
+        spec: &'static GpuSpec,
+        kernel_cache: &Path,
+    ) -> Result<(), CheckError> {
+        let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
+        let sample = self.workload.sample()?;
+        let group = estimate_group(
+            spec,
+            &sample,
+            self.workload.tokens,
+            kernel_cache,
+            folder.path(),
+        )
+        .map_err(CheckError::stopped)?;
+        let steps = [group.commit, group.prove];
+        self.estimated_for = Some(&spec.name);
+        self.estimated = Some(GroupTimes {
+            gpu_seconds: steps
+                .iter()
+                .map(|step| step.kernel_seconds + step.copy_seconds)
+                .sum(),
+            wall_seconds: steps.iter().map(|step| step.wall_seconds).sum(),
+        });
+        Ok(())
+    }
+}
+
+/// Compares the whole proof with the CPU's, and then times its group of layers.
+pub(super) fn check<D: Device>(
+    gpu: &CheckedBackend<D>,
+    rates: Option<Rates>,
+) -> Result<DefaultProof, CheckError> {
+    let is_fast = rates.is_some_and(|rates| rates.per_second.multiplications >= MIN_GPU_RATE);
+    let workload = if is_fast { FULL } else { TOY };
+    let sample = workload.sample()?;
+    let input = workload.input(&sample)?;
+    let security = if workload.is_secure {
+        SecurityParams::standard(sample.descriptor().blowup_log())
+    } else {
+        TOY_SECURITY
+    };
+    let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
+    let dir = folder.path();
+    let cpu = Simd::default();
+    let registered = register_groups::<Blake2s, _>(
+        &cpu,
+        &sample,
+        sample.groups(),
+        security,
+        MANIFEST,
+        dir,
+        &|_| (),
+    )
+    .map_err(CheckError::stopped)?;
+    let on_cpu =
+        LoadedModel::<Blake2s, Simd>::new(registered.clone(), sample.clone(), dir.to_owned());
+    let on_gpu =
+        LoadedModel::<Blake2s, CudaBackend<_>>::new(registered, sample.clone(), dir.to_owned());
+    let (expected, _) = prove(&cpu, &on_cpu, &input).map_err(CheckError::stopped)?;
+    let (found, _) = prove(gpu, &on_gpu, &input).map_err(CheckError::stopped)?;
+    ensure_equal("a proof", found.write(), expected.write())?;
+
+    let state = forward_state(&sample, &input, 0, &[]).map_err(CheckError::stopped)?;
+    let prove_layers = || {
+        let state = state.clone().unwrap_or_default();
+        let started = Instant::now();
+        prove_group_alone(gpu, &on_gpu, &input, SampleGroup::INDEX, state, &|_| ())
+            .map(|()| started.elapsed().as_secs_f64())
+            .map_err(CheckError::stopped)
+    };
+    gpu.device().start();
+    let metered_seconds = prove_layers();
+    let gpu_seconds = gpu
+        .device()
+        .stop()?
+        .values()
+        .map(|calls| calls.seconds)
+        .sum();
+    let metered_seconds = metered_seconds?;
+    // Timing each kernel slows a real GPU down, so its wall time takes another run.
+    let wall_seconds = if is_fast {
+        prove_layers()?
+    } else {
+        metered_seconds
+    };
+    Ok(DefaultProof {
+        workload,
+        layers: sample.descriptor().layer_count(),
+        measured: GroupTimes {
+            gpu_seconds,
+            wall_seconds,
+        },
+        estimated_for: None,
+        estimated: None,
+    })
+}
