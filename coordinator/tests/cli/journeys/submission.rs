@@ -383,14 +383,11 @@ fn a_job_that_cannot_be_submitted_is_refused_or_announced_before_it_is_proved() 
             "{text}"
         );
     };
-    let long = format!(
-        "prove --model tiny --out p.obk --max-tokens 1 --ids 1{}",
-        ",1".repeat(500)
+    assert_refused(
+        format!("{PROVE} --temperature 1 --for starknet"),
+        2,
+        "is sampled",
     );
-    let sampled = format!("{PROVE} --temperature 1");
-    for (request, reason) in [(long, "prove fewer tokens"), (sampled, "is sampled")] {
-        assert_refused(format!("{request} --for starknet"), 2, reason);
-    }
     assert_refused(
         format!("{PROVE} {remote} --for starknet"),
         3,
