@@ -35,6 +35,10 @@ const MEMORY_SCALED_OPTIONS: [(libmimalloc_sys::mi_option_t, core::ffi::c_long);
 ];
 /// An allocation is large if it exceeds the node's memory divided by this number.
 const LARGE_ALLOCATION_DIVISOR: usize = 64;
+/// The size from which every allocation is large under `RLIMIT_DATA` or `RLIMIT_AS`. The allocator
+/// never unmaps the space of smaller ones, so those limits would go on counting it: several
+/// gigabytes after the folded rows of a 70B layer group.
+const LARGE_BYTES_UNDER_LIMIT: usize = 16 << 20;
 
 fn main() -> std::process::ExitCode {
     set_purge_delay(PURGE_DELAY_MS);
@@ -75,8 +79,12 @@ fn set_purge_delay(milliseconds: core::ffi::c_long) {
 /// memory that is reserved but unused.
 #[expect(unsafe_code, reason = "the allocator's options have no safe interface")]
 fn fit_allocator_to(memory_bytes: usize) {
-    let limit_kib = core::ffi::c_long::try_from(memory_bytes / LARGE_ALLOCATION_DIVISOR / 1024)
-        .unwrap_or(core::ffi::c_long::MAX);
+    let mut large_bytes = memory_bytes / LARGE_ALLOCATION_DIVISOR;
+    if obelysk_node::machine::has_address_space_limit() {
+        large_bytes = large_bytes.min(LARGE_BYTES_UNDER_LIMIT);
+    }
+    let limit_kib =
+        core::ffi::c_long::try_from(large_bytes / 1024).unwrap_or(core::ffi::c_long::MAX);
     for (option, default_kib) in MEMORY_SCALED_OPTIONS {
         // SAFETY: the calls read and store one integer in the allocator's table of options, and
         // ignore an out-of-range index. Finding the default value shows that this version of

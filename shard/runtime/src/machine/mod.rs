@@ -45,6 +45,12 @@ fn shared_memory() -> Memory {
         .fold(machine, apply_limit)
 }
 
+/// Returns whether this process has a limit that also counts memory that is mapped but unused.
+#[must_use]
+pub fn has_address_space_limit() -> bool {
+    !process_limits().is_empty()
+}
+
 /// Returns the limits that apply to this process alone.
 fn process_limits() -> Vec<Limit> {
     let read = |path| read_to_string(path).unwrap_or_default();
