@@ -1,5 +1,6 @@
 //! Lets a node say that it ran out of memory, before the failed allocation aborts its process.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -28,6 +29,18 @@ pub fn report(bytes: usize) {
     }
 }
 
+/// Runs `work`, and returns `None` if the prover gives up on a large allocation.
+pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Option<T> {
+    let panic = match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(result) => return Some(result),
+        Err(panic) => panic,
+    };
+    match panic.downcast_ref::<String>() {
+        Some(message) if message.starts_with(obelysk_shard::OUT_OF_MEMORY) => None,
+        _ => resume_unwind(panic),
+    }
+}
+
 /// Waits for a failed allocation, and then closes the connection with that as the reason.
 pub(crate) async fn close_on_failure(connection: Connection) {
     let limit_mib = memory().total >> 20;
@@ -42,4 +55,17 @@ pub(crate) async fn close_on_failure(connection: Connection) {
     );
     connection.close(CLOSE_DONE, reason.as_bytes());
     tracing::error!("{reason}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_failed_allocation_is_caught() {
+        let fail = |message: &str| catch::<()>(|| resume_unwind(Box::new(message.to_owned())));
+        assert_eq!(catch(|| 7), Some(7));
+        assert_eq!(fail(obelysk_shard::OUT_OF_MEMORY), None);
+        assert!(catch_unwind(|| fail("a bug")).is_err());
+    }
 }

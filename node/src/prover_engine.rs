@@ -292,7 +292,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                     progress((permille / 10).max(1))
                 })))
             };
-            let loaded = folder.load_with_limits(
+            let loaded = folder.load_on_demand(
                 half_weight_bytes,
                 self.tile_bytes.unwrap_or(half_weight_bytes),
                 &report_progress,
@@ -410,11 +410,18 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
         let model = self.get_or_load_model(&request.model, progress)?;
         // Progress is in permille, and the first 100 are for loading the model.
         progress(100);
-        let blob = if model.registered.is_grouped() {
-            self.run_group(&model, request, inputs, progress)?
-        } else {
-            self.run_segment(&model, request, inputs, progress)?
-        };
+        let outcome = crate::out_of_memory::catch(|| {
+            if model.registered.is_grouped() {
+                self.run_group(&model, request, inputs, progress)
+            } else {
+                self.run_segment(&model, request, inputs, progress)
+            }
+        });
+        let blob = outcome.unwrap_or_else(|| {
+            // The next attempt has the caches' memory too.
+            self.forget_values();
+            Err(EngineError::out_of_memory())
+        })?;
         let core_us = u64::try_from(cpu_timer.spent().as_micros()).unwrap_or(u64::MAX);
         Ok(WorkOutput {
             blob,

@@ -34,5 +34,7 @@ mod unfilled;
 pub mod witness;
 mod zeroed;
 
+pub use zeroed::OUT_OF_MEMORY;
+
 #[doc(hidden)]
 pub use hidden_state as hidden;

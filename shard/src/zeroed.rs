@@ -2,6 +2,9 @@
 
 use bytemuck::Zeroable;
 
+/// The start of the message with which the prover panics if a large allocation fails.
+pub const OUT_OF_MEMORY: &str = "out of memory: ";
+
 /// Returns a vector of `len` zeros.
 ///
 /// # Panics
@@ -15,7 +18,7 @@ pub(crate) fn vec<T: Zeroable>(len: usize) -> Vec<T> {
 #[cold]
 pub(crate) fn out_of_memory(bytes: usize) -> ! {
     panic!(
-        "out of memory: cannot allocate {bytes} bytes; use a machine with more memory, or fewer \
+        "{OUT_OF_MEMORY}cannot allocate {bytes} bytes; use a machine with more memory, or fewer \
          tokens"
     )
 }

@@ -302,6 +302,23 @@ async fn a_liar_is_quarantined_by_name_whatever_it_lies_about() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_item_that_fits_no_node_is_not_tried_again_and_again() {
+    let handle = start(toy(), None).await;
+    let engine = Arc::new(FaultyEngine(|_: &WorkRequest, _: Outcome| {
+        Err(EngineError::out_of_memory())
+    }));
+    let _small = node(&handle, "small", engine);
+    wait_for_nodes(&handle, 1).await;
+    let (result, _) = prove(&handle, spec(1, 5)).await;
+    let message = result.expect_err("no node fits").to_string();
+    assert!(
+        message.contains("failed 2 times") && message.contains("ran out of memory"),
+        "{message}"
+    );
+    handle.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn failures_panics_and_stalls_are_survived() {
     let handle = start(toy(), None).await;
     let calls = AtomicU32::new(0);

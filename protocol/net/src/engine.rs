@@ -62,7 +62,7 @@ pub enum EngineError {
     #[error("this node's copy of the model is not usable: {0}")]
     Model(String),
     /// The machine ran out of a resource.
-    #[error("this machine ran out of {0}; free some, or give the node smaller segments")]
+    #[error("this machine ran out of {0}; free some, add more, or prove fewer tokens at once")]
     Resources(String),
     /// The inputs contradict this engine's own computation; for example, a root in the challenge
     /// differs from the recomputed root.
@@ -80,6 +80,14 @@ pub enum EngineError {
     /// The engine panicked or broke an invariant.
     #[error("engine failed: {0}; report this with the node's log")]
     Internal(String),
+}
+
+impl EngineError {
+    /// Returns the error for an item that does not fit the node's main memory.
+    #[must_use]
+    pub fn out_of_memory() -> Self {
+        Self::Resources("memory".to_owned())
+    }
 }
 
 /// Runs work items on a node.

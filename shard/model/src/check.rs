@@ -206,6 +206,17 @@ impl<'a> Checker<'a> {
     }
 }
 
+/// Checks one segment of an int16 decoder, which does not depend on the others.
+pub(crate) fn check_int16_segment(
+    descriptor: &Descriptor,
+    index: usize,
+    weights: &SegmentWeights,
+) -> CheckResult {
+    descriptor.int16().map_or(Ok(()), |descriptor| {
+        int16::check_segment(descriptor, index, weights)
+    })
+}
+
 fn check_encoder(descriptor: &Encoder) -> CheckResult {
     check_dimensions(descriptor)?;
     if descriptor.is_classifier() {

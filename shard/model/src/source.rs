@@ -6,7 +6,7 @@
 //! as on the first read.
 
 use crate::bounded_cache::BoundedCache;
-use crate::check::Checker;
+use crate::check::{Checker, check_int16_segment};
 use crate::packed::PackedWeights;
 use crate::random_model::RandomModel;
 use crate::store::{DIGEST_BYTES, StoreError, read_descriptor, read_segment, segment_path};
@@ -135,6 +135,7 @@ pub struct StoredModel {
     packed_cache: BoundedCache<PackedWeights, usize>,
     /// The source of a benchmark's random weights, which have no files.
     random_model: Option<RandomModel>,
+    checks_first_reads: bool,
 }
 
 impl StoredModel {
@@ -169,6 +170,7 @@ impl StoredModel {
             cache: BoundedCache::new(cache_bytes),
             packed_cache: BoundedCache::new(cache_bytes),
             random_model: random,
+            checks_first_reads: false,
         }
     }
 
@@ -193,6 +195,22 @@ impl StoredModel {
             on_progress(i);
             Ok(checker.segment(&*self.segment(i)?)?)
         })
+    }
+
+    /// Like [`Self::check_with_progress`], for a reader that needs only some segments. Those of an
+    /// int16 decoder are checked when they are first read. Other models are checked at once, since
+    /// their bounds may depend on earlier segments.
+    ///
+    /// # Errors
+    /// Same as [`Self::check`].
+    pub fn check_on_demand(&mut self, on_progress: &dyn Fn(usize)) -> Result<(), StoreError> {
+        let is_unread = self.digests.iter().all(|digest| digest.get().is_none());
+        if self.descriptor.int16().is_none() || !is_unread {
+            return self.check_with_progress(on_progress);
+        }
+        Checker::new(&self.descriptor)?;
+        self.checks_first_reads = true;
+        Ok(())
     }
 
     /// Like [`Self::check`], for a model that will generate tokens. Each segment is packed as soon
@@ -221,6 +239,9 @@ impl StoredModel {
             Some(random) => (random.weights(index), [0; DIGEST_BYTES]),
             None => read_segment(&self.folder, index)?,
         };
+        if self.checks_first_reads && self.digests[index].get().is_none() {
+            check_int16_segment(&self.descriptor, index, &segment)?;
+        }
         if *self.digests[index].get_or_init(|| digest) != digest {
             let path = segment_path(&self.folder, index);
             return Err(StoreError::Segment {
@@ -351,6 +372,24 @@ mod tests {
         // the change.
         toy::model(4).save(folder.path(), None).unwrap();
         assert!(matches!(source.segment(1), Err(StoreError::Segment { .. })));
+    }
+
+    #[test]
+    fn a_check_on_demand_reads_only_what_is_requested_and_never_returns_invalid_weights() {
+        let random = RandomModel::int16(&"64,2,1,32,128".parse().unwrap(), 1);
+        let mut model = IntegerModel {
+            descriptor: random.descriptor().clone(),
+            weights: random.all().unwrap(),
+        };
+        model.weights.segments[1].matrices[0].high.fill(i8::MIN);
+        let folder = save_to_temp_dir(&model);
+        std::fs::remove_file(segment_path(folder.path(), 0)).unwrap();
+        let mut source = StoredModel::open(folder.path(), WEIGHT_BYTES).unwrap();
+        source.check_on_demand(&|_| ()).unwrap();
+        source.segment(2).unwrap();
+        for _ in 0..2 {
+            assert!(matches!(source.segment(1), Err(StoreError::Check(_))));
+        }
     }
 
     #[test]

@@ -6,6 +6,9 @@ pub const MAX_NODE_DEATHS: usize = 3;
 /// Number of node-reported failures of one item after which its job fails. It gives every node of a
 /// small cluster a few tries.
 pub const MAX_ATTEMPTS: usize = 12;
+/// Number of times that an item may exhaust one node's memory. The second attempt starts with empty
+/// caches, so a third would not fit either.
+pub(crate) const MAX_OUT_OF_MEMORY: usize = 2;
 /// Number of unsettled disputes that a job tolerates. Each one excludes a node, and more would mean
 /// that there is no honest majority.
 pub const MAX_TIES: u32 = 16;

@@ -9,7 +9,7 @@ use obelysk_protocol::wire::{BlobRef, PERMILLE};
 use crate::fleet::{MAX_CORE_US, max_core_us};
 use crate::job::{CandidateResult, ResultRecord};
 use crate::leases::Lease;
-use crate::limits::{MAX_ATTEMPTS, MAX_NODE_DEATHS};
+use crate::limits::{MAX_ATTEMPTS, MAX_NODE_DEATHS, MAX_OUT_OF_MEMORY};
 use crate::messages::Effect;
 use crate::outcome::{JobEvent, JobFailure};
 use crate::state::State;
@@ -239,6 +239,12 @@ impl State {
         let failure_count = item.failures.len();
         item.not_before_ms = now + retry_pause_ms * failure_count as u64;
         let failed_nodes: BTreeSet<NodeId> = item.failures.iter().map(|(node, _)| *node).collect();
+        let out_of_memory = obelysk_net::engine::EngineError::out_of_memory().to_string();
+        let fits_nowhere = failure_count >= MAX_OUT_OF_MEMORY * failed_nodes.len()
+            && item
+                .failures
+                .iter()
+                .all(|(_, reason)| *reason == out_of_memory);
         let event = JobEvent::Failed {
             work: lease.work,
             node,
@@ -255,8 +261,9 @@ impl State {
             .jobs
             .get(&lease.job)
             .is_some_and(|job| !job.workers.usable().is_subset(&failed_nodes));
-        let is_hopeless =
-            failed_nodes.len() >= MAX_NODE_DEATHS || self.exceeds_every_gpu(lease.job, lease.work);
+        let is_hopeless = fits_nowhere
+            || failed_nodes.len() >= MAX_NODE_DEATHS
+            || self.exceeds_every_gpu(lease.job, lease.work);
         if failure_count >= MAX_ATTEMPTS || (is_hopeless && !has_untried_node) {
             self.fail_job(
                 lease.job,

@@ -4,12 +4,18 @@ use super::model_folder::{ModelFolder, ModelFolderError, REGISTERED_FILE};
 use crate::proving::hidden;
 use crate::{NodeBackend, NodeSuite};
 use obelysk_model::source::WEIGHT_BYTES;
+use obelysk_model::store::StoreError;
 use obelysk_model::{StoredModel, WeightSource as _};
 use obelysk_net::models::RegisteredFolder;
 use obelysk_protocol::transcript::{Digest, HashSuite, Poseidon252};
 use obelysk_shard::job::{Backend, LoadedModel};
 use obelysk_shard::registration::{RegisterError, group_tree_path, open_group_tree, rebuild_group};
 use std::path::Path;
+
+/// A way to check a model's weights, which reports the number of segments that it has read.
+type WeightCheck = fn(&mut StoredModel, &dyn Fn(usize)) -> Result<(), StoreError>;
+
+const CHECK_ALL: WeightCheck = |model, progress| model.check_with_progress(progress);
 
 impl ModelFolder {
     /// Calls [`Self::load_within`] with the default memory limit.
@@ -45,13 +51,42 @@ impl ModelFolder {
         tiles_bytes: usize,
         progress: &dyn Fn(u32),
     ) -> Result<LoadedModel<S, B>, ModelFolderError> {
+        self.load_with_check(CHECK_ALL, weights_bytes, tiles_bytes, progress)
+    }
+
+    /// Like [`Self::load_with_limits`], for a node, which proves only some of a model's layers and
+    /// [does not read the others](StoredModel::check_on_demand).
+    ///
+    /// # Errors
+    /// As [`Self::load_within`].
+    pub fn load_on_demand<S: HashSuite, B: Backend>(
+        &self,
+        weights_bytes: usize,
+        tiles_bytes: usize,
+        progress: &dyn Fn(u32),
+    ) -> Result<LoadedModel<S, B>, ModelFolderError> {
+        self.load_with_check(
+            StoredModel::check_on_demand,
+            weights_bytes,
+            tiles_bytes,
+            progress,
+        )
+    }
+
+    fn load_with_check<S: HashSuite, B: Backend>(
+        &self,
+        check: WeightCheck,
+        weights_bytes: usize,
+        tiles_bytes: usize,
+        progress: &dyn Fn(u32),
+    ) -> Result<LoadedModel<S, B>, ModelFolderError> {
         self.check_suite::<S>()?;
         // Only a registration with hidden weights has an epoch.
         if self.registered.epoch.is_some() {
             hidden::check_folder(&self.path, &self.registered)
                 .map_err(|e| ModelFolderError::Hidden(e.to_string()))?;
         }
-        let model = self.open_weights(weights_bytes, progress)?;
+        let model = self.open_with_check(check, weights_bytes, progress)?;
         Ok(LoadedModel::with_tile_limit(
             self.registered.clone(),
             model,
@@ -66,23 +101,34 @@ impl ModelFolder {
         weights_bytes: usize,
         progress: &dyn Fn(u32),
     ) -> Result<StoredModel, ModelFolderError> {
+        self.open_with_check(CHECK_ALL, weights_bytes, progress)
+    }
+
+    fn open_with_check(
+        &self,
+        check: WeightCheck,
+        weights_bytes: usize,
+        progress: &dyn Fn(u32),
+    ) -> Result<StoredModel, ModelFolderError> {
         let weights_error = |source| ModelFolderError::Weights {
             path: self.path.clone(),
             source,
         };
-        let model = StoredModel::open(&self.path, weights_bytes).map_err(weights_error)?;
+        let mut model = StoredModel::open(&self.path, weights_bytes).map_err(weights_error)?;
         if *model.descriptor() != self.registered.descriptor {
             return Err(ModelFolderError::Mixed {
                 path: self.path.clone(),
             });
         }
         if !self.is_partial() {
+            let segments = model.segments().max(1);
             let permille = |segments_read: usize| {
-                u32::try_from(1000 * segments_read / model.segments().max(1)).unwrap_or(1000)
+                u32::try_from(1000 * segments_read / segments).unwrap_or(1000)
             };
-            model
-                .check_with_progress(&|segments_read| progress(permille(segments_read)))
-                .map_err(weights_error)?;
+            check(&mut model, &|segments_read| {
+                progress(permille(segments_read))
+            })
+            .map_err(weights_error)?;
             self.rebuild_group_trees(&model)?;
         }
         Ok(model)
