@@ -38,7 +38,7 @@ fn layer_circuits(
     cache: Option<&VerifierCache>,
 ) -> Vec<Arc<SpanCircuit>> {
     let input = PublicInput {
-        ids: vec![rows[0]; rows.iter().map(|&rows| rows as usize + 1).sum()],
+        ids: vec![rows[0] % 8; rows.iter().map(|&rows| rows as usize + 1).sum()],
         sequences: rows.iter().map(|&rows| Sequence::greedy(rows, 1)).collect(),
         output: Vec::new(),
     };
