@@ -1,9 +1,13 @@
 //! Lets a node say that it ran out of memory, before the failed allocation aborts its process.
 
+use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use obelysk_model::store::StoreError;
+use obelysk_shard::job::JobError;
+use obelysk_shard::registration::RegisterError;
 use quinn::Connection;
 use tokio::sync::Notify;
 
@@ -41,6 +45,14 @@ pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Option<T> {
     }
 }
 
+/// Returns whether weights could not be read for lack of memory, so that their file is not at fault.
+pub(crate) fn is_cause_of(error: &JobError) -> bool {
+    let (JobError::Store(error) | JobError::Register(RegisterError::Store(error))) = error else {
+        return false;
+    };
+    matches!(error, StoreError::File { source, .. } if source.kind() == ErrorKind::OutOfMemory)
+}
+
 /// Waits for a failed allocation, and then closes the connection with that as the reason.
 pub(crate) async fn close_on_failure(connection: Connection) {
     let limit_mib = memory().total >> 20;
@@ -60,6 +72,18 @@ pub(crate) async fn close_on_failure(connection: Connection) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn weights_that_do_not_fit_are_told_from_missing_ones() {
+        let unreadable = |source| StoreError::File {
+            path: "segment".into(),
+            source,
+        };
+        let too_large = || unreadable(Vec::<u8>::new().try_reserve(usize::MAX).unwrap_err().into());
+        assert!(is_cause_of(&too_large().into()));
+        assert!(is_cause_of(&JobError::Register(too_large().into())));
+        assert!(!is_cause_of(&unreadable(ErrorKind::NotFound.into()).into()));
+    }
 
     #[test]
     fn only_a_failed_allocation_is_caught() {

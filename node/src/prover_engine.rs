@@ -417,11 +417,15 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
                 self.run_segment(&model, request, inputs, progress)
             }
         });
-        let blob = outcome.unwrap_or_else(|| {
-            // The next attempt has the caches' memory too.
+        let outcome = outcome.unwrap_or_else(|| Err(EngineError::out_of_memory()));
+        if outcome == Err(EngineError::out_of_memory()) {
+            // The next attempt has the caches' memory too, and sets their limits again.
             self.forget_values();
-            Err(EngineError::out_of_memory())
-        })?;
+            for loaded in self.loaded_models.values() {
+                loaded.model.set_cache_limit(0);
+            }
+        }
+        let blob = outcome?;
         let core_us = u64::try_from(cpu_timer.spent().as_micros()).unwrap_or(u64::MAX);
         Ok(WorkOutput {
             blob,
@@ -866,6 +870,7 @@ fn malformed(e: JobBytesError) -> EngineError {
 /// model, or on a bug.
 fn job_error(e: JobError) -> EngineError {
     match e {
+        _ if crate::out_of_memory::is_cause_of(&e) => EngineError::out_of_memory(),
         JobError::Infer(_)
         | JobError::Redacted(_)
         | JobError::Hidden { .. }

@@ -23,9 +23,6 @@ use obelysk_protocol::wire::{
 use obelysk_runtime::cluster::{admin, credentials};
 use std::path::PathBuf;
 
-/// Name of the admin credential file in a coordinator's state folder.
-pub const ADMIN_FILE: &str = "admin.toml";
-
 /// Timeout for connecting to one particular coordinator, as health probes do.
 const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
@@ -433,5 +430,5 @@ pub fn withdraw(out: &Out, home: &Home, id: &str, admin: &AdminArgs) -> Result<(
 
 /// Returns the path of the admin credential file in a coordinator's state folder.
 pub fn admin_file(state: &std::path::Path) -> PathBuf {
-    state.join(ADMIN_FILE)
+    state.join(credentials::ADMIN_FILE)
 }

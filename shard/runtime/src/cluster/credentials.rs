@@ -12,7 +12,7 @@ use std::path::Path;
 const CLIENT_FILE: &str = "client.toml";
 
 /// Name of the admin credential file that a coordinator writes into its folder.
-const ADMIN_FILE: &str = "admin.toml";
+pub const ADMIN_FILE: &str = "admin.toml";
 
 /// Runs `work` to completion on a new runtime.
 pub fn block_on<T>(work: impl Future<Output = T>) -> Result<T, Error> {

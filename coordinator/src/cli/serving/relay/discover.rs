@@ -1,6 +1,6 @@
 //! Finds the relay of the cluster that a home folder belongs to, and this member's key for it.
 
-use crate::cli::cluster::admin_client::{ADMIN_FILE, read_credential};
+use crate::cli::cluster::admin_client::read_credential;
 use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
@@ -9,6 +9,7 @@ use obelysk_node::CoordinatorAddress;
 use obelysk_node::identity::Credential;
 use obelysk_node::service::Dialer;
 use obelysk_relay::is_local_url;
+use obelysk_runtime::cluster::credentials::ADMIN_FILE;
 use obelysk_sdk::Error;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
