@@ -64,9 +64,9 @@ impl Extension for SdkExtension {
         Ok(proved)
     }
 
-    fn check_contract(&self, model: &Registered, input: &PublicInput) -> Result<(), String> {
+    fn check_contract(&self, model: &Registered, input: &PublicInput) -> Result<u64, String> {
         JobCost::new(model, input, Mode::Aggregated)
-            .map(drop)
+            .map(|cost| cost.l2_gas)
             .map_err(|error| error.to_string())
     }
 

@@ -40,10 +40,10 @@ const GROUPS_HASHES: [&str; 4] = [
     "0x6863400f645ce293c1e33b9d5831aae8caadbba050e1c118d70b44297716739",
 ];
 const DIVIDED_HASHES: [&str; 4] = [
-    "0x41362a85c6d892e91b7177f4cc9a50fb391a95464b1f0077399faeca82322eb",
+    "0x2283c53c5b8334685a0a123e80c844c0b1ffbb78ed7e33c0232bae7d5cf74ac",
     "0x59fbc29a8151af08772a5cbf5b8c90c5d4469d378b39c831d89a5e5aba0799c",
-    "0x42437525fcfff21afa26e5c46468848ceb11ab27b3e5e4237aa9505cab36728",
-    "0x6eb14f495990fbbee3a2d4df43fcb910708cce4d1716cb876e6d56faea4839",
+    "0x9a88c53529b364069c0203f8979c61c4e35190007fb2c8f4deb5325036ae9a",
+    "0xc0dab7c6b2b4305e435ad1d0791084704384d7a4c740ed849e6aa44677a56",
 ];
 
 /// Returns the golden registration and proof of an int8 decoder.
@@ -146,6 +146,6 @@ fn the_key_of_several_divided_layers_is_unchanged() {
     let felts = descriptor(&model, &shape, &programs(&model, &shape).unwrap()).unwrap();
     assert_eq!(
         format!("{:#x}", key(&felts)),
-        "0x294d36ace50c1913901ad6289a2145612f7893118a83930e334cd18c0bae44f"
+        "0x6c2adb06043212005cbb87f80dea91260194f68e81927522ade2c72bed4d713"
     );
 }

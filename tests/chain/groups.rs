@@ -1,16 +1,19 @@
 //! Tests the sessions of proofs with layer groups and divided segments: they agree with the
 //! verifier, and their plans are exact and keep within the limits of a transaction.
 
-use crate::programs::greedy_shape;
+use crate::programs::{greedy_shape, weightless_registration};
 use crate::proofs::TestProver;
 use crate::wide_toys::input;
-use obelysk_model::toy::{Int16Toy, int16};
+use obelysk_model::import::ModelConfig;
+use obelysk_model::preset;
+use obelysk_model::toy::{self, Int16Toy, int16};
+use obelysk_model::validate::{default_outline, preset_config};
 use obelysk_protocol::chain::calls::{
     Limits, MAX_CARRIED, descriptor, has_fourth_encoding, session_calls_for, shape_of,
 };
 use obelysk_protocol::chain::joint::{Plan, Work};
 use obelysk_protocol::chain::lists::evaluations;
-use obelysk_protocol::chain::{Division, Felt, parse, programs, session, session_with};
+use obelysk_protocol::chain::{Division, Felt, Program, parse, programs, session, session_with};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Sections};
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::field::ONE;
@@ -76,6 +79,25 @@ fn write_group_proofs() {
     }
 }
 
+/// The embedding's weights fill several rows, and the last segment has an output but no weights.
+#[test]
+#[ignore = "writes golden files, which must never be regenerated"]
+fn write_encoder_proof() {
+    let shape = toy::Shape {
+        layers: 1,
+        vocab: 1_600,
+        row_log: 14,
+        ..toy::SMALL
+    };
+    let model = toy::model_with_shape(5, shape);
+    let prover = TestProver::<Poseidon252>::new(model, SecurityParams::standard(2).joint());
+    let (model, proof) = prover.prove(&PublicInput::text(vec![3, 1_415, 9]), Mode::Aggregated);
+    let folder = golden_path("../encoder");
+    std::fs::create_dir(&folder).unwrap();
+    std::fs::write(folder.join("registered.obr"), model.write()).unwrap();
+    std::fs::write(folder.join("proof.obk"), proof.write()).unwrap();
+}
+
 #[test]
 fn sessions_agree_with_the_verifier_on_honest_and_forged_groups() {
     let (model, bytes) = golden(SHORT);
@@ -113,7 +135,7 @@ fn plans_have_exact_sizes_and_send_parts_in_order() {
         .iter()
         .map(|o| &o.shape.positions[..])
         .collect();
-    for limits in [Limits::any_account(MAX_CARRIED), Limits::FULL] {
+    for limits in [Limits::any_account(MAX_CARRIED), Limits::PATCHED] {
         let plan = Plan::for_groups(
             &model,
             &shape,
@@ -173,4 +195,60 @@ fn the_quick_estimate_of_a_model_is_close_to_that_of_a_job() {
     let job = JobCost::new(&model, &input, Mode::Aggregated).unwrap();
     let quick = ModelCost::new(&model).unwrap().typical;
     assert!(quick.l2_gas.abs_diff(job.l2_gas) < job.l2_gas / 50);
+}
+
+#[test]
+fn equal_layers_share_their_program() {
+    let (model, bytes) = crate::joint::golden("proof.obk");
+    let proof = parse(&model, &bytes).unwrap();
+    let mut trace = session(&model, &proof).unwrap();
+    trace.programs[2] = trace.programs[1].clone();
+    trace.segments[2].data = trace.segments[1].data.clone();
+    let shape = shape_of(&proof.header);
+    let positions = &trace.openings[0].shape.positions;
+    let [whole, patched] = [Limits::FULL, Limits::PATCHED]
+        .map(|limits| Plan::new(&model, &shape, &trace.programs, positions, limits).unwrap());
+    let saved = trace.programs[1].write().unwrap().len() - 3;
+    assert_eq!(patched.program_felts + saved, whole.program_felts);
+    let calls = session_calls_for(&model, &proof, &trace, Felt::ONE, Limits::PATCHED).unwrap();
+    for (planned, call) in patched.calls.iter().zip(&calls.calls) {
+        assert_eq!(planned.felts, call.calldata.len(), "{}", call.label);
+    }
+    // Journals identify sessions by their calldata, so it must not change.
+    let felts: Vec<Felt> = calls
+        .calls
+        .into_iter()
+        .flat_map(|call| call.calldata)
+        .collect();
+    assert_eq!(
+        format!("{:#x}", Program::hash(&felts)),
+        "0x496686fc2595def0f3005e492bd4ce1bf02ee18a56b0a5f52d5a6ce3d057cd2"
+    );
+}
+
+#[test]
+#[ignore = "long: builds the circuits of a wide layer for 1,024 tokens"]
+fn more_columns_than_a_program_can_index_and_many_tiles_are_divided() {
+    let mut config = preset_config(&preset::named("qwen3-14b").unwrap());
+    config.heads = 56;
+    let Ok(Descriptor::Language(mut outline)) = default_outline(&ModelConfig::Decoder(config))
+    else {
+        panic!("expected an int16 decoder")
+    };
+    outline.tile_k_log = 6;
+    outline.tile_n_log = 6;
+    let model = Registered {
+        tables: Some([1; 32]),
+        security: SecurityParams::standard(2).joint(),
+        ..weightless_registration(Descriptor::Language(outline))
+    };
+    let layer = &programs(&model, &greedy_shape(&[(1_020, 4)])).unwrap()[1];
+    assert!(layer.write().is_err());
+    assert!(layer.matrices.iter().map(|(k, n)| k * n).sum::<usize>() > 80_000);
+    let input = PublicInput {
+        ids: vec![0; 1_024],
+        sequences: vec![Sequence::greedy(1_020, 4)],
+        output: Vec::new(),
+    };
+    JobCost::new(&model, &input, Mode::Aggregated).unwrap();
 }

@@ -16,7 +16,7 @@ use crate::libraries::openings::IOpeningsDispatcherTrait;
 use crate::libraries::segments::{ISegmentsDispatcherTrait, JointSegment};
 use crate::libraries::{openings_library, segments_library};
 use crate::opening::joint::Roots;
-use crate::parts::{Context, Part, Progress};
+use crate::parts::{Context, PROGRESS_FELTS, Part, Progress};
 use crate::registry::{Descriptor, LayerGroup, segment_count};
 use crate::session::{Caller, Carry, part, resume, under_way};
 use crate::store;
@@ -86,16 +86,20 @@ pub fn parts(caller: Caller, statement: Span<felt252>, carry: Carry, context: Co
     assert(context.index < segment_count(s.model), 'segment: index');
     let slot = part(session, context.index);
     assert(store::read(store::SEGMENT, slot) == 0, 'segment: twice');
-    let before = Progress {
-        expected: store::read(store::EXPECTED, slot),
-        transcript: store::read(store::TRANSCRIPT, slot),
-        sums: store::read(store::SUMS, slot),
-    };
+    let mut stored = array![];
+    while stored.len() != PROGRESS_FELTS {
+        stored.append(store::read(store::PROGRESS, part(slot, stored.len())));
+    }
+    let mut stored = stored.span();
+    let before: Progress = Serde::deserialize(ref stored).unwrap();
     let (after, summary) = segments_library().verify_parts(statement, carry.seed, context, parts, before);
     if summary == 0 {
-        store::write(store::EXPECTED, slot, after.expected);
-        store::write(store::TRANSCRIPT, slot, after.transcript);
-        store::write(store::SUMS, slot, after.sums);
+        let (mut felts, mut position) = (array![], 0);
+        after.serialize(ref felts);
+        for felt in felts {
+            store::write(store::PROGRESS, part(slot, position), felt);
+            position += 1;
+        }
     } else {
         store::write(store::SEGMENT, slot, record(context.start, poseidon_hash_span(context.zeta), summary));
     }

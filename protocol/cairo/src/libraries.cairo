@@ -11,7 +11,7 @@ use openings::IOpeningsLibraryDispatcher;
 use segments::ISegmentsLibraryDispatcher;
 
 /// Class hash of `artifacts/segments.sierra.json`.
-const SEGMENTS: felt252 = 0x2bb9696c398bb5345a0131652e3c693cf0d79958cbf572aba4505e68ee524eb;
+const SEGMENTS: felt252 = 0x207c60bd187cdd1b0efbc38c2db13031af38304a2d32cee40b9981db436b3cd;
 /// Class hash of `artifacts/openings.sierra.json`.
 const OPENINGS: felt252 = 0x6fc0586c80675aed0c80cb2b57537b3002ef91e8c80a1b1fdb946fdbc7115ca;
 

@@ -4,37 +4,38 @@
 //!
 //! With the first part, the caller fixes the segment's `Context`: the hashes of the *pages* of its
 //! claims, and its challenges. Every part reads claims only from pages with these hashes. The parts
-//! that run the transcript compare the challenges with those that they draw. The other parts add
-//! their items to the last equations of the two sumchecks, which the last part checks.
+//! that run the transcript compare the challenges with those that they draw. Everything else is a
+//! sum to which each part adds its share, and which the last part checks.
 //!
 //! The descriptor has the hash of the first part, and each part's hash covers that of the next. No
 //! part can therefore be changed, left out, repeated or moved.
 
+mod claims;
+mod rows;
 use core::poseidon::poseidon_hash_span;
-use crate::aggregate::{segment_fork, start_grinding};
+use crate::aggregate::segment_fork;
 use crate::field::{QM31, one, pack2, unpack2, zero};
-use crate::final_sumcheck::{check_shape, rounds, stack_value};
 use crate::opening::packed::{take_felts, take_values, unpack_many};
-use crate::opening::summary::write_summary;
-use crate::plan::{Lookups, Values, target, total};
+use crate::opening::shape::row_vars;
+use crate::plan::{Lookups, Values, total};
 use crate::points::{Points, Rows};
 use crate::product;
 use crate::program::{Circuit, Header, open};
 use crate::registry::segment_of;
-use crate::segment::{SegmentInput, claims, environment, opening_claims};
-use crate::soundness::check_lookups;
+use crate::segment::{SegmentInput, environment};
 use crate::statement::{Statement, take_u32};
-use crate::stream::StreamTrait;
-use crate::transcript::{Transcript, TranscriptTrait};
-use crate::verdict::{reduce_rows, segment_input};
+use crate::transcript::{Sponge, Transcript, TranscriptTrait, continue_list, finish_list};
+use crate::verdict::segment_input;
 use crate::words::{Words, WordsTrait};
 
+/// Number of felts in a serialised [`Progress`].
+pub const PROGRESS_FELTS: u32 = 8;
 /// Number of felts in a page of claims.
 const PAGE_FELTS: u32 = 16;
 /// Number of challenges before the points.
-const SCALARS: u32 = 8;
+const SCALARS: u32 = 7;
 
-/// What all parts of a segment assume.
+/// The values that all parts of a segment assume.
 #[derive(Copy, Drop, Serde)]
 pub struct Context {
     pub index: u32,
@@ -68,6 +69,13 @@ pub struct Progress {
     /// For the product sumcheck and the final one, the difference so far between the two sides of
     /// its last equation, packed.
     pub sums: felt252,
+    /// The slope and the intercept of the final sumcheck's claim after the rounds so far, packed.
+    pub claim: felt252,
+    /// The stacked columns at r, and the tile weights at zeta and the row challenges, as far as they
+    /// have been absorbed, packed.
+    pub evaluations: felt252,
+    /// The hash of the list that is being absorbed.
+    pub sponge: Sponge,
 }
 
 /// The challenges of a segment's fork, and the values that follow from its rounds.
@@ -79,10 +87,10 @@ struct Challenges {
     final_lambda: QM31,
     /// The factor by which the final rounds multiply their claim.
     slope: QM31,
-    /// The value of the stacked columns at r.
-    value: QM31,
     points: Box<Points>,
     r: Span<QM31>,
+    /// The row challenges of the weights.
+    rows: Span<QM31>,
 }
 
 /// A part whose code and pages have been checked against their hashes.
@@ -108,71 +116,54 @@ struct Loaded {
 /// `progress` must be what the previous call returned for this session and segment.
 #[inline(never)]
 pub fn verify(
-    s: Box<Statement>, seed: felt252, context: Box<Context>, parts: Span<Part>, progress: Progress,
+    s: Box<Statement>, seed: felt252, context: Box<Context>, parts: Span<Part>, mut progress: Progress,
 ) -> (Progress, felt252) {
-    let Progress { mut expected, transcript, mut sums } = progress;
-    let mut t = Transcript { state: transcript };
     let context_hash = hash_context(context);
-    if expected == 0 {
+    if progress.expected == 0 {
         let (_, first) = segment_of(s.model, context.index);
-        expected = hash([context_hash, first].span());
-        t = segment_fork(s, context.start, context.index);
+        progress.expected = hash([context_hash, first].span());
+        progress.transcript = segment_fork(s, context.start, context.index).state;
     }
     let input = segment_input(s, seed, context.index);
     let mut summary = 0;
     for part in parts {
         let own = hash(['program part', hash(*part.code), *part.next].span());
-        assert(hash([context_hash, own].span()) == expected, 'part: not expected');
-        expected = hash([context_hash, *part.next].span());
+        assert(hash([context_hash, own].span()) == progress.expected, 'part: not expected');
+        progress.expected = hash([context_hash, *part.next].span());
         let loaded = load(*part.code, *part.data, context, input);
         match loaded.kind {
-            0 => product_rounds(ref t, ref sums, s, loaded),
-            1 => final_rounds(ref t, ref sums, loaded),
-            2 => items(ref sums, loaded),
+            0 => claims::absorb(ref progress, s, loaded),
+            1 => items(ref progress.sums, loaded),
+            2 => rows::tiles(ref progress, s, context, loaded),
             _ => {
                 assert(loaded.kind == 3 && *part.next == 0, 'kind of part');
-                summary = rows(t, sums, s, context, loaded);
+                let (products, last) = unpack2(progress.sums);
+                assert(products == zero(), 'products');
+                assert(last == zero(), 'final claim');
+                summary = rows::finish(progress, s, context, loaded);
             },
         }
     }
-    (Progress { expected, transcript: t.state, sums }, summary)
+    (progress, summary)
 }
 
-/// Runs the transcript from the boundaries to the end of the product sumcheck. Its claims begin
-/// with the first page.
+/// Absorbs `values`, which start at position `first` of a list of `length` elements. `t` is the
+/// transcript before the list. Returns whether the list is complete, in which case `sponge.s0` is
+/// the transcript's state after it.
 #[inline(never)]
-fn product_rounds(ref t: Transcript, ref sums: felt252, s: Box<Statement>, part: Box<Loaded>) {
-    assert(part.rest.is_empty(), 'part: surplus');
-    let mut directions = part.directions;
-    // The program has no products, so the directions give their number.
-    let products = directions.next();
-    let header = BoxTrait::new(Header { products, ..part.circuit.header.unbox() });
-    check_lookups(header.tree_log, start_grinding(s));
-    let mut stream = StreamTrait::new(part.pages);
-    let found = claims(ref t, header, part.input, ref stream);
-    let assumed = part.assumed;
-    check_equal(scalars(found.lookups.unbox(), found.lambda), scalars(assumed.lookups, assumed.product_lambda));
-    check_equal(found.points.rho, assumed.points.rho);
-    check_equal(found.points.kappa, assumed.points.kappa);
-    add(ref sums, -found.end, zero());
-}
-
-/// Runs the rounds of the final sumcheck, and evaluates the stacked columns.
-#[inline(never)]
-fn final_rounds(ref t: Transcript, ref sums: felt252, part: Box<Loaded>) {
-    let (c, assumed) = (part.circuit, part.assumed);
-    check_shape(c, part.input.h);
-    let lists = read_lists(part, part.directions, 3);
-    let (polys, columns) = (*lists.at(0), *lists.at(1));
-    for padding in *lists.at(2) {
-        assert(*padding == zero(), 'padding');
+fn absorb_run(ref sponge: Sponge, t: Transcript, label: felt252, length: u32, first: u32, mut values: Span<QM31>) -> bool {
+    // Between two lists, the sponge holds only a digest.
+    assert((first == 0) == (sponge.s2 == 0), 'part: start of a run');
+    if first == 0 {
+        sponge = t.begin_list(label, length);
     }
-    let lambda = t.draw('final.lambda');
-    let found = rounds(ref t, c, part.input.h, part.input.g_fold, polys, columns, part.rest);
-    let value = stack_value(c.groups, found.r, columns);
-    check_equal([lambda, found.slope, value].span(), [assumed.final_lambda, assumed.slope, assumed.value].span());
-    check_equal(found.r, assumed.r);
-    add(ref sums, zero(), -target(BoxTrait::new(assumed.lookups), assumed.final_lambda, found));
+    if first + values.len() == length {
+        sponge = Sponge { s0: finish_list(sponge, values), s1: 0, s2: 0 };
+        return true;
+    }
+    sponge = continue_list(sponge, ref values);
+    assert(values.is_empty(), 'part: end of a run');
+    false
 }
 
 /// Adds a run of products, leaves, constraints and relations, each with the weight that it has in
@@ -198,23 +189,6 @@ fn items(ref sums: felt252, part: Box<Loaded>) {
     add(ref sums, zero(), total(w, env, lookups, values, assumed.final_lambda, first_leaf, power));
 }
 
-/// Checks the last equations of both sumchecks, and runs the row step. Returns the hash of the
-/// segment's summary.
-#[inline(never)]
-fn rows(mut t: Transcript, sums: felt252, s: Box<Statement>, context: Box<Context>, part: Box<Loaded>) -> felt252 {
-    let (products, last) = unpack2(sums);
-    assert(products == zero(), 'products');
-    assert(last == zero(), 'final claim');
-    let (h, assumed) = (part.input.h, part.assumed);
-    let lists = read_lists(part, part.directions, 2);
-    let (tables, weights) = (*lists.at(0), *lists.at(1));
-    let claims = opening_claims(ref t, part.circuit, assumed.points, h, weights, tables, assumed.r, assumed.value);
-    let mut data = part.rest;
-    let reduced = reduce_rows(ref t, s, context.index, claims, ref data);
-    assert(data.is_empty(), 'part: surplus');
-    hash(write_summary(t.digest(), reduced.span(), s.model.tables, unpack_many(context.zeta, h).span()).span())
-}
-
 /// Decodes a part, and checks that its data begin with the pages that it names.
 #[inline(never)]
 fn load(mut code: Span<felt252>, data: Span<felt252>, context: Box<Context>, input: Box<SegmentInput>) -> Box<Loaded> {
@@ -238,15 +212,16 @@ fn read_challenges(felts: Span<felt252>, header: Box<Header>, input: Box<Segment
     } else {
         header.rho_len
     };
-    let mut all = unpack_many(felts, SCALARS + rho_len + header.product_vars + header.point_len).span();
-    let scalars = *all.multi_pop_front::<8>().unwrap();
+    let mut all = unpack_many(felts, SCALARS + rho_len + header.product_vars + header.point_len + row_vars(header.weight_rows)).span();
+    let scalars = *all.multi_pop_front::<7>().unwrap();
     let rho = take_values(ref all, rho_len);
     let kappa = take_values(ref all, header.product_vars);
+    let r = take_values(ref all, header.point_len);
     let points = Points { rho, kappa, boundary_in: input.boundary_in.point, boundary_out: input.boundary_out.point };
-    let [alpha, beta, numerator, denominator, product_lambda, final_lambda, slope, value] = scalars.unbox();
+    let [alpha, beta, numerator, denominator, product_lambda, final_lambda, slope] = scalars.unbox();
     let lookups = Lookups { alpha, beta, numerator, denominator, tables: array![].span() };
     BoxTrait::new(
-        Challenges { lookups, product_lambda, final_lambda, slope, value, points: BoxTrait::new(points), r: all },
+        Challenges { lookups, product_lambda, final_lambda, slope, points: BoxTrait::new(points), r, rows: all },
     )
 }
 
@@ -281,11 +256,6 @@ fn hash(felts: Span<felt252>) -> felt252 {
 }
 
 #[inline(never)]
-fn scalars(l: Lookups, lambda: QM31) -> Span<QM31> {
-    [l.alpha, l.beta, l.numerator, l.denominator, lambda].span()
-}
-
-#[inline(never)]
 fn check_equal(found: Span<QM31>, mut assumed: Span<QM31>) {
     assert(found.len() == assumed.len(), 'part: challenges');
     for value in found {
@@ -293,11 +263,11 @@ fn check_equal(found: Span<QM31>, mut assumed: Span<QM31>) {
     }
 }
 
-/// Adds to the packed sums of the product sumcheck and of the final one.
+/// Adds to a packed pair of sums.
 #[inline(never)]
-fn add(ref sums: felt252, products: QM31, last: QM31) {
+fn add(ref sums: felt252, low: QM31, high: QM31) {
     let (a, b) = unpack2(sums);
-    sums = pack2(a + products, b + last);
+    sums = pack2(a + low, b + high);
 }
 
 /// Returns `x^n`.

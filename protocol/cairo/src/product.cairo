@@ -18,11 +18,16 @@ use crate::transcript::{Transcript, TranscriptTrait};
 pub fn claim(ref t: Transcript, accumulators: Span<QM31>) -> (QM31, QM31) {
     t.absorb_felts('product.accumulators', accumulators);
     let lambda = t.draw('product.lambda');
-    let (mut claim, mut left) = (zero(), accumulators);
-    while let Option::Some(a) = left.pop_back() {
+    (lambda, batched(accumulators, lambda))
+}
+
+/// Returns `sum_m lambda^m acc_m`.
+pub fn batched(mut accumulators: Span<QM31>, lambda: QM31) -> QM31 {
+    let mut claim = zero();
+    while let Option::Some(a) = accumulators.pop_back() {
         claim = mul_add(claim, lambda, *a);
     }
-    (lambda, claim)
+    claim
 }
 
 /// Reads the products and returns their batched value at kappa, which must be the reduced claim.

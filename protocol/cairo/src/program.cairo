@@ -151,6 +151,24 @@ pub struct Circuit {
     pub functions: Span<u32>,
 }
 
+/// Returns the program that `felts` stand for: themselves or, if they begin with 0, `previous` with
+/// their changes. The caller must check the hash of the result.
+#[inline(never)]
+pub fn restore(mut felts: Span<felt252>, previous: Span<felt252>) -> Span<felt252> {
+    if felts.is_empty() || *felts.at(0) != 0 {
+        return felts;
+    }
+    let _marker = felts.pop_front();
+    let mut out: Array<felt252> = array![];
+    while !felts.is_empty() {
+        let (copied, replaced) = (size(ref felts), size(ref felts));
+        assert(out.len() + copied <= previous.len(), 'segment: program');
+        out.append_span(previous.slice(out.len(), copied));
+        out.append_span(take(ref felts, replaced));
+    }
+    out.span()
+}
+
 /// Reads a program up to its products. Returns the unread words and the circuit.
 pub fn open(mut program: Span<felt252>) -> (Words, Box<Circuit>) {
     let words = size(ref program);

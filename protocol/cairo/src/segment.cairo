@@ -23,7 +23,7 @@ use crate::program::{Circuit, Header, column_logs, open};
 use crate::soundness::log2_ceil;
 use crate::stream::{Stream, StreamTrait};
 use crate::sumcheck::rounds3;
-use crate::tiles::{table_weights, tile_point, tile_weights};
+use crate::tiles::{table_weights, tile_point, tile_weights, weight_slots};
 use crate::transcript::{Transcript, TranscriptTrait};
 
 /// A boundary between two segments: its random point, and the values that both segments must open
@@ -81,15 +81,15 @@ pub struct TileClaim {
 
 /// The values read and the challenges drawn up to the end of the product sumcheck.
 #[derive(Copy, Drop)]
-pub struct Claimed {
-    pub lookups: Box<Lookups>,
-    pub points: Box<Points>,
-    pub values: Box<Values>,
+struct Claimed {
+    lookups: Box<Lookups>,
+    points: Box<Points>,
+    values: Box<Values>,
     /// Values of the matrices at (kappa, rho).
-    pub weights: Span<QM31>,
+    weights: Span<QM31>,
     /// The products' batching challenge. `end` is the reduced claim after their rounds.
-    pub lambda: QM31,
-    pub end: QM31,
+    lambda: QM31,
+    end: QM31,
 }
 
 /// Verifies everything up to the openings, consuming the claims and nonces from the front of
@@ -122,34 +122,15 @@ pub fn verify_claims(
     assert(sum == target(claimed.lookups, lambda, reduced), 'final claim');
 
     let value = stack_value(c.groups, reduced.r, columns);
-    opening_claims(ref t, c, claimed.points, h, claimed.weights, claimed.lookups.tables, reduced.r, value)
+    let (gamma, tables_gamma) = draw_gammas(ref t, header);
+    let weights = join_tiles(c, claimed.points, h, claimed.weights, gamma);
+    let tables = join_tables(c, claimed.points, h, claimed.lookups.tables, tables_gamma);
+    BoxTrait::new(OpeningClaims { r: reduced.r, value, value_rows: header.value_rows, weights, tables })
 }
 
-/// Batches the claims on the matrices, and those on the functions. `value` is that of the stacked
-/// columns at `r`.
+/// Absorbs the boundaries and verifies LogUp. Returns its result, without claims on tables, and rho.
 #[inline(never)]
-pub fn opening_claims(
-    ref t: Transcript,
-    c: Box<Circuit>,
-    points: Box<Points>,
-    h: u32,
-    weights: Span<QM31>,
-    tables: Span<QM31>,
-    r: Span<QM31>,
-    value: QM31,
-) -> Box<OpeningClaims> {
-    let weights = join_tiles(ref t, c, points, h, weights);
-    let tables = join_tables(ref t, c, points, h, tables);
-    BoxTrait::new(OpeningClaims { r, value, value_rows: c.header.value_rows, weights, tables })
-}
-
-/// Runs the steps up to and including the product rounds (boundaries, LogUp, tables and
-/// accumulators), and absorbs the claims on the products' factors.
-///
-/// # Soundness
-/// The caller must compare the products at kappa with the returned `end`.
-#[inline(never)]
-pub fn claims(ref t: Transcript, header: Box<Header>, input: Box<SegmentInput>, ref stream: Stream) -> Box<Claimed> {
+pub fn lookups(ref t: Transcript, header: Box<Header>, input: Box<SegmentInput>, ref stream: Stream) -> (Box<Lookups>, Span<QM31>) {
     check_boundary(input.boundary_in, header.in_vars, header.in_limbs);
     check_boundary(input.boundary_out, header.out_vars, header.out_limbs);
     t.absorb_felts('boundary.in', input.boundary_in.values);
@@ -158,10 +139,24 @@ pub fn claims(ref t: Transcript, header: Box<Header>, input: Box<SegmentInput>, 
     let beta = t.draw('beta');
     let leaf = logup::verify(ref t, ref stream, header.tree_log);
     let rho = extend_rho(ref t, header, leaf.point);
+    let tables = array![].span();
+    (BoxTrait::new(Lookups { alpha, beta, numerator: leaf.numerator, denominator: leaf.denominator, tables }), rho)
+}
+
+/// Runs the steps up to and including the product rounds (boundaries, LogUp, tables and
+/// accumulators), and absorbs the claims on the products' factors.
+///
+/// # Soundness
+/// The caller must compare the products at kappa with the returned `end`.
+#[inline(never)]
+fn claims(ref t: Transcript, header: Box<Header>, input: Box<SegmentInput>, ref stream: Stream) -> Box<Claimed> {
+    let (found, rho) = lookups(ref t, header, input, ref stream);
     let mut part = stream.qm31s(header.tables + header.products);
     let tables = take_elements(ref part, header.tables);
     t.absorb_felts('tables', tables);
-    check_output(header, rho, input.output, part);
+    if header.pooled != 0 {
+        check_output(header, rho, input.output, *part.at(header.pooled - 1));
+    }
     let (lambda, claim) = product::claim(ref t, part);
     let (kappa, end) = rounds3(ref t, 'product.round', ref stream, header.product_vars, claim);
     let accumulators = part;
@@ -169,7 +164,7 @@ pub fn claims(ref t: Transcript, header: Box<Header>, input: Box<SegmentInput>, 
     let weights = stream.qm31s(header.matrices);
     t.absorb_felts('product.claims', claims);
     t.absorb_felts('product.weights', weights);
-    let lookups = Lookups { alpha, beta, numerator: leaf.numerator, denominator: leaf.denominator, tables };
+    let lookups = Lookups { tables, ..found.unbox() };
     let points = Points { rho, kappa, boundary_in: input.boundary_in.point, boundary_out: input.boundary_out.point };
     let values = Values {
         accumulators, claims, boundary_in: input.boundary_in.values, boundary_out: input.boundary_out.values,
@@ -276,17 +271,14 @@ fn extend_rho(ref t: Transcript, header: Box<Header>, point: Span<QM31>) -> Span
 
 /// The pooled product's value must be the claimed output's extension at `rho[token_log..]`.
 #[inline(never)]
-fn check_output(header: Box<Header>, rho: Span<QM31>, mut output: Span<u64>, accumulators: Span<QM31>) {
-    if header.pooled == 0 {
-        return;
-    }
+pub fn check_output(header: Box<Header>, rho: Span<QM31>, mut output: Span<u64>, pooled: QM31) {
     let vars = log2_ceil(output.len());
     let mut weights = eq_vector(range(rho, header.token_log, vars)).span();
     let mut expected = zero();
     while let Option::Some(v) = output.pop_front() {
         expected = mul_add(signed_ext(*v), *weights.pop_front().unwrap(), expected);
     }
-    assert(*accumulators.at(header.pooled - 1) == expected, 'output');
+    assert(pooled == expected, 'output');
 }
 
 /// Builds the list of columns, indexed by id, with the values that expressions need.
@@ -306,32 +298,43 @@ fn columns(mut logs: Span<u32>, mut values: Span<QM31>, eq: Span<QM31>) -> Span<
     out.span()
 }
 
-/// Draws gamma and combines the matrices' claims with its eq weights. Returns `None` if there are
-/// no matrices.
+/// Draws a gamma for the matrices and one for the functions, and returns their eq weights.
 #[inline(never)]
-fn join_tiles(ref t: Transcript, c: Box<Circuit>, p: Box<Points>, h: u32, values: Span<QM31>) -> Option<TileClaim> {
+pub fn draw_gammas(ref t: Transcript, header: Box<Header>) -> (Span<QM31>, Span<QM31>) {
+    let gamma = draw_gamma(ref t, 'gamma', header.matrices);
+    (gamma, draw_gamma(ref t, 'tables.gamma', header.tables))
+}
+
+#[inline(never)]
+fn draw_gamma(ref t: Transcript, label: felt252, claims: u32) -> Span<QM31> {
+    if claims == 0 {
+        return array![].span();
+    }
+    eq_vector(t.draw_many(label, log2_ceil(claims)).span()).span()
+}
+
+/// Combines the matrices' claims with the weights `gamma`. Returns `None` if there are no matrices.
+#[inline(never)]
+fn join_tiles(c: Box<Circuit>, p: Box<Points>, h: u32, values: Span<QM31>, gamma: Span<QM31>) -> Option<TileClaim> {
     let header = c.header;
     if header.matrices == 0 {
         assert(header.weight_rows == 0, 'rows of weights');
         return Option::None;
     }
-    let gamma = eq_vector(t.draw_many('gamma', log2_ceil(header.matrices)).span()).span();
-    let weights = tile_weights(c, p, gamma, h).span();
+    let weights = tile_weights(c, p, gamma, h, 0, weight_slots(header, h));
     Option::Some(
         TileClaim { rows: header.weight_rows, weights, point: tile_point(c, p).span(), value: inner(values, gamma) },
     )
 }
 
-/// Draws a separate gamma for the functions and combines their claims. Returns `None` if there are
-/// no functions.
+/// Combines the functions' claims with the weights `gamma`. Returns `None` if there are no functions.
 #[inline(never)]
-fn join_tables(ref t: Transcript, c: Box<Circuit>, p: Box<Points>, h: u32, values: Span<QM31>) -> Option<TileClaim> {
+pub fn join_tables(c: Box<Circuit>, p: Box<Points>, h: u32, values: Span<QM31>, gamma: Span<QM31>) -> Option<TileClaim> {
     let header = c.header;
     if header.tables == 0 {
         assert(header.table_tiles == 0, 'tiles of tables');
         return Option::None;
     }
-    let gamma = eq_vector(t.draw_many('tables.gamma', log2_ceil(header.tables)).span()).span();
     let weights = table_weights(c, p, gamma, h).span();
     let rows = rows_of(header.table_tiles, h - header.table_tile_log);
     Option::Some(

@@ -19,11 +19,9 @@ pub const SESSION: felt252 = 'session';
 pub const SEGMENT: felt252 = 'segment';
 /// Keyed by session and index: a hash of an opening's progress.
 pub const OPENING: felt252 = 'opening';
-/// Keyed by session and index: the three felts of a divided segment's `Progress`. The first tells
-/// whether the others have been written.
-pub const EXPECTED: felt252 = 'expected';
-pub const TRANSCRIPT: felt252 = 'transcript';
-pub const SUMS: felt252 = 'sums';
+/// Keyed by session, index and position: one felt of a divided segment's `Progress`. These may be
+/// zero, except for the first, which tells whether the segment has begun.
+pub const PROGRESS: felt252 = 'progress';
 /// Keyed by list and point: the list's value at the point, packed with a 1.
 pub const VALUE: felt252 = 'value';
 

@@ -8,48 +8,80 @@
 //! `T_j`. A matrix's input coordinates come from `kappa`, the product sumcheck's end point. Its
 //! output coordinates `rho_n` are those of the random point `rho` after the token coordinates.
 
+use core::cmp::{max, min};
 use crate::field::{QM31, m31, mul_base, mul_m31, zero};
 use crate::mle::eq_vector;
 use crate::points::{Points, range, rows_of};
-use crate::program::{Circuit, Function, next_function};
+use crate::program::{Circuit, Function, Header, next_function};
 use crate::soundness::log2_ceil;
 use crate::transcript::power;
 
-/// Returns the weights of all tiles in the combined claim `sum_m gamma_m W_m(kappa, rho_n)`. The
-/// slot index varies fastest, and weights beyond the last tile are zero.
+/// Returns the number of slots in all rows of the weight oracle.
+#[inline(never)]
+pub fn weight_slots(header: Box<Header>, h: u32) -> u32 {
+    header.weight_rows * power(h - header.tile_k_log - header.tile_n_log)
+}
+
+/// Returns the weights of the tiles `first..end` in the combined claim
+/// `sum_m gamma_m W_m(kappa, rho_n)`. The slot index varies fastest, and weights beyond the last
+/// tile are zero.
 ///
 /// A matrix's tiles are ordered by output tile, then by input tile. Within a tile, the input (k) is
 /// the low axis.
 #[inline(never)]
-pub fn tile_weights(c: Box<Circuit>, p: Box<Points>, mut gamma: Span<QM31>, h: u32) -> Array<QM31> {
+pub fn tile_weights(c: Box<Circuit>, p: Box<Points>, mut gamma: Span<QM31>, h: u32, first: u32, end: u32) -> Span<QM31> {
     let header = c.header;
-    let slots_log = h - header.tile_k_log - header.tile_n_log;
     let mut out: Array<QM31> = array![];
     let mut matrices = c.matrices;
-    // Blocks of the same matrix are consecutive and have the same weights along k, so these weights
-    // are reused.
-    let mut ek: Span<QM31> = array![].span();
+    // `tk` and `tn` count a matrix's tiles along the inputs and the outputs, and `ek` and `en` are
+    // their eq weights. Consecutive blocks of one matrix share them.
+    let (mut ek, mut en): (Span<QM31>, Span<QM31>) = (array![].span(), array![].span());
+    // The numbers of tiles in the matrices so far, and before `out`.
+    let (mut tiles, mut skipped) = (0, 0);
     while let Option::Some(m) = matrices.multi_pop_front::<2>() {
-        // `tk` and `tn` count the tiles along the inputs and the outputs, and `ek` and `en` are
-        // their eq weights.
         let [tk, tn] = (*m).unbox();
         let g = *gamma.pop_front().expect('weights of matrices');
-        if tk != ek.len() {
-            ek = eq_vector(range(p.kappa, header.tile_k_log, log2_ceil(tk))).span().slice(0, tk);
-        }
-        let n_hi = range(p.rho, header.token_log + header.tile_n_log, log2_ceil(tn));
-        let mut en = eq_vector(n_hi).span().slice(0, tn);
-        while let Option::Some(wn) = en.pop_front() {
-            let row = g * *wn;
-            let mut ek = ek;
-            while let Option::Some(wk) = ek.pop_front() {
-                out.append(row * *wk);
+        // Only the output tiles `from..to` overlap the range.
+        let from = min((max(first, tiles) - tiles) / tk, tn);
+        let to = min((max(end, tiles) - tiles + tk - 1) / tk, tn);
+        tiles += tk * tn;
+        skipped += tk * from;
+        if from != to {
+            if tk != ek.len() {
+                ek = axis_weights(p.kappa, header.tile_k_log, tk);
             }
+            if tn != en.len() {
+                en = axis_weights(p.rho, header.token_log + header.tile_n_log, tn);
+            }
+            append_products(ref out, g, en.slice(from, to - from), ek);
         }
     }
-    assert(rows_of(out.len(), slots_log) == header.weight_rows, 'rows of weights');
-    fill(ref out, header.weight_rows * power(slots_log));
-    out
+    assert(rows_of(tiles, h - header.tile_k_log - header.tile_n_log) == header.weight_rows, 'rows of weights');
+    if first >= tiles {
+        skipped = first;
+    }
+    if end > tiles {
+        fill(ref out, end - skipped);
+    }
+    out.span().slice(first - skipped, end - first)
+}
+
+/// Returns the eq weights of `count` tiles along an axis whose coordinates start at `z[from]`.
+#[inline(never)]
+fn axis_weights(z: Span<QM31>, from: u32, count: u32) -> Span<QM31> {
+    eq_vector(range(z, from, log2_ceil(count))).span().slice(0, count)
+}
+
+/// Appends `g en[n] ek[k]` for all n and k, with k varying fastest.
+#[inline(never)]
+fn append_products(ref out: Array<QM31>, g: QM31, mut en: Span<QM31>, ek: Span<QM31>) {
+    while let Option::Some(wn) = en.pop_front() {
+        let row = g * *wn;
+        let mut ek = ek;
+        while let Option::Some(wk) = ek.pop_front() {
+            out.append(row * *wk);
+        }
+    }
 }
 
 /// Pads `out` with zeros to length `n`. Panics if it is already longer.

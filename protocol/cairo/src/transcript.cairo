@@ -117,11 +117,18 @@ pub fn pack(mut values: Span<QM31>) -> Array<felt252> {
     out
 }
 
-/// Returns the Poseidon hash of two felts followed by the elements, which are packed as by
-/// [`pack`].
+/// The state of the hash function in the middle of a list of elements.
+#[derive(Copy, Drop, Serde)]
+pub struct Sponge {
+    pub s0: felt252,
+    pub s1: felt252,
+    pub s2: felt252,
+}
+
+/// Hashes elements four at a time, packed as by [`pack`], and leaves up to three in `values`.
 #[inline(never)]
-fn hash2_elements(a: felt252, b: felt252, mut values: Span<QM31>) -> felt252 {
-    let (mut s0, mut s1, mut s2) = hades_permutation(a, b, 0);
+pub fn continue_list(sponge: Sponge, ref values: Span<QM31>) -> Sponge {
+    let Sponge { mut s0, mut s1, mut s2 } = sponge;
     while let Option::Some(four) = values.multi_pop_front::<4>() {
         let [a, b, c, d] = (*four).unbox();
         let (t0, t1, t2) = hades_permutation(s0 + pack2(a, b), s1 + pack2(c, d), s2);
@@ -129,6 +136,13 @@ fn hash2_elements(a: felt252, b: felt252, mut values: Span<QM31>) -> felt252 {
         s1 = t1;
         s2 = t2;
     }
+    Sponge { s0, s1, s2 }
+}
+
+/// Hashes the last elements of a list, and returns the transcript's next state.
+#[inline(never)]
+pub fn finish_list(sponge: Sponge, mut values: Span<QM31>) -> felt252 {
+    let Sponge { mut s0, mut s1, mut s2 } = continue_list(sponge, ref values);
     // Up to three elements remain, in up to two felts. They are followed by the padding value 1.
     let (first, second) = match values.pop_front() {
         Option::None => (1, 0),
@@ -227,7 +241,14 @@ pub impl TranscriptImpl of TranscriptTrait {
     /// Absorbs field elements.
     #[inline(never)]
     fn absorb_felts(ref self: Transcript, label: felt252, values: Span<QM31>) {
-        self.state = hash2_elements(tag(domain::ABSORB_FELTS, label, values.len().into()), self.state, values);
+        self.state = finish_list(self.begin_list(label, values.len()), values);
+    }
+
+    /// Begins to absorb `n` field elements.
+    #[inline(always)]
+    fn begin_list(self: Transcript, label: felt252, n: u32) -> Sponge {
+        let (s0, s1, s2) = hades_permutation(tag(domain::ABSORB_FELTS, label, n.into()), self.state, 0);
+        Sponge { s0, s1, s2 }
     }
 
     /// Absorbs `n` packed field elements. The caller must have packed them itself, or validated

@@ -69,7 +69,8 @@ pub fn verify_segment(
     check_lookups(tree_log(program), start_grinding(s));
     let mut t = segment_fork(s, start, index);
     let claims = verify_claims(ref t, program, segment_input(s, seed, index), ref data);
-    let reduced = reduce_rows(ref t, s, index, claims, ref data);
+    let oracles = oracle_claims(s, index, weight_root(s, index, claims.weights.is_some()), claims);
+    let reduced = verify_rows(ref t, @opening_params(s.model.security), oracles.span(), ref data);
     (t, reduced)
 }
 
@@ -91,28 +92,28 @@ pub fn segment_input(s: Box<Statement>, seed: felt252, index: u32) -> Box<Segmen
     BoxTrait::new(input)
 }
 
-/// Runs the row step for a segment's claims, with the row sumchecks at the front of `data`.
+/// Returns the root of a segment's weights, which must exist exactly if the segment claims matrices.
 #[inline(never)]
-pub fn reduce_rows(
-    ref t: Transcript, s: Box<Statement>, index: u32, claims: Box<OpeningClaims>, ref data: Span<felt252>,
-) -> Array<Reduced> {
-    let oracles = oracle_claims(s, index, claims.unbox());
-    verify_rows(ref t, @opening_params(s.model.security), oracles.span(), ref data)
+pub fn weight_root(s: Box<Statement>, index: u32, is_claimed: bool) -> felt252 {
+    let (root, _) = segment_of(s.model, index);
+    if is_claimed {
+        assert(root != 0, 'segment: no weight root');
+    } else {
+        // If no claim were checked against the registered root, the proof would be about a model
+        // with different weights.
+        assert(root == 0, 'segment: weights not claimed');
+    }
+    root
 }
 
 /// Returns the oracles of a segment's opening with their claims, in the order weights, tables,
-/// values.
-fn oracle_claims(s: Box<Statement>, index: u32, claims: OpeningClaims) -> Array<OracleClaim> {
-    let (root, _) = segment_of(s.model, index);
+/// values. `root` is that of the weights.
+#[inline(never)]
+pub fn oracle_claims(s: Box<Statement>, index: u32, root: felt252, claims: Box<OpeningClaims>) -> Array<OracleClaim> {
+    let claims = claims.unbox();
     let mut out: Array<OracleClaim> = array![];
-    match claims.weights {
-        Option::Some(tiles) => {
-            assert(root != 0, 'segment: no weight root');
-            out.append(tiles_claim(root, tiles));
-        },
-        // If no claim were checked against the registered root, the proof would be about a model
-        // with different weights.
-        Option::None => assert(root == 0, 'segment: weights not claimed'),
+    if let Option::Some(tiles) = claims.weights {
+        out.append(tiles_claim(root, tiles));
     }
     if let Option::Some(tiles) = claims.tables {
         out.append(tiles_claim(s.model.tables, tiles));

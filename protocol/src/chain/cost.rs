@@ -17,6 +17,7 @@ use crate::circuit::segment::Factor;
 use crate::verifier::opening::row_vars;
 use crate::verifier::registered::Registered;
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 /// Maximum estimated gas of the calls that share a transaction. A transaction may use 1.11 billion
 /// gas; the margin covers estimation error and accounts that are charged by Cairo steps, which pay
@@ -64,6 +65,10 @@ const LAYER_FELT_GAS: u64 = 100_000;
 const PART_STEP_GAS: u64 = 4_000_000;
 /// Gas per felt of a part, for receiving, hashing and unpacking it.
 const PART_FELT_GAS: u64 = 36_000;
+/// Fixed gas of a run of claims in a part's transcript.
+const CLAIM_RUN_GAS: u64 = 300_000;
+/// Gas per claim that a part absorbs.
+const ABSORBED_GAS: u64 = 4_000;
 /// Gas per round of a sumcheck.
 const ROUND_GAS: u64 = 110_000;
 /// Gas per multiplication in a part, with the reading of its operands.
@@ -178,7 +183,7 @@ pub(super) fn whole_segment(
 fn slots_gas(program: &Program, row_length_log: usize) -> u64 {
     let sizes = &program.sizes;
     let slots = 1_usize << row_length_log.saturating_sub(sizes.tile_k_log + sizes.tile_n_log);
-    let tiles: usize = program.matrices.iter().map(|(k, n)| k * n).sum();
+    let tiles = weight_tiles(program);
     let padding = (sizes.weight_rows * slots).saturating_sub(tiles);
     let kernel_slots = if tiles == 0 { 0 } else { slots };
     kernel_slots as u64 * SLOT_GAS + padding as u64 * PADDING_SLOT_GAS
@@ -203,7 +208,7 @@ pub(super) fn layer_gas(shape: TreeShape) -> u64 {
 pub fn segment_gas(program: &Program, row_length_log: usize) -> u64 {
     data_felts(program, row_length_log) as u64 * CLAIM_FELT_GAS
         + term_count(program) as u64 * TERM_GAS
-        + tiles_gas(program)
+        + (weight_tiles(program) + program.sizes.table_tiles) as u64 * TILE_GAS
         + public_data_gas(program)
 }
 
@@ -218,9 +223,8 @@ fn term_count(program: &Program) -> usize {
         .sum()
 }
 
-fn tiles_gas(program: &Program) -> u64 {
-    let weight_tiles: usize = program.matrices.iter().map(|(k, n)| k * n).sum();
-    (weight_tiles + program.sizes.table_tiles) as u64 * TILE_GAS
+fn weight_tiles(program: &Program) -> usize {
+    program.matrices.iter().map(|(k, n)| k * n).sum()
 }
 
 /// Estimates the gas of evaluating selections, masks and the lists within a program.
@@ -263,15 +267,12 @@ pub(super) const fn part_gas(felts: usize) -> u64 {
     PART_STEP_GAS + felts as u64 * PART_FELT_GAS
 }
 
-/// Estimates the gas of LogUp and of the product sumcheck's rounds.
-pub(super) const fn product_rounds_gas(shape: &ClaimsShape) -> u64 {
-    let rounds = shape.tree_log * (shape.tree_log + 1) / 2 + shape.product_vars;
-    rounds as u64 * ROUND_GAS + shape.products as u64 * MULTIPLICATION_GAS
-}
-
-/// Estimates the gas of the final sumcheck's rounds and of the stacked columns.
-pub(super) const fn final_rounds_gas(shape: &ClaimsShape) -> u64 {
-    shape.max_log as u64 * ROUND_GAS + 2 * shape.columns as u64 * MULTIPLICATION_GAS
+/// Estimates the gas of sumcheck rounds, and of absorbing a run of claims after them, each of which
+/// takes `multiplications`.
+pub(super) const fn claims_gas(rounds: usize, claims: usize, multiplications: usize) -> u64 {
+    CLAIM_RUN_GAS
+        + rounds as u64 * ROUND_GAS
+        + claims as u64 * (ABSORBED_GAS + multiplications as u64 * MULTIPLICATION_GAS)
 }
 
 /// Estimates the gas of a part's products, leaves, constraints and relations.
@@ -300,9 +301,26 @@ pub(super) fn items_gas(program: &Program) -> u64 {
     multiplications as u64 * MULTIPLICATION_GAS + public_data_gas(program)
 }
 
-/// Estimates the gas of a segment's row step and summary.
+/// Returns the number of slots in all rows of a segment's weights.
+pub(super) fn weight_slots(program: &Program, row_length_log: usize) -> usize {
+    let sizes = &program.sizes;
+    sizes.weight_rows << row_length_log.saturating_sub(sizes.tile_k_log + sizes.tile_n_log)
+}
+
+/// Estimates the gas of a run of these slots in a divided row step.
+pub(super) fn tile_run_gas(program: &Program, slots: Range<usize>) -> u64 {
+    let tiles = weight_tiles(program).clamp(slots.start, slots.end) - slots.start;
+    // A run computes the eq weights of both axes, and whole output tiles at both of its ends.
+    let axes = program.matrices.iter().map(|(k, n)| 2 * k + n).max();
+    (tiles + axes.unwrap_or(0) + 2 * program.matrices.len()) as u64 * TILE_GAS
+        + (slots.len() - tiles) as u64 * PADDING_SLOT_GAS
+}
+
+/// Estimates the gas of a divided row step after the weights' tiles, with the summary.
 pub(super) fn rows_gas(program: &Program, row_length_log: usize) -> u64 {
-    tiles_gas(program) + slots_gas(program, row_length_log)
+    let sizes = &program.sizes;
+    let slots = 1 << row_length_log.saturating_sub(sizes.table_tile_log);
+    (sizes.table_tiles.next_multiple_of(slots) + program.matrices.len()) as u64 * TILE_GAS
 }
 
 /// Estimates the gas of evaluating a list of `felts` felts at one point.

@@ -133,12 +133,13 @@ pub(super) fn detach_lists(
         if is_int16 {
             detach_tables(program);
         }
-        if cost::segment_felts(
-            statement_felts,
-            program.felts()?,
-            cost::data_felts(program, row_length_log),
-        ) > max_felts
-        {
+        let data_felts = cost::data_felts(program, row_length_log);
+        let is_too_large = match program.felts() {
+            // Such a program is divided.
+            Err(ProgramError::Limit { .. }) if model.is_joint() => true,
+            felts => cost::segment_felts(statement_felts, felts?, data_felts) > max_felts,
+        };
+        if is_too_large {
             detach_tables(program);
             program
                 .params

@@ -15,6 +15,7 @@ pub mod joint;
 pub mod lists;
 mod lower;
 mod parts;
+mod patch;
 mod probe;
 pub mod program;
 mod session;

@@ -79,8 +79,12 @@ pub fn programs(model: &Registered, shape: &Shape) -> Result<Vec<Program>, Progr
     // The contract sees only the registered felts, so reject any program that does not decode from
     // them unchanged.
     for (segment, program) in out.iter().enumerate() {
-        if !program.round_trips()? {
-            return Err(ProgramError::Unreadable { segment });
+        match program.round_trips() {
+            Ok(true) => {}
+            Ok(false) => return Err(ProgramError::Unreadable { segment }),
+            // Only the parts of such a program are encoded, and they have smaller indices.
+            Err(ProgramError::Limit { .. }) if model.is_joint() => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(out)

@@ -10,7 +10,7 @@ mod outline;
 mod resources;
 
 pub use costs::{Cost, Costs};
-pub use outline::for_default_registration as default_outline;
+pub use outline::{add_logit_cap, for_default_registration as default_outline};
 pub use resources::{
     DEFAULT_RATE, LOGUP_BYTES, MAX_RETAINED_CODEWORD_BYTES, ResourceEstimate, SegmentEstimate,
     segment_memory_bytes,

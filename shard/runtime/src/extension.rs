@@ -27,8 +27,8 @@ pub trait Extension: std::fmt::Debug + Send + Sync {
         nodes: u32,
     ) -> Result<ProofWithCost, Error>;
 
-    /// Fails with the reason why the contract could not verify the proof of this input.
-    fn check_contract(&self, model: &Registered, input: &PublicInput) -> Result<(), String>;
+    /// Estimates the gas of the proof of this input, or fails with the reason why it cannot be sent.
+    fn check_contract(&self, model: &Registered, input: &PublicInput) -> Result<u64, String>;
 
     /// Estimates a model's fees, or fails with the reason why none of its proofs fits the contract.
     fn contract_cost(&self, model: &Registered) -> Result<ContractCost, String>;

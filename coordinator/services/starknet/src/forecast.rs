@@ -130,14 +130,16 @@ impl Forecast {
         }
         model.opening().validate().map_err(input_error)?;
         let programs = programs(&model, shape).map_err(input_error)?;
-        Self::at_typical_positions(&model, shape, &programs)
+        Self::at_typical_positions(&model, shape, &programs, Limits::PATCHED)
     }
 
-    /// Forecasts a session of a model that is registered for on-chain verification.
+    /// Forecasts a session of a model that is registered for on-chain verification. `fullest` are
+    /// the limits for joint trees and an account that is charged by gas.
     pub(crate) fn at_typical_positions(
         model: &Registered,
         shape: &Shape,
         programs: &[Program],
+        fullest: Limits,
     ) -> Result<Self, ChainError> {
         let positions = typical_positions(&model.opening());
         if !model.is_joint() {
@@ -152,7 +154,7 @@ impl Forecast {
         };
         Ok(Self {
             carried_transactions: Some(within(Limits::any_account(MAX_CARRIED))?.transactions()),
-            ..within(Limits::FULL)?
+            ..within(fullest)?
         })
     }
 

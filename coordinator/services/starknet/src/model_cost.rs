@@ -6,7 +6,7 @@ use crate::fee::{MAX_L2_GAS, MIN_L2_PRICE, strk_rounded_up};
 use crate::forecast::{Forecast, JOIN_LABEL, input_error};
 use crate::network::Network;
 use crate::session::MAX_STEPS;
-use obelysk_protocol::chain::calls::{self, MAX_CALL};
+use obelysk_protocol::chain::calls::{self, Limits, MAX_CALL};
 use obelysk_protocol::chain::{Program, ProgramError, Shape, approximate_programs, programs};
 use obelysk_protocol::circuit::descriptor::MAX_INT8_TOKENS;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
@@ -57,13 +57,14 @@ impl JobCost {
     /// # Errors
     /// The reason why that proof could not be submitted, and what to change.
     pub fn new(model: &Registered, input: &PublicInput, mode: Mode) -> Result<Self, ChainError> {
-        Self::of_shape(model, &Shape::of(input), mode, programs)
+        Self::of_shape(model, &Shape::of(input), mode, Limits::PATCHED, programs)
     }
 
     fn of_shape(
         model: &Registered,
         shape: &Shape,
         mode: Mode,
+        limits: Limits,
         programs: fn(&Registered, &Shape) -> Result<Vec<Program>, ProgramError>,
     ) -> Result<Self, ChainError> {
         if let Some(reason) = unsupported(model) {
@@ -72,7 +73,7 @@ impl JobCost {
         model.opening().validate().map_err(input_error)?;
         let programs = programs(model, shape).map_err(input_error)?;
         calls::check_contract_limits(model, programs.len()).map_err(input_error)?;
-        let forecast = Forecast::at_typical_positions(model, shape, &programs)?;
+        let forecast = Forecast::at_typical_positions(model, shape, &programs, limits)?;
         let cost = Self {
             tokens: shape.ids(),
             transactions: forecast.transactions(),
@@ -163,7 +164,14 @@ impl ModelCost {
             } else {
                 Shape::Text(tokens as usize)
             };
-            JobCost::of_shape(model, &shape, Mode::Aggregated, approximate_programs)
+            // These programs are copies of each other, so patches would save too much.
+            JobCost::of_shape(
+                model,
+                &shape,
+                Mode::Aggregated,
+                Limits::FULL,
+                approximate_programs,
+            )
         };
         let typical_tokens = TYPICAL_TOKENS.min(model.descriptor.positions());
         let typical = cost(typical_tokens).ok();

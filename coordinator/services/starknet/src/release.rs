@@ -13,7 +13,7 @@ use std::path::Path;
 
 /// Address of [`VERIFIER`] on every network where it is deployed.
 pub const VERIFIER_ADDRESS: &str =
-    "0x5ec09b6508a35c2a222fdf755aeedc07d10b4eb7e694862eba3f71ea4dc8baf";
+    "0x6515d620b8597daf04bc17c57f4773691f0e1daf1f21c8963e1ac05785e95e3";
 /// Addresses of the verifiers that earlier releases published, newest first. None of them accepts
 /// layer groups or divided segments, and only the newest accepts joint trees.
 pub const EARLIER_ADDRESSES: &[&str] = &[
@@ -29,16 +29,16 @@ pub const FORMER_ADDRESS: &str =
 pub const VERIFIER: Contract = Contract::new(
     "verifier",
     "obelysk",
-    "0x5ab1a3a64892fa335cd0c40e0ac344ca729c8527802087fb36d5aae544c5ba9",
-    1_970_000_000,
+    "0x335e2a375f7abc1923646a56b043cb17728769467402b37eac8b06f44953b14",
+    2_000_000_000,
 );
 /// The library classes that [`VERIFIER`] runs. Their class hashes are constants of its code, so its
 /// own class hash covers them. They are declared, but never deployed.
 pub const LIBRARIES: &[Contract] = &[
     Contract::library(
         "segments",
-        "0x2bb9696c398bb5345a0131652e3c693cf0d79958cbf572aba4505e68ee524eb",
-        3_910_000_000,
+        "0x207c60bd187cdd1b0efbc38c2db13031af38304a2d32cee40b9981db436b3cd",
+        4_490_000_000,
     ),
     Contract::library(
         "openings",

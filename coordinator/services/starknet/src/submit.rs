@@ -15,10 +15,10 @@ use crate::session::Step;
 use crate::terminal::note;
 use crate::transaction::Call;
 use obelysk_protocol::chain::calls::{
-    self, ContractCall, Limits, MAX_CARRIED, MAX_TRANSACTION, SessionCalls, session_calls_for,
-    shape_of,
+    self, ContractCall, Limits, MAX_CARRIED, MAX_TRANSACTION, SessionCalls,
+    session_calls_with_division, shape_of,
 };
-use obelysk_protocol::chain::{Program, parse, programs, session_with};
+use obelysk_protocol::chain::{Division, Program, parse, programs, session_with};
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::aggregate::verify_registered;
 use obelysk_protocol::verifier::bytes::Reader;
@@ -162,13 +162,7 @@ impl ChainModel {
     /// Returns `Input` if the encoding is not supported.
     pub fn check_supported_by(&self, abi: &Abi, contract: Felt) -> Result<(), ChainError> {
         if calls::has_fourth_encoding(&self.descriptor) {
-            let arguments = [
-                SESSION_HANDLE_TYPE,
-                U32_TYPE,
-                NESTED_SPAN_TYPE,
-                FELT_SPAN_TYPE,
-            ];
-            return match abi.require("group_opening", &arguments) {
+            return match require_fourth_encoding(abi) {
                 Err(ChainError::NoEntryPoint { .. }) => Err(ChainError::Input(format!(
                     "the verifier at {contract:#x} is of an earlier class, which supports neither \
                      layer groups nor layers larger than a transaction, so nothing was sent: \
@@ -259,6 +253,9 @@ pub struct Submission {
     /// started with this packing continues with it. With joint trees, these transactions may need
     /// more gas than an account that is charged by Cairo steps can use.
     pub fullest: Vec<Step>,
+    /// Like `fullest`, but with joint trees a program may be a patch of the previous one, which
+    /// earlier verifiers reject.
+    pub patched: Vec<Step>,
     /// Address of the account that opens the session.
     opener: Felt,
 }
@@ -281,9 +278,12 @@ impl Submission {
         verify_registered(model, proof).map_err(|e| ChainError::NotAccepted(e.to_string()))?;
         let proof = parse(model, proof).map_err(not_ready_error)?;
         let session = session_with(model, &proof, programs).map_err(not_ready_error)?;
+        let division = Division::new(model, &shape_of(&proof.header), &session.programs)
+            .map_err(not_ready_error)?;
         let split = |limits: Limits| -> Result<(SessionCalls, Vec<Step>), ChainError> {
-            let calls = session_calls_for(model, &proof, &session, salt, limits)
-                .map_err(not_ready_error)?;
+            let calls =
+                session_calls_with_division(model, &proof, &session, salt, limits, &division)
+                    .map_err(not_ready_error)?;
             let batches = calls.transactions_within(limits).map_err(not_ready_error)?;
             let steps = batches
                 .into_iter()
@@ -316,11 +316,17 @@ impl Submission {
         // `MAX_CARRIED` is the transaction size that leaves room for a paymaster's overhead.
         let steps = split(Limits::any_account(MAX_CARRIED))
             .map_or_else(|_| fullest.clone(), |(_, steps)| steps);
+        let patched = if model.is_joint() {
+            split(Limits::PATCHED)?.1
+        } else {
+            fullest.clone()
+        };
         Ok(Self {
             session: calls.name(opener, salt),
             model: chain_model,
             steps,
             fullest,
+            patched,
             opener,
         })
     }
@@ -331,6 +337,7 @@ impl Submission {
         self.steps
             .iter_mut()
             .chain(&mut self.fullest)
+            .chain(&mut self.patched)
             .flat_map(|step| &mut step.calls)
             .for_each(|call| call.to = contract);
         self
@@ -451,6 +458,19 @@ pub async fn preflight(chain: &Chain, contract: Felt) -> Result<Abi, ChainError>
         abi.require(name, inputs)?;
     }
     Ok(abi)
+}
+
+/// Checks that a verifier supports encoding 4, and so also patched programs.
+pub(crate) fn require_fourth_encoding(abi: &Abi) -> Result<(), ChainError> {
+    abi.require(
+        "group_opening",
+        &[
+            SESSION_HANDLE_TYPE,
+            U32_TYPE,
+            NESTED_SPAN_TYPE,
+            FELT_SPAN_TYPE,
+        ],
+    )
 }
 
 /// Packs contract calls into one transaction, labelled with the labels of all of them.

@@ -255,7 +255,11 @@ fn a_contract_acts_on_a_chat_answer_of_a_published_model() {
     let answer = proved["texts"][0]["completion"].as_str().unwrap();
     assert!(answer.contains("Mars"), "{answer}");
     submitter.assert_outlives_leader(&proved);
-    check_example_contract(submitter, "chat", &proved, ANSWER_TOKENS);
+    assert_eq!(proved["starknet"]["tokens"], 64);
+    // The first transaction registers the model.
+    assert!(submitter.transactions_sent() <= 1 + 16);
+    let model = proved["model_folder"].as_str().unwrap();
+    check_example_contract(submitter, model, &proved, ANSWER_TOKENS);
 }
 
 fn check_example_contract(

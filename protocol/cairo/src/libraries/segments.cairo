@@ -20,6 +20,7 @@ pub struct JointSegment {
     pub index: u32,
     /// The seed or, in mode 0 after the first segment of a group, the previous segment's closing digest.
     pub start: felt252,
+    /// The program, or a patch of the previous one in the same call.
     pub program: Span<felt252>,
     /// The claims and row sumchecks.
     pub data: Span<felt252>,
@@ -56,8 +57,9 @@ pub mod Segments {
     use crate::lists::evaluate;
     use crate::opening::packed::unpack_many;
     use crate::opening::shape::write_numbered;
-    use crate::opening::summary::write_summary;
+    use crate::opening::summary::{summarise, write_summary};
     use crate::parts::{Context, Part, Progress};
+    use crate::program::restore;
     use crate::statement::read;
     use crate::transcript::TranscriptTrait;
     use crate::verdict::verify_segment;
@@ -92,11 +94,16 @@ pub mod Segments {
             let s = read(statement);
             let zeta = unpack_many(zeta, s.model.security.h).span();
             let mut hashes = array![];
+            let mut previous = array![].span();
             for segment in segments {
                 let JointSegment { index, start, program, mut data } = *segment;
+                let program = restore(program, previous);
+                previous = program;
                 let (t, reduced) = verify_segment(s, seed, start, index, program, ref data);
                 assert(data.is_empty(), 'segment: surplus');
-                let summary = write_summary(t.digest(), reduced.span(), s.model.tables, zeta);
+                let mut oracles = array![];
+                summarise(ref oracles, reduced.span(), s.model.tables, zeta);
+                let summary = write_summary(t.digest(), oracles.span());
                 hashes.append(poseidon_hash_span(summary.span()));
             }
             hashes.span()

@@ -26,8 +26,13 @@ pub fn verify_rows(
 ) -> Array<Reduced> {
     check_claims(params, oracles);
     absorb_statement(ref t, params, oracles);
+    reduce_oracles(ref t, params, oracles, ref data)
+}
 
-    // Step 1: rows.
+/// Runs step 1 for oracles whose claims have been checked and absorbed.
+pub fn reduce_oracles(
+    ref t: Transcript, params: @OpeningParams, oracles: Span<OracleClaim>, ref data: Span<felt252>,
+) -> Array<Reduced> {
     let mut reduced = array![];
     for o in oracles {
         reduced.append(row_phase(ref t, params, o, ref data));

@@ -163,6 +163,11 @@ pub fn check_claims(params: @OpeningParams, oracles: Span<OracleClaim>) {
 /// opening sound on its own.
 pub fn absorb_statement(ref t: Transcript, params: @OpeningParams, oracles: Span<OracleClaim>) {
     absorb_numbers(ref t, 'opening', params, oracles.len());
+    absorb_oracles(ref t, oracles);
+}
+
+/// Absorbs each oracle's root, rows and claim.
+pub fn absorb_oracles(ref t: Transcript, oracles: Span<OracleClaim>) {
     for o in oracles {
         t.absorb_digest('root', *o.root);
         t.absorb_u64('rows', (*o.rows).into());
@@ -191,7 +196,8 @@ pub fn absorb_all(ref t: Transcript, params: @OpeningParams, oracles: u32) {
     absorb_numbers(ref t, 'opening/all', params, oracles);
 }
 
-fn absorb_numbers(ref t: Transcript, label: felt252, params: @OpeningParams, oracles: u32) {
+/// Absorbs the parameters and the number of oracles.
+pub fn absorb_numbers(ref t: Transcript, label: felt252, params: @OpeningParams, oracles: u32) {
     let p = *params;
     t.absorb_u32s(label, [p.h, p.blowup_log, p.queries, p.g_fold, p.g_query, oracles].span());
 }

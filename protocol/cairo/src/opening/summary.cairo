@@ -30,22 +30,37 @@ pub struct Oracle {
     pub beta: Span<QM31>,
 }
 
-/// Returns the summary of a verified segment. The last of its reduced claims is about the values.
+/// Appends the oracles of a segment's reduced claims, of which the last is about the values.
 /// `tables` is the root of the function tables, which a descriptor keeps distinct from the weights'.
-pub fn write_summary(closing: felt252, mut reduced: Span<Reduced>, tables: felt252, zeta: Span<QM31>) -> Array<felt252> {
-    let (mut weight_rows, mut table_rows, mut value_rows) = (0, 0, 0);
-    let mut values: Array<QM31> = array![];
+pub fn summarise(ref oracles: Array<Oracle>, mut reduced: Span<Reduced>, tables: felt252, zeta: Span<QM31>) {
     while let Some(o) = reduced.pop_front() {
         assert(o.fits(zeta.len()), 'reduced claim');
-        if reduced.is_empty() {
-            value_rows = *o.rows;
+        let kind = if reduced.is_empty() {
+            VALUES
         } else if *o.root == tables {
+            TABLES
+        } else {
+            WEIGHTS
+        };
+        oracles.append(Oracle { kind, rows: *o.rows, value: *o.value, kernel: o.kernel_at(zeta), beta: *o.beta });
+    }
+}
+
+/// Returns the summary of a verified segment.
+#[inline(never)]
+pub fn write_summary(closing: felt252, oracles: Span<Oracle>) -> Array<felt252> {
+    let (mut weight_rows, mut table_rows, mut value_rows) = (0, 0, 0);
+    let mut values: Array<QM31> = array![];
+    for o in oracles {
+        if *o.kind == VALUES {
+            value_rows = *o.rows;
+        } else if *o.kind == TABLES {
             table_rows = *o.rows;
         } else {
             weight_rows = *o.rows;
         }
         values.append(*o.value);
-        values.append(o.kernel_at(zeta));
+        values.append(*o.kernel);
         values.append_span(*o.beta);
     }
     let mut out = array![closing];

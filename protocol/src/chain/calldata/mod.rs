@@ -13,6 +13,7 @@ mod joint;
 mod runs;
 mod tree;
 
+pub(super) use claims::ClaimsLayout;
 pub use claims::{ClaimsShape, read_claims, read_rows, write_claims, write_rows};
 pub use joint::{JointShape, read_head, write_head};
 pub use runs::{OpenTreesCall, SplittableTree, reassemble_trees};

@@ -4,6 +4,7 @@ use super::super::felts::{HALVES, put_extension};
 use super::super::interpret::RowTrace;
 use super::super::joint::{JointLayout, Plan, PlannedCall, Work};
 use super::super::lists::{Evaluation, evaluations};
+use super::super::patch::shorten;
 use super::super::session::{OpeningTrace, Session};
 use super::super::{Division, Felt, Program, ReadError};
 use super::opening::QueryState;
@@ -51,6 +52,7 @@ pub(super) fn calls(
         session,
         division,
         prefix,
+        has_patches: limits.has_patches,
         groups: ranges,
         evaluations: evaluations(programs),
         states: Vec::new(),
@@ -75,6 +77,7 @@ struct Encoder<'a> {
     session: &'a Session,
     division: &'a Division,
     prefix: &'a CallPrefix<'a>,
+    has_patches: bool,
     /// The segments of each layer group.
     groups: &'a [Range<usize>],
     evaluations: Vec<Evaluation>,
@@ -133,9 +136,14 @@ impl Encoder<'_> {
         let mut out = self.prefix.encode();
         put_zeta(&self.session.openings[group], &mut out);
         out.push(Felt::from(indices.len()));
+        let mut previous = Vec::new();
         for &index in indices {
             self.put_fork(group, index, &mut out);
-            put_list(&self.session.programs[index].write()?, &mut out);
+            let program = self.session.programs[index].write()?;
+            put_list(&shorten(&program, &previous), &mut out);
+            if self.has_patches {
+                previous = program;
+            }
             put_list(&self.session.segments[index].data, &mut out);
         }
         Ok(out)

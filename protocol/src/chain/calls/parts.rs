@@ -1,10 +1,9 @@
 //! Encodes the arguments of the `segment_parts` calls of one divided segment.
 
 use super::super::calldata::ClaimsShape;
-use super::super::felts::{extension_felts, put_extension};
-use super::super::interpret::ClaimsTrace;
-use super::super::parts::{Division, PAGE_FELTS, page_count};
-use super::super::{Felt, Program, ReadError, Session};
+use super::super::felts::{Felts, NONCES, put_extension};
+use super::super::parts::{ClaimStream, Division, PAGE_FELTS, page_count};
+use super::super::{Felt, Program, ReadError, SegmentTrace, Session};
 use super::{CallError, put_list};
 use crate::field::QM31;
 use std::ops::Range;
@@ -29,12 +28,21 @@ impl PartsCalldata {
     ) -> Result<Self, CallError> {
         let program = &session.programs[segment];
         let trace = &session.segments[segment];
-        let stream_felts = extension_felts(ClaimsShape::of(program, h).layout().columns.end);
-        let mut pages = trace.data.get(..stream_felts).ok_or(SHAPE_ERROR)?.to_vec();
+        let shape = ClaimsShape::of(program, h);
+        let mut reader = Felts::new(&trace.data);
+        let claims = reader.extension(shape.layout().columns.end)?;
+        let nonces = reader.numbers(NONCES, shape.nonces)?;
+        let mut rest: Vec<Felt> = nonces.into_iter().map(Felt::from).collect();
+        rest.extend(&trace.data[reader.position()..]);
+
+        let sources = ClaimStream::new(program, h).sources.into_iter();
+        let ordered: Option<Vec<QM31>> = sources.map(|at| claims.get(at).copied()).collect();
+        let mut pages = Vec::new();
+        put_extension(&ordered.ok_or(SHAPE_ERROR)?, &mut pages);
         pages.resize(page_count(program, h) * PAGE_FELTS, Felt::ZERO);
 
         let mut packed = Vec::new();
-        put_extension(&challenges(program, &trace.reading), &mut packed);
+        put_extension(&challenges(program, trace), &mut packed);
         let hashes: Vec<Felt> = pages.chunks(PAGE_FELTS).map(Program::hash).collect();
         let mut context = Vec::new();
         put_list(&packed, &mut context);
@@ -48,10 +56,7 @@ impl PartsCalldata {
         {
             let mut felts = vec![encoded.next];
             put_list(&encoded.code, &mut felts);
-            put_list(
-                &part.data(&pages, &trace.data).ok_or(SHAPE_ERROR)?,
-                &mut felts,
-            );
+            put_list(&part.data(&pages, &rest).ok_or(SHAPE_ERROR)?, &mut felts);
             parts.push(felts);
         }
         Ok(Self { context, parts })
@@ -66,7 +71,12 @@ impl PartsCalldata {
 }
 
 /// Returns the challenges that all parts assume, and the values that follow from the rounds.
-fn challenges(program: &Program, trace: &ClaimsTrace) -> Vec<QM31> {
+fn challenges(program: &Program, segment: &SegmentTrace) -> Vec<QM31> {
+    let trace = &segment.reading;
+    let weights = segment
+        .rows
+        .first()
+        .filter(|_| !program.matrices.is_empty());
     let (alpha, beta) = trace.alpha_beta;
     let scalars = [
         alpha,
@@ -76,13 +86,13 @@ fn challenges(program: &Program, trace: &ClaimsTrace) -> Vec<QM31> {
         trace.product[0],
         trace.last[0],
         trace.final_slope(program),
-        trace.value,
     ];
     [
         &scalars[..],
         &trace.points.rho,
         &trace.points.kappa,
         &trace.r,
+        weights.map_or(&[], |oracle| &oracle.beta),
     ]
     .concat()
 }

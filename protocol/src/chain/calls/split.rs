@@ -32,6 +32,8 @@ pub(in crate::chain) const fn max_call_felts(transaction: usize) -> usize {
 pub struct Limits {
     felts: usize,
     gas: u64,
+    /// Whether a program may be sent as a patch of the previous one.
+    pub(in crate::chain) has_patches: bool,
 }
 
 impl Limits {
@@ -39,6 +41,13 @@ impl Limits {
     pub const FULL: Self = Self {
         felts: MAX_TRANSACTION,
         gas: FULL_GAS,
+        has_patches: false,
+    };
+    /// Like [`Self::FULL`], with programs sent as patches of each other. Only verifiers that support
+    /// encoding 4 accept these calls.
+    pub const PATCHED: Self = Self {
+        has_patches: true,
+        ..Self::FULL
     };
 
     /// Returns the limits for transactions of at most `max_felts` felts that any account can send,
@@ -48,6 +57,7 @@ impl Limits {
         Self {
             felts: max_felts,
             gas: SHARED_GAS,
+            has_patches: false,
         }
     }
 

@@ -11,7 +11,8 @@ use super::super::calls::{INVOKE_FELTS, Limits};
 use super::super::cost::{self, Load};
 use super::super::lists::{Evaluation, evaluations};
 use super::super::parts::empty_call;
-use super::super::{Division, Program, ProgramError, Shape};
+use super::super::patch::shorten;
+use super::super::{Division, Felt, Program, ProgramError, Shape};
 use super::sizes::{Cursor, OpeningSizes};
 use crate::verifier::registered::Registered;
 use std::ops::Range;
@@ -96,7 +97,8 @@ enum Pending {
 #[derive(Clone, Copy)]
 struct SegmentSize {
     group: usize,
-    /// What a whole segment adds to a `joint_segments` call, or a divided one's call without parts.
+    /// For a whole segment, its felts and gas within a `joint_segments` call. For a divided one, the
+    /// fixed felts and gas of each of its `segment_parts` calls.
     load: Load,
 }
 
@@ -105,6 +107,8 @@ struct Planner<'a> {
     openings: &'a [OpeningSizes<'a>],
     evaluations: &'a [Evaluation],
     division: &'a Division,
+    /// Each segment's encoded program if it may be sent as a patch, and otherwise no felts.
+    patchable: &'a [Vec<Felt>],
     limits: Limits,
     statement_felts: usize,
     /// log2 of the row length.
@@ -165,7 +169,14 @@ impl Plan {
                 OpeningSizes::new(params, &programs[range.clone()], positions)
             })
             .collect();
+        let mut patchable = vec![Vec::new(); programs.len()];
+        for (index, program) in programs.iter().enumerate() {
+            if limits.has_patches && division.parts(index).is_empty() {
+                patchable[index] = program.write()?;
+            }
+        }
         let mut planner = Planner {
+            patchable: &patchable,
             openings: &openings,
             evaluations: &evaluations(programs),
             division,
@@ -405,11 +416,16 @@ impl Planner<'_> {
                 }
                 Pending::Segment(index) => {
                     let SegmentSize { group, load } = self.segments[index];
-                    let load = batch_load.plus(load);
+                    let saved = batch
+                        .last()
+                        .map_or(0, |&last| self.saved_felts(index, last));
+                    let mut load = batch_load.plus(load);
+                    load.felts -= saved;
                     if (is_first || self.fits(load.in_transaction()))
                         && batch_group.is_none_or(|other| other == group)
                         && !self.awaits_list(index)
                     {
+                        self.plan.program_felts -= saved;
                         batch.push(index);
                         batch_group = Some(group);
                         batch_load = load;
@@ -435,6 +451,12 @@ impl Planner<'_> {
         let label = format!("segment {}", indices.join(" + "));
         self.push(Work::Segments(batch), group, label, batch_load);
         true
+    }
+
+    /// Returns how much shorter a segment's program is when it follows that of `previous`.
+    fn saved_felts(&self, segment: usize, previous: usize) -> usize {
+        let program = &self.patchable[segment];
+        program.len() - shorten(program, &self.patchable[previous]).len()
     }
 
     /// Adds one call with as many parts from `first` on as fit beside `reserved`. Returns the index

@@ -3,6 +3,7 @@
 
 use super::super::ProgramError;
 use super::super::program::{Group, LeafKind, Program, TableColumn, Term};
+use super::stream::ClaimStream;
 use crate::circuit::expr::Source;
 use crate::circuit::segment::{Factor, Value};
 use std::ops::Range;
@@ -43,13 +44,17 @@ pub(super) fn item_count(program: &Program) -> usize {
         + program.relations.len()
 }
 
+/// Returns the share of `range` in the first `count` entries, and makes `range` relative to the rest.
+pub(super) fn take_range(range: &mut Range<usize>, count: usize) -> Range<usize> {
+    let own = range.start.min(count)..range.end.min(count);
+    *range = range.start - own.start..range.end - own.end;
+    own
+}
+
 impl ItemRun {
-    pub fn new(whole: &Program, mut items: Range<usize>) -> Result<Self, ProgramError> {
-        let mut next_range = |count: usize| {
-            let own = items.start.min(count)..items.end.min(count);
-            items = items.start - own.start..items.end - own.end;
-            own
-        };
+    pub fn new(stream: &ClaimStream<'_>, mut items: Range<usize>) -> Result<Self, ProgramError> {
+        let whole = stream.program;
+        let mut next_range = |count| take_range(&mut items, count);
         let products = next_range(whole.products.len());
         let leaves = next_range(whole.leaves.len());
         let constraints = next_range(whole.constraints.len());
@@ -72,22 +77,28 @@ impl ItemRun {
                 ..Program::default()
             },
         };
-        run.renumber();
-        run.declare(whole).ok_or_else(|| {
+        run.renumber(&stream.column_positions);
+        run.declare(stream).ok_or_else(|| {
             ProgramError::Contract("a program refers to something that it lacks".to_owned())
         })?;
         Ok(run)
     }
 
     /// Returns, in ascending order, the entries of the whole program's list that the run refers to.
+    /// Columns are given by their positions in the stream.
     pub fn references(&self, list: List) -> &[usize] {
         &self.references[list as usize]
     }
 
     /// Replaces every index by its rank among those that the run has into the same list.
-    fn renumber(&mut self) {
+    fn renumber(&mut self, column_positions: &[usize]) {
         let references = &mut self.references;
         map_indices(&mut self.program, &mut |list, index| {
+            let index = match list {
+                // No column is at position 0, so `declare` refuses an unknown one.
+                List::Columns => column_positions.get(index).copied().unwrap_or(0),
+                _ => index,
+            };
             references[list as usize].push(index);
             index
         });
@@ -101,15 +112,18 @@ impl ItemRun {
     }
 
     /// Copies the declarations that the run refers to.
-    fn declare(&mut self, whole: &Program) -> Option<()> {
+    fn declare(&mut self, stream: &ClaimStream<'_>) -> Option<()> {
+        let whole = stream.program;
         self.program.tables = self.pick(List::Functions, &whole.tables)?;
         self.program.params = self.pick(List::Params, &whole.params)?;
         self.program.publics = self.pick(List::Publics, &whole.publics)?;
         self.program.selections = self.pick(List::Selections, &whole.selections)?;
         self.program.mask = self.pick(List::Masks, whole.mask.as_slice())?.pop();
-        let logs = self.pick(List::Columns, &whole.column_logs().ok()?)?;
         for &Group { log, .. } in &whole.stack {
-            let ids = (0..).zip(&logs).filter(|(_, own)| **own == log);
+            let positions = stream.columns(log);
+            let ids = (0..)
+                .zip(self.references(List::Columns))
+                .filter(|(_, at)| positions.contains(at));
             let columns: Vec<u32> = ids.map(|(id, _)| id).collect();
             if !columns.is_empty() {
                 self.program.stack.push(Group { log, columns });
@@ -117,7 +131,8 @@ impl ItemRun {
         }
         // An index beyond one of these lists would read the claims that follow it.
         let is_within = |list, count| self.references(list).iter().all(|&index| index < count);
-        (is_within(List::Accumulators, whole.products.len())
+        (self.program.columns() == self.references(List::Columns).len()
+            && is_within(List::Accumulators, whole.products.len())
             && is_within(List::Claims, whole.sizes.claims)
             && is_within(List::Matrices, whole.matrices.len()))
         .then_some(())

@@ -6,22 +6,26 @@
 
 mod items;
 mod part;
+mod stream;
 
-pub(super) use part::{PAGE_FELTS, Part, PartKind, page_count};
+pub(super) use part::{PAGE_FELTS, Part, page_count};
+pub(super) use stream::ClaimStream;
 
 use super::calls::{MAX_CALL, MAX_CARRIED, max_call_felts};
 use super::cost::{self, Load, MAX_GAS, SHARED_GAS};
 use super::felts::extension_felts;
 use super::{Felt, Program, ProgramError, Shape};
+use crate::verifier::opening::row_vars;
 use crate::verifier::registered::Registered;
-use items::item_count;
+use part::PartKind;
 use starknet_types_core::hash::{Poseidon, StarkHash as _};
+use std::ops::Range;
 
 /// Felts of a `segment_parts` call besides its lists: the salt, the seed, the transcript, the
 /// segment's index, the start of its fork, and five lengths.
 const CALL_NUMBERS: usize = 10;
-/// Number of challenges before the points rho, kappa and r.
-const SCALAR_CHALLENGES: usize = 8;
+/// Number of challenges before the points rho, kappa and r, and the weights' row challenges.
+const SCALAR_CHALLENGES: usize = 7;
 
 /// The parts of a model's segments for one input shape.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,7 +39,7 @@ impl Division {
     /// releases would send, which they decided by the same estimate, keeps whole segments and its key.
     ///
     /// # Errors
-    /// [`ProgramError`] if a program exceeds the format, or refers to something that it lacks.
+    /// [`ProgramError`] if a part exceeds the format, or a program refers to something that it lacks.
     pub fn new(
         model: &Registered,
         shape: &Shape,
@@ -47,41 +51,31 @@ impl Division {
         }
         let h = model.opening().h as usize;
         let statement = cost::statement_felts(model, shape, programs);
-        let mut loads = Vec::new();
-        for program in programs {
-            loads.push(cost::empty_batch(statement, h).plus(cost::whole_segment(program, h)?));
-        }
-        let fits_network = |load: &Load| load.felts <= MAX_CALL && load.gas <= MAX_GAS;
-        if !model.is_grouped() && loads.iter().all(fits_network) {
+        // A program whose indices exceed the format has no load. Its parts renumber them.
+        let load = |program| {
+            let segment = cost::whole_segment(program, h).ok()?;
+            Some(cost::empty_batch(statement, h).plus(segment))
+        };
+        let loads: Vec<_> = programs.iter().map(load).collect();
+        if !model.is_grouped() && loads.iter().all(|load| load.is_some_and(fits_network)) {
             return Ok(division);
         }
-        let mut ends = Vec::new();
+        let mut ends = PartKind::ALL.map(|_| Vec::new());
         for (program, whole) in programs.iter().zip(loads) {
-            if fits_any_account(whole) {
-                division.segments.push(Vec::new());
-                continue;
-            }
-            let call = empty_call(statement, program, h);
-            let fits = |part: &Part| fits_any_account(call.plus(part.load()));
-            // Most layers can be cut where the previous one was, which saves the search.
-            if ends.last() == Some(&item_count(program)) {
-                let parts = cut(program, h, &ends)?;
-                if parts
-                    .iter()
-                    .filter(|part| part.kind() == PartKind::Items)
-                    .all(fits)
-                {
-                    division.segments.push(parts);
-                    continue;
+            let mut parts = Vec::new();
+            if !whole.is_some_and(fits_any_account) {
+                let stream = ClaimStream::new(program, h);
+                let call = empty_call(statement, program, h);
+                for (kind, ends) in PartKind::ALL.into_iter().zip(&mut ends) {
+                    parts.extend(divide_step(kind, &stream, call, ends)?);
                 }
             }
-            ends = find_ends(program, h, &fits)?;
-            division.segments.push(cut(program, h, &ends)?);
+            division.segments.push(parts);
         }
         Ok(division)
     }
 
-    /// Divides the items of every segment into `runs` equal runs, so that tests can divide small
+    /// Divides each step of every segment into `runs` equal runs, so that tests can divide small
     /// proofs. The result has another model key than [`Self::new`].
     ///
     /// # Errors
@@ -92,12 +86,17 @@ impl Division {
         programs: &[Program],
         runs: usize,
     ) -> Result<Self, ProgramError> {
-        let divide = |program| {
-            let runs = runs.max(1);
-            let ends: Vec<usize> = (1..=runs)
-                .map(|run| item_count(program) * run / runs)
-                .collect();
-            cut(program, model.opening().h as usize, &ends)
+        let runs = runs.max(1);
+        let divide = |program| -> Result<_, ProgramError> {
+            let stream = ClaimStream::new(program, model.opening().h as usize);
+            let mut parts = Vec::new();
+            for kind in PartKind::ALL {
+                let count = kind.unit_count(&stream);
+                let runs = runs.min(count);
+                let ends: Vec<usize> = (1..=runs).map(|run| count * run / runs).collect();
+                parts.extend(cut(kind, &stream, &ends)?);
+            }
+            Ok(parts)
         };
         let segments = programs.iter().map(divide).collect::<Result<_, _>>()?;
         Ok(Self { segments })
@@ -139,6 +138,10 @@ pub(super) struct EncodedPart {
     pub next: Felt,
 }
 
+const fn fits_network(call: Load) -> bool {
+    call.felts <= MAX_CALL && call.gas <= MAX_GAS
+}
+
 const fn fits_any_account(call: Load) -> bool {
     call.felts <= max_call_felts(MAX_CARRIED) && call.gas <= SHARED_GAS
 }
@@ -146,7 +149,10 @@ const fn fits_any_account(call: Load) -> bool {
 /// Returns the load of a `segment_parts` call without any part.
 pub(super) fn empty_call(statement_felts: usize, program: &Program, h: usize) -> Load {
     let sizes = &program.sizes;
-    let points = sizes.rho_len.max(sizes.tree_log) + sizes.product_vars + sizes.point_len;
+    let points = sizes.rho_len.max(sizes.tree_log)
+        + sizes.product_vars
+        + sizes.point_len
+        + row_vars(sizes.weight_rows) as usize;
     let context = CALL_NUMBERS
         + extension_felts(h)
         + extension_felts(SCALAR_CHALLENGES + points)
@@ -157,29 +163,45 @@ pub(super) fn empty_call(statement_felts: usize, program: &Program, h: usize) ->
     }
 }
 
-/// Returns the parts of a segment whose runs of items have these ends.
-fn cut(program: &Program, h: usize, ends: &[usize]) -> Result<Vec<Part>, ProgramError> {
-    let mut parts = vec![
-        Part::product_rounds(program, h)?,
-        Part::final_rounds(program, h)?,
-    ];
-    let mut start = 0;
-    for &end in ends {
-        parts.push(Part::items(program, h, start..end)?);
-        start = end;
+/// Divides one step of a segment into parts that each fit beside `call`. `ends` has the ends of the
+/// previous segment's parts, and receives the new ones.
+fn divide_step(
+    kind: PartKind,
+    stream: &ClaimStream<'_>,
+    call: Load,
+    ends: &mut Vec<usize>,
+) -> Result<Vec<Part>, ProgramError> {
+    let fits = |part: &Part| fits_any_account(call.plus(part.load()));
+    let count = kind.unit_count(stream);
+    // Most layers can be cut where the previous one was, which saves the search.
+    if ends.last() == Some(&count)
+        && let Ok(parts) = cut(kind, stream, ends)
+        && parts.iter().all(fits)
+    {
+        return Ok(parts);
     }
-    parts.push(Part::rows(program, h)?);
-    Ok(parts)
+    *ends = find_ends(count, &|units| {
+        kind.part(stream, units).is_ok_and(|part| fits(&part))
+    });
+    cut(kind, stream, ends)
 }
 
-/// Finds the end of each run of items by bisection. If not even one item fits, the run takes all
-/// that are left, and is reported like any other oversized call.
-fn find_ends(
-    program: &Program,
-    h: usize,
-    fits: &dyn Fn(&Part) -> bool,
-) -> Result<Vec<usize>, ProgramError> {
-    let count = item_count(program);
+/// Returns the parts of a step whose runs of units have these ends.
+fn cut(
+    kind: PartKind,
+    stream: &ClaimStream<'_>,
+    ends: &[usize],
+) -> Result<Vec<Part>, ProgramError> {
+    let starts = [0].iter().chain(ends);
+    starts
+        .zip(ends)
+        .map(|(&start, &end)| kind.part(stream, start..end))
+        .collect()
+}
+
+/// Finds the end of each run of `count` units by bisection. If not even one unit fits, the run takes
+/// all that are left, and is reported like any other oversized call.
+fn find_ends(count: usize, fits: &dyn Fn(Range<usize>) -> bool) -> Vec<usize> {
     let mut ends = Vec::new();
     let mut start = 0;
     while start < count {
@@ -187,7 +209,7 @@ fn find_ends(
         let mut too_long = count + 1;
         while fitting + 1 < too_long {
             let end = fitting.midpoint(too_long);
-            if fits(&Part::items(program, h, start..end)?) {
+            if fits(start..end) {
                 fitting = end;
             } else {
                 too_long = end;
@@ -196,5 +218,5 @@ fn find_ends(
         start = if fitting == start { count } else { fitting };
         ends.push(start);
     }
-    Ok(ends)
+    ends
 }

@@ -9,7 +9,7 @@ use crate::verifier::size::{self, SegmentSize};
 use std::ops::{Range, RangeInclusive};
 
 /// From this many weights on, a model's groups are chosen for speed instead of the proof's size.
-pub const LARGE_MODEL_WEIGHTS: u64 = 1_000_000_000;
+const LARGE_MODEL_WEIGHTS: u64 = 1_000_000_000;
 /// The numbers of groups among which a smaller model chooses.
 const SMALL_MODEL_GROUPS: RangeInclusive<usize> = 2..=4;
 /// The size that a smaller model's proofs of 64 tokens should not exceed.
@@ -45,17 +45,40 @@ pub fn choose(
     layers: usize,
     count: Option<usize>,
 ) -> Result<GroupChoice, GroupsError> {
+    // Rate 1/2 halves the encoding. Its extra queries would use up hidden weights' masks sooner.
+    if size::has_hidden_weights(descriptor) || count == Some(1) {
+        return choose_at_own_rate(descriptor, layers, count);
+    }
+    choose_with(descriptor, layers, count, 1)
+}
+
+/// Like [`choose`], but keeps the descriptor's code rate, as suits a contract that pays for each query.
+///
+/// # Errors
+/// As [`choose`].
+pub fn choose_at_own_rate(
+    descriptor: &Descriptor,
+    layers: usize,
+    count: Option<usize>,
+) -> Result<GroupChoice, GroupsError> {
+    choose_with(descriptor, layers, count, descriptor.blowup_log())
+}
+
+fn choose_with(
+    descriptor: &Descriptor,
+    layers: usize,
+    count: Option<usize>,
+    large_model_blowup_log: u8,
+) -> Result<GroupChoice, GroupsError> {
     let segments = size::typical_segments(descriptor, layers)?;
     let max = segments.iter().filter(|s| s.weight_cells > 0).count();
     let is_large = segments.iter().map(|s| s.weight_cells).sum::<u64>() >= LARGE_MODEL_WEIGHTS;
-    // Rate 1/2 halves the encoding. Its extra queries would use up hidden weights' masks sooner.
-    let halves_encoding = is_large && !size::has_hidden_weights(descriptor) && count != Some(1);
     let chooser = Chooser {
         descriptor,
         segments,
         max_groups: max,
-        blowup_log: if halves_encoding {
-            1
+        blowup_log: if is_large {
+            large_model_blowup_log
         } else {
             descriptor.blowup_log()
         },

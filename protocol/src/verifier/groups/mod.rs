@@ -10,7 +10,7 @@ mod piece;
 mod registration;
 mod verify;
 
-pub use choice::{GroupChoice, LARGE_MODEL_WEIGHTS, choose};
+pub use choice::{GroupChoice, choose, choose_at_own_rate};
 pub(super) use layout::SpanCircuit;
 pub use layout::{Group, ProofLayout, span_circuit};
 pub use piece::{AssembleError, GroupProof, assemble, assemble_bytes, read_boundaries};

@@ -44,6 +44,14 @@ pub fn for_default_registration(config: &ModelConfig) -> Result<Descriptor, Impo
     })
 }
 
+/// Gives an outline the model's cap on logits, if it is proved. The cap belongs to the last layer, so
+/// the outline must have all its layers.
+pub fn add_logit_cap(outline: &mut Int16Model, config: &DecoderSpec) {
+    if int16::proved_logit_cap(config).is_some() {
+        int16::set_logit_cap(outline, Some(SCORE_CAP));
+    }
+}
+
 /// Returns an int8 decoder with the preset's dimensions. GPT-2 has no int8 form, so it gets the
 /// circuits of the other families, including RoPE.
 pub fn int8(preset: &Preset) -> Decoder {

@@ -1,24 +1,30 @@
 //! Finds, from a float model's shape alone, the form in which a contract can verify it.
 
 use super::limits::ESTIMATED_TOKENS;
+use super::purpose::Purpose;
 use super::{
     Basis, CHAIN_RATE, LayoutRequest, Precision, Recipe, RegisterOptions, Suite, Trees, Weights,
 };
 use crate::error::{Error, RegistrationError};
 use obelysk_model::import::ModelConfig;
-use obelysk_model::validate::{default_outline, int8_outline};
-use obelysk_protocol::circuit::PublicInput;
+use obelysk_model::validate::{add_logit_cap, default_outline, int8_outline};
+use obelysk_model::weights::segment_shapes;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::MAX_LAYERS;
+use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::registration::blank_input;
 
-/// Fails with the reason why the contract could not verify the proof of an input.
-pub type ContractCheck<'a> = &'a dyn Fn(&Registered, &PublicInput) -> Result<(), String>;
+/// Smaller models are cheapest with one layer group. Each group adds an opening, but every call that
+/// opens a tree pays for all its rows.
+const MIN_GROUPED_WEIGHTS: u64 = 16_000_000_000;
+
+/// Estimates the gas of the proof of an input, or fails with the reason why it cannot be sent.
+pub type ContractCheck<'a> = &'a dyn Fn(&Registered, &PublicInput) -> Result<u64, String>;
 
 /// Returns a registration, with roots that commit to nothing, whose shortest proof fits the
 /// contract. Unless the options decide, it has int16 weights if a typical text fits, because those
-/// keep the model's answers and clusters support them.
+/// keep the model's answers and clusters support them, and layer groups if they save gas.
 ///
 /// # Errors
 /// No form fits.
@@ -29,6 +35,16 @@ pub fn forecast(
     check: ContractCheck<'_>,
 ) -> Result<Registered, Error> {
     recipe.format = options.format.unwrap_or(recipe.format);
+    let may_choose_groups =
+        options.trees.is_none() && options.groups.is_none() && recipe.trees == Trees::Groups;
+    let gas = |model: &Registered, rows: usize| {
+        // A decoder's last token has a position, but no row.
+        let max_rows = (model.descriptor.positions() as usize).saturating_sub(1);
+        check(
+            model,
+            &blank_input(&model.descriptor, rows.min(max_rows).max(1)),
+        )
+    };
     let attempt = |outline, rows: usize| -> Result<Registered, Error> {
         let mut outline = with_all_layers(outline, config, recipe)?;
         match &mut outline {
@@ -38,17 +54,25 @@ pub fn forecast(
                 Precision::apply_to_outline(options.precision.or(recipe.precision), model)
             }
         }
-        let layers = outline.layer_count();
-        let layout_options = RegisterOptions::default()
-            .suite(Suite::Poseidon252)
-            .groups(options.groups)
-            .trees(options.chosen_trees(Some(Trees::Joint))?);
-        let layout = LayoutRequest::new(&layout_options, recipe)?.resolve(outline, layers)?;
-        let registered = layout.blank_registration()?;
-        // A decoder's last token has a position, but no row.
-        let max_rows = (registered.descriptor.positions() as usize).saturating_sub(1);
-        let input = blank_input(&registered.descriptor, rows.min(max_rows).max(1));
-        check(&registered, &input).map_err(RegistrationError::NotForContract)?;
+        let lay_out = |trees| {
+            let options = RegisterOptions::default()
+                .purpose(Purpose::Starknet)
+                .suite(Suite::Poseidon252)
+                .groups(options.groups)
+                .trees(options.chosen_trees(Some(trees))?);
+            LayoutRequest::new(&options, recipe)?
+                .resolve(outline.clone(), outline.layer_count())?
+                .blank_registration()
+        };
+        let mut registered = lay_out(Trees::Joint)?;
+        if may_choose_groups && weight_count(&outline) >= MIN_GROUPED_WEIGHTS {
+            let grouped = lay_out(Trees::Groups)?;
+            let typical_gas = |model| gas(model, ESTIMATED_TOKENS).unwrap_or(u64::MAX);
+            if typical_gas(&grouped) < typical_gas(&registered) {
+                registered = grouped;
+            }
+        }
+        gas(&registered, rows).map_err(RegistrationError::NotForContract)?;
         Ok(registered)
     };
     let needs_int16 = options.basis == Some(Basis::Rotated)
@@ -67,7 +91,14 @@ pub fn forecast(
     }
 }
 
-/// Gives an outline the number of layers of `config`, and the format of `recipe`.
+fn weight_count(outline: &Descriptor) -> u64 {
+    let shapes = (0..segment_count(outline)).flat_map(|segment| segment_shapes(outline, segment));
+    shapes
+        .map(|(_, inputs, outputs)| (inputs * outputs) as u64)
+        .sum()
+}
+
+/// Gives an outline the layers and the cap on logits of `config`, and the format of `recipe`.
 pub fn with_all_layers(
     mut outline: Descriptor,
     config: &ModelConfig,
@@ -91,6 +122,9 @@ pub fn with_all_layers(
         Descriptor::Decoder(model) => repeat(&mut model.layers, count),
         Descriptor::Language(model) => repeat(&mut model.layers, count),
     }
+    if let (Descriptor::Language(model), ModelConfig::Decoder(config)) = (&mut outline, config) {
+        add_logit_cap(model, config);
+    }
     Ok(outline)
 }
 
@@ -101,16 +135,35 @@ mod tests {
     use obelysk_model::preset;
     use obelysk_model::validate::preset_config;
 
+    /// Forecasts a preset whose proofs take 100 gas with one group.
+    fn forecast_of(name: &str, options: &RegisterOptions, grouped_gas: u64) -> Registered {
+        let config = ModelConfig::Decoder(preset_config(&preset::named(name).unwrap()));
+        forecast(&config, options, LATEST.recipe, &|model, _| {
+            Ok(if model.is_grouped() { grouped_gas } else { 100 })
+        })
+        .unwrap()
+    }
+
     #[test]
-    fn the_forecast_has_the_requested_layer_groups() {
+    fn large_models_get_layer_groups_that_save_gas_and_keep_their_rate() {
         let default = RegisterOptions::default();
-        for (name, options, groups) in [("smollm2", default, 1), ("smollm2", default.groups(3), 3)]
-        {
-            let config = ModelConfig::Decoder(preset_config(&preset::named(name).unwrap()));
-            let model = forecast(&config, &options, LATEST.recipe, &|_, _| Ok(())).unwrap();
+        for (name, options, grouped_gas, groups) in [
+            ("llama3-8b", default.groups(3), 101, 3),
+            ("llama3-70b", default, 99, 16),
+            ("llama3-70b", default, 101, 1),
+            ("llama3-70b", default.trees(Trees::Joint), 99, 1),
+        ] {
+            let model = forecast_of(name, &options, grouped_gas);
             assert!(model.is_joint());
             assert_eq!(model.groups().count(), groups, "{name}");
+            assert_eq!(model.descriptor.blowup_log(), 2, "{name}");
         }
+    }
+
+    #[test]
+    fn the_forecast_has_the_cap_on_logits() {
+        let model = forecast_of("gemma2-9b", &RegisterOptions::default(), 0);
+        assert!(model.descriptor.int16().unwrap().logit_cap().is_some());
     }
 
     #[test]
@@ -131,7 +184,7 @@ mod tests {
             let found = forecast(&config, &options, LATEST.recipe, &|model, input| {
                 let limit = model.descriptor.int16().map_or(int8, |_| int16);
                 (input.tokens() <= limit)
-                    .then_some(())
+                    .then_some(0)
                     .ok_or_else(String::new)
             });
             let weights = found.ok().and_then(|model| Weights::of(&model.descriptor));

@@ -1,6 +1,7 @@
 //! Decides the layout of a registration's commitments: its groups, row length and code rate.
 //! Registration on one machine and by a cluster, estimates and benchmarks all decide it here.
 
+use super::purpose::Purpose;
 use super::{Recipe, RegisterOptions, Security, Trees};
 use crate::error::{Error, RegistrationError};
 use crate::models::model_folder::ModelFolder;
@@ -36,6 +37,8 @@ pub struct LayoutRequest {
     row_log: Option<u8>,
     /// Replaces the descriptor's code rate before anything is chosen.
     blowup_log: Option<u8>,
+    /// Whether new groups leave the code rate of a large model unchanged.
+    keeps_rate: bool,
 }
 
 /// The layout of one model's commitments.
@@ -111,6 +114,7 @@ impl LayoutRequest {
                 kept_groups: None,
                 row_log: None,
                 blowup_log: None,
+                keeps_rate: options.is_for(Purpose::Starknet),
             },
             Self::like,
         );
@@ -140,6 +144,7 @@ impl LayoutRequest {
             kept_groups: model.is_grouped().then(|| model.groups()),
             row_log: (model.is_joint() && is_supported).then_some(row_log),
             blowup_log: model.is_grouped().then_some(model.descriptor.blowup_log()),
+            keeps_rate: false,
         }
     }
 
@@ -166,8 +171,12 @@ impl LayoutRequest {
         let mut groups = self.kept_groups.clone().filter(covers_model);
         let chosen_row_log = match self.trees {
             Trees::Groups if groups.is_none() => {
-                let choice =
-                    groups::choose(&descriptor, layers, self.group_count).map_err(groups_error)?;
+                let choose = if self.keeps_rate {
+                    groups::choose_at_own_rate
+                } else {
+                    groups::choose
+                };
+                let choice = choose(&descriptor, layers, self.group_count).map_err(groups_error)?;
                 *CodeFields::of(&mut descriptor).blowup_log = choice.blowup_log;
                 groups = Some(choice.groups).filter(|groups| groups.count() > 1);
                 Some(choice.row_log)

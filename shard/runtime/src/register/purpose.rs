@@ -43,6 +43,20 @@ pub fn choose_options(
     requested: &RegisterOptions,
     existing: Option<&Registered>,
 ) -> Result<RegisterOptions, Error> {
+    let options = choose_switches(host, home, source, name, requested, existing)?;
+    let config = || config_without_weights(host, home, source);
+    fit_contract(host, home, extension, config, requested, options, existing)
+}
+
+/// Like [`choose_options`], without the choices that depend on the cost of a contract.
+pub(super) fn choose_switches(
+    host: &dyn Host,
+    home: &HomeFolder,
+    source: &str,
+    name: &str,
+    requested: &RegisterOptions,
+    existing: Option<&Registered>,
+) -> Result<RegisterOptions, Error> {
     if !requested.has_purpose() {
         return Ok(*requested);
     }
@@ -58,11 +72,25 @@ pub fn choose_options(
             return Err(RegistrationError::HiddenEncoder.into());
         }
     }
+    Ok(options)
+}
+
+/// Adds the weights and trees for Starknet to the `options` from [`choose_switches`], if the model's
+/// configuration is available.
+pub(super) fn fit_contract(
+    host: &dyn Host,
+    home: &HomeFolder,
+    extension: Option<&dyn Extension>,
+    config: impl FnOnce() -> Option<ModelConfig>,
+    requested: &RegisterOptions,
+    options: RegisterOptions,
+    existing: Option<&Registered>,
+) -> Result<RegisterOptions, Error> {
     if !options.is_for(Purpose::Starknet) {
         return Ok(options);
     }
     let extension = extension.ok_or(Error::NeedsExtension("registering for Starknet"))?;
-    let Some(config) = config_without_weights(host, home, source) else {
+    let Some(config) = config() else {
         return Ok(options);
     };
     if config.is_classifier() {
@@ -74,6 +102,9 @@ pub fn choose_options(
         expected.weights = options.weights.or(Weights::of(descriptor));
         expected.precision = options.precision.or(Some(Precision::of(descriptor)));
         expected.format = options.format.or(Some(Format::of(descriptor)));
+    } else if !options.is_for(Purpose::SmallProofs) {
+        // The model's size is known now, so the forecast can choose the trees.
+        expected.trees = requested.trees;
     }
     let spinner = host.spinner("checking that a contract can verify this model");
     let forecast = contract::forecast(
@@ -83,7 +114,10 @@ pub fn choose_options(
         &|model, input| extension.check_contract(model, input),
     );
     spinner.finish();
-    Ok(options.weights(options.weights.or(Weights::of(&forecast?.descriptor))))
+    let forecast = forecast?;
+    Ok(options
+        .weights(options.weights.or(Weights::of(&forecast.descriptor)))
+        .trees(Trees::of(&forecast)))
 }
 
 /// Returns the existing registration if it is for a contract, and is not being replaced.

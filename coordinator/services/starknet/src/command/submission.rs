@@ -9,7 +9,9 @@ use crate::journal::replication::has_transactions;
 use crate::origin::{self, Role};
 use crate::receipt::Receipt;
 use crate::session::{Session, Step, began, estimate, run, run_rest};
-use crate::submit::{ChainModel, EVENT, Submission, resolve_verifier, resolve_verifier_for};
+use crate::submit::{
+    ChainModel, EVENT, Submission, require_fourth_encoding, resolve_verifier, resolve_verifier_for,
+};
 use crate::{Account, ChainError, Felt};
 use obelysk_protocol::verifier::registered::Registered;
 use serde_json::{Value, json};
@@ -180,25 +182,33 @@ fn session_journal(
 
 /// Returns the packing of a submission's calls into transactions that this account sends.
 ///
-/// A journal is tied to one packing, so a session resumes with the same one. Otherwise `fullest`
-/// is for joint trees and an account that is charged by gas, whereas `steps` leaves room for a
-/// paymaster's overhead and for the higher price of Cairo steps.
+/// A journal is tied to one packing, so a session resumes with the same one. Otherwise `patched`,
+/// or `fullest` at an earlier verifier, is for joint trees and an account that is charged by gas.
+/// `steps` leaves room for a paymaster's overhead and for the higher price of Cairo steps.
 async fn choose_packing<'a>(
     chain: &Chain,
+    abi: &Abi,
     account: &Account,
     submission: &'a Submission,
     journal: &Path,
 ) -> Result<&'a [Step], ChainError> {
-    let is_fullest = began(chain, account, &submission.fullest, journal)
-        || (submission.model.has_joint_trees()
-            && !began(chain, account, &submission.steps, journal)
-            && account.paymaster().is_none()
-            && !chain.is_charged_by_steps(account.address()).await?);
-    Ok(if is_fullest {
-        &submission.fullest
-    } else {
-        &submission.steps
-    })
+    let Submission {
+        steps,
+        fullest,
+        patched,
+        ..
+    } = submission;
+    let mut packings = [patched, fullest, steps].into_iter();
+    if let Some(begun) = packings.find(|packing| began(chain, account, packing, journal)) {
+        return Ok(begun);
+    }
+    if !submission.model.has_joint_trees()
+        || account.paymaster().is_some()
+        || chain.is_charged_by_steps(account.address()).await?
+    {
+        return Ok(steps);
+    }
+    Ok(require_fourth_encoding(abi).map_or(fullest, |()| patched))
 }
 
 async fn register_and_deliver_inner(
@@ -272,7 +282,7 @@ async fn submit_inner(
             let journal = session_journal(&chain, args.contract, &account, &submission, home);
             let steps = [
                 &[submission.model.registration(args.contract)?][..],
-                choose_packing(&chain, &account, &submission, &journal).await?,
+                choose_packing(&chain, &abi, &account, &submission, &journal).await?,
             ]
             .concat();
             return Ok(dry_run_report(
@@ -302,7 +312,7 @@ async fn deliver(
     let chain_model = &submission.model;
     let details = submission_details(args, submission);
     let journal = session_journal(chain, args.contract, account, submission, home);
-    let steps = choose_packing(chain, account, submission, &journal).await?;
+    let steps = choose_packing(chain, abi, account, submission, &journal).await?;
     if args.pay.fee.dry_run {
         return Ok(dry_run_report(
             "the proof",

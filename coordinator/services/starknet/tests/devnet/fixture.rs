@@ -41,6 +41,13 @@ pub struct VerifierFixture {
     folder: tempfile::TempDir,
 }
 
+/// Reads a folder's registration and proof.
+pub fn read_proof_folder(files: &Path) -> (Registered, Vec<u8>) {
+    let read = |name: &str| std::fs::read(files.join(name)).expect("reads");
+    let model = Registered::read(&read("registered.obr")).expect("a registration");
+    (model, read("proof.obk"))
+}
+
 impl VerifierFixture {
     /// Deploys the checked-in verifier, and loads the proof from `OBELYSK_CHAIN_PROOF` or else the
     /// checked-in proof. Returns `None` if `starknet-devnet` is not installed.
@@ -54,8 +61,7 @@ impl VerifierFixture {
     /// Like [`Self::new`], with the proof in the folder `files`.
     pub async fn with_proof_folder(test: &str, files: &Path) -> Option<Self> {
         let node = Devnet::for_test(test, &[]).await?;
-        let read = |name: &str| std::fs::read(files.join(name)).expect("reads");
-        let model = Registered::read(&read("registered.obr")).expect("a registration");
+        let (model, proof) = read_proof_folder(files);
         let chain = node.chain();
         let account = node.account(0).await.expect("an account");
         let artifacts =
@@ -86,7 +92,7 @@ impl VerifierFixture {
         Some(Self {
             contract: deployment.address(),
             model,
-            proof: read("proof.obk"),
+            proof,
             node,
             account,
             folder,

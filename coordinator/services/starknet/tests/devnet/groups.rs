@@ -1,9 +1,9 @@
 //! Tests the verifier contract with layer groups. It rejects a group that is missing, moved or
-//! opened against another group's data, and accepts honest proofs at about the estimated gas.
+//! opened against another group's data, and accepts honest proofs.
 
-use crate::fixture::VerifierFixture;
+use crate::fixture::{VerifierFixture, read_proof_folder};
 use crate::int16::{assert_rejected, calls_to, list_range, single_step, tampered_call};
-use crate::joint::{FIRST_ROOT, check_submit_command, golden_folder};
+use crate::joint::{FIRST_ROOT, golden_folder};
 use crate::parts::check_divided_segments;
 use obelysk_starknet::Felt;
 use obelysk_starknet::submit::Submission;
@@ -88,6 +88,38 @@ async fn check_other_roots(verifier: &VerifierFixture, submission: &Submission) 
         "grinding",
     )
     .await;
+}
+
+/// Sends the embedding twice in one call, the second time as a patch that replaces its second felt.
+async fn check_patches(verifier: &VerifierFixture, submission: &Submission) {
+    let call = embedding_call(submission);
+    let count = list_range(&call, after_held(&call)).end;
+    let program = list_range(&call, count + 3);
+    let honest = call.data[program.start + 1];
+    let rest = program.len() - 2;
+    // The contract notices the repetition only after it has verified both.
+    for (felt, copied, reason) in [
+        (honest, rest, "segment: twice"),
+        (honest + Felt::ONE, rest, "segment: program"),
+        (honest, rest + 1, "segment: program"),
+    ] {
+        let patch = [
+            Felt::ZERO,
+            Felt::ONE,
+            Felt::ONE,
+            felt,
+            copied.into(),
+            Felt::ZERO,
+        ];
+        let twice = changed(&call, |data| {
+            data[count] = Felt::TWO;
+            data.extend_from_within(count + 1..count + 3);
+            data.push(patch.len().into());
+            data.extend(patch);
+            data.extend(&call.data[program.end..]);
+        });
+        assert_rejected(verifier, &[twice], reason).await;
+    }
 }
 
 async fn start_openings(verifier: &VerifierFixture, submission: &Submission) {
@@ -178,7 +210,7 @@ async fn close_with_forgeries(verifier: &VerifierFixture, submission: &Submissio
 async fn groups_and_divided_segments_are_verified_by_the_contract() {
     let test = "groups_and_divided_segments_are_verified_by_the_contract";
     let folder = golden_folder("groups");
-    let Some(verifier) = VerifierFixture::with_proof_folder(test, &folder).await else {
+    let Some(mut verifier) = VerifierFixture::with_proof_folder(test, &folder).await else {
         return;
     };
     let submission = verifier.submission(Felt::ZERO);
@@ -188,6 +220,7 @@ async fn groups_and_divided_segments_are_verified_by_the_contract() {
     verifier
         .send("open", &single_step(&calls_to(&submission, "open")))
         .await;
+    check_patches(&verifier, &submission).await;
     start_openings(&verifier, &submission).await;
     open_trees(&verifier, &submission).await;
     close_with_forgeries(&verifier, &submission).await;
@@ -196,6 +229,6 @@ async fn groups_and_divided_segments_are_verified_by_the_contract() {
         .is_verified(verifier.node.chain(), verifier.contract);
     assert!(verdict.await.expect("answers"));
 
+    (verifier.model, verifier.proof) = read_proof_folder(&golden_folder("encoder"));
     check_divided_segments(&verifier).await;
-    check_submit_command(verifier, &folder.join("proof-long.obk")).await;
 }

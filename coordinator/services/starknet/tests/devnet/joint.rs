@@ -224,7 +224,7 @@ pub async fn check_submit_command(verifier: VerifierFixture, file: &Path) {
     let model = &verifier.model;
     let proof = parse(model, &bytes).expect("parses");
     let trace = session(model, &proof).expect("a valid proof");
-    let calls = session_calls_for(model, &proof, &trace, Felt::ZERO, Limits::FULL);
+    let calls = session_calls_for(model, &proof, &trace, Felt::ZERO, Limits::PATCHED);
     let calls = calls.expect("fits");
     let cli = CliFixture::with_node(verifier.node).await;
     let line = format!(
@@ -235,7 +235,7 @@ pub async fn check_submit_command(verifier: VerifierFixture, file: &Path) {
     let report = submit(&args, (model, &bytes), cli.folder.path()).await;
     let report = report.expect("verified");
     let sent = report.json["transactions"].as_array().expect("a receipt");
-    let planned = calls.transactions_within(Limits::FULL).expect("fits");
+    let planned = calls.transactions_within(Limits::PATCHED).expect("fits");
     assert_eq!(sent.len(), planned.len());
     let mut estimates = calls.gas.iter();
     for (transaction, calls) in sent.iter().zip(planned) {

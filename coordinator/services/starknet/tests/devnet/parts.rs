@@ -4,18 +4,23 @@
 use crate::fixture::VerifierFixture;
 use crate::groups::after_held;
 use crate::int16::{assert_rejected, calls_to, list_range, single_step, tampered_call};
+use crate::joint::{check_submit_command, golden_folder};
+use obelysk_protocol::chain::calldata::write_claims;
 use obelysk_protocol::chain::calls::{ContractCall, Limits, register, session_calls_with_division};
-use obelysk_protocol::chain::{Division, Program, Session, parse, session, session_with};
-use obelysk_protocol::field::M31;
+use obelysk_protocol::chain::{
+    Division, Program, SegmentTrace, Session, parse, session, session_with,
+};
+use obelysk_protocol::field::{M31, ONE};
 use obelysk_protocol::verifier::proof::Proof;
+use obelysk_protocol::verifier::segment::ClaimsProof;
 use obelysk_starknet::session::estimate;
 use obelysk_starknet::transaction::Call;
 use obelysk_starknet::{ChainError, Felt};
 use std::ops::Range;
 
-/// The number of runs of items. Two parts precede them, and one follows.
-const RUNS: usize = 3;
-const ALL_PARTS: Range<usize> = 0..RUNS + 3;
+/// The number of runs of claims, of items and of tiles. One more part follows them.
+const RUNS: usize = 2;
+const ALL_PARTS: Range<usize> = 0..3 * RUNS + 1;
 const PAGE_FELTS: usize = 16;
 
 #[derive(Clone)]
@@ -143,9 +148,20 @@ async fn check_false_items(verifier: &VerifierFixture, proof: &Proof, honest: &S
         assert!(session_with(&verifier.model, proof, trace.programs.clone()).is_err());
         let forged = DividedSession::new(verifier, proof, &trace, index);
         let mut calls = forged.start.to_vec();
-        calls.extend([0..RUNS + 2, RUNS + 2..RUNS + 3].map(|parts| forged.segment.call(parts)));
+        calls.extend(
+            [0..RUNS + 1, RUNS + 1..forged.segment.parts.len()]
+                .map(|parts| forged.segment.call(parts)),
+        );
         assert_rejected(verifier, &calls, reason).await;
     };
+    check(0, "output", |program| {
+        program.sizes.pooled = Some(program.products.len() - 1)
+    })
+    .await;
+    check(2, "output", |program| {
+        program.sizes.pooled = Some(program.products.len())
+    })
+    .await;
     check(0, "products", |program| program.products[0].factors.clear()).await;
     check(1, "final claim", |program| {
         program.constraints[0].1[0].coef += M31::from(1)
@@ -161,15 +177,52 @@ async fn check_false_items(verifier: &VerifierFixture, proof: &Proof, honest: &S
     .await;
 }
 
+/// Changes claims, a nonce, the tiles and the row challenges, each consistently in all parts.
+async fn check_false_runs(verifier: &VerifierFixture, proof: &Proof, honest: &Session) {
+    let has_row_rounds = |segment: &SegmentTrace| !segment.rows[0].beta.is_empty();
+    let index = honest
+        .segments
+        .iter()
+        .position(has_row_rounds)
+        .expect("several rows");
+    let check = async |reason: &str, change: &dyn Fn(&mut Program, &mut SegmentTrace)| {
+        let mut trace = honest.clone();
+        change(&mut trace.programs[index], &mut trace.segments[index]);
+        let forged = DividedSession::new(verifier, proof, &trace, index);
+        let mut calls = forged.start.to_vec();
+        calls.push(forged.segment.call(ALL_PARTS));
+        assert_rejected(verifier, &calls, reason).await;
+    };
+    let check_claims = async |reason: &str, change: &dyn Fn(&mut ClaimsProof)| {
+        let mut claims = proof.segments[index].claims.clone();
+        change(&mut claims);
+        let mut felts = Vec::new();
+        write_claims(&claims, &mut felts);
+        check(reason, &|_, trace| {
+            trace.data[..felts.len()].copy_from_slice(&felts)
+        })
+        .await;
+    };
+    let column = honest.programs[index].stack.last().expect("a size").columns[0] as usize;
+    check_claims("part: challenges", &|c| c.product.accumulators[0] += ONE).await;
+    check_claims("part: challenges", &|c| c.product.weights[0] += ONE).await;
+    check_claims("part: challenges", &|c| c.last.columns[column] += ONE).await;
+    check_claims("grinding", &|c| c.last.nonces[0] += 1).await;
+    check("part: challenges", &|_, trace| trace.rows[0].beta[0] += ONE).await;
+    // The first row nonce is the first thing that depends on the absorbed tile weights.
+    check("grinding", &|program, _| program.matrices[0].0 -= 1).await;
+}
+
 /// Tries contexts that are the same in all calls, but are not those of the proof.
 async fn check_false_contexts(verifier: &VerifierFixture, segment: &Segment, trace: &Session) {
-    // Eight single values precede rho, kappa and r, and a felt has two of them.
+    // Seven single values precede rho, kappa and r, and a felt has two of them.
     let points = &trace.segments[0].reading.points;
-    let kappa = 8 + points.rho.len();
-    for at in (0..=8).chain([kappa, kappa + points.kappa.len()]) {
+    let kappa = 7 + points.rho.len();
+    let r = kappa + points.kappa.len();
+    for at in (0..=7).chain([kappa, r, r + trace.segments[0].reading.r.len() - 1]) {
         let unit = Felt::TWO.pow(124 * (at as u64 % 2));
         let forged = segment.with(|s| s.challenges[at / 2] += unit);
-        assert_rejected(verifier, &[forged.call(0..2)], "part: challenges").await;
+        assert_rejected(verifier, &[forged.call(0..RUNS)], "part: challenges").await;
     }
     let other_start = segment.with(|s| s.start += Felt::ONE);
     assert_rejected(verifier, &[other_start.call(0..1)], "logup layer").await;
@@ -177,7 +230,7 @@ async fn check_false_contexts(verifier: &VerifierFixture, segment: &Segment, tra
     assert_rejected(verifier, &[other_index.call(0..1)], "part: not expected").await;
     let padded = segment.with(|s| {
         let hash = s.page_hashes.last_mut().expect("a page");
-        let page = s.parts[1]
+        let page = s.parts[RUNS - 1]
             .data
             .chunks_exact_mut(PAGE_FELTS)
             .last()
@@ -186,7 +239,7 @@ async fn check_false_contexts(verifier: &VerifierFixture, segment: &Segment, tra
         page[PAGE_FELTS - 1] = Felt::ONE;
         *hash = Program::hash(page);
     });
-    assert_rejected(verifier, &[padded.call(0..2)], "padding").await;
+    assert_rejected(verifier, &[padded.call(0..RUNS)], "padding").await;
 }
 
 /// Checks that the hash of a part is not accepted as that of a whole program, nor the reverse.
@@ -210,7 +263,12 @@ async fn check_kinds_of_hash(verifier: &VerifierFixture, segment: &Segment) {
     let whole = verifier.submission(Felt::ONE);
     let close = &calls_to(&whole, "close")[0];
     let as_parts = segment.with(|s| s.held.data = close.data[..after_held(close)].to_vec());
-    let mut calls = calls_to(&whole, "open");
+    let mut calls = whole
+        .model
+        .registration(verifier.contract)
+        .expect("a call")
+        .calls;
+    calls.extend(calls_to(&whole, "open"));
     calls.push(as_parts.call(0..1));
     assert_rejected(verifier, &calls, "part: not expected").await;
 }
@@ -238,7 +296,7 @@ async fn check_next_part(verifier: &VerifierFixture, segment: &Segment, index: u
     ];
     let neighbours = ALL_PARTS.filter(|other| other.abs_diff(index) == 1);
     unexpected.extend(neighbours.map(|other| segment.call(other..other + 1)));
-    if index == 2 {
+    if index == 1 {
         unexpected.extend([
             forged(&|s| s.start += Felt::ONE),
             forged(&|s| s.zeta[0] += Felt::ONE),
@@ -249,15 +307,13 @@ async fn check_next_part(verifier: &VerifierFixture, segment: &Segment, index: u
     for call in unexpected {
         assert_rejected(verifier, &[call], "part: not expected").await;
     }
-    let other_claim = forged(&|s| s.parts[index].data[0] += Felt::ONE);
-    assert_rejected(verifier, &[other_claim], "part: page").await;
+    // Runs of tiles read no pages.
+    if !segment.parts[index].data.is_empty() {
+        let other_claim = forged(&|s| s.parts[index].data[0] += Felt::ONE);
+        assert_rejected(verifier, &[other_claim], "part: page").await;
+    }
     let longer = forged(&|s| s.parts[index].data.push(Felt::ZERO));
-    let reason = if index == 1 {
-        "calldata left over"
-    } else {
-        "part: surplus"
-    };
-    assert_rejected(verifier, &[longer], reason).await;
+    assert_rejected(verifier, &[longer], "part: surplus").await;
 }
 
 /// Verifies the fixture's proof with every segment divided, and tries forgeries on the way.
@@ -265,6 +321,7 @@ pub async fn check_divided_segments(verifier: &VerifierFixture) {
     let proof = parse(&verifier.model, &verifier.proof).expect("parses");
     let trace = session(&verifier.model, &proof).expect("a valid proof");
     check_false_items(verifier, &proof, &trace).await;
+    check_false_runs(verifier, &proof, &trace).await;
     let DividedSession {
         start,
         segment,
@@ -292,4 +349,32 @@ pub async fn check_divided_segments(verifier: &VerifierFixture) {
     verifier
         .send("last part", &single_step(&[last, close]))
         .await;
+}
+
+#[tokio::test]
+#[ignore = "long: sends hundreds of parts, and a text of 454 tokens"]
+async fn finely_divided_segments_and_a_long_text_are_verified() {
+    const FINE_RUNS: usize = 60;
+    let test = "finely_divided_segments_and_a_long_text_are_verified";
+    let folder = golden_folder("groups");
+    let Some(verifier) = VerifierFixture::with_proof_folder(test, &folder).await else {
+        return;
+    };
+    let model = &verifier.model;
+    let proof = parse(model, &verifier.proof).expect("parses");
+    let trace = session(model, &proof).expect("a valid proof");
+    let division = Division::even(model, &trace.programs, FINE_RUNS).expect("divides");
+    let session =
+        session_calls_with_division(model, &proof, &trace, Felt::ZERO, Limits::FULL, &division)
+            .expect("fits");
+    let to_step = |call: ContractCall| {
+        single_step(&[Call::new(verifier.contract, call.entry, call.calldata).expect("ASCII")])
+    };
+    let calls = [register(&session.descriptor)]
+        .into_iter()
+        .chain(session.calls);
+    verifier
+        .send("fine", &calls.flat_map(to_step).collect::<Vec<_>>())
+        .await;
+    check_submit_command(verifier, &folder.join("proof-long.obk")).await;
 }

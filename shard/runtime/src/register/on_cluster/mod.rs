@@ -15,8 +15,8 @@ mod session;
 mod source;
 
 use super::{
-    Basis, FeaturePolicy, Format, Precision, Recipe, RegisterOptions, Security, Suite, TestText,
-    Trees, Weights, limits, purpose,
+    Basis, Format, Precision, Recipe, RegisterOptions, Security, Suite, TestText, Trees, Weights,
+    limits, purpose,
 };
 use crate::cluster::blocking::Runtime;
 use crate::cluster::copies;
@@ -27,6 +27,7 @@ use crate::host::Host;
 use crate::models::home::HomeFolder;
 use crate::models::local_source::is_model_file;
 use driver::Driver;
+use obelysk_model::import::read_config;
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::identity::Id;
 use obelysk_net::service::tasks::Request;
@@ -61,7 +62,9 @@ struct Options<'a> {
     format: Format,
     recipe: Recipe,
     security: Security,
+    #[expect(dead_code, reason = "part of the key of a cached result")]
     trees: Option<Trees>,
+    #[expect(dead_code, reason = "part of the key of a cached result")]
     groups: Option<usize>,
 }
 
@@ -140,8 +143,13 @@ pub fn register_on_cluster(
     requested: &RegisterOptions,
     cluster: &ClusterRegisterOptions,
 ) -> Result<PublishedModel, Error> {
-    let chosen = purpose::choose_options(host, home, extension, source, name, requested, None)?;
-    let options = Options::new(home, source, name, &chosen)?;
+    let switches = purpose::choose_switches(host, home, source, name, requested, None)?;
+    let is_for_starknet = switches.is_for(purpose::Purpose::Starknet);
+    let options_of = |chosen: RegisterOptions| {
+        let weights = chosen.weights.or(is_for_starknet.then_some(Weights::Int16));
+        Options::new(home, source, name, &chosen.weights(weights))
+    };
+    let options = options_of(switches)?;
     // This only validates the name.
     home.model(name)?;
     let suite = options.supported_suite()?;
@@ -159,9 +167,13 @@ pub fn register_on_cluster(
         cluster.share_hub_token,
         folder.path(),
     )?;
+    // The configuration of a model on a web server or in a bucket is known only now.
+    let config = || read_config(folder.path()).ok();
+    let chosen = purpose::fit_contract(host, home, extension, config, requested, switches, None)?;
+    let options = options_of(chosen)?;
+    options.supported_suite()?;
     // This many different nodes must agree on each result.
     let replicas = if cluster.trust_nodes { 1 } else { 2 };
-    let is_for_starknet = chosen.is_for(purpose::Purpose::Starknet);
     let cached = CachedResult::new(
         home,
         &source,
@@ -190,13 +202,7 @@ pub fn register_on_cluster(
         );
         return Err(RegistrationError::NotOnCluster(message).into());
     }
-    let pipeline = Pipeline::new(
-        source,
-        folder.path(),
-        suite,
-        &options,
-        FeaturePolicy::for_options(&chosen),
-    )?;
+    let pipeline = Pipeline::new(source, folder.path(), suite, &options, &chosen)?;
     let label = pipeline.source().label();
 
     let timeout = cluster.timeout;

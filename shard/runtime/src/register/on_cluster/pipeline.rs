@@ -99,7 +99,7 @@ impl<'a> Pipeline<'a> {
         folder: &'a Path,
         suite: u8,
         options: &Options<'_>,
-        policy: FeaturePolicy,
+        chosen: &RegisterOptions,
     ) -> Result<Self, Error> {
         let Options {
             format,
@@ -107,12 +107,8 @@ impl<'a> Pipeline<'a> {
             test_text,
             ..
         } = *options;
-        let local_options = RegisterOptions::default()
-            .suite(options.suite)
-            .security(security)
-            .trees(options.trees)
-            .groups(options.groups);
-        let layout = LayoutRequest::new(&local_options, options.recipe)?;
+        let layout = LayoutRequest::new(chosen, options.recipe)?;
+        let policy = FeaturePolicy::for_options(chosen);
         let plan =
             Plan::read(folder, &QuantiseOptions::default()).map_err(|error| match error {
                 StepError::Import(ImportError::Architecture(name)) => {
