@@ -2,7 +2,7 @@
 //! describe.
 
 use super::purpose::Purpose;
-use super::{Format, RegisterOptions, Suite};
+use super::{Format, RegisterOptions, Suite, Trees};
 use obelysk_model::steps::Plan;
 
 /// How a registration treats layer features.
@@ -20,9 +20,10 @@ pub enum FeaturePolicy {
 impl FeaturePolicy {
     /// Returns the policy for a new name.
     pub fn for_options(options: &RegisterOptions) -> Self {
+        let has_groups = options.trees == Some(Trees::Groups);
         match options.suite {
             Suite::Blake2s => Self::Use,
-            Suite::Poseidon252 if options.is_for(Purpose::Starknet) => Self::Use,
+            Suite::Poseidon252 if has_groups && options.is_for(Purpose::Starknet) => Self::Use,
             Suite::Poseidon252 => Self::ForContract,
         }
     }

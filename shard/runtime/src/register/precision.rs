@@ -9,7 +9,7 @@ use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, LayerFeature
 /// The widths from which [`Plan::is_extended_by_default`] can be true, with and without other layer
 /// features. A forecast has no plan, because that needs the tokenizer.
 const MIN_WIDTH_WITH_FEATURES: u32 = 1024;
-const MIN_PLAIN_WIDTH: u32 = 4096;
+pub(super) const MIN_PLAIN_WIDTH: u32 = 4096;
 
 /// The precision of a 16-bit decoder's intermediate values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl Precision {
 mod tests {
     use super::*;
     use crate::register::purpose::Purpose;
-    use crate::register::{Format, RegisterOptions, Suite};
+    use crate::register::{Format, RegisterOptions, Suite, Trees};
     use obelysk_model::quantise::QuantiseOptions;
     use obelysk_model::tiny::{self, Family, Options};
 
@@ -107,13 +107,16 @@ mod tests {
         let rotated = original.clone().with_rotated_basis().unwrap();
         let poseidon = RegisterOptions::default().suite(Suite::Poseidon252);
         let suite_only = FeaturePolicy::for_options(&poseidon);
-        let for_starknet = FeaturePolicy::for_options(&poseidon.purpose(Purpose::Starknet));
+        let for_starknet = |trees: Trees| {
+            FeaturePolicy::for_options(&poseidon.purpose(Purpose::Starknet).trees(trees))
+        };
         for (plan, policy, format, is_extended) in [
             (&rotated, FeaturePolicy::Use, Format::V3, true),
             (&original, FeaturePolicy::Use, Format::V3, false),
             (&rotated, FeaturePolicy::Use, Format::V2, false),
             (&rotated, suite_only, Format::V3, false),
-            (&rotated, for_starknet, Format::V3, true),
+            (&rotated, for_starknet(Trees::Joint), Format::V3, false),
+            (&rotated, for_starknet(Trees::Groups), Format::V3, true),
         ] {
             let plan = plan.clone().with_sections(&format.sections()).unwrap();
             let plan = Precision::apply(None, plan, policy).unwrap();

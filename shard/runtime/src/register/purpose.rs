@@ -1,6 +1,7 @@
 //! Chooses the options that a purpose needs, and refuses a model that cannot serve it before any
 //! weights are downloaded.
 
+use super::precision::MIN_PLAIN_WIDTH;
 use super::{Format, Precision, RegisterOptions, Suite, Trees, Weights, contract};
 use crate::error::{Error, RegistrationError};
 use crate::extension::Extension;
@@ -115,6 +116,16 @@ pub(super) fn fit_contract(
     );
     spinner.finish();
     let forecast = forecast?;
+    let is_wide = forecast
+        .descriptor
+        .int16()
+        .is_some_and(|model| model.width >= MIN_PLAIN_WIDTH);
+    if is_wide && !forecast.is_grouped() && expected.precision.is_none() {
+        host.note(
+            "a model this wide may fail the fidelity test without `--precision extended`, which \
+             the contract supports",
+        );
+    }
     Ok(options
         .weights(options.weights.or(Weights::of(&forecast.descriptor)))
         .trees(Trees::of(&forecast)))

@@ -62,7 +62,6 @@ struct Options<'a> {
     format: Format,
     recipe: Recipe,
     security: Security,
-    #[expect(dead_code, reason = "part of the key of a cached result")]
     trees: Option<Trees>,
     #[expect(dead_code, reason = "part of the key of a cached result")]
     groups: Option<usize>,
@@ -174,18 +173,23 @@ pub fn register_on_cluster(
     options.supported_suite()?;
     // This many different nodes must agree on each result.
     let replicas = if cluster.trust_nodes { 1 } else { 2 };
-    let cached = CachedResult::new(
-        home,
-        &source,
-        folder.path(),
-        options,
-        is_for_starknet,
-        replicas,
-    )?;
+    let cache_for = |options| {
+        CachedResult::new(
+            home,
+            &source,
+            folder.path(),
+            options,
+            is_for_starknet,
+            replicas,
+        )
+    };
+    let cached = cache_for(options)?;
     if let Ok(model) = published
         && !options.replace
     {
-        if let Some(mut result) = cached.read(&model) {
+        // A published name keeps its joint trees, even where a new one would get groups.
+        let before_forecast = cache_for(options_of(switches)?)?;
+        if let Some(mut result) = cached.read(&model).or_else(|| before_forecast.read(&model)) {
             result["results"] = 0.into();
             host.note("this checkpoint is published with these options already");
             return Ok(PublishedModel {

@@ -4,6 +4,7 @@
 use super::Options;
 use crate::Error;
 use crate::models::home::HomeFolder;
+use crate::register::Trees;
 use crate::register::output_folder::digests;
 use obelysk_files::Access;
 use obelysk_model::fetch::remote::PinnedCheckpoint;
@@ -33,8 +34,13 @@ impl CachedResult {
             .iter()
             .map(|file| source.version(file))
             .collect();
-        // This purpose also chooses the precision, which the options do not show.
-        let purpose = if is_for_starknet { " starknet" } else { "" };
+        // With groups, this purpose also chooses the precision and the code rate.
+        let has_groups = options.trees == Some(Trees::Groups);
+        let purpose = if is_for_starknet && has_groups {
+            " starknet"
+        } else {
+            ""
+        };
         // A change of the debug format causes a cache miss, after which `--replace` is needed.
         let key = format!(
             "{options:?}{purpose} {replicas} {versions:?} {:?}",
