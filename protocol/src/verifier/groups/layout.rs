@@ -192,7 +192,7 @@ pub fn span_circuit<'a>(
     circuit_and_weight_rows(model, statement, span).map(|(circuit, _)| circuit)
 }
 
-/// What the verifier derives from a statement for one span.
+/// A span's circuit, and the size of its committed weights.
 #[derive(Clone, Debug)]
 pub(in crate::verifier) struct SpanCircuit {
     pub circuit: Circuit,
