@@ -9,8 +9,10 @@ use obelysk_model::infer::int16::input_norm;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::int16::StreamBits;
+use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::circuit::{PublicInput, Segments, TokenBlocks};
 use obelysk_protocol::field::{QM31, eq_vector, signed};
+use obelysk_protocol::verifier::registered::Registered;
 use std::ops::Add;
 
 /// Returns the number of values in a hidden state, including padding, but without a shared norm.
@@ -58,9 +60,39 @@ pub fn is_in_range(descriptor: &Descriptor, input: &PublicInput, state: &[i32]) 
 /// An int16 decoder has two values for each block of token rows: that of the residual stream, and
 /// that of its normalised form. Other models have one value per limb.
 #[must_use]
+pub fn proved_boundary(
+    model: &Registered,
+    tokens: usize,
+    segment: usize,
+    hidden: &[i32],
+    point: &[QM31],
+) -> Vec<QM31> {
+    evaluate(
+        &model.descriptor,
+        tokens,
+        model.short_block(tokens),
+        segment,
+        hidden,
+        point,
+    )
+}
+
+/// Like [`proved_boundary`], for a proof whose token blocks are all whole.
+#[must_use]
 pub fn boundary(
     any_model: &Descriptor,
     tokens: usize,
+    segment: usize,
+    hidden: &[i32],
+    point: &[QM31],
+) -> Vec<QM31> {
+    evaluate(any_model, tokens, None, segment, hidden, point)
+}
+
+fn evaluate(
+    any_model: &Descriptor,
+    tokens: usize,
+    short_block: Option<ShortBlock>,
     segment: usize,
     hidden: &[i32],
     point: &[QM31],
@@ -71,16 +103,22 @@ pub fn boundary(
     let blocks = TokenBlocks::blocks(tokens);
     let rows = blocks.rows();
     let (row_weights, channel_weights) = split_eq_tables(point, blocks.log);
+    let last_weights = eq_vector(&point[..short_block.map_or(blocks.log, ShortBlock::log)]);
     let pass = Segments::of_layers(any_model.layers.len(), tokens).pass_after(segment);
     let normalised: Vec<i32> = input_norm(any_model, &pass, hidden)
         .into_iter()
         .map(i32::from)
         .collect();
     let value = |(block, values): (usize, &[i32])| {
+        let row_weights = if block + 1 == blocks.count {
+            &last_weights
+        } else {
+            &row_weights
+        };
         let cells = values.par_chunks_exact(rows).zip(&channel_weights);
         cells
             .map(|(channel, &weight)| {
-                weight * dot(channel[block << blocks.log..].iter().copied(), &row_weights)
+                weight * dot(channel[block << blocks.log..].iter().copied(), row_weights)
             })
             .reduce(QM31::default, Add::add)
     };

@@ -202,6 +202,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ) -> Result<Vec<i32>, JobError> {
         let input = keys.edges.input(self.registered, public_input, segment)?;
         let run = SegmentRun {
+            short_block: None,
             model: self.model,
             public_input,
             input: &input,
@@ -240,6 +241,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ) -> Result<MaskedSegment<B>, JobError> {
         let input = keys.edges.input(self.registered, public_input, segment)?;
         let run = SegmentRun {
+            short_block: None,
             model: self.model,
             public_input,
             input: &input,

@@ -26,7 +26,7 @@ use std::sync::Mutex;
 
 const GOLDEN: &str = "../../tests/golden/groups-1/proofs";
 
-fn grouped<S: HashSuite>(
+pub fn grouped<S: HashSuite>(
     model: IntegerModel,
     sizes: &[usize],
     security: SecurityParams,
@@ -51,7 +51,7 @@ fn grouped<S: HashSuite>(
     }
 }
 
-fn proof<S: HashSuite>(model: &JointModel, input: &PublicInput) -> Vec<u8> {
+pub fn proof<S: HashSuite>(model: &JointModel, input: &PublicInput) -> Vec<u8> {
     model.proof::<S, _>(&[Simd::default()], input, Mode::Aggregated)
 }
 

@@ -12,5 +12,6 @@ mod groups;
 mod int16;
 mod joint;
 mod segment;
+mod short_block;
 #[path = "../src/prover/tests/view.rs"]
 mod view;

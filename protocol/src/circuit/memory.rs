@@ -8,7 +8,7 @@ use super::table::TableColumn;
 const ITEM_BYTES: usize = 192;
 
 impl Circuit {
-    /// Returns the estimate. It leaves out the rotary tables, which circuits share.
+    /// Returns the estimate. It includes tables that other circuits share.
     pub(crate) fn estimated_bytes(&self) -> usize {
         let items = [
             self.columns.len(),
@@ -32,7 +32,7 @@ impl Circuit {
         .chain(expressions.map(Expr::heap_bytes))
         .chain(evals.map(eval_bytes))
         .chain(table_columns.map(table_bytes))
-        .chain(self.public.iter().map(mask_bytes))
+        .chain(self.public.iter().map(public_bytes))
         .chain(
             self.params
                 .iter()
@@ -64,9 +64,10 @@ fn table_bytes(column: &TableColumn) -> usize {
     }
 }
 
-fn mask_bytes(column: &PublicColumn) -> usize {
+fn public_bytes(column: &PublicColumn) -> usize {
     match column {
         PublicColumn::Keys { visible, .. } => size_of_val(&visible[..]),
+        PublicColumn::Table { values, .. } => size_of_val(&values[..]),
         _ => ITEM_BYTES,
     }
 }

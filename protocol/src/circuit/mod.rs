@@ -27,6 +27,7 @@ mod rotation_cache;
 pub mod sampling;
 pub mod segment;
 pub mod shape;
+pub mod short_block;
 pub mod table;
 pub mod wide;
 mod wiring;

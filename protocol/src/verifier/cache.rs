@@ -23,7 +23,8 @@ const DEFAULT_MAX_BYTES: usize = 128 << 20;
 /// [`VerifyOptions::cache`](super::VerifyOptions::cache).
 ///
 /// Circuits are reused if a text has as many token blocks as an earlier one, and its sequences start
-/// in the same rows. Clones share their contents, and any number of threads and models may use them.
+/// in the same rows. If its last block is short, it must also have as many tokens. Clones share their
+/// contents, and any number of threads and models may use them.
 ///
 /// # Soundness
 /// Circuits are found by model id. Verdicts are the same as without a cache if every registration
@@ -55,6 +56,9 @@ struct StatementKey {
     model_id: Digest,
     mode: Mode,
     shape: TextShape,
+    /// The number of tokens if the last block is short. Its copies of the rotary tables cannot be
+    /// replaced.
+    exact_tokens: Option<usize>,
 }
 
 struct CachedSpan {
@@ -169,8 +173,12 @@ impl VerifierCache {
             model_id: statement.model_id,
             mode: statement.mode,
             shape: TextShape::of(input),
+            exact_tokens: model.short_block(input.tokens()).map(|_| input.tokens()),
         };
         let adapt = |mut cached: CachedSpan| {
+            if cached.key.exact_tokens.is_some() {
+                return Some(cached);
+            }
             let values = values();
             // The circuit is copied only if another thread is reading it.
             values.replace(

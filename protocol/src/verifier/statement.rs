@@ -211,6 +211,8 @@ impl StatementView for LazyStatement {
         let circuit = circuit::build(&model.descriptor, &self.exp_tables, &self.input, index)?;
         let circuit = if model.tables.is_some() {
             for_opening(circuit)
+        } else if let Some(block) = model.short_block(self.input.tokens()) {
+            block.shorten(circuit)?.circuit
         } else {
             circuit
         };

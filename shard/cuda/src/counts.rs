@@ -6,6 +6,7 @@ use crate::estimate::{GroupEvent, prove_blank_group};
 use crate::host::Host;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::merge::merge;
+use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::circuit::{self, PublicInput, exp_tables};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
@@ -281,7 +282,14 @@ fn count<P>(
         gpus.iter().for_each(|gpu| sum.add(&gpu.segments[segment]));
         // A span's work is counted with its first segment.
         let span = layout.spans().find(|span| span.start == segment);
-        compare_with_minimum(descriptor, input, span.unwrap_or(segment..segment + 1), sum)
+        let short_block = model.registered.short_block(input.tokens());
+        compare_with_minimum(
+            descriptor,
+            input,
+            short_block,
+            span.unwrap_or(segment..segment + 1),
+            sum,
+        )
     };
     Ok(CountedProof {
         proof,
@@ -297,11 +305,17 @@ fn count<P>(
 fn compare_with_minimum(
     descriptor: &Descriptor,
     input: &PublicInput,
+    short_block: Option<ShortBlock>,
     span: Range<usize>,
     counts: Counts,
 ) -> Result<SegmentCounts, JobError> {
     let tables = exp_tables();
-    let build = |segment| circuit::build(descriptor, &tables, input, segment);
+    let build = |segment| {
+        ShortBlock::apply(
+            short_block,
+            circuit::build(descriptor, &tables, input, segment)?,
+        )
+    };
     let circuit = match span.len() {
         1 => build(span.start)?,
         _ => {

@@ -87,6 +87,6 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
             &self.model.segment(run.segment)?.matrices,
         );
         let weights = self.backend.int8(stack.bytes);
-        Ok(run.on_backend(self.backend, circuit, Some(&weights), random_rows))
+        Ok(run.on_backend(self.backend, circuit, None, Some(&weights), random_rows))
     }
 }

@@ -41,7 +41,7 @@ pub(super) fn evaluate<S: HashSuite, B: Backend>(
     let last = committed.span(segment).end - 1;
     if let Some(input_state) = &committed.input_state {
         let of_state = |index, state: &[i32]| {
-            hidden_state::boundary(descriptor, tokens, index, state, &point(index))
+            hidden_state::proved_boundary(&model.registered, tokens, index, state, &point(index))
         };
         let output_state = committed.output_state.as_ref();
         return Ok(BoundaryValues {

@@ -2,6 +2,7 @@
 //! circuit is built while the previous segment is committed, and is retained for the proof.
 
 use super::{Backend, Committed, LoadedModel, run};
+use obelysk_protocol::circuit::short_block::ShortCircuit;
 use obelysk_protocol::circuit::{Circuit, PublicInput};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::HashSuite;
@@ -14,11 +15,23 @@ use std::ops::Range;
 use std::panic::resume_unwind;
 use std::sync::{MutexGuard, PoisonError};
 
+/// The circuit that a segment's kernels fill, and its shortened form if the last block is short.
+pub(super) struct SegmentCircuit {
+    pub whole: Circuit,
+    pub short: Option<ShortCircuit>,
+}
+
+impl SegmentCircuit {
+    pub fn into_proved(self) -> Circuit {
+        self.short.map_or(self.whole, |short| short.circuit)
+    }
+}
+
 /// The circuits of a span's segments, built before the span needed them.
 pub(super) struct PrebuiltCircuits {
     input: PublicInput,
     span: Range<usize>,
-    circuits: Vec<Circuit>,
+    circuits: Vec<SegmentCircuit>,
 }
 
 impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
@@ -53,7 +66,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         &self,
         input: &PublicInput,
         span: &Range<usize>,
-    ) -> Option<Vec<Circuit>> {
+    ) -> Option<Vec<SegmentCircuit>> {
         let prebuilt = self
             .lock_prebuilt()
             .take_if(|prebuilt| prebuilt.span == *span && prebuilt.input == *input);
@@ -62,7 +75,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
             .or_else(|| self.build_circuits(input, span))
     }
 
-    /// Returns the size of a span's witness before it is computed, and keeps its circuits for that.
+    /// Bounds the size of a span's witness before it is computed, and keeps its circuits for that.
     pub(crate) fn witness_bytes(&self, input: &PublicInput, span: &Range<usize>) -> usize {
         let circuits = self.take_circuits(input, span);
         let cells = |circuit: &Circuit| -> usize {
@@ -70,13 +83,26 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
             let sums = circuit.sums.iter().map(|sum| sum.log_size);
             columns.chain(sums).map(|log_size| 1 << log_size).sum()
         };
-        let cells: usize = circuits.iter().flatten().map(cells).sum();
+        // A shortened witness is smaller, and replaces the whole one.
+        let cells: usize = circuits.iter().flatten().map(|c| cells(&c.whole)).sum();
         self.store_prebuilt(input, span, circuits);
         size_of::<M31>() * cells
     }
 
-    fn build_circuits(&self, input: &PublicInput, span: &Range<usize>) -> Option<Vec<Circuit>> {
-        let build = |segment| run::build_if_valid(&self.registered.descriptor, input, segment);
+    fn build_circuits(
+        &self,
+        input: &PublicInput,
+        span: &Range<usize>,
+    ) -> Option<Vec<SegmentCircuit>> {
+        let build = |segment| {
+            let whole = run::build_if_valid(&self.registered.descriptor, input, segment)?;
+            let block = self.registered.short_block(input.tokens());
+            let short = block.map(|block| block.shorten(whole.clone()));
+            Some(SegmentCircuit {
+                short: short.transpose().ok()?,
+                whole,
+            })
+        };
         span.clone().map(build).collect()
     }
 
@@ -84,7 +110,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         &self,
         input: &PublicInput,
         span: &Range<usize>,
-        circuits: Option<Vec<Circuit>>,
+        circuits: Option<Vec<SegmentCircuit>>,
     ) {
         *self.lock_prebuilt() = circuits.map(|circuits| PrebuiltCircuits {
             input: input.clone(),

@@ -12,12 +12,14 @@ use crate::kernels::layer::{
     EncoderInput, HeadInput, Int16Input, LayerInput, LayerValues, NoWitness, RandomRows,
     WitnessInput,
 };
+use crate::witness::{add_multiplicities, shorten_columns};
 use obelysk_model::WeightSource;
 use obelysk_model::infer::decoder::{check_rows, positions_of};
 use obelysk_model::infer::int16::FeatureTrace;
 use obelysk_model::infer::{int16, padded_length};
 use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
+use obelysk_protocol::circuit::short_block::{ShortBlock, ShortCircuit};
 use obelysk_protocol::circuit::{self, Circuit, Pass, PublicInput, Segments, exp_tables};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::verifier::aggregate::check_input;
@@ -54,6 +56,7 @@ pub fn forward_state(
         input,
         segment,
         input_state,
+        short_block: None,
     };
     Ok(run.trace()?.output_state)
 }
@@ -68,6 +71,8 @@ pub(crate) struct SegmentRun<'a> {
     pub segment: usize,
     /// The previous segment's hidden state, which is empty for segment 0.
     pub input_state: &'a [i32],
+    /// The block to which the witness is shortened. Hidden states always have whole blocks.
+    pub short_block: Option<ShortBlock>,
 }
 
 /// A segment's witness in host memory.
@@ -132,16 +137,19 @@ impl SegmentRun<'_> {
     }
 
     /// Computes the witness on the backend. `circuit` comes from [`Self::circuit_for`], and has the
-    /// mask column if there are random rows.
+    /// mask column if there are random rows. The witness is that of `short`, if given.
     pub fn on_backend<B: Backend>(
         &self,
         backend: &B,
         circuit: &Circuit,
+        short: Option<&ShortCircuit>,
         weights: Option<&<B as CommitKernels>::Int8>,
         random_rows: Option<RandomRows<'_>>,
     ) -> Result<LayerValues<B>, NoWitness> {
-        let compute =
-            |input: WitnessInput<'_>| backend.segment_witness(input, weights, random_rows);
+        let compute = |whole: WitnessInput<'_>| {
+            let input = short.map_or(whole, |short| WitnessInput::Shortened(&whole, short));
+            backend.segment_witness(input, weights, random_rows)
+        };
         let input = self.input;
         let tables = &*TABLES;
         let x = self.input_state;
@@ -282,10 +290,10 @@ impl SegmentRun<'_> {
     }
 
     fn witness_of(&self, trace: &CpuTrace) -> Result<CpuWitness, JobError> {
-        let circuit = self.circuit()?;
+        let mut circuit = self.circuit()?;
         let _span = tracing::info_span!("witness").entered();
         let descriptor = self.model.descriptor();
-        let columns = witness_columns(
+        let mut columns = witness_columns(
             descriptor,
             &circuit,
             self.input,
@@ -294,6 +302,14 @@ impl SegmentRun<'_> {
             &trace.segment,
             &trace.features,
         )?;
+        if let Some(block) = self.short_block {
+            let short = block.shorten(circuit)?;
+            columns = shorten_columns(&short, columns);
+            circuit = short.circuit;
+        }
+        if descriptor.int16().is_some() {
+            columns = add_multiplicities(&circuit, columns)?;
+        }
         Ok(CpuWitness {
             circuit,
             columns,

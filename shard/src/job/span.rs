@@ -1,5 +1,6 @@
 //! Joins the witnesses and the weights of a span: consecutive layers that are proved as one circuit.
 
+use super::circuits::SegmentCircuit;
 use super::run::{CpuWitness, SegmentRun};
 use super::values::{self, SegmentWitness};
 use super::{Backend, DeviceState, JobError, LoadedModel};
@@ -55,6 +56,7 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
         input,
         segment: span.start,
         input_state,
+        short_block: model.registered.short_block(input.tokens()),
     };
     let mut missed = None;
     if let Some(kernels) = backend.span_kernels().filter(|_| first.runs_on(backend))
@@ -96,7 +98,7 @@ fn compute_on_backend<S: HashSuite, B: Backend>(
     kernels: &dyn SpanKernels<B>,
     model: &LoadedModel<S, B>,
     first: &SegmentRun<'_>,
-    circuits: Vec<Circuit>,
+    circuits: Vec<SegmentCircuit>,
 ) -> Result<Result<SegmentWitness<B>, NoWitness>, JobError> {
     let _span = tracing::info_span!("forward").entered();
     let descriptor = &model.registered.descriptor;
@@ -122,7 +124,8 @@ fn compute_on_backend<S: HashSuite, B: Backend>(
         };
         let with_input = device_state.and_then(|state| layer_backend.receiving(&state));
         let backend = with_input.as_ref().unwrap_or(&layer_backend);
-        let layer = match run.on_backend(backend, circuit, Some(&weights), None) {
+        let SegmentCircuit { whole, short } = circuit;
+        let layer = match run.on_backend(backend, whole, short.as_ref(), Some(&weights), None) {
             Ok(layer) => layer,
             Err(reason) => return Ok(Err(reason)),
         };
@@ -130,7 +133,8 @@ fn compute_on_backend<S: HashSuite, B: Backend>(
         output_state = layer.x;
         device_state = layer.state;
     }
-    let merged = merge(circuits, row_log)?;
+    let circuits = circuits.into_iter().map(SegmentCircuit::into_proved);
+    let merged = merge(circuits.collect(), row_log)?;
     let witness = kernels.merge_witnesses(&merged, &layers, row_log);
     Ok(Ok(SegmentWitness {
         circuit: merged.circuit,

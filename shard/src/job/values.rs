@@ -11,6 +11,7 @@ use crate::witness::{self, decoder, encoder};
 use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::{self, FeatureTrace, padded_rows};
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::short_block::ShortCircuit;
 use obelysk_protocol::circuit::{Circuit, PublicInput};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::HashSuite;
@@ -46,16 +47,17 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
         input,
         segment,
         input_state,
+        short_block: model.registered.short_block(input.tokens()),
     };
     let mut missed = None;
     if run.runs_on(backend)
         && let Some(mut circuits) = model.take_circuits(input, &(segment..segment + 1))
         && let Some(circuit) = circuits.pop()
     {
-        match compute_on_backend(backend, model, &run, &circuit)? {
+        match compute_on_backend(backend, model, &run, &circuit.whole, circuit.short.as_ref())? {
             Ok(values) => {
                 return Ok(SegmentWitness {
-                    circuit,
+                    circuit: circuit.into_proved(),
                     columns: values.columns,
                     stacked: values.stacked,
                     extra_column_bytes: values.beside,
@@ -125,11 +127,12 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
         input,
         segment,
         input_state,
+        short_block: None,
     };
     let Some(circuit) = run.circuit_for(backend) else {
         return run.state_on_cpu(backend, None);
     };
-    match compute_on_backend(backend, model, &run, &circuit)? {
+    match compute_on_backend(backend, model, &run, &circuit, None)? {
         Ok(values) => Ok(values.x),
         Err(reason) => run.state_on_cpu(backend, Some(reason)),
     }
@@ -142,15 +145,17 @@ fn compute_on_backend<S: HashSuite, B: Backend>(
     model: &LoadedModel<S, B>,
     run: &SegmentRun<'_>,
     circuit: &Circuit,
+    short: Option<&ShortCircuit>,
 ) -> Result<Result<LayerValues<B>, NoWitness>, JobError> {
     let _span = tracing::info_span!("forward").entered();
     let segment = model.registered.segments(run.input).registered(run.segment);
     let oracle = model.oracle(backend, segment)?;
     let weights = oracle.as_ref().as_ref().map(RegisteredOracle::values);
-    Ok(run.on_backend(backend, circuit, weights, None))
+    Ok(run.on_backend(backend, circuit, short, weights, None))
 }
 
 /// Builds the circuit's witness columns from a trace. `segment` is an index in the registration.
+/// An int16 decoder's multiplicities stay empty, because its columns may yet be shortened.
 pub(super) fn witness_columns(
     descriptor: &Descriptor,
     circuit: &Circuit,
@@ -215,9 +220,13 @@ pub(super) fn witness_columns(
                 },
                 _ => return Err(wrong_kind("an int16 decoder")),
             };
-            let columns =
-                witness::int16::columns_with_features(d, circuit, input, witness_trace, features)?;
-            Ok(witness::add_multiplicities(circuit, columns)?)
+            Ok(witness::int16::columns_with_features(
+                d,
+                circuit,
+                input,
+                witness_trace,
+                features,
+            )?)
         }
     }
 }

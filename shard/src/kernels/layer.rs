@@ -11,6 +11,7 @@ use obelysk_protocol::circuit::descriptor::{
     Decoder, DecoderLayer, Encoder, Int16Model, LayerSpec,
 };
 use obelysk_protocol::circuit::input::CheckedRow;
+use obelysk_protocol::circuit::short_block::ShortCircuit;
 use obelysk_protocol::circuit::{Circuit, Pass, PublicInput};
 use obelysk_protocol::field::{M31, signed};
 use obelysk_protocol::masks::Key;
@@ -130,6 +131,8 @@ pub enum WitnessInput<'a> {
     /// One pass of an int16 decoder's layer, which may have features. The input has the whole
     /// hidden state that enters the pass.
     Int16LayerPass(Int16Input<'a>, &'a Pass),
+    /// A segment of an int16 decoder, whose witness is wanted for the shortened form of its circuit.
+    Shortened(&'a Self, &'a ShortCircuit),
 }
 
 /// The source of the random rows that are committed with the witness of hidden weights; see

@@ -187,16 +187,19 @@ fn start_token_rounds<K: ProofKernels>(
         let Some(routed) = RoutedProduct::detect(product).filter(is_due) else {
             continue;
         };
-        let token_point = points.rho_range(0, circuit.token_log)?;
-        let eq = *scaled_eqs.entry(routed.matrix).or_insert_with(|| {
-            let weight = backend.first(&vectors.weights[routed.matrix]);
-            let eq: Vec<QM31> = eq_vector(token_point).iter().map(|&v| v * weight).collect();
-            vectors.public.push(backend.vector(&eq));
-            vectors.public.len() - 1
-        });
+        let token_point = points.rho_range(0, routed.token_log)?;
+        let eq = *scaled_eqs
+            .entry((routed.matrix, routed.token_log))
+            .or_insert_with(|| {
+                let weight = backend.first(&vectors.weights[routed.matrix]);
+                let eq: Vec<QM31> = eq_vector(token_point).iter().map(|&v| v * weight).collect();
+                vectors.public.push(backend.vector(&eq));
+                vectors.public.len() - 1
+            });
         *factors = vec![FactorIndex::Public(eq)];
         for claim in [routed.route, routed.input] {
-            claims.insert(claim, routed.over_tokens(&circuit.claims[claim]));
+            let eval = routed.over_tokens(&circuit.claims[claim]);
+            claims.insert(claim, (eval, routed.token_log));
             factors.push(FactorIndex::Claim(claim));
         }
     }
@@ -207,10 +210,7 @@ fn start_token_rounds<K: ProofKernels>(
         rho: points.kappa.clone(),
         ..Points::default()
     };
-    let evals: Vec<_> = claims
-        .values()
-        .map(|eval| (eval, circuit.token_log))
-        .collect();
+    let evals: Vec<_> = claims.values().map(|(eval, vars)| (eval, *vars)).collect();
     for (&claim, vector) in claims
         .keys()
         .zip(backend.claim_vectors(&evals, columns, &bound)?)
@@ -338,7 +338,7 @@ fn build_vectors<'a, K: ProofKernels>(
     let mut gathered = BTreeMap::new();
     for (product, sparse) in circuit.products.iter().zip(sparse) {
         if let Some(routed) = RoutedProduct::detect(product) {
-            let token_point = points.rho_range(0, circuit.token_log)?;
+            let token_point = points.rho_range(0, routed.token_log)?;
             let index = *gathered
                 .entry((routed.route, routed.input))
                 .or_insert_with(|| {

@@ -23,6 +23,8 @@ pub(super) struct RoutedProduct {
     pub matrix: usize,
     /// Number of channel and expert variables.
     pub first_token_var: usize,
+    /// Number of token variables, of which a short block has fewer.
+    pub token_log: usize,
 }
 
 impl RoutedProduct {
@@ -39,6 +41,7 @@ impl RoutedProduct {
                 input,
                 matrix,
                 first_token_var: offset,
+                token_log: product.vars - offset,
             }),
             _ => None,
         }

@@ -11,6 +11,7 @@ pub mod int16;
 mod multiplicity;
 mod norm;
 mod rounding;
+mod short_block;
 mod table_rows;
 
 use obelysk_model::wide;
@@ -20,6 +21,7 @@ use obelysk_protocol::field::{M31, P, signed};
 use std::collections::BTreeMap;
 
 pub use multiplicity::{centred, count};
+pub use short_block::shorten_columns;
 
 #[doc(hidden)]
 pub use crate::compat::witness::*;

@@ -94,7 +94,7 @@ impl FeatureLayer {
         columns_with_features(model, &self.circuit, &self.input, trace, &run.features).unwrap()
     }
 
-    fn segment_input(&self, run: &LayerRun) -> SegmentInput<'_> {
+    pub fn segment_input(&self, run: &LayerRun) -> SegmentInput<'_> {
         let states = [&self.x, &run.output];
         segment_input_at(&self.model, &self.circuit, 1, &self.input, |l| states[l])
     }

@@ -133,8 +133,8 @@ impl Job {
             Some(keys) => keys.masked_boundary::<S>(&self.model, statement, seed, segment, &state),
             None => {
                 let point = boundary_point::<S>(seed, statement, &self.model, segment);
-                hidden_state::boundary(
-                    &self.model.descriptor,
+                hidden_state::proved_boundary(
+                    &self.model,
                     statement.input.tokens(),
                     segment,
                     &state,

@@ -1,6 +1,7 @@
 //! Compares cached circuits and verdicts with those of a verifier that has no cache.
 
 use super::*;
+use crate::circuit::segment::PublicColumn;
 use crate::circuit::{PublicInput, Sequence};
 use crate::verifier::groups::ProofLayout;
 use crate::verifier::{Rejection, VerifyOptions, verify};
@@ -66,12 +67,36 @@ fn no_earlier_statement_changes_a_circuit() {
             vec![4],
             two_blocks(6),
             two_blocks(2),
+            two_blocks(3),
+            two_blocks(3),
         ] {
             let [cached, fresh] = [Some(&cache), None]
                 .map(|cache| format!("{:?}", layer_circuits(&model, &rows, cache)));
             assert!(cached == fresh, "{rows:?}");
         }
     }
+}
+
+#[test]
+fn a_circuit_of_whole_blocks_does_not_serve_a_short_block() {
+    let model = Registered::read(GOLDEN[0].registration).unwrap();
+    let cache = VerifierCache::default();
+    for rows in [100, 70, 100] {
+        let [cached, fresh] = [Some(&cache), None]
+            .map(|cache| format!("{:?}", layer_circuits(&model, &[rows], cache)));
+        assert!(cached == fresh, "{rows}");
+    }
+}
+
+#[test]
+fn the_public_tables_of_a_short_block_count_towards_the_limit() {
+    let model = Registered::read(GOLDEN[0].registration).unwrap();
+    let mut circuit = layer_circuits(&model, &[96], None)[0].circuit.clone();
+    let with_table = circuit.estimated_bytes();
+    let Some(PublicColumn::Table { values, .. }) = circuit.public.pop() else {
+        panic!("the block's copies come last");
+    };
+    assert_eq!(with_table - circuit.estimated_bytes(), 4 * values.len());
 }
 
 #[test]

@@ -4,6 +4,7 @@
 
 use crate::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};
 use crate::circuit::merge::merge;
+use crate::circuit::short_block::ShortBlock;
 use crate::circuit::{Circuit, PublicInput, Segments, TokenBlocks};
 use crate::verifier::earlier_formats;
 use crate::verifier::error::VerifyError;
@@ -38,6 +39,23 @@ pub struct Group {
     spans: Vec<Range<usize>>,
 }
 
+impl Registered {
+    /// A contract verifies one layer at a time, and the pads of hidden weights must fit one row.
+    fn merges_layers(&self) -> bool {
+        let is_public_int16 = self
+            .descriptor
+            .int16()
+            .is_some_and(|model| !model.hidden_weights);
+        is_public_int16 && self.is_grouped() && self.tables.is_none() && self.epoch.is_none()
+    }
+
+    /// Returns the short last block of a proof of `tokens` tokens, if it has one.
+    #[must_use]
+    pub fn short_block(&self, tokens: usize) -> Option<ShortBlock> {
+        ShortBlock::for_tokens(tokens).filter(|_| self.merges_layers())
+    }
+}
+
 impl ProofLayout {
     /// Returns the layout of a proof of this input. It builds no circuit.
     #[must_use]
@@ -49,9 +67,7 @@ impl ProofLayout {
     #[must_use]
     pub fn for_tokens(model: &Registered, tokens: usize) -> Self {
         let all = Segments::new(&model.descriptor, tokens);
-        // A contract verifies one layer at a time, and the pads of hidden weights must fit one row.
-        let merges = model.is_grouped() && model.tables.is_none() && model.epoch.is_none();
-        let max_layers = if merges {
+        let max_layers = if model.merges_layers() {
             max_span_layers(&model.descriptor, model.descriptor.row_log(), tokens)
         } else {
             1
@@ -163,7 +179,8 @@ fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, tokens: 
         experts.map_or(1, |experts| experts.count),
     ]
     .map(u128::from);
-    let rows = TokenBlocks::blocks(tokens).rows() as u128;
+    let padded_rows = TokenBlocks::blocks(tokens).rows();
+    let rows = ShortBlock::for_tokens(tokens).map_or(padded_rows, ShortBlock::proved_rows) as u128;
     let latents = layer
         .features()
         .latents

@@ -1,6 +1,6 @@
 //! Tests layer groups on a device: the CPU's bytes, what is copied, and what fits in memory.
 
-use crate::circuits::{default_input, with_long_rows};
+use crate::circuits::{default_input, input_with_lengths, with_long_rows};
 use crate::devices::{LINK_NEVER_FAILS, group, host};
 use crate::end_to_end::TOY_SECURITY;
 use crate::hidden::assert_no_cpu_columns;
@@ -208,6 +208,24 @@ pub fn merged_witness<D: Device>(backend: &CudaBackend<D>) {
     }
     let job = GroupedJob::two_layers(&[3, 1], true);
     assert!(commit(backend, &job) == commit(&Simd::default(), &job));
+}
+
+/// Covers gains, masks and routing in a block of four rows, on one device and on two.
+#[test]
+#[ignore = "long: interprets two large proofs"]
+fn proof_with_a_short_block_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let mut job = GroupedJob::two_layers(&[3, 1], true);
+    job.input = input_with_lengths(&job.model, &[(40, 1), (25, 3)]);
+    assert!(job.registered.short_block(job.input.tokens()).is_some());
+    for count in [1, 2] {
+        let backends = [group(&host, count, LINK_NEVER_FAILS)];
+        job.assert_matches_cpu::<Blake2s, _>(&backends);
+        backends
+            .iter()
+            .flat_map(CudaBackend::devices)
+            .for_each(assert_no_cpu_columns);
+    }
 }
 
 /// The second group's spans are shared by two backends, and each backend splits its own.

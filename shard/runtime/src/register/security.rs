@@ -7,6 +7,7 @@ use obelysk_model::validate;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::merge::merge;
+use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::circuit::table::MAX_TUPLE;
 use obelysk_protocol::circuit::{self, Circuit, exp_tables, segment_count};
 use obelysk_protocol::field::P;
@@ -80,14 +81,17 @@ impl WorstCase {
         {
             let input = blank_input(descriptor, rows);
             for span in layout.spans().filter(|span| span.len() > 1) {
-                let layers =
-                    span.map(|layer| circuit::build(descriptor, &exponentials, &input, layer));
+                let layers = span.map(|layer| {
+                    let whole = circuit::build(descriptor, &exponentials, &input, layer)?;
+                    ShortBlock::apply(grouped.and_then(|model| model.short_block(rows)), whole)
+                });
                 let layers = layers.collect::<Result<_, _>>()?;
                 include(&merge(layers, descriptor.row_log().into())?.circuit);
             }
         }
-        // One bit covers other kinds of statement, such as sampled ones. If one sequence cannot
-        // fill all rows, another division into sequences can have 36 pairs of blocks instead of 15.
+        // One bit covers other kinds of statement, such as sampled ones or those with a short block's
+        // relations. If one sequence cannot fill all rows, another division into sequences can have 36
+        // pairs of blocks instead of 15.
         let margin_log = 1 + u32::from((descriptor.positions() as usize) < max_rows);
         Ok(Self {
             tree_log: tree_log + margin_log,

@@ -13,6 +13,7 @@ use bytemuck::cast_vec;
 use obelysk_model::infer::int16::accelerator::RangeMonitor;
 use obelysk_model::weights::{EmbedAxis, decoder_embed_shapes, int16_segment_shapes};
 use obelysk_protocol::circuit::segment::MatrixShape;
+use obelysk_protocol::circuit::short_block::ShortCircuit;
 use obelysk_protocol::circuit::{Circuit, Pass, TokenBlocks};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::masks::Stream;
@@ -101,14 +102,18 @@ impl<D: Device> CudaBackend<D> {
         weights: Option<&Column<D>>,
         random_rows: Option<RandomRows<'_>>,
     ) -> Result<LayerValues<Self>, NoWitness> {
-        if let WitnessInput::Int16Layer(input) = input {
-            let pass = Pass::whole(input.layer, input.input.tokens());
-            return self.compute_segment(
-                WitnessInput::Int16LayerPass(input, &pass),
-                weights,
-                random_rows,
-            );
-        }
+        let (input, short) = match input {
+            WitnessInput::Shortened(whole, short) if random_rows.is_none() => (*whole, Some(short)),
+            _ => (input, None),
+        };
+        let only_pass;
+        let input = match input {
+            WitnessInput::Int16Layer(input) => {
+                only_pass = Pass::whole(input.layer, input.input.tokens());
+                WitnessInput::Int16LayerPass(input, &only_pass)
+            }
+            _ => input,
+        };
         let no_weights;
         let weights = match weights {
             Some(weights) => weights,
@@ -131,7 +136,7 @@ impl<D: Device> CudaBackend<D> {
             _ => None,
         };
         match pass.run(input) {
-            Some(output) => pass.finish(output, random_rows, monitor),
+            Some(output) => pass.finish(output, short, random_rows, monitor),
             None if pass.is_refuted => Err(NoWitness::Impossible),
             None => Err(NoWitness::Unsupported),
         }
@@ -206,10 +211,11 @@ impl<'a, D: Device> ForwardPass<'a, D> {
         self.token_log() == blocks.log && input.positions.len() == blocks.rows()
     }
 
-    /// Adds the random rows, counts the lookup multiplicities and returns all columns.
+    /// Adds the random rows or shortens the last block, counts the multiplicities and returns all columns.
     fn finish(
         mut self,
         output: Output<D>,
+        short: Option<&ShortCircuit>,
         random_rows: Option<RandomRows<'_>>,
         monitor: Option<RangeMonitor<'_>>,
     ) -> Result<LayerValues<CudaBackend<D>>, NoWitness> {
@@ -219,15 +225,20 @@ impl<'a, D: Device> ForwardPass<'a, D> {
             self.write_mask_column(random)
                 .ok_or(NoWitness::Unsupported)?;
         }
-        let (columns, rows) = self.store.finish().ok_or(NoWitness::Unsupported)?;
+        let (mut columns, mut rows) = self.store.finish().ok_or(NoWitness::Unsupported)?;
         if let Some(random) = random_rows {
             write_fresh_rows(backend, random, &rows, row_log).ok_or(NoWitness::Unsupported)?;
         }
+        if let Some(short) = short {
+            WitnessBuffers { columns, rows, .. } =
+                backend.shorten_witness(short, &columns, row_log);
+        }
+        let circuit = short.map_or(self.circuit, |short| &short.circuit);
         backend
-            .count_multiplicities(self.circuit, &columns, self.findings.missing_tuple_flag())
+            .count_multiplicities(circuit, &columns, self.findings.missing_tuple_flag())
             .ok_or(NoWitness::Unsupported)?;
         self.findings.report(monitor)?;
-        let beside = self.circuit.sums.iter().map(|sum| 4 << sum.log_size).sum();
+        let beside = circuit.sums.iter().map(|sum| 4 << sum.log_size).sum();
         let witness = backend.distribute(
             WitnessBuffers {
                 columns,

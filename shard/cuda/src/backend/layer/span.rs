@@ -1,4 +1,4 @@
-//! Merges the witnesses of a span's layers without copying them to the host. In a GPU group, the
+//! Shortens and merges the witnesses of layers without copying them to the host. In a GPU group, the
 //! first GPU computes the layers, and only the merged witness is distributed.
 
 use super::super::CudaBackend;
@@ -8,6 +8,7 @@ use super::column_store::allocate_witness;
 use crate::device::Device;
 use bytemuck::{Pod, Zeroable};
 use obelysk_protocol::circuit::merge::MergedCircuit;
+use obelysk_protocol::circuit::short_block::{DroppedVariables, ShortCircuit};
 use obelysk_shard::kernels::groups::SpanKernels;
 use obelysk_shard::kernels::layer::WitnessBuffers;
 use std::ops::Range;
@@ -21,8 +22,16 @@ const SOURCE_COST: usize = 12;
 struct MergeJob {
     out: u64,
     n: u64,
+    dropped: u64,
     first_source: u32,
     source_count: u32,
+}
+
+/// The columns that add up to one column of a new witness.
+#[derive(Clone, Default)]
+struct Sources {
+    addresses: Vec<u64>,
+    dropped: DroppedVariables,
 }
 
 impl<D: Device> SpanKernels<Self> for CudaBackend<D> {
@@ -53,25 +62,53 @@ impl<D: Device> SpanKernels<Self> for CudaBackend<D> {
         row_log: usize,
     ) -> WitnessBuffers<Self> {
         let witness = allocate_witness(self, &merged.circuit, row_log, 0);
-        let mut sources = vec![Vec::new(); witness.columns.len()];
+        let mut sources = vec![Sources::default(); witness.columns.len()];
         let indices = merged.witness_indices.iter().flatten();
         for (column, &index) in layers.iter().flatten().zip(indices) {
-            sources[index].push(column.data.address());
+            sources[index].addresses.push(column.data.address());
         }
+        self.fill_columns(&witness.columns, &sources);
+        self.distribute(witness, Some(row_log))
+    }
+}
+
+impl<D: Device> CudaBackend<D> {
+    /// Shortens columns as [`shorten_columns`](obelysk_shard::witness::shorten_columns) does, and
+    /// stacks them in rows of `2^row_log`.
+    pub(super) fn shorten_witness(
+        &self,
+        short: &ShortCircuit,
+        whole: &[Column<D>],
+        row_log: usize,
+    ) -> WitnessBuffers<Self> {
+        let witness = allocate_witness(self, &short.circuit, row_log, 0);
+        let sources = short.origins.iter().map(|origin| Sources {
+            addresses: vec![whole[origin.index].data.address()],
+            dropped: origin.dropped,
+        });
+        self.fill_columns(&witness.columns, &sources.collect::<Vec<_>>());
+        witness
+    }
+
+    fn fill_columns(&self, columns: &[Column<D>], sources: &[Sources]) {
         let mut jobs = Jobs::default();
-        let mut first_source = 0;
-        for (column, sources) in witness.columns.iter().zip(&sources) {
+        let mut all_addresses = Vec::new();
+        for (column, Sources { addresses, dropped }) in columns.iter().zip(sources) {
             let job = MergeJob {
                 out: column.data.address(),
                 n: column.len as u64,
-                first_source,
-                source_count: sources.len() as u32,
+                dropped: dropped.mask(),
+                first_source: all_addresses.len() as u32,
+                source_count: addresses.len() as u32,
             };
-            jobs.push(job, column.len, SOURCE_COST * sources.len());
-            first_source += job.source_count;
+            jobs.push(
+                job,
+                column.len,
+                SOURCE_COST * (addresses.len() + dropped.count()),
+            );
+            all_addresses.extend(addresses);
         }
-        let sources = self.upload_u64(&sources.concat());
+        let sources = self.upload_u64(&all_addresses);
         self.launch_jobs("merge_columns", &jobs, &[sources.arg()]);
-        self.distribute(witness, Some(row_log))
     }
 }
