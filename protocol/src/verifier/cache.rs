@@ -11,6 +11,7 @@ use super::registered::Registered;
 use super::seed::RegistrationHashes;
 use super::statement::LazyStatement;
 use crate::circuit::int16::{TextShape, TextValues};
+use crate::circuit::short_block::ShortBlock;
 use crate::transcript::{Digest, HashSuite};
 use std::fmt;
 use std::ops::Range;
@@ -22,9 +23,8 @@ const DEFAULT_MAX_BYTES: usize = 128 << 20;
 /// Speeds up the verification of further proofs. Pass it to
 /// [`VerifyOptions::cache`](super::VerifyOptions::cache).
 ///
-/// Circuits are reused if a text has as many token blocks as an earlier one, and its sequences start
-/// in the same rows. If its last block is short, it must also have as many tokens. Clones share their
-/// contents, and any number of threads and models may use them.
+/// Circuits are reused if a text has the same token blocks as an earlier one, and its sequences start
+/// in the same rows. Clones share their contents, and any number of threads and models may use them.
 ///
 /// # Soundness
 /// Circuits are found by model id. Verdicts are the same as without a cache if every registration
@@ -56,9 +56,7 @@ struct StatementKey {
     model_id: Digest,
     mode: Mode,
     shape: TextShape,
-    /// The number of tokens if the last block is short. Its copies of the rotary tables cannot be
-    /// replaced.
-    exact_tokens: Option<usize>,
+    short_block: Option<ShortBlock>,
 }
 
 struct CachedSpan {
@@ -168,17 +166,24 @@ impl VerifierCache {
             return build();
         };
         let layers = pass.layer..pass.layer + span.len();
-        let values = || TextValues::new(decoder, statement.exp_tables(), input, layers.clone());
+        let short_block = model.short_block(input.tokens());
+        let short = short_block.zip(Some(&statement.short_tables));
+        let values = || {
+            TextValues::new(
+                decoder,
+                statement.exp_tables(),
+                short,
+                input,
+                layers.clone(),
+            )
+        };
         let key = StatementKey {
             model_id: statement.model_id,
             mode: statement.mode,
             shape: TextShape::of(input),
-            exact_tokens: model.short_block(input.tokens()).map(|_| input.tokens()),
+            short_block,
         };
         let adapt = |mut cached: CachedSpan| {
-            if cached.key.exact_tokens.is_some() {
-                return Some(cached);
-            }
             let values = values();
             // The circuit is copied only if another thread is reading it.
             values.replace(

@@ -15,6 +15,7 @@ use crate::circuit::functions::{FunctionLayout, for_opening};
 use crate::circuit::input::HIDDEN_ID;
 use crate::circuit::lists::{self, ListsError};
 use crate::circuit::segment::Circuit;
+use crate::circuit::short_block::ShortTables;
 use crate::circuit::{self, PublicInput, exp_tables};
 use crate::transcript::{Digest, HashSuite};
 use std::borrow::Cow;
@@ -56,6 +57,7 @@ pub struct LazyStatement {
     pub model_id: Digest,
     /// The exponential lookup tables of the softmax, shared by all circuits.
     exp_tables: ExpTables,
+    pub(super) short_tables: ShortTables,
     /// Layout of the committed function tables (lookup tables of functions such as activations), if
     /// the model has them. Computed when the first circuit is built.
     function_layout: OnceLock<Arc<FunctionLayout>>,
@@ -138,6 +140,7 @@ impl LazyStatement {
             mode,
             model_id,
             exp_tables: exp_tables(),
+            short_tables: ShortTables::default(),
             function_layout: OnceLock::new(),
             cache: None,
         })
@@ -212,7 +215,7 @@ impl StatementView for LazyStatement {
         let circuit = if model.tables.is_some() {
             for_opening(circuit)
         } else if let Some(block) = model.short_block(self.input.tokens()) {
-            block.shorten(circuit)?.circuit
+            block.shorten_sharing(circuit, &self.short_tables)?.circuit
         } else {
             circuit
         };

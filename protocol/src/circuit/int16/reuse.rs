@@ -7,6 +7,7 @@ use super::super::attention::ExpTables;
 use super::super::descriptor::Int16Model;
 use super::super::input::{PublicInput, TokenBlocks};
 use super::super::segment::{Circuit, PublicColumn};
+use super::super::short_block::{Axes, ShortBlock, ShortTables};
 use super::rope::row_positions;
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,6 +37,7 @@ pub(crate) struct TextValues {
     tokens: usize,
     /// The rotary tables of each layer in turn. They are the allocations that circuits read.
     rotations: Vec<Arc<Vec<i32>>>,
+    has_short_block: bool,
 }
 
 impl TextValues {
@@ -44,6 +46,7 @@ impl TextValues {
     pub fn new(
         model: &Int16Model,
         tables: &ExpTables,
+        short: Option<(ShortBlock, &ShortTables)>,
         input: &PublicInput,
         layers: Range<usize>,
     ) -> Self {
@@ -63,10 +66,21 @@ impl TextValues {
                 model.qk_part_log(),
             );
             rotations.extend(blocks.iter().flatten().flatten().cloned());
+            if let Some((block, short_tables)) = short {
+                let axes = Axes {
+                    token_log: block_log,
+                    skip: model.order().low_log(),
+                    log_channels: model.qk_part_log(),
+                    dropped: block.dropped(),
+                };
+                let last = blocks.last().into_iter().flatten().flatten();
+                rotations.extend(last.map(|whole| short_tables.get_or_compute(whole, axes)));
+            }
         }
         Self {
             tokens: input.tokens(),
             rotations,
+            has_short_block: short.is_some(),
         }
     }
 
@@ -82,9 +96,17 @@ impl TextValues {
     /// column of another origin, and must then be discarded.
     ///
     /// # Soundness
-    /// Both texts must have the same shape. The builder's check for wraparound need not be
-    /// repeated: a rotation has three terms, which reach at most 2^29 at any position.
+    /// Both texts must have the same shape and short block. The builder's check for wraparound need
+    /// not be repeated: a rotation has three terms, which reach at most 2^29 at any position.
     pub fn replace(&self, old: &Self, circuit: &mut Circuit) -> Option<()> {
+        // A short block's masks and biases are tables too, and stay. So that no rotation can be
+        // mistaken for one of them, all rotations must be found.
+        let is_read = |table| {
+            circuit.public.iter().any(|column| matches!(column, PublicColumn::Table { values, .. } if Arc::ptr_eq(table, values)))
+        };
+        if old.has_short_block && !old.rotations.iter().all(is_read) {
+            return None;
+        }
         circuit.tokens = self.tokens;
         for column in &mut circuit.public {
             match column {
@@ -92,8 +114,12 @@ impl TextValues {
                     let index = old
                         .rotations
                         .iter()
-                        .position(|table| Arc::ptr_eq(table, values))?;
-                    *values = self.rotations.get(index)?.clone();
+                        .position(|table| Arc::ptr_eq(table, values));
+                    match index {
+                        Some(index) => *values = self.rotations.get(index)?.clone(),
+                        None if old.has_short_block => {}
+                        None => return None,
+                    }
                 }
                 PublicColumn::Keys { .. } => {}
                 PublicColumn::Below { .. } | PublicColumn::Noise(_) => return None,

@@ -5,10 +5,12 @@
 //! *dropped*: fixed to 0 in every column, equation and product.
 
 mod dropped;
+mod public;
 mod rewrite;
 mod search;
 
 pub use dropped::DroppedVariables;
+pub(crate) use public::{Axes, ShortTables};
 
 use super::builder::BuildError;
 use super::descriptor::MAX_TOKENS;
@@ -79,9 +81,18 @@ impl ShortBlock {
     /// [`BuildError`] if anything but padding rows would be dropped. That never happens for an int16
     /// decoder with public weights.
     pub fn shorten(self, circuit: Circuit) -> Result<ShortCircuit, BuildError> {
+        self.shorten_sharing(circuit, &ShortTables::default())
+    }
+
+    /// Like [`Self::shorten`], but shares rotary tables with the statement's other layers.
+    pub(crate) fn shorten_sharing(
+        self,
+        circuit: Circuit,
+        tables: &ShortTables,
+    ) -> Result<ShortCircuit, BuildError> {
         let segment = circuit.name.clone();
         let short = search::Search::run(&circuit, self)
-            .and_then(|found| rewrite::rewrite(circuit, &found, self.dropped()))
+            .and_then(|found| rewrite::rewrite(circuit, &found, self.dropped(), tables))
             .map_err(|reason| BuildError::Shape {
                 segment,
                 reason: format!("the last token block cannot be shortened, because {reason}"),
@@ -102,7 +113,7 @@ impl ShortBlock {
     }
 
     /// Returns the token variables that the block loses.
-    fn dropped(self) -> DroppedVariables {
+    pub(crate) fn dropped(self) -> DroppedVariables {
         DroppedVariables::range(self.log..self.blocks.log)
     }
 }

@@ -5,15 +5,14 @@
 //! short block's sums therefore become committed columns, which relations tie to their products.
 
 use super::search::{Found, Point};
-use super::{DroppedVariables, Origin, ShortCircuit};
+use super::{DroppedVariables, Origin, ShortCircuit, ShortTables};
 use crate::circuit::expr::{Expr, Source};
 use crate::circuit::segment::{
-    Circuit, Column, Coord, Eval, Factor, PublicColumn, Relation, Selection, Value, log2_ceil,
+    Circuit, Column, Coord, Eval, Factor, Relation, Selection, Value, log2_ceil,
 };
 use crate::circuit::shape::rho;
 use std::collections::BTreeMap;
 use std::mem::take;
-use std::sync::Arc;
 
 type Result<T = ()> = std::result::Result<T, &'static str>;
 
@@ -22,6 +21,7 @@ pub(super) fn rewrite(
     mut circuit: Circuit,
     found: &Found,
     tokens: DroppedVariables,
+    tables: &ShortTables,
 ) -> Result<ShortCircuit> {
     shorten_products(&mut circuit, found)?;
     for (relation, point) in circuit.relations.iter_mut().zip(&found.relations) {
@@ -37,6 +37,7 @@ pub(super) fn rewrite(
     }
     let mut rewriter = Rewriter {
         circuit,
+        tables,
         origins: Vec::new(),
         sums: Vec::new(),
         copies: BTreeMap::new(),
@@ -151,8 +152,9 @@ fn shorten_selection(
     Ok(())
 }
 
-struct Rewriter {
+struct Rewriter<'a> {
     circuit: Circuit,
+    tables: &'a ShortTables,
     origins: Vec<Origin>,
     /// What each sum of the whole circuit has become.
     sums: Vec<Source>,
@@ -160,7 +162,7 @@ struct Rewriter {
     copies: BTreeMap<(Source, DroppedVariables), Source>,
 }
 
-impl Rewriter {
+impl Rewriter<'_> {
     /// Shortens the columns, and adds those for sums and gains before the multiplicities.
     fn shorten_witness(&mut self, found: &Found, tokens: DroppedVariables) {
         for (index, &dropped) in found.columns.iter().enumerate() {
@@ -300,7 +302,8 @@ impl Rewriter {
             return Ok(copy);
         }
         let copy = Source::Public(self.circuit.public.len() as u32);
-        let table = remaining_rows(&self.circuit, source, dropped)?;
+        let table = self.tables.remaining_rows(&self.circuit, source, dropped);
+        let table = table.ok_or("it reads a public column of a head or an int8 model")?;
         self.circuit.public.push(table);
         self.copies.insert((source, dropped), copy);
         Ok(copy)
@@ -312,55 +315,5 @@ fn column_at(column: u32, point: Vec<Coord>) -> Eval {
         blocks: vec![column],
         lo: point,
         hi: Vec::new(),
-    }
-}
-
-/// Tabulates a public source over the variables that remain.
-fn remaining_rows(
-    circuit: &Circuit,
-    source: Source,
-    dropped: DroppedVariables,
-) -> Result<PublicColumn> {
-    let token_log = circuit.token_log;
-    // The source depends on the token, and on `log_channels` variables that start `skip` above it.
-    let tabulate = |skip: usize, log_channels: usize, value: &dyn Fn(usize, usize) -> i32| {
-        let first = token_log + skip;
-        let [start, end] =
-            [first, first + log_channels].map(|k| dropped.remaining(k).max(token_log));
-        let bits = |row: u64, from: usize, len: usize| (row >> from & ((1 << len) - 1)) as usize;
-        let low: Vec<u64> = (0..1 << token_log)
-            .map(|k| dropped.whole_index(k))
-            .collect();
-        let high = (0..1 << (end - start)).map(|k| dropped.whole_index(k << start));
-        let rows = high.flat_map(|high| low.iter().map(move |low| low | high));
-        let values = rows.map(|row| value(bits(row, 0, token_log), bits(row, first, log_channels)));
-        Ok(PublicColumn::Table {
-            values: Arc::new(values.collect()),
-            skip: start - token_log,
-            log_channels: end - start,
-        })
-    };
-    let unsupported = Err("it reads a public column of a head or an int8 model");
-    match source {
-        Source::Param(i) => {
-            let param = &circuit.params[i as usize];
-            tabulate(0, param.log_size, &|_, c| {
-                param.values.get(c).copied().unwrap_or(0)
-            })
-        }
-        Source::Public(i) => match &circuit.public[i as usize] {
-            PublicColumn::Table {
-                values,
-                skip,
-                log_channels,
-            } => tabulate(*skip, *log_channels, &|t, c| values[t + (c << token_log)]),
-            PublicColumn::Keys { visible, heads_log } => {
-                tabulate(*heads_log, token_log, &|t, key| {
-                    (visible[t].0..visible[t].1).contains(&(key as u32)).into()
-                })
-            }
-            PublicColumn::Below { .. } | PublicColumn::Noise(_) => unsupported,
-        },
-        Source::Col(_) | Source::Sum(_) | Source::Mask => unsupported,
     }
 }

@@ -68,7 +68,6 @@ fn no_earlier_statement_changes_a_circuit() {
             two_blocks(6),
             two_blocks(2),
             two_blocks(3),
-            two_blocks(3),
         ] {
             let [cached, fresh] = [Some(&cache), None]
                 .map(|cache| format!("{:?}", layer_circuits(&model, &rows, cache)));
@@ -81,11 +80,23 @@ fn no_earlier_statement_changes_a_circuit() {
 fn a_circuit_of_whole_blocks_does_not_serve_a_short_block() {
     let model = Registered::read(GOLDEN[0].registration).unwrap();
     let cache = VerifierCache::default();
-    for rows in [100, 70, 100] {
+    for rows in [100, 70, 72, 69, 100] {
         let [cached, fresh] = [Some(&cache), None]
             .map(|cache| format!("{:?}", layer_circuits(&model, &[rows], cache)));
         assert!(cached == fresh, "{rows}");
     }
+}
+
+#[test]
+fn a_short_block_is_reused_for_another_length() {
+    let model = Registered::read(GOLDEN[0].registration).unwrap();
+    let cache = VerifierCache::default();
+    layer_circuits(&model, &[70], Some(&cache));
+    for cached in &mut cache.lock().spans {
+        Arc::make_mut(&mut cached.circuit).circuit.name.clear();
+    }
+    let circuits = layer_circuits(&model, &[72], Some(&cache));
+    assert!(circuits.iter().all(|span| span.circuit.name.is_empty()));
 }
 
 #[test]
