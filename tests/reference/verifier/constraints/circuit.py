@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -14,6 +14,19 @@ from ..tables.lookup import Table, unsigned_range
 from .expression import Column, Expression, Sent, expression
 from .interval import Interval
 from .items import Z_IN, Constraint, Evaluation, Factor, Lookup, Matrix, Point, Product, Relation
+
+
+@dataclass(frozen=True)
+class SegmentItems:
+    """Where the current segment starts in each list, and the items that shortening treats specially."""
+
+    first_lookup: int = 0
+    first_constraint: int = 0
+    first_product: int = 0
+    first_relation: int = 0
+    gains: list[Column] = field(default_factory=list)
+    claimed: dict[Sent, Evaluation] = field(default_factory=dict)
+    boundary_columns: dict[int, list[Column]] = field(default_factory=dict)  # by boundary value, incoming or outgoing
 
 
 class Circuit:
@@ -31,8 +44,9 @@ class Circuit:
         self.relations: list[Relation] = []
         self.multiplicities: list[Column] = []
         self.weight_rows_by_segment: list[int] = []
+        self.deferred_outputs: dict[int, list[Evaluation]] = {}
+        self.segment = SegmentItems()
         self._tiles = 0
-        self._deferred_outputs: dict[int, list[Evaluation]] = {}
 
     def over(self, variables: int) -> Scope:
         return Scope(self, variables)
@@ -58,7 +72,8 @@ class Circuit:
 
     def claim(self, blocks: list[Column], point: Point) -> Sent:
         self.claims.append(Sent("claims", len(self.claims)))
-        self.relate([Evaluation(blocks, point)], self.claims[-1])
+        evaluation = self.segment.claimed[self.claims[-1]] = Evaluation(blocks, point)
+        self.relate([evaluation], self.claims[-1])
         return self.claims[-1]
 
     def product(self, variables: int, *factors: Factor) -> Sent:
@@ -70,15 +85,20 @@ class Circuit:
 
     def relate_input(self, index: int, copy: list[Column]) -> None:
         """Ties a copy to an incoming boundary value, or to the output of the layer before it in the span."""
-        if index in self._deferred_outputs:
-            output = [Evaluation(term.blocks, Z_IN, -term.coefficient) for term in self._deferred_outputs.pop(index)]
+        self.segment.boundary_columns.setdefault(index, []).extend(copy)
+        if index in self.deferred_outputs:
+            output = [
+                Evaluation(term.blocks, tuple(Z_IN[k] for _, k in term.point), -term.coefficient)
+                for term in self.deferred_outputs.pop(index)
+            ]
             self.relate([Evaluation(copy, Z_IN), *output], 0)
         else:
             self.relate([Evaluation(copy, Z_IN)], Sent("in", index))
 
     def relate_output(self, index: int, output: list[Evaluation]) -> None:
+        self.segment.boundary_columns.setdefault(index, []).extend(block for term in output for block in term.blocks)
         if self.merged:
-            self._deferred_outputs[index] = output
+            self.deferred_outputs[index] = output
         else:
             self.relate(output, Sent("out", index))
 
@@ -87,14 +107,15 @@ class Circuit:
         if free_slots := -self._tiles % self.model.slots_per_row:
             self.matrix(1 << self.model.tile_inputs_log, free_slots << self.model.tile_outputs_log)
         self._tiles = 0
+        self.segment = SegmentItems(len(self.lookups), len(self.constraints), len(self.products), len(self.relations))
 
     def end_segment(self) -> None:
         require(self._tiles <= 2**22, "a segment has too many tiles")
         self.weight_rows_by_segment.append(ceil_div(self._tiles, self.model.slots_per_row))
 
     def finish(self) -> None:
-        for index in sorted(self._deferred_outputs):
-            self.relate(self._deferred_outputs[index], Sent("out", index))
+        for index in sorted(self.deferred_outputs):
+            self.relate(self.deferred_outputs[index], Sent("out", index))
         for number, table in enumerate(self.tables):
             self.multiplicities.append(self.over(table.variables).column())
             lookups = sum(1 << lookup.variables for lookup in self.lookups if lookup.table == number)

@@ -74,7 +74,24 @@ class Sent(Expression):
         self.index = index
 
 
-Operand = Column | Public | Sent
+class Total(Expression):
+    """One sum with several accumulators. Shortening gives them one column together."""
+
+    def __init__(self, accumulators: Iterable[Sent]) -> None:
+        super().__init__([Monomial(1, (self,))])
+        self.accumulators = list(accumulators)
+
+
+Sum = Sent | Total
+Operand = Column | Public | Sum
+
+
+def accumulators_of(value: Sum) -> list[Sent]:
+    return value.accumulators if isinstance(value, Total) else [value]
+
+
+def operands(*expressions: Expression) -> set[Operand]:
+    return {factor for value in expressions for monomial in value.monomials for factor in monomial.factors}
 
 
 def expression(value: Expression | int) -> Expression:

@@ -4,10 +4,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 from ..primitives.integers import lg
-from .expression import Column, Expression, Sent
+from .expression import Column, Expression, Operand, Sent, operands
 
 PointName = Literal["rho", "kappa", "z_in", "z_out", "halves"]
-Point = tuple[tuple[PointName, int], ...]
+Coordinate = tuple[PointName, int]
+Point = tuple[Coordinate, ...]
 
 # No point of a supported model is longer.
 MAX_COORDINATES = 64
@@ -24,18 +25,26 @@ Z_OUT = coordinates("z_out")
 HALVES = coordinates("halves")
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Lookup:
     table: int  # its number in the circuit
     variables: int
     entries: tuple[Expression, ...]
     mask: Expression
 
+    @property
+    def reads(self) -> set[Operand]:
+        return operands(*self.entries, self.mask)
 
-@dataclass(frozen=True)
+
+@dataclass(frozen=True, eq=False)
 class Constraint:
     variables: int
     expression: Expression
+
+    @property
+    def reads(self) -> set[Operand]:
+        return operands(self.expression)
 
 
 @dataclass(frozen=True)
@@ -57,13 +66,14 @@ class Equal:
 class Select:
     """The factor that is 1 at these pairs of a token row and a summed index."""
 
+    token: Point
     pairs: list[tuple[int, int]]
 
 
 Factor = Sent | Equal | Select
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Product:
     variables: int
     factors: tuple[Factor, ...]
@@ -86,7 +96,7 @@ class Evaluation:
         return self.point[self.blocks[0].variables :][: lg(len(self.blocks))]
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Relation:
     left: list[Evaluation]
     right: Expression

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from ..constraints.circuit import Circuit
-from ..constraints.expression import Column, Sent, add_up
+from ..constraints.expression import Column, Sent, Total
 from ..constraints.interval import signed, unsigned
 from ..constraints.items import KAPPA, RHO, Equal, Point
 from ..inputs.model import Layer
@@ -86,7 +86,7 @@ class Attention:
         for part in range(model.value_parts.count):
             for i, head_set in enumerate(claims):
                 value_block = part * model.key_sets.count + i % model.key_sets.count
-                total = add_up(self._product_per_head(circuit.tau, w, v[t][value_block]) for t, w in head_set.items())
+                total = Total(self._product_per_head(circuit.tau, w, v[t][value_block]) for t, w in head_set.items())
                 low, high = over.columns(2)
                 if fraction_bits == 0:
                     over.lookup(lookup.two_bytes(), low, high + 128)

@@ -1,6 +1,7 @@
 """Builds the circuit of a span from those of its segments."""
 
 from ..constraints.circuit import Circuit
+from ..constraints.shortening import shorten
 from ..inputs.model import Model
 from ..inputs.rows import Rows
 from ..inputs.segments import Kind, Span
@@ -20,6 +21,8 @@ def build_circuit(model: Model, rows: Rows, span: Span) -> Circuit:
                 add_layer(circuit, rows, segment)
             case Kind.HEAD:
                 add_head(circuit, rows)
+        if rows.sigma < rows.tau:
+            shorten(circuit, rows)
         circuit.end_segment()
     circuit.finish()
     return circuit

@@ -3,7 +3,7 @@
 import numpy as np
 
 from ..constraints.circuit import Circuit
-from ..constraints.expression import Public, Sent, add_up
+from ..constraints.expression import Public, Sent, Total
 from ..constraints.interval import signed, unsigned
 from ..constraints.items import KAPPA, RHO, Matrix, Select
 from ..inputs.model import Model
@@ -29,7 +29,7 @@ def add_head(circuit: Circuit, rows: Rows) -> None:
     for block, selections in zip(rows.checked_blocks, sources, strict=True):
         selected = over.columns(model.stream_blocks.count)
         for i, y in enumerate(selected):
-            over.zero(y - add_up(circuit.product(rows.tau, selection, norms[t][i]) for t, selection in selections.items()))
+            over.zero(y - Total(circuit.product(rows.tau, selection, norms[t][i]) for t, selection in selections.items()))
         choose_targets(circuit, block, claim_input(circuit, selected), matrices)
 
 
@@ -39,7 +39,7 @@ def select_sources(block: list[CheckedRow], tau: int) -> dict[int, Select]:
     for r, row in enumerate(block):
         if row.source:
             t, within_block = divmod(row.source.row, 1 << tau)
-            selections.setdefault(t, Select([])).pairs.append((r, within_block))
+            selections.setdefault(t, Select(RHO[: lg(len(block))], [])).pairs.append((r, within_block))
     return selections
 
 
@@ -66,7 +66,7 @@ def choose_targets(circuit: Circuit, block: list[CheckedRow], norm: Sent, matric
         lows.append(low)
         highs.append(high)
 
-    targets = Select([(r, r + (row.target << circuit.tau)) for r, row in enumerate(block)])
+    targets = Select(RHO[: circuit.tau], [(r, r + (row.target << circuit.tau)) for r, row in enumerate(block)])
     variables = per_logit.variables + lg(len(matrices))
     low_gap = circuit.product(variables, targets, circuit.claim(lows, KAPPA))
     high_gap = circuit.product(variables, targets, circuit.claim(highs, KAPPA))

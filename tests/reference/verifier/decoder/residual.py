@@ -12,7 +12,7 @@ from ..primitives.field import P
 from ..tables import lookup
 from .norm import normalise
 from .stream import Limbs, Stream, join
-from .weights import LayerWeights, SplitInput, bias, gain, times
+from .weights import LayerWeights, SplitInput, bias, block_biases, gain, times
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ class Branch:
         branch = []
         for i, matrix in enumerate(self.matrices):
             biases = bias(self.circuit, self.projection.biases, i, matrix.outputs)
-            self._check_wraparound(x.interval, spanning(biases.values))
+            self._check_wraparound(x.interval, spanning(block_biases(self.projection.biases, i, matrix.outputs)))
             high = times(self.circuit, inputs.high, matrix) + biases
             low = times(self.circuit, inputs.low, matrix)
             branch.append(Split(low, high))

@@ -59,13 +59,17 @@ def times(circuit: Circuit, inputs: Sent | Select, matrix: Matrix) -> Sent:
     return circuit.product(lg(matrix.inputs), inputs, matrix.claim)
 
 
-def bias(circuit: Circuit, biases: Array | None, block: int, outputs: int) -> Public:
-    """Returns a block's biases over (token, output). Missing ones are 0."""
-    values = np.zeros((1, outputs), dtype=np.int64)
-    if biases is not None:
-        present = biases[block * outputs : (block + 1) * outputs]
-        values[0, : len(present)] = present
-    return Public(values, circuit.tau, lg(outputs))
+def block_biases(biases: Array, block: int, outputs: int) -> Array:
+    """Returns a block's biases. Missing ones are 0."""
+    present = biases[block * outputs : (block + 1) * outputs]
+    return np.pad(present, (0, outputs - len(present)))
+
+
+def bias(circuit: Circuit, biases: Array | None, block: int, outputs: int) -> Public | int:
+    """Returns a block's biases over (token, output). Without biases there is no vector, which matters to shortening."""
+    if biases is None or len(biases) == 0:
+        return 0
+    return Public(block_biases(biases, block, outputs), circuit.tau, lg(outputs))
 
 
 def project(circuit: Circuit, norm: Sent, matrices: list[Matrix], biases: Array | None) -> list[Column]:
@@ -83,5 +87,7 @@ def gain(circuit: Circuit, gains: Matrix, index: int, interval: Interval) -> Col
     """Copies one input of a matrix into a column, which unlike a sum can be bounded and multiplied."""
     over = circuit.over(circuit.tau + lg(gains.outputs))
     column = over.column(interval)
-    over.zero(column - times(circuit, Select([(row, index) for row in range(1 << circuit.tau)]), gains))
+    every_row = Select(RHO[: circuit.tau], [(row, index) for row in range(1 << circuit.tau)])
+    over.zero(column - times(circuit, every_row, gains))
+    circuit.segment.gains.append(column)
     return column

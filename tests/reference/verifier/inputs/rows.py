@@ -37,6 +37,7 @@ class CheckedRow:
 class Rows:
     blocks: list[list[Row]]
     checked_blocks: list[list[CheckedRow]]
+    sigma: int  # the variables of the last block's proved rows: tau, unless it is short
 
     @property
     def tau(self) -> int:
@@ -47,8 +48,8 @@ class Rows:
         return lg(len(self.checked_blocks[0]))
 
     @property
-    def padded_count(self) -> int:
-        return len(self.blocks) << self.tau
+    def proved_count(self) -> int:
+        return ((len(self.blocks) - 1) << self.tau) + (1 << self.sigma)
 
     def first_seen(self, block: int, window: int) -> list[int]:
         """Returns the first row that each row of a block sees. It sees all rows from there to itself."""
@@ -59,7 +60,7 @@ class Rows:
         return range(min(self.first_seen(block, window)) >> self.tau, block + 1)
 
 
-def lay_out_rows(model: Model, sequences: list[Sequence]) -> Rows:
+def lay_out_rows(model: Model, sequences: list[Sequence], *, may_shorten: bool) -> Rows:
     require(len(sequences) > 0, "the statement has no sequence")
     rows: list[Row] = []
     checked = []
@@ -74,7 +75,11 @@ def lay_out_rows(model: Model, sequences: list[Sequence]) -> Rows:
     require(len(checked) <= 4096, "the completions have too many tokens")
     require(len(rows) <= (16_384 if model.head_width <= 1024 else 4096), "the statement has too many tokens")
     padding_target = int(model.head_biases.argmax()) if len(model.head_biases) else 0
-    return Rows(in_blocks(rows, Row(None, 0, rows[-1].start)), in_blocks(checked, CheckedRow(padding_target, None)))
+    blocks = in_blocks(rows, Row(None, 0, rows[-1].start))
+    tau = lg(len(blocks[0]))
+    sigma = max(2, lg(len(rows) - ((len(blocks) - 1) << tau)))
+    short = may_shorten and sigma < tau and sigma <= 6 and len(rows) <= 4096
+    return Rows(blocks, in_blocks(checked, CheckedRow(padding_target, None)), sigma if short else tau)
 
 
 def in_blocks(rows: list[T], padding: T) -> list[list[T]]:

@@ -37,7 +37,7 @@ Group = list[Span]
 
 
 def divide(registration: Registration, rows: Rows) -> list[Group]:
-    longest = longest_span(registration.model, rows.padded_count) if registration.several_groups else 1
+    longest = longest_span(registration.model, rows.proved_count) if registration.several_groups else 1
     groups = []
     for _, segments in groupby(list_segments(registration.roots, rows), key=lambda segment: segment.weight_root):
         runs = groupby(segments, key=lambda segment: segment.kind)

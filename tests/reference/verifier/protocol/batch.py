@@ -3,7 +3,7 @@
 from collections import defaultdict
 from dataclasses import dataclass
 
-from ..constraints.expression import Column, Expression, Operand, Public, Sent
+from ..constraints.expression import Column, Expression, Operand, Public, Sent, Total
 from ..constraints.items import RHO, Point, Relation
 from ..primitives.field import ONE, ZERO, Felt, powers, total
 from ..primitives.multilinear import eq_index, integer_extension
@@ -71,6 +71,8 @@ class Batch:
                     self.known += scaled
                 case (Sent() as sent,):
                     self.known += scaled * self.bindings.value(sent)
+                case (Total() as several,):
+                    self.known += scaled * total(map(self.bindings.value, several.accumulators))
                 case (Public() as vector,):
                     self.known += scaled * integer_extension(vector.values, self.bindings.point(RHO[: vector.variables]))
                 case (Column() as column,):

@@ -1,7 +1,7 @@
 """Step 2 of a span: one sumcheck reduces all accumulators to claims on their factors, at kappa."""
 
 from ..constraints.expression import Sent
-from ..constraints.items import KAPPA, RHO, Equal, Factor, Select
+from ..constraints.items import KAPPA, Equal, Factor, Select
 from ..outcomes import require
 from ..primitives.field import Felt, dot, encode, powers, product, total
 from ..primitives.multilinear import eq, eq_index
@@ -28,7 +28,7 @@ def check_products(transcript: Transcript, span: SpanProof, bindings: Bindings) 
             case Equal():
                 return eq(bindings.point(factor.left), bindings.point(factor.right))
             case Select():
-                token = bindings.point(RHO[: span.circuit.tau])
+                token = bindings.point(factor.token)
                 summed = bindings.point(KAPPA[:variables])
                 return total(eq_index(t, token) * eq_index(k, summed) for t, k in factor.pairs)
 
