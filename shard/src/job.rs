@@ -11,6 +11,7 @@ mod boundary;
 mod circuits;
 mod committed;
 mod earlier_formats;
+mod early_start;
 mod lists;
 mod opening;
 mod prefetch;
@@ -23,6 +24,7 @@ pub(crate) use earlier_formats::open_in_fork;
 pub use earlier_formats::{
     answer_queries, open_claims, open_with_seeds, reduce_claims, reduce_with_seeds,
 };
+pub(crate) use early_start::{EarlyStart, start_early};
 pub use opening::Reduction;
 pub(crate) use opening::{answer_at, reduce_in_fork, replay_fork};
 pub(crate) use prefetch::NextSpan;
@@ -37,6 +39,7 @@ use crate::kernels::CommitKernels;
 use crate::kernels::layer::LayerKernels;
 use crate::kernels::proof::{ProofKernels, ResidentWeights, Weights};
 use crate::prover::aggregate::join::AggregateError;
+use crate::prover::blinder::Blinder;
 use crate::prover::commitment::{CommittedTree, CommittedValues, RegisteredOracle};
 use crate::prover::final_sumcheck::Grinder;
 use crate::prover::group_tree::GroupTree;
@@ -728,7 +731,17 @@ pub fn prove_with_seeds<S: HashSuite, B: Backend>(
     segment: usize,
     committed: &Committed<B>,
 ) -> Result<SegmentClaims, JobError> {
-    prove_forked(backend, model, statement, seeds, segment, committed).map(|(claims, _)| claims)
+    prove_forked(
+        backend,
+        model,
+        statement,
+        seeds,
+        segment,
+        committed,
+        None,
+        &mut || (),
+    )
+    .map(|(claims, _)| claims)
 }
 
 /// A segment's transcript fork just after its claims are proved, with the oracle claims that remain
@@ -739,7 +752,7 @@ pub(crate) struct Fork<S: HashSuite> {
 }
 
 /// Like [`prove_with_seeds`], but also returns the transcript fork, so that the opening can
-/// continue from it.
+/// continue from it. `start_next` is called when a GPU has time for the next span.
 pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
@@ -747,14 +760,21 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     seeds: ForkSeeds,
     segment: usize,
     committed: &Committed<B>,
+    started: Option<EarlyStart<B>>,
+    start_next: &mut dyn FnMut(),
 ) -> Result<(SegmentClaims, Fork<S>), JobError> {
     let ForkSeeds { seed, start, .. } = &seeds;
     let circuit = committed.circuit(&model.registered, statement, segment)?;
-    let BoundaryValues { before, after } = tracing::info_span!("boundary").in_scope(|| {
+    let (boundaries, leaves) = started
+        .map(|early| (early.boundaries, early.leaves))
+        .unzip();
+    let evaluate = || {
+        let _span = tracing::info_span!("boundary").entered();
         boundary::evaluate(
             backend, model, statement, seed, segment, &circuit, committed,
         )
-    })?;
+    };
+    let BoundaryValues { before, after } = boundaries.map_or_else(evaluate, Ok)?;
     let input = input_for_span::<S>(
         &model.registered,
         statement,
@@ -775,6 +795,22 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     } else {
         None
     };
+    let overlap = segment::Overlap {
+        leaves,
+        before_planning: start_next,
+    };
+    let prove = |weights: Weights<'_, B>| {
+        segment::prove_overlapped(
+            &mut transcript,
+            Blinder::Clear,
+            backend,
+            &input,
+            &committed.columns,
+            weights,
+            &grinder,
+            overlap,
+        )
+    };
     let (proof, proved) = match weight_oracle.as_deref().and_then(Option::as_ref) {
         Some(oracle) => {
             let resident = Weights::Kept(ResidentWeights {
@@ -782,27 +818,13 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
                 digits: oracle.digits(),
                 plane: oracle.plane(),
             });
-            segment::prove(
-                &mut transcript,
-                backend,
-                &input,
-                &committed.columns,
-                resident,
-                &grinder,
-            )?
+            prove(resident)?
         }
         None => {
             let weights =
                 span::SpanWeights::read(&*model.model, committed.weight_segments.clone())?;
             let matrices = weights.matrix_rows(&circuit);
-            segment::prove(
-                &mut transcript,
-                backend,
-                &input,
-                &committed.columns,
-                &matrices,
-                &grinder,
-            )?
+            prove(Weights::Rows(&matrices))?
         }
     };
     let opening_point = proved

@@ -40,17 +40,15 @@ __device__ __forceinline__ void linear_sums(const SumJob& job, Task task) {
     add_warp_totals<2>(sums, job.totals);
 }
 
-// Sums the product of f(X, i) over all inputs f, at X = 0..3.
-__device__ __forceinline__ void product_sums(const SumJob& job, Task task) {
-    QM31 sums[4] = {qzero(), qzero(), qzero(), qzero()};
-    u32 count = job.input_count;
+// Adds the product of f(X, i) over `count` factors f to the sums at X = 0..3, for a task's i < n.
+__device__ __forceinline__ void add_factor_products(QM31 (&sums)[4], const QM31* const* factors, u32 count, u64 n, Task task) {
 #pragma unroll 1
-    for (u64 i = task.thread, n = job.n; i < n; i += task.threads) {
+    for (u64 i = task.thread; i < n; i += task.threads) {
         // The first two factors form a quadratic. Its second difference is constant, so three
         // multiplications give all four values.
-        QM31 at0 = job.inputs[0][2 * i], at1 = job.inputs[0][2 * i + 1], second_difference = qzero();
+        QM31 at0 = factors[0][2 * i], at1 = factors[0][2 * i + 1], second_difference = qzero();
         if (count > 1) {
-            QM31 g0 = job.inputs[1][2 * i], g1 = job.inputs[1][2 * i + 1];
+            QM31 g0 = factors[1][2 * i], g1 = factors[1][2 * i + 1];
             QM31 leading = qmul(qsub(at1, at0), qsub(g1, g0));
             second_difference = qadd(leading, leading);
             at0 = qmul(at0, g0);
@@ -60,7 +58,7 @@ __device__ __forceinline__ void product_sums(const SumJob& job, Task task) {
         QM31 product[4] = {at0, at1, at2, qadd(at2, qadd(difference, second_difference))};
 #pragma unroll 1
         for (u32 k = 2; k < count; k++) {
-            QM31 f0 = job.inputs[k][2 * i], f1 = job.inputs[k][2 * i + 1];
+            QM31 f0 = factors[k][2 * i], f1 = factors[k][2 * i + 1];
             QM31 slope = qsub(f1, f0), f2 = qadd(f1, slope);
             product[0] = qmul(product[0], f0);
             product[1] = qmul(product[1], f1);
@@ -69,6 +67,12 @@ __device__ __forceinline__ void product_sums(const SumJob& job, Task task) {
         }
         for (u32 x = 0; x < 4; x++) sums[x] = qadd(sums[x], product[x]);
     }
+}
+
+// Sums the product of f(X, i) over all inputs f, at X = 0..3.
+__device__ __forceinline__ void product_sums(const SumJob& job, Task task) {
+    QM31 sums[4] = {};
+    add_factor_products(sums, job.inputs, job.input_count, job.n, task);
     add_warp_totals<4>(sums, job.totals);
 }
 
@@ -82,4 +86,22 @@ extern "C" __global__ void round_sums(const SumJob* jobs, const u32* starts, u32
     else if (kind == SUM_LINEAR) linear_sums(job, task);
     else if (kind == SUM_COLUMN) column_sum(job, task);
     else if (task.thread < 4) atomicAdd(&job.totals->coordinates[task.thread], (u64)((const u32*)job.inputs[0])[task.thread]);
+}
+
+// One term of a weighted sum of products.
+struct ProductJob {
+    const QM31* factors[4];
+    u32 weight[4], pairs, factor_count;
+};
+
+// Adds the weighted sums of all products at X = 0..3 to the same four totals.
+extern "C" __global__ void weighted_products(const ProductJob* jobs, const u32* starts, u32 count, Total* totals) {
+    Task task = find_task(starts, count);
+    if (task.job == count) return;
+    const ProductJob& job = jobs[task.job];
+    QM31 sums[4] = {};
+    add_factor_products(sums, job.factors, job.factor_count, job.pairs, task);
+    const QFactor weight = qfactor(QM31{job.weight[0], job.weight[1], job.weight[2], job.weight[3]});
+    for (QM31& sum : sums) sum = qmul(weight, sum);
+    add_warp_totals<4>(sums, totals);
 }

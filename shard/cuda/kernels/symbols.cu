@@ -1,10 +1,10 @@
-// Computes the codeword symbols of int8 rows at a few positions, without encoding whole rows.
+// Computes the codeword symbols of rows at a few positions, without encoding whole rows.
 //
 // A symbol is the inner product of a row with the code's basis at the position. Element i of that
 // basis is the product of one factor for each set bit of i, and `factors` holds h + 1 of them for
 // each position. The basis thus repeats in every chunk of 2^chunk_log entries, up to a scale. One
-// matrix product multiplies all chunks of all rows with the first chunk's basis at all positions,
-// and a second kernel scales and adds the chunks of each row.
+// matrix product multiplies all chunks of all int8 rows with the first chunk's basis at all
+// positions, and a second kernel scales and adds the chunks of each row.
 
 // Returns the product of factors[bit] over the set bits of `index`.
 __device__ __forceinline__ u32 basis_element(const u32* factors, u32 index) {
@@ -14,6 +14,14 @@ __device__ __forceinline__ u32 basis_element(const u32* factors, u32 index) {
     return product;
 }
 
+// Computes `scale` times the first 16 elements of the basis with these factors.
+__device__ __forceinline__ void expand_basis(u32 (&basis)[16], u32 scale, const u32* factors) {
+    basis[0] = scale;
+    // Each further element follows from the one whose index lacks its lowest set bit.
+#pragma unroll
+    for (u32 k = 1; k < 16; k++) basis[k] = mmul(basis[k & (k - 1)], factors[k & 1 ? 0 : k & 2 ? 1 : k & 4 ? 2 : 3]);
+}
+
 // Writes the bytes of the first chunk's basis in the layout of `ByteRows`. Every eight positions
 // give 32 rows, lowest bytes first. `positions` must be a multiple of eight, and each of the `n`
 // iterations handles 16 elements at one position.
@@ -21,10 +29,7 @@ extern "C" __global__ void basis_bytes(const u32* factors, u32 h, u32 positions,
     for (u32 i = blockIdx.x * blockDim.x + threadIdx.x; i < n; i += gridDim.x * blockDim.x) {
         const u32* own = factors + i % positions * (h + 1);
         u32 basis[16];
-        basis[0] = basis_element(own + 4, i / positions);
-        // Each further element follows from the one whose index lacks its lowest set bit.
-#pragma unroll
-        for (u32 k = 1; k < 16; k++) basis[k] = mmul(basis[k & (k - 1)], own[k & 1 ? 0 : k & 2 ? 1 : k & 4 ? 2 : 3]);
+        expand_basis(basis, basis_element(own + 4, i / positions), own);
 #pragma unroll
         for (u32 byte = 0; byte < 4; byte++) {
             Piece piece = {{0, 0, 0, 0}};
@@ -90,6 +95,37 @@ extern "C" __global__ void split_subrows(const Piece* rows, u32 h, u64 n, u32* s
             out[k * words] = __byte_perm(__byte_perm(a.w[k / 4], b.w[k / 4], pair), __byte_perm(c.w[k / 4], d.w[k / 4], pair), k % 2 ? 0x7632 : 0x5410);
         }
     }
+}
+
+// Evaluates the 16 subrows of base-field rows, with one thread block of one warp for each run and
+// row. `words` are the rows after the FFT's layers from `block_log` up, so a run depends only on
+// its block of 2^block_log words, at least 2^11. `factors` has each run's from bit 4 to block_log.
+//
+// Bits 0 to 3 of a word's index select its subrow. A lane reads four subrows at one value of bits 4
+// to 6, a step covers bits 7 to 10, and the higher bits count the steps.
+extern "C" __global__ void block_symbols(const u32* words, u32 log_n, u32 block_log, u32 row_count, const u64* starts, const u32* factors, Piece* symbols) {
+    u32 run = blockIdx.x / row_count, lane = threadIdx.x;
+    u64 row = blockIdx.x % row_count;
+    const Piece* pieces = (const Piece*)(words + (row << log_n) + (starts[run] >> block_log << block_log)) + lane;
+    const u32* own = factors + run * (block_log - 4);
+    u32 basis[16];
+    expand_basis(basis, basis_element(own, lane / 4), own + 3);
+    Piece total = {{0, 0, 0, 0}};
+#pragma unroll 1
+    for (u32 step = 0; step < 1u << (block_log - 11); step++, pieces += 16 * WARP) {
+        u64 sums[4] = {0, 0, 0, 0};
+#pragma unroll
+        for (u32 k = 0; k < 16; k++) {
+            Piece piece = pieces[k * WARP];
+            for (u32 j = 0; j < 4; j++) sums[j] = mwide(piece.w[j], basis[k], k % 4 ? sums[j] : mease(sums[j]));
+        }
+        u32 scale = basis_element(own + 7, step);
+        for (u32 j = 0; j < 4; j++) total.w[j] = madd(total.w[j], mmul(mfold(sums[j]), scale));
+    }
+    // Add up the eight lanes that have the same subrows.
+    for (u32 distance = 4; distance < WARP; distance *= 2)
+        for (u32& sum : total.w) sum = madd(sum, __shfl_xor_sync(ALL_LANES, sum, distance));
+    if (lane < 4) symbols[4 * blockIdx.x + lane] = total;
 }
 
 // Combines the symbols of the subrows of `row_count` rows into the rows' symbols at all 16 positions

@@ -52,6 +52,14 @@ impl SpanNeeds {
         self.remainder(available, MIN_WORKING_MEMORY_FACTOR) >= self.weight_bytes
     }
 
+    /// Returns how much of `free` bytes the next span's LogUp tree may take while this span is
+    /// finished. That memory cannot be evicted, so this leaves twice the least working memory, and
+    /// room to load all of the group's weights.
+    pub fn spare_bytes(&self, free: usize) -> usize {
+        self.remainder(free, 2 * MIN_WORKING_MEMORY_FACTOR)
+            .saturating_sub(self.weight_bytes)
+    }
+
     /// Returns the bytes of weights that may stay. Those of other groups stay only if the lookups
     /// then need no tiles.
     pub fn weight_limit(&self, available: usize) -> usize {

@@ -10,8 +10,8 @@ use super::stored_state::StoredState;
 use super::value_tree::ValueTreeRelay;
 use super::{GroupProver, HiddenState};
 use crate::job::{
-    self, Backend, CachedSegment, Committed, Fork, JobError, LoadedModel, NextSpan, Reduction,
-    SegmentClaims, TreeSource,
+    self, Backend, CachedSegment, Committed, EarlyStart, Fork, JobError, LoadedModel, NextSpan,
+    Reduction, SegmentClaims, TreeSource,
 };
 use crate::prover::aggregate::Segment;
 use crate::prover::commitment::{CommittedTree, RegisteredWords};
@@ -543,11 +543,33 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let moved = usize::from(has_head && may_reorder && self.available_bytes().is_none());
         order.rotate_right(moved);
         self.moved_spans = moved;
+        let mut next_started = None;
         for (step, &index) in order.iter().enumerate() {
             let (previous, next) = &starts[index];
-            self.make_room(index, &statement.input);
+            // A span starts early only if it has room, but its witness may have been evicted since.
+            let started = next_started
+                .take()
+                .filter(|_| self.segments[index].cached.is_some());
+            if started.is_none() {
+                self.make_room(index, &statement.input);
+            }
+            let needs = self.needs(index, &statement.input);
             let next_span = order.get(step + 1).and_then(|&next| self.next_span(next));
-            let assigned = &mut self.segments[index];
+            let (earlier, later) = self.segments.split_at_mut(index + 1);
+            let mut start_next = || {
+                if mode != Mode::Sequential
+                    && order.get(step + 1) == Some(&(index + 1))
+                    && let Some(CachedSegment::Ready(committed)) = &later[0].cached
+                    && let Some((needs, free)) = needs.as_ref().zip(backend.free_memory())
+                {
+                    let segment = later[0].span.start;
+                    let bytes = needs.spare_bytes(free);
+                    next_started = job::start_early(
+                        backend, model, statement, seed, segment, committed, bytes,
+                    );
+                }
+            };
+            let assigned = &mut earlier[index];
             let span = assigned.span.clone();
             let current = span.start;
             let Some(start) = fork_start(
@@ -567,7 +589,15 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 }
                 let seeds = ForkSeeds::new(*seed).with_start(start);
                 let (claims, fork) = prove_claims(
-                    backend, model, statement, seeds, current, &committed, phases,
+                    backend,
+                    model,
+                    statement,
+                    seeds,
+                    current,
+                    &committed,
+                    started,
+                    &mut start_next,
+                    phases,
                 )?;
                 let run_reduce = || job::reduce_in_fork(backend, model, &committed, fork);
                 let reduction = phases.time("open", run_reduce)?;
@@ -679,10 +709,14 @@ fn prove_claims<S: HashSuite, B: Backend>(
     seeds: ForkSeeds,
     segment: usize,
     committed: &Committed<B>,
+    started: Option<EarlyStart<B>>,
+    start_next: &mut dyn FnMut(),
     phases: &mut Phases,
 ) -> Result<(SegmentClaims, Fork<S>), JobError> {
     let (claims, mut fork) = phases.time("prove", || {
-        job::prove_forked(backend, model, statement, seeds, segment, committed)
+        job::prove_forked(
+            backend, model, statement, seeds, segment, committed, started, start_next,
+        )
     })?;
     // The receiver of a group's piece verifies all of it, so no replay is needed here.
     if backend.own_memory().is_none() && !model.registered.is_grouped() {

@@ -294,6 +294,20 @@ pub trait ProofKernels: Send + Sync + 'static {
         sums.iter().map(|sum| sum.evaluate(self)).collect()
     }
 
+    /// Returns the weighted sum of the [`Self::product_round`]s of many lists of factors. A backend
+    /// that gains nothing from adding them up itself always returns `None`, and any other never.
+    fn weighted_product_round(
+        &self,
+        _products: &mut dyn Iterator<Item = (Vec<&Self::Ext>, QM31)>,
+    ) -> Option<Evals> {
+        None
+    }
+
+    /// Returns the size in bytes of the circuit's whole LogUp tree, if [`Self::leaves`] only queues
+    /// its work, so that the host can do something else meanwhile.
+    fn queued_tree_bytes(&self, _circuit: &Circuit) -> Option<usize> {
+        None
+    }
     /// Builds the `2^tree_log` leaves of the circuit's LogUp tree. A leaf's denominator is the
     /// challenge `beta` minus its tuple, which is compressed with powers of the challenge `alpha`.
     fn leaves(

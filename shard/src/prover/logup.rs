@@ -44,6 +44,18 @@ pub fn prove_blinded<S: HashSuite, K: ProofKernels>(
     beta: QM31,
     blinder: &mut Blinder<'_>,
 ) -> (Vec<GkrLayer>, LeafClaim) {
+    let leaves = || backend.leaves(circuit, columns, alpha, beta);
+    prove_tree(transcript, backend, circuit, leaves, blinder)
+}
+
+/// Like [`prove_blinded`], for leaves that may have been computed earlier.
+pub(super) fn prove_tree<S: HashSuite, K: ProofKernels>(
+    transcript: &mut Transcript<S>,
+    backend: &K,
+    circuit: &Circuit,
+    leaves: impl FnOnce() -> K::Fractions,
+    blinder: &mut Blinder<'_>,
+) -> (Vec<GkrLayer>, LeafClaim) {
     let mut claim = LeafClaim {
         point: Vec::new(),
         numerator: ZERO,
@@ -52,7 +64,7 @@ pub fn prove_blinded<S: HashSuite, K: ProofKernels>(
     if circuit.tree_log() == 0 {
         return (Vec::new(), claim);
     }
-    let leaves = backend.leaves(circuit, columns, alpha, beta);
+    let leaves = leaves();
     // The layer above the leaves is as large as all higher layers together. If the backend computes
     // leaves on demand, that layer is dropped and recomputed later to save memory.
     let recompute_layer = circuit.tree_log() > 2 && backend.computes(&leaves);

@@ -271,7 +271,11 @@ pub(crate) fn joint_rounds<S: HashSuite, B: CommitKernels>(
 /// · K(slot, col) = weight · w'(slot) · eq(point, col)`. Here `w'` is `residual.slots`, and `col`
 /// is the position within a tile.
 pub fn kernel<B: CommitKernels, F>(backend: &B, residual: &Residual<F>, weight: QM31) -> B::Ext {
-    let (low, high) = residual.point.split_at(residual.point.len() / 2);
+    // The host computes both factors, so they get about the same length.
+    let vars = residual.point.len() + residual.slots.len().max(1).ilog2() as usize;
+    let (low, high) = residual
+        .point
+        .split_at(vars.div_ceil(2).min(residual.point.len()));
     let high = eq_vector(high);
     let upper: Vec<QM31> = residual
         .slots

@@ -99,7 +99,7 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
     let mut vectors = build_vectors(backend, circuit, points, columns, &matrices.into())?;
     // Each product's polynomial for the current round. The first round is computed up front.
     let mut evals: Vec<Evals> = vec![[ZERO; 4]; circuit.products.len()];
-    compute_round_evals(backend, circuit, &vectors, 0, None, &mut evals);
+    compute_round_evals(backend, circuit, &vectors, 0, None, false, &mut evals);
     let accumulators: Vec<QM31> = evals.iter().map(|e| e[0] + e[1]).collect();
     let accumulators = blinder.values(&accumulators);
     // Powers of one challenge batch the products.
@@ -112,12 +112,24 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
     // over the rounds since then.
     let mut finished = ZERO;
     for j in 0..circuit.product_vars() {
+        let mut batched = None;
         if let Some(&r) = points.kappa.last() {
-            compute_round_evals(backend, circuit, &vectors, j, Some(r), &mut evals);
+            let running = (0..lambda.len()).filter(|&m| j < circuit.products[m].vars);
+            let mut products = running.map(|m| (factor_vectors(&vectors, m), lambda[m]));
+            batched = backend.weighted_product_round(&mut products);
+            compute_round_evals(
+                backend,
+                circuit,
+                &vectors,
+                j,
+                Some(r),
+                batched.is_some(),
+                &mut evals,
+            );
         }
-        let mut s = [ZERO; 4];
+        let mut s = batched.unwrap_or_default();
         for (m, product) in circuit.products.iter().enumerate() {
-            if j < product.vars {
+            if j < product.vars && batched.is_none() {
                 (0..4).for_each(|x| s[x] += lambda[m] * evals[m][x]);
             } else if j == product.vars {
                 finished += lambda[m] * evals[m][0];
@@ -221,19 +233,21 @@ fn start_token_rounds<K: ProofKernels>(
 }
 
 /// Computes every product's polynomial for round j, which follows challenge `r`. A product whose
-/// variables run out at round j gets its value, followed by zeros.
+/// variables run out at round j gets its value, followed by zeros. If the round `is_batched`, only
+/// those values are computed.
 fn compute_round_evals<K: ProofKernels>(
     backend: &K,
     circuit: &Circuit,
     vectors: &FactorVectors<'_, K::Ext>,
     j: usize,
     r: Option<QM31>,
+    is_batched: bool,
     evals: &mut [Evals],
 ) {
     let basis = r.map(lagrange_basis);
     let mut sums = Vec::with_capacity(circuit.products.len());
     for (m, (product, e)) in circuit.products.iter().zip(&*evals).enumerate() {
-        if j < product.vars {
+        if j < product.vars && !is_batched {
             sums.push(Sum::Product(
                 factor_vectors(vectors, m),
                 basis.map(|basis| inner(e, &basis)),
@@ -244,7 +258,7 @@ fn compute_round_evals<K: ProofKernels>(
     }
     let mut values = backend.round_sums(&sums).into_iter();
     for (m, (product, e)) in circuit.products.iter().zip(evals).enumerate() {
-        if j < product.vars {
+        if j < product.vars && !is_batched {
             *e = values.next().unwrap_or_default();
         } else if j == product.vars {
             *e = [

@@ -63,26 +63,55 @@ pub fn prove<'a, S: HashSuite, K: ProofKernels + 'a>(
 /// As [`prove`].
 pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
     transcript: &mut Transcript<S>,
-    mut blinder: Blinder<'_>,
+    blinder: Blinder<'_>,
     backend: &K,
     input: &SegmentInput<'_>,
     columns: &[K::Base],
     matrices: impl Into<Weights<'a, K>>,
     grinder: &dyn Grinder<S>,
 ) -> Result<(ClaimsProof, PendingOpening), VerifyError> {
+    let overlap = Overlap {
+        leaves: None,
+        before_planning: &mut || (),
+    };
+    prove_overlapped(
+        transcript,
+        blinder,
+        backend,
+        input,
+        columns,
+        matrices.into(),
+        grinder,
+        overlap,
+    )
+}
+
+/// How a segment's proof overlaps those of its neighbours on a GPU.
+pub(crate) struct Overlap<'a, K: ProofKernels> {
+    /// The LogUp leaves, if they were computed during the previous segment.
+    pub leaves: Option<K::Fractions>,
+    /// Queues other kernels, which run while the host plans the final sumcheck.
+    pub before_planning: &'a mut dyn FnMut(),
+}
+
+/// Like [`prove_blinded`], with an overlap.
+pub(crate) fn prove_overlapped<S: HashSuite, K: ProofKernels>(
+    transcript: &mut Transcript<S>,
+    mut blinder: Blinder<'_>,
+    backend: &K,
+    input: &SegmentInput<'_>,
+    columns: &[K::Base],
+    matrices: Weights<'_, K>,
+    grinder: &dyn Grinder<S>,
+    overlap: Overlap<'_, K>,
+) -> Result<(ClaimsProof, PendingOpening), VerifyError> {
     let circuit = input.circuit;
     // `alpha` compresses a lookup tuple into a fingerprint; `beta` is LogUp's evaluation point.
     let (alpha, beta) = open_fork(transcript, input);
     let (layers, leaf_claim) = tracing::info_span!("logup").in_scope(|| {
-        logup::prove_blinded(
-            transcript,
-            backend,
-            circuit,
-            columns,
-            alpha,
-            beta,
-            &mut blinder,
-        )
+        let compute_leaves = || backend.leaves(circuit, columns, alpha, beta);
+        let leaves = || overlap.leaves.unwrap_or_else(compute_leaves);
+        logup::prove_tree(transcript, backend, circuit, leaves, &mut blinder)
     });
     // `rho` is the point of the lookup and constraint claims. The product sumcheck fills in its own
     // final point, `kappa`.
@@ -105,6 +134,7 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
             &mut blinder,
         )
     })?;
+    (overlap.before_planning)();
     let _span = tracing::info_span!("final").entered();
     let lambda = transcript.draw_with_degree("final.lambda", item_count(circuit));
     let plan = plan(

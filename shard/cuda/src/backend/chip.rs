@@ -26,8 +26,10 @@ const BINDING_COST: usize = 64;
 /// The state of a chip group during its sumcheck.
 pub struct Chip<D: Device> {
     pub(super) sources: Vec<SourceAccess>,
-    /// The buffer that each source points into, held to keep it alive.
-    pub(super) buffers: Vec<Buffer<D>>,
+    /// The buffers that the sources point into, held to keep them alive.
+    pub(super) buffers: Vec<Option<Buffer<D>>>,
+    /// For each source, the index of its buffer. Sources that were bound together share one.
+    pub(super) buffer_indices: Vec<usize>,
     terms: Terms<D>,
     /// The rows that remain after the bindings so far.
     pub(super) rows: RowShard,
@@ -99,7 +101,8 @@ impl<D: Device> CudaBackend<D> {
         let grouped = GroupedMonomials::new(monomials, sources.accesses.len());
         Chip {
             sources: sources.accesses,
-            buffers: sources.buffers,
+            buffer_indices: (0..sources.buffers.len()).collect(),
+            buffers: sources.buffers.into_iter().map(Some).collect(),
             terms: Terms {
                 groups: self.constant(cast_slice(&grouped.groups)),
                 coefs: self.upload_ext(&grouped.coefs),
@@ -165,7 +168,7 @@ impl<D: Device> CudaBackend<D> {
             range: chip.rows.range.start / 2..chip.rows.range.end / 2,
             total: chip.rows.total / 2,
         };
-        let mut bindings = Vec::new();
+        let mut bindings = Vec::with_capacity(chip.sources.len());
         let mut total = 0;
         for (i, source) in chip.sources.iter_mut().enumerate() {
             // A column ends at the largest index that its source can read.
@@ -200,8 +203,9 @@ impl<D: Device> CudaBackend<D> {
         for (i, binding) in bindings {
             chip.sources[i].data = binding.to;
             chip.sources[i].is_ext = 1;
-            chip.buffers[i] = out.clone();
+            chip.buffer_indices[i] = chip.buffers.len();
         }
+        chip.push_buffer(out);
     }
 }
 
@@ -212,6 +216,7 @@ impl<D: Device> Chip<D> {
         Self {
             sources: Vec::new(),
             buffers: Vec::new(),
+            buffer_indices: Vec::new(),
             terms: Terms {
                 groups: terms.groups.clone(),
                 coefs: terms.coefs.clone(),
@@ -224,10 +229,21 @@ impl<D: Device> Chip<D> {
         }
     }
 
+    /// Appends a buffer, and frees those that no source points into any longer.
+    pub(super) fn push_buffer(&mut self, buffer: Buffer<D>) {
+        self.buffers.push(Some(buffer));
+        let mut is_used = vec![false; self.buffers.len()];
+        self.buffer_indices.iter().for_each(|&i| is_used[i] = true);
+        for (buffer, is_used) in self.buffers.iter_mut().zip(is_used) {
+            buffer.take_if(|_| !is_used);
+        }
+    }
+
     /// Returns the remaining values of every sharded source. One download suffices, because they
     /// were all bound into the same buffer.
     pub(super) fn sharded_values(&self) -> Vec<Vec<u8>> {
-        let Some(bound) = self.sharded_sources.first().map(|&i| &self.buffers[i]) else {
+        let buffer_of = |&i: &usize| self.buffers[self.buffer_indices[i]].as_ref();
+        let Some(bound) = self.sharded_sources.first().and_then(buffer_of) else {
             return Vec::new();
         };
         let mut bytes = vec![0; bound.len()];

@@ -184,7 +184,7 @@ impl<D: Device> CudaBackend<D> {
 
     /// Returns the number of rows in a batch, which leaves at least half of the free memory to hash
     /// states and nodes if it can.
-    fn batch_rows(&self, code: CodeShape) -> usize {
+    pub(super) fn batch_rows(&self, code: CodeShape) -> usize {
         let fitting = (self.free_bytes() / 2 / size_of::<M31>()) >> code.log_n();
         (fitting - fitting % ROWS_PER_HASH_BLOCK).clamp(ROWS_PER_HASH_BLOCK, MAX_ROWS_PER_BATCH)
     }

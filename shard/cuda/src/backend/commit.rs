@@ -14,9 +14,10 @@ use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::masks::{Key, Stream};
-use obelysk_protocol::transcript::{Digest, HashSuite, pow_ok};
+use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_shard::kernels::groups::JointTreeKernels;
-use obelysk_shard::kernels::{CodeShape, CommitKernels, Hasher, Masks, join_digit_symbols};
+use obelysk_shard::kernels::simd::Simd;
+use obelysk_shard::kernels::{CodeShape, CommitKernels, Masks, join_digit_symbols};
 
 /// Largest grinding difficulty, in bits, that is searched on the host. A few hundred CPU hashes
 /// save a round its second wait for the device.
@@ -157,6 +158,13 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
 
     fn words_at(&self, words: &Words<D>, code: CodeShape, positions: &[usize]) -> Vec<M31> {
         self.leaves_at(words, code, positions)
+    }
+
+    fn symbols_base(&self, rows: &Column<D>, code: CodeShape, positions: &[usize]) -> Vec<M31> {
+        match self.sparse_encode(rows, code, positions) {
+            Some(symbols) => symbols.to_host(),
+            None => self.leaves_at(&self.codewords(rows, code), code, positions),
+        }
     }
 
     fn encode_int8<S: HashSuite>(
@@ -376,11 +384,7 @@ impl<D: Device> CommitKernels for CudaBackend<D> {
     fn grind<S: HashSuite>(&self, prefix: &Digest, bits: u32) -> u64 {
         match DeviceSuite::from_id(S::ID) {
             Some(suite) if bits > MAX_HOST_GRIND_BITS => self.search_nonce(suite, prefix, bits),
-            // Starting other threads would take longer than these few hashes.
-            Some(DeviceSuite::Blake2s) => (0..u64::MAX)
-                .find(|&nonce| pow_ok::<S>(prefix, bits, nonce))
-                .unwrap_or(u64::MAX),
-            Some(DeviceSuite::Poseidon252) | None => Hasher::of::<S>().grind(prefix, bits),
+            _ => Simd::default().grind::<S>(prefix, bits),
         }
     }
 }

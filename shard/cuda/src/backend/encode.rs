@@ -13,10 +13,12 @@ use std::sync::{Arc, PoisonError};
 /// log2 of the number of 32-bit words in a tile. A block's threads then have 16 words each.
 const TILE_LOG: u32 = 12;
 /// log2 of the number of words in a large tile (32 KiB), which is used if it saves a pass.
-const LARGE_TILE_LOG: u32 = 13;
+pub(super) const LARGE_TILE_LOG: u32 = 13;
 /// log2 of the minimum number of adjacent words that a strided tile loads together: half a cache
 /// line.
 const MIN_ADJACENT_LOG: u32 = 4;
+/// Maximum number of layers in a pass over strided tiles of the usual size.
+pub(super) const MAX_TOP_LAYERS: u32 = TILE_LOG - MIN_ADJACENT_LOG;
 /// log2 of the number of words that a thread holds in registers, as in `encode.cu`.
 const RADIX_LOG: u32 = 4;
 /// Maximum number of threads per block of an encoding kernel.
@@ -142,9 +144,7 @@ impl<D: Device> CudaBackend<D> {
         code: CodeShape,
         words: &Buffer<D>,
     ) {
-        let tables = self.twiddle_tables(code.log_n());
         let message_log = code.h + kernels.symbol_log;
-        let log_n = code.log_n() + kernels.symbol_log;
         let [small, large] = [TILE_LOG, LARGE_TILE_LOG]
             .map(|tile_log| plan_passes(message_log, kernels.symbol_log, tile_log));
         let passes = if large.len() < small.len() {
@@ -152,8 +152,40 @@ impl<D: Device> CudaBackend<D> {
         } else {
             small
         };
-        let input = [from, &[Arg::U32(message_log)]].concat();
-        for (i, pass) in passes.into_iter().enumerate() {
+        self.launch_passes(kernels, from, rows, code, words, &passes);
+    }
+
+    /// Like [`Self::encode`] for base-field rows of at least a tile, but computes only the highest
+    /// `layers` layers, at most [`MAX_TOP_LAYERS`].
+    pub(super) fn encode_top_layers(
+        &self,
+        from: Arg,
+        rows: usize,
+        code: CodeShape,
+        layers: u32,
+        words: &Buffer<D>,
+    ) {
+        let pass = Pass {
+            lowest_layer: code.h - layers,
+            layers,
+            adjacent_log: TILE_LOG - layers,
+        };
+        self.launch_passes(BASE, &[from], rows, code, words, &[pass]);
+    }
+
+    fn launch_passes(
+        &self,
+        kernels: EncodeKernels,
+        from: &[Arg],
+        rows: usize,
+        code: CodeShape,
+        words: &Buffer<D>,
+        passes: &[Pass],
+    ) {
+        let tables = self.twiddle_tables(code.log_n());
+        let log_n = code.log_n() + kernels.symbol_log;
+        let input = [from, &[Arg::U32(code.h + kernels.symbol_log)]].concat();
+        for (i, pass) in passes.iter().enumerate() {
             let (kernel, input) = if i == 0 {
                 (kernels.first_pass, input.as_slice())
             } else {

@@ -24,6 +24,8 @@ const MAX_BLOCKS: u64 = 2048;
 const ELEMENTS_PER_THREAD: u64 = 4;
 /// Number of 32-bit words that each thread sets to zero.
 const CLEARED_PER_THREAD: u64 = 16;
+/// Size of the smallest page of host memory.
+const HOST_PAGE_BYTES: usize = 4096;
 /// Size of an extension field element in bytes.
 pub(super) const EXT_BYTES: usize = 16;
 
@@ -223,6 +225,10 @@ impl<D: Device> Buffer<D> {
     }
 
     pub(super) fn read(&self, offset: usize, out: &mut [u8]) {
+        // Fresh pages are faulted in while kernels still run, not after the wait for them.
+        out.iter_mut()
+            .step_by(HOST_PAGE_BYTES)
+            .for_each(|byte| *byte = std::hint::black_box(0));
         let mut bytes_read = 0;
         for slice in self.slices(&(offset..offset + out.len())) {
             let (memory, start) = slice.location();
@@ -284,7 +290,8 @@ pub(super) fn ext_from_words(words: &[u32]) -> Vec<QM31> {
 
 /// Converts extension field elements into 32-bit words.
 pub(super) fn ext_to_words(values: &[QM31]) -> Vec<u32> {
-    values.iter().flat_map(|&v| coordinates(v)).collect()
+    let elements: Vec<_> = values.iter().map(|&v| coordinates(v)).collect();
+    elements.into_flattened()
 }
 
 /// Returns the four 32-bit words of an extension field element.

@@ -36,6 +36,7 @@ mod program;
 mod proof;
 mod sharing;
 mod sources;
+mod sparse_encode;
 mod streamed;
 mod sums;
 mod symbols;

@@ -10,6 +10,7 @@ use super::gkr::Layer;
 use super::launch::{Column, EXT_BYTES, Ext};
 use super::leaves::LeafRange;
 use super::sources::RowShard;
+use super::streamed::BYTES_PER_LEAF;
 use super::vectors::{Halving, LinearCombination, TensorProduct, TermField, WeightedTerm};
 use super::{CudaBackend, launch};
 use crate::device::{Arg, Device};
@@ -188,6 +189,24 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
         self.group
             .as_ref()
             .map_or_else(|| self.local_sums(sums), |group| group.round_sums(sums))
+    }
+
+    fn weighted_product_round(
+        &self,
+        products: &mut dyn Iterator<Item = (Vec<&Ext<D>>, QM31)>,
+    ) -> Option<Evals> {
+        self.group
+            .is_none()
+            .then(|| self.local_weighted_products(products))
+    }
+
+    // The GPUs of a group wait for each other's columns.
+    fn queued_tree_bytes(&self, circuit: &Circuit) -> Option<usize> {
+        let lookups = circuit.lookups.iter().map(|lookup| lookup.log_size);
+        let logs = lookups.chain(circuit.tables.iter().map(|table| table.log_size));
+        self.group
+            .is_none()
+            .then(|| logs.map(|log_size| BYTES_PER_LEAF << log_size).sum())
     }
 
     fn leaves(

@@ -5,7 +5,7 @@
 use super::CudaBackend;
 use super::chip::ChipSum;
 use super::jobs::Jobs;
-use super::launch::{Buffer, Ext};
+use super::launch::{Buffer, Ext, coordinates};
 use super::vectors::{BASE_PRODUCT_COST, EXT_PRODUCT_COST};
 use crate::device::{Arg, Device};
 use bytemuck::{Pod, Zeroable, cast_slice_mut};
@@ -41,6 +41,20 @@ struct SumJob {
     input_count: u32,
 }
 
+/// One term of a weighted sum of products, as `sums.cu` reads it.
+#[derive(Clone, Copy, Pod, Zeroable)]
+#[repr(C)]
+struct ProductJob {
+    factors: [u64; MAX_FACTORS],
+    weight: [u32; 4],
+    pairs: u32,
+    factor_count: u32,
+}
+
+fn factor_addresses<D: Device>(factors: &[&Ext<D>]) -> [u64; MAX_FACTORS] {
+    std::array::from_fn(|k| factors.get(k).map_or(0, |f| f.data.address()))
+}
+
 /// Adds the job that computes a sum into the totals at address `totals`. Chips have their own
 /// kernels, and get no job.
 fn push_job<D: Device>(jobs: &mut Jobs<SumJob>, sum: &Sum<'_, CudaBackend<D>>, totals: u64) {
@@ -71,8 +85,7 @@ fn push_job<D: Device>(jobs: &mut Jobs<SumJob>, sum: &Sum<'_, CudaBackend<D>>, t
         }
         Sum::Product(factors, _) => {
             let count = factors.len().min(MAX_FACTORS);
-            let inputs: [u64; MAX_FACTORS] =
-                std::array::from_fn(|k| factors.get(k).map_or(0, |f| f.data.address()));
+            let inputs = factor_addresses(factors);
             let pairs = factors.first().map_or(0, |f| f.len / 2);
             push(
                 SumKind::Product,
@@ -154,6 +167,26 @@ impl<D: Device> CudaBackend<D> {
             std::array::from_fn(|_| own.next().unwrap_or(ZERO))
         };
         sums.iter().map(evals).collect()
+    }
+
+    /// Computes the weighted sum of the round polynomials of products that are on this GPU.
+    pub(super) fn local_weighted_products(
+        &self,
+        products: &mut dyn Iterator<Item = (Vec<&Ext<D>>, QM31)>,
+    ) -> Evals {
+        let mut jobs = Jobs::default();
+        for (factors, weight) in products {
+            let count = factors.len().min(MAX_FACTORS);
+            let pairs = factors.first().map_or(0, |f| f.len / 2);
+            let job = ProductJob {
+                factors: factor_addresses(&factors),
+                weight: coordinates(weight),
+                pairs: pairs as u32,
+                factor_count: count as u32,
+            };
+            jobs.push(job, pairs, count * FACTOR_COST);
+        }
+        self.launch_and_read(|totals| self.launch_jobs("weighted_products", &jobs, &[totals]))
     }
 
     /// Launches the kernels that add the values of the sums to consecutive totals.

@@ -10,6 +10,7 @@ use obelysk_protocol::field::M31;
 use obelysk_protocol::masks::Stream;
 use obelysk_protocol::verifier::code::{CodeDomain, double_x};
 use obelysk_shard::kernels::{CodeShape, CommitKernels as _, Masks};
+use std::cell::LazyCell;
 use std::ops::Range;
 
 /// log2 of the maximum number of entries in a chunk. The basis of 240 positions then takes 15 MiB,
@@ -19,10 +20,10 @@ const MAX_CHUNK_LOG: u32 = 14;
 /// proof at the standard security level opens fewer.
 const MAX_POSITIONS: usize = 512;
 /// Number of bytes in a base-field element.
-const SYMBOL_BYTES: usize = 4;
+pub(super) const SYMBOL_BYTES: usize = 4;
 
 /// log2 of the number of neighbouring positions in a run, for which `symbols.cu` is written.
-const RUN_LOG: u32 = 4;
+pub(super) const RUN_LOG: u32 = 4;
 const _: () = assert!(RUN_LOG <= obelysk_shard::kernels::PRUNED_LEVELS);
 /// log2 of the number of entries that a thread of `split_subrows` moves at once.
 const SPLIT_LOG: u32 = 6;
@@ -51,7 +52,7 @@ fn chunk_log(row_log: u32, entries: usize) -> u32 {
 
 /// Returns the basis factors of these index bits at every position. The factors are y, x, and then
 /// repeated doublings of x.
-fn factors_of_bits(code: CodeShape, positions: &[usize], bits: Range<u32>) -> Vec<M31> {
+pub(super) fn factors_of_bits(code: CodeShape, positions: &[usize], bits: Range<u32>) -> Vec<M31> {
     let domain = CodeDomain::new(code.log_n());
     let mut factors = Vec::with_capacity(positions.len() * bits.len());
     for &position in positions {
@@ -68,7 +69,7 @@ fn factors_of_bits(code: CodeShape, positions: &[usize], bits: Range<u32>) -> Ve
 }
 
 /// Returns the first position of each run, if the positions consist of whole aligned runs.
-fn run_starts(positions: &[usize]) -> Option<Vec<usize>> {
+pub(super) fn run_starts(positions: &[usize]) -> Option<Vec<usize>> {
     let start = |run: &[usize]| {
         let start = run[0] >> RUN_LOG << RUN_LOG;
         run.iter()
@@ -94,7 +95,8 @@ impl<D: Device> CudaBackend<D> {
             return None;
         }
         let shared_factors = self.factor_batches(code, &run_starts(positions)?, RUN_LOG);
-        let own_factors = self.constant(cast_slice(&factors_of_bits(code, positions, 0..RUN_LOG)));
+        // These are computed once the GPU has work.
+        let own_factors = LazyCell::new(|| self.factors_within_runs(code, positions));
         let row_count = (rows.len / digits) >> code.h;
         let len = row_count * positions.len();
         let leaves = self.buffer(SYMBOL_BYTES * len);
@@ -121,6 +123,11 @@ impl<D: Device> CudaBackend<D> {
             }
         }
         Some(Column { data: leaves, len })
+    }
+
+    /// Uploads the basis factors in which the positions of a run differ.
+    pub(super) fn factors_within_runs(&self, code: CodeShape, positions: &[usize]) -> Buffer<D> {
+        self.constant(cast_slice(&factors_of_bits(code, positions, 0..RUN_LOG)))
     }
 
     fn split_subrows(&self, rows: &Buffer<D>, row_log: u32) -> Column<D> {

@@ -2,8 +2,9 @@
 //! layers beside the cost model's estimate.
 
 use super::proofs::{MANIFEST, TOY_SECURITY};
-use super::{CheckError, CheckedBackend, Rates, ensure_equal};
-use crate::estimate::{GpuSpec, SampleGroup, estimate_group, prove_group_alone};
+use super::{CheckError, CheckedBackend, DeviceResults, Rates, all_kernels, ensure_equal};
+use crate::estimate::{GpuSpec, GroupEstimate, SampleGroup, estimate_group, prove_group_alone};
+use crate::metered::Times;
 use crate::{CudaBackend, Device};
 use obelysk_model::WeightSource;
 use obelysk_model::infer::generate_batch;
@@ -16,6 +17,7 @@ use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::prove;
 use obelysk_shard::registration::register_groups;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Instant;
 
@@ -101,6 +103,44 @@ pub struct DefaultProof {
     pub estimated: Option<GroupTimes>,
 }
 
+/// The time of all launches of one kernel in the default proof's group of layers.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct KernelTimes {
+    /// Number of launches on this device.
+    pub launches: usize,
+    /// Their time by the GPU's clock.
+    pub measured_seconds: f64,
+    /// The cost model's time, once [`DeviceResults::estimate`] has added it.
+    pub estimated_seconds: Option<f64>,
+}
+
+impl DeviceResults {
+    /// Adds the cost model's estimates to the times of the default proof and of its kernels.
+    ///
+    /// # Errors
+    /// As [`DefaultProof::estimate`].
+    pub fn estimate(
+        &mut self,
+        spec: &'static GpuSpec,
+        kernel_cache: &Path,
+    ) -> Result<(), CheckError> {
+        let Some(proof) = &mut self.default_proof else {
+            return Ok(());
+        };
+        let group = proof.add_estimate(spec, kernel_cache)?;
+        self.kernel_times
+            .values_mut()
+            .for_each(|times| times.estimated_seconds = None);
+        // The estimate lists each phase separately, for an average layer.
+        for kernel in &group.layer.resident.kernels {
+            let times = self.kernel_times.entry(kernel.kernel).or_default();
+            *times.estimated_seconds.get_or_insert(0.0) += kernel.seconds * group.layers as f64;
+        }
+        Ok(())
+    }
+}
+
 impl DefaultProof {
     /// Adds the cost model's estimate. Its kernels are cached in `kernel_cache`.
     ///
@@ -111,6 +151,14 @@ impl DefaultProof {
         spec: &'static GpuSpec,
         kernel_cache: &Path,
     ) -> Result<(), CheckError> {
+        self.add_estimate(spec, kernel_cache).map(drop)
+    }
+
+    fn add_estimate(
+        &mut self,
+        spec: &'static GpuSpec,
+        kernel_cache: &Path,
+    ) -> Result<GroupEstimate, CheckError> {
         let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
         let sample = self.workload.sample()?;
         let group = estimate_group(
@@ -130,7 +178,7 @@ impl DefaultProof {
                 .sum(),
             wall_seconds: steps.iter().map(|step| step.wall_seconds).sum(),
         });
-        Ok(())
+        Ok(group)
     }
 }
 
@@ -138,7 +186,7 @@ impl DefaultProof {
 pub(super) fn check<D: Device>(
     gpu: &CheckedBackend<D>,
     rates: Option<Rates>,
-) -> Result<DefaultProof, CheckError> {
+) -> Result<(DefaultProof, BTreeMap<&'static str, KernelTimes>), CheckError> {
     let is_fast = rates.is_some_and(|rates| rates.per_second.multiplications >= MIN_GPU_RATE);
     let workload = if is_fast { FULL } else { TOY };
     let sample = workload.sample()?;
@@ -179,12 +227,8 @@ pub(super) fn check<D: Device>(
     };
     gpu.device().start();
     let metered_seconds = prove_layers();
-    let gpu_seconds = gpu
-        .device()
-        .stop()?
-        .values()
-        .map(|calls| calls.seconds)
-        .sum();
+    let times = gpu.device().stop()?;
+    let gpu_seconds = times.values().map(|calls| calls.seconds).sum();
     let metered_seconds = metered_seconds?;
     // Timing each kernel slows a real GPU down, so its wall time takes another run.
     let wall_seconds = if is_fast {
@@ -192,7 +236,7 @@ pub(super) fn check<D: Device>(
     } else {
         metered_seconds
     };
-    Ok(DefaultProof {
+    let proof = DefaultProof {
         workload,
         layers: sample.descriptor().layer_count(),
         measured: GroupTimes {
@@ -201,5 +245,18 @@ pub(super) fn check<D: Device>(
         },
         estimated_for: None,
         estimated: None,
-    })
+    };
+    Ok((proof, times_by_kernel(&times)))
+}
+
+/// Adds up each kernel's launches in all phases, and leaves out the copies.
+fn times_by_kernel(times: &Times) -> BTreeMap<&'static str, KernelTimes> {
+    let kernels = all_kernels();
+    let mut sums = BTreeMap::<_, KernelTimes>::new();
+    for (&(_, name), calls) in times.iter().filter(|((_, name), _)| kernels.contains(name)) {
+        let sum = sums.entry(name).or_default();
+        sum.launches += calls.count;
+        sum.measured_seconds += calls.seconds;
+    }
+    sums
 }

@@ -15,6 +15,7 @@ use obelysk_shard::kernels::reference::Reference;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::kernels::{CodeShape, CommitKernels, Masks};
 use obelysk_shard::prover::commitment::ByteRows;
+use obelysk_shard::prover::group_tree::QueryPositions;
 use obelysk_shard::prover::joint_tree::JointTreeBuilder;
 use obelysk_shard::registration::{EncodeTask, WeightEncoder as _};
 use std::sync::Arc;
@@ -146,6 +147,23 @@ fn codeword_results<K: CommitKernels>(backend: &K) -> CodewordResults {
             backend.partials_int8(&weights, &point),
         ],
     }
+}
+
+/// Checks the symbols that an opening computes without encoding whole rows.
+pub(super) fn opened_symbols<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
+    ensure_equal(
+        "symbols",
+        sparse_symbols(gpu),
+        sparse_symbols(&Simd::default()),
+    )
+}
+
+fn sparse_symbols<K: CommitKernels>(backend: &K) -> Vec<M31> {
+    // From this length on, the sum for a symbol takes several steps.
+    let code = code(20);
+    let row = backend.base(Inputs::new().bases(1 << code.h));
+    let queries = QueryPositions::for_group_trees(code.log_n(), &[5, 70_001, 2_000_003]);
+    backend.symbols_base(&row, code, queries.wide())
 }
 
 /// Checks products and folds of weight matrices, with tiles that do and do not suit tensor cores.

@@ -11,14 +11,14 @@ mod kernels;
 mod proofs;
 mod rates;
 
-pub use default_proof::{DefaultProof, GroupTimes};
+pub use default_proof::{DefaultProof, GroupTimes, KernelTimes};
 pub use rates::{Rates, UploadRates};
 
 use crate::device::{Device, DeviceError, DeviceInfo, is_responsive};
 use crate::metered::Metered;
 use crate::{CudaBackend, generation, source};
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
@@ -104,6 +104,8 @@ pub struct DeviceResults {
     pub uploads: Option<UploadRates>,
     /// The times of a proof with layer groups, unless its check failed.
     pub default_proof: Option<DefaultProof>,
+    /// The time of each kernel in that proof's group of layers.
+    pub kernel_times: BTreeMap<&'static str, KernelTimes>,
     /// Kernels that are meant for other architectures, and are therefore not launched.
     pub kernels_for_other_gpus: &'static [&'static str],
 }
@@ -120,6 +122,7 @@ pub fn check_device<D: Device>(
     runner.run("self-test", kernels::self_test);
     runner.run("vectors", kernels::vectors);
     runner.run("codewords", kernels::codewords);
+    runner.run("opened symbols", kernels::opened_symbols);
     runner.run("matrices", kernels::matrices);
     runner.run("thresholds", kernels::thresholds);
     runner.run("sparse runs", kernels::sparse_runs);
@@ -135,7 +138,9 @@ pub fn check_device<D: Device>(
     runner.run("encoder proof", proofs::encoder_in_tiles);
     let rates = runner.run(RATES_CHECK, rates::peak_rates);
     let uploads = runner.run(UPLOADS_CHECK, |gpu| rates::uploads(gpu.device(), rates));
-    let default_proof = runner.run(DEFAULT_PROOF_CHECK, |gpu| default_proof::check(gpu, rates));
+    let (default_proof, kernel_times) = runner
+        .run(DEFAULT_PROOF_CHECK, |gpu| default_proof::check(gpu, rates))
+        .unzip();
     let mut checks = runner.results;
     let kernels_for_other_gpus = kernels_for_other_gpus(&backend.device().facts());
     checks.push(check_coverage(&checks, kernels_for_other_gpus));
@@ -144,6 +149,7 @@ pub fn check_device<D: Device>(
         rates,
         uploads,
         default_proof,
+        kernel_times: kernel_times.unwrap_or_default(),
         kernels_for_other_gpus,
     }
 }

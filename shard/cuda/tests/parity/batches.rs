@@ -124,6 +124,24 @@ fn mixed_sums<K: ProofKernels>(backend: &K) -> Vec<Evals> {
 /// Checks a round with many sums.
 pub fn sums<D: Device>(backend: &CudaBackend<D>) {
     assert_eq!(mixed_sums(backend), mixed_sums(&Reference));
+    let mut rng = Rng::new(25);
+    let values = test_values(MAX_EXT, |len| rng.felts(len));
+    let vectors: Vec<_> = values.iter().map(|v| backend.vector(v)).collect();
+    let mut products = Vec::new();
+    let mut expected = Evals::default();
+    for (values, vector) in values.iter().zip(&vectors) {
+        for count in 0..=4 {
+            let weight = rng.felt();
+            products.push((vec![vector; count], weight));
+            let evals = ProofKernels::product_round(&Reference, &vec![values; count]);
+            expected = std::array::from_fn(|x| expected[x] + weight * evals[x]);
+        }
+    }
+    // A group leaves the weighting to the host.
+    assert_eq!(
+        backend.weighted_product_round(&mut products.into_iter()),
+        (backend.devices().count() == 1).then_some(expected)
+    );
 }
 
 /// Returns the vectors of claims whose free bits are absent, lowest, highest, rotated, alternating

@@ -89,8 +89,8 @@ fn int8_layer_of_llama_3_8b_stays_within_its_budget() {
 #[test]
 fn int16_layer_of_llama_3_8b_stays_within_its_budget() {
     let budget = Budget {
-        launches: 810,
-        uploads: 380,
+        launches: 760,
+        uploads: 400,
         allocations: 265,
         driver_calls: 1980,
         waits: 270,

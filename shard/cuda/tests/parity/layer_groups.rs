@@ -29,6 +29,7 @@ use obelysk_shard::prover::commitment::CommittedValues;
 use obelysk_shard::prover::group_tree::{GroupTree, QueryPositions};
 use obelysk_shard::prover::joint_tree::JointTreeBuilder;
 use obelysk_shard::registration::register_groups;
+use std::sync::Mutex;
 use tempfile::TempDir;
 
 fn assert_joint_tree<S: HashSuite, D: Device>(
@@ -99,6 +100,24 @@ pub fn neighbouring_symbols<D: Device>(backend: &CudaBackend<D>) {
         let expected = Reference.symbols_digits(&values, digits, code, queries.wide());
         assert!(
             backend.symbols_digits(&backend.int8(values), digits, code, queries.wide()) == expected,
+            "{h}"
+        );
+    }
+}
+
+/// Covers two batches of rows, both code rates, and blocks that take a warp several steps.
+pub fn symbols_of_long_rows<D: Device>(backend: &CudaBackend<D>) {
+    let backend = backend.with_memory_limit(0);
+    let cpu = Simd::default();
+    for (h, blowup_log, rows) in [(14, 1, 17), (16, 2, 1), (20, 1, 1)] {
+        let code = CodeShape { h, blowup_log };
+        let values = Rng::new(h.into()).bases(rows << h);
+        let queried = [3, 37, 9001, (1 << h) + 4100, (1 << code.log_n()) - 1];
+        let queries = QueryPositions::for_group_trees(code.log_n(), &queried);
+        let codewords = cpu.encode_base(&cpu.base(values.clone()), code);
+        let symbols = backend.symbols_base(&backend.base(values), code, queries.wide());
+        assert!(
+            symbols == cpu.words_at(&codewords, code, queries.wide()),
             "{h}"
         );
     }
@@ -228,6 +247,14 @@ fn proof_with_a_short_block_matches_the_cpu() {
     }
 }
 
+/// The layers start while the embedding is proved, and the head during the layers.
+#[test]
+fn spans_that_start_early_match_the_cpu() {
+    let Some(host) = host() else { return };
+    let backend = CudaBackend::new(host.with_budget(4 << 30));
+    GroupedJob::two_layers(&[4], false).assert_matches_cpu::<Blake2s, _>(&[backend]);
+}
+
 /// The second group's spans are shared by two backends, and each backend splits its own.
 #[test]
 #[ignore = "long: a grouped proof always runs on the stand-in driver"]
@@ -303,6 +330,36 @@ fn a_group_downloads_only_its_pruned_tree_and_streams_when_memory_is_short() {
     };
     assert_eq!(prove(16), 4);
     assert!(prove((4 << 30) - (64 << 20)) > 4);
+}
+
+#[test]
+fn the_next_span_starts_early_only_if_its_tree_has_room() {
+    let shape = Shape {
+        layers: 32,
+        .."64,2,1,32,128".parse().unwrap()
+    };
+    let mut descriptor = RandomModel::int16(&shape, 1).descriptor().clone();
+    set_code(&mut descriptor, 16, 1);
+    let groups = Groups::from_sizes([1, 32, 1]).unwrap();
+    let trees_built_in_each_span = |budget: usize| {
+        let backend = CudaBackend::new(Host::counting().with_budget(budget));
+        let scratch = tempfile::tempdir().unwrap();
+        let group = BlankGroup::new(&backend, &descriptor, &groups, 1, scratch.path()).unwrap();
+        let trees = Mutex::new(Vec::new());
+        let on_event = |event| {
+            let launches = backend.device().take_driver_calls().launches;
+            let mut trees = trees.lock().unwrap();
+            match event {
+                GroupEvent::Proving => trees.clear(),
+                GroupEvent::Span(_) => trees.push(launches.get("logup_leaves").map_or(0, |&n| n)),
+                _ => {}
+            }
+        };
+        group.prove(&zeros(8, 1), &on_event).unwrap();
+        trees.into_inner().unwrap()
+    };
+    assert_eq!(trees_built_in_each_span(4 << 30), [2, 1, 1, 0]);
+    assert_eq!(trees_built_in_each_span(80 << 20), [1, 1, 1, 1]);
 }
 
 #[test]

@@ -79,7 +79,7 @@ mod kernel_parity {
     checks!(batches: vectors, sums, claims, weights);
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces);
     checks!(hashing: poseidon_leaves, poseidon_blocks, poseidon_nonces, foreign_suite);
-    checks!(layer_groups: joint_trees, neighbouring_symbols; long: merged_witness);
+    checks!(layer_groups: joint_trees, neighbouring_symbols, symbols_of_long_rows; long: merged_witness);
     checks!(weights: registration_trees);
     checks!(real_chips: llama_chips);
     checks!(ceilings: rates);

@@ -3,13 +3,14 @@
 
 use crate::devices::{LINK_NEVER_FAILS, group, host, host_with_source};
 use crate::{batches, ceilings, commit, layers, proof};
-use obelysk_cuda::full_check::check_group;
+use obelysk_cuda::full_check::{all_kernels, check_group};
 use obelysk_cuda::groups::form_group;
 use obelysk_cuda::host::{Host, UNOPTIMISED};
 use obelysk_cuda::metered::Metered;
 use obelysk_cuda::{CudaBackend, DeviceError, is_responsive, self_test, source};
 use obelysk_test_support::sample;
 use std::collections::BTreeSet;
+use std::path::Path;
 
 /// Bugs to inject into the kernels: original text, replacement, and the self-test check that must
 /// detect the bug.
@@ -62,6 +63,26 @@ fn device_is_responsive_until_it_is_lost() {
             && is_responsive(&device.with_budget(0))
             && !is_responsive(&device.as_lost())
     );
+}
+
+fn count_kernels(path: &Path) -> usize {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries
+            .map(|entry| count_kernels(&entry.unwrap().path()))
+            .sum(),
+        Err(_) => std::fs::read_to_string(path)
+            .unwrap()
+            .matches("__global__")
+            .count(),
+    }
+}
+
+/// The full check fails unless it launches all kernels that it knows by name. It would overlook
+/// a new module, or a name that two modules share.
+#[test]
+fn full_check_knows_every_kernel_in_the_sources() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("kernels");
+    assert_eq!(all_kernels().len(), count_kernels(&folder));
 }
 
 /// The CLI's tests run the full check of a single GPU.
@@ -133,6 +154,8 @@ fn parity_tests_launch_every_kernel() {
         proof::vectors,
         proof::products,
         batches::vectors,
+        batches::sums,
+        crate::layer_groups::symbols_of_long_rows,
         batches::weights,
     ] {
         check(&backend);

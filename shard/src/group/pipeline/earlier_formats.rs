@@ -38,7 +38,15 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                     assigned.take_or_recompute(backend, model, &statement.input, phases)?;
                 let seeds = ForkSeeds::new(*seed).with_start(start);
                 let (claims, fork) = prove_claims(
-                    backend, model, statement, seeds, segment, &committed, phases,
+                    backend,
+                    model,
+                    statement,
+                    seeds,
+                    segment,
+                    &committed,
+                    None,
+                    &mut || (),
+                    phases,
                 )?;
                 let run_open = || job::open_in_fork(backend, model, &committed, fork);
                 Ok((claims, phases.time("open", run_open)?))

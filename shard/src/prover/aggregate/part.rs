@@ -127,12 +127,10 @@ impl<B: CommitKernels> RoundState<B> {
 
     /// Binds the next variable.
     pub fn bind(&mut self, backend: &B, folded_rows: &[B::Ext], z: QM31) {
-        self.bound_rows = self
-            .current_rows(folded_rows)
-            .iter()
-            .map(|row| backend.bind(row, z))
-            .collect();
-        self.kernels = self.kernels.iter().map(|k| backend.bind(k, z)).collect();
+        let vectors = self.kernels.iter().chain(self.current_rows(folded_rows));
+        let mut bound = backend.bind_all(&vectors.collect::<Vec<_>>(), z);
+        self.bound_rows = bound.split_off(self.kernels.len());
+        self.kernels = bound;
         self.challenge_count += 1;
     }
 

@@ -237,6 +237,14 @@ impl<'a, D: Device> ForwardPass<'a, D> {
         backend
             .count_multiplicities(circuit, &columns, self.findings.missing_tuple_flag())
             .ok_or(NoWitness::Unsupported)?;
+        let state = match output {
+            Output::State(Cells { data, len }) => Some(Column { data, len }),
+            Output::End => None,
+        };
+        // This is the first wait, so the host allocates its copy while the kernels run.
+        let x = state
+            .as_ref()
+            .map(|x| cast_vec(x.data.read_words(0, x.len)));
         self.findings.report(monitor)?;
         let beside = circuit.sums.iter().map(|sum| 4 << sum.log_size).sum();
         let witness = backend.distribute(
@@ -247,17 +255,11 @@ impl<'a, D: Device> ForwardPass<'a, D> {
             },
             Some(row_log),
         );
-        let state = match output {
-            Output::State(Cells { data, len }) => Some(Column { data, len }),
-            Output::End => None,
-        };
         Ok(LayerValues {
             columns: witness.columns,
             stacked: witness.rows,
             beside: witness.beside,
-            x: state
-                .as_ref()
-                .map(|x| cast_vec(x.data.read_words(0, x.len))),
+            x,
             state,
         })
     }

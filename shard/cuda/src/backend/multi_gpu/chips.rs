@@ -58,8 +58,9 @@ impl<D: Device> CudaBackend<D> {
         let merged = self.upload(&bytes);
         for (k, source) in sharded_sources.into_iter().enumerate() {
             chip.sources[source].data = merged.address() + (k * EXT_BYTES * chip.rows.total) as u64;
-            chip.buffers[source] = merged.clone();
+            chip.buffer_indices[source] = chip.buffers.len();
         }
+        chip.push_buffer(merged);
         chip.rows.range = 0..chip.rows.total;
         chip
     }

@@ -73,6 +73,10 @@ impl<D: Device> CudaBackend<D> {
         {
             return local.slice(range.start, range.len());
         }
+        if !data.is_sharded() && self.is_local(data) && !range.is_empty() && range.end <= data.len()
+        {
+            return data.slice(range.start, range.len());
+        }
         match &data.slices(&range)[..] {
             [only] if self.is_local(only) => only.clone(),
             slices => self.concatenate(slices),
