@@ -48,6 +48,13 @@ __device__ __forceinline__ void add_line(QSum (&sums)[3], const QFactor& weight,
 struct SquareWeights {
     const QM31 *low, *high;
     u32 low_log;
+
+    __device__ __forceinline__ QFactor of_low_bits(u64 i) const {
+        QM31 product = qone();
+#pragma unroll 1
+        for (u32 b = 0; b < low_log; b++) product = qmul(low[2 * b + (i >> b & 1)], product);
+        return qfactor(product);
+    }
 };
 
 // Sums the weighted values of a layer's squares, for Y and X in {0, 1, infinity}, and the weights
@@ -74,10 +81,7 @@ __device__ __forceinline__ void sum_squares(const FractionLayer<N>& layer, const
             add_line(grid[1], weight, c, d);
             add_line(grid[2], weight, node_slopes(a, c), node_slopes(b, d));
         }
-        QM31 low = qone();
-#pragma unroll 1
-        for (u32 b = 0; b < weights.low_log; b++) low = qmul(weights.low[2 * b + ((first + thread) >> b & 1)], low);
-        const QFactor weight = qfactor(low);
+        const QFactor weight = weights.of_low_bits(first + thread);
 #pragma unroll
         for (u32 k = 0; k < 9; k++) sums[k] = qmul(weight, qfold(grid[k / 3][k % 3]));
         sums[9] = qmul(weight, total_weight);
@@ -113,10 +117,10 @@ __device__ __forceinline__ void bind_squares(const FractionLayer<N>& layer, cons
     }
 }
 
-extern "C" __global__ void gkr_bind_base(const u32* num, const QM31* den, u64 stored, QM31 w0, QM31 w1, QM31 w2, QM31 w3, u64 n, QM31* out_num, QM31* out_den) {
-    bind_squares(FractionLayer<u32>{num, den, stored}, {w0, w1, w2, w3}, n, {out_num, out_den});
+extern "C" __global__ void gkr_bind_base(const u32* num, const QM31* den, u64 stored, QM31 w0, QM31 w1, QM31 w2, QM31 w3, u64 n, QM31* out_num, QM31* out_den, const u64* tiles, u32 tile_log) {
+    bind_squares(FractionLayer<u32>{num, den, stored}, {w0, w1, w2, w3}, n, {out_num, out_den, {tiles, tile_log}});
 }
 
-extern "C" __global__ void gkr_bind_ext(const QM31* num, const QM31* den, u64 stored, QM31 w0, QM31 w1, QM31 w2, QM31 w3, u64 n, QM31* out_num, QM31* out_den) {
-    bind_squares(FractionLayer<QM31>{num, den, stored}, {w0, w1, w2, w3}, n, {out_num, out_den});
+extern "C" __global__ void gkr_bind_ext(const QM31* num, const QM31* den, u64 stored, QM31 w0, QM31 w1, QM31 w2, QM31 w3, u64 n, QM31* out_num, QM31* out_den, const u64* tiles, u32 tile_log) {
+    bind_squares(FractionLayer<QM31>{num, den, stored}, {w0, w1, w2, w3}, n, {out_num, out_den, {tiles, tile_log}});
 }

@@ -57,15 +57,25 @@ struct FractionLayer {
     __device__ __forceinline__ Fraction<N> at(u64 i) const { return i < stored ? Fraction<N>{num[i], den[i]} : zero_fraction<N>(); }
 };
 
+// Maps the index of a fraction among some tiles of 2^log fractions to its index in the whole layer.
+// `positions` has each tile's number there, or is null if all tiles are present.
+struct TileMap {
+    const u64* positions;
+    u32 log;
+    __device__ __forceinline__ u64 operator()(u64 i) const { return positions ? positions[i >> log] << log | (i & ((1u << log) - 1)) : i; }
+};
+
 // Where to write a layer. The pointers are null if the layer is not wanted.
 template <typename N>
 struct LayerOutput {
     N* num;
     QM31* den;
+    TileMap tiles;
     __device__ __forceinline__ void put(u64 i, const Fraction<N>& f) const {
         if (!num) return;
-        num[i] = f.num;
-        den[i] = f.den;
+        u64 index = tiles(i);
+        num[index] = f.num;
+        den[index] = f.den;
     }
 };
 
@@ -103,7 +113,7 @@ extern "C" __global__ void logup_layers(const QM31* num, const QM31* den, u64 st
 // Computes leaves [from, from + n) and the two layers above them, with one thread for every four
 // leaves. `from` is a multiple of four. A leaf's denominator is constants[table] + sum_k
 // weights[k] input_k.
-extern "C" __global__ void logup_leaves(const Source* sources, const BaseTerm* terms, const u32* ends, const RowBlock* blocks, u32 block_count, const QM31* constants, const QM31* weights, u64 from, u64 n, u32* num, QM31* den, QM31* num1, QM31* den1, QM31* num2, QM31* den2) {
+extern "C" __global__ void logup_leaves(const Source* sources, const BaseTerm* terms, const u32* ends, const RowBlock* blocks, u32 block_count, const QM31* constants, const QM31* weights, u64 from, u64 n, u32* num, QM31* den, QM31* num1, QM31* den1, QM31* num2, QM31* den2, const u64* tiles2, u32 tile_log2) {
     u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x;
     if (4 * i >= n) return;
     const Program program{sources, terms, ends};
@@ -134,5 +144,5 @@ extern "C" __global__ void logup_leaves(const Source* sources, const BaseTerm* t
         for (u32 j = 0; j < 3; j++)
             if (j < wanted) LayerOutput<u32>{num, den}.put(4 * i + j, leaves[j]);
     }
-    add_four(leaves, i, n, {num1, den1}, {num2, den2});
+    add_four(leaves, i, n, {num1, den1}, {num2, den2, {tiles2, tile_log2}});
 }

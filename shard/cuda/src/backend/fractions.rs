@@ -5,6 +5,7 @@
 use super::CudaBackend;
 use super::launch::{Buffer, EXT_BYTES, ext_from_words, threads_for};
 use super::multi_gpu::ShardedFractions;
+use super::range_checks::SplitLayer;
 use super::streamed::StreamedLayer;
 use crate::device::{Arg, Device, DeviceError, abort_step};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO};
@@ -24,6 +25,8 @@ pub struct Fractions<D: Device>(pub(super) LayerStorage<D>);
 pub(super) enum LayerStorage<D: Device> {
     /// In device memory.
     Resident(ResidentFractions<D>),
+    /// In device memory, with the range checks in the base field.
+    Split(SplitLayer<D>),
     /// Not stored, but recomputed from the columns on every read, one tile (a range of fractions)
     /// at a time.
     Streamed(StreamedLayer<D>),
@@ -65,6 +68,8 @@ pub(super) struct ResidentFractions<D: Device> {
 pub(super) struct LayerOutput {
     pub(super) num: Arg,
     pub(super) den: Arg,
+    /// The `TileMap` of `logup.cu`. Only bindings and the leaves' grandparents take one.
+    pub(super) tiles: [Arg; 2],
 }
 
 impl LayerOutput {
@@ -72,6 +77,7 @@ impl LayerOutput {
     pub(super) const NONE: Self = Self {
         num: Arg::Address(0),
         den: Arg::Address(0),
+        tiles: [Arg::Address(0), Arg::U32(0)],
     };
 
     pub(super) const fn args(&self) -> [Arg; 2] {
@@ -122,12 +128,21 @@ impl<D: Device> ResidentFractions<D> {
         LayerOutput {
             num: self.data.arg_at(numerators + self.field.bytes() * first),
             den: self.data.arg_at(EXT_BYTES * first),
+            ..LayerOutput::NONE
+        }
+    }
+
+    /// Returns the addresses of the tiles at `positions`, which have `2^tile_log` fractions each.
+    pub(super) fn tile_output(&self, positions: &Buffer<D>, tile_log: usize) -> LayerOutput {
+        LayerOutput {
+            tiles: [positions.arg(), Arg::U32(tile_log as u32)],
+            ..self.output(0)
         }
     }
 
     /// Returns the first arguments of a kernel that reads the layer.
     pub(super) fn args(&self) -> [Arg; 3] {
-        let LayerOutput { num, den } = self.output(0);
+        let LayerOutput { num, den, .. } = self.output(0);
         [num, den, Arg::U64(self.stored_len as u64)]
     }
 
@@ -231,13 +246,17 @@ impl<D: Device> CudaBackend<D> {
     pub(super) fn parent_in_place(&self, fractions: &Fractions<D>) -> Fractions<D> {
         match &fractions.0 {
             LayerStorage::Resident(layer) => self.resident_parent_layer(layer).into(),
+            LayerStorage::Split(layer) => layer.parent(),
             LayerStorage::Streamed(layer) => self.streamed_parent_layer(layer),
             LayerStorage::Sharded(layer) => layer.group.parent_layer(layer),
             LayerStorage::Host(children) => Fractions(LayerStorage::Host(host_parents(children))),
         }
     }
 
-    fn resident_parent_layer(&self, layer: &ResidentFractions<D>) -> ResidentFractions<D> {
+    pub(super) fn resident_parent_layer(
+        &self,
+        layer: &ResidentFractions<D>,
+    ) -> ResidentFractions<D> {
         if let Some(parent) = &layer.parent {
             return ResidentFractions::clone(parent);
         }
@@ -266,6 +285,7 @@ impl<D: Device> CudaBackend<D> {
     pub(super) fn root_children(&self, fractions: &Fractions<D>) -> Children {
         match &fractions.0 {
             LayerStorage::Resident(layer) => layer.download_pairs(1)[0],
+            LayerStorage::Split(layer) => self.root_children(&self.bind_split(layer, [ZERO; 2])),
             LayerStorage::Streamed(layer) => self.compute_tile(layer, 0).download_pairs(1)[0],
             LayerStorage::Sharded(layer) => self.root_children(&layer.shards[0]),
             LayerStorage::Host(children) => children[0],

@@ -13,7 +13,7 @@ use super::fractions::{
     Children, Fractions, LayerOutput, LayerStorage, MAX_HOST_LOG, NumeratorField,
     ResidentFractions, abort_misplaced,
 };
-use super::launch::{Buffer, EXT_BYTES, ext_arg, threads_for};
+use super::launch::{Buffer, EXT_BYTES, Ext, ext_arg, threads_for};
 use crate::device::{Arg, Device};
 use obelysk_protocol::field::{ONE, QM31, ZERO, eq_vector};
 
@@ -94,7 +94,7 @@ fn at_zero_and_two([at_zero, at_one, leading]: [QM31; 3]) -> [QM31; 2] {
 /// multiplies the factors of the others, so the same weights serve while variables are bound.
 pub(super) struct EqWeights<D: Device> {
     /// `1 - z` and `z` for each coordinate `z` below those that the table covers.
-    factors: Buffer<D>,
+    pub(super) factors: Buffer<D>,
     factor_count: usize,
     table: Buffer<D>,
 }
@@ -185,6 +185,7 @@ impl<D: Device> CudaBackend<D> {
                 }
                 return sharded.sum_squares(&layer.weights, layer.mu);
             }
+            LayerStorage::Split(split) => return self.sum_split_squares(split, point, layer.mu),
             LayerStorage::Streamed(streamed) => streamed.tiles_log() + SQUARES_PER_THREAD_LOG,
             LayerStorage::Resident(_) | LayerStorage::Host(_) => SQUARES_PER_THREAD_LOG,
         };
@@ -210,6 +211,26 @@ impl<D: Device> CudaBackend<D> {
         }
     }
 
+    /// Returns the weights of the `count` tiles at `positions`, out of those of all tiles.
+    pub(super) fn select_weights(
+        &self,
+        all: &Ext<D>,
+        positions: &Buffer<D>,
+        count: usize,
+    ) -> Buffer<D> {
+        let table = self.buffer(EXT_BYTES * count);
+        let words = 4 * count as u64;
+        let args = [
+            all.data.arg(),
+            Arg::U64(4),
+            positions.arg(),
+            Arg::U64(words),
+            table.arg(),
+        ];
+        self.launch_over("gather_blocks", words, &args);
+        table
+    }
+
     /// Sums the squares of a layer that is on this GPU.
     pub(super) fn sum_squares(
         &self,
@@ -231,12 +252,6 @@ impl<D: Device> CudaBackend<D> {
         totals: Arg,
     ) {
         let squares = fractions.stored_len.div_ceil(1 << SQUARE_LOG) as u64;
-        // The kernel needs a multiple of `2^low_log` threads, or one for each square.
-        let thread_count = (squares.next_power_of_two() >> SQUARES_PER_THREAD_LOG)
-            .max(1 << sum.low_log)
-            .max(MIN_THREADS)
-            .min(squares);
-        let threads = threads_for(thread_count).min(THREADS_PER_SUM_BLOCK);
         let weights = sum.weights;
         let skipped_factors = 2 * (weights.factor_count - sum.low_log);
         let mut args = fractions.args().to_vec();
@@ -252,9 +267,26 @@ impl<D: Device> CudaBackend<D> {
             NumeratorField::Base => "gkr_sums_base",
             NumeratorField::Ext => "gkr_sums_ext",
         };
+        self.launch_over_squares(kernel, squares, sum.low_log, &args);
+    }
+
+    /// Launches a kernel that sums this many squares.
+    pub(super) fn launch_over_squares(
+        &self,
+        kernel: &'static str,
+        squares: u64,
+        low_log: usize,
+        args: &[Arg],
+    ) {
+        // The kernel needs a multiple of `2^low_log` threads, or one for each square.
+        let thread_count = (squares.next_power_of_two() >> SQUARES_PER_THREAD_LOG)
+            .max(1 << low_log)
+            .max(MIN_THREADS)
+            .min(squares);
+        let threads = threads_for(thread_count).min(THREADS_PER_SUM_BLOCK);
         let blocks = thread_count.div_ceil(threads.into());
         let shared_bytes = SUM_COUNT * EXT_BYTES * threads as usize;
-        self.launch_grid(kernel, blocks, threads, shared_bytes, &args);
+        self.launch_grid(kernel, blocks, threads, shared_bytes, args);
     }
 
     /// Returns the layer in which X and Y are bound to these challenges.
@@ -264,6 +296,7 @@ impl<D: Device> CudaBackend<D> {
         challenges: [QM31; 2],
     ) -> Fractions<D> {
         match &fractions.0 {
+            LayerStorage::Split(layer) => self.bind_split(layer, challenges),
             LayerStorage::Streamed(layer) => self.bind_streamed(layer, challenges),
             LayerStorage::Sharded(layer) => layer.group.bind_squares(layer, challenges),
             LayerStorage::Resident(_) | LayerStorage::Host(_) => {
@@ -287,6 +320,7 @@ impl<D: Device> CudaBackend<D> {
         let mut args = fractions.args().to_vec();
         args.extend(eq_vector(&challenges).into_iter().map(ext_arg));
         args.extend([Arg::U64(n), output.num, output.den]);
+        args.extend(output.tiles);
         let kernel = match fractions.field {
             NumeratorField::Base => "gkr_bind_base",
             NumeratorField::Ext => "gkr_bind_ext",

@@ -107,6 +107,7 @@ impl<D: Device> CudaBackend<D> {
             Arg::U64(range.len() as u64),
         ]);
         args.extend(outputs.iter().flat_map(LayerOutput::args));
+        args.extend(outputs[2].tiles);
         self.launch_over_quads("logup_leaves", range.len(), &args);
     }
 }

@@ -34,6 +34,7 @@ mod pool;
 mod poseidon;
 mod program;
 mod proof;
+mod range_checks;
 mod sharing;
 mod sources;
 mod sparse_encode;

@@ -9,8 +9,8 @@ use super::fractions::Fractions;
 use super::gkr::Layer;
 use super::launch::{Column, EXT_BYTES, Ext};
 use super::leaves::LeafRange;
+use super::range_checks::tree_bytes;
 use super::sources::RowShard;
-use super::streamed::BYTES_PER_LEAF;
 use super::vectors::{Halving, LinearCombination, TensorProduct, TermField, WeightedTerm};
 use super::{CudaBackend, launch};
 use crate::device::{Arg, Device};
@@ -202,11 +202,7 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
 
     // The GPUs of a group wait for each other's columns.
     fn queued_tree_bytes(&self, circuit: &Circuit) -> Option<usize> {
-        let lookups = circuit.lookups.iter().map(|lookup| lookup.log_size);
-        let logs = lookups.chain(circuit.tables.iter().map(|table| table.log_size));
-        self.group
-            .is_none()
-            .then(|| logs.map(|log_size| BYTES_PER_LEAF << log_size).sum())
+        self.group.is_none().then(|| tree_bytes(circuit))
     }
 
     fn leaves(
@@ -219,6 +215,7 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
         self.group
             .as_ref()
             .and_then(|group| group.leaves(circuit, columns, alpha, beta))
+            .or_else(|| self.split_leaves(circuit, columns, alpha, beta))
             .unwrap_or_else(|| {
                 let ranges = circuit
                     .leaves()

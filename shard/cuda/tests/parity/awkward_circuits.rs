@@ -90,6 +90,29 @@ pub fn ragged_trees<D: Device>(backend: &CudaBackend<D>) {
     }
 }
 
+/// Checks trees in which range checks into two tables lie between other lookups, are masked, or are
+/// shorter than a tile. In the last, a tile has several squares and a thread sums more than one.
+pub fn range_checks<D: Device>(backend: &CudaBackend<D>) {
+    for logs in [
+        &[9][..],
+        &[8, 8, 8, 7, 7, 5, 4, 4, 3, 1, 0],
+        &[18, 9, 9, 7, 7, 6, 5],
+    ] {
+        let mut circuit = lookup_circuit(2, logs);
+        circuit.tables.push(Table {
+            tag: 4,
+            ..circuit.tables[0].clone()
+        });
+        for (i, lookup) in circuit.lookups.iter_mut().enumerate() {
+            lookup.table = i / 4 % 2;
+            if i != 2 {
+                lookup.inputs.remove(i / 4 % 2);
+            }
+        }
+        check_tree(backend, &circuit, &mut Rng::new(25));
+    }
+}
+
 /// Checks a tree with more squares than a launch has threads.
 pub fn long_tree<D: Device>(backend: &CudaBackend<D>) {
     check_tree(backend, &lookup_circuit(2, &[18, 12]), &mut Rng::new(22));

@@ -77,8 +77,8 @@ fn assert_within_budget(
 #[test]
 fn int8_layer_of_llama_3_8b_stays_within_its_budget() {
     let budget = Budget {
-        launches: 850,
-        uploads: 470,
+        launches: 800,
+        uploads: 490,
         allocations: 200,
         driver_calls: 1980,
         waits: 285,

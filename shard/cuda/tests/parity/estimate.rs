@@ -95,7 +95,7 @@ fn layer_of_llama_3_8b_stays_within_its_kernel_time() {
 #[ignore = "long: takes longer than the smaller layer, and launches the same kernels"]
 fn layer_of_llama_3_70b_stays_within_its_kernel_time() {
     if let Some(estimate) = estimate("llama3-70b") {
-        assert_within(&estimate, 185.0, 300_000);
+        assert_within(&estimate, 150.0, 300_000);
     }
 }
 

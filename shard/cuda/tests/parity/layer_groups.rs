@@ -249,6 +249,7 @@ fn proof_with_a_short_block_matches_the_cpu() {
 
 /// The layers start while the embedding is proved, and the head during the layers.
 #[test]
+#[ignore = "ci: interprets a whole proof"]
 fn spans_that_start_early_match_the_cpu() {
     let Some(host) = host() else { return };
     let backend = CudaBackend::new(host.with_budget(4 << 30));

@@ -75,7 +75,7 @@ macro_rules! checks {
 mod kernel_parity {
     checks!(segments: int16_ends, int8_ends, hidden_weights, key_streams, runs);
     checks!(features: layers, capped_head; long: slices, blocks_of_rows);
-    checks!(awkward_circuits: ragged_trees, long_tree, wide_chip, long_chip);
+    checks!(awkward_circuits: ragged_trees, range_checks, long_tree, wide_chip, long_chip);
     checks!(batches: vectors, sums, claims, weights);
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces);
     checks!(hashing: poseidon_leaves, poseidon_blocks, poseidon_nonces, foreign_suite);

@@ -155,6 +155,7 @@ fn parity_tests_launch_every_kernel() {
         proof::products,
         batches::vectors,
         batches::sums,
+        crate::awkward_circuits::range_checks,
         crate::layer_groups::symbols_of_long_rows,
         batches::weights,
     ] {

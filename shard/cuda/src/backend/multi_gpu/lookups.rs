@@ -43,17 +43,7 @@ impl<D: Device> ShardedFractions<D> {
         self.group.map_parallel(|i, gpu| {
             // A tile's weight is the eq weight of its index.
             let tiles = &self.tiles[i];
-            let all_weights = gpu.local_eq(high);
-            let table = gpu.buffer(EXT_BYTES * tiles.count);
-            let words = 4 * tiles.count as u64;
-            let args = [
-                all_weights.data.arg(),
-                Arg::U64(4),
-                tiles.indices[0].arg(),
-                Arg::U64(words),
-                table.arg(),
-            ];
-            gpu.launch_over("gather_blocks", words, &args);
+            let table = gpu.select_weights(&gpu.local_eq(high), &tiles.indices[0], tiles.count);
             gpu.eq_weights(low, table)
         })
     }
