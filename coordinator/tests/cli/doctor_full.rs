@@ -53,6 +53,11 @@ fn a_healthy_gpu_passes_and_the_report_lists_every_kernel() {
             times["wall_seconds"].as_f64() >= times["gpu_seconds"].as_f64(),
             "{measured}"
         );
+        let key = format!("{source}_seconds");
+        let kernels = measured["kernel_times"].as_object().unwrap();
+        assert!(kernels["logup_leaves"][&key].as_f64() > Some(0.0));
+        let sum: f64 = kernels.values().filter_map(|k| k[&key].as_f64()).sum();
+        assert!(Some(sum) <= times["gpu_seconds"].as_f64(), "{measured}");
     }
     let checks = report["checks"].as_array().unwrap().iter();
     let listed: BTreeSet<&str> = checks

@@ -69,8 +69,8 @@ pub fn run(
         let facts = backend.device().facts();
         let spec = GpuSpec::of_device(&facts.name, facts.architecture)
             .or_else(|| GpuSpec::named(REFERENCE_GPU));
-        if let Some((proof, spec)) = results.default_proof.as_mut().zip(spec)
-            && let Err(error) = proof.estimate(spec, &home.cache().join("shim"))
+        if let Some(spec) = spec
+            && let Err(error) = results.estimate(spec, &home.cache().join("shim"))
         {
             gpu_checks.push(Check::warned(
                 format!("{prefix} estimate"),
