@@ -191,13 +191,21 @@ pub(crate) fn row_dots(rows: [&[f32]; 4], other: &[f32]) -> [f32; 4] {
 /// Starts to load `values` into the cache, on CPUs for which that has been measured to help.
 #[inline(always)]
 pub(crate) fn prefetch<T>(values: &[T]) {
-    #[cfg(target_arch = "x86_64")]
     for offset in (0..=size_of_val(values)).step_by(64) {
+        prefetch_line(values.as_ptr().wrapping_byte_add(offset));
+    }
+}
+
+/// Like [`prefetch`], for the cache line at any address.
+#[inline(always)]
+fn prefetch_line<T>(address: *const T) {
+    #[cfg(target_arch = "x86_64")]
+    {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         // SAFETY: every x86-64 CPU has SSE, and prefetching any address is harmless.
-        unsafe { _mm_prefetch::<_MM_HINT_T0>(values.as_ptr().wrapping_byte_add(offset).cast()) };
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
     }
-    let _ = values;
+    let _ = address;
 }
 
 /// `wide!(work)` lets the compiler auto-vectorise the scalar loop `work` with wide SIMD registers.

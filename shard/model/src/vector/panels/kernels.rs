@@ -5,6 +5,7 @@
 //! functions with target features.
 
 use super::{BLOCK_LINES, LANES, Line, PackedPanel, Panels, Products};
+use crate::vector::prefetch_line;
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::__m512i;
 
@@ -13,6 +14,9 @@ type Pair = [i16; 2];
 
 /// Lines of a panel per pass. Two panels and a task's rows then stay in the L2 cache.
 const LINES_PER_PASS: usize = 1024;
+/// Distance at which packed lines are prefetched. It reaches into the next panel, which follows in
+/// memory.
+const PREFETCH_LINES: usize = 40;
 
 /// An instruction set that this CPU supports.
 #[derive(Clone, Copy, Debug)]
@@ -235,10 +239,13 @@ macro_rules! kernels {
             R
         }
 
-        /// Returns line `index` of a bit-packed block.
+        /// Returns line `index` of a bit-packed block, and prefetches a line of a later block.
         #[inline]
         $(#[$features])?
         fn extract<const BITS: usize>(block: &[Line; BITS], index: usize) -> Values {
+            if index < BITS {
+                prefetch_line(block.as_ptr().wrapping_add(PREFETCH_LINES + index));
+            }
             let word = index * BITS / 16;
             let end = index * BITS % 16 + BITS;
             // Move the value to the top of a word, from where an arithmetic shift extends its sign.
