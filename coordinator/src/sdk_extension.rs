@@ -54,6 +54,7 @@ impl Extension for SdkExtension {
         spec: &JobSpec,
         nodes: u32,
     ) -> Result<ProofWithCost, Error> {
+        obelysk_runtime::proving::caches::before_proof(host, model);
         let cpu_before = usage::cpu_time();
         let cluster = LocalCluster::start(host, &self.program, home, model, nodes, false)?;
         // The coordinator runs in this process, and verifies the proof.

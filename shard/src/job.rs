@@ -34,6 +34,7 @@ pub use span::{SpanWeights, merge_columns};
 pub(crate) use span::{registered_span, span_output, weight_rows};
 pub use values::hidden_after;
 
+use crate::codeword_cache::{CodewordCache, WeightSymbols};
 use crate::hidden_state::state_len;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::LayerKernels;
@@ -42,7 +43,7 @@ use crate::prover::aggregate::join::AggregateError;
 use crate::prover::blinder::Blinder;
 use crate::prover::commitment::{CommittedTree, CommittedValues, RegisteredOracle};
 use crate::prover::final_sumcheck::Grinder;
-use crate::prover::group_tree::GroupTree;
+use crate::prover::group_tree::{GroupTree, QueryPositions};
 use crate::prover::joint_tree::JointTree;
 use crate::prover::segment;
 use crate::registration::{RegisterError, code_shape, open_group_tree, open_weight_tree};
@@ -54,6 +55,7 @@ use obelysk_model::infer::decoder::{
     self as decode, DecoderLayerTrace, HeadTrace, TokenEmbedTrace,
 };
 use obelysk_model::infer::int16::{self, Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace};
+use obelysk_model::infer::products::ProductCache;
 use obelysk_model::infer::{self, EmbedTrace, InferError, LayerTrace};
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::store::StoreError;
@@ -234,6 +236,19 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         open_group_tree(&self.registered, &self.dir, group)
     }
 
+    /// Returns the symbols of a group's weights, if its codewords are cached. A GPU computes them
+    /// instead of waiting for the disk.
+    pub(crate) fn cached_symbols(
+        &self,
+        backend: &B,
+        group: usize,
+        positions: &QueryPositions,
+    ) -> Option<WeightSymbols> {
+        let cache = CodewordCache::new(&self.registered, &self.dir)
+            .filter(|_| backend.own_memory().is_none())?;
+        cache.read(group, &self.group_tree(group).ok()?, positions)
+    }
+
     /// Evicts all cached weight tiles. They are reloaded when a segment needs them.
     pub fn evict_tiles(&self) {
         self.oracles.clear();
@@ -378,9 +393,14 @@ pub fn forward(
         Descriptor::Decoder(descriptor) => {
             forward_int8_decoder(weights, descriptor, input, segment, input_state)
         }
-        Descriptor::Language(descriptor) => {
-            forward_int16_decoder(weights, descriptor, input, segment, input_state)
-        }
+        Descriptor::Language(descriptor) => forward_int16_decoder(
+            weights,
+            descriptor,
+            input,
+            segment,
+            input_state,
+            model.products(),
+        ),
     }
 }
 
@@ -502,6 +522,7 @@ fn forward_int16_decoder(
     input: &PublicInput,
     segment: usize,
     input_state: &[i32],
+    products: Option<&ProductCache>,
 ) -> Result<SegmentTrace, JobError> {
     if segment == 0 {
         return Ok(SegmentTrace::LanguageEmbed(Box::new(int16::embed(
@@ -517,7 +538,7 @@ fn forward_int16_decoder(
             input,
         )?)));
     }
-    let head = int16::head(descriptor, weights, input_state, input)?;
+    let head = int16::head_cached(descriptor, weights, input_state, input, products)?;
     if input.output.is_empty() {
         check_completion(&input.checked(), &head.tokens)?;
     } else {

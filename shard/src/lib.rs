@@ -18,6 +18,7 @@
 #![deny(unsafe_code)]
 
 pub mod ceilings;
+pub mod codeword_cache;
 mod compat;
 pub mod element_bytes;
 pub mod group;

@@ -55,7 +55,7 @@ pub fn proof<S: HashSuite>(model: &JointModel, input: &PublicInput) -> Vec<u8> {
     model.proof::<S, _>(&[Simd::default()], input, Mode::Aggregated)
 }
 
-fn int16_toy(layers: usize) -> IntegerModel {
+pub fn int16_toy(layers: usize) -> IntegerModel {
     at_half_rate(
         toy::int16(&Int16Toy {
             layers,

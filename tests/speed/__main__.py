@@ -52,6 +52,9 @@ class Program:
             # Registering in the same process would count towards the peak of memory.
             if not (self.home / "models/smollm2").exists():
                 self.run("model register smollm2")
+                # A model's second proof writes its codewords, which all later ones read.
+                for _ in range(2):
+                    self.run("prove --model smollm2 --ids 1001 --max-tokens 1 --out p.obk")
             prompt = ",".join(str(1001 + position) for position in range(ANSWERS[row] - GENERATED_TOKENS))
             result = self.run(f"prove --model smollm2 --ids {prompt} --max-tokens {GENERATED_TOKENS} --ignore-eos --out p.obk")
             result["verify_seconds"] = self.run("verify p.obk --model smollm2")["seconds"]

@@ -10,6 +10,7 @@ mod bucket;
 #[expect(dead_code, reason = "tests of the cluster use the rest")]
 #[path = "../support/bucket_server.rs"]
 mod bucket_server;
+mod caches;
 mod chain;
 mod chat;
 #[path = "../support/checkpoint_server.rs"]

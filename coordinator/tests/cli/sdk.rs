@@ -11,7 +11,7 @@ use obelysk_sdk::{
 use serde_json::json;
 
 /// Registers a tiny decoder as `tiny` through the SDK.
-fn register_tiny(sandbox: &TestHome) -> (Home, Model) {
+pub fn register_tiny(sandbox: &TestHome) -> (Home, Model) {
     let source = sandbox.path("source");
     std::fs::create_dir(&source).unwrap();
     let shape = Options {

@@ -340,7 +340,7 @@ impl PackedMatrix {
     }
 }
 
-fn rows_per_task(inputs: usize) -> usize {
+pub(crate) fn rows_per_task(inputs: usize) -> usize {
     (WEIGHTS_PER_TASK / inputs)
         .max(1)
         .next_multiple_of(UNPACK_BATCH_ROWS)

@@ -7,6 +7,7 @@
 
 use crate::bounded_cache::BoundedCache;
 use crate::check::{Checker, check_int16_segment};
+use crate::infer::products::ProductCache;
 use crate::packed::PackedWeights;
 use crate::random_model::RandomModel;
 use crate::store::{DIGEST_BYTES, StoreError, read_descriptor, read_segment, segment_path};
@@ -40,6 +41,11 @@ pub trait WeightSource: Send + Sync {
     /// Same as [`Self::segment`].
     fn packed(&self, index: usize) -> Result<Arc<PackedWeights>, StoreError> {
         pack_segment(&*self.segment(index)?, index, self.segments()).map(Arc::new)
+    }
+
+    /// Returns the cache in which generation leaves its matrix products for a proof, if there is one.
+    fn products(&self) -> Option<&ProductCache> {
+        None
     }
 
     /// Changes how many bytes of weights stay in memory, if the source caches any.
@@ -136,6 +142,7 @@ pub struct StoredModel {
     /// The source of a benchmark's random weights, which have no files.
     random_model: Option<RandomModel>,
     checks_first_reads: bool,
+    products: Option<Arc<ProductCache>>,
 }
 
 impl StoredModel {
@@ -171,7 +178,14 @@ impl StoredModel {
             packed_cache: BoundedCache::new(cache_bytes),
             random_model: random,
             checks_first_reads: false,
+            products: None,
         }
+    }
+
+    /// Attaches a cache that generation fills and proofs read. It must serve only these weights.
+    #[must_use]
+    pub fn with_products(self, products: Option<Arc<ProductCache>>) -> Self {
+        Self { products, ..self }
     }
 
     /// Reads every segment once and verifies all properties that registration relies on. Later
@@ -278,6 +292,10 @@ impl WeightSource for StoredModel {
         self.cache
             .get_or_compute(index, || self.read(index))
             .map(Segment::Shared)
+    }
+
+    fn products(&self) -> Option<&ProductCache> {
+        self.products.as_deref()
     }
 
     fn set_cache_limit(&self, bytes: usize) {

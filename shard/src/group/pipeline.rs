@@ -350,6 +350,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                     let _ = next.send(output);
                 }
             })?;
+            self.release_products(index);
             // No witness may be evicted before it is encoded.
             if may_defer
                 && !ends_group
@@ -431,6 +432,17 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             }
         }
         Ok(())
+    }
+
+    /// Frees generation's products for the span at `index`, unless a later pass needs them or its
+    /// witness may have to be computed again.
+    fn release_products(&self, index: usize) {
+        if let Some(products) = self.model.model.products()
+            && self.cached_bytes() <= self.cache_budget()
+        {
+            let span = &self.segments[index].span;
+            products.release(self.layout.registered(span.start)..self.layout.registered(span.end));
+        }
     }
 
     fn cached_bytes(&self) -> usize {
@@ -648,6 +660,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     ) -> Result<Vec<Vec<TreeOpening<M31>>>, JobError> {
         let backend = self.backend;
         let model = self.model;
+        let cached = model.cached_symbols(backend, self.prover.group.index(), positions);
         let mut trees = Vec::new();
         let mut order: Vec<usize> = (0..self.segments.len()).rev().collect();
         order.rotate_left(self.moved_spans);
@@ -667,7 +680,14 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 let committed =
                     assigned.take_or_recompute(backend, model, input, &mut self.phases)?;
                 let codewords = assigned.weight_codewords.as_ref();
-                job::answer_at(backend, model, &committed, codewords, positions)
+                job::answer_at(
+                    backend,
+                    model,
+                    &committed,
+                    codewords,
+                    cached.as_ref(),
+                    positions,
+                )
             };
             trees.push(model.preparing(backend, input, &span, next_span, answer)?);
             // The next span's tiles can then take the same memory.

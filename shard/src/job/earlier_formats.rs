@@ -132,6 +132,7 @@ pub fn answer_queries<S: HashSuite, B: Backend>(
         model,
         committed,
         codewords,
+        None,
         &QueryPositions::exact(positions),
     )
 }

@@ -2,6 +2,7 @@
 //! runs the row sumchecks in the span's fork, and later answers the queries.
 
 use super::{Backend, Committed, Fork, JobError, LoadedModel, SegmentClaims};
+use crate::codeword_cache::WeightSymbols;
 use crate::prover::aggregate::Segment;
 use crate::prover::aggregate::part::{SegmentPart, answer as answer_trees};
 use crate::prover::commitment::{Oracle, RegisteredWords};
@@ -78,6 +79,7 @@ pub(crate) fn answer_at<S: HashSuite, B: Backend>(
     model: &LoadedModel<S, B>,
     committed: &Committed<B>,
     codewords: Option<&RegisteredWords>,
+    cached: Option<&WeightSymbols>,
     queries: &QueryPositions,
 ) -> Result<Vec<TreeOpening<M31>>, JobError> {
     let _span = tracing::info_span!("open").entered();
@@ -96,6 +98,12 @@ pub(crate) fn answer_at<S: HashSuite, B: Backend>(
         &[&committed.values],
         positions,
     ));
+    if let Some(symbols) = cached.and_then(|all| all.of_span(committed.weight_segments.clone())) {
+        // The group's tree supplies the paths.
+        let nodes = Vec::new();
+        other_openings.insert(0, TreeOpening { symbols, nodes });
+        return Ok(other_openings);
+    }
     let weights = match codewords.and_then(|w| w.leaves(positions).map(|symbols| (symbols, w))) {
         Some((symbols, codewords)) => {
             vec![TreeOpening {

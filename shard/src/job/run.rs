@@ -268,8 +268,14 @@ impl SegmentRun<'_> {
             self.input_state,
         )?;
         let weights = self.model.segment(pass.layer + 1)?;
-        let (trace, features) =
-            int16::layer_pass(model, &pass, &weights, self.input_state, self.input)?;
+        let (trace, features) = int16::layer_pass_cached(
+            model,
+            &pass,
+            &weights,
+            self.input_state,
+            self.input,
+            self.model.products(),
+        )?;
         Ok(CpuTrace {
             output_state: Some(int16::state_after(model, &pass, self.input_state, &trace)),
             segment: SegmentTrace::LanguageLayer(Box::new(trace)),

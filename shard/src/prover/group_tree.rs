@@ -113,6 +113,14 @@ impl GroupTree {
         self.upper.root()
     }
 
+    /// Returns the multiproof of the wide positions, which needs no omitted node.
+    pub(crate) fn wide_paths(&self, log_n: u32, positions: &QueryPositions) -> Vec<Digest> {
+        let levels = pruned_levels(log_n);
+        let firsts = positions.wide.iter().step_by(1 << levels);
+        let nodes: Vec<usize> = firsts.map(|position| position >> levels).collect();
+        self.upper.paths(&nodes)
+    }
+
     /// Recomputes the omitted nodes above the queries. `roots` and `openings` have one entry per
     /// oracle. This tree's oracles have symbols at the wide positions, and keep only the queried ones.
     ///

@@ -17,7 +17,8 @@ use std::path::Path;
 /// Runs `generate`.
 pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
     let sdk = home.sdk(out);
-    let mut prover = device::open_prover(out, &sdk, &args.device.selection())?;
+    let mut prover =
+        device::open_prover(out, &sdk, &args.device.selection())?.retain_products(false);
     device::print_link(out, prover.link_gpus()?);
     // Lock the log folder before doing any work, because a running server may be using it.
     let _log_lock = args.log.as_deref().map(FolderLock::take).transpose()?;

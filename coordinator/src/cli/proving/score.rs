@@ -92,6 +92,7 @@ pub fn run(out: &Out, home: &Home, args: &ScoreArgs) -> Result<(), Failure> {
     }
     let prover = sdk
         .prover(device::parse_choice(&args.device)?)?
+        .retain_products(args.out.is_some())
         .gpu_only(args.device.gpu_only)
         .cluster(cluster.clone());
     let model = register::with_advice(home, &args.model, || match &cluster {

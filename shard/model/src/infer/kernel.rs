@@ -73,7 +73,7 @@ fn map_rows(
 }
 
 /// Transposes `x[k][t]`, so that each column is contiguous.
-fn transpose(x: &[i16], t_pad: usize, inputs: usize) -> Vec<i16> {
+pub(super) fn transpose(x: &[i16], t_pad: usize, inputs: usize) -> Vec<i16> {
     let mut out = vec![0i16; x.len()];
     out.par_chunks_mut(COLUMNS_PER_TASK * inputs)
         .enumerate()

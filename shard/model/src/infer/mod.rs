@@ -23,6 +23,7 @@ pub mod int16;
 mod kernel;
 pub mod multiplier;
 mod offloaded;
+pub mod products;
 pub mod reference;
 mod sequences;
 mod source;

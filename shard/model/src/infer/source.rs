@@ -1,6 +1,7 @@
 //! Defines how generation loads a model's weights, which need not fit in memory.
 
 use super::InferError;
+use super::products::ProductCache;
 use crate::packed::PackedWeights;
 use crate::source::{Segment, WeightSource};
 use crate::weights::Weights;
@@ -25,6 +26,11 @@ pub trait Source: Sync {
             .map(Arc::new)
             .ok_or(InferError::Segment(index))
     }
+
+    /// Returns the cache that retains generation's matrix products for a proof, if there is one.
+    fn product_cache(&self) -> Option<&ProductCache> {
+        None
+    }
 }
 
 impl Source for Weights {
@@ -44,6 +50,10 @@ impl<S: Source + ?Sized> Source for &S {
     fn packed(&self, index: usize) -> Result<Arc<PackedWeights>, InferError> {
         (**self).packed(index)
     }
+
+    fn product_cache(&self) -> Option<&ProductCache> {
+        (**self).product_cache()
+    }
 }
 
 impl Source for dyn WeightSource + '_ {
@@ -53,5 +63,9 @@ impl Source for dyn WeightSource + '_ {
 
     fn packed(&self, index: usize) -> Result<Arc<PackedWeights>, InferError> {
         WeightSource::packed(self, index).map_err(|e| InferError::Weights(e.to_string()))
+    }
+
+    fn product_cache(&self) -> Option<&ProductCache> {
+        self.products()
     }
 }

@@ -84,6 +84,12 @@ impl MemoryBudget {
         self.bytes / 2
     }
 
+    /// Returns the budget for generation's matrix products, in a process that proves them itself.
+    #[must_use]
+    pub const fn product_bytes(self) -> usize {
+        self.bytes / 12
+    }
+
     /// Returns the budget for the prover's cache of weights and their tiles.
     #[must_use]
     pub const fn weight_bytes(self) -> usize {

@@ -4,11 +4,13 @@
 //! Verification needs only `registered.obr`. No file is trusted: each is read in full, decoded and
 //! checked.
 
+use obelysk_model::infer::products::ProductCache;
 use obelysk_model::store::StoreError;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::registered::{Registered, RegisteredError};
 use obelysk_protocol::verifier::verdict::former_registration;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Name of the registration in a model's folder.
 pub const REGISTERED_FILE: &str = "registered.obr";
@@ -82,6 +84,7 @@ pub struct ModelFolder {
     /// Whether segments are downloaded and evicted individually. Each is then checked when it
     /// arrives.
     is_partial: bool,
+    products: Option<Arc<ProductCache>>,
 }
 
 impl ModelFolder {
@@ -122,6 +125,7 @@ impl ModelFolder {
             registered,
             id,
             is_partial: false,
+            products: None,
         })
     }
 
@@ -133,6 +137,19 @@ impl ModelFolder {
             is_partial: true,
             ..self
         }
+    }
+
+    /// Attaches a cache to the weights that are opened through this value. Generation fills it, and
+    /// proofs read it.
+    #[must_use]
+    pub fn with_products(self, products: Option<Arc<ProductCache>>) -> Self {
+        Self { products, ..self }
+    }
+
+    /// Returns the cache of [`Self::with_products`].
+    #[must_use]
+    pub fn products(&self) -> Option<Arc<ProductCache>> {
+        self.products.clone()
     }
 
     /// Returns whether the folder holds only some segments; see [`Self::into_partial`].

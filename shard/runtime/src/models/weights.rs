@@ -114,7 +114,9 @@ impl ModelFolder {
             path: self.path.clone(),
             source,
         };
-        let mut model = StoredModel::open(&self.path, weights_bytes).map_err(weights_error)?;
+        let mut model = StoredModel::open(&self.path, weights_bytes)
+            .map_err(weights_error)?
+            .with_products(self.products());
         if *model.descriptor() != self.registered.descriptor {
             return Err(ModelFolderError::Mixed {
                 path: self.path.clone(),

@@ -2,6 +2,7 @@
 //! `obelysk-shard` with the kernels of a CPU or of GPUs.
 
 pub mod admission;
+pub mod caches;
 pub mod device;
 mod gpu_fault;
 pub mod hidden;

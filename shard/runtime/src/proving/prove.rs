@@ -7,7 +7,7 @@
 
 use super::admission::admit_registered;
 use super::job_bytes::JobSpec;
-use super::{gpu_fault, hidden, local_prover};
+use super::{caches, gpu_fault, hidden, local_prover};
 use crate::error::{ClusterError, Error, ProofFault, RequestError};
 use crate::host::Host;
 use crate::inference::generate::Tokens;
@@ -257,6 +257,7 @@ pub fn prove_in_process(
 ) -> Result<ProofWithCost, Error> {
     let on_cpu = || prove_on(host, model, spec, Vec::new(), 1);
     if devices.gpus.is_empty() {
+        caches::before_proof(host, model);
         return on_cpu();
     }
     let mut names: Vec<String> = devices.gpus.iter().map(|gpu| gpu.facts().name).collect();
@@ -313,6 +314,14 @@ fn prove_on(
         bar.inc(1);
     });
     bar.finish();
+    if let Some(products) = model.products() {
+        tracing::debug!(
+            hits = products.hits(),
+            misses = products.misses(),
+            "reused generation's products"
+        );
+        products.clear();
+    }
     let (proof, phases) = outcome?;
     let proof = proof.write();
     let verify_started = Instant::now();

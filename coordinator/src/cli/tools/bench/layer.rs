@@ -18,6 +18,7 @@ use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::{StoredModel, WeightSource as _, store};
 use obelysk_node::usage;
 use obelysk_protocol::verifier::groups::ProofLayout;
+use obelysk_runtime::proving::caches;
 use obelysk_shard::ceilings;
 use obelysk_shard::peak::Operations;
 use serde::Serialize;
@@ -147,13 +148,14 @@ fn measure_model(
     spinner.finish_and_clear();
     let options = args.layout().options().codewords(args.codewords.into());
     let start = Instant::now();
-    let registered = layout::register(out, home, &options, dir.path())?.registered;
+    let folder = layout::register(out, home, &options, dir.path())?;
     let register_seconds = start.elapsed().as_secs_f64();
+    caches::cache_codewords(out, &folder);
     // Load one segment at a time, as a node with little memory does.
-    let stored = StoredModel::open(dir.path(), 0)?;
+    let stored = StoredModel::open(dir.path(), 0)?.with_products(Some(caches::product_cache()));
     let weights = stored.cells()?;
     let weight_bytes = weights * bytes_per_weight(stored.descriptor());
-    let model = Model::with_tile_limit(registered, stored, dir.path().to_path_buf(), 0);
+    let model = Model::with_tile_limit(folder.registered, stored, dir.path().to_path_buf(), 0);
     out.heading(&format!(
         "{} layers, {:.1} M weights, {}",
         shape.layers,

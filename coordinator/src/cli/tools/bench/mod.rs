@@ -32,12 +32,14 @@ use crate::cli::common::output::{Out, format_size};
 use args::{BenchArgs, BenchCommand};
 use fit::{evaluate_fit, fit_quadratic};
 use obelysk_model::infer::generate_batch;
+use obelysk_model::infer::products::ProductCache;
 use obelysk_node::{DeviceChoice, NodeBackend, NodeSuite, local_prover, usage};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::groups::{ProofLayout, span_circuit};
 use obelysk_protocol::verifier::{VerifierCache, VerifyOptions, verify};
+use obelysk_runtime::proving::caches;
 use obelysk_shard::ceilings::{self, Ceilings};
 use obelysk_shard::job::LoadedModel;
 use obelysk_shard::peak::{self, Operations};
@@ -74,6 +76,12 @@ struct Row {
     /// Wall time of the whole proof.
     seconds: f64,
     core_seconds: f64,
+    /// CPU time of generating the text, which `core_seconds` excludes.
+    generation_core_seconds: f64,
+    /// Whether the proof took matrix products from generation.
+    reused_products: bool,
+    /// Whether the proof read the weights' codewords from the disk cache, whose writing is excluded.
+    cached_codewords: bool,
     /// Core-seconds that the proving phases would take at the ceilings.
     work_seconds: f64,
     /// `work_seconds` divided by the CPU time of the proving phases.
@@ -121,7 +129,10 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
     let peak = measure_peak_rates(out)?;
     let kernels = on_threads(1, || ceilings::measure(&usage::cpu_time))?;
     print_kernel_rates(out, &kernels);
-    let model = folder.load::<NodeSuite, NodeBackend>()?;
+    caches::cache_codewords(out, &folder);
+    let model = folder
+        .with_products(Some(caches::product_cache()))
+        .load::<NodeSuite, NodeBackend>()?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut rows = Vec::new();
     for &tokens in &args.tokens {
@@ -176,7 +187,12 @@ fn measure(
     tokens: usize,
     threads: usize,
 ) -> Result<Row, Failure> {
+    let products = model.model.products();
+    let hits = || products.map_or(0, ProductCache::hits);
+    let hits_before = hits();
+    let cpu_before = usage::cpu_time();
     let input = bench_input(model, tokens)?;
+    let generation_core_seconds = (usage::cpu_time() - cpu_before).as_secs_f64();
     let spinner = out.spinner(format!("proving {tokens} tokens on {threads} threads"));
     let cpu_before = usage::cpu_time();
     let start = Instant::now();
@@ -187,6 +203,7 @@ fn measure(
     let seconds = start.elapsed().as_secs_f64();
     let core_seconds = (usage::cpu_time() - cpu_before).as_secs_f64();
     spinner.finish_and_clear();
+    products.into_iter().for_each(ProductCache::clear);
     let bytes = proof.write();
     let options = VerifyOptions::default().cache(&VerifierCache::default());
     let timed_verification = || {
@@ -225,6 +242,10 @@ fn measure(
         threads,
         seconds,
         core_seconds,
+        generation_core_seconds,
+        reused_products: hits() > hits_before,
+        cached_codewords: spans.time_of("open.cached").count > 0
+            && spans.time_of("open.leaves").count == 0,
         work_seconds,
         fraction: work_seconds / proving_seconds,
         verify_seconds,
@@ -389,6 +410,20 @@ fn print_row(out: &Out, row: &Row) {
         "whole proof",
         format_args!("{:.2} s wall, {:.2} core-s", row.seconds, row.core_seconds),
     );
+    if row.reused_products {
+        out.field(
+            "excluded",
+            format_args!(
+                "{:.2} core-s of generation, whose matrix products the proof reuses",
+                row.generation_core_seconds
+            ),
+        );
+    }
+    if row.cached_codewords {
+        out.field("excluded", "caching the weights' codewords, once per model");
+    } else {
+        out.field("codewords", "no disk cache was read");
+    }
     out.field(
         "throughput",
         format_args!(

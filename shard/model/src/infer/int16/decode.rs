@@ -6,6 +6,7 @@
 //! vocabulary and positions beyond the context length are rejected.
 
 use super::super::batching;
+use super::super::products::{ProductCache, SegmentProducts};
 use super::super::sequences::{DecoderLimits, InputToken, KvHeadCache, Sequences};
 use super::super::source::Source;
 use super::super::{InferError, check_head_rows, check_size};
@@ -21,7 +22,7 @@ use super::shape;
 use super::trace::ResidualAddTrace;
 use crate::biases::Biases;
 use crate::gains;
-use crate::packed::{PackedMatrix, PackedWeights, multiply_all, stride};
+use crate::packed::{PackedMatrix, PackedWeights, stride};
 use crate::vector::dot_products;
 use crate::weights::LayerMatrices;
 use crate::wide;
@@ -32,6 +33,7 @@ use obelysk_protocol::circuit::descriptor::{
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::sampling::Noise;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Smallest number of multiplications worth a separate task. Less work than this is faster than
 /// handing it to another thread.
@@ -97,6 +99,7 @@ impl<'d> Session<'d> {
             .collect();
         drop(weights);
         let mut pass = ForwardPass::new(descriptor, tokens, &positions, &positions);
+        pass.product_cache = source.product_cache();
         for layer in 0..descriptor.layers.len() {
             shape::checked_layer_spec(descriptor, layer)?;
             check_size(
@@ -172,8 +175,10 @@ pub(super) fn next_tokens(
     let u = normalise_rows(&descriptor.head.norm, &x, width);
     let biases = weights.biases.hidden_or(Bias::Head, &descriptor.head.bias);
     let cap = LogitCap::new(descriptor);
-    let best_per_chunk =
-        weights.matrices[0].map_products(descriptor.vocab as usize, &u, |ids, logits| {
+    let best_per_chunk = head_products(descriptor, &weights, source.product_cache()).map_products(
+        descriptor.vocab as usize,
+        &u,
+        |ids, logits| {
             let mut best = vec![(i32::MIN, ids.start); rows.len()];
             let noise_row = |noise: &Option<Noise>| {
                 let mut row = vec![0; ids.len()];
@@ -203,7 +208,8 @@ pub(super) fn next_tokens(
                 }
             }
             best
-        });
+        },
+    );
     // On a tie the first chunk of the vocabulary wins, because it has the smallest token id.
     let largest = |row: usize| {
         best_per_chunk
@@ -214,6 +220,19 @@ pub(super) fn next_tokens(
     Ok((0..rows.len())
         .map(|row| largest(row).map_or(0, |(_, j)| j as u32))
         .collect())
+}
+
+/// Returns the multiplier for the head's weights.
+pub(super) fn head_products<'a>(
+    descriptor: &Int16Model,
+    weights: &'a PackedWeights,
+    cache: Option<&'a ProductCache>,
+) -> SegmentProducts<'a, PackedMatrix> {
+    SegmentProducts {
+        cache,
+        segment: descriptor.layers.len() + 1,
+        matrices: &weights.matrices,
+    }
 }
 
 /// Returns the index in proof order (the circuits' channel layout) of each channel of the queries,
@@ -281,6 +300,7 @@ pub(super) struct ForwardPass<'a> {
     /// row. They are computed when a layer first needs them.
     rotations: BTreeMap<Vec<u64>, Vec<[i32; 2]>>,
     rotary_positions: &'a [u32],
+    product_cache: Option<&'a ProductCache>,
 }
 
 /// The description and weights of the layer that a pass is running.
@@ -288,6 +308,7 @@ struct Layer<'a> {
     spec: &'a Int16Layer,
     features: LayerFeatures,
     matrices: LayerMatrices<'a, PackedMatrix>,
+    products: SegmentProducts<'a, PackedMatrix>,
     hidden_biases: &'a Biases,
     rotations: &'a [[i32; 2]],
     monitor: RangeMonitor<'a>,
@@ -309,6 +330,7 @@ impl<'a> ForwardPass<'a> {
             channel_orders: channel_orders(descriptor),
             rotations: BTreeMap::new(),
             rotary_positions,
+            product_cache: None,
         }
     }
 
@@ -336,6 +358,11 @@ impl<'a> ForwardPass<'a> {
             rotations: &self.rotations[frequencies],
             features,
             matrices: LayerMatrices::new(descriptor, spec, &weights.matrices),
+            products: SegmentProducts {
+                cache: self.product_cache,
+                segment: index + 1,
+                matrices: &weights.matrices,
+            },
             hidden_biases: &weights.biases,
             monitor: RangeMonitor::new(descriptor, index),
         };
@@ -355,7 +382,7 @@ impl<'a> ForwardPass<'a> {
             u = normalise_rows(&spec.ffn_norm, x, width);
         }
         let acc = match layer.features.experts {
-            Some(experts) => self.experts(&layer, experts, &u),
+            Some(experts) => Arc::new(self.experts(&layer, experts, &u)),
             None => self.feed_forward(&layer, &u),
         };
         self.add_branch(&layer, 1, x, &acc);
@@ -370,7 +397,12 @@ impl<'a> ForwardPass<'a> {
     }
 
     /// Runs attention and returns the accumulators of its output projection.
-    fn attention(&self, layer: &Layer<'_>, cache: &mut [Vec<KvHeadCache>], u: &[i16]) -> Vec<i32> {
+    fn attention(
+        &self,
+        layer: &Layer<'_>,
+        cache: &mut [Vec<KvHeadCache>],
+        u: &[i16],
+    ) -> Arc<Vec<i32>> {
         let Layer {
             spec,
             hidden_biases,
@@ -382,7 +414,9 @@ impl<'a> ForwardPass<'a> {
             .features
             .latents
             .map(|spec| self.latents(layer, spec, u));
-        let acc = multiply_all(matrices, latents.as_deref().unwrap_or(u));
+        let acc = layer
+            .products
+            .multiply_all(&matrices, latents.as_deref().unwrap_or(u));
         let (q, kv_acc) = acc.split_at(matrices[0].outputs * token_count);
         let (k, v) = kv_acc.split_at(kv_acc.len() / 2);
         let queries =
@@ -409,13 +443,15 @@ impl<'a> ForwardPass<'a> {
                 [low[at], high[at]] = limbs(&spec.o, coarsen(sum, layer.features.mix_shift()));
             }
         });
-        multiply_all([o], &inputs)
+        layer.products.multiply_all(&[o], &inputs)
     }
 
     /// Returns the latents of the normalised stream `u`, as padded columns for a matrix product.
     fn latents(&self, layer: &Layer<'_>, spec: Latents, u: &[i16]) -> Vec<i16> {
         let rows = self.tokens.len();
-        let acc = multiply_all([layer.matrices.feature(FeatureMatrix::Latent)], u);
+        let acc = layer
+            .products
+            .multiply_all(&[layer.matrices.feature(FeatureMatrix::Latent)], u);
         let mut out = vec![0i16; rows * stride(spec.width())];
         for (row, out) in out.chunks_exact_mut(stride(spec.width())).enumerate() {
             for (out, &acc) in out.iter_mut().zip(acc[row..].iter().step_by(rows)) {
@@ -533,12 +569,14 @@ impl<'a> ForwardPass<'a> {
 
     /// Runs a dense feed-forward block on the normalised stream `u`, and returns the accumulators
     /// of its down projection.
-    fn feed_forward(&self, layer: &Layer<'_>, u: &[i16]) -> Vec<i32> {
+    fn feed_forward(&self, layer: &Layer<'_>, u: &[i16]) -> Arc<Vec<i32>> {
         let spec = layer.spec;
         let token_count = self.tokens.len();
         let down = layer.matrices.down();
         // Compute the gate projection, and the up projection if the model has one.
-        let acc = multiply_all(layer.matrices.gate_and_up(), u);
+        let acc = layer
+            .products
+            .multiply_all(&Vec::from_iter(layer.matrices.gate_and_up()), u);
         let (gate, up) = acc.split_at(down.inputs * token_count);
         let biases = layer.hidden_biases.hidden_or(Bias::Gate, &spec.gate_bias);
         let inputs = self.limb_columns(down.inputs, |row, low, high| {
@@ -563,7 +601,7 @@ impl<'a> ForwardPass<'a> {
                 layer.monitor.watch_activations(std::iter::once(largest));
             }
         });
-        multiply_all([down], &inputs)
+        layer.products.multiply_all(&[down], &inputs)
     }
 
     /// Like [`Self::feed_forward`], for a mixture of experts.
@@ -574,7 +612,14 @@ impl<'a> ForwardPass<'a> {
         for c in 0..width {
             by_channel.extend(u[c..].iter().step_by(stride(width)));
         }
-        let mixture = Mixture::run(layer.spec, experts, &layer.matrices, &by_channel, rows);
+        let mixture = Mixture::run(
+            layer.spec,
+            experts,
+            &layer.matrices,
+            &layer.products,
+            &by_channel,
+            rows,
+        );
         layer
             .monitor
             .watch_activations(mixture.activations(|row| self.is_token(row)));

@@ -3,35 +3,16 @@
 //! Rows are grouped by expert, so each expert's weights are read once and those of unused experts
 //! not at all. All values are indexed by `[channel][row]`.
 
-use super::super::kernel::accumulate_inputs;
+use super::super::products::StackedProducts;
 use super::feature_trace::{ExpertsTrace, GroupsTrace, SlotTrace};
 use super::features::coarsen;
 use super::forward::{activate, add_biases, round_accumulator, split_limbs};
 use super::routing::route;
 use super::trace::ProjectionTrace;
-use crate::packed::PackedMatrix;
-use crate::weights::{LayerMatrices, Matrix};
+use crate::weights::LayerMatrices;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer};
 use obelysk_protocol::circuit::int16::{MASS_LOG, WEIGHTED_FRACTION_LOG, coarse_activation};
-
-/// A matrix in which experts are stacked along the inputs.
-pub(super) trait StackedMatrix: Sync {
-    /// Computes `out[n][t] = sum_k w[n][first + k] x[k][t]` for `columns` values of `t`.
-    fn product_from(&self, first: usize, x: &[i16], columns: usize) -> Vec<i32>;
-}
-
-impl StackedMatrix for Matrix {
-    fn product_from(&self, first: usize, x: &[i16], columns: usize) -> Vec<i32> {
-        accumulate_inputs(self, first..first + x.len() / columns, x, columns)
-    }
-}
-
-impl StackedMatrix for PackedMatrix {
-    fn product_from(&self, first: usize, x: &[i16], columns: usize) -> Vec<i32> {
-        self.multiply_inputs(first, x, columns)
-    }
-}
 
 /// A row's use of an expert.
 #[derive(Clone, Copy)]
@@ -63,16 +44,15 @@ pub(super) struct Mixture {
 
 impl Mixture {
     /// Routes the `rows` rows of the normalised stream `u`, and runs their experts.
-    pub fn run<M: StackedMatrix>(
+    pub fn run<M: Sync>(
         layer: &Int16Layer,
         experts: Experts,
         matrices: &LayerMatrices<'_, M>,
+        products: &impl StackedProducts<M>,
         u: &[i16],
         rows: usize,
     ) -> Self {
-        let mut router = matrices
-            .feature(FeatureMatrix::Router)
-            .product_from(0, u, rows);
+        let mut router = products.product_from(matrices.feature(FeatureMatrix::Router), 0, u, rows);
         router.truncate(experts.padded_count() * rows);
         let features = layer.features();
         add_biases(&mut router, &features.router_bias, rows, rows);
@@ -98,7 +78,7 @@ impl Mixture {
         routes.retain(|routes| !routes.is_empty());
         let batches = routes
             .into_par_iter()
-            .map(|routes| run_expert(layer, experts, matrices, routes, u, rows))
+            .map(|routes| run_expert(layer, experts, matrices, products, routes, u, rows))
             .collect();
         Self {
             experts,
@@ -190,10 +170,11 @@ impl Mixture {
 }
 
 /// Runs the expert that all of `routes` lead to.
-fn run_expert<M: StackedMatrix>(
+fn run_expert<M>(
     layer: &Int16Layer,
     experts: Experts,
     matrices: &LayerMatrices<'_, M>,
+    products: &impl StackedProducts<M>,
     routes: Vec<Route>,
     u: &[i16],
     rows: usize,
@@ -201,7 +182,12 @@ fn run_expert<M: StackedMatrix>(
     let expert = routes[0].expert;
     let count = routes.len();
     let multiply = |matrix: &M, x: &[i16], columns: usize| {
-        matrix.product_from(expert * Experts::stride(x.len() / columns), x, columns)
+        products.product_from(
+            matrix,
+            expert * Experts::stride(x.len() / columns),
+            x,
+            columns,
+        )
     };
     let mut input = Vec::with_capacity(u.len() / rows * count);
     for line in u.chunks_exact(rows) {
@@ -213,7 +199,7 @@ fn run_expert<M: StackedMatrix>(
             let one_hot: Vec<i16> = (0..experts.padded_count())
                 .map(|e| (e == expert).into())
                 .collect();
-            for bias in matrices.feature(kind).product_from(0, &one_hot, 1) {
+            for bias in products.product_from(matrices.feature(kind), 0, &one_hot, 1) {
                 cells.resize(cells.len() + count, bias);
             }
         }

@@ -9,6 +9,7 @@
 
 use super::super::InferError;
 use super::super::kernel::accumulate;
+use super::super::products::{ProductCache, SegmentProducts};
 use super::decode::min_rows_per_task;
 use super::trace::{Int16EmbedTrace, Int16HeadTrace, NormTrace};
 use super::{LogitCap, padded_rows, shape};
@@ -56,6 +57,20 @@ pub fn head(
     x: &[i32],
     input: &PublicInput,
 ) -> Result<Int16HeadTrace, InferError> {
+    head_cached(descriptor, weights, x, input, None)
+}
+
+/// Like [`head`], but takes the products that `cache` has from there.
+///
+/// # Errors
+/// Same as [`head`].
+pub fn head_cached(
+    descriptor: &Int16Model,
+    weights: &SegmentWeights,
+    x: &[i32],
+    input: &PublicInput,
+    cache: Option<&ProductCache>,
+) -> Result<Int16HeadTrace, InferError> {
     shape::check_input(descriptor, input)?;
     let rows = padded_rows(input);
     shape::check_head(descriptor, weights, x, rows)?;
@@ -70,7 +85,7 @@ pub fn head(
         &checked,
         TokenBlocks::of_head(checked.len()).rows(),
     );
-    let (acc, tokens) = logits_and_tokens(descriptor, weights, &u, &noise)?;
+    let (acc, tokens) = logits_and_tokens(descriptor, weights, &u, &noise, cache)?;
     Ok(Int16HeadTrace { u, acc, tokens })
 }
 
@@ -115,9 +130,15 @@ fn logits_and_tokens(
     weights: &SegmentWeights,
     u: &[i16],
     noise: &[Option<Noise>],
+    cache: Option<&ProductCache>,
 ) -> Result<(Vec<i32>, Vec<u32>), InferError> {
     let head_rows = u.len() / descriptor.width as usize;
-    let mut acc = accumulate(&weights.matrices[0], u, head_rows);
+    let products = SegmentProducts {
+        cache,
+        segment: descriptor.layers.len() + 1,
+        matrices: &weights.matrices,
+    };
+    let mut acc = products.accumulate(&weights.matrices[0], u, head_rows);
     add_biases(
         &mut acc,
         Biases::from_weights(weights).hidden(Bias::Head),

@@ -2,7 +2,7 @@
 
 use super::super::InferError;
 use super::super::forward::AttentionOutput;
-use super::super::kernel::accumulate;
+use super::super::products::{ProductCache, SegmentProducts};
 use super::attention::{HeadLayout, attention};
 use super::experts::Mixture;
 use super::feature_trace::{FeatureTrace, LatentsTrace, PostNormTrace};
@@ -71,6 +71,21 @@ pub fn layer_pass(
     state: &[i32],
     input: &PublicInput,
 ) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
+    layer_pass_cached(descriptor, pass, weights, state, input, None)
+}
+
+/// Like [`layer_pass`], but takes the products that `cache` has from there.
+///
+/// # Errors
+/// Same as [`layer`].
+pub fn layer_pass_cached(
+    descriptor: &Int16Model,
+    pass: &Pass,
+    weights: &SegmentWeights,
+    state: &[i32],
+    input: &PublicInput,
+    cache: Option<&ProductCache>,
+) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
     let spec = shape::check_pass(descriptor, pass, weights, state, input)?;
     let rows = pass.rows();
     let mut layer = LayerPass {
@@ -79,6 +94,11 @@ pub fn layer_pass(
         spec,
         features: spec.features(),
         matrices: LayerMatrices::new(descriptor, spec, &weights.matrices),
+        products: SegmentProducts {
+            cache,
+            segment: pass.layer + 1,
+            matrices: &weights.matrices,
+        },
         hidden_biases: Biases::from_weights(weights),
         rows: rows.len(),
         tokens: (rows.start..rows.end.min(input.tokens())).len(),
@@ -93,12 +113,13 @@ pub fn layer_pass(
 
 /// Projects a norm's output, and adds the public and hidden biases.
 fn project(
+    products: &SegmentProducts<'_, Matrix>,
     matrix: &Matrix,
     [bias, hidden_bias]: [&[i32]; 2],
     u: &[i16],
     rows: usize,
 ) -> ProjectionTrace {
-    let mut acc = accumulate(matrix, u, rows);
+    let mut acc = products.accumulate(matrix, u, rows);
     add_biases(&mut acc, hidden_bias, rows, rows);
     let mut y = Vec::with_capacity(acc.len());
     for (n, acc) in acc.chunks_exact(rows).enumerate() {
@@ -143,6 +164,7 @@ struct LayerPass<'a> {
     pass: &'a Pass,
     features: LayerFeatures,
     matrices: LayerMatrices<'a, Matrix>,
+    products: SegmentProducts<'a, Matrix>,
     hidden_biases: Biases,
     rows: usize,
     /// Number of rows that are not padding.
@@ -226,6 +248,7 @@ impl LayerPass<'_> {
         let mut u = row_range(&self.trace.u, self.pass.tokens.rows(), &key_rows);
         if let Some(spec) = self.features.latents {
             let all = project(
+                &self.products,
                 self.matrices.feature(FeatureMatrix::Latent),
                 [&[]; 2],
                 &u,
@@ -239,7 +262,7 @@ impl LayerPass<'_> {
             // The queries belong to the same tokens as the last keys.
             let own = if i == 0 { self.rows } else { rows };
             let u = row_range(&u, rows, &(rows - own..rows));
-            project(self.matrices.qkv()[i], biases[i], &u, own)
+            project(&self.products, self.matrices.qkv()[i], biases[i], &u, own)
         });
         self.feature_trace.value_norm = (self.features.value_norm)
             .map(|eps| value_norm(self.descriptor, eps, &self.trace.qkv[2].y, rows));
@@ -307,7 +330,7 @@ impl LayerPass<'_> {
         let trace = &mut self.trace;
         let u = &trace.ffn_norm.u;
         if let Some(experts) = self.features.experts {
-            let mixture = Mixture::run(spec, experts, &self.matrices, u, self.rows);
+            let mixture = Mixture::run(spec, experts, &self.matrices, &self.products, u, self.rows);
             self.monitor
                 .watch_activations(mixture.activations(|row| row < self.tokens));
             let acc = mixture.accumulators();
@@ -315,14 +338,14 @@ impl LayerPass<'_> {
             return acc;
         }
         let biases = [&spec.gate_bias, self.hidden_biases.hidden(Bias::Gate)];
-        trace.gate = project(self.matrices.gate(), biases, u, self.rows);
+        trace.gate = project(&self.products, self.matrices.gate(), biases, u, self.rows);
         let activation: Vec<i32> = trace.gate.y.iter().map(|&y| activate(spec, y)).collect();
         let lines = activation.chunks_exact(self.rows);
         self.monitor
             .watch_activations(lines.flat_map(|line| &line[..self.tokens]).copied());
         if let Some(shift) = spec.gated {
             trace.act = activation;
-            trace.up = project(self.matrices.up(), [&[]; 2], u, self.rows);
+            trace.up = project(&self.products, self.matrices.up(), [&[]; 2], u, self.rows);
             trace.inner = trace
                 .act
                 .iter()
@@ -349,7 +372,9 @@ impl LayerPass<'_> {
         v: &[i32],
     ) -> Vec<i32> {
         let rows = self.rows;
-        let mut acc = accumulate(matrix, &split_limbs(spec, v, rows), 2 * rows);
+        let mut acc = self
+            .products
+            .accumulate(matrix, &split_limbs(spec, v, rows), 2 * rows);
         acc.chunks_exact_mut(2 * rows)
             .zip(self.hidden_biases.hidden(bias))
             .for_each(|(acc, &bias)| add_biases(&mut acc[rows..], &[bias], rows, rows));

@@ -35,8 +35,8 @@ pub use feature_trace::{
 };
 pub use features::LogitCap;
 pub(crate) use forward::head_accumulators;
-pub use forward::{embed, head, normalised_stream};
-pub use layer::{layer, layer_pass, layer_with_features};
+pub use forward::{embed, head, head_cached, normalised_stream};
+pub use layer::{layer, layer_pass, layer_pass_cached, layer_with_features};
 pub use state::{input_norm, row_range, state_after};
 pub use trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,

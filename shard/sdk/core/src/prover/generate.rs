@@ -2,7 +2,7 @@
 //! a proof must state beyond the tokens.
 
 use crate::error::RequestError;
-use crate::{Cluster, Error, GivenCompletion, Inference, Model, Prover, Request};
+use crate::{Cluster, DeviceChoice, Error, GivenCompletion, Inference, Model, Prover, Request};
 use obelysk_model::infer::int16::score::ScoreError;
 use obelysk_protocol::circuit::lists;
 use obelysk_runtime::inference::generate::{
@@ -11,6 +11,7 @@ use obelysk_runtime::inference::generate::{
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use obelysk_runtime::inference::score;
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::proving::caches;
 use obelysk_runtime::text::prompts::{Prompt, PromptEncoder, validate_prompt};
 use obelysk_runtime::text::texts::split_sequences;
 
@@ -23,6 +24,7 @@ impl Prover {
     pub fn generate(&mut self, model: &Model, request: &Request) -> Result<Inference, Error> {
         let prompts = self.tokenise(model, request)?;
         if request.truncation.is_none() && request.top_logprobs.is_none() {
+            let model = &self.with_product_cache(model);
             return Ok(Inference::exact(
                 model,
                 self.complete(model, &prompts, request)?,
@@ -65,6 +67,7 @@ impl Prover {
         completions: &[GivenCompletion],
     ) -> Result<Inference, Error> {
         self.check_scoring(model, false)?;
+        let model = &self.with_product_cache(model);
         let measured = score::measure_all(
             self.reporter.host(),
             &model.folder,
@@ -88,6 +91,15 @@ impl Prover {
             return Err(RequestError::MeasuredOnCpu.into());
         }
         Ok(())
+    }
+
+    /// Returns the model for one inference, with a cache if its proof would read one.
+    fn with_product_cache(&self, model: &Model) -> Model {
+        let proves_here = self.device == DeviceChoice::Cpu && !self.proves_on_nodes();
+        let products = (self.retains_products && proves_here).then(caches::product_cache);
+        let mut model = model.clone();
+        model.folder = model.folder.with_products(products);
+        model
     }
 
     /// Tokenises the prompts, and checks that each fits into a proof with its completion.

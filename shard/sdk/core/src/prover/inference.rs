@@ -1,17 +1,22 @@
 //! Defines the result of running a model, before it is proved.
 
 use crate::{CompletionEnd, CompletionScore, Model, ModelId, Sequence, SequenceText};
+use obelysk_model::infer::products::ProductCache;
 use obelysk_runtime::inference::generate::Tokens;
 use obelysk_runtime::inference::score::MeasuredBatch;
 use obelysk_runtime::text::texts::split_sequences;
+use std::sync::Arc;
 
 /// One run of a model that can be proved: prompts with their completions, or an encoder's input.
 /// Of several completions, the methods for a single one return the first.
+///
+/// Until it is proved or dropped, it may [retain memory](crate::Prover::retain_products).
 #[derive(Clone, Debug)]
 pub struct Inference {
     /// The id of the model that this inference belongs to.
     pub(super) model: ModelId,
     pub(super) measured: MeasuredBatch,
+    pub(super) products: Option<Arc<ProductCache>>,
     texts: Vec<SequenceText>,
     ends: Vec<Option<CompletionEnd>>,
 }
@@ -22,6 +27,7 @@ impl Inference {
         let decoder = model.text_decoder();
         Self {
             model: model.id(),
+            products: model.folder.products(),
             texts: decoder.decode_sequences(ids, sequences),
             ends: decoder.completion_ends(ids, sequences),
             measured,

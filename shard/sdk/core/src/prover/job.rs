@@ -2,9 +2,11 @@
 
 use crate::error::RequestError;
 use crate::{Error, Inference, Mode, Model, Proof, ProveOptions, Prover, PublicInput};
+use obelysk_model::infer::products::ProductCache;
 use obelysk_runtime::cluster::remote;
 use obelysk_runtime::proving::device::min_gpus_per_segment;
 use obelysk_runtime::proving::prove::{self, DevicePlan, PendingJob};
+use std::sync::Arc;
 
 /// A proof that has passed every check but is not yet started, from [`Prover::plan`]. Dropping it
 /// does not use up a proof of hidden weights.
@@ -13,6 +15,7 @@ pub struct Job<'a> {
     prover: &'a mut Prover,
     model: &'a Model,
     pending: PendingJob,
+    products: Option<Arc<ProductCache>>,
     mode: Mode,
     priority: u8,
     gpus_per_segment: usize,
@@ -103,6 +106,7 @@ impl Prover {
             prover: self,
             model,
             pending,
+            products: inference.products.clone(),
             mode,
             priority: options.priority,
             gpus_per_segment,
@@ -152,7 +156,8 @@ impl Job<'_> {
                 gpus_per_segment: self.gpus_per_segment,
                 gpu_only: prover.gpu_only,
             };
-            prove::prove_in_process(host, folder, &spec, devices)
+            let folder = folder.clone().with_products(self.products);
+            prove::prove_in_process(host, &folder, &spec, devices)
         };
         Ok(Proof::new(model, proved?, &spec, self.mode))
     }

@@ -51,6 +51,7 @@ pub struct Prover {
     is_linked: bool,
     descriptions: Vec<String>,
     gpu_only: bool,
+    retains_products: bool,
     split: Option<u32>,
     cluster: Option<Cluster>,
     /// The number of node processes that each proof starts.
@@ -83,6 +84,7 @@ impl Prover {
             gpus,
             is_linked: false,
             gpu_only: false,
+            retains_products: true,
             split: None,
             cluster: None,
             nodes: 0,
@@ -94,6 +96,15 @@ impl Prover {
     #[must_use]
     pub fn gpu_only(mut self, gpu_only: bool) -> Self {
         self.gpu_only = gpu_only;
+        self
+    }
+
+    /// Sets whether an [`Inference`] retains its matrix products, so that a proof on this CPU need not
+    /// repeat them. This is on by default; turn it off for answers that will not be proved. All
+    /// inferences together retain at most a twelfth of the process's memory.
+    #[must_use]
+    pub fn retain_products(mut self, retain: bool) -> Self {
+        self.retains_products = retain;
         self
     }
 
