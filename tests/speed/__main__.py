@@ -5,6 +5,7 @@ Several programs take turns on each row, so that a change in the machine's load 
 
 import argparse
 import json
+import shutil
 import subprocess
 from dataclasses import astuple, dataclass
 from html import escape
@@ -19,7 +20,9 @@ LAYERS = {
     "four of its layers, 1,024 tokens": "--shape smollm2 --layers 4 --tokens 1024",
     "one layer of Llama 3 8B, 256 tokens": "--shape llama3-8b --tokens 256",
 }
-ANSWERS = {f"SmolLM2-135M, {tokens} tokens": tokens for tokens in (64, 66, 256)}
+# A model's first proof has no cached codewords.
+FIRST_PROOF = "SmolLM2-135M, 64 tokens, first proof"
+ANSWERS = {FIRST_PROOF: 64} | {f"SmolLM2-135M, {tokens} tokens": tokens for tokens in (64, 66, 256)}
 
 
 @dataclass(frozen=True)
@@ -52,9 +55,12 @@ class Program:
             # Registering in the same process would count towards the peak of memory.
             if not (self.home / "models/smollm2").exists():
                 self.run("model register smollm2")
+            codewords = self.home / "models/smollm2/codewords"
+            if row == FIRST_PROOF:
+                shutil.rmtree(codewords, ignore_errors=True)
+            elif codewords.exists() and not any(codewords.iterdir()):
                 # A model's second proof writes its codewords, which all later ones read.
-                for _ in range(2):
-                    self.run("prove --model smollm2 --ids 1001 --max-tokens 1 --out p.obk")
+                self.run("prove --model smollm2 --ids 1001 --max-tokens 1 --out p.obk")
             prompt = ",".join(str(1001 + position) for position in range(ANSWERS[row] - GENERATED_TOKENS))
             result = self.run(f"prove --model smollm2 --ids {prompt} --max-tokens {GENERATED_TOKENS} --ignore-eos --out p.obk")
             result["verify_seconds"] = self.run("verify p.obk --model smollm2")["seconds"]

@@ -37,3 +37,15 @@ fn products_are_always_reused_and_codewords_from_the_second_proof() {
     assert!(log.contains("damaged cached codewords"), "{log}");
     assert!(home.read("p.obk") == expected && !file.exists());
 }
+
+#[test]
+fn a_failed_write_of_codewords_is_reported_once_and_not_repeated() {
+    let home = TestHome::empty();
+    let folder = register_tiny(&home).1.path().join("codewords");
+    std::fs::create_dir_all(folder.join("partial")).unwrap();
+    for is_reported in [true, false] {
+        let log = prove(&home, Some("1000"));
+        assert_eq!(log.contains("to try again"), is_reported, "{log}");
+        assert!(!folder.join("group-000.v1").exists());
+    }
+}

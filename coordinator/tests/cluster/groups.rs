@@ -150,7 +150,7 @@ async fn every_mode_gives_the_bytes_of_one_process_and_commits_each_group_once()
 #[tokio::test(flavor = "multi_thread")]
 async fn both_kinds_of_decoder_are_proved() {
     let merged = toy::int16(&Int16Toy::default());
-    assert_two_nodes_prove(&fixture::<NodeSuite>(&merged, &[1, 2, 1], SECURITY, 3)).await;
+    assert_two_nodes_prove(&fixture::<NodeSuite>(&merged, &[1, 2, 1], SECURITY, 65)).await;
     let int8 = toy::decoder(&DecoderToy {
         layers: 1,
         ..DecoderToy::default()

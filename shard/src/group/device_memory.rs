@@ -12,7 +12,7 @@ pub(super) const DEVICE_MEMORY_DIVISOR: usize = 4;
 /// The share of weights with layer groups. Half of a 24 GB GPU holds the largest default group.
 const GROUP_WEIGHTS_DIVISOR: usize = 2;
 /// Working memory for one segment, as a multiple of its witness size. The LogUp tree alone takes
-/// nine times that size.
+/// up to nine times that size.
 pub(super) const WORKING_MEMORY_FACTOR: usize = 12;
 /// The same if the LogUp tree is computed in tiles. Binding a variable doubles a column's size.
 const MIN_WORKING_MEMORY_FACTOR: usize = 3;

@@ -566,6 +566,9 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 self.make_room(index, &statement.input);
             }
             let needs = self.needs(index, &statement.input);
+            let next_needs = order
+                .get(step + 1)
+                .and_then(|&next| self.needs(next, &statement.input));
             let next_span = order.get(step + 1).and_then(|&next| self.next_span(next));
             let (earlier, later) = self.segments.split_at_mut(index + 1);
             let mut start_next = || {
@@ -573,9 +576,10 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                     && order.get(step + 1) == Some(&(index + 1))
                     && let Some(CachedSegment::Ready(committed)) = &later[0].cached
                     && let Some((needs, free)) = needs.as_ref().zip(backend.free_memory())
+                    && let Some(next_needs) = &next_needs
                 {
                     let segment = later[0].span.start;
-                    let bytes = needs.spare_bytes(free);
+                    let bytes = needs.spare_bytes(free).min(next_needs.spare_bytes(free));
                     next_started = job::start_early(
                         backend, model, statement, seed, segment, committed, bytes,
                     );

@@ -82,14 +82,15 @@ impl BatchProver {
             .take_if(|(id, _)| *id != model.id)
             .into_iter()
             .for_each(|(_, other)| other.stop());
-        let folder = ModelFolder::open_any(&model.about.folder)?;
-        obelysk_runtime::proving::caches::before_proof(&Out::silent(), &folder);
         let cluster = match self.cluster.take() {
             Some(cluster) => cluster,
-            None => (
-                model.id,
-                start_nodes(&Out::silent(), &self.home, &folder, nodes, true)?,
-            ),
+            None => {
+                let folder = ModelFolder::open_any(&model.about.folder)?;
+                (
+                    model.id,
+                    start_nodes(&Out::silent(), &self.home, &folder, nodes, true)?,
+                )
+            }
         };
         Ok(&mut self.cluster.insert(cluster).1)
     }

@@ -3,6 +3,7 @@
 use obelysk_model::tiny::{self, Family, Options, Variant};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_test_support::http::{MockServer, Response};
+use obelysk_test_support::quick_or_long;
 use serde_json::{Value, json};
 
 use super::Choice::{self, *};
@@ -54,6 +55,12 @@ pub fn run(choices: &[Choice]) {
     journey.serve_and_audit(&model);
     if journey.can_follow_schemas() {
         journey.follow_a_schema(&model);
+    }
+    let has_short_blocks = [Grouped, Plain, Blake2s]
+        .iter()
+        .all(|c| choices.contains(c));
+    if has_short_blocks && quick_or_long(journey.has(Cpu), true) {
+        journey.prove_a_short_block();
     }
 }
 
@@ -313,6 +320,24 @@ impl<'a> Journey<'a> {
             assert!(self.owner.home.read("local.obk") == client.home.read("p.obk"));
         }
         model
+    }
+
+    /// Proves an answer that ends just after a whole block of tokens.
+    fn prove_a_short_block(&self) {
+        let ids: Vec<String> = (1..=64).map(|id| id.to_string()).collect();
+        let flags = self.sampling_flags();
+        let prove = format!(
+            "prove --model tiny --ids {} --max-tokens 3 --ignore-eos {flags}",
+            ids.join(",")
+        );
+        let client = self.client();
+        client.run(&format!("{prove} --out short.obk {}", self.prover_flags));
+        self.owner.run(&format!("{prove} --out local.obk"));
+        assert!(self.owner.home.read("local.obk") == client.home.read("short.obk"));
+        let verdict = self
+            .owner
+            .run(&format!("verify local.obk --model tiny {flags}"));
+        assert_eq!(verdict["sequences"], json!([[64, 3]]));
     }
 
     fn verify(&self, file: &str, model: &str, flags: &str) -> Value {

@@ -38,12 +38,12 @@ struct Workload {
     is_secure: bool,
 }
 
-/// The layers of SmolLM2-135M, with two blocks of tokens.
+/// The layers of SmolLM2-135M, with two whole blocks of tokens and a short one.
 const FULL: Workload = Workload {
     shape: "576,9,3,64,1536",
     model_layers: 30,
     vocab: 1024,
-    tokens: 128,
+    tokens: 136,
     is_secure: true,
 };
 const TOY: Workload = Workload {

@@ -231,7 +231,6 @@ pub fn merged_witness<D: Device>(backend: &CudaBackend<D>) {
 
 /// Covers gains, masks and routing in a block of four rows, on one device and on two.
 #[test]
-#[ignore = "long: interprets two large proofs"]
 fn proof_with_a_short_block_matches_the_cpu() {
     let Some(host) = host() else { return };
     let mut job = GroupedJob::two_layers(&[3, 1], true);

@@ -15,8 +15,11 @@ use std::sync::{Arc, LazyLock};
 const LIMIT_VARIABLE: &str = "OBELYSK_CODEWORD_CACHE_MB";
 /// The sizes that are cached by default. Smaller codewords are opened in a few hundredths of a second.
 const DEFAULT_CODEWORD_BYTES: RangeInclusive<u64> = 250_000_000..=8_000_000_000;
-/// Codewords take at most the disk's free space divided by this, so no number of models fills it.
+/// A model's codewords take at most the disk's free space divided by this, so no number of models
+/// fills it.
 const FREE_SPACE_DIVISOR: u64 = 4;
+/// A file in the cache's folder that holds the error of a failed write, and prevents further attempts.
+const FAILURE_FILE: &str = "failed";
 
 /// Returns an empty cache of products. All those of a process share one memory limit.
 #[must_use]
@@ -49,7 +52,8 @@ pub fn cache_codewords(host: &dyn Host, model: &ModelFolder) {
 
 /// Returns the model's cache if files are missing and may be written.
 fn allowed_cache<'a>(host: &dyn Host, model: &'a ModelFolder) -> Option<CodewordCache<'a>> {
-    let cache = CodewordCache::new(&model.registered, &model.path)?;
+    let cache = CodewordCache::new(&model.registered, &model.path)
+        .filter(|cache| !cache.folder().join(FAILURE_FILE).exists())?;
     let sizes = match std::env::var(LIMIT_VARIABLE).map(|text| text.parse::<u64>()) {
         Ok(Ok(megabytes)) => 0..=megabytes.saturating_mul(1_000_000),
         Ok(Err(_)) => {
@@ -79,6 +83,14 @@ fn fill(host: &dyn Host, model: &ModelFolder, cache: &CodewordCache<'_>) {
     spinner.finish();
     host.release_memory();
     if let Err(error) = filled {
-        host.note(&format!("proving without cached codewords: {error}"));
+        let folder = cache.folder();
+        // The finished groups may be what has used up a quota.
+        let _ = std::fs::remove_dir_all(folder)
+            .and_then(|()| std::fs::create_dir(folder))
+            .and_then(|()| std::fs::write(folder.join(FAILURE_FILE), error.to_string()));
+        host.note(&format!(
+            "proving without cached codewords: {error}; delete {} to try again",
+            folder.display()
+        ));
     }
 }
