@@ -1,8 +1,8 @@
 //! Implements the SIMD register operations with AVX2, which has eight lanes per register.
 #![expect(unsafe_code, reason = "uses instructions that not every CPU supports")]
 
-use super::Unit;
-use super::lockstep::{lockstep, sums};
+use super::lockstep::{in_order, lockstep, sums};
+use super::{PackedM31, Unit};
 use std::arch::x86_64::*;
 
 /// An AVX2 register of eight 32-bit words.
@@ -160,10 +160,19 @@ impl Unit for Avx2 {
     #[inline(always)]
     fn split(self, odd: Self) -> (Self, Self) {
         unsafe {
-            let high = _mm256_blend_epi32::<ODD>(_mm256_srli_epi64::<32>(self.0), odd.0);
-            let low = _mm256_blend_epi32::<ODD>(self.0, _mm256_slli_epi64::<32>(odd.0));
-            (Self(high), Self(low))
+            let [even, odd] = [_mm256_castsi256_ps(self.0), _mm256_castsi256_ps(odd.0)];
+            let high = _mm256_shuffle_ps::<0b11_01_11_01>(even, odd);
+            let low = _mm256_shuffle_ps::<0b10_00_10_00>(even, odd);
+            (
+                Self(_mm256_castps_si256(high)),
+                Self(_mm256_castps_si256(low)),
+            )
         }
+    }
+
+    #[inline(always)]
+    fn in_order(self) -> Self {
+        unsafe { Self(_mm256_shuffle_epi32::<0b11_01_10_00>(self.0)) }
     }
 
     #[inline(always)]
@@ -171,10 +180,10 @@ impl Unit for Avx2 {
         let products =
             lockstep!(k => [v[k].products(factors[k][0]), v[k].odd().products(factors[k][1])]);
         let words = lockstep!(k => products[k][0].split(products[k][1]));
-        sums(
+        in_order(sums(
             lockstep!(k => words[k].0),
             lockstep!(k => words[k].1.halved()),
-        )
+        ))
     }
 
     #[inline(always)]
@@ -202,6 +211,33 @@ impl Unit for Avx2 {
                 ))
             };
             (order(even), order(odd))
+        }
+    }
+
+    /// Shuffles across the halves of a register are slow, so the loads do that part.
+    #[inline(always)]
+    fn transpose(from: &[PackedM31<Self>], to: &mut [PackedM31<Self>]) {
+        let width = to.len();
+        let words = from[..width].as_ptr().cast::<u32>();
+        for (quad, to) in to.as_chunks_mut::<4>().0.iter_mut().enumerate() {
+            for half in 0..2 {
+                // SAFETY: each load reads four of the `width` words in one of the sixteen rows.
+                let columns = unsafe {
+                    let rows = lockstep!(k => words.add((8 * half + k) * width + 4 * quad));
+                    let [a, b, c, d] = lockstep!(k => _mm256_loadu2_m128i(rows[k].add(4 * width).cast(), rows[k].cast()));
+                    let low = [_mm256_unpacklo_epi32(a, b), _mm256_unpacklo_epi32(c, d)];
+                    let high = [_mm256_unpackhi_epi32(a, b), _mm256_unpackhi_epi32(c, d)];
+                    [
+                        _mm256_unpacklo_epi64(low[0], low[1]),
+                        _mm256_unpackhi_epi64(low[0], low[1]),
+                        _mm256_unpacklo_epi64(high[0], high[1]),
+                        _mm256_unpackhi_epi64(high[0], high[1]),
+                    ]
+                };
+                for (to, &column) in to.iter_mut().zip(&columns) {
+                    to.0[half] = Self(column);
+                }
+            }
         }
     }
 

@@ -35,6 +35,25 @@ pub type Word = [u32; N_LANES];
 /// Absorbs one block; `bytes` counts everything absorbed, this block included.
 #[inline(always)]
 pub fn compress<U: Unit>(state: &mut [Word; 8], block: &[Word; 16], bytes: u64, is_last: bool) {
+    compress_words::<U>(
+        state,
+        #[inline(always)]
+        |i| &block[i],
+        bytes,
+        is_last,
+    );
+}
+
+/// Like [`compress`], for a block whose words are not adjacent in memory.
+#[inline(always)]
+pub fn compress_words<'a, U: Unit>(
+    state: &mut [Word; 8],
+    word: impl Fn(usize) -> &'a Word,
+    bytes: u64,
+    is_last: bool,
+) {
+    // A register on the stack makes the compiler align the frame, and with it all spilled registers.
+    std::hint::black_box(&mut U::splat(0));
     let counter_and_flag = [
         bytes as u32,
         (bytes >> 32) as u32,
@@ -45,7 +64,7 @@ pub fn compress<U: Unit>(state: &mut [Word; 8], block: &[Word; 16], bytes: u64, 
     for first in (0..N_LANES).step_by(U::LANES) {
         let end = run_rounds(
             &load_words::<U, 8>(state, first),
-            &load_words::<U, 16>(block, first),
+            &lockstep!(i => U::load(&word(i)[first..]); 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15),
             counter_and_flag,
         );
         for (word, end) in state.iter_mut().zip(end) {

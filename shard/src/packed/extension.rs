@@ -2,7 +2,8 @@
 //! coordinate.
 
 use super::lockstep::{self, lockstep};
-use super::{N_LANES, PackedM31, Plain, Unit, difference, element, packs, reduced, shared, sum};
+use super::wide::shrunk;
+use super::{N_LANES, PackedM31, Plain, Unit, difference, element, packs, shared, sum};
 use obelysk_protocol::field::{P, QM31};
 use std::ops::{Add, AddAssign, Mul, MulAssign, Sub};
 
@@ -62,16 +63,6 @@ pub(super) fn wide_product<U: Unit>(a: Coordinates<U>, b: Coordinates<U>) -> [Co
 fn multiply<U: Unit>(a: Coordinates<U>, b: Coordinates<U>) -> Coordinates<U> {
     let [even, odd] = wide_product(a, b);
     lockstep::reduce_wide(even, odd)
-}
-
-/// Reduces the 64-bit sums of the even and odd lanes and merges them into one register of field
-/// elements. Their high words must be below 2p.
-#[inline(always)]
-pub(super) fn reduce_wide<U: Unit>(even: U, odd: U) -> U {
-    // 2^32 is 2 mod p.
-    let (high, low) = even.split(odd);
-    let high = reduced(high);
-    reduced(reduced(high.add(reduced(low))).add(high))
 }
 
 /// Computes the 64-bit sum of each product coordinate, for the even lanes.
@@ -163,6 +154,54 @@ impl<U: Unit> PackedQM31<U> {
             #[inline(always)]
             |i| lockstep::sums(factor.apply(v.at(i)), self.at(i)),
         )
+    }
+
+    /// Sets the pack to `a b`. Operands are read from memory as needed, where `*` would copy them.
+    #[inline(always)]
+    pub fn set_product(&mut self, a: &Self, b: &Self) {
+        shared!(U => for i in 0..PackedM31::<U>::UNITS {
+            self.set(i, multiply(a.at(i), b.at(i)));
+        });
+    }
+
+    /// Sets the pack to `a b + c d`, with one reduction.
+    #[inline(always)]
+    pub fn set_sum_of_products(&mut self, [a, b]: [&Self; 2], [c, d]: [&Self; 2]) {
+        shared!(U => for i in 0..PackedM31::<U>::UNITS {
+            // Four products are at most `4 p²`, and at most `3 · 2^32 - 9` once shrunk. The high word
+            // of both together is at most 2p.
+            let first = wide_product(a.at(i), b.at(i));
+            let first = lockstep!(half => lockstep!(k => shrunk(first[half][k])); 0 1);
+            let second = wide_product(c.at(i), d.at(i));
+            let [even, odd] = lockstep!(half => lockstep!(k => first[half][k].add_wide(second[half][k])); 0 1);
+            self.set(i, lockstep::reduce_wide(even, odd));
+        });
+    }
+
+    /// Sets the pack to `a + v · factor`.
+    #[inline(always)]
+    pub fn set_plus_scaled(&mut self, a: &Self, v: &Self, factor: &Multiplier<U>) {
+        shared!(U => for i in 0..PackedM31::<U>::UNITS {
+            self.set(i, lockstep::sums(factor.apply(v.at(i)), a.at(i)));
+        });
+    }
+
+    /// Writes the even elements of two packs, and the differences to the odd elements.
+    #[inline(always)]
+    pub fn write_line(&self, next: &Self, at_zero: &mut Self, slope: &mut Self) {
+        shared!(U => for c in 0..4 {
+            let (even, odd) = self.0[c].deinterleave(next.0[c]);
+            at_zero.0[c] = even;
+            slope.0[c] = odd - even;
+        });
+    }
+
+    /// Replaces register `i` of each coordinate.
+    #[inline(always)]
+    pub(super) fn set(&mut self, i: usize, v: Coordinates<U>) {
+        for (pack, &v) in self.0.iter_mut().zip(&v) {
+            pack.set(i, v);
+        }
     }
 
     /// Returns register `i` of each coordinate.

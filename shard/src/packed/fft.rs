@@ -8,6 +8,7 @@
 
 use super::lockstep::{self, lockstep};
 use super::{N_LANES, PackedM31, Unit, difference, enabled, product, reduced, sum};
+use obelysk_protocol::field::M31;
 
 /// log2 of the minimum row length, which is two packs.
 pub const MIN_LOG: u32 = 5;
@@ -100,13 +101,13 @@ fn transform_row<U: Unit>(
 }
 
 #[expect(unsafe_code, reason = "reinterprets packs as their registers")]
-fn as_registers<U: Unit>(row: &[PackedM31<U>]) -> &[U] {
+pub(super) fn as_registers<U: Unit>(row: &[PackedM31<U>]) -> &[U] {
     // SAFETY: `PackedM31` is a transparent array of registers that holds sixteen words in total.
     unsafe { std::slice::from_raw_parts(row.as_ptr().cast(), row.len() * (N_LANES / U::LANES)) }
 }
 
 #[expect(unsafe_code, reason = "reinterprets packs as their registers")]
-fn as_registers_mut<U: Unit>(row: &mut [PackedM31<U>]) -> &mut [U] {
+pub(super) fn as_registers_mut<U: Unit>(row: &mut [PackedM31<U>]) -> &mut [U] {
     // SAFETY: as above.
     unsafe {
         std::slice::from_raw_parts_mut(row.as_mut_ptr().cast(), row.len() * (N_LANES / U::LANES))
@@ -138,6 +139,29 @@ fn butterflies<U: Unit>(a: [U; 4], b: [U; 4], twiddles: [[U; 2]; 4]) -> ([U; 4],
         lockstep::sums(a, products),
         lockstep::differences(a, products),
     )
+}
+
+/// Writes `low ± twiddle · high`. All slices have the same multiple of four packs.
+#[inline(always)]
+pub fn layer<U: Unit>(
+    [low, high]: [&[PackedM31<U>]; 2],
+    twiddle: M31,
+    [sums, differences]: [&mut [PackedM31<U>]; 2],
+) {
+    let twiddles = [[broadcast_twiddle::<U>(2 * twiddle.0); 2]; 4];
+    let inputs = as_registers(low)
+        .as_chunks()
+        .0
+        .iter()
+        .zip(as_registers(high).as_chunks().0);
+    let outputs = as_registers_mut(sums)
+        .as_chunks_mut()
+        .0
+        .iter_mut()
+        .zip(as_registers_mut(differences).as_chunks_mut().0);
+    for ((sum, difference), (&low, &high)) in outputs.zip(inputs) {
+        (*sum, *difference) = butterflies(low, high, twiddles);
+    }
 }
 
 #[inline(always)]

@@ -43,12 +43,28 @@ pub(super) fn differences<U: Unit>(a: [U; 4], b: [U; 4]) -> [U; 4] {
 }
 
 /// Reduces the 64-bit sums of the even and odd lanes and merges them into registers of field
-/// elements. Their high words must be below 2p.
+/// elements. Their high words must be at most 2p.
 #[inline(always)]
 pub(super) fn reduce_wide<U: Unit>(even: [U; 4], odd: [U; 4]) -> [U; 4] {
     // 2^32 is 2 mod p.
     let words = lockstep!(k => even[k].split(odd[k]));
     let high = reduced(lockstep!(k => words[k].0));
     let low = reduced(lockstep!(k => words[k].1));
-    sums(sums(high, low), high)
+    in_order(sums(sums(high, low), high))
+}
+
+/// Like [`reduce_wide`], for sums that are twice the wanted values.
+#[inline(always)]
+pub(super) fn reduce_doubled<U: Unit>(even: [U; 4], odd: [U; 4]) -> [U; 4] {
+    let words = lockstep!(k => even[k].split(odd[k]));
+    in_order(sums(
+        reduced(lockstep!(k => words[k].0)),
+        lockstep!(k => words[k].1.halved()),
+    ))
+}
+
+/// Applies [`Unit::in_order`].
+#[inline(always)]
+pub(super) fn in_order<U: Unit>(v: [U; 4]) -> [U; 4] {
+    lockstep!(k => v[k].in_order())
 }

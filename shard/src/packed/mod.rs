@@ -9,6 +9,7 @@
 //! instruction set. Kernels store them as portable ([`Plain`]) packs and cast them to the selected
 //! register type; see [`vectorised`].
 
+pub mod affine;
 #[cfg(target_arch = "x86_64")]
 mod avx2;
 #[cfg(target_arch = "x86_64")]
@@ -152,6 +153,12 @@ impl<U: Unit> PackedM31<U> {
     #[inline(always)]
     fn at(&self, i: usize) -> U {
         U::at(&self.0, i)
+    }
+
+    /// Replaces register `i` of the pack.
+    #[inline(always)]
+    fn set(&mut self, i: usize, v: U) {
+        v.store(&mut bytemuck::cast_mut::<_, [u32; N_LANES]>(self)[i * U::LANES..]);
     }
 
     /// Returns register `i` of the concatenation of this pack and `next`.

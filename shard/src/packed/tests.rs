@@ -35,7 +35,7 @@ macro_rules! on_all {
     )*};
 }
 
-on_all! { base_arithmetic_matches_scalar extension_arithmetic_matches_scalar deinterleave_inverts_interleave }
+on_all! { base_arithmetic_matches_scalar extension_arithmetic_matches_scalar deinterleave_inverts_interleave lazy_reductions_match_scalar transpose_gathers_columns }
 
 /// The test bodies, generic over the register type.
 mod each {
@@ -81,11 +81,63 @@ mod each {
             }
             assert_eq!((x * Multiplier::new(b[3])).to_array(), a.map(|a| a * b[3]));
             let mut sum = wide::WideSum::zero();
-            sum.add_product(x, y);
+            sum.add_product(&x, &y);
             assert_eq!(
                 sum.total(),
                 (0..N_LANES).fold(QM31::default(), |sum, i| sum + a[i] * b[i])
             );
+        }
+    }
+
+    pub fn lazy_reductions_match_scalar<U: Unit>() {
+        // The largest lanes give the largest sums.
+        let lane =
+            |i: usize| [P, P - 1, P, 0, element(i).0][(i.wrapping_mul(0x9e37_79b1) >> 20) % 5];
+        for from in 0..300 {
+            let pack = |k: usize| -> PackedM31<U> {
+                let lanes: [u32; N_LANES] = std::array::from_fn(|i| {
+                    if from < 2 {
+                        P - from as u32
+                    } else {
+                        lane((16 * from + k) * N_LANES + i)
+                    }
+                });
+                bytemuck::cast(lanes)
+            };
+            let inputs: [_; 16] = std::array::from_fn(pack);
+            let [a, b, c, d]: [PackedQM31<U>; 4] = bytemuck::cast(inputs);
+            let mut out = a;
+            out.set_sum_of_products([&a, &b], [&c, &d]);
+            let [a, b, c, d] = [a, b, c, d].map(PackedQM31::to_array);
+            assert_eq!(
+                out.to_array(),
+                std::array::from_fn(|i| a[i] * b[i] + c[i] * d[i])
+            );
+            for count in [0, 1, 2, 3, 4, 5, 12] {
+                let terms: Vec<_> = a.into_iter().enumerate().take(count).collect();
+                affine::AffineMap::new(b[0], &terms).write(&inputs, true, &mut out);
+                let value = |i: usize| {
+                    terms
+                        .iter()
+                        .fold(b[0], |sum, &(k, w)| sum + w * inputs[k].to_array()[i])
+                };
+                assert_eq!(out.to_array(), std::array::from_fn(value));
+            }
+        }
+    }
+
+    pub fn transpose_gathers_columns<U: Unit>() {
+        for width in [4, 8, 16, 32, 64] {
+            let values: Vec<M31> = (0..width * N_LANES).map(M31::from).collect();
+            let from: Vec<_> = values.chunks(N_LANES).map(PackedM31::<U>::load).collect();
+            let mut to = from.clone();
+            U::transpose(&from, &mut to);
+            for (column, pack) in to.iter().enumerate() {
+                assert_eq!(
+                    pack.to_array(),
+                    std::array::from_fn(|row| values[row * width + column])
+                );
+            }
         }
     }
 
@@ -225,6 +277,8 @@ fn sixteen_lane_register_gives_the_same_results() {
     each::base_arithmetic_matches_scalar::<SixteenLanes>();
     each::extension_arithmetic_matches_scalar::<SixteenLanes>();
     each::deinterleave_inverts_interleave::<SixteenLanes>();
+    each::lazy_reductions_match_scalar::<SixteenLanes>();
+    each::transpose_gathers_columns::<SixteenLanes>();
     for log in fft::MIN_LOG as usize..15 {
         let twiddles: Vec<Vec<u32>> = (0..log)
             .map(|k| {

@@ -2,7 +2,7 @@
 //! instruction set.
 
 use super::lockstep::lockstep;
-use super::reduced;
+use super::{PackedM31, reduced};
 use std::fmt::Debug;
 
 /// A SIMD register of [`Self::LANES`] 32-bit words.
@@ -67,8 +67,14 @@ pub trait Unit: Copy + Debug + Send + Sync + 'static {
     fn high_words(self) -> Self;
     /// Replaces each 64-bit lane with its low word.
     fn low_words(self) -> Self;
-    /// Splits 64-bit lanes into high and low words. The words of `odd` go into the odd lanes.
+    /// Splits 64-bit lanes into high and low words. The words of `odd` belong in the odd lanes, but
+    /// get there only through [`Self::in_order`].
     fn split(self, odd: Self) -> (Self, Self);
+    /// Puts the lanes of a value that was computed from [`Self::split`] in order.
+    #[inline(always)]
+    fn in_order(self) -> Self {
+        self
+    }
 
     /// Prepares a factor for [`Self::times`] by doubling it, so that the high word of a product
     /// holds the bits above the lowest 31.
@@ -86,7 +92,7 @@ pub trait Unit: Copy + Debug + Send + Sync + 'static {
     #[inline(always)]
     fn times(self, [even, odd]: [Self; 2]) -> Self {
         let (high, low) = self.products(even).split(self.odd().products(odd));
-        reduced(high.add(low.halved()))
+        reduced(high.add(low.halved())).in_order()
     }
 
     /// Applies [`Self::times`] to four registers.
@@ -99,6 +105,23 @@ pub trait Unit: Copy + Debug + Send + Sync + 'static {
     fn interleave(self, o: Self) -> (Self, Self);
     /// Separates the words of two registers into even and odd words.
     fn deinterleave(self, o: Self) -> (Self, Self);
+    /// Reads `from` as sixteen rows, and writes each column to one pack of `to`. Both have the same
+    /// number of packs, a power of two and at least 4.
+    #[inline(always)]
+    fn transpose(from: &[PackedM31<Self>], to: &mut [PackedM31<Self>]) {
+        // Each pass exchanges the lowest bit of the lane with the next bit of the pack's index.
+        for (to, [a, b]) in to.as_chunks_mut::<2>().0.iter_mut().zip(from.as_chunks().0) {
+            *to = a.deinterleave(*b).into();
+        }
+        for bit in 1..to.len().ilog2() {
+            for block in to.chunks_exact_mut(2 << bit) {
+                let (low, high) = block.split_at_mut(1 << bit);
+                for (a, b) in low.iter_mut().zip(high) {
+                    (*a, *b) = a.deinterleave(*b);
+                }
+            }
+        }
+    }
     /// Fills a register by repeating the first `2^log` words of a slice.
     fn repeat(v: &[u32], log: usize) -> Self;
 }

@@ -3,13 +3,14 @@
 //! A lane is at most `p < 2^31`, so four products fit in 64 bits. Each function here states how it
 //! makes room for the next four.
 
-use super::extension::{Coordinates, reduce_wide, wide_product};
+use super::extension::{Coordinates, wide_product};
+use super::fft::{as_registers, as_registers_mut};
 use super::lockstep::{self, lockstep};
-use super::{N_LANES, PackedM31, PackedQM31, Unit, cast_packs, packs, shared};
+use super::{N_LANES, PackedM31, PackedQM31, Unit, cast_packs, shared};
 use obelysk_protocol::field::{M31, P, QM31};
 
 /// Number of products that fit in a 64-bit lane.
-const PRODUCTS_PER_LANE: usize = 4;
+pub(super) const PRODUCTS_PER_LANE: usize = 4;
 /// Number of vectors that a combination reads at the same time. Hardware prefetchers follow about
 /// this many streams.
 const TERMS_PER_PASS: usize = 16;
@@ -78,30 +79,33 @@ pub fn combine<U: Unit>(out: &mut [PackedQM31<U>], constant: Option<QM31>, terms
     }
 }
 
-/// Returns `sum_j weights[j] rows[j][i]` for canonical base-field weights. The bounds are those of
-/// [`combine_many`].
+/// Adds `scale · sum_j weights[j] rows[j]` to `out`, for canonical base-field weights. `N` must be a
+/// multiple of 4. The bounds are those of [`combine_many`].
 #[inline(always)]
-pub fn combine_column<U: Unit, const N: usize>(
+pub fn add_rows<U: Unit, const N: usize>(
     rows: &[[PackedM31<U>; N]],
     weights: &[M31],
-    i: usize,
-) -> PackedM31<U> {
-    let (rows, last_rows) = rows.as_chunks::<PRODUCTS_PER_LANE>();
-    let (weights, last_weights) = weights.as_chunks::<PRODUCTS_PER_LANE>();
-    let [sum] = packs!(U, k => {
-        let mut sums = [U::splat(0); 2];
-        for (row, &weight) in last_rows.iter().zip(last_weights) {
-            sums = multiply_add(sums, row[i].at(k), weight);
-        }
-        for (rows, weights) in rows.iter().zip(weights) {
-            sums = [shrunk(sums[0]), shrunk(sums[1])];
-            for (row, &weight) in rows.iter().zip(weights) {
-                sums = multiply_add(sums, row[i].at(k), weight);
+    scale: M31,
+    out: &mut [PackedM31<U>],
+) {
+    let scale = [[U::splat(scale.0).factor(); 2]; 4];
+    for (i, out) in as_registers_mut(&mut out[..N])
+        .as_chunks_mut::<4>()
+        .0
+        .iter_mut()
+        .enumerate()
+    {
+        let mut sums = [[U::splat(0); 2]; 4];
+        for (j, (row, &weight)) in rows.iter().zip(weights).enumerate() {
+            if j > 0 && j % PRODUCTS_PER_LANE == 0 {
+                sums = lockstep!(k => [shrunk(sums[k][0]), shrunk(sums[k][1])]);
             }
+            let row = &as_registers(row)[4 * i..][..4];
+            sums = lockstep!(k => multiply_add(sums[k], row[k], weight));
         }
-        [reduce_wide(sums[0], sums[1])]
-    });
-    PackedM31(sum)
+        let sums = lockstep::reduce_wide(lockstep!(k => sums[k][0]), lockstep!(k => sums[k][1]));
+        *out = lockstep::sums(*out, U::times_four(sums, scale));
+    }
 }
 
 /// Adds `weight · v` to the 64-bit sums of the even and the odd lanes.
@@ -122,17 +126,13 @@ fn combine_two<U: Unit>(weights: [[u32; 4]; 2], a: U, b: U) -> Coordinates<U> {
     let y = lockstep!(c => U::splat(2 * weights[1][c]));
     let even = lockstep!(c => a.products(x[c]).add_wide(b.products(y[c])));
     let odd = lockstep!(c => a.odd().products(x[c]).add_wide(b.odd().products(y[c])));
-    let words = lockstep!(c => even[c].split(odd[c]));
-    lockstep::sums(
-        lockstep::reduced(lockstep!(c => words[c].0)),
-        lockstep!(c => words[c].1.halved()),
-    )
+    lockstep::reduce_doubled(even, odd)
 }
 
 /// Combines register `k` of pack `i` of every term.
 ///
 /// A shrunk sum is below `3 · 2^32`. Four more products add at most `4 p (p - 1)`, so the high word
-/// stays below `2 p`, as [`reduce_wide`] requires.
+/// stays below `2 p`, as [`lockstep::reduce_wide`] requires.
 #[inline(always)]
 fn combine_many<U: Unit>(terms: &[Term<'_>], i: usize, k: usize) -> Coordinates<U> {
     let mut even = [U::splat(0); 4];
@@ -157,7 +157,7 @@ fn combine_many<U: Unit>(terms: &[Term<'_>], i: usize, k: usize) -> Coordinates<
 
 /// Returns 64-bit lanes below `3 · 2^32` with the same values mod p. It uses `2^32 = 2` mod p.
 #[inline(always)]
-fn shrunk<U: Unit>(v: U) -> U {
+pub(super) fn shrunk<U: Unit>(v: U) -> U {
     let high = v.high_words();
     v.low_words().add_wide(high).add_wide(high)
 }
@@ -189,7 +189,7 @@ impl<U: Unit> WideSum<U> {
 
     /// Adds the products of all lanes of `a` and `b`.
     #[inline(always)]
-    pub fn add_product(&mut self, a: PackedQM31<U>, b: PackedQM31<U>) {
+    pub fn add_product(&mut self, a: &PackedQM31<U>, b: &PackedQM31<U>) {
         shared!(U => for k in 0..PackedM31::<U>::UNITS {
             for half in wide_product(a.at(k), b.at(k)) {
                 for (c, &v) in half.iter().enumerate() {

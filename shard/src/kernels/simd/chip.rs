@@ -273,8 +273,8 @@ fn chunk_sums<U: Unit, V: Packed<U>>(
             Some(x) => (general.as_flattened(), 4, x),
         };
         let mut sum = WideSum::zero();
-        for (values, &weight) in values.chunks_exact(stride).zip(weights) {
-            sum.add_product(values[offset], weight);
+        for (values, weight) in values.chunks_exact(stride).zip(weights) {
+            sum.add_product(&values[offset], weight);
         }
         *out = sum.total();
     }

@@ -134,16 +134,26 @@ impl Simd {
         } else {
             tasks.map_init(buffers, symbols_of_row).collect()
         };
-        let salts = |&position: &usize| {
-            masks.into_iter().flat_map(move |m| {
-                (0..m.salt).map(move |i| m.key.symbol(Stream::Salt(i), position as u64))
-            })
-        };
-        positions
-            .iter()
-            .enumerate()
-            .flat_map(|(i, position)| by_row.iter().map(move |row| row[i]).chain(salts(position)))
-            .collect()
+        let leaf_len = rows + masks.map_or(0, |masks| masks.salt as usize);
+        let mut leaves: Vec<M31> = crate::unfilled::vec(leaf_len * positions.len());
+        // A task transposes one cache line of every row.
+        let tasks = leaves.par_chunks_mut(N_LANES * leaf_len.max(1)).enumerate();
+        tasks.for_each(|(task, leaves)| {
+            let count = leaves.len() / leaf_len;
+            for (row, symbols) in by_row.iter().enumerate() {
+                for (leaf, &symbol) in symbols[task * N_LANES..][..count].iter().enumerate() {
+                    leaves[leaf * leaf_len + row] = symbol;
+                }
+            }
+            if let Some(masks) = masks {
+                for (i, leaf) in (task * N_LANES..).zip(leaves.chunks_exact_mut(leaf_len)) {
+                    for (salt, out) in (0..).zip(&mut leaf[rows..]) {
+                        *out = masks.key.symbol(Stream::Salt(salt), positions[i] as u64);
+                    }
+                }
+            }
+        });
+        leaves
     }
 
     /// Returns a row's tail: the random coefficients that are appended to it for zero knowledge.

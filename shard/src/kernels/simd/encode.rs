@@ -44,6 +44,13 @@ impl TwiddleTables {
         }
     }
 
+    /// Returns the FFT's twiddles for one part of `2^h` symbols.
+    pub(super) fn of_part(&self, h: usize, part: usize) -> Vec<&[u32]> {
+        // Layer `k` has `2^(h - 1 - k)` butterfly blocks in each part, with one twiddle each.
+        let blocks = |k: usize| part << (h - 1 - k)..(part + 1) << (h - 1 - k);
+        (0..h).map(|k| &self.doubled[k][blocks(k)]).collect()
+    }
+
     /// Returns the twiddle of one block of a layer.
     pub(super) fn twiddle(&self, layer: usize, block: usize) -> M31 {
         M31::from_u32_unchecked(self.doubled[layer][block] / 2)
@@ -137,9 +144,7 @@ pub(super) fn encode_part(
     part: usize,
     filter: fft::PositionFilter<'_>,
 ) {
-    // Layer `k` has `2^(h - 1 - k)` butterfly blocks in each part, with one twiddle each.
-    let blocks = |k: usize| part << (h - 1 - k)..(part + 1) << (h - 1 - k);
-    let twiddles: Vec<&[u32]> = (0..h).map(|k| &tables.doubled[k][blocks(k)]).collect();
+    let twiddles = tables.of_part(h, part);
     vectorised!(registers, U => fft::transform::<U>(cast_packs(src), cast_packs_mut(out), &twiddles, filter));
 }
 

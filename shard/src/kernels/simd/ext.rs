@@ -195,7 +195,7 @@ pub(super) fn evaluate_slots(registers: Registers, v: &SimdExt, point: &[QM31]) 
     let evaluate = |slot: &[PackedQM31]| {
         vectorised!(registers, U => {
             let mut sum = WideSum::<U>::zero();
-            for (&x, &weight) in cast_packs::<_, U>(slot).iter().zip(cast_packs::<_, U>(&weights)) {
+            for (x, weight) in cast_packs::<_, U>(slot).iter().zip(cast_packs::<_, U>(&weights)) {
                 sum.add_product(x, weight);
             }
             sum.total()
@@ -218,8 +218,8 @@ pub(super) fn product_round(registers: Registers, f: &SimdExt, k: &SimdExt) -> [
             for (f, k) in cast_packs::<_, U>(f).chunks_exact(2).zip(cast_packs::<_, U>(k).chunks_exact(2)) {
                 let (f0, f1) = f[0].deinterleave(f[1]);
                 let (k0, k1) = k[0].deinterleave(k[1]);
-                sums[0].add_product(f0, k0);
-                sums[1].add_product(f1 + f1 - f0, k1 + k1 - k0);
+                sums[0].add_product(&f0, &k0);
+                sums[1].add_product(&(f1 + f1 - f0), &(k1 + k1 - k0));
             }
             [sums[0].total(), sums[1].total()]
         })
@@ -240,9 +240,9 @@ pub(super) fn product_round_full(registers: Registers, f: &SimdExt, k: &SimdExt)
             for (f, k) in cast_packs::<_, U>(f).chunks_exact(2).zip(cast_packs::<_, U>(k).chunks_exact(2)) {
                 let (f0, f1) = f[0].deinterleave(f[1]);
                 let (k0, k1) = k[0].deinterleave(k[1]);
-                sums[0].add_product(f0, k0);
-                sums[1].add_product(f1, k1);
-                sums[2].add_product(f1 + f1 - f0, k1 + k1 - k0);
+                sums[0].add_product(&f0, &k0);
+                sums[1].add_product(&f1, &k1);
+                sums[2].add_product(&(f1 + f1 - f0), &(k1 + k1 - k0));
             }
             [sums[0].total(), sums[1].total(), sums[2].total()]
         })

@@ -2,20 +2,21 @@
 //!
 //! The constant 0/1 chunks after the last table are never stored. Layers above a size limit are not
 //! stored either: each read recomputes them from the columns, so the tree's memory use does not
-//! limit the input length. All chunks have the same size, so the allocator reuses the memory of one
-//! layer for the next.
+//! limit the input length.
 
+use super::SimdExt;
+use super::lazy_layer::{LEAF_PACKS_PER_LINE, LazyLayer};
 use super::leaves::Leaves;
-use super::range_pairs::RangePairs;
-use super::siblings::{CHUNK_LOG, CHUNK_PACKS, Run, Siblings};
-use crate::packed::{N_LANES, PackedQM31, Registers};
+use super::lines::{
+    CHUNK_LINES, DENOMINATORS, Form, LINE_LOG, LINE_PACKS, Lines, NUMERATORS, write_padding,
+    write_parents,
+};
+use crate::packed::{N_LANES, PackedQM31, Registers, cast_packs, cast_packs_mut, vectorised};
 use obelysk_model::validate::LOGUP_BYTES;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::field::{ONE, QM31};
-use std::sync::Arc;
+use obelysk_protocol::field::{ONE, QM31, ZERO};
+use std::ops::Range;
 
-/// Minimum number of chunks per parallel task.
-pub(super) const CHUNKS_PER_TASK: usize = 4;
 /// log2 of the length of the shortest layer that is held in packs. After one binding, each factor
 /// of its sumcheck still fills the two packs of a line.
 const MIN_PACKED_LOG: usize = 7;
@@ -26,84 +27,53 @@ const PACK_BYTES: usize = 2 * size_of::<PackedQM31>();
 const MAX_STORED_PACKS: usize = LOGUP_BYTES / 2 / PACK_BYTES;
 /// Size in packs up to which a layer is always stored (4 MiB), because it stays in the cache.
 const ALWAYS_STORED_PACKS: usize = (4 << 20) / PACK_BYTES;
+/// The most bytes per leaf that stored entries take.
+const ENTRY_BYTES_PER_LEAF: usize = 2;
 
 /// Returns the size in packs of the largest layer to store. The leaves' parents would take half of
 /// a tree's memory and are the cheapest nodes to recompute, so large trees leave them out.
 fn storage_limit(leaf_packs: usize) -> usize {
-    let second_layer = leaf_packs.div_ceil(4).next_multiple_of(CHUNK_PACKS);
-    second_layer.clamp(ALWAYS_STORED_PACKS, MAX_STORED_PACKS)
+    leaf_packs
+        .div_ceil(4)
+        .clamp(ALWAYS_STORED_PACKS, MAX_STORED_PACKS)
 }
 
 /// The fractions of a layer.
 pub(super) enum Nodes {
     /// The numerators and the denominators of a layer that is too short for packs.
     Host([Vec<QM31>; 2]),
-    Stored(Vec<Siblings>),
+    Stored(StoredLayer),
     Lazy(LazyLayer),
 }
 
-/// A layer that is recomputed from the leaves on every read.
-#[derive(Clone)]
-pub(super) struct LazyLayer {
-    pub leaves: Arc<Leaves>,
-    /// Number of layers below this one.
-    pub level: usize,
+/// A layer in chunks of equal length.
+pub(super) struct StoredLayer {
+    pub chunk_lines: usize,
+    /// Affine chunks are left out, because computing them takes no longer than storing them.
+    pub chunks: Vec<Option<Lines>>,
+    /// The source of those chunks.
+    pub lazy: Option<LazyLayer>,
 }
 
-impl LazyLayer {
-    /// Returns the number of chunks before the constant padding.
-    pub(super) fn chunk_count(&self) -> usize {
-        self.leaves.chunk_count().div_ceil(1 << self.level)
-    }
-
-    /// Computes a chunk.
-    pub(super) fn chunk(&self, registers: Registers, index: usize) -> Siblings {
-        self.chunk_at(registers, self.level, index)
-    }
-
-    fn chunk_at(&self, registers: Registers, level: usize, index: usize) -> Siblings {
-        let Some(below) = level.checked_sub(1) else {
-            return self.leaves.chunk(index).siblings();
-        };
-        parent_chunk(registers, self.leaves.log_len() - below, index, |i| {
-            self.sums_at(registers, below, i)
-        })
-    }
-
-    /// Returns the parents of a chunk, or `None` if the chunk is padding.
-    fn sums_at(&self, registers: Registers, level: usize, index: usize) -> Option<Run> {
-        (index << level < self.leaves.chunk_count()).then(|| match level {
-            0 => self.leaves.chunk(index).sums(),
-            1 if self.leaves.are_range_checks(leaf_chunks(1, index)) => {
-                RangePairs::parents(&self.leaves.range_pairs(leaf_chunks(1, index)))
+impl StoredLayer {
+    /// Computes one chunk of the layer above.
+    fn parents(&self, registers: Registers, lines: Range<usize>) -> Lines {
+        let mut out = Lines::unfilled(Form::Fractions, lines.len());
+        let len = self.chunk_lines / 2;
+        for (index, part) in (lines.start / len..).zip(out.packs.chunks_mut(len * LINE_PACKS)) {
+            match (self.chunks.get(index), &self.lazy) {
+                (Some(Some(children)), _) => write_parents(registers, &children.packs, part),
+                (_, Some(lazy)) => lazy.write_fractions(
+                    registers,
+                    lazy.level + 1,
+                    index * len..(index + 1) * len,
+                    part,
+                ),
+                (_, None) => write_padding(part, ZERO),
             }
-            _ => self.chunk_at(registers, level, index).sums(registers),
-        })
+        }
+        out
     }
-}
-
-/// Returns the chunks of leaves below chunk `index` of a vector that is `2^levels` times shorter.
-pub(super) fn leaf_chunks(levels: usize, index: usize) -> std::ops::Range<usize> {
-    index << levels..(index + 1) << levels
-}
-
-/// Returns the indices of the chunks that chunk `index` of a vector of half the length comes from.
-/// A vector of `2^log_len` fractions that fits in one chunk has only that one.
-pub(super) fn child_chunks(log_len: usize, index: usize) -> std::ops::Range<usize> {
-    2 * index..2 * index + if log_len > CHUNK_LOG { 2 } else { 1 }
-}
-
-/// Builds chunk `index` of the layer above `2^log_len` fractions, from the parents of its chunks.
-fn parent_chunk(
-    registers: Registers,
-    log_len: usize,
-    index: usize,
-    sums: impl Fn(usize) -> Option<Run>,
-) -> Siblings {
-    let runs: Vec<Run> = child_chunks(log_len, index)
-        .map(|i| sums(i).unwrap_or_else(|| Run::padding(CHUNK_PACKS / 2)))
-        .collect();
-    Siblings::from_runs(registers, &runs)
 }
 
 /// One layer of the LogUp tree. Every fraction after its last chunk is 0/1.
@@ -111,19 +81,29 @@ pub struct Fractions {
     pub(super) nodes: Nodes,
     /// log2 of the layer's length.
     log_len: usize,
-    /// Maximum number of chunks in a stored layer of this tree. It is at least 1.
-    pub(super) max_stored_chunks: usize,
+    /// Maximum number of lines in a stored layer of this tree. It is at least 1.
+    pub(super) max_stored_lines: usize,
 }
 
 impl Fractions {
     /// Creates the lowest layer. `max_stored_packs` overrides the size limit of stored layers.
-    pub(super) fn from_leaves(leaves: Leaves, max_stored_packs: Option<usize>) -> Self {
+    pub(super) fn from_leaves(mut leaves: Leaves, max_stored_packs: Option<usize>) -> Self {
         let log_len = leaves.log_len();
         let max_stored_packs =
-            max_stored_packs.unwrap_or_else(|| storage_limit(leaves.chunk_count() * CHUNK_PACKS));
+            max_stored_packs.unwrap_or_else(|| storage_limit(leaves.pack_count()));
         let nodes = if log_len < MIN_PACKED_LOG {
-            host_nodes(&leaves.chunk(0).siblings(), log_len)
+            let chunk = leaves.chunk(0..LEAF_PACKS_PER_LINE);
+            let num = chunk.numerators();
+            let num = num.iter().flat_map(|pack| pack.to_array()).map(QM31::from);
+            let den = SimdExt::elements(&chunk.denominators())
+                .take(1 << log_len)
+                .collect();
+            Nodes::Host([num.take(1 << log_len).collect(), den])
         } else {
+            let spare_bytes = LOGUP_BYTES.saturating_sub(2 * max_stored_packs * PACK_BYTES);
+            leaves.store_entries(
+                spare_bytes.min(ENTRY_BYTES_PER_LEAF * N_LANES * leaves.pack_count()),
+            );
             Nodes::Lazy(LazyLayer {
                 leaves: leaves.into(),
                 level: 0,
@@ -132,7 +112,7 @@ impl Fractions {
         Self {
             nodes,
             log_len,
-            max_stored_chunks: (max_stored_packs / CHUNK_PACKS).max(1),
+            max_stored_lines: max_stored_packs.div_ceil(LEAF_PACKS_PER_LINE).max(1),
         }
     }
 
@@ -140,22 +120,36 @@ impl Fractions {
     /// least 8.
     pub(crate) fn from_denominators(den: Vec<PackedQM31>) -> Self {
         let chunk = |den: &[PackedQM31]| {
-            let run = Run {
-                num: vec![PackedQM31::broadcast(ONE); den.len()],
-                den: den.to_vec(),
-            };
-            Siblings::from_runs(Registers::best(), &[run])
+            let mut lines = Lines::unfilled(Form::Fractions, den.len() / LEAF_PACKS_PER_LINE);
+            vectorised!(Registers::best(), U => {
+                let one = PackedQM31::<U>::broadcast(ONE);
+                let zero = PackedQM31::<U>::broadcast(ZERO);
+                let out = cast_packs_mut::<_, U>(&mut lines.packs).as_chunks_mut::<LINE_PACKS>().0;
+                for (line, &[a, b, c, d]) in out.iter_mut().zip(cast_packs::<_, U>(den).as_chunks().0) {
+                    let [low, high] = [a.deinterleave(b), c.deinterleave(d)];
+                    let [even, odd] = [low.0.deinterleave(high.0), low.1.deinterleave(high.1)];
+                    *line = [even.0, one, one, odd.0, even.1 - even.0, zero, zero, odd.1 - odd.0];
+                }
+            });
+            Some(lines)
         };
         Self {
-            nodes: Nodes::Stored(den.chunks(CHUNK_PACKS).map(chunk).collect()),
+            nodes: Nodes::Stored(StoredLayer {
+                chunk_lines: CHUNK_LINES.min(den.len() / LEAF_PACKS_PER_LINE),
+                chunks: den
+                    .chunks(CHUNK_LINES * LEAF_PACKS_PER_LINE)
+                    .map(chunk)
+                    .collect(),
+                lazy: None,
+            }),
             log_len: (den.len() * N_LANES).ilog2() as usize,
-            max_stored_chunks: MAX_STORED_PACKS / CHUNK_PACKS,
+            max_stored_lines: MAX_STORED_PACKS / LEAF_PACKS_PER_LINE,
         }
     }
 
     /// Returns whether these are leaves that are too many to store.
     pub(super) fn are_lazy_leaves(&self) -> bool {
-        matches!(&self.nodes, Nodes::Lazy(layer) if layer.level == 0 && layer.chunk_count() > self.max_stored_chunks)
+        matches!(&self.nodes, Nodes::Lazy(layer) if layer.level == 0 && layer.line_count() > self.max_stored_lines)
     }
 
     /// Returns the root's two children as `[n0, n1, d0, d1]`: the numerators, then the
@@ -164,20 +158,37 @@ impl Fractions {
         let first_two = |[n, d]: &[Vec<QM31>; 2]| [n[0], n[1], d[0], d[1]];
         match &self.nodes {
             Nodes::Host(fractions) => first_two(fractions),
-            Nodes::Stored(chunks) => first_two(&chunks[0].to_host()),
-            Nodes::Lazy(layer) => first_two(&layer.chunk(registers, 0).to_host()),
+            Nodes::Lazy(layer)
+            | Nodes::Stored(StoredLayer {
+                lazy: Some(layer), ..
+            }) => first_two(&to_host(&layer.fractions(registers, 0..1))),
+            Nodes::Stored(layer) => layer.chunks[0]
+                .as_ref()
+                .map_or([ZERO; 4], |lines| first_two(&to_host(lines))),
         }
     }
 
     /// Computes the parent layer.
     pub(super) fn parents(&self, registers: Registers) -> Self {
         let log_len = self.log_len - 1;
-        let store = |count: usize, chunk: &(dyn Fn(usize) -> Siblings + Sync)| {
+        let store = |line_count: usize,
+                     lazy: Option<LazyLayer>,
+                     chunk: &(dyn Fn(Range<usize>) -> Lines + Sync)| {
             if log_len < MIN_PACKED_LOG {
-                return host_nodes(&chunk(0), log_len);
+                return Nodes::Host(to_host(&chunk(0..1)));
             }
-            let indices = (0..count).into_par_iter().with_min_len(CHUNKS_PER_TASK);
-            Nodes::Stored(indices.map(chunk).into_vec())
+            let len = CHUNK_LINES.min(1 << (log_len - LINE_LOG));
+            let indices = (0..line_count.div_ceil(len)).into_par_iter();
+            let chunks = indices.map(|i| {
+                let lines = i * len..(i + 1) * len;
+                let is_affine = lazy.as_ref().is_some_and(|lazy| lazy.are_affine(&lines));
+                (!is_affine).then(|| chunk(lines))
+            });
+            Nodes::Stored(StoredLayer {
+                chunk_lines: len,
+                chunks: chunks.into_vec(),
+                lazy,
+            })
         };
         let nodes = match &self.nodes {
             Nodes::Host([n, d]) => {
@@ -185,35 +196,38 @@ impl Fractions {
                 let (num, den) = n.chunks_exact(2).zip(d.chunks_exact(2)).map(add).unzip();
                 Nodes::Host([num, den])
             }
-            Nodes::Stored(chunks) => store(chunks.len().div_ceil(2), &|index| {
-                parent_chunk(registers, self.log_len, index, |i| {
-                    chunks.get(i).map(|chunk| chunk.sums(registers))
+            Nodes::Stored(below) => {
+                store(below.chunks.len() * below.chunk_lines / 2, None, &|lines| {
+                    below.parents(registers, lines)
                 })
-            }),
+            }
             Nodes::Lazy(below) => {
                 let layer = LazyLayer {
                     level: below.level + 1,
                     ..below.clone()
                 };
-                if layer.chunk_count() > self.max_stored_chunks {
+                if layer.line_count() > self.max_stored_lines {
                     Nodes::Lazy(layer)
                 } else {
-                    store(layer.chunk_count(), &|index| layer.chunk(registers, index))
+                    store(layer.line_count(), Some(layer.clone()), &|lines| {
+                        layer.fractions(registers, lines)
+                    })
                 }
             }
         };
         Self {
             nodes,
             log_len,
-            max_stored_chunks: self.max_stored_chunks,
+            max_stored_lines: self.max_stored_lines,
         }
     }
 }
 
-/// Converts the only chunk of a short layer to scalars.
-fn host_nodes(chunk: &Siblings, log_len: usize) -> Nodes {
-    Nodes::Host(chunk.to_host().map(|mut values| {
-        values.truncate(1 << log_len);
-        values
-    }))
+/// Returns the numerators and the denominators of lines, in their original order.
+fn to_host(lines: &Lines) -> [Vec<QM31>; 2] {
+    let factors = lines.factor_values();
+    [NUMERATORS, DENOMINATORS].map(|[even, odd]| {
+        let pairs = factors[even].iter().zip(&factors[odd]);
+        pairs.flat_map(|(&even, &odd)| [even, odd]).collect()
+    })
 }

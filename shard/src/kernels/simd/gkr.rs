@@ -11,52 +11,63 @@
 //! - Binding a variable and evaluating the next round take one pass over memory, in place.
 //! - The eq weights are an outer product of two short vectors (Dao and Thaler 2024, "More
 //!   optimizations to sum-check proving").
+//! - The two lowest layers start in the base field; see [`two_rounds`].
 //! - The constant 0/1 chunks after the last table need only their total weight.
 //!
 //! If a layer is too large to store, every round recomputes all its chunks and binds them again,
 //! until the bound layer is small enough.
 
 use super::ext::{eq, sum_tasks};
-use super::fractions::{CHUNKS_PER_TASK, Fractions, LazyLayer, Nodes, child_chunks, leaf_chunks};
-use super::leaf_chunk::LeafChunk;
-use super::lines::{At, Batching, Lines};
-use super::range_pairs::RangePairs;
-use super::siblings::{CHUNK_LOG, CHUNK_PACKS, Siblings};
-use crate::packed::{PackedQM31, Registers};
+use super::fractions::{Fractions, Nodes};
+use super::lazy_layer::LazyLayer;
+use super::lines::{At, Batching, CHUNK_LINES, Form, Lines, Quadratic};
+use super::two_rounds::{self, Grid};
+use crate::packed::{N_LANES, PackedQM31, Registers};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{FieldExpOps, ONE, QM31, ZERO, eq_vector, fold};
+use std::ops::Range;
 
-/// Number of variables within a chunk, apart from the child's index and the round's variable.
-const CHUNK_WEIGHT_VARS: usize = CHUNK_LOG - 2;
-/// Number of variables that fill one line of packs. Later rounds use scalars.
-const MIN_PACKED_VARS: usize = 5;
-
-/// A quadratic polynomial's values, indexed by [`At`].
-type Quadratic = [QM31; 3];
+/// Number of variables that select a lane. Rounds with fewer later variables use scalars.
+const LANE_VARS: usize = N_LANES.ilog2() as usize;
+/// Every round halves the chunks. They are joined once one has no more lines than this.
+const MIN_CHUNK_LINES: usize = 2;
 
 /// Evaluates a quadratic polynomial.
 fn evaluate([at_zero, at_one, leading]: Quadratic, x: QM31) -> QM31 {
     at_zero + x * (at_one - at_zero + (x - ONE) * leading)
 }
 
-/// The layer with the variables bound so far.
-enum State {
-    /// A stored layer before its first round.
-    Stored(Vec<Siblings>),
-    /// A layer that is recomputed and bound again on every read.
-    Lazy(LazyLayer),
-    /// The leaves' parents after their first round. Chunks above range checks are not stored.
-    Parents(LazyLayer, Vec<Option<Lines>>),
-    Lines(Vec<Lines>),
-    /// The values of `d0`, `n1 + mu d1`, `n0` and `d1`.
-    Host(Vec<Vec<QM31>>),
+/// A part of the layer. Its length is a power of two, and it starts at a multiple of that.
+struct Chunk {
+    /// Its lines in the latest round.
+    range: Range<usize>,
+    /// The lines, once they are stored.
+    lines: Option<Lines>,
+    /// Whether [`Layer::grid`] covers its first two rounds.
+    is_in_grid: bool,
+}
+
+impl Chunk {
+    fn new(range: Range<usize>, lines: Option<Lines>) -> Self {
+        Self {
+            range,
+            lines,
+            is_in_grid: false,
+        }
+    }
 }
 
 /// The sumcheck state of one LogUp layer.
 pub struct Layer {
-    state: State,
-    /// Maximum number of chunks that the sumcheck stores.
-    max_stored_chunks: usize,
+    /// The layer with the variables bound so far, unless it is too short for packs.
+    chunks: Vec<Chunk>,
+    /// The values of `d0`, `n1 + mu d1`, `n0` and `d1` in such a short layer.
+    host: [Vec<QM31>; 4],
+    /// The source of the chunks that are not stored.
+    lazy: Option<LazyLayer>,
+    grid: Grid,
+    /// Maximum number of lines that the sumcheck stores.
+    max_stored_lines: usize,
     /// The point of the claim on this layer.
     point: Vec<QM31>,
     /// The values to which the first variables have been bound.
@@ -68,64 +79,56 @@ pub struct Layer {
     previous: Option<Quadratic>,
 }
 
-/// The values that one round computes, and their weights.
-struct Round<'a> {
-    registers: Registers,
-    batching: Batching,
-    points: &'a [At],
-    /// The eq weights of the variables after the round's variable are `low[i] high[chunk]`.
+/// The eq weights of the variables after a round's variable, as an outer product.
+struct Weights {
+    /// One pack for each line of the longest chunk.
     low: Vec<PackedQM31>,
+    /// The sum of the packs before each of those lines, and of all.
+    low_sums: Vec<QM31>,
     high: Vec<QM31>,
 }
 
-impl Round<'_> {
-    /// Returns one chunk's share of the round polynomial. Points that are not wanted get zero.
-    fn chunk_sums(&self, index: usize, lines: &Lines) -> Quadratic {
-        let mut sums = [ZERO; 3];
-        for &point in self.points {
-            let sum = lines.sum(self.registers, point, &self.low, self.batching);
-            sums[point as usize] = self.high[index] * sum;
+impl Weights {
+    fn new(registers: Registers, point: &[QM31]) -> Self {
+        let (low, high) = point.split_at(point.len().min(LANE_VARS + CHUNK_LINES.ilog2() as usize));
+        let mut low_sums = vec![ZERO];
+        for (line, weight) in eq_vector(&low[LANE_VARS..]).into_iter().enumerate() {
+            low_sums.push(low_sums[line] + weight);
         }
-        sums
+        Self {
+            low: eq(registers, low).packs,
+            low_sums,
+            high: eq_vector(high),
+        }
     }
 
-    /// Sums the shares of `count` chunks, and that of the padding after them.
-    fn sum(&self, count: usize, share: &(dyn Fn(usize) -> Quadratic + Sync)) -> Quadratic {
-        let indices = (0..count).into_par_iter().with_min_len(CHUNKS_PER_TASK);
-        self.with_padding(count, sum_tasks(indices.map(share)))
-    }
-
-    /// Turns each input into a chunk of lines. Returns the chunks and their sums.
-    fn store<T: Send>(
+    /// Returns the weighted sums of a chunk. `sums` is given its low weights and their total.
+    fn apply<const N: usize>(
         &self,
-        inputs: Vec<T>,
-        lines: impl Fn(T) -> Lines + Send + Sync,
-    ) -> (State, Quadratic) {
-        let tasks = inputs
-            .into_par_iter()
-            .enumerate()
-            .with_min_len(CHUNKS_PER_TASK);
-        let results = tasks.map(|(index, input)| {
-            let lines = lines(input);
-            (self.chunk_sums(index, &lines), lines)
-        });
-        let (chunks, sums) = self.add_shares(results.into_vec());
-        (State::Lines(chunks), sums)
+        lines: &Range<usize>,
+        sums: impl FnOnce(&[PackedQM31], QM31) -> [QM31; N],
+    ) -> [QM31; N] {
+        let start = lines.start % CHUNK_LINES;
+        let end = start + lines.len();
+        let sums = sums(
+            &self.low[start..end],
+            self.low_sums[end] - self.low_sums[start],
+        );
+        sums.map(|sum| sum * self.high[lines.start / CHUNK_LINES])
     }
 
-    /// Separates the chunks from their shares, and adds up those.
-    fn add_shares<T>(&self, results: Vec<(Quadratic, T)>) -> (Vec<T>, Quadratic) {
-        let (shares, chunks): (Vec<Quadratic>, Vec<T>) = results.into_iter().unzip();
-        let sums = [0, 1, 2].map(|k| shares.iter().fold(ZERO, |sum, share| sum + share[k]));
-        (chunks, self.with_padding(shares.len(), sums))
+    /// Returns the total weight of this line and all later ones.
+    fn total_from(&self, line: usize) -> QM31 {
+        let high = &self.high[line / CHUNK_LINES..];
+        let before = high
+            .first()
+            .map_or(ZERO, |&high| high * self.low_sums[line % CHUNK_LINES]);
+        high.iter().fold(-before, |sum, &high| sum + high)
     }
+}
 
-    /// Adds the share of the 0/1 fractions after `count` chunks, for which the summand is `mu`.
-    fn with_padding(&self, count: usize, [at_zero, at_one, leading]: Quadratic) -> Quadratic {
-        let weight = self.high[..count].iter().fold(ONE, |rest, &h| rest - h);
-        let padding = self.batching.mu * weight;
-        [at_zero + padding, at_one + padding, leading]
-    }
+fn halved(lines: &Range<usize>) -> Range<usize> {
+    lines.start / 2..lines.end / 2
 }
 
 impl Layer {
@@ -136,30 +139,49 @@ impl Layer {
         mu: QM31,
         first_values: Option<[QM31; 2]>,
     ) -> Self {
-        let state = match source.nodes {
-            Nodes::Stored(chunks) => State::Stored(chunks),
-            Nodes::Lazy(layer) => State::Lazy(layer),
-            Nodes::Host([n, d]) => {
-                let every_other = |v: &[QM31]| v.iter().step_by(2).copied().collect::<Vec<_>>();
-                let combined = n.chunks(2).zip(d.chunks(2)).map(|(n, d)| n[1] + mu * d[1]);
-                State::Host(vec![
-                    every_other(&d),
-                    combined.collect(),
-                    every_other(&n),
-                    every_other(&d[1..]),
-                ])
-            }
-        };
-        Self {
-            state,
+        let mut layer = Self {
+            chunks: Vec::new(),
+            host: Default::default(),
+            lazy: None,
+            grid: Grid::default(),
             // The layers above this one have been freed.
-            max_stored_chunks: 2 * source.max_stored_chunks,
+            max_stored_lines: 2 * source.max_stored_lines,
             point: point.to_vec(),
             challenges: Vec::new(),
             batching: Batching::new(mu),
             first_values,
             previous: None,
+        };
+        match source.nodes {
+            Nodes::Stored(stored) => {
+                let len = stored.chunk_lines;
+                let chunk = |(i, lines)| Chunk::new(i * len..(i + 1) * len, lines);
+                layer.chunks = stored.chunks.into_iter().enumerate().map(chunk).collect();
+                layer.lazy = stored.lazy;
+            }
+            Nodes::Lazy(lazy) => {
+                // A grid has only the points that rounds normally need.
+                let may_use_grid = first_values.is_some() && point[1] != ZERO;
+                let chunk = |range| Chunk {
+                    is_in_grid: may_use_grid && lazy.has_grid(&range),
+                    range,
+                    lines: None,
+                };
+                layer.chunks = lazy.chunks().into_iter().map(chunk).collect();
+                layer.lazy = Some(lazy);
+            }
+            Nodes::Host([n, d]) => {
+                let every_other = |v: &[QM31]| v.iter().step_by(2).copied().collect::<Vec<_>>();
+                let combined = n.chunks(2).zip(d.chunks(2)).map(|(n, d)| n[1] + mu * d[1]);
+                layer.host = [
+                    every_other(&d),
+                    combined.collect(),
+                    every_other(&n),
+                    every_other(&d[1..]),
+                ];
+            }
         }
+        layer
     }
 
     /// Binds the previous variable to `r`, if given, and returns the round polynomial of the next
@@ -174,7 +196,7 @@ impl Layer {
         let points: &[At] = match (first_values, claim) {
             (Some(_), _) => &[At::Infinity],
             (None, Some(_)) => &[At::Zero, At::Infinity],
-            (None, None) => &[At::Zero, At::One, At::Infinity],
+            (None, None) => &At::ALL,
         };
         let [mut at_zero, mut at_one, leading] = self.bind_and_sum(registers, r, points);
         if let Some(values) = first_values {
@@ -189,165 +211,143 @@ impl Layer {
 
     /// Binds the last variable to `r` and returns n0, n1, d0 and d1.
     pub(super) fn end(mut self, registers: Registers, r: QM31) -> [QM31; 4] {
-        let state = std::mem::replace(&mut self.state, State::Host(Vec::new()));
-        let factors = self.host_factors(registers, state, Some(r));
-        let [d0, combined, n0, d1] = [0, 1, 2, 3].map(|k| factors[k][0]);
+        self.bind_on_host(registers, Some(r));
+        let [d0, combined, n0, d1] = self.host.map(|factor| factor[0]);
         [n0, combined - self.batching.mu * d1, d0, d1]
     }
 
     /// Binds the previous variable to `r`, if given, and computes the round polynomial at `points`.
     /// Its other values are unspecified.
     fn bind_and_sum(&mut self, registers: Registers, r: Option<QM31>, points: &[At]) -> Quadratic {
-        let state = std::mem::replace(&mut self.state, State::Host(Vec::new()));
-        let later = &self.point[self.challenges.len() + 1..];
-        if matches!(state, State::Host(_)) || later.len() + 1 < MIN_PACKED_VARS {
-            let factors = self.host_factors(registers, state, r);
-            let sums = host_sums(&factors, &eq_vector(later), points);
-            self.state = State::Host(factors);
-            return sums;
+        let round = self.challenges.len();
+        if self.chunks.is_empty() || self.point.len() - round <= LANE_VARS {
+            self.bind_on_host(registers, r);
+            return host_sums(&self.host, &eq_vector(&self.point[round + 1..]), points);
         }
-        let (low, high) = later.split_at(later.len().min(CHUNK_WEIGHT_VARS));
-        let round = Round {
-            registers,
-            batching: self.batching,
-            points,
-            low: eq(registers, low).packs,
-            high: eq_vector(high),
-        };
-        let batching = self.batching;
-        let bind = |chunk: Lines, next: Option<Lines>, r| {
-            let has_pairs = self.log_len(self.challenges.len() - 1) > CHUNK_LOG;
-            let next = next.or_else(|| has_pairs.then(|| self.padding()));
-            chunk.bind(registers, next, r, batching)
-        };
-        let (state, sums) = match (state, r) {
-            (State::Lazy(layer), _) => self.lazy_round(layer, &round),
-            (State::Stored(chunks), _) => round.store(chunks, |chunk| {
-                Lines::from_siblings(registers, chunk, batching.mu)
-            }),
-            (State::Parents(layer, chunks), Some(r)) => {
-                let pairs = into_pairs(chunks).into_iter().enumerate();
-                round.store(pairs.collect(), |(index, (chunk, next))| match chunk {
-                    Some(chunk) => bind(chunk, next.flatten(), r),
-                    None => RangePairs::bind(
-                        &layer.leaves.range_pairs(leaf_chunks(2, index)),
-                        r,
-                        batching.mu,
-                    ),
-                })
-            }
-            (State::Lines(chunks), Some(r)) => {
-                round.store(into_pairs(chunks), |(chunk, next)| bind(chunk, next, r))
-            }
-            (State::Parents(..) | State::Lines(_) | State::Host(_), _) => {
-                unreachable!("every round after the first binds a variable")
-            }
-        };
-        self.state = state;
-        sums
+        if r.is_some() {
+            self.join_short_chunks(registers);
+            self.chunks
+                .iter_mut()
+                .for_each(|chunk| chunk.range = halved(&chunk.range));
+        }
+        let weights = Weights::new(registers, &self.point[round + 1..]);
+        let end = self.chunks.last().map_or(0, |chunk| chunk.range.end);
+        let mut chunks = std::mem::take(&mut self.chunks);
+        let chunks_per_task = CHUNK_LINES / chunks[0].range.len();
+        let tasks = chunks.par_iter_mut().with_min_len(chunks_per_task);
+        let sums =
+            sum_tasks(tasks.map(|chunk| self.chunk_round(registers, chunk, points, &weights)));
+        self.chunks = chunks;
+        let [at_zero, leading] = self.grid_round(registers);
+        // The summand of the 0/1 fractions after the chunks is `mu`.
+        let padding = self.batching.mu * weights.total_from(end);
+        [
+            sums[0] + at_zero + padding,
+            sums[1] + padding,
+            sums[2] + leading,
+        ]
     }
 
-    /// Runs a round on a layer that is not stored yet, and stores it if it has become small enough.
-    fn lazy_round(&self, layer: LazyLayer, round: &Round<'_>) -> (State, Quadratic) {
-        let count = layer.chunk_count().div_ceil(1 << self.challenges.len());
-        let lines = |index| self.recompute(round.registers, &layer, &self.challenges, index);
-        let sums = if layer.level == 0 && round.points == [At::Infinity] {
-            round.sum(count, &|index| {
-                let leading = layer
-                    .leaves
-                    .chunk(index)
-                    .leading_sum(&round.low, self.batching);
-                [ZERO, ZERO, round.high[index] * leading]
-            })
-        } else if count > self.max_stored_chunks {
-            round.sum(count, &|index| round.chunk_sums(index, &lines(index)))
-        } else if layer.level == 1 && round.points == [At::Infinity] {
-            return self.first_round_of_parents(layer, round);
-        } else {
-            return round.store((0..count).collect(), lines);
-        };
-        (State::Lazy(layer), sums)
-    }
-
-    /// Computes the leading coefficient for the leaves' parents, in the base field where it can.
-    fn first_round_of_parents(&self, layer: LazyLayer, round: &Round<'_>) -> (State, Quadratic) {
-        let chunk = |index: usize| {
-            // The next round binds two chunks together, so both take the same path.
-            if !layer.leaves.are_range_checks(leaf_chunks(2, index / 2)) {
-                let lines = self.recompute(round.registers, &layer, &[], index);
-                return (round.chunk_sums(index, &lines), Some(lines));
-            }
-            let halves = layer.leaves.range_pairs(leaf_chunks(1, index));
-            let halves = halves.iter().zip(round.low.chunks(round.low.len() / 2));
-            let leading = halves.fold(ZERO, |sum, (half, weights)| {
-                sum + half.leading_sum(weights, self.batching.mu)
-            });
-            ([ZERO, ZERO, round.high[index] * leading], None)
-        };
-        let indices = (0..layer.chunk_count())
-            .into_par_iter()
-            .with_min_len(CHUNKS_PER_TASK);
-        let (chunks, sums) = round.add_shares(indices.map(chunk).into_vec());
-        (State::Parents(layer, chunks), sums)
-    }
-
-    /// Computes one chunk of a layer whose first variables are bound to `challenges`.
-    fn recompute(
+    /// Returns one chunk's share of the round polynomial, and stores the chunk if the layer fits.
+    fn chunk_round(
         &self,
         registers: Registers,
-        layer: &LazyLayer,
-        challenges: &[QM31],
-        index: usize,
-    ) -> Lines {
-        if index << challenges.len() >= layer.chunk_count() {
-            return self.padding();
-        }
-        let Some((&r, before)) = challenges.split_last() else {
-            return Lines::from_siblings(
-                registers,
-                layer.chunk(registers, index),
-                self.batching.mu,
-            );
+        chunk: &mut Chunk,
+        points: &[At],
+        weights: &Weights,
+    ) -> Quadratic {
+        let round = self.challenges.len();
+        let sums = |lines: &mut Lines, r| {
+            weights.apply(&chunk.range, |weights, total| {
+                let [at_zero, at_one, leading] =
+                    lines.round(registers, r, self.batching.mu, points, weights);
+                let excess = if lines.form == Form::OneProduct {
+                    total * self.batching.inverse
+                } else {
+                    ZERO
+                };
+                [at_zero - excess, at_one - excess, leading]
+            })
         };
-        let children = child_chunks(self.log_len(before.len()), index);
-        if layer.level == 0 && before.is_empty() {
-            let chunks: Vec<_> = children.map(|i| layer.leaves.chunk(i)).collect();
-            return LeafChunk::bind(&chunks, r, self.batching);
-        }
-        let child = |i| self.recompute(registers, layer, before, i);
-        let next = (children.len() > 1).then(|| child(children.start + 1));
-        child(children.start).bind(registers, next, r, self.batching)
-    }
-
-    /// Returns log2 of the number of fractions that are left once `bound_vars` variables are bound.
-    fn log_len(&self, bound_vars: usize) -> usize {
-        self.point.len() + 1 - bound_vars
-    }
-
-    fn padding(&self) -> Lines {
-        Lines::padding(CHUNK_PACKS / 2, self.batching.mu)
-    }
-
-    /// Returns the factors of a short layer as scalars, with a variable bound to `r`, if given.
-    fn host_factors(&self, registers: Registers, state: State, r: Option<QM31>) -> Vec<Vec<QM31>> {
-        let factors = match state {
-            State::Host(factors) => factors,
-            State::Lines(mut chunks) => chunks.swap_remove(0).into_host(registers, self.batching),
-            State::Stored(_) | State::Lazy(_) | State::Parents(..) => {
-                unreachable!("a layer in packs is stored as lines before it becomes this short")
+        match (&mut chunk.lines, &self.lazy) {
+            (Some(lines), _) => sums(lines, self.challenges.last().copied()),
+            (None, Some(lazy)) if round >= 2 || !chunk.is_in_grid => {
+                // Binding leaves in the base field costs less than storing them.
+                let stores = lazy.level + round > 0
+                    && lazy.line_count().div_ceil(1 << round) <= self.max_stored_lines;
+                let needed = if stores { &At::ALL } else { points };
+                let mut lines = lazy.bound(
+                    registers,
+                    chunk.range.clone(),
+                    &self.challenges,
+                    self.batching,
+                    needed,
+                );
+                let sums = sums(&mut lines, None);
+                chunk.lines = stores.then_some(lines);
+                sums
             }
-        };
-        match r {
-            Some(r) => factors.iter().map(|factor| fold(factor, r)).collect(),
-            None => factors,
+            (None, _) => [ZERO; 3],
         }
     }
-}
 
-/// Groups chunks in twos. The last may be alone.
-fn into_pairs<T>(chunks: Vec<T>) -> Vec<(T, Option<T>)> {
-    let mut chunks = chunks.into_iter();
-    std::iter::from_fn(|| Some((chunks.next()?, chunks.next()))).collect()
+    /// Returns the grid's share of the round polynomial at 0 and at infinity.
+    fn grid_round(&mut self, registers: Registers) -> [QM31; 2] {
+        match (&self.lazy, self.challenges.as_slice()) {
+            (Some(lazy), []) => {
+                let weights = Weights::new(registers, &self.point[2..]);
+                let chunks: Vec<&Chunk> = self
+                    .chunks
+                    .iter()
+                    .filter(|chunk| chunk.is_in_grid)
+                    .collect();
+                self.grid = sum_tasks(chunks.par_iter().map(|chunk| {
+                    weights.apply(&halved(&chunk.range), |weights, total| {
+                        two_rounds::grid(
+                            &lazy.affine(&chunk.range, 0),
+                            self.batching.mu,
+                            weights,
+                            total,
+                        )
+                    })
+                }));
+                [ZERO, two_rounds::first_round(&self.grid, self.point[1])]
+            }
+            (_, &[r]) => two_rounds::second_round(&self.grid).map(|sums| evaluate(sums, r)),
+            _ => [ZERO; 2],
+        }
+    }
+
+    /// Joins the chunks of the previous round if they have become short. By then, either all or none
+    /// of them are stored.
+    fn join_short_chunks(&mut self, registers: Registers) {
+        let len = CHUNK_LINES.min(1 << (self.point.len() - self.challenges.len() - LANE_VARS));
+        let shortest = self.chunks.last().map_or(len, |chunk| chunk.range.len());
+        if shortest > MIN_CHUNK_LINES || shortest == len {
+            return;
+        }
+        let groups: Vec<&mut [Chunk]> = self
+            .chunks
+            .chunk_by_mut(|a, b| a.range.start / len == b.range.start / len)
+            .collect();
+        let join = |(i, group): (usize, &mut [Chunk])| {
+            let parts: Option<Vec<Lines>> =
+                group.iter_mut().map(|chunk| chunk.lines.take()).collect();
+            let lines = parts.map(|parts| Lines::concat(registers, parts, len, self.batching));
+            Chunk::new(i * len..(i + 1) * len, lines)
+        };
+        self.chunks = groups.into_par_iter().enumerate().map(join).into_vec();
+    }
+
+    /// Converts a last line to scalars, and binds a variable to `r`, if given.
+    fn bind_on_host(&mut self, registers: Registers, r: Option<QM31>) {
+        if let Some(lines) = self.chunks.pop().and_then(|chunk| chunk.lines) {
+            self.host = lines.into_host(registers, self.batching);
+        }
+        if let Some(r) = r {
+            self.host = self.host.each_ref().map(|factor| fold(factor, r));
+        }
+    }
 }
 
 /// Computes a round polynomial at `points` on the scalar path.

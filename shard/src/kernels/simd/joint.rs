@@ -200,11 +200,11 @@ impl Simd {
         let h = shape.h as usize;
         let row_packs = pack_count(1 << h);
         let stride = row_packs + ROW_GAP_PACKS;
-        let mut scratch: Vec<PackedM31> = crate::unfilled::vec(ROWS_PER_BATCH * stride);
-
+        let mut scratch: Vec<PackedM31> =
+            crate::unfilled::vec(ROWS_PER_BATCH.min(row_count) * stride);
+        let mut states = crate::unfilled::vec(row_packs);
         let mut digests = crate::unfilled::vec(1 << shape.log_n());
         for (part, digests) in digests.chunks_exact_mut(1 << h).enumerate() {
-            let mut states = initial_states(hash::leaf_state(), row_packs);
             for first_row in (0..row_count).step_by(ROWS_PER_BATCH) {
                 let scratch = &mut scratch[..ROWS_PER_BATCH.min(row_count - first_row) * stride];
                 let encode = |buffer: &mut Vec<PackedM31>, (i, out): (usize, &mut [PackedM31])| {
@@ -231,9 +231,12 @@ impl Simd {
                     first_row,
                     total_rows: row_count,
                 };
-                batch.absorb(registers, &mut states);
+                if first_row + ROWS_PER_BATCH < row_count {
+                    batch.absorb(registers, &mut states);
+                } else {
+                    batch.finish(registers, &mut states, digests);
+                }
             }
-            write_digests(registers, &states, digests);
         }
         digests
     }

@@ -4,13 +4,11 @@
 //! challenges, the tag identifies the table, and `entry_j` is entry `j` of the looked-up tuple.
 //! Leaves are never stored. A chunk holds their tuples, and borrows those that are plain columns.
 
+use super::affine::AffineChunk;
 use super::chip::repeat_column;
-use super::leaf_chunk::{self, LeafChunk};
 use super::monomials::Monomials;
 use super::proof::Column;
-use super::range_pairs::RangePairs;
 use super::shared::{SharedPacks, StackedRows};
-use super::siblings::{CHUNK_LOG, CHUNK_PACKS};
 use crate::kernels::rows::{derived_rows, table_column};
 use crate::packed::{N_LANES, PackedM31, PackedQM31, Registers};
 use bytemuck::{cast_slice, cast_slice_mut};
@@ -22,6 +20,12 @@ use obelysk_protocol::verifier::product::powers;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+
+/// log2 of the number of leaves in a tile. Blocks that are shorter are read together.
+const TILE_LOG: usize = 11;
+const TILE_PACKS: usize = (1 << TILE_LOG) / N_LANES;
+/// The fewest columns in an entry for which it is stored. A proof reads the leaves five times.
+const MIN_STORED_FACTORS: usize = 3;
 
 /// Leaves that are computed on demand. Their blocks are contiguous and sorted largest first, so
 /// each block starts at a multiple of its size.
@@ -60,15 +64,58 @@ enum Entry {
 }
 
 /// The rows of a source, which repeat with a period of a power of two of packs. The period is at
-/// least one chunk, or else the length of the block.
+/// least one tile, or else the length of the block.
 #[derive(Clone)]
 struct Rows(SharedPacks);
 
 impl Rows {
-    /// Returns `len` packs starting at `offset`. This never wraps around, because chunks start at
+    /// Returns at most a period of packs. This never wraps around, because ranges start at
     /// multiples of their length.
     fn slice(&self, offset: usize, len: usize) -> &[PackedM31] {
         &self.0[offset & (self.0.len() - 1)..][..len]
+    }
+
+    /// Like [`Self::slice`], for any number of packs.
+    fn read(&self, offset: usize, len: usize) -> Cow<'_, [PackedM31]> {
+        if len > self.0.len() {
+            return Cow::Owned(self.0.repeat(len / self.0.len()));
+        }
+        Cow::Borrowed(self.slice(offset, len))
+    }
+}
+
+impl Entry {
+    fn read(&self, registers: Registers, offset: usize, len: usize) -> Cow<'_, [PackedM31]> {
+        let terms = match self {
+            Self::Rows(rows) => return rows.read(offset, len),
+            Self::Sum(terms) => terms,
+        };
+        let mut out: Vec<PackedM31> = crate::unfilled::vec(len);
+        let periods = terms
+            .iter()
+            .flat_map(|term| &term.1)
+            .map(|rows| rows.0.len());
+        let step = periods.fold(len, usize::min);
+        for (i, out) in out.chunks_mut(step).enumerate() {
+            let mut sum = Monomials::default();
+            for (coefficient, factors) in terms {
+                sum.push(
+                    *coefficient,
+                    factors
+                        .iter()
+                        .map(|rows| cast_slice(rows.slice(offset + i * step, step))),
+                );
+            }
+            sum.write(registers, cast_slice_mut(out));
+        }
+        Cow::Owned(out)
+    }
+
+    fn factor_count(&self) -> usize {
+        match self {
+            Self::Rows(_) => 1,
+            Self::Sum(terms) => terms.iter().map(|term| term.1.len()).sum(),
+        }
     }
 }
 
@@ -116,11 +163,11 @@ impl<'a> Sources<'a> {
             return self.derived[&(source, log_size)].clone();
         };
         let column = &self.columns[index];
-        let chunk_log = log_size.min(CHUNK_LOG);
-        if column.len >= 1 << chunk_log {
+        let tile_log = log_size.min(TILE_LOG);
+        if column.len >= 1 << tile_log {
             Rows(column.packs.clone())
         } else {
-            Rows(repeat_column(&column.packs, column.len, chunk_log).into())
+            Rows(repeat_column(&column.packs, column.len, tile_log).into())
         }
     }
 
@@ -218,10 +265,8 @@ impl Leaves {
         for leaf in &small {
             let block = sources.block(leaf, &alphas, beta);
             let leaves = block.read(registers, 0, 1);
-            let mut den = [PackedQM31::broadcast(ONE)];
-            leaves.write_denominators(&mut den);
-            nums.extend(&leaves.explicit_numerators()[0].to_array()[..1 << leaf.log_size]);
-            dens.extend(&den[0].to_array()[..1 << leaf.log_size]);
+            nums.extend(&leaves.numerators()[0].to_array()[..1 << leaf.log_size]);
+            dens.extend(&leaves.denominators()[0].to_array()[..1 << leaf.log_size]);
         }
         dens.resize(dens.len().next_multiple_of(N_LANES), ONE);
         Self {
@@ -241,43 +286,71 @@ impl Leaves {
         self.log_len
     }
 
-    /// Returns the number of chunks before the implicit 0/1 padding.
-    pub(super) fn chunk_count(&self) -> usize {
-        self.pack_count.div_ceil(CHUNK_PACKS)
+    /// Returns the number of packs before the implicit 0/1 padding.
+    pub(super) fn pack_count(&self) -> usize {
+        self.pack_count
     }
 
-    /// Returns a chunk, which may be padding. The only chunk of a small tree is shorter than usual,
-    /// but has at least two packs.
-    pub(super) fn chunk(&self, index: usize) -> LeafChunk<'_> {
-        let packs = ((1 << self.log_len) / N_LANES).clamp(2, CHUNK_PACKS);
-        let offset = index * CHUNK_PACKS;
-        let blocks = self.blocks_from(offset);
-        match blocks.first() {
-            Some(block) if block.pack_count >= packs => {
-                block.read(self.registers, offset + block.pack_count - block.end, packs)
-            }
-            _ => self.mixed_chunk(blocks, offset, packs),
+    /// Evaluates the entries that read the most columns, and stores up to `max_bytes` of them.
+    pub(super) fn store_entries(&mut self, max_bytes: usize) {
+        let mut entries = Vec::new();
+        for block in &mut self.blocks {
+            entries.extend(
+                block
+                    .tuple
+                    .iter_mut()
+                    .map(|(_, entry)| (entry, block.pack_count)),
+            );
         }
+        entries.retain(|(entry, _)| entry.factor_count() >= MIN_STORED_FACTORS);
+        entries.sort_by_key(|(entry, _)| std::cmp::Reverse(entry.factor_count()));
+        let mut bytes = 0;
+        entries.retain(|(_, packs)| {
+            bytes += packs * size_of::<PackedM31>();
+            bytes <= max_bytes
+        });
+        entries.into_par_iter().for_each(|(entry, packs)| {
+            *entry = Entry::Rows(Rows(
+                entry.read(self.registers, 0, packs).into_owned().into(),
+            ));
+        });
     }
 
-    /// Returns whether each of these chunks lies within an unmasked lookup of one entry.
-    pub(super) fn are_range_checks(&self, mut chunks: Range<usize>) -> bool {
-        chunks.all(|index| {
-            self.blocks_from(index * CHUNK_PACKS)
-                .first()
-                .is_some_and(|block| {
-                    block.pack_count >= CHUNK_PACKS
-                        && block.numerators.is_none()
-                        && block.tuple.len() == 1
-                })
-        })
+    /// Returns the block that has all these packs. Like every range here, they must start at a
+    /// multiple of their number.
+    fn block(&self, packs: &Range<usize>) -> Option<&Block> {
+        self.blocks_from(packs.start)
+            .first()
+            .filter(|block| packs.end <= block.end)
     }
 
-    /// Returns the parents of chunks that [are range checks](Self::are_range_checks).
-    pub(super) fn range_pairs(&self, chunks: Range<usize>) -> Vec<RangePairs> {
-        chunks
-            .map(|index| RangePairs::new(&self.chunk(index)))
-            .collect()
+    /// Returns whether [`Self::chunk`] can read these packs.
+    pub(super) fn is_uniform(&self, packs: &Range<usize>) -> bool {
+        packs.len() <= TILE_PACKS || self.block(packs).is_some()
+    }
+
+    /// Returns the number of base elements that describe a leaf, if the packs are in one block.
+    pub(super) fn input_count(&self, packs: &Range<usize>) -> Option<usize> {
+        self.block(packs)
+            .map(|block| block.tuple.len() + usize::from(block.numerators.is_some()))
+    }
+
+    /// Returns whether these packs lie within an unmasked lookup of one entry.
+    pub(super) fn are_range_checks(&self, packs: &Range<usize>) -> bool {
+        self.block(packs)
+            .is_some_and(|block| block.numerators.is_none() && block.tuple.len() == 1)
+    }
+
+    /// Reads packs that [are uniform](Self::is_uniform). They may be padding.
+    pub(super) fn chunk(&self, packs: Range<usize>) -> AffineChunk<'_> {
+        match self.block(&packs) {
+            Some(block) => block.read(
+                self.registers,
+                packs.start + block.pack_count - block.end,
+                packs.len(),
+            ),
+            None => self.mixed_chunk(self.blocks_from(packs.start), packs.start, packs.len()),
+        }
     }
 
     /// Returns the block that has this pack, and all later ones.
@@ -287,76 +360,60 @@ impl Leaves {
 
     /// Returns a chunk that consists of several whole blocks or of padding. Their tuples differ, so
     /// the four coordinates of the denominators serve as the entries.
-    fn mixed_chunk(&self, blocks: &[Block], offset: usize, packs: usize) -> LeafChunk<'_> {
+    fn mixed_chunk(&self, blocks: &[Block], offset: usize, packs: usize) -> AffineChunk<'_> {
         let mut num = Vec::with_capacity(packs);
-        let mut den: Vec<PackedQM31> = crate::zeroed::vec(packs);
+        let mut den = Vec::with_capacity(packs);
         for block in blocks
             .iter()
             .take_while(|block| block.end <= offset + packs)
         {
             let leaves = block.read(self.registers, 0, block.pack_count);
-            leaves.write_denominators(&mut den[num.len()..]);
-            num.extend_from_slice(&leaves.explicit_numerators());
+            den.extend(leaves.denominators());
+            num.extend_from_slice(&leaves.numerators());
         }
         if num.len() < packs {
             let from = offset + num.len() - self.blocks.last().map_or(0, |block| block.end);
             let missing = packs - num.len();
-            den.truncate(num.len());
             num.extend(self.small_blocks.0.iter().skip(from).take(missing));
             den.extend(self.small_blocks.1.iter().skip(from).take(missing));
             num.resize(packs, PackedM31::broadcast(signed(0)));
             den.resize(packs, PackedQM31::broadcast(ONE));
         }
-        let coordinate = |k: usize| leaf_chunk::Entry {
-            weight: QM31::from_m31_array(std::array::from_fn(|i| signed((i == k).into()))),
-            values: den.iter().map(|d| d.into_packed_m31s()[k]).collect(),
-        };
+        let columns = (0..4).map(|k| den.iter().map(|d| d.into_packed_m31s()[k]).collect());
+        // The constant term is zero, and the coefficients are the basis of the extension field.
+        let coefficient =
+            |k| QM31::from_m31_array(std::array::from_fn(|i| signed((i + 1 == k).into())));
         let are_ones = cast_slice::<_, u32>(&num).iter().all(|&n| n == 1);
-        LeafChunk {
-            registers: self.registers,
+        AffineChunk::leaves(
+            self.registers,
             packs,
-            numerators: (!are_ones).then_some(Cow::Owned(num)),
-            constant: signed_ext(0),
-            entries: (0..4).map(coordinate).collect(),
-        }
+            columns.collect(),
+            (0..=4).map(coefficient).collect(),
+            (!are_ones).then_some(Cow::Owned(num)),
+        )
     }
 }
 
 impl Block {
-    /// Returns at most one chunk of the block's leaves, starting at pack `offset` of the block.
-    fn read(&self, registers: Registers, offset: usize, packs: usize) -> LeafChunk<'_> {
-        let sum = |terms: &[(M31, Vec<Rows>)]| {
-            let mut sum = Monomials::default();
-            for (coefficient, factors) in terms {
-                sum.push(
-                    *coefficient,
-                    factors
-                        .iter()
-                        .map(|rows| cast_slice(rows.slice(offset, packs))),
-                );
-            }
-            let mut out: Vec<PackedM31> = crate::unfilled::vec(packs);
-            sum.write(registers, cast_slice_mut(&mut out));
-            Cow::Owned(out)
-        };
-        let entries = self.tuple.iter().map(|(weight, entry)| leaf_chunk::Entry {
-            weight: *weight,
-            values: match entry {
-                Entry::Rows(rows) => Cow::Borrowed(rows.slice(offset, packs)),
-                Entry::Sum(terms) => sum(terms),
-            },
-        });
+    /// Returns the block's leaves from its pack `offset` on.
+    fn read(&self, registers: Registers, offset: usize, packs: usize) -> AffineChunk<'_> {
+        let columns = self
+            .tuple
+            .iter()
+            .map(|(_, entry)| entry.read(registers, offset, packs));
+        let weights = self.tuple.iter().map(|&(weight, _)| weight);
+        let den = std::iter::once(self.constant).chain(weights);
         let numerators = self
             .numerators
             .as_ref()
-            .map(|rows| Cow::Borrowed(rows.slice(offset, packs)));
-        LeafChunk {
+            .map(|rows| rows.read(offset, packs));
+        AffineChunk::leaves(
             registers,
             packs,
+            columns.collect(),
+            den.collect(),
             numerators,
-            constant: self.constant,
-            entries: entries.collect(),
-        }
+        )
     }
 }
 

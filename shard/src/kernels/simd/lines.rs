@@ -1,30 +1,36 @@
-//! Holds a chunk of a LogUp layer during its sumcheck, and runs one round on it.
+//! Holds a chunk of a LogUp layer, adds its fractions in pairs, and runs a sumcheck round on it.
 //!
-//! The summand `n0 d1 + n1 d0 + mu d0 d1` is stored as two products, `d0 (n1 + mu d1) + n0 d1`. If
-//! all numerators are 1, it is the single product `(d0 + 1/mu) (1 + mu d1)` minus `1/mu`.
-//!
-//! Each factor is a line in the round's variable. A pack of values at 0 is followed by a pack of
-//! slopes, which is the form that both the round's sums and the next binding read.
+//! The summand `n0 d1 + n1 d0 + mu d0 d1` has four factors, or two if all numerators are 1. Each is
+//! linear in the round's variable. A *line* holds 64 fractions: a pack of every factor's values at
+//! 0, followed by a pack of every factor's slopes. The tree, the sums and the binding all read that
+//! form, front to back.
 
 use super::SimdExt;
-use super::siblings::Siblings;
 use crate::packed::wide::WideSum;
-use crate::packed::{Multiplier, PackedQM31, Registers, cast_packs, cast_packs_mut, vectorised};
+use crate::packed::{
+    Multiplier, PackedQM31, Registers, Unit, cast_packs, cast_packs_mut, vectorised,
+};
 use obelysk_protocol::field::{FieldExpOps, ONE, QM31, ZERO};
 
-/// The two factors of a product.
-pub(super) type Factors = [Vec<PackedQM31>; 2];
+/// log2 of the number of fractions in a line.
+pub(super) const LINE_LOG: usize = 6;
+/// Number of packs in a line of four factors.
+pub(super) const LINE_PACKS: usize = 8;
+/// The most lines in a chunk.
+pub(super) const CHUNK_LINES: usize = 128;
+/// Number of packs by which prefetching runs ahead.
+const PREFETCH_PACKS: usize = 24;
 
 /// The challenge that batches the claim on the denominators with that on the numerators.
 #[derive(Clone, Copy)]
 pub(super) struct Batching {
     pub mu: QM31,
-    /// `1 / mu`, or zero if `mu` is zero. In that case no chunk has the form of a single product.
+    /// `1 / mu`, or zero if `mu` is zero. In that case no chunk has [`Form::OneProduct`].
     pub inverse: QM31,
 }
 
 impl Batching {
-    pub(super) fn new(mu: QM31) -> Self {
+    pub fn new(mu: QM31) -> Self {
         let inverse = if mu == ZERO { ZERO } else { mu.inverse() };
         Self { mu, inverse }
     }
@@ -39,220 +45,247 @@ pub(super) enum At {
     Infinity,
 }
 
-/// The factors of the summand over one chunk.
+impl At {
+    pub const ALL: [Self; 3] = [Self::Zero, Self::One, Self::Infinity];
+}
+
+/// A quadratic polynomial's values, indexed by [`At`].
+pub(super) type Quadratic = [QM31; 3];
+
+/// The factors that a line holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    /// `d0`, `n1`, `n0` and `d1`, before the first round.
+    Fractions,
+    /// `d0`, `n1 + mu d1`, `n0` and `d1`.
+    TwoProducts,
+    /// `d0 + 1/mu` and `1 + mu d1`, whose product exceeds the summand by `1/mu`.
+    OneProduct,
+}
+
+impl Form {
+    fn factors(self) -> usize {
+        if self == Self::OneProduct { 2 } else { 4 }
+    }
+}
+
+/// Consecutive lines, whose number is a power of two.
 pub(super) struct Lines {
-    /// `d0` and `n1 + mu d1`, or the factors of the single product.
-    first: Factors,
-    /// `n0` and `d1`, unless the summand is a single product.
-    second: Option<Factors>,
+    pub form: Form,
+    pub packs: Vec<PackedQM31>,
 }
 
 impl Lines {
-    /// Converts the factors' values into lines in the lowest variable.
-    pub(super) fn new(registers: Registers, first: Factors, second: Option<Factors>) -> Self {
-        let mut lines = Self { first, second };
-        for factor in lines.factors_mut() {
-            into_lines(registers, factor);
-        }
-        lines
+    /// Allocates lines that the caller writes.
+    pub fn unfilled(form: Form, len: usize) -> Self {
+        let packs = crate::unfilled::vec(2 * form.factors() * len);
+        Self { form, packs }
     }
 
-    pub(super) fn from_siblings(registers: Registers, siblings: Siblings, mu: QM31) -> Self {
-        let [n0, mut n1] = siblings.num;
-        let [d0, d1] = siblings.den;
-        vectorised!(registers, U => {
-            let mu = Multiplier::<U>::new(mu);
-            let [n0, d0, d1] = [&n0, &d0, &d1].map(|factor| cast_packs::<_, U>(factor));
-            for (i, n1) in cast_packs_mut::<_, U>(&mut n1).iter_mut().enumerate() {
-                // The other two factors arrive from main memory meanwhile.
-                n0[i].prefetch();
-                d0[i].prefetch();
-                *n1 = n1.plus_scaled(&d1[i], &mu);
+    pub fn len(&self) -> usize {
+        self.packs.len() / (2 * self.form.factors())
+    }
+
+    /// Joins chunks that have been through a round, and pads them to `len` lines.
+    pub fn concat(registers: Registers, chunks: Vec<Self>, len: usize, batching: Batching) -> Self {
+        let single = chunks.iter().filter(|chunk| chunk.form == Form::OneProduct);
+        let form = if single.map(Self::len).sum::<usize>() == len {
+            Form::OneProduct
+        } else {
+            Form::TwoProducts
+        };
+        let mut out = Self::unfilled(form, len);
+        let mut rest = out.packs.as_mut_slice();
+        for chunk in chunks {
+            let part;
+            (part, rest) = rest.split_at_mut(2 * form.factors() * chunk.len());
+            if chunk.form == form {
+                part.copy_from_slice(&chunk.packs);
+            } else {
+                write_two_products(registers, &chunk.packs, batching, part);
             }
-        });
-        Self::new(registers, [d0, n1], Some([n0, d1]))
-    }
-
-    /// Returns a chunk of the fraction 0/1 with `packs` packs in each factor.
-    pub(super) fn padding(packs: usize, mu: QM31) -> Self {
-        Self {
-            first: [constant(ONE, packs), constant(mu, packs)],
-            second: Some([constant(ZERO, packs), constant(ONE, packs)]),
         }
+        write_padding(rest, batching.mu);
+        out
     }
 
-    fn factors_mut(&mut self) -> impl Iterator<Item = &mut Vec<PackedQM31>> {
-        let second = self.second.iter_mut().flatten();
-        self.first.iter_mut().chain(second)
-    }
-
-    /// Rewrites a single product as two.
-    fn expand(&mut self, registers: Registers, batching: Batching) {
-        if self.second.is_some() {
-            return;
-        }
-        let [d0, combined] = &mut self.first;
-        let packs = d0.len();
-        let mut d1 = constant(-batching.inverse, packs);
-        vectorised!(registers, U => {
-            let inverse = PackedQM31::<U>::broadcast(batching.inverse);
-            for at_zero in cast_packs_mut::<_, U>(d0).iter_mut().step_by(2) {
-                *at_zero = *at_zero - inverse;
-            }
-        });
-        super::combine::add_scaled(registers, &mut d1, combined, batching.inverse);
-        self.second = Some([constant(ONE, packs), d1]);
-    }
-
-    /// Binds the round's variable to `r` in place. That frees half of the chunk, which is filled
-    /// with the bound `next` chunk, if the layer has more than one.
-    pub(super) fn bind(
-        mut self,
+    /// Binds the previous variable to `r` in place, or batches the fractions if there is none.
+    /// Returns the sums of the products at `points`, with one pack of weights for each new line.
+    pub fn round(
+        &mut self,
         registers: Registers,
-        mut next: Option<Self>,
-        r: QM31,
-        batching: Batching,
-    ) -> Self {
-        if let Some(next) = &mut next
-            && next.second.is_some() != self.second.is_some()
-        {
-            next.expand(registers, batching);
-            self.expand(registers, batching);
-        }
-        let mut next_factors = next.iter_mut().flat_map(Self::factors_mut);
-        let mut factors = self.factors_mut().peekable();
-        while let Some(factor) = factors.next() {
-            let next = next_factors.next().map_or(&[][..], |next| next.as_slice());
-            let upcoming = factors.peek().map_or(&[][..], |factor| factor.as_slice());
-            bind_factor(registers, factor, next, upcoming, r);
-            into_lines(registers, factor);
-        }
-        drop(factors);
-        self
-    }
-
-    /// Returns the weighted sum of the summand at `point`. The weights must add up to 1.
-    pub(super) fn sum(
-        &self,
-        registers: Registers,
-        point: At,
+        r: Option<QM31>,
+        mu: QM31,
+        points: &[At],
         weights: &[PackedQM31],
-        batching: Batching,
-    ) -> QM31 {
-        let sum = |offset: usize, first: &Factors, second: Option<&Factors>| {
-            weighted_products(registers, first, second, weights, offset, 2)
-        };
-        let second = self.second.as_ref();
-        let products = match point {
-            At::Infinity => return sum(1, &self.first, second),
-            At::Zero => sum(0, &self.first, second),
-            At::One => sum(
-                0,
-                &moved_to_one(&self.first),
-                second.map(moved_to_one).as_ref(),
-            ),
-        };
-        match second {
-            Some(_) => products,
-            None => products - batching.inverse,
+    ) -> Quadratic {
+        let factors = self.form.factors();
+        let width = 2 * factors;
+        let len = self.len() >> usize::from(r.is_some());
+        let needs_batching = self.form == Form::Fractions;
+        let mut totals = [ZERO; 3];
+        vectorised!(registers, U => {
+            let packs = cast_packs_mut::<_, U>(&mut self.packs);
+            let multiplier = Multiplier::<U>::new(r.unwrap_or(mu));
+            let mut sums = [WideSum::<U>::zero(); 3];
+            let mut bound = [PackedQM31::<U>::broadcast(ZERO); LINE_PACKS];
+            let mut products = bound[0];
+            for i in 0..len {
+                let start = i * width;
+                // Prefetching is spread over the binding and the sums, to keep the memory busy.
+                let mut ahead = start << usize::from(r.is_some());
+                if r.is_some() {
+                    for (k, bound) in bound[..width].iter_mut().enumerate() {
+                        prefetch(packs, &mut ahead, 1);
+                        let at = 2 * start + k + (k & factors);
+                        bound.set_plus_scaled(&packs[at], &packs[at + factors], &multiplier);
+                    }
+                    write_line(&bound[..width], &mut packs[start..][..width]);
+                } else if needs_batching {
+                    for side in [start, start + factors] {
+                        prefetch(packs, &mut ahead, 2);
+                        packs[side + 1] = packs[side + 1].plus_scaled(&packs[side + 3], &multiplier);
+                    }
+                }
+                let line = &packs[start..][..width];
+                for &point in points {
+                    let at_one;
+                    let values = match point {
+                        At::Zero => &line[..factors],
+                        At::Infinity => &line[factors..],
+                        At::One => {
+                            at_one = values_at_one(bytemuck::cast_slice(line));
+                            cast_packs::<_, U>(&at_one)
+                        }
+                    };
+                    prefetch(packs, &mut ahead, 1);
+                    if let [a, b, c, d] = values {
+                        prefetch(packs, &mut ahead, 2);
+                        products.set_sum_of_products([a, b], [c, d]);
+                    } else {
+                        products.set_product(&values[0], &values[1]);
+                    }
+                    prefetch(packs, &mut ahead, 1);
+                    sums[point as usize].add_product(&products, &cast_packs::<_, U>(weights)[i]);
+                }
+            }
+            for &point in points {
+                totals[point as usize] = sums[point as usize].total();
+            }
+        });
+        self.packs.truncate(len * width);
+        if needs_batching {
+            self.form = Form::TwoProducts;
         }
+        totals
     }
 
-    /// Returns the values of `d0`, `n1 + mu d1`, `n0` and `d1`.
-    pub(super) fn into_host(mut self, registers: Registers, batching: Batching) -> Vec<Vec<QM31>> {
-        self.expand(registers, batching);
-        let values = |line: &[PackedQM31]| {
-            let pairs = SimdExt::elements(&line[..1]).zip(SimdExt::elements(&line[1..]));
-            let values = pairs.flat_map(|(at_zero, slope)| [at_zero, at_zero + slope]);
-            values.collect::<Vec<_>>()
-        };
-        self.factors_mut()
-            .map(|factor| factor.chunks_exact(2).flat_map(values).collect())
-            .collect()
+    /// Returns the values of four factors.
+    pub fn into_host(mut self, registers: Registers, batching: Batching) -> [Vec<QM31>; 4] {
+        if self.form == Form::OneProduct {
+            let mut out = Self::unfilled(Form::TwoProducts, self.len());
+            write_two_products(registers, &self.packs, batching, &mut out.packs);
+            self = out;
+        }
+        self.factor_values()
+    }
+
+    /// Returns the values of lines that have four factors.
+    pub fn factor_values(&self) -> [Vec<QM31>; 4] {
+        [0, 1, 2, 3].map(|f| {
+            let lines = self.packs.chunks_exact(LINE_PACKS);
+            let pairs =
+                lines.flat_map(|line| SimdExt::elements(&line[f..=f]).zip(line[4 + f].to_array()));
+            pairs
+                .flat_map(|(at_zero, slope)| [at_zero, at_zero + slope])
+                .collect()
+        })
     }
 }
 
-/// Replaces a factor's values with its lines in the lowest variable.
-fn into_lines(registers: Registers, factor: &mut [PackedQM31]) {
-    vectorised!(registers, U => {
-        for pair in cast_packs_mut::<_, U>(factor).chunks_exact_mut(2) {
-            let (at_zero, at_one) = pair[0].deinterleave(pair[1]);
-            pair[0] = at_zero;
-            pair[1] = at_one - at_zero;
+/// Prefetches `count` packs that are needed soon after the one at `index`, and advances it.
+#[inline(always)]
+fn prefetch<U: Unit>(packs: &[PackedQM31<U>], index: &mut usize, count: usize) {
+    for _ in 0..count {
+        if let Some(pack) = packs.get(*index + PREFETCH_PACKS) {
+            pack.prefetch();
         }
-    });
+        *index += 1;
+    }
 }
 
-/// Replaces a factor's lines with their values at `r`, followed by those of the lines in `next`.
-///
-/// A chunk comes from main memory, and its factors are too short for the hardware prefetcher. So
-/// each pass prefetches the input of the following one, of which `upcoming` is the last.
-fn bind_factor(
+/// Writes a line, given the first pack of every factor's values and then the second.
+#[inline(always)]
+fn write_line<U: Unit>(values: &[PackedQM31<U>], line: &mut [PackedQM31<U>]) {
+    let factors = line.len() / 2;
+    let (at_zero, slopes) = line.split_at_mut(factors);
+    for f in 0..factors {
+        values[f].write_line(&values[factors + f], &mut at_zero[f], &mut slopes[f]);
+    }
+}
+
+/// A proof needs the factors' values at 1 only for a zero challenge, so this is portable arithmetic.
+#[cold]
+fn values_at_one(line: &[PackedQM31]) -> Vec<PackedQM31> {
+    let (at_zero, slopes) = line.split_at(line.len() / 2);
+    at_zero.iter().zip(slopes).map(|(&a, &b)| a + b).collect()
+}
+
+/// Writes lines of the fraction 0/1 as two products. With a `mu` of zero, they are fractions.
+pub(super) fn write_padding(out: &mut [PackedQM31], mu: QM31) {
+    for line in out.as_chunks_mut().0 {
+        *line = [ONE, mu, ZERO, ONE, ZERO, ZERO, ZERO, ZERO].map(PackedQM31::broadcast);
+    }
+}
+
+/// Rewrites one product as two.
+fn write_two_products(
     registers: Registers,
-    factor: &mut Vec<PackedQM31>,
-    next: &[PackedQM31],
-    upcoming: &[PackedQM31],
-    r: QM31,
+    lines: &[PackedQM31],
+    batching: Batching,
+    out: &mut [PackedQM31],
 ) {
-    let own_lines = factor.len() / 2;
-    let len = own_lines + next.len() / 2;
     vectorised!(registers, U => {
-        let r = Multiplier::<U>::new(r);
-        let factor = cast_packs_mut::<_, U>(factor);
-        let next = cast_packs::<_, U>(next);
-        let upcoming = cast_packs::<_, U>(upcoming);
-        for i in 0..len {
-            let (line, later) = match i.checked_sub(own_lines) {
-                None => (&factor[2 * i..][..2], next.get(2 * i..2 * i + 2)),
-                Some(j) => (&next[2 * j..][..2], upcoming.get(2 * j..2 * j + 2)),
-            };
-            for pack in later.unwrap_or_default() {
-                pack.prefetch();
-            }
-            factor[i] = line[0].plus_scaled(&line[1], &r);
+        let inverse = Multiplier::<U>::new(batching.inverse);
+        let sides = cast_packs::<_, U>(lines).as_chunks().0.iter().zip(cast_packs_mut::<_, U>(out).as_chunks_mut().0);
+        for (i, (&[first, second], out)) in sides.enumerate() {
+            // Constants do not change a slope.
+            let offset = PackedQM31::broadcast([batching.inverse, ZERO][i % 2]);
+            *out = [first - offset, second, PackedQM31::broadcast([ONE, ZERO][i % 2]), second * inverse - offset];
         }
     });
-    factor.truncate(len);
 }
 
-/// Returns the lines of a constant factor.
-fn constant(value: QM31, packs: usize) -> Vec<PackedQM31> {
-    [value, ZERO].map(PackedQM31::broadcast).repeat(packs / 2)
-}
+/// The places of the even and the odd child's numerator among the factors.
+pub(super) const NUMERATORS: [usize; 2] = [2, 1];
+/// The places of their denominators.
+pub(super) const DENOMINATORS: [usize; 2] = [0, 3];
 
-/// Returns lines that start at the given lines' values at 1. A proof needs this only for a zero
-/// challenge, so it uses portable arithmetic.
-fn moved_to_one(factors: &Factors) -> Factors {
-    factors.each_ref().map(|factor| {
-        let lines = factor.chunks_exact(2);
-        lines
-            .flat_map(|line| [line[0] + line[1], line[1]])
-            .collect()
-    })
-}
-
-/// Returns the sum over `i` of `weights[i]` times the products of the factors' packs at
-/// `offset + stride i`.
-pub(super) fn weighted_products(
-    registers: Registers,
-    first: &Factors,
-    second: Option<&Factors>,
-    weights: &[PackedQM31],
-    offset: usize,
-    stride: usize,
-) -> QM31 {
+/// Adds the fractions of `lines` in pairs, which gives half as many lines.
+pub(super) fn write_parents(registers: Registers, lines: &[PackedQM31], out: &mut [PackedQM31]) {
     vectorised!(registers, U => {
-        let a = cast_packs::<_, U>(&first[0]);
-        let b = cast_packs::<_, U>(&first[1]);
-        let mut sum = WideSum::<U>::zero();
-        for (i, &weight) in cast_packs(weights).iter().enumerate() {
-            let at = offset + stride * i;
-            let mut products = a[at] * b[at];
-            if let Some([c, d]) = second {
-                products += cast_packs::<_, U>(c)[at] * cast_packs(d)[at];
+        let lines = cast_packs::<_, U>(lines);
+        let out = cast_packs_mut::<_, U>(out);
+        let mut at_one = [PackedQM31::<U>::broadcast(ZERO); 4];
+        let mut parents = [at_one; 2];
+        let [mut next_input, mut next_output] = [0; 2];
+        for (i, pair) in lines.as_chunks::<4>().0.as_chunks::<4>().0.iter().enumerate() {
+            // The values at 0 give the even parents, and those at 1 the odd ones.
+            for (side, mut values) in pair.iter().enumerate() {
+                prefetch(lines, &mut next_input, 2);
+                if side % 2 == 1 {
+                    for (f, at_one) in at_one.iter_mut().enumerate() {
+                        *at_one = pair[side - 1][f] + values[f];
+                    }
+                    values = &at_one;
+                }
+                let [d0, n1, n0, d1] = values;
+                parents[side / 2][NUMERATORS[side % 2]].set_sum_of_products([n1, d0], [n0, d1]);
+                prefetch(lines, &mut next_input, 2);
+                prefetch(out, &mut next_output, 2);
+                parents[side / 2][DENOMINATORS[side % 2]].set_product(d0, d1);
             }
-            sum.add_product(products, weight);
+            write_line(parents.as_flattened(), &mut out[LINE_PACKS * i..][..LINE_PACKS]);
         }
-        sum.total()
-    })
+    });
 }

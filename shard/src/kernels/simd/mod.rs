@@ -6,7 +6,7 @@
 //! lane may represent 0 as p, but every value that is hashed, stored as a symbol or returned to the
 //! caller is canonical.
 
-mod base_lines;
+mod affine;
 mod chip;
 mod combine;
 mod commit;
@@ -18,19 +18,18 @@ mod gkr;
 mod hash;
 pub(crate) mod int8;
 mod joint;
-mod leaf_chunk;
+mod lazy_layer;
 mod leaves;
 mod lines;
 mod monomials;
 mod products;
 mod proof;
-mod range_pairs;
 mod shared;
-mod siblings;
 mod sparse_encode;
 #[cfg(test)]
 mod tests;
 mod trees;
+mod two_rounds;
 
 pub use chip::Chip;
 pub use commit::AlignedCodewords;

@@ -110,8 +110,8 @@ fn periodic_sums<U: Unit>(
         // A quadratic's second differences are twice its leading coefficient.
         let mut value = at_0;
         let mut difference = at_1 - at_0;
-        for (sum, &weight) in sums.iter_mut().zip(&line_values(pair)) {
-            sum.add_product(value, weight);
+        for (sum, weight) in sums.iter_mut().zip(&line_values(pair)) {
+            sum.add_product(&value, weight);
             value += difference;
             difference += leading + leading;
         }
@@ -141,7 +141,7 @@ fn general_sums<U: Unit>(factors: &[&[PackedQM31]], needs_one: bool) -> Evals {
         }
         let values = line_values(last);
         for &x in points {
-            sums[x].add_product(products[x], values[x]);
+            sums[x].add_product(&products[x], &values[x]);
         }
     }
     totals(sums)

@@ -135,10 +135,10 @@ impl ProofKernels for Simd {
         let task = |(e, l): (&[PackedQM31], &[PackedQM31])| {
             vectorised!(self.registers, U => {
                 let mut sums = [WideSum::<U>::zero(); 2];
-                for (&e, l) in cast_packs(e).iter().zip(cast_packs::<_, U>(l).chunks_exact(2)) {
+                for (e, l) in cast_packs::<_, U>(e).iter().zip(cast_packs::<_, U>(l).chunks_exact(2)) {
                     let (even, odd) = l[0].deinterleave(l[1]);
-                    sums[0].add_product(even, e);
-                    sums[1].add_product(odd, e);
+                    sums[0].add_product(&even, e);
+                    sums[1].add_product(&odd, e);
                 }
                 [sums[0].total(), sums[1].total()]
             })
@@ -380,7 +380,7 @@ impl ProofKernels for Simd {
         let value = |tile: &[PackedQM31]| {
             vectorised!(self.registers, U => {
                 let mut sum = WideSum::<U>::zero();
-                for (&v, &e) in cast_packs::<_, U>(tile).iter().zip(cast_packs(&e.packs)) {
+                for (v, e) in cast_packs::<_, U>(tile).iter().zip(cast_packs::<_, U>(&e.packs)) {
                     sum.add_product(v, e);
                 }
                 sum.total()

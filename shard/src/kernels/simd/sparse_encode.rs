@@ -7,10 +7,10 @@
 //! While many wanted pieces share a block, its butterflies serve them all. Once few are left, each
 //! is summed directly, with one reduction for all its terms.
 
-use super::encode::{TwiddleTables, aligned_unfilled, encode_part};
+use super::encode::{TwiddleTables, aligned_unfilled};
 use crate::kernels::CodeShape;
-use crate::packed::fft::PositionFilter;
-use crate::packed::wide::combine_column;
+use crate::packed::fft::{self, PositionFilter};
+use crate::packed::wide::add_rows;
 use crate::packed::{N_LANES, PackedM31, Registers, Unit, cast_packs, cast_packs_mut, vectorised};
 use bytemuck::{Zeroable, cast_slice, cast_slice_mut};
 use obelysk_protocol::field::{M31, signed};
@@ -24,7 +24,7 @@ const PIECE_LOG: usize = 7;
 const PIECE_PACKS: usize = (1 << PIECE_LOG) / N_LANES;
 /// The most wanted pieces in a block that are summed directly. A term costs about a third of a
 /// butterfly.
-const MAX_SUMMED_PIECES: usize = 2;
+const MAX_SUMMED_PIECES: usize = 3;
 
 type Piece = [PackedM31; PIECE_PACKS];
 
@@ -51,14 +51,16 @@ pub(super) struct SparseEncoder<'a> {
     /// log2 of the number of strips.
     strips_log: usize,
     /// The pieces of the codeword that contain a position, in ascending order.
-    wanted: Vec<WantedPiece>,
+    wanted: Vec<WantedPiece<'a>>,
     /// The index of each position in the wanted pieces, laid end to end.
     offsets: Vec<usize>,
 }
 
 /// A piece of the codeword.
-struct WantedPiece {
+struct WantedPiece<'a> {
     index: usize,
+    /// The twiddles of the layers within the piece.
+    twiddles: Vec<&'a [u32]>,
     /// The weight of each piece of a strip. Its first `2^k` entries serve the last `k` top layers.
     piece_weights: Vec<M31>,
     /// The weight of each strip.
@@ -104,6 +106,7 @@ impl<'a> SparseEncoder<'a> {
         indices.dedup();
         let wanted = |&index: &usize| WantedPiece {
             index,
+            twiddles: tables.of_part(PIECE_LOG, index),
             piece_weights: input_weights(tables, index << PIECE_LOG, h - TOP_LAYERS..h),
             strip_weights: input_weights(tables, index << PIECE_LOG, PIECE_LOG..h - TOP_LAYERS),
         };
@@ -132,7 +135,7 @@ impl<'a> SparseEncoder<'a> {
     pub fn symbols(&self, buffers: &mut Buffers, read: &dyn Fn(usize, &mut [M31])) -> Vec<M31> {
         let (strip, scratch) = buffers.strip.split_at_mut(PIECE_PACKS << TOP_LAYERS);
         buffers.sums.fill(Piece::zeroed());
-        let part = |piece: &WantedPiece| piece.index >> (self.strips_log + TOP_LAYERS);
+        let part = |piece: &WantedPiece<'_>| piece.index >> (self.strips_log + TOP_LAYERS);
         for strip_index in 0..1 << self.strips_log {
             for (i, piece) in strip.chunks_exact_mut(PIECE_PACKS).enumerate() {
                 read(
@@ -154,16 +157,10 @@ impl<'a> SparseEncoder<'a> {
             }
         }
         for (wanted, sum) in self.wanted.iter().zip(&mut buffers.sums) {
-            let (message, all) = (*sum, PositionFilter(None));
-            encode_part(
-                self.registers,
-                self.tables,
-                PIECE_LOG,
-                &message,
-                sum,
-                wanted.index,
-                all,
-            );
+            let message = *sum;
+            vectorised!(self.registers, U => {
+                fft::transform::<U>(cast_packs(&message), cast_packs_mut(sum), &wanted.twiddles, PositionFilter(None));
+            });
         }
         let symbols: &[M31] = cast_slice(&buffers.sums);
         self.offsets.iter().map(|&offset| symbols[offset]).collect()
@@ -175,7 +172,7 @@ impl<'a> SparseEncoder<'a> {
         &self,
         block: &[PackedM31],
         strip_index: usize,
-        wanted: &[WantedPiece],
+        wanted: &[WantedPiece<'_>],
         sums: &mut [Piece],
         scratch: &mut [PackedM31],
     ) {
@@ -202,7 +199,10 @@ impl<'a> SparseEncoder<'a> {
         let (low, high) = block.split_at(block.len() / 2);
         let (halves, scratch) = scratch.split_at_mut(block.len());
         let (even_block, odd_block) = halves.split_at_mut(low.len());
-        butterflies(self.registers, low, high, twiddle, even_block, odd_block);
+        vectorised!(self.registers, U => {
+            let halves = [cast_packs_mut(even_block), cast_packs_mut(odd_block)];
+            fft::layer::<U>([cast_packs(low), cast_packs(high)], twiddle, halves);
+        });
         self.descend(even_block, strip_index, even, sums, scratch);
         self.descend(
             odd_block,
@@ -224,31 +224,7 @@ fn add_pieces(
 ) {
     vectorised!(registers, U => {
         let pieces = cast_packs::<_, U>(block).as_chunks::<PIECE_PACKS>().0;
-        let scale = PackedM31::<U>::broadcast(scale);
-        for (i, sum) in cast_packs_mut::<_, U>(sum.as_mut_slice()).iter_mut().enumerate() {
-            *sum += combine_column(pieces, weights, i) * scale;
-        }
-    });
-}
-
-/// Computes `low + twiddle · high` and `low - twiddle · high`.
-fn butterflies(
-    registers: Registers,
-    low: &[PackedM31],
-    high: &[PackedM31],
-    twiddle: M31,
-    sums: &mut [PackedM31],
-    differences: &mut [PackedM31],
-) {
-    vectorised!(registers, U => {
-        let twiddle = PackedM31::<U>::broadcast(twiddle);
-        let inputs = cast_packs::<_, U>(low).iter().zip(cast_packs::<_, U>(high));
-        let outputs = cast_packs_mut::<_, U>(sums).iter_mut().zip(cast_packs_mut::<_, U>(differences));
-        for ((sum, difference), (&low, &high)) in outputs.zip(inputs) {
-            let product = high * twiddle;
-            *sum = low + product;
-            *difference = low - product;
-        }
+        add_rows(pieces, weights, scale, cast_packs_mut(sum.as_mut_slice()));
     });
 }
 

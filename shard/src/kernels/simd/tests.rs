@@ -2,7 +2,7 @@
 
 use super::combine::{add_combination, inner_product};
 use super::leaves::tests::test_circuit;
-use super::lines::weighted_products;
+use super::lines::{At, Form, Lines};
 use super::{Column, Simd};
 use crate::kernels::proof::ProofKernels;
 use crate::kernels::reference::Reference;
@@ -102,9 +102,12 @@ fn long_sums_of_extreme_values_do_not_overflow() {
                     "{registers:?}"
                 );
                 let x = [a, b, a, b];
-                let factors = [vector(x), vector([1, 0, 0, 0])];
+                let mut lines = Lines {
+                    form: Form::OneProduct,
+                    packs: [x, [1, 0, 0, 0]].map(ext_pack).repeat(2 * packs),
+                };
                 assert_eq!(
-                    weighted_products(registers, &factors, None, &vector([b; 4]), 0, 1),
+                    lines.round(registers, None, ONE, &[At::Zero], &vector([b; 4]))[0],
                     count * ext_element(x) * ext_element([b; 4]),
                     "{registers:?}"
                 );
@@ -215,6 +218,10 @@ fn layers_with_every_kind_of_chunk_match_the_reference() {
     );
     assert_layer_matches_reference(&case, 0);
     assert_layer_matches_reference(&case, 1);
+    // These range checks fill a chunk of the third layer, which is then left out of the stored tree.
+    case.0.lookups[0].log_size = 15;
+    assert_layer_matches_reference(&case, 2);
+    assert_layer_matches_reference(&case, 3);
 }
 
 #[test]

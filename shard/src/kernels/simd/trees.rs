@@ -10,7 +10,9 @@ use super::{AlignedCodewords, Simd, SimdExt};
 use crate::kernels::reference::join_digit_planes;
 use crate::kernels::{CodeShape, CommitKernels as _, Hasher, HostTree, Masks, PRUNED_LEVELS};
 use crate::packed::fft::PositionFilter;
-use crate::packed::{N_LANES, PackedM31, PackedQM31, Registers, cast_packs, vectorised};
+use crate::packed::{
+    N_LANES, PackedM31, PackedQM31, Registers, Unit as _, blake2s, cast_packs, vectorised,
+};
 use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::M31;
@@ -20,6 +22,8 @@ use obelysk_protocol::transcript::Digest;
 /// Number of 16-position groups per hashing task. It keeps the reads from each codeword long and
 /// the hash states within the L1 cache.
 pub(super) const GROUPS_PER_TASK: usize = 16;
+/// The same for a batch, whose states are read only once.
+const GROUPS_PER_BATCH_TASK: usize = 64;
 /// Number of rows encoded per batch before they are written in position-major order. A batch fills
 /// one Blake2s block of every leaf.
 pub(super) const ROWS_PER_BATCH: usize = BLOCK;
@@ -91,17 +95,62 @@ pub(super) struct Batch<'a> {
 }
 
 impl Batch<'_> {
-    /// Absorbs the batch into the leaves' hash states.
+    /// Absorbs the batch into the leaves' hash states, which the first batch initialises.
     pub fn absorb(&self, registers: Registers, states: &mut [State]) {
-        let count = self.codewords.len() / self.packs_per_codeword;
-        let end = self.first_row + count;
-        states.par_chunks_mut(GROUPS_PER_TASK).enumerate().for_each(|(task, states)| {
-            vectorised!(registers, U => {
-                for (g, state) in states.iter_mut().enumerate() {
-                    let block = gather_block(&self.codewords[task * GROUPS_PER_TASK + g..], self.packs_per_codeword, count);
-                    hash::compress::<U>(state, &block, 4 * end, end == self.total_rows);
+        let tasks = states.par_chunks_mut(GROUPS_PER_BATCH_TASK).enumerate();
+        tasks.for_each(|(task, states)| self.absorb_task(registers, task, states, &mut []));
+    }
+
+    /// Absorbs the last batch, and writes the digests instead of the states.
+    pub fn finish(&self, registers: Registers, states: &mut [State], digests: &mut [Digest]) {
+        let digests = digests
+            .as_chunks_mut()
+            .0
+            .par_chunks_mut(GROUPS_PER_BATCH_TASK);
+        let tasks = states
+            .par_chunks_mut(GROUPS_PER_BATCH_TASK)
+            .zip(digests)
+            .enumerate();
+        tasks.for_each(|(task, (states, digests))| {
+            self.absorb_task(registers, task, states, digests)
+        });
+    }
+
+    fn absorb_task(
+        &self,
+        registers: Registers,
+        task: usize,
+        states: &mut [State],
+        digests: &mut [[Digest; N_LANES]],
+    ) {
+        let stride = self.packs_per_codeword;
+        let end = self.first_row + self.codewords.len() / stride;
+        let words: &[Lane] = cast_slice(&self.codewords[task * GROUPS_PER_BATCH_TASK..]);
+        let start = hash::leaf_state();
+        vectorised!(registers, U => for group in 0..states.len() {
+            // A compression takes long enough to fetch everything for the next one.
+            for row in 0..BLOCK {
+                if let Some(word) = words.get(row * stride + group + 1) {
+                    U::prefetch(word);
                 }
-            });
+            }
+            if let Some(next) = states.get(group + 1) {
+                for word in next {
+                    U::prefetch(word);
+                }
+            }
+            if let Some(digests) = digests.get(group) {
+                for pair in digests.as_chunks::<2>().0 {
+                    U::prefetch(pair);
+                }
+            }
+            let mut state = *if self.first_row == 0 { &start } else { &states[group] };
+            let word = |row: usize| words.get(row * stride + group).unwrap_or(&hash::ZERO);
+            blake2s::compress_words::<U>(&mut state, word, 4 * end as u64, end == self.total_rows);
+            match digests.get_mut(group) {
+                Some(digests) => *digests = hash::digests::<U>(&state),
+                None => states[group] = state,
+            }
         });
     }
 
@@ -229,11 +278,9 @@ impl Simd {
         let total_rows = rows.len() >> shape.h;
         let stride = part_packs + ROW_GAP_PACKS;
         let mut scratch = crate::unfilled::vec(ROWS_PER_BATCH.min(total_rows) * stride);
-        let mut states = Vec::with_capacity(part_packs);
+        let mut states = vec![hash::leaf_state(); part_packs];
         let mut roots = Vec::new();
         for part in 0..1 << shape.blowup_log {
-            states.clear();
-            states.resize(part_packs, hash::leaf_state());
             for (batch, rows) in rows.packs().chunks(ROWS_PER_BATCH * part_packs).enumerate() {
                 let scratch = &mut scratch[..rows.len() / part_packs * stride];
                 let tasks = scratch
