@@ -83,17 +83,17 @@ impl Device {
 
     /// Returns a node with one GPU. The times are those of `group` in the output of `bench layer
     /// --estimate GPU --shape llama3-70b --weights int16 --tokens 1024 --json`, per layer. They
-    /// include the host time of a development build on a busy core.
+    /// include the host time of a release build.
     pub fn gpu(kind: GpuKind) -> Self {
         let h100 = Self {
             cores: 1,
             gpu: GpuSpec::named("h100"),
-            kernel_share: 0.43,
+            kernel_share: 0.82,
             layer: Steps {
-                forward: 0.089,
-                commit: 0.117,
-                prove: 0.203,
-                open: 0.045,
+                forward: 0.043,
+                commit: 0.069,
+                prove: 0.073,
+                open: 0.022,
             },
             load_s: 3.0,
             upload_s: 2.2,
@@ -102,12 +102,12 @@ impl Device {
             GpuKind::H100 => h100,
             GpuKind::Rtx4090 => Self {
                 gpu: GpuSpec::named("rtx-4090"),
-                kernel_share: 0.62,
+                kernel_share: 0.93,
                 layer: Steps {
-                    forward: 0.11,
-                    commit: 0.176,
-                    prove: 0.429,
-                    open: 0.107,
+                    forward: 0.091,
+                    commit: 0.101,
+                    prove: 0.29,
+                    open: 0.069,
                 },
                 ..h100
             },
