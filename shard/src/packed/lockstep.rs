@@ -43,7 +43,7 @@ pub(super) fn differences<U: Unit>(a: [U; 4], b: [U; 4]) -> [U; 4] {
 }
 
 /// Reduces the 64-bit sums of the even and odd lanes and merges them into registers of field
-/// elements. Their high words must be at most 2p.
+/// elements. The sums must be below `2^64 - 2^32 - 1`.
 #[inline(always)]
 pub(super) fn reduce_wide<U: Unit>(even: [U; 4], odd: [U; 4]) -> [U; 4] {
     // 2^32 is 2 mod p.

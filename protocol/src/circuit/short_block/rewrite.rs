@@ -156,7 +156,7 @@ struct Rewriter<'a> {
     circuit: Circuit,
     tables: &'a ShortTables,
     origins: Vec<Origin>,
-    /// What each sum of the whole circuit has become.
+    /// The replacement for each sum of the whole circuit.
     sums: Vec<Source>,
     /// The shortened copies of public and shared sources.
     copies: BTreeMap<(Source, DroppedVariables), Source>,
