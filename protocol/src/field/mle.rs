@@ -1,19 +1,18 @@
 //! Evaluates multilinear extensions (MLEs) over the Boolean hypercube. Variables are ordered lowest
 //! first.
 
+use super::multiply::{coordinates, reduce};
 use super::{M31, ONE, QM31, ZERO, multiply, signed};
 
 /// Returns `eq(z, i)` for all `i` in `[0, 2^n)`. Bit `k` of `i` is matched with `z[k]`.
 #[must_use]
 pub fn eq_vector(z: &[QM31]) -> Vec<QM31> {
-    let mut out = Vec::with_capacity(1 << z.len());
-    out.push(ONE);
-    for &t in z {
-        let len = out.len();
-        for i in 0..len {
-            let hi = multiply(out[i], t);
-            out[i] -= hi;
-            out.push(hi);
+    let mut out = vec![ONE; 1 << z.len()];
+    for (k, &t) in z.iter().enumerate() {
+        let (without_bit, with_bit) = out.split_at_mut(1 << k);
+        for (low, high) in without_bit.iter_mut().zip(with_bit) {
+            *high = multiply(*low, t);
+            *low -= *high;
         }
     }
     out
@@ -112,56 +111,86 @@ pub fn mle_eval_ints(v: &[i32], z: &[QM31]) -> QM31 {
 }
 
 /// log2 of the number of integer products that are added up before a reduction mod p.
-const INT_ROW_LOG: usize = 10;
-/// Largest magnitude for the fast path: `2^10` products of an integer up to `2^20` and a coordinate
-/// below `2^31` add up to less than `2^61`.
-const MAX_SMALL_INT: u32 = 1 << 20;
+const INT_ROW_LOG: usize = 9;
+/// Integers in `[-2^20, 2^20)` take the fast path. It adds this offset, because only unsigned
+/// products vectorise on every CPU. `2^9` products of 21 and 31 bits add up to less than `2^61`.
+const INT_OFFSET: i32 = 1 << 20;
 
 /// A vector of extension-field weights, unpacked by coordinate for repeated inner products with
 /// small integers.
 #[derive(Clone, Debug)]
-pub struct IntWeights([Vec<i32>; 4]);
+pub struct IntWeights(Vec<WeightRow>);
 
 impl IntWeights {
     /// Unpacks the weights into their four base-field coordinates.
     #[must_use]
     pub fn new(weights: &[QM31]) -> Self {
-        let coordinates: Vec<[M31; 4]> = weights.iter().map(|w| w.to_m31_array()).collect();
-        Self([0, 1, 2, 3].map(|k| coordinates.iter().map(|c| c[k].0.cast_signed()).collect()))
+        Self(
+            weights
+                .chunks(1 << INT_ROW_LOG)
+                .map(WeightRow::new)
+                .collect(),
+        )
     }
 
     /// Returns the inner product with `v` over their common prefix.
     #[must_use]
     pub fn inner(&self, v: &[i32]) -> QM31 {
-        let mut sums = [M31::from_u32_unchecked(0); 4];
-        for (i, v) in v.chunks(1 << INT_ROW_LOG).enumerate() {
-            let magnitudes = v.iter().fold(0, |bits, v| bits | v.unsigned_abs());
-            let inner_product = if magnitudes <= MAX_SMALL_INT {
-                small_inner_product
-            } else {
-                wide_inner_product
-            };
-            for (total, w) in sums.iter_mut().zip(&self.0) {
-                *total += inner_product(v, w.get(i << INT_ROW_LOG..).unwrap_or(&[]));
-            }
-        }
-        QM31::from_m31_array(sums)
+        let rows = self.0.iter().zip(v.chunks(1 << INT_ROW_LOG));
+        rows.fold(ZERO, |sum, (row, v)| sum + row.inner(v))
     }
 }
 
-/// Returns the inner product of at most `2^10` integers bounded by [`MAX_SMALL_INT`]. The sum fits
-/// in 64 bits, so it is reduced only once.
-fn small_inner_product(v: &[i32], w: &[i32]) -> M31 {
-    let products = v
-        .iter()
-        .zip(w)
-        .map(|(&v, &w)| i64::from(v).wrapping_mul(i64::from(w)));
-    signed(products.fold(0i64, i64::wrapping_add))
+/// At most `2^INT_ROW_LOG` weights.
+#[derive(Clone, Debug)]
+struct WeightRow {
+    coordinates: [Vec<u32>; 4],
+    /// The sum of the weights times [`INT_OFFSET`].
+    offset: QM31,
 }
 
-/// Like [`small_inner_product`], for integers of any size. Each product is below `2^62` and is
-/// reduced separately.
-fn wide_inner_product(v: &[i32], w: &[i32]) -> M31 {
+impl WeightRow {
+    fn new(weights: &[QM31]) -> Self {
+        Self {
+            coordinates: [0, 1, 2, 3].map(|k| weights.iter().map(|&w| coordinates(w)[k]).collect()),
+            offset: weights.iter().fold(ZERO, |sum, &w| sum + w) * signed(INT_OFFSET.into()),
+        }
+    }
+
+    fn inner(&self, v: &[i32]) -> QM31 {
+        self.small_inner(v).unwrap_or_else(|| {
+            QM31::from_m31_array(
+                self.coordinates
+                    .each_ref()
+                    .map(|w| wide_inner_product(v, w)),
+            )
+        })
+    }
+
+    /// Returns the inner product with one reduction, or `None` if an integer is missing or large.
+    fn small_inner(&self, v: &[i32]) -> Option<QM31> {
+        let v = v.get(..self.coordinates[0].len())?;
+        let weights = self.coordinates.each_ref().map(|w| &w[..v.len()]);
+        let mut sums = [0u64; 4];
+        let mut bits = 0;
+        for i in 0..v.len() {
+            let unsigned = v[i].wrapping_add(INT_OFFSET).cast_unsigned();
+            bits |= unsigned;
+            for (sum, w) in sums.iter_mut().zip(weights) {
+                *sum = sum.wrapping_add(u64::from(unsigned) * u64::from(w[i]));
+            }
+        }
+        // If all integers were small, nothing has wrapped.
+        (bits < 2 * INT_OFFSET.cast_unsigned()).then(|| {
+            let [a, b, c, d] = sums.map(reduce);
+            QM31::from_u32_unchecked(a, b, c, d) - self.offset
+        })
+    }
+}
+
+/// Returns the inner product with integers of any size. Each product is below `2^62` and is reduced
+/// separately.
+fn wide_inner_product(v: &[i32], w: &[u32]) -> M31 {
     let products = v
         .iter()
         .zip(w)
@@ -238,6 +267,18 @@ mod tests {
             mle_eval_ints(&[i32::MIN; 4], &test_point(2)),
             mle_eval_base(&[signed(i32::MIN.into()); 4], &test_point(2))
         );
+    }
+
+    #[test]
+    fn integers_at_the_edge_of_the_fast_path_are_summed_over_the_common_prefix() {
+        let top = QM31::from_u32_unchecked(P - 1, P - 1, 1, P - 2);
+        let weights = IntWeights::new(&[top; 1030]);
+        for value in [-INT_OFFSET - 1, -INT_OFFSET, 0, INT_OFFSET - 1, INT_OFFSET] {
+            for len in [0, 1, 511, 512, 513, 1029, 1030, 2000] {
+                let sum = signed(i64::from(value) * len.min(1030) as i64);
+                assert_eq!(weights.inner(&vec![value; len]), top * sum, "{value} {len}");
+            }
+        }
     }
 
     #[test]

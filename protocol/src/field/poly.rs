@@ -1,7 +1,7 @@
 //! Represents the univariate polynomial of a sumcheck round by its values at `0, 1, .., degree`,
 //! with the value at 1 omitted.
 
-use super::{ONE, QM31, ZERO, signed, signed_ext};
+use super::{M31, ONE, P, QM31, ZERO, multiply, signed, signed_ext};
 use std::ops::{AddAssign, Mul};
 
 /// A round polynomial `s` of degree `D`, sent as its values at `0, 2, 3, .., D`.
@@ -29,18 +29,24 @@ impl<const D: usize> RoundPoly<D> {
 
     /// Returns the Lagrange coefficient of `s(i)` in `s(r)`, for the nodes `0..=D`.
     fn lagrange_coefficient(i: usize, r: QM31) -> QM31 {
-        // The nodes are small integers, so the denominator is computed in the base field, where
-        // inversion is cheap.
-        let others = || (0..=D).filter(move |&j| j != i);
-        let denominator = others().fold(signed(1), |product, j| {
-            product * signed(i as i64 - j as i64)
-        });
-        others()
-            .map(|j| r - signed_ext(j as i64))
-            .reduce(|a, b| a * b)
-            .unwrap_or(ONE)
-            * denominator.inverse()
+        let others = || (0..=D as i64).filter(move |&j| j != i as i64);
+        let numerator = others().map(|j| r - signed_ext(j)).reduce(multiply);
+        let scale = others().fold(signed(1), |scale, j| scale * small_inverse(i as i64 - j));
+        numerator.unwrap_or(ONE) * scale
     }
+}
+
+/// Returns `1 / n`. The differences of nodes up to 4 need no exponentiation.
+fn small_inverse(n: i64) -> M31 {
+    let p = i64::from(P);
+    let inverse = match n.abs() {
+        1 => 1,
+        2 => (p + 1) / 2,
+        3 => (2 * p + 1) / 3,
+        4 => (p + 1) / 4,
+        _ => return signed(n).inverse(),
+    };
+    signed(if n < 0 { -inverse } else { inverse })
 }
 
 impl<const D: usize, V: Copy> RoundPoly<D, V> {
