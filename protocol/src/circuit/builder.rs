@@ -127,6 +127,8 @@ pub struct Builder {
     /// The window of each committed column; `None` until something bounds it.
     column_windows: Vec<Option<Window>>,
     table_by_name: BTreeMap<String, usize>,
+    /// The range tables by their bits, to find them without formatting their names.
+    range_tables: BTreeMap<usize, usize>,
     /// Cached windows of each table's columns.
     table_windows: Vec<Vec<Window>>,
     /// Cached windows of the parameters and of the public columns.
@@ -155,6 +157,7 @@ impl Builder {
             circuit,
             column_windows: Vec::new(),
             table_by_name: BTreeMap::new(),
+            range_tables: BTreeMap::new(),
             table_windows: Vec::new(),
             param_windows: Vec::new(),
             public_windows: Vec::new(),
@@ -366,13 +369,18 @@ impl Builder {
 
     /// Returns the range table `[0, 2^bits)`.
     pub fn range_table(&mut self, bits: usize) -> usize {
-        self.table(
+        if let Some(&table) = self.range_tables.get(&bits) {
+            return table;
+        }
+        let table = self.table(
             &format!("r{bits}"),
             bits as u32,
             bits,
             RowIndex::First { offset: 0 },
             || vec![TableColumn::Identity { offset: 0 }],
-        )
+        );
+        self.range_tables.insert(bits, table);
+        table
     }
 
     /// Adds a lookup of a tuple. If `masked`, the attention mask is the LogUp numerator, so masked
@@ -467,6 +475,41 @@ impl Builder {
             expr,
             log_size,
         });
+    }
+
+    /// Constrains the selected expression to be 0. Each branch has a selector column and an
+    /// expression. The caller must prove that selectors are bits, of which at most one is 1.
+    pub(super) fn constrain_selected(
+        &mut self,
+        name: &str,
+        branches: Vec<(u32, Expr)>,
+        log_size: usize,
+    ) {
+        let expr = self.select(name, branches, 0);
+        self.force_zero(name, expr, log_size);
+    }
+
+    /// Like [`Self::constrain_selected`], but range-checks the expression to `[0, 2^bits)`.
+    pub(super) fn range_check_selected(
+        &mut self,
+        name: &str,
+        branches: Vec<(u32, Expr)>,
+        bits: usize,
+        log_size: usize,
+    ) {
+        let expr = self.select(name, branches, (1 << bits) - 1);
+        let table = self.range_table(bits);
+        self.lookup(table, vec![expr], log_size, false);
+    }
+
+    /// Returns `sum selector * expression`. That is 0 or one of the expressions, so each is checked
+    /// for wraparound alone.
+    fn select(&mut self, name: &str, branches: Vec<(u32, Expr)>, slack: i64) -> Expr {
+        let term = |(selector, expr)| {
+            self.check(name, &expr, slack, &[]);
+            Expr::col(selector) * expr
+        };
+        branches.into_iter().map(term).sum()
     }
 
     /// Adds the constraint `expr = 0` for an expression that is known to lie in `[low, high]`. The
@@ -742,18 +785,18 @@ impl Builder {
                 let (a, b) = self.source_window(f)?;
                 // Most columns are not negative, so their bounds multiply.
                 if l >= 0 && a >= 0 && l <= h && a <= b {
-                    (l, h) = (l * a, h * b);
+                    (l, h) = (times(l, a), times(h, b));
                     continue;
                 }
-                let corners = [l * a, l * b, h * a, h * b];
+                let corners = [times(l, a), times(l, b), times(h, a), times(h, b)];
                 l = corners.into_iter().fold(i128::MAX, i128::min);
                 h = corners.into_iter().fold(i128::MIN, i128::max);
             }
             let c = i128::from(term.coef);
             let (a, b) = if c >= 0 {
-                (c * l, c * h)
+                (times(c, l), times(c, h))
             } else {
-                (c * h, c * l)
+                (times(c, h), times(c, l))
             };
             lo += a;
             hi += b;
@@ -773,9 +816,43 @@ impl Builder {
     }
 }
 
+/// Returns `a * b`. Nearly all bounds are small, and a checked product of 128 bits is slow.
+#[inline]
+fn times(a: i128, b: i128) -> i128 {
+    #[cold]
+    #[inline(never)]
+    fn wide(a: i128, b: i128) -> i128 {
+        a * b
+    }
+    match (i32::try_from(a), i32::try_from(b)) {
+        (Ok(a), Ok(b)) => (i64::from(a) * i64::from(b)).into(),
+        _ => wide(a, b),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_selected_expression_is_checked_for_wraparound() {
+        let wraps = |scales: [i64; 2], range_bits: Option<usize>| {
+            let mut builder = Builder::new("s", 4, 2);
+            let [x, a, b] = ["x", "a", "b"].map(|name| builder.bound_column(name, 4, (0, 1)));
+            let [first, second] = scales.map(|scale| Expr::col(x).scale(scale));
+            let branches = vec![(a, first), (b, second)];
+            match range_bits {
+                Some(bits) => builder.range_check_selected("e", branches, bits, 4),
+                None => builder.constrain_selected("e", branches, 4),
+            }
+            matches!(builder.finish(), Err(BuildError::Wraps { .. }))
+        };
+        for (limit, bits) in [(i64::from(P), None), (i64::from(P) - 15, Some(4))] {
+            assert!(!wraps([limit - 1; 2], bits));
+            assert!(wraps([limit, 1], bits) && wraps([1, -limit], bits));
+            assert!(wraps([1, 1 << 32], bits));
+        }
+    }
 
     #[test]
     fn equation_that_wraps_mod_p_is_rejected() {

@@ -5,6 +5,7 @@
 //! evaluates this form, the verifier evaluates it at one point, and the builder's interval check
 //! bounds it, so there is no second representation to keep consistent.
 
+use std::cmp::Ordering;
 use std::iter::Sum;
 use std::ops::{Add, Mul, Sub};
 
@@ -14,7 +15,7 @@ use smallvec::SmallVec;
 pub const MAX_DEGREE: usize = 3;
 
 /// A value that an expression reads in each row.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     /// A committed column. A column with fewer variables (a *prefix column*) is indexed by the low
     /// bits of the row.
@@ -37,6 +38,33 @@ impl Source {
     #[must_use]
     pub fn is_public(self) -> bool {
         !matches!(self, Self::Col(_) | Self::Sum(_))
+    }
+
+    /// Orders sources by kind and then by index, so that comparing two takes no branch.
+    #[inline]
+    fn rank(self) -> u64 {
+        let (kind, index) = match self {
+            Self::Col(i) => (0, i),
+            Self::Param(i) => (1, i),
+            Self::Public(i) => (2, i),
+            Self::Mask => (3, 0),
+            Self::Sum(i) => (4, i),
+        };
+        kind << u32::BITS | u64::from(index)
+    }
+}
+
+impl Ord for Source {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.rank().cmp(&other.rank())
+    }
+}
+
+impl PartialOrd for Source {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 
@@ -61,18 +89,35 @@ impl Term<'_> {
 /// to avoid allocations: a norm has hundreds of them, and each layer's circuit is built separately.
 type Monomial = (SmallVec<[Source; MAX_DEGREE]>, i64);
 
+/// Most expressions are one column or one constant, and need no allocation either.
+type Monomials = SmallVec<[Monomial; 1]>;
+
+fn linear(source: Source, coef: i64) -> Monomial {
+    (SmallVec::from_buf_and_len([source; MAX_DEGREE], 1), coef)
+}
+
+fn quadratic(a: Source, b: Source, coef: i64) -> Monomial {
+    let (a, b) = if a <= b { (a, b) } else { (b, a) };
+    (SmallVec::from_buf_and_len([a, b, b], 2), coef)
+}
+
 /// A sum of monomials in canonical order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Expr {
     /// Sorted by their sources, without duplicates and without zero coefficients.
-    monomials: Vec<Monomial>,
+    monomials: Monomials,
 }
 
 impl Expr {
     /// A constant.
     #[must_use]
     pub fn constant(v: i64) -> Self {
-        Self::normalise(vec![(SmallVec::new(), v)])
+        if v == 0 {
+            return Self::default();
+        }
+        Self {
+            monomials: [(SmallVec::new(), v)].into(),
+        }
     }
 
     /// A committed column.
@@ -87,9 +132,32 @@ impl Expr {
         Self::normalise(
             columns
                 .into_iter()
-                .map(|(id, weight)| (SmallVec::from_slice(&[Source::Col(id)]), weight))
+                .map(|(id, weight)| linear(Source::Col(id), weight))
                 .collect(),
         )
+    }
+
+    /// Returns `sum weight(i, j) left[i] right[j]` over all pairs of these columns.
+    pub(super) fn bilinear(
+        left: &[u32],
+        right: &[u32],
+        weight: impl Fn(usize, usize) -> i64,
+    ) -> Self {
+        let pairs = || {
+            (0..left.len())
+                .flat_map(|i| (0..right.len()).map(move |j| (i, j)))
+                .filter(|&(i, j)| weight(i, j) != 0)
+        };
+        // The spare entry lets a constant be added without growing.
+        let mut monomials = Vec::with_capacity(pairs().count() + 1);
+        pairs().for_each(|(i, j)| {
+            monomials.push(quadratic(
+                Source::Col(left[i]),
+                Source::Col(right[j]),
+                weight(i, j),
+            ));
+        });
+        Self::normalise(monomials.into())
     }
 
     /// A registered parameter.
@@ -120,12 +188,12 @@ impl Expr {
     #[must_use]
     pub fn source(source: Source) -> Self {
         Self {
-            monomials: vec![(SmallVec::from_slice(&[source]), 1)],
+            monomials: [linear(source, 1)].into(),
         }
     }
 
     /// Sorts the monomials, merges those with equal sources, and drops those that cancel.
-    fn normalise(mut monomials: Vec<Monomial>) -> Self {
+    fn normalise(mut monomials: Monomials) -> Self {
         let is_normal =
             monomials.iter().all(|m| m.1 != 0) && monomials.is_sorted_by(|a, b| a.0[..] < b.0[..]);
         if is_normal {
@@ -145,8 +213,10 @@ impl Expr {
     /// Multiplies the expression by an integer.
     #[must_use]
     pub fn scale(mut self, k: i64) -> Self {
+        if k == 0 {
+            return Self::default();
+        }
         self.monomials.iter_mut().for_each(|m| m.1 *= k);
-        self.monomials.retain(|m| m.1 != 0);
         self
     }
 
@@ -218,7 +288,18 @@ impl Expr {
 impl Add for Expr {
     type Output = Self;
     fn add(mut self, mut other: Self) -> Self {
-        self.monomials.append(&mut other.monomials);
+        if other.monomials.is_empty() {
+            return self;
+        }
+        // One more monomial is the usual case, and needs no sorting.
+        if let [(factors, _)] = &other.monomials[..]
+            && let Err(position) = self.monomials.binary_search_by(|m| m.0.cmp(factors))
+        {
+            self.monomials
+                .insert(position, other.monomials.swap_remove(0));
+            return self;
+        }
+        self.monomials.extend(other.monomials);
         Self::normalise(self.monomials)
     }
 }
@@ -226,25 +307,29 @@ impl Add for Expr {
 /// Normalises once at the end; adding the parts one at a time would take quadratic time.
 impl Sum for Expr {
     fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
-        let mut all = Vec::new();
-        parts.for_each(|mut e| all.append(&mut e.monomials));
+        let mut all = Monomials::new();
+        parts.for_each(|e| all.extend(e.monomials));
         Self::normalise(all)
     }
 }
 
 impl Sub for Expr {
     type Output = Self;
-    fn sub(self, other: Self) -> Self {
-        self + other.scale(-1)
+    fn sub(self, mut other: Self) -> Self {
+        other.monomials.iter_mut().for_each(|m| m.1 = -m.1);
+        self.add(other)
     }
 }
 
 impl Mul for Expr {
     type Output = Self;
     fn mul(self, other: Self) -> Self {
-        let mut out = Vec::with_capacity(self.monomials.len() * other.monomials.len());
+        let mut out = Monomials::with_capacity(self.monomials.len() * other.monomials.len());
         for (left_factors, left_coef) in &self.monomials {
             out.extend(other.monomials.iter().map(|(right_factors, right_coef)| {
+                if let ([a], [b]) = (&left_factors[..], &right_factors[..]) {
+                    return quadratic(*a, *b, left_coef * right_coef);
+                }
                 let mut factors = SmallVec::from_slice(left_factors);
                 right_factors
                     .iter()
@@ -268,6 +353,32 @@ mod tests {
         let e = (Expr::constant(1) - s.clone()) * t.clone() + s.clone() * t.clone() - t;
         assert_eq!(e, Expr::default());
         assert_eq!((s.clone() * s).degree(), 2);
+    }
+
+    #[test]
+    fn sources_are_ordered_by_kind_and_then_by_index() {
+        let extremes = |kind: fn(u32) -> Source| [0, 1, u32::MAX].map(kind);
+        let mut sources = [Source::Col, Source::Param, Source::Public]
+            .map(extremes)
+            .concat();
+        sources.push(Source::Mask);
+        sources.extend(extremes(Source::Sum));
+        assert!(sources.is_sorted_by(|a, b| a < b));
+    }
+
+    #[test]
+    fn every_way_to_build_an_expression_gives_one_form() {
+        let left = [5, 1, 3];
+        let right = [3, 0, 5, 9];
+        let weight = |i: usize, j: usize| i as i64 - j as i64;
+        let term =
+            |i: usize, j: usize| (Expr::col(left[i]) * Expr::col(right[j])).scale(weight(i, j));
+        let terms = || (0..12).map(|k| term(k / 4, k % 4));
+        let sum: Expr = terms().sum();
+        assert_eq!(sum.terms().len(), 9);
+        assert_eq!(Expr::bilinear(&left, &right, weight), sum);
+        assert_eq!(terms().rfold(Expr::constant(0), Add::add), sum);
+        assert_eq!(terms().fold(sum, Sub::sub), Expr::default());
     }
 
     #[test]

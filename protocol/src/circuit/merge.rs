@@ -9,6 +9,7 @@ use super::expr::Source;
 use super::segment::{
     Circuit, Column, Coord, Eval, Factor, MatrixShape, Relation, Value, tag_leaves,
 };
+use super::table::{Table, TableColumn};
 use super::wiring;
 use crate::field::P;
 use std::collections::BTreeMap;
@@ -132,10 +133,11 @@ impl Merger {
             return Err(unmergeable("", "there is no layer"));
         };
         let shape = |c: &Circuit| [c.token_log, c.tokens, c.tile_k_log, c.tile_n_log];
+        let boundaries = first.boundaries();
         // A circuit has only one of each of these, so no layer may rely on its own.
         let is_mergeable = |c: &Circuit| {
             shape(c) == shape(first)
-                && c.boundaries() == first.boundaries()
+                && c.boundaries() == boundaries
                 && c.visible.is_empty()
                 && c.pooled.is_none()
                 && c.functions.is_none()
@@ -147,6 +149,7 @@ impl Merger {
                 "it is not an int16 layer of the same text",
             ));
         }
+        let total = |len: fn(&Circuit) -> usize| layers.iter().map(len).sum::<usize>();
         Ok(Self {
             circuit: Circuit {
                 name: format!("{} to {}", first.name, last.name),
@@ -154,12 +157,13 @@ impl Merger {
                 tokens: first.tokens,
                 tile_k_log: first.tile_k_log,
                 tile_n_log: first.tile_n_log,
+                columns: Vec::with_capacity(total(|c| c.columns.len())),
+                lookups: Vec::with_capacity(total(|c| c.lookups.len())),
+                constraints: Vec::with_capacity(total(|c| c.constraints.len())),
+                relations: Vec::with_capacity(total(|c| c.relations.len())),
                 ..Circuit::default()
             },
-            first_multiplicity: layers
-                .iter()
-                .map(|c| c.columns.len() - c.tables.len())
-                .sum(),
+            first_multiplicity: total(|c| c.columns.len() - c.tables.len()),
             outgoing: None,
         })
     }
@@ -211,7 +215,10 @@ impl Merger {
             let multiplicity = table.multiplicity as usize;
             // Names and tags are unique only within a layer: every layer has its own `activation`.
             // So tables are shared only if their rows are equal, and each gets a new tag.
-            let known = merged.tables.iter().position(|t| t.has_same_rows(&table));
+            let known = merged
+                .tables
+                .iter()
+                .position(|t| has_same_samples(t, &table) && t.has_same_rows(&table));
             let index = known.unwrap_or(merged.tables.len());
             if known.is_none() {
                 table.name = format!("{}.{}", layer.name, table.name);
@@ -297,6 +304,20 @@ impl Merger {
         wiring::check(&circuit)?;
         Ok(circuit)
     }
+}
+
+/// Compares a few rows, which tells most tables apart quickly. The activations of different layers
+/// start with thousands of equal rows.
+fn has_same_samples(a: &Table, b: &Table) -> bool {
+    const STEP: usize = 1000;
+    a.columns.iter().zip(&b.columns).all(|pair| match pair {
+        (TableColumn::Function(f), TableColumn::Function(g)) => f
+            .iter()
+            .rev()
+            .step_by(STEP)
+            .eq(g.iter().rev().step_by(STEP)),
+        _ => true,
+    })
 }
 
 /// Replaces `output(z) = v` and `copy(z) = v` by `copy(z) - output(z) = 0`. The point z is that of

@@ -12,6 +12,7 @@ use super::segment::{
     log2_ceil,
 };
 use super::table::{MAX_TUPLE, Table, TableColumn};
+use smallvec::{SmallVec, smallvec};
 use std::collections::BTreeSet;
 
 /// The result of a check. The error describes the invalid reference.
@@ -240,37 +241,34 @@ fn check_sum(circuit: &Circuit, product: usize, log_size: usize) -> WiringResult
         .products
         .get(product)
         .ok_or("a product that does not exist")?;
-    let mut used = vec![false; log_size];
-    for factor in &product.factors {
-        let mut factor_coords: Vec<Coord> = match factor {
-            Factor::Claim(i) => circuit
-                .claims
-                .get(*i)
-                .map(|e| [&e.lo[..], &e.hi].concat())
-                .unwrap_or_default(),
-            Factor::Weight(m) => {
-                let outputs = circuit.matrices.get(*m).map_or(0, |m| log2_ceil(m.outputs));
-                (circuit.token_log..circuit.token_log + outputs)
-                    .map(Coord::Rho)
-                    .collect()
-            }
-            Factor::Eq { coords, .. } => coords.clone(),
-            Factor::OneHot(_) => (0..circuit.token_log).map(Coord::Rho).collect(),
-            Factor::RealTokens | Factor::Radix(_) => Vec::new(),
-        };
-        factor_coords.retain(|coord| !matches!(coord, Coord::Kappa(_)));
-        for coord in factor_coords {
-            let Coord::Rho(k) = coord else {
-                return Err("a coordinate that is not a row variable");
-            };
+    let mut used: SmallVec<[bool; 32]> = smallvec![false; log_size];
+    let mut mark = |coord: Coord| match coord {
+        Coord::Kappa(_) => Ok(()),
+        Coord::Rho(k) => {
             let seen = used
                 .get_mut(k)
                 .ok_or("a coordinate beyond its row variables")?;
             require(
                 !std::mem::replace(seen, true),
                 "a coordinate in two of its factors",
-            )?;
+            )
         }
+        _ => Err("a coordinate that is not a row variable"),
+    };
+    let token_log = circuit.token_log;
+    for factor in &product.factors {
+        match factor {
+            Factor::Claim(i) => circuit.claims.get(*i).map_or(Ok(()), |e| {
+                e.lo.iter().chain(&e.hi).try_for_each(|&coord| mark(coord))
+            }),
+            Factor::Weight(m) => {
+                let outputs = circuit.matrices.get(*m).map_or(0, |m| log2_ceil(m.outputs));
+                (token_log..token_log + outputs).try_for_each(|k| mark(Coord::Rho(k)))
+            }
+            Factor::Eq { coords, .. } => coords.iter().try_for_each(|&coord| mark(coord)),
+            Factor::OneHot(_) => (0..token_log).try_for_each(|k| mark(Coord::Rho(k))),
+            Factor::RealTokens | Factor::Radix(_) => Ok(()),
+        }?;
     }
     Ok(())
 }
@@ -385,7 +383,8 @@ fn reads_mask(circuit: &Circuit) -> bool {
     let inputs = circuit.lookups.iter().flat_map(|l| &l.inputs);
     inputs
         .chain(circuit.constraints.iter().map(|e| &e.expr))
-        .any(|e| e.terms().any(|term| term.factors.contains(&Source::Mask)))
+        .flat_map(|e| e.terms().flat_map(|term| term.factors))
+        .any(|source| matches!(source, Source::Mask))
 }
 
 #[cfg(test)]

@@ -121,7 +121,7 @@ impl VerifierCache {
     /// Returns the same as [`RegistrationHashes::new`].
     pub(super) fn registration_hashes<S: HashSuite>(
         &self,
-        encoded: Vec<u8>,
+        mut encoded: Vec<u8>,
         mode: u8,
     ) -> RegistrationHashes {
         if let Some(cached) = &self.lock().registration
@@ -131,6 +131,8 @@ impl VerifierCache {
             return cached.hashes;
         }
         let hashes = RegistrationHashes::new::<S>(&encoded, mode);
+        // The limit counts only the length.
+        encoded.shrink_to_fit();
         let mut contents = self.lock();
         contents.registration = (encoded.len() <= self.max_bytes).then_some(HashedRegistration {
             encoded,

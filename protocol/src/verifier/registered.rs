@@ -227,15 +227,13 @@ impl Registered {
         out.extend_from_slice(&security.queries.to_le_bytes());
         out.extend_from_slice(&[security.g_seed, security.g_fold, security.g_query]);
         out.extend_from_slice(&self.manifest);
-        let descriptor_bytes = encode::encode(&self.descriptor);
-        out.reserve_exact(
-            descriptor_bytes
-                .len()
-                .saturating_add(size_of_val(self.roots.as_slice()))
-                .saturating_add(const { 4 + size_of::<Digest>() }),
-        );
-        out.extend_from_slice(&(descriptor_bytes.len() as u32).to_le_bytes());
-        out.extend_from_slice(&descriptor_bytes);
+        // The descriptor is large, so it is written in place and its length is filled in later.
+        let length_start = out.len();
+        out.extend_from_slice(&0u32.to_le_bytes());
+        let descriptor_start = out.len();
+        let mut out = encode::append(out, &self.descriptor);
+        let length = out[descriptor_start..].len() as u32;
+        out[length_start..descriptor_start].copy_from_slice(&length.to_le_bytes());
         for &root in self.segment_roots() {
             write_digest(&mut out, root);
         }

@@ -7,6 +7,9 @@ use crate::circuit::descriptor::{Bias, Int16Head, Int16Layer, Int16Model, Residu
 
 impl Writer {
     pub(super) fn int16(&mut self, model: &Int16Model) {
+        // The activation tables are most of a registration, and growing would copy them.
+        let table_bytes: usize = model.layers.iter().map(|l| l.activation.len()).sum();
+        self.0.reserve(table_bytes + table_bytes / 64);
         self.0
             .extend_from_slice(&[model.stream_log, u8::from(model.learned_positions)]);
         self.frequencies(&model.frequencies);

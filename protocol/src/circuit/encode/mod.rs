@@ -123,7 +123,12 @@ pub fn version(descriptor: &Descriptor) -> u16 {
 /// Returns the canonical encoding of the descriptor.
 #[must_use]
 pub fn encode(descriptor: &Descriptor) -> Vec<u8> {
-    let mut writer = Writer(Vec::new());
+    append(Vec::new(), descriptor)
+}
+
+/// Returns `prefix` followed by the result of [`encode`].
+pub(crate) fn append(prefix: Vec<u8>, descriptor: &Descriptor) -> Vec<u8> {
+    let mut writer = Writer(prefix);
     writer.0.extend_from_slice(&MAGIC);
     writer
         .0

@@ -13,8 +13,8 @@
 //! A column with one value per token is small compared with one that spans the channels, so this
 //! module commits such columns freely.
 
-use super::super::builder::{Builder, Case};
-use super::super::expr::{Expr, Source};
+use super::super::builder::Builder;
+use super::super::expr::Expr;
 use super::super::segment::{Factor, log2_ceil};
 use super::super::shape::{Logical, kappa, rho};
 use super::super::table::{RowIndex, TableColumn};
@@ -99,7 +99,7 @@ pub(super) fn add_scale_factor(
 /// Adds a column with one value per row, range-checked to `window`.
 fn row_column(builder: &mut Builder, rows: NormRows<'_>, column: &str, window: (i64, i64)) -> u32 {
     let NormRows { name, log: row_log } = rows;
-    builder.bound_column(&format!("{name}.row.{column}"), row_log, window)
+    builder.bound_column(&[name, ".row.", column].concat(), row_log, window)
 }
 
 /// Constrains the digits of `S` to be the sum of squares of the limbs of `x`, plus `eps`.
@@ -223,30 +223,22 @@ fn look_up_reciprocal(
     onehot: &[(usize, u32)],
 ) -> u32 {
     let NormRows { name, log: row_log } = rows;
-    let digit_slice = |from: usize, count: usize| {
-        base4(
-            digits
-                .get(from..digits.len().min(from + count))
-                .unwrap_or_default(),
-        )
+    let selectors: Vec<u32> = onehot.iter().map(|&(_, o)| o).collect();
+    // The number in the `count` digits that start `below` digits below the selected `sigma`.
+    let selected_digits = |below: usize, count: usize| {
+        Expr::bilinear(digits, &selectors, |digit, selector| {
+            match (digit + below).checked_sub(onehot[selector].0) {
+                Some(place) if place < count => 1 << (2 * place),
+                _ => 0,
+            }
+        })
     };
-    let select = |term: &dyn Fn(usize) -> Expr| {
-        onehot
-            .iter()
-            .map(|&(s, o)| Expr::col(o) * term(s))
-            .sum::<Expr>()
-    };
-    let digits_above_index =
-        |s: usize| Expr::weighted(digits.iter().skip(s + INDEX_DIGITS).map(|&g| (g, 1)));
-    builder.constrain(
-        &format!("{name}.above"),
-        select(&digits_above_index),
-        row_log,
-        &[],
-    );
+    let digits_above_index = Expr::bilinear(digits, &selectors, |digit, selector| {
+        i64::from(digit >= onehot[selector].0 + INDEX_DIGITS)
+    });
+    builder.constrain(&format!("{name}.above"), digits_above_index, row_log, &[]);
     // `sigma` is minimal if the index that `sigma - 1` would give lies beyond the table.
-    let previous_excess =
-        select(&|s| digit_slice(s - 1, INDEX_DIGITS + 1)) - Expr::constant(INDEX.1);
+    let previous_excess = selected_digits(1, INDEX_DIGITS + 1) - Expr::constant(INDEX.1);
     builder.virtual_range(
         &format!("{name}.least_sigma"),
         previous_excess,
@@ -265,7 +257,7 @@ fn look_up_reciprocal(
         },
     );
     let recip = builder.column(&format!("{name}.row.recip"), row_log);
-    let index = select(&|s| digit_slice(s, INDEX_DIGITS));
+    let index = selected_digits(0, INDEX_DIGITS);
     builder.lookup_over_integers(
         &format!("{name}.index"),
         table,
@@ -297,54 +289,38 @@ fn constrain_mantissa(
     let m = Expr::col(whole).scale(1 << 8) + Expr::col(fraction);
     let quotient = row_column(builder, rows, "quotient", (0, (1 << 15) - 1));
     let remainder = row_column(builder, rows, "rest", (0, 1023));
-    let cases: Vec<Case> = onehot
-        .iter()
-        .map(|&(s, _)| {
-            onehot
-                .iter()
-                .map(|&(other, o)| (Source::Col(o), i64::from(other == s)))
-                .collect()
-        })
-        .collect();
-    // Sums `term` over the values of sigma that are on the same side of `EXACT` as `from`.
+    // Pairs `term` with the bit of each sigma that is on the same side of `EXACT` as `from`.
+    // `sigma_one_hot` proves that only one bit is set.
     let select = |from: usize, term: &dyn Fn(usize) -> Expr| {
         let bits = onehot
             .iter()
             .filter(|(s, _)| (*s > EXACT) == (from > EXACT));
-        bits.map(|&(s, o)| Expr::col(o) * term(s)).sum::<Expr>()
+        bits.map(|&(s, o)| (o, term(s))).collect::<Vec<_>>()
     };
     let multiple_equation = select(0, &|s| Expr::col(recip).scale(1 << (EXACT - s)) - m.clone());
-    builder.constrain(
-        &format!("{name}.multiple"),
-        multiple_equation,
-        row_log,
-        &cases,
-    );
+    builder.constrain_selected(&format!("{name}.multiple"), multiple_equation, row_log);
     let division_equation = |s: usize| {
         Expr::col(recip) - Expr::col(quotient).scale(1 << (s - EXACT)) - Expr::col(remainder)
     };
-    builder.constrain(
+    builder.constrain_selected(
         &format!("{name}.quotient"),
         select(EXACT + 1, &division_equation),
         row_log,
-        &cases,
     );
-    builder.constrain(
+    builder.constrain_selected(
         &format!("{name}.same"),
         select(EXACT + 1, &|_| m.clone() - Expr::col(quotient)),
         row_log,
-        &cases,
     );
     // Enforces remainder < 2^(sigma - 15).
     let max_sigma = *SIGMA.end();
-    builder.virtual_range(
+    builder.range_check_selected(
         &format!("{name}.rest"),
         select(EXACT + 1, &|s| {
             Expr::col(remainder).scale(1 << (max_sigma - s))
         }),
         10,
         row_log,
-        &cases,
     );
     Scale {
         integer_part: Expr::col(whole),

@@ -41,6 +41,8 @@ pub(super) struct Search<'a> {
     shared: BTreeSet<u32>,
     dropped: Vec<DroppedVariables>,
     links: Vec<Link>,
+    /// The last equation that was linked to each column and sum.
+    last_reader: Vec<Option<Node>>,
 }
 
 impl<'a> Search<'a> {
@@ -51,6 +53,7 @@ impl<'a> Search<'a> {
             shared: shared_columns(circuit),
             dropped: vec![DroppedVariables::default(); witness_len],
             links: Vec::new(),
+            last_reader: vec![None; witness_len],
         };
         let lookups = circuit.lookups.iter();
         let lookups: Vec<_> = lookups.map(|l| search.add_equation(&l.inputs)).collect();
@@ -142,7 +145,10 @@ impl<'a> Search<'a> {
                 Source::Sum(i) => (columns.len() + i as usize, sums[i as usize].log_size),
                 _ => continue,
             };
-            self.link([(node, 0), (source, 0)], len);
+            // One link is enough, however many monomials have the source.
+            if self.last_reader[source].replace(node) != Some(node) {
+                self.link([(node, 0), (source, 0)], len);
+            }
         }
         node
     }
