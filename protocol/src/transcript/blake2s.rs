@@ -16,6 +16,9 @@ pub const LEAF_PERSONAL: [u8; 8] = *b"obk:leaf";
 pub const NODE_PERSONAL: [u8; 8] = *b"obk:node";
 /// Personalisation of the leaves of joint trees, whose message is the concatenation of their parts.
 pub const JOINT_PERSONAL: [u8; 8] = *b"obk:join";
+/// Long messages are hashed in chunks, because WebAssembly engines switch to optimised code only
+/// between calls.
+const CHUNK_BYTES: usize = 1 << 14;
 
 impl Blake2s {
     /// Hashes `bytes` under a one-byte domain separator.
@@ -29,13 +32,12 @@ impl Blake2s {
     fn hash_joined(domain: u8, head: &[u8], tail: &[u8]) -> Digest {
         let mut personal = *b"obk:t\0\0\0";
         personal[7] = domain;
-        *blake2s_simd::Params::new()
-            .personal(&personal)
-            .to_state()
-            .update(head)
-            .update(tail)
-            .finalize()
-            .as_array()
+        let mut state = blake2s_simd::Params::new().personal(&personal).to_state();
+        state.update(head);
+        for chunk in tail.chunks(CHUNK_BYTES) {
+            state.update(chunk);
+        }
+        *state.finalize().as_array()
     }
 
     fn absorb_bytes(state: &Digest, label: &str, data: &[u8]) -> Digest {
@@ -191,6 +193,7 @@ mod tests {
             (b"a", b""),
             (b"", b"b"),
             (&[7; 48], &[9; 200]),
+            (&[7; 48], &[9; 2 * CHUNK_BYTES + 1]),
         ] {
             assert_eq!(
                 Blake2s::hash_joined(3, head, tail),

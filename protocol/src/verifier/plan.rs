@@ -9,7 +9,7 @@
 
 use super::error::VerifyError;
 use super::logup::LeafClaim;
-use super::points::{Points, coordinates, mask_eval, public_eval};
+use super::points::{Points, checked_eq_at_index, coordinates, mask_eval, public_eval};
 use super::product::powers;
 use super::tables;
 use super::value::Value;
@@ -18,7 +18,7 @@ use crate::circuit::segment::{self, Circuit, LeafKind};
 use crate::field::{
     BlockWeights, ONE, QM31, ZERO, eq_vector, mle_eval_ints, multiply, signed, signed_ext,
 };
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 
 /// The linear terms that share one point: `sum_x eq(point, x) sum_i coef_i column_i(x)`.
 #[derive(Clone, Debug)]
@@ -86,6 +86,8 @@ struct PlanBuilder<'a, V: Value> {
     linear: Vec<LinearGroup>,
     /// For each prefix of `rho` that has been used, its index in `linear`. Most terms are at one.
     rho_groups: Vec<Option<usize>>,
+    /// For each column, the sum of its coefficients in expressions, which read it at `rho`.
+    at_rho: Vec<Option<QM31>>,
     /// The non-linear monomials with their coefficients, by log2 of their rows. They too may
     /// repeat.
     monomials: BTreeMap<usize, Vec<(&'a [Source], QM31)>>,
@@ -118,6 +120,7 @@ pub fn plan<V: Value>(
         claim: V::Form::from(ZERO),
         linear: Vec::new(),
         rho_groups: vec![None; points.rho.len() + 1],
+        at_rho: vec![None; circuit.columns.len()],
         monomials: BTreeMap::new(),
         public_values: BTreeMap::new(),
     };
@@ -137,12 +140,15 @@ pub fn plan<V: Value>(
     {
         for (coef, eval) in &relation.terms {
             let lo = points.resolve(&eval.lo)?;
+            if eval.blocks.is_empty() {
+                continue;
+            }
+            let hi = points.resolve(&eval.hi)?;
+            let group = builder.group_at(&lo);
+            let weight = item_weight * signed(*coef);
             for (b, &col) in eval.blocks.iter().enumerate() {
-                builder.add_linear_term(
-                    &lo,
-                    col,
-                    multiply(item_weight * signed(*coef), points.block_weight(eval, b)?),
-                );
+                let weight = multiply(weight, checked_eq_at_index("a block", b, &hi)?);
+                builder.linear[group].terms.push((col, weight));
             }
         }
         if let Some((value, blocks, hi)) = &relation.constant {
@@ -162,7 +168,7 @@ pub fn plan<V: Value>(
                 segment::Value::BoundaryOut(i) => input.boundary_out.get(*i).cloned(),
             };
             builder.claim +=
-                v.ok_or(VerifyError::FinalClaim("relations"))? * (item_weight * signed_ext(*coef));
+                v.ok_or(VerifyError::FinalClaim("relations"))? * (item_weight * signed(*coef));
         }
     }
     builder.finish()
@@ -182,6 +188,13 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
         // Many lookups share a mask, so its value is cached.
         let mut masks: BTreeMap<Source, QM31> = BTreeMap::new();
         let alphas = powers(input.alpha, 1 + self.circuit.tuple_len());
+        let entry_weights: Vec<QM31> = alphas[1..]
+            .iter()
+            .map(|&a| -multiply(denominator_weight, a))
+            .collect();
+        // The public parts of the lookups' numerators and denominators, weighted by their blocks.
+        let mut numerators = ZERO;
+        let mut denominators = ZERO;
         let mut covered_weight = ZERO;
         let mut block_weights = BlockWeights::new(&rho);
         // Each lookup or table occupies a block of `2^n` leaves. Its denominators are
@@ -207,24 +220,22 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
                             expected,
                         });
                     }
-                    let numerator = match lookup.masked {
-                        None => ONE,
-                        Some(mask) => match masks.get(&mask) {
-                            Some(&cached) => cached,
-                            None => *masks.entry(mask).or_insert(source_eval(
-                                self.circuit,
-                                lo,
-                                mask,
-                                &[],
-                            )?),
-                        },
+                    numerators += match lookup.masked {
+                        None => block_weight,
+                        Some(mask) => {
+                            let value = match masks.entry(mask) {
+                                Entry::Occupied(cached) => *cached.get(),
+                                Entry::Vacant(slot) => {
+                                    *slot.insert(source_eval(circuit, lo, mask, &[])?)
+                                }
+                            };
+                            multiply(block_weight, value)
+                        }
                     };
-                    let weight = multiply(denominator_weight, block_weight);
-                    let constant = multiply(multiply(numerator_weight, block_weight), numerator)
-                        + multiply(weight, input.beta - signed_ext(i64::from(table.tag)));
-                    self.claim -= constant.into();
-                    for (entry, &a) in lookup.inputs.iter().zip(&alphas[1..]) {
-                        self.add_expr(entry, n, -multiply(weight, a))?;
+                    denominators +=
+                        multiply(block_weight, input.beta - signed_ext(i64::from(table.tag)));
+                    for (entry, &weight) in lookup.inputs.iter().zip(&entry_weights) {
+                        self.add_expr(entry, n, multiply(block_weight, weight))?;
                     }
                 }
                 LeafKind::Table(i) => {
@@ -245,7 +256,8 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
             }
         }
         // Leaves beyond the last block are 0 / 1.
-        self.claim -= (denominator_weight * (ONE - covered_weight)).into();
+        denominators += ONE - covered_weight;
+        self.claim -= (numerator_weight * numerators + denominator_weight * denominators).into();
         Ok(())
     }
 
@@ -257,13 +269,16 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
             factors,
         } in expr.terms()
         {
-            let weight = coef * signed(term_coef);
+            let weight = match term_coef {
+                1 => coef,
+                _ => coef * signed(term_coef),
+            };
             match factors {
                 [] => self.claim -= weight.into(),
                 [Source::Col(column)] => {
-                    let group =
-                        self.group_at_rho(self.circuit.columns[*column as usize].log_size)?;
-                    self.linear[group].terms.push((*column, weight));
+                    // Groups are ordered by their first use, so the column's group is added now.
+                    self.group_at_rho(self.circuit.columns[*column as usize].log_size)?;
+                    *self.at_rho[*column as usize].get_or_insert(ZERO) += weight;
                 }
                 [Source::Sum(i)] => {
                     let sum = self.virtual_column_value(*i)?;
@@ -271,7 +286,7 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
                 }
                 [public] if public.is_public() => {
                     let value = self.public_value(*public)?;
-                    self.claim -= (weight * value).into();
+                    self.claim -= multiply(weight, value).into();
                 }
                 _ => self.monomials.entry(n).or_default().push((factors, weight)),
             }
@@ -330,7 +345,13 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
         Ok(group)
     }
 
-    fn finish(self) -> Result<Plan<V::Form>, VerifyError> {
+    fn finish(mut self) -> Result<Plan<V::Form>, VerifyError> {
+        for (id, column) in self.circuit.columns.iter().enumerate() {
+            if let Some(coef) = self.at_rho[id] {
+                let group = self.group_at_rho(column.log_size)?;
+                self.linear[group].terms.push((id as u32, coef));
+            }
+        }
         let mut linear = self.linear;
         // The sort is stable, so points of equal length stay in the order of their first use.
         linear.sort_by_key(|group| group.point.len());

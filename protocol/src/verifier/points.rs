@@ -10,6 +10,7 @@ use crate::field::{
     IntWeights, ONE, QM31, ZERO, eq_at_index, eq_eval, eq_vector, inner, lt_mle, multiply,
     signed_ext,
 };
+use std::collections::BTreeMap;
 
 /// The field element 1/2, which is `2^30` because `2^31 = 1` mod p.
 const HALF: QM31 = QM31::from_u32_unchecked(1 << 30, 0, 0, 0);
@@ -49,7 +50,11 @@ impl Points {
     /// # Errors
     /// As [`Self::coord`].
     pub fn resolve(&self, coords: &[Coord]) -> Result<Vec<QM31>, VerifyError> {
-        coords.iter().map(|&coord| self.coord(coord)).collect()
+        let mut values = Vec::with_capacity(coords.len());
+        for &coord in coords {
+            values.push(self.coord(coord)?);
+        }
+        Ok(values)
     }
 
     /// Returns the weight of block `b` in the evaluation of a logical column, which is stored as
@@ -98,7 +103,11 @@ pub(super) fn coordinates<'a>(
 }
 
 /// Returns `eq(index, z)`, after checking that `index` fits in `z.len()` bits.
-fn checked_eq_at_index(what: &'static str, index: usize, z: &[QM31]) -> Result<QM31, VerifyError> {
+pub(super) fn checked_eq_at_index(
+    what: &'static str,
+    index: usize,
+    z: &[QM31],
+) -> Result<QM31, VerifyError> {
     let out_of_range = index.checked_shr(z.len() as u32).unwrap_or(0) != 0;
     if out_of_range {
         Err(VerifyError::Dangling { what, index })
@@ -368,6 +377,9 @@ pub fn tile_weights(
             expected: circuit.matrices.len(),
         })?;
     let mut out = Vec::with_capacity(weight_rows(circuit, row_log) * slots);
+    // All matrices read prefixes of the same two points, so a length determines the weights.
+    let mut inputs_by_vars = BTreeMap::new();
+    let mut outputs_by_vars = BTreeMap::new();
     for (matrix, &g) in circuit.matrices.iter().zip(gamma) {
         let (input_tiles, output_tiles) = circuit.tile_grid(matrix);
         let input_tile_point = coordinates(
@@ -380,10 +392,14 @@ pub fn tile_weights(
             circuit.token_log + circuit.tile_n_log,
             log2_ceil(output_tiles),
         )?;
-        let input_weights = eq_vector(input_tile_point);
-        let output_weights = eq_vector(output_tile_point);
+        let input_weights = inputs_by_vars
+            .entry(input_tile_point.len())
+            .or_insert_with(|| eq_vector(input_tile_point));
+        let output_weights = outputs_by_vars
+            .entry(output_tile_point.len())
+            .or_insert_with(|| eq_vector(output_tile_point));
         for &wn in output_weights.iter().take(output_tiles) {
-            let weight = g * wn;
+            let weight = multiply(g, wn);
             out.extend(
                 input_weights
                     .iter()

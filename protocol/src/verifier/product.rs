@@ -8,7 +8,7 @@
 //! `sum_m lambda^m acc_m = sum_y sum_m lambda^m prod factors_m(y) prod_{j >= vars_m} (1 - y_j)`.
 
 use super::error::VerifyError;
-use super::points::{Points, coordinates, low_corner, public_factor};
+use super::points::{Points, low_corner, public_factor};
 use super::sumcheck;
 use super::value::{Checks, Sum, Value, weighted};
 use crate::circuit::segment::{Circuit, Factor};
@@ -67,16 +67,15 @@ pub fn verify<S: HashSuite, V: Value>(
     // The reduced claim must equal the summand at kappa. The verifier evaluates the public factors
     // itself, and takes the committed ones from the proof.
     let mut expected = V::Sum::default();
+    // prod_j (1 - kappa_j) over the variables that a narrow product lacks. Without it, each of them
+    // would double the product's sum.
+    let low_corners: Vec<QM31> = (0..=points.kappa.len())
+        .map(|vars| low_corner(&points.kappa[vars..]))
+        .collect();
     for (product, &power) in circuit.products.iter().zip(&powers) {
-        let unused_coords = coordinates(
-            "kappa",
-            &points.kappa,
-            product.vars,
-            points.kappa.len().saturating_sub(product.vars),
-        )?;
-        // prod_j (1 - kappa_j) over the variables that a narrow product lacks. Without it, each of
-        // them would double the product's sum.
-        let mut weight = power * low_corner(unused_coords);
+        // A product must not have more variables than the sumcheck.
+        points.kappa_to(product.vars)?;
+        let mut weight = multiply(power, low_corners[product.vars]);
         let mut committed: SmallVec<[V; 3]> = SmallVec::new();
         for factor in &product.factors {
             let (value, what, index) = match factor {
