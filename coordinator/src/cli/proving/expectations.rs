@@ -27,6 +27,8 @@ pub fn build_verifier<'a>(model: &'a Model, args: &VerifyArgs) -> Result<Verifie
     // A derived seed belongs to one answer, so the seed and `--ended` then apply only to that
     // answer.
     let mut verifier = Verifier::new(model)
+        // The command verifies one proof, so retaining circuits would only cost memory.
+        .cache_limit(0)
         .sequence(args.sequence)
         .ended(args.ended)
         .tolerance(args.tolerance.unwrap_or_default())

@@ -5,6 +5,7 @@ use crate::{
     Classification, CompletionScore, Error, Model, ModelId, Prompt, Sampling, SamplingPolicy,
     TextOpening, Tolerance, Truncation, Verdict,
 };
+use obelysk_protocol::verifier::VerifierCache;
 use obelysk_runtime::text::encoder_output::embedding;
 use obelysk_runtime::text::hidden_text::is_hidden;
 use obelysk_runtime::text::texts::{CompletionEnd, SequenceText};
@@ -45,6 +46,14 @@ impl<'a> Verifier<'a> {
             model,
             expected: Expectations::default(),
         }
+    }
+
+    /// Starts a new cache of about `max_bytes` at most, instead of 128 MiB. The cache speeds up
+    /// further proofs; a single proof is fastest with 0.
+    #[must_use]
+    pub fn cache_limit(mut self, max_bytes: usize) -> Self {
+        self.expected.cache = VerifierCache::new(max_bytes);
+        self
     }
 
     /// Requires this model id. Use it when the model's folder comes from the prover.
