@@ -35,11 +35,11 @@ __device__ __forceinline__ void add_node(QSum& sum, const QFactor& weight, const
     qaccumulate(sum, weight, qfold(value));
 }
 
-// Adds the weighted values at X = 0, 1 and infinity to three sums.
+// Adds the weighted values at X = 0, 1 and infinity to three sums, except to the first `skipped`.
 template <typename N>
-__device__ __forceinline__ void add_line(QSum (&sums)[3], const QFactor& weight, const NodeFactors<N>& at0, const NodeFactors<N>& at1) {
-    add_node(sums[0], weight, at0);
-    add_node(sums[1], weight, at1);
+__device__ __forceinline__ void add_line(QSum (&sums)[3], const QFactor& weight, const NodeFactors<N>& at0, const NodeFactors<N>& at1, u32 skipped = 0) {
+    if (skipped < 1) add_node(sums[0], weight, at0);
+    if (skipped < 2) add_node(sums[1], weight, at1);
     add_node(sums[2], weight, node_slopes(at0, at1));
 }
 
@@ -58,12 +58,13 @@ struct SquareWeights {
 };
 
 // Sums the weighted values of a layer's squares, for Y and X in {0, 1, infinity}, and the weights
-// themselves. The layer's first square has weight number `first`.
+// themselves. The layer's first square has weight number `first`. The host derives the first
+// `skipped` sums at Y = 1, so they stay zero.
 //
 // The number of threads is a multiple of 2^low_log, or at least the number of squares. All squares
 // of a thread therefore share their low bits, and it applies that part of the weight only once.
 template <typename N>
-__device__ __forceinline__ void sum_squares(const FractionLayer<N>& layer, const SquareWeights& weights, u64 first, QM31 mu, QM31* shared, Total* totals) {
+__device__ __forceinline__ void sum_squares(const FractionLayer<N>& layer, const SquareWeights& weights, u64 first, QM31 mu, u32 skipped, QM31* shared, Total* totals) {
     u64 thread = (u64)blockIdx.x * blockDim.x + threadIdx.x, step = (u64)gridDim.x * blockDim.x;
     QM31 sums[GKR_SUMS] = {};
     if (8 * thread < layer.stored) {
@@ -78,7 +79,7 @@ __device__ __forceinline__ void sum_squares(const FractionLayer<N>& layer, const
             NodeFactors<N> a = node_at(layer, 4 * i, batching), b = node_at(layer, 4 * i + 1, batching);
             add_line(grid[0], weight, a, b);
             NodeFactors<N> c = node_at(layer, 4 * i + 2, batching), d = node_at(layer, 4 * i + 3, batching);
-            add_line(grid[1], weight, c, d);
+            add_line(grid[1], weight, c, d, skipped);
             add_line(grid[2], weight, node_slopes(a, c), node_slopes(b, d));
         }
         const QFactor weight = weights.of_low_bits(first + thread);
@@ -89,14 +90,14 @@ __device__ __forceinline__ void sum_squares(const FractionLayer<N>& layer, const
     add_block_totals<GKR_SUMS>(sums, shared, totals);
 }
 
-extern "C" __global__ void gkr_sums_base(const u32* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, u64 first, QM31 mu, Total* totals) {
+extern "C" __global__ void gkr_sums_base(const u32* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, u64 first, QM31 mu, u32 skipped, Total* totals) {
     SHARED(QM31, shared);
-    sum_squares(FractionLayer<u32>{num, den, stored}, SquareWeights{low, high, low_log}, first, mu, shared, totals);
+    sum_squares(FractionLayer<u32>{num, den, stored}, SquareWeights{low, high, low_log}, first, mu, skipped, shared, totals);
 }
 
-extern "C" __global__ void gkr_sums_ext(const QM31* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, u64 first, QM31 mu, Total* totals) {
+extern "C" __global__ void gkr_sums_ext(const QM31* num, const QM31* den, u64 stored, const QM31* low, const QM31* high, u32 low_log, u64 first, QM31 mu, u32 skipped, Total* totals) {
     SHARED(QM31, shared);
-    sum_squares(FractionLayer<QM31>{num, den, stored}, SquareWeights{low, high, low_log}, first, mu, shared, totals);
+    sum_squares(FractionLayer<QM31>{num, den, stored}, SquareWeights{low, high, low_log}, first, mu, skipped, shared, totals);
 }
 
 // Binds X and Y, which leaves the two children of one node for each square. `corners` holds the eq

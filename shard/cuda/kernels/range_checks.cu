@@ -81,18 +81,18 @@ __device__ __forceinline__ void add_range_node(QSum& sum, const NodeForm<M>& for
     if (is_finite) sum = qwide(form.entries[1], madd(x[0], y[0]), qwide(form.entries[0], 1u, sum));
 }
 
-// Adds the values at X = 0, 1 and infinity to three sums. `is_finite` is about Y.
+// Like add_line in `gkr.cu`. `is_finite` is about Y.
 template <u32 M>
-__device__ __forceinline__ void add_range_line(QSum (&sums)[3], const NodeForm<M>& form, const RangeNode<M>& at0, const RangeNode<M>& at1, bool is_finite) {
-    add_range_node(sums[0], form, at0, is_finite);
-    add_range_node(sums[1], form, at1, is_finite);
+__device__ __forceinline__ void add_range_line(QSum (&sums)[3], const NodeForm<M>& form, const RangeNode<M>& at0, const RangeNode<M>& at1, bool is_finite, u32 skipped = 0) {
+    if (skipped < 1) add_range_node(sums[0], form, at0, is_finite);
+    if (skipped < 2) add_range_node(sums[1], form, at1, is_finite);
     add_range_node(sums[2], form, node_slopes(at0, at1), false);
 }
 
 // Like sum_squares in `gkr.cu`, without the total weight. The table of weights comes from
 // range_weights.
 template <u32 M>
-__device__ __forceinline__ void sum_range_squares(const WordRun<8 * M>* squares, u64 n, const SquareWeights& weights, Total* totals) {
+__device__ __forceinline__ void sum_range_squares(const WordRun<8 * M>* squares, u64 n, const SquareWeights& weights, u32 skipped, Total* totals) {
     SHARED(QM31, shared);
     u64 thread = (u64)blockIdx.x * blockDim.x + threadIdx.x, step = (u64)gridDim.x * blockDim.x;
     QSum grid[3][3] = {};
@@ -104,7 +104,7 @@ __device__ __forceinline__ void sum_range_squares(const WordRun<8 * M>* squares,
 #pragma unroll
         for (u32 k = 0; k < 4; k++) nodes[k] = {symmetric<M>(square.w + 2 * k * M), symmetric<M>(square.w + (2 * k + 1) * M)};
         add_range_line(grid[0], form, nodes[0], nodes[1], true);
-        add_range_line(grid[1], form, nodes[2], nodes[3], true);
+        add_range_line(grid[1], form, nodes[2], nodes[3], true, skipped);
         add_range_line(grid[2], form, node_slopes(nodes[0], nodes[2]), node_slopes(nodes[1], nodes[3]), false);
     }
     const QFactor weight = weights.of_low_bits(thread);
@@ -114,12 +114,12 @@ __device__ __forceinline__ void sum_range_squares(const WordRun<8 * M>* squares,
     add_block_totals<9>(sums, shared, totals);
 }
 
-extern "C" __global__ void range_sums_leaves(const WordRun<8>* squares, u64 n, const QM31* low, const QM31* high, u32 low_log, Total* totals) {
-    sum_range_squares<1>(squares, n, SquareWeights{low, high, low_log}, totals);
+extern "C" __global__ void range_sums_leaves(const WordRun<8>* squares, u64 n, const QM31* low, const QM31* high, u32 low_log, u32 skipped, Total* totals) {
+    sum_range_squares<1>(squares, n, SquareWeights{low, high, low_log}, skipped, totals);
 }
 
-extern "C" __global__ void range_sums_parents(const WordRun<16>* squares, u64 n, const QM31* low, const QM31* high, u32 low_log, Total* totals) {
-    sum_range_squares<2>(squares, n, SquareWeights{low, high, low_log}, totals);
+extern "C" __global__ void range_sums_parents(const WordRun<16>* squares, u64 n, const QM31* low, const QM31* high, u32 low_log, u32 skipped, Total* totals) {
+    sum_range_squares<2>(squares, n, SquareWeights{low, high, low_log}, skipped, totals);
 }
 
 // Like bind_squares in `gkr.cu`. The corners add up to one, so the symmetric polynomials are bound

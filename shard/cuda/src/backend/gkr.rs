@@ -7,6 +7,8 @@
 //! launch sums the squares' values on a 3 by 3 [`Grid`], from which the host answers both rounds. A
 //! second launch binds both variables, and leaves a layer of a quarter of the size. The last rounds
 //! run on the host.
+//!
+//! The device skips one or two points of the grid, which follow from earlier rounds; see [`Known`].
 
 use super::CudaBackend;
 use super::fractions::{
@@ -15,7 +17,7 @@ use super::fractions::{
 };
 use super::launch::{Buffer, EXT_BYTES, Ext, ext_arg, threads_for};
 use crate::device::{Arg, Device};
-use obelysk_protocol::field::{ONE, QM31, ZERO, eq_vector};
+use obelysk_protocol::field::{FieldExpOps, ONE, QM31, ZERO, eq_vector};
 
 /// log2 of the number of fractions in a square.
 pub(super) const SQUARE_LOG: usize = 3;
@@ -44,6 +46,25 @@ pub struct Layer<D: Device> {
     /// The eq weights on each GPU that holds a part of the layer, if they are still valid.
     weights: Vec<EqWeights<D>>,
     stage: Stage,
+    known: Known,
+}
+
+/// What earlier rounds say about `q(X)`, the polynomial of the next round of X.
+#[derive(Clone, Copy)]
+enum Known {
+    Nothing,
+    /// The claim `(1 - z) q(0) + z q(1)`, where `z` is the point's coordinate for X.
+    Claim(QM31),
+    /// `q(0)` and `q(1)`, which are the last values of the layer above.
+    Values([QM31; 2]),
+}
+
+/// The part of a [`Grid`] that the device computes.
+#[derive(Clone, Copy)]
+pub(super) struct GridRequest {
+    pub(super) mu: QM31,
+    /// The number of leading entries at Y = 1 that it leaves out.
+    pub(super) skipped: u32,
 }
 
 /// The progress within two rounds on the device.
@@ -52,8 +73,8 @@ enum Stage {
     Start,
     /// The round of X awaits its challenge.
     AfterX(Box<Grid>),
-    /// The round of Y awaits its challenge. X has this one.
-    AfterY(QM31),
+    /// The round of Y awaits its challenge. X has the challenge `r_x`.
+    AfterY { r_x: QM31, polynomial: [QM31; 3] },
 }
 
 /// The weighted sum of a layer's squares, which is quadratic in X and in Y. Entry `[y][x]` is its
@@ -70,18 +91,41 @@ impl Grid {
         Self([0, 1, 2].map(|y| [0, 1, 2].map(|x| entry(y, x))))
     }
 
+    /// Fills in the skipped entries. `z_x` and `z_y` are the point's coordinates for X and Y.
+    fn derive(&mut self, known: Known, z_x: QM31, z_y: QM31) {
+        // q(x) = (1 - z_y) at_zero[x] + z_y at_one[x].
+        let [at_zero, at_one, _] = &mut self.0;
+        match known {
+            Known::Nothing => {}
+            Known::Claim(claim) => {
+                let q_1 = at_zero[1] + z_y * (at_one[1] - at_zero[1]);
+                let rest = claim - z_x * q_1 - (ONE - z_x) * at_zero[0];
+                at_one[0] = at_zero[0] + rest * ((ONE - z_x) * z_y).inverse();
+            }
+            Known::Values(values) => {
+                let inverse = z_y.inverse();
+                for (x, q) in values.into_iter().enumerate() {
+                    at_one[x] = at_zero[x] + (q - at_zero[x]) * inverse;
+                }
+            }
+        }
+    }
+
     /// Returns the round's sums at X = 0 and 2. `z` is the point's coordinate for Y.
     fn round_x(&self, z: QM31) -> [QM31; 2] {
         let [at_zero, at_one, _] = self.0;
         at_zero_and_two([0, 1, 2].map(|x| at_zero[x] + z * (at_one[x] - at_zero[x])))
     }
 
-    /// Returns the round's sums at Y = 0 and 2, where X is `r`.
-    fn round_y(&self, r: QM31) -> [QM31; 2] {
-        at_zero_and_two(self.0.map(|[at_zero, at_one, leading]| {
-            at_zero + r * (at_one - at_zero + (r - ONE) * leading)
-        }))
+    /// Returns the round's sums at Y = 0, 1 and infinity, where X is `r`.
+    fn round_y(&self, r: QM31) -> [QM31; 3] {
+        self.0.map(|line| evaluate(line, r))
     }
+}
+
+/// Evaluates a quadratic, given its values at 0, 1 and infinity.
+fn evaluate([at_zero, at_one, leading]: [QM31; 3], r: QM31) -> QM31 {
+    at_zero + r * (at_one - at_zero + (r - ONE) * leading)
 }
 
 /// Evaluates a quadratic at 0 and 2, given its values at 0, 1 and infinity.
@@ -104,18 +148,24 @@ pub(super) struct SquareSum<'a, D: Device> {
     pub(super) weights: &'a EqWeights<D>,
     /// The number of bits of a square's index that the table of weights does not cover.
     pub(super) low_log: usize,
-    pub(super) mu: QM31,
+    pub(super) request: GridRequest,
 }
 
 impl<D: Device> CudaBackend<D> {
-    /// Starts the sumcheck of a layer.
-    pub(super) fn start_layer(fractions: Fractions<D>, point: &[QM31], mu: QM31) -> Layer<D> {
+    /// Starts the sumcheck of a layer. `first_values` are the first round's sums at 0 and 1.
+    pub(super) fn start_layer(
+        fractions: Fractions<D>,
+        point: &[QM31],
+        mu: QM31,
+        first_values: Option<[QM31; 2]>,
+    ) -> Layer<D> {
         Layer {
             fractions,
             point: point.to_vec(),
             mu,
             weights: Vec::new(),
             stage: Stage::Start,
+            known: first_values.map_or(Known::Nothing, Known::Values),
         }
     }
 
@@ -124,9 +174,9 @@ impl<D: Device> CudaBackend<D> {
     pub(super) fn layer_round(&self, layer: &mut Layer<D>, challenge: Option<QM31>) -> [QM31; 2] {
         if let Some(r) = challenge {
             if let Stage::AfterX(grid) = &layer.stage {
-                let sums = grid.round_y(r);
-                layer.stage = Stage::AfterY(r);
-                return sums;
+                let polynomial = grid.round_y(r);
+                layer.stage = Stage::AfterY { r_x: r, polynomial };
+                return at_zero_and_two(polynomial);
             }
             self.bind_layer(layer, r);
         }
@@ -136,8 +186,15 @@ impl<D: Device> CudaBackend<D> {
         if let LayerStorage::Host(children) = &layer.fractions.0 {
             return host_round(children, &layer.point[1..], layer.mu);
         }
-        let grid = Grid::new(&self.sum_layer(layer), layer.mu);
-        let sums = grid.round_x(layer.point[1]);
+        let z_x = layer.point[0];
+        let z_y = layer.point[1];
+        // An entry whose weight is zero cannot be derived.
+        if z_x == ONE || z_y == ZERO {
+            layer.known = Known::Nothing;
+        }
+        let mut grid = Grid::new(&self.sum_layer(layer), layer.mu);
+        grid.derive(layer.known, z_x, z_y);
+        let sums = grid.round_x(z_y);
         layer.stage = Stage::AfterX(Box::new(grid));
         sums
     }
@@ -158,7 +215,8 @@ impl<D: Device> CudaBackend<D> {
             layer.point.remove(0);
             return;
         }
-        let Stage::AfterY(r_x) = std::mem::replace(&mut layer.stage, Stage::Start) else {
+        let Stage::AfterY { r_x, polynomial } = std::mem::replace(&mut layer.stage, Stage::Start)
+        else {
             abort_misplaced("binding")
         };
         let bound = self.bind_squares(&layer.fractions, [r_x, r]);
@@ -173,19 +231,28 @@ impl<D: Device> CudaBackend<D> {
         }
         layer.fractions = bound;
         layer.point.drain(..2);
+        layer.known = Known::Claim(evaluate(polynomial, r));
     }
 
     /// Computes the kernel's sums for the next two rounds.
     fn sum_layer(&self, layer: &mut Layer<D>) -> [QM31; SUM_COUNT] {
         let point = &layer.point[2..];
+        let request = GridRequest {
+            mu: layer.mu,
+            skipped: match layer.known {
+                Known::Nothing => 0,
+                Known::Claim(_) => 1,
+                Known::Values(_) => 2,
+            },
+        };
         let table_log = match &layer.fractions.0 {
             LayerStorage::Sharded(sharded) => {
                 if layer.weights.is_empty() {
                     layer.weights = sharded.eq_weights(point);
                 }
-                return sharded.sum_squares(&layer.weights, layer.mu);
+                return sharded.sum_squares(&layer.weights, request);
             }
-            LayerStorage::Split(split) => return self.sum_split_squares(split, point, layer.mu),
+            LayerStorage::Split(split) => return self.sum_split_squares(split, point, request),
             LayerStorage::Streamed(streamed) => streamed.tiles_log() + SQUARES_PER_THREAD_LOG,
             LayerStorage::Resident(_) | LayerStorage::Host(_) => SQUARES_PER_THREAD_LOG,
         };
@@ -196,7 +263,7 @@ impl<D: Device> CudaBackend<D> {
         let sum = SquareSum {
             weights: &layer.weights[0],
             low_log: low.len(),
-            mu: layer.mu,
+            request,
         };
         self.sum_squares(&layer.fractions, &sum)
     }
@@ -260,7 +327,8 @@ impl<D: Device> CudaBackend<D> {
             weights.table.arg(),
             Arg::U32(sum.low_log as u32),
             Arg::U64(first as u64),
-            ext_arg(sum.mu),
+            ext_arg(sum.request.mu),
+            Arg::U32(sum.request.skipped),
             totals,
         ]);
         let kernel = match fractions.field {

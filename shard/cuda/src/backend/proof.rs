@@ -241,7 +241,17 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
     }
 
     fn gkr_start(&self, fractions: Fractions<D>, point: &[QM31], mu: QM31) -> Layer<D> {
-        Self::start_layer(fractions, point, mu)
+        Self::start_layer(fractions, point, mu, None)
+    }
+
+    fn gkr_start_from(
+        &self,
+        fractions: Fractions<D>,
+        point: &[QM31],
+        mu: QM31,
+        first_values: [QM31; 2],
+    ) -> Layer<D> {
+        Self::start_layer(fractions, point, mu, Some(first_values))
     }
 
     fn gkr_round(&self, layer: &mut Layer<D>, challenge: Option<QM31>) -> [QM31; 2] {

@@ -8,7 +8,7 @@
 
 use super::CudaBackend;
 use super::fractions::{Fractions, LayerStorage, MAX_HOST_LOG, NumeratorField, ResidentFractions};
-use super::gkr::{SQUARE_LOG, SUM_COUNT, SquareSum, bound_len};
+use super::gkr::{GridRequest, SQUARE_LOG, SUM_COUNT, SquareSum, bound_len};
 use super::launch::{Buffer, Column, EXT_BYTES, ext_arg};
 use super::leaves::LeafRange;
 use super::program::ProgramBuilder;
@@ -275,7 +275,7 @@ impl<D: Device> CudaBackend<D> {
         &self,
         layer: &SplitLayer<D>,
         point: &[QM31],
-        mu: QM31,
+        request: GridRequest,
     ) -> [QM31; SUM_COUNT] {
         let SplitLayer { tree, level } = layer;
         let low_log = tree.tile_log - level - SQUARE_LOG;
@@ -291,11 +291,11 @@ impl<D: Device> CudaBackend<D> {
                 &SquareSum {
                     weights,
                     low_log,
-                    mu,
+                    request,
                 },
                 totals,
             );
-            let forms = self.upload_vector(&tree.node_forms(*level, mu));
+            let forms = self.upload_vector(&tree.node_forms(*level, request.mu));
             let entries = forms.len / tree.constants.len();
             let n = entries * (tree.values.len >> tree.tile_log);
             let weighted_forms = self.buffer(EXT_BYTES * n);
@@ -316,6 +316,7 @@ impl<D: Device> CudaBackend<D> {
                 weights.factors.arg(),
                 weighted_forms.arg(),
                 Arg::U32(low_log as u32),
+                Arg::U32(request.skipped),
                 totals,
             ];
             self.launch_over_squares(SUM_KERNELS[*level], squares, low_log, &args);

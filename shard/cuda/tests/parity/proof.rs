@@ -7,7 +7,7 @@ use obelysk_cuda::backend::Column;
 use obelysk_cuda::{CudaBackend, Device};
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{self, Circuit, Coord, Eval, Factor, MatrixShape};
-use obelysk_protocol::field::{M31, QM31};
+use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector};
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::CommitKernels;
 use obelysk_shard::kernels::proof::ProofKernels;
@@ -251,9 +251,27 @@ pub fn check_tree<D: Device>(backend: &CudaBackend<D>, circuit: &Circuit, rng: &
         if vars == 0 {
             continue;
         }
-        let point = rng.felts(vars);
+        let mut point = rng.felts(vars);
         let mu = rng.felt();
-        let mut layer = backend.gkr_start(actual, &point, mu);
+        // These coordinates leave the host no sum to derive, in the first or second pass.
+        match i {
+            1 if vars > 2 => point[2] = ONE,
+            2 if vars > 1 => point[1] = ZERO,
+            _ => {}
+        }
+        let mut layer = if i == 3 {
+            backend.gkr_start(actual, &point, mu)
+        } else {
+            let (num, den) = Reference.next_layer(&reference);
+            let weights = eq_vector(&point[1..]);
+            let first_values = [0, 1].map(|x| {
+                let nodes = weights.iter().zip((x..).step_by(2));
+                nodes.fold(ZERO, |sum, (&weight, k)| {
+                    sum + weight * (num[k] + mu * den[k])
+                })
+            });
+            backend.gkr_start_from(actual, &point, mu, first_values)
+        };
         let mut expected = Reference.gkr_start(reference, &point, mu);
         let mut challenge = None;
         for round in 0..vars {

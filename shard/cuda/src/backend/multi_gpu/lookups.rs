@@ -6,7 +6,7 @@
 //! per tile remain, they move to the first GPU.
 
 use super::super::fractions::{Fractions, LayerStorage, NumeratorField};
-use super::super::gkr::{EqWeights, SQUARE_LOG, SUM_COUNT, SquareSum, bound_len};
+use super::super::gkr::{EqWeights, GridRequest, SQUARE_LOG, SUM_COUNT, SquareSum, bound_len};
 use super::super::launch::{Buffer, Column, EXT_BYTES};
 use super::super::leaves::LeafRange;
 use super::GpuGroup;
@@ -48,18 +48,17 @@ impl<D: Device> ShardedFractions<D> {
         })
     }
 
-    /// Sums the squares of all GPUs. The challenge `mu` combines the claims on numerators and
-    /// denominators.
+    /// Sums the squares of all GPUs.
     pub(in super::super) fn sum_squares(
         &self,
         weights: &[EqWeights<D>],
-        mu: QM31,
+        request: GridRequest,
     ) -> [QM31; SUM_COUNT] {
         let sums = self.group.map_parallel(|i, gpu| {
             let sum = SquareSum {
                 weights: &weights[i],
                 low_log: self.tile_log - SQUARE_LOG,
-                mu,
+                request,
             };
             gpu.sum_squares(&self.shards[i], &sum)
         });
