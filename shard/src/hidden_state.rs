@@ -3,7 +3,8 @@
 //!
 //! The layout is `[channel][row]`. An encoder's normalised state (16 bits) and an int8 decoder's
 //! residual stream (24 bits) are padded to a power-of-two number of rows. An int16 decoder's
-//! residual stream has up to 28 bits and is padded to whole token blocks.
+//! residual stream has up to 28 bits and is padded to whole token blocks. The rows that a short
+//! block drops are written as zeros, and never read.
 
 use obelysk_model::infer::int16::input_norm;
 use obelysk_parallel::prelude::*;
@@ -13,6 +14,7 @@ use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::circuit::{PublicInput, Segments, TokenBlocks};
 use obelysk_protocol::field::{QM31, eq_vector, signed};
 use obelysk_protocol::verifier::registered::Registered;
+use std::borrow::Cow;
 use std::ops::Add;
 
 /// Returns the number of values in a hidden state, including padding, but without a shared norm.
@@ -51,6 +53,24 @@ pub fn is_in_range(descriptor: &Descriptor, input: &PublicInput, state: &[i32]) 
         x.iter().all(|&x| (min..=max).contains(&x.into()))
             && u.iter().all(|&u| i16::try_from(u).is_ok())
     })
+}
+
+/// Returns a state with zeros in the rows that the short block drops, if there is one.
+pub(crate) fn clear_dropped_rows(
+    mut state: Cow<'_, [i32]>,
+    short_block: Option<ShortBlock>,
+) -> Cow<'_, [i32]> {
+    let Some(proved_rows) = short_block.map(ShortBlock::proved_rows) else {
+        return state;
+    };
+    let rows = TokenBlocks::blocks(proved_rows).rows();
+    let is_clear = |channel: &[i32]| channel[proved_rows..].iter().all(|&value| value == 0);
+    if !state.chunks_exact(rows).all(is_clear) {
+        for channel in state.to_mut().chunks_exact_mut(rows) {
+            channel[proved_rows..].fill(0);
+        }
+    }
+    state
 }
 
 /// Evaluates the hidden state at the boundary that follows `segment`. The proofs of both adjacent

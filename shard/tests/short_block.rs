@@ -11,6 +11,8 @@ use obelysk_protocol::circuit::{Circuit, PublicInput};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::Statement;
 use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_shard::job::{forward_state, hidden_after};
+use obelysk_shard::kernels::simd::Simd;
 use obelysk_test_support::sample;
 use std::fs;
 
@@ -53,6 +55,29 @@ fn every_kind_of_layer_is_proved_with_every_size_of_short_block() {
         let input = input(&model.model, lengths, 0);
         assert!(model.registered.short_block(input.tokens()).is_some());
         proof::<Blake2s>(model, &input);
+    }
+}
+
+#[test]
+fn states_are_those_of_whole_blocks_with_zeros_in_the_dropped_rows() {
+    let model = every_kind_of_layer();
+    let input = input(&model.model, &[(64, 1), (5, 2)], 0);
+    let loaded = model.load::<Blake2s, _>();
+    let mut whole = Vec::new();
+    let mut short = Vec::new();
+    for segment in 0..model.registered.segments(&input).count() - 1 {
+        whole = forward_state(&model.model, &input, segment, &whole)
+            .unwrap()
+            .unwrap();
+        short = hidden_after(&Simd::default(), &loaded, &input, segment, &short)
+            .unwrap()
+            .unwrap();
+        assert_eq!(short.len(), whole.len());
+        for (short, whole) in short.chunks_mut(128).zip(whole.chunks(128)) {
+            assert_eq!(short, [&whole[..72], &[0; 56]].concat(), "{segment}");
+            // The next segment must not read these.
+            short[72..].fill(i32::MAX);
+        }
     }
 }
 

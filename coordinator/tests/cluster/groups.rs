@@ -29,6 +29,11 @@ use obelysk_shard::registration::register_groups;
 /// An encoder of two groups. Its head accepts any state, so a false one stays provable.
 static ENCODER: LazyLock<Fixture> = LazyLock::new(|| encoder::<NodeSuite>(SECURITY));
 
+/// An int16 decoder of two groups, whose text is proved as 64 + 4 of its states' 128 rows.
+static SHORT_TEXT: LazyLock<Fixture> = LazyLock::new(|| {
+    fixture::<NodeSuite>(&toy::int16(&Int16Toy::default()), &[2, 2], SECURITY, 65)
+});
+
 fn encoder<S: HashSuite>(security: SecurityParams) -> Fixture {
     let shape = Shape {
         layers: 1,
@@ -206,7 +211,11 @@ async fn assert_liar_is_named(group: usize, liar: Arc<dyn Engine>, reason: &str)
     let honest = counting_engine(&ENCODER);
     let mut engines: Vec<Arc<dyn Engine>> = vec![honest.clone()];
     engines.insert(group, liar);
-    let events = prove_with(&ENCODER, engines).await;
+    assert_only_quarantined(&prove_with(&ENCODER, engines).await, group, reason);
+    honest.commit_count()
+}
+
+fn assert_only_quarantined(events: &[Progress], group: usize, reason: &str) {
     let quarantines: Vec<_> = events
         .iter()
         .filter(|event| event.text.starts_with("quarantined"))
@@ -216,7 +225,6 @@ async fn assert_liar_is_named(group: usize, liar: Arc<dyn Engine>, reason: &str)
     };
     assert!(event.text.contains(reason), "{event:?}");
     assert_eq!(event.node, Some(format!("n{group} (node {})", group + 1)));
-    honest.commit_count()
 }
 
 fn editing(kind: WorkKind, edit: fn(&mut Vec<u8>)) -> Arc<dyn Engine> {
@@ -270,6 +278,44 @@ async fn a_node_that_hands_on_another_state_than_it_proves_is_named() {
         Ok(output)
     });
     assert_liar_is_named(0, liar, "boundary values").await;
+}
+
+/// Proves a text whose first node fills the dropped rows of its output with garbage. Its commit
+/// names either that state or the true one.
+async fn prove_with_garbage(commits_to_garbage: bool) -> Vec<Progress> {
+    let digest = std::sync::OnceLock::new();
+    let intercept = move |honest: &SuiteEngine, request: &WorkRequest, inputs: &[Vec<u8>]| {
+        let mut output = honest.run(request, inputs, &|_| ())?;
+        if request.kind == WorkKind::Forward {
+            let cells = (0i32..).zip(output.blob.as_chunks_mut().0);
+            for (i, cell) in cells.filter(|(i, _)| i % 128 >= 68) {
+                *cell = (i.wrapping_mul(0x3779_b97f) >> 8).to_le_bytes();
+            }
+            digest.get_or_init(|| blake3::hash(&output.blob));
+        } else if request.kind == WorkKind::Commit && commits_to_garbage {
+            output.blob[32..].copy_from_slice(digest.get().expect("sent").as_bytes());
+        }
+        Ok(output)
+    };
+    let sender = Intercepted {
+        honest: SHORT_TEXT.engine(),
+        intercept,
+    };
+    prove_with(
+        &SHORT_TEXT,
+        vec![Arc::new(sender), Arc::new(SHORT_TEXT.engine())],
+    )
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn garbage_in_dropped_rows_changes_no_proof_and_blames_no_receiver() {
+    let events = prove_with_garbage(true).await;
+    assert!(
+        events.iter().all(|event| event.text.is_empty()),
+        "{events:?}"
+    );
+    assert_only_quarantined(&prove_with_garbage(false).await, 0, "forward");
 }
 
 #[tokio::test(flavor = "multi_thread")]

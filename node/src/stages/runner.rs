@@ -13,6 +13,7 @@ use std::sync::{Arc, mpsc};
 
 use obelysk_model::infer::InferError;
 use obelysk_model::infer::decoder::decode::Source;
+use obelysk_model::infer::int16::pad_to_blocks;
 use obelysk_model::infer::int16::score::{GivenCompletion, ScoreError};
 use obelysk_model::infer::int16::stage::{self, SavedRows, Stage};
 use obelysk_model::packed::PackedWeights;
@@ -243,6 +244,9 @@ impl Runner {
                 .map(|rows| rows.hidden_state_before(segment))
                 .filter(|state| !state.is_empty())
                 .or_else(|| self.mirrored.state_before(model, segment, width, prefixes))?;
+            // Stages skip the rows that a short block drops.
+            let rows = state.len() / width;
+            let state = pad_to_blocks(state, rows);
             self.outbox.send_heartbeat();
             Some((segment as u32, self.context.cache_state(&state)))
         };

@@ -6,7 +6,7 @@
 
 use super::values::witness_columns;
 use super::{Backend, JobError, SegmentTrace, check_state_len, forward};
-use crate::hidden_state::state_len;
+use crate::hidden_state::{clear_dropped_rows, state_len};
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::{
     EncoderInput, HeadInput, Int16Input, LayerInput, LayerValues, NoWitness, RandomRows,
@@ -71,7 +71,8 @@ pub(crate) struct SegmentRun<'a> {
     pub segment: usize,
     /// The previous segment's hidden state, which is empty for segment 0.
     pub input_state: &'a [i32],
-    /// The block to which the witness is shortened. Hidden states always have whole blocks.
+    /// The block to which the witness is shortened. Hidden states always have whole blocks, with
+    /// zeros in the dropped rows.
     pub short_block: Option<ShortBlock>,
 }
 
@@ -148,11 +149,15 @@ impl SegmentRun<'_> {
     ) -> Result<LayerValues<B>, NoWitness> {
         let compute = |whole: WitnessInput<'_>| {
             let input = short.map_or(whole, |short| WitnessInput::Shortened(&whole, short));
-            backend.segment_witness(input, weights, random_rows)
+            let mut values = backend.segment_witness(input, weights, random_rows)?;
+            // The backend's own copy may keep the dropped rows, because nothing compares it.
+            values.x = self.canonical(values.x);
+            Ok(values)
         };
         let input = self.input;
         let tables = &*TABLES;
-        let x = self.input_state;
+        // Kernels run whole blocks, and would be blamed if a peer's dropped rows made them fail.
+        let x = &*clear_dropped_rows(self.input_state.into(), self.short_block);
         let layer = self.segment.checked_sub(1);
         match self.model.descriptor() {
             Descriptor::Encoder(encoder) => compute(match layer.map(|l| encoder.layers.get(l)) {
@@ -256,7 +261,7 @@ impl SegmentRun<'_> {
         let Some((model, pass)) = self.int16_pass() else {
             let segment = forward(self.model, self.input, self.segment, self.input_state)?;
             return Ok(CpuTrace {
-                output_state: segment.hidden(),
+                output_state: self.canonical(segment.hidden()),
                 segment,
                 features: FeatureTrace::default(),
             });
@@ -268,19 +273,28 @@ impl SegmentRun<'_> {
             self.input_state,
         )?;
         let weights = self.model.segment(pass.layer + 1)?;
-        let (trace, features) = int16::layer_pass_cached(
-            model,
-            &pass,
-            &weights,
-            self.input_state,
-            self.input,
-            self.model.products(),
-        )?;
+        let state = self.input_state;
+        let cache = self.model.products();
+        let (trace, features) = match self.short_block {
+            Some(_) => {
+                int16::shortened_layer(model, pass.layer, &weights, state, self.input, cache)?
+            }
+            None => int16::layer_pass_cached(model, &pass, &weights, state, self.input, cache)?,
+        };
+        let output_state = match self.short_block {
+            Some(block) => int16::pad_to_blocks(trace.output_state(), block.proved_rows()),
+            None => int16::state_after(model, &pass, state, &trace),
+        };
         Ok(CpuTrace {
-            output_state: Some(int16::state_after(model, &pass, self.input_state, &trace)),
+            output_state: Some(output_state),
             segment: SegmentTrace::LanguageLayer(Box::new(trace)),
             features,
         })
+    }
+
+    /// Clears the dropped rows of an output state that was computed for whole blocks.
+    fn canonical(&self, state: Option<Vec<i32>>) -> Option<Vec<i32>> {
+        state.map(|state| clear_dropped_rows(state.into(), self.short_block).into_owned())
     }
 
     fn segments(&self) -> Segments {
@@ -296,7 +310,7 @@ impl SegmentRun<'_> {
     }
 
     fn witness_of(&self, trace: &CpuTrace) -> Result<CpuWitness, JobError> {
-        let mut circuit = self.circuit()?;
+        let mut circuit = ShortBlock::apply(trace.features.short_block, self.circuit()?)?;
         let _span = tracing::info_span!("witness").entered();
         let descriptor = self.model.descriptor();
         let mut columns = witness_columns(
@@ -308,7 +322,10 @@ impl SegmentRun<'_> {
             &trace.segment,
             &trace.features,
         )?;
-        if let Some(block) = self.short_block {
+        // The embedding and the head spend little on padding rows, so they are shortened afterwards.
+        if let Some(block) = self.short_block
+            && trace.features.short_block.is_none()
+        {
             let short = block.shorten(circuit)?;
             columns = shorten_columns(&short, columns);
             circuit = short.circuit;

@@ -127,7 +127,7 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
         input,
         segment,
         input_state,
-        short_block: None,
+        short_block: model.registered.short_block(input.tokens()),
     };
     let Some(circuit) = run.circuit_for(backend) else {
         return run.state_on_cpu(backend, None);

@@ -149,11 +149,12 @@ fn one_stage_generates_and_two_nodes_prove_without_fetching_a_state() {
     cluster.wait_for_placement(1);
     cluster.add_node_with(TestHome::empty(), &[SMALL_STAGE]);
     cluster.wait_for_placement(2);
-    let proved = cluster.prove_like(
-        &registrar,
-        &words("prove --ids 5,6,5,6 --max-tokens 9 --ignore-eos"),
-    );
-    assert!(!used_forward_items(&proved), "{proved}");
+    // The longer answers end in a short block, with and without padding rows.
+    for tokens in [9, 62, 65] {
+        let prove = format!("prove --ids 5,6,5,6 --max-tokens {tokens} --ignore-eos");
+        let proved = cluster.prove_like(&registrar, &words(&prove));
+        assert!(!used_forward_items(&proved), "{proved}");
+    }
     let shares = cluster.wait_for_placement(2);
     assert!(
         is_whole_replica(&shares[0]) && shares[1]["replica"].is_null(),

@@ -246,6 +246,33 @@ fn proof_with_a_short_block_matches_the_cpu() {
     }
 }
 
+#[test]
+fn states_match_the_cpu_whatever_the_dropped_rows_of_the_input_hold() {
+    fn forward<B: Backend>(backend: &B, job: &GroupedJob, group: usize, state: &[i32]) -> Vec<i32> {
+        let layout = ProofLayout::new(&job.registered, &job.input);
+        let model = &job.load::<Blake2s, B>();
+        let devices = [ProverDevice { backend, model }];
+        let prover = GroupProver::new(&devices, &layout.groups()[group]).unwrap();
+        let output = prover.forward(&job.input, HiddenState::new(state.to_vec()));
+        output.unwrap().values().to_vec()
+    }
+    let Some(host) = host() else { return };
+    let backend = group(&host, 1, LINK_NEVER_FAILS);
+    let mut job = GroupedJob::two_layers(&[1, 1, 2], true);
+    job.input = input_with_lengths(&job.model, &[(40, 1), (25, 3)]);
+    let mut state = Vec::new();
+    for group in 0..2 {
+        let expected = forward(&Simd::default(), &job, group, &state);
+        for channel in state.chunks_exact_mut(128) {
+            channel[68..].fill(i32::MIN + 12_345);
+        }
+        assert!(forward(&Simd::default(), &job, group, &state) == expected);
+        assert!(forward(&backend, &job, group, &state) == expected);
+        state = expected;
+    }
+    backend.devices().for_each(assert_no_cpu_columns);
+}
+
 /// The layers start while the embedding is proved, and the head during the layers.
 #[test]
 #[ignore = "ci: interprets a whole proof"]

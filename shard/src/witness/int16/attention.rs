@@ -8,11 +8,11 @@
 
 use super::super::{ColumnBuilder, centred};
 use super::features::{fill_latents, fill_projection_norm, fill_qk_norm, fill_soft_cap};
+use super::row_blocks::TraceRows;
 use super::softmax::{SoftmaxTables, fill_normaliser};
 use super::{fill_branch_input, fill_projection};
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
 use obelysk_protocol::circuit::int16::ScoreCapTable;
 use obelysk_protocol::circuit::passes::VisibleKeys;
@@ -23,8 +23,8 @@ struct ScoreInputs<'a> {
     trace: &'a Int16LayerTrace,
     /// The range of keys that each query may attend to.
     visible_keys: &'a [(u32, u32)],
-    rows: TokenBlocks,
-    key_rows: TokenBlocks,
+    rows: TraceRows,
+    key_rows: TraceRows,
     sinks: &'a [i32],
     shift: u8,
     tables: SoftmaxTables,
@@ -72,12 +72,12 @@ pub(super) fn fill(
     model: &Int16Model,
     spec: &Int16Layer,
     keys: &VisibleKeys,
-    rows: TokenBlocks,
+    rows: TraceRows,
     trace: &Int16LayerTrace,
     feature_trace: &FeatureTrace,
 ) {
     let features = spec.features();
-    let key_rows = TokenBlocks {
+    let key_rows = TraceRows {
         count: keys.blocks.len(),
         ..rows
     };
@@ -154,9 +154,9 @@ fn fill_head_block(
     heads_log: usize,
     groups: usize,
 ) {
-    let log = inputs.rows.log;
-    let rows = 1usize << (inputs.rows.log + heads_log);
-    let first = block << log;
+    let log = inputs.rows.log_of(block);
+    let rows = 1usize << (log + heads_log);
+    let first = inputs.rows.rows_of(block).start;
     let first_head = group << heads_log;
     // Row r of a column stands for a (head, query) pair.
     let head_and_query = |r: usize| (first_head + (r >> log), first + (r & ((1 << log) - 1)));
@@ -171,7 +171,9 @@ fn fill_head_block(
         if !builder.has_column(&format!("{name}.p")) {
             continue;
         }
-        let mut columns: [Vec<M31>; 5] = std::array::from_fn(|_| vec![signed(0); rows << log]);
+        let keys = inputs.key_rows.rows_of(key_block);
+        let mut columns: [Vec<M31>; 5] =
+            std::array::from_fn(|_| vec![signed(0); rows * keys.len()]);
         let [index, beyond, p, before, sum] = columns
             .each_mut()
             .map(|column| column.par_chunks_exact_mut(1 << log));
@@ -184,7 +186,7 @@ fn fill_head_block(
             .with_min_len(16)
             .for_each(|(k, ((((index, beyond), p), before), sum))| {
                 let head = first_head + (k & ((1 << heads_log) - 1));
-                let key = (key_block << log) + (k >> heads_log);
+                let key = keys.start + (k >> heads_log);
                 inputs.fill_key(head, first, key, [index, beyond, p, before, sum]);
             });
         for (p, before) in columns[2]

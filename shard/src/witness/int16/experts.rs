@@ -1,9 +1,9 @@
 //! Fills the columns of a mixture of experts: the router, and the feed-forward block of each slot.
 
+use super::row_blocks::TraceRows;
 use super::softmax::{SoftmaxCell, SoftmaxTables, fill_normaliser};
 use super::{ColumnBuilder, fill_branch_input, fill_projection};
 use obelysk_model::infer::int16::ExpertsTrace;
-use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::{Experts, Int16Layer, SigmoidRouting};
 use obelysk_protocol::circuit::int16::{
     EXCLUDED_OFFSET, LOGIT_LOW_LOG, SigmoidTable, WEIGHTED_FRACTION_LOG, coarse_activation,
@@ -12,7 +12,7 @@ use obelysk_protocol::circuit::int16::{
 
 pub(super) fn fill(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     layer: &Int16Layer,
     spec: Experts,
     trace: &ExpertsTrace,
@@ -40,16 +40,13 @@ pub(super) fn fill(
         let name = format!("slot{index}.inner");
         builder.set_cells(rows, &name, ".scaled", &slot.scaled);
         builder.set_cells(rows, &name, ".clamped", &slot.clamped);
-        let count = slot.inner.len();
         builder.set_cells(rows, &name, ".g", &slot.act);
-        builder.set_cells_with(rows, &name, ".coarse", count, |k| {
-            coarse_activation(slot.act[k]).into()
+        builder.set_mapped(rows, &name, ".coarse", &slot.act, coarse_activation);
+        builder.set_mapped(rows, &name, ".whole", &slot.weighted, |v| {
+            v >> WEIGHTED_FRACTION_LOG
         });
-        builder.set_cells_with(rows, &name, ".whole", count, |k| {
-            (slot.weighted[k] >> WEIGHTED_FRACTION_LOG).into()
-        });
-        builder.set_cells_with(rows, &name, ".fraction", count, |k| {
-            (slot.weighted[k] & ((1 << WEIGHTED_FRACTION_LOG) - 1)).into()
+        builder.set_mapped(rows, &name, ".fraction", &slot.weighted, |v| {
+            v & ((1 << WEIGHTED_FRACTION_LOG) - 1)
         });
         fill_branch_input(builder, rows, &name, &slot.inner, layer.down.low);
     }
@@ -73,7 +70,7 @@ struct RouterBlock<'a> {
     spec: Experts,
     sigmoid: Option<&'a SigmoidRouting>,
     trace: &'a ExpertsTrace,
-    rows: TokenBlocks,
+    rows: TraceRows,
     block: usize,
 }
 
@@ -83,7 +80,7 @@ impl RouterBlock<'_> {
     }
 
     fn tokens(&self) -> std::ops::Range<usize> {
-        self.block << self.rows.log..(self.block + 1) << self.rows.log
+        self.rows.rows_of(self.block)
     }
 
     /// Sets a column with rows (token, expert), for the first `experts` experts.

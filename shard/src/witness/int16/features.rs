@@ -1,20 +1,21 @@
 //! Fills the columns of a layer's optional norms, soft caps and stream shift.
 
 use super::super::{centred, column};
-use super::{ColumnBuilder, RowBlock, fill_projection, fill_residual_add, norm};
+use super::row_blocks::{RowBlock, TraceRows, mapped, runs};
+use super::{ColumnBuilder, fill_projection, fill_residual_add, norm};
 use obelysk_model::infer::int16::{LatentsTrace, NormTrace, PostNormTrace, QkNormTrace};
-use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::{
     Int16Model, Latents, NormShape, PostNorm, QkNorm, ResidualProjection,
 };
 use obelysk_protocol::circuit::int16::ScoreCapTable;
 use obelysk_protocol::circuit::shape::Blocks;
 use std::borrow::Cow;
+use std::convert::identity;
 
 /// Rounds `shift` bits off the stream `x`, fills the result's limbs and returns it.
 pub(super) fn fill_shifted_stream<'a>(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     x: &'a [i32],
     shift: u8,
 ) -> Cow<'a, [i32]> {
@@ -25,32 +26,42 @@ pub(super) fn fill_shifted_stream<'a>(
         .iter()
         .map(|x| x.wrapping_add(1 << (shift - 1)) >> shift)
         .collect();
-    builder.set_cells_with(rows, "shifted", ".0", x.len(), |k| (x[k] & 0xffff).into());
-    builder.set_cells_with(rows, "shifted", ".1", x.len(), |k| (x[k] >> 16).into());
+    builder.set_mapped(rows, "shifted", ".0", &x, |x| x & 0xffff);
+    builder.set_mapped(rows, "shifted", ".1", &x, |x| x >> 16);
     x.into()
 }
 
 /// Fills one limb of a projection's gains, which is the same in every row of a token block.
 fn fill_gains(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     projection: &str,
     limb: usize,
     gains: &[i32],
 ) {
-    let rows = TokenBlocks { count: 1, ..rows };
-    for suffix in [format!(".{limb}"), format!(".{limb}.sum")] {
-        let name = format!("{projection}.gain");
-        builder.set_cells_with(rows, &name, &suffix, gains.len() << rows.log, |k| {
-            gains[k >> rows.log].into()
-        });
+    let name = format!("{projection}.gain");
+    let write = runs(|run| std::iter::repeat(gains[run.channel]));
+    let mut set = |log: usize, suffix: &str| {
+        let suffix = format!(".{limb}{suffix}");
+        builder.set_cells_with(
+            TraceRows::one_block(log),
+            &name,
+            &suffix,
+            gains.len() << log,
+            &write,
+        );
+    };
+    set(rows.log, "");
+    set(rows.log, ".sum");
+    if rows.last_log < rows.log {
+        set(rows.last_log, ".short");
     }
 }
 
 /// Fills the columns between a branch's projection and its addition to the stream.
 pub(super) fn fill_post_norm(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     branch: &str,
     projection: &str,
     spec: &ResidualProjection,
@@ -87,7 +98,7 @@ pub(super) fn fill_post_norm(
             &name,
             ".fraction",
             0,
-            |k| trace.fractions[k].into(),
+            &mapped(&trace.fractions, identity),
         );
     }
     let limbs = |&gain: &i32| {
@@ -105,7 +116,7 @@ pub(super) fn fill_post_norm(
 pub(super) fn fill_qk_norm(
     builder: &mut ColumnBuilder<'_>,
     model: &Int16Model,
-    rows: TokenBlocks,
+    rows: TraceRows,
     spec: QkNorm,
     side: usize,
     y: &[i16],
@@ -121,7 +132,7 @@ pub(super) fn fill_qk_norm(
 /// Fills the projection to the latents, and their norms.
 pub(super) fn fill_latents(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     spec: Latents,
     trace: &LatentsTrace,
 ) {
@@ -144,25 +155,22 @@ pub(super) fn fill_latents(
 /// Fills the norms of the projection `name`, whose output is `y`.
 pub(super) fn fill_projection_norm(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     name: &str,
     shape: NormShape,
     eps: u64,
     y: &[i16],
     trace: &NormTrace,
 ) {
-    builder.set_cells_with(rows, name, ".low", y.len(), |k| (y[k] & 255).into());
-    builder.set_cells_with(rows, name, ".high", y.len(), |k| (y[k] >> 8).into());
+    builder.set_mapped(rows, name, ".low", y, |y| y & 255);
+    builder.set_mapped(rows, name, ".high", y, |y| y >> 8);
 
     let Blocks { count, log } = shape.blocks;
     let NormShape {
         groups, heads_log, ..
     } = shape;
     // Heads are the low bits of a channel, so a group's cells are one block of rows (token, head).
-    let norm_rows = TokenBlocks {
-        log: rows.log + heads_log,
-        count: 1,
-    };
+    let norm_rows = |block| TraceRows::one_block(rows.log_of(block) + heads_log);
     for group in 0..groups {
         let members = (group..count).step_by(groups);
         let channels: Vec<usize> = members.flat_map(|i| i << log..(i + 1) << log).collect();
@@ -178,15 +186,14 @@ pub(super) fn fill_projection_norm(
                 u: cells(&trace.u, rows, block, &channels),
             };
             let name = format!("{name}_norm.{block}.{group}");
-            norm::fill_block(builder, norm_rows, 0, &name, &x, &norm, eps);
+            norm::fill_block(builder, norm_rows(block), 0, &name, &x, &norm, eps);
         }
     }
 }
 
 /// Returns one token block of some channels of a channel-major array.
-fn cells<T: Copy>(values: &[T], rows: TokenBlocks, block: usize, channels: &[usize]) -> Vec<T> {
-    let run =
-        |channel: &usize| &values[channel * rows.rows() + (block << rows.log)..][..1 << rows.log];
+fn cells<T: Copy>(values: &[T], rows: TraceRows, block: usize, channels: &[usize]) -> Vec<T> {
+    let run = |channel: &usize| &values[channel * rows.rows()..][rows.rows_of(block)];
     channels.iter().flat_map(run).copied().collect()
 }
 

@@ -3,6 +3,7 @@
 
 use super::super::ColumnBuilder;
 use super::features::fill_soft_cap;
+use super::row_blocks::{TraceRows, runs};
 use obelysk_model::infer::int16::Int16HeadTrace;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Bias, Int16Model};
@@ -23,7 +24,8 @@ pub(super) fn fill(
         return;
     };
     let checked_rows: Vec<CheckedRow> = head_rows.iter().map(|row| row.checked).collect();
-    let rows = TokenBlocks::of_head(checked_rows.len());
+    let rows = TraceRows::whole(TokenBlocks::of_head(checked_rows.len()));
+    let row_count = rows.rows();
     builder.set_cells(rows, "selected", "", &trace.u);
     builder.set_cells(rows, "selected", ".sum", &trace.u);
     builder.set_cells(rows, "gap", ".sum", &trace.acc);
@@ -68,7 +70,7 @@ pub(super) fn fill(
             .and_then(|noise| noise.as_ref()?.get(token))
             .copied()
             .unwrap_or(0);
-        let sum = trace.acc[token * rows.rows() + row];
+        let sum = trace.acc[token * row_count + row];
         i64::from(cap.as_ref().map_or(sum, |cap| cap.apply(sum)))
             + i64::from(bias(token))
             + i64::from(noise)
@@ -110,9 +112,8 @@ pub(super) fn fill(
         }
     }
     // Tokens before the target must be strictly smaller, so that ties go to the smallest index.
-    let gap = |k: usize| {
-        let token = k / rows.rows();
-        let row = k % rows.rows();
+    let gap = |token: usize, row: usize| {
+        let k = token * row_count + row;
         if listed[k / 64] >> (k % 64) & 1 == 1 {
             return 0;
         }
@@ -126,17 +127,22 @@ pub(super) fn fill(
         GAP_LOGS[0]
     };
     let cells = trace.acc.len();
-    builder.set_cells_with(rows, "gap", ".0", cells, |k| gap(k) & ((1 << low_log) - 1));
-    builder.set_cells_with(rows, "gap", ".1", cells, |k| gap(k) >> low_log);
+    for (suffix, shift, mask) in [(".0", 0, (1 << low_log) - 1), (".1", low_log, -1)] {
+        let limb = move |token, row| (gap(token, row) >> shift & mask) as i32;
+        let write = runs(|run| run.rows().map(move |row| limb(run.channel, row)));
+        builder.set_cells_with(rows, "gap", suffix, cells, &write);
+    }
     if let Some(table) = table {
-        fill_mass(builder, rows, &table, cells, gap);
+        fill_mass(builder, rows, &table, cells, |k| {
+            gap(k / row_count, k % row_count)
+        });
     }
 }
 
 /// Fills the limbs of each logit's relative probability, and their sums over each row.
 fn fill_mass(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     table: &MassTable,
     cells: usize,
     gap: impl Fn(usize) -> i64 + Sync,
@@ -146,7 +152,8 @@ fn fill_mass(
         .map(|k| table.limbs(gap(k)).map(|limb| limb as u16))
         .collect();
     for (limb, suffix) in [".2", ".3"].into_iter().enumerate() {
-        builder.set_cells_with(rows, "gap", suffix, cells, |k| limbs[k][limb].into());
+        let write = runs(|run| run.of(&limbs).iter().map(|limbs| limbs[limb].into()));
+        builder.set_cells_with(rows, "gap", suffix, cells, &write);
         let mut sums = vec![0i64; rows.rows()];
         for token_limbs in limbs.chunks_exact(rows.rows()) {
             for (sum, limbs) in sums.iter_mut().zip(token_limbs) {

@@ -1,12 +1,14 @@
 //! Fills the columns of one pass of a layer.
 
+use super::row_blocks::TraceRows;
 use super::{
     ColumnBuilder, attention, experts, features, fill_branch_input, fill_projection,
     fill_residual_add, norm,
 };
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace, row_range};
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
-use obelysk_protocol::circuit::{Pass, PublicInput, TokenBlocks};
+use obelysk_protocol::circuit::short_block::ShortBlock;
+use obelysk_protocol::circuit::{Pass, PublicInput};
 
 /// Fills the columns of the layer `spec`, whose incoming hidden state is `state`.
 pub(super) fn fill(
@@ -22,15 +24,24 @@ pub(super) fn fill(
         let index = model.layers.iter().position(|l| std::ptr::eq(l, spec));
         Pass::whole(index.unwrap_or(0), input.tokens())
     });
-    let rows = TokenBlocks {
+    let all_rows = TraceRows {
+        last_log: feature_trace
+            .short_block
+            .map_or(pass.tokens.log, ShortBlock::log),
+        ..TraceRows::whole(pass.tokens)
+    };
+    // A text with a short block has only one pass.
+    let rows = TraceRows {
         count: pass.blocks.len(),
-        ..pass.tokens
+        ..all_rows
     };
     let features = spec.features();
+    let state = row_range(state, pass.tokens.rows(), &(0..all_rows.rows()));
     let x = &state[..state.len().min(trace.u.len())];
-    builder.set_cells(pass.tokens, "input.x", "", x);
-    builder.set_cells(pass.tokens, "input.u", "", &trace.u);
-    let x = row_range(x, pass.tokens.rows(), &pass.rows());
+    builder.set_cells(all_rows, "input.x", "", x);
+    builder.set_cells(all_rows, "input.u", "", &trace.u);
+    let first = pass.rows().start;
+    let x = row_range(x, all_rows.rows(), &(first..first + rows.rows()));
     let mut x = features::fill_shifted_stream(builder, rows, &x, features.stream_shift);
     let mut additions = [spec.o.clone(), spec.down.clone()];
     if let Some((norms, traces)) = features.post_norms.zip(feature_trace.post_norms.as_ref()) {
@@ -48,7 +59,8 @@ pub(super) fn fill(
         }
     }
     if spec.has_attention() {
-        let keys = pass.keys(input, spec.window);
+        let mut keys = pass.keys(input, spec.window);
+        keys.ranges.truncate(rows.rows());
         attention::fill(builder, model, spec, &keys, rows, trace, feature_trace);
         fill_residual_add(builder, rows, "attn", &additions[0], &x, &trace.attn);
         x = (&trace.attn.x).into();
@@ -78,7 +90,7 @@ pub(super) fn fill(
 
 fn fill_feed_forward(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     spec: &Int16Layer,
     trace: &Int16LayerTrace,
 ) {

@@ -12,9 +12,10 @@ mod head;
 mod hidden_text;
 mod layer;
 mod norm;
+mod row_blocks;
 mod softmax;
 
-use super::{ColumnBuilder, WitnessError, add_multiplicities, write_cells, write_in_parallel};
+use super::{ColumnBuilder, WitnessError, add_multiplicities};
 use obelysk_model::infer::int16::{
     FeatureTrace, Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, ProjectionTrace,
     ResidualAddTrace,
@@ -22,6 +23,8 @@ use obelysk_model::infer::int16::{
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, ResidualProjection};
 use obelysk_protocol::circuit::{Circuit, PublicInput, TokenBlocks};
 use obelysk_protocol::field::M31;
+use row_blocks::{CellWriter, RowBlock, TraceRows, mapped, narrowed, runs};
+use std::convert::identity;
 
 #[doc(hidden)]
 pub use crate::compat::witness_int16::*;
@@ -84,7 +87,7 @@ pub fn columns_without_multiplicities(
 }
 
 /// Like [`columns_without_multiplicities`], but also for a layer with features, whose intermediate
-/// values are in `features`.
+/// values are in `features`. If that has a short block, `circuit` must be the shortened one.
 ///
 /// # Errors
 /// [`WitnessError::Column`] if the circuit and the traces do not match.
@@ -96,7 +99,7 @@ pub fn columns_with_features(
     features: &FeatureTrace,
 ) -> Result<Vec<Vec<M31>>, WitnessError> {
     let mut builder = ColumnBuilder::new(circuit);
-    let rows = TokenBlocks::blocks(input.tokens());
+    let rows = TraceRows::whole(TokenBlocks::blocks(input.tokens()));
     hidden_text::fill_token_list(&mut builder, input);
     match trace {
         Trace::Embed(t) => {
@@ -132,121 +135,18 @@ pub fn columns_with_features(
     builder.finish()
 }
 
-/// One block of rows in a channel-major array.
-#[derive(Clone, Copy)]
-struct RowBlock {
-    rows: TokenBlocks,
-    block: usize,
-    channels: usize,
-}
-
-impl ColumnBuilder<'_> {
-    /// Sets the columns `{prefix}.0{suffix}`, `{prefix}.1{suffix}`, … from a channel-major array.
-    /// The numbering runs through all channel blocks of the first row block, then those of the
-    /// second, and so on.
-    fn set_cells<T: Copy + Into<i64> + Sync>(
-        &mut self,
-        rows: TokenBlocks,
-        prefix: &str,
-        suffix: &str,
-        values: &[T],
-    ) {
-        self.set_cells_with(rows, prefix, suffix, values.len(), |k| values[k].into());
-    }
-
-    /// Like [`Self::set_cells`], for `count` values that are computed from their index.
-    fn set_cells_with(
-        &mut self,
-        rows: TokenBlocks,
-        prefix: &str,
-        suffix: &str,
-        count: usize,
-        value: impl Fn(usize) -> i64 + Sync,
-    ) {
-        let channels = count / rows.rows();
-        (0..rows.count).fold(0, |first, block| {
-            self.set_row_block(
-                RowBlock {
-                    rows,
-                    block,
-                    channels,
-                },
-                prefix,
-                suffix,
-                first,
-                &value,
-            )
-        });
-    }
-
-    /// Sets the channel blocks of one row block, starting at column `{prefix}.{first}{suffix}`.
-    /// Returns the next unused column number.
-    fn set_row_block(
-        &mut self,
-        row_block: RowBlock,
-        prefix: &str,
-        suffix: &str,
-        first: usize,
-        value: impl Fn(usize) -> i64 + Sync,
-    ) -> usize {
-        let RowBlock {
-            rows,
-            block,
-            channels,
-        } = row_block;
-        let row_count = rows.rows();
-        let mut next = first;
-        let mut channel = 0;
-        while channel < channels {
-            let id = self
-                .column_indices
-                .get(format!("{prefix}.{next}{suffix}").as_str())
-                .copied();
-            let log = id.map_or(0, |i| {
-                self.circuit.columns.get(i).map_or_else(
-                    || self.circuit.sums[i - self.circuit.columns.len()].log_size,
-                    |c| c.log_size,
-                )
-            });
-            let size = 1usize << log.saturating_sub(rows.log);
-            let Some(i) = id.filter(|_| log >= rows.log && channel + size <= channels) else {
-                self.mismatch
-                    .get_or_insert_with(|| format!("{prefix}.{next}{suffix}"));
-                break;
-            };
-            // A column has one run of cells per channel, and the run is contiguous in the array.
-            // With one block of rows, the runs follow each other.
-            self.columns[i] = write_in_parallel(1 << log, &|first, cells| {
-                let run_len = if rows.count == 1 {
-                    cells.len()
-                } else {
-                    1 << rows.log
-                };
-                for (run, cells) in cells.chunks_mut(run_len).enumerate() {
-                    let k = first + (run << rows.log);
-                    let row = (block << rows.log) + (k & ((1 << rows.log) - 1));
-                    write_cells(cells, (channel + (k >> rows.log)) * row_count + row, &value);
-                }
-            });
-            channel += size;
-            next += 1;
-        }
-        next
-    }
-}
-
 /// Fills the three limbs of the residual stream: the two low bytes and the remaining high bits.
-fn fill_limbs(builder: &mut ColumnBuilder<'_>, rows: TokenBlocks, name: &str, x: &[i32]) {
-    builder.set_cells_with(rows, name, ".0", x.len(), |k| (x[k] & 255).into());
-    builder.set_cells_with(rows, name, ".1", x.len(), |k| (x[k] >> 8 & 255).into());
-    builder.set_cells_with(rows, name, ".2", x.len(), |k| (x[k] >> 16).into());
+fn fill_limbs(builder: &mut ColumnBuilder<'_>, rows: TraceRows, name: &str, x: &[i32]) {
+    builder.set_mapped(rows, name, ".0", x, |x| x & 255);
+    builder.set_mapped(rows, name, ".1", x, |x| x >> 8 & 255);
+    builder.set_mapped(rows, name, ".2", x, |x| x >> 16);
 }
 
 /// Fills the columns of a projection of a norm's output: the result, and the accumulator that it is
 /// rounded from.
 fn fill_projection(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     name: &str,
     trace: &ProjectionTrace,
 ) {
@@ -257,24 +157,20 @@ fn fill_projection(
 /// Fills the two limbs of the input of `o` or `down`.
 fn fill_branch_input(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     name: &str,
     input: &[i32],
     low_bits: u8,
 ) {
-    builder.set_cells_with(rows, name, ".0", input.len(), |k| {
-        (input[k] & ((1 << low_bits) - 1)).into()
-    });
-    builder.set_cells_with(rows, name, ".1", input.len(), |k| {
-        (input[k] >> low_bits).into()
-    });
+    builder.set_mapped(rows, name, ".0", input, move |v| v & ((1 << low_bits) - 1));
+    builder.set_mapped(rows, name, ".1", input, move |v| v >> low_bits);
 }
 
 /// Fills the columns that add a branch's output to the residual stream `x`. Channel blocks are
 /// numbered from 0 in every row block.
 fn fill_residual_add(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     name: &str,
     projection: &ResidualProjection,
     x: &[i32],
@@ -282,20 +178,25 @@ fn fill_residual_add(
 ) {
     // `trace.low` and `trace.high` are the accumulators of the input's two limbs, and the low limb
     // has `projection.low` bits. `carry` is the low accumulator rounded to the high one's scale.
-    let carry =
-        |k: usize| (i64::from(trace.low[k]) + (1 << (projection.low - 1))) >> projection.low;
+    let low_bits = projection.low;
+    let carry = move |low: i32| (low >> low_bits) + (low >> (low_bits - 1) & 1);
     // `wrap` is the part of the total that does not reach the stream: the bits that the shift
     // drops, plus any wrap-around of the stream.
-    let row_count = rows.rows();
-    let wrap = |k: usize| {
-        let bias = match projection.bias.as_slice() {
-            [] => 0,
-            biases => biases.get(k / row_count).copied().unwrap_or(0),
-        };
-        let high =
-            i64::from(trace.high[k]) + carry(k) + i64::from(bias) + ((1 << projection.shift) >> 1);
-        high - ((i64::from(trace.x[k]) - i64::from(x[k])) << projection.shift)
-    };
+    let shift = projection.shift;
+    let wrap = runs(
+        #[inline(always)]
+        |run| {
+            let bias = projection.bias.get(run.channel).copied().unwrap_or(0);
+            let constant = i64::from(bias) + ((1 << shift) >> 1);
+            let sums = run.of(&trace.low).iter().zip(run.of(&trace.high));
+            let streams = run.of(x).iter().zip(run.of(&trace.x));
+            sums.zip(streams)
+                .map(move |((&low, &high), (&before, &after))| {
+                    let total = i64::from(high) + i64::from(carry(low)) + constant;
+                    narrowed(total - ((i64::from(after) - i64::from(before)) << shift))
+                })
+        },
+    );
     for block in 0..rows.count {
         let name = format!("{name}.{block}");
         let row_block = RowBlock {
@@ -303,17 +204,19 @@ fn fill_residual_add(
             block,
             channels: trace.x.len() / rows.rows(),
         };
-        builder.set_row_block(row_block, &name, ".x0", 0, |k| (trace.x[k] & 255).into());
-        builder.set_row_block(row_block, &name, ".x1", 0, |k| {
-            (trace.x[k] >> 8 & 255).into()
-        });
-        builder.set_row_block(row_block, &name, ".x2", 0, |k| (trace.x[k] >> 16).into());
-        builder.set_row_block(row_block, &name, ".wrap", 0, wrap);
-        builder.set_row_block(row_block, &name, ".top", 0, |k| carry(k) >> 16);
         // After a post-norm, the accumulators are expressions and have no rows to fill.
-        if builder.has_column(&format!("{name}.0.low")) {
-            builder.set_row_block(row_block, &name, ".low", 0, |k| trace.low[k].into());
-            builder.set_row_block(row_block, &name, ".high", 0, |k| trace.high[k].into());
+        let has_sums = builder.has_column(&format!("{name}.0.low"));
+        let mut set = |suffix, write: &dyn CellWriter| {
+            builder.set_row_block(row_block, &name, suffix, 0, write);
+        };
+        set(".x0", &mapped(&trace.x, |x| x & 255));
+        set(".x1", &mapped(&trace.x, |x| x >> 8 & 255));
+        set(".x2", &mapped(&trace.x, |x| x >> 16));
+        set(".wrap", &wrap);
+        set(".top", &mapped(&trace.low, move |low| carry(low) >> 16));
+        if has_sums {
+            set(".low", &mapped(&trace.low, identity));
+            set(".high", &mapped(&trace.high, identity));
         }
     }
 }

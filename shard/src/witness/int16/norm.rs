@@ -5,10 +5,12 @@
 //! `s >> 2 sigma`. The scale is `mantissa = floor(recip 2^(15 - sigma))`, committed as its low byte
 //! `r0` and the rest `r1`. The output is `u`.
 
-use super::{ColumnBuilder, RowBlock};
+use super::ColumnBuilder;
+use super::row_blocks::{RowBlock, TraceRows, mapped};
 use obelysk_model::infer::int16::NormTrace;
-use obelysk_protocol::circuit::TokenBlocks;
+use obelysk_model::wide;
 use obelysk_protocol::circuit::int16::{EXACT, SIGMA};
+use std::convert::identity;
 
 /// Number of bits per word in the carry chain.
 const WORD_LOG: usize = 16;
@@ -16,7 +18,7 @@ const WORD_LOG: usize = 16;
 /// Fills the columns of the norm `name`, applied to the residual stream `x`.
 pub(super) fn fill(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     name: &str,
     x: &[i32],
     trace: &NormTrace,
@@ -38,7 +40,7 @@ pub(super) fn fill(
 /// Like [`fill`], for one block of rows.
 pub(super) fn fill_block(
     builder: &mut ColumnBuilder<'_>,
-    rows: TokenBlocks,
+    rows: TraceRows,
     block: usize,
     name: &str,
     x: &[i32],
@@ -54,13 +56,12 @@ pub(super) fn fill_block(
         name,
         ".u",
         0,
-        |k| trace.u[k].into(),
+        &mapped(&trace.u, identity),
     );
-    let first = block << rows.log;
     let mut set_row_column = |column: &str, value: &dyn Fn(usize) -> i64| {
         builder.set(
             &format!("{name}.row.{column}"),
-            (first..first + (1 << rows.log)).map(value),
+            rows.rows_of(block).map(value),
         );
     };
     // The 64-bit sum of squares, as 32 base-4 digits.
@@ -89,7 +90,7 @@ pub(super) fn fill_block(
     set_row_column("rest", &|i| {
         (trace.recip[i] & ((1 << dropped_bits(i)) - 1)).into()
     });
-    fill_squares(builder, name, x, rows, first, trace, eps);
+    fill_squares(builder, name, x, rows, block, trace, eps);
 }
 
 /// Fills the sum of squares: the sums of limb products, their low and high parts, and the carries
@@ -98,45 +99,38 @@ fn fill_squares(
     builder: &mut ColumnBuilder<'_>,
     name: &str,
     x: &[i32],
-    rows: TokenBlocks,
-    first: usize,
+    rows: TraceRows,
+    block: usize,
     trace: &NormTrace,
     eps: u64,
 ) {
-    let size = 1usize << rows.log;
-    let mut sums = [[0i64; 6]; 1].repeat(size);
-    for channel in x.chunks_exact(rows.rows()) {
-        for (sums, &x) in sums.iter_mut().zip(&channel[first..]) {
-            let [a, b, c] = [x & 255, x >> 8 & 255, x >> 16].map(i64::from);
-            for (sum, product) in sums
-                .iter_mut()
-                .zip([a * a, a * b, a * c, b * b, b * c, c * c])
-            {
-                *sum += product;
-            }
-        }
-    }
+    let first = rows.rows_of(block).start;
+    let size = rows.rows_of(block).len();
     // `s{i}{j}` is the sum of the products of limbs `i` and `j`. It has weight `2^(8 (i + j))`,
     // doubled if `i != j`. Add its low and high parts to the 16-bit words that they fall in.
     let mut words = vec![[0i64; 4]; size];
-    for (k, (i, j)) in [(0, 0), (0, 1), (0, 2), (1, 1), (1, 2), (2, 2)]
-        .into_iter()
-        .enumerate()
-    {
-        builder.set(&format!("{name}.s{i}{j}"), sums.iter().map(|s| s[k]));
+    for (i, j) in [(0, 0), (0, 1), (0, 2), (1, 1), (1, 2), (2, 2)] {
+        let mut sums = vec![0i64; size];
+        let [mask_i, mask_j] = [i, j].map(|limb| if limb < 2 { 255 } else { -1 });
+        wide!(for channel in x.chunks_exact(rows.rows()) {
+            for (sum, &x) in sums.iter_mut().zip(&channel[first..]) {
+                *sum += i64::from((x >> (8 * i) & mask_i) * (x >> (8 * j) & mask_j));
+            }
+        });
+        builder.set(&format!("{name}.s{i}{j}"), sums.iter().copied());
         builder.set(
             &format!("{name}.row.s{i}{j}l"),
-            sums.iter().map(|s| s[k] & 0xffff),
+            sums.iter().map(|s| s & 0xffff),
         );
         builder.set(
             &format!("{name}.row.s{i}{j}h"),
-            sums.iter().map(|s| s[k] >> WORD_LOG),
+            sums.iter().map(|s| s >> WORD_LOG),
         );
         let weight = if i == j { 1 } else { 2 };
         for (words, s) in words.iter_mut().zip(&sums) {
             for (part, shift) in [
-                (s[k] & 0xffff, 8 * (i + j)),
-                (s[k] >> WORD_LOG, 8 * (i + j) + WORD_LOG),
+                (s & 0xffff, 8 * (i + j)),
+                (s >> WORD_LOG, 8 * (i + j) + WORD_LOG),
             ] {
                 words[shift / WORD_LOG] += part * (weight << (shift % WORD_LOG));
             }

@@ -20,6 +20,7 @@ use obelysk_coordinator_core::{JobId, NodeId};
 use obelysk_net::identity::Id;
 use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::stages::Prefix;
+use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::wire::BlobRef;
 use tokio::sync::mpsc;
 
@@ -55,8 +56,7 @@ pub(super) struct ExportRequest {
     pub(super) job: JobId,
     /// The job's prompts with their completions.
     pub(super) texts: Vec<Prompt>,
-    /// Number of rows needed to pad the job's tokens to whole blocks, the equal groups of rows that
-    /// a proof works on.
+    /// Number of padding rows that the proof covers after the job's tokens.
     pub(super) padding_rows: usize,
     /// Carries the uploaded results. The channel needs no bound, because each segment is uploaded
     /// at most once.
@@ -96,6 +96,8 @@ pub(super) struct UploadGrant {
 impl Export {
     pub(super) fn new(request: ExportRequest, prefixes: Vec<Prefix>, widths: &[usize]) -> Self {
         let rows = prefixes.iter().map(|prefix| prefix.rows).sum::<usize>() + request.padding_rows;
+        // A state has whole blocks, even if the proof's last block is short.
+        let rows = TokenBlocks::blocks(rows).rows();
         let state_bytes = widths
             .iter()
             .map(|width| (rows * width * size_of::<i32>()) as u64)

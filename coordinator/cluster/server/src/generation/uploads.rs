@@ -10,6 +10,7 @@ use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
+use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::wire::BlobRef;
 use tokio::sync::{mpsc, oneshot};
 
@@ -37,9 +38,9 @@ pub(crate) async fn forward_results(
     let Some(input) = shared.checker.public_input(&model, spec) else {
         return ForwardResults::default();
     };
-    let is_grouped = shared
-        .checker
-        .registration(&model)
+    let registered = shared.checker.registration(&model);
+    let is_grouped = registered
+        .as_ref()
         .is_some_and(|registered| registered.is_grouped());
     // Stages save the states between layers, but without groups a long text also needs those
     // between passes.
@@ -56,7 +57,11 @@ pub(crate) async fn forward_results(
         text.completion = ids.by_ref().take(sequence.completion as usize).collect();
         texts.push(text);
     }
-    let padding_rows = TokenBlocks::blocks(input.tokens()).rows() - input.tokens();
+    let tokens = input.tokens();
+    let short_block = registered.and_then(|registered| registered.short_block(tokens));
+    let proved_rows =
+        short_block.map_or(TokenBlocks::blocks(tokens).rows(), ShortBlock::proved_rows);
+    let padding_rows = proved_rows - tokens;
     let (results, mut receiver) = mpsc::unbounded_channel();
     shared
         .generation

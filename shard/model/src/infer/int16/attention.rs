@@ -1,6 +1,6 @@
 //! Computes the int16 decoder's attention for all rows (tokens) at once, with one parallel task per
-//! query head. Rows are grouped into equal token blocks, and every score is returned for each pair
-//! of blocks that is not fully masked.
+//! query head. Rows are grouped into token blocks, of which the last may be short. Every score is
+//! returned for each pair of blocks that is not fully masked.
 
 use super::super::forward::AttentionOutput;
 use super::features::ScoreScale;
@@ -140,9 +140,9 @@ pub(super) fn attention(
         .for_each(|(head, ((scores, lambda), mixed))| {
             let q = q_layout.rows(q, head, rows);
             let k = k_layout.rows(k, head % kv_heads, key_rows);
-            let block_rows = 1usize << block_log;
-            for first_query in (0..rows).step_by(block_rows) {
-                let visible = &visible[first_query..first_query + block_rows];
+            for (block, visible) in visible.chunks(1 << block_log).enumerate() {
+                let first_query = block << block_log;
+                let block_rows = visible.len();
                 // If any key of a block is visible, scores are computed for the whole block.
                 let first_key = visible.iter().map(|s| s.0).min().unwrap_or(0) as usize
                     >> block_log

@@ -5,6 +5,7 @@
 use super::trace::{NormTrace, ProjectionTrace, ResidualAddTrace};
 use obelysk_protocol::circuit::Pass;
 use obelysk_protocol::circuit::descriptor::{Latents, NormSpec};
+use obelysk_protocol::circuit::short_block::ShortBlock;
 
 /// Trace of a layer's features. A field is `None` if the layer lacks that feature.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,6 +24,8 @@ pub struct FeatureTrace {
     pub value_norm: Option<NormTrace>,
     /// The latents, which have the rows of the keys.
     pub latents: Option<LatentsTrace>,
+    /// The short block with which this trace and the layer's end, if its dropped rows were skipped.
+    pub short_block: Option<ShortBlock>,
 }
 
 /// Trace of the latents.

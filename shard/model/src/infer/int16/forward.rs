@@ -263,13 +263,13 @@ pub(super) fn wrap_stream(descriptor: &Int16Model, value: i32) -> i32 {
 /// Computes the RMSNorm of every row.
 pub(super) fn norm(spec: &NormSpec, x: &[i32], rows: usize) -> NormTrace {
     let mut s = vec![spec.eps; rows];
-    for row in x.chunks_exact(rows) {
-        s.iter_mut()
-            .zip(row)
-            .for_each(|(s, &x)| *s = s.wrapping_add(u64::from(x.unsigned_abs()).pow(2)));
-    }
+    crate::wide!(for row in x.chunks_exact(rows) {
+        for (s, &x) in s.iter_mut().zip(row) {
+            *s = s.wrapping_add(u64::from(x.unsigned_abs()).pow(2));
+        }
+    });
     let mut out = NormTrace {
-        u: Vec::with_capacity(x.len()),
+        u: vec![0; x.len()],
         ..NormTrace::default()
     };
     for &s in &s {
@@ -282,13 +282,13 @@ pub(super) fn norm(spec: &NormSpec, x: &[i32], rows: usize) -> NormTrace {
         out.recip.push(recip);
         out.mantissa.push(mantissa);
     }
-    x.chunks_exact(rows).for_each(|row| {
-        out.u.extend(
-            row.iter()
-                .zip(&out.mantissa)
-                .map(|(&x, &m)| normalise_element(x, m)),
-        )
-    });
+    crate::wide!(
+        for (u, row) in out.u.chunks_exact_mut(rows).zip(x.chunks_exact(rows)) {
+            for ((u, &x), &mantissa) in u.iter_mut().zip(row).zip(&out.mantissa) {
+                *u = normalise_element(x, mantissa);
+            }
+        }
+    );
     out.s = s;
     out
 }

@@ -3,16 +3,16 @@
 use super::super::InferError;
 use super::super::forward::AttentionOutput;
 use super::super::products::{ProductCache, SegmentProducts};
-use super::attention::{HeadLayout, attention};
+use super::attention::attention;
 use super::experts::Mixture;
 use super::feature_trace::{FeatureTrace, LatentsTrace, PostNormTrace};
 use super::features::{ScoreScale, coarsen, post_norm, qk_norm, value_norm};
 use super::forward::{
-    activate, add_biases, add_to_stream, gated_product, norm, rotate_pair, round_accumulator,
-    split_limbs,
+    activate, add_biases, add_to_stream, gated_product, norm, round_accumulator, split_limbs,
 };
 use super::range::{Overflow, RangeMonitor};
-use super::state::{input_norm, row_range};
+use super::rope::{rotate_heads, rotations};
+use super::state::{input_norm_of_rows, row_range};
 use super::trace::{Int16LayerTrace, ProjectionTrace, ResidualAddTrace};
 use super::{positions_of, shape};
 use crate::biases::Biases;
@@ -21,10 +21,10 @@ use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::{
     Bias, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, ResidualProjection,
 };
-use obelysk_protocol::circuit::int16::rope_tables;
 use obelysk_protocol::circuit::passes::VisibleKeys;
+use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::circuit::{Pass, PublicInput};
-use std::sync::Arc;
+use std::ops::Range;
 
 /// Runs layer `index` (counted from 0) on the hidden state `x`.
 ///
@@ -86,8 +86,39 @@ pub fn layer_pass_cached(
     input: &PublicInput,
     cache: Option<&ProductCache>,
 ) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
+    run_pass(descriptor, pass, weights, state, input, cache, None)
+}
+
+/// Like [`layer_pass_cached`], but skips the rows that the text's [`ShortBlock`] drops, if it has
+/// one. `state` has whole blocks, whereas the traces have only the remaining rows.
+///
+/// # Errors
+/// Same as [`layer`].
+pub fn shortened_layer(
+    descriptor: &Int16Model,
+    index: usize,
+    weights: &SegmentWeights,
+    state: &[i32],
+    input: &PublicInput,
+    cache: Option<&ProductCache>,
+) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
+    let pass = Pass::whole(index, input.tokens());
+    let short_block = ShortBlock::for_tokens(input.tokens());
+    run_pass(descriptor, &pass, weights, state, input, cache, short_block)
+}
+
+fn run_pass(
+    descriptor: &Int16Model,
+    pass: &Pass,
+    weights: &SegmentWeights,
+    state: &[i32],
+    input: &PublicInput,
+    cache: Option<&ProductCache>,
+    short_block: Option<ShortBlock>,
+) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
     let spec = shape::check_pass(descriptor, pass, weights, state, input)?;
-    let rows = pass.rows();
+    let state_rows = short_block.map_or(pass.tokens.rows(), ShortBlock::proved_rows);
+    let rows = pass.rows().start..pass.rows().end.min(state_rows);
     let mut layer = LayerPass {
         pass,
         descriptor,
@@ -100,14 +131,19 @@ pub fn layer_pass_cached(
             matrices: &weights.matrices,
         },
         hidden_biases: Biases::from_weights(weights),
+        state_rows,
         rows: rows.len(),
         tokens: (rows.start..rows.end.min(input.tokens())).len(),
         monitor: RangeMonitor::new(descriptor, pass.layer),
         trace: Int16LayerTrace::default(),
         feature_trace: FeatureTrace::default(),
     };
-    layer.run(state, input);
-    layer.feature_trace.pass = (rows.len() < pass.tokens.rows()).then(|| pass.clone());
+    layer.run(
+        &row_range(state, pass.tokens.rows(), &(0..state_rows)),
+        input,
+    );
+    layer.feature_trace.short_block = short_block;
+    layer.feature_trace.pass = (rows.len() < state_rows).then(|| pass.clone());
     Ok((layer.trace, layer.feature_trace))
 }
 
@@ -129,34 +165,6 @@ fn project(
     ProjectionTrace { acc, y }
 }
 
-/// Applies the rotary embedding (RoPE) to the queries or keys `y`. `rotations` has the cosines and
-/// sines of each part of a head, for rows that end with those of `y`.
-fn rotate_heads(
-    descriptor: &Int16Model,
-    heads: u32,
-    y: &[i16],
-    rotations: &[[Arc<Vec<i32>>; 2]],
-) -> Vec<i16> {
-    let rows = y.len() / (heads as usize * descriptor.head_dim as usize);
-    let part_log = descriptor.qk_part_log();
-    let half = descriptor.head_dim as usize / 2;
-    let layout = HeadLayout::new(descriptor, heads, part_log);
-    let mut out = vec![0i16; y.len()];
-    for head in 0..heads as usize {
-        for j in 0..half {
-            let [cos, sin] = &rotations[j >> part_log];
-            let at = ((j & ((1 << part_log) - 1)) + 1) * (cos.len() >> part_log) - rows;
-            let a = layout.channel(head, j) * rows;
-            let b = layout.channel(head, j + half) * rows;
-            for t in 0..rows {
-                [out[a + t], out[b + t]] =
-                    rotate_pair([y[a + t], y[b + t]], [cos[at + t], sin[at + t]]);
-            }
-        }
-    }
-    out
-}
-
 /// A layer's forward pass, whose steps fill in the traces.
 struct LayerPass<'a> {
     descriptor: &'a Int16Model,
@@ -166,6 +174,9 @@ struct LayerPass<'a> {
     matrices: LayerMatrices<'a, Matrix>,
     products: SegmentProducts<'a, Matrix>,
     hidden_biases: Biases,
+    /// Number of rows in all token blocks, without dropped ones.
+    state_rows: usize,
+    /// Number of those to which the layer is applied.
     rows: usize,
     /// Number of rows that are not padding.
     tokens: usize,
@@ -175,6 +186,12 @@ struct LayerPass<'a> {
 }
 
 impl LayerPass<'_> {
+    /// Returns the rows of some token blocks, without dropped ones.
+    fn rows_of(&self, blocks: &Range<usize>) -> Range<usize> {
+        let rows = self.pass.rows_of(blocks);
+        rows.start..rows.end.min(self.state_rows)
+    }
+
     fn gains(&self, kind: FeatureMatrix) -> Vec<i32> {
         gains::read(
             self.matrices.feature(kind),
@@ -189,12 +206,9 @@ impl LayerPass<'_> {
             pass,
             ..
         } = *self;
-        self.trace.u = input_norm(descriptor, pass, state);
-        let x = row_range(
-            &state[..self.trace.u.len()],
-            pass.tokens.rows(),
-            &pass.rows(),
-        );
+        let own_rows = self.rows_of(&pass.blocks);
+        self.trace.u = input_norm_of_rows(descriptor, pass, state, self.state_rows);
+        let x = row_range(&state[..self.trace.u.len()], self.state_rows, &own_rows);
         let mut x: Vec<i32> = x
             .iter()
             .map(|&x| coarsen(x, self.features.stream_shift))
@@ -213,8 +227,7 @@ impl LayerPass<'_> {
             if spec.has_attention() {
                 self.trace.ffn_norm = norm(&spec.ffn_norm, &x, self.rows);
             } else {
-                self.trace.ffn_norm.u =
-                    row_range(&self.trace.u, pass.tokens.rows(), &pass.rows()).into();
+                self.trace.ffn_norm.u = row_range(&self.trace.u, self.state_rows, &own_rows).into();
             }
             let acc = self.feed_forward();
             let (sum, post_norm) = self.add_branch(1, &spec.down, &x, &acc);
@@ -243,9 +256,9 @@ impl LayerPass<'_> {
             [&self.spec.k_bias[..], self.hidden_biases.hidden(Bias::K)],
             [&self.features.v_bias[..], &[]],
         ];
-        let key_rows = self.pass.rows_of(&keys.blocks);
+        let key_rows = self.rows_of(&keys.blocks);
         let rows = key_rows.len();
-        let mut u = row_range(&self.trace.u, self.pass.tokens.rows(), &key_rows);
+        let mut u = row_range(&self.trace.u, self.state_rows, &key_rows);
         if let Some(spec) = self.features.latents {
             let all = project(
                 &self.products,
@@ -284,6 +297,7 @@ impl LayerPass<'_> {
     /// projection.
     fn attend(&mut self, input: &PublicInput, keys: &VisibleKeys) -> Vec<i32> {
         let descriptor = self.descriptor;
+        let key_rows = self.rows_of(&keys.blocks);
         let trace = &mut self.trace;
         let [mut q, mut k] = match &self.feature_trace.qk_norm {
             Some([q, k]) => [&q.scaled, &k.scaled],
@@ -291,16 +305,13 @@ impl LayerPass<'_> {
         };
         if descriptor.rotates() {
             let own_frequencies = self.features.frequencies.as_ref();
-            let rows = self.pass.rows_of(&keys.blocks);
-            // Treat all rows as a single block.
-            let tables = rope_tables(
+            let tables = rotations(
                 own_frequencies.unwrap_or(&descriptor.frequencies),
-                &positions_of(input)[rows.clone()],
-                rows.len().next_power_of_two().trailing_zeros() as usize,
+                &positions_of(input)[key_rows],
                 descriptor.qk_part_log(),
             );
             trace.turned = [(descriptor.heads, q), (descriptor.kv_heads, k)]
-                .map(|(heads, y)| rotate_heads(descriptor, heads, y, &tables[0]));
+                .map(|(heads, y)| rotate_heads(descriptor, heads, y, &tables));
             [q, k] = trace.turned.each_ref();
         }
         let value_norm = self.feature_trace.value_norm.as_ref();
@@ -312,7 +323,7 @@ impl LayerPass<'_> {
             descriptor,
             &ScoreScale::new(self.spec),
             [q, k, value_norm.map_or(&trace.qkv[2].y, |norm| &norm.u)],
-            &keys.ranges,
+            &keys.ranges[..self.rows],
             self.pass.tokens.log,
         );
         // Drop the attention weights' 15 fractional bits, with rounding.

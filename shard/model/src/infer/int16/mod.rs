@@ -18,6 +18,7 @@ mod forward;
 mod layer;
 mod range;
 pub mod reference;
+mod rope;
 mod routing;
 pub mod score;
 mod shape;
@@ -36,8 +37,8 @@ pub use feature_trace::{
 pub use features::LogitCap;
 pub(crate) use forward::head_accumulators;
 pub use forward::{embed, head, head_cached, normalised_stream};
-pub use layer::{layer, layer_pass, layer_pass_cached, layer_with_features};
-pub use state::{input_norm, row_range, state_after};
+pub use layer::{layer, layer_pass, layer_pass_cached, layer_with_features, shortened_layer};
+pub use state::{input_norm, pad_to_blocks, row_range, state_after};
 pub use trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,
 };

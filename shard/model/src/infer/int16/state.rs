@@ -4,15 +4,24 @@
 use super::features::coarsen;
 use super::forward::norm;
 use super::trace::Int16LayerTrace;
-use obelysk_protocol::circuit::Pass;
 use obelysk_protocol::circuit::descriptor::{Int16Model, LayerFeatures};
+use obelysk_protocol::circuit::{Pass, TokenBlocks};
 use std::borrow::Cow;
 use std::ops::Range;
 
 /// Returns the normalised stream of all rows of the state that enters `pass`.
 #[must_use]
 pub fn input_norm(model: &Int16Model, pass: &Pass, state: &[i32]) -> Vec<i16> {
-    let rows = pass.tokens.rows();
+    input_norm_of_rows(model, pass, state, pass.tokens.rows())
+}
+
+/// Like [`input_norm`], for a state that has only the first `rows` rows.
+pub(super) fn input_norm_of_rows(
+    model: &Int16Model,
+    pass: &Pass,
+    state: &[i32],
+    rows: usize,
+) -> Vec<i16> {
     let (x, shared) = state.split_at(state.len().min(model.width as usize * rows));
     if !shared.is_empty() {
         return shared.iter().map(|&u| u as i16).collect();
@@ -84,6 +93,19 @@ pub fn row_range<'a, T: Copy>(values: &'a [T], rows: usize, range: &Range<usize>
     }
     let lines = values.chunks_exact(rows).map(|line| &line[range.clone()]);
     lines.collect::<Vec<_>>().concat().into()
+}
+
+/// Fills the last token block of a state of `rows` rows with zeros. That is the value which the rows
+/// dropped from a short block have in every hidden state.
+#[must_use]
+pub fn pad_to_blocks(state: Vec<i32>, rows: usize) -> Vec<i32> {
+    let padded_rows = TokenBlocks::blocks(rows).rows();
+    if rows == 0 || rows == padded_rows {
+        return state;
+    }
+    let mut padded = vec![0; state.len() / rows * padded_rows];
+    replace_rows(&mut padded, padded_rows, &(0..rows), &state);
+    padded
 }
 
 fn replace_rows<T: Copy>(values: &mut [T], rows: usize, range: &Range<usize>, new: &[T]) {

@@ -153,7 +153,7 @@ impl Deployment {
                     .iter()
                     .all(|prefix| replica.has_rows(*prefix))
                 {
-                    // A proof works on whole blocks of rows, so filler rows must follow the texts.
+                    // A proof works on blocks of rows, so filler rows must follow the texts.
                     match std::mem::take(&mut export.request.padding_rows) {
                         0 => {
                             let route = replica.route();
