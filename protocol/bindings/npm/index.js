@@ -2,6 +2,8 @@
 // whole API responses. It is one file, so that a page can serve it without a bundler.
 
 const LENGTH_BYTES = 4;
+// Enough for the circuits of 30 layers and a few short texts. WebAssembly's memory never shrinks.
+const MAX_CACHE_BYTES = 64 << 20;
 
 /** The verifier rejected the proof. The message gives the reason. */
 export class Rejected extends Error {
@@ -56,7 +58,7 @@ export async function createVerifier(registration, module) {
     if ("modelId" in options && options.modelId.toLowerCase() !== modelId) {
       throw Object.assign(new Rejected(`the registration is of model ${modelId}, not of the one that you gave`), { inexact: false });
     }
-    return camelCaseKeys(proofs.invoke("obelysk_verify_with_options", registrationBytes, bytesOf(proof, "the proof"), optionBytes(options)));
+    return camelCaseKeys(proofs.verify(registrationBytes, bytesOf(proof, "the proof"), optionBytes(options)));
   }
 
   async function withFiles(files, textModule) {
@@ -249,6 +251,9 @@ function namedIds(scores) {
 class Library {
   #compiled;
   #instance;
+  #hasVerified = false;
+  /** The address of the verifier's cache in the instance. */
+  #cache;
 
   static async of(module) {
     const library = new Library();
@@ -259,13 +264,29 @@ class Library {
 
   /** Calls a WebAssembly function with byte strings. Returns its result, or throws the error that it reports. */
   invoke(name, ...inputs) {
+    return this.#run((exports) => exports[name], inputs);
+  }
+
+  /** Verifies a proof. Many callers verify only one, so the cache starts with the second. */
+  verify(...inputs) {
+    return this.#run((exports) => {
+      // A module that the caller compiled may be of a release without caches.
+      if (this.#hasVerified) this.#cache ??= exports.obelysk_cache_new?.(MAX_CACHE_BYTES);
+      this.#hasVerified = true;
+      return this.#cache ? exports.obelysk_verify_with_cache.bind(null, this.#cache) : exports.obelysk_verify_with_options;
+    }, inputs);
+  }
+
+  #run(selectFunction, inputs) {
     this.#instance ??= new WebAssembly.Instance(this.#compiled);
     let result;
     try {
-      result = call(this.#instance.exports, name, inputs);
+      const { exports } = this.#instance;
+      result = call(exports, selectFunction(exports), inputs);
     } catch (cause) {
       // A trap may leave the instance's memory inconsistent, so the next call creates a new instance.
       this.#instance = undefined;
+      this.#cache = undefined;
       throw new Error(`the verifier crashed, so nothing is proved: ${cause.message}`, { cause });
     }
     if (result.reason !== undefined) throw Object.assign(new Rejected(result.reason), { inexact: result.inexact === true });
@@ -274,7 +295,7 @@ class Library {
   }
 }
 
-function call(exports, name, inputs) {
+function call(exports, exported, inputs) {
   const blocks = inputs.map((bytes) => {
     const at = exports.obelysk_allocate(bytes.length) >>> 0;
     if (at === 0) throw new RangeError(`no memory for ${bytes.length} bytes`);
@@ -282,7 +303,7 @@ function call(exports, name, inputs) {
     new Uint8Array(exports.memory.buffer).set(bytes, at);
     return [at, bytes.length];
   });
-  const result = exports[name](...blocks.flat()) >>> 0;
+  const result = exported(...blocks.flat()) >>> 0;
   const length = new DataView(exports.memory.buffer).getUint32(result, true);
   const json = new TextDecoder().decode(new Uint8Array(exports.memory.buffer, result + LENGTH_BYTES, length));
   exports.obelysk_free(result, LENGTH_BYTES + length);

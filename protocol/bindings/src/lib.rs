@@ -1,13 +1,15 @@
 //! The verifier's C ABI for other languages: functions that take and return bytes, built both as a
 //! WebAssembly module and as a shared library.
 //!
-//! This crate has no verification logic of its own and keeps no state between calls. Each response
+//! This crate has no verification logic of its own and no global state. Each response
 //! is JSON, prefixed with its length as a little-endian `u32`, and the caller must release it with
 //! [`obelysk_free`]. A panic is returned as a response too, except in WebAssembly, where it cannot
 //! be caught and traps.
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
+#[cfg(feature = "proofs")]
+mod cache;
 #[cfg(feature = "text")]
 mod exchange;
 mod json;
@@ -20,6 +22,8 @@ mod response;
 #[cfg(feature = "text")]
 mod text;
 
+#[cfg(feature = "proofs")]
+pub use cache::{obelysk_cache_free, obelysk_cache_new, obelysk_verify_with_cache};
 #[cfg(feature = "text")]
 pub use exchange::obelysk_verify_response;
 #[cfg(feature = "proofs")]

@@ -9,7 +9,8 @@ use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{
-    self, CompletionScore, Rejection, TokenLogprob, TokenScore, Tolerance, Verdict, Warning,
+    self, CompletionScore, Rejection, TokenLogprob, TokenScore, Tolerance, Verdict, VerifierCache,
+    Warning,
 };
 
 /// Verifies a proof. The response is the proved statement with its `warnings`, the `reason` for a
@@ -20,8 +21,21 @@ use obelysk_protocol::verifier::{
 /// `tolerance=T`. A rejection also has `inexact` if the proof is valid, but outside the tolerance.
 #[must_use]
 pub fn verify_with_options(registration: &[u8], proof: &[u8], options: &str) -> String {
+    verify_with_cache(None, registration, proof, options)
+}
+
+/// Like [`verify_with_options`], but shares work with the other calls that use this cache.
+pub(crate) fn verify_with_cache(
+    cache: Option<&VerifierCache>,
+    registration: &[u8],
+    proof: &[u8],
+    options: &str,
+) -> String {
     let options = match crate::options::parse(options) {
-        Ok(options) => options,
+        Ok(options) => match cache {
+            Some(cache) => options.cache(cache),
+            None => options,
+        },
         Err(error) => return message_object("unusable", &error),
     };
     let model = match Registered::read(registration) {

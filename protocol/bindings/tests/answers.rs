@@ -4,7 +4,8 @@
 use obelysk_protocol::verifier::aggregate::verify_registered;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_verify::{
-    obelysk_allocate, obelysk_free, obelysk_inspect, obelysk_model, obelysk_verify,
+    obelysk_allocate, obelysk_cache_free, obelysk_cache_new, obelysk_free, obelysk_inspect,
+    obelysk_model, obelysk_verify, obelysk_verify_with_cache,
 };
 
 /// Copies a response into a string and frees it.
@@ -56,6 +57,35 @@ const GOLDEN: [(&[u8], &[u8]); 3] = [
     golden!("encoder", "encoder-1"),
     golden!("contract", "contract-2"),
 ];
+
+#[test]
+fn a_cache_changes_no_response() {
+    let cache = obelysk_cache_new(1 << 24);
+    for (registration, proof) in GOLDEN {
+        let mut damaged = proof.to_vec();
+        damaged[proof.len() / 2] ^= 1;
+        for proof in [&damaged, proof] {
+            // SAFETY: the cache is live, and the other pointers come from slices or are null.
+            let response = take_response(unsafe {
+                obelysk_verify_with_cache(
+                    cache,
+                    registration.as_ptr(),
+                    registration.len(),
+                    proof.as_ptr(),
+                    proof.len(),
+                    std::ptr::null(),
+                    0,
+                )
+            });
+            assert_eq!(response, verify_via_ffi(registration, proof));
+        }
+    }
+    // SAFETY: the cache is live until it is freed here.
+    unsafe {
+        assert!((*cache).bytes() > 0);
+        obelysk_cache_free(cache);
+    }
+}
 
 #[test]
 fn ffi_verdicts_match_the_verifier() {

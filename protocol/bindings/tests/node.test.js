@@ -72,6 +72,8 @@ test("a trap is an error, and the verifier recovers", async () => {
 test("input too large for memory is an error, and the verifier recovers", async () => {
   const { registration, proof, verdict } = table.find(({ verdict }) => verdict.reason === undefined && !verdict.sampling.some(Boolean) && !verdict.ids.includes(-1));
   const verifier = await createVerifier(readFileSync(registration));
+  // The failure also discards the cache that these calls create.
+  for (let call = 0; call < 3; call++) assert.equal(verifier.verify(readFileSync(proof)).digest, verdict.digest);
   assert.throws(() => verifier.verify(new ArrayBuffer(2 ** 31)), /no memory for 2147483648 bytes/);
   assert.throws(() => verifier.verify("p.obk"), TypeError);
   assert.equal(verifier.verify(readFileSync(proof)).digest, verdict.digest);
