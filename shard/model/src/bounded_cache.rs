@@ -142,7 +142,7 @@ impl<V, K: PartialEq> BoundedCache<V, K> {
         drop(evicted);
     }
 
-    fn limit(&self) -> usize {
+    pub(crate) fn limit(&self) -> usize {
         self.limit.load(Ordering::Relaxed)
     }
 

@@ -11,7 +11,7 @@
 use crate::biases::Biases;
 use crate::gains;
 use crate::vector::panels::{
-    BIT_WIDTHS, BLOCK_LINES, LANES, Line, PackedPanel, Panels, Products, pack,
+    BIT_WIDTHS, BLOCK_LINES, LANES, Line, PackedLines, PackedPanel, Panels, Products, flatten, pack,
 };
 use crate::vector::{GROUP, prefetch};
 use crate::weights::{Matrix, SegmentWeights};
@@ -31,7 +31,7 @@ const WEIGHTS_PER_TASK: usize = 1 << 16;
 /// Number of rows that one task packs.
 const ROWS_PER_PACK_TASK: usize = 4 * LANES;
 /// Number of packed bits that take as long to read as one outlier takes to read and multiply.
-const OUTLIER_COST_BITS: usize = 128;
+const OUTLIER_COST_BITS: usize = 320;
 
 /// A panel's bit width and its start offsets in the packed lines and the outlier list.
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +59,7 @@ pub struct PackedMatrix {
     pub outputs: usize,
     /// One entry per panel plus a sentinel, so that each panel ends where the next entry starts.
     panels: Vec<PanelHeader>,
-    lines: Vec<Line>,
+    lines: PackedLines,
     /// Each panel's outliers, ordered by pair of inputs.
     outliers: Vec<Outlier>,
     /// The decoded values of a gain matrix. Empty for other matrices.
@@ -94,7 +94,7 @@ impl PackedWeights {
     #[must_use]
     pub fn bytes(&self) -> usize {
         let bytes = |matrix: &PackedMatrix| {
-            size_of_val(&matrix.lines[..])
+            matrix.lines.bytes()
                 + size_of_val(&matrix.panels[..])
                 + size_of_val(&matrix.outliers[..])
                 + size_of_val(&matrix.gains[..])
@@ -103,79 +103,26 @@ impl PackedWeights {
     }
 }
 
-impl PackedMatrix {
-    fn new(matrix: &Matrix) -> Option<Self> {
-        let has_valid_size = matrix.inputs.checked_mul(matrix.outputs) == Some(matrix.data.len())
-            && (matrix.high.is_empty() || matrix.high.len() == matrix.data.len());
-        if !has_valid_size || u32::try_from(matrix.inputs).is_err() {
-            return None;
-        }
-        let pack_rows = |first: usize| {
-            let rows = first..matrix.outputs.min(first + ROWS_PER_PACK_TASK);
-            let mut weights = Vec::new();
-            matrix.widen(rows.clone(), &mut weights);
-            // A matrix without inputs still has rows.
-            let length = matrix.inputs.max(1);
-            weights.resize(rows.len() * length, 0);
-            let mut part = Self::default();
-            for panel in Panels::from_vectors(&weights, length, stride(length)).panels_mut() {
-                part.push_panel(panel);
-            }
-            part
-        };
-        let parts: Vec<Self> = (0..matrix.outputs.div_ceil(ROWS_PER_PACK_TASK))
-            .into_par_iter()
-            .map(|i| pack_rows(i * ROWS_PER_PACK_TASK))
-            .collect();
-        let mut packed = Self {
-            inputs: matrix.inputs,
-            outputs: matrix.outputs,
-            ..Self::default()
-        };
-        packed
-            .lines
-            .reserve_exact(parts.iter().map(|part| part.lines.len()).sum());
-        packed
-            .outliers
-            .reserve_exact(parts.iter().map(|part| part.outliers.len()).sum());
-        packed
-            .panels
-            .reserve_exact(matrix.outputs.div_ceil(LANES) + 1);
-        for part in parts {
-            let line_offset = packed.lines.len();
-            let outlier_offset = packed.outliers.len();
-            packed
-                .panels
-                .extend(part.panels.iter().map(|panel| PanelHeader {
-                    line_offset: line_offset + panel.line_offset,
-                    outlier_offset: outlier_offset + panel.outlier_offset,
-                    ..*panel
-                }));
-            packed.lines.extend_from_slice(&part.lines);
-            packed.outliers.extend_from_slice(&part.outliers);
-        }
-        packed.push_header(0);
-        if gains::is_gain_matrix(&matrix.name) {
-            packed.gains = gains::read(matrix, usize::MAX);
-        }
-        Some(packed)
-    }
+/// The panels that one task packs.
+#[derive(Default)]
+struct PackedPart {
+    panels: Vec<PanelHeader>,
+    lines: Vec<Line>,
+    outliers: Vec<Outlier>,
+}
 
-    fn push_header(&mut self, bits: usize) {
-        self.panels.push(PanelHeader {
-            bits,
-            line_offset: self.lines.len(),
-            outlier_offset: self.outliers.len(),
-        });
-    }
-
+impl PackedPart {
     /// Appends a panel, using the bit width that is fastest to multiply.
     fn push_panel(&mut self, panel: &mut [Line]) {
         let cost = |&bits: &usize| {
             panel.len() * 2 * LANES * bits + count_outliers(panel, bits) * OUTLIER_COST_BITS
         };
         let bits = BIT_WIDTHS.into_iter().min_by_key(cost).unwrap_or(16);
-        self.push_header(bits);
+        self.panels.push(PanelHeader {
+            bits,
+            line_offset: self.lines.len(),
+            outlier_offset: self.outliers.len(),
+        });
         let largest = largest_weight(bits);
         wide!(for (index, line) in panel.iter_mut().enumerate() {
             let mut has_outlier = false;
@@ -197,6 +144,68 @@ impl PackedMatrix {
         });
         pack(panel, bits, &mut self.lines);
     }
+}
+
+impl PackedMatrix {
+    fn new(matrix: &Matrix) -> Option<Self> {
+        let has_valid_size = matrix.inputs.checked_mul(matrix.outputs) == Some(matrix.data.len())
+            && (matrix.high.is_empty() || matrix.high.len() == matrix.data.len());
+        if !has_valid_size || u32::try_from(matrix.inputs).is_err() {
+            return None;
+        }
+        let pack_rows = |first: usize| {
+            let rows = first..matrix.outputs.min(first + ROWS_PER_PACK_TASK);
+            let mut weights = Vec::new();
+            matrix.widen(rows.clone(), &mut weights);
+            // A matrix without inputs still has rows.
+            let length = matrix.inputs.max(1);
+            weights.resize(rows.len() * length, 0);
+            let mut part = PackedPart::default();
+            part.lines.reserve(weights.len() / (2 * LANES));
+            for panel in Panels::from_vectors(&weights, length, stride(length)).panels_mut() {
+                part.push_panel(panel);
+            }
+            part
+        };
+        let parts: Vec<PackedPart> = (0..matrix.outputs.div_ceil(ROWS_PER_PACK_TASK))
+            .into_par_iter()
+            .map(|i| pack_rows(i * ROWS_PER_PACK_TASK))
+            .collect();
+        let mut packed = Self {
+            inputs: matrix.inputs,
+            outputs: matrix.outputs,
+            lines: PackedLines::new(&Vec::from_iter(parts.iter().map(|part| &part.lines[..]))),
+            ..Self::default()
+        };
+        packed
+            .outliers
+            .reserve_exact(parts.iter().map(|part| part.outliers.len()).sum());
+        packed
+            .panels
+            .reserve_exact(matrix.outputs.div_ceil(LANES) + 1);
+        let mut line_offset = 0;
+        for part in parts {
+            let outlier_offset = packed.outliers.len();
+            packed
+                .panels
+                .extend(part.panels.iter().map(|panel| PanelHeader {
+                    line_offset: line_offset + panel.line_offset,
+                    outlier_offset: outlier_offset + panel.outlier_offset,
+                    ..*panel
+                }));
+            line_offset += part.lines.len();
+            packed.outliers.extend_from_slice(&part.outliers);
+        }
+        packed.panels.push(PanelHeader {
+            bits: 0,
+            line_offset,
+            outlier_offset: packed.outliers.len(),
+        });
+        if gains::is_gain_matrix(&matrix.name) {
+            packed.gains = gains::read(matrix, usize::MAX);
+        }
+        Some(packed)
+    }
 
     /// Returns the distance between the starts of two input columns. Values beyond [`Self::inputs`]
     /// are zero padding.
@@ -210,17 +219,14 @@ impl PackedMatrix {
     fn panel(&self, first: usize, inputs: &Range<usize>) -> (PackedPanel<'_>, &[Outlier]) {
         let header = self.panels[first / LANES];
         let end = self.panels[first / LANES + 1];
-        let line = |input: usize| header.line_offset + input / (2 * BLOCK_LINES) * header.bits;
         let mut outliers = &self.outliers[header.outlier_offset..end.outlier_offset];
         if inputs.len() < self.stride() {
             let before =
                 |input: usize| outliers.partition_point(|outlier| (outlier.input as usize) < input);
             outliers = &outliers[before(inputs.start)..before(inputs.end)];
         }
-        let panel = PackedPanel {
-            bits: header.bits,
-            lines: &self.lines[line(inputs.start)..line(inputs.end)],
-        };
+        let blocks = inputs.start / (2 * BLOCK_LINES)..inputs.end / (2 * BLOCK_LINES);
+        let panel = self.lines.panel(header.line_offset, header.bits, blocks);
         (panel, outliers)
     }
 
@@ -237,6 +243,12 @@ impl PackedMatrix {
         for (first, out) in rows.step_by(LANES).zip(out.chunks_mut(LANES)) {
             let (panel, outliers) = self.panel(first, &inputs);
             prefetch(outliers);
+            // The next panel cannot start before its end is known.
+            prefetch(
+                self.panels
+                    .get(first / LANES + 2..first / LANES + 3)
+                    .unwrap_or_default(),
+            );
             let mut sums = panel.products::<C>(columns);
             for outlier in outliers {
                 for (t, sums) in sums.iter_mut().enumerate() {
@@ -407,17 +419,17 @@ const fn is_outlier(weight: i16, largest: i16) -> bool {
 /// Counts the weights of a panel that do not fit in `bits` bits.
 fn count_outliers(panel: &[Line], bits: usize) -> usize {
     let largest = largest_weight(bits);
-    let count_chunk = |lines: &[Line]| {
-        let mut counts = [0u16; 2 * LANES];
-        wide!(for line in lines {
-            for (count, &weight) in counts.iter_mut().zip(&line.0) {
-                *count = count.wrapping_add(is_outlier(weight, largest).into());
+    let count_chunk = |weights: &[i16]| {
+        usize::from(wide!({
+            let mut count = 0u16;
+            for &weight in weights {
+                count += u16::from(is_outlier(weight, largest));
             }
-        });
-        counts.into_iter().map(usize::from).sum::<usize>()
+            count
+        }))
     };
     // The chunks are short enough for 16-bit counters.
-    panel.chunks(u16::MAX.into()).map(count_chunk).sum()
+    flatten(panel).chunks(1 << 15).map(count_chunk).sum()
 }
 
 #[cfg(test)]

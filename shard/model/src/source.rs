@@ -2,7 +2,7 @@
 //! read on demand.
 //!
 //! Memory use depends on the size of a segment, not of the model: a stored model caches recently
-//! used segments up to a limit and re-reads the others. A re-read segment must have the same digest
+//! used segments up to a limit and re-reads the others. A re-read segment must have the same weights
 //! as on the first read.
 
 use crate::bounded_cache::BoundedCache;
@@ -10,12 +10,14 @@ use crate::check::{Checker, check_int16_segment};
 use crate::infer::products::ProductCache;
 use crate::packed::PackedWeights;
 use crate::random_model::RandomModel;
-use crate::store::{DIGEST_BYTES, StoreError, read_descriptor, read_segment, segment_path};
+use crate::store::{
+    DIGEST_BYTES, Fingerprint, StoreError, read_descriptor, read_segment, segment_path,
+};
 use crate::weights::{IntegerModel, Matrix, SegmentWeights, Weights};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Default size of the weight cache in bytes: enough for a whole small model or a few segments of a
 /// large model.
@@ -128,13 +130,31 @@ impl WeightSource for IntegerModel {
     }
 }
 
+/// Remembers the last model that passed [`StoredModel::check`], so that the same descriptor and
+/// weights are not checked again. It holds no weights, and all its clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct CheckRecord(Arc<Mutex<Option<CheckedModel>>>);
+
+impl CheckRecord {
+    fn lock(&self) -> MutexGuard<'_, Option<CheckedModel>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Clone, Debug)]
+struct CheckedModel {
+    descriptor: Arc<Descriptor>,
+    fingerprints: Vec<Arc<Fingerprint>>,
+}
+
 /// A model stored in a folder. The descriptor stays in memory and segments are read on demand.
 #[derive(Debug)]
 pub struct StoredModel {
     folder: PathBuf,
-    descriptor: Descriptor,
-    /// Digest of each segment's file, recorded on its first read.
-    digests: Vec<OnceLock<[u8; DIGEST_BYTES]>>,
+    descriptor: Arc<Descriptor>,
+    /// The fingerprint of each segment, taken on its first read.
+    fingerprints: Vec<OnceLock<Arc<Fingerprint>>>,
+    check_record: Option<CheckRecord>,
     cache: BoundedCache<SegmentWeights, usize>,
     /// Cache of packed segments. Packing a segment evicts it from `cache`, so it is not cached
     /// twice.
@@ -166,14 +186,15 @@ impl StoredModel {
     #[must_use]
     pub fn with_descriptor(folder: &Path, descriptor: Descriptor, cache_bytes: usize) -> Self {
         // There is one segment per layer, plus the embedding and the head.
-        let digests = (0..descriptor.layer_count() + 2)
+        let fingerprints = (0..descriptor.layer_count() + 2)
             .map(|_| OnceLock::new())
             .collect();
         let random = RandomModel::from_seed_file(folder, &descriptor);
         Self {
             folder: folder.to_owned(),
-            descriptor,
-            digests,
+            descriptor: Arc::new(descriptor),
+            fingerprints,
+            check_record: None,
             cache: BoundedCache::new(cache_bytes),
             packed_cache: BoundedCache::new(cache_bytes),
             random_model: random,
@@ -186,6 +207,15 @@ impl StoredModel {
     #[must_use]
     pub fn with_products(self, products: Option<Arc<ProductCache>>) -> Self {
         Self { products, ..self }
+    }
+
+    /// Shares the result of checks with the other models that have this record.
+    #[must_use]
+    pub fn with_check_record(self, record: CheckRecord) -> Self {
+        Self {
+            check_record: Some(record),
+            ..self
+        }
     }
 
     /// Reads every segment once and verifies all properties that registration relies on. Later
@@ -204,11 +234,59 @@ impl StoredModel {
     /// # Errors
     /// Same as [`Self::check`].
     pub fn check_with_progress(&self, on_progress: &dyn Fn(usize)) -> Result<(), StoreError> {
-        let mut checker = Checker::new(&self.descriptor)?;
-        (0..self.segments()).try_for_each(|i| {
-            on_progress(i);
-            Ok(checker.segment(&*self.segment(i)?)?)
-        })
+        self.check_each(on_progress, &|index| self.segment(index).map(drop))
+    }
+
+    /// Checks the segments, and calls `load` to cache each. If the record shows that they have passed,
+    /// they are read only if they all fit in the cache.
+    fn check_each(
+        &self,
+        on_progress: &dyn Fn(usize),
+        load: &dyn Fn(usize) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        let mut checker = match self.adopt_record() {
+            Some(bytes) if bytes > self.cache.limit() => return Ok(()),
+            Some(_) => None,
+            None => Some(Checker::new(&self.descriptor)?),
+        };
+        for index in 0..self.segments() {
+            on_progress(index);
+            if let Some(checker) = &mut checker {
+                checker.segment(&*self.segment(index)?)?;
+            }
+            load(index)?;
+        }
+        if let Some(record) = &self.check_record {
+            let fingerprints: Option<_> = self
+                .fingerprints
+                .iter()
+                .map(|own| own.get().cloned())
+                .collect();
+            *record.lock() = fingerprints.map(|fingerprints| CheckedModel {
+                descriptor: self.descriptor.clone(),
+                fingerprints,
+            });
+        }
+        Ok(())
+    }
+
+    /// Takes over the record's fingerprints if it is of this model, so that reads return only the
+    /// weights that were checked. Returns their size in bytes.
+    fn adopt_record(&self) -> Option<usize> {
+        let checked = self.check_record.as_ref()?.lock().clone()?;
+        if checked.descriptor != self.descriptor || self.random_model.is_some() {
+            return None;
+        }
+        for (index, recorded) in checked.fingerprints.iter().enumerate() {
+            recorded.open(&segment_path(&self.folder, index))?;
+        }
+        let pairs = self.fingerprints.iter().zip(&checked.fingerprints);
+        pairs
+            .map(|(own, recorded)| {
+                (own.get_or_init(|| recorded.clone()).digest == recorded.digest)
+                    .then(|| recorded.bytes())
+            })
+            .sum()
     }
 
     /// Like [`Self::check_with_progress`], for a reader that needs only some segments. Those of an
@@ -218,7 +296,7 @@ impl StoredModel {
     /// # Errors
     /// Same as [`Self::check`].
     pub fn check_on_demand(&mut self, on_progress: &dyn Fn(usize)) -> Result<(), StoreError> {
-        let is_unread = self.digests.iter().all(|digest| digest.get().is_none());
+        let is_unread = self.fingerprints.iter().all(|own| own.get().is_none());
         if self.descriptor.int16().is_none() || !is_unread {
             return self.check_with_progress(on_progress);
         }
@@ -234,42 +312,41 @@ impl StoredModel {
     /// # Errors
     /// Same as [`Self::check`].
     pub fn check_and_pack(&self) -> Result<(), StoreError> {
-        let mut checker = Checker::new(&self.descriptor)?;
-        (0..self.segments()).try_for_each(|i| {
-            checker.segment(&*self.segment(i)?)?;
+        self.check_each(&|_| (), &|i| {
             // The embedding is a lookup table and is never multiplied, so it is not packed.
             if i > 0 && self.descriptor.int16().is_some() {
                 self.packed(i).map(|_| ())
             } else {
-                Ok(())
+                self.segment(i).map(|_| ())
             }
         })
     }
 
-    /// Reads a segment, checks that its digest has not changed, and returns it with its size in
-    /// bytes.
-    fn read(&self, index: usize) -> Result<(SegmentWeights, usize), StoreError> {
+    /// Reads a segment, and checks that it has not changed since its first read.
+    fn read(&self, index: usize) -> Result<SegmentWeights, StoreError> {
+        let path = segment_path(&self.folder, index);
+        let first_read = &self.fingerprints[index];
+        if let Some(segment) = first_read.get().and_then(|first| first.read_again(&path)) {
+            return Ok(segment);
+        }
         let (segment, digest) = match &self.random_model {
             Some(random) => (random.weights(index), [0; DIGEST_BYTES]),
             None => read_segment(&self.folder, index)?,
         };
-        if self.checks_first_reads && self.digests[index].get().is_none() {
-            check_int16_segment(&self.descriptor, index, &segment)?;
+        if first_read.get().is_none() {
+            if self.checks_first_reads {
+                check_int16_segment(&self.descriptor, index, &segment)?;
+            }
+            // Another thread may have been faster.
+            let _ = first_read.set(Arc::new(Fingerprint::new(&segment, digest)));
         }
-        if *self.digests[index].get_or_init(|| digest) != digest {
-            let path = segment_path(&self.folder, index);
+        if first_read.get().is_none_or(|first| first.digest != digest) {
             return Err(StoreError::Segment {
                 path,
                 reason: "the file has changed since it was first read",
             });
         }
-        let bytes = segment
-            .matrices
-            .iter()
-            .flat_map(Matrix::digits)
-            .map(<[i8]>::len)
-            .sum();
-        Ok((segment, bytes))
+        Ok(segment)
     }
 }
 
@@ -279,7 +356,7 @@ impl WeightSource for StoredModel {
     }
 
     fn segments(&self) -> usize {
-        self.digests.len()
+        self.fingerprints.len()
     }
 
     fn segment(&self, index: usize) -> Result<Segment<'_>, StoreError> {
@@ -290,7 +367,12 @@ impl WeightSource for StoredModel {
             });
         }
         self.cache
-            .get_or_compute(index, || self.read(index))
+            .get_or_compute(index, || {
+                let segment = self.read(index)?;
+                let planes = segment.matrices.iter().flat_map(Matrix::digits);
+                let bytes = planes.map(<[i8]>::len).sum();
+                Ok((segment, bytes))
+            })
             .map(Segment::Shared)
     }
 
@@ -408,6 +490,52 @@ mod tests {
         for _ in 0..2 {
             assert!(matches!(source.segment(1), Err(StoreError::Check(_))));
         }
+    }
+
+    #[test]
+    fn a_record_spares_the_check_of_the_same_model_only() {
+        let mut model = toy::model(3);
+        let folder = save_to_temp_dir(&model);
+        let record = CheckRecord::default();
+        let open = || {
+            StoredModel::open(folder.path(), 0)
+                .unwrap()
+                .with_check_record(record.clone())
+        };
+        open().check().unwrap();
+        let source = open();
+        source
+            .check_with_progress(&|_| panic!("a segment is read"))
+            .unwrap();
+        assert_eq!(source.all().unwrap(), model.weights);
+
+        // The same weights do not fit another descriptor.
+        let wider = toy::model_with_shape(
+            3,
+            toy::Shape {
+                ffn: 24,
+                ..toy::SMALL
+            },
+        );
+        crate::store::write_descriptor(folder.path(), &wider.descriptor).unwrap();
+        assert!(matches!(open().check(), Err(StoreError::Check(_))));
+
+        // Other weights are checked, and a failure is not recorded.
+        let path = segment_path(folder.path(), 1);
+        let intact = std::fs::read(&path).unwrap();
+        model.weights.segments[1].matrices[0].data[0] = -128;
+        model.save(folder.path(), None).unwrap();
+        for _ in 0..2 {
+            assert!(matches!(open().check(), Err(StoreError::Check(_))));
+        }
+
+        // Under the recorded digest, they are refused when they are read.
+        let body = intact.len() - DIGEST_BYTES;
+        let forged = [&std::fs::read(&path).unwrap()[..body], &intact[body..]].concat();
+        std::fs::write(&path, forged).unwrap();
+        let source = open();
+        source.check().unwrap();
+        assert!(matches!(source.segment(1), Err(StoreError::Segment { .. })));
     }
 
     #[test]

@@ -6,7 +6,10 @@
 //! count, (name, inputs, outputs, int8 data)*, BLAKE3 of the preceding bytes`, little-endian.
 //! Version 2 holds int16 weights: each matrix's data are the low bytes, and the high bytes follow.
 
+mod fingerprint;
 mod segment_reader;
+
+pub(crate) use fingerprint::Fingerprint;
 
 use crate::check::{CheckError, check};
 use crate::import::{ImportError, TextTokenizer};

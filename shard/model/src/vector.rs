@@ -13,6 +13,7 @@ mod madd;
 pub(crate) mod panels;
 
 pub(crate) use exp::exp_in_place;
+pub use panels::row_block::{COMBINATIONS, RowBlock};
 use panels::{Panels, Products};
 
 #[doc(hidden)]
@@ -190,9 +191,11 @@ pub(crate) fn row_dots(rows: [&[f32]; 4], other: &[f32]) -> [f32; 4] {
 
 /// Starts to load `values` into the cache, on CPUs for which that has been measured to help.
 #[inline(always)]
-pub(crate) fn prefetch<T>(values: &[T]) {
-    for offset in (0..=size_of_val(values)).step_by(64) {
-        prefetch_line(values.as_ptr().wrapping_byte_add(offset));
+pub fn prefetch<T>(values: &[T]) {
+    let misalignment = values.as_ptr().addr() % 64;
+    let start = values.as_ptr().wrapping_byte_sub(misalignment);
+    for line in 0..(misalignment + size_of_val(values)).div_ceil(64) {
+        prefetch_line(start.wrapping_byte_add(64 * line));
     }
 }
 

@@ -17,6 +17,8 @@ use std::ops::Range;
 const ROWS_PER_TASK: usize = 32;
 /// Columns transposed per task, which is half a cache line of each input's values.
 const COLUMNS_PER_TASK: usize = 16;
+/// Inputs transposed at a time, which fill a cache line of each column.
+const INPUTS_PER_BLOCK: usize = 32;
 
 /// Computes the matrix product `out[n][t] = sum_k matrix[n][k] x[k][t]`, for output `n`, input `k`
 /// and token `t`.
@@ -78,12 +80,18 @@ pub(super) fn transpose(x: &[i16], t_pad: usize, inputs: usize) -> Vec<i16> {
     out.par_chunks_mut(COLUMNS_PER_TASK * inputs)
         .enumerate()
         .for_each(|(task, columns)| {
-            for (k, line) in x.chunks_exact(t_pad).enumerate() {
-                for (column, &v) in columns
-                    .chunks_exact_mut(inputs)
-                    .zip(&line[task * COLUMNS_PER_TASK..])
-                {
-                    column[k] = v;
+            // Lines and columns are often a power of two apart, and would evict each other from the
+            // cache. Through a block, each is touched once.
+            let mut block = [[0; INPUTS_PER_BLOCK]; COLUMNS_PER_TASK];
+            for (index, lines) in x.chunks(INPUTS_PER_BLOCK * t_pad).enumerate() {
+                for (k, line) in (0..INPUTS_PER_BLOCK).zip(lines.chunks_exact(t_pad)) {
+                    for (column, &v) in block.iter_mut().zip(&line[task * COLUMNS_PER_TASK..]) {
+                        column[k] = v;
+                    }
+                }
+                let len = lines.len() / t_pad;
+                for (column, values) in columns.chunks_exact_mut(inputs).zip(&block) {
+                    column[index * INPUTS_PER_BLOCK..][..len].copy_from_slice(&values[..len]);
                 }
             }
         });

@@ -30,6 +30,8 @@ macro_rules! kernel {
                         let out = &mut out[4 * i..];
                         match (rows.len() / length, columns.len() / length) {
                             (2, 4) => block::<2, 4>(rows, columns, length, out, stride),
+                            (2, 3) => block::<2, 3>(rows, columns, length, out, stride),
+                            (2, 2) => block::<2, 2>(rows, columns, length, out, stride),
                             (1, 4) => block::<1, 4>(rows, columns, length, out, stride),
                             (_, count) => {
                                 for (row, out) in

@@ -9,11 +9,13 @@
 //! lines: at every position of a line, the block's values form one little-endian bit string.
 
 mod kernels;
+pub(super) mod row_block;
 #[cfg(test)]
 mod tests;
 
 use crate::wide;
 use kernels::InstructionSet;
+use std::ops::Range;
 
 /// Number of vectors in a panel. A line is then one cache line and one AVX-512 register.
 pub const LANES: usize = 16;
@@ -21,11 +23,20 @@ pub const LANES: usize = 16;
 pub const BLOCK_LINES: usize = 16;
 /// The bit widths for which there are kernels.
 pub const BIT_WIDTHS: [usize; 7] = [9, 10, 11, 12, 13, 14, 16];
+/// Number of streams over which packed lines are spread. A core reads four sequential streams from
+/// memory faster than one, because the hardware prefetches each of them.
+const STREAMS: usize = 4;
 
 /// Two consecutive inputs of each vector of a panel, indexed by `2 * lane + input % 2`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C, align(64))]
 pub struct Line(pub [i16; 2 * LANES]);
+
+/// Returns all values of some lines. The compiler vectorises a flat loop more reliably.
+pub fn flatten(lines: &[Line]) -> &[i16] {
+    // SAFETY: a line consists of `2 * LANES` values, without padding.
+    unsafe { std::slice::from_raw_parts(lines.as_ptr().cast(), lines.len() * 2 * LANES) }
+}
 
 /// The matrix to which products are added. The product of row `r` and vector `v` of the panels is
 /// at index `r * row_stride + v * vector_stride`.
@@ -122,16 +133,79 @@ fn interleave(even: &[i16], odd: &[i16], line: &mut Line) {
     }
 }
 
+/// The output of [`pack`] for consecutive panels. Line `i` is in stream `i % STREAMS`.
+#[derive(Debug, Default)]
+pub struct PackedLines {
+    /// The streams, padded to the same length.
+    lines: Vec<Line>,
+}
+
+impl PackedLines {
+    /// Spreads the lines of all parts over the streams.
+    pub fn new(parts: &[&[Line]]) -> Self {
+        let stream_len = parts
+            .iter()
+            .map(|part| part.len())
+            .sum::<usize>()
+            .div_ceil(STREAMS);
+        let mut lines = Vec::with_capacity(STREAMS * stream_len);
+        for stream in 0..STREAMS {
+            lines.extend(
+                parts
+                    .iter()
+                    .copied()
+                    .flatten()
+                    .skip(stream)
+                    .step_by(STREAMS),
+            );
+            lines.resize((stream + 1) * stream_len, Line::default());
+        }
+        Self { lines }
+    }
+
+    pub fn bytes(&self) -> usize {
+        size_of_val(&self.lines[..])
+    }
+
+    /// Returns some blocks of the panel that starts at line `start`.
+    #[inline]
+    pub fn panel(&self, start: usize, bits: usize, blocks: Range<usize>) -> PackedPanel<'_> {
+        let stream_len = self.lines.len() / STREAMS;
+        let mut streams: [&[Line]; STREAMS] = Default::default();
+        for (line, stream) in (start + blocks.start * bits..).zip(&mut streams) {
+            *stream = &self.lines[line % STREAMS * stream_len + line / STREAMS..];
+        }
+        PackedPanel {
+            bits,
+            blocks: blocks.len(),
+            streams,
+        }
+    }
+}
+
 /// A bit-packed panel.
 #[derive(Clone, Copy, Debug)]
 pub struct PackedPanel<'a> {
     /// Bits per value: one of [`BIT_WIDTHS`].
-    pub bits: usize,
-    /// The output of [`pack`].
-    pub lines: &'a [Line],
+    bits: usize,
+    blocks: usize,
+    /// Line `i` of the panel is `streams[i % STREAMS][i / STREAMS]`.
+    streams: [&'a [Line]; STREAMS],
 }
 
-impl PackedPanel<'_> {
+impl<'a> PackedPanel<'a> {
+    /// Returns the next block's part of each stream, and moves the streams past it.
+    #[inline(always)]
+    fn take_block<const BITS: usize>(&mut self) -> [&'a [Line]; STREAMS] {
+        let mut block = self.streams;
+        for (stream, lines) in block.iter_mut().enumerate() {
+            let (own, rest) = lines.split_at((BITS - stream).div_ceil(STREAMS));
+            *lines = own;
+            self.streams[(stream + STREAMS - BITS % STREAMS) % STREAMS] = rest;
+        }
+        block
+    }
+
     /// Writes the panel's lines to `out`.
     pub fn unpack(self, out: &mut [Line]) {
         InstructionSet::best().unpack(self, out);
@@ -147,21 +221,5 @@ impl PackedPanel<'_> {
 /// Appends a bit-packed copy of `panel` to `out`. The panel must consist of whole blocks, and its
 /// values must fit in `bits` bits with their sign.
 pub fn pack(panel: &[Line], bits: usize, out: &mut Vec<Line>) {
-    let mask = u16::MAX >> (16 - bits);
-    wide!(for block in panel.as_chunks::<BLOCK_LINES>().0 {
-        let mut words = [Line::default(); BLOCK_LINES];
-        for (index, line) in block.iter().enumerate() {
-            let first_word = index * bits / 16;
-            let offset = index * bits % 16;
-            for (word, value) in words[first_word].0.iter_mut().zip(&line.0) {
-                *word |= ((value.cast_unsigned() & mask) << offset).cast_signed();
-            }
-            if offset + bits > 16 {
-                for (word, value) in words[first_word + 1].0.iter_mut().zip(&line.0) {
-                    *word = ((value.cast_unsigned() & mask) >> (16 - offset)).cast_signed();
-                }
-            }
-        }
-        out.extend_from_slice(&words[..bits]);
-    });
+    InstructionSet::best().pack(panel, bits, out);
 }

@@ -23,7 +23,7 @@ use super::trace::ResidualAddTrace;
 use crate::biases::Biases;
 use crate::gains;
 use crate::packed::{PackedMatrix, PackedWeights, stride};
-use crate::vector::dot_products;
+use crate::vector::{dot_products, prefetch};
 use crate::weights::LayerMatrices;
 use crate::wide;
 use obelysk_parallel::prelude::*;
@@ -527,7 +527,7 @@ impl<'a> ForwardPass<'a> {
             .zip(queries.par_chunks_exact(values_per_group))
             .enumerate();
         groups
-            .with_min_len(MIN_TASK_MULTIPLICATIONS / (longest_context * values_per_group) + 1)
+            .with_min_len(min_rows_per_task(longest_context * values_per_group))
             .for_each(|(i, (out, queries))| {
                 let cache = &cache[self.tokens[i / kv_heads].sequence][i % kv_heads];
                 let last_position = self.positions[i / kv_heads] as usize;
@@ -580,13 +580,19 @@ impl<'a> ForwardPass<'a> {
         let (gate, up) = acc.split_at(down.inputs * token_count);
         let biases = layer.hidden_biases.hidden_or(Bias::Gate, &spec.gate_bias);
         let inputs = self.limb_columns(down.inputs, |row, low, high| {
-            let mut largest = 0;
+            // The weights have pushed the table out of the cache. Its entries are requested first, so
+            // that the misses overlap, and their indices wait in `low`.
             for j in 0..down.inputs {
-                let gate = round_accumulator(
+                low[j] = round_accumulator(
                     gate[j * token_count + row],
                     biases.get(j).copied().unwrap_or(0),
                 );
-                let activation = activate(spec, gate);
+                let index = (i32::from(low[j]) + (1 << 15)) as usize;
+                prefetch(&spec.activation[index..=index]);
+            }
+            let mut largest = 0;
+            for j in 0..down.inputs {
+                let activation = activate(spec, low[j]);
                 largest = activation.wrapping_abs().max(largest);
                 let v = spec.gated.map_or(activation, |shift| {
                     gated_product(

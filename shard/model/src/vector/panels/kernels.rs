@@ -4,7 +4,8 @@
 //! the same loops from them. The loops use no closures, because those are not always inlined into
 //! functions with target features.
 
-use super::{BLOCK_LINES, LANES, Line, PackedPanel, Panels, Products};
+use super::row_block::COMBINATIONS;
+use super::{BLOCK_LINES, LANES, Line, PackedPanel, Panels, Products, STREAMS};
 use crate::vector::prefetch_line;
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::__m512i;
@@ -14,9 +15,8 @@ type Pair = [i16; 2];
 
 /// Lines of a panel per pass. Two panels and a task's rows then stay in the L2 cache.
 const LINES_PER_PASS: usize = 1024;
-/// Distance at which packed lines are prefetched. It reaches into the next panel, which follows in
-/// memory.
-const PREFETCH_LINES: usize = 40;
+/// Distance at which each stream of packed lines is prefetched. It reaches into the next panel.
+const PREFETCH_LINES: usize = 8;
 
 /// An instruction set that this CPU supports.
 #[derive(Clone, Copy, Debug)]
@@ -82,6 +82,19 @@ impl InstructionSet {
 
     pub(super) fn add_products(self, panels: &Panels, rows: &[Pair], out: &mut Products<'_>) {
         dispatch!(self, add_products(panels, rows, out));
+    }
+
+    pub(super) fn combinations(
+        self,
+        lines: &[Line],
+        stride: usize,
+        factors: &[[Pair; COMBINATIONS]],
+    ) -> [[i32; LANES]; COMBINATIONS] {
+        dispatch!(self, combinations(lines, stride, factors))
+    }
+
+    pub(super) fn pack(self, panel: &[Line], bits: usize, out: &mut Vec<Line>) {
+        dispatch!(self, pack(panel, bits, out));
     }
 
     pub(super) fn unpack(self, panel: PackedPanel<'_>, out: &mut [Line]) {
@@ -239,38 +252,82 @@ macro_rules! kernels {
             R
         }
 
+        /// Multiplies a panel whose lines are `stride` apart by rows that are stored pair by pair.
+        $(#[$features])?
+        pub fn combinations(
+            lines: &[Line],
+            stride: usize,
+            factors: &[[Pair; COMBINATIONS]],
+        ) -> [[i32; LANES]; COMBINATIONS] {
+            const PASSES: usize = COMBINATIONS.div_ceil($rows * $panels);
+            const R: usize = COMBINATIONS / PASSES;
+            let mut totals = [[0; LANES]; PASSES * R];
+            for pass in 0..PASSES {
+                let mut sums = [zero(); R];
+                for (at, factors) in factors.iter().enumerate() {
+                    let line = load(&lines[at * stride]);
+                    for r in 0..R {
+                        sums[r] = multiply_add(sums[r], line, splat(&factors[pass * R + r]));
+                    }
+                }
+                for r in 0..R {
+                    totals[pass * R + r] = lane_sums(sums[r]);
+                }
+            }
+            totals
+        }
+
+        $(#[$features])?
+        pub fn pack(panel: &[Line], bits: usize, out: &mut Vec<Line>) {
+            for block in panel.as_chunks::<BLOCK_LINES>().0 {
+                let mut words = [Line::default(); BLOCK_LINES];
+                for (index, line) in block.iter().enumerate() {
+                    let word = index * bits / 16;
+                    let offset = index * bits % 16;
+                    // Clear the copies of the sign above the value.
+                    let value = shift_right(shift_left(load(line), 16 - bits), 16 - bits);
+                    words[word] = store(or(load(&words[word]), shift_left(value, offset)));
+                    if offset + bits > 16 {
+                        words[word + 1] = store(shift_right(value, 16 - offset));
+                    }
+                }
+                out.extend_from_slice(&words[..bits]);
+            }
+        }
+
         /// Returns line `index` of a bit-packed block, and prefetches a line of a later block.
         #[inline]
         $(#[$features])?
-        fn extract<const BITS: usize>(block: &[Line; BITS], index: usize) -> Values {
+        fn extract<const BITS: usize>(block: &[&[Line]; STREAMS], index: usize) -> Values {
             if index < BITS {
-                prefetch_line(block.as_ptr().wrapping_add(PREFETCH_LINES + index));
+                let stream = block[index % STREAMS].as_ptr();
+                prefetch_line(stream.wrapping_add(PREFETCH_LINES + index / STREAMS));
             }
             let word = index * BITS / 16;
             let end = index * BITS % 16 + BITS;
+            let first = load(&block[word % STREAMS][word / STREAMS]);
             // Move the value to the top of a word, from where an arithmetic shift extends its sign.
             let top = if end <= 16 {
-                shift_left(load(&block[word]), 16 - end)
+                shift_left(first, 16 - end)
             } else {
-                or(
-                    shift_right(load(&block[word]), end - 16),
-                    shift_left(load(&block[word + 1]), 32 - end),
-                )
+                let second = load(&block[(word + 1) % STREAMS][(word + 1) / STREAMS]);
+                or(shift_right(first, end - 16), shift_left(second, 32 - end))
             };
             shift_right_signed(top, 16 - BITS)
         }
 
         $(#[$features])?
         pub fn unpack(panel: PackedPanel<'_>, out: &mut [Line]) {
-            with_bit_width!(panel.bits, BITS, unpack_blocks::<BITS>(panel.lines, out))
+            with_bit_width!(panel.bits, BITS, unpack_blocks::<BITS>(panel, out))
         }
 
         $(#[$features])?
-        fn unpack_blocks<const BITS: usize>(lines: &[Line], out: &mut [Line]) {
+        fn unpack_blocks<const BITS: usize>(mut panel: PackedPanel<'_>, out: &mut [Line]) {
             let out = out.as_chunks_mut::<BLOCK_LINES>().0;
-            for (block, out) in lines.as_chunks::<BITS>().0.iter().zip(out) {
+            for out in &mut out[..panel.blocks] {
+                let block = &panel.take_block::<BITS>();
                 for_each_line!(index, {
-                    out[index] = store(extract(block, index));
+                    out[index] = store(extract::<BITS>(block, index));
                 });
             }
         }
@@ -280,23 +337,23 @@ macro_rules! kernels {
             panel: PackedPanel<'_>,
             rows: &[Pair],
         ) -> [[i32; LANES]; C] {
-            with_bit_width!(panel.bits, BITS, block_products::<BITS, C>(panel.lines, rows))
+            with_bit_width!(panel.bits, BITS, block_products::<BITS, C>(panel, rows))
         }
 
         $(#[$features])?
         fn block_products<const BITS: usize, const C: usize>(
-            lines: &[Line],
+            mut panel: PackedPanel<'_>,
             rows: &[Pair],
         ) -> [[i32; LANES]; C] {
-            let blocks = lines.as_chunks::<BITS>().0;
             let rows = rows.as_chunks::<BLOCK_LINES>().0;
             // Two sums per row, so that an addition need not wait for the previous one.
             let mut sums = [[zero(); 2]; C];
-            for (at, block) in blocks.iter().enumerate() {
+            for at in 0..panel.blocks {
+                let block = &panel.take_block::<BITS>();
                 for_each_line!(index, {
-                    let line = extract(block, index);
+                    let line = extract::<BITS>(block, index);
                     for c in 0..C {
-                        let pair = splat(&rows[c * blocks.len() + at][index]);
+                        let pair = splat(&rows[c * panel.blocks + at][index]);
                         sums[c][index % 2] = multiply_add(sums[c][index % 2], line, pair);
                     }
                 });

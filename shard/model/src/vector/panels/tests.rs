@@ -48,6 +48,23 @@ fn panel_products_equal_scalar_products() {
 }
 
 #[test]
+fn combinations_equal_scalar_products() {
+    let length = 10;
+    let rows = values(row_block::COMBINATIONS * length, 0, 16);
+    let vectors = values(LANES * length, 1001, 16);
+    let lines = Panels::from_vectors(&vectors, length, length).lines;
+    let factors: Vec<_> = (0..length / 2)
+        .map(|pair| std::array::from_fn(|r| rows[r * length..].as_chunks().0[pair]))
+        .collect();
+    let expected = std::array::from_fn(|r| {
+        std::array::from_fn(|v| dot(&rows[r * length..][..length], &vectors[v * length..]))
+    });
+    for set in InstructionSet::supported() {
+        assert_eq!(set.combinations(&lines, 1, &factors), expected, "{set:?}");
+    }
+}
+
+#[test]
 fn packed_panels_unpack_and_multiply_at_every_bit_width() {
     let length = 3 * 2 * BLOCK_LINES;
     let rows = values(2 * length, 5, 16);
@@ -57,14 +74,15 @@ fn packed_panels_unpack_and_multiply_at_every_bit_width() {
         let mut lines = Vec::new();
         pack(&panel, bits, &mut lines);
         assert_eq!(lines.len(), 3 * bits);
-        let packed = PackedPanel {
-            bits,
-            lines: &lines,
-        };
+        let streams = PackedLines::new(&[&panel[..1], &lines]);
+        let packed = streams.panel(1, bits, 0..3);
         let expected: [[i32; LANES]; 2] = [0, length].map(|start| {
             std::array::from_fn(|v| dot(&rows[start..][..length], &vectors[v * length..]))
         });
         for set in InstructionSet::supported() {
+            let mut own_lines = Vec::new();
+            set.pack(&panel, bits, &mut own_lines);
+            assert!(own_lines == lines, "{set:?}, {bits} bits");
             let mut unpacked = vec![Line::default(); panel.len()];
             set.unpack(packed, &mut unpacked);
             assert!(unpacked == panel, "{set:?}, {bits} bits");
