@@ -157,7 +157,9 @@ pub fn open_weights(
         .int16()
         .map_or(0, |_| devices.free_weight_bytes());
     remote::require_weights(host, model, cache_bytes.max(gpu_bytes))?;
-    Ok(StoredModel::open(&model.path, cache_bytes)?.with_products(model.products()))
+    Ok(StoredModel::open(&model.path, cache_bytes)?
+        .with_check_record(model.check_record())
+        .with_products(model.products()))
 }
 
 /// Returns the completions in prompt order. Prompts with the same token limit are batched, so that

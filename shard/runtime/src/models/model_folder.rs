@@ -5,6 +5,7 @@
 //! checked.
 
 use obelysk_model::infer::products::ProductCache;
+use obelysk_model::source::CheckRecord;
 use obelysk_model::store::StoreError;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::registered::{Registered, RegisteredError};
@@ -85,6 +86,7 @@ pub struct ModelFolder {
     /// arrives.
     is_partial: bool,
     products: Option<Arc<ProductCache>>,
+    check_record: CheckRecord,
 }
 
 impl ModelFolder {
@@ -126,6 +128,7 @@ impl ModelFolder {
             id,
             is_partial: false,
             products: None,
+            check_record: CheckRecord::default(),
         })
     }
 
@@ -150,6 +153,12 @@ impl ModelFolder {
     #[must_use]
     pub fn products(&self) -> Option<Arc<ProductCache>> {
         self.products.clone()
+    }
+
+    /// Returns the record with which generation and proofs check the weights only once.
+    #[must_use]
+    pub fn check_record(&self) -> CheckRecord {
+        self.check_record.clone()
     }
 
     /// Returns whether the folder holds only some segments; see [`Self::into_partial`].

@@ -116,6 +116,7 @@ impl ModelFolder {
         };
         let mut model = StoredModel::open(&self.path, weights_bytes)
             .map_err(weights_error)?
+            .with_check_record(self.check_record())
             .with_products(self.products());
         if *model.descriptor() != self.registered.descriptor {
             return Err(ModelFolderError::Mixed {
