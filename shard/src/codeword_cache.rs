@@ -29,6 +29,8 @@ use std::path::{Path, PathBuf};
 
 /// The cache's folder within a model's folder. Only a model's own files are sent to other machines.
 const FOLDER: &str = "codewords";
+/// The number of the files' format. It ends their names, so a release never reads another format.
+const FORMAT: u32 = 1;
 /// Rows in a stripe. More rows mean fewer reads, but more memory while the file is written.
 const STRIPE_ROWS: usize = 16;
 /// Size of each write, which stays in the L2 cache.
@@ -136,7 +138,7 @@ impl<'a> CodewordCache<'a> {
     }
 
     fn path(&self, group: usize) -> PathBuf {
-        self.folder.join(format!("group-{group:03}.v1"))
+        self.folder.join(format!("group-{group:03}.v{FORMAT}"))
     }
 
     fn segments(&self, group: usize) -> Range<usize> {

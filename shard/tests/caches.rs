@@ -185,3 +185,22 @@ fn damaged_codewords_are_ignored_and_written_again() {
         assert!(fs::read(&path).unwrap() == intact);
     }
 }
+
+#[test]
+fn codewords_of_format_1_are_still_written_and_read() {
+    let (model, input) = encoder(6);
+    let model = grouped::<Blake2s>(model, &[1, 2], TOY_SECURITY);
+    let cache = CodewordCache::new(&model.registered, model.dir.path()).unwrap();
+    cache.fill(&model.model).unwrap();
+    // The proof would remove a file that it cannot read.
+    proof::<Blake2s>(&model, &input);
+    let written = fs::read(cache.folder().join("group-001.v1")).unwrap();
+    let golden = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../tests/golden/codewords-1/group-001.v1"
+    );
+    assert!(
+        written == fs::read(golden).unwrap(),
+        "a new layout needs a new format number"
+    );
+}
