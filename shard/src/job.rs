@@ -18,6 +18,7 @@ mod prefetch;
 mod run;
 mod span;
 mod values;
+mod weight_oracle;
 
 pub use committed::{CachedSegment, Committed};
 pub(crate) use earlier_formats::open_in_fork;

@@ -16,3 +16,4 @@ mod segment;
 mod short_block;
 #[path = "../src/prover/tests/view.rs"]
 mod view;
+mod weights_in_place;

@@ -42,11 +42,7 @@ pub(crate) fn reduce_in_fork<S: HashSuite, B: Backend>(
     fork: Fork<S>,
 ) -> Result<Reduction<B>, JobError> {
     let _span = tracing::info_span!("open").entered();
-    let codewords = model
-        .span_oracle(backend, committed.weight_segments.clone())?
-        .as_ref()
-        .as_ref()
-        .map(|o| o.words().clone());
+    let codewords = model.weight_file(backend, committed.weight_segments.clone())?;
     with_opening_inputs(backend, model, committed, fork, |transcript, inputs| {
         let (rows, residuals) =
             opening::prove_rows(backend, transcript, &model.registered.opening(), inputs)
@@ -112,10 +108,10 @@ pub(crate) fn answer_at<S: HashSuite, B: Backend>(
             }]
         }
         None => match model
-            .span_oracle(backend, committed.weight_segments.clone())?
-            .as_ref()
+            .weight_oracle(backend, committed.weight_segments.clone())?
+            .get()
         {
-            Some(oracle) => answer_trees(backend, &params, &[oracle as &dyn Oracle<B>], positions),
+            Some(oracle) => answer_trees(backend, &params, &[oracle], positions),
             None => Vec::new(),
         },
     };
@@ -177,13 +173,14 @@ pub(super) fn with_opening_inputs<S: HashSuite, B: Backend, T>(
     }: Fork<S>,
     step: impl FnOnce(&mut Transcript<S>, &[OpeningInput<'_, B>]) -> Result<T, JobError>,
 ) -> Result<T, JobError> {
-    let weights = model.span_oracle(backend, committed.weight_segments.clone())?;
+    let weights = model.weight_oracle(backend, committed.weight_segments.clone())?;
     let functions = model.function_tables(backend, committed)?;
     // The registered oracles are in the same order as the tile claims.
+    let functions = functions.iter().flat_map(|o| o.as_ref());
     let mut registered = weights
-        .as_ref()
-        .iter()
-        .chain(functions.iter().flat_map(|o| o.as_ref()));
+        .get()
+        .into_iter()
+        .chain(functions.map(|o| o as &dyn Oracle<B>));
     let inputs: Vec<OpeningInput<'_, B>> = oracles
         .into_iter()
         .filter_map(|oracle_claim| {
@@ -194,8 +191,7 @@ pub(super) fn with_opening_inputs<S: HashSuite, B: Backend, T>(
                 Claim::Point { .. } => &committed.values,
             };
             let is_weight_oracle = weights
-                .as_ref()
-                .as_ref()
+                .get()
                 .is_some_and(|weights| weights.root() == oracle_claim.root);
             let row_log = model.registered.descriptor.row_log();
             let partials = committed

@@ -10,10 +10,10 @@ use crate::prover::commitment::{ByteRows, RegisteredOracle};
 use crate::registration::{
     RegisterError, code_shape, open_oracle, span_weight_stack, split_matrices,
 };
-use obelysk_model::WeightSource;
 use obelysk_model::source::Segment;
 use obelysk_model::store::StoreError;
 use obelysk_model::weights::segment_shapes;
+use obelysk_model::{Matrix, WeightSource};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::merge::{MergedCircuit, merge};
 use obelysk_protocol::circuit::{Circuit, PublicInput, Segments};
@@ -265,12 +265,12 @@ impl<'a> SpanWeights<'a> {
     /// Lays the weights out as committed rows.
     #[must_use]
     pub fn stack(&self, descriptor: &Descriptor) -> ByteRows {
-        let segments: Vec<_> = self
-            .segments
-            .iter()
-            .map(|s| s.matrices.as_slice())
-            .collect();
-        span_weight_stack(descriptor, &segments)
+        span_weight_stack(descriptor, &self.matrices())
+    }
+
+    /// Returns the matrices of each segment.
+    pub(super) fn matrices(&self) -> Vec<&[Matrix]> {
+        self.segments.iter().map(|s| &s.matrices[..]).collect()
     }
 }
 

@@ -16,6 +16,7 @@ pub mod proof;
 pub mod reference;
 pub mod rows;
 pub mod simd;
+pub mod tiles;
 
 mod hasher;
 mod joint_leaves;
@@ -123,6 +124,11 @@ pub trait CommitKernels: Send + Sync {
     fn joint_tree_kernels<S: HashSuite>(
         &self,
     ) -> Option<Box<dyn groups::JointTreeKernels<Self::Base> + '_>> {
+        None
+    }
+
+    /// Returns the kernels that open int16 weights without a tiled copy, if the backend has them.
+    fn tile_kernels(&self) -> Option<&dyn tiles::TileKernels<Self::Ext>> {
         None
     }
 

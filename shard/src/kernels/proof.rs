@@ -429,6 +429,17 @@ pub trait ProofKernels: Send + Sync + 'static {
         }
         folded
     }
+    /// Like [`Self::fold_all_kept`], for row-major matrices of two digits whose inputs are multiples
+    /// of 16. Returns `None` if the backend folds such matrices digit by digit.
+    fn fold_all_int16(
+        &self,
+        _shapes: &[MatrixShape],
+        _planes: &[[&[i8]; 2]],
+        _low: &[QM31],
+        _high: &[Vec<QM31>],
+    ) -> Option<FoldedWeights<Self::Ext>> {
+        None
+    }
     /// Returns another handle to this backend if it can run the matrix products of a forward pass
     /// on its resident weights.
     fn multiplier(&self) -> Option<Self>

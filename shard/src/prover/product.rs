@@ -12,6 +12,7 @@ use super::sparse_product::SparseProduct;
 use crate::kernels::proof::{
     EqVector, Evals, FoldedWeights, ProofKernels, Sum, Weights, join_all_digits,
 };
+use crate::kernels::tiles::MIN_TILE_K_LOG;
 use obelysk_protocol::circuit::segment::{Circuit, Coord, Factor, MatrixShape, Product, log2_ceil};
 use obelysk_protocol::field::{ONE, QM31, RoundPoly, ZERO, eq_vector, inner, signed_ext};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
@@ -55,6 +56,9 @@ enum FactorIndex {
 /// log2 of the smallest tile side at which weights are folded tile by tile. From that size on, the
 /// retained folds take at most an eighth of the size of the weights.
 const LARGE_TILE_LOG: usize = 7;
+/// The same for the outputs of a tile of int16 weights, if the backend folds both digits at once. The
+/// retained folds then take at most a quarter of the size of the weights.
+const INT16_TILE_N_LOG: usize = 5;
 
 /// Proves the products; fills `points.kappa`.
 ///
@@ -484,6 +488,15 @@ fn fold_weights<K: ProofKernels>(
         }
     };
     let digits = rows.len() / circuit.matrices.len();
+    if digits == 2 && circuit.tile_k_log >= MIN_TILE_K_LOG && circuit.tile_n_log >= INT16_TILE_N_LOG
+    {
+        let shapes = &circuit.matrices;
+        let low = eq(0, circuit.tile_n_log)?;
+        let high: Vec<_> = shapes.iter().map(high).collect::<Result<_, _>>()?;
+        if let Some(folded) = backend.fold_all_int16(shapes, rows.as_chunks().0, &low, &high) {
+            return Ok(folded);
+        }
+    }
     for (i, &shape) in circuit.matrices.iter().enumerate() {
         let vars = log2_ceil(shape.inputs);
         let plane = |digit: usize| rows[i * digits + digit];

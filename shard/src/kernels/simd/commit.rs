@@ -11,6 +11,7 @@ use super::shared::StackedRows;
 use super::sparse_encode::{self, SparseEncoder, prefetch_piece};
 use super::{Simd, SimdExt, combine, ext, int8};
 use crate::kernels::reference::{Reference, code};
+use crate::kernels::tiles::TileKernels;
 use crate::kernels::{
     CodeShape, CommitKernels, Hasher, HostTree, LeafParts, Masks, digit_coefficients,
 };
@@ -78,14 +79,14 @@ fn join_digits(planes: &[i8], digits: usize, plane_len: usize, first: usize, out
 
 /// Converts an integer strictly between -p and p to a field element.
 #[inline(always)]
-fn from_small_int(v: i32) -> M31 {
+pub(super) fn from_small_int(v: i32) -> M31 {
     M31::from_u32_unchecked(if v < 0 { v.wrapping_add(P as i32) } else { v }.cast_unsigned())
 }
 
 impl Simd {
     /// Returns the codeword symbols at `positions`, one leaf after another, for the rows that
     /// `fill` writes. It is given the index of its first cell in the stack of all rows.
-    fn encode_at_positions(
+    pub(super) fn encode_at_positions(
         &self,
         rows: usize,
         shape: CodeShape,
@@ -172,6 +173,10 @@ impl CommitKernels for Simd {
 
     fn base(&self, values: Vec<M31>) -> StackedRows {
         StackedRows::new(&values)
+    }
+
+    fn tile_kernels(&self) -> Option<&dyn TileKernels<SimdExt>> {
+        Some(self)
     }
 
     fn int8(&self, values: Vec<i8>) -> Vec<i8> {

@@ -16,6 +16,7 @@ mod ext;
 mod fractions;
 mod gkr;
 mod hash;
+mod int16;
 pub(crate) mod int8;
 mod joint;
 mod lazy_layer;

@@ -9,8 +9,8 @@ use super::gkr::Layer;
 use super::leaves::Leaves;
 use super::products::product_evals;
 use super::shared::{SharedPacks, StackedRows};
-use super::{Simd, SimdExt, ext, int8};
-use crate::kernels::proof::{Evals, MatrixLocation, ProofKernels, Sum};
+use super::{Simd, SimdExt, ext, int8, int16};
+use crate::kernels::proof::{Evals, FoldedWeights, MatrixLocation, ProofKernels, Sum};
 use crate::kernels::reference::Reference;
 use crate::kernels::rows::split_index_bits;
 use crate::packed::wide::{Term, WideSum};
@@ -323,6 +323,16 @@ impl ProofKernels for Simd {
             len: packs.len() * N_LANES,
             packs,
         }
+    }
+
+    fn fold_all_int16(
+        &self,
+        shapes: &[MatrixShape],
+        planes: &[[&[i8]; 2]],
+        low: &[QM31],
+        high: &[Vec<QM31>],
+    ) -> Option<FoldedWeights<Self::Ext>> {
+        Some(int16::fold_all(self.registers, shapes, planes, low, high))
     }
 
     fn fold_kept(

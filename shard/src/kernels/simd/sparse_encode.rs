@@ -34,14 +34,17 @@ const PREFETCH_DISTANCE: usize = 6;
 /// Prefetches a piece that is read soon after the one at cell `first`, in rows of `2^h` cells. The
 /// pieces of a strip are too far apart for the hardware prefetcher.
 pub(super) fn prefetch_piece<T>(registers: Registers, cells: &[T], first: usize, h: u32) {
-    let ahead = cells
-        .get(first + (PREFETCH_DISTANCE << h >> TOP_LAYERS)..)
-        .unwrap_or_default();
+    let ahead = cells.get(prefetched_piece(first, h)..).unwrap_or_default();
     let lines = ahead
         .iter()
         .take(1 << PIECE_LOG)
         .step_by(size_of::<PackedM31>() / size_of::<T>());
     vectorised!(registers, U => for line in lines { U::prefetch(line); });
+}
+
+/// Returns the first cell of the piece that [`prefetch_piece`] fetches.
+pub(super) const fn prefetched_piece(first: usize, h: u32) -> usize {
+    first + (PREFETCH_DISTANCE << h >> TOP_LAYERS)
 }
 
 /// Encodes rows at one set of positions.
