@@ -24,10 +24,23 @@ fn opaque(mut pattern: __m256i) -> __m256i {
     pattern
 }
 
+/// Loads the odd words without a vector unit. The compiler would choose a load and a shuffle.
+#[inline]
+#[target_feature(enable = "avx2")]
+fn load_odd(from: &__m256i) -> __m256i {
+    let odd;
+    // SAFETY: the instruction only reads the referenced register.
+    unsafe {
+        std::arch::asm!("vmovshdup {}, [{}]", lateout(ymm_reg) odd, in(reg) from, options(pure, readonly, nostack, preserves_flags));
+    }
+    odd
+}
+
 // SAFETY: every function here runs only after [`super::Registers`] has detected the instructions on
 // this CPU.
 impl Unit for Avx2 {
     const LANES: usize = 8;
+    const HAS_FEW_REGISTERS: bool = true;
 
     type Pack = [Self; 2];
 
@@ -138,6 +151,11 @@ impl Unit for Avx2 {
     }
 
     #[inline(always)]
+    fn load_odd(&self) -> Self {
+        unsafe { Self(load_odd(&self.0)) }
+    }
+
+    #[inline(always)]
     fn products(self, o: Self) -> Self {
         unsafe { Self(_mm256_mul_epu32(self.0, o.0)) }
     }
@@ -173,6 +191,12 @@ impl Unit for Avx2 {
     #[inline(always)]
     fn in_order(self) -> Self {
         unsafe { Self(_mm256_shuffle_epi32::<0b11_01_10_00>(self.0)) }
+    }
+
+    #[inline(always)]
+    fn load_times(&self, [even, odd]: [Self; 2]) -> Self {
+        let (high, low) = self.products(even).split(self.load_odd().products(odd));
+        super::sum(high, low.halved()).in_order()
     }
 
     #[inline(always)]

@@ -1,7 +1,7 @@
 //! Runs sixteen Blake2s compressions (RFC 7693) in parallel SIMD lanes.
 
 use super::lockstep::lockstep;
-use super::{N_LANES, Unit};
+use super::{N_LANES, PackedM31, Unit, enabled};
 
 /// The Blake2s initialisation vector.
 pub const IV: [u32; 8] = [
@@ -59,6 +59,11 @@ pub fn compress_words<'a, U: Unit>(
         (bytes >> 32) as u32,
         if is_last { u32::MAX } else { 0 },
     ];
+    if U::HAS_FEW_REGISTERS {
+        let message =
+            lockstep!(i => bytemuck::cast(*word(i % 16)); 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16);
+        return compress_in_memory::<U>(state, &message, counter_and_flag);
+    }
     // Process one register's worth of instances at a time, so that all sixteen state words stay in
     // registers.
     for first in (0..N_LANES).step_by(U::LANES) {
@@ -148,4 +153,71 @@ fn mix<U: Unit>([a, b, c, d]: [[U; 4]; 4], x: [U; 4], y: [U; 4]) -> [[U; 4]; 4] 
     let c = lockstep!(k => c[k].add(d[k]));
     let b = lockstep!(k => b[k].xor(c[k]).rotated::<7, 25>());
     [a, b, c, d]
+}
+
+/// The sixteen words of a block and an unused one, so that no `u8` offset needs a bounds check.
+type Message<U> = [PackedM31<U>; 17];
+
+/// [`SIGMA`] as offsets into the lanes of a [`Message`].
+const OFFSETS: [[u8; 16]; 10] = {
+    let mut offsets = [[0; 16]; 10];
+    let mut i = 0;
+    while i < 160 {
+        offsets[i / 16][i % 16] = (SIGMA[i / 16][i % 16] * N_LANES) as u8;
+        i += 1;
+    }
+    offsets
+};
+
+/// Compresses with the working state in memory, on two registers per pack. A state that just misses
+/// the registers makes every step wait for a spilled word. Here, the other half of the instances
+/// runs between a word's store and its next load.
+#[inline(never)]
+fn compress_in_memory<U: Unit>(
+    state: &mut [Word; 8],
+    message: &Message<U>,
+    [low, high, last]: [u32; 3],
+) {
+    enabled!(U => {
+        let tweaks = [0, 0, 0, 0, low, high, last, 0];
+        let mut v: [PackedM31<U>; 16] = lockstep!(i => match i.checked_sub(8) {
+            None => bytemuck::cast(state[i % 8]),
+            Some(i) => bytemuck::cast([IV[i] ^ tweaks[i]; N_LANES]),
+        }; 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15);
+        for offsets in &OFFSETS {
+            // Columns come before diagonals. Each has two pairs for each half of the instances.
+            lockstep!(step => mix_pair(&mut v, message, offsets, step / 4, step / 2 % 2, step % 2); 0 1 2 3 4 5 6 7);
+        }
+        for (i, word) in state.iter_mut().enumerate() {
+            for (unit, lanes) in word.chunks_exact_mut(U::LANES).enumerate() {
+                U::load(lanes).xor(v[i].at(unit)).xor(v[i + 8].at(unit)).store(lanes);
+            }
+        }
+    });
+}
+
+/// Mixes two columns if `slope` is 0, or two diagonals if it is 1, in register `unit` of each pack.
+#[inline(always)]
+fn mix_pair<U: Unit>(
+    v: &mut [PackedM31<U>; 16],
+    message: &Message<U>,
+    offsets: &[u8; 16],
+    slope: usize,
+    unit: usize,
+    pair: usize,
+) {
+    let lanes = &bytemuck::cast_slice::<_, u32>(message)[unit * U::LANES..];
+    let offsets = &offsets[8 * slope + 4 * pair..];
+    // `mix` gets each column twice, and the compiler drops the unused results.
+    let index = |row: usize, k: usize| 4 * row + (2 * pair + k % 2 + slope * row) % 4;
+    let [x, y] =
+        lockstep!(half => lockstep!(k => U::load(&lanes[offsets[k % 2 * 2 + half].into()..])); 0 1);
+    let mixed = mix(
+        lockstep!(row => lockstep!(k => v[index(row, k)].at(unit))),
+        x,
+        y,
+    );
+    lockstep!(row => lockstep!(k => v[index(row, k)].set(unit, mixed[row][k]); 0 1); 0 3 2 1);
+    // This keeps the compiler from moving the state into registers.
+    std::hint::black_box(v);
 }

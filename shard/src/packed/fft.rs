@@ -1,10 +1,12 @@
 //! Computes the vectorised circle FFT of one row, from `2^h` coefficients to values in natural
 //! order.
 //!
-//! Layer k combines the elements whose indices differ in bit k. While those elements are in
-//! different registers, each pass computes two layers. The last layers combine lanes within a
-//! register pair. Before each of them, an interleave moves the highest bit of the lane index into
+//! Layer k combines the elements whose indices differ in bit k. The last layers combine lanes within
+//! a register pair. Before each of them, an interleave moves the highest bit of the lane index into
 //! the register index.
+//!
+//! A pass over a large block computes two layers, to save memory traffic. In the cache, a pass
+//! computes one layer and multiplies a step ahead of its additions, which use other vector units.
 
 use super::lockstep::{self, lockstep};
 use super::{N_LANES, PackedM31, Unit, difference, enabled, product, reduced, sum};
@@ -14,10 +16,8 @@ use obelysk_protocol::field::M31;
 pub const MIN_LOG: u32 = 5;
 /// log2 of the largest block that stays in the L1 cache while all its layers are computed.
 const CACHE_BLOCK_LOG: usize = 12;
-
-/// Number of register pairs whose last layers are computed together. Each pair's layers form one
-/// chain of dependent instructions, which alone would leave the vector units idle.
-const INTERLEAVED_PAIRS: usize = 4;
+/// log2 of the largest block that stays in the L2 cache, where a pass computes only one layer.
+const ONE_LAYER_BLOCK_LOG: usize = 15;
 
 /// The doubled twiddles of one row, indexed by layer. Entry j of layer k belongs to block j, which
 /// has `2^(k + 1)` elements.
@@ -36,18 +36,6 @@ impl PositionFilter<'_> {
             let to = positions.partition_point(|&position| position >> log <= block_index);
             &positions[from..to]
         }))
-    }
-
-    /// Returns whether any selected position is in block `block_index`, where blocks have `2^log`
-    /// positions.
-    #[inline(always)]
-    fn overlaps_block(self, block_index: usize, log: usize) -> bool {
-        self.0.is_none_or(|positions| {
-            let next = positions.partition_point(|&position| position >> log < block_index);
-            positions
-                .get(next)
-                .is_some_and(|&position| position >> log == block_index)
-        })
     }
 }
 
@@ -79,7 +67,7 @@ fn transform_row<U: Unit>(
     assert!(twiddles.len() == log);
     if log <= CACHE_BLOCK_LOG {
         to.copy_from_slice(from);
-        return transform_in_cache(to, twiddles, 0, filter);
+        return transform_block(to, twiddles, 0, filter);
     }
     let top_layers = TwoLayerTwiddles::new(twiddles, log - 1, 0);
     let quarter = from.len() / 4;
@@ -101,6 +89,7 @@ fn transform_row<U: Unit>(
 }
 
 #[expect(unsafe_code, reason = "reinterprets packs as their registers")]
+#[inline(always)]
 pub(super) fn as_registers<U: Unit>(row: &[PackedM31<U>]) -> &[U] {
     // SAFETY: `PackedM31` is a transparent array of registers that holds sixteen words in total.
     unsafe { std::slice::from_raw_parts(row.as_ptr().cast(), row.len() * (N_LANES / U::LANES)) }
@@ -148,20 +137,32 @@ pub fn layer<U: Unit>(
     twiddle: M31,
     [sums, differences]: [&mut [PackedM31<U>]; 2],
 ) {
-    let twiddles = [[broadcast_twiddle::<U>(2 * twiddle.0); 2]; 4];
-    let inputs = as_registers(low)
-        .as_chunks()
-        .0
-        .iter()
-        .zip(as_registers(high).as_chunks().0);
-    let outputs = as_registers_mut(sums)
-        .as_chunks_mut()
-        .0
-        .iter_mut()
-        .zip(as_registers_mut(differences).as_chunks_mut().0);
-    for ((sum, difference), (&low, &high)) in outputs.zip(inputs) {
-        (*sum, *difference) = butterflies(low, high, twiddles);
+    let twiddle = [broadcast_twiddle::<U>(2 * twiddle.0); 2];
+    let low = as_registers(low).as_chunks::<4>().0;
+    let high = as_registers(high).as_chunks::<4>().0;
+    let sums = as_registers_mut(sums).as_chunks_mut::<4>().0;
+    let differences = as_registers_mut(differences).as_chunks_mut::<4>().0;
+    let mut products = lockstep!(k => high[0][k].load_times(twiddle));
+    for (i, ((sums, differences), low)) in sums.iter_mut().zip(differences).zip(low).enumerate() {
+        // The last step's products are not used.
+        let next = high.get(i + 1).unwrap_or(low);
+        products = lockstep!(k => {
+            let product = next[k].load_times(twiddle);
+            (sums[k], differences[k]) = sum_and_difference(low[k], products[k]);
+            product
+        });
     }
+}
+
+/// Like [`layer`], on the two halves of a block, whose length is a power of two.
+#[inline(always)]
+pub fn layer_in_place<U: Unit>(block: &mut [PackedM31<U>], twiddle: M31) {
+    let layer = (block.len() * N_LANES).ilog2() as usize - 1;
+    apply_layer(
+        as_registers_mut(block).as_chunks_mut().0,
+        layer,
+        &[2 * twiddle.0],
+    );
 }
 
 #[inline(always)]
@@ -228,16 +229,38 @@ fn transform_block_inner<U: Unit>(
     if filter.0.is_some_and(<[usize]>::is_empty) {
         return;
     }
-    if log <= CACHE_BLOCK_LOG {
-        return transform_in_cache(block, twiddles, block_index, filter);
-    }
-    apply_two_layers(
-        block,
-        &TwoLayerTwiddles::new(twiddles, log - 1, block_index),
-    );
-    let quarter = block.len() / 4;
-    for (i, part) in block.chunks_exact_mut(quarter).enumerate() {
-        transform_block(part, twiddles, 4 * block_index + i, filter);
+    let parts = if log > ONE_LAYER_BLOCK_LOG || (filter.0.is_some() && block.len() >= 8) {
+        apply_two_layers(
+            block,
+            &TwoLayerTwiddles::new(twiddles, log - 1, block_index),
+        );
+        4
+    } else if log > CACHE_BLOCK_LOG {
+        apply_layer(
+            block.as_chunks_mut().0,
+            log - 1,
+            &twiddles[log - 1][block_index..],
+        );
+        2
+    } else if block.len() >= 8 {
+        return transform_in_cache(block, twiddles, block_index);
+    } else {
+        let (low, high) = block.split_at_mut(block.len() / 2);
+        for (low, high) in low.iter_mut().zip(high) {
+            (*low, *high) = butterfly(
+                *low,
+                *high,
+                broadcast_twiddle(twiddles[log - 1][block_index]),
+            );
+        }
+        if let [a, b] = block {
+            (*a, *b) = lane_layers_of_pair(*a, *b, twiddles, block_index);
+            return;
+        }
+        2
+    };
+    for (i, part) in block.chunks_exact_mut(block.len() / parts).enumerate() {
+        transform_block(part, twiddles, parts * block_index + i, filter);
     }
 }
 
@@ -251,103 +274,123 @@ fn apply_two_layers<U: Unit>(block: &mut [U], twiddles: &TwoLayerTwiddles<U>) {
     }
 }
 
-/// Like [`transform_block`], but iterates layer by layer, for a block that fits in the L1 cache.
+/// Computes all positions of a block of at least eight registers, layer by layer.
 #[inline(always)]
-fn transform_in_cache<U: Unit>(
-    block: &mut [U],
-    twiddles: &Twiddles<'_>,
-    block_index: usize,
-    filter: PositionFilter<'_>,
-) {
-    let log = block.len().trailing_zeros() as usize + U::LOG;
-    let mut layer = log - 1;
-    // The layers above `U::LOG` combine different pairs of registers, two layers in each pass.
-    while layer > U::LOG {
-        let first = block_index << (log - 1 - layer);
-        for (i, part) in block.chunks_exact_mut(2 << (layer - U::LOG)).enumerate() {
-            if !filter.overlaps_block(first + i, layer + 1) {
-                continue;
-            }
-            if layer > U::LOG + 1 {
-                apply_two_layers(part, &TwoLayerTwiddles::new(twiddles, layer, first + i));
-            } else {
-                let t = broadcast_twiddle(twiddles[layer][first + i]);
-                for k in 0..2 {
-                    (part[k], part[k + 2]) = butterfly(part[k], part[k + 2], t);
-                }
-            }
-        }
-        layer = U::LOG.max(layer - 2);
-    }
-    let first = block_index << (log - 1 - U::LOG);
-    let pairs = block.as_chunks_mut::<2>().0;
-    if filter.0.is_none() && pairs.len() >= INTERLEAVED_PAIRS {
-        for (i, pairs) in pairs
-            .as_chunks_mut::<INTERLEAVED_PAIRS>()
-            .0
-            .iter_mut()
-            .enumerate()
-        {
-            apply_lane_layers(pairs, twiddles, first + INTERLEAVED_PAIRS * i);
-        }
-        return;
-    }
-    for (i, pair) in pairs.iter_mut().enumerate() {
-        if filter.overlaps_block(first + i, U::LOG + 1) {
-            apply_lane_layers(std::array::from_mut(pair), twiddles, first + i);
-        }
-    }
-}
-
-/// Computes the layers from [`Unit::LOG`] down to 0 for consecutive register pairs, of which the
-/// first is at `block_index`.
-#[inline(always)]
-fn apply_lane_layers<U: Unit, const N: usize>(
-    pairs: &mut [[U; 2]; N],
-    twiddles: &Twiddles<'_>,
-    block_index: usize,
-) {
-    let mut values = *pairs;
-    for ([a, b], &twiddle) in values.iter_mut().zip(&twiddles[U::LOG][block_index..][..N]) {
-        (*a, *b) = butterfly(*a, *b, broadcast_twiddle(twiddle));
+fn transform_in_cache<U: Unit>(block: &mut [U], twiddles: &Twiddles<'_>, block_index: usize) {
+    let log = block.len().ilog2() as usize + U::LOG;
+    for layer in (U::LOG + 2..log).rev() {
+        apply_layer(
+            block.as_chunks_mut().0,
+            layer,
+            &twiddles[layer][block_index << (log - 1 - layer)..],
+        );
     }
     // These calls are written out, because each layer must be compiled for its own constants.
-    apply_lane_layer::<U, N, 1>(&mut values, twiddles, block_index);
-    apply_lane_layer::<U, N, 2>(&mut values, twiddles, block_index);
-    apply_lane_layer::<U, N, 3>(&mut values, twiddles, block_index);
-    apply_lane_layer::<U, N, 4>(&mut values, twiddles, block_index);
-    for (pair, &[a, b]) in pairs.iter_mut().zip(&values) {
-        let (a, b) = a.interleave(b);
-        *pair = [reduced(a), reduced(b)];
-    }
+    let block = block.as_chunks_mut().0;
+    apply_low_layer::<U, 5>(block, twiddles, block_index);
+    apply_low_layer::<U, 4>(block, twiddles, block_index);
+    apply_low_layer::<U, 3>(block, twiddles, block_index);
+    apply_low_layer::<U, 2>(block, twiddles, block_index);
+    apply_low_layer::<U, 1>(block, twiddles, block_index);
+    apply_low_layer::<U, 0>(block, twiddles, block_index);
 }
 
-/// Computes the layer that has `2^STEP` twiddles for each register pair, if the registers are that
-/// wide.
+/// Computes a layer that combines registers at least four apart. `twiddles` starts at this block.
 #[inline(always)]
-fn apply_lane_layer<U: Unit, const N: usize, const STEP: usize>(
-    pairs: &mut [[U; 2]; N],
+fn apply_layer<U: Unit>(block: &mut [[U; 4]], layer: usize, twiddles: &[u32]) {
+    let distance_log = layer - U::LOG - 2;
+    let distance = 1 << distance_log;
+    let first = [broadcast_twiddle(twiddles[0]); 2];
+    let mut products = lockstep!(k => block[distance][k].load_times(first));
+    let mut low = 0;
+    let mut high = distance;
+    loop {
+        let next = (high + 1) | distance;
+        if next >= block.len() {
+            break;
+        }
+        let twiddle = [broadcast_twiddle(twiddles[next >> (distance_log + 1)]); 2];
+        products = lockstep!(k => {
+            let product = block[next][k].load_times(twiddle);
+            (block[low][k], block[high][k]) = sum_and_difference(block[low][k], products[k]);
+            product
+        });
+        low = next - distance;
+        high = next;
+    }
+    block[high] = lockstep::differences(block[low], products);
+    block[low] = lockstep::sums(block[low], products);
+}
+
+/// Computes a layer that [`apply_layer`] cannot, and does nothing for any other.
+#[inline(always)]
+fn apply_low_layer<U: Unit, const LAYER: usize>(
+    block: &mut [[U; 8]],
     twiddles: &Twiddles<'_>,
     block_index: usize,
 ) {
-    let Some(layer) = U::LOG.checked_sub(STEP) else {
+    if LAYER > U::LOG + 1 {
+        return;
+    }
+    let count = (4 * U::LANES) >> LAYER;
+    let twiddles = &twiddles[LAYER][block_index * block.len() * count..][..block.len() * count];
+    let mut steps = block.iter_mut().zip(twiddles.chunks_exact(count));
+    let Some((mut current, first)) = steps.next() else {
         return;
     };
-    let twiddles = &twiddles[layer][block_index << STEP..][..N << STEP];
-    if let Some(pairs) = pairs.as_mut_array::<4>() {
-        let mixed = lockstep!(k => pairs[k][0].interleave(pairs[k][1]));
-        let factors = lockstep!(k => U::repeat(&twiddles[k << STEP..], STEP).factor_from_twice());
-        let (a, b) = butterflies(
-            lockstep!(k => mixed[k].0),
-            lockstep!(k => mixed[k].1),
-            lockstep!(k => [factors[k], factors[k].odd()]),
-        );
-        *pairs = lockstep!(k => [a[k], b[k]]);
-        return;
+    let mut products = lockstep!(k => low_product::<U, LAYER>(current, first, k));
+    for (next, twiddles) in steps {
+        products = lockstep!(k => {
+            let product = low_product::<U, LAYER>(next, twiddles, k);
+            finish_low_butterfly::<U, LAYER>(current, products[k], k);
+            product
+        });
+        current = next;
     }
-    for (k, [a, b]) in pairs.iter_mut().enumerate() {
-        let (low, high) = a.interleave(*b);
-        let twiddles = U::repeat(&twiddles[k << STEP..], STEP).factor_from_twice();
-        (*a, *b) = sum_and_difference(low, product(high, twiddles));
+    lockstep!(k => finish_low_butterfly::<U, LAYER>(current, products[k], k));
+}
+
+/// Returns which two of eight registers butterfly `k` of a low layer combines.
+#[inline(always)]
+fn low_operands<U: Unit, const LAYER: usize>(k: usize) -> [usize; 2] {
+    let distance = if LAYER > U::LOG { 2 } else { 1 };
+    let low = 2 * k - k % distance;
+    [low, low + distance]
+}
+
+/// Returns the product of that butterfly. `twiddles` are those of all eight registers.
+#[inline(always)]
+fn low_product<U: Unit, const LAYER: usize>(v: &[U; 8], twiddles: &[u32], k: usize) -> U {
+    let count_log = U::LOG.saturating_sub(LAYER);
+    let even = U::repeat(&twiddles[(k * U::LANES) >> LAYER..], count_log).factor_from_twice();
+    let odd = if count_log == 0 { even } else { even.odd() };
+    v[low_operands::<U, LAYER>(k)[1]].load_times([even, odd])
+}
+
+#[inline(always)]
+fn finish_low_butterfly<U: Unit, const LAYER: usize>(v: &mut [U; 8], product: U, k: usize) {
+    let [low, high] = low_operands::<U, LAYER>(k);
+    let (a, b) = sum_and_difference(v[low], product);
+    // An interleave prepares the next layer, or restores the order after the last.
+    (v[low], v[high]) = match LAYER {
+        0 => reduced(a).interleave(reduced(b)),
+        _ if LAYER <= U::LOG => a.interleave(b),
+        _ => (a, b),
+    };
+}
+
+/// Computes the layers below [`Unit::LOG`] for the register pair at `pair_index`.
+#[inline(always)]
+fn lane_layers_of_pair<U: Unit>(
+    mut a: U,
+    mut b: U,
+    twiddles: &Twiddles<'_>,
+    pair_index: usize,
+) -> (U, U) {
+    for step in 1..=U::LOG {
+        let (low, high) = a.interleave(b);
+        let twiddles = U::repeat(&twiddles[U::LOG - step][pair_index << step..], step);
+        (a, b) = sum_and_difference(low, product(high, twiddles.factor_from_twice()));
     }
+    reduced(a).interleave(reduced(b))
 }

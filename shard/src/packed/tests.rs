@@ -279,7 +279,7 @@ fn sixteen_lane_register_gives_the_same_results() {
     each::deinterleave_inverts_interleave::<SixteenLanes>();
     each::lazy_reductions_match_scalar::<SixteenLanes>();
     each::transpose_gathers_columns::<SixteenLanes>();
-    for log in fft::MIN_LOG as usize..15 {
+    for log in fft::MIN_LOG as usize..19 {
         let twiddles: Vec<Vec<u32>> = (0..log)
             .map(|k| {
                 (0..1usize << (log - 1 - k))
@@ -313,4 +313,50 @@ fn sixteen_lane_register_gives_the_same_results() {
     blake2s::compress::<Plain>(&mut states[0], &block, 64, true);
     blake2s::compress::<SixteenLanes>(&mut states[1], &block, 64, true);
     assert_eq!(states[0], states[1]);
+}
+
+/// Adds rows of two packs, which are fewer than four registers of sixteen lanes.
+#[inline(always)]
+fn check_weighted_rows<U: Unit>() {
+    let largest = M31::from_u32_unchecked(P - 1);
+    // The first pack has the largest lanes.
+    let rows: Vec<_> = (0..12)
+        .map(|j| {
+            [
+                bytemuck::cast([P; N_LANES]),
+                PackedM31::<U>::from_array(elements(j)),
+            ]
+        })
+        .collect();
+    let weights: Vec<M31> = (0..12)
+        .map(|j| {
+            if j < 8 {
+                largest
+            } else {
+                M31::from_u32_unchecked(j)
+            }
+        })
+        .collect();
+    let mut sums = [PackedM31::<U>::broadcast(largest); 2];
+    wide::add_rows(&rows, &weights, largest, &mut sums);
+    for (pack, sum) in sums.into_iter().enumerate() {
+        for (lane, actual) in sum.to_array().into_iter().enumerate() {
+            let terms = rows
+                .iter()
+                .zip(&weights)
+                .map(|(row, &weight)| weight * row[pack].to_array()[lane]);
+            assert_eq!(
+                actual,
+                terms.fold(largest, |sum, term| sum + largest * term)
+            );
+        }
+    }
+}
+
+#[test]
+fn weighted_rows_match_scalar() {
+    check_weighted_rows::<SixteenLanes>();
+    for registers in Registers::all() {
+        vectorised!(registers, U => check_weighted_rows::<U>());
+    }
 }

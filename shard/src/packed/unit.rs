@@ -15,6 +15,8 @@ pub trait Unit: Copy + Debug + Send + Sync + 'static {
     const LANES: usize;
     /// log2 of [`Self::LANES`].
     const LOG: usize = Self::LANES.trailing_zeros() as usize;
+    /// Whether the CPU has only sixteen such registers, of which two make a pack.
+    const HAS_FEW_REGISTERS: bool = false;
     /// The registers that hold sixteen words. The memory layout is the same for every instruction
     /// set.
     type Pack: Copy + Debug + Send + Sync + 'static;
@@ -59,6 +61,11 @@ pub trait Unit: Copy + Debug + Send + Sync + 'static {
     /// the instruction set better, the upper half of the register counts as odd and the lower half
     /// as even, here and in [`Self::products`] and [`Self::split`].
     fn odd(self) -> Self;
+    /// Returns [`Self::odd`] of a register that is in memory, where the load can do the shuffle.
+    #[inline(always)]
+    fn load_odd(&self) -> Self {
+        self.odd()
+    }
     /// Multiplies the even words into 64-bit products.
     fn products(self, o: Self) -> Self;
     /// Adds 64-bit lanes.
@@ -93,6 +100,12 @@ pub trait Unit: Copy + Debug + Send + Sync + 'static {
     fn times(self, [even, odd]: [Self; 2]) -> Self {
         let (high, low) = self.products(even).split(self.odd().products(odd));
         reduced(high.add(low.halved())).in_order()
+    }
+
+    /// Like [`Self::times`], for a register that is in memory.
+    #[inline(always)]
+    fn load_times(&self, factor: [Self; 2]) -> Self {
+        self.times(factor)
     }
 
     /// Applies [`Self::times`] to four registers.

@@ -14,6 +14,8 @@ pub(super) const PRODUCTS_PER_LANE: usize = 4;
 /// Number of vectors that a combination reads at the same time. Hardware prefetchers follow about
 /// this many streams.
 const TERMS_PER_PASS: usize = 16;
+/// Number of packs by which prefetching runs ahead in each of them.
+const PREFETCH_PACKS: usize = 4;
 
 /// A base-field vector with its weight in a linear combination.
 #[derive(Clone, Copy)]
@@ -80,7 +82,8 @@ pub fn combine<U: Unit>(out: &mut [PackedQM31<U>], constant: Option<QM31>, terms
 }
 
 /// Adds `scale · sum_j weights[j] rows[j]` to `out`, for canonical base-field weights. `N` must be a
-/// multiple of 4. The bounds are those of [`combine_many`].
+/// power of two, and the number of rows a multiple of 4.
+/// The bounds are those of [`combine_many`].
 #[inline(always)]
 pub fn add_rows<U: Unit, const N: usize>(
     rows: &[[PackedM31<U>; N]],
@@ -89,32 +92,35 @@ pub fn add_rows<U: Unit, const N: usize>(
     out: &mut [PackedM31<U>],
 ) {
     let scale = [[U::splat(scale.0).factor(); 2]; 4];
+    // If a row has fewer than four registers, the compiler drops the repeated ones.
+    let width = (N * PackedM31::<U>::UNITS).min(4);
+    let rows = rows.as_chunks::<PRODUCTS_PER_LANE>().0;
+    let weights = weights.as_chunks::<PRODUCTS_PER_LANE>().0;
     for (i, out) in as_registers_mut(&mut out[..N])
-        .as_chunks_mut::<4>()
-        .0
-        .iter_mut()
+        .chunks_exact_mut(width)
         .enumerate()
     {
         let mut sums = [[U::splat(0); 2]; 4];
-        for (j, (row, &weight)) in rows.iter().zip(weights).enumerate() {
-            if j > 0 && j % PRODUCTS_PER_LANE == 0 {
-                sums = lockstep!(k => [shrunk(sums[k][0]), shrunk(sums[k][1])]);
-            }
-            let row = &as_registers(row)[4 * i..][..4];
-            sums = lockstep!(k => multiply_add(sums[k], row[k], weight));
+        for (rows, weights) in rows.iter().zip(weights) {
+            sums = lockstep!(k => {
+                let mut sum = [shrunk(sums[k][0]), shrunk(sums[k][1])];
+                lockstep!(j => sum = multiply_add(sum, &as_registers(&rows[j])[width * i + k % width], weights[j]));
+                sum
+            });
         }
         let sums = lockstep::reduce_wide(lockstep!(k => sums[k][0]), lockstep!(k => sums[k][1]));
-        *out = lockstep::sums(*out, U::times_four(sums, scale));
+        let sums = lockstep::sums(lockstep!(k => out[k % width]), U::times_four(sums, scale));
+        out.copy_from_slice(&sums[..width]);
     }
 }
 
 /// Adds `weight · v` to the 64-bit sums of the even and the odd lanes.
 #[inline(always)]
-fn multiply_add<U: Unit>([even, odd]: [U; 2], v: U, weight: M31) -> [U; 2] {
+fn multiply_add<U: Unit>([even, odd]: [U; 2], v: &U, weight: M31) -> [U; 2] {
     let weight = U::splat(weight.0);
     [
         even.add_wide(v.products(weight)),
-        odd.add_wide(v.odd().products(weight)),
+        odd.add_wide(v.load_odd().products(weight)),
     ]
 }
 
@@ -145,6 +151,11 @@ fn combine_many<U: Unit>(terms: &[Term<'_>], i: usize, k: usize) -> Coordinates<
             }
         }
         for term in terms {
+            if k == 0
+                && let Some(later) = term.values.get(i + PREFETCH_PACKS)
+            {
+                U::prefetch(later);
+            }
             let v = cast_packs::<_, U>(term.values)[i].at(k);
             for ((even, odd), &weight) in even.iter_mut().zip(&mut odd).zip(&term.weight) {
                 *even = even.add_wide(v.products(U::splat(weight)));

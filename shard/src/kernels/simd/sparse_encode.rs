@@ -1,10 +1,10 @@
 //! Computes a few symbols of the codeword of a long row.
 //!
-//! The row is cut into *pieces* of 128 cells. After all FFT layers above a piece, each wanted piece
-//! of the codeword is a linear combination of the row's pieces. The row is read once, in *strips*:
-//! 256 pieces at equal distances, which the top layers combine with each other.
+//! The row is cut into *windows* of 32 cells. After all FFT layers above a window, each wanted window
+//! of the codeword is a linear combination of the row's windows. The row is read once, in *strips*:
+//! 128 *pieces* of four windows at equal distances, which the top layers combine with each other.
 //!
-//! While many wanted pieces share a block, its butterflies serve them all. Once few are left, each
+//! While many wanted windows share a block, its butterflies serve them all. Once few are left, each
 //! is summed directly, with one reduction for all its terms.
 
 use super::encode::{TwiddleTables, aligned_unfilled};
@@ -14,19 +14,20 @@ use crate::packed::wide::add_rows;
 use crate::packed::{N_LANES, PackedM31, Registers, Unit, cast_packs, cast_packs_mut, vectorised};
 use bytemuck::{Zeroable, cast_slice, cast_slice_mut};
 use obelysk_protocol::field::{M31, signed};
-use std::ops::Range;
 
 /// log2 of the shortest row for which this is used: one strip.
 pub(super) const MIN_ROW_LOG: u32 = (TOP_LAYERS + PIECE_LOG) as u32;
-/// log2 of the number of pieces in a strip, which then takes 128 KiB.
-const TOP_LAYERS: usize = 8;
+/// log2 of the number of pieces in a strip, which then takes 64 KiB.
+const TOP_LAYERS: usize = 7;
 const PIECE_LOG: usize = 7;
 const PIECE_PACKS: usize = (1 << PIECE_LOG) / N_LANES;
-/// The most wanted pieces in a block that are summed directly. A term costs about a third of a
+const WINDOW_LOG: usize = fft::MIN_LOG as usize;
+const WINDOW_PACKS: usize = (1 << WINDOW_LOG) / N_LANES;
+/// The most wanted windows in a block that are summed directly. A term costs about a third of a
 /// butterfly.
-const MAX_SUMMED_PIECES: usize = 3;
+const MAX_SUMMED_WINDOWS: usize = 3;
 
-type Piece = [PackedM31; PIECE_PACKS];
+type Window = [PackedM31; WINDOW_PACKS];
 
 /// Number of pieces by which prefetching runs ahead.
 const PREFETCH_DISTANCE: usize = 6;
@@ -53,34 +54,38 @@ pub(super) struct SparseEncoder<'a> {
     tables: &'a TwiddleTables,
     /// log2 of the number of strips.
     strips_log: usize,
-    /// The pieces of the codeword that contain a position, in ascending order.
-    wanted: Vec<WantedPiece<'a>>,
-    /// The index of each position in the wanted pieces, laid end to end.
+    /// The windows of the codeword that contain a position, in ascending order.
+    wanted: Vec<WantedWindow<'a>>,
+    /// The index of each position in the wanted windows, laid end to end.
     offsets: Vec<usize>,
 }
 
-/// A piece of the codeword.
-struct WantedPiece<'a> {
+/// A window of the codeword.
+struct WantedWindow<'a> {
     index: usize,
-    /// The twiddles of the layers within the piece.
+    /// The twiddles of the layers within the window.
     twiddles: Vec<&'a [u32]>,
-    /// The weight of each piece of a strip. Its first `2^k` entries serve the last `k` top layers.
-    piece_weights: Vec<M31>,
+    /// The weight of each window of a strip. A shorter block uses the first entries.
+    window_weights: Vec<M31>,
     /// The weight of each strip.
     strip_weights: Vec<M31>,
 }
 
 /// The buffers of one thread.
 pub(super) struct Buffers {
-    /// A strip of the row, followed by room for its halves at every layer.
+    /// A strip of the row, followed by room for its transform.
     strip: Vec<PackedM31>,
-    /// The sum of the strips so far, for each wanted piece.
-    sums: Vec<Piece>,
+    /// The sum of the strips so far, for each wanted window.
+    sums: Vec<Window>,
 }
 
 /// Returns the weights with which these FFT layers combine their inputs at a position. Each layer
 /// adds its twiddle times the upper half to the lower half, or subtracts it.
-fn input_weights(tables: &TwiddleTables, position: usize, layers: Range<usize>) -> Vec<M31> {
+fn input_weights(
+    tables: &TwiddleTables,
+    position: usize,
+    layers: impl Iterator<Item = usize>,
+) -> Vec<M31> {
     let mut weights = vec![signed(1)];
     for layer in layers {
         let twiddle = tables.twiddle(layer, position >> (layer + 1));
@@ -104,18 +109,22 @@ impl<'a> SparseEncoder<'a> {
         positions: &[usize],
     ) -> Self {
         let h = shape.h as usize;
-        let mut indices: Vec<usize> = positions.iter().map(|p| p >> PIECE_LOG).collect();
+        let mut indices: Vec<usize> = positions.iter().map(|p| p >> WINDOW_LOG).collect();
         indices.sort_unstable();
         indices.dedup();
-        let wanted = |&index: &usize| WantedPiece {
+        let wanted = |&index: &usize| WantedWindow {
             index,
-            twiddles: tables.of_part(PIECE_LOG, index),
-            piece_weights: input_weights(tables, index << PIECE_LOG, h - TOP_LAYERS..h),
-            strip_weights: input_weights(tables, index << PIECE_LOG, PIECE_LOG..h - TOP_LAYERS),
+            twiddles: tables.of_part(WINDOW_LOG, index),
+            window_weights: input_weights(
+                tables,
+                index << WINDOW_LOG,
+                (WINDOW_LOG..PIECE_LOG).chain(h - TOP_LAYERS..h),
+            ),
+            strip_weights: input_weights(tables, index << WINDOW_LOG, PIECE_LOG..h - TOP_LAYERS),
         };
         let offset = |&position: &usize| {
-            let piece = indices.partition_point(|&index| index < position >> PIECE_LOG);
-            (piece << PIECE_LOG) + position % (1 << PIECE_LOG)
+            let window = indices.partition_point(|&index| index < position >> WINDOW_LOG);
+            (window << WINDOW_LOG) + position % (1 << WINDOW_LOG)
         };
         Self {
             registers,
@@ -128,7 +137,7 @@ impl<'a> SparseEncoder<'a> {
 
     pub fn buffers(&self) -> Buffers {
         Buffers {
-            strip: aligned_unfilled(3 << (PIECE_LOG + TOP_LAYERS)),
+            strip: aligned_unfilled(2 << MIN_ROW_LOG),
             sums: crate::unfilled::vec(self.wanted.len()),
         }
     }
@@ -137,8 +146,10 @@ impl<'a> SparseEncoder<'a> {
     /// given column.
     pub fn symbols(&self, buffers: &mut Buffers, read: &dyn Fn(usize, &mut [M31])) -> Vec<M31> {
         let (strip, scratch) = buffers.strip.split_at_mut(PIECE_PACKS << TOP_LAYERS);
-        buffers.sums.fill(Piece::zeroed());
-        let part = |piece: &WantedPiece<'_>| piece.index >> (self.strips_log + TOP_LAYERS);
+        buffers.sums.fill(Window::zeroed());
+        let part = |window: &WantedWindow<'_>| {
+            window.index >> (self.strips_log + TOP_LAYERS + PIECE_LOG - WINDOW_LOG)
+        };
         for strip_index in 0..1 << self.strips_log {
             for (i, piece) in strip.chunks_exact_mut(PIECE_PACKS).enumerate() {
                 read(
@@ -150,11 +161,11 @@ impl<'a> SparseEncoder<'a> {
             let mut first = 0;
             for wanted in self.wanted.chunk_by(|a, b| part(a) == part(b)) {
                 self.descend(
-                    strip,
+                    Some(strip),
+                    scratch,
                     strip_index,
                     wanted,
                     &mut buffers.sums[first..],
-                    scratch,
                 );
                 first += wanted.len();
             }
@@ -170,64 +181,60 @@ impl<'a> SparseEncoder<'a> {
     }
 
     /// Runs the remaining top layers on a block of a strip, and adds the results to the sums of the
-    /// wanted pieces, which all lie in that block.
+    /// wanted windows, which all lie in that block. The input is `from`, if given.
     fn descend(
         &self,
-        block: &[PackedM31],
+        from: Option<&[PackedM31]>,
+        block: &mut [PackedM31],
         strip_index: usize,
-        wanted: &[WantedPiece<'_>],
-        sums: &mut [Piece],
-        scratch: &mut [PackedM31],
+        wanted: &[WantedWindow<'_>],
+        sums: &mut [Window],
     ) {
-        let pieces = block.len() / PIECE_PACKS;
-        if wanted.len() <= MAX_SUMMED_PIECES || pieces == 1 {
+        let windows = block.len() / WINDOW_PACKS;
+        if wanted.len() <= MAX_SUMMED_WINDOWS || block.len() == PIECE_PACKS {
             for (wanted, sum) in wanted.iter().zip(sums) {
                 let scale = wanted.strip_weights[strip_index];
-                add_pieces(
+                add_windows(
                     self.registers,
-                    block,
-                    &wanted.piece_weights[..pieces],
+                    from.unwrap_or(block),
+                    &wanted.window_weights[..windows],
                     scale,
                     sum,
                 );
             }
             return;
         }
-        let bit = self.strips_log + pieces.ilog2() as usize - 1;
+        let bit = self.strips_log + windows.ilog2() as usize - 1;
         let twiddle = self
             .tables
-            .twiddle(PIECE_LOG + bit, wanted[0].index >> (bit + 1));
+            .twiddle(WINDOW_LOG + bit, wanted[0].index >> (bit + 1));
         let (even, odd) =
-            wanted.split_at(wanted.partition_point(|piece| piece.index >> bit & 1 == 0));
-        let (low, high) = block.split_at(block.len() / 2);
-        let (halves, scratch) = scratch.split_at_mut(block.len());
-        let (even_block, odd_block) = halves.split_at_mut(low.len());
+            wanted.split_at(wanted.partition_point(|window| window.index >> bit & 1 == 0));
+        let half = block.len() / 2;
         vectorised!(self.registers, U => {
-            let halves = [cast_packs_mut(even_block), cast_packs_mut(odd_block)];
-            fft::layer::<U>([cast_packs(low), cast_packs(high)], twiddle, halves);
+            let block = cast_packs_mut::<_, U>(block);
+            match from {
+                Some(from) => fft::layer::<U>(cast_packs::<_, U>(from).split_at(half).into(), twiddle, block.split_at_mut(half).into()),
+                None => fft::layer_in_place::<U>(block, twiddle),
+            }
         });
-        self.descend(even_block, strip_index, even, sums, scratch);
-        self.descend(
-            odd_block,
-            strip_index,
-            odd,
-            &mut sums[even.len()..],
-            scratch,
-        );
+        let (even_block, odd_block) = block.split_at_mut(half);
+        self.descend(None, even_block, strip_index, even, sums);
+        self.descend(None, odd_block, strip_index, odd, &mut sums[even.len()..]);
     }
 }
 
-/// Adds `scale` times the weighted sum of a block's pieces to `sum`.
-fn add_pieces(
+/// Adds `scale` times the weighted sum of a block's windows to `sum`.
+fn add_windows(
     registers: Registers,
     block: &[PackedM31],
     weights: &[M31],
     scale: M31,
-    sum: &mut Piece,
+    sum: &mut Window,
 ) {
     vectorised!(registers, U => {
-        let pieces = cast_packs::<_, U>(block).as_chunks::<PIECE_PACKS>().0;
-        add_rows(pieces, weights, scale, cast_packs_mut(sum.as_mut_slice()));
+        let windows = cast_packs::<_, U>(block).as_chunks::<WINDOW_PACKS>().0;
+        add_rows(windows, weights, scale, cast_packs_mut(sum.as_mut_slice()));
     });
 }
 
@@ -252,7 +259,7 @@ mod tests {
         let last = (1 << code.log_n()) - 1;
         let positions: Vec<usize> = (0..90)
             .map(|i| scramble(i) & last)
-            .chain([last, 1])
+            .chain([last, 1, 33, 70, 127])
             .collect();
         for backend in Simd::all() {
             let rows = backend.base(join_digit_planes(&digits, 2));
