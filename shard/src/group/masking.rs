@@ -351,7 +351,7 @@ impl<S: HashSuite, B: Backend> MaskedSteps<S, B> for Masking<'_, B> {
         let mut needed_bytes = prover.reserved_bytes;
         let mut builder = registered
             .is_joint()
-            .then(|| ValueTreeBuilder::new::<S>(backend, code.log_n(), segments.len()));
+            .then(|| ValueTreeBuilder::new(code.log_n(), segments.len()));
         let mut phases = Phases::default();
         let mut roots = Vec::new();
         let mut masked = Vec::new();

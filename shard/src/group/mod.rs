@@ -274,7 +274,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         states[0][0].0 = first;
         let last_backend = self.devices[(spans.len() - 1) % devices].backend;
         let (relays, filled_builder) =
-            ValueTreeRelay::for_devices::<S>(last_backend, registered, spans.len(), devices);
+            ValueTreeRelay::for_devices(registered, spans.len(), devices);
         let mut pipelines =
             create_pipelines(self, segments, pipeline::assign(spans, devices), None);
         let args = states.into_iter().zip(relays).collect();

@@ -16,6 +16,7 @@ use crate::job::{
 use crate::prover::aggregate::Segment;
 use crate::prover::commitment::{CommittedTree, RegisteredWords};
 use crate::prover::group_tree::QueryPositions;
+use crate::registration::code_shape;
 use obelysk_model::validate::MAX_RETAINED_CODEWORD_BYTES;
 use obelysk_model::weights::segment_shapes;
 use obelysk_protocol::circuit::{PublicInput, Segments};
@@ -361,8 +362,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             {
                 continue;
             }
+            let are_all_waiting = may_defer && ends_group && encoded == 0;
+            let is_tree_built = are_all_waiting
+                && value_tree
+                    .as_ref()
+                    .is_some_and(|tree| self.encode_all(tree));
             for assigned in &self.segments[encoded..=index] {
-                if let Some(CachedSegment::Ready(committed)) = &assigned.cached {
+                if !is_tree_built && let Some(CachedSegment::Ready(committed)) = &assigned.cached {
                     match &mut value_tree {
                         Some(tree) => {
                             let add_parts =
@@ -380,6 +386,19 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             self.evict_to_budget(index);
         }
         Ok(roots)
+    }
+
+    /// Passes all witnesses to [`ValueTreeRelay::add_all`], and returns whether it built the tree.
+    fn encode_all(&mut self, tree: &ValueTreeRelay<B>) -> bool {
+        let rows = self.segments.iter().map(|assigned| match &assigned.cached {
+            Some(CachedSegment::Ready(committed)) => Some(committed.rows()),
+            _ => None,
+        });
+        let code = code_shape(&self.model.registered.descriptor);
+        rows.collect::<Option<Vec<_>>>().is_some_and(|rows| {
+            self.phases
+                .time("commit", || tree.add_all::<S>(self.backend, &rows, code))
+        })
     }
 
     /// Computes and caches the witness of the span at `index`.

@@ -3,7 +3,7 @@
 //! state.
 
 use super::pipeline::{SegmentChannels, segment_channels};
-use crate::kernels::{CommitKernels, LeafParts};
+use crate::kernels::{CodeShape, CommitKernels, LeafParts};
 use crate::prover::commitment::CommittedValues;
 use crate::prover::group_tree::{GroupTree, pruned_levels};
 use crate::prover::joint_tree::{JointTree, JointTreeBuilder};
@@ -33,21 +33,23 @@ pub(crate) struct ValueTreeBuilder<B: CommitKernels> {
     log_n: u32,
     part_count: usize,
     absorbed: usize,
-    /// The hash states, unless the backend hashes the tree.
+    /// The hash states from the first part on, unless the backend hashes the tree.
     on_host: Option<JointTreeBuilder>,
     /// The backend's hash states, from the first part on.
     on_device: Option<B::Base>,
+    /// The finished tree, if all spans were added at once.
+    group_tree: Option<GroupTree>,
 }
 
 impl<B: CommitKernels> ValueTreeBuilder<B> {
     /// Starts a tree of `2^log_n` leaves over `part_count` spans.
-    pub fn new<S: HashSuite>(backend: &B, log_n: u32, part_count: usize) -> Self {
-        let is_on_host = backend.joint_tree_kernels::<S>().is_none();
+    pub fn new(log_n: u32, part_count: usize) -> Self {
         Self {
             log_n,
             part_count,
             absorbed: 0,
-            on_host: is_on_host.then(|| JointTreeBuilder::new::<S>(log_n, part_count)),
+            on_host: None,
+            group_tree: None,
             on_device: None,
         }
     }
@@ -55,9 +57,12 @@ impl<B: CommitKernels> ValueTreeBuilder<B> {
     /// Adds the next span, whose parts `backend` has computed.
     pub fn push<S: HashSuite>(&mut self, backend: &B, parts: SpanParts<B>) {
         let _span = tracing::info_span!("encode").entered();
-        match (parts, &mut self.on_host, backend.joint_tree_kernels::<S>()) {
-            (SpanParts::Host(parts), Some(builder), _) => builder.push(parts),
-            (SpanParts::Device(parts), None, Some(kernels)) => {
+        match (parts, backend.joint_tree_kernels::<S>()) {
+            (SpanParts::Host(parts), None) if self.on_device.is_none() => {
+                let start = || JointTreeBuilder::new::<S>(self.log_n, self.part_count);
+                self.on_host.get_or_insert_with(start).push(parts);
+            }
+            (SpanParts::Device(parts), Some(kernels)) if self.on_host.is_none() => {
                 let states = self.on_device.take();
                 self.on_device =
                     Some(kernels.absorb(states, parts, self.absorbed, self.part_count));
@@ -79,6 +84,9 @@ impl<B: CommitKernels> ValueTreeBuilder<B> {
     /// Like [`Self::finish`], without the lowest levels, which never leave a GPU.
     pub fn finish_group<S: HashSuite>(self, backend: &B) -> GroupTree {
         let _span = tracing::info_span!("encode").entered();
+        if let Some(tree) = self.group_tree {
+            return tree;
+        }
         let level = pruned_levels(self.log_n);
         match self.on_host {
             Some(builder) => builder.finish_group(),
@@ -103,8 +111,7 @@ pub(super) struct ValueTreeRelay<B: CommitKernels> {
 impl<B: CommitKernels> ValueTreeRelay<B> {
     /// Creates the relay of every device, and the receiver that gets the builder after the last
     /// segment. If the registration is not joint, there are no relays and nothing arrives.
-    pub fn for_devices<S: HashSuite>(
-        backend: &B,
+    pub fn for_devices(
         registered: &Registered,
         segments: usize,
         devices: usize,
@@ -114,8 +121,7 @@ impl<B: CommitKernels> ValueTreeRelay<B> {
         if !registered.is_joint() {
             return ((0..devices).map(|_| None).collect(), filled);
         }
-        let _ = to_first.send(ValueTreeBuilder::new::<S>(
-            backend,
+        let _ = to_first.send(ValueTreeBuilder::new(
             registered.opening().log_n(),
             segments,
         ));
@@ -129,6 +135,21 @@ impl<B: CommitKernels> ValueTreeRelay<B> {
             })
         };
         (channels.into_iter().map(relay).collect(), filled)
+    }
+
+    /// Builds a group's tree from the rows of all its spans, which takes far less memory than adding
+    /// them in turn. Returns `false` and changes nothing if the backend cannot.
+    pub fn add_all<S: HashSuite>(&self, backend: &B, spans: &[&B::Base], code: CodeShape) -> bool {
+        let _span = tracing::info_span!("encode").entered();
+        let Some(tree) = backend.pruned_joint_tree::<S>(spans, code) else {
+            return false;
+        };
+        let builder = ValueTreeBuilder {
+            group_tree: Some(GroupTree::from_upper(JointTree::in_memory(tree))),
+            ..ValueTreeBuilder::new(code.log_n(), spans.len())
+        };
+        let last = self.channels.as_slice().last();
+        last.is_some_and(|(_, finished)| finished.send(builder).is_ok())
     }
 
     /// Adds the parts of this device's next segment, once all earlier segments are in the tree.

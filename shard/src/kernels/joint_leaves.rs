@@ -189,6 +189,32 @@ mod tests {
     }
 
     #[test]
+    fn a_tree_of_all_oracles_at_once_matches_the_reference() {
+        let mut rng = crate::prover::tests::Rng::new(5);
+        for (h, row_counts) in [(8, &[1][..]), (8, &[17, 33, 16, 1]), (13, &[8, 9, 3])] {
+            let code = CodeShape { h, blowup_log: 2 };
+            let oracles: Vec<Vec<M31>> = row_counts.iter().map(|&rows| rng.rows(rows, h)).collect();
+            let parts = oracles
+                .iter()
+                .map(|rows| Reference.base_parts::<Blake2s>(rows, rows.len() >> h, code));
+            let whole = tree_of(JointLeaves::reference::<Blake2s>(), parts.collect());
+            let expected =
+                &whole.flat()[flat_index(code.log_n(), crate::kernels::PRUNED_LEVELS, 0)..];
+            for backend in Simd::all() {
+                let oracles: Vec<_> = oracles
+                    .iter()
+                    .map(|rows| backend.base(rows.clone()))
+                    .collect();
+                let tree = backend.pruned_joint_tree::<Blake2s>(&Vec::from_iter(&oracles), code);
+                assert!(
+                    tree.unwrap().flat() == expected,
+                    "{backend:?} {row_counts:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn a_symbol_outside_the_field_is_refused() {
         let symbols = [0, obelysk_protocol::field::P].map(u32::to_le_bytes);
         assert!(LeafParts::from_bytes(symbols.as_flattened(), 2, 1).is_none());

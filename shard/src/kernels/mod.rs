@@ -182,6 +182,15 @@ pub trait CommitKernels: Send + Sync {
     ) -> Option<Self::Tree> {
         None
     }
+    /// Like [`Self::pruned_tree`], for the joint tree of one or more oracles without masks. Returns
+    /// `None` if the backend prefers to hash the parts of one oracle at a time.
+    fn pruned_joint_tree<S: HashSuite>(
+        &self,
+        _oracles: &[&Self::Base],
+        _code: CodeShape,
+    ) -> Option<HostTree> {
+        None
+    }
     /// Like [`Self::base_tree`], but with tails and salts.
     fn masked_tree<S: HashSuite>(
         &self,

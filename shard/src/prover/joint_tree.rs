@@ -78,10 +78,7 @@ impl JointTreeBuilder {
         let tree = self
             .leaves
             .into_tree_above(pruned_levels(self.positions.ilog2()));
-        GroupTree::from_upper(JointTree {
-            depth: tree.depth(),
-            nodes: Nodes::InMemory(tree),
-        })
+        GroupTree::from_upper(JointTree::in_memory(tree))
     }
 
     /// Hashes the inner nodes and returns the tree.
@@ -91,11 +88,7 @@ impl JointTreeBuilder {
     #[must_use]
     pub fn finish(self) -> JointTree {
         assert!(self.missing_parts == 0, "the joint tree lacks an oracle");
-        let tree = self.leaves.into_tree();
-        JointTree {
-            depth: tree.depth(),
-            nodes: Nodes::InMemory(tree),
-        }
+        JointTree::in_memory(self.leaves.into_tree())
     }
 }
 
@@ -118,6 +111,13 @@ fn file_header(depth: u32) -> [u8; HEADER_BYTES] {
 }
 
 impl JointTree {
+    pub(crate) fn in_memory(tree: HostTree) -> Self {
+        Self {
+            depth: tree.depth(),
+            nodes: Nodes::InMemory(tree),
+        }
+    }
+
     /// Builds the tree over these leaves, or returns `None` unless their number is a power of two.
     #[must_use]
     pub fn from_leaves<S: HashSuite>(leaves: Vec<Digest>) -> Option<Self> {

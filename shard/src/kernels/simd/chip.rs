@@ -97,7 +97,7 @@ impl Chip {
         {
             Some(col) if col.len == 1 << log => col.packs.clone(),
             Some(col) => repeat_column(&col.packs, col.len, log).into(),
-            None => Column::new(&derived_rows(circuit, source, log)).packs,
+            None => Column::from_vec(derived_rows(circuit, source, log)).packs,
         };
         let combine = |terms: &[(Source, QM31)]| {
             let rows: Vec<SharedPacks> = terms.iter().map(|&(source, _)| rows(source)).collect();

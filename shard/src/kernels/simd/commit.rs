@@ -137,17 +137,23 @@ impl Simd {
         };
         let leaf_len = rows + masks.map_or(0, |masks| masks.salt as usize);
         let mut leaves: Vec<M31> = crate::unfilled::vec(leaf_len * positions.len());
-        // A task transposes one cache line of every row.
-        let tasks = leaves.par_chunks_mut(N_LANES * leaf_len.max(1)).enumerate();
+        // A task transposes a few cache lines of every row.
+        const LEAVES_PER_TASK: usize = 64;
+        let tasks = leaves
+            .par_chunks_mut(LEAVES_PER_TASK * leaf_len.max(1))
+            .enumerate();
         tasks.for_each(|(task, leaves)| {
             let count = leaves.len() / leaf_len;
             for (row, symbols) in by_row.iter().enumerate() {
-                for (leaf, &symbol) in symbols[task * N_LANES..][..count].iter().enumerate() {
+                for (leaf, &symbol) in symbols[task * LEAVES_PER_TASK..][..count]
+                    .iter()
+                    .enumerate()
+                {
                     leaves[leaf * leaf_len + row] = symbol;
                 }
             }
             if let Some(masks) = masks {
-                for (i, leaf) in (task * N_LANES..).zip(leaves.chunks_exact_mut(leaf_len)) {
+                for (i, leaf) in (task * LEAVES_PER_TASK..).zip(leaves.chunks_exact_mut(leaf_len)) {
                     for (salt, out) in (0..).zip(&mut leaf[rows..]) {
                         *out = masks.key.symbol(Stream::Salt(salt), positions[i] as u64);
                     }
@@ -298,6 +304,14 @@ impl CommitKernels for Simd {
 
     fn pruned_tree<S: HashSuite>(&self, rows: &StackedRows, shape: CodeShape) -> Option<HostTree> {
         self.pruned_tree_of_rows(Hasher::of::<S>(), rows, shape)
+    }
+
+    fn pruned_joint_tree<S: HashSuite>(
+        &self,
+        oracles: &[&StackedRows],
+        shape: CodeShape,
+    ) -> Option<HostTree> {
+        self.tree_of_group(Hasher::of::<S>(), oracles, shape)
     }
 
     fn masked_tree<S: HashSuite>(

@@ -105,6 +105,13 @@ pub(super) fn in_pairs<P: bytemuck::Pod>(packs: &[P]) -> Cow<'_, [P]> {
     }
 }
 
+/// Returns whether no bit is set, as in the padding of a width to a power of two.
+pub(super) fn is_zero(packs: &[PackedQM31]) -> bool {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    let mut pages = bytemuck::cast_slice::<_, u8>(packs).chunks(ZEROS.len());
+    pages.all(|page| *page == ZEROS[..page.len()])
+}
+
 /// Returns `eq(point, i)` for all i.
 pub(super) fn eq(registers: Registers, point: &[QM31]) -> SimdExt {
     let (low, high) = point.split_at((point.len() / 2).clamp(4, 8).min(point.len()));
@@ -258,6 +265,9 @@ pub(super) fn product_round_full(registers: Registers, f: &SimdExt, k: &SimdExt)
 /// Computes `out[i] = (1 - r)·v[2i] + r·v[2i+1]`.
 pub(super) fn bind(registers: Registers, v: &SimdExt, r: QM31) -> SimdExt {
     v.map_pairs(|out, v| {
+        if is_zero(v) {
+            return bytemuck::fill_zeroes(out);
+        }
         vectorised!(registers, U => {
             let r = Multiplier::<U>::new(r);
             for (o, p) in cast_packs_mut::<_, U>(out).iter_mut().zip(cast_packs::<_, U>(v).chunks_exact(2)) {

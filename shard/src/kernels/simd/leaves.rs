@@ -148,7 +148,7 @@ impl<'a> Sources<'a> {
         let rows = |(source, log_size)| {
             (
                 (source, log_size),
-                Rows(Column::new(&derived_rows(circuit, source, log_size)).packs),
+                Rows(Column::from_vec(derived_rows(circuit, source, log_size)).packs),
             )
         };
         Self {
@@ -224,7 +224,7 @@ impl<'a> Sources<'a> {
                 });
                 let entries = table.columns.iter().map(|column| {
                     Entry::Rows(Rows(
-                        Column::new(&table_column(column, table.log_size)).packs,
+                        Column::from_vec(table_column(column, table.log_size)).packs,
                     ))
                 });
                 Block {

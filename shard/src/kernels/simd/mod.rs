@@ -15,6 +15,7 @@ mod encode;
 mod ext;
 mod fractions;
 mod gkr;
+mod group_tree;
 mod hash;
 mod int16;
 pub(crate) mod int8;
@@ -91,7 +92,7 @@ impl LayerKernels for Simd {
         };
         let mut columns: Vec<Column> = offsets.iter().zip(&lengths).map(column).collect();
         let extra_column_bytes = sums.iter().map(|sum| size_of_val(sum.as_slice())).sum();
-        columns.extend(sums.into_par_iter().map(|sum| Column::new(&sum)).into_vec());
+        columns.extend(sums.into_par_iter().map(Column::from_vec).into_vec());
         WitnessBuffers {
             columns,
             rows,

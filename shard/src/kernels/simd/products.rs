@@ -41,6 +41,7 @@ pub(super) fn product_evals(
         let packs = task * PACKS_PER_TASK..len.min((task + 1) * PACKS_PER_TASK);
         let factors: Vec<&[PackedQM31]> = factors.iter().map(|f| &f[packs.clone()]).collect();
         match factors[..] {
+            [_, a, _] if ext::is_zero(a) => [ZERO; 4],
             [first, a, b] if is_periodic(first) => {
                 vectorised!(registers, U => periodic_sums::<U>(cast_packs(first), cast_packs(a), cast_packs(b)))
             }

@@ -42,6 +42,13 @@ impl Column {
         }
     }
 
+    pub(super) fn from_vec(values: Vec<M31>) -> Self {
+        Self {
+            len: values.len(),
+            packs: SharedPacks::from_elements(values),
+        }
+    }
+
     /// Returns the column's elements.
     pub(super) fn values(&self) -> &[M31] {
         &cast_slice(&self.packs)[..self.len]
@@ -129,6 +136,16 @@ impl ProofKernels for Simd {
     fn combine(&self, n: usize, terms: &[(&Column, QM31)]) -> SimdExt {
         let terms: Vec<_> = terms.iter().map(|&(col, w)| (&*col.packs, w)).collect();
         combination(self.registers, 1 << n, &terms)
+    }
+
+    fn combine_all(
+        &self,
+        combinations: &[crate::kernels::proof::Combination<'_, Column>],
+    ) -> Vec<SimdExt> {
+        combinations
+            .par_iter()
+            .map(|sum| self.combine(sum.log_size, &sum.terms))
+            .into_vec()
     }
 
     fn linear_round(&self, eq_rest: &SimdExt, linear: &SimdExt) -> [QM31; 2] {

@@ -12,9 +12,30 @@ use std::sync::Arc;
 /// A reference-counted slice of packs (vectors of 16 SIMD lanes).
 #[derive(Clone, Debug)]
 pub(super) struct SharedPacks {
-    buffer: Arc<Vec<PackedM31>>,
+    buffer: Buffer,
     start: usize,
     len: usize,
+}
+
+#[derive(Clone, Debug)]
+enum Buffer {
+    Packs(Arc<Vec<PackedM31>>),
+    /// Elements that have the alignment and the length of whole packs.
+    Elements(Arc<Vec<M31>>),
+}
+
+impl SharedPacks {
+    /// Takes over a vector, and copies it only if it is not aligned like packs.
+    pub(super) fn from_elements(values: Vec<M31>) -> Self {
+        if bytemuck::try_cast_slice::<_, PackedM31>(&values).is_err() {
+            return StackedRows::new(&values).view_all();
+        }
+        Self {
+            start: 0,
+            len: values.len() / N_LANES,
+            buffer: Buffer::Elements(Arc::new(values)),
+        }
+    }
 }
 
 impl Deref for SharedPacks {
@@ -22,7 +43,11 @@ impl Deref for SharedPacks {
 
     #[inline]
     fn deref(&self) -> &[PackedM31] {
-        &self.buffer[self.start..][..self.len]
+        let packs: &[PackedM31] = match &self.buffer {
+            Buffer::Packs(packs) => packs,
+            Buffer::Elements(values) => cast_slice(values),
+        };
+        &packs[self.start..][..self.len]
     }
 }
 
@@ -31,7 +56,7 @@ impl From<Vec<PackedM31>> for SharedPacks {
         Self {
             start: 0,
             len: packs.len(),
-            buffer: Arc::new(packs),
+            buffer: Buffer::Packs(Arc::new(packs)),
         }
     }
 }
@@ -112,7 +137,7 @@ impl StackedRows {
     /// Returns a shared view of all packs.
     pub(super) fn view_all(&self) -> SharedPacks {
         SharedPacks {
-            buffer: Arc::clone(&self.packs),
+            buffer: Buffer::Packs(Arc::clone(&self.packs)),
             start: 0,
             len: self.packs.len(),
         }
@@ -120,7 +145,8 @@ impl StackedRows {
 
     /// Returns the element offset of `part`, if it is a view into this buffer.
     pub(super) fn offset_of(&self, part: &SharedPacks) -> Option<usize> {
-        Arc::ptr_eq(&self.packs, &part.buffer).then_some(part.start * N_LANES)
+        matches!(&part.buffer, Buffer::Packs(packs) if Arc::ptr_eq(&self.packs, packs))
+            .then_some(part.start * N_LANES)
     }
 
     /// Returns a shared view of `len` elements starting at `offset`, if that range consists of
@@ -128,9 +154,31 @@ impl StackedRows {
     pub(super) fn view(&self, offset: usize, len: usize) -> Option<SharedPacks> {
         let aligned_to_packs = offset.is_multiple_of(N_LANES) && len.is_multiple_of(N_LANES);
         aligned_to_packs.then(|| SharedPacks {
-            buffer: Arc::clone(&self.packs),
+            buffer: Buffer::Packs(Arc::clone(&self.packs)),
             start: offset / N_LANES,
             len: len / N_LANES,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vector_is_copied_only_if_it_is_not_aligned() {
+        // So many live vectors of different lengths get all the alignments that the allocator has.
+        let vectors: Vec<Vec<M31>> = (1..1000)
+            .map(|len| (0..len).map(M31::from_u32_unchecked).collect())
+            .collect();
+        for values in vectors {
+            let mut expected = values.clone();
+            expected.resize(values.len().next_multiple_of(N_LANES), M31::default());
+            let start = values.as_ptr().cast::<PackedM31>();
+            let fits = start.is_aligned() && values.len() == expected.len();
+            let packs = SharedPacks::from_elements(values);
+            assert_eq!(cast_slice::<_, M31>(&packs), expected);
+            assert_eq!(packs.as_ptr() == start, fits);
+        }
     }
 }

@@ -3,13 +3,12 @@
 //! memory at once.
 
 use super::commit::join_row_digits;
-use super::encode::{aligned_zeros, encode_part, encode_row, encode_tailed, is_small, pack_count};
+use super::encode::{aligned_zeros, encode_row, encode_tailed, is_small, pack_count};
 use super::hash::{self, BLOCK, Lane, State};
 use super::shared::StackedRows;
 use super::{AlignedCodewords, Simd, SimdExt};
 use crate::kernels::reference::join_digit_planes;
-use crate::kernels::{CodeShape, CommitKernels as _, Hasher, HostTree, Masks, PRUNED_LEVELS};
-use crate::packed::fft::PositionFilter;
+use crate::kernels::{CodeShape, CommitKernels as _, Hasher, HostTree, Masks};
 use crate::packed::{
     N_LANES, PackedM31, PackedQM31, Registers, Unit as _, blake2s, cast_packs, vectorised,
 };
@@ -258,58 +257,6 @@ impl Simd {
             .with_min_len(GROUPS_PER_TASK)
             .concat_map(|state| vectorised!(registers, U => hash::digests::<U>(state)));
         build_tree(registers, hasher, digests)
-    }
-
-    /// Builds a Blake2s tree without its lowest levels. It encodes one part of the codewords at a
-    /// time, so that a batch and the hash states stay in the last-level cache. Returns `None` for
-    /// other hashes, and if a part has fewer than 16 subtrees.
-    pub(super) fn pruned_tree_of_rows(
-        &self,
-        hasher: Hasher,
-        rows: &StackedRows,
-        shape: CodeShape,
-    ) -> Option<HostTree> {
-        let registers = self.registers;
-        let part_packs = pack_count(1 << shape.h);
-        if !hasher.is_blake() || part_packs < 1 << PRUNED_LEVELS {
-            return None;
-        }
-        let tables = self.twiddle_tables(shape.log_n());
-        let total_rows = rows.len() >> shape.h;
-        let stride = part_packs + ROW_GAP_PACKS;
-        let mut scratch = crate::unfilled::vec(ROWS_PER_BATCH.min(total_rows) * stride);
-        let mut states = vec![hash::leaf_state(); part_packs];
-        let mut roots = Vec::new();
-        for part in 0..1 << shape.blowup_log {
-            for (batch, rows) in rows.packs().chunks(ROWS_PER_BATCH * part_packs).enumerate() {
-                let scratch = &mut scratch[..rows.len() / part_packs * stride];
-                let tasks = scratch
-                    .par_chunks_exact_mut(stride)
-                    .zip(rows.par_chunks_exact(part_packs));
-                tasks.for_each(|(out, row)| {
-                    let out = &mut out[..part_packs];
-                    encode_part(
-                        registers,
-                        &tables,
-                        shape.h as usize,
-                        row,
-                        out,
-                        part,
-                        PositionFilter(None),
-                    );
-                });
-                let batch = Batch {
-                    codewords: scratch,
-                    packs_per_codeword: stride,
-                    first_row: batch * ROWS_PER_BATCH,
-                    total_rows,
-                };
-                batch.absorb(registers, &mut states);
-            }
-            let subtrees = states.par_chunks_exact_mut(1 << PRUNED_LEVELS);
-            roots.extend(subtrees.concat_map(|states| hash::subtree_roots(registers, states)));
-        }
-        Some(build_tree(registers, hasher, roots))
     }
 
     /// Builds the tree over codewords that are already in memory.
