@@ -74,7 +74,7 @@ unsafe impl GlobalAlloc for ReportingAllocator {
     #[inline]
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         // SAFETY: the caller has the same obligations.
-        unsafe { MiMalloc.dealloc(pointer, layout) }
+        unsafe { MiMalloc.dealloc(pointer, unpadded(layout, layout.size())) }
     }
 }
 

@@ -30,6 +30,9 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     }
     let sdk = home.sdk(out);
     let mut prover = open_prover(out, &sdk, args)?;
+    if prover.gpus().is_empty() && args.nodes == 0 && args.coordinator.is_none() {
+        join_thread_pool();
+    }
     let model = sdk.open_for_proving(&args.model, &prover)?;
     check(&prover, &model, &options, args)?;
     device::print_link(out, prover.link_gpus()?);
@@ -52,6 +55,15 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     }
     .print(out, home, args);
     Ok(())
+}
+
+/// Makes this thread one of the global pool's, so that it takes part in its parallel loops instead of
+/// sleeping through each. It may be the only one, so it must not wait for another user of the pool.
+fn join_thread_pool() {
+    // A pool that is already running works too.
+    let _ = rayon::ThreadPoolBuilder::new()
+        .use_current_thread()
+        .build_global();
 }
 
 /// Returns the default options, in the mode with this number if the user gave one.
