@@ -41,7 +41,7 @@ use crate::prover::{line, segment};
 use crate::registration::{code_shape, matrix_rows};
 use keys::{padded_boundary, qm31_from_cells};
 use obelysk_model::WeightSource;
-use obelysk_protocol::circuit::{Circuit, PublicInput, segment_count};
+use obelysk_protocol::circuit::{Circuit, LayerForm, PublicInput, segment_count};
 use obelysk_protocol::field::{FieldExpOps as _, M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
@@ -202,6 +202,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ) -> Result<Vec<i32>, JobError> {
         let input = keys.edges.input(self.registered, public_input, segment)?;
         let run = SegmentRun {
+            form: LayerForm::Plain,
             short_block: None,
             model: self.model,
             public_input,
@@ -241,6 +242,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ) -> Result<MaskedSegment<B>, JobError> {
         let input = keys.edges.input(self.registered, public_input, segment)?;
         let run = SegmentRun {
+            form: LayerForm::Plain,
             short_block: None,
             model: self.model,
             public_input,

@@ -7,7 +7,7 @@ use crate::int16::toys::{input, toys};
 use crate::joint::JointModel;
 use obelysk_model::toy::{Int16Toy, all_features, int16_with_features, latent_features, slices};
 use obelysk_protocol::circuit::descriptor::{LayerFeatures, QkNorm};
-use obelysk_protocol::circuit::{Circuit, PublicInput};
+use obelysk_protocol::circuit::{Circuit, LayerForm, PublicInput};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::aggregate::Statement;
 use obelysk_protocol::verifier::registered::SecurityParams;
@@ -100,7 +100,7 @@ fn the_65th_token_adds_less_than_a_tenth_to_every_layer() {
 }
 
 /// Returns the specification's test vectors that have a short block, each with its folder and file.
-fn test_vectors() -> [(&'static str, &'static str, JointModel, PublicInput); 2] {
+fn test_vectors() -> [(&'static str, &'static str, JointModel, PublicInput); 3] {
     let security = SecurityParams::standard(1);
     let toy = Int16Toy {
         kv_heads: 3,
@@ -125,7 +125,26 @@ fn test_vectors() -> [(&'static str, &'static str, JointModel, PublicInput); 2] 
     }
     let features = register(toy, &[first, second, LayerFeatures::default()], security);
     let features_input = input(&features.model, &[(66, 2)], 0);
+
+    let toy = Int16Toy {
+        kv_heads: 32,
+        group: 1,
+        head_dim: 4,
+        ..toy
+    };
+    let mut sinks = LayerFeatures::default();
+    sinks.sinks = (0..32).map(|head| 20_000 - 1600 * head).collect();
+    let lean = register(
+        toy,
+        &[sinks, LayerFeatures::default(), LayerFeatures::default()],
+        security,
+    );
+    let forms =
+        [64, 65, 4096, 4097].map(|rows| lean.registered.layer_form(rows) == LayerForm::Lean);
+    assert_eq!(forms, [false, true, true, false]);
+    let lean_input = input(&lean.model, &[(66, 2)], 0);
     [
+        ("lean", "greedy.obk", lean, lean_input),
         ("short-batch", "sampled.obk", batch, batch_input),
         ("short-features", "greedy.obk", features, features_input),
     ]

@@ -36,6 +36,7 @@ pub use builder::BuildError;
 pub use encoder::embed_rows;
 pub use exp::exp_tables;
 pub use input::{PublicInput, Sequence, TokenBlocks};
+pub use int16::LayerForm;
 pub use passes::{Pass, Segments};
 pub use sampling::Sampling;
 pub use segment::Circuit;
@@ -63,9 +64,23 @@ pub fn build(
     input: &PublicInput,
     index: usize,
 ) -> Result<Circuit, BuildError> {
+    build_with_form(descriptor, exp, input, index, LayerForm::Plain)
+}
+
+/// Like [`build`], with the layers of an int16 decoder in the given form.
+///
+/// # Errors
+/// As [`build`].
+pub fn build_with_form(
+    descriptor: &Descriptor,
+    exp: &ExpTables,
+    input: &PublicInput,
+    index: usize,
+    form: LayerForm,
+) -> Result<Circuit, BuildError> {
     match descriptor {
         Descriptor::Encoder(model) => encoder::build(model, exp, input, index),
         Descriptor::Decoder(model) => decoder::build(model, exp, input, index),
-        Descriptor::Language(model) => int16::build(model, exp, input, index),
+        Descriptor::Language(model) => int16::build_with_form(model, exp, input, index, form),
     }
 }

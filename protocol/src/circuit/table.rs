@@ -165,6 +165,16 @@ pub struct Table {
 }
 
 impl TableColumn {
+    /// Compares two definitions, except for a function's entry that is in no row.
+    fn has_same_rows(&self, other: &Self) -> bool {
+        if let (Self::Later(a), Self::Later(b)) = (self, other)
+            && let (Self::Function(a), Self::Function(b)) = (&**a, &**b)
+        {
+            return a.get(1..) == b.get(1..);
+        }
+        self == other
+    }
+
     /// Returns the value in row `index` of a table with `2^log_size` rows.
     #[must_use]
     pub fn value(&self, index: usize, log_size: usize) -> i64 {
@@ -287,7 +297,10 @@ impl Table {
     /// Returns whether both tables define their rows in the same way, whatever their names and tags.
     #[must_use]
     pub fn has_same_rows(&self, other: &Self) -> bool {
-        self.log_size == other.log_size && self.columns == other.columns
+        let is_same = |(a, b): (&TableColumn, &TableColumn)| a.has_same_rows(b);
+        self.log_size == other.log_size
+            && self.columns.len() == other.columns.len()
+            && self.columns.iter().zip(&other.columns).all(is_same)
     }
 
     /// Returns whether this is a plain range table `[0, 2^log_size)`.
@@ -389,6 +402,16 @@ mod tests {
                 "{without_first_row:?}"
             );
         }
+    }
+
+    #[test]
+    fn only_a_replaced_entry_is_ignored_when_columns_are_compared() {
+        let function = |values: [i32; 2]| TableColumn::Function(Arc::new(values.into()));
+        let later = |values| TableColumn::Later(Box::new(function(values)));
+        assert!(later([1, 5]).has_same_rows(&later([2, 5])));
+        assert!(!later([1, 5]).has_same_rows(&later([1, 6])));
+        assert!(!later([1, 5]).has_same_rows(&function([1, 5])));
+        assert!(!function([1, 5]).has_same_rows(&function([2, 5])));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use super::mode::Mode;
 use super::registered::Registered;
 use super::seed::RegistrationHashes;
 use super::statement::LazyStatement;
+use crate::circuit::LayerForm;
 use crate::circuit::int16::{TextShape, TextValues};
 use crate::circuit::short_block::ShortBlock;
 use crate::transcript::{Digest, HashSuite};
@@ -56,6 +57,7 @@ struct StatementKey {
     model_id: Digest,
     mode: Mode,
     shape: TextShape,
+    form: LayerForm,
     short_block: Option<ShortBlock>,
 }
 
@@ -183,6 +185,7 @@ impl VerifierCache {
             model_id: statement.model_id,
             mode: statement.mode,
             shape: TextShape::of(input),
+            form: model.layer_form(input.tokens()),
             short_block,
         };
         let adapt = |mut cached: CachedSpan| {

@@ -211,7 +211,14 @@ impl StatementView for LazyStatement {
         if index >= segments {
             return Err(missing_segment_error(index, segments));
         }
-        let circuit = circuit::build(&model.descriptor, &self.exp_tables, &self.input, index)?;
+        let form = model.layer_form(self.input.tokens());
+        let circuit = circuit::build_with_form(
+            &model.descriptor,
+            &self.exp_tables,
+            &self.input,
+            index,
+            form,
+        )?;
         let circuit = if model.tables.is_some() {
             for_opening(circuit)
         } else if let Some(block) = model.short_block(self.input.tokens()) {

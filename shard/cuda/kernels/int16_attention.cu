@@ -63,6 +63,8 @@ extern "C" __global__ void block_scores(const u32* q, const u32* k, u64 rows, u6
 // weights.
 #define WEIGHT_LOG 14
 #define WHOLE_MASS (1 << 15)
+// log2 of the mark of a far key in a lean layer.
+#define FAR_MARK_LOG 17
 // The number of softmax rows in a thread block. Their scores for one key are adjacent, and fill one
 // 32-byte sector of memory.
 #define SOFTMAX_ROWS 8u
@@ -88,15 +90,18 @@ __device__ __forceinline__ i32 across_row(i32 v, i32* shared) {
 __device__ __forceinline__ i32 exp_entry(const i32* table, u32 index) { return index >> WEIGHT_LOG == 0 ? table[index] : 0; }
 
 // Writes the columns index, beyond, p and before of a key that is `index` below lambda, from column
-// `kind` on, and adds the last two to the sums.
-__device__ __forceinline__ void put_weight(const u64* at, u32 kinds, u32 kind, u32 log, u64 cell, u32 index, const i32* exp_at, const i32* exp_before, i32& mass, i32& mass_before) {
-    i32 p = exp_entry(exp_at, index), before = exp_entry(exp_before, index);
-    put(at, kinds, kind, log, cell, index & ((1u << WEIGHT_LOG) - 1));
-    put(at, kinds, kind + 1, log, cell, index >> WEIGHT_LOG != 0);
-    put(at, kinds, kind + 2, log, cell, p);
-    put(at, kinds, kind + 3, log, cell, before);
+// `kind` on, adds the last two to the sums, and returns p. If `lean` is 1, there is no column beyond,
+// and a far key is marked in index and before. The cells of a key that is not `seen` are 0.
+__device__ __forceinline__ i32 put_weight(const u64* at, u32 kinds, u32 kind, u32 log, u64 cell, u32 index, const i32* exp_at, const i32* exp_before, i32& mass, i32& mass_before, u32 lean = 0, bool seen = true) {
+    u32 beyond = seen && index >> WEIGHT_LOG != 0, mark = beyond & lean;
+    i32 p = seen ? exp_entry(exp_at, index) : 0, before = seen ? exp_entry(exp_before, index) + (i32)(mark << FAR_MARK_LOG) : 0;
+    put(at, kinds, kind, log, cell, seen ? (index & ((1u << WEIGHT_LOG) - 1)) | mark << WEIGHT_LOG : 0);
+    if (!lean) put(at, kinds, kind + 1, log, cell, beyond);
+    put(at, kinds, kind + 2 - lean, log, cell, p);
+    put(at, kinds, kind + 3 - lean, log, cell, before);
     mass += p;
     mass_before += before;
+    return p;
 }
 
 // Writes the first four columns of a softmax row: lambda in two parts, and its two margins.
@@ -120,7 +125,8 @@ __device__ __forceinline__ void put_normaliser(const u64* at, u32 kinds, u32 log
 //
 // With a soft cap, the column sum comes from `uncapped`. With attention sinks, `sinks` has a
 // shifted score for each head, and every query has its four columns too. Otherwise they are null.
-extern "C" __global__ void block_softmax(i32* scores, const i32* uncapped, const i32* sinks, const i32* exp_at, const i32* exp_before, const u32* visible, u32 token_log, u32 low_log, u32 shift, u32 first_key, u32 keys, const u64* cells, const u64* sums, u64 n) {
+// If `lean` is 1, keys have three columns, and a query's last column counts its far keys.
+extern "C" __global__ void block_softmax(i32* scores, const i32* uncapped, const i32* sinks, const i32* exp_at, const i32* exp_before, const u32* visible, u32 token_log, u32 low_log, u32 shift, u32 first_key, u32 keys, u32 lean, const u64* cells, const u64* sums, u64 n) {
     SHARED(i32, shared);
     u64 i = (u64)blockIdx.x * SOFTMAX_ROWS + threadIdx.x % SOFTMAX_ROWS;
     u32 strand = threadIdx.x / SOFTMAX_ROWS, strands = blockDim.x / SOFTMAX_ROWS, row_log = token_log + low_log, apart = 1u << row_log;
@@ -155,23 +161,19 @@ extern "C" __global__ void block_softmax(i32* scores, const i32* uncapped, const
         u64 cell = base + (u64)j * apart;
         bool seen = j >= first && j < end;
         i32 score = scores[cell];
-        u32 index = seen ? (u32)lambda - (u32)(score >> shift) : 0, log = row_log + token_log;
-        bool near = seen && index >> WEIGHT_LOG == 0;
-        i32 p = near ? exp_at[index] : 0, before = near ? exp_before[index] : 0;
-        put(cells, 5, 0, log, cell, index & ((1u << WEIGHT_LOG) - 1));
-        put(cells, 5, 1, log, cell, seen && !near);
-        put(cells, 5, 2, log, cell, p);
-        put(cells, 5, 3, log, cell, before);
-        put(cells, 5, 4, log, cell, uncapped ? uncapped[cell] : score);
-        scores[cell] = p;
-        mass += p;
-        mass_before += before;
+        u32 index = (u32)lambda - (u32)(score >> shift), log = row_log + token_log;
+        put(cells, 5 - lean, 4 - lean, log, cell, uncapped ? uncapped[cell] : score);
+        scores[cell] = put_weight(cells, 5 - lean, 0, log, cell, index, exp_at, exp_before, mass, mass_before, lean, seen);
     }
     mass = across_row<false>(mass, shared);
     mass_before = across_row<false>(mass_before, shared);
     if (i >= n || strand != 0) return;
-    u32 kinds = sinks ? 8 : 4;
-    if (sinks) put_weight(sums, kinds, 4, row_log, i, (u32)lambda - (u32)sink, exp_at, exp_before, mass, mass_before);
+    u32 kinds = sinks ? 8 : 4 + lean;
+    if (sinks) put_weight(sums, kinds, 4, row_log, i, (u32)lambda - (u32)sink, exp_at, exp_before, mass, mass_before, lean);
+    if (lean) {
+        put(sums, kinds, kinds - 1, row_log, i, mass_before >> FAR_MARK_LOG);
+        mass_before &= (1 << FAR_MARK_LOG) - 1;
+    }
     put_normaliser(sums, kinds, row_log, i, lambda, mass, mass_before);
 }
 

@@ -26,7 +26,8 @@ struct TableField { u32 from, mask, scale; };
 struct TableColumn {
     u32* out;
     const i32* listed;
-    u32 rows, listed_rows, offset, unused;
+    // Rows before `first_row` repeat it.
+    u32 rows, listed_rows, offset, first_row;
     TableField fields[MAX_TABLE_FIELDS];
 };
 
@@ -35,10 +36,11 @@ extern "C" __global__ void table_columns(const TableColumn* jobs, const u32* sta
     Task task = find_task(starts, count);
     if (task.job == count) return;
     const TableColumn column = jobs[task.job];
-    for (u32 row = task.thread; row < column.rows; row += task.threads) {
+    for (u32 i = task.thread; i < column.rows; i += task.threads) {
+        u32 row = i < column.first_row ? column.first_row : i;
         u32 value = madd(column.offset, row < column.listed_rows ? msigned(column.listed[row]) : 0);
         for (const TableField& field : column.fields) value = madd(value, mmul(field.scale, (row >> field.from) & field.mask));
-        column.out[row] = value;
+        column.out[i] = value;
     }
 }
 

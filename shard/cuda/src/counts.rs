@@ -4,7 +4,6 @@
 use crate::CudaBackend;
 use crate::estimate::{GroupEvent, prove_blank_group};
 use crate::host::Host;
-use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::merge::merge;
 use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::circuit::{self, PublicInput, exp_tables};
@@ -12,6 +11,7 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::groups::ProofLayout;
 use obelysk_protocol::verifier::proof::Proof;
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::hidden_state::state_len;
 use obelysk_shard::job::{JobError, LoadedModel};
 use obelysk_shard::local::prove_with_mode;
@@ -239,7 +239,6 @@ fn count<P>(
     input: &PublicInput,
     prove: impl FnOnce(&(dyn Fn(usize) + Sync)) -> Result<P, JobError>,
 ) -> Result<CountedProof<P>, JobError> {
-    let descriptor = &model.registered.descriptor;
     // A device sees only the allocations of the memory pool, so the backend counts the buffers.
     let take_counts = || {
         let counts = |(device, allocated_bytes): (&Host, usize)| Counts {
@@ -282,11 +281,9 @@ fn count<P>(
         gpus.iter().for_each(|gpu| sum.add(&gpu.segments[segment]));
         // A span's work is counted with its first segment.
         let span = layout.spans().find(|span| span.start == segment);
-        let short_block = model.registered.short_block(input.tokens());
         compare_with_minimum(
-            descriptor,
+            &model.registered,
             input,
-            short_block,
             span.unwrap_or(segment..segment + 1),
             sum,
         )
@@ -303,17 +300,18 @@ fn count<P>(
 
 /// Compares a span's counts with the minimum that its circuit requires.
 fn compare_with_minimum(
-    descriptor: &Descriptor,
+    registered: &Registered,
     input: &PublicInput,
-    short_block: Option<ShortBlock>,
     span: Range<usize>,
     counts: Counts,
 ) -> Result<SegmentCounts, JobError> {
+    let descriptor = &registered.descriptor;
+    let form = registered.layer_form(input.tokens());
     let tables = exp_tables();
     let build = |segment| {
         ShortBlock::apply(
-            short_block,
-            circuit::build(descriptor, &tables, input, segment)?,
+            registered.short_block(input.tokens()),
+            circuit::build_with_form(descriptor, &tables, input, segment, form)?,
         )
     };
     let circuit = match span.len() {

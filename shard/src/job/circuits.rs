@@ -94,8 +94,9 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         input: &PublicInput,
         span: &Range<usize>,
     ) -> Option<Vec<SegmentCircuit>> {
+        let form = self.registered.layer_form(input.tokens());
         let build = |segment| {
-            let whole = run::build_if_valid(&self.registered.descriptor, input, segment)?;
+            let whole = run::build_if_valid(&self.registered.descriptor, input, segment, form)?;
             let block = self.registered.short_block(input.tokens());
             let short = block.map(|block| block.shorten(whole.clone()));
             Some(SegmentCircuit {

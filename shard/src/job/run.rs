@@ -20,7 +20,9 @@ use obelysk_model::infer::{int16, padded_length};
 use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::short_block::{ShortBlock, ShortCircuit};
-use obelysk_protocol::circuit::{self, Circuit, Pass, PublicInput, Segments, exp_tables};
+use obelysk_protocol::circuit::{
+    self, Circuit, LayerForm, Pass, PublicInput, Segments, exp_tables,
+};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::verifier::aggregate::check_input;
 use std::sync::LazyLock;
@@ -34,9 +36,10 @@ pub(super) fn build_if_valid(
     descriptor: &Descriptor,
     input: &PublicInput,
     segment: usize,
+    form: LayerForm,
 ) -> Option<Circuit> {
     check_input(descriptor, input).ok()?;
-    circuit::build(descriptor, &TABLES, input, segment).ok()
+    circuit::build_with_form(descriptor, &TABLES, input, segment, form).ok()
 }
 
 /// Runs one segment on the CPU, and returns the hidden state for the next one, or `None` after the
@@ -56,6 +59,7 @@ pub fn forward_state(
         input,
         segment,
         input_state,
+        form: LayerForm::Plain,
         short_block: None,
     };
     Ok(run.trace()?.output_state)
@@ -71,6 +75,7 @@ pub(crate) struct SegmentRun<'a> {
     pub segment: usize,
     /// The previous segment's hidden state, which is empty for segment 0.
     pub input_state: &'a [i32],
+    pub form: LayerForm,
     /// The block to which the witness is shortened. Hidden states always have whole blocks, with
     /// zeros in the dropped rows.
     pub short_block: Option<ShortBlock>,
@@ -112,11 +117,12 @@ impl SegmentRun<'_> {
 
     fn circuit(&self) -> Result<Circuit, JobError> {
         let descriptor = self.model.descriptor();
-        Ok(circuit::build(
+        Ok(circuit::build_with_form(
             descriptor,
             &TABLES,
             self.public_input,
             self.segment,
+            self.form,
         )?)
     }
 

@@ -56,6 +56,7 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
         input,
         segment: span.start,
         input_state,
+        form: model.registered.layer_form(input.tokens()),
         short_block: model.registered.short_block(input.tokens()),
     };
     let mut missed = None;

@@ -12,7 +12,7 @@ use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::{self, FeatureTrace, padded_rows};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::short_block::ShortCircuit;
-use obelysk_protocol::circuit::{Circuit, PublicInput};
+use obelysk_protocol::circuit::{Circuit, LayerForm, PublicInput};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
@@ -47,6 +47,7 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
         input,
         segment,
         input_state,
+        form: model.registered.layer_form(input.tokens()),
         short_block: model.registered.short_block(input.tokens()),
     };
     let mut missed = None;
@@ -127,6 +128,7 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
         input,
         segment,
         input_state,
+        form: LayerForm::Plain,
         short_block: model.registered.short_block(input.tokens()),
     };
     let Some(circuit) = run.circuit_for(backend) else {

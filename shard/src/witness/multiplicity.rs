@@ -164,7 +164,7 @@ fn count_lookup(
         .map(|mask| sources.derived.rows(mask, lookup.log_size));
     let count = ROWS_PER_CHUNK.min(size);
     let mut buffers = vec![vec![signed(0); count]; inputs.len()];
-    let mut rows = vec![0i64; count];
+    let mut rows = vec![0i32; count];
     for from in (0..size).step_by(count) {
         let entries = inputs.iter().zip(&mut buffers);
         let entries: Vec<&[M31]> = entries
@@ -193,9 +193,9 @@ fn count_lookup(
 /// Counts the rows that the mask leaves active. Returns the index of the first that is outside the
 /// table, or the number of rows.
 #[inline(never)]
-fn add_hits(rows: &[i64], mask: Option<&[M31]>, counts: &mut [u32]) -> usize {
+fn add_hits(rows: &[i32], mask: Option<&[M31]>, counts: &mut [u32]) -> usize {
     // A negative row becomes an index past the end of every table.
-    let mut misses = |&row: &i64| {
+    let mut misses = |&row: &i32| {
         counts
             .get_mut(row as usize)
             .map(|hits| *hits += 1)
@@ -214,8 +214,25 @@ fn add_hits(rows: &[i64], mask: Option<&[M31]>, counts: &mut [u32]) -> usize {
 /// Returns the index of the first active entry that differs from its row of a table's column, or
 /// the number of rows.
 #[inline(never)]
-fn first_difference(rows: &[i64], mask: Option<&[M31]>, column: &[M31], entries: &[M31]) -> usize {
-    let differs = |(i, (&row, entry)): (usize, (&i64, &M31))| {
+fn first_difference(rows: &[i32], mask: Option<&[M31]>, column: &[M31], entries: &[M31]) -> usize {
+    // An honest witness has no difference, which a loop without branches shows sooner. Rows outside
+    // the table are found by `add_hits`.
+    let last_row = column.len() - 1;
+    let column = &column[..=last_row];
+    let differences = rows
+        .iter()
+        .zip(entries)
+        .map(|(&row, entry)| column[row as usize & last_row].0 ^ entry.0);
+    let any = match mask {
+        None => differences.fold(0, |any, bits| any | bits),
+        Some(mask) => differences
+            .zip(mask)
+            .fold(0, |any, (bits, bit)| any | bits & bit.0.wrapping_neg()),
+    };
+    if any == 0 {
+        return rows.len();
+    }
+    let differs = |(i, (&row, entry)): (usize, (&i32, &M31))| {
         column.get(row as usize) != Some(entry) && mask.is_none_or(|mask| mask[i].0 != 0)
     };
     rows.iter()
@@ -238,7 +255,7 @@ impl<'a> Expression<'a> {
                 .map_or_else(|| derived.rows(source, log), |index| &columns[index]);
             let min_len = ROWS_PER_CHUNK.min(1 << log);
             if rows.len() < min_len {
-                rows.iter().copied().cycle().take(min_len).collect()
+                Cow::Owned(rows.repeat(min_len / rows.len().max(1)))
             } else {
                 Cow::Borrowed(rows)
             }

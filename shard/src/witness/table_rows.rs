@@ -1,35 +1,44 @@
 //! Finds the table rows of many lookup tuples at once.
 //!
-//! The result is that of [`RowIndex::row`] for each tuple. The common rules have their own loops,
-//! which vectorise.
+//! Where [`RowIndex::row`] finds a row, the result is the same. The common rules have their own
+//! loops, which vectorise in 32 bits.
 
 use super::centred;
 use obelysk_model::wide;
 use obelysk_protocol::circuit::table::{Field, RowIndex};
-use obelysk_protocol::field::M31;
+use obelysk_protocol::field::{M31, P};
 
-/// Writes the only row that could hold each tuple, or a negative number if there is none. `entries`
-/// has one slice per entry of the tuples, each as long as `rows`.
-pub(super) fn find_rows(index: &RowIndex, entries: &[&[M31]], rows: &mut [i64]) {
-    let is_shift = |field: &Field| field.scale > 0 && field.scale.count_ones() == 1;
+/// Writes the only row that could hold each tuple. The caller must still compare them, except for
+/// the entry that [`RowIndex::First`] reads. `entries` has one slice per entry of the tuples, each
+/// as long as `rows`.
+pub(super) fn find_rows(index: &RowIndex, entries: &[&[M31]], rows: &mut [i32]) {
+    // Subtracting such a number from a centred entry cannot overflow.
+    let is_small = |offset: i64| offset.unsigned_abs() <= 1 << 30;
+    let is_shift = |field: &Field| field.scale.count_ones() == 1 && is_small(field.scale);
     match (index, entries) {
-        (&RowIndex::First { offset }, [first, ..]) => map_first(first, rows, |v| v - offset),
-        (&RowIndex::Over { high, low }, [first, ..]) => map_first(first, rows, |v| {
-            let hi = (v + (1 << low) - 1) >> high;
-            ((hi << high) - v) + (hi << low)
-        }),
+        (&RowIndex::First { offset }, [first, ..]) if is_small(offset) => {
+            map_first(first, rows, move |v| v - offset as i32);
+        }
+        (&RowIndex::Over { high, low }, [first, ..]) if high.max(low) < 30 => {
+            map_first(first, rows, move |v| {
+                let hi = (v + (1 << low) - 1) >> high;
+                ((hi << high) - v).wrapping_add(hi << low)
+            })
+        }
         (&RowIndex::Split { low }, [first, second, ..]) => wide!(for ((row, &first), &second) in
             rows.iter_mut().zip(*first).zip(*second)
         {
-            *row = centred(first) + (centred(second) << low);
+            *row = centred_word(first).wrapping_add(centred_word(second) << low);
         }),
         (RowIndex::Fields { columns }, [_, ..])
-            if columns.iter().flat_map(|column| &column.1).all(is_shift) =>
+            if columns
+                .iter()
+                .all(|(offset, fields)| is_small(*offset) && fields.iter().all(is_shift)) =>
         {
             rows.fill(0);
             let mut remainders = vec![0; rows.len()];
-            for (entry, (offset, fields)) in entries.iter().zip(columns) {
-                map_first(entry, &mut remainders, |v| v - offset);
+            for (entry, &(offset, ref fields)) in entries.iter().zip(columns) {
+                map_first(entry, &mut remainders, move |v| v - offset as i32);
                 for field in fields.iter().rev() {
                     take_digits(*field, &mut remainders, rows);
                 }
@@ -41,21 +50,30 @@ pub(super) fn find_rows(index: &RowIndex, entries: &[&[M31]], rows: &mut [i64]) 
                 for (value, entry) in tuple.iter_mut().zip(entries) {
                     *value = centred(entry[i]);
                 }
-                *row = index.row(&tuple).map_or(-1, |row| row as i64);
+                *row = index
+                    .row(&tuple)
+                    .and_then(|row| row.try_into().ok())
+                    .unwrap_or(-1);
             }
         }
     }
 }
 
+/// Like [`centred`], in 32 bits.
+#[inline(always)]
+fn centred_word(v: M31) -> i32 {
+    v.0.cast_signed() - if v.0 > P / 2 { P.cast_signed() } else { 0 }
+}
+
 /// Applies a rule that reads only one entry.
-fn map_first(entry: &[M31], out: &mut [i64], rule: impl Fn(i64) -> i64) {
+fn map_first(entry: &[M31], out: &mut [i32], rule: impl Fn(i32) -> i32) {
     wide!(for (out, &v) in out.iter_mut().zip(entry) {
-        *out = rule(centred(v));
+        *out = rule(centred_word(v));
     });
 }
 
 /// Moves a bit field whose scale is a power of two from each remainder into its row.
-fn take_digits(field: Field, remainders: &mut [i64], rows: &mut [i64]) {
+fn take_digits(field: Field, remainders: &mut [i32], rows: &mut [i32]) {
     let shift = field.scale.trailing_zeros();
     let max_digit = (1 << field.len) - 1;
     wide!(for (remainder, row) in remainders.iter_mut().zip(rows) {
@@ -69,7 +87,7 @@ fn take_digits(field: Field, remainders: &mut [i64], rows: &mut [i64]) {
 mod tests {
     use super::*;
     use crate::prover::tests::Rng;
-    use obelysk_protocol::field::{P, signed};
+    use obelysk_protocol::field::signed;
 
     #[test]
     fn rows_equal_those_of_the_protocol_for_valid_and_invalid_tuples() {
@@ -99,11 +117,11 @@ mod tests {
             find_rows(&index, &[&entries[0], &entries[1]], &mut rows);
             for (i, row) in rows.into_iter().enumerate() {
                 let tuple = entries.each_ref().map(|entry| centred(entry[i]));
-                assert_eq!(
-                    usize::try_from(row).ok(),
-                    index.row(&tuple),
-                    "{index:?} {tuple:?}"
-                );
+                let expected = index.row(&tuple).and_then(|row| i32::try_from(row).ok());
+                // Only this rule can wrap around into a row, which then differs from the tuple.
+                if expected.is_some() || !matches!(index, RowIndex::Split { .. }) {
+                    assert_eq!((row >= 0).then_some(row), expected, "{index:?} {tuple:?}");
+                }
             }
         }
     }

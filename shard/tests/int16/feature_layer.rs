@@ -7,7 +7,9 @@ use obelysk_model::check::check;
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace, embed, layer_pass, state_after};
 use obelysk_model::toy::{Int16Toy, int16_of, int16_with_features};
 use obelysk_protocol::circuit::descriptor::LayerFeatures;
-use obelysk_protocol::circuit::{self, Circuit, PublicInput, Segments, Sequence, exp_tables};
+use obelysk_protocol::circuit::{
+    self, Circuit, LayerForm, PublicInput, Segments, Sequence, exp_tables,
+};
 use obelysk_protocol::transcript::{Blake2s, Transcript};
 use obelysk_protocol::verifier::segment::{SegmentInput, verify};
 use obelysk_shard::kernels::proof::ProofKernels as _;
@@ -67,6 +69,18 @@ impl FeatureLayer {
             model,
             input,
         }
+    }
+
+    pub fn lean(mut self) -> Self {
+        self.circuit = circuit::build_with_form(
+            &self.model.descriptor,
+            &exp_tables(),
+            &self.input,
+            1,
+            LayerForm::Lean,
+        )
+        .unwrap();
+        self
     }
 
     /// Runs a copy of the model after `change`, so that all later steps follow from a false one.

@@ -9,7 +9,6 @@
 //! A head's channels are split into power-of-two *parts*. `rho` is the random point at which rows
 //! are checked, and `kappa` the point at which the product sumcheck ends.
 
-use super::super::attention::ExpTables;
 use super::super::builder::Builder;
 use super::super::descriptor::{Bias, FeatureMatrix, Int16Layer};
 use super::super::expr::{Expr, Source};
@@ -199,7 +198,7 @@ pub(super) fn build(
         .map(|t| {
             let scores = add_softmax(
                 builder,
-                context.tables,
+                context,
                 layer,
                 &shape,
                 &keys.ranges,
@@ -283,7 +282,7 @@ struct QueryBlock<'a> {
 /// is indexed by block of heads.
 fn add_softmax(
     builder: &mut Builder,
-    tables: &ExpTables,
+    context: &Context<'_>,
     layer: &Int16Layer,
     shape: &AttentionShape,
     visible: &[(u32, u32)],
@@ -308,7 +307,15 @@ fn add_softmax(
         .map(|i| {
             let row = t * heads + i;
             let name = format!("lambda.{row}");
-            let mut softmax = Softmax::new(builder, tables, &name, shift, rows, shape.row_log);
+            let mut softmax = Softmax::new(
+                builder,
+                context.tables,
+                context.form,
+                &name,
+                shift,
+                rows,
+                shape.row_log,
+            );
             let add_pair = |&(s, mask): &(usize, Option<Source>)| {
                 let name = format!("score.{t}.{s}.{i}");
                 let weight = softmax.add_keys(builder, &name, mask, |builder| {

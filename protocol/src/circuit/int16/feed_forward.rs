@@ -10,7 +10,7 @@ use super::super::shape::{Blocks, Logical};
 use super::super::table::{RowIndex, TableColumn};
 use super::projection::{Projection, ProjectionInput};
 use super::residual::BranchInput;
-use super::{Context, claim_input};
+use super::{Context, LayerForm, claim_input};
 use std::sync::Arc;
 
 /// Tag that separates the activation table's lookups from those of other tables.
@@ -28,11 +28,17 @@ pub(super) fn build(
 ) -> Vec<BranchInput> {
     let width = context.model.width as usize;
     let blocks = Blocks::of(context.model.inner_width(layer) as usize);
-    let gate = if context.model.hides(Bias::Gate) {
+    let mut gate = if context.model.hides(Bias::Gate) {
         Projection::with_registered_bias(builder, context.model, width, Bias::Gate, &[])
     } else {
         Projection::new(builder, width, blocks, &layer.gate_bias)
     };
+    let mut activation = activation_columns(layer);
+    if context.form == LayerForm::Lean {
+        // The activation's first column then is the table that would have bounded the gate.
+        gate.omit_output_bounds();
+        activation = builder.distinct(activation);
+    }
     let up = layer
         .gated
         .map(|shift| (shift, Projection::new(builder, width, blocks, &[])));
@@ -43,16 +49,17 @@ pub(super) fn build(
             let first_index = token_block * blocks.count;
             let gate_output = gate.project(builder, "gate", u, first_index);
             let limbs = match &up {
-                None => activation_limbs(builder, layer, &gate_output, first_index, blocks),
+                None => activation_limbs(builder, &activation, &gate_output, first_index, blocks),
                 Some((shift, up)) => {
                     let up_output = up.project(builder, "up", u, first_index);
                     gated_limbs(
                         builder,
-                        layer,
+                        &activation,
                         &gate_output,
                         &up_output,
                         first_index,
                         usize::from(*shift),
+                        usize::from(layer.down.low),
                         blocks,
                     )
                 }
@@ -72,41 +79,39 @@ pub(super) fn build(
         .collect()
 }
 
+/// Returns the columns of the activation table: the gate's output, and the activation or, in an
+/// ungated block, its two limbs.
+fn activation_columns(layer: &Int16Layer) -> Vec<TableColumn> {
+    let gate = TableColumn::Identity { offset: -(1 << 15) };
+    let values = layer.activation_table();
+    let function = |values| TableColumn::Function(Arc::new(values));
+    if layer.gated.is_some() {
+        return vec![gate, function(values.to_vec())];
+    }
+    let low_bits = layer.down.low;
+    vec![
+        gate,
+        function(values.iter().map(|v| v & ((1 << low_bits) - 1)).collect()),
+        function(values.iter().map(|v| v >> low_bits).collect()),
+    ]
+}
+
+fn activation_table(builder: &mut Builder, name: &str, columns: &[TableColumn]) -> usize {
+    let index = RowIndex::First { offset: -(1 << 15) };
+    builder.table(name, TAG_ACTIVATION, 16, index, || columns.to_vec())
+}
+
 /// Looks up the activation in a table that holds its two limbs directly, and returns the limb
 /// columns.
 fn activation_limbs(
     builder: &mut Builder,
-    layer: &Int16Layer,
+    activation: &[TableColumn],
     gate_output: &[u32],
     first_index: usize,
     blocks: Blocks,
 ) -> [Vec<u32>; 2] {
     let log_size = builder.circuit().token_log + blocks.log;
-    let low_bits = layer.down.low;
-    let table = builder.table(
-        "activation.limbs",
-        TAG_ACTIVATION,
-        16,
-        RowIndex::First { offset: -(1 << 15) },
-        || {
-            let limb_table = |limb: fn(i32, u8) -> i32| {
-                Arc::new(
-                    layer
-                        .activation_table()
-                        .iter()
-                        .map(|&v| limb(v, low_bits))
-                        .collect::<Vec<i32>>(),
-                )
-            };
-            let limbs = [
-                limb_table(|v, low_bits| v & ((1 << low_bits) - 1)),
-                limb_table(|v, low_bits| v >> low_bits),
-            ];
-            std::iter::once(TableColumn::Identity { offset: -(1 << 15) })
-                .chain(limbs.map(TableColumn::Function))
-                .collect()
-        },
-    );
+    let table = activation_table(builder, "activation.limbs", activation);
     let mut out = [Vec::new(), Vec::new()];
     for (i, &gate_output) in gate_output.iter().enumerate() {
         let h = [0, 1].map(|k| builder.column(&format!("inner.{}.{k}", first_index + i), log_size));
@@ -125,27 +130,16 @@ fn activation_limbs(
 /// `shift`, and returns the limb columns of h.
 fn gated_limbs(
     builder: &mut Builder,
-    layer: &Int16Layer,
+    activation: &[TableColumn],
     gate_output: &[u32],
     up_output: &[u32],
     first_index: usize,
     shift: usize,
+    low_bits: usize,
     blocks: Blocks,
 ) -> [Vec<u32>; 2] {
     let log_size = builder.circuit().token_log + blocks.log;
-    let low_bits = usize::from(layer.down.low);
-    let table = builder.table(
-        "activation",
-        TAG_ACTIVATION,
-        16,
-        RowIndex::First { offset: -(1 << 15) },
-        || {
-            vec![
-                TableColumn::Identity { offset: -(1 << 15) },
-                TableColumn::Function(Arc::new(layer.activation_table().to_vec())),
-            ]
-        },
-    );
+    let table = activation_table(builder, "activation", activation);
     let mut out = [Vec::new(), Vec::new()];
     for (i, (&gate_output, &t)) in gate_output.iter().zip(up_output).enumerate() {
         let name = format!("inner.{}", first_index + i);

@@ -17,6 +17,7 @@ mod head;
 mod hidden_text;
 mod latents;
 mod layer;
+mod lean;
 mod listed;
 mod mix;
 mod norm;
@@ -39,6 +40,7 @@ pub use attention::{score_bound, visible};
 pub use experts::{WEIGHTED_FRACTION_LOG, coarse_activation};
 pub use head::{ABSENT, GAP_LOGS, LOGIT_TOP, best_offset, logit_bound, padding_token};
 pub use hidden_text::vocabulary_blocks;
+pub use lean::{FAR_MARK_LOG, LayerForm};
 pub use projection::TOP as READER_TOP;
 pub use ranking::expert_key;
 pub use residual::{high_top, low_top};
@@ -141,6 +143,7 @@ struct Context<'a> {
     input: &'a PublicInput,
     tables: &'a ExpTables,
     tokens: TokenBlocks,
+    form: LayerForm,
 }
 
 impl Context<'_> {
@@ -164,6 +167,16 @@ pub fn build(
     tables: &ExpTables,
     input: &PublicInput,
     index: usize,
+) -> Result<Circuit, BuildError> {
+    build_with_form(model, tables, input, index, LayerForm::Plain)
+}
+
+pub(super) fn build_with_form(
+    model: &Int16Model,
+    tables: &ExpTables,
+    input: &PublicInput,
+    index: usize,
+    form: LayerForm,
 ) -> Result<Circuit, BuildError> {
     let check_sampling = || {
         if supports_sampling(model, input) {
@@ -215,6 +228,7 @@ pub fn build(
         input,
         tables,
         tokens,
+        form,
     };
     match layer.zip(pass) {
         _ if index == 0 => embed::build(&mut builder, &context),
@@ -379,8 +393,8 @@ fn check_layer(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static st
     let vectors_are_valid = biases_are_valid(&layer.q_bias, queries)
         && biases_are_valid(&layer.k_bias, keys)
         && biases_are_valid(&layer.gate_bias, model.inner_width(layer));
-    let shifts_are_valid =
-        layer.gated.is_none_or(|s| (1..=14).contains(&s)) && (1..=12).contains(&layer.score_shift);
+    let shifts_are_valid = layer.gated.is_none_or(|s| (1..=14).contains(&s))
+        && (1..=softmax::MAX_SCORE_SHIFT).contains(&layer.score_shift);
     let is_valid = projection_is_valid(&layer.o)
         && projection_is_valid(&layer.down)
         && (layer.o.low == 8 || layer.features().mix_fraction != 0)

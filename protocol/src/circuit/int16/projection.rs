@@ -43,6 +43,7 @@ pub(super) struct Projection {
     /// If the biases are hidden: the index of the matrix that stores them, and the number of
     /// variables of its input axis.
     hidden_bias: Option<(usize, usize)>,
+    bounds_outputs: bool,
 }
 
 impl Projection {
@@ -61,6 +62,7 @@ impl Projection {
             matrices,
             biases,
             hidden_bias: None,
+            bounds_outputs: true,
         }
     }
 
@@ -72,6 +74,7 @@ impl Projection {
             matrices,
             biases: Vec::new(),
             hidden_bias: None,
+            bounds_outputs: true,
         }
     }
 
@@ -92,6 +95,12 @@ impl Projection {
             hidden_bias: hidden,
             ..Self::new(builder, inputs, model.blocks_of(bias), public_bias)
         }
+    }
+
+    /// Omits the outputs' range check. The caller must look up every output in a table that confines
+    /// it exactly as [`output_column`] does.
+    pub(super) fn omit_output_bounds(&mut self) {
+        self.bounds_outputs = false;
     }
 
     /// Returns the product of `input` with output block `i`: its number of summed variables and its
@@ -220,7 +229,11 @@ impl Projection {
                 if let Some(offset) = offsets.get(i) {
                     accumulator = accumulator + offset.clone().scale(1 << SHIFT);
                 }
-                let y = output_column(builder, &format!("{name}.y"), log_size);
+                let y = if self.bounds_outputs {
+                    output_column(builder, &format!("{name}.y"), log_size)
+                } else {
+                    builder.column(&format!("{name}.y"), log_size)
+                };
                 constrain_rounding(builder, &name, accumulator, y, log_size);
                 y
             })
@@ -247,7 +260,7 @@ fn output_column(builder: &mut Builder, name: &str, log_size: usize) -> u32 {
     y
 }
 
-/// Constrains `y` to be the rounded accumulator. The caller must have range-checked `y` to
+/// Constrains `y` to be the rounded accumulator. The caller must range-check `y` to
 /// [`WINDOW`].
 pub(super) fn constrain_rounding(
     builder: &mut Builder,

@@ -7,6 +7,7 @@ use super::super::descriptor::{Experts, LayerFeatures};
 use super::super::expr::Expr;
 use super::super::segment::{Factor, log2_ceil};
 use super::features::DeclaredMatrix;
+use super::lean::LayerForm;
 use super::ranking::{Choice, Ranking};
 use super::sigmoid::SigmoidRouter;
 use super::softmax::{MASS_LOG, Softmax};
@@ -91,6 +92,7 @@ impl Router {
         let mut softmax = Softmax::new(
             builder,
             context.tables,
+            LayerForm::Plain,
             &format!("{name}.lambda"),
             self.experts.logit_shift,
             self.token_log,

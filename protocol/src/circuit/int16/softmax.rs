@@ -4,6 +4,7 @@
 //! shifted score, and Lambda is the least integer for which the weights `E(index)` sum to at most
 //! 2^15. For each (row, key) four values are committed: the index into the exponential table, a
 //! flag that the index is beyond the table, and the table's values `E(index)` and `E(index - 1)`.
+//! The [`lean`] form does without the flag.
 
 use super::super::attention::ExpTables;
 use super::super::builder::Builder;
@@ -11,6 +12,7 @@ use super::super::expr::{Expr, Source};
 use super::super::segment::{Coord, Eval, Relation};
 use super::super::shape::{join, rho};
 use super::super::table::{Field, RowIndex, TableColumn};
+use super::lean::{self, FAR_COUNT_BITS, FAR_MARK_LOG, LayerForm};
 use std::sync::Arc;
 
 /// log2 of the total to which a row of attention weights is normalised.
@@ -21,6 +23,8 @@ pub const EXP_LOG: usize = 14;
 /// log2 of the number of rows of the overflow table, which holds a score's dropped low bits and the
 /// index's bits beyond the exponential table.
 pub const OVER_LOG: usize = 15;
+/// The most bits that can be dropped from a score.
+pub(super) const MAX_SCORE_SHIFT: u8 = 12;
 /// Tag that separates the exponential table's lookups from those of other tables.
 const TAG_EXP: u32 = 322;
 /// Base tag of the overflow tables; the score shift g is added to it.
@@ -28,6 +32,7 @@ const TAG_OVERFLOW: u32 = 400;
 
 /// The softmax of a column of rows, over keys that are added in equal blocks.
 pub(super) struct Softmax {
+    form: LayerForm,
     exp_table: usize,
     overflow_table: usize,
     shift: u8,
@@ -46,17 +51,24 @@ impl Softmax {
     pub fn new(
         builder: &mut Builder,
         tables: &ExpTables,
+        form: LayerForm,
         name: &str,
         shift: u8,
         row_log: usize,
         key_log: usize,
     ) -> Self {
-        let exp_table = exp_table(builder, tables);
-        let overflow_table = overflow_table(builder, shift);
+        let (exp_table, overflow_table) = match form {
+            LayerForm::Plain => (exp_table(builder, tables), overflow_table(builder, shift)),
+            LayerForm::Lean => (
+                lean::exp_table(builder, tables),
+                lean::overflow_table(builder, shift),
+            ),
+        };
         let low = builder.bound_column(&format!("{name}.0"), row_log, (0, 65_535));
         let limit = 1i64 << (13 - shift.min(13));
         let high = builder.bound_column(&format!("{name}.1"), row_log, (-limit, limit - 1));
         Self {
+            form,
             exp_table,
             overflow_table,
             shift,
@@ -96,16 +108,21 @@ impl Softmax {
         add_scores: impl FnOnce(&mut Builder) -> Expr,
     ) -> u32 {
         let n = self.row_log + key_log;
-        let row =
-            ["index", "beyond", "p", "before"].map(|x| builder.column(&format!("{name}.{x}"), n));
-        builder.lookup_where(self.exp_table, row.map(Expr::col).into(), n, mask);
-        let [index, beyond, p, before] = row;
+        let mut column = |suffix| builder.column(&format!("{name}.{suffix}"), n);
+        let index = column("index");
+        let beyond = (self.form == LayerForm::Plain).then(|| column("beyond"));
+        let p = column("p");
+        let before = column("before");
+        let row = [index].into_iter().chain(beyond).chain([p, before]);
+        builder.lookup_where(self.exp_table, row.map(Expr::col).collect(), n, mask);
+        // The overflow table admits high bits of the distance only if this says that the key is far.
+        let flag = beyond.map_or_else(|| Expr::col(before) - Expr::col(p), Expr::col);
         let remainder =
             (self.lambda.clone() - Expr::col(index)).scale(1 << self.shift) - add_scores(builder);
         builder.lookup_over_integers(
             &format!("{name}.rest"),
             self.overflow_table,
-            vec![remainder, Expr::col(beyond)],
+            vec![remainder, flag],
             n,
             mask,
             &[],
@@ -128,7 +145,15 @@ impl Softmax {
 
     /// Proves that Lambda is minimal: the sum at Lambda is at most 2^15 (the relation "below"), and
     /// the sum at Lambda - 1 is larger ("above").
-    pub fn finish(self, builder: &mut Builder, name: &str) {
+    pub fn finish(mut self, builder: &mut Builder, name: &str) {
+        if self.form == LayerForm::Lean {
+            // Take the marks of far keys out of the sum. A false count changes it by more than the
+            // slack can make up.
+            let window = (0, (1 << FAR_COUNT_BITS) - 1);
+            let count = builder.bound_column(&format!("{name}.far"), self.row_log, window);
+            let (_, count) = row_sum(count, self.row_log, 0);
+            self.previous_weights.push((-(1 << FAR_MARK_LOG), count));
+        }
         let mass = 1i64 << MASS_LOG;
         for (side, sign, constant, sums) in [
             ("below", 1, -mass, self.weights),
@@ -164,7 +189,7 @@ pub(super) fn row_sum(column: u32, row_log: usize, key_log: usize) -> (i64, Eval
 
 /// Returns the table of `E(i)` and `E(i - 1)` for i in `[0, 2^14)`. Both are zero in the rows whose
 /// "beyond" flag is set.
-fn exp_table(builder: &mut Builder, tables: &ExpTables) -> usize {
+pub(super) fn exp_table(builder: &mut Builder, tables: &ExpTables) -> usize {
     let [at, before] = tables.language.clone();
     builder.table(
         "language.exp",
@@ -185,7 +210,7 @@ fn exp_table(builder: &mut Builder, tables: &ExpTables) -> usize {
 /// Returns the overflow table for the score shift g. Its rows are (w, z) with `w = 2^(14+g) hi - r`
 /// and `z = [hi != 0]`, where r in `[0, 2^g)` holds the score's dropped bits and `hi` the index's
 /// bits beyond the exponential table.
-fn overflow_table(builder: &mut Builder, shift: u8) -> usize {
+pub(super) fn overflow_table(builder: &mut Builder, shift: u8) -> usize {
     let high = EXP_LOG as u8 + shift;
     builder.table(
         &format!("language.over.{shift}"),

@@ -5,7 +5,7 @@
 use crate::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};
 use crate::circuit::merge::merge;
 use crate::circuit::short_block::ShortBlock;
-use crate::circuit::{Circuit, PublicInput, Segments, TokenBlocks};
+use crate::circuit::{Circuit, LayerForm, PublicInput, Segments, TokenBlocks};
 use crate::verifier::earlier_formats;
 use crate::verifier::error::VerifyError;
 use crate::verifier::registered::Registered;
@@ -47,6 +47,15 @@ impl Registered {
             .int16()
             .is_some_and(|model| !model.hidden_weights);
         is_public_int16 && self.is_grouped() && self.tables.is_none() && self.epoch.is_none()
+    }
+
+    /// Returns the form of the layers in a proof of `tokens` tokens.
+    #[must_use]
+    pub fn layer_form(&self, tokens: usize) -> LayerForm {
+        let model = self.descriptor.int16().filter(|_| self.merges_layers());
+        model.map_or(LayerForm::Plain, |model| {
+            LayerForm::for_tokens(model, tokens)
+        })
     }
 
     /// Returns the short last block of a proof of `tokens` tokens, if it has one.

@@ -33,7 +33,7 @@ struct ColumnJob {
     rows: u32,
     listed_rows: u32,
     offset: u32,
-    unused: u32,
+    first_row: u32,
     fields: [BitField; MAX_FIELDS],
 }
 
@@ -43,6 +43,8 @@ struct ColumnRule<'a> {
     offset: i64,
     fields: Vec<Field>,
     listed: Cow<'a, [i32]>,
+    /// Earlier rows repeat this one.
+    first_row: u32,
 }
 
 impl<'a> ColumnRule<'a> {
@@ -74,6 +76,10 @@ impl<'a> ColumnRule<'a> {
             TableColumn::Function(values) | TableColumn::HalfFunction(values) => {
                 list(Cow::Borrowed(values))
             }
+            TableColumn::Later(column) => Self {
+                first_row: 1,
+                ..Self::new(column, log_size)
+            },
             _ => list(
                 (0..1 << log_size)
                     .map(|row| signed(column.value(row, log_size)).0 as i32)
@@ -105,6 +111,7 @@ impl<D: Device> CudaBackend<D> {
                     rows,
                     listed_rows: rule.listed.len() as u32,
                     offset: signed(rule.offset).0,
+                    first_row: rule.first_row,
                     ..ColumnJob::default()
                 };
                 for (slot, field) in job.fields.iter_mut().zip(&rule.fields) {

@@ -38,12 +38,12 @@ struct Workload {
     is_secure: bool,
 }
 
-/// The layers of SmolLM2-135M, with two whole blocks of tokens and a short one.
+/// The layers of SmolLM2-135M, in their lean form, with a short last block.
 const FULL: Workload = Workload {
     shape: "576,9,3,64,1536",
     model_layers: 30,
     vocab: 1024,
-    tokens: 136,
+    tokens: 200,
     is_secure: true,
 };
 const TOY: Workload = Workload {

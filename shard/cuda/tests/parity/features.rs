@@ -10,7 +10,7 @@ use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::descriptor::{
     Descriptor, Experts, Int16Model, Latents, LayerFeatures, QkNorm, SigmoidRouting,
 };
-use obelysk_protocol::circuit::{self, PublicInput, Segments, exp_tables};
+use obelysk_protocol::circuit::{self, Circuit, LayerForm, PublicInput, Segments, exp_tables};
 use obelysk_shard::job::forward_state;
 use obelysk_shard::kernels::layer::{
     Int16Input, LayerKernels, LayerValues, NoWitness, WitnessInput,
@@ -26,6 +26,18 @@ pub fn layer_on_device<D: Device>(
     segment: usize,
     x: &[i32],
 ) -> Result<LayerValues<CudaBackend<D>>, NoWitness> {
+    let circuit = circuit::build(&model.descriptor, &exp_tables(), input, segment).unwrap();
+    circuit_on_device(backend, model, input, segment, x, &circuit)
+}
+
+fn circuit_on_device<D: Device>(
+    backend: &CudaBackend<D>,
+    model: &IntegerModel,
+    input: &PublicInput,
+    segment: usize,
+    x: &[i32],
+    circuit: &Circuit,
+) -> Result<LayerValues<CudaBackend<D>>, NoWitness> {
     let pass = Segments::new(&model.descriptor, input.tokens())
         .pass(segment)
         .unwrap();
@@ -33,7 +45,7 @@ pub fn layer_on_device<D: Device>(
         model: toy::int16_of(model),
         layer: pass.layer,
         input,
-        circuit: &circuit::build(&model.descriptor, &exp_tables(), input, segment).unwrap(),
+        circuit,
         tables: &exp_tables(),
         positions: &int16::positions_of(input),
         x,
@@ -52,13 +64,24 @@ fn assert_layers_match<D: Device>(
     model: &IntegerModel,
     lengths: &[(u32, u32)],
 ) {
+    assert_form_matches(backend, model, lengths, LayerForm::Plain);
+}
+
+fn assert_form_matches<D: Device>(
+    backend: &CudaBackend<D>,
+    model: &IntegerModel,
+    lengths: &[(u32, u32)],
+    form: LayerForm,
+) {
     let input = &input_with_lengths(model, lengths);
     let descriptor = toy::int16_of(model);
     let segments = Segments::new(&model.descriptor, input.tokens());
     let mut x = forward_state(model, input, 0, &[]).unwrap().unwrap();
     for segment in 1..segments.count() - 1 {
         let pass = segments.pass(segment).unwrap();
-        let circuit = circuit::build(&model.descriptor, &exp_tables(), input, segment).unwrap();
+        let circuit =
+            circuit::build_with_form(&model.descriptor, &exp_tables(), input, segment, form)
+                .unwrap();
         let weights = &model.weights.segments[pass.layer + 1];
         let (trace, features) = int16::layer_pass(descriptor, &pass, weights, &x, input).unwrap();
         let next = int16::state_after(descriptor, &pass, &x, &trace);
@@ -76,7 +99,7 @@ fn assert_layers_match<D: Device>(
         {
             expected[table.multiplicity as usize] = counts;
         }
-        let actual = layer_on_device(backend, model, input, segment, &x);
+        let actual = circuit_on_device(backend, model, input, segment, &x, &circuit);
         assert_witness(actual, expected, Some(&next), model, &circuit);
         x = next;
     }
@@ -135,6 +158,26 @@ pub fn layers<D: Device>(backend: &CudaBackend<D>) {
         backend,
         &model_with(hidden, &[toy::all_features(&hidden)]),
         &[(1, 1)],
+    );
+}
+
+#[test]
+fn lean_layers_match_the_cpu() {
+    let Some(host) = host() else { return };
+    let shape = Int16Toy::default();
+    let [_, mut sinks] = varied_features(&shape);
+    sinks.sinks[0] = -30_000;
+    let mut model = model_with(shape, &[LayerFeatures::default(), sinks]);
+    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+        unreachable!("the toy is an int16 decoder");
+    };
+    // A smaller shift puts some keys beyond the exponential table.
+    descriptor.layers[0].score_shift = 5;
+    assert_form_matches(
+        &CudaBackend::new(host),
+        &model,
+        &[(60, 1), (6, 1)],
+        LayerForm::Lean,
     );
 }
 

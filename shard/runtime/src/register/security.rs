@@ -89,8 +89,8 @@ impl WorstCase {
                 include(&merge(layers, descriptor.row_log().into())?.circuit);
             }
         }
-        // One bit covers other kinds of statement, such as sampled ones or those with a short block's
-        // relations. If one sequence cannot fill all rows, another division into sequences can have 36
+        // One bit covers other kinds of statement, such as sampled ones, and those with lean layers or a
+        // short block. If one sequence cannot fill all rows, another division into sequences can have 36
         // pairs of blocks instead of 15.
         let margin_log = 1 + u32::from((descriptor.positions() as usize) < max_rows);
         Ok(Self {

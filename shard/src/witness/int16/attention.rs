@@ -6,17 +6,18 @@
 //! `lambda - (score >> shift)`, where `lambda` is the query's softmax offset; `before` is the
 //! previous entry. The `turn` columns hold queries and keys after the rotary embedding.
 
-use super::super::{ColumnBuilder, centred};
+use super::super::{CELLS_PER_TASK, ColumnBuilder, write_cells};
 use super::features::{fill_latents, fill_projection_norm, fill_qk_norm, fill_soft_cap};
 use super::row_blocks::TraceRows;
 use super::softmax::{SoftmaxTables, fill_normaliser};
 use super::{fill_branch_input, fill_projection};
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
+use obelysk_model::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
 use obelysk_protocol::circuit::int16::ScoreCapTable;
 use obelysk_protocol::circuit::passes::VisibleKeys;
-use obelysk_protocol::field::{M31, signed};
+use obelysk_protocol::field::M31;
 
 /// The inputs from which the score columns of all heads are computed.
 struct ScoreInputs<'a> {
@@ -37,7 +38,7 @@ type Cells<'a> = [&'a mut [M31]; 5];
 
 impl ScoreInputs<'_> {
     /// Fills the cells of one key in one head, for the queries from index `first` onwards. For a
-    /// masked pair, only the score is set and the other cells stay zero.
+    /// masked pair, only the score is set and the other cells are zero.
     fn fill_key(
         &self,
         head: usize,
@@ -49,20 +50,22 @@ impl ScoreInputs<'_> {
         let scores =
             &self.trace.scores[(head * self.key_rows.rows() + key) * rows + first..][..index.len()];
         let lambda = &self.trace.lambda[head * rows + first..];
-        for (i, &score) in scores.iter().enumerate() {
-            sum[i] = signed(score.into());
-            let (from, end) = self.visible_keys[first + i];
-            if !(from as usize..end as usize).contains(&key) {
-                continue;
-            }
+        write_cells(sum, 0, &|i| scores[i].into());
+        let queries = scores.iter().zip(lambda).zip(&self.visible_keys[first..]);
+        let cells = index.iter_mut().zip(beyond).zip(p).zip(before);
+        for (((&score, &lambda), &(from, end)), (((index, beyond), p), before)) in
+            queries.zip(cells)
+        {
             let score = self.cap.as_ref().map_or(score, |cap| cap.apply(score));
             let cell = self
                 .tables
-                .cell(i64::from(lambda[i]) - i64::from(score >> self.shift));
-            index[i] = signed(cell.index);
-            beyond[i] = signed(cell.beyond);
-            p[i] = signed(cell.p);
-            before[i] = signed(cell.before);
+                .cell(i64::from(lambda) - i64::from(score >> self.shift));
+            let mask = u32::from((from..end).contains(&(key as u32))).wrapping_neg();
+            // None of these is negative.
+            index.0 = cell.index as u32 & mask;
+            beyond.0 = cell.beyond as u32 & mask;
+            p.0 = cell.p as u32 & mask;
+            before.0 = cell.before as u32 & mask;
         }
     }
 }
@@ -118,7 +121,7 @@ pub(super) fn fill(
         sinks: &features.sinks,
         rows,
         shift: spec.score_shift,
-        tables: SoftmaxTables::new(),
+        tables: SoftmaxTables::new(builder.has_column("mass.0.far")),
         cap: features.score_cap.map(ScoreCapTable::new),
     };
     let heads_log = model.order().low_log();
@@ -173,7 +176,7 @@ fn fill_head_block(
         }
         let keys = inputs.key_rows.rows_of(key_block);
         let mut columns: [Vec<M31>; 5] =
-            std::array::from_fn(|_| vec![signed(0); rows * keys.len()]);
+            std::array::from_fn(|_| crate::unfilled::vec(rows * keys.len()));
         let [index, beyond, p, before, sum] = columns
             .each_mut()
             .map(|column| column.par_chunks_exact_mut(1 << log));
@@ -183,7 +186,7 @@ fn fill_head_block(
             .zip(before)
             .zip(sum)
             .enumerate()
-            .with_min_len(16)
+            .with_min_len(CELLS_PER_TASK >> log)
             .for_each(|(k, ((((index, beyond), p), before), sum))| {
                 let head = first_head + (k & ((1 << heads_log) - 1));
                 let key = keys.start + (k >> heads_log);
@@ -193,15 +196,19 @@ fn fill_head_block(
             .chunks_exact(rows)
             .zip(columns[3].chunks_exact(rows))
         {
-            for (sum, (p, before)) in sums.iter_mut().zip(p.iter().zip(before)) {
-                *sum = [sum[0] + centred(*p), sum[1] + centred(*before)];
-            }
+            wide!(
+                for (sum, (p, before)) in sums.iter_mut().zip(p.iter().zip(before)) {
+                    *sum = [sum[0] + i64::from(p.0), sum[1] + i64::from(before.0)];
+                }
+            );
         }
         for (column, values) in ["index", "beyond", "p", "before", "sum"]
             .into_iter()
             .zip(columns)
         {
-            builder.set_elements(&format!("{name}.{column}"), values);
+            if !(inputs.tables.is_lean && column == "beyond") {
+                builder.set_elements(&format!("{name}.{column}"), values);
+            }
         }
         if let Some(cap) = &inputs.cap {
             fill_soft_cap(builder, &name, cap);

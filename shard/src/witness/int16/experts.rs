@@ -257,7 +257,7 @@ impl RouterBlock<'_> {
 
     fn fill_softmax(&self, builder: &mut ColumnBuilder<'_>) {
         let experts = self.spec.padded_count();
-        let tables = SoftmaxTables::new();
+        let tables = SoftmaxTables::new(false);
         let cell = |t: usize, e: usize| -> SoftmaxCell {
             let is_excluded = !self.exists(e) || (self.spec.renormalise && self.is_unused(t, e));
             let score = self.score(t, e) - i64::from(is_excluded) * EXCLUDED_OFFSET;

@@ -2,11 +2,16 @@
 
 use super::ColumnBuilder;
 use obelysk_protocol::circuit::exp_tables;
-use obelysk_protocol::circuit::int16::{EXP_LOG, MASS_LOG};
+use obelysk_protocol::circuit::int16::{EXP_LOG, FAR_MARK_LOG, MASS_LOG};
 use std::sync::Arc;
 
 /// The exponential tables for the columns `p` and `before`.
-pub(super) struct SoftmaxTables([Arc<Vec<i32>>; 2]);
+pub(super) struct SoftmaxTables {
+    at: Arc<Vec<i32>>,
+    before: Arc<Vec<i32>>,
+    /// Whether a key beyond the tables is marked in `index` and `before`, and has no flag.
+    pub is_lean: bool,
+}
 
 /// The committed values of one key.
 pub(super) struct SoftmaxCell {
@@ -21,27 +26,28 @@ pub(super) struct SoftmaxCell {
 }
 
 impl SoftmaxTables {
-    pub fn new() -> Self {
-        Self(exp_tables().language)
+    pub fn new(is_lean: bool) -> Self {
+        let [at, before] = exp_tables().language;
+        Self {
+            at,
+            before,
+            is_lean,
+        }
     }
 
     /// Returns the cell of a key whose shifted score is `distance` below the normaliser.
-    #[inline]
+    #[inline(always)]
     pub fn cell(&self, distance: i64) -> SoftmaxCell {
-        let index = distance & ((1 << EXP_LOG) - 1);
-        let is_beyond = index != distance;
-        let entry = |table: &[i32]| {
-            if is_beyond {
-                0
-            } else {
-                table[index as usize].into()
-            }
-        };
+        const LAST_ROW: i64 = (1 << EXP_LOG) - 1;
+        let beyond = i64::from(distance >> EXP_LOG != 0);
+        let mark = beyond & i64::from(self.is_lean);
+        // Both tables end in 0. A branch would often be mispredicted here.
+        let row = ((distance | -beyond) & LAST_ROW) as usize;
         SoftmaxCell {
-            index,
-            beyond: is_beyond.into(),
-            p: entry(&self.0[0]),
-            before: entry(&self.0[1]),
+            index: distance & LAST_ROW | mark << EXP_LOG,
+            beyond,
+            p: self.at[row].into(),
+            before: i64::from(self.before[row]) | mark << FAR_MARK_LOG,
         }
     }
 
@@ -59,7 +65,9 @@ impl SoftmaxTables {
             .collect();
         for (i, column) in ["index", "beyond", "p", "before"].into_iter().enumerate() {
             let value = |cell: &SoftmaxCell| [cell.index, cell.beyond, cell.p, cell.before][i];
-            builder.set(&format!("{name}.{column}"), cells.iter().map(value));
+            if !(self.is_lean && column == "beyond") {
+                builder.set(&format!("{name}.{column}"), cells.iter().map(value));
+            }
         }
         for ([p, before], cell) in sums.iter_mut().zip(cells) {
             *p += cell.p;
@@ -69,7 +77,7 @@ impl SoftmaxTables {
 }
 
 /// Fills the normalisers `lambda` and their two slacks. `sums` holds each row's sums of `p` and of
-/// `before`: the first is at most `2^MASS_LOG`, and the second exceeds it.
+/// `before`: the first is at most `2^MASS_LOG`, and the second exceeds it even without any marks.
 pub(super) fn fill_normaliser(
     builder: &mut ColumnBuilder<'_>,
     name: &str,
@@ -90,8 +98,15 @@ pub(super) fn fill_normaliser(
         &format!("{slack_name}.below"),
         sums.iter().map(|[p, _]| mass - p),
     );
+    let far = format!("{slack_name}.far");
+    let is_lean = builder.has_column(&far);
+    let far_keys = |before: i64| if is_lean { before >> FAR_MARK_LOG } else { 0 };
+    if is_lean {
+        builder.set(&far, sums.iter().map(|&[_, before]| far_keys(before)));
+    }
     builder.set(
         &format!("{slack_name}.above"),
-        sums.iter().map(|[_, before]| before - mass - 1),
+        sums.iter()
+            .map(|&[_, before]| before - (far_keys(before) << FAR_MARK_LOG) - mass - 1),
     );
 }

@@ -70,7 +70,7 @@ class Attention:
         for i, query in enumerate(q):
             key_set = i % model.key_sets.count
             scores = {block: self._product_per_head(lg(model.head_width), query, k[block][key_set]) for block in masks}
-            result.append(softmax(self.circuit, self.layer, i, scores, masks))
+            result.append(softmax(self.circuit, self.layer, i, scores, masks, lean=self.rows.lean))
         return result
 
     def _mix(self, attention_weights: list[dict[int, Column]], v: dict[int, list[Sent]]) -> SplitInput:

@@ -10,11 +10,11 @@ from ..tables import lookup
 from .weights import LayerWeights, SplitInput, claim_input, project
 
 
-def feed_forward(circuit: Circuit, layer: Layer, weights: LayerWeights, norm: Sent) -> SplitInput:
+def feed_forward(circuit: Circuit, layer: Layer, weights: LayerWeights, norm: Sent, *, lean: bool) -> SplitInput:
     s = layer.gated_shift
     a = layer.down.limb_bits
-    table = lookup.activation(layer)
-    gates = project(circuit, norm, weights.blocks["gate"], layer.gate_biases)
+    table = lookup.activation(layer, lean=lean)
+    gates = project(circuit, norm, weights.blocks["gate"], layer.gate_biases, bounded=not lean)
     over = circuit.over(gates[0].variables)
     lows = []
     highs = []

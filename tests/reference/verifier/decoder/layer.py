@@ -40,7 +40,7 @@ def add_layer(circuit: Circuit, rows: Rows, segment: Segment) -> None:
         else:
             stream = {t: incoming(t) for t in own}
             norms = {t: claim_input(circuit, received[t].norm) for t in own}
-        inner = {t: feed_forward(circuit, layer, weights, norms[t]) for t in own}
+        inner = {t: feed_forward(circuit, layer, weights, norms[t], lean=rows.lean) for t in own}
         down = Branch(circuit, layer, weights, "down")
         for t in own:
             send_on(t, down.add_to(stream[t], inner[t]))

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from ..constraints.circuit import Circuit
-from ..constraints.expression import Column, Public, Sent
+from ..constraints.circuit import Circuit, Scope
+from ..constraints.expression import Column, Expression, Public, Sent
 from ..constraints.interval import signed, unsigned
 from ..constraints.items import HALVES, RHO, Evaluation
 from ..inputs.model import Layer
@@ -24,8 +24,19 @@ def attention_masks(rows: Rows, t: int, window: int, eta: int) -> dict[int, Publ
     return masks
 
 
+def exponential(over: Scope, mask: Public | int = 1, *, lean: bool) -> tuple[Column, Expression, Column, Column]:
+    """Returns index, beyond, p and before. A lean layer has `before - p` in place of the column beyond."""
+    if lean:
+        index, weight, before = over.columns(3)
+        over.lookup(lookup.lean_exp(), index, weight, before, mask=mask)
+        return index, before - weight, weight, before
+    index, beyond, weight, before = over.columns(4)
+    over.lookup(lookup.exp(), index, beyond, weight, before, mask=mask)
+    return index, beyond, weight, before
+
+
 def softmax(
-    circuit: Circuit, layer: Layer, head_set: int, scores: dict[int, Sent], masks: dict[int, Public]
+    circuit: Circuit, layer: Layer, head_set: int, scores: dict[int, Sent], masks: dict[int, Public], *, lean: bool
 ) -> dict[int, Column]:
     """Returns the weights of one head set and block of queries. All three maps go by the block of keys."""
     tau = circuit.tau
@@ -34,18 +45,18 @@ def softmax(
     per_query = circuit.over(tau + eta)
     per_pair = circuit.over(2 * tau + eta)
     query = RHO[: tau + eta]
+    over_table = lookup.lean_over(g) if lean else lookup.over(g)
 
-    circuit.declare(lookup.exp())
-    circuit.declare(lookup.over(g))
+    circuit.declare(lookup.lean_exp() if lean else lookup.exp())
+    circuit.declare(over_table)
     normaliser = per_query.column(unsigned(16)) + 2**16 * per_query.column(signed(14 - g))
     weights = {}
     sum_at = []
     sum_before = []
     for block, mask in masks.items():
-        index, beyond, weight, before = per_pair.columns(4)
-        per_pair.lookup(lookup.exp(), index, beyond, weight, before, mask=mask)
+        index, beyond, weight, before = exponential(per_pair, mask, lean=lean)
         score = capped(per_pair, scores[block], layer.features.score_cap)
-        per_pair.lookup(lookup.over(g), ((normaliser - index) << g) - score, beyond, mask=mask)
+        per_pair.lookup(over_table, ((normaliser - index) << g) - score, beyond, mask=mask)
         if not mask.values.all():
             per_pair.zero((1 - mask) * weight)
             per_pair.zero((1 - mask) * before)
@@ -56,11 +67,14 @@ def softmax(
 
     if layer.features.sinks is not None:
         sink = Public(layer.features.sinks[None, head_set << eta : (head_set + 1) << eta], tau, eta)
-        index, beyond, weight, before = per_query.columns(4)
-        per_query.lookup(lookup.exp(), index, beyond, weight, before)
-        per_query.lookup(lookup.over(g), (normaliser - index - sink) << g, beyond)
+        index, beyond, weight, before = exponential(per_query, lean=lean)
+        per_query.lookup(over_table, (normaliser - index - sink) << g, beyond)
         sum_at.append(Evaluation([weight], query))
         sum_before.append(Evaluation([before], query))
+
+    if lean:
+        far = per_query.column(unsigned(13))
+        sum_before.append(Evaluation([far], query, -lookup.FAR_MARK))
 
     # The weights sum to at most 2^15, and would sum to more if the normaliser were smaller by one.
     below = per_query.column(unsigned(16))

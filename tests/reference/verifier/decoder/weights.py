@@ -72,12 +72,13 @@ def bias(circuit: Circuit, biases: Array | None, block: int, outputs: int) -> Pu
     return Public(block_biases(biases, block, outputs), circuit.tau, lg(outputs))
 
 
-def project(circuit: Circuit, norm: Sent, matrices: list[Matrix], biases: Array | None) -> list[Column]:
+def project(circuit: Circuit, norm: Sent, matrices: list[Matrix], biases: Array | None, *, bounded: bool = True) -> list[Column]:
     result = []
     for i, matrix in enumerate(matrices):
         over = circuit.over(circuit.tau + lg(matrix.outputs))
         y = over.column()
-        over.lookup(lookup.signed(), y)
+        if bounded:
+            over.lookup(lookup.signed(), y)
         over.rounds_to(times(circuit, norm, matrix) + bias(circuit, biases, i, matrix.outputs), y, 15)
         result.append(y)
     return result

@@ -38,6 +38,7 @@ class Rows:
     blocks: list[list[Row]]
     checked_blocks: list[list[CheckedRow]]
     sigma: int  # the variables of the last block's proved rows: tau, unless it is short
+    lean: bool  # whether all layers are lean
 
     @property
     def tau(self) -> int:
@@ -60,7 +61,7 @@ class Rows:
         return range(min(self.first_seen(block, window)) >> self.tau, block + 1)
 
 
-def lay_out_rows(model: Model, sequences: list[Sequence], *, may_shorten: bool) -> Rows:
+def lay_out_rows(model: Model, sequences: list[Sequence], *, format_4: bool) -> Rows:
     require(len(sequences) > 0, "the statement has no sequence")
     rows: list[Row] = []
     checked = []
@@ -78,8 +79,10 @@ def lay_out_rows(model: Model, sequences: list[Sequence], *, may_shorten: bool) 
     blocks = in_blocks(rows, Row(None, 0, rows[-1].start))
     tau = lg(len(blocks[0]))
     sigma = max(2, lg(len(rows) - ((len(blocks) - 1) << tau)))
-    short = may_shorten and sigma < tau and sigma <= 6 and len(rows) <= 4096
-    return Rows(blocks, in_blocks(checked, CheckedRow(padding_target, None)), sigma if short else tau)
+    short = format_4 and sigma < tau and sigma <= 6 and len(rows) <= 4096
+    g = max((layer.score_shift for layer in model.layers), default=0)
+    lean = format_4 and len(rows) <= 4096 and model.heads * (len(blocks) << tau) ** 2 >= 1 << max(19, g + 10)
+    return Rows(blocks, in_blocks(checked, CheckedRow(padding_target, None)), sigma if short else tau, lean)
 
 
 def in_blocks(rows: list[T], padding: T) -> list[list[T]]:

@@ -89,7 +89,7 @@ def read_proof(reader: Reader, registration: Registration) -> Proof:
     model = registration.model
     header = read_header(reader, registration)
     check_ranges(registration)
-    rows = lay_out_rows(model, header.sequences, may_shorten=registration.several_groups)
+    rows = lay_out_rows(model, header.sequences, format_4=registration.several_groups)
     groups = divide(registration, rows)
     boundaries = sum(len(group) for group in groups) - 1
     require(len(header.value_roots) == len(groups), "the number of value roots is wrong")

@@ -10,6 +10,8 @@ from ..inputs.features import SoftCap
 from ..inputs.model import Layer
 from ..primitives.integers import Array, bit_field, lg
 
+FAR_MARK = 2**17  # what a lean layer adds to `before` for a far key
+
 
 @dataclass(frozen=True, eq=False)
 class Table:
@@ -60,12 +62,20 @@ def exp() -> Table:
     return table(322, bit_field(i, 0, 14), bit_field(i, 14, 15), values[1:] + zeros, values[:-1] + zeros)
 
 
-def activation(layer: Layer) -> Table:
-    inputs = indices(16) - 2**15
+@cache
+def lean_exp() -> Table:
+    _, beyond, weight, before = exp().columns
+    return table(459, indices(15), weight, before + FAR_MARK * beyond)
+
+
+def activation(layer: Layer, *, lean: bool) -> Table:
+    i = indices_without_zero(16) if lean else indices(16)
+    inputs = i - 2**15
+    outputs = layer.activation[i]
     if layer.gated_shift:
-        return table(323, inputs, layer.activation)
+        return table(323, inputs, outputs)
     a = layer.down.limb_bits
-    return table(323, inputs, layer.activation % (1 << a), layer.activation >> a)
+    return table(323, inputs, outputs % (1 << a), outputs >> a)
 
 
 @cache
@@ -87,6 +97,16 @@ def over(g: int) -> Table:
     i = indices(15)
     high = bit_field(i, g, 15)
     return table(400 + g, (high << (14 + g)) - bit_field(i, 0, g), np.minimum(high, 1))
+
+
+@cache
+def lean_over(g: int) -> Table:
+    n = max(16, g + 7)
+    i = indices(n - 1)  # both halves of the table have the same w and m
+    w = bit_field(i, 0, g) + 1 - (1 << g)
+    m = bit_field(i, g, n - 1)
+    far = w + (np.minimum(m, (1 << (15 - g)) - 2) << (14 + g))
+    return table(460 + g, np.concatenate([w, far]), np.concatenate([m, np.full_like(m, FAR_MARK)]))
 
 
 @cache

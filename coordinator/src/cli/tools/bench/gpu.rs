@@ -14,7 +14,7 @@ use obelysk_cuda::metered::{Metered, Times};
 use obelysk_cuda::{BenchmarkSize, CudaBackend, Device, attempt};
 use obelysk_node::local_prover::{self, MeteredProver};
 use obelysk_node::{DeviceChoice, ModelFolder, ModelFolderError};
-use obelysk_protocol::circuit::{PublicInput, build, exp_tables};
+use obelysk_protocol::circuit::{PublicInput, build_with_form, exp_tables};
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_shard::job::JobError;
 use obelysk_shard::local::Phases;
@@ -255,7 +255,8 @@ fn phase_work(
     let mut sums = BTreeMap::new();
     let segments = model.registered.segments(input);
     for segment in 0..segments.count() {
-        let circuit = build(descriptor, &exponential_tables, input, segment)?;
+        let form = model.registered.layer_form(input.tokens());
+        let circuit = build_with_form(descriptor, &exponential_tables, input, segment, form)?;
         for (phase, segment_work) in work(
             &circuit,
             usize::from(descriptor.row_log()),

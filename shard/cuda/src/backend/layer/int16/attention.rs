@@ -238,7 +238,13 @@ impl<D: Device> Int16Pass<'_, '_, D> {
                 .map(move |key_block| format!("score.{block}.{key_block}.{group}"))
         };
         let names: Vec<String> = (0..groups).flat_map(pairs).collect();
-        let suffixes = [&WEIGHT_COLUMNS[..], &[".sum"]].concat();
+        let is_lean = self
+            .pass
+            .store
+            .contains(&format!("mass.{}.far", block * groups));
+        let is_committed = |column: &str| !(is_lean && column.ends_with(".beyond"));
+        let mut suffixes = [&WEIGHT_COLUMNS[..], &[".sum"]].concat();
+        suffixes.retain(|suffix| is_committed(suffix));
         let score_columns = self.take_targets(&names, &suffixes, scores.len)?;
         let (scores, uncapped) = match &attention.cap {
             Some(cap) => (
@@ -250,6 +256,9 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let names: Vec<String> = (block * groups..(block + 1) * groups)
             .flat_map(|i| {
                 softmax_row_columns(|part| format!("{part}.{i}"), attention.sinks.is_some())
+                    .into_iter()
+                    .filter(|column| is_committed(column))
+                    .chain(is_lean.then(|| format!("mass.{i}.far")))
             })
             .collect();
         let query_columns = self
@@ -271,6 +280,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             Arg::U32(self.spec().score_shift.into()),
             u32_arg(key_blocks.start << token_log),
             u32_arg(keys),
+            Arg::U32(is_lean.into()),
             score_columns.addresses.arg(),
             query_columns.addresses.arg(),
             u64_arg(queries),
