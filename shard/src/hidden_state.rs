@@ -4,7 +4,7 @@
 //! The layout is `[channel][row]`. An encoder's normalised state (16 bits) and an int8 decoder's
 //! residual stream (24 bits) are padded to a power-of-two number of rows. An int16 decoder's
 //! residual stream has up to 28 bits and is padded to whole token blocks. The rows that a short
-//! block drops are written as zeros, and never read.
+//! block drops are written as zeros, and enter no proof.
 
 use obelysk_model::infer::int16::input_norm;
 use obelysk_parallel::prelude::*;
@@ -178,11 +178,14 @@ fn split_eq_tables(point: &[QM31], at: usize) -> (Vec<QM31>, Vec<QM31>) {
 }
 
 fn dot(values: impl Iterator<Item = i32>, weights: &[QM31]) -> QM31 {
-    values
-        .zip(weights)
-        .fold(QM31::default(), |sum, (v, &weight)| {
-            sum + weight * signed(i64::from(v))
-        })
+    let mut sums = [0i128; 4];
+    for (value, weight) in values.zip(weights) {
+        for (sum, coordinate) in sums.iter_mut().zip(weight.to_m31_array()) {
+            *sum += i128::from(i64::from(value) * i64::from(coordinate.0));
+        }
+    }
+    // 2^62 is 1 modulo p.
+    QM31::from_m31_array(sums.map(|sum| signed(((sum & ((1 << 62) - 1)) + (sum >> 62)) as i64)))
 }
 
 /// Returns limb `l` of `v`. Each limb is one byte, except the last, which holds the remaining high

@@ -11,6 +11,7 @@ pub mod joint_tree;
 pub mod line;
 pub mod logup;
 pub mod masked;
+mod norm_products;
 pub mod opening;
 pub mod product;
 mod routed_product;

@@ -7,13 +7,16 @@
 //! token and output variables are already fixed to `rho`, the point that the lookup argument left.
 
 use super::blinder::Blinder;
+use super::norm_products::{self, NormProducts};
 use super::routed_product::RoutedProduct;
 use super::sparse_product::SparseProduct;
 use crate::kernels::proof::{
     EqVector, Evals, FoldedWeights, ProofKernels, Sum, Weights, join_all_digits,
 };
 use crate::kernels::tiles::MIN_TILE_K_LOG;
-use obelysk_protocol::circuit::segment::{Circuit, Coord, Factor, MatrixShape, Product, log2_ceil};
+use obelysk_protocol::circuit::segment::{
+    Circuit, Coord, Eval, Factor, MatrixShape, Product, log2_ceil,
+};
 use obelysk_protocol::field::{ONE, QM31, RoundPoly, ZERO, eq_vector, inner, signed_ext};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::VerifyError;
@@ -42,6 +45,8 @@ struct FactorVectors<'a, E> {
     /// Sparse products, whose vectors omit the slabs (runs of adjacent elements) with no selected
     /// entry, each with its index in `public`.
     sparse: Vec<(SparseProduct<'a>, usize)>,
+    /// The products that have no vectors yet.
+    norms: NormProducts,
 }
 
 /// The position of a factor's vector in [`FactorVectors`].
@@ -120,7 +125,9 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
         if let Some(&r) = points.kappa.last() {
             let running = (0..lambda.len()).filter(|&m| j < circuit.products[m].vars);
             let mut products = running.map(|m| (factor_vectors(&vectors, m), lambda[m]));
-            batched = backend.weighted_product_round(&mut products);
+            if vectors.norms.claims.is_empty() {
+                batched = backend.weighted_product_round(&mut products);
+            }
             compute_round_evals(
                 backend,
                 circuit,
@@ -156,6 +163,9 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
         {
             [vectors.public[*index], vectors.claims[sparse.claim_index]] =
                 sparse.remaining_vectors(backend, columns, &points.kappa)?;
+        }
+        if j + 1 == norm_products::ROUNDS {
+            start_norm_vectors(backend, circuit, points, columns, &mut vectors)?;
         }
         start_token_rounds(backend, circuit, points, columns, &mut vectors)?;
         rounds.push(poly);
@@ -219,6 +229,34 @@ fn start_token_rounds<K: ProofKernels>(
             factors.push(FactorIndex::Claim(claim));
         }
     }
+    set_bound_claims(backend, points, columns, &claims, vectors)
+}
+
+/// Switches the norms' products from their Gram matrices to vectors.
+fn start_norm_vectors<K: ProofKernels>(
+    backend: &K,
+    circuit: &Circuit,
+    points: &Points,
+    columns: &[K::Base],
+    vectors: &mut FactorVectors<'_, K::Ext>,
+) -> Result<(), VerifyError> {
+    let mut claims = BTreeMap::new();
+    for claim in std::mem::take(&mut vectors.norms).claims {
+        let eval = norm_products::after_first_rounds(&circuit.claims[claim]);
+        let vars = eval.lo.len() + eval.hi.len() - norm_products::ROUNDS;
+        claims.insert(claim, (eval, vars));
+    }
+    set_bound_claims(backend, points, columns, &claims, vectors)
+}
+
+/// Builds the vectors of these claims, in which `rho` stands for the challenges so far.
+fn set_bound_claims<K: ProofKernels>(
+    backend: &K,
+    points: &Points,
+    columns: &[K::Base],
+    claims: &BTreeMap<usize, (Eval, usize)>,
+    vectors: &mut FactorVectors<'_, K::Ext>,
+) -> Result<(), VerifyError> {
     if claims.is_empty() {
         return Ok(());
     }
@@ -251,7 +289,7 @@ fn compute_round_evals<K: ProofKernels>(
     let basis = r.map(lagrange_basis);
     let mut sums = Vec::with_capacity(circuit.products.len());
     for (m, (product, e)) in circuit.products.iter().zip(&*evals).enumerate() {
-        if j < product.vars && !is_batched {
+        if j < product.vars && !is_batched && !vectors.norms.contains(m) {
             sums.push(Sum::Product(
                 factor_vectors(vectors, m),
                 basis.map(|basis| inner(e, &basis)),
@@ -260,9 +298,10 @@ fn compute_round_evals<K: ProofKernels>(
             sums.extend(factor_vectors(vectors, m).into_iter().map(Sum::First));
         }
     }
+    vectors.norms.write_round(evals);
     let mut values = backend.round_sums(&sums).into_iter();
     for (m, (product, e)) in circuit.products.iter().zip(evals).enumerate() {
-        if j < product.vars && !is_batched {
+        if j < product.vars && !is_batched && !vectors.norms.contains(m) {
             *e = values.next().unwrap_or_default();
         } else if j == product.vars {
             *e = [
@@ -320,12 +359,20 @@ fn build_vectors<'a, K: ProofKernels>(
         .map(|product| SparseProduct::detect(backend, circuit, product, points, columns))
         .collect::<Result<_, _>>()?;
     let routed = circuit.products.iter().filter_map(RoutedProduct::detect);
+    let host_columns: Option<Vec<_>> = columns
+        .iter()
+        .map(|column| backend.in_memory(column))
+        .collect();
+    let norms = host_columns
+        .and_then(|columns| NormProducts::new(circuit, points, &columns))
+        .unwrap_or_default();
     // These claims get their vectors later.
     let sparse_claims: BTreeSet<usize> = sparse
         .iter()
         .flatten()
         .map(|product| product.claim_index)
         .chain(routed.flat_map(|product| [product.route, product.input]))
+        .chain(norms.claims.iter().copied())
         .collect();
     // Going backwards leaves the variable count of each claim's first reader.
     let mut claim_vars = vec![0; circuit.claims.len()];
@@ -406,6 +453,7 @@ fn build_vectors<'a, K: ProofKernels>(
         public,
         product_factors: terms,
         sparse: sparse_products,
+        norms,
     })
 }
 
@@ -557,4 +605,5 @@ fn fold_all<K: ProofKernels>(backend: &K, vectors: &mut FactorVectors<'_, K::Ext
         .filter(|v| backend.len(v) > 1)
         .collect();
     backend.fold_all(&mut unbound, r);
+    vectors.norms.bind(r);
 }

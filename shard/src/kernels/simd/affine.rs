@@ -14,7 +14,7 @@ use crate::packed::wide::Term;
 use crate::packed::{
     N_LANES, PackedM31, PackedQM31, Registers, Unit, cast_packs, cast_packs_mut, vectorised,
 };
-use obelysk_protocol::field::{ONE, QM31, ZERO, eq_vector, signed, signed_ext};
+use obelysk_protocol::field::{ONE, QM31, ZERO, eq_vector, multiply, signed};
 use std::borrow::Cow;
 
 /// The highest layer that is affine above range checks.
@@ -81,12 +81,12 @@ impl<'a> AffineChunk<'a> {
             num = den;
             den = num
                 .iter()
-                .map(|&v| v * c)
-                .chain(num.last().map(|&v| v * w))
+                .map(|&v| multiply(v, c))
+                .chain(num.last().map(|&v| multiply(v, w)))
                 .collect();
         }
         for (exponent, coefficient) in (1..).zip(num.iter_mut().rev()) {
-            *coefficient *= signed_ext(exponent);
+            *coefficient *= signed(exponent);
         }
         num.push(ZERO);
         Self {
@@ -182,7 +182,7 @@ impl<'a> AffineChunk<'a> {
                 let weight = if weight == ONE {
                     coefficient
                 } else {
-                    weight * coefficient
+                    multiply(weight, coefficient)
                 };
                 terms.push((self.place(width, 2 * x + factor.child, input), weight));
             }
@@ -215,7 +215,7 @@ impl<'a> AffineChunk<'a> {
             .num
             .iter()
             .zip(&self.den)
-            .map(|(&n, &d)| n + batching.mu * d);
+            .map(|(&n, &d)| n + multiply(batching.mu, d));
         let batched: Vec<QM31> = batched.collect();
         let mut shifted = self.den.clone();
         shifted[0] += batching.inverse;

@@ -193,12 +193,34 @@ impl Part {
     fn bind(&mut self, registers: Registers, r: QM31) {
         self.unbound_vars -= 1;
         let len = 1 << self.unbound_vars;
-        self.sources.par_iter_mut().for_each(|s| {
-            *s = Rows::Ext(match s {
-                Rows::Base(rows) => bind_base(registers, rows, len, r),
-                Rows::Ext(rows) => bind(registers, rows, r),
+        let scales = self.take_coefficients();
+        self.sources
+            .par_iter_mut()
+            .zip(&scales)
+            .for_each(|(s, &scale)| {
+                *s = Rows::Ext(match s {
+                    Rows::Base(rows) => bind_base(registers, rows, len, r, scale),
+                    Rows::Ext(rows) => bind(registers, rows, r),
+                });
             });
-        });
+    }
+
+    /// Moves the coefficients of monomials to base-field sources that nothing else reads, so that later
+    /// rounds need not multiply by them. Returns each source's scale.
+    fn take_coefficients(&mut self) -> Vec<QM31> {
+        let mut uses = vec![0; self.sources.len()];
+        for &source in self.terms.iter().flat_map(|(_, factors)| factors) {
+            uses[source] += 1;
+        }
+        let is_free =
+            |&&source: &&usize| uses[source] == 1 && matches!(self.sources[source], Rows::Base(_));
+        let mut scales = vec![ONE; self.sources.len()];
+        for (coefficient, factors) in &mut self.terms {
+            if let Some(&source) = factors.iter().find(is_free) {
+                scales[source] = std::mem::replace(coefficient, ONE);
+            }
+        }
+        scales
     }
 
     fn value(&self) -> QM31 {
@@ -209,15 +231,21 @@ impl Part {
     }
 }
 
-/// Binds the lowest variable of base-field rows to `r`, which gives `len` extension-field rows.
-fn bind_base(registers: Registers, v: &[PackedM31], len: usize, r: QM31) -> SimdExt {
+/// Binds the lowest variable of base-field rows to `r` and scales them, which gives `len`
+/// extension-field rows.
+fn bind_base(registers: Registers, v: &[PackedM31], len: usize, r: QM31, scale: QM31) -> SimdExt {
     let mut out = SimdExt::unfilled(len);
     let v = in_pairs(v);
     vectorised!(registers, U => {
-        let r = PackedQM31::<U>::broadcast(r);
+        let r = PackedQM31::<U>::broadcast(r * scale);
+        let scale = (scale != ONE).then_some(PackedQM31::<U>::broadcast(scale));
         for (o, p) in cast_packs_mut(&mut out.packs).iter_mut().zip(cast_packs::<_, U>(&v).chunks_exact(2)) {
             let (even, odd) = p[0].deinterleave(p[1]);
-            *o = r * (odd - even) + even;
+            let step = r * (odd - even);
+            *o = match scale {
+                Some(scale) => step + scale * even,
+                None => step + even,
+            };
         }
     });
     out

@@ -24,12 +24,12 @@ use super::lines::{At, Batching, CHUNK_LINES, Form, Lines, Quadratic};
 use super::two_rounds::{self, Grid};
 use crate::packed::{N_LANES, PackedQM31, Registers};
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::field::{FieldExpOps, ONE, QM31, ZERO, eq_vector, fold};
+use obelysk_protocol::field::{FieldExpOps, ONE, QM31, ZERO, eq_vector, fold, multiply};
 use std::ops::Range;
 
 /// Number of variables that select a lane. Rounds with fewer later variables use scalars.
 const LANE_VARS: usize = N_LANES.ilog2() as usize;
-/// Every round halves the chunks. They are joined once one has no more lines than this.
+/// Every round halves the chunks. One with no more lines than this is joined with its neighbours.
 const MIN_CHUNK_LINES: usize = 2;
 
 /// Evaluates a quadratic polynomial.
@@ -114,7 +114,7 @@ impl Weights {
             &self.low[start..end],
             self.low_sums[end] - self.low_sums[start],
         );
-        sums.map(|sum| sum * self.high[lines.start / CHUNK_LINES])
+        sums.map(|sum| multiply(sum, self.high[lines.start / CHUNK_LINES]))
     }
 
     /// Returns the total weight of this line and all later ones.
@@ -262,7 +262,7 @@ impl Layer {
                 let [at_zero, at_one, leading] =
                     lines.round(registers, r, self.batching.mu, points, weights);
                 let excess = if lines.form == Form::OneProduct {
-                    total * self.batching.inverse
+                    multiply(total, self.batching.inverse)
                 } else {
                     ZERO
                 };
@@ -322,8 +322,8 @@ impl Layer {
     /// of them are stored.
     fn join_short_chunks(&mut self, registers: Registers) {
         let len = CHUNK_LINES.min(1 << (self.point.len() - self.challenges.len() - LANE_VARS));
-        let shortest = self.chunks.last().map_or(len, |chunk| chunk.range.len());
-        if shortest > MIN_CHUNK_LINES || shortest == len {
+        let is_short = |chunk: &Chunk| chunk.range.len() <= MIN_CHUNK_LINES.min(len - 1);
+        if !self.chunks.iter().any(is_short) {
             return;
         }
         let groups: Vec<&mut [Chunk]> = self
@@ -331,12 +331,17 @@ impl Layer {
             .chunk_by_mut(|a, b| a.range.start / len == b.range.start / len)
             .collect();
         let join = |(i, group): (usize, &mut [Chunk])| {
+            if !group.iter().any(is_short) {
+                let take = |chunk: &mut Chunk| Chunk::new(chunk.range.clone(), chunk.lines.take());
+                return group.iter_mut().map(take).collect();
+            }
             let parts: Option<Vec<Lines>> =
                 group.iter_mut().map(|chunk| chunk.lines.take()).collect();
             let lines = parts.map(|parts| Lines::concat(registers, parts, len, self.batching));
-            Chunk::new(i * len..(i + 1) * len, lines)
+            vec![Chunk::new(i * len..(i + 1) * len, lines)]
         };
-        self.chunks = groups.into_par_iter().enumerate().map(join).into_vec();
+        let groups = groups.into_par_iter().enumerate().map(join).into_vec();
+        self.chunks = groups.into_iter().flatten().collect();
     }
 
     /// Converts a last line to scalars, and binds a variable to `r`, if given.

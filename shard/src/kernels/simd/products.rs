@@ -7,7 +7,7 @@ use super::SimdExt;
 use super::ext::{self, in_pairs, sum_tasks};
 use crate::kernels::proof::Evals;
 use crate::packed::wide::WideSum;
-use crate::packed::{N_LANES, PackedQM31, Registers, Unit, cast_packs, vectorised};
+use crate::packed::{PackedQM31, Registers, Unit, cast_packs, vectorised};
 use bytemuck::cast_slice;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::{ONE, QM31, ZERO, signed_ext};
@@ -58,17 +58,6 @@ fn is_periodic(packs: &[PackedQM31]) -> bool {
             == cast_slice::<_, u32>(&packs[..packs.len() - PERIOD_PACKS])
 }
 
-/// Returns whether only the first coordinate of a vector has set bits.
-#[inline(always)]
-fn is_base<U: Unit>(packs: &[PackedQM31<U>]) -> bool {
-    for pack in cast_slice::<_, u32>(packs).chunks_exact(4 * N_LANES) {
-        if pack[N_LANES..].iter().fold(0, |bits, word| bits | word) != 0 {
-            return false;
-        }
-    }
-    true
-}
-
 /// Evaluates, at X = 0..=3, the lines through adjacent elements in a pair of packs.
 #[inline(always)]
 fn line_values<U: Unit>(pair: &[PackedQM31<U>]) -> [PackedQM31<U>; 4] {
@@ -88,18 +77,8 @@ fn periodic_sums<U: Unit>(
     // For each pair of packs in the period, the sum of `a b` at 0, at 1 and its leading
     // coefficient.
     let mut inner = [[PackedQM31::<U>::broadcast(ZERO); 3]; PERIOD_PACKS / 2];
-    // The first round, which is half of the work, reads columns as they were committed.
-    let are_base = is_base(a) && is_base(b);
     for (i, (a, b)) in a.chunks_exact(2).zip(b.chunks_exact(2)).enumerate() {
         let [at_0, at_1, leading] = &mut inner[i % (PERIOD_PACKS / 2)];
-        if are_base {
-            let (a0, a1) = a[0].into_packed_m31s()[0].deinterleave(a[1].into_packed_m31s()[0]);
-            let (b0, b1) = b[0].into_packed_m31s()[0].deinterleave(b[1].into_packed_m31s()[0]);
-            *at_0 = *at_0 + a0 * b0;
-            *at_1 = *at_1 + a1 * b1;
-            *leading = *leading + (a1 - a0) * (b1 - b0);
-            continue;
-        }
         let (a0, a1) = a[0].deinterleave(a[1]);
         let (b0, b1) = b[0].deinterleave(b[1]);
         *at_0 += a0 * b0;

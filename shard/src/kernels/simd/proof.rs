@@ -463,7 +463,16 @@ fn contract_low(
         .with_min_len(PACKS_PER_TASK.div_ceil(packs_per_output))
         .map(|c| inner_product(registers, c, &w.packs))
         .collect();
+    let is_in_order = lo[fixed_vars..]
+        .iter()
+        .zip(0..)
+        .all(|(&coord, k)| coord == Coord::Kappa(k));
     for (i, s) in sums.into_iter().enumerate() {
-        out[base | split_index_bits(i << fixed_vars, lo).0] += s;
+        let index = if is_in_order {
+            i
+        } else {
+            split_index_bits(i << fixed_vars, lo).0
+        };
+        out[base | index] += s;
     }
 }

@@ -143,12 +143,14 @@ impl Batch<'_> {
                     U::prefetch(pair);
                 }
             }
-            let mut state = *if self.first_row == 0 { &start } else { &states[group] };
+            let state = &mut states[group];
+            if self.first_row == 0 {
+                *state = start;
+            }
             let word = |row: usize| words.get(row * stride + group).unwrap_or(&hash::ZERO);
-            blake2s::compress_words::<U>(&mut state, word, 4 * end as u64, end == self.total_rows);
-            match digests.get_mut(group) {
-                Some(digests) => *digests = hash::digests::<U>(&state),
-                None => states[group] = state,
+            blake2s::compress_words::<U>(state, word, 4 * end as u64, end == self.total_rows);
+            if let Some(digests) = digests.get_mut(group) {
+                *digests = hash::digests::<U>(state);
             }
         });
     }

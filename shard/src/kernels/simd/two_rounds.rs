@@ -9,7 +9,7 @@ use super::lines::Quadratic;
 use crate::packed::lockstep::lockstep;
 use crate::packed::wide::WideSum;
 use crate::packed::{PackedM31, PackedQM31, cast_packs, cast_packs_mut, vectorised};
-use obelysk_protocol::field::{ONE, QM31, ZERO, signed};
+use obelysk_protocol::field::{ONE, QM31, ZERO, multiply, signed};
 
 /// The most inputs for which this takes less work than extension elements do.
 pub(super) const MAX_INPUTS: usize = 3;
@@ -47,7 +47,8 @@ pub(super) fn grid(
         .flat_map(|i| (0..=i).map(move |j| (i, j)))
         .collect();
     let coefficient = |i: usize, j: usize| {
-        chunk.num[i] * chunk.den[j] + chunk.den[i] * (chunk.num[j] + mu * chunk.den[j])
+        let batched = chunk.num[j] + multiply(mu, chunk.den[j]);
+        multiply(chunk.num[i], chunk.den[j]) + multiply(chunk.den[i], batched)
     };
     let mut grid = [ZERO; POINTS];
     grid[..FINITE_POINTS].fill(coefficient(0, 0) * total_weight);
@@ -97,7 +98,7 @@ pub(super) fn grid(
         let linear = linear.iter().enumerate().map(|(i, sums)| (coefficient(0, i + 1), &sums[..]));
         for (coefficient, sums) in bilinear.chain(linear) {
             for (out, sum) in grid.iter_mut().zip(sums) {
-                *out += coefficient * sum.total();
+                *out += multiply(coefficient, sum.total());
             }
         }
     });
