@@ -309,15 +309,23 @@ impl Merger {
 /// Compares a few rows, which tells most tables apart quickly. The activations of different layers
 /// start with thousands of equal rows.
 fn has_same_samples(a: &Table, b: &Table) -> bool {
-    const STEP: usize = 1000;
-    a.columns.iter().zip(&b.columns).all(|pair| match pair {
-        (TableColumn::Function(f), TableColumn::Function(g)) => f
-            .iter()
-            .rev()
-            .step_by(STEP)
-            .eq(g.iter().rev().step_by(STEP)),
-        _ => true,
-    })
+    /// Leaves out entry 0, which may be in no row.
+    fn samples(column: &TableColumn) -> impl Iterator<Item = &i32> {
+        const STEP: usize = 1000;
+        let inner = match column {
+            TableColumn::Later(inner) => inner,
+            other => other,
+        };
+        let entries = match inner {
+            TableColumn::Function(entries) => entries.as_slice(),
+            _ => &[],
+        };
+        entries.iter().skip(1).step_by(STEP)
+    }
+    a.columns
+        .iter()
+        .zip(&b.columns)
+        .all(|(f, g)| samples(f).eq(samples(g)))
 }
 
 /// Replaces `output(z) = v` and `copy(z) = v` by `copy(z) - output(z) = 0`. The point z is that of

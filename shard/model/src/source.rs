@@ -209,7 +209,8 @@ impl StoredModel {
         Self { products, ..self }
     }
 
-    /// Shares the result of checks with the other models that have this record.
+    /// Shares the result of checks with the other models that have this record. After one has
+    /// passed, the others may notice a damaged file only when they read it.
     #[must_use]
     pub fn with_check_record(self, record: CheckRecord) -> Self {
         Self {

@@ -110,7 +110,8 @@ pub(super) fn load_witness<B: Backend>(
 
 /// Runs one segment of the integer model, using the backend where possible. Returns the hidden
 /// state for the next segment, or `None` for the last segment. `input_state` is the previous
-/// segment's hidden state (empty for segment 0).
+/// segment's hidden state (empty for segment 0). The rows that the registration's short block drops
+/// are zero in the result.
 ///
 /// # Errors
 /// Fails like [`super::forward`]. Returns [`JobError::Register`] if the registered weights cannot
@@ -134,7 +135,11 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
     let Some(circuit) = run.circuit_for(backend) else {
         return run.state_on_cpu(backend, None);
     };
-    match compute_on_backend(backend, model, &run, &circuit, None)? {
+    let short = run
+        .short_block
+        .map(|block| block.shorten(circuit.clone()))
+        .transpose()?;
+    match compute_on_backend(backend, model, &run, &circuit, short.as_ref())? {
         Ok(values) => Ok(values.x),
         Err(reason) => run.state_on_cpu(backend, Some(reason)),
     }

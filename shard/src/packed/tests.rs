@@ -307,6 +307,16 @@ fn sixteen_lane_register_gives_the_same_results() {
                 .all(|(a, b)| a.to_array() == b.to_array()),
             "2^{log}"
         );
+        let positions = [1, (1 << log) / 3, (1 << log) - 1];
+        wide.clone_from(&from);
+        fft::transform::<SixteenLanes>(
+            cast_packs(&from),
+            cast_packs_mut(&mut wide),
+            &twiddles,
+            fft::PositionFilter(Some(&positions)),
+        );
+        let symbols = |packs: &[PackedM31]| positions.map(|i| packs[i / 16].to_array()[i % 16]);
+        assert_eq!(symbols(&wide), symbols(&plain), "2^{log}");
     }
     let block: [blake2s::Word; 16] = std::array::from_fn(|k| elements(k).map(|v| v.0));
     let mut states = [[[7u32; 16]; 8]; 2];

@@ -94,6 +94,7 @@ pub fn add_rows<U: Unit, const N: usize>(
     let scale = [[U::splat(scale.0).factor(); 2]; 4];
     // If a row has fewer than four registers, the compiler drops the repeated ones.
     let width = (N * PackedM31::<U>::UNITS).min(4);
+    debug_assert!(rows.len().is_multiple_of(PRODUCTS_PER_LANE));
     let rows = rows.as_chunks::<PRODUCTS_PER_LANE>().0;
     let weights = weights.as_chunks::<PRODUCTS_PER_LANE>().0;
     for (i, out) in as_registers_mut(&mut out[..N])

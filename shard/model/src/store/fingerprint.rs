@@ -2,7 +2,8 @@
 //!
 //! That check needs no public digest, so it uses a universal hash whose key never leaves the process:
 //! NH, from UMAC (Black, Halevi, Krawczyk, Krovetz and Rogaway, 1999). It is several times faster
-//! than BLAKE3. Under each of two keys, a change goes unnoticed with probability `2^-32`.
+//! than BLAKE3. Under each of two keys, a change goes unnoticed with probability `2^-32`. The file's
+//! headers are remembered, and not read again.
 
 use super::DIGEST_BYTES;
 use crate::weights::{Matrix, SegmentWeights};

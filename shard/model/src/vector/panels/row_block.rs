@@ -3,7 +3,7 @@
 use super::{InstructionSet, LANES, Line};
 use crate::wide;
 
-/// Number of linear combinations that are computed together. Every kernel's tile height divides it.
+/// Number of linear combinations that are computed together.
 pub const COMBINATIONS: usize = 12;
 
 /// Some columns of a few rows, stored as panels of 16 columns.
