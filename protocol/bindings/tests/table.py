@@ -72,6 +72,7 @@ def option_cases() -> list[Case]:
     return [
         golden("first of two answers", "two-answers/first.obk"),
         golden("second of two answers", "two-answers/second.obk"),
+        golden("lean layers and a short block", "reference-1/lean/greedy.obk"),
         golden("too few bits", "weak/proof.obk", drawn=True, weights_checked=True),
         golden("weights checked", "b880065/proofs/encoder-1.obk", weights_checked=True),
         golden("temperature without seed", sampled, temperature=0.8),
