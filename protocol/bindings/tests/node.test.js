@@ -69,6 +69,13 @@ test("a trap is an error, and the verifier recovers", async () => {
   assert.throws(() => verifier.verify(new Uint8Array(1)), crashed);
 });
 
+// Without these functions, the package would silently verify without a cache.
+test("the packaged module has a cache", async () => {
+  const module = await WebAssembly.compile(readFileSync(new URL("node_modules/@obelysk/verify/obelysk_verify.wasm", import.meta.url)));
+  const names = WebAssembly.Module.exports(module).map(({ name }) => name);
+  for (const name of ["obelysk_cache_new", "obelysk_verify_with_cache"]) assert.ok(names.includes(name), name);
+});
+
 test("input too large for memory is an error, and the verifier recovers", async () => {
   const { registration, proof, verdict } = table.find(({ verdict }) => verdict.reason === undefined && !verdict.sampling.some(Boolean) && !verdict.ids.includes(-1));
   const verifier = await createVerifier(readFileSync(registration));

@@ -1,7 +1,7 @@
 //! Finds the table rows of many lookup tuples at once.
 //!
-//! Where [`RowIndex::row`] finds a row, the result is the same. The common rules have their own
-//! loops, which vectorise in 32 bits.
+//! The result equals that of [`RowIndex::row`] if that finds a row. The common rules have their
+//! own loops, which vectorise in 32 bits.
 
 use super::centred;
 use obelysk_model::wide;

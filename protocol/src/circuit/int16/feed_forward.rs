@@ -35,7 +35,7 @@ pub(super) fn build(
     };
     let mut activation = activation_columns(layer);
     if context.form == LayerForm::Lean {
-        // The activation's first column then is the table that would have bounded the gate.
+        // The activation's lookup admits the same values of the gate as its range check would.
         gate.omit_output_bounds();
         activation = builder.distinct(activation);
     }

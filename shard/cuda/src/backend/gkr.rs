@@ -49,7 +49,7 @@ pub struct Layer<D: Device> {
     known: Known,
 }
 
-/// What earlier rounds say about `q(X)`, the polynomial of the next round of X.
+/// The constraints from earlier rounds on the next round polynomial `q(X)`.
 #[derive(Clone, Copy)]
 enum Known {
     Nothing,

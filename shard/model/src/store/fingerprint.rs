@@ -30,7 +30,7 @@ static KEYS: LazyLock<[[u64; BLOCK_BYTES / 8]; 2]> = LazyLock::new(|| {
     [0, 1].map(|key| std::array::from_fn(|word| random.hash_one([key, word])))
 });
 
-/// What is remembered of a segment whose digest was verified.
+/// The layout and keyed hashes of a segment whose digest was verified.
 pub(crate) struct Fingerprint {
     pub digest: [u8; DIGEST_BYTES],
     digest_offset: usize,
