@@ -41,7 +41,7 @@ locals {
   gpus      = max(var.gpus, var.cards)
   in_docker = var.binary == ""
   # Both images are built by deploy/Containerfile, the first with `--target gpu`.
-  image = local.gpus > 0 ? "registry.example/obelysk-cards:0.2.0" : "registry.example/obelysk:0.2.0"
+  image = local.gpus > 0 ? "registry.example/obelysk-cards:0.2.1" : "registry.example/obelysk:0.2.1"
 }
 
 job "obelysk-node" {

@@ -131,7 +131,7 @@ fn top_level(graph: &Graph) -> Graph {
 
 #[test]
 fn scheduler_modules_have_no_import_cycle() {
-    let mut graph = top_level(&crate_graph("coordinator/cluster/core/src"));
+    let mut graph = top_level(&crate_graph("coordinator/core/src"));
     assert!(graph["crate::state"].contains("crate::job"));
     // Modules must name the module that defines an item, so any import of the root is a cycle.
     graph.remove("crate::compat");
@@ -141,7 +141,7 @@ fn scheduler_modules_have_no_import_cycle() {
 
 #[test]
 fn server_import_cycles_are_small() {
-    let graph = crate_graph("coordinator/cluster/server/src");
+    let graph = crate_graph("coordinator/server/src");
     assert!(graph["crate::session"].contains("crate::shared"));
     assert_no_violations(
         "files that import each other: move the types that they share into a file below them",

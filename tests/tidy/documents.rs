@@ -20,8 +20,8 @@ const SCORE_ARGUMENTS: &str = "coordinator/src/cli/proving/score.rs";
 const SERVED_ARGUMENTS: &str = "coordinator/src/cli/proving/given_completions.rs";
 const RESPONSE_ARGUMENTS: &str = "coordinator/src/cli/proving/verify_response.rs";
 const RUN_ARGUMENTS: &str = "coordinator/src/cli/start/run/args.rs";
-const CHAIN_ARGUMENTS: &str = "coordinator/services/starknet/src/command.rs";
-const POOL_ARGUMENTS: &str = "coordinator/services/pool/src/command/args.rs";
+const CHAIN_ARGUMENTS: &str = "coordinator/starknet/src/command.rs";
+const POOL_ARGUMENTS: &str = "coordinator/pool/src/command/args.rs";
 /// Top-level folders. Text in backticks that starts with one of them is checked as a path.
 const FOLDERS: [&str; 9] = [
     "protocol",

@@ -292,7 +292,7 @@ fn scheduler_uses_no_clock_and_no_network() {
         "rayon",
     ];
     let mut violations = Vec::new();
-    for file in files("coordinator/cluster/core/src", ".rs") {
+    for file in files("coordinator/core/src", ".rs") {
         let code = crate::sources::strip_comments(&read(&file));
         violations.extend(
             words
@@ -302,7 +302,7 @@ fn scheduler_uses_no_clock_and_no_network() {
         );
     }
     assert_no_violations(
-        "coordinator/cluster/core must contain only pure functions",
+        "coordinator/core must contain only pure functions",
         &violations,
     );
 }

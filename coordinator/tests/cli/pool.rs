@@ -1,4 +1,4 @@
-//! Tests the shielded pool commands through the real binary. `coordinator/services/pool/tests`
+//! Tests the shielded pool commands through the real binary. `coordinator/pool/tests`
 //! tests them against a Starknet node.
 
 use crate::toy::{RunOutput, TestHome, assert_has_keys};

@@ -33,3 +33,7 @@ pub mod usage;
 pub mod watch;
 
 pub use address::CoordinatorAddress;
+
+/// The version of the product, which peers report to each other. Crates that keep the version of
+/// an earlier release use it instead of their own.
+pub const RELEASE: &str = env!("CARGO_PKG_VERSION");

@@ -1,5 +1,5 @@
 //! Tests the spend circuit, the prover and the zero-knowledge property. Tests of cheating provers
-//! against both verifiers are in `coordinator/services/pool/tests/verifier`.
+//! against both verifiers are in `coordinator/pool/tests/verifier`.
 
 mod circuit;
 mod golden;

@@ -1,0 +1,560 @@
+//! Answers administrators' queries about the cluster, its nodes and its jobs, and refreshes the
+//! metrics. The only request that changes anything is cancelling a job.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use obelysk_coordinator_consensus::Role;
+use obelysk_coordinator_core::ledger::{EndedJob, JobOutcome};
+use obelysk_coordinator_core::view::{ItemState, ItemView, JobView, NodeStatus};
+use obelysk_coordinator_core::{Input, JobId, NodeId};
+use obelysk_coordinator_identity::AdmissionError;
+use obelysk_net::engine::WorkKind;
+use obelysk_net::identity::{NodeKeyId, unix_now};
+use obelysk_net::watch::WatchExt as _;
+use obelysk_protocol::wire::{
+    AdminDone, BlobRef, ItemEntry, ItemPhase, JobEntry, JobItems, JobLog, JobState, Jobs, LogEntry,
+    MAX_PAGE, MAX_TEXT_BYTES, Message, NodeState, Status, WorkerEntry, Workers,
+};
+use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
+
+use crate::commands::{ClusterSnapshot, Command, NodeSummary};
+use crate::delivery;
+use crate::observer::{Entry, JobRecord, MetricsSnapshot};
+use crate::replies::clip;
+use crate::shared::Shared;
+
+/// Interval between refreshes of the metrics and of the desired number of nodes.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The failure reason reported for a job that was in progress when the coordinator stopped.
+const INTERRUPTED: &str = "the coordinator stopped before the job ended; submit it again";
+
+/// Returns whether a message is one of the queries that this module answers.
+pub(super) const fn is_query(message: &Message) -> bool {
+    matches!(
+        message,
+        Message::StatusGet(_)
+            | Message::WorkersAfter(_)
+            | Message::JobsAfter(_)
+            | Message::JobItemsGet(_)
+            | Message::JobCancel(_)
+            | Message::JobLogAfter(_)
+    )
+}
+
+/// Answers a query.
+pub(super) async fn answer(
+    shared: &Arc<Shared>,
+    query: Message,
+) -> Result<Message, AdmissionError> {
+    let snapshot = scheduler_snapshot(shared).await?;
+    match query {
+        Message::StatusGet(_) => Ok(Message::Status(status(shared, &snapshot))),
+        Message::WorkersAfter(after) => {
+            let nodes = snapshot
+                .machines
+                .range(NodeId(after.node.saturating_add(1))..);
+            let workers = nodes
+                .take(MAX_PAGE)
+                .map(|(node, node_info)| worker_entry(shared, &snapshot, *node, node_info))
+                .collect();
+            Ok(Message::Workers(Workers { workers }))
+        }
+        Message::JobsAfter(after) => {
+            let jobs_by_id = all_jobs(shared, &snapshot);
+            let jobs = jobs_by_id
+                .into_iter()
+                .filter(|(job, _)| job.0 > after.job)
+                .take(MAX_PAGE)
+                .map(|(_, entry)| entry)
+                .collect();
+            Ok(Message::Jobs(Jobs { jobs }))
+        }
+        Message::JobItemsGet(get) => {
+            let job = snapshot
+                .view
+                .jobs
+                .iter()
+                .find(|job_view| job_view.job.0 == get.job);
+            Ok(Message::JobItems(JobItems {
+                items: job
+                    .map(|job| items_page(job, get.segment))
+                    .unwrap_or_default(),
+            }))
+        }
+        Message::JobCancel(target) => {
+            let job = JobId(target.job);
+            if !snapshot
+                .view
+                .jobs
+                .iter()
+                .any(|job_view| job_view.job == job)
+            {
+                return Err(AdmissionError::NoSuch(format!("job {job} in progress")));
+            }
+            tracing::warn!(%job, "cancelled by an administrator");
+            shared
+                .send_command(Command::Core(Input::Cancel { job }))
+                .await
+                .map_err(|()| stopped_error())?;
+            Ok(Message::AdminDone(AdminDone {
+                text: format!("job {job} is cancelled"),
+            }))
+        }
+        Message::JobLogAfter(after) => {
+            job_log(shared, &snapshot, JobId(after.job), after.number).await
+        }
+        _ => Err(AdmissionError::NoSuch("query of this kind".to_owned())),
+    }
+}
+
+async fn scheduler_snapshot(shared: &Shared) -> Result<ClusterSnapshot, AdmissionError> {
+    let (reply, receiver) = oneshot::channel();
+    shared
+        .send_command(Command::GetSnapshot { reply })
+        .await
+        .map_err(|()| stopped_error())?;
+    receiver.await.map_err(|_| stopped_error())
+}
+
+fn stopped_error() -> AdmissionError {
+    AdmissionError::Authority("the coordinator stops; start it again".to_owned())
+}
+
+/// Spawns a task that refreshes the metrics until the coordinator is dropped. `own_expiry` returns
+/// the expiry time of the coordinator's certificate.
+pub(super) fn spawn_sampler(
+    shared: &Arc<Shared>,
+    own_expiry: impl Fn() -> u64 + Send + 'static,
+) -> AbortHandle {
+    let shared = Arc::downgrade(shared);
+    let task = async move {
+        let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tick.tick().await;
+            let Some(shared) = shared.upgrade() else {
+                return;
+            };
+            let Ok(snapshot) = scheduler_snapshot(&shared).await else {
+                // A follower resets the values from its time as leader. Otherwise a sum over all
+                // coordinators would count them twice.
+                if !is_leader(&shared) {
+                    let own_expiry_unix_s = own_expiry();
+                    let traffic = shared.observer.traffic.total();
+                    shared.observer.metrics.update(&MetricsSnapshot {
+                        own_expiry_unix_s,
+                        traffic,
+                        ..MetricsSnapshot::default()
+                    });
+                }
+                continue;
+            };
+            shared.observer.update_desired_nodes(
+                &snapshot.view,
+                shared.tasks.nodes_needed(),
+                &shared.config.scale_policy(),
+            );
+            shared
+                .observer
+                .metrics
+                .update(&build_sample(&shared, &snapshot, own_expiry()));
+        }
+    };
+    tokio::spawn(task).abort_handle()
+}
+
+fn is_leader(shared: &Shared) -> bool {
+    matches!(shared.role.get(), Role::Leader { .. })
+}
+
+fn build_sample(
+    shared: &Shared,
+    snapshot: &ClusterSnapshot,
+    own_expiry_unix_s: u64,
+) -> MetricsSnapshot {
+    let (desired, queued_core_us) = shared.observer.desired_nodes();
+    let mut sample = MetricsSnapshot {
+        cores: connected_cores(snapshot),
+        desired_nodes: desired,
+        submission_jobs: delivery::status::counts(shared),
+        queued_core_us,
+        store_bytes: [shared.store.memory_bytes(), shared.config.max_store_bytes],
+        queued_commands: shared.waiting_commands(),
+        traffic: shared.observer.traffic.total(),
+        own_expiry_unix_s,
+        is_leader: is_leader(shared),
+        is_store_failing: shared.store.write_health.current_problem().is_some(),
+        dropped_log_lines: shared.observer.journal().dropped(),
+        ..MetricsSnapshot::default()
+    };
+    // Each array of counts is indexed by an enum's numeric value; `items` by kind of work, then by
+    // phase.
+    for job in &snapshot.view.jobs {
+        sample.jobs[state_of(job) as usize] += 1;
+        for item in &job.items {
+            sample.items[usize::from(item.work.kind.code())][phase(item).0 as usize] += 1;
+        }
+    }
+    for node_info in snapshot.machines.values() {
+        sample.nodes[node_info.state as usize] += 1;
+    }
+    let connected = snapshot
+        .machines
+        .values()
+        .filter(|node_info| matches!(node_info.state, NodeState::Here | NodeState::Draining));
+    let expiries = connected
+        .filter_map(|node_info| shared.admissions.member(node_info.key).ok())
+        .map(|member| member.expires_unix_s);
+    sample.node_expiry_unix_s = expiries.min();
+    sample
+}
+
+/// Returns the total cores of the connected nodes, without the coordinator's own referee.
+fn connected_cores(snapshot: &ClusterSnapshot) -> u32 {
+    let connected = snapshot.view.nodes.iter().filter(|node_view| {
+        node_view.standing == NodeStatus::Here && node_view.node != NodeId::REFEREE
+    });
+    connected.fold(0, |sum, node| sum.saturating_add(node.cores))
+}
+
+fn status(shared: &Shared, snapshot: &ClusterSnapshot) -> Status {
+    let observer = &shared.observer;
+    let mut nodes = [0; NodeState::ALL.len()];
+    let states: BTreeMap<NodeKeyId, NodeState> = snapshot
+        .machines
+        .values()
+        .map(|node_info| (node_info.key, node_info.state))
+        .collect();
+    // Count all members, not only those seen since this coordinator started.
+    let mut last_id = obelysk_net::identity::Id([0; 32]);
+    loop {
+        let page = shared.admissions.members_after(last_id, MAX_PAGE);
+        let Some(end) = page.last() else { break };
+        last_id = end.id;
+        for member in &page {
+            let state = states.get(&member.id).copied().unwrap_or(NodeState::Away);
+            nodes[if member.evicted.is_some() {
+                NodeState::Evicted
+            } else {
+                state
+            } as usize] += 1;
+        }
+    }
+    let mut jobs = [0; JobState::ALL.len()];
+    let mut core_us = [0_u64; WorkKind::ALL.len()];
+    for (_, entry) in all_jobs(shared, snapshot) {
+        jobs[usize::from(entry.state)] += 1;
+    }
+    for (sum, kind) in core_us.iter_mut().zip(WorkKind::ALL) {
+        *sum = (observer
+            .metrics
+            .core_seconds
+            .get_or_create(&[("kind", kind.name())])
+            .get()
+            * 1e6) as u64;
+    }
+    let mut items = [0; ItemPhase::ALL.len()];
+    snapshot
+        .view
+        .jobs
+        .iter()
+        .flat_map(|job| &job.items)
+        .for_each(|item| items[phase(item).0 as usize] += 1);
+    let [accepted, redone, rejected, disputed, failed, lost] =
+        super::observer::WORK_OUTCOMES.map(|event| observer.metrics.events_total(event));
+    let (desired_nodes, queued_core_us) = observer.desired_nodes();
+    let traffic = observer.traffic.total();
+    Status {
+        cluster: shared.admissions.cluster().0,
+        release: obelysk_net::RELEASE.to_owned(),
+        unix_s: unix_now(),
+        uptime_ms: u64::try_from(observer.uptime().as_millis()).unwrap_or(u64::MAX),
+        nodes,
+        cores: connected_cores(snapshot),
+        jobs,
+        items,
+        events: [
+            accepted,
+            redone,
+            rejected,
+            disputed,
+            failed,
+            lost,
+            observer.metrics.quarantines.get(),
+        ],
+        core_us,
+        queued_core_us,
+        desired_nodes,
+        received_bytes: traffic.received,
+        sent_bytes: traffic.sent,
+        store_bytes: [shared.store.memory_bytes(), shared.config.max_store_bytes],
+    }
+}
+
+fn worker_entry(
+    shared: &Shared,
+    snapshot: &ClusterSnapshot,
+    node: NodeId,
+    node_info: &NodeSummary,
+) -> WorkerEntry {
+    let node_view = snapshot
+        .view
+        .nodes
+        .iter()
+        .find(|candidate| candidate.node == node);
+    let running = node_view.and_then(|node_view| node_view.running);
+    let totals = shared.observer.node_totals(node);
+    WorkerEntry {
+        node: node.0,
+        id: node_info.key.0,
+        name: node_info.name.clone(),
+        state: node_info.state as u8,
+        cores: node_view.map_or(0, |node_view| node_view.cores),
+        accepted: totals.accepted,
+        core_us: totals.core_us,
+        busy: running.is_some(),
+        epoch: running.map_or(0, |lease| lease.epoch),
+        job: running.map_or([0; 32], |lease| lease.job.0),
+        kind: running.map_or(0, |lease| lease.work.kind.code()),
+        segment: running.map_or(0, |lease| lease.work.segment),
+        permille: running.map_or(0, |lease| lease.permille),
+    }
+}
+
+/// Returns running and past jobs, by id.
+fn all_jobs(shared: &Shared, snapshot: &ClusterSnapshot) -> BTreeMap<JobId, JobEntry> {
+    let records = shared.observer.jobs();
+    let nodes = snapshot
+        .view
+        .nodes
+        .iter()
+        .filter(|node_view| {
+            node_view.standing == NodeStatus::Here && node_view.node != NodeId::REFEREE
+        })
+        .count();
+    let ledger = shared.ledger.lock();
+    let open: BTreeSet<JobId> = ledger.open_jobs().map(|(id, _)| id).collect();
+    let mut jobs_by_id = BTreeMap::new();
+    for (id, record) in records
+        .iter()
+        .filter(|(_, record)| record.summary.segments > 0)
+    {
+        let mut entry = entry_from_record(*id, record);
+        // A record without an end does not show that the job failed.
+        if record.end_time.is_none() {
+            if open.contains(id) || shared.raft.is_none() && record.is_in_progress() {
+                // It began after the snapshot, or its end is not committed yet.
+                entry.state = JobState::Running as u8;
+                entry.reason.clear();
+            } else if shared.raft.is_some() {
+                // Another leader may have finished it, even if the ledger has dropped it since.
+                continue;
+            }
+        }
+        jobs_by_id.insert(*id, entry);
+    }
+    // Jobs that ended under another leader are known only from the ledger.
+    for (id, ended) in ledger.ended_jobs() {
+        if records
+            .get(&id)
+            .is_none_or(|record| record.end_time.is_none())
+        {
+            jobs_by_id.insert(id, entry_from_ledger(id, ended));
+        }
+    }
+    drop(ledger);
+    for job in &snapshot.view.jobs {
+        let time_left_ms = shared.observer.time_left_ms(job, nodes);
+        let entry = JobEntry {
+            job: job.job.0,
+            model: job.model,
+            segments: job.segments,
+            state: state_of(job) as u8,
+            submitted_unix_s: records
+                .get(&job.job)
+                .map_or(0, |record| record.summary.submitted_unix_s),
+            ended_unix_s: 0,
+            accepted: WorkKind::ALL.map(|kind| job.accepted(kind)),
+            core_us: job.core_us,
+            left_ms: time_left_ms.unwrap_or(u64::MAX),
+            proof: BlobRef::of(&[]),
+            reason: String::new(),
+        };
+        jobs_by_id.insert(job.job, entry);
+    }
+    jobs_by_id
+}
+
+/// Builds the entry of an ended job from the ledger.
+fn entry_from_ledger(job: JobId, ended: &EndedJob) -> JobEntry {
+    let (state, proof, reason, accepted) = match &ended.end {
+        JobOutcome::Proved { proof, .. } => (JobState::Done, *proof, String::new(), ended.segments),
+        JobOutcome::Failed { reason } => (
+            JobState::Failed,
+            BlobRef::of(&[]),
+            clip(reason.clone(), MAX_TEXT_BYTES),
+            0,
+        ),
+    };
+    JobEntry {
+        job: job.0,
+        model: ended.model,
+        segments: ended.segments,
+        state: state as u8,
+        submitted_unix_s: ended.opened_unix_s,
+        ended_unix_s: ended.ended_unix_s,
+        // Both arrays have one entry per kind of work: forward, commit, prove and open.
+        accepted: [accepted; 4],
+        core_us: [0; 4],
+        left_ms: 0,
+        proof,
+        reason,
+    }
+}
+
+/// Builds the entry of a job that is not in progress from the observer's record.
+fn entry_from_record(job: JobId, record: &JobRecord) -> JobEntry {
+    let summary = record.summary;
+    let (ended_unix_s, done) = record.end_time.unwrap_or((0, false));
+    let reason = if record.end_time.is_none() {
+        INTERRUPTED.to_owned()
+    } else {
+        record.failure_reason.clone()
+    };
+    JobEntry {
+        job: job.0,
+        model: summary.model.0,
+        segments: summary.segments,
+        state: if done {
+            JobState::Done
+        } else {
+            JobState::Failed
+        } as u8,
+        submitted_unix_s: summary.submitted_unix_s,
+        ended_unix_s,
+        accepted: summary.accepted.map(|done| done.min(summary.segments)),
+        core_us: summary.core_us,
+        left_ms: 0,
+        proof: record.proof.unwrap_or(BlobRef::of(&[])),
+        reason,
+    }
+}
+
+const fn state_of(job: &JobView) -> JobState {
+    match job {
+        JobView {
+            finishing: true, ..
+        } => JobState::Finishing,
+        JobView {
+            waiting_since_ms: Some(_),
+            ..
+        } => JobState::Waiting,
+        _ => JobState::Running,
+    }
+}
+
+/// Returns an item's phase, node and progress in permille. Node 0 (`NodeId::REFEREE`) stands for no
+/// node if the item is blocked or ready.
+const fn phase(item: &ItemView) -> (ItemPhase, NodeId, u32) {
+    match item.state {
+        ItemState::Blocked => (ItemPhase::Blocked, NodeId::REFEREE, 0),
+        ItemState::Ready => (ItemPhase::Ready, NodeId::REFEREE, 0),
+        ItemState::Leased { node, permille } => (ItemPhase::Leased, node, permille),
+        ItemState::Checking { node } => (ItemPhase::Checking, node, 0),
+        ItemState::Accepted { node } => (ItemPhase::Accepted, node, 0),
+    }
+}
+
+/// Returns the work items of all kinds for one page of segments.
+fn items_page(job: &JobView, from: u32) -> Vec<ItemEntry> {
+    let page = from..from.saturating_add(MAX_PAGE as u32);
+    let mut page_items: Vec<&ItemView> = job
+        .items
+        .iter()
+        .filter(|item| page.contains(&item.work.segment))
+        .collect();
+    page_items.sort_by_key(|item| (item.work.segment, item.work.kind));
+    let entry = |item: &ItemView| {
+        let (phase, node, permille) = phase(item);
+        let kind = item.work.kind.code();
+        let segment = item.work.segment;
+        let disputed = item.disputed;
+        let tries = item.tries;
+        ItemEntry {
+            kind,
+            segment,
+            phase: phase as u8,
+            node: node.0,
+            permille,
+            disputed,
+            tries,
+        }
+    };
+    page_items.into_iter().map(entry).collect()
+}
+
+async fn job_log(
+    shared: &Arc<Shared>,
+    snapshot: &ClusterSnapshot,
+    job: JobId,
+    after: u64,
+) -> Result<Message, AdmissionError> {
+    let running = snapshot
+        .view
+        .jobs
+        .iter()
+        .any(|job_view| job_view.job == job);
+    let reader = shared.observer.journal().clone();
+    let entries = tokio::task::spawn_blocking(move || reader.read(job, after, MAX_PAGE));
+    let not_found = || AdmissionError::NoSuch(format!("log of job {job} at this coordinator"));
+    let entries = match entries.await.map_err(|_| stopped_error())? {
+        Some(entries) => entries,
+        // The first line may not have reached the disk yet.
+        None if running => Vec::new(),
+        None => vec![replicated_delivery_entry(shared, job).ok_or_else(not_found)?],
+    };
+    let ended = !running && entries.len() < MAX_PAGE;
+    let mut last_number = after;
+    // Keep only increasing numbers, so that a hand-edited file cannot produce a message that
+    // clients would reject.
+    let increasing = entries.iter().filter(|entry| {
+        let newer = entry.number > last_number;
+        last_number = last_number.max(entry.number);
+        newer
+    });
+    Ok(Message::JobLog(JobLog {
+        events: increasing.map(log_entry).collect(),
+        ended,
+    }))
+}
+
+/// For a job whose log is on another coordinator, returns the one event that is replicated: the
+/// outcome of submitting its proof on-chain.
+fn replicated_delivery_entry(shared: &Shared, job: JobId) -> Option<Entry> {
+    let (event, text) = delivery::record::recorded_outcome(&shared.ledger, job)?;
+    let unix_ms = shared.ledger.lock().ended(job)?.ended_unix_s * 1000;
+    Some(Entry {
+        number: 1,
+        unix_ms,
+        event: event.to_owned(),
+        text,
+        ..Entry::default()
+    })
+}
+
+fn log_entry(entry: &Entry) -> LogEntry {
+    LogEntry {
+        number: entry.number,
+        unix_ms: entry.unix_ms,
+        event: entry.event.clone(),
+        work: entry.work.clone(),
+        epoch: entry.epoch,
+        node: entry.node.clone(),
+        id: entry.node_id(),
+        digest: entry.result(),
+        text: entry.text.clone(),
+    }
+}
