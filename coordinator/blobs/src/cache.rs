@@ -1,9 +1,9 @@
 //! A least-recently-used cache with a byte limit. Values are reference-counted, so callers can keep
 //! using a value after it is evicted.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use lru::LruCache;
 use obelysk_protocol::wire::BlobRef;
 
 /// An LRU cache keyed by blob.
@@ -13,23 +13,17 @@ pub(super) struct Cache<T> {
     max_limit: u64,
     limit: u64,
     used_bytes: u64,
-    /// Logical clock that advances on every use.
-    use_counter: u64,
-    /// For each blob: the time of its last use, its size in bytes and its value.
-    values: BTreeMap<BlobRef, (u64, u64, Arc<T>)>,
-    /// Blobs by the time of their last use, least recently used first.
-    order: BTreeMap<u64, BlobRef>,
+    /// Each blob's size in bytes and its value.
+    values: LruCache<BlobRef, (u64, Arc<T>)>,
 }
 
 impl<T> Cache<T> {
-    pub(super) const fn new(limit: u64) -> Self {
+    pub(super) fn new(limit: u64) -> Self {
         Self {
             max_limit: limit,
             limit,
             used_bytes: 0,
-            use_counter: 0,
-            values: BTreeMap::new(),
-            order: BTreeMap::new(),
+            values: LruCache::unbounded(),
         }
     }
 
@@ -42,46 +36,31 @@ impl<T> Cache<T> {
     /// fit.
     pub(super) fn shrink_to(&mut self, limit: u64) {
         self.limit = limit.min(self.max_limit);
-        while self.used_bytes > self.limit {
-            let Some((_, oldest)) = self.order.pop_first() else {
-                return;
-            };
-            self.remove(oldest);
+        while self.used_bytes > self.limit
+            && let Some((_, (bytes, _))) = self.values.pop_lru()
+        {
+            self.used_bytes -= bytes;
         }
     }
 
     /// Returns the cached value, if any, and marks it as recently used.
     pub(super) fn get(&mut self, blob: BlobRef) -> Option<Arc<T>> {
-        let (last_use, _, value) = self.values.get_mut(&blob)?;
-        self.use_counter += 1;
-        self.order.remove(last_use);
-        self.order.insert(self.use_counter, blob);
-        *last_use = self.use_counter;
-        Some(value.clone())
+        self.values.get(&blob).map(|(_, value)| value.clone())
     }
 
     /// Inserts a value of size `bytes`, evicting others as needed. A value larger than the whole
     /// cache is not inserted.
     pub(super) fn put(&mut self, blob: BlobRef, value: Arc<T>, bytes: u64) {
         self.remove(blob);
-        if bytes > self.limit {
-            return;
+        if bytes <= self.limit {
+            self.values.put(blob, (bytes, value));
+            self.used_bytes += bytes;
+            self.shrink_to(self.limit);
         }
-        while self.used_bytes + bytes > self.limit {
-            let Some((_, oldest)) = self.order.pop_first() else {
-                return;
-            };
-            self.remove(oldest);
-        }
-        self.use_counter += 1;
-        self.used_bytes += bytes;
-        self.order.insert(self.use_counter, blob);
-        self.values.insert(blob, (self.use_counter, bytes, value));
     }
 
     pub(super) fn remove(&mut self, blob: BlobRef) {
-        if let Some((last_use, bytes, _)) = self.values.remove(&blob) {
-            self.order.remove(&last_use);
+        if let Some((bytes, _)) = self.values.pop(&blob) {
             self.used_bytes -= bytes;
         }
     }
@@ -126,6 +105,6 @@ mod tests {
         );
         cache.remove(blobs[0]);
         cache.remove(blobs[2]);
-        assert!(cache.used_bytes == 0 && cache.order.is_empty());
+        assert!(cache.used_bytes == 0 && cache.values.is_empty());
     }
 }
