@@ -2,7 +2,8 @@
 //! input and rejects non-canonical field elements.
 //!
 //! Counts in the input are never trusted: each is first compared with a bound derived from public
-//! shapes.
+//! shapes. Descriptors, join tokens, the cluster's log and a registration's records are read with
+//! the same [`Reader`].
 
 use crate::field::{M31, P, QM31, QM31_BYTES, from_bytes, to_bytes};
 use crate::transcript::Digest;
@@ -70,7 +71,16 @@ impl<'a> Reader<'a> {
         Ok(out)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], BytesError> {
+    /// Reads all remaining bytes.
+    pub fn rest(&mut self) -> &'a [u8] {
+        self.take(self.remaining()).unwrap_or_default()
+    }
+
+    /// Reads the next `N` bytes.
+    ///
+    /// # Errors
+    /// As [`Self::take`].
+    pub fn array<const N: usize>(&mut self) -> Result<[u8; N], BytesError> {
         let mut out = [0u8; N];
         out.copy_from_slice(self.take(N)?);
         Ok(out)

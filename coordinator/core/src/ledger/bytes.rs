@@ -1,6 +1,7 @@
 //! Little-endian encoding and decoding for ledger entries. Every length is bounded before anything
 //! is allocated, and truncated or oversized input yields `None`.
 
+use obelysk_protocol::verifier::bytes;
 use obelysk_protocol::wire::BlobRef;
 
 /// Appends encoded values to a buffer.
@@ -46,37 +47,37 @@ impl Writer {
 }
 
 /// Decodes values from the front of a byte slice.
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(super) struct Reader<'a>(bytes::Reader<'a>);
 
 impl<'a> Reader<'a> {
-    pub(super) fn take(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (head, rest) = self.0.split_at_checked(count)?;
-        self.0 = rest;
-        Some(head)
+    pub(super) fn new(bytes: &'a [u8]) -> Self {
+        Self(bytes::Reader::new(bytes))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.remaining() == 0
     }
 
     pub(super) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.take(N)?.try_into().ok()
+        self.0.array().ok()
     }
 
     pub(super) fn u8(&mut self) -> Option<u8> {
-        self.array().map(|[byte]| byte)
+        self.0.u8().ok()
     }
 
     pub(super) fn u32(&mut self) -> Option<u32> {
-        self.array().map(u32::from_le_bytes)
+        self.0.u32().ok()
     }
 
     pub(super) fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_le_bytes)
+        self.0.u64().ok()
     }
 
     /// Reads a length prefix of at most `max_len`, followed by the bytes.
     pub(super) fn bytes(&mut self, max_len: usize) -> Option<&'a [u8]> {
-        let length = usize::try_from(self.u32()?)
-            .ok()
-            .filter(|length| *length <= max_len)?;
-        self.take(length)
+        let length = self.0.count(max_len).ok()?;
+        self.0.take(length).ok()
     }
 
     pub(super) fn text(&mut self, max_len: usize) -> Option<String> {
@@ -92,15 +93,13 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Reads a list of at most `max_len` elements, each of which must occupy at least one byte.
+    /// Reads a list of at most `max_len` elements. It grows only as they are read.
     pub(super) fn list<T>(
         &mut self,
         max_len: usize,
         mut read_item: impl FnMut(&mut Self) -> Option<T>,
     ) -> Option<Vec<T>> {
-        let count = usize::try_from(self.u32()?)
-            .ok()
-            .filter(|count| *count <= max_len && *count <= self.0.len())?;
+        let count = self.0.count(max_len).ok()?;
         (0..count).map(|_| read_item(self)).collect()
     }
 

@@ -321,7 +321,7 @@ impl Entry {
     /// Decodes an entry. Returns `None` for any bytes that [`Entry::encode`] cannot produce.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut reader = Reader(bytes);
+        let mut reader = Reader::new(bytes);
         (reader.u8()? == VERSION).then_some(())?;
         let entry = match reader.u8()? {
             JOB_OPENED => {
@@ -412,7 +412,7 @@ impl Entry {
             }
             _ => return None,
         };
-        reader.0.is_empty().then_some(entry)
+        reader.is_empty().then_some(entry)
     }
 }
 

@@ -514,12 +514,12 @@ impl Machine for Ledger {
              another release"
                 .to_owned()
         };
-        let mut reader = Reader(snapshot);
+        let mut reader = Reader::new(snapshot);
         if reader.array() != Some(SNAPSHOT_MAGIC) {
             return Err(invalid());
         }
         let mut restored = Self::default();
-        while !reader.0.is_empty() {
+        while !reader.is_empty() {
             // Allow slightly more than the entry limit, which applies to an entry's content.
             let entry = reader
                 .bytes(obelysk_coordinator_consensus::MAX_ENTRY_BYTES + 64)

@@ -11,6 +11,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use data_encoding::BASE32_NOPAD;
+use obelysk_protocol::verifier::bytes::{BytesError, Reader};
 use obelysk_protocol::wire::{MAX_ADDRESS_BYTES, MAX_ADDRESSES};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
@@ -212,72 +213,55 @@ impl FromStr for Token {
         if *checksum_bytes != checksum(payload) {
             return Err(TokenError::Damaged);
         }
-        let mut reader = Reader(payload);
-        match reader.take::<1>()? {
-            [VERSION] => reader.read_token(),
-            [theirs] => Err(TokenError::Version { theirs }),
+        let mut reader = Reader::new(payload);
+        match reader.u8().map_err(ends_early)? {
+            VERSION => read_token(reader),
+            theirs => Err(TokenError::Version { theirs }),
         }
     }
 }
 
-/// The unread remainder of a token's payload.
-struct Reader<'a>(&'a [u8]);
+fn ends_early(_: BytesError) -> TokenError {
+    TokenError::Senseless("it ends early")
+}
 
-impl Reader<'_> {
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], TokenError> {
-        let (head, rest) = self
-            .0
-            .split_first_chunk::<N>()
-            .ok_or(TokenError::Senseless("it ends early"))?;
-        self.0 = rest;
-        Ok(*head)
+fn read_token(mut reader: Reader<'_>) -> Result<Token, TokenError> {
+    let cluster = Id(reader.array().map_err(ends_early)?);
+    let pin = Fingerprint::from_bytes(reader.array().map_err(ends_early)?);
+    let id = Id(reader.array().map_err(ends_early)?);
+    let seed = Zeroizing::new(reader.array().map_err(ends_early)?);
+    let expires_unix_s = reader.u64().map_err(ends_early)?;
+    let address_count = reader.u8().map_err(ends_early)?;
+    if address_count == 0 || usize::from(address_count) > MAX_ADDRESSES {
+        return Err(TokenError::Senseless(
+            "it names no coordinator, or too many",
+        ));
     }
+    let addresses = (0..address_count)
+        .map(|_| read_address(&mut reader))
+        .collect::<Result<_, _>>()?;
+    if reader.remaining() > 0 {
+        return Err(TokenError::Senseless("it has trailing bytes"));
+    }
+    let token = Token {
+        cluster,
+        pin,
+        id,
+        expires_unix_s,
+        addresses,
+        seed,
+    };
+    token.coordinator_addresses()?;
+    Ok(token)
+}
 
-    fn read_token(mut self) -> Result<Token, TokenError> {
-        let cluster = Id(self.take()?);
-        let pin = Fingerprint::from_bytes(self.take()?);
-        let id = Id(self.take()?);
-        let seed = Zeroizing::new(self.take()?);
-        let expires_unix_s = u64::from_le_bytes(self.take()?);
-        let [address_count] = self.take()?;
-        if address_count == 0 || usize::from(address_count) > MAX_ADDRESSES {
-            return Err(TokenError::Senseless(
-                "it names no coordinator, or too many",
-            ));
-        }
-        let addresses = (0..address_count)
-            .map(|_| self.read_address())
-            .collect::<Result<_, _>>()?;
-        if !self.0.is_empty() {
-            return Err(TokenError::Senseless("it has trailing bytes"));
-        }
-        let token = Token {
-            cluster,
-            pin,
-            id,
-            expires_unix_s,
-            addresses,
-            seed,
-        };
-        token.coordinator_addresses()?;
-        Ok(token)
+fn read_address(reader: &mut Reader<'_>) -> Result<String, TokenError> {
+    let length = usize::from(u16::from_le_bytes(reader.array().map_err(ends_early)?));
+    let text = reader.take(length).map_err(ends_early)?;
+    if length > MAX_ADDRESS_BYTES || !text.iter().all(u8::is_ascii_graphic) {
+        return Err(TokenError::Senseless("it contains an invalid address"));
     }
-
-    fn read_address(&mut self) -> Result<String, TokenError> {
-        let length = usize::from(u16::from_le_bytes(self.take()?));
-        let (text, rest) = self
-            .0
-            .split_at_checked(length)
-            .ok_or(TokenError::Senseless("it ends early"))?;
-        self.0 = rest;
-        let is_printable = length <= MAX_ADDRESS_BYTES && text.iter().all(u8::is_ascii_graphic);
-        let text = if is_printable {
-            String::from_utf8(text.to_vec()).ok()
-        } else {
-            None
-        };
-        text.ok_or(TokenError::Senseless("it contains an invalid address"))
-    }
+    Ok(text.iter().copied().map(char::from).collect())
 }
 
 impl fmt::Debug for Token {

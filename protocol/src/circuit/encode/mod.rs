@@ -215,7 +215,7 @@ pub(crate) fn append(prefix: Vec<u8>, descriptor: &Descriptor) -> Vec<u8> {
 /// # Errors
 /// Any deviation from the canonical form: see [`DecodeError`].
 pub fn decode(bytes: &[u8]) -> Result<Descriptor, DecodeError> {
-    let mut reader = Reader(bytes);
+    let mut reader = Reader::new(bytes);
     if reader.array::<4>("magic")? != MAGIC {
         return Err(DecodeError::Magic);
     }
@@ -260,9 +260,9 @@ pub fn decode(bytes: &[u8]) -> Result<Descriptor, DecodeError> {
         }
     };
     sections.apply(&mut descriptor, kind)?;
-    if reader.0.is_empty() {
+    if reader.0.remaining() == 0 {
         Ok(descriptor)
     } else {
-        Err(DecodeError::Trailing(reader.0.len()))
+        Err(DecodeError::Trailing(reader.0.remaining()))
     }
 }

@@ -7,31 +7,26 @@ use crate::circuit::descriptor::{
     LayerSpec, NormSpec, OutputSpec, Requant, Residual, Rotary, Rotated, ScoreCap, Stop,
     TokenEmbed,
 };
+use crate::verifier::bytes;
 
-/// A cursor that holds the bytes not yet read.
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+/// A cursor whose errors name the field that was being read.
+pub(super) struct Reader<'a>(pub(super) bytes::Reader<'a>);
 
 impl<'a> Reader<'a> {
+    pub(super) fn new(bytes: &'a [u8]) -> Self {
+        Self(bytes::Reader::new(bytes))
+    }
+
     /// Reads `n` bytes. Here and below, `field` is the name to report in an error.
     pub(super) fn take(&mut self, field: &'static str, n: usize) -> Result<&'a [u8], DecodeError> {
-        let (head, tail) = self
-            .0
-            .split_at_checked(n)
-            .ok_or(DecodeError::Truncated(field))?;
-        self.0 = tail;
-        Ok(head)
+        self.0.take(n).or(Err(DecodeError::Truncated(field)))
     }
 
     pub(super) fn array<const N: usize>(
         &mut self,
         field: &'static str,
     ) -> Result<[u8; N], DecodeError> {
-        let (head, tail) = self
-            .0
-            .split_first_chunk::<N>()
-            .ok_or(DecodeError::Truncated(field))?;
-        self.0 = tail;
-        Ok(*head)
+        self.0.array().or(Err(DecodeError::Truncated(field)))
     }
 
     pub(super) fn byte(&mut self, field: &'static str) -> Result<u8, DecodeError> {
@@ -49,15 +44,16 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a length-prefixed list of at most `max` 32-bit words.
-    pub(super) fn words(
+    /// Reads a length-prefixed list of at most `max` numbers of `N` bytes each.
+    fn numbers<T, const N: usize>(
         &mut self,
         field: &'static str,
         max: usize,
-    ) -> Result<impl Iterator<Item = [u8; 4]> + use<'a>, DecodeError> {
-        let n = self.length(field, max)?;
-        let bytes = self.take(field, n.saturating_mul(4))?;
-        Ok(bytes.chunks_exact(4).filter_map(|c| c.try_into().ok()))
+        from_bytes: impl Fn([u8; N]) -> T,
+    ) -> Result<Vec<T>, DecodeError> {
+        let count = self.length(field, max)?;
+        let (numbers, _) = self.take(field, count.saturating_mul(N))?.as_chunks();
+        Ok(numbers.iter().copied().map(from_bytes).collect())
     }
 
     pub(super) fn i32_vec(&mut self, field: &'static str) -> Result<Vec<i32>, DecodeError> {
@@ -69,14 +65,11 @@ impl<'a> Reader<'a> {
         field: &'static str,
         max: usize,
     ) -> Result<Vec<i32>, DecodeError> {
-        Ok(self.words(field, max)?.map(i32::from_le_bytes).collect())
+        self.numbers(field, max, i32::from_le_bytes)
     }
 
     pub(super) fn u32_vec(&mut self, field: &'static str) -> Result<Vec<u32>, DecodeError> {
-        Ok(self
-            .words(field, MAX_CHANNELS)?
-            .map(u32::from_le_bytes)
-            .collect())
+        self.numbers(field, MAX_CHANNELS, u32::from_le_bytes)
     }
 
     /// Reads a length-prefixed activation table.
@@ -84,13 +77,7 @@ impl<'a> Reader<'a> {
         &mut self,
         field: &'static str,
     ) -> Result<Vec<i16>, DecodeError> {
-        let n = self.length(field, ACTIVATION_ROWS)?;
-        let bytes = self.take(field, n.saturating_mul(2))?;
-        Ok(bytes
-            .chunks_exact(2)
-            .filter_map(|c| c.try_into().ok())
-            .map(i16::from_le_bytes)
-            .collect())
+        self.numbers(field, ACTIVATION_ROWS, i16::from_le_bytes)
     }
 
     /// Reads the flag byte that says whether an optional field follows.
@@ -140,13 +127,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn frequencies(&mut self) -> Result<Vec<u64>, DecodeError> {
-        let count = self.length("frequencies", MAX_CHANNELS)?;
-        let bytes = self.take("frequencies", count.saturating_mul(8))?;
-        Ok(bytes
-            .chunks_exact(8)
-            .filter_map(|c| c.try_into().ok())
-            .map(u64::from_le_bytes)
-            .collect())
+        self.numbers("frequencies", MAX_CHANNELS, u64::from_le_bytes)
     }
 
     pub(super) fn decoder(

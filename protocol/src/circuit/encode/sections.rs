@@ -88,7 +88,7 @@ impl Reader<'_> {
 
     fn layer_features(&mut self) -> Result<Vec<LayerFeatures>, DecodeError> {
         let length = self.length(FEATURES_FIELD, usize::MAX)?;
-        let mut payload = Reader(self.take(FEATURES_FIELD, length)?);
+        let mut payload = Reader::new(self.take(FEATURES_FIELD, length)?);
         let layers = payload.layers(|payload| {
             let words = payload.bounded_i32_vec(FEATURES_FIELD, MAX_WORDS)?;
             LayerFeatures::from_words(&words).ok_or(INVALID_FEATURES)

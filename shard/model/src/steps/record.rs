@@ -16,6 +16,7 @@ use crate::quantise::int16::{
 };
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, LayerFeatures, SoftCap};
 use obelysk_protocol::circuit::encode::{decode, encode};
+use obelysk_protocol::verifier::bytes;
 
 const MAGIC: [u8; 4] = *b"OBKQ";
 /// Must change whenever the layout of a record or the numerical result of a step changes.
@@ -117,15 +118,13 @@ impl Writer {
 }
 
 /// The unread part of a payload.
-struct Reader<'a>(&'a [u8]);
+struct Reader<'a>(bytes::Reader<'a>);
 
 type ParseResult<T> = Result<T, &'static str>;
 
 impl Reader<'_> {
     fn read_array<const N: usize>(&mut self) -> ParseResult<[u8; N]> {
-        let (first, rest) = self.0.split_first_chunk().ok_or("it is too short")?;
-        self.0 = rest;
-        Ok(*first)
+        self.0.array().or(Err("it is too short"))
     }
 
     fn read_values<T, const N: usize>(
@@ -133,17 +132,9 @@ impl Reader<'_> {
         count: usize,
         from_bytes: impl Fn([u8; N]) -> T,
     ) -> ParseResult<Vec<T>> {
-        let (first, rest) = self
-            .0
-            .split_at_checked(count.saturating_mul(N))
-            .ok_or("it is too short")?;
-        self.0 = rest;
-        Ok(first
-            .as_chunks()
-            .0
-            .iter()
-            .map(|&bytes| from_bytes(bytes))
-            .collect())
+        let bytes = self.0.take(count.saturating_mul(N));
+        let (values, _) = bytes.or(Err("it is too short"))?.as_chunks();
+        Ok(values.iter().copied().map(from_bytes).collect())
     }
 
     /// Reads a finite, non-negative number.
@@ -228,7 +219,7 @@ impl Plan {
         payload: impl FnOnce(&mut Reader<'_>) -> ParseResult<T>,
     ) -> Result<T, StepError> {
         let parsed = verified_body(record).and_then(|body| {
-            let mut reader = Reader(body);
+            let mut reader = Reader(bytes::Reader::new(body));
             if reader.read_array()? != [kind as u8]
                 || reader.read_array()? != (segment as u32).to_le_bytes()
             {
@@ -238,7 +229,7 @@ impl Plan {
                 return Err("it was made for another model, text or options");
             }
             let value = payload(&mut reader)?;
-            if reader.0.is_empty() {
+            if reader.0.remaining() == 0 {
                 Ok(value)
             } else {
                 Err("it is too long")
@@ -401,7 +392,7 @@ impl Plan {
             let is_capped =
                 segment + 1 == self.segments() && proved_logit_cap(self.config()).is_some();
             let logit_cap = is_capped.then(|| reader.read_cap()).transpose()?;
-            let Ok(Descriptor::Language(model)) = decode(std::mem::take(&mut reader.0)) else {
+            let Ok(Descriptor::Language(model)) = decode(reader.0.rest()) else {
                 return Err("it does not describe a 16-bit decoder");
             };
             let expected = Int16Model {
