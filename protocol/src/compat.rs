@@ -212,7 +212,6 @@ pub(crate) mod verifier_aggregate {
 }
 
 pub(crate) mod verifier_hiding {
-    pub use crate::verifier::earlier_formats::verify_padded;
     pub use crate::verifier::hiding::PendingClaims as Claimed;
     pub use crate::verifier::hiding::check_pad_capacity as check_room;
     pub use crate::verifier::hiding::max_pads as pad_room;
@@ -271,6 +270,27 @@ pub(crate) mod verifier_hiding {
         proof: &SegmentProof,
     ) -> Result<(), VerifyError> {
         verify_padded(t, model, mode, input, index, root, proof)
+    }
+
+    #[doc(hidden)]
+    pub fn verify_padded<S: HashSuite>(
+        t: &mut Transcript<S>,
+        model: &Registered,
+        mode: u8,
+        input: &SegmentInput<'_, Affine>,
+        index: usize,
+        root: Digest,
+        proof: &SegmentProof,
+    ) -> Result<(), VerifyError> {
+        crate::verifier::earlier_formats::verify_padded(
+            t,
+            &model.into(),
+            mode,
+            input,
+            index,
+            root,
+            proof,
+        )
     }
 }
 

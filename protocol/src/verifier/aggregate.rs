@@ -2,37 +2,33 @@
 //! requires a security level (`docs/specification/soundness.md` §6). Groups share only the seed and
 //! the values of their boundaries.
 //!
-//! This module also exports the steps that provers and a cluster's checker repeat.
+//! This module also exports the released functions that provers and checkers called.
 
-pub use super::boundary::{
-    boundary_count, boundary_point, input_for_segment, input_for_span, segment_before,
-};
 use super::bytes::Reader;
 use super::cache::VerifierCache;
 use super::error::VerifyError;
-use super::groups::{self, GroupInstance, ProofLayout};
-pub use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
+use super::groups::{GroupInstance, GroupProof, verify_groups};
 use super::mode::Mode;
-use super::proof::{Header, Proof};
-use super::registered::Registered;
+use super::proof::Header;
+use super::registration::Registration;
 use super::seed::open_statement_with;
-pub use super::seed::{
-    absorb_closing, absorb_roots, input_digest, main_transcript, open_statement,
-};
-use super::source::{ByteSource, MemorySource, ProofSource, malformed};
-pub use super::span::{
-    VerifiedFork, oracle_claims, segment_fork, verify_claims, verify_segment,
-    verify_segment_opening,
-};
-pub use super::statement::{LazyStatement, Statement, StatementView, check_input, check_suite};
-use super::{earlier_formats, soundness};
-use crate::circuit::input::HIDDEN_ID;
+use super::soundness;
+use super::source::{ByteSource, ProofSource, malformed};
 use crate::circuit::{PublicInput, Sequence};
 use crate::transcript::{Digest, HashSuite, Seed, Transcript};
-use std::ops::Range;
 
+pub use super::adapters::{
+    Statement, boundary_count, boundary_point, check_suite, input_digest, input_for_segment,
+    input_for_span, main_transcript, open_statement, oracle_claims, read_proof, segment_before,
+    verify, verify_bytes, verify_claims, verify_reduced, verify_registered, verify_sampled,
+    verify_secure, verify_segment, verify_segment_opening,
+};
 #[doc(hidden)]
 pub use super::earlier_formats::{next_start, verify_aggregated};
+pub use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
+pub use super::seed::{absorb_closing, absorb_roots};
+pub use super::span::{VerifiedFork, segment_fork};
+pub use super::statement::{LazyStatement, StatementView, check_input};
 #[doc(hidden)]
 pub use crate::compat::verifier_aggregate::*;
 
@@ -72,17 +68,11 @@ impl Accepted {
 
 /// Checks a proof's equations and its security level, whatever it states. It applies no policy: the
 /// statement may hide tokens, and with token lists its completions need not be the model's own.
-#[doc(hidden)]
-pub fn verify_secure<S: HashSuite>(
-    model: &Registered,
-    bytes: &[u8],
-) -> Result<Accepted, VerifyError> {
-    verify_secure_with::<S>(model, bytes, None)
-}
-
-/// Like [`verify_secure`], with an optional cache.
-pub(super) fn verify_secure_with<S: HashSuite>(
-    model: &Registered,
+///
+/// # Errors
+/// As [`verify_bytes`], except for hidden text and token lists.
+pub fn check_proof<S: HashSuite>(
+    model: &Registration<'_>,
     bytes: &[u8],
     cache: Option<&VerifierCache>,
 ) -> Result<Accepted, VerifyError> {
@@ -101,24 +91,20 @@ pub(super) fn verify_secure_with<S: HashSuite>(
     Ok(accepted)
 }
 
-/// Verifies a proof while it parses it, and adds its segments and its opening to `parsed`.
-fn parse_and_verify<S: HashSuite>(
-    model: &Registered,
+/// Verifies a proof while it parses it, and adds its pieces to `pieces`.
+pub(super) fn parse_and_verify<S: HashSuite>(
+    model: &Registration<'_>,
     bytes: &[u8],
     cache: Option<&VerifierCache>,
-    parsed: Option<&mut Proof>,
+    pieces: Option<&mut Vec<GroupProof>>,
 ) -> Result<Accepted, VerifyError> {
     let mut reader = Reader::new(bytes);
     // The header has the statement and all commitments, which determine the seed.
     let header = Header::read(&mut reader).map_err(malformed)?;
     let (statement, transcript, seed) = open_statement_with::<S>(model, &header, cache)?;
     // The rest is parsed one span at a time, in the lengths that its circuit prescribes.
-    let parts = &mut ByteSource {
-        reader: &mut reader,
-        model,
-        parsed,
-    };
-    let accepted = verify_groups::<S>(model, &header, statement, transcript, seed, parts)?;
+    let parts = &mut ByteSource::new(&mut reader, pieces);
+    let accepted = verify_parts::<S>(model, &header, statement, transcript, seed, parts)?;
     // Trailing bytes would give one proof many encodings.
     match reader.remaining() {
         0 => Ok(accepted),
@@ -128,50 +114,23 @@ fn parse_and_verify<S: HashSuite>(
     }
 }
 
-/// Verifies the groups in order.
-fn verify_groups<'a, S: HashSuite>(
-    model: &Registered,
+/// Verifies everything that follows the header.
+pub(super) fn verify_parts<S: HashSuite>(
+    model: &Registration<'_>,
     header: &Header,
     statement: LazyStatement,
     mut transcript: Transcript<S>,
     seed: Seed,
-    parts: &mut dyn ProofSource<'a>,
+    parts: &mut dyn ProofSource,
 ) -> Result<Accepted, VerifyError> {
+    let layout = model.layout(statement.input.tokens());
+    let groups = GroupInstance::all(model, header, &statement, seed, &layout);
+    // The registration fixes the format, so a prover cannot choose it. An earlier one has one group.
+    let security_bits = match model.earlier_format() {
+        None => verify_groups(&mut transcript, &groups, parts)?,
+        Some(format) => format.verify(&mut transcript, header, &groups[0], parts)?,
+    };
     let mode = statement.mode;
-    let limbs = model.descriptor.boundary_columns(statement.input.tokens());
-    // Neighbours read the same values of the header, so they cannot disagree about their boundary.
-    let mut boundaries =
-        (0..).map(|span| SegmentBoundaries::select(&header.boundaries, limbs, span));
-    let mut security_bits = f64::INFINITY;
-    for group in ProofLayout::new(model, &statement.input).groups() {
-        // `open_statement` has checked the number of roots.
-        let root = |span: &Range<usize>| {
-            header.roots[if model.is_joint() {
-                group.index()
-            } else {
-                span.start
-            }]
-        };
-        let instance = GroupInstance {
-            model,
-            statement: &statement,
-            seed,
-            group,
-            roots: group.spans().iter().map(root).collect(),
-            boundaries: boundaries.by_ref().take(group.spans().len()).collect(),
-        };
-        let bits = if model.is_grouped() {
-            // A group is opened in a fork of its own, so that no group waits for another.
-            let mut fork = groups::group_fork::<S>(model, &seed, group.index());
-            let bits = groups::verify_group(&mut fork, &instance, parts)?;
-            absorb_closing(&mut transcript, &fork.digest());
-            bits
-        } else {
-            earlier_formats::verify_single_group(&mut transcript, &instance, parts)?
-        };
-        // A forger needs to win only one challenge, so the weakest one counts.
-        security_bits = soundness::weaker(security_bits, bits);
-    }
     let PublicInput {
         ids,
         sequences,
@@ -187,59 +146,20 @@ fn verify_groups<'a, S: HashSuite>(
     })
 }
 
-/// Parses a proof of either format, with all values that its bytes leave out. Deriving them takes
-/// the proof's challenges, so this also checks its equations. It is not a verdict: it enforces no
-/// security level and no policy.
+/// Parses a proof into its header and its pieces, with all values that its bytes leave out. Deriving
+/// them takes the proof's challenges, so this also checks its equations. It is not a verdict: it
+/// enforces no security level and no policy.
 ///
 /// # Errors
-/// [`VerifyError::Malformed`] if the bytes are not a canonical proof; otherwise as for [`verify`].
-pub fn read_proof<S: HashSuite>(model: &Registered, bytes: &[u8]) -> Result<Proof, VerifyError> {
-    let mut proof = Proof {
-        header: Header::read(&mut Reader::new(bytes)).map_err(malformed)?,
-        segments: Vec::new(),
-        opening: None,
-    };
-    parse_and_verify::<S>(model, bytes, None, Some(&mut proof))?;
-    Ok(proof)
-}
-
-/// Parses and verifies a serialised proof. It also accepts sampled completions (see
-/// [`verify_sampled`]), and never panics on any bytes.
-///
-/// # Errors
-/// - [`VerifyError::Malformed`] if the bytes are not a canonical proof.
-/// - [`VerifyError::Hiding`] if the weights are masked but the circuits rely on checked weights.
-/// - [`VerifyError::Security`] if the model's parameters give less than [`MINIMUM_SECURITY_BITS`].
-/// - [`VerifyError::HiddenText`] if the proof hides tokens; use [`super::text::verify`] for those.
-/// - [`VerifyError::Input`] if the proof has token lists; use [`super::verify`] for those.
-/// - Otherwise as for [`verify`].
-pub fn verify_bytes<S: HashSuite>(
-    model: &Registered,
+/// [`VerifyError`] if the bytes are not a canonical proof, or an equation does not hold.
+pub fn read_pieces<S: HashSuite>(
+    model: &Registration<'_>,
     bytes: &[u8],
-) -> Result<Accepted, VerifyError> {
-    verify_secure::<S>(model, bytes)
-        .and_then(reject_lists)
-        .and_then(reject_hidden_text)
-}
-
-/// Like [`super::verify`] with the default options, but returns no warnings.
-///
-/// # Errors
-/// As for [`verify_bytes`], and [`VerifyError::Drawn`] for a sampled completion.
-pub fn verify_registered(model: &Registered, bytes: &[u8]) -> Result<Accepted, VerifyError> {
-    verify_sampled(model, bytes)?.greedy()
-}
-
-/// Like [`super::verify`] with any sampling allowed, but returns no warnings.
-///
-/// # Errors
-/// As [`verify_bytes`].
-///
-/// # Soundness
-/// The party that chooses the seed can try many and keep the completion it prefers. The caller must
-/// check [`Sequence::sampling`] and consider who chose the seed.
-pub fn verify_sampled(model: &Registered, bytes: &[u8]) -> Result<Accepted, VerifyError> {
-    super::text::verify(model, bytes).and_then(reject_hidden_text)
+) -> Result<(Header, Vec<GroupProof>), VerifyError> {
+    let header = Header::read(&mut Reader::new(bytes)).map_err(malformed)?;
+    let mut pieces = Vec::new();
+    parse_and_verify::<S>(model, bytes, None, Some(&mut pieces))?;
+    Ok((header, pieces))
 }
 
 /// Rejects a statement with token lists, whose completions need not be the model's own. Only
@@ -253,61 +173,4 @@ pub(super) fn reject_lists(accepted: Accepted) -> Result<Accepted, VerifyError> 
          accept only plain exact answers: use `obelysk verify`"
             .to_owned(),
     ))
-}
-
-fn reject_hidden_text(accepted: Accepted) -> Result<Accepted, VerifyError> {
-    if accepted.ids.contains(&HIDDEN_ID) {
-        Err(VerifyError::HiddenText)
-    } else {
-        Ok(accepted)
-    }
-}
-
-/// Checks the equations of a parsed proof, for tests on toy models. It does not enforce a security
-/// level: use [`super::verify`] for a verdict.
-///
-/// # Errors
-/// Returns a [`VerifyError`], which names the segment if the failure is within one.
-///
-/// # Soundness
-/// The security level is the minimum of [`soundness::budget`]. This function only reports it,
-/// whereas [`verify_bytes`] rejects models registered below [`MINIMUM_SECURITY_BITS`]. The
-/// statement is about the registration that the caller passes and trusts.
-#[doc(hidden)]
-pub fn verify<S: HashSuite>(model: &Registered, proof: &Proof) -> Result<Accepted, VerifyError> {
-    let (statement, transcript, seed) = open_statement::<S>(model, &proof.header)?;
-    let found = proof.segments.len();
-    if model.is_grouped() && proof.opening.is_some() {
-        return Err(malformed("an opening follows the last group"));
-    }
-    let expected = ProofLayout::new(model, &statement.input).spans().count();
-    if found != expected {
-        return Err(VerifyError::Count {
-            step: "segments",
-            found,
-            expected,
-        });
-    }
-    verify_groups::<S>(
-        model,
-        &proof.header,
-        statement,
-        transcript,
-        seed,
-        &mut MemorySource::new(proof),
-    )
-    .and_then(reject_lists)
-}
-
-/// Like [`verify_bytes`], but without the minimum security level, which is what "reduced" means
-/// here. Meant for tests on toy models whose weak parameters make forgeries cheap to attempt.
-///
-/// # Errors
-/// As [`verify_bytes`].
-#[doc(hidden)]
-pub fn verify_reduced<S: HashSuite>(
-    model: &Registered,
-    bytes: &[u8],
-) -> Result<Accepted, VerifyError> {
-    parse_and_verify::<S>(model, bytes, None, None).and_then(reject_lists)
 }

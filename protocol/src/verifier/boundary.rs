@@ -5,9 +5,8 @@
 //! That value occurs once in the proof, so the copies must be equal.
 
 use super::final_sumcheck::RowShape;
-use super::groups::ProofLayout;
 use super::instance::SegmentBoundaries;
-use super::registered::Registered;
+use super::registration::Registration;
 use super::segment::{Boundary, SegmentInput};
 use super::statement::StatementView;
 use crate::PROTOCOL_VERSION;
@@ -23,7 +22,7 @@ use std::ops::Range;
 pub fn boundary_point<S: HashSuite>(
     seed: &Seed,
     statement: &impl StatementView,
-    model: &Registered,
+    model: &Registration<'_>,
     segment_index: usize,
 ) -> Vec<QM31> {
     // The point depends only on the seed, so neither side waits for the other. Two different states
@@ -44,7 +43,7 @@ pub fn boundary_point<S: HashSuite>(
 /// Returns a span's view of the statement: its circuit, its two boundaries and the claimed output.
 #[must_use]
 pub fn input_for_span<'a, S: HashSuite>(
-    model: &Registered,
+    model: &Registration<'_>,
     statement: &'a impl StatementView,
     seed: &Seed,
     span: Range<usize>,
@@ -71,36 +70,16 @@ pub fn input_for_span<'a, S: HashSuite>(
         output: &statement.input().output,
         shape: RowShape {
             h: usize::from(model.descriptor.row_log()),
-            g_fold: u32::from(model.security.g_fold),
+            g_fold: u32::from(model.params.g_fold),
         },
     }
-}
-
-/// Like [`input_for_span`], for a span of one segment.
-#[must_use]
-pub fn input_for_segment<'a, S: HashSuite>(
-    model: &Registered,
-    statement: &'a impl StatementView,
-    seed: &Seed,
-    index: usize,
-    circuit: &'a Circuit,
-    boundaries: SegmentBoundaries<'_>,
-) -> SegmentInput<'a> {
-    input_for_span::<S>(
-        model,
-        statement,
-        seed,
-        index..index + 1,
-        circuit,
-        boundaries,
-    )
 }
 
 /// Returns the number of boundary values in a proof for this input: one per column of each boundary
 /// between spans, and one more if tokens are hidden.
 #[must_use]
-pub fn boundary_count(model: &Registered, input: &PublicInput) -> usize {
-    (ProofLayout::new(model, input).spans().count() - 1)
+pub fn boundary_count(model: &Registration<'_>, input: &PublicInput) -> usize {
+    (model.layout(input.tokens()).spans().count() - 1)
         * model.descriptor.boundary_columns(input.tokens())
         + input.text_values()
 }
@@ -109,20 +88,20 @@ pub fn boundary_count(model: &Registered, input: &PublicInput) -> usize {
 /// the boundary is the column of hidden tokens if there are any.
 pub(super) fn boundary_vars(
     statement: &impl StatementView,
-    model: &Registered,
+    model: &Registration<'_>,
     segment_index: usize,
 ) -> usize {
     let text = (segment_index == model.segments(statement.input()).count() - 1)
         .then(|| statement.input().text_vars())
         .flatten();
-    text.unwrap_or_else(|| statement.boundary_vars(model))
+    text.unwrap_or_else(|| model.descriptor.boundary_vars(statement.input().tokens()))
 }
 
 /// Returns the index of the previous segment. The last segment precedes the first, because hidden
 /// tokens form a boundary between them. Proofs with hidden tokens have no passes.
 #[must_use]
-pub fn segment_before(model: &Registered, index: usize) -> usize {
+pub fn segment_before(model: &Registration<'_>, index: usize) -> usize {
     index
         .checked_sub(1)
-        .unwrap_or(segment_count(&model.descriptor) - 1)
+        .unwrap_or(segment_count(model.descriptor) - 1)
 }

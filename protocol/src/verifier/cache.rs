@@ -6,8 +6,7 @@ mod tests;
 
 use super::error::VerifyError;
 use super::groups::SpanCircuit;
-use super::mode::Mode;
-use super::registered::Registered;
+use super::registration::Registration;
 use super::seed::RegistrationHashes;
 use super::statement::LazyStatement;
 use crate::circuit::LayerForm;
@@ -29,7 +28,7 @@ const DEFAULT_MAX_BYTES: usize = 128 << 20;
 ///
 /// # Soundness
 /// Circuits are found by model id. Verdicts are the same as without a cache if every registration
-/// equals its own encoding, as those from [`Registered::read`] do.
+/// equals its own encoding, as those from [`Registered::read`](super::registered::Registered::read) do.
 #[derive(Clone)]
 pub struct VerifierCache {
     max_bytes: usize,
@@ -55,7 +54,7 @@ struct HashedRegistration {
 #[derive(PartialEq, Eq)]
 struct StatementKey {
     model_id: Digest,
-    mode: Mode,
+    mode: u8,
     shape: TextShape,
     form: LayerForm,
     short_block: Option<ShortBlock>,
@@ -151,7 +150,7 @@ impl VerifierCache {
     /// Returns the same as [`SpanCircuit::build`].
     pub(super) fn span_circuit(
         &self,
-        model: &Registered,
+        model: &Registration<'_>,
         statement: &LazyStatement,
         span: &Range<usize>,
     ) -> Result<Arc<SpanCircuit>, VerifyError> {
@@ -183,7 +182,7 @@ impl VerifierCache {
         };
         let key = StatementKey {
             model_id: statement.model_id,
-            mode: statement.mode,
+            mode: statement.mode as u8,
             shape: TextShape::of(input),
             form: model.layer_form(input.tokens()),
             short_block,

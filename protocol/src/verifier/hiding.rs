@@ -19,7 +19,7 @@
 
 mod aggregated;
 
-pub use aggregated::{BatchedFork, BatchedPads, verify_batched_fork};
+pub use aggregated::{BatchedFork, verify_batched_fork};
 
 use super::affine::{Affine, Equations, MAX_FACTORS, Padded, padded};
 use super::boundary;
@@ -27,12 +27,11 @@ use super::bytes::{BytesError, Reader, put_count, put_felts};
 use super::error::VerifyError;
 use super::instance::SegmentBoundaries;
 use super::line::{LineProof, multiplied};
-use super::mode::Mode;
 use super::opening::{
     GrindingRound, OpeningError, OpeningParams, OpeningShape, OracleClaim, ReducedOracle,
     absorb_statement, reduce_rows,
 };
-use super::registered::Registered;
+use super::registration::Registration;
 use super::segment::{self, Boundary, ClaimsProof, SegmentInput};
 use super::span::{check_registered, oracle_claims};
 use super::statement::StatementView;
@@ -42,10 +41,14 @@ use crate::field::{QM31, RoundPoly};
 use crate::transcript::{Digest, ForkKind, HashSuite, Seed, Transcript, fork};
 
 #[doc(hidden)]
+pub use super::adapters::{
+    BatchedPads, boundary_weight, check_supported, padded_input, reduce_claims, with_mask_column,
+};
+#[doc(hidden)]
 pub use crate::compat::verifier_hiding::*;
 
 /// The part of a segment's proof that exists only with pads, in addition to the claims and the
-/// opening. For a segment without its own opening, read it with [`BatchedPads::from_stored`].
+/// opening.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PadsProof {
     /// The inverse of the lookups' common denominator, minus its pad.
@@ -57,9 +60,14 @@ pub struct PadsProof {
 impl PadsProof {
     /// Appends the canonical encoding.
     pub fn write(&self, out: &mut Vec<u8>) {
+        self.write_with(None, out);
+    }
+
+    /// Like [`Self::write`], with σ at the end of the list of the lines' points.
+    pub(super) fn write_with(&self, sigma: Option<QM31>, out: &mut Vec<u8>) {
         put_felts(out, std::iter::once(&self.inverse).chain(&self.line.lower));
-        put_count(out, self.line.masked.len());
-        put_felts(out, &self.line.masked);
+        put_count(out, self.line.masked.len() + usize::from(sigma.is_some()));
+        put_felts(out, self.line.masked.iter().chain(&sigma));
     }
 
     /// Reads the encoding produced by [`Self::write`].
@@ -83,7 +91,7 @@ impl PadsProof {
 /// Adds the mask column to the circuit if the model's proofs use pads. It is a full row of random
 /// cells that no constraint reads.
 #[must_use]
-pub fn with_mask_column(model: &Registered, mut circuit: Circuit) -> Circuit {
+pub fn add_mask_column(model: &Registration<'_>, mut circuit: Circuit) -> Circuit {
     if model.epoch.is_some() {
         circuit.columns.push(Column {
             name: "mask".to_owned(),
@@ -112,10 +120,10 @@ pub fn equation_count(circuit: &Circuit) -> usize {
 /// neighbouring segments share. If a prover knew it before committing, it could shift the hidden
 /// state by a constant.
 #[must_use]
-pub fn boundary_weight<S: HashSuite>(
+pub fn boundary_pad_weight<S: HashSuite>(
     seed: &Seed,
     statement: &impl StatementView,
-    model: &Registered,
+    model: &Registration<'_>,
     boundary_index: usize,
 ) -> QM31 {
     let mut transcript = fork::<S>(
@@ -132,11 +140,11 @@ pub fn boundary_weight<S: HashSuite>(
     transcript.draw("boundary.mask")
 }
 
-/// Like [`boundary::input_for_segment`], but each boundary value is a form: the sent value minus
-/// [`boundary_weight`] times a pad.
+/// Like [`boundary::input_for_span`] for one segment, but each boundary value is a form: the sent value minus
+/// [`boundary_pad_weight`] times a pad.
 #[must_use]
-pub fn padded_input<'a, S: HashSuite>(
-    model: &Registered,
+pub fn input_with_pads<'a, S: HashSuite>(
+    model: &Registration<'_>,
     statement: &'a impl StatementView,
     seed: &Seed,
     index: usize,
@@ -149,10 +157,17 @@ pub fn padded_input<'a, S: HashSuite>(
         output,
         shape,
         ..
-    } = boundary::input_for_segment::<S>(model, statement, seed, index, circuit, boundaries);
+    } = boundary::input_for_span::<S>(
+        model,
+        statement,
+        seed,
+        index..index + 1,
+        circuit,
+        boundaries,
+    );
     let mut pad_indices = 0..;
     let mut with_pads = |boundary: Boundary, boundary_index: usize| {
-        let weight = boundary_weight::<S>(seed, statement, model, boundary_index);
+        let weight = boundary_pad_weight::<S>(seed, statement, model, boundary_index);
         let form = |constant| Affine {
             constant,
             ..Affine::pad(pad_indices.next().unwrap_or(u32::MAX)) * -weight
@@ -196,9 +211,9 @@ pub fn shared_pads(input: &SegmentInput<'_, Affine>) -> u32 {
 ///
 /// # Soundness
 /// As for [`segment::reduce`]. The returned claims and equations must still be proved.
-pub fn reduce_claims<S: HashSuite>(
+pub fn reduce_padded_claims<S: HashSuite>(
     transcript: &mut Transcript<S>,
-    model: &Registered,
+    model: &Registration<'_>,
     input: &SegmentInput<'_, Affine>,
     index: usize,
     root: Digest,
@@ -280,28 +295,21 @@ pub fn check_pad_capacity(
     )))
 }
 
-/// Checks that proofs of this model in this mode can use pads.
+/// Checks that proofs of this model can use pads.
 ///
 /// # Errors
-/// [`VerifyError::Input`] for an unknown mode, or unless the model is an int16 decoder with hidden
-/// weights and without committed function tables.
-pub fn check_supported(model: &Registered, mode: u8) -> Result<(), VerifyError> {
-    let reject = |reason: &str| Err(VerifyError::Input(reason.to_owned()));
-    if !model
-        .descriptor
-        .int16()
-        .is_some_and(|decoder| decoder.hidden_weights)
-        || model.tables.is_some()
-    {
-        return reject(
-            "only 16-bit decoders can be registered with hidden weights: register this model \
-             without them",
-        );
+/// [`VerifyError::Input`] unless the model is an int16 decoder with hidden weights and without
+/// committed function tables.
+pub fn check_model(model: &Registration<'_>) -> Result<(), VerifyError> {
+    let decoder = model.descriptor.int16();
+    if decoder.is_some_and(|decoder| decoder.hidden_weights) && model.tables.is_none() {
+        return Ok(());
     }
-    match Mode::from_id(mode) {
-        Some(_) => Ok(()),
-        None => reject(&format!("there is no mode {mode}")),
-    }
+    Err(VerifyError::Input(
+        "only 16-bit decoders can be registered with hidden weights: register this model without \
+         them"
+            .to_owned(),
+    ))
 }
 
 pub(super) fn opening_error(error: OpeningError) -> VerifyError {

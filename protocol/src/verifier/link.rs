@@ -10,15 +10,14 @@
 use super::affine::{Affine, Padded};
 use super::bytes::{BytesError, Reader, put_felts};
 use super::error::VerifyError;
-use super::hiding::check_supported;
-use super::joint;
-use super::mode::MODE_FORKED;
+use super::hiding::check_model;
 use super::opening::{
     Claim, CombinedProof, Form, MaskedClaims, OpeningError, OpeningProof, OpeningShape,
     OracleClaim, OracleShape, ReducedOracle, absorb_statement, masked_bits, reduce_rows, row_vars,
     stretched_bits, verify_masked_in,
 };
 use super::registered::Registered;
+use super::registration::Registration;
 use super::segment::registered_rows;
 use super::soundness::{is_sufficient, weaker};
 use crate::circuit::{self, PublicInput, Sequence, exp_tables, segment_count};
@@ -31,8 +30,8 @@ const VERSION: u32 = 1;
 
 /// The statement of a link: two registrations that are claimed to have the same weights.
 pub struct Link<'a> {
-    old: &'a Registered,
-    new: &'a Registered,
+    old: Registration<'a>,
+    new: Registration<'a>,
     /// The index and the number of weight rows of each segment that has weights.
     pub segments: Vec<(usize, usize)>,
 }
@@ -60,7 +59,7 @@ impl<'a> Link<'a> {
     pub fn new(old: &'a Registered, new: &'a Registered) -> Result<Self, VerifyError> {
         let reject = |reason: &str| Err(VerifyError::Input(reason.to_owned()));
         for model in [old, new] {
-            check_supported(model, MODE_FORKED)?;
+            check_model(&model.into())?;
             if model.epoch.is_none() {
                 return reject(
                     "only registrations with hidden weights can be linked: for other \
@@ -106,7 +105,11 @@ impl<'a> Link<'a> {
             }
             segments.extend(rows.map(|rows| (segment, rows)));
         }
-        Ok(Self { old, new, segments })
+        Ok(Self {
+            old: old.into(),
+            new: new.into(),
+            segments,
+        })
     }
 
     /// Returns the initial transcript, which has absorbed both registrations and the root of the
@@ -169,18 +172,12 @@ impl<'a> Link<'a> {
                 claim: Claim::Point { r, value },
             }
         };
-        let root_of = |model: &Registered, segment: usize| {
-            model
-                .roots
-                .get(segment)
-                .copied()
-                .flatten()
-                .unwrap_or_default()
-        };
+        let root_of =
+            |model: &Registration<'_>, segment| model.weight_root(segment).unwrap_or_default();
         let registered_trees = (0..)
             .zip(&self.segments)
             .flat_map(|(pad, &(segment, rows))| {
-                [self.old, self.new].map(|model| (pad, (root_of(model, segment), rows)))
+                [&self.old, &self.new].map(|model| (pad, (root_of(model, segment), rows)))
             });
         registered_trees
             .chain([(self.segments.len() as u32, (root, 1))])
@@ -291,9 +288,9 @@ pub fn verify<S: HashSuite>(
     let link = Link::new(old, new)?;
     let proof = LinkProof::read(&link, bytes)?;
     // The opening tells joint trees apart by their roots.
-    for model in [old, new] {
-        for weights in model.group_roots() {
-            joint::check_roots(model, weights, proof.root)?;
+    for model in [&link.old, &link.new] {
+        for weights in model.groups.iter().filter_map(|group| group.weight_root) {
+            model.check_roots(weights, proof.root)?;
         }
     }
     let params = new.opening();

@@ -10,12 +10,13 @@
 //!
 //! # The way of a proof
 //!
-//! 1. [`verify`] is the entry point. It takes a [registration](registered) and a [proof], and
-//!    applies the caller's policy to what was proved. [`aggregate`] runs the other steps.
-//! 2. `seed.rs` checks the [statement], absorbs all commitments and draws the seed.
-//! 3. [`groups`] divides the proof into groups and spans. `boundary.rs` makes each span's input
-//!    equal the output of the one before it.
-//! 4. `span.rs` and [`segment`] reduce a span's circuit to one claim per oracle: [`logup`] for
+//! 1. [`verify`] is the entry point. It takes a [registration's file](registered) and a [proof], and
+//!    applies the caller's policy to what was proved. [`aggregate`] runs the other steps on a
+//!    [`Registration`], which has the groups and the roots of their weights.
+//! 2. [`seed`] checks the [statement], absorbs all commitments and draws the seed.
+//! 3. [`groups`] divides the proof into one piece per group, and each into spans. [`boundary`] makes
+//!    each span's input equal the output of the one before it.
+//! 4. [`span`] and [`segment`] reduce a span's circuit to one claim per oracle: [`logup`] for
 //!    lookups, [`product`] for matrix products, [`plan`] and [`final_sumcheck`] for constraints.
 //! 5. [`opening`] proves all claims of a group at once, in its *aggregated opening*. The oracles
 //!    are encoded with the circle [`code`], and share the group's two [joint trees](joint).
@@ -30,7 +31,8 @@
 //! | more security than the field's size allows | [`stretching`] |
 //! | many proofs of one model | [`VerifierCache`] |
 //! | contracts | [`tables`] |
-//! | proofs without layer groups | [`earlier_formats`] |
+//! | proofs without layer groups, and modes | [`earlier_formats`], to which [`aggregate`] turns after step 2 |
+//! | the released structs, and functions that take them | `adapters` |
 //!
 //! # Overflow
 //!
@@ -41,7 +43,7 @@
 mod adapters;
 pub mod affine;
 pub mod aggregate;
-mod boundary;
+pub mod boundary;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod bytes;
 mod cache;
@@ -57,8 +59,8 @@ pub mod line;
 pub mod link;
 pub mod logup;
 pub mod merkle;
-pub mod mode;
 pub mod opening;
+#[deny(clippy::arithmetic_side_effects)]
 pub mod params;
 pub mod plan;
 pub mod points;
@@ -67,13 +69,15 @@ pub mod product;
 pub mod proof;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod registered;
+#[deny(clippy::arithmetic_side_effects)]
+pub mod registration;
 mod score;
-mod seed;
+pub mod seed;
 pub mod segment;
 pub mod size;
 pub mod soundness;
 mod source;
-mod span;
+pub mod span;
 #[deny(clippy::arithmetic_side_effects)]
 pub mod statement;
 pub mod stretching;
@@ -86,7 +90,9 @@ pub mod value;
 pub mod verdict;
 
 pub use cache::VerifierCache;
+pub use earlier_formats::mode;
 pub use error::VerifyError;
+pub use registration::Registration;
 pub use score::{CompletionScore, TokenLogprob, TokenScore};
 pub use tolerance::{Tolerance, ToleranceError};
 pub use verdict::{Rejection, SamplingPolicy, Verdict, VerifyOptions, Warning, verify};

@@ -1,5 +1,14 @@
 //! Defines the parameters that a registration fixes for all its proofs.
 
+use super::opening::OpeningParams;
+use crate::circuit::descriptor::Descriptor;
+
+/// A row's random tail is `2^-TAIL_LOG` times as long as the row, which is more positions than one
+/// proof opens.
+pub(super) const TAIL_LOG: u32 = 4;
+/// Number of symbols in a salt, 31 bits each.
+pub(super) const SALT_SYMBOLS: u32 = 5;
+
 /// The security parameters of a model's proofs, and the variants of the protocol that they use. The
 /// model id covers them, so nothing at run time can change them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,4 +32,23 @@ pub struct ProofParams {
 impl ProofParams {
     /// The largest valid [`Self::g_seed`]. Nobody can grind that many bits.
     pub const MAX_G_SEED: u8 = 63;
+
+    /// Returns the opening parameters of a model. `h` is log2 of the length of a committed row.
+    pub(super) fn opening(self, descriptor: &Descriptor, is_hidden: bool) -> OpeningParams {
+        let h = u32::from(descriptor.row_log());
+        // `h` comes from an untrusted file, so the shift is checked. Invalid row lengths are
+        // rejected when the circuits are built.
+        let tail = 1u32
+            .checked_shl(h.saturating_sub(TAIL_LOG))
+            .unwrap_or_default();
+        OpeningParams {
+            h,
+            tail: if is_hidden { tail } else { 0 },
+            salt: if is_hidden { SALT_SYMBOLS } else { 0 },
+            blowup_log: u32::from(descriptor.blowup_log()),
+            queries: usize::from(self.queries),
+            g_fold: u32::from(self.g_fold),
+            g_query: u32::from(self.g_query),
+        }
+    }
 }

@@ -6,13 +6,11 @@
 //! header, so almost nothing is length-prefixed and every proof has exactly one encoding.
 
 use super::bytes::{BytesError, Reader, put_felts};
+use super::earlier_formats::JOINT_PROOF_VERSION;
 use super::final_sumcheck::{FinalProof, point_len, value_rows};
 use super::groups::GROUPS_PROOF_VERSION;
 use super::hiding::PadsProof;
-use super::joint::{JOINT_PROOF_VERSION, write_compact_segment};
 use super::logup::GkrLayer;
-use super::mode::Mode;
-pub use super::mode::{MODE_AGGREGATED, MODE_FORKED, MODE_SEQUENTIAL};
 use super::opening::{CombinedProof, Form, OpeningParams, OpeningProof, OpeningShape, OracleShape};
 use super::product::ProductProof;
 use super::segment::{ClaimsProof, registered_rows};
@@ -25,6 +23,8 @@ use crate::circuit::{PublicInput, Sequence};
 use crate::field::{QM31, RoundPoly};
 use crate::transcript::Digest;
 
+pub use super::earlier_formats::released::*;
+
 const MAGIC: [u8; 4] = *b"OBKP";
 /// Maximum number of channels in an output.
 const MAX_WIDTH: usize = 1 << 16;
@@ -36,7 +36,7 @@ const MAX_LIMBS: usize = 64;
 /// Maximum number of segments in a model.
 const MAX_SEGMENTS: usize = 1 << 12;
 /// The degree of a LogUp round, which is also the number of its values.
-const LOGUP_DEGREE: usize = 3;
+pub(super) const LOGUP_DEGREE: usize = 3;
 
 /// The statement of a proof, and the commitments from which its Fiat-Shamir seed is derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub struct Header {
     pub version: u32,
     /// Hash suite id.
     pub suite: u8,
-    /// The id of the [`Mode`], which says where commitments are opened.
+    /// The id of the [mode](super::mode), which says where commitments are opened.
     pub mode: u8,
     /// Model id.
     pub model_id: Digest,
@@ -77,7 +77,8 @@ pub struct SegmentProof {
     pub opening: OpeningProof,
 }
 
-/// A complete proof.
+/// A complete proof, in the form that every format fits. The verifier and the prover work on its
+/// header and [pieces](super::groups::GroupProof).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
     /// Statement and commitments.
@@ -91,18 +92,6 @@ pub struct Proof {
 }
 
 impl Header {
-    /// Returns whether the proof has the format of a registration with one joint tree of weights.
-    #[must_use]
-    pub const fn is_joint(&self) -> bool {
-        self.version == JOINT_PROOF_VERSION
-    }
-
-    /// Returns whether the proof has layer groups.
-    #[must_use]
-    pub const fn is_grouped(&self) -> bool {
-        self.version == GROUPS_PROOF_VERSION
-    }
-
     /// Returns the public input of the statement.
     #[must_use]
     pub fn input(&self) -> PublicInput {
@@ -111,17 +100,6 @@ impl Header {
             sequences: self.sequences.clone(),
             output: self.output.clone(),
         }
-    }
-
-    /// Returns the root that commits to the values of segment `index`. With layer groups it returns
-    /// `None`, because only the registration says which group has the segment.
-    #[must_use]
-    pub fn value_root(&self, index: usize) -> Option<Digest> {
-        let index = if self.is_joint() { 0 } else { index };
-        self.roots
-            .get(index)
-            .copied()
-            .filter(|_| !self.is_grouped())
     }
 
     /// Appends the canonical bytes.
@@ -344,71 +322,4 @@ fn read_round_values<const D: usize>(
         *v = reader.felt()?;
     }
     Ok(out)
-}
-
-/// Appends a segment.
-pub fn write_segment(proof: &SegmentProof, out: &mut Vec<u8>) {
-    write_claims(&proof.claims, out);
-    proof.pads.iter().for_each(|pads| pads.write(out));
-    proof.opening.write(out);
-}
-
-impl Proof {
-    /// Returns the canonical encoding.
-    #[must_use]
-    pub fn write(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        self.header.write(&mut out);
-        for segment in &self.segments {
-            if self.header.is_joint() || self.header.is_grouped() {
-                write_compact_segment(segment, &mut out);
-            } else {
-                write_segment(segment, &mut out);
-            }
-        }
-        if let Some(opening) = &self.opening {
-            opening.write(&mut out);
-        }
-        out
-    }
-}
-
-/// Reads one segment, for the circuit built from the registered model and the header. In mode 2 it
-/// has only the row part of its opening.
-///
-/// # Errors
-/// [`BytesError`]. The caller must read or report any bytes after the last segment
-/// ([`Reader::remaining`]).
-pub fn read_segment(
-    reader: &mut Reader<'_>,
-    circuit: &Circuit,
-    params: &OpeningParams,
-    mode: Mode,
-) -> Result<SegmentProof, BytesError> {
-    let claims = read_claims(reader, circuit, params.h as usize)?;
-    let shape = opening_shape(circuit, params);
-    // Rows have tails only if the weights are hidden, and then the proof's values have pads.
-    if params.tail > 0 {
-        let pads = Some(PadsProof::read(reader, params)?);
-        let opening = if mode.opens_each() {
-            OpeningProof::read_masked(reader, &shape)?
-        } else {
-            OpeningProof::read_rows(reader, &shape)?
-        };
-        return Ok(SegmentProof {
-            claims,
-            pads,
-            opening,
-        });
-    }
-    let opening = if mode.opens_each() {
-        OpeningProof::read(reader, &shape)?
-    } else {
-        OpeningProof::read_rows(reader, &shape)?
-    };
-    Ok(SegmentProof {
-        claims,
-        pads: None,
-        opening,
-    })
 }

@@ -1,6 +1,6 @@
-//! Defines a model's registration, the verifier's input besides the proof: the descriptor, the
-//! Merkle roots of the weights and the security parameters. The model id binds all of them
-//! (`docs/specification/soundness.md` §2).
+//! Reads and writes a model's registration file: the descriptor, the Merkle roots of the weights and
+//! the security parameters. The model id binds all of them (`docs/specification/soundness.md` §2).
+//! [`Registered`] owns a file's contents, and the verifier computes on a [`Registration`] of it.
 //!
 //! No opening proves the assumed properties of the weights (ranges, row bounds, zero padding).
 //! Trusting a model id therefore means trusting the party that recomputed its roots with the
@@ -10,11 +10,13 @@
 //! random salt. An epoch identifies one such set of commitments.
 
 use super::bytes::{BytesError, Reader};
-use super::opening::OpeningParams;
+use super::earlier_formats::{EarlierFormat, JOINT_TRAILER};
 use super::params::ProofParams;
+pub use super::registration::Epoch;
+use super::registration::Registration;
 use crate::PROTOCOL_VERSION;
 use crate::circuit::descriptor::Descriptor;
-use crate::circuit::{PublicInput, Segments, encode, segment_count};
+use crate::circuit::{encode, segment_count};
 use crate::masks::Key;
 use crate::transcript::{Blake2s, Digest, HashSuite, Poseidon252, Transcript};
 
@@ -68,9 +70,6 @@ impl SecurityParams {
     }
 }
 
-/// Identifier of one set of roots over masked (hidden) weights.
-pub type Epoch = [u8; 16];
-
 /// A model's registration: everything that a verifier needs to check its proofs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registered {
@@ -113,30 +112,16 @@ const HIDING_VERSION: u8 = 1;
 /// The last bytes of a stretched registration, with the version of the scheme. Releases that do not
 /// stretch reject them as trailing bytes.
 const STRETCH_TRAILER: [u8; 4] = *b"STR1";
-/// The last bytes of a joint registration. They follow its segment digests, which follow
-/// everything that other registrations have.
-const JOINT_TRAILER: [u8; 4] = *b"JNT1";
-/// Replaces [`JOINT_TRAILER`] in a registration with several layer groups.
+/// The last bytes of a registration with layer groups. They follow its segment digests.
 const GROUPS_TRAILER: [u8; 4] = *b"GRP1";
 /// Size of a flag and a digest.
 const OPTIONAL_DIGEST_BYTES: usize = 1 + size_of::<Digest>();
 /// Size of the hiding scheme's version and the epoch.
 const EPOCH_BYTES: usize = 1 + size_of::<Epoch>();
-/// A row's random tail is `2^-TAIL_LOG` times as long as the row, which is more positions than one
-/// proof opens.
-pub(super) const TAIL_LOG: u32 = 4;
-/// Number of symbols in a salt, 31 bits each.
-pub(super) const SALT_SYMBOLS: u32 = 5;
 /// Maximum size of an encoded descriptor in bytes. Activation tables take 128 KiB per layer.
 const MAX_DESCRIPTOR_BYTES: usize = 1 << 28;
 
 impl Registered {
-    /// Computes the model id under hash suite `S`.
-    #[must_use]
-    pub fn model_id<S: HashSuite>(&self) -> Digest {
-        Self::id_from_bytes::<S>(&self.write())
-    }
-
     /// Returns the id of the model's hash suite: Poseidon252 (for contracts) if its function tables
     /// are committed, otherwise Blake2s.
     #[must_use]
@@ -145,16 +130,6 @@ impl Registered {
             Poseidon252::ID
         } else {
             Blake2s::ID
-        }
-    }
-
-    /// Computes the model id under [`Self::suite`].
-    #[must_use]
-    pub fn id(&self) -> Digest {
-        if self.tables.is_some() {
-            self.model_id::<Poseidon252>()
-        } else {
-            self.model_id::<Blake2s>()
         }
     }
 
@@ -171,92 +146,6 @@ impl Registered {
                 .descriptor
                 .int16()
                 .is_some_and(|decoder| decoder.has_one_witness())
-    }
-
-    /// Returns the segments of a proof of this input.
-    #[must_use]
-    pub fn segments(&self, input: &PublicInput) -> Segments {
-        Segments::new(&self.descriptor, input.tokens())
-    }
-
-    /// Returns the maximum number of tokens in one proof. Neither a contract nor the protocol for
-    /// hidden weights has passes.
-    #[must_use]
-    pub fn max_tokens(&self) -> usize {
-        if self.tables.is_some() || self.epoch.is_some() {
-            self.descriptor.max_tokens()
-        } else {
-            self.descriptor.max_long_tokens()
-        }
-    }
-
-    /// Computes the model id of a canonically encoded registration.
-    pub(super) fn id_from_bytes<S: HashSuite>(registration: &[u8]) -> Digest {
-        let mut transcript = Transcript::<S>::new("obelysk model");
-        transcript.absorb_large("registration", registration);
-        transcript.digest()
-    }
-
-    /// Returns the opening parameters, which are the same for every segment. `h` is log2 of the
-    /// length of a committed row.
-    #[must_use]
-    pub fn opening(&self) -> OpeningParams {
-        let h = u32::from(self.descriptor.row_log());
-        // `h` comes from an untrusted file, so the shift is checked. Invalid row lengths are
-        // rejected when the circuits are built.
-        let tail = 1u32
-            .checked_shl(h.saturating_sub(TAIL_LOG))
-            .unwrap_or_default();
-        OpeningParams {
-            h,
-            tail: self.epoch.map_or(0, |_| tail),
-            salt: self.epoch.map_or(0, |_| SALT_SYMBOLS),
-            blowup_log: u32::from(self.descriptor.blowup_log()),
-            queries: usize::from(self.security.queries),
-            g_fold: u32::from(self.security.g_fold),
-            g_query: u32::from(self.security.g_query),
-        }
-    }
-
-    /// Returns the canonical encoding.
-    #[must_use]
-    pub fn write(&self) -> Vec<u8> {
-        let mut out = MAGIC.to_vec();
-        out.extend_from_slice(&PROTOCOL_VERSION.to_le_bytes());
-        let security = self.params();
-        out.extend_from_slice(&security.queries.to_le_bytes());
-        out.extend_from_slice(&[security.g_seed, security.g_fold, security.g_query]);
-        out.extend_from_slice(&self.manifest);
-        // The descriptor is large, so it is written in place and its length is filled in later.
-        let length_start = out.len();
-        out.extend_from_slice(&0u32.to_le_bytes());
-        let descriptor_start = out.len();
-        let mut out = encode::append(out, &self.descriptor);
-        let length = out[descriptor_start..].len() as u32;
-        out[length_start..descriptor_start].copy_from_slice(&length.to_le_bytes());
-        for &root in self.segment_roots() {
-            write_digest(&mut out, root);
-        }
-        out.extend(self.tables.iter().flatten());
-        out.extend(
-            self.epoch
-                .iter()
-                .flat_map(|epoch| std::iter::once(&HIDING_VERSION).chain(epoch)),
-        );
-        if security.is_stretched {
-            out.extend_from_slice(&STRETCH_TRAILER);
-        }
-        if security.has_joint_trees {
-            for index in 0..segment_count(&self.descriptor) {
-                write_digest(&mut out, self.segment_digest(index));
-            }
-            out.extend(if self.is_grouped() {
-                GROUPS_TRAILER
-            } else {
-                JOINT_TRAILER
-            });
-        }
-        out
     }
 
     /// Derives the key that masks a segment's registered rows in this epoch from the model's
@@ -280,13 +169,14 @@ impl Registered {
             ..self.clone()
         };
         let digest = rest.model_id::<Blake2s>();
-        if !self.is_grouped() {
+        let registration = Registration::from(self);
+        if registration.earlier_format().is_some() {
             return digest;
         }
         let mut transcript = Transcript::<Blake2s>::new("obelysk groups");
         transcript.absorb_digest("registration", &digest);
-        for group in self.groups().ranges() {
-            transcript.absorb_u64("end", group.end as u64);
+        for group in registration.groups() {
+            transcript.absorb_u64("end", group.segments.end as u64);
         }
         transcript.digest()
     }
@@ -323,13 +213,11 @@ impl Registered {
             ));
         }
         let queries = u16::from(reader.u8()?) | u16::from(reader.u8()?) << 8;
-        let mut security = ProofParams {
+        let mut security = SecurityParams {
             queries,
             g_seed: reader.u8()?,
             g_fold: reader.u8()?,
             g_query: reader.u8()?,
-            is_stretched: false,
-            has_joint_trees: false,
         };
         if security.g_seed > ProofParams::MAX_G_SEED {
             return Err(RegisteredError::Content(
@@ -342,13 +230,15 @@ impl Registered {
         let segments = segment_count(&descriptor);
         let roots = read_digests(&mut reader, segments)?;
         let mut digests = Vec::new();
+        let mut last_trailer = None;
         let mut rest = reader.take(reader.remaining())?;
         // Without the segment digests and the trailer, at most a root of tables can follow.
         if rest.len() > size_of::<Digest>()
-            && let Some((before_trailer, &(JOINT_TRAILER | GROUPS_TRAILER))) =
+            && let Some((before_trailer, trailer @ &(JOINT_TRAILER | GROUPS_TRAILER))) =
                 rest.split_last_chunk()
         {
-            security.has_joint_trees = true;
+            security = security.joint();
+            last_trailer = Some(*trailer);
             let digest_bytes = segments.saturating_mul(OPTIONAL_DIGEST_BYTES);
             let mut reader = Reader::new(before_trailer);
             rest = reader.take(before_trailer.len().saturating_sub(digest_bytes))?;
@@ -371,7 +261,7 @@ impl Registered {
         }
         let trailer = reader.take(reader.remaining())?;
         if trailer == STRETCH_TRAILER {
-            security.is_stretched = true;
+            security = security.stretched();
         } else if !trailer.is_empty() {
             return Err(RegisteredError::Content("bytes follow the last root"));
         }
@@ -379,18 +269,64 @@ impl Registered {
             descriptor,
             roots,
             tables,
-            security: security.pack(),
+            security,
             manifest,
             epoch,
         }
         .with_segment_digests(digests);
-        let has_groups_trailer = model.is_joint() && bytes.ends_with(&GROUPS_TRAILER);
-        if !model.has_consistent_roots() || model.is_grouped() != has_groups_trailer {
+        let registration = Registration::from(&model);
+        let mut weight_roots = registration.groups.iter().filter_map(|g| g.weight_root);
+        if weight_roots.any(|root| tables == Some(root)) || registration.trailer() != last_trailer {
             return Err(RegisteredError::Content(
                 "it has joint trees, but not one root for all weights of each group",
             ));
         }
         Ok(model)
+    }
+}
+
+impl Registration<'_> {
+    /// Returns the canonical encoding.
+    #[must_use]
+    pub fn write(&self) -> Vec<u8> {
+        let mut out = MAGIC.to_vec();
+        out.extend_from_slice(&PROTOCOL_VERSION.to_le_bytes());
+        let security = self.params;
+        out.extend_from_slice(&security.queries.to_le_bytes());
+        out.extend_from_slice(&[security.g_seed, security.g_fold, security.g_query]);
+        out.extend_from_slice(&self.manifest);
+        // The descriptor is large, so it is written in place and its length is filled in later.
+        let length_start = out.len();
+        out.extend_from_slice(&0u32.to_le_bytes());
+        let descriptor_start = out.len();
+        let mut out = encode::append(out, self.descriptor);
+        let length = out[descriptor_start..].len() as u32;
+        out[length_start..descriptor_start].copy_from_slice(&length.to_le_bytes());
+        for segment in 0..self.has_weights.len() {
+            write_digest(&mut out, self.weight_root(segment));
+        }
+        out.extend(self.tables.iter().flatten());
+        out.extend(
+            self.epoch
+                .iter()
+                .flat_map(|epoch| std::iter::once(&HIDING_VERSION).chain(epoch)),
+        );
+        if security.is_stretched {
+            out.extend_from_slice(&STRETCH_TRAILER);
+        }
+        if let Some(trailer) = self.trailer() {
+            for index in 0..segment_count(self.descriptor) {
+                write_digest(&mut out, self.segment_digest(index));
+            }
+            out.extend(trailer);
+        }
+        out
+    }
+
+    /// Returns the bytes that follow the segment digests, if the encoding has any.
+    fn trailer(&self) -> Option<[u8; 4]> {
+        self.earlier_format()
+            .map_or(Some(GROUPS_TRAILER), EarlierFormat::trailer)
     }
 }
 

@@ -6,9 +6,9 @@ use super::boundary::boundary_count;
 use super::cache::VerifierCache;
 use super::error::VerifyError;
 use super::proof::Header;
-use super::registered::Registered;
-use super::statement::{LazyStatement, StatementView, check_input, check_suite};
-use super::{joint, stretching};
+use super::registration::Registration;
+use super::statement::{LazyStatement, StatementView, check_input};
+use super::stretching;
 use crate::PROTOCOL_VERSION;
 use crate::circuit::{PublicInput, Sequence};
 use crate::transcript::{Digest, HashSuite, Seed, Transcript};
@@ -20,7 +20,7 @@ use crate::transcript::{Digest, HashSuite, Seed, Transcript};
 /// [`VerifyError`] if the header's version, suite, model id, input or counts do not match the
 /// model, or the seed's grinding nonce is invalid.
 pub fn open_statement<S: HashSuite>(
-    model: &Registered,
+    model: &Registration<'_>,
     header: &Header,
 ) -> Result<(LazyStatement, Transcript<S>, Seed), VerifyError> {
     open_statement_with(model, header, None)
@@ -28,7 +28,7 @@ pub fn open_statement<S: HashSuite>(
 
 /// Like [`open_statement`], with an optional cache, which the statement goes on using.
 pub(super) fn open_statement_with<S: HashSuite>(
-    model: &Registered,
+    model: &Registration<'_>,
     header: &Header,
     cache: Option<&VerifierCache>,
 ) -> Result<(LazyStatement, Transcript<S>, Seed), VerifyError> {
@@ -46,7 +46,7 @@ pub(super) fn open_statement_with<S: HashSuite>(
     // The header only repeats what the registration fixes. Comparing them gives a clear reason
     // where the transcript would give a failed equation.
     check_field("hash suite", header.suite.to_string(), S::ID.to_string())?;
-    check_suite::<S>(model)?;
+    model.check_suite::<S>()?;
     let RegistrationHashes { model_id, state } = match cache {
         Some(cache) => cache.registration_hashes::<S>(model.write(), header.mode),
         None => RegistrationHashes::new::<S>(&model.write(), header.mode),
@@ -76,13 +76,15 @@ pub(super) fn open_statement_with<S: HashSuite>(
     if input.hidden_tokens() > 0 {
         // Validate the input first, so that a model without hidden weights reports an id outside
         // the vocabulary instead of a missing root.
-        check_input(&model.descriptor, &input)?;
+        check_input(model.descriptor, &input)?;
     }
     // Hidden tokens add one root, the commitment to their text.
-    let root_count = model.value_roots_of(model.segments(&input)) + input.text_values();
+    let root_count = model.value_root_count(model.segments(&input)) + input.text_values();
     check_count("roots", header.roots.len(), root_count)?;
-    for (&weights, &values) in model.group_roots().iter().zip(&header.roots) {
-        joint::check_roots(model, weights, values)?;
+    for (group, &values) in model.groups.iter().zip(&header.roots) {
+        if let Some(weights) = group.weight_root {
+            model.check_roots(weights, values)?;
+        }
     }
     check_count(
         "boundaries",
@@ -93,13 +95,13 @@ pub(super) fn open_statement_with<S: HashSuite>(
         LazyStatement::with_model_id(model, input, header.mode, model_id)?.with_cache(cache);
     // seed = H(registration, statement, roots, nonce). Every challenge derives from it, so the
     // prover is bound to all values of all groups before it sees the first one.
-    let mut transcript = Transcript::from_state(state).with_stretching(model.params().is_stretched);
+    let mut transcript = Transcript::from_state(state).with_stretching(model.params.is_stretched);
     absorb_input(&mut transcript, &statement.input);
     absorb_output(&mut transcript, &statement.input);
     absorb_roots(&mut transcript, &header.roots);
     // Each attempt at a lucky seed costs 2^seed_bits hashes. This lifts the lookup challenges,
     // whose error grows with the number of lookups, to the registered level.
-    let seed_bits = stretching::seed_grinding(model, &statement)?;
+    let seed_bits = stretching::seed_bits(model, &statement)?;
     if !transcript.accept_pow(seed_bits, header.seed_nonce) {
         return Err(VerifyError::Grinding("the seed"));
     }
@@ -110,12 +112,12 @@ pub(super) fn open_statement_with<S: HashSuite>(
 /// Returns the main transcript after it has absorbed the statement.
 #[must_use]
 pub fn main_transcript<S: HashSuite>(
-    model: &Registered,
+    model: &Registration<'_>,
     statement: &impl StatementView,
 ) -> Transcript<S> {
     let mut transcript = input_transcript(model, statement);
     absorb_output(&mut transcript, statement.input());
-    transcript.with_stretching(model.params().is_stretched)
+    transcript.with_stretching(model.params.is_stretched)
 }
 
 fn absorb_output<S: HashSuite>(transcript: &mut Transcript<S>, input: &PublicInput) {
@@ -133,13 +135,16 @@ fn absorb_output<S: HashSuite>(transcript: &mut Transcript<S>, input: &PublicInp
 /// Returns a digest of the statement without the claimed output, which is unknown until the model
 /// has run. [`crate::masks::Key::job`] takes this digest.
 #[must_use]
-pub fn input_digest<S: HashSuite>(model: &Registered, statement: &impl StatementView) -> Digest {
+pub fn input_digest<S: HashSuite>(
+    model: &Registration<'_>,
+    statement: &impl StatementView,
+) -> Digest {
     input_transcript::<S>(model, statement).digest()
 }
 
 /// Returns the main transcript just before it absorbs the claimed output.
 fn input_transcript<S: HashSuite>(
-    model: &Registered,
+    model: &Registration<'_>,
     statement: &impl StatementView,
 ) -> Transcript<S> {
     let mut transcript =
@@ -158,7 +163,7 @@ pub(super) struct RegistrationHashes {
 
 impl RegistrationHashes {
     pub fn new<S: HashSuite>(registration: &[u8], mode: u8) -> Self {
-        let model_id = Registered::id_from_bytes::<S>(registration);
+        let model_id = Registration::id_from_bytes::<S>(registration);
         let state = *registration_transcript::<S>(registration, mode, &model_id).state();
         Self { model_id, state }
     }
@@ -193,8 +198,7 @@ fn absorb_input<S: HashSuite>(transcript: &mut Transcript<S>, input: &PublicInpu
     );
 }
 
-/// Absorbs every segment's value root, the Merkle root of its committed columns, or the one root of
-/// their joint tree. The seed's grinding nonce comes next.
+/// Absorbs the root of every group's tree of values. The seed's grinding nonce comes next.
 pub fn absorb_roots<S: HashSuite>(transcript: &mut Transcript<S>, roots: &[Digest]) {
     for (segment_index, root) in roots.iter().enumerate() {
         transcript.absorb_u64("segment", segment_index as u64);

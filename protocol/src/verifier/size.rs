@@ -5,12 +5,13 @@
 //! no library function, so every machine chooses the same row length.
 
 use super::error::VerifyError;
-use super::groups::{Group, ProofLayout, span_circuit};
-use super::mode::Mode;
+use super::groups::{Group, round_values, span_circuit};
 use super::opening::{FRESH_ROWS, OpeningParams, STEP, row_vars};
-use super::registered::{Registered, SALT_SYMBOLS, SecurityParams, TAIL_LOG};
+use super::params::{SALT_SYMBOLS, TAIL_LOG};
+use super::registered::{Registered, SecurityParams};
+use super::registration::Registration;
 use super::statement::StatementView;
-use super::{aggregate, segment};
+use super::{boundary, segment};
 use crate::circuit::descriptor::Descriptor;
 use crate::circuit::{self, BuildError, Circuit, PublicInput, exp_tables, segment_count};
 use crate::field::QM31_BYTES;
@@ -107,11 +108,18 @@ impl SegmentSize {
         ]
     }
 
-    /// Returns the bytes of the claims and of the opening's row step.
-    fn bytes(&self, params: &OpeningParams, is_joint: bool) -> usize {
+    /// Returns the symbols that each oracle has at one position, in the order of [`Self::rows`].
+    pub fn symbols(&self, params: &OpeningParams) -> [Option<usize>; 3] {
+        let mut rows = self.rows(params);
+        rows[2] += usize::from(params.tail > 0) * FRESH_ROWS;
+        rows.map(|rows| (rows > 0).then(|| rows + params.salt as usize))
+    }
+
+    /// Returns the bytes of the claims and of the opening's row step, with `round_values` values in
+    /// each LogUp round.
+    pub fn bytes(&self, params: &OpeningParams, round_values: usize) -> usize {
         let [weight_vars, table_vars, value_vars] = self.rows(params).map(row_vars);
         let has_pads = params.tail > 0;
-        let round_values = if is_joint && !has_pads { 2 } else { 3 };
         let pads = usize::from(has_pads) * ((4 + self.multiplied_felts) * FELT + COUNT);
         let nonces = (value_vars as usize).max(self.column_vars.saturating_sub(params.h as usize));
         let logup_rounds = self.tree_log * self.tree_log.saturating_sub(1) / 2;
@@ -143,23 +151,14 @@ fn multiproof_bytes(params: &OpeningParams, depth: u32) -> f64 {
     (1..=depth).map(nodes).sum::<f64>() * DIGEST as f64
 }
 
-/// Returns the expected bytes of steps 2 to 5 of one opening of these segments.
-fn opening_bytes(params: &OpeningParams, segments: &[SegmentSize], is_joint: bool) -> f64 {
-    let mut oracles = 0;
-    let mut trees = 0;
-    let mut symbols = 0;
-    let mut has_tree = [false; 3];
-    for segment in segments {
-        let mut rows = segment.rows(params);
-        rows[2] += usize::from(params.tail > 0) * FRESH_ROWS;
-        for (kind, rows) in rows.into_iter().enumerate().filter(|(_, rows)| *rows > 0) {
-            let shares_tree = is_joint && std::mem::replace(&mut has_tree[kind], true);
-            let is_repeated = shares_tree && (kind == 1 || (kind == 0 && segment.repeats_weights));
-            oracles += 1;
-            trees += usize::from(!shares_tree);
-            symbols += usize::from(!is_repeated) * (rows + params.salt as usize);
-        }
-    }
+/// Returns the expected bytes of steps 2 to 5 of an opening, whose oracles lie in `trees` trees and
+/// have `symbols` symbols at each position.
+pub(super) fn opening_bytes(
+    params: &OpeningParams,
+    oracles: usize,
+    trees: usize,
+    symbols: usize,
+) -> f64 {
     let fixed = params.h as usize * 2 * FELT
         + oracles * (FELT + 2 * COUNT)
         + (row_vars(oracles) as usize + 1) * NONCE
@@ -176,31 +175,36 @@ fn opening_bytes(params: &OpeningParams, segments: &[SegmentSize], is_joint: boo
         + (0..params.layers()).map(folded_word).sum::<f64>()
 }
 
-/// Returns the expected bytes of a proof after its header.
-pub(super) fn body_bytes(
-    params: &OpeningParams,
-    segments: &[SegmentSize],
-    is_joint: bool,
-    opens_each: bool,
-) -> f64 {
-    let claims: usize = segments.iter().map(|s| s.bytes(params, is_joint)).sum();
-    let per_opening = if opens_each { 1 } else { segments.len().max(1) };
-    let openings = segments.chunks(per_opening);
-    claims as f64
-        + openings
-            .map(|segments| opening_bytes(params, segments, is_joint))
-            .sum::<f64>()
+/// Returns the expected bytes of a group with these spans, without its boundaries.
+pub(super) fn body_bytes(params: &OpeningParams, spans: &[SegmentSize]) -> f64 {
+    let mut claims = 0;
+    let mut oracles = 0;
+    let mut trees = 0;
+    let mut symbols = 0;
+    let mut has_tree = [false; 3];
+    for span in spans {
+        claims += span.bytes(params, round_values(params.tail > 0));
+        for (kind, width) in span.symbols(params).into_iter().enumerate() {
+            let Some(width) = width else { continue };
+            let shares_tree = std::mem::replace(&mut has_tree[kind], true);
+            let is_repeated = shares_tree && (kind == 1 || (kind == 0 && span.repeats_weights));
+            oracles += 1;
+            trees += usize::from(!shares_tree);
+            symbols += usize::from(!is_repeated) * width;
+        }
+    }
+    claims as f64 + opening_bytes(params, oracles, trees, symbols)
 }
 
-fn header_bytes(model: &Registered, input: &PublicInput) -> usize {
+fn header_bytes(model: &Registration<'_>, input: &PublicInput) -> usize {
     // The magic, the version, the suite, the mode, the model id, five counts and the seed's nonce.
     const FIXED: usize = 4 + 4 + 2 + DIGEST + 5 * COUNT + NONCE;
     let sequence_words = input.sequences.iter().flat_map(circuit::Sequence::words);
     FIXED
         + (input.ids.len() + sequence_words.count()) * size_of::<u32>()
         + input.output.len() * size_of::<i64>()
-        + (model.value_roots_of(model.segments(input)) + input.text_values()) * DIGEST
-        + aggregate::boundary_count(model, input) * FELT
+        + (model.value_root_count(model.segments(input)) + input.text_values()) * DIGEST
+        + boundary::boundary_count(model, input) * FELT
 }
 
 /// Returns the expected size of a statement's proof in bytes. It builds every circuit, one at a
@@ -213,7 +217,7 @@ pub fn expected_bytes(
     statement: &impl StatementView,
 ) -> Result<u64, VerifyError> {
     let groups: u64 = expected_group_bytes(model, statement)?.iter().sum();
-    Ok(header_bytes(model, statement.input()) as u64 + groups)
+    Ok(header_bytes(&model.into(), statement.input()) as u64 + groups)
 }
 
 /// Like [`expected_bytes`], for each group, without the values of its boundaries.
@@ -224,7 +228,8 @@ pub fn expected_group_bytes(
     model: &Registered,
     statement: &impl StatementView,
 ) -> Result<Vec<u64>, VerifyError> {
-    let params = model.opening();
+    let registration = Registration::from(model);
+    let params = registration.opening();
     params
         .validate()
         .map_err(|error| VerifyError::Opening(error.to_string()))?;
@@ -235,12 +240,15 @@ pub fn expected_group_bytes(
             ..SegmentSize::of(&*span_circuit(model, statement, span.clone())?)
         })
     };
-    let opens_each = Mode::from_id(statement.mode()).is_some_and(|mode| model.opens_each(mode));
     let group_bytes = |group: &Group| {
         let spans: Result<Vec<_>, VerifyError> = group.spans().iter().map(span_size).collect();
-        Ok(body_bytes(&params, &spans?, model.is_joint(), opens_each) as u64)
+        Ok(match registration.earlier_format() {
+            None => body_bytes(&params, &spans?),
+            Some(format) => format.body_bytes(&params, &spans?, statement.mode()),
+        } as u64)
     };
-    ProofLayout::new(model, statement.input())
+    registration
+        .layout(statement.input().tokens())
         .groups()
         .iter()
         .map(group_bytes)
@@ -261,14 +269,7 @@ pub fn choose_row_log(descriptor: &Descriptor, layers: usize) -> Result<u8, Buil
     let blowup_log = descriptor.blowup_log();
     Ok(shortest_good_row_log(
         row_logs(descriptor, blowup_log),
-        &|row_log| {
-            body_bytes(
-                &typical_params(descriptor, row_log, blowup_log),
-                &segments,
-                true,
-                false,
-            )
-        },
+        &|row_log| body_bytes(&typical_params(descriptor, row_log, blowup_log), &segments),
     ))
 }
 

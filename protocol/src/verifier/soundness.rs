@@ -4,19 +4,19 @@
 
 use super::aggregate::MINIMUM_SECURITY_BITS;
 use super::hiding::{equation_count, max_pads};
-use super::mode::Mode;
 use super::opening::{
-    combined_bits, masked_all_bits, masked_bits, masked_fork_bits, opening_bits, row_bits,
-    stretched_bits,
+    OpeningShape, combined_bits, masked_all_bits, masked_fork_bits, row_bits, stretched_bits,
 };
 use super::plan::item_count;
 use super::proof::opening_shape;
-use super::registered::Registered;
+use super::registration::Registration;
 use crate::circuit::Segments;
 use crate::circuit::segment::Circuit;
 use crate::circuit::table::MAX_TUPLE;
 use crate::field::P;
 
+pub use super::adapters::{aggregated_budget, aggregated_budget_for};
+pub use super::earlier_formats::budget;
 #[doc(hidden)]
 pub use crate::compat::verifier_soundness::*;
 
@@ -35,113 +35,110 @@ pub struct Entry {
     pub grinding: u32,
 }
 
-/// The segment name of the entries from [`aggregated_budget`].
+/// The segment name of the entries from [`opening_budget`].
 pub const JOINT: &str = "all segments";
 
-/// Lists every challenge in the segments' own transcripts (forks) for a proof over these circuits.
-/// For a joint registration, it also lists those of [`aggregated_budget`]. A mode 2 proof of
-/// another registration has these too, and the caller must add them.
-#[must_use]
-pub fn budget(model: &Registered, mode: Mode, circuits: &[Circuit]) -> Vec<Entry> {
-    let security = &model.security;
+/// Lists every challenge in a span's fork. `lookup_grinding` is the number of grinding bits that it
+/// costs to redraw the first of them.
+pub(super) fn span_budget(
+    model: &Registration<'_>,
+    circuit: &Circuit,
+    lookup_grinding: u32,
+) -> Vec<Entry> {
+    fork_budget(model, circuit, lookup_grinding, |shape| match model.epoch {
+        Some(_) => masked_fork_bits(shape, equation_count(circuit), max_pads(&shape.params)),
+        None => row_bits(shape),
+    })
+}
+
+/// Like [`span_budget`], for a fork that ends with the challenges that `opening` lists.
+pub(super) fn fork_budget(
+    model: &Registration<'_>,
+    circuit: &Circuit,
+    lookup_grinding: u32,
+    opening: impl FnOnce(&OpeningShape) -> Vec<(String, f64, u32)>,
+) -> Vec<Entry> {
     let log_q = 4.0 * f64::from(P).log2();
     let mut entries = Vec::new();
-    for circuit in circuits {
-        let seed_bits = security.seed_grinding_for(circuit);
-        let mut add_entry = |challenge: String, bits: f64, grinding: u32| {
-            entries.push(Entry {
-                segment: circuit.name.clone(),
-                challenge,
-                bits,
-                grinding,
-            });
-        };
-        if circuit.tree_log() > 0 {
-            // Alpha and beta turn looked-up tuples into LogUp denominators. Only boundary values
-            // lie between the seed and these two, so the seed's grinding protects both.
-            add_entry(
-                "alpha, beta: (tuple + 1) leaves / q".into(),
-                lookup_bits(circuit),
-                fork_grinding(model, mode, circuit),
-            );
-        }
-        // With hidden weights, the one-time mask that both neighbours add to a boundary's values
-        // takes one more coordinate.
-        let boundary_vars = circuit
-            .boundaries()
-            .map(|(vars, _)| vars)
-            .into_iter()
-            .max()
-            .unwrap_or(0)
-            + usize::from(model.epoch.is_some());
+    let seed_bits = model.params.seed_grinding_for(circuit);
+    let mut add_entry = |challenge: String, bits: f64, grinding: u32| {
+        entries.push(Entry {
+            segment: circuit.name.clone(),
+            challenge,
+            bits,
+            grinding,
+        });
+    };
+    if circuit.tree_log() > 0 {
+        // Alpha and beta turn looked-up tuples into LogUp denominators. Only boundary values
+        // lie between the seed and these two, so the seed's grinding protects both.
         add_entry(
-            "boundary point: variables/q".into(),
-            log_q - (boundary_vars.max(1) as f64).log2(),
-            seed_bits,
+            "alpha, beta: (tuple + 1) leaves / q".into(),
+            lookup_bits(circuit),
+            lookup_grinding,
         );
-        if model.params().is_stretched {
-            for (name, bits, grinding) in stretched_bits(&model.opening()) {
-                add_entry(name, bits, grinding);
-            }
-            continue;
-        }
-        if circuit.tree_log() > 0 {
-            // Mu batches a layer's numerator and denominator claims.
-            add_entry("logup layer merge and mu: 2/q".into(), log_q - 1.0, 0);
-            add_entry("logup round: 4/q".into(), log_q - 2.0, 0);
-        }
-        add_entry(
-            "rho as zerocheck and accumulator point: variables/q".into(),
-            log_q - (circuit.rho_len().max(1) as f64).log2(),
-            0,
-        );
-        // Each lambda batches the claims of one sumcheck. Each gamma batches the claims on weight
-        // matrices or on function tables for the opening.
-        add_entry(
-            "product lambda: products/q".into(),
-            log_q - (circuit.products.len().max(1) as f64).log2(),
-            0,
-        );
-        add_entry("product round: 3/q".into(), log_q - 3f64.log2(), 0);
-        add_entry(
-            "final lambda: items/q".into(),
-            log_q - (item_count(circuit) as f64).log2(),
-            0,
-        );
-        // The round has degree 4, and false column values can cancel for one more challenge value.
-        add_entry("final round: 5/q".into(), log_q - 5f64.log2(), 0);
-        add_entry(
-            "gamma: log2(matrices)/q".into(),
-            log_q - (circuit.matrices.len().max(2) as f64).log2().log2(),
-            0,
-        );
-        if circuit.function_claims() > 0 {
-            let claims = circuit.function_claims().max(2) as f64;
-            add_entry(
-                "tables.gamma: log2(claims)/q".into(),
-                log_q - claims.log2().log2(),
-                0,
-            );
-        }
-        let shape = opening_shape(circuit, &model.opening());
-        let opening = match model.opens_each(mode) {
-            true if model.epoch.is_some() => {
-                masked_bits(&shape, equation_count(circuit), max_pads(&shape.params))
-            }
-            false if model.epoch.is_some() => {
-                masked_fork_bits(&shape, equation_count(circuit), max_pads(&shape.params))
-            }
-            true => opening_bits(&shape),
-            false => row_bits(&shape),
-        };
-        for (name, bits, grinding) in opening {
+    }
+    // With hidden weights, the one-time mask that both neighbours add to a boundary's values
+    // takes one more coordinate.
+    let boundary_vars = circuit
+        .boundaries()
+        .map(|(vars, _)| vars)
+        .into_iter()
+        .max()
+        .unwrap_or(0)
+        + usize::from(model.epoch.is_some());
+    add_entry(
+        "boundary point: variables/q".into(),
+        log_q - (boundary_vars.max(1) as f64).log2(),
+        seed_bits,
+    );
+    if model.params.is_stretched {
+        for (name, bits, grinding) in stretched_bits(&model.opening()) {
             add_entry(name, bits, grinding);
         }
+        return entries;
     }
-    // Joint trees are opened together in every mode, so a caller that asks for mode 1 must not get
-    // a list without the queries.
-    if model.is_joint() && !circuits.is_empty() {
-        entries.extend(aggregated_budget(model));
+    if circuit.tree_log() > 0 {
+        // Mu batches a layer's numerator and denominator claims.
+        add_entry("logup layer merge and mu: 2/q".into(), log_q - 1.0, 0);
+        add_entry("logup round: 4/q".into(), log_q - 2.0, 0);
+    }
+    add_entry(
+        "rho as zerocheck and accumulator point: variables/q".into(),
+        log_q - (circuit.rho_len().max(1) as f64).log2(),
+        0,
+    );
+    // Each lambda batches the claims of one sumcheck. Each gamma batches the claims on weight
+    // matrices or on function tables for the opening.
+    add_entry(
+        "product lambda: products/q".into(),
+        log_q - (circuit.products.len().max(1) as f64).log2(),
+        0,
+    );
+    add_entry("product round: 3/q".into(), log_q - 3f64.log2(), 0);
+    add_entry(
+        "final lambda: items/q".into(),
+        log_q - (item_count(circuit) as f64).log2(),
+        0,
+    );
+    // The round has degree 4, and false column values can cancel for one more challenge value.
+    add_entry("final round: 5/q".into(), log_q - 5f64.log2(), 0);
+    add_entry(
+        "gamma: log2(matrices)/q".into(),
+        log_q - (circuit.matrices.len().max(2) as f64).log2().log2(),
+        0,
+    );
+    if circuit.function_claims() > 0 {
+        let claims = circuit.function_claims().max(2) as f64;
+        add_entry(
+            "tables.gamma: log2(claims)/q".into(),
+            log_q - claims.log2().log2(),
+            0,
+        );
+    }
+    let shape = opening_shape(circuit, &model.opening());
+    for (name, bits, grinding) in opening(&shape) {
+        add_entry(name, bits, grinding);
     }
     entries
 }
@@ -152,43 +149,26 @@ pub(super) fn lookup_bits(circuit: &Circuit) -> f64 {
     4.0 * f64::from(P).log2() - (leaves * (MAX_TUPLE + 1) as f64).log2()
 }
 
-/// Returns the grinding bits that it costs to redraw the first challenges of a segment's fork.
-pub(super) fn fork_grinding(model: &Registered, mode: Mode, circuit: &Circuit) -> u32 {
-    let security = &model.security;
-    let seed_bits = security.seed_grinding_for(circuit);
-    // In sequential mode, another last nonce in the previous fork may be cheaper than a new seed.
-    match mode {
-        Mode::Sequential if model.is_joint() => seed_bits.min(security.g_fold.into()),
-        Mode::Sequential => seed_bits.min(security.g_query.into()),
-        Mode::Forked | Mode::Aggregated => seed_bits,
-    }
-}
-
-/// Lists every challenge of the aggregated opening of all oracles, which follows the joining of the
-/// forks.
+/// Lists every challenge of a group's opening, in a proof with these segments. It counts the
+/// oracles of the whole proof, which bounds the error of any group's opening.
 #[must_use]
-pub fn aggregated_budget(model: &Registered) -> Vec<Entry> {
-    aggregated_budget_for(model, Segments::new(&model.descriptor, 1))
-}
-
-/// Like [`aggregated_budget`], for a proof with these segments.
-#[must_use]
-pub fn aggregated_budget_for(model: &Registered, segments: Segments) -> Vec<Entry> {
+pub fn opening_budget(model: &Registration<'_>, segments: Segments) -> Vec<Entry> {
     // Committed function tables add at most one oracle per segment.
-    let roots = model.segment_roots();
-    let value_and_table_oracles = roots.len() * (1 + usize::from(model.tables.is_some()));
+    let registered_segments = model.has_weights.len();
+    let weight_oracles = model.has_weights.iter().filter(|&&has| has).count();
+    let value_and_table_oracles = registered_segments * (1 + usize::from(model.tables.is_some()));
     let later_passes = model.descriptor.layer_count() * (segments.passes() - 1);
-    let oracles = value_and_table_oracles + roots.iter().flatten().count() + 2 * later_passes;
+    let oracles = value_and_table_oracles + weight_oracles + 2 * later_passes;
     let entry = |(challenge, bits, grinding)| Entry {
         segment: JOINT.to_owned(),
         challenge,
         bits,
         grinding,
     };
-    let challenges = if model.params().is_stretched {
+    let challenges = if model.params.is_stretched {
         stretched_bits(&model.opening())
     } else if model.epoch.is_some() {
-        masked_all_bits(&model.opening(), roots.len(), oracles)
+        masked_all_bits(&model.opening(), registered_segments, oracles)
     } else {
         combined_bits(&model.opening(), oracles)
     };

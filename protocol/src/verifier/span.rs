@@ -5,14 +5,14 @@
 use super::boundary::input_for_span;
 use super::error::VerifyError;
 use super::final_sumcheck::value_rows;
+use super::groups::SpanProof;
+use super::hiding::{PadsProof, opening_error};
 use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
-use super::mode::Mode;
-use super::opening::{self, Claim, OpeningError, OpeningProof, OracleClaim, ReducedOracle};
-use super::proof::SegmentProof;
-use super::registered::Registered;
-use super::segment::{self, ClaimsProof, OpeningClaims, SegmentInput, TileClaim, registered_rows};
+use super::opening::{Claim, OracleClaim, ReducedOracle, verify_row_step};
+use super::registration::Registration;
+use super::segment::{self, OpeningClaims, TileClaim, registered_rows};
 use super::statement::StatementView;
-use super::{earlier_formats, hiding, stretching};
+use super::stretching;
 use crate::PROTOCOL_VERSION;
 use crate::circuit::segment::Circuit;
 use crate::transcript::{Digest, ForkKind, HashSuite, Seed, Transcript, fork};
@@ -27,19 +27,21 @@ pub struct VerifiedFork {
     pub reduced: Vec<ReducedOracle>,
 }
 
-/// Verifies a span with public weights, as it was read from a proof's bytes. It fills in the values
-/// that the encoding leaves out. The span is valid only once the returned claims are opened.
-pub(super) fn verify_compact_segment<S: HashSuite>(
-    model: &Registered,
+/// Verifies a span with public weights. If it `is_compact`, as when read from bytes, this fills in
+/// the values that the encoding leaves out. The span is valid only once its claims are opened.
+pub(super) fn verify_span<S: HashSuite>(
+    model: &Registration<'_>,
     statement: &impl StatementView,
     seeds: ForkSeeds,
     instance: SegmentInstance<'_>,
     boundaries: SegmentBoundaries<'_>,
-    proof: &mut SegmentProof,
+    proof: &mut SpanProof,
+    is_compact: bool,
 ) -> Result<VerifiedFork, VerifyError> {
+    check_no_pads(proof.pads.as_ref())?;
     let SegmentInstance { index, circuit, .. } = instance;
     let mut transcript = segment_fork::<S>(&seeds.start, statement, index)
-        .with_stretching(model.params().is_stretched);
+        .with_stretching(model.params.is_stretched);
     let input = input_for_span::<S>(
         model,
         statement,
@@ -48,29 +50,42 @@ pub(super) fn verify_compact_segment<S: HashSuite>(
         circuit,
         boundaries,
     );
-    let claims = segment::verify_compact(&mut transcript, &input, &mut proof.claims)?;
-    let opening = &proof.opening;
-    verify_segment_opening(model, statement, transcript, instance, claims, opening)
+    let claims = if is_compact {
+        segment::verify_compact(&mut transcript, &input, &mut proof.claims)?
+    } else {
+        segment::verify(&mut transcript, &input, &proof.claims)?
+    };
+    let oracles = checked_oracles(model, statement, &transcript, instance, claims)?;
+    // Each claim becomes <F, K> = v, for one combination F of the oracle's rows and a public K.
+    // The group's opening then handles one row per oracle.
+    let reduced = verify_row_step(&mut transcript, &model.opening(), &oracles, &proof.opening)
+        .map_err(opening_error)?;
+    Ok(VerifiedFork {
+        digest: transcript.digest(),
+        reduced,
+    })
 }
 
-/// Verifies a segment's opening, continuing from the transcript and the claims that
-/// [`verify_claims`] produced.
-///
-/// # Errors
-/// [`VerifyError::Input`] if the registration does not match the circuit or the mode is unknown,
-/// and [`VerifyError::Opening`] if the opening does not verify.
-///
-/// # Soundness
-/// As for [`verify_segment`]. In addition, the transcript and claims must come directly from a
-/// successful [`verify_claims`] for the same statement, seed and segment.
-pub fn verify_segment_opening<S: HashSuite>(
-    model: &Registered,
+/// Rejects pads in a proof for public weights, where nothing would check them.
+pub(super) fn check_no_pads(pads: Option<&PadsProof>) -> Result<(), VerifyError> {
+    match pads {
+        None => Ok(()),
+        Some(_) => Err(VerifyError::Count {
+            step: "values under pads",
+            found: 1,
+            expected: 0,
+        }),
+    }
+}
+
+/// Like [`oracle_claims`], after checking that the registration matches the circuit and the fork.
+pub(super) fn checked_oracles<S: HashSuite>(
+    model: &Registration<'_>,
     statement: &impl StatementView,
-    mut transcript: Transcript<S>,
+    transcript: &Transcript<S>,
     instance: SegmentInstance<'_>,
     claims: OpeningClaims,
-    proof: &OpeningProof,
-) -> Result<VerifiedFork, VerifyError> {
+) -> Result<Vec<OracleClaim>, VerifyError> {
     let SegmentInstance {
         index,
         circuit,
@@ -79,7 +94,7 @@ pub fn verify_segment_opening<S: HashSuite>(
     } = instance;
     let index = model.segments(statement.input()).registered(index);
     check_registered(model, index, circuit)?;
-    stretching::check_transcript(model, &transcript)?;
+    stretching::check_transcript(model, transcript)?;
     if claims.tables.is_some() && model.tables.is_none() {
         return Err(VerifyError::Input(
             "the circuit opens functions that the model has not registered".to_owned(),
@@ -87,30 +102,11 @@ pub fn verify_segment_opening<S: HashSuite>(
     }
     // The roots of weights and tables come from the registration. This is what ties the proof to
     // the model.
-    let oracles = oracle_claims(model, circuit, index, root, claims);
-    let params = model.opening();
-    let opening_error = |e: OpeningError| VerifyError::Opening(e.to_string());
-    let unknown_mode = || VerifyError::Input(format!("there is no mode {}", statement.mode()));
-    let mode = Mode::from_id(statement.mode()).ok_or_else(unknown_mode)?;
-    let mut reduced = Vec::new();
-    if model.opens_each(mode) {
-        // Only format 2 opens a segment in its own fork.
-        earlier_formats::verify_own_opening(&mut transcript, &params, &oracles, proof)
-            .map_err(opening_error)?;
-    } else {
-        // Each claim becomes <F, K> = v, for one combination F of the oracle's rows and a public K.
-        // The group's opening then handles one row per oracle.
-        reduced = opening::verify_rows(&mut transcript, &params, &oracles, proof, false)
-            .map_err(opening_error)?;
-    }
-    Ok(VerifiedFork {
-        digest: transcript.digest(),
-        reduced,
-    })
+    Ok(oracle_claims(model, circuit, index, root, claims))
 }
 
 /// Returns the initial transcript of a segment's fork. `start` is the seed or, in mode 0 after the
-/// first segment, the result of [`earlier_formats::next_start`]. For a stretched registration, the
+/// first segment, the result of [`super::earlier_formats::next_start`]. For a stretched registration, the
 /// caller must add [`Transcript::with_stretching`].
 #[must_use]
 pub fn segment_fork<S: HashSuite>(
@@ -133,7 +129,7 @@ pub fn segment_fork<S: HashSuite>(
 /// [index in the registration](crate::circuit::Segments::registered).
 #[must_use]
 pub fn oracle_claims<F>(
-    model: &Registered,
+    model: &Registration<'_>,
     circuit: &Circuit,
     index: usize,
     root: Digest,
@@ -146,7 +142,7 @@ pub fn oracle_claims<F>(
         value: tile_claim.value,
     };
     let weights = match (
-        model.roots.get(index).copied().flatten(),
+        model.weight_root(index),
         claims.weights,
         registered_rows(circuit, row_log),
     ) {
@@ -176,97 +172,14 @@ pub fn oracle_claims<F>(
 
 /// Checks that a segment has a registered root if and only if it has weight matrices.
 pub(super) fn check_registered(
-    model: &Registered,
+    model: &Registration<'_>,
     index: usize,
     circuit: &Circuit,
 ) -> Result<(), VerifyError> {
-    if circuit.matrices.is_empty() == model.roots.get(index).copied().flatten().is_none() {
+    if circuit.matrices.is_empty() == model.weight_root(index).is_none() {
         return Ok(());
     }
     Err(VerifyError::Input(
         "the registered roots do not match the model's segments".to_owned(),
     ))
-}
-
-/// Verifies a segment whose proof has all values: one of format 2, or one that was never encoded.
-///
-/// # Errors
-/// [`VerifyError`] if the segment's claims or their opening do not verify. A segment with hidden
-/// weights must have its own opening; [`hiding::verify_batched_fork`] verifies the others.
-///
-/// # Soundness
-/// Unless [`Registered::opens_each`], the segment is valid only if the aggregated opening accepts
-/// the returned claims.
-pub fn verify_segment<S: HashSuite>(
-    model: &Registered,
-    statement: &impl StatementView,
-    seeds: ForkSeeds,
-    instance: SegmentInstance<'_>,
-    boundaries: SegmentBoundaries<'_>,
-    proof: &SegmentProof,
-) -> Result<VerifiedFork, VerifyError> {
-    let SegmentInstance {
-        index,
-        circuit,
-        root,
-        ..
-    } = instance;
-    let mut transcript = segment_fork::<S>(&seeds.start, statement, index)
-        .with_stretching(model.params().is_stretched);
-    // Only a model with hidden weights has an epoch. Its proof masks every sent value with a
-    // one-time pad.
-    if model.epoch.is_some() {
-        let input =
-            hiding::padded_input::<S>(model, statement, &seeds.seed, index, circuit, boundaries);
-        earlier_formats::verify_padded(
-            &mut transcript,
-            model,
-            statement.mode(),
-            &input,
-            index,
-            root,
-            proof,
-        )?;
-        return Ok(VerifiedFork {
-            digest: transcript.digest(),
-            reduced: Vec::new(),
-        });
-    }
-    if proof.pads.is_some() {
-        return Err(VerifyError::Count {
-            step: "values under pads",
-            found: 1,
-            expected: 0,
-        });
-    }
-    let input = input_for_span::<S>(
-        model,
-        statement,
-        &seeds.seed,
-        instance.span(),
-        circuit,
-        boundaries,
-    );
-    let claims = verify_claims(&mut transcript, &input, &proof.claims)?;
-    verify_segment_opening(
-        model,
-        statement,
-        transcript,
-        instance,
-        claims,
-        &proof.opening,
-    )
-}
-
-/// Verifies a single segment up to, but not including, its opening. Returns the claims that remain
-/// to be opened. For a stretched registration, the caller must pass a transcript that stretches.
-///
-/// # Errors
-/// [`VerifyError`] if a lookup, constraint or sumcheck of the segment does not verify.
-pub fn verify_claims<S: HashSuite>(
-    transcript: &mut Transcript<S>,
-    input: &SegmentInput<'_>,
-    proof: &ClaimsProof,
-) -> Result<OpeningClaims, VerifyError> {
-    segment::verify(transcript, input, proof)
 }

@@ -9,6 +9,8 @@ use super::error::VerifyError;
 use super::groups::SpanCircuit;
 use super::mode::Mode;
 use super::registered::Registered;
+use super::registration::Registration;
+use super::{earlier_formats, hiding, stretching};
 use crate::circuit::attention::ExpTables;
 use crate::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use crate::circuit::functions::{FunctionLayout, for_opening};
@@ -22,6 +24,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
+pub use super::adapters::{Statement, check_suite};
 #[doc(hidden)]
 pub use crate::compat::verifier_statement::*;
 
@@ -64,70 +67,36 @@ pub struct LazyStatement {
     cache: Option<VerifierCache>,
 }
 
-/// The statement of one proof with all its circuits.
-#[derive(Debug)]
-pub struct Statement {
-    /// Public input and claimed output.
-    pub input: PublicInput,
-    /// One circuit per segment.
-    pub circuits: Vec<Circuit>,
-    /// Weight-binding mode.
-    pub mode: u8,
-    /// Model id.
-    pub model_id: Digest,
-}
-
 impl LazyStatement {
     /// Checks the public input against the model; builds no circuit.
     ///
     /// # Errors
-    /// [`VerifyError::Input`], [`VerifyError::Statement`] for an unknown mode.
-    pub fn new<S: HashSuite>(
-        model: &Registered,
+    /// [`VerifyError::Input`], [`VerifyError::Statement`] for another suite or an unknown mode.
+    pub fn checked<S: HashSuite>(
+        model: &Registration<'_>,
         input: PublicInput,
         mode: u8,
     ) -> Result<Self, VerifyError> {
-        check_suite::<S>(model)?;
+        model.check_suite::<S>()?;
         Self::with_model_id(model, input, mode, model.model_id::<S>())
     }
 
-    /// Like [`Self::new`], under the suite that the model is registered for.
-    ///
-    /// # Errors
-    /// As [`Self::new`].
-    pub fn for_registered_suite(
-        model: &Registered,
-        input: PublicInput,
-        mode: u8,
-    ) -> Result<Self, VerifyError> {
-        Self::with_model_id(model, input, mode, model.id())
-    }
-
-    /// Like [`Self::new`], with a precomputed model id.
+    /// Like [`Self::checked`], with a precomputed model id.
     pub(super) fn with_model_id(
-        model: &Registered,
+        model: &Registration<'_>,
         input: PublicInput,
         mode: u8,
         model_id: Digest,
     ) -> Result<Self, VerifyError> {
-        let unknown = || (mode.to_string(), "0, 1 or 2".to_owned());
-        let mode = Mode::from_id(mode)
-            .ok_or_else(unknown)
-            .map_err(|(found, expected)| {
-                let field = "weight-binding mode";
-                VerifyError::Statement {
-                    field,
-                    found,
-                    expected,
-                }
-            })?;
+        let mode = Mode::of_statement(mode)?;
         if model.descriptor.generates() && !input.output.is_empty() {
-            lists::check_model(model)?;
+            check_lists_supported(model)?;
         }
-        super::stretching::check_supported(model, mode)?;
-        check_input(&model.descriptor, &input)?;
+        stretching::check_supported(model)?;
+        earlier_formats::check_stretched(model, mode)?;
+        check_input(model.descriptor, &input)?;
         check_token_count(&input, model.max_tokens())?;
-        check_output(&model.descriptor, &input)?;
+        check_output(model.descriptor, &input)?;
         if input.hidden_tokens() > 0 && model.epoch.is_none() {
             return Err(VerifyError::Input(
                 "the statement hides tokens, but this model's proofs send values in cleartext: \
@@ -163,10 +132,56 @@ impl LazyStatement {
         &self.exp_tables
     }
 
-    /// Returns the circuit of a span, from the cache if there is one.
-    pub(super) fn span_circuit(
+    /// Builds the circuit of segment `index`. `model` must be the statement's model.
+    ///
+    /// # Errors
+    /// [`VerifyError::Input`] for a segment that the model does not have, [`VerifyError::Circuit`].
+    pub fn segment_circuit(
         &self,
-        model: &Registered,
+        model: &Registration<'_>,
+        index: usize,
+    ) -> Result<Circuit, VerifyError> {
+        let segments = model.segments(&self.input).count();
+        if index >= segments {
+            return Err(missing_segment_error(index, segments));
+        }
+        let form = model.layer_form(self.input.tokens());
+        let circuit =
+            circuit::build_with_form(model.descriptor, &self.exp_tables, &self.input, index, form)?;
+        let circuit = if model.tables.is_some() {
+            for_opening(circuit)
+        } else if let Some(block) = model.short_block(self.input.tokens()) {
+            block.shorten_sharing(circuit, &self.short_tables)?.circuit
+        } else {
+            circuit
+        };
+        earlier_formats::check_sequential(model, self.mode, &circuit)?;
+        let functions = self.function_layout(model)?;
+        Ok(hiding::add_mask_column(
+            model,
+            Circuit {
+                functions,
+                ..circuit
+            },
+        ))
+    }
+
+    /// Builds the circuit of a span.
+    ///
+    /// # Errors
+    /// As [`Self::segment_circuit`].
+    pub fn span_circuit(
+        &self,
+        model: &Registration<'_>,
+        span: Range<usize>,
+    ) -> Result<Circuit, VerifyError> {
+        SpanCircuit::merged(model, self, span).map(|span| span.circuit)
+    }
+
+    /// Returns the circuit of a span for the verifier, from the cache if there is one.
+    pub(super) fn cached_span(
+        &self,
+        model: &Registration<'_>,
         span: &Range<usize>,
     ) -> Result<Arc<SpanCircuit>, VerifyError> {
         match &self.cache {
@@ -179,14 +194,14 @@ impl LazyStatement {
     /// small instance of every circuit of the model.
     fn function_layout(
         &self,
-        model: &Registered,
+        model: &Registration<'_>,
     ) -> Result<Option<Arc<FunctionLayout>>, VerifyError> {
         let cached = self.function_layout.get().cloned();
         if model.tables.is_none() || cached.is_some() {
             return Ok(cached);
         }
         let layout = Arc::new(FunctionLayout::of_model(
-            &model.descriptor,
+            model.descriptor,
             &self.exp_tables,
         )?);
         Ok(Some(self.function_layout.get_or_init(|| layout).clone()))
@@ -207,135 +222,23 @@ impl StatementView for LazyStatement {
     }
 
     fn circuit(&self, model: &Registered, index: usize) -> Result<Cow<'_, Circuit>, VerifyError> {
-        let segments = model.segments(&self.input).count();
-        if index >= segments {
-            return Err(missing_segment_error(index, segments));
-        }
-        let form = model.layer_form(self.input.tokens());
-        let circuit = circuit::build_with_form(
-            &model.descriptor,
-            &self.exp_tables,
-            &self.input,
-            index,
-            form,
-        )?;
-        let circuit = if model.tables.is_some() {
-            for_opening(circuit)
-        } else if let Some(block) = model.short_block(self.input.tokens()) {
-            block.shorten_sharing(circuit, &self.short_tables)?.circuit
-        } else {
-            circuit
-        };
-        super::earlier_formats::check_sequential(model, self.mode, &circuit)?;
-        Ok(Cow::Owned(super::hiding::with_mask_column(
-            model,
-            Circuit {
-                functions: self.function_layout(model)?,
-                ..circuit
-            },
-        )))
+        self.segment_circuit(&model.into(), index).map(Cow::Owned)
     }
 }
 
-impl Statement {
-    /// Checks the public input against the model and builds the circuits.
-    ///
-    /// # Errors
-    /// [`VerifyError::Input`], [`VerifyError::Statement`] for an unknown mode,
-    /// [`VerifyError::Circuit`].
-    pub fn new<S: HashSuite>(
-        model: &Registered,
-        input: PublicInput,
-        mode: u8,
-    ) -> Result<Self, VerifyError> {
-        Self::build_all(model, LazyStatement::new::<S>(model, input, mode)?)
-    }
-
-    /// Like [`Self::new`], under the suite that the model is registered for.
-    ///
-    /// # Errors
-    /// As [`Self::new`].
-    pub fn for_registered_suite(
-        model: &Registered,
-        input: PublicInput,
-        mode: u8,
-    ) -> Result<Self, VerifyError> {
-        Self::build_all(
-            model,
-            LazyStatement::for_registered_suite(model, input, mode)?,
-        )
-    }
-
-    fn build_all(model: &Registered, lazy: LazyStatement) -> Result<Self, VerifyError> {
-        let mode = lazy.mode as u8;
-        let build = |index| lazy.circuit(model, index).map(Cow::into_owned);
-        let circuits = (0..model.segments(&lazy.input).count())
-            .map(build)
-            .collect::<Result<_, _>>()?;
-        Ok(Self {
-            input: lazy.input,
-            circuits,
-            mode,
-            model_id: lazy.model_id,
-        })
-    }
-}
-
-impl StatementView for Statement {
-    fn input(&self) -> &PublicInput {
-        &self.input
-    }
-
-    fn mode(&self) -> u8 {
-        self.mode
-    }
-
-    fn model_id(&self) -> &Digest {
-        &self.model_id
-    }
-
-    fn circuit(&self, _: &Registered, index: usize) -> Result<Cow<'_, Circuit>, VerifyError> {
-        self.circuits
-            .get(index)
-            .map(Cow::Borrowed)
-            .ok_or_else(|| missing_segment_error(index, self.circuits.len()))
-    }
-}
-
-/// Checks that the model is registered for hash suite `S`. A contract opens commitments to the
-/// lookup tables of functions, and every other verifier evaluates those tables itself, so a
-/// registration serves only one of the two.
-///
-/// # Errors
-/// [`VerifyError::Statement`] for a model that is registered for another suite.
-pub fn check_suite<S: HashSuite>(model: &Registered) -> Result<(), VerifyError> {
-    if model.tables.is_some() == S::OPENS_TABLES {
-        return Ok(());
-    }
-    let describe_tables = |opened: bool| {
-        if opened {
-            "opened"
-        } else {
-            "evaluated by the verifier"
-        }
-    };
-    let found = format!(
-        "{}, with function tables {}",
-        S::NAME,
-        describe_tables(S::OPENS_TABLES)
-    );
-    let expected = describe_tables(model.tables.is_some());
-    Err(VerifyError::Statement {
-        field: "hash suite",
-        found,
-        expected: format!("one with function tables {expected}"),
-    })
-}
-
-fn missing_segment_error(index: usize, segments: usize) -> VerifyError {
+pub(super) fn missing_segment_error(index: usize, segments: usize) -> VerifyError {
     VerifyError::Input(format!(
         "no segment {index} in a model of {segments} segments"
     ))
+}
+
+/// Checks that proofs of this registration may have token lists.
+fn check_lists_supported(model: &Registration<'_>) -> Result<(), ListsError> {
+    if model.epoch.is_some() {
+        return Err(ListsError::HiddenWeights);
+    }
+    lists::check_descriptor(model.descriptor)?;
+    model.tables.map_or(Ok(()), |_| Err(ListsError::Contract))
 }
 
 /// Checks that the model supports the ids, sequences and token lists of a public input. If so, its

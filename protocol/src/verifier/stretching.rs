@@ -5,28 +5,31 @@
 //! grinding before its seed grows with the statement's lookups. Proofs keep their format.
 
 use super::error::VerifyError;
-use super::groups::{ProofLayout, span_circuit};
-use super::mode::Mode;
 use super::opening::{MAX_POW, OpeningParams};
-use super::registered::{Registered, SecurityParams};
-use super::statement::StatementView;
+use super::params::ProofParams;
+use super::registration::Registration;
+use super::statement::LazyStatement;
 use crate::circuit::segment::{Circuit, log2_ceil};
 use crate::transcript::{HashSuite, Transcript};
+use std::borrow::Cow;
+use std::ops::Range;
+
+#[doc(hidden)]
+pub use super::adapters::seed_grinding;
 
 /// Smaller lookup trees are ground like one of this depth, because the seed also protects the
 /// boundary points.
 const MIN_TREE_LOG: usize = 8;
 
-impl SecurityParams {
+impl ProofParams {
     /// Returns the grinding bits that a segment with this circuit requires before the seed.
     #[must_use]
     pub fn seed_grinding_for(&self, circuit: &Circuit) -> u32 {
-        let params = self.unpack();
-        if !params.is_stretched {
-            return u32::from(params.g_seed);
+        if !self.is_stretched {
+            return u32::from(self.g_seed);
         }
         let tree_log = circuit.tree_log().max(MIN_TREE_LOG) as u32;
-        (tree_log + u32::from(params.g_seed)).min(MAX_POW)
+        (tree_log + u32::from(self.g_seed)).min(MAX_POW)
     }
 }
 
@@ -51,45 +54,44 @@ impl OpeningParams {
 /// builds every circuit, one at a time.
 ///
 /// # Errors
-/// As [`StatementView::circuit`].
-pub fn seed_grinding(
-    model: &Registered,
-    statement: &impl StatementView,
-) -> Result<u32, VerifyError> {
-    if !model.params().is_stretched {
-        return Ok(u32::from(model.params().g_seed));
-    }
-    ProofLayout::new(model, statement.input())
-        .spans()
-        .try_fold(0, |bits: u32, span| {
-            let circuit = span_circuit(model, statement, span)?;
-            Ok(bits.max(model.security.seed_grinding_for(&circuit)))
-        })
+/// As [`LazyStatement::segment_circuit`].
+pub fn seed_bits(model: &Registration<'_>, statement: &LazyStatement) -> Result<u32, VerifyError> {
+    let circuit = |span| statement.span_circuit(model, span).map(Cow::Owned);
+    seed_bits_with(model, statement.input.tokens(), circuit)
 }
 
-/// Rejects what a stretched registration does not support. In mode 0, every segment could redraw
-/// its lookup challenges for the price of a query nonce, which is far below that of the seed.
-pub(super) fn check_supported(model: &Registered, mode: Mode) -> Result<(), VerifyError> {
-    let reason = match mode {
-        _ if !model.params().is_stretched => return Ok(()),
-        _ if model.tables.is_some() => {
-            "a contract cannot stretch challenges: register the model again with --security 110"
-        }
-        Mode::Sequential => {
-            "mode 0 cannot reach the security level that this model is registered for: use mode 1"
-        }
-        Mode::Forked | Mode::Aggregated => return Ok(()),
-    };
-    Err(VerifyError::Input(reason.to_owned()))
+/// Like [`seed_bits`], with a function that returns each span's circuit.
+pub(super) fn seed_bits_with<'a>(
+    model: &Registration<'_>,
+    tokens: usize,
+    circuit: impl Fn(Range<usize>) -> Result<Cow<'a, Circuit>, VerifyError>,
+) -> Result<u32, VerifyError> {
+    if !model.params.is_stretched {
+        return Ok(u32::from(model.params.g_seed));
+    }
+    model.layout(tokens).spans().try_fold(0, |bits: u32, span| {
+        Ok(bits.max(model.params.seed_grinding_for(&*circuit(span)?)))
+    })
+}
+
+/// Rejects a stretched registration for a contract.
+pub(super) fn check_supported(model: &Registration<'_>) -> Result<(), VerifyError> {
+    if !model.params.is_stretched || model.tables.is_none() {
+        return Ok(());
+    }
+    Err(VerifyError::Input(
+        "a contract cannot stretch challenges: register the model again with --security 110"
+            .to_owned(),
+    ))
 }
 
 /// Rejects a caller's transcript that does not stretch as the registration demands, because the
 /// budget would then overstate the proof's security.
 pub(super) fn check_transcript<S: HashSuite>(
-    model: &Registered,
+    model: &Registration<'_>,
     transcript: &Transcript<S>,
 ) -> Result<(), VerifyError> {
-    if transcript.is_stretched() == model.params().is_stretched {
+    if transcript.is_stretched() == model.params.is_stretched {
         return Ok(());
     }
     Err(VerifyError::Input(

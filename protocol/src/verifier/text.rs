@@ -5,11 +5,14 @@
 //! Such a proof has one extra root, a commitment to its text, and one extra boundary value. Without
 //! the opening, the verifier learns nothing about that root.
 
-use super::aggregate::{Accepted, boundary_point, open_statement, reject_lists};
+use super::aggregate::{Accepted, reject_lists};
+use super::boundary::boundary_point;
 use super::error::VerifyError;
-use super::hiding::boundary_weight;
+use super::hiding::boundary_pad_weight;
 use super::proof::Header;
 use super::registered::Registered;
+use super::registration::Registration;
+use super::seed::open_statement;
 use super::statement::{StatementView, check_input};
 use super::verdict::verify_proof;
 use crate::circuit::input::HIDDEN_ID;
@@ -125,13 +128,14 @@ pub fn text_boundary_value<S: HashSuite>(
     ids: impl IntoIterator<Item = i64>,
     pad: QM31,
 ) -> QM31 {
-    let last_boundary = segment_count(&model.descriptor) - 1;
+    let model = &Registration::from(model);
+    let last_boundary = segment_count(model.descriptor) - 1;
     let weights = eq_vector(&boundary_point::<S>(seed, statement, model, last_boundary));
     let value = ids
         .into_iter()
         .zip(weights)
         .fold(ZERO, |sum, (id, weight)| sum + weight * signed_ext(id));
-    value + boundary_weight::<S>(seed, statement, model, last_boundary) * pad
+    value + boundary_pad_weight::<S>(seed, statement, model, last_boundary) * pad
 }
 
 /// Like [`super::verify`] with any sampling and hidden text allowed, but without warnings. Hidden
@@ -178,7 +182,7 @@ pub fn open(
     if header.roots.get(model.value_root_count()) != Some(&opening.root()) {
         return Err(VerifyError::TextOpening);
     }
-    let (statement, _, seed) = open_statement::<Blake2s>(model, header)?;
+    let (statement, _, seed) = open_statement::<Blake2s>(&model.into(), header)?;
     let input = opening.fill(model, &statement.input)?;
     let value = text_boundary_value::<Blake2s>(
         model,

@@ -4,12 +4,14 @@
 //! The command line and the Node and Python packages call [`verify`], and so should Rust programs.
 //! It works on token ids: tokenizers, chat templates and end tokens are left to the caller.
 
-use super::aggregate::{Accepted, verify_secure_with};
+use super::aggregate::{Accepted, check_proof};
 use super::bytes::Reader;
 use super::cache::VerifierCache;
+pub use super::earlier_formats::former_registration;
 use super::error::VerifyError;
 use super::proof::Header;
 use super::registered::Registered;
+use super::registration::Registration;
 use super::score::CompletionScore;
 use super::text::{self, TextOpening};
 use super::tolerance::Tolerance;
@@ -560,19 +562,6 @@ pub fn scale_warning(model: &Registered, source_checked: bool) -> Option<Warning
     (!source_checked && !is_hidden).then_some(Warning::UncheckedScale)
 }
 
-/// Returns the earlier form of a registration, which predates sampling support, if the proof's
-/// header names that form's id. The proof is not verified.
-///
-/// Both forms commit to the same weights and compute the same function, so trust in one id carries
-/// over to its earlier form.
-#[must_use]
-pub fn former_registration(model: &Registered, proof: &[u8]) -> Option<Registered> {
-    let header = read_header(proof).ok()?;
-    model
-        .former()
-        .filter(|former| former.id() == header.model_id)
-}
-
 /// Verifies a proof under the registration or its earlier form. Also returns the form that the
 /// proof was made under.
 pub(super) fn verify_proof<'a>(
@@ -607,10 +596,11 @@ fn verify_with_registered_suite(
     proof: &[u8],
     cache: Option<&VerifierCache>,
 ) -> Result<Accepted, VerifyError> {
+    let model = &Registration::from(model);
     if model.tables.is_some() {
-        verify_secure_with::<Poseidon252>(model, proof, cache)
+        check_proof::<Poseidon252>(model, proof, cache)
     } else {
-        verify_secure_with::<Blake2s>(model, proof, cache)
+        check_proof::<Blake2s>(model, proof, cache)
     }
 }
 

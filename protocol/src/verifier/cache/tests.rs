@@ -4,6 +4,7 @@ use super::*;
 use crate::circuit::segment::PublicColumn;
 use crate::circuit::{PublicInput, Sequence};
 use crate::verifier::groups::ProofLayout;
+use crate::verifier::registered::Registered;
 use crate::verifier::{Rejection, VerifyOptions, verify};
 
 struct Golden {
@@ -48,7 +49,7 @@ fn layer_circuits(
     let statement = statement.unwrap().with_cache(cache);
     let layers = spans[1..spans.len() - 1].iter();
     layers
-        .map(|span| statement.span_circuit(model, span).unwrap())
+        .map(|span| statement.cached_span(&model.into(), span).unwrap())
         .collect()
 }
 

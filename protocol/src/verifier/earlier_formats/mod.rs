@@ -1,4 +1,4 @@
-//! Holds what only proof formats 2 and 3, and mode 0, need. Skip it on a first reading.
+//! Holds what only proof formats 2 and 3, and the [modes](mode), need. Skip it on a first reading.
 //!
 //! | Format | Merkle trees | Openings | Used by |
 //! |---|---|---|---|
@@ -9,12 +9,29 @@
 //! All formats prove segments in the same way. The registration fixes the format, so a prover
 //! cannot choose it.
 
+#[deny(clippy::arithmetic_side_effects)]
+mod encoding;
+pub mod mode;
 mod registration;
 mod segment_opening;
 mod sequential;
 mod single_group;
+mod size;
+mod soundness;
 
-pub use segment_opening::{verify_own_opening, verify_padded};
-pub use sequential::{check_sequential, next_start};
+pub(super) use registration::JOINT_TRAILER;
+pub use registration::{EarlierFormat, JOINT_PROOF_VERSION, former_registration};
+pub(super) use segment_opening::check_supported;
+pub use segment_opening::{
+    verify_own_opening, verify_padded, verify_rows, verify_segment, verify_segment_opening,
+};
+pub use sequential::next_start;
+pub(super) use sequential::{check_sequential, check_stretched, fork_grinding};
 pub use single_group::verify_aggregated;
-pub(super) use single_group::verify_single_group;
+pub use soundness::budget;
+
+/// The items that were released in [`proof`](super::proof).
+pub(super) mod released {
+    pub use super::encoding::{read_segment, write_segment};
+    pub use super::mode::{MODE_AGGREGATED, MODE_FORKED, MODE_SEQUENTIAL};
+}

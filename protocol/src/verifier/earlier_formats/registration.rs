@@ -1,13 +1,114 @@
 //! Builds and recognises the registrations of earlier formats.
 
+use super::mode::Mode;
+use crate::PROTOCOL_VERSION;
 use crate::circuit::Segments;
 use crate::circuit::descriptor::Descriptor;
 use crate::transcript::Digest;
+use crate::verifier::bytes::Reader;
 use crate::verifier::joint::TreeLayout;
-use crate::verifier::mode::Mode;
+use crate::verifier::proof::Header;
 use crate::verifier::registered::Registered;
+use crate::verifier::registration::Registration;
+
+/// The format number in the header of a proof for a joint registration. Transcripts still absorb
+/// [`crate::PROTOCOL_VERSION`], together with the registration that determines the format.
+pub const JOINT_PROOF_VERSION: u32 = 3;
+/// The last bytes of a registration of format 3. They follow its segment digests.
+pub(in crate::verifier) const JOINT_TRAILER: [u8; 4] = *b"JNT1";
+
+/// The trees of a registration without layer groups.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EarlierFormat {
+    is_joint: bool,
+    /// The root of the tree that holds each segment's weights.
+    roots: Vec<Option<Digest>>,
+}
+
+impl EarlierFormat {
+    /// Returns the format of a registration, unless it has layer groups.
+    pub(in crate::verifier) fn of(model: &Registered) -> Option<Self> {
+        (!model.is_grouped()).then(|| Self {
+            is_joint: model.is_joint(),
+            roots: model.segment_roots().to_vec(),
+        })
+    }
+
+    /// Returns whether all segments share their trees (format 3), or each has its own (format 2).
+    #[must_use]
+    pub const fn is_joint(&self) -> bool {
+        self.is_joint
+    }
+
+    pub(in crate::verifier) fn weight_root(&self, segment: usize) -> Option<Digest> {
+        self.roots.get(segment).copied().flatten()
+    }
+
+    pub(in crate::verifier) const fn proof_version(&self) -> u32 {
+        if self.is_joint {
+            JOINT_PROOF_VERSION
+        } else {
+            PROTOCOL_VERSION
+        }
+    }
+
+    pub(in crate::verifier) fn value_root_count(&self, segments: Segments) -> usize {
+        if self.is_joint { 1 } else { segments.count() }
+    }
+
+    pub(in crate::verifier) fn trailer(&self) -> Option<[u8; 4]> {
+        self.is_joint.then_some(JOINT_TRAILER)
+    }
+}
+
+/// Returns how the oracles of a proof of format 3 are assigned to trees.
+pub(super) const fn joint_layout(
+    tables: Option<Digest>,
+    segments: Segments,
+) -> TreeLayout<'static> {
+    if segments.passes() > 1 {
+        TreeLayout::JointWithPasses(segments)
+    } else {
+        TreeLayout::Joint { tables }
+    }
+}
+
+impl Registration<'_> {
+    /// Returns whether every segment of a proof in this mode has its own opening.
+    pub(super) fn opens_each(&self, mode: Mode) -> bool {
+        mode.opens_each() && !self.params.has_joint_trees
+    }
+}
 
 impl Registered {
+    /// Returns whether segments share trees: all of them, or those of each [group](Self::groups).
+    #[must_use]
+    pub const fn is_joint(&self) -> bool {
+        self.params().has_joint_trees
+    }
+
+    /// Returns the mode to prove in when the user names none.
+    #[must_use]
+    pub const fn default_mode(&self) -> Mode {
+        if self.is_joint() {
+            Mode::Aggregated
+        } else {
+            Mode::Forked
+        }
+    }
+
+    /// Returns how the oracles of an opening are assigned to trees.
+    #[must_use]
+    pub const fn tree_layout(&self) -> TreeLayout<'static> {
+        if self.is_joint() {
+            TreeLayout::Joint {
+                tables: self.tables,
+            }
+        } else {
+            TreeLayout::Separate
+        }
+    }
+
     /// Returns this registration with joint trees. `root` replaces the root of every segment that
     /// has one.
     #[must_use]
@@ -38,10 +139,10 @@ impl Registered {
     /// Like [`Self::tree_layout`], for a proof with these segments.
     #[must_use]
     pub const fn tree_layout_for(&self, segments: Segments) -> TreeLayout<'static> {
-        if self.is_joint() && segments.passes() > 1 {
-            TreeLayout::JointWithPasses(segments)
+        if self.is_joint() {
+            joint_layout(self.tables, segments)
         } else {
-            self.tree_layout()
+            TreeLayout::Separate
         }
     }
 
@@ -66,4 +167,17 @@ impl Registered {
             _ => None,
         }
     }
+}
+
+/// Returns the earlier form of a registration, which predates sampling support, if the proof's
+/// header names that form's id. The proof is not verified.
+///
+/// Both forms commit to the same weights and compute the same function, so trust in one id carries
+/// over to its earlier form.
+#[must_use]
+pub fn former_registration(model: &Registered, proof: &[u8]) -> Option<Registered> {
+    let header = Header::read(&mut Reader::new(proof)).ok()?;
+    model
+        .former()
+        .filter(|former| former.id() == header.model_id)
 }

@@ -1,20 +1,60 @@
-//! Verifies a segment that has its own opening, as in modes 0 and 1 of format 2.
+//! Verifies a segment that may have its own opening, as in modes 0 and 1 of format 2.
 
+use super::mode::Mode;
 use crate::transcript::{Digest, HashSuite, Transcript};
 use crate::verifier::affine::Affine;
+use crate::verifier::boundary::input_for_span;
 use crate::verifier::error::VerifyError;
 use crate::verifier::hiding::{
-    check_pad_capacity, check_supported, opening_error, reduce_claims, rows,
+    check_model, check_pad_capacity, input_with_pads, opening_error, reduce_padded_claims, rows,
 };
-use crate::verifier::mode::Mode;
+use crate::verifier::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 use crate::verifier::opening::{
-    Field, MaskedClaims, OpeningError, OpeningParams, OpeningProof, OracleClaim, verify_combined,
-    verify_masked, verify_rows,
+    Field, MaskedClaims, OpeningError, OpeningParams, OpeningProof, OpeningShape, OracleClaim,
+    ReducedOracle, absorb_statement, reduce_rows, verify_combined, verify_masked, verify_row_step,
 };
 use crate::verifier::proof::SegmentProof;
-use crate::verifier::registered::Registered;
-use crate::verifier::segment::SegmentInput;
+use crate::verifier::registration::Registration;
+use crate::verifier::segment::{self, OpeningClaims, SegmentInput};
+use crate::verifier::span::{VerifiedFork, check_no_pads, checked_oracles, segment_fork};
+use crate::verifier::statement::StatementView;
 use crate::verifier::{line, stretching};
+
+impl OpeningProof {
+    /// Checks all lengths that `shape` fixes. `opens_each` says whether the proof must also contain
+    /// steps 2 to 5.
+    ///
+    /// # Errors
+    /// [`OpeningError::ProofShape`] with the first field that does not fit.
+    pub fn check_shape(&self, shape: &OpeningShape, opens_each: bool) -> Result<(), OpeningError> {
+        self.check_rows(shape)?;
+        match &self.combined {
+            Some(combined) if opens_each => {
+                combined.check_shape(&shape.params, shape.oracles.len())
+            }
+            None if !opens_each => Ok(()),
+            _ => Err(OpeningError::ProofShape {
+                field: Field::Combined,
+            }),
+        }
+    }
+}
+
+/// Like [`verify_row_step`]. `opens_each` says whether the proof must also contain steps 2 to 5.
+///
+/// # Errors
+/// As [`verify_row_step`]. The lengths of the other steps' fields are checked too.
+pub fn verify_rows<S: HashSuite>(
+    transcript: &mut Transcript<S>,
+    params: &OpeningParams,
+    oracles: &[OracleClaim],
+    proof: &OpeningProof,
+    opens_each: bool,
+) -> Result<Vec<ReducedOracle>, OpeningError> {
+    proof.check_shape(&OpeningShape::of(params, oracles)?, opens_each)?;
+    absorb_statement(transcript, params, oracles);
+    reduce_rows(transcript, params, oracles, &proof.rows)
+}
 
 /// Verifies the claims on all oracles of one segment, which have separate trees.
 ///
@@ -25,7 +65,7 @@ use crate::verifier::{line, stretching};
 /// [`OpeningError`] with the first check that fails.
 ///
 /// # Soundness
-/// As for [`verify_rows`].
+/// As for [`verify_row_step`].
 pub fn verify_own_opening<S: HashSuite>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
@@ -52,15 +92,14 @@ pub fn verify_own_opening<S: HashSuite>(
 /// and the neighbouring segments must use the same boundary values.
 pub fn verify_padded<S: HashSuite>(
     transcript: &mut Transcript<S>,
-    model: &Registered,
+    model: &Registration<'_>,
     mode: u8,
     input: &SegmentInput<'_, Affine>,
     index: usize,
     root: Digest,
     proof: &SegmentProof,
 ) -> Result<(), VerifyError> {
-    check_supported(model, mode)?;
-    if !Mode::from_id(mode).is_some_and(|mode| model.opens_each(mode)) {
+    if !model.opens_each(check_supported(model, mode)?) {
         return Err(VerifyError::Input(
             "in mode 2 or with joint trees, a segment has no opening of its own".to_owned(),
         ));
@@ -74,7 +113,7 @@ pub fn verify_padded<S: HashSuite>(
         });
     };
     let params = model.opening();
-    let mut pending = reduce_claims(
+    let mut pending = reduce_padded_claims(
         transcript,
         model,
         input,
@@ -96,4 +135,108 @@ pub fn verify_padded<S: HashSuite>(
         combined,
     )
     .map_err(opening_error)
+}
+
+/// Verifies a segment's opening, continuing from the transcript and the claims that
+/// [`segment::verify`] produced.
+///
+/// # Errors
+/// [`VerifyError::Input`] if the registration does not match the circuit or the mode is unknown,
+/// and [`VerifyError::Opening`] if the opening does not verify.
+///
+/// # Soundness
+/// As for [`verify_segment`]. In addition, the transcript and claims must come directly from a
+/// successful [`segment::verify`] for the same statement, seed and segment.
+pub fn verify_segment_opening<S: HashSuite>(
+    model: &Registration<'_>,
+    statement: &impl StatementView,
+    mut transcript: Transcript<S>,
+    instance: SegmentInstance<'_>,
+    claims: OpeningClaims,
+    proof: &OpeningProof,
+) -> Result<VerifiedFork, VerifyError> {
+    let oracles = checked_oracles(model, statement, &transcript, instance, claims)?;
+    let params = model.opening();
+    let reduced = if model.opens_each(Mode::of_argument(statement.mode())?) {
+        verify_own_opening(&mut transcript, &params, &oracles, proof).map(|()| Vec::new())
+    } else {
+        verify_row_step(&mut transcript, &params, &oracles, proof)
+    };
+    Ok(VerifiedFork {
+        reduced: reduced.map_err(opening_error)?,
+        digest: transcript.digest(),
+    })
+}
+
+/// Verifies a segment whose proof has all values: one of format 2, or one that was never encoded.
+///
+/// # Errors
+/// [`VerifyError`] if the segment's claims or their opening do not verify. A segment with hidden
+/// weights must have its own opening; [`verify_batched_fork`](crate::verifier::hiding::verify_batched_fork)
+/// verifies the others.
+///
+/// # Soundness
+/// Without its own opening, the segment is valid only if the aggregated opening accepts
+/// the returned claims.
+pub fn verify_segment<S: HashSuite>(
+    model: &Registration<'_>,
+    statement: &impl StatementView,
+    seeds: ForkSeeds,
+    instance: SegmentInstance<'_>,
+    boundaries: SegmentBoundaries<'_>,
+    proof: &SegmentProof,
+) -> Result<VerifiedFork, VerifyError> {
+    let SegmentInstance {
+        index,
+        circuit,
+        root,
+        ..
+    } = instance;
+    let mut transcript = segment_fork::<S>(&seeds.start, statement, index)
+        .with_stretching(model.params.is_stretched);
+    // Only a model with hidden weights has an epoch. Its proof masks every sent value with a
+    // one-time pad.
+    if model.epoch.is_some() {
+        let input = input_with_pads::<S>(model, statement, &seeds.seed, index, circuit, boundaries);
+        verify_padded(
+            &mut transcript,
+            model,
+            statement.mode(),
+            &input,
+            index,
+            root,
+            proof,
+        )?;
+        return Ok(VerifiedFork {
+            digest: transcript.digest(),
+            reduced: Vec::new(),
+        });
+    }
+    check_no_pads(proof.pads.as_ref())?;
+    let input = input_for_span::<S>(
+        model,
+        statement,
+        &seeds.seed,
+        instance.span(),
+        circuit,
+        boundaries,
+    );
+    let claims = segment::verify(&mut transcript, &input, &proof.claims)?;
+    verify_segment_opening(
+        model,
+        statement,
+        transcript,
+        instance,
+        claims,
+        &proof.opening,
+    )
+}
+
+/// Checks that proofs of this model in this mode can use pads, and returns the mode.
+pub(in crate::verifier) fn check_supported(
+    model: &Registration<'_>,
+    mode: u8,
+) -> Result<Mode, VerifyError> {
+    check_model(model)?;
+    Mode::of_argument(mode)
 }

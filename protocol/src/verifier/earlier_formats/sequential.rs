@@ -1,13 +1,13 @@
 //! Defines mode 0, in which each fork starts from the closing digest of the one before it. Every
 //! format accepts it, but its segments cannot be proved in parallel.
 
+use super::mode::Mode;
 use crate::circuit::segment::Circuit;
 use crate::transcript::{Digest, Seed};
 use crate::verifier::error::VerifyError;
-use crate::verifier::mode::Mode;
 use crate::verifier::opening::query_bits;
-use crate::verifier::registered::Registered;
-use crate::verifier::soundness::{fork_grinding, lookup_bits};
+use crate::verifier::registration::Registration;
+use crate::verifier::soundness::lookup_bits;
 
 /// Returns the starting seed of the next segment's fork: the previous fork's `closing` digest in
 /// mode 0, and the unchanged `start` otherwise.
@@ -26,12 +26,12 @@ pub fn next_start(mode: Mode, start: Seed, closing: Digest) -> Seed {
 ///
 /// # Errors
 /// [`VerifyError::Input`] for such a segment.
-pub fn check_sequential(
-    model: &Registered,
+pub(in crate::verifier) fn check_sequential(
+    model: &Registration<'_>,
     mode: Mode,
     circuit: &Circuit,
 ) -> Result<(), VerifyError> {
-    if !model.is_joint() || mode != Mode::Sequential {
+    if !model.params.has_joint_trees || mode != Mode::Sequential {
         return Ok(());
     }
     let lookups = |mode| lookup_bits(circuit) + f64::from(fork_grinding(model, mode, circuit));
@@ -42,6 +42,37 @@ pub fn check_sequential(
     }
     Err(VerifyError::Input(
         "mode 0 cannot reach the registered security level for this many tokens: use mode 2"
+            .to_owned(),
+    ))
+}
+
+/// Returns the grinding bits that it costs to redraw the first challenges of a segment's fork.
+pub(in crate::verifier) fn fork_grinding(
+    model: &Registration<'_>,
+    mode: Mode,
+    circuit: &Circuit,
+) -> u32 {
+    let security = model.params;
+    let seed_bits = security.seed_grinding_for(circuit);
+    // In sequential mode, another last nonce in the previous fork may be cheaper than a new seed.
+    match mode {
+        Mode::Sequential if model.params.has_joint_trees => seed_bits.min(security.g_fold.into()),
+        Mode::Sequential => seed_bits.min(security.g_query.into()),
+        Mode::Forked | Mode::Aggregated => seed_bits,
+    }
+}
+
+/// Rejects mode 0 for a stretched registration. Every segment could redraw its lookup challenges
+/// for the price of a query nonce, which is far below that of the seed.
+pub(in crate::verifier) fn check_stretched(
+    model: &Registration<'_>,
+    mode: Mode,
+) -> Result<(), VerifyError> {
+    if !model.params.is_stretched || mode != Mode::Sequential {
+        return Ok(());
+    }
+    Err(VerifyError::Input(
+        "mode 0 cannot reach the security level that this model is registered for: use mode 1"
             .to_owned(),
     ))
 }

@@ -176,7 +176,7 @@ impl Chooser<'_> {
         let group_bytes = |group: &Range<usize>| {
             let spans = divide(group.clone(), self.segments.len(), max_layers).into_iter();
             let spans = spans.map(|span| SegmentSize::of_span(&self.segments[span], row_log));
-            size::body_bytes(&params, &spans.collect::<Vec<_>>(), true, false)
+            size::body_bytes(&params, &spans.collect::<Vec<_>>())
         };
         groups.ranges().iter().map(group_bytes).sum()
     }

@@ -5,14 +5,13 @@
 use crate::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};
 use crate::circuit::merge::merge;
 use crate::circuit::short_block::ShortBlock;
-use crate::circuit::{Circuit, LayerForm, PublicInput, Segments, TokenBlocks};
+use crate::circuit::{Circuit, LayerForm, Segments, TokenBlocks};
 use crate::verifier::earlier_formats;
 use crate::verifier::error::VerifyError;
-use crate::verifier::registered::Registered;
+use crate::verifier::registration::{RegisteredGroup, Registration};
 use crate::verifier::segment::registered_rows;
 use crate::verifier::span::check_registered;
-use crate::verifier::statement::{LazyStatement, StatementView};
-use std::borrow::Cow;
+use crate::verifier::statement::LazyStatement;
 use std::ops::Range;
 
 /// The most layers in a span. More would save few bytes, and take more of the prover's memory.
@@ -39,14 +38,17 @@ pub struct Group {
     spans: Vec<Range<usize>>,
 }
 
-impl Registered {
+impl Registration<'_> {
     /// A contract verifies one layer at a time, and the pads of hidden weights must fit one row.
     fn merges_layers(&self) -> bool {
         let is_public_int16 = self
             .descriptor
             .int16()
             .is_some_and(|model| !model.hidden_weights);
-        is_public_int16 && self.is_grouped() && self.tables.is_none() && self.epoch.is_none()
+        is_public_int16
+            && self.earlier_format.is_none()
+            && self.tables.is_none()
+            && self.epoch.is_none()
     }
 
     /// Returns the form of the layers in a proof of `tokens` tokens.
@@ -63,44 +65,33 @@ impl Registered {
     pub fn short_block(&self, tokens: usize) -> Option<ShortBlock> {
         ShortBlock::for_tokens(tokens).filter(|_| self.merges_layers())
     }
-}
 
-impl ProofLayout {
-    /// Returns the layout of a proof of this input. It builds no circuit.
+    /// Returns the layout of a proof of `tokens` tokens. It builds no circuit.
     #[must_use]
-    pub fn new(model: &Registered, input: &PublicInput) -> Self {
-        Self::for_tokens(model, input.tokens())
-    }
-
-    /// Like [`Self::new`], for any input of `tokens` tokens.
-    #[must_use]
-    pub fn for_tokens(model: &Registered, tokens: usize) -> Self {
-        let all = Segments::new(&model.descriptor, tokens);
-        let max_layers = if model.merges_layers() {
-            max_span_layers(&model.descriptor, model.descriptor.row_log(), tokens)
+    pub fn layout(&self, tokens: usize) -> ProofLayout {
+        let all = Segments::new(self.descriptor, tokens);
+        let max_layers = if self.merges_layers() {
+            max_span_layers(self.descriptor, self.descriptor.row_log(), tokens)
         } else {
             1
         };
-        let group = |(index, registered): (usize, &Range<usize>)| {
+        let group = |(index, group): (usize, &RegisteredGroup)| {
+            let registered = group.segments();
             let segments = all.first_of(registered.start)..all.first_of(registered.end);
             Group {
                 index,
-                registered: registered.clone(),
+                registered,
                 spans: divide(segments.clone(), all.count(), max_layers),
                 segments,
             }
         };
-        Self {
-            groups: model
-                .groups()
-                .ranges()
-                .iter()
-                .enumerate()
-                .map(group)
-                .collect(),
+        ProofLayout {
+            groups: self.groups.iter().enumerate().map(group).collect(),
         }
     }
+}
 
+impl ProofLayout {
     /// Returns the groups in order.
     #[must_use]
     pub fn groups(&self) -> &[Group] {
@@ -206,18 +197,6 @@ fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, tokens: 
         .min(copies(MAX_SPAN_TILES, tiles))
 }
 
-/// Returns the circuit of a span.
-///
-/// # Errors
-/// As [`StatementView::circuit`].
-pub fn span_circuit<'a>(
-    model: &Registered,
-    statement: &'a impl StatementView,
-    span: Range<usize>,
-) -> Result<Cow<'a, Circuit>, VerifyError> {
-    circuit_and_weight_rows(model, statement, span).map(|(circuit, _)| circuit)
-}
-
 /// A span's circuit, and the size of its committed weights.
 #[derive(Clone, Debug)]
 pub(in crate::verifier) struct SpanCircuit {
@@ -227,40 +206,52 @@ pub(in crate::verifier) struct SpanCircuit {
 }
 
 impl SpanCircuit {
+    /// Builds the circuit of a span, and checks that the statement's mode can prove it.
     pub fn build(
-        model: &Registered,
+        model: &Registration<'_>,
         statement: &LazyStatement,
         span: &Range<usize>,
     ) -> Result<Self, VerifyError> {
-        let (circuit, weight_rows) = circuit_and_weight_rows(model, statement, span.clone())?;
-        earlier_formats::check_sequential(model, statement.mode, &circuit)?;
+        let built = Self::merged(model, statement, span.clone())?;
+        earlier_formats::check_sequential(model, statement.mode, &built.circuit)?;
+        Ok(built)
+    }
+
+    /// Builds the circuits of a span's segments, and merges them.
+    pub fn merged(
+        model: &Registration<'_>,
+        statement: &LazyStatement,
+        span: Range<usize>,
+    ) -> Result<Self, VerifyError> {
+        let circuits = span
+            .clone()
+            .map(|index| statement.segment_circuit(model, index));
+        Self::of_segments(model, span, circuits.collect::<Result<_, _>>()?)
+    }
+
+    /// Merges the circuits of a span's segments.
+    pub fn of_segments(
+        model: &Registration<'_>,
+        span: Range<usize>,
+        mut circuits: Vec<Circuit>,
+    ) -> Result<Self, VerifyError> {
+        let row_log = usize::from(model.descriptor.row_log());
+        let weight_rows = circuits
+            .iter()
+            .filter_map(|c| registered_rows(c, row_log))
+            .collect();
+        let circuit = if circuits.len() == 1 {
+            circuits.remove(0)
+        } else {
+            // The opening checks only the first layer's root. Merged layers have no passes.
+            for (index, circuit) in span.zip(&circuits) {
+                check_registered(model, index, circuit)?;
+            }
+            merge(circuits, row_log)?.circuit
+        };
         Ok(Self {
-            circuit: circuit.into_owned(),
+            circuit,
             weight_rows,
         })
     }
-}
-
-/// Returns the circuit of a span, and the rows of weights of each segment that has any.
-pub(super) fn circuit_and_weight_rows<'a>(
-    model: &Registered,
-    statement: &'a impl StatementView,
-    span: Range<usize>,
-) -> Result<(Cow<'a, Circuit>, Vec<usize>), VerifyError> {
-    let row_log = usize::from(model.descriptor.row_log());
-    let circuits = span.clone().map(|index| statement.circuit(model, index));
-    let mut circuits = circuits.collect::<Result<Vec<_>, _>>()?;
-    let rows = circuits
-        .iter()
-        .filter_map(|c| registered_rows(c, row_log))
-        .collect();
-    if circuits.len() == 1 {
-        return Ok((circuits.remove(0), rows));
-    }
-    // The opening checks only the first layer's root. Merged layers have no passes.
-    for (index, circuit) in span.zip(&circuits) {
-        check_registered(model, index, circuit)?;
-    }
-    let merged = merge(circuits.into_iter().map(Cow::into_owned).collect(), row_log)?;
-    Ok((Cow::Owned(merged.circuit), rows))
 }

@@ -12,13 +12,19 @@ mod verify;
 
 pub use choice::{GroupChoice, choose, choose_at_own_rate};
 pub(super) use layout::SpanCircuit;
-pub use layout::{Group, ProofLayout, span_circuit};
-pub use piece::{AssembleError, GroupProof, assemble, assemble_bytes, read_boundaries};
+pub use layout::{Group, ProofLayout};
+pub(super) use piece::round_values;
+pub use piece::{AssembleError, GroupProof, SpanProof, join_pieces};
 pub use registration::{Groups, GroupsError};
 pub(super) use verify::{
-    GroupInstance, verify_aggregated_in, verify_group, verify_opening, verify_spans,
+    GroupClaims, GroupInstance, verify_aggregated_in, verify_groups, verify_opening, verify_spans,
 };
-pub use verify::{VerifiedGroup, group_fork, verify_piece};
+pub use verify::{VerifiedGroup, opening_fork};
+
+#[doc(hidden)]
+pub use super::adapters::{
+    assemble, assemble_bytes, group_fork, read_boundaries, span_circuit, verify_piece,
+};
 
 /// The format number in the header of a proof with layer groups.
 pub const GROUPS_PROOF_VERSION: u32 = 4;

@@ -2,14 +2,75 @@
 //! (`docs/specification/layer-groups.md`, "Pieces"). A piece has the values of the group's
 //! boundaries, and then the group's bytes as they appear in the proof.
 
-use super::{Group, ProofLayout};
-use crate::circuit::PublicInput;
+use super::Group;
+use crate::circuit::{Circuit, PublicInput};
 use crate::field::QM31;
 use crate::verifier::bytes::{BytesError, Reader, put_felts};
-use crate::verifier::joint::write_compact_segment;
-use crate::verifier::opening::CombinedProof;
-use crate::verifier::proof::{Header, Proof, SegmentProof};
-use crate::verifier::registered::Registered;
+use crate::verifier::hiding::PadsProof;
+use crate::verifier::opening::{CombinedProof, OpeningParams, OpeningProof};
+use crate::verifier::proof::{
+    Header, LOGUP_DEGREE, opening_shape, read_claims_with, write_claims_with,
+};
+use crate::verifier::registration::Registration;
+use crate::verifier::segment::ClaimsProof;
+
+/// The proof of one span.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SpanProof {
+    /// Lookups, products, final sumcheck.
+    pub claims: ClaimsProof,
+    /// With hidden weights: the proof of the equations between padded values.
+    pub pads: Option<PadsProof>,
+    /// With hidden weights: σ, the pad row's value at a random point.
+    pub sigma: Option<QM31>,
+    /// The row step of the opening. The group's opening has the other steps.
+    pub opening: OpeningProof,
+}
+
+/// Returns how many values of a LogUp round are written. The verifier derives the last one before
+/// it absorbs the round, which it cannot do if the values have pads.
+pub(in crate::verifier) const fn round_values(has_pads: bool) -> usize {
+    if has_pads {
+        LOGUP_DEGREE
+    } else {
+        LOGUP_DEGREE - 1
+    }
+}
+
+impl SpanProof {
+    /// Appends the canonical encoding (`docs/specification/proof-format.md`).
+    pub fn write(&self, out: &mut Vec<u8>) {
+        write_claims_with(&self.claims, round_values(self.pads.is_some()), out);
+        if let Some(pads) = &self.pads {
+            pads.write_with(self.sigma, out);
+        }
+        self.opening.write(out);
+    }
+
+    /// Reads what [`Self::write`] wrote. The values that were left out are 0 in the result.
+    ///
+    /// # Errors
+    /// [`BytesError`] for truncated or non-canonical bytes.
+    pub fn read(
+        reader: &mut Reader<'_>,
+        circuit: &Circuit,
+        params: &OpeningParams,
+    ) -> Result<Self, BytesError> {
+        // Rows have tails only if the weights are hidden, and then the proof's values have pads.
+        let has_pads = params.tail > 0;
+        let claims = read_claims_with(reader, circuit, params.h as usize, round_values(has_pads))?;
+        let mut pads = has_pads
+            .then(|| PadsProof::read(reader, params))
+            .transpose()?;
+        Ok(Self {
+            claims,
+            sigma: pads.as_mut().and_then(|pads| pads.line.masked.pop()),
+            pads,
+            opening: OpeningProof::read_rows(reader, &opening_shape(circuit, params))?,
+        })
+    }
+}
 
 /// The proof of one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,18 +79,18 @@ pub struct GroupProof {
     /// The values of the boundary before the group, and then of the one after each span.
     pub boundaries: Vec<Vec<QM31>>,
     /// The proof of each span.
-    pub spans: Vec<SegmentProof>,
-    /// The opening of all spans. Only separate trees in modes 0 and 1 have none.
+    pub spans: Vec<SpanProof>,
+    /// The opening of all spans. Only an earlier format may have none.
     pub opening: Option<CombinedProof>,
 }
 
 impl GroupProof {
     /// Adds the next span, with the values of the boundaries before and after it.
-    pub fn push(&mut self, incoming: Vec<QM31>, span: SegmentProof, outgoing: Vec<QM31>) {
+    pub fn push(&mut self, incoming: Vec<QM31>, span: impl Into<SpanProof>, outgoing: Vec<QM31>) {
         if self.spans.is_empty() {
             self.boundaries.push(incoming);
         }
-        self.spans.push(span);
+        self.spans.push(span.into());
         self.boundaries.push(outgoing);
     }
 
@@ -39,7 +100,7 @@ impl GroupProof {
         let mut out = Vec::new();
         put_felts(&mut out, self.boundaries.iter().flatten());
         for span in &self.spans {
-            write_compact_segment(span, &mut out);
+            span.write(&mut out);
         }
         if let Some(opening) = &self.opening {
             opening.write(&mut out);
@@ -48,46 +109,29 @@ impl GroupProof {
     }
 }
 
-/// Reads [`GroupProof::boundaries`] from the start of a piece.
-///
-/// # Errors
-/// [`BytesError`] for truncated or non-canonical bytes.
-pub fn read_boundaries(
-    reader: &mut Reader<'_>,
-    model: &Registered,
-    input: &PublicInput,
-    group: &Group,
-) -> Result<Vec<Vec<QM31>>, BytesError> {
-    let between_segments = 1..model.segments(input).count();
-    let read = |next_segment: usize| {
-        let count = if between_segments.contains(&next_segment) {
-            model.descriptor.boundary_columns(input.tokens())
-        } else {
-            input.text_values()
+impl Group {
+    /// Reads [`GroupProof::boundaries`] from the start of a piece.
+    ///
+    /// # Errors
+    /// [`BytesError`] for truncated or non-canonical bytes.
+    pub fn read_boundaries(
+        &self,
+        reader: &mut Reader<'_>,
+        model: &Registration<'_>,
+        input: &PublicInput,
+    ) -> Result<Vec<Vec<QM31>>, BytesError> {
+        let between_segments = 1..model.segments(input).count();
+        let read = |next_segment: usize| {
+            let count = if between_segments.contains(&next_segment) {
+                model.descriptor.boundary_columns(input.tokens())
+            } else {
+                input.text_values()
+            };
+            reader.many(count, Reader::felt)
         };
-        reader.many(count, Reader::felt)
-    };
-    let starts = group.spans().iter().map(|span| span.start);
-    starts.chain([group.segments().end]).map(read).collect()
-}
-
-/// Joins the proofs of all groups, in order. It replaces the header's boundary values.
-#[must_use]
-pub fn assemble(mut header: Header, groups: Vec<GroupProof>) -> Proof {
-    header.boundaries.clear();
-    let mut proof = Proof {
-        header,
-        segments: Vec::new(),
-        opening: None,
-    };
-    for group in groups {
-        // A group's first boundary is the last one of the group before it.
-        let outgoing = group.boundaries.into_iter().skip(1).flatten();
-        proof.header.boundaries.extend(outgoing);
-        proof.segments.extend(group.spans);
-        proof.end_group(group.opening);
+        let starts = self.spans().iter().map(|span| span.start);
+        starts.chain([self.segments().end]).map(read).collect()
     }
-    proof
 }
 
 /// The reason why pieces do not form a proof.
@@ -103,21 +147,21 @@ pub enum AssembleError {
     Boundary(usize),
 }
 
-/// Like [`assemble`], from the pieces' bytes to the proof's bytes.
+/// Joins the pieces of all groups, in order, to a proof. It replaces the header's boundary values.
 ///
 /// # Errors
 /// [`AssembleError`] if a piece is missing, or two neighbours disagree about their boundary.
 ///
 /// # Soundness
-/// The proof is valid if the header is, and [`super::verify_piece`] has accepted every piece for
+/// The proof is valid if the header is, and [`Group::verify_piece`] has accepted every piece for
 /// the header's statement, seed and roots.
-pub fn assemble_bytes(
-    model: &Registered,
+pub fn join_pieces(
+    model: &Registration<'_>,
     mut header: Header,
     pieces: &[&[u8]],
 ) -> Result<Vec<u8>, AssembleError> {
     let input = header.input();
-    let layout = ProofLayout::new(model, &input);
+    let layout = model.layout(input.tokens());
     let count = layout.groups().len();
     if pieces.len() != count {
         return Err(AssembleError::Piece(pieces.len().min(count)));
@@ -126,7 +170,7 @@ pub fn assemble_bytes(
     let mut bodies = Vec::new();
     for (group, piece) in layout.groups().iter().zip(pieces) {
         let mut reader = Reader::new(piece);
-        let values = read_boundaries(&mut reader, model, &input, group);
+        let values = group.read_boundaries(&mut reader, model, &input);
         boundaries.push(values.map_err(|_| AssembleError::Piece(group.index()))?);
         bodies.push(&piece[piece.len() - reader.remaining()..]);
     }

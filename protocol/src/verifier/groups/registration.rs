@@ -1,9 +1,6 @@
-//! Defines the groups of a registration. Each segment lists the root of the tree that holds its
-//! weights, so a group is a run of segments with the same root.
+//! Defines the division of a model's segments into groups, which a registrar chooses.
 
-use crate::circuit::{BuildError, segment_count};
-use crate::transcript::Digest;
-use crate::verifier::registered::Registered;
+use crate::circuit::BuildError;
 use std::ops::Range;
 
 /// A division of a model's segments into consecutive, non-empty ranges.
@@ -48,7 +45,7 @@ impl Groups {
     }
 
     /// Returns the groups that end before these ascending segments.
-    pub(super) fn from_ends(ends: impl IntoIterator<Item = usize>) -> Self {
+    pub(in crate::verifier) fn from_ends(ends: impl IntoIterator<Item = usize>) -> Self {
         let mut start = 0;
         let range = |end| std::mem::replace(&mut start, end)..end;
         Self {
@@ -74,85 +71,5 @@ impl Groups {
         self.ranges
             .iter()
             .position(|range| range.contains(&segment))
-    }
-}
-
-impl Registered {
-    /// Returns whether the registration has several layer groups, and so proofs of format 4.
-    #[must_use]
-    pub fn is_grouped(&self) -> bool {
-        self.later_group_starts().next().is_some()
-    }
-
-    /// Returns the layer groups. A registration of an earlier format has one.
-    #[must_use]
-    pub fn groups(&self) -> Groups {
-        let end = segment_count(&self.descriptor);
-        Groups::from_ends(self.later_group_starts().chain([end]))
-    }
-
-    /// Returns the first segment of every group but the first. A segment without weights stays in
-    /// the group before it.
-    fn later_group_starts(&self) -> impl Iterator<Item = usize> {
-        let roots = if self.is_joint() {
-            self.segment_roots()
-        } else {
-            &[]
-        };
-        let mut current = None;
-        roots.iter().enumerate().filter_map(move |(segment, root)| {
-            let root = root.as_ref()?;
-            (current.replace(root)? != root).then_some(segment)
-        })
-    }
-
-    /// Returns the root of each group's joint tree of weights. Separate trees have none.
-    #[must_use]
-    pub fn group_roots(&self) -> Vec<Digest> {
-        let roots = self.segment_roots().iter().flatten().copied();
-        let mut roots: Vec<Digest> = roots.filter(|_| self.is_joint()).collect();
-        roots.dedup();
-        roots
-    }
-
-    /// Returns this registration with these groups. Each group's root replaces the root of every
-    /// segment in it that has one. A single group gives proof format 3.
-    ///
-    /// # Errors
-    /// [`GroupsError::Roots`] unless the groups cover the model, each starts with a segment that has
-    /// weights, and neighbours have different roots.
-    pub fn with_group_roots(
-        mut self,
-        groups: &Groups,
-        roots: &[Digest],
-    ) -> Result<Self, GroupsError> {
-        self.security = self.security.joint();
-        for (range, &root) in groups.ranges.iter().zip(roots) {
-            let members = self
-                .roots
-                .get_mut(range.clone())
-                .ok_or(GroupsError::Roots)?;
-            members
-                .iter_mut()
-                .flatten()
-                .for_each(|member| *member = root);
-        }
-        let is_valid = self.groups() == *groups && self.group_roots() == roots;
-        is_valid.then_some(self).ok_or(GroupsError::Roots)
-    }
-
-    /// Like [`Self::with_group_roots`], with roots that commit to nothing. The result serves to
-    /// compute sizes, costs and security levels before any weights are committed.
-    ///
-    /// # Errors
-    /// As [`Self::with_group_roots`].
-    pub fn with_blank_groups(self, groups: &Groups) -> Result<Self, GroupsError> {
-        let blank_root = |group: u32| {
-            let mut root = Digest::default();
-            root[8..12].copy_from_slice(&group.to_le_bytes());
-            root
-        };
-        let roots: Vec<Digest> = (1..).take(groups.count()).map(blank_root).collect();
-        self.with_group_roots(groups, &roots)
     }
 }

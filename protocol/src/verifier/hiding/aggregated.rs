@@ -5,19 +5,17 @@
 //! last message is σ, the pad row's value at a random point.
 
 use super::{
-    PadsProof, check_pad_capacity, check_supported, opening_error, padded_input, reduce_claims,
-    rows,
+    check_model, check_pad_capacity, input_with_pads, opening_error, reduce_padded_claims, rows,
 };
-use crate::field::QM31;
 use crate::transcript::{Digest, HashSuite};
 use crate::verifier::error::VerifyError;
+use crate::verifier::groups::SpanProof;
 use crate::verifier::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
-use crate::verifier::line::{self, LineProof};
+use crate::verifier::line;
 use crate::verifier::opening::{BatchedSegment, Field, MaskedClaims, OpeningError};
-use crate::verifier::proof::SegmentProof;
-use crate::verifier::registered::Registered;
+use crate::verifier::registration::Registration;
 use crate::verifier::span::segment_fork;
-use crate::verifier::statement::StatementView;
+use crate::verifier::statement::LazyStatement;
 
 /// The result of verifying a fork whose claims remain to be opened.
 #[derive(Clone, Debug)]
@@ -27,30 +25,6 @@ pub struct BatchedFork {
     pub digest: Digest,
     /// The segment's batched claim.
     pub segment: BatchedSegment,
-}
-
-/// The messages that follow the claims and row rounds of a fork without its own opening.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct BatchedPads {
-    /// The inverse of the lookups' common denominator, minus its pad.
-    pub inverse: QM31,
-    /// The proof of the equations between padded values.
-    pub line: LineProof,
-    /// σ, the pad row's value at a random point.
-    pub sigma: QM31,
-}
-
-impl BatchedPads {
-    /// Adds σ to the messages that a fork with its own opening also sends.
-    #[must_use]
-    pub fn new(pads: PadsProof, sigma: QM31) -> Self {
-        Self {
-            inverse: pads.inverse,
-            line: pads.line,
-            sigma,
-        }
-    }
 }
 
 /// Verifies one segment in its transcript fork, up to its batched claim.
@@ -64,20 +38,23 @@ impl BatchedPads {
 /// same boundary values. The segment is valid only if `opening::verify_masked_all` accepts the
 /// returned claim: until then, none of its equations has been checked.
 pub fn verify_batched_fork<S: HashSuite>(
-    model: &Registered,
-    statement: &impl StatementView,
+    model: &Registration<'_>,
+    statement: &LazyStatement,
     seeds: ForkSeeds,
     instance: SegmentInstance<'_>,
     boundaries: SegmentBoundaries<'_>,
-    proof: &SegmentProof,
+    proof: &SpanProof,
 ) -> Result<BatchedFork, VerifyError> {
-    check_supported(model, statement.mode())?;
-    let pads = proof.pads.clone().and_then(BatchedPads::from_stored);
-    let pads = pads.ok_or(VerifyError::Count {
-        step: "values under pads",
-        found: 0,
-        expected: 1,
-    })?;
+    check_model(model)?;
+    let (pads, sigma) = proof
+        .pads
+        .as_ref()
+        .zip(proof.sigma)
+        .ok_or(VerifyError::Count {
+            step: "values under pads",
+            found: 0,
+            expected: 1,
+        })?;
     if proof.opening.combined.is_some() {
         return Err(opening_error(OpeningError::ProofShape {
             field: Field::Combined,
@@ -90,13 +67,14 @@ pub fn verify_batched_fork<S: HashSuite>(
         ..
     } = instance;
     let params = model.opening();
-    let input = padded_input::<S>(model, statement, &seeds.seed, index, circuit, boundaries);
+    let input = input_with_pads::<S>(model, statement, &seeds.seed, index, circuit, boundaries);
     let transcript = &mut segment_fork::<S>(&seeds.start, statement, index)
-        .with_stretching(model.params().is_stretched);
+        .with_stretching(model.params.is_stretched);
     let sent = &proof.claims;
     // The usual steps run on value = sent + pad. The pads are unknown, so each equation is recorded
     // instead of checked.
-    let mut pending = reduce_claims(transcript, model, &input, index, root, sent, pads.inverse)?;
+    let mut pending =
+        reduce_padded_claims(transcript, model, &input, index, root, sent, pads.inverse)?;
     let oracles = rows(transcript, &params, &mut pending, &proof.opening.rows)?;
     // The other half of the pad row must stay random, to mask what the opening reveals of it.
     check_pad_capacity(&params, &pending)?;
@@ -106,8 +84,8 @@ pub fn verify_batched_fork<S: HashSuite>(
         oracles: &oracles,
         zeros: &zeros,
     };
-    let segment = BatchedSegment::draw(transcript, &params, &claims, |_| pads.sigma)
-        .map_err(opening_error)?;
+    let segment =
+        BatchedSegment::draw(transcript, &params, &claims, |_| sigma).map_err(opening_error)?;
     Ok(BatchedFork {
         digest: transcript.digest(),
         segment,

@@ -6,20 +6,14 @@
 //! depends only on its own oracle's symbols at position `j`, so segments compute their parts
 //! independently.
 
-mod compact;
 mod oracles;
-mod registration;
 mod tree;
 
-pub use compact::{read_compact_segment, write_compact_segment};
 pub use oracles::GroupOracles;
-pub(super) use registration::check_roots;
 pub(super) use tree::verify_oracles;
 pub use tree::{MAX_PACKED_ROWS, TreeLayout, is_packed, leaves, part, parts, verify_tree};
 
 #[doc(hidden)]
-pub use super::earlier_formats::check_sequential;
-
-/// The format number in the header of a proof for a joint registration. Transcripts still absorb
-/// [`crate::PROTOCOL_VERSION`], together with the registration that determines the format.
-pub const JOINT_PROOF_VERSION: u32 = 3;
+pub use super::adapters::{check_sequential, read_compact_segment, write_compact_segment};
+#[doc(hidden)]
+pub use super::earlier_formats::JOINT_PROOF_VERSION;

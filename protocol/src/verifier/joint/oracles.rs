@@ -2,7 +2,7 @@
 
 use crate::circuit::Segments;
 use crate::transcript::Digest;
-use crate::verifier::registered::Registered;
+use crate::verifier::registration::Registration;
 
 /// The oracles of one group, in the order of its opening.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(super) enum GroupOracle {
 impl GroupOracles {
     /// Starts the list for a group of a proof with these segments.
     #[must_use]
-    pub fn new(model: &Registered, segments: Segments) -> Self {
+    pub fn of(model: &Registration<'_>, segments: Segments) -> Self {
         Self {
             tables: model.tables,
             oracles: Vec::new(),

@@ -43,6 +43,8 @@ use crate::field::QM31;
 use crate::transcript::{HashSuite, Transcript};
 
 #[doc(hidden)]
+pub use super::earlier_formats::verify_rows;
+#[doc(hidden)]
 pub use crate::compat::verifier_opening::*;
 
 /// Names a field of the opening proof in an error.
@@ -133,11 +135,8 @@ pub enum OpeningError {
 /// Runs step 1 for the oracles of one segment. Each claim becomes `<F_o, K_o> = value`, where `F_o`
 /// is a combination of the oracle's rows and `K_o` is a public vector, the kernel.
 ///
-/// `opens_each` says whether this proof also contains steps 2 to 5.
-///
 /// # Errors
-/// [`OpeningError`] with the first check that fails. The lengths of the other steps' fields are
-/// checked too.
+/// [`OpeningError`] with the first check that fails.
 ///
 /// # Soundness
 /// The errors are those of [`opening_bits`], in the unique-decoding regime. The caller must:
@@ -149,14 +148,18 @@ pub enum OpeningError {
 ///
 /// The reduced claims are proved only once [`verify_combined`] accepts them,
 /// either in this transcript or in one that has absorbed its digest.
-pub fn verify_rows<S: HashSuite>(
+pub fn verify_row_step<S: HashSuite>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,
     oracles: &[OracleClaim],
     proof: &OpeningProof,
-    opens_each: bool,
 ) -> Result<Vec<ReducedOracle>, OpeningError> {
-    proof.check_shape(&OpeningShape::of(params, oracles)?, opens_each)?;
+    proof.check_rows(&OpeningShape::of(params, oracles)?)?;
+    if proof.combined.is_some() {
+        return Err(OpeningError::ProofShape {
+            field: Field::Combined,
+        });
+    }
     absorb_statement(transcript, params, oracles);
     reduce_rows(transcript, params, oracles, &proof.rows)
 }
@@ -168,7 +171,7 @@ pub fn verify_rows<S: HashSuite>(
 /// [`OpeningError::Pow`] for an invalid nonce.
 ///
 /// # Soundness
-/// As [`verify_rows`].
+/// As [`verify_row_step`].
 pub fn reduce_rows<S: HashSuite, V: Value>(
     transcript: &mut Transcript<S>,
     params: &OpeningParams,

@@ -63,12 +63,8 @@ pub struct CombinedProof {
 }
 
 impl OpeningProof {
-    /// Checks all lengths that `shape` fixes. `opens_each` says whether the proof must also contain
-    /// steps 2 to 5.
-    ///
-    /// # Errors
-    /// [`OpeningError::ProofShape`] with the first field that does not fit.
-    pub fn check_shape(&self, shape: &OpeningShape, opens_each: bool) -> Result<(), OpeningError> {
+    /// Checks that every oracle has the row rounds that `shape` fixes.
+    pub(in crate::verifier) fn check_rows(&self, shape: &OpeningShape) -> Result<(), OpeningError> {
         let has_expected_rounds = |(rounds, oracle): (&Vec<GrindingRound>, &OracleShape)| {
             rounds.len() == oracle.row_rounds() as usize
         };
@@ -81,15 +77,7 @@ impl OpeningProof {
         {
             return Err(OpeningError::ProofShape { field: Field::Rows });
         }
-        match &self.combined {
-            Some(combined) if opens_each => {
-                combined.check_shape(&shape.params, shape.oracles.len())
-            }
-            None if !opens_each => Ok(()),
-            _ => Err(OpeningError::ProofShape {
-                field: Field::Combined,
-            }),
-        }
+        Ok(())
     }
 
     /// Appends the canonical encoding.

@@ -6,6 +6,8 @@
 //! Each segment has its own Fiat-Shamir transcript, called a fork. The mode is absorbed with the
 //! statement and hashed into every fork, so a proof for one mode is invalid in any other.
 
+use crate::verifier::error::VerifyError;
+
 /// Mode 0: like mode 1, but each segment's transcript starts from the closing digest of the
 /// previous segment.
 pub const MODE_SEQUENTIAL: u8 = Mode::Sequential as u8;
@@ -36,8 +38,22 @@ impl Mode {
             .find(|mode| *mode as u8 == id)
     }
 
+    /// Like [`Self::from_id`], with the error for a proof's statement.
+    pub(in crate::verifier) fn of_statement(id: u8) -> Result<Self, VerifyError> {
+        Self::from_id(id).ok_or_else(|| VerifyError::Statement {
+            field: "weight-binding mode",
+            found: id.to_string(),
+            expected: "0, 1 or 2".to_owned(),
+        })
+    }
+
+    /// Like [`Self::from_id`], with the error for a caller's argument.
+    pub(super) fn of_argument(id: u8) -> Result<Self, VerifyError> {
+        Self::from_id(id).ok_or_else(|| VerifyError::Input(format!("there is no mode {id}")))
+    }
+
     /// Returns whether every segment has its own opening, for a registration with separate trees.
-    /// [`super::registered::Registered::opens_each`] answers for any registration.
+    /// [`crate::verifier::registered::Registered::opens_each`] answers for any registration.
     #[must_use]
     pub fn opens_each(self) -> bool {
         self != Self::Aggregated

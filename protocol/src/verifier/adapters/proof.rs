@@ -1,0 +1,219 @@
+//! Converts between a header with pieces and the released [`Proof`].
+
+use crate::circuit::Circuit;
+use crate::field::QM31;
+use crate::transcript::HashSuite;
+use crate::verifier::aggregate::read_pieces;
+use crate::verifier::bytes::{BytesError, Reader};
+use crate::verifier::error::VerifyError;
+use crate::verifier::groups::{GroupProof, SpanProof, round_values};
+use crate::verifier::hiding::PadsProof;
+use crate::verifier::line::LineProof;
+use crate::verifier::opening::{CombinedProof, OpeningParams};
+use crate::verifier::proof::{Header, Proof, SegmentProof, write_claims_with, write_segment};
+use crate::verifier::registered::Registered;
+use crate::verifier::source::{Parse, ProofSource, malformed};
+
+impl From<SegmentProof> for SpanProof {
+    fn from(segment: SegmentProof) -> Self {
+        let SegmentProof {
+            claims,
+            mut pads,
+            opening,
+        } = segment;
+        // A segment with its own opening has no σ.
+        let batched = pads.as_mut().filter(|_| opening.combined.is_none());
+        let sigma = batched.and_then(|pads| pads.line.masked.pop());
+        Self {
+            claims,
+            pads,
+            sigma,
+            opening,
+        }
+    }
+}
+
+impl From<SpanProof> for SegmentProof {
+    fn from(span: SpanProof) -> Self {
+        let SpanProof {
+            claims,
+            mut pads,
+            sigma,
+            opening,
+        } = span;
+        if let Some(pads) = &mut pads {
+            pads.line.masked.extend(sigma);
+        }
+        Self {
+            claims,
+            pads,
+            opening,
+        }
+    }
+}
+
+/// The messages that follow the claims and row rounds of a fork without its own opening.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BatchedPads {
+    /// The inverse of the lookups' common denominator, minus its pad.
+    pub inverse: QM31,
+    /// The proof of the equations between padded values.
+    pub line: LineProof,
+    /// σ, the pad row's value at a random point.
+    pub sigma: QM31,
+}
+
+impl BatchedPads {
+    /// Adds σ to the messages that a fork with its own opening also sends.
+    #[must_use]
+    pub fn new(pads: PadsProof, sigma: QM31) -> Self {
+        Self {
+            inverse: pads.inverse,
+            line: pads.line,
+            sigma,
+        }
+    }
+
+    /// Converts to the type that a [`SegmentProof`] stores. Like the proof's bytes, it has the
+    /// points of the lines and σ in one list.
+    #[must_use]
+    pub fn into_stored(mut self) -> PadsProof {
+        self.line.masked.push(self.sigma);
+        PadsProof {
+            inverse: self.inverse,
+            line: self.line,
+        }
+    }
+
+    /// Undoes [`Self::into_stored`]. Returns `None` if the list is empty.
+    #[must_use]
+    pub fn from_stored(mut stored: PadsProof) -> Option<Self> {
+        let sigma = stored.line.masked.pop()?;
+        Some(Self::new(stored, sigma))
+    }
+}
+
+/// Joins the proofs of all groups, in order. It replaces the header's boundary values.
+#[must_use]
+pub fn assemble(mut header: Header, groups: Vec<GroupProof>) -> Proof {
+    header.boundaries.clear();
+    let mut proof = Proof {
+        header,
+        segments: Vec::new(),
+        opening: None,
+    };
+    for group in groups {
+        // A group's first boundary is the last one of the group before it.
+        let outgoing = group.boundaries.into_iter().skip(1).flatten();
+        proof.header.boundaries.extend(outgoing);
+        proof
+            .segments
+            .extend(group.spans.into_iter().map(SegmentProof::from));
+        match proof.segments.last_mut() {
+            Some(last) if proof.header.is_grouped() => last.opening.combined = group.opening,
+            _ => proof.opening = group.opening,
+        }
+    }
+    proof
+}
+
+/// Like [`read_pieces`], with the pieces assembled.
+///
+/// # Errors
+/// As [`read_pieces`].
+pub fn read_proof<S: HashSuite>(model: &Registered, bytes: &[u8]) -> Result<Proof, VerifyError> {
+    read_pieces::<S>(&model.into(), bytes).map(|(header, pieces)| assemble(header, pieces))
+}
+
+impl Proof {
+    /// Returns the canonical encoding.
+    #[must_use]
+    pub fn write(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.header.write(&mut out);
+        for segment in &self.segments {
+            if self.header.is_joint() || self.header.is_grouped() {
+                write_compact_segment(segment, &mut out);
+            } else {
+                write_segment(segment, &mut out);
+            }
+        }
+        if let Some(opening) = &self.opening {
+            opening.write(&mut out);
+        }
+        out
+    }
+}
+
+/// Like [`SpanProof::write`].
+pub fn write_compact_segment(proof: &SegmentProof, out: &mut Vec<u8>) {
+    write_claims_with(&proof.claims, round_values(proof.pads.is_some()), out);
+    proof.pads.iter().for_each(|pads| pads.write(out));
+    proof.opening.write(out);
+}
+
+#[doc(hidden)]
+pub fn read_compact_segment(
+    reader: &mut Reader<'_>,
+    circuit: &Circuit,
+    params: &OpeningParams,
+) -> Result<SegmentProof, BytesError> {
+    SpanProof::read(reader, circuit, params).map(Into::into)
+}
+
+/// A source over a [`Proof`] whose segment count has been checked.
+pub(super) struct MemorySource<'a> {
+    proof: &'a Proof,
+    next: usize,
+    /// The group's opening that was taken from the last segment.
+    group_opening: Option<CombinedProof>,
+}
+
+impl<'a> MemorySource<'a> {
+    pub fn new(proof: &'a Proof) -> Self {
+        Self {
+            proof,
+            next: 0,
+            group_opening: None,
+        }
+    }
+}
+
+impl ProofSource for MemorySource<'_> {
+    fn is_encoded(&self) -> bool {
+        false
+    }
+
+    fn span(&mut self, _: Parse<'_, SpanProof>) -> Result<SpanProof, VerifyError> {
+        let found = self.next;
+        self.next += 1;
+        let segment = self.proof.segments.get(found).cloned();
+        let mut segment = segment.ok_or(VerifyError::Count {
+            step: "segments",
+            found,
+            expected: found + 1,
+        })?;
+        if self.group_opening.is_some() {
+            return Err(malformed("a group's opening precedes its last span"));
+        }
+        if self.proof.header.is_grouped() {
+            self.group_opening = segment.opening.combined.take();
+        }
+        // The verifier must find a misplaced opening in a span that has its σ.
+        let combined = segment.opening.combined.take();
+        let mut span = SpanProof::from(segment);
+        span.opening.combined = combined;
+        Ok(span)
+    }
+
+    fn opening(
+        &mut self,
+        _: Parse<'_, Option<CombinedProof>>,
+    ) -> Result<Option<CombinedProof>, VerifyError> {
+        Ok(self
+            .group_opening
+            .take()
+            .or_else(|| self.proof.opening.clone()))
+    }
+}
