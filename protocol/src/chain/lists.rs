@@ -7,7 +7,7 @@
 //! when it verifies the segment. As a result no call grows with the model's parameters, and a table
 //! that all layers read is sent only once.
 
-use super::calls::{MAX_CALL, MAX_CARRIED, max_call_felts};
+use super::calls::{MAX_CARRIED, max_call_felts};
 use super::cost::{self, SHARED_GAS};
 use super::felts::SYMBOLS;
 use super::interpret::ClaimsTrace;
@@ -109,6 +109,16 @@ pub(super) fn public_reads(program: &Program) -> BTreeSet<(Source, bool)> {
     sources.filter(|(source, _)| source.is_public()).collect()
 }
 
+/// The space in the call that carries a segment.
+pub(super) struct CallBudget {
+    /// The most felts, without those that are reserved for a paymaster.
+    pub max_felts: usize,
+    /// The felts that the call needs besides the statement and the segment.
+    pub fixed_felts: usize,
+    /// Whether a program that exceeds the format can be sent in parts.
+    pub has_parts: bool,
+}
+
 /// Detaches the public tables of an int16 decoder, which all its layers share, and the lists of any
 /// segment whose call would otherwise be too large.
 pub(super) fn detach_lists(
@@ -117,18 +127,17 @@ pub(super) fn detach_lists(
     programs: &mut [Program],
 ) -> Result<(), ProgramError> {
     let is_int16 = model.descriptor.int16().is_some();
-    // Only int16 decoders and models with joint trees reserve space for a paymaster; the on-chain
-    // keys of other models do not depend on that overhead.
-    let max_felts = if is_int16 || model.is_joint() {
-        max_call_felts(MAX_CARRIED)
-    } else {
-        MAX_CALL
-    };
     let row_length_log = model.opening().h as usize;
-    let mut statement_felts = cost::statement_felts(model, shape, programs);
-    if model.is_joint() {
-        statement_felts += cost::joint_segment_felts(row_length_log);
-    }
+    let budget = if model.is_joint() {
+        CallBudget {
+            max_felts: max_call_felts(MAX_CARRIED),
+            fixed_felts: cost::joint_segment_felts(row_length_log),
+            has_parts: true,
+        }
+    } else {
+        super::earlier_formats::separate_call_budget(model)
+    };
+    let statement_felts = cost::statement_felts(model, shape, programs) + budget.fixed_felts;
     for program in programs {
         if is_int16 {
             detach_tables(program);
@@ -136,8 +145,8 @@ pub(super) fn detach_lists(
         let data_felts = cost::data_felts(program, row_length_log);
         let is_too_large = match program.felts() {
             // Such a program is divided.
-            Err(ProgramError::Limit { .. }) if model.is_joint() => true,
-            felts => cost::segment_felts(statement_felts, felts?, data_felts) > max_felts,
+            Err(ProgramError::Limit { .. }) if budget.has_parts => true,
+            felts => cost::segment_felts(statement_felts, felts?, data_felts) > budget.max_felts,
         };
         if is_too_large {
             detach_tables(program);

@@ -8,6 +8,7 @@
 pub mod calldata;
 pub mod calls;
 pub mod cost;
+mod earlier_formats;
 mod error;
 mod felts;
 pub mod interpret;

@@ -10,7 +10,7 @@ use super::interpret::{self, ClaimsTrace, JointTrace, PublicValues, RowTrace, Se
 use super::joint::JointLayout;
 use super::probe::{Shape, programs};
 use super::program::Program;
-use super::{Felt, ProgramError, ReadError};
+use super::{Felt, ProgramError, ReadError, earlier_formats};
 use crate::transcript::{Digest, HashSuite as _, Poseidon252, Seed, Transcript};
 use crate::verifier::VerifyError;
 use crate::verifier::aggregate::{
@@ -22,10 +22,10 @@ use crate::verifier::groups::group_fork;
 use crate::verifier::opening::{
     Claim, CombinedProof, Field, OpeningError, OracleClaim, absorb_all,
 };
-use crate::verifier::proof::{Header, Proof, SegmentProof, opening_shape, read_segment};
+use crate::verifier::proof::{Header, Proof, SegmentProof};
 use crate::verifier::registered::Registered;
 use crate::verifier::segment::{Boundary, TileClaim};
-use crate::verifier::statement::{LazyStatement, StatementView as _};
+use crate::verifier::statement::LazyStatement;
 use std::ops::Range;
 
 /// The transcript states, intermediate values and calldata from verifying one segment.
@@ -113,39 +113,15 @@ fn opening_error(e: OpeningError) -> SessionError {
 /// [`SessionError`] if the bytes are malformed or the statement is invalid. A proof with separate
 /// trees is not verified. One with joint trees is, because it omits values that verification derives.
 pub fn parse(model: &Registered, bytes: &[u8]) -> Result<Proof, SessionError> {
-    let malformed =
-        |e: &dyn std::fmt::Display| SessionError::Refused(VerifyError::Malformed(e.to_string()));
     let mut reader = Reader::new(bytes);
-    let header = Header::read(&mut reader).map_err(|e| malformed(&e))?;
+    let header = Header::read(&mut reader).map_err(malformed)?;
     if header.suite != Poseidon252::ID {
         return Err(SessionError::Suite(header.suite));
     }
-    if model.is_joint() {
-        return Ok(read_proof::<Poseidon252>(model, bytes)?);
+    if !model.is_joint() {
+        return earlier_formats::parse_separate(model, header, reader);
     }
-    let (outline, _, _) = open_statement::<Poseidon252>(model, &header)?;
-    let params = model.opening();
-    let mut segments = Vec::new();
-    let mut rows = Vec::new();
-    for index in 0..header.roots.len() {
-        let circuit = outline.circuit(model, index)?;
-        rows.extend(opening_shape(&circuit, &params).row_counts());
-        segments.push(
-            read_segment(&mut reader, &circuit, &params, outline.mode)
-                .map_err(|e| malformed(&e))?,
-        );
-    }
-    let joint =
-        (!outline.mode.opens_each()).then(|| CombinedProof::read(&mut reader, &params, &rows));
-    let opening = joint.transpose().map_err(|e| malformed(&e))?;
-    match reader.remaining() {
-        0 => Ok(Proof {
-            header,
-            segments,
-            opening,
-        }),
-        n => Err(malformed(&format!("{n} bytes follow the proof"))),
-    }
+    Ok(read_proof::<Poseidon252>(model, bytes)?)
 }
 
 /// Verifies a proof from its programs, and encodes it as calldata.
@@ -192,9 +168,6 @@ pub fn session_with(
             .into());
         }
     }
-    if proof.opening.is_some() == (model.opens_each(outline.mode) || model.is_grouped()) {
-        return Err(misplaced_opening());
-    }
     let mut tracer = Tracer {
         model,
         proof,
@@ -209,94 +182,124 @@ pub fn session_with(
             programs,
         },
     };
-    for (group, segments) in groups.ranges().iter().enumerate() {
-        if model.is_grouped() {
-            let mut fork = group_fork::<Poseidon252>(model, &seed, group);
-            tracer.trace_group(&mut fork, group, segments.clone())?;
-            absorb_closing(&mut transcript, &fork.digest());
-        } else {
-            tracer.trace_group(&mut transcript, group, segments.clone())?;
-        }
+    if model.is_grouped() {
+        tracer.trace_groups(&mut transcript, groups.ranges())?;
+    } else {
+        earlier_formats::trace_single_group(&mut tracer, &mut transcript)?;
     }
     tracer.session.digest = transcript.digest();
     Ok(tracer.session)
 }
 
-fn misplaced_opening() -> SessionError {
+pub(super) fn malformed(e: impl std::fmt::Display) -> SessionError {
+    SessionError::Refused(VerifyError::Malformed(e.to_string()))
+}
+
+pub(super) fn misplaced_opening() -> SessionError {
     opening_error(OpeningError::ProofShape {
         field: Field::Combined,
     })
 }
 
 /// Adds the traces of a proof's segments and openings to a session.
-struct Tracer<'a> {
-    model: &'a Registered,
-    proof: &'a Proof,
-    outline: LazyStatement,
+pub(super) struct Tracer<'a> {
+    pub model: &'a Registered,
+    pub proof: &'a Proof,
+    pub outline: LazyStatement,
     public_values: PublicValues,
-    session: Session,
+    pub session: Session,
 }
 
 impl Tracer<'_> {
-    /// Verifies the segments of a layer group, and the heads of their openings. A proof of an
-    /// earlier format has one group.
-    fn trace_group(
+    /// Verifies the segments of each layer group, and the head of its opening.
+    fn trace_groups(
         &mut self,
         transcript: &mut Transcript<Poseidon252>,
-        group: usize,
-        segments: Range<usize>,
+        groups: &[Range<usize>],
     ) -> Result<(), SessionError> {
         let Self { model, proof, .. } = *self;
-        let params = model.opening();
-        let opens_per_segment = model.opens_each(self.outline.mode);
-        let mut fork_seed = self.session.opened.1;
-        let mut shared_opening = proof.opening.as_ref();
-        let mut rows = Vec::new();
-        for index in segments.clone() {
-            let segment = &proof.segments[index];
-            // `open_statement` has checked the number of roots.
-            let instance = ProgramInstance {
-                index,
-                program: &self.session.programs[index],
-                root: proof.header.roots[if model.is_joint() { group } else { index }],
-            };
-            let (mut trace, mut fork) = trace_segment(
-                model,
-                &self.outline,
-                fork_seed,
-                &self.public_values,
-                instance,
-                self.boundaries(index),
-                segment,
-            )
-            .map_err(|e| in_segment(index, e))?;
-            // The last segment of one of several groups holds the group's opening.
-            let ends_group = model.is_grouped() && index + 1 == segments.end;
-            match &segment.opening.combined {
-                Some(combined) if opens_per_segment => {
-                    let opening = trace_opening(&mut fork, &params, &trace.rows, combined, None);
-                    self.session
-                        .openings
-                        .push(opening.map_err(|e| in_segment(index, e))?);
-                    trace.closing = fork.digest();
+        if proof.opening.is_some() {
+            return Err(misplaced_opening());
+        }
+        let seed = self.session.opened.1;
+        for (group, segments) in groups.iter().enumerate() {
+            let fork = &mut group_fork::<Poseidon252>(model, &seed, group);
+            let mut start = seed;
+            for index in segments.clone() {
+                // `open_statement` has checked the number of roots.
+                let (trace, _) = self.trace_claims(index, proof.header.roots[group], start)?;
+                start = self.push_segment(fork, start, trace);
+                // A `Proof` stores the group's opening in its last segment.
+                match (
+                    &proof.segments[index].opening.combined,
+                    index + 1 == segments.end,
+                ) {
+                    (None, false) => {}
+                    (Some(opening), true) => {
+                        let programs = &self.session.programs[segments.clone()];
+                        let layout = JointLayout::new(model.opening(), programs);
+                        self.push_opening(fork, segments.clone(), opening, Some(&layout))?;
+                    }
+                    _ => return Err(in_segment(index, misplaced_opening())),
                 }
-                Some(combined) if ends_group => shared_opening = Some(combined),
-                None if !opens_per_segment && !ends_group => {}
-                _ => return Err(in_segment(index, misplaced_opening())),
             }
-            absorb_closing(transcript, &trace.closing);
-            fork_seed = next_start(self.outline.mode, fork_seed, trace.closing);
-            rows.extend(trace.rows.clone());
-            self.session.segments.push(trace);
+            absorb_closing(transcript, &fork.digest());
         }
-        if let Some(combined) = shared_opening {
-            absorb_all(transcript, &params, rows.len());
-            self.session.joined = Some(*transcript.state());
-            let programs = &self.session.programs[segments];
-            let layout = model.is_joint().then(|| JointLayout::new(params, programs));
-            let opening = trace_opening(transcript, &params, &rows, combined, layout.as_ref())?;
-            self.session.openings.push(opening);
-        }
+        Ok(())
+    }
+
+    /// Verifies a segment whose values are under `root`, in a fork that starts from `start`.
+    pub fn trace_claims(
+        &self,
+        index: usize,
+        root: Digest,
+        start: Seed,
+    ) -> Result<(SegmentTrace, Transcript<Poseidon252>), SessionError> {
+        let instance = ProgramInstance {
+            index,
+            program: &self.session.programs[index],
+            root,
+        };
+        trace_segment(
+            self.model,
+            &self.outline,
+            start,
+            &self.public_values,
+            instance,
+            self.boundaries(index),
+            &self.proof.segments[index],
+        )
+        .map_err(|e| in_segment(index, e))
+    }
+
+    /// Adds a segment's trace and absorbs its closing digest. Returns the start of the next fork.
+    pub fn push_segment(
+        &mut self,
+        transcript: &mut Transcript<Poseidon252>,
+        start: Seed,
+        trace: SegmentTrace,
+    ) -> Seed {
+        let closing = trace.closing;
+        absorb_closing(transcript, &closing);
+        self.session.segments.push(trace);
+        next_start(self.outline.mode, start, closing)
+    }
+
+    /// Verifies the head of the opening of these segments, and adds its trace.
+    pub fn push_opening(
+        &mut self,
+        transcript: &mut Transcript<Poseidon252>,
+        segments: Range<usize>,
+        opening: &CombinedProof,
+        layout: Option<&JointLayout>,
+    ) -> Result<(), SessionError> {
+        let params = self.model.opening();
+        let traces = self.session.segments[segments].iter();
+        let rows: Vec<RowTrace> = traces.flat_map(|trace| &trace.rows).cloned().collect();
+        absorb_all(transcript, &params, rows.len());
+        self.session.joined = Some(*transcript.state());
+        let trace = trace_opening(transcript, &params, &rows, opening, layout)?;
+        self.session.openings.push(trace);
         Ok(())
     }
 
@@ -324,7 +327,7 @@ impl Tracer<'_> {
 
 /// Verifies the head of an opening, after its row rounds, and encodes the opening. `layout` is
 /// given for joint trees.
-fn trace_opening(
+pub(super) fn trace_opening(
     transcript: &mut Transcript<Poseidon252>,
     params: &crate::verifier::opening::OpeningParams,
     rows: &[RowTrace],
@@ -464,7 +467,7 @@ fn oracle_claims(
 }
 
 /// Attributes a rejection to segment `index`.
-fn in_segment(index: usize, e: SessionError) -> SessionError {
+pub(super) fn in_segment(index: usize, e: SessionError) -> SessionError {
     match e {
         SessionError::Refused(e) => SessionError::Refused(VerifyError::Segment {
             index,

@@ -7,7 +7,7 @@
 
 use blake3::Hasher;
 use blake3::hazmat::{
-    ChainingValue, HasherExt as _, Mode, merge_subtrees_non_root, merge_subtrees_root,
+    self, ChainingValue, HasherExt as _, merge_subtrees_non_root, merge_subtrees_root,
 };
 
 use super::{BlobRef, MAX_CHUNK_BYTES};
@@ -19,6 +19,9 @@ pub const CHUNK_DIGEST_BYTES: usize = 32;
 /// Maximum number of chunks in a blob. This allows 4 TiB, more than a segment of any model, with an
 /// outline of 128 MiB.
 pub const MAX_CHUNKS: u64 = 1 << 22;
+
+/// Blobs are hashed without a key.
+const UNKEYED: hazmat::Mode<'static> = hazmat::Mode::Hash;
 
 /// The digests of a blob's chunks, verified against the blob's digest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -182,10 +185,7 @@ fn chunk_chaining_value(index: u64, chunk: &[u8]) -> ChainingValue {
 /// Merges two or more subtrees into the root digest.
 fn merge_root(chunks: &[ChainingValue]) -> Option<[u8; 32]> {
     let (left, right) = split_subtrees(chunks)?;
-    Some(
-        *merge_subtrees_root(&merge_non_root(left)?, &merge_non_root(right)?, Mode::Hash)
-            .as_bytes(),
-    )
+    Some(*merge_subtrees_root(&merge_non_root(left)?, &merge_non_root(right)?, UNKEYED).as_bytes())
 }
 
 fn merge_non_root(chunks: &[ChainingValue]) -> Option<ChainingValue> {
@@ -194,7 +194,7 @@ fn merge_non_root(chunks: &[ChainingValue]) -> Option<ChainingValue> {
         Some((left, right)) => Some(merge_subtrees_non_root(
             &merge_non_root(left)?,
             &merge_non_root(right)?,
-            Mode::Hash,
+            UNKEYED,
         )),
     }
 }

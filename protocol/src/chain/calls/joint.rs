@@ -1,8 +1,9 @@
 //! Builds the calls of a session with joint trees, as its [`Plan`] lists them.
 
+use super::super::earlier_formats::chained_start;
 use super::super::felts::{HALVES, put_extension};
 use super::super::interpret::RowTrace;
-use super::super::joint::{JointLayout, Plan, PlannedCall, Work};
+use super::super::joint::{GroupNaming, JointLayout, Plan, PlannedCall, Work};
 use super::super::lists::{Evaluation, evaluations};
 use super::super::patch::shorten;
 use super::super::session::{OpeningTrace, Session};
@@ -11,7 +12,6 @@ use super::opening::QueryState;
 use super::parts::PartsCalldata;
 use super::{CallError, CallPrefix, ContractCall, Limits, evaluate_call, put_list, shape_of};
 use crate::field::QM31;
-use crate::verifier::mode::MODE_SEQUENTIAL;
 use crate::verifier::proof::Header;
 use crate::verifier::registered::Registered;
 use starknet_types_core::hash::{Poseidon, StarkHash as _};
@@ -54,6 +54,7 @@ pub(super) fn calls(
         prefix,
         has_patches: limits.has_patches,
         groups: ranges,
+        naming: GroupNaming::of(ranges.len()),
         evaluations: evaluations(programs),
         states: Vec::new(),
         divided: BTreeMap::new(),
@@ -80,6 +81,7 @@ struct Encoder<'a> {
     has_patches: bool,
     /// The segments of each layer group.
     groups: &'a [Range<usize>],
+    naming: GroupNaming,
     evaluations: Vec<Evaluation>,
     /// The state of each group's opening.
     states: Vec<QueryState<'a>>,
@@ -92,8 +94,7 @@ impl Encoder<'_> {
         let group = planned.group;
         let (entry, calldata) = match &planned.work {
             Work::Open => ("open", self.prefix.open_calldata()),
-            Work::Opening if self.is_grouped() => ("group_opening", self.opening(group)),
-            Work::Opening => ("joint_opening", self.opening(group)),
+            Work::Opening => self.opening(group),
             Work::Evaluate(list) => {
                 return Ok(evaluate_call(&self.evaluations[*list], self.session));
             }
@@ -111,14 +112,11 @@ impl Encoder<'_> {
         })
     }
 
-    const fn is_grouped(&self) -> bool {
-        self.groups.len() > 1
-    }
-
-    fn opening(&self, group: usize) -> Vec<Felt> {
+    fn opening(&self, group: usize) -> (&'static str, Vec<Felt>) {
+        let (entry, group_argument) = self.naming.opening(group);
         let opening = &self.session.openings[group];
         let mut out = self.prefix.encode();
-        out.extend(self.is_grouped().then(|| Felt::from(group)));
+        out.extend(group_argument);
         out.push(Felt::from(self.groups[group].len()));
         let h = opening.shape.params.h as usize;
         for index in self.groups[group].clone() {
@@ -129,7 +127,7 @@ impl Encoder<'_> {
             put_list(&summary, &mut out);
         }
         put_list(&opening.data.head, &mut out);
-        out
+        (entry, out)
     }
 
     fn segments(&self, group: usize, indices: &[usize]) -> Result<Vec<Felt>, CallError> {
@@ -184,18 +182,15 @@ impl Encoder<'_> {
     }
 
     fn close(&self) -> Vec<Felt> {
-        let openings = self.session.openings.iter().filter(|_| self.is_grouped());
+        let openings = self.naming.closed(&self.session.openings).iter();
         let digests: Vec<Felt> = openings.map(|o| Felt::from_bytes_be(&o.digest)).collect();
         self.prefix.close_calldata(&digests, self.session)
     }
 
     /// Appends a segment's index and the start of its fork.
     fn put_fork(&self, group: usize, index: usize, out: &mut Vec<Felt>) {
-        let start = if self.header.mode == MODE_SEQUENTIAL && index > self.groups[group].start {
-            self.session.segments[index - 1].closing
-        } else {
-            self.session.opened.1.0
-        };
+        let earlier_segments = &self.session.segments[self.groups[group].start..index];
+        let start = chained_start(self.header, earlier_segments).unwrap_or(self.session.opened.1.0);
         out.extend([Felt::from(index), Felt::from_bytes_be(&start)]);
     }
 }

@@ -29,27 +29,17 @@ struct PendingTree {
 }
 
 impl PendingTree {
-    /// Returns the number of rows of each oracle of a joint tree, and nothing for other trees.
-    fn part_rows(&self) -> &[usize] {
-        if self.tree.is_joint {
-            &self.tree.rows
-        } else {
-            &[]
-        }
-    }
-
     /// Returns the coefficient of each symbol of a leaf. Row `i` of oracle `o` has the coefficient
     /// `eq(theta, o) eq(beta_o, i)`, and those of oracles that are the same matrix are added.
     fn coefficients(&self) -> Vec<QM31> {
         let mut coefficients = vec![ZERO; self.tree.width()];
         let mut first = 0;
+        let mut parts = self.tree.part_rows.iter();
         for ((theta, beta), &rows) in self.oracle_challenges.iter().zip(&self.tree.rows) {
             let own = coefficients.iter_mut().skip(first).take(rows);
             own.zip(eq_vector(beta))
                 .for_each(|(sum, e)| *sum += *theta * e);
-            if self.tree.is_joint {
-                first += rows;
-            }
+            first += parts.next().unwrap_or(&0);
         }
         coefficients
     }
@@ -57,7 +47,7 @@ impl PendingTree {
 
 /// The part of an opening that one `open_trees` call covers.
 #[derive(Default)]
-pub(super) struct OpeningChunk {
+pub(in crate::chain) struct OpeningChunk {
     /// Number of oracle trees and fold layers that the call completes.
     pub completed_trees: usize,
     /// Number of positions that the call then opens in the next tree.
@@ -67,7 +57,7 @@ pub(super) struct OpeningChunk {
 }
 
 /// The state of an opening during its last step, the query phase.
-pub(super) struct QueryState<'a> {
+pub(in crate::chain) struct QueryState<'a> {
     proof: &'a CombinedProof,
     /// The unsplit felts of every remaining oracle tree and fold layer.
     remaining_felts: &'a [Vec<Felt>],
@@ -175,7 +165,7 @@ impl<'a> QueryState<'a> {
         for tree in &self.trees {
             out.push(Felt::from_bytes_be(&tree.root));
             // A joint tree is marked by 0 rows, and then lists the rows of its oracles.
-            let part_rows = tree.part_rows();
+            let part_rows = &tree.tree.part_rows;
             put_u32s(
                 &[
                     if part_rows.is_empty() {
@@ -277,7 +267,7 @@ impl<'a> QueryState<'a> {
                     self.shape,
                     pending.root,
                     pending.tree.width(),
-                    pending.part_rows().to_vec(),
+                    pending.tree.part_rows.clone(),
                     self.remaining_felts
                         .first()
                         .map(|f| (self.positions.len(), f.as_slice())),

@@ -4,8 +4,7 @@
 //! `Descriptor`.
 
 use super::super::felts::{HALVES, put_extension};
-use super::super::lists::lists;
-use super::super::{Division, Felt, Program, ProgramError, Shape};
+use super::super::{Division, Felt, Program, ProgramError, Shape, earlier_formats};
 use crate::circuit::descriptor::Descriptor;
 use crate::transcript::{HashSuite as _, Poseidon252, digest_of_large};
 use crate::verifier::aggregate::MINIMUM_SECURITY_BITS;
@@ -14,31 +13,14 @@ use crate::verifier::proof::Header;
 use crate::verifier::registered::Registered;
 use starknet_types_core::hash::{Poseidon, StarkHash as _};
 
-/// First felt of a descriptor in encoding 1. It names the encoding, the protocol version and the
-/// hash suite.
-const DESCRIPTOR_TAG: &[u8] = b"obelysk descriptor 1.2.2";
-/// First felt of a descriptor in encoding 2, which is for models that encoding 1 cannot express.
-const DESCRIPTOR_TAG_V2: &[u8] = b"obelysk descriptor 2.2.2";
-/// First felt of a descriptor in encoding 3, which is encoding 2 for a model with joint trees.
-const DESCRIPTOR_TAG_V3: &[u8] = b"obelysk descriptor 3.2.2";
-/// First felt of a descriptor in encoding 4, which is encoding 3 with layer groups or divided
-/// segments.
+/// First felt of a descriptor in encoding 4, for layer groups or divided segments. It names the
+/// encoding, the protocol version and the hash suite.
 const DESCRIPTOR_TAG_V4: &[u8] = b"obelysk descriptor 4.2.2";
 
 /// Returns whether a descriptor has layer groups or divided segments.
 #[must_use]
 pub fn has_fourth_encoding(descriptor: &[Felt]) -> bool {
     descriptor.first() == Some(&short_string(DESCRIPTOR_TAG_V4))
-}
-
-/// Returns whether a model needs descriptor encoding 2 or later: it is an int16 decoder, its
-/// programs have detached lists (parameter lists that are sent in calls of their own), or it has
-/// joint trees.
-#[must_use]
-pub fn takes_second_encoding(model: &Registered, programs: &[Program]) -> bool {
-    model.is_joint()
-        || model.descriptor.int16().is_some()
-        || programs.iter().flat_map(lists).any(|list| list.apart)
 }
 
 /// Encodes text as a Cairo short string.
@@ -95,15 +77,8 @@ pub(super) fn descriptor_with(
         Descriptor::Decoder(_) => 1,
         Descriptor::Language(_) => 2,
     };
-    let tag = if model.is_grouped() || division.has_parts() {
-        DESCRIPTOR_TAG_V4
-    } else if model.is_joint() {
-        DESCRIPTOR_TAG_V3
-    } else if takes_second_encoding(model, programs) {
-        DESCRIPTOR_TAG_V2
-    } else {
-        DESCRIPTOR_TAG
-    };
+    let tag =
+        earlier_formats::descriptor_tag(model, programs, division).unwrap_or(DESCRIPTOR_TAG_V4);
     let mut out = vec![
         short_string(tag),
         Felt::from_bytes_be(&digest_of_large(&model.write())),
@@ -319,7 +294,7 @@ pub fn claim(header: &Header) -> Felt {
 }
 
 /// Appends the roots of the value oracles, then the boundary values.
-pub(super) fn put_commitments(header: &Header, out: &mut Vec<Felt>) {
+pub(in crate::chain) fn put_commitments(header: &Header, out: &mut Vec<Felt>) {
     out.extend(header.roots.iter().map(Felt::from_bytes_be));
     put_extension(&header.boundaries, out);
 }

@@ -20,8 +20,9 @@ const TREE_COUNT_ERROR: ReadError = ReadError::Shape {
 /// A Merkle tree and the oracles that it commits to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::chain) struct OracleTree {
-    /// Whether a leaf has one part for each oracle. Otherwise all oracles are the same matrix.
-    pub is_joint: bool,
+    /// The number of rows of each part of a leaf, one per oracle. An ordinary tree has no parts,
+    /// and all its oracles are the same matrix.
+    pub part_rows: Vec<usize>,
     /// The index of each oracle among all oracles of the opening.
     pub oracles: Vec<usize>,
     /// The number of rows of each oracle.
@@ -31,10 +32,10 @@ pub(in crate::chain) struct OracleTree {
 impl OracleTree {
     /// Returns the number of rows of each distinct matrix in the tree.
     fn matrix_rows(&self) -> &[usize] {
-        if self.is_joint {
-            &self.rows
-        } else {
+        if self.part_rows.is_empty() {
             &self.rows[..self.rows.len().min(1)]
+        } else {
+            &self.part_rows
         }
     }
 
@@ -85,10 +86,7 @@ impl JointLayout {
     /// Derives the trees from the programs of all segments of a layer group.
     #[must_use]
     pub fn new(params: OpeningParams, programs: &[Program]) -> Self {
-        let mut trees = [true, false, true].map(|is_joint| OracleTree {
-            is_joint,
-            ..OracleTree::default()
-        });
+        let mut trees = <[OracleTree; 3]>::default();
         let mut oracle = 0;
         for program in programs {
             let (weights, tables, values) = program.oracle_rows(params.h as usize);
@@ -100,6 +98,9 @@ impl JointLayout {
                 }
             }
         }
+        let [weights, _tables, values] = &mut trees;
+        weights.part_rows.clone_from(&weights.rows);
+        values.part_rows.clone_from(&values.rows);
         let trees = trees.into_iter().filter(|tree| !tree.oracles.is_empty());
         Self {
             params,

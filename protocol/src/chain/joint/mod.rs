@@ -5,9 +5,11 @@
 //! them in any order, so the plan puts both into every transaction.
 
 mod layout;
+mod naming;
 mod plan;
 mod sizes;
 
 pub use layout::JointLayout;
 pub(super) use layout::OracleTree;
+pub(super) use naming::GroupNaming;
 pub use plan::{Plan, PlannedCall, Work};

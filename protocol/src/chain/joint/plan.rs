@@ -13,6 +13,7 @@ use super::super::lists::{Evaluation, evaluations};
 use super::super::parts::empty_call;
 use super::super::patch::shorten;
 use super::super::{Division, Felt, Program, ProgramError, Shape};
+use super::naming::GroupNaming;
 use super::sizes::{Cursor, OpeningSizes};
 use crate::verifier::registered::Registered;
 use std::ops::Range;
@@ -105,6 +106,7 @@ struct SegmentSize {
 #[derive(Clone)]
 struct Planner<'a> {
     openings: &'a [OpeningSizes<'a>],
+    naming: GroupNaming,
     evaluations: &'a [Evaluation],
     division: &'a Division,
     /// Each segment's encoded program if it may be sent as a patch, and otherwise no felts.
@@ -178,6 +180,7 @@ impl Plan {
         let mut planner = Planner {
             patchable: &patchable,
             openings: &openings,
+            naming: GroupNaming::of(openings.len()),
             evaluations: &evaluations(programs),
             division,
             limits,
@@ -247,18 +250,10 @@ impl Planner<'_> {
             }
             self.next_transaction();
         }
-        let digests = if self.is_grouped() {
-            self.openings.len()
-        } else {
-            0
-        };
+        let digests = self.naming.closed(self.openings).len();
         let close = entry_load("close", self.prefix_felts() + 2 + digests);
         self.push_fixed(Work::Close, 0, "close the session".to_owned(), close);
         self.plan
-    }
-
-    const fn is_grouped(&self) -> bool {
-        self.openings.len() > 1
     }
 
     /// Returns the felts of the salt, the length-prefixed statement, the seed and the transcript.
@@ -271,7 +266,7 @@ impl Planner<'_> {
         let mut load = cost::empty_batch(self.statement_felts, self.h);
         // Reading a long statement takes much gas. Sessions of encoding 3 do not count it, because
         // their journals depend on their packing.
-        if self.is_grouped() || self.division.has_parts() {
+        if self.naming == GroupNaming::Numbered || self.division.has_parts() {
             load.gas = cost::parts_call_gas(self.statement_felts, 0);
         }
         load
@@ -284,25 +279,17 @@ impl Planner<'_> {
         })
     }
 
-    /// Adds the group to a label, if there are several.
-    fn in_group(&self, label: &str, group: usize) -> String {
-        if self.is_grouped() {
-            format!("{label} of group {group}")
-        } else {
-            label.to_owned()
-        }
-    }
-
     /// Returns the load of the call that starts a group's opening.
     fn start_load(&self, group: usize) -> Load {
-        let arguments = usize::from(self.is_grouped()) + self.openings[group].start_felts;
+        let (_, group_argument) = self.naming.opening(group);
+        let arguments = group_argument.iter().len() + self.openings[group].start_felts;
         entry_load("joint_opening", self.prefix_felts() + arguments)
     }
 
     /// Starts the opening of the next group.
     fn start_opening(&mut self) {
         let group = self.cursors.len();
-        let label = self.in_group("the opening", group);
+        let label = self.naming.label("the opening", group);
         self.push_fixed(Work::Opening, group, label, self.start_load(group));
         self.cursors.push(Cursor::default());
     }
@@ -542,7 +529,7 @@ impl Planner<'_> {
         let steps = cursor.step - self.cursors[group].step;
         self.cursors[group] = cursor;
         let part = if run > 0 { " and a part" } else { "" };
-        let label = self.in_group(&format!("{steps} trees{part}"), group);
+        let label = self.naming.label(&format!("{steps} trees{part}"), group);
         self.push(Work::Trees { steps, run }, group, label, load);
     }
 }

@@ -52,7 +52,7 @@ impl<'a> OpeningSizes<'a> {
         let (shape, gas) = if let Some(tree) = self.layout.trees.get(cursor.step) {
             let positions = &self.positions[cursor.opened..end];
             let shape = self.layout.tree_shape(tree, positions);
-            let parts = if tree.is_joint { tree.rows.len() } else { 0 };
+            let parts = tree.part_rows.len();
             (shape, cost::tree_gas(shape, parts, tree.rows.iter().sum()))
         } else {
             let shape = self.layers[cursor.step - self.layout.trees.len()];
@@ -81,7 +81,7 @@ impl<'a> OpeningSizes<'a> {
 /// Returns the size of a tree in an opening's state.
 fn pending_tree_felts(tree: &OracleTree) -> usize {
     let challenges = tree.rows.iter().map(|&rows| 1 + row_vars(rows) as usize);
-    let listed_rows = if tree.is_joint { tree.rows.len() } else { 0 };
+    let listed_rows = tree.part_rows.len();
     2 + HALVES.felts(listed_rows) + extension_felts(challenges.sum())
 }
 

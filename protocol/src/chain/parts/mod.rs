@@ -46,9 +46,6 @@ impl Division {
         programs: &[Program],
     ) -> Result<Self, ProgramError> {
         let mut division = Self::default();
-        if !model.is_joint() {
-            return Ok(division);
-        }
         let h = model.opening().h as usize;
         let statement = cost::statement_felts(model, shape, programs);
         // A program whose indices exceed the format has no load. Its parts renumber them.
@@ -56,14 +53,18 @@ impl Division {
             let segment = cost::whole_segment(program, h).ok()?;
             Some(cost::empty_batch(statement, h).plus(segment))
         };
-        let loads: Vec<_> = programs.iter().map(load).collect();
-        if !model.is_grouped() && loads.iter().all(|load| load.is_some_and(fits_network)) {
+        let all_fit = || {
+            programs
+                .iter()
+                .all(|program| load(program).is_some_and(fits_network))
+        };
+        if super::earlier_formats::keeps_whole_segments(model, all_fit) {
             return Ok(division);
         }
         let mut ends = PartKind::ALL.map(|_| Vec::new());
-        for (program, whole) in programs.iter().zip(loads) {
+        for program in programs {
             let mut parts = Vec::new();
-            if !whole.is_some_and(fits_any_account) {
+            if !load(program).is_some_and(fits_any_account) {
                 let stream = ClaimStream::new(program, h);
                 let call = empty_call(statement, program, h);
                 for (kind, ends) in PartKind::ALL.into_iter().zip(&mut ends) {
