@@ -2,7 +2,7 @@
 //! requires a security level (`docs/specification/soundness.md` §6). Groups share only the seed and
 //! the values of their boundaries.
 //!
-//! This module also exports the released functions that provers and checkers called.
+//! This module also exports the released functions, which take a `Registered`.
 
 use super::bytes::Reader;
 use super::cache::VerifierCache;

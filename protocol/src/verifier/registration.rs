@@ -104,7 +104,8 @@ impl<'a> Registration<'a> {
             return format.weight_root(segment);
         }
         let group = self.groups.iter().find(|g| g.segments.contains(&segment))?;
-        group.weight_root.filter(|_| self.has_weights[segment])
+        let has_weights = *self.has_weights.get(segment)?;
+        group.weight_root.filter(|_| has_weights)
     }
 
     /// Returns the digest of a segment's parts of its group's tree of weights. Provers use it to

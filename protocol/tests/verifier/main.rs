@@ -3,6 +3,7 @@
 
 mod extremes;
 mod joint;
+mod registration;
 mod size;
 mod verdicts;
 
@@ -45,6 +46,7 @@ const HIDDEN_WEIGHTS: Golden = golden!("3c5471d/home/models/hidden", "3c5471d/pr
 const HIDDEN_TEXT: Golden = golden!("d021971/home/models/hidden", "d021971/proofs/hidden-1");
 const JOINT: Golden = golden!("joint-1/home/models/joint", "joint-1/proofs/joint-2");
 const JOINT_CONTRACT: Golden = golden!("joint-1/home/models/contract", "joint-1/proofs/contract-2");
+const GROUPS: Golden = golden!("groups-1/proofs", "groups-1/proofs/features-2");
 /// Two valid proofs of different completions for the same prompt and registration.
 const TWO_ANSWERS: [Golden; 2] = [
     golden!("two-answers", "two-answers/first"),

@@ -1,0 +1,32 @@
+//! Tests the conversion of a registration's file to the type on which the verifier computes.
+
+use crate::{ENCODER, GROUPS, HIDDEN_WEIGHTS, JOINT, JOINT_CONTRACT};
+use obelysk_protocol::verifier::Registration;
+
+#[test]
+fn a_registration_has_every_root_and_byte_of_its_file() {
+    for (golden, version) in [
+        (ENCODER, 2),
+        (HIDDEN_WEIGHTS, 2),
+        (JOINT, 3),
+        (JOINT_CONTRACT, 3),
+        (GROUPS, 4),
+    ] {
+        let model = golden.model();
+        let registration = Registration::from(&model);
+        assert!(registration.write() == golden.registration);
+        assert_eq!(registration.proof_version(), version);
+        assert_eq!(registration.earlier_format().is_none(), version == 4);
+        for (segment, &root) in model.segment_roots().iter().enumerate() {
+            assert_eq!(registration.weight_root(segment), root);
+        }
+    }
+}
+
+#[test]
+fn a_segment_beyond_the_listed_roots_has_no_weights() {
+    let mut model = GROUPS.model();
+    let last = model.segment_roots().len() - 1;
+    model.roots.truncate(last);
+    assert_eq!(Registration::from(&model).weight_root(last), None);
+}
