@@ -66,7 +66,7 @@ impl Int16Model {
     /// Returns whether this projection's biases are stored among the hidden weights.
     #[must_use]
     pub const fn hides(&self, bias: Bias) -> bool {
-        self.hidden_bias_bits() & bias.bit() != 0
+        self.flags().hides(bias)
     }
 
     /// Returns the projections of segment `index` that have hidden biases, in the order of their

@@ -1,14 +1,8 @@
 //! Describes the optional *features* of an int16 decoder's layer: the steps that newer model
 //! families add to a Llama layer. `docs/specification/layer-features.md` defines their integer
 //! semantics.
-//!
-//! [`Int16Layer`] is a released type and cannot gain fields, so the features are stored as words
-//! after the 65,536 entries of its activation table. Earlier releases reject a longer table, so no
-//! valid layer changes its meaning. No other file depends on where the words are.
 
 use super::{Bias, Int16Layer, Int16Model, Latents, SigmoidRouting, Slice};
-use crate::circuit::encode::ACTIVATION_ROWS;
-use crate::circuit::segment::MatrixShape;
 
 /// The optional steps of a layer. The default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -262,40 +256,6 @@ impl LayerFeatures {
     }
 }
 
-impl Int16Layer {
-    /// Returns the activation table, without the features that are stored after it.
-    #[must_use]
-    pub fn activation_table(&self) -> &[i32] {
-        &self.activation[..self.activation.len().min(ACTIVATION_ROWS)]
-    }
-
-    /// Returns the encoded features.
-    pub(crate) fn feature_words(&self) -> &[i32] {
-        self.activation.get(ACTIVATION_ROWS..).unwrap_or_default()
-    }
-
-    /// Returns whether the layer has any feature.
-    #[must_use]
-    pub fn has_features(&self) -> bool {
-        !self.feature_words().is_empty()
-    }
-
-    /// Returns the layer's features. Malformed ones read as none, and
-    /// [`dimensions`](crate::circuit::int16::dimensions) rejects them.
-    #[must_use]
-    pub fn features(&self) -> LayerFeatures {
-        LayerFeatures::from_words(self.feature_words()).unwrap_or_default()
-    }
-
-    /// Replaces the layer's features. Set the activation table first.
-    pub fn set_features(&mut self, features: &LayerFeatures) {
-        self.activation.resize(ACTIVATION_ROWS, 0);
-        let words = features.to_words();
-        self.activation.reserve_exact(words.len());
-        self.activation.extend(words);
-    }
-}
-
 impl Int16Model {
     /// Returns whether any layer has a feature.
     #[must_use]
@@ -306,9 +266,8 @@ impl Int16Model {
     /// Names one of the model's layer features for a message, if it has any.
     #[must_use]
     pub fn layer_feature_name(&self) -> Option<&'static str> {
-        let any = |has: fn(&LayerFeatures) -> bool| {
-            self.layers.iter().any(|layer| has(&layer.features()))
-        };
+        let features: Vec<_> = self.layers.iter().map(Int16Layer::features).collect();
+        let any = |has: fn(&LayerFeatures) -> bool| features.iter().any(has);
         [
             (any(|f| f.experts.is_some()), "a mixture of experts"),
             (any(|f| f.slice.is_some()), "sliced layers"),
@@ -335,63 +294,5 @@ impl Int16Model {
     #[must_use]
     pub fn logit_cap(&self) -> Option<SoftCap> {
         self.layers.last()?.features().logit_cap
-    }
-
-    /// Returns the matrices that a layer's features add, in order. They follow the down projection
-    /// and precede any hidden biases.
-    #[must_use]
-    pub fn feature_matrices(&self, layer: &Int16Layer) -> Vec<(FeatureMatrix, MatrixShape)> {
-        let features = layer.features();
-        let expert_side = |tile_log: u8| {
-            (features.experts).map_or(0, |experts| {
-                experts.padded_count().max(1 << tile_log.min(31))
-            })
-        };
-        let has_biases = features.experts.is_some_and(|experts| experts.has_biases);
-        let with_shape = |matrix: FeatureMatrix| {
-            let (inputs, outputs) = match matrix.projection() {
-                Some(projection) => self.bias_sides(projection),
-                None if matrix == FeatureMatrix::Latent => {
-                    (self.width as usize, self.attention_inputs(layer))
-                }
-                None if matrix == FeatureMatrix::Router => {
-                    (self.width as usize, expert_side(self.tile_n_log))
-                }
-                None => (
-                    expert_side(self.tile_k_log),
-                    self.inner_width(layer) as usize,
-                ),
-            };
-            (matrix, MatrixShape { inputs, outputs })
-        };
-        [
-            (FeatureMatrix::QGain, features.qk_norm.is_some()),
-            (FeatureMatrix::KGain, features.qk_norm.is_some()),
-            (FeatureMatrix::OGain, features.post_norms.is_some()),
-            (FeatureMatrix::DownGain, features.post_norms.is_some()),
-            (FeatureMatrix::Router, features.experts.is_some()),
-            (FeatureMatrix::GateBias, has_biases),
-            (FeatureMatrix::UpBias, has_biases),
-            (FeatureMatrix::Latent, features.latents.is_some()),
-        ]
-        .into_iter()
-        .filter(|&(_, is_present)| is_present)
-        .map(|(matrix, _)| with_shape(matrix))
-        .collect()
-    }
-
-    /// Returns the shape of a layer's gate and up matrices, then that of its down matrix. Experts
-    /// are stacked along the inputs.
-    #[must_use]
-    pub fn feed_forward_sides(&self, layer: &Int16Layer) -> [MatrixShape; 2] {
-        let experts = layer.features().experts;
-        let shape = |inputs: u32, outputs: u32| MatrixShape {
-            inputs: experts.map_or(inputs as usize, |experts| {
-                Experts::stride(inputs as usize).saturating_mul(experts.count as usize)
-            }),
-            outputs: outputs as usize,
-        };
-        let inner = self.inner_width(layer);
-        [shape(self.width, inner), shape(inner, self.width)]
     }
 }

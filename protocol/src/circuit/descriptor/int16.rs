@@ -56,7 +56,7 @@ pub struct Int16Model {
 }
 
 /// One transformer layer. Norms have no gain or bias, because both are folded into the following
-/// matrices.
+/// matrices. Code that computes on a layer [unpacks](Self::unpack) it first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Int16Layer {
     /// Norm before attention.

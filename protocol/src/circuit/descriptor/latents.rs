@@ -1,6 +1,6 @@
 //! Describes latent attention (`docs/specification/layer-features.md`, "Latents").
 
-use super::{Int16Layer, Int16Model, NormShape};
+use super::NormShape;
 use crate::circuit::shape::Blocks;
 use std::ops::Range;
 
@@ -63,14 +63,5 @@ impl Latents {
             count: self.channels[part] as usize >> log,
             log,
         })
-    }
-}
-
-impl Int16Model {
-    /// Returns the number of inputs of a layer's query, key and value matrices.
-    #[must_use]
-    pub fn attention_inputs(&self, layer: &Int16Layer) -> usize {
-        let latents = layer.features().latents;
-        latents.map_or(self.width as usize, |latents| latents.width())
     }
 }

@@ -6,6 +6,7 @@
 //! Vectors have one entry per output channel. A window is an inclusive range of integers, and a
 //! tile is the block of a weight matrix that is committed as a unit.
 
+mod adapters;
 mod bias;
 mod decoder;
 mod encoder;
@@ -14,6 +15,7 @@ mod heads;
 mod int16;
 mod latents;
 mod norm_shape;
+mod params;
 mod sections;
 mod sigmoid;
 mod slice;
@@ -31,6 +33,7 @@ pub use heads::HeadOrder;
 pub use int16::{Int16Head, Int16Layer, Int16Model, ResidualProjection};
 pub use latents::Latents;
 pub use norm_shape::NormShape;
+pub use params::{DecoderFlags, LayerParams};
 pub use sections::{SectionError, Sections};
 pub use sigmoid::SigmoidRouting;
 pub use slice::Slice;

@@ -21,35 +21,12 @@ pub enum Slice {
     },
 }
 
-impl Int16Layer {
-    /// Returns whether the layer has the matrices q, k, v and o.
-    #[must_use]
-    pub fn has_attention(&self) -> bool {
-        !matches!(self.features().slice, Some(Slice::FeedForward { .. }))
-    }
-
-    /// Returns whether the layer has a feed-forward block, or a slice of one.
-    #[must_use]
-    pub fn has_feed_forward(&self) -> bool {
-        self.features().slice != Some(Slice::Attention)
-    }
-}
-
 impl Int16Model {
-    /// Returns the number of inner channels of a layer's feed-forward block, or of each expert.
-    #[must_use]
-    pub fn inner_width(&self, layer: &Int16Layer) -> u32 {
-        match layer.features().slice {
-            Some(Slice::FeedForward { inner, .. }) => inner,
-            Some(Slice::Attention) | None => self.ffn,
-        }
-    }
-
     /// Returns whether layer `index` reads the same normalised stream as the layer before it.
     #[must_use]
     pub fn shares_norm(&self, index: usize) -> bool {
-        let slice = self.layers.get(index).and_then(|l| l.features().slice);
-        matches!(slice, Some(Slice::FeedForward { shares_norm, .. }) if shares_norm)
+        let layer = self.layers.get(index).map(Int16Layer::unpack);
+        layer.is_some_and(|layer| layer.shares_norm())
     }
 
     /// Returns the number of values per token in the hidden state that enters layer `index`, or the

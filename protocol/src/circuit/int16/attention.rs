@@ -10,12 +10,12 @@
 //! are checked, and `kappa` the point at which the product sumcheck ends.
 
 use super::super::builder::Builder;
-use super::super::descriptor::{Bias, FeatureMatrix, Int16Layer};
+use super::super::descriptor::{Bias, FeatureMatrix, LayerParams};
 use super::super::expr::{Expr, Source};
 use super::super::passes::{Pass, VisibleKeys};
 use super::super::segment::{Coord, Eval, Factor, PublicColumn, log2_ceil};
 use super::super::shape::{Logical, join, kappa, rho};
-use super::features::DeclaredFeatures;
+use super::features::DeclaredLayer;
 use super::mix::{self, MixFormat};
 use super::projection::Projection;
 use super::residual::BranchInput;
@@ -107,13 +107,13 @@ struct PairWeights {
 pub(super) fn build(
     builder: &mut Builder,
     context: &Context<'_>,
-    layer: &Int16Layer,
-    features: &DeclaredFeatures,
+    declared: &DeclaredLayer<'_>,
     pass: &Pass,
     keys: &VisibleKeys,
     u: &[Factor],
 ) -> Vec<BranchInput> {
     let model = context.model;
+    let layer = declared.spec;
     let order = context.model.order();
     let shape = AttentionShape {
         row_log: context.tokens.log,
@@ -125,17 +125,17 @@ pub(super) fn build(
         qk_part_log: model.qk_part_log(),
         qk_parts: model.qk_parts(),
     };
-    let latents = latents::build(builder, context, features, u);
+    let latents = latents::build(builder, context, declared, u);
     let u = latents.as_deref().unwrap_or(u);
-    let width = model.attention_inputs(layer);
+    let width = layer.attention_inputs(model);
     let values = model.value_norm_shape();
-    let q = Projection::with_registered_bias(builder, model, width, Bias::Q, &layer.q_bias)
+    let q = Projection::with_registered_bias(builder, context, width, Bias::Q, layer.q_bias)
         .project_all(builder, "q", &u[pass.blocks.start - keys.blocks.start..]);
-    let k = Projection::with_registered_bias(builder, model, width, Bias::K, &layer.k_bias)
+    let k = Projection::with_registered_bias(builder, context, width, Bias::K, layer.k_bias)
         .project_all(builder, "k", u);
-    let mut v = Projection::new(builder, width, values.blocks, &features.spec.v_bias)
+    let mut v = Projection::new(builder, width, values.blocks, &layer.features.v_bias)
         .project_all(builder, "v", u);
-    if let Some(eps) = features.spec.value_norm {
+    if let Some(eps) = layer.features.value_norm {
         v = qk_norm::apply(builder, "v", values, eps, None, &v);
     }
     let [q, k] = [
@@ -143,17 +143,13 @@ pub(super) fn build(
         ("k", k, FeatureMatrix::KGain, keys.blocks.start),
     ]
     .map(|(name, mut columns, gains, first_block)| {
-        if let Some((norm, matrix)) = features.spec.qk_norm.zip(features.matrix(gains)) {
+        if let Some((norm, matrix)) = layer.features.qk_norm.zip(declared.matrix(gains)) {
             let side = usize::from(gains == FeatureMatrix::KGain);
             let shape = model.qk_norm_shape(side, norm.per_head);
             columns = qk_norm::apply(builder, name, shape, norm.eps[side], Some(matrix), &columns);
         }
         if model.rotates() {
-            let frequencies = features
-                .spec
-                .frequencies
-                .as_ref()
-                .unwrap_or(&model.frequencies);
+            let frequencies = layer.frequencies(model);
             columns = apply_rope(builder, context, name, frequencies, first_block, &columns);
         }
         columns
@@ -193,7 +189,7 @@ pub(super) fn build(
             columns.iter().enumerate().map(value).collect()
         })
         .collect();
-    let mix = MixFormat::new(layer, &features.spec);
+    let mix = MixFormat::new(layer);
     (0..pass.blocks.len())
         .map(|t| {
             let scores = add_softmax(
@@ -283,7 +279,7 @@ struct QueryBlock<'a> {
 fn add_softmax(
     builder: &mut Builder,
     context: &Context<'_>,
-    layer: &Int16Layer,
+    layer: &LayerParams<'_>,
     shape: &AttentionShape,
     visible: &[(u32, u32)],
     masks: &mut MaskCache,
@@ -302,7 +298,7 @@ fn add_softmax(
         .collect();
     let vars = shape.heads_log + shape.qk_part_log + log2_ceil(shape.qk_parts);
     let n = rows + shape.row_log;
-    let features = layer.features();
+    let features = &layer.features;
     (0..heads)
         .map(|i| {
             let row = t * heads + i;

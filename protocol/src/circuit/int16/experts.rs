@@ -10,13 +10,13 @@
 //! one down projection.
 
 use super::super::builder::Builder;
-use super::super::descriptor::{FeatureMatrix, Int16Layer};
+use super::super::descriptor::{FeatureMatrix, LayerParams};
 use super::super::expr::Expr;
 use super::super::segment::{Eval, Factor, log2_ceil};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
 use super::super::table::{Field, RowIndex, Table, TableColumn};
 use super::Context;
-use super::features::{DeclaredFeatures, DeclaredMatrix};
+use super::features::{DeclaredLayer, DeclaredMatrix};
 use super::feed_forward::round_product;
 use super::projection::{Projection, ProjectionInput, WINDOW};
 use super::residual::BranchInput;
@@ -49,22 +49,22 @@ pub const fn coarse_activation(activation: i32) -> i32 {
 pub(super) fn build(
     builder: &mut Builder,
     context: &Context<'_>,
-    layer: &Int16Layer,
-    features: &DeclaredFeatures,
+    declared: &DeclaredLayer<'_>,
     u: &[Logical],
     claims: &[Factor],
 ) -> Option<Vec<BranchInput>> {
-    let experts = features.spec.experts?;
-    let router = features.matrix(FeatureMatrix::Router)?;
+    let layer = declared.spec;
+    let experts = layer.features.experts?;
+    let router = declared.matrix(FeatureMatrix::Router)?;
     let model = context.model;
-    let blocks = Blocks::of(model.inner_width(layer) as usize);
+    let blocks = Blocks::of(layer.inner_width(model) as usize);
     let log_size = context.tokens.log + blocks.log;
-    let stacked_inputs = model.feed_forward_sides(layer)[0].inputs;
+    let stacked_inputs = layer.feed_forward_sides(model)[0].inputs;
     let gate = Projection::new(builder, stacked_inputs, blocks, &[]);
     let up = Projection::new(builder, stacked_inputs, blocks, &[]);
-    let router = Router::new(builder, experts, router, &features.spec);
+    let router = Router::new(builder, experts, router, &layer.features);
     let [stream_axes, inner_axes] =
-        [model.width, model.inner_width(layer)].map(|channels| RoutedAxes {
+        [model.width, layer.inner_width(model)].map(|channels| RoutedAxes {
             channel_log: log2_ceil(channels as usize),
             expert_log: log2_ceil(experts.padded_count()),
             token_log: context.tokens.log,
@@ -79,7 +79,7 @@ pub(super) fn build(
             let name = format!("slot{index}");
             let route = stream_axes.claim_route(builder, &format!("{name}.{t}.in"), slot);
             let input = ProjectionInput::Routed(vec![stream_axes.factors(&route, &u)]);
-            let expert = features
+            let expert = declared
                 .blocks(FeatureMatrix::GateBias)
                 .next()
                 .map(|biases| {
@@ -94,7 +94,7 @@ pub(super) fn build(
                         WINDOW,
                     ))
                 };
-                let biases: Vec<Expr> = features
+                let biases: Vec<Expr> = declared
                     .blocks(kind)
                     .zip(first..)
                     .filter_map(bias)
@@ -224,7 +224,7 @@ fn clamp(builder: &mut Builder, name: &str, up: u32, [min, max]: [i16; 2], log_s
 /// bits would wrap mod p, so the fraction multiplies a coarser copy of the activation.
 fn weighted_product(
     builder: &mut Builder,
-    layer: &Int16Layer,
+    layer: &LayerParams<'_>,
     name: &str,
     gate: u32,
     up: u32,
@@ -271,7 +271,7 @@ fn weighted_product(
 }
 
 /// Returns the table of the activation and its coarse copy.
-fn activation_table(builder: &mut Builder, layer: &Int16Layer) -> usize {
+fn activation_table(builder: &mut Builder, layer: &LayerParams<'_>) -> usize {
     let offset = WINDOW.0;
     builder.table(
         "activation.experts",
@@ -279,7 +279,7 @@ fn activation_table(builder: &mut Builder, layer: &Int16Layer) -> usize {
         16,
         RowIndex::First { offset },
         || {
-            let values = layer.activation_table();
+            let values = layer.activation;
             let coarse = values.iter().copied().map(coarse_activation).collect();
             vec![
                 TableColumn::Identity { offset },

@@ -2,7 +2,8 @@
 
 use super::super::builder::{Builder, Window};
 use super::super::descriptor::{
-    Bias, Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, Slice, SoftCap,
+    Bias, DecoderFlags, Experts, FeatureMatrix, Int16Model, LayerFeatures, LayerParams, Slice,
+    SoftCap,
 };
 use super::super::encode::MAX_CHANNELS;
 use super::super::expr::Expr;
@@ -13,13 +14,19 @@ use super::{MAX_BLOCKS, StreamBits, biases_are_valid, latents, residual, sigmoid
 use std::collections::BTreeSet;
 
 /// Checks the ranges of a layer's features, and that they suit the model.
-pub(super) fn check(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static str> {
-    if !layer.has_features() {
+pub(super) fn check(
+    model: &Int16Model,
+    flags: DecoderFlags,
+    layer: &LayerParams<'_>,
+) -> Result<(), &'static str> {
+    if layer.malformed_words != 0 {
+        return Err("the activation table has the wrong length, or malformed features follow it");
+    }
+    let features = &layer.features;
+    if *features == LayerFeatures::default() {
         return Ok(());
     }
-    let features = LayerFeatures::from_words(layer.feature_words())
-        .ok_or("the activation table has the wrong length, or malformed features follow it")?;
-    if !model.has_one_witness() {
+    if !flags.has_one_witness {
         return Err("layer features need registration format 3 or hidden weights");
     }
     if features.stream_shift > LayerFeatures::MAX_STREAM_SHIFT {
@@ -41,13 +48,13 @@ pub(super) fn check(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'stat
     if !post_norms.all(|norm| residual::is_supported(bits, &norm.addition())) {
         return Err("the shift after a branch's norm is outside its range");
     }
-    check_vectors(model, &features)?;
-    check_slice(model, &features)?;
-    latents::check(model, &features)?;
-    sigmoid::check(model, &features)?;
-    features
-        .experts
-        .map_or(Ok(()), |experts| check_experts(model, layer, experts))
+    check_vectors(model, features)?;
+    check_slice(model, flags, features)?;
+    latents::check(model, features)?;
+    sigmoid::check(model, features)?;
+    features.experts.map_or(Ok(()), |experts| {
+        check_experts(model, flags, layer, experts)
+    })
 }
 
 /// Checks the sinks and the biases that the descriptor lists.
@@ -81,7 +88,11 @@ fn check_vectors(model: &Int16Model, features: &LayerFeatures) -> Result<(), &'s
     }
 }
 
-fn check_slice(model: &Int16Model, features: &LayerFeatures) -> Result<(), &'static str> {
+fn check_slice(
+    model: &Int16Model,
+    flags: DecoderFlags,
+    features: &LayerFeatures,
+) -> Result<(), &'static str> {
     let has_unused_features = match features.slice {
         None => return Ok(()),
         Some(Slice::Attention) => features.experts.is_some(),
@@ -109,48 +120,43 @@ fn check_slice(model: &Int16Model, features: &LayerFeatures) -> Result<(), &'sta
     if has_unused_features {
         return Err("a slice has a feature of the block that it lacks");
     }
-    if features.post_norms.is_some() || model.hidden_bias_bits() != 0 {
+    if features.post_norms.is_some() || flags.hidden_biases != 0 {
         return Err("layers with post-norms or hidden biases cannot be sliced");
     }
     Ok(())
 }
 
 /// Runs the checks that concern several layers.
-pub(super) fn check_across_layers(model: &Int16Model) -> Result<(), &'static str> {
-    let follows_slice = |index: usize| index > 0 && !model.layers[index - 1].has_attention();
-    if (0..model.layers.len()).any(|index| model.shares_norm(index) && !follows_slice(index)) {
+pub(super) fn check_across_layers(
+    model: &Int16Model,
+    flags: DecoderFlags,
+    layers: &[LayerParams<'_>],
+) -> Result<(), &'static str> {
+    let follows_slice = |index: usize| index > 0 && !layers[index - 1].has_attention();
+    if (0..layers.len()).any(|index| layers[index].shares_norm() && !follows_slice(index)) {
         return Err("a slice shares its norm, but does not follow a feed-forward slice");
     }
-    let has_head_biases = !model.head.bias.is_empty() || model.hides(Bias::Head);
-    if model
-        .layers
-        .iter()
-        .rev()
-        .skip(1)
-        .any(|layer| layer.features().logit_cap.is_some())
-        || model
-            .logit_cap()
-            .is_some_and(|cap| cap.cap > SoftCap::MAX_CAP || has_head_biases)
+    let has_head_biases = !model.head.bias.is_empty() || flags.hides(Bias::Head);
+    let mut caps = layers.iter().map(|layer| layer.features.logit_cap);
+    let last_cap = caps.next_back().flatten();
+    if caps.any(|cap| cap.is_some())
+        || last_cap.is_some_and(|cap| cap.cap > SoftCap::MAX_CAP || has_head_biases)
     {
         return Err("a cap on logits is too large, not in the last layer, or meets a biased head");
     }
-    check_frequency_sets(model)
+    check_frequency_sets(model, layers)
 }
 
 /// Limits the number of distinct sets of rotary frequencies, because the verifier computes a table
 /// over all positions for each.
-fn check_frequency_sets(model: &Int16Model) -> Result<(), &'static str> {
-    let frequencies = |layer: &Int16Layer| {
-        layer
-            .features()
-            .frequencies
-            .unwrap_or_else(|| model.frequencies.clone())
-    };
-    let sets: BTreeSet<Vec<u64>> = model
-        .layers
+fn check_frequency_sets(
+    model: &Int16Model,
+    layers: &[LayerParams<'_>],
+) -> Result<(), &'static str> {
+    let sets: BTreeSet<&[u64]> = layers
         .iter()
         .filter(|layer| layer.has_attention())
-        .map(frequencies)
+        .map(|layer| layer.frequencies(model))
         .collect();
     if sets.len() <= MAX_FREQUENCY_SETS {
         Ok(())
@@ -161,7 +167,8 @@ fn check_frequency_sets(model: &Int16Model) -> Result<(), &'static str> {
 
 fn check_experts(
     model: &Int16Model,
-    layer: &Int16Layer,
+    flags: DecoderFlags,
+    layer: &LayerParams<'_>,
     experts: Experts,
 ) -> Result<(), &'static str> {
     if !(2..=Experts::MAX_COUNT).contains(&experts.count)
@@ -174,8 +181,8 @@ fn check_experts(
     }
     let has_biases = !layer.gate_bias.is_empty()
         || !layer.down.bias.is_empty()
-        || model.hides(Bias::Gate)
-        || model.hides(Bias::Down);
+        || flags.hides(Bias::Gate)
+        || flags.hides(Bias::Down);
     if layer.gated.is_none() || has_biases {
         return Err("experts must be gated and cannot share biases");
     }
@@ -186,7 +193,7 @@ fn check_experts(
     if experts.scales_input && !(experts.active == 1 && experts.renormalise && is_plain) {
         return Err("experts that scale their input need one slot, and neither biases nor a clamp");
     }
-    let inputs = model.feed_forward_sides(layer).map(|shape| shape.inputs);
+    let inputs = layer.feed_forward_sides(model).map(|shape| shape.inputs);
     if tiled(&inputs, model.tile_k_log) {
         Ok(())
     } else {
@@ -202,20 +209,22 @@ pub(super) struct DeclaredMatrix {
     shape: MatrixShape,
 }
 
-/// A layer's features, with their matrices.
-pub(super) struct DeclaredFeatures {
-    pub spec: LayerFeatures,
+/// A layer, with the matrices of its features.
+pub(super) struct DeclaredLayer<'a> {
+    pub spec: &'a LayerParams<'a>,
     matrices: Vec<DeclaredMatrix>,
 }
 
-impl DeclaredFeatures {
+impl<'a> DeclaredLayer<'a> {
     /// Declares the matrices. Call it before any projection is declared, so that they precede the
     /// matrices of hidden biases.
-    pub fn new(builder: &mut Builder, model: &Int16Model, layer: &Int16Layer) -> Self {
-        let spec = layer.features();
+    pub fn new(builder: &mut Builder, model: &Int16Model, spec: &'a LayerParams<'a>) -> Self {
         let mut matrices = Vec::new();
-        for (kind, shape) in model.feature_matrices(layer) {
-            let latents = spec.latents.filter(|_| kind == FeatureMatrix::Latent);
+        for (kind, shape) in spec.feature_matrices(model) {
+            let latents = spec
+                .features
+                .latents
+                .filter(|_| kind == FeatureMatrix::Latent);
             let blocks = latents.map_or(Blocks::of(shape.outputs), |latents| latents.blocks());
             let shape = MatrixShape {
                 outputs: 1 << blocks.log,

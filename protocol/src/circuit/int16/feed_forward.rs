@@ -3,7 +3,7 @@
 //! projection.
 
 use super::super::builder::Builder;
-use super::super::descriptor::{Bias, Int16Layer};
+use super::super::descriptor::{Bias, LayerParams};
 use super::super::expr::Expr;
 use super::super::segment::Factor;
 use super::super::shape::{Blocks, Logical};
@@ -23,15 +23,15 @@ const PRODUCT_LOG: usize = 30;
 pub(super) fn build(
     builder: &mut Builder,
     context: &Context<'_>,
-    layer: &Int16Layer,
+    layer: &LayerParams<'_>,
     u: &[Factor],
 ) -> Vec<BranchInput> {
     let width = context.model.width as usize;
-    let blocks = Blocks::of(context.model.inner_width(layer) as usize);
-    let mut gate = if context.model.hides(Bias::Gate) {
-        Projection::with_registered_bias(builder, context.model, width, Bias::Gate, &[])
+    let blocks = Blocks::of(layer.inner_width(context.model) as usize);
+    let mut gate = if context.flags.hides(Bias::Gate) {
+        Projection::with_registered_bias(builder, context, width, Bias::Gate, &[])
     } else {
-        Projection::new(builder, width, blocks, &layer.gate_bias)
+        Projection::new(builder, width, blocks, layer.gate_bias)
     };
     let mut activation = activation_columns(layer);
     if context.form == LayerForm::Lean {
@@ -81,9 +81,9 @@ pub(super) fn build(
 
 /// Returns the columns of the activation table: the gate's output, and the activation or, in an
 /// ungated block, its two limbs.
-fn activation_columns(layer: &Int16Layer) -> Vec<TableColumn> {
+fn activation_columns(layer: &LayerParams<'_>) -> Vec<TableColumn> {
     let gate = TableColumn::Identity { offset: -(1 << 15) };
-    let values = layer.activation_table();
+    let values = layer.activation;
     let function = |values| TableColumn::Function(Arc::new(values));
     if layer.gated.is_some() {
         return vec![gate, function(values.to_vec())];

@@ -67,7 +67,7 @@ pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
         0,
     );
     let matrix =
-        Projection::with_registered_bias(builder, model, model.width as usize, Bias::Head, &bias);
+        Projection::with_registered_bias(builder, context, model.width as usize, Bias::Head, &bias);
     let claims: Vec<Vec<_>> = received
         .iter()
         .enumerate()

@@ -5,7 +5,7 @@ use super::super::builder::Builder;
 use super::super::descriptor::{FeatureMatrix, Int16Model, Latents, LayerFeatures};
 use super::super::segment::Factor;
 use super::super::shape::{Logical, tiled};
-use super::features::DeclaredFeatures;
+use super::features::DeclaredLayer;
 use super::projection::Projection;
 use super::{Context, MAX_BLOCKS, claim_input, qk_norm};
 
@@ -34,13 +34,11 @@ pub(super) fn check(model: &Int16Model, features: &LayerFeatures) -> Result<(), 
 pub(super) fn build(
     builder: &mut Builder,
     context: &Context<'_>,
-    features: &DeclaredFeatures,
+    layer: &DeclaredLayer<'_>,
     u: &[Factor],
 ) -> Option<Vec<Factor>> {
-    let latents = features.spec.latents?;
-    let mut matrices = features
-        .blocks(FeatureMatrix::Latent)
-        .map(|block| block.index);
+    let latents = layer.spec.features.latents?;
+    let mut matrices = layer.blocks(FeatureMatrix::Latent).map(|block| block.index);
     let mut joined = vec![Vec::new(); u.len()];
     for (part, name) in Latents::NAMES.into_iter().enumerate() {
         let shape = latents.norm_shape(part);

@@ -2,14 +2,14 @@
 //! the boundaries, the pass's token blocks are numbered from 0.
 
 use super::super::builder::Builder;
-use super::super::descriptor::{Bias, FeatureMatrix, Int16Layer};
+use super::super::descriptor::{Bias, FeatureMatrix, LayerParams};
 use super::super::expr::Expr;
 use super::super::passes::Pass;
 use super::super::segment::Factor;
 use super::super::shape::Logical;
 use super::boundary::{self, Received};
 use super::branch::BranchOutput;
-use super::features::DeclaredFeatures;
+use super::features::DeclaredLayer;
 use super::projection::Projection;
 use super::residual::{self, BranchInput};
 use super::{Context, Limbs, attention, claim_input, experts, feed_forward, norm};
@@ -18,19 +18,22 @@ use std::ops::Range;
 /// The inputs that all steps of a layer share.
 struct Layer<'a> {
     context: &'a Context<'a>,
-    spec: &'a Int16Layer,
-    features: DeclaredFeatures,
+    declared: DeclaredLayer<'a>,
     pass: &'a Pass,
     /// The incoming state of every token block of the proof.
     received: Vec<Received>,
 }
 
-pub(super) fn build(builder: &mut Builder, context: &Context<'_>, spec: &Int16Layer, pass: &Pass) {
+pub(super) fn build(
+    builder: &mut Builder,
+    context: &Context<'_>,
+    spec: &LayerParams<'_>,
+    pass: &Pass,
+) {
     let layer = Layer {
         context,
-        spec,
         pass,
-        features: DeclaredFeatures::new(builder, context.model, spec),
+        declared: DeclaredLayer::new(builder, context.model, spec),
         received: (0..context.tokens.count)
             .map(|block| boundary::receive(builder, context, block))
             .collect(),
@@ -60,7 +63,7 @@ impl Layer<'_> {
                 self.context,
                 &format!("ffn_norm.{t}"),
                 x,
-                self.spec.ffn_norm.eps,
+                self.declared.spec.ffn_norm.eps,
             );
             (claim_input(builder, &format!("v.{t}"), &u), u)
         };
@@ -98,7 +101,7 @@ impl Layer<'_> {
             self.context,
             t,
             &x,
-            self.features.spec.stream_shift,
+            self.declared.spec.features.stream_shift,
         )
     }
 
@@ -106,21 +109,21 @@ impl Layer<'_> {
     fn attend(&self, builder: &mut Builder) -> Vec<Limbs> {
         let Self {
             context,
-            spec,
-            features,
+            declared,
             pass,
             ..
         } = self;
+        let spec = declared.spec;
         let model = context.model;
         let keys = pass.keys(context.input, spec.window);
         let u = self.claim_norms(builder, keys.blocks.clone());
-        let mixed = attention::build(builder, context, spec, features, pass, &keys, &u);
+        let mixed = attention::build(builder, context, declared, pass, &keys, &u);
         let inputs = (model.heads * model.head_dim) as usize;
         let matrix =
-            Projection::with_registered_bias(builder, model, inputs, Bias::O, &spec.o.bias);
-        let post_norm = features.spec.post_norms.map(|norms| norms[0]);
-        let gains = features.matrix(FeatureMatrix::OGain);
-        let output = BranchOutput::new(builder, context, &spec.o, matrix, post_norm, gains);
+            Projection::with_registered_bias(builder, context, inputs, Bias::O, &spec.o.bias);
+        let post_norm = spec.features.post_norms.map(|norms| norms[0]);
+        let gains = declared.matrix(FeatureMatrix::OGain);
+        let output = BranchOutput::new(builder, context, spec.o, matrix, post_norm, gains);
         let add = |(t, v): (usize, &BranchInput)| {
             let x = self.shifted_stream(builder, t);
             output.add(builder, context, "attn", t, &x, v)
@@ -137,20 +140,18 @@ impl Layer<'_> {
         claims: &[Factor],
     ) {
         let Self {
-            context,
-            spec,
-            features,
-            ..
+            context, declared, ..
         } = self;
+        let spec = declared.spec;
         let model = context.model;
-        let down_inputs = experts::build(builder, context, spec, features, u, claims)
+        let down_inputs = experts::build(builder, context, declared, u, claims)
             .unwrap_or_else(|| feed_forward::build(builder, context, spec, claims));
-        let inputs = model.feed_forward_sides(spec)[1].inputs;
+        let inputs = spec.feed_forward_sides(model)[1].inputs;
         let matrix =
-            Projection::with_registered_bias(builder, model, inputs, Bias::Down, &spec.down.bias);
-        let post_norm = features.spec.post_norms.map(|norms| norms[1]);
-        let gains = features.matrix(FeatureMatrix::DownGain);
-        let output = BranchOutput::new(builder, context, &spec.down, matrix, post_norm, gains);
+            Projection::with_registered_bias(builder, context, inputs, Bias::Down, &spec.down.bias);
+        let post_norm = spec.features.post_norms.map(|norms| norms[1]);
+        let gains = declared.matrix(FeatureMatrix::DownGain);
+        let output = BranchOutput::new(builder, context, spec.down, matrix, post_norm, gains);
         for (t, (x, v)) in x.iter().zip(&down_inputs).enumerate() {
             let x = output.add(builder, context, "ffn", t, x, v);
             self.send(builder, t, &x);

@@ -5,7 +5,7 @@
 //! congruent mod p. The sum plus the rounding constant reaches neither, so the mix is unique.
 
 use super::super::builder::{Builder, Window};
-use super::super::descriptor::{Int16Layer, LayerFeatures};
+use super::super::descriptor::LayerParams;
 use super::super::expr::Expr;
 use super::residual::byte_pair_table;
 use super::softmax::MASS_LOG;
@@ -26,9 +26,9 @@ pub(super) struct MixFormat {
 }
 
 impl MixFormat {
-    pub fn new(layer: &Int16Layer, features: &LayerFeatures) -> Self {
+    pub fn new(layer: &LayerParams<'_>) -> Self {
         Self {
-            shift: features.mix_shift().into(),
+            shift: layer.features.mix_shift().into(),
             low_bits: layer.o.low.into(),
         }
     }

@@ -54,7 +54,9 @@ pub use softmax::{EXP_LOG, MASS_LOG, OVER_LOG};
 
 use super::attention::ExpTables;
 use super::builder::{BuildError, Builder, Window};
-use super::descriptor::{Bias, Int16Layer, Int16Model, ResidualProjection};
+use super::descriptor::{
+    Bias, DecoderFlags, Int16Layer, Int16Model, LayerParams, ResidualProjection,
+};
 use super::expr::Expr;
 use super::input::{PublicInput, TokenBlocks};
 use super::passes::Segments;
@@ -139,6 +141,7 @@ impl Limbs {
 /// The inputs that all steps of building a segment share.
 struct Context<'a> {
     model: &'a Int16Model,
+    flags: DecoderFlags,
     /// A layer may depend on the input only as `reuse.rs` describes.
     input: &'a PublicInput,
     tables: &'a ExpTables,
@@ -188,12 +191,14 @@ pub(super) fn build_with_form(
     let segments = Segments::of_layers(model.layers.len(), input.tokens());
     let pass = segments.pass(index);
     let layer = pass.as_ref().and_then(|pass| model.layers.get(pass.layer));
+    let layer = layer.map(Int16Layer::unpack);
+    let flags = model.flags();
     // Only this segment's layer is validated. A caller that builds all segments thereby validates
     // all layers.
-    check_sizes(model)
-        .and_then(|()| match layer {
-            Some(layer) => check_layer(model, layer),
-            None => features::check_across_layers(model),
+    check_sizes(model, flags)
+        .and_then(|()| match &layer {
+            Some(layer) => check_layer(model, flags, layer),
+            None => features::check_across_layers(model, flags, &unpack_layers(model)),
         })
         .and_then(|()| check_sampling())
         .map_err(|reason| BuildError::Shape {
@@ -220,11 +225,12 @@ pub(super) fn build_with_form(
     } else {
         Builder::new(&name, input.tokens(), tokens.log)
     };
-    builder.hidden_weights = model.has_one_witness();
+    builder.hidden_weights = flags.has_one_witness;
     builder.circuit().tile_k_log = usize::from(model.tile_k_log);
     builder.circuit().tile_n_log = usize::from(model.tile_n_log);
     let context = Context {
         model,
+        flags,
         input,
         tables,
         tokens,
@@ -232,7 +238,7 @@ pub(super) fn build_with_form(
     };
     match layer.zip(pass) {
         _ if index == 0 => embed::build(&mut builder, &context),
-        Some((layer, pass)) => layer::build(&mut builder, &context, layer, &pass),
+        Some((layer, pass)) => layer::build(&mut builder, &context, &layer, &pass),
         None => head::build(&mut builder, &context),
     }
     builder.finish()
@@ -264,16 +270,21 @@ fn claim_input(builder: &mut Builder, name: &str, u: &Logical) -> Factor {
 /// # Errors
 /// A description of the first problem found.
 pub fn dimensions(model: &Int16Model) -> Result<(), &'static str> {
-    check_sizes(model)?;
-    features::check_across_layers(model)?;
-    model
-        .layers
+    let flags = model.flags();
+    check_sizes(model, flags)?;
+    let layers = unpack_layers(model);
+    features::check_across_layers(model, flags, &layers)?;
+    layers
         .iter()
-        .try_for_each(|layer| check_layer(model, layer))
+        .try_for_each(|layer| check_layer(model, flags, layer))
+}
+
+fn unpack_layers(model: &Int16Model) -> Vec<LayerParams<'_>> {
+    model.layers.iter().map(Int16Layer::unpack).collect()
 }
 
 /// Checks the dimensions that apply to the whole model.
-fn check_sizes(model: &Int16Model) -> Result<(), &'static str> {
+fn check_sizes(model: &Int16Model, flags: DecoderFlags) -> Result<(), &'static str> {
     let axes = [
         model.width,
         model.heads,
@@ -358,9 +369,9 @@ fn check_sizes(model: &Int16Model) -> Result<(), &'static str> {
              squares at this width",
         );
     }
-    if model.hidden_bias_bits() != 0
+    if flags.hidden_biases != 0
         && (!model.hidden_weights
-            || model.hidden_bias_bits() >> Bias::ALL.len() != 0
+            || flags.hidden_biases >> Bias::ALL.len() != 0
             || model.has_public_biases())
     {
         return Err(
@@ -383,26 +394,30 @@ fn biases_are_valid(bias: &[i32], channels: u32) -> bool {
 }
 
 /// Checks the shifts and vectors of one layer.
-fn check_layer(model: &Int16Model, layer: &Int16Layer) -> Result<(), &'static str> {
+fn check_layer(
+    model: &Int16Model,
+    flags: DecoderFlags,
+    layer: &LayerParams<'_>,
+) -> Result<(), &'static str> {
     let [queries, keys] =
         [model.heads, model.kv_heads].map(|heads| heads.saturating_mul(model.head_dim));
     let projection_is_valid = |w: &ResidualProjection| {
         residual::is_supported(StreamBits(model.stream_log), w)
             && biases_are_valid(&w.bias, model.width)
     };
-    let vectors_are_valid = biases_are_valid(&layer.q_bias, queries)
-        && biases_are_valid(&layer.k_bias, keys)
-        && biases_are_valid(&layer.gate_bias, model.inner_width(layer));
+    let vectors_are_valid = biases_are_valid(layer.q_bias, queries)
+        && biases_are_valid(layer.k_bias, keys)
+        && biases_are_valid(layer.gate_bias, layer.inner_width(model));
     let shifts_are_valid = layer.gated.is_none_or(|s| (1..=14).contains(&s))
         && (1..=softmax::MAX_SCORE_SHIFT).contains(&layer.score_shift);
-    let is_valid = projection_is_valid(&layer.o)
-        && projection_is_valid(&layer.down)
-        && (layer.o.low == 8 || layer.features().mix_fraction != 0)
+    let is_valid = projection_is_valid(layer.o)
+        && projection_is_valid(layer.down)
+        && (layer.o.low == 8 || layer.features.mix_fraction != 0)
         && vectors_are_valid
-        && is_valid_activation(layer.activation_table())
+        && is_valid_activation(layer.activation)
         && shifts_are_valid;
     if is_valid {
-        features::check(model, layer)
+        features::check(model, flags, layer)
     } else {
         Err("a shift is outside its range, or a vector has the wrong length")
     }

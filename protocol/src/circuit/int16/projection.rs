@@ -5,11 +5,12 @@
 //! rounding remainder is an expression in `A` and `y` that a lookup range-checks.
 
 use super::super::builder::{Builder, Window};
-use super::super::descriptor::{BIAS_RADIX, Bias, Int16Model};
+use super::super::descriptor::{BIAS_RADIX, Bias};
 use super::super::expr::Expr;
 use super::super::segment::{Factor, log2_ceil};
 use super::super::shape::Blocks;
 use super::super::table::{RowIndex, TableColumn};
+use super::Context;
 
 /// Number of low bits of the accumulator that are rounded away.
 pub const SHIFT: usize = 15;
@@ -82,12 +83,14 @@ impl Projection {
     /// extra registered matrix.
     pub(super) fn with_registered_bias(
         builder: &mut Builder,
-        model: &Int16Model,
+        context: &Context<'_>,
         inputs: usize,
         bias: Bias,
         public_bias: &[i32],
     ) -> Self {
-        let hidden = model
+        let model = context.model;
+        let hidden = context
+            .flags
             .hides(bias)
             .then(|| model.bias_sides(bias))
             .map(|(k, log_size)| (builder.last_matrix(k, log_size), log2_ceil(k)));

@@ -4,7 +4,7 @@
 //! its rotary coefficients depend on the length of the last sequence.
 
 use super::super::attention::ExpTables;
-use super::super::descriptor::Int16Model;
+use super::super::descriptor::{Int16Layer, Int16Model};
 use super::super::input::{PublicInput, TokenBlocks};
 use super::super::segment::{Circuit, PublicColumn};
 use super::super::short_block::{Axes, ShortBlock, ShortTables};
@@ -55,12 +55,11 @@ impl TextValues {
         let mut rotations = Vec::new();
         for layer in model.layers[layers]
             .iter()
+            .map(Int16Layer::unpack)
             .filter(|layer| model.rotates() && layer.has_attention())
         {
-            let own_frequencies = layer.features().frequencies;
-            let frequencies = own_frequencies.as_ref().unwrap_or(&model.frequencies);
             let blocks = tables.rope_cache.get_or_compute(
-                frequencies,
+                layer.frequencies(model),
                 &positions,
                 block_log,
                 model.qk_part_log(),

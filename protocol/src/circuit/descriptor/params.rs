@@ -1,0 +1,161 @@
+//! Defines the types that circuits, executors and witnesses of an int16 decoder compute on: a layer
+//! with its features, and the decoder's flags. `adapters.rs` converts the released types to them.
+
+use super::{
+    Bias, Experts, FeatureMatrix, Int16Model, LayerFeatures, NormSpec, ResidualProjection, Slice,
+};
+use crate::circuit::segment::MatrixShape;
+
+/// The parameters of one layer, as [`Int16Layer::unpack`](super::Int16Layer::unpack) returns them.
+/// That type defines the integer semantics of the fields of the same name.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LayerParams<'a> {
+    /// Norm before attention.
+    pub attn_norm: &'a NormSpec,
+    /// Biases of the queries, or empty.
+    pub q_bias: &'a [i32],
+    /// Biases of the keys, or empty.
+    pub k_bias: &'a [i32],
+    /// Score bits dropped before the exponential.
+    pub score_shift: u8,
+    /// Number of keys in the sliding window, or 0 for all earlier keys.
+    pub window: u32,
+    /// Attention output projection.
+    pub o: &'a ResidualProjection,
+    /// Norm before the feed-forward block.
+    pub ffn_norm: &'a NormSpec,
+    /// Biases of the projection that feeds the activation, or empty.
+    pub gate_bias: &'a [i32],
+    /// The activation table: the activation of y is `activation[y + 2^15]`.
+    pub activation: &'a [i32],
+    /// The shift of a gated block's product.
+    pub gated: Option<u8>,
+    /// Down projection.
+    pub down: &'a ResidualProjection,
+    /// The layer's optional steps.
+    pub features: LayerFeatures,
+    /// Number of stored words that do not parse as features. Unless it is 0, `features` is empty
+    /// and the layer must be rejected.
+    pub malformed_words: usize,
+}
+
+impl LayerParams<'_> {
+    /// Returns whether the layer has the matrices q, k, v and o.
+    #[must_use]
+    pub const fn has_attention(&self) -> bool {
+        !matches!(self.features.slice, Some(Slice::FeedForward { .. }))
+    }
+
+    /// Returns whether the layer has a feed-forward block, or a slice of one.
+    #[must_use]
+    pub const fn has_feed_forward(&self) -> bool {
+        !matches!(self.features.slice, Some(Slice::Attention))
+    }
+
+    /// Returns whether the layer reads the same normalised stream as the layer before it.
+    #[must_use]
+    pub const fn shares_norm(&self) -> bool {
+        matches!(self.features.slice, Some(Slice::FeedForward { shares_norm, .. }) if shares_norm)
+    }
+
+    /// Returns the layer's own rotary frequencies, or else the model's.
+    #[must_use]
+    pub fn frequencies<'s>(&'s self, model: &'s Int16Model) -> &'s [u64] {
+        let own = self.features.frequencies.as_ref();
+        own.unwrap_or(&model.frequencies)
+    }
+
+    /// Returns the number of inputs of the query, key and value matrices.
+    #[must_use]
+    pub fn attention_inputs(&self, model: &Int16Model) -> usize {
+        let latents = self.features.latents;
+        latents.map_or(model.width as usize, |latents| latents.width())
+    }
+
+    /// Returns the number of inner channels of the feed-forward block, or of each expert.
+    #[must_use]
+    pub const fn inner_width(&self, model: &Int16Model) -> u32 {
+        match self.features.slice {
+            Some(Slice::FeedForward { inner, .. }) => inner,
+            Some(Slice::Attention) | None => model.ffn,
+        }
+    }
+
+    /// Returns the matrices that the layer's features add, in order. They follow the down projection
+    /// and precede any hidden biases.
+    #[must_use]
+    pub fn feature_matrices(&self, model: &Int16Model) -> Vec<(FeatureMatrix, MatrixShape)> {
+        let features = &self.features;
+        let expert_side = |tile_log: u8| {
+            (features.experts).map_or(0, |experts| {
+                experts.padded_count().max(1 << tile_log.min(31))
+            })
+        };
+        let has_biases = features.experts.is_some_and(|experts| experts.has_biases);
+        let with_shape = |matrix: FeatureMatrix| {
+            let (inputs, outputs) = match matrix.projection() {
+                Some(projection) => model.bias_sides(projection),
+                None if matrix == FeatureMatrix::Latent => {
+                    (model.width as usize, self.attention_inputs(model))
+                }
+                None if matrix == FeatureMatrix::Router => {
+                    (model.width as usize, expert_side(model.tile_n_log))
+                }
+                None => (
+                    expert_side(model.tile_k_log),
+                    self.inner_width(model) as usize,
+                ),
+            };
+            (matrix, MatrixShape { inputs, outputs })
+        };
+        [
+            (FeatureMatrix::QGain, features.qk_norm.is_some()),
+            (FeatureMatrix::KGain, features.qk_norm.is_some()),
+            (FeatureMatrix::OGain, features.post_norms.is_some()),
+            (FeatureMatrix::DownGain, features.post_norms.is_some()),
+            (FeatureMatrix::Router, features.experts.is_some()),
+            (FeatureMatrix::GateBias, has_biases),
+            (FeatureMatrix::UpBias, has_biases),
+            (FeatureMatrix::Latent, features.latents.is_some()),
+        ]
+        .into_iter()
+        .filter(|&(_, is_present)| is_present)
+        .map(|(matrix, _)| with_shape(matrix))
+        .collect()
+    }
+
+    /// Returns the shape of the layer's gate and up matrices, then that of its down matrix. Experts
+    /// are stacked along the inputs.
+    #[must_use]
+    pub fn feed_forward_sides(&self, model: &Int16Model) -> [MatrixShape; 2] {
+        let experts = self.features.experts;
+        let shape = |inputs: u32, outputs: u32| MatrixShape {
+            inputs: experts.map_or(inputs as usize, |experts| {
+                Experts::stride(inputs as usize).saturating_mul(experts.count as usize)
+            }),
+            outputs: outputs as usize,
+        };
+        let inner = self.inner_width(model);
+        [shape(model.width, inner), shape(inner, model.width)]
+    }
+}
+
+/// The choices that apply to all circuits of a decoder, as [`Int16Model::flags`] returns them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DecoderFlags {
+    /// Whether the circuits have at most one witness for any weights, even weights that break the
+    /// bounds checked at registration.
+    pub has_one_witness: bool,
+    /// The [`Bias::bit`] of every projection whose biases are stored among the hidden weights.
+    pub hidden_biases: u8,
+}
+
+impl DecoderFlags {
+    /// Returns whether this projection's biases are stored among the hidden weights.
+    #[must_use]
+    pub const fn hides(self, bias: Bias) -> bool {
+        self.hidden_biases & bias.bit() != 0
+    }
+}
