@@ -42,12 +42,12 @@ impl Check {
     ];
 
     fn applies_to(self, model: &Int16Model) -> bool {
-        let has_experts = |layer: &Int16Layer| layer.features().experts.is_some();
+        let mut features = model.layers.iter().map(Int16Layer::features);
         match self {
             Self::Plain => true,
             Self::DenseFeatures => model.has_layer_features(),
-            Self::Experts => model.layers.iter().any(has_experts),
-            Self::Latents => model.layers.iter().map(Int16Layer::features).any(|f| {
+            Self::Experts => features.any(|f| f.experts.is_some()),
+            Self::Latents => features.any(|f| {
                 f.latents.is_some() || f.value_norm.is_some() || f.sigmoid_routing.is_some()
             }),
         }

@@ -42,7 +42,7 @@ impl Mixture<'_> {
         let launcher = self.launcher;
         let work = launcher.workspace;
         launcher.multiply(self.layer.weights, router.planes, norm, work.row_count)?;
-        let sigmoid = self.layer.features.sigmoid_routing.as_ref();
+        let sigmoid = self.layer.spec.features.sigmoid_routing.as_ref();
         let threads = block_threads(self.experts.count as usize);
         launcher.gpu.launch(
             "route_rows",
@@ -127,7 +127,7 @@ impl Mixture<'_> {
                 &stride(layout.inner),
                 &count,
                 &launcher.digits(),
-                &clipped_activation(launcher.model, layer.index),
+                &clipped_activation(layer.spec),
                 &launcher.at(work.rows),
                 &layer.index,
                 &launcher.overflow(Overflow::Activation),

@@ -8,7 +8,7 @@ use obelysk_model::biases::Biases;
 use obelysk_model::gains;
 use obelysk_model::weights::{Matrix, SegmentWeights, int16_segment_shapes};
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures,
+    Bias, Experts, FeatureMatrix, Int16Model, LayerFeatures, LayerParams,
 };
 use obelysk_protocol::circuit::int16::SigmoidTable;
 use std::collections::BTreeMap;
@@ -62,9 +62,9 @@ fn sigmoid_arrays(features: &LayerFeatures) -> Option<[&[i32]; 3]> {
 }
 
 impl LayerLayout {
-    pub fn new(offsets: &mut Offsets, model: &Int16Model, spec: &Int16Layer) -> Self {
+    pub fn new(offsets: &mut Offsets, model: &Int16Model, spec: &LayerParams<'_>) -> Self {
         let size = Dimensions::of(model);
-        let features = spec.features();
+        let features = &spec.features;
         let branch = |offsets: &mut Offsets, inputs, matrices| BranchLayout {
             projection: Projection {
                 planes: Planes::repeated(offsets, inputs, size.width, matrices),
@@ -78,7 +78,7 @@ impl LayerLayout {
                 .map(|latents| Planes::repeated(offsets, size.width, latents.width(), 1)),
             qkv: Projection::new(
                 offsets,
-                model.attention_inputs(spec),
+                spec.attention_inputs(model),
                 size.all_heads() * size.head_dim,
             ),
             qk_gains: features.qk_norm.map(|_| offsets.add::<i32>(qk_width)),
@@ -86,20 +86,20 @@ impl LayerLayout {
             sinks: (!features.sinks.is_empty()).then(|| offsets.add::<i32>(size.query_heads)),
             o: branch(offsets, size.query_width(), 1),
         });
-        let inner = model.inner_width(spec) as usize;
+        let inner = spec.inner_width(model) as usize;
         let outputs = inner << u8::from(spec.gated.is_some());
         let experts = features.experts.map(|experts| experts.count as usize);
         let matrices = experts.unwrap_or(1);
         let feed_forward = spec.has_feed_forward().then(|| FeedForwardLayout {
             inner,
             router: experts.map(|count| Projection::new(offsets, size.width, count)),
-            sigmoids: sigmoid_arrays(&features)
+            sigmoids: sigmoid_arrays(features)
                 .map(|arrays| offsets.add::<i32>(arrays.iter().map(|array| array.len()).sum())),
             gate_and_up: Projection {
                 planes: Planes::repeated(offsets, size.width, outputs, matrices),
                 bias: offsets.add::<i32>(matrices * outputs),
             },
-            activation: offsets.add::<i32>(spec.activation_table().len()),
+            activation: offsets.add::<i32>(spec.activation.len()),
             down: branch(offsets, inner, matrices),
         });
         Self {
@@ -120,8 +120,7 @@ impl LayerLayout {
         let uploader = Uploader {
             buffer,
             size: Dimensions::of(model),
-            spec: &model.layers[index],
-            features: model.layers[index].features(),
+            spec: &model.layers[index].unpack(),
             matrices: shapes.map(|shape| shape.0).zip(&weights.matrices).collect(),
             biases: Biases::from_weights(weights),
         };
@@ -139,8 +138,7 @@ impl LayerLayout {
 struct Uploader<'a> {
     buffer: &'a Buffer,
     size: Dimensions,
-    spec: &'a Int16Layer,
-    features: LayerFeatures,
+    spec: &'a LayerParams<'a>,
     matrices: BTreeMap<String, &'a Matrix>,
     biases: Biases,
 }
@@ -152,9 +150,9 @@ impl Uploader<'_> {
         } = *self;
         let qkv = ["q", "k", "v"].map(|name| self.matrices[name]);
         let biases = [
-            self.biases.hidden_or(Bias::Q, &spec.q_bias),
-            self.biases.hidden_or(Bias::K, &spec.k_bias),
-            &self.features.v_bias,
+            self.biases.hidden_or(Bias::Q, spec.q_bias),
+            self.biases.hidden_or(Bias::K, spec.k_bias),
+            &spec.features.v_bias,
         ];
         let mut stacked = Vec::new();
         for (matrix, bias) in qkv.iter().zip(biases) {
@@ -176,7 +174,7 @@ impl Uploader<'_> {
         if let Some(offset) = layout.sinks {
             let group = size.query_heads / size.kv_heads;
             let sinks: Vec<i32> = (0..size.query_heads)
-                .map(|head| self.features.sinks[head % group * size.kv_heads + head / group])
+                .map(|head| spec.features.sinks[head % group * size.kv_heads + head / group])
                 .collect();
             buffer.upload(offset, &sinks)?;
         }
@@ -192,7 +190,7 @@ impl Uploader<'_> {
         let Self {
             buffer, size, spec, ..
         } = *self;
-        buffer.upload(layout.activation, spec.activation_table())?;
+        buffer.upload(layout.activation, spec.activation)?;
         if let Some(offset) = layout.down.gains {
             buffer.upload(offset, &self.gains(FeatureMatrix::DownGain, size.width))?;
         }
@@ -200,17 +198,17 @@ impl Uploader<'_> {
         down.upload_biases(buffer, &[&spec.down.bias, self.biases.hidden(Bias::Down)])?;
         let mut gate_and_up = vec![self.matrices["gate"]];
         gate_and_up.extend(self.matrices.get("up"));
-        let Some((experts, router)) = self.features.experts.zip(layout.router) else {
+        let Some((experts, router)) = spec.features.experts.zip(layout.router) else {
             // A dense block does not read the biases of the up projection.
-            let bias = self.biases.hidden_or(Bias::Gate, &spec.gate_bias);
+            let bias = self.biases.hidden_or(Bias::Gate, spec.gate_bias);
             layout.gate_and_up.upload(buffer, &gate_and_up, &[bias])?;
             return down.planes.upload(buffer, &[self.matrices["down"]]);
         };
-        if let Some((offset, arrays)) = layout.sigmoids.zip(sigmoid_arrays(&self.features)) {
+        if let Some((offset, arrays)) = layout.sigmoids.zip(sigmoid_arrays(&spec.features)) {
             buffer.upload(offset, &arrays.concat())?;
         }
         let router_matrix = self.matrices[FeatureMatrix::Router.name()];
-        router.upload(buffer, &[router_matrix], &[&self.features.router_bias])?;
+        router.upload(buffer, &[router_matrix], &[&spec.features.router_bias])?;
         for (planes, matrices, inputs) in [
             (layout.gate_and_up.planes, gate_and_up, size.width),
             (down.planes, vec![self.matrices["down"]], layout.inner),

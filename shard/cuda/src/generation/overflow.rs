@@ -2,7 +2,7 @@
 //! The reports are downloaded with a pass's output.
 
 use obelysk_model::infer::int16::accelerator::{Overflow, RangeMonitor};
-use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
 
 /// The kinds of overflow, each of which has one word for `report_overflow` in `common.cuh`.
 pub(crate) const KINDS: [Overflow; 3] = [Overflow::Activation, Overflow::Branch, Overflow::Stream];
@@ -13,18 +13,16 @@ pub(crate) fn offset(kind: Overflow) -> usize {
 }
 
 /// Returns the magnitude of a layer's clipped activations, or 0 if it clips none.
-pub(super) fn clipped_activation(model: &Int16Model, layer: usize) -> u32 {
-    RangeMonitor::new(model, layer)
-        .clipped_activation()
-        .map_or(0, i32::cast_unsigned)
+pub(super) fn clipped_activation(spec: &LayerParams<'_>) -> u32 {
+    RangeMonitor::clipped_activation(spec).map_or(0, i32::cast_unsigned)
 }
 
 /// Warns of the overflows that the first of `words` report.
 pub(super) fn warn(model: &Int16Model, words: &[i32]) {
     for (kind, word) in KINDS.into_iter().zip(words) {
         let layer = (!word).cast_unsigned() as usize;
-        if layer < model.layers.len() {
-            RangeMonitor::new(model, layer).warn(kind);
+        if let Some(spec) = model.layers.get(layer) {
+            RangeMonitor::new(model, layer, &spec.unpack()).warn(kind);
         }
     }
 }

@@ -14,7 +14,7 @@ use super::workspace::Workspace;
 use crate::DeviceError;
 use obelysk_model::infer::int16::accelerator::Overflow;
 use obelysk_protocol::circuit::descriptor::{
-    Int16Layer, Int16Model, Latents, LayerFeatures, NormSpec, PostNorm, ResidualProjection,
+    Int16Model, Latents, LayerFeatures, LayerParams, NormSpec, PostNorm, ResidualProjection,
 };
 
 /// Most columns that are multiplied without tiles. With fewer than three tiles across, the
@@ -44,9 +44,8 @@ pub(super) struct Stream {
 /// The layer that a pass is running.
 pub(super) struct Layer<'a> {
     pub index: usize,
-    pub spec: &'a Int16Layer,
+    pub spec: &'a LayerParams<'a>,
     pub weights: &'a Buffer,
-    pub features: LayerFeatures,
     /// The layer's place in the pages of KV caches.
     cache_layer: usize,
 }
@@ -152,16 +151,15 @@ impl Launcher<'_> {
         cache_layer: usize,
         mut stream: Stream,
     ) -> Result<(), DeviceError> {
-        let spec = &self.model.layers[index];
+        let spec = &self.model.layers[index].unpack();
         let layer = &Layer {
             index,
             spec,
             weights,
-            features: spec.features(),
             cache_layer,
         };
-        let post_norm = |branch: usize| layer.features.post_norms.map(|norms| norms[branch]);
-        let mut stream_shift = layer.features.stream_shift;
+        let post_norm = |branch: usize| spec.features.post_norms.map(|norms| norms[branch]);
+        let mut stream_shift = spec.features.stream_shift;
         let norm = self.norm_before(index);
         let next_norm = self.model.norm_before(index + 1);
         let next_digits = if self.model.shares_norm(index + 1) {
@@ -174,11 +172,11 @@ impl Launcher<'_> {
             let is_last = layout.feed_forward.is_none();
             let addition = Addition {
                 layout: &attention.o,
-                spec: &spec.o,
+                spec: spec.o,
                 post_norm: post_norm(0),
                 stream,
                 stream_shift,
-                next_norm: if is_last { next_norm } else { &spec.ffn_norm },
+                next_norm: if is_last { next_norm } else { spec.ffn_norm },
                 digits: if is_last { next_digits } else { norm },
             };
             self.add_branch(layer, &addition)?;
@@ -189,7 +187,7 @@ impl Launcher<'_> {
             self.feed_forward(layer, feed_forward, norm)?;
             let addition = Addition {
                 layout: &feed_forward.down,
-                spec: &spec.down,
+                spec: spec.down,
                 post_norm: post_norm(1),
                 stream,
                 stream_shift,
@@ -209,7 +207,7 @@ impl Launcher<'_> {
         mut norm: Address,
     ) -> Result<(), DeviceError> {
         let rows = self.workspace.row_count;
-        if let Some((latents, planes)) = layer.features.latents.zip(layout.latents) {
+        if let Some((latents, planes)) = layer.spec.features.latents.zip(layout.latents) {
             self.multiply(layer.weights, planes, norm, rows)?;
             self.normalise_latents(latents)?;
             norm = self.digits();
@@ -217,7 +215,7 @@ impl Launcher<'_> {
         self.multiply(layer.weights, layout.qkv.planes, norm, rows)?;
         let bias = layer.weights.at(layout.qkv.bias);
         self.normalise_heads(
-            &layer.features,
+            &layer.spec.features,
             bias,
             layer.weights.at_or_null(layout.qk_gains),
         )?;
@@ -235,7 +233,7 @@ impl Launcher<'_> {
         layout: &FeedForwardLayout,
         norm: Address,
     ) -> Result<(), DeviceError> {
-        if let Some((experts, router)) = layer.features.experts.zip(layout.router) {
+        if let Some((experts, router)) = layer.spec.features.experts.zip(layout.router) {
             let mixture = Mixture {
                 launcher: self,
                 layer,
@@ -355,8 +353,7 @@ impl Launcher<'_> {
     }
 
     fn store_heads(&self, layer: &Layer<'_>, bias: Address) -> Result<(), DeviceError> {
-        let own_frequencies = layer.features.frequencies.as_ref();
-        let frequencies = own_frequencies.unwrap_or(&self.model.frequencies);
+        let frequencies = layer.spec.frequencies(self.model);
         let rotations = self.workspace.rotations.get(frequencies).copied();
         let work = self.workspace;
         let count = work.row_count * self.size.all_heads() * self.size.padded_dim;
@@ -445,7 +442,7 @@ impl Launcher<'_> {
                 &(self.size.query_heads * self.size.padded_dim),
                 &self.table_buffer.at(self.tables.mix_sources),
                 &self.size.query_width(),
-                &layer.features.mix_shift(),
+                &layer.spec.features.mix_shift(),
                 &layer.spec.o.low,
                 &stride,
                 &count,
@@ -472,7 +469,7 @@ impl Launcher<'_> {
                 &stride,
                 &count,
                 &self.digits(),
-                &overflow::clipped_activation(self.model, layer.index),
+                &overflow::clipped_activation(spec),
                 &self.at(self.workspace.rows),
                 &layer.index,
                 &self.overflow(Overflow::Activation),

@@ -192,7 +192,7 @@ impl SegmentLayout {
                     .then(|| Planes::new(offsets, size.width, model.position_inputs())),
             }),
             Some(Some(spec)) => {
-                SegmentArrays::Layer(Box::new(LayerLayout::new(offsets, model, spec)))
+                SegmentArrays::Layer(Box::new(LayerLayout::new(offsets, model, &spec.unpack())))
             }
             Some(None) => SegmentArrays::Head(HeadLayout {
                 projection: Projection::new(offsets, size.width, size.vocab),

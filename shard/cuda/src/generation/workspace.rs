@@ -8,7 +8,7 @@ use crate::DeviceError;
 use bytemuck::{Pod, Zeroable};
 use obelysk_model::infer::int16::accelerator::{CacheId, Row, TokenRequest};
 use obelysk_model::infer::int16::decode::rotations_of;
-use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, LayerParams};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -70,7 +70,7 @@ struct RowSizes {
 }
 
 impl RowSizes {
-    fn new(model: &Int16Model, layers: &[Int16Layer]) -> Self {
+    fn new(model: &Int16Model, layers: &[LayerParams<'_>]) -> Self {
         let size = Dimensions::of(model);
         // The projections into the stream have two columns for each row.
         let mut most = Self {
@@ -78,13 +78,13 @@ impl RowSizes {
             accumulators: (size.all_heads() * size.head_dim).max(2 * size.width),
             ..Self::default()
         };
-        for latents in layers.iter().filter_map(|layer| layer.features().latents) {
+        for latents in layers.iter().filter_map(|layer| layer.features.latents) {
             most.digits = most.digits.max(stride(latents.width()));
             most.accumulators = most.accumulators.max(latents.width());
         }
         for layer in layers.iter().filter(|layer| layer.has_feed_forward()) {
-            let inner = model.inner_width(layer) as usize;
-            let experts = layer.features().experts;
+            let inner = layer.inner_width(model) as usize;
+            let experts = layer.features.experts;
             let routes = experts.map_or(0, |experts| experts.active as usize);
             most.experts = most.experts.max(experts.map_or(0, |e| e.count as usize));
             most.routes = most.routes.max(routes);
@@ -185,7 +185,11 @@ impl Workspace {
             .collect();
         let mut upload = Upload::default();
         let layers = layers_of(model, &pass.segments);
-        let row_sizes = RowSizes::new(model, &model.layers[layers.clone()]);
+        let specs: Vec<_> = model.layers[layers.clone()]
+            .iter()
+            .map(Int16Layer::unpack)
+            .collect();
+        let row_sizes = RowSizes::new(model, &specs);
         let (input, input_norm) = match pass.input {
             Input::Host(state) if model.shares_norm(layers.start) => {
                 let (stream, norm) = state::split(state, size.width);
@@ -197,12 +201,11 @@ impl Workspace {
         let rows = upload.add(&rows);
         let pages = upload.add(&page_table);
         let mut rotations = BTreeMap::new();
-        for layer in &model.layers[layers.clone()] {
-            let features = layer.features();
-            let frequencies = features.frequencies.as_ref().unwrap_or(&model.frequencies);
+        for layer in &specs {
+            let frequencies = layer.frequencies(model);
             if model.rotates() && layer.has_attention() && !rotations.contains_key(frequencies) {
                 let offset = upload.add(&short_rotations(frequencies, pass.rows));
-                rotations.insert(frequencies.clone(), offset);
+                rotations.insert(frequencies.to_vec(), offset);
             }
         }
         let counts = upload.add(&vec![0u32; 1 + row_sizes.experts]);

@@ -25,9 +25,9 @@ pub(super) fn find_limit(config: &DecoderSpec, model: &Int16Model) -> Option<u64
     }
     // A limit can be lowered to the size of the largest feed-forward slice that respects it.
     let weights = |layer: &Int16Layer| {
-        let rows = 3 * u64::from(model.inner_width(layer));
-        let experts = layer.features().experts;
-        let rows = experts.map_or(rows, |experts| {
+        let layer = layer.unpack();
+        let rows = 3 * u64::from(layer.inner_width(model));
+        let rows = layer.features.experts.map_or(rows, |experts| {
             (rows + 1).saturating_mul(experts.count.into())
         });
         rows.saturating_mul(model.width.into())

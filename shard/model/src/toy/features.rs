@@ -65,10 +65,13 @@ pub fn int16_with_features(toy: &Int16Toy, features: &[LayerFeatures]) -> Intege
 
 /// Limits a layer's activation to `max`, as the quantiser may.
 pub fn clip_activation(layer: &mut Int16Layer, max: i32) {
-    let entries = layer.activation_table().len();
-    for entry in &mut layer.activation[..entries] {
-        *entry = max.min(*entry);
-    }
+    let features = layer.features();
+    layer.activation = layer
+        .activation_table()
+        .iter()
+        .map(|&entry| max.min(entry))
+        .collect();
+    layer.set_features(&features);
 }
 
 /// Returns the features of one layer in [`SLICES`] slices: attention with sinks, experts with

@@ -14,7 +14,7 @@ use super::{fill_branch_input, fill_projection};
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
 use obelysk_model::wide;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
+use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
 use obelysk_protocol::circuit::int16::ScoreCapTable;
 use obelysk_protocol::circuit::passes::VisibleKeys;
 use obelysk_protocol::field::M31;
@@ -73,13 +73,13 @@ impl ScoreInputs<'_> {
 pub(super) fn fill(
     builder: &mut ColumnBuilder<'_>,
     model: &Int16Model,
-    spec: &Int16Layer,
+    spec: &LayerParams<'_>,
     keys: &VisibleKeys,
     rows: TraceRows,
     trace: &Int16LayerTrace,
     feature_trace: &FeatureTrace,
 ) {
-    let features = spec.features();
+    let features = &spec.features;
     let key_rows = TraceRows {
         count: keys.blocks.len(),
         ..rows
@@ -141,7 +141,7 @@ pub(super) fn fill(
         builder,
         rows,
         "mix",
-        &trace.rounded_mix(&features),
+        &trace.rounded_mix(features),
         spec.o.low,
     );
     builder.set_cells(rows, "mix", ".sum", &trace.mix_acc);

@@ -6,22 +6,22 @@ use super::{
     fill_residual_add, norm,
 };
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace, row_range};
-use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, LayerParams};
 use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::circuit::{Pass, PublicInput};
 
-/// Fills the columns of the layer `spec`, whose incoming hidden state is `state`.
+/// Fills the columns of `layer`, whose incoming hidden state is `state`.
 pub(super) fn fill(
     builder: &mut ColumnBuilder<'_>,
     model: &Int16Model,
     input: &PublicInput,
-    spec: &Int16Layer,
+    layer: &Int16Layer,
     state: &[i32],
     trace: &Int16LayerTrace,
     feature_trace: &FeatureTrace,
 ) {
     let pass = feature_trace.pass.clone().unwrap_or_else(|| {
-        let index = model.layers.iter().position(|l| std::ptr::eq(l, spec));
+        let index = model.layers.iter().position(|l| std::ptr::eq(l, layer));
         Pass::whole(index.unwrap_or(0), input.tokens())
     });
     let all_rows = TraceRows {
@@ -35,7 +35,8 @@ pub(super) fn fill(
         count: pass.blocks.len(),
         ..all_rows
     };
-    let features = spec.features();
+    let spec = &layer.unpack();
+    let features = &spec.features;
     let state = row_range(state, pass.tokens.rows(), &(0..all_rows.rows()));
     let x = &state[..state.len().min(trace.u.len())];
     builder.set_cells(all_rows, "input.x", "", x);
@@ -91,7 +92,7 @@ pub(super) fn fill(
 fn fill_feed_forward(
     builder: &mut ColumnBuilder<'_>,
     rows: TraceRows,
-    spec: &Int16Layer,
+    spec: &LayerParams<'_>,
     trace: &Int16LayerTrace,
 ) {
     fill_projection(builder, rows, "gate", &trace.gate);

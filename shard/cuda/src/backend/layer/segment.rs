@@ -131,7 +131,8 @@ impl<D: Device> CudaBackend<D> {
             .ok_or(NoWitness::Unsupported)?;
         let monitor = match input {
             WitnessInput::Int16LayerPass(input, _) => {
-                Some(RangeMonitor::new(input.model, input.layer))
+                let spec = input.model.layers[input.layer].unpack();
+                Some(RangeMonitor::new(input.model, input.layer, &spec))
             }
             _ => None,
         };

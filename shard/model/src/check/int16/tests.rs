@@ -4,7 +4,7 @@ use super::*;
 use crate::check::check;
 use crate::toy::{self, Int16Toy};
 use crate::weights::{IntegerModel, MAX_INT16_WEIGHT, split_into_digits};
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Layer};
 use std::ops::Range;
 
 fn toys() -> impl Iterator<Item = Int16Toy> {

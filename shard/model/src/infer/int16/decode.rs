@@ -28,7 +28,7 @@ use crate::weights::LayerMatrices;
 use crate::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Experts, FeatureMatrix, Int16Layer, Int16Model, Latents, LayerFeatures, NormSpec,
+    Bias, Experts, FeatureMatrix, Int16Model, Latents, LayerParams, NormSpec,
 };
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::sampling::Noise;
@@ -101,7 +101,7 @@ impl<'d> Session<'d> {
         let mut pass = ForwardPass::new(descriptor, tokens, &positions, &positions);
         pass.product_cache = source.product_cache();
         for layer in 0..descriptor.layers.len() {
-            shape::checked_layer_spec(descriptor, layer)?;
+            let spec = shape::checked_layer_spec(descriptor, layer)?;
             check_size(
                 "layer input",
                 x.len(),
@@ -109,7 +109,8 @@ impl<'d> Session<'d> {
             )?;
             let weights = source.packed(layer + 1)?;
             shape::check_packed(descriptor, &weights, layer + 1)?;
-            pass.run_layer(layer, &weights, self.sequences.layer_caches(layer), &mut x);
+            let caches = self.sequences.layer_caches(layer);
+            pass.run_layer(layer, &spec, &weights, caches, &mut x);
         }
         self.sequences.advance_lengths(tokens);
         Ok(x)
@@ -305,8 +306,7 @@ pub(super) struct ForwardPass<'a> {
 
 /// The description and weights of the layer that a pass is running.
 struct Layer<'a> {
-    spec: &'a Int16Layer,
-    features: LayerFeatures,
+    spec: &'a LayerParams<'a>,
     matrices: LayerMatrices<'a, PackedMatrix>,
     products: SegmentProducts<'a, PackedMatrix>,
     hidden_biases: &'a Biases,
@@ -339,49 +339,44 @@ impl<'a> ForwardPass<'a> {
     pub(super) fn run_layer(
         &mut self,
         index: usize,
+        spec: &LayerParams<'_>,
         weights: &PackedWeights,
         cache: &mut [Vec<KvHeadCache>],
         x: &mut Vec<i32>,
     ) {
         let descriptor = self.descriptor;
-        let spec = &descriptor.layers[index];
-        let features = spec.features();
-        let frequencies = features
-            .frequencies
-            .as_ref()
-            .unwrap_or(&descriptor.frequencies);
+        let frequencies = spec.frequencies(descriptor);
         self.rotations
-            .entry(frequencies.clone())
+            .entry(frequencies.to_vec())
             .or_insert_with(|| rotations_of(frequencies, self.rotary_positions));
         let layer = Layer {
             spec,
             rotations: &self.rotations[frequencies],
-            features,
-            matrices: LayerMatrices::new(descriptor, spec, &weights.matrices),
+            matrices: LayerMatrices::new(descriptor, &descriptor.layers[index], &weights.matrices),
             products: SegmentProducts {
                 cache: self.product_cache,
                 segment: index + 1,
                 matrices: &weights.matrices,
             },
             hidden_biases: &weights.biases,
-            monitor: RangeMonitor::new(descriptor, index),
+            monitor: RangeMonitor::new(descriptor, index, spec),
         };
         let width = descriptor.width as usize;
-        let mut u = if descriptor.shares_norm(index) {
+        let mut u = if spec.shares_norm() {
             take_norm(x, width)
         } else {
-            normalise_rows(&spec.attn_norm, x, width)
+            normalise_rows(spec.attn_norm, x, width)
         };
         x.iter_mut()
-            .for_each(|x| *x = coarsen(*x, layer.features.stream_shift));
+            .for_each(|x| *x = coarsen(*x, spec.features.stream_shift));
         if spec.has_attention() {
             self.add_branch(&layer, 0, x, &self.attention(&layer, cache, &u));
             if !spec.has_feed_forward() {
                 return;
             }
-            u = normalise_rows(&spec.ffn_norm, x, width);
+            u = normalise_rows(spec.ffn_norm, x, width);
         }
-        let acc = match layer.features.experts {
+        let acc = match spec.features.experts {
             Some(experts) => Arc::new(self.experts(&layer, experts, &u)),
             None => self.feed_forward(&layer, &u),
         };
@@ -410,7 +405,7 @@ impl<'a> ForwardPass<'a> {
         } = layer;
         let token_count = self.tokens.len();
         let matrices = layer.matrices.qkv();
-        let latents = layer
+        let latents = spec
             .features
             .latents
             .map(|spec| self.latents(layer, spec, u));
@@ -419,10 +414,9 @@ impl<'a> ForwardPass<'a> {
             .multiply_all(&matrices, latents.as_deref().unwrap_or(u));
         let (q, kv_acc) = acc.split_at(matrices[0].outputs * token_count);
         let (k, v) = kv_acc.split_at(kv_acc.len() / 2);
-        let queries =
-            self.gather_heads(layer, 0, q, hidden_biases.hidden_or(Bias::Q, &spec.q_bias));
-        let keys = self.gather_heads(layer, 1, k, hidden_biases.hidden_or(Bias::K, &spec.k_bias));
-        let values = self.gather_heads(layer, 2, v, &layer.features.v_bias);
+        let queries = self.gather_heads(layer, 0, q, hidden_biases.hidden_or(Bias::Q, spec.q_bias));
+        let keys = self.gather_heads(layer, 1, k, hidden_biases.hidden_or(Bias::K, spec.k_bias));
+        let values = self.gather_heads(layer, 2, v, &spec.features.v_bias);
         let dim = self.descriptor.head_dim as usize;
         let new_entries = keys
             .chunks_exact(self.channel_orders[1].len())
@@ -440,7 +434,7 @@ impl<'a> ForwardPass<'a> {
         let o = layer.matrices.o();
         let inputs = self.limb_columns(o.inputs, |row, low, high| {
             for (&at, &sum) in self.channel_orders[3].iter().zip(&sums[row * o.inputs..]) {
-                [low[at], high[at]] = limbs(&spec.o, coarsen(sum, layer.features.mix_shift()));
+                [low[at], high[at]] = limbs(spec.o, coarsen(sum, spec.features.mix_shift()));
             }
         });
         layer.products.multiply_all(&[o], &inputs)
@@ -482,12 +476,12 @@ impl<'a> ForwardPass<'a> {
                     );
                 }
                 let Some(&gain_matrix) = gains::QK.get(kind) else {
-                    if let Some(eps) = layer.features.value_norm {
+                    if let Some(eps) = layer.spec.features.value_norm {
                         normalise_projection(eps, dim, out);
                     }
                     return;
                 };
-                if let Some(norm) = layer.features.qk_norm {
+                if let Some(norm) = layer.spec.features.qk_norm {
                     let group = if norm.per_head { dim } else { out.len() };
                     normalise_projection(norm.eps[kind], group, out);
                     let gains = &layer.matrices.feature(gain_matrix).gains;
@@ -509,7 +503,12 @@ impl<'a> ForwardPass<'a> {
     }
 
     /// Returns the weighted sums of values of every row, with 15 fractional bits.
-    fn attend(&self, spec: &Int16Layer, cache: &[Vec<KvHeadCache>], queries: &[i16]) -> Vec<i32> {
+    fn attend(
+        &self,
+        spec: &LayerParams<'_>,
+        cache: &[Vec<KvHeadCache>],
+        queries: &[i16],
+    ) -> Vec<i32> {
         let dim = self.descriptor.head_dim as usize;
         let kv_heads = self.descriptor.kv_heads as usize;
         let exp = exponentials();
@@ -578,7 +577,7 @@ impl<'a> ForwardPass<'a> {
             .products
             .multiply_all(&Vec::from_iter(layer.matrices.gate_and_up()), u);
         let (gate, up) = acc.split_at(down.inputs * token_count);
-        let biases = layer.hidden_biases.hidden_or(Bias::Gate, &spec.gate_bias);
+        let biases = layer.hidden_biases.hidden_or(Bias::Gate, spec.gate_bias);
         let inputs = self.limb_columns(down.inputs, |row, low, high| {
             // The weights have pushed the table out of the cache. Its entries are requested first, so
             // that the misses overlap, and their indices wait in `low`.
@@ -601,7 +600,7 @@ impl<'a> ForwardPass<'a> {
                         shift,
                     )
                 });
-                [low[j], high[j]] = limbs(&spec.down, v);
+                [low[j], high[j]] = limbs(spec.down, v);
             }
             if self.is_token(row) {
                 layer.monitor.watch_activations(std::iter::once(largest));
@@ -673,7 +672,7 @@ impl<'a> ForwardPass<'a> {
                     *x = add_to_stream(spec, n, *x, [acc[at], high]);
                 }
             };
-            if let Some(norms) = layer.features.post_norms {
+            if let Some(norms) = layer.spec.features.post_norms {
                 let mut output = vec![0; width];
                 add_projection(&mut output);
                 layer.monitor.wrap(Overflow::Branch, &mut output, watched);

@@ -11,7 +11,7 @@ use super::routing::route;
 use super::trace::ProjectionTrace;
 use crate::weights::LayerMatrices;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, Int16Layer};
+use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, LayerParams};
 use obelysk_protocol::circuit::int16::{MASS_LOG, WEIGHTED_FRACTION_LOG, coarse_activation};
 
 /// A row's use of an expert.
@@ -45,7 +45,7 @@ pub(super) struct Mixture {
 impl Mixture {
     /// Routes the `rows` rows of the normalised stream `u`, and runs their experts.
     pub fn run<M: Sync>(
-        layer: &Int16Layer,
+        layer: &LayerParams<'_>,
         experts: Experts,
         matrices: &LayerMatrices<'_, M>,
         products: &impl StackedProducts<M>,
@@ -54,7 +54,7 @@ impl Mixture {
     ) -> Self {
         let mut router = products.product_from(matrices.feature(FeatureMatrix::Router), 0, u, rows);
         router.truncate(experts.padded_count() * rows);
-        let features = layer.features();
+        let features = &layer.features;
         add_biases(&mut router, &features.router_bias, rows, rows);
         let mut routes = vec![Vec::new(); experts.count as usize];
         let mut lambda = Vec::new();
@@ -171,7 +171,7 @@ impl Mixture {
 
 /// Runs the expert that all of `routes` lead to.
 fn run_expert<M>(
-    layer: &Int16Layer,
+    layer: &LayerParams<'_>,
     experts: Experts,
     matrices: &LayerMatrices<'_, M>,
     products: &impl StackedProducts<M>,
@@ -246,7 +246,7 @@ fn run_expert<M>(
         .collect();
     let down = multiply(
         matrices.down(),
-        &split_limbs(&layer.down, &inner, count),
+        &split_limbs(layer.down, &inner, count),
         2 * count,
     );
     let values = SlotTrace {

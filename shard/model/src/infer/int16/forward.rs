@@ -17,7 +17,7 @@ use crate::biases::Biases;
 use crate::weights::{Matrix, SegmentWeights};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
-    Bias, Int16Layer, Int16Model, NormSpec, ResidualProjection,
+    Bias, Int16Model, LayerParams, NormSpec, ResidualProjection,
 };
 use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::int16::{EXACT, INDEX, SIGMA, best_offset, reciprocals};
@@ -392,7 +392,7 @@ pub(super) fn limbs(spec: &ResidualProjection, v: i32) -> [i16; 2] {
 
 /// Looks up the activation. Its table has one entry for each 16-bit input, starting at `-2^15`.
 #[inline(always)]
-pub(super) fn activate(spec: &Int16Layer, y: i16) -> i32 {
+pub(super) fn activate(spec: &LayerParams<'_>, y: i16) -> i32 {
     spec.activation[(i32::from(y) + (1 << 15)) as usize]
 }
 

@@ -19,7 +19,7 @@ use crate::biases::Biases;
 use crate::gains;
 use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::{
-    Bias, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, ResidualProjection,
+    Bias, FeatureMatrix, Int16Model, LayerParams, ResidualProjection,
 };
 use obelysk_protocol::circuit::passes::VisibleKeys;
 use obelysk_protocol::circuit::short_block::ShortBlock;
@@ -116,15 +116,18 @@ fn run_pass(
     cache: Option<&ProductCache>,
     short_block: Option<ShortBlock>,
 ) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
-    let spec = shape::check_pass(descriptor, pass, weights, state, input)?;
+    let spec = &shape::check_pass(descriptor, pass, weights, state, input)?;
     let state_rows = short_block.map_or(pass.tokens.rows(), ShortBlock::proved_rows);
     let rows = pass.rows().start..pass.rows().end.min(state_rows);
     let mut layer = LayerPass {
         pass,
         descriptor,
         spec,
-        features: spec.features(),
-        matrices: LayerMatrices::new(descriptor, spec, &weights.matrices),
+        matrices: LayerMatrices::new(
+            descriptor,
+            &descriptor.layers[pass.layer],
+            &weights.matrices,
+        ),
         products: SegmentProducts {
             cache,
             segment: pass.layer + 1,
@@ -134,7 +137,7 @@ fn run_pass(
         state_rows,
         rows: rows.len(),
         tokens: (rows.start..rows.end.min(input.tokens())).len(),
-        monitor: RangeMonitor::new(descriptor, pass.layer),
+        monitor: RangeMonitor::new(descriptor, pass.layer, spec),
         trace: Int16LayerTrace::default(),
         feature_trace: FeatureTrace::default(),
     };
@@ -168,9 +171,8 @@ fn project(
 /// A layer's forward pass, whose steps fill in the traces.
 struct LayerPass<'a> {
     descriptor: &'a Int16Model,
-    spec: &'a Int16Layer,
+    spec: &'a LayerParams<'a>,
     pass: &'a Pass,
-    features: LayerFeatures,
     matrices: LayerMatrices<'a, Matrix>,
     products: SegmentProducts<'a, Matrix>,
     hidden_biases: Biases,
@@ -209,28 +211,26 @@ impl LayerPass<'_> {
         let own_rows = self.rows_of(&pass.blocks);
         self.trace.u = input_norm_of_rows(descriptor, pass, state, self.state_rows);
         let x = row_range(&state[..self.trace.u.len()], self.state_rows, &own_rows);
-        let mut x: Vec<i32> = x
-            .iter()
-            .map(|&x| coarsen(x, self.features.stream_shift))
-            .collect();
+        let shift = spec.features.stream_shift;
+        let mut x: Vec<i32> = x.iter().map(|&x| coarsen(x, shift)).collect();
         let mut post_norms = Vec::new();
         if spec.has_attention() {
             let keys = pass.keys(input, spec.window);
             self.project_qkv(&keys);
             let acc = self.attend(input, &keys);
-            let (sum, post_norm) = self.add_branch(0, &spec.o, &x, &acc);
+            let (sum, post_norm) = self.add_branch(0, spec.o, &x, &acc);
             x.clone_from(&sum.x);
             self.trace.attn = sum;
             post_norms.extend(post_norm);
         }
         if spec.has_feed_forward() {
             if spec.has_attention() {
-                self.trace.ffn_norm = norm(&spec.ffn_norm, &x, self.rows);
+                self.trace.ffn_norm = norm(spec.ffn_norm, &x, self.rows);
             } else {
                 self.trace.ffn_norm.u = row_range(&self.trace.u, self.state_rows, &own_rows).into();
             }
             let acc = self.feed_forward();
-            let (sum, post_norm) = self.add_branch(1, &spec.down, &x, &acc);
+            let (sum, post_norm) = self.add_branch(1, spec.down, &x, &acc);
             self.trace.ffn = sum;
             post_norms.extend(post_norm);
         } else {
@@ -252,14 +252,14 @@ impl LayerPass<'_> {
     /// Computes the queries, keys and values, with any latents before them and norms after them.
     fn project_qkv(&mut self, keys: &VisibleKeys) {
         let biases = [
-            [&self.spec.q_bias[..], self.hidden_biases.hidden(Bias::Q)],
-            [&self.spec.k_bias[..], self.hidden_biases.hidden(Bias::K)],
-            [&self.features.v_bias[..], &[]],
+            [self.spec.q_bias, self.hidden_biases.hidden(Bias::Q)],
+            [self.spec.k_bias, self.hidden_biases.hidden(Bias::K)],
+            [&self.spec.features.v_bias[..], &[]],
         ];
         let key_rows = self.rows_of(&keys.blocks);
         let rows = key_rows.len();
         let mut u = row_range(&self.trace.u, self.state_rows, &key_rows);
-        if let Some(spec) = self.features.latents {
+        if let Some(spec) = self.spec.features.latents {
             let all = project(
                 &self.products,
                 self.matrices.feature(FeatureMatrix::Latent),
@@ -277,9 +277,9 @@ impl LayerPass<'_> {
             let u = row_range(&u, rows, &(rows - own..rows));
             project(&self.products, self.matrices.qkv()[i], biases[i], &u, own)
         });
-        self.feature_trace.value_norm = (self.features.value_norm)
+        self.feature_trace.value_norm = (self.spec.features.value_norm)
             .map(|eps| value_norm(self.descriptor, eps, &self.trace.qkv[2].y, rows));
-        self.feature_trace.qk_norm = self.features.qk_norm.map(|spec| {
+        self.feature_trace.qk_norm = self.spec.features.qk_norm.map(|spec| {
             [0, 1].map(|i| {
                 let y = &self.trace.qkv[i].y;
                 qk_norm(
@@ -304,9 +304,8 @@ impl LayerPass<'_> {
             None => [&trace.qkv[0].y, &trace.qkv[1].y],
         };
         if descriptor.rotates() {
-            let own_frequencies = self.features.frequencies.as_ref();
             let tables = rotations(
-                own_frequencies.unwrap_or(&descriptor.frequencies),
+                self.spec.frequencies(descriptor),
                 &positions_of(input)[key_rows],
                 descriptor.qk_part_log(),
             );
@@ -331,8 +330,8 @@ impl LayerPass<'_> {
         trace.scores = scores;
         trace.lambda = lambda;
         trace.mix_acc = mix_acc;
-        let mix = trace.rounded_mix(&self.features);
-        self.project_limbs(&self.spec.o, self.matrices.o(), Bias::O, &mix)
+        let mix = trace.rounded_mix(&self.spec.features);
+        self.project_limbs(self.spec.o, self.matrices.o(), Bias::O, &mix)
     }
 
     /// Runs the feed-forward block and returns the accumulators of its down projection.
@@ -340,7 +339,7 @@ impl LayerPass<'_> {
         let spec = self.spec;
         let trace = &mut self.trace;
         let u = &trace.ffn_norm.u;
-        if let Some(experts) = self.features.experts {
+        if let Some(experts) = self.spec.features.experts {
             let mixture = Mixture::run(spec, experts, &self.matrices, &self.products, u, self.rows);
             self.monitor
                 .watch_activations(mixture.activations(|row| row < self.tokens));
@@ -348,7 +347,7 @@ impl LayerPass<'_> {
             self.feature_trace.experts = Some(mixture.into_trace());
             return acc;
         }
-        let biases = [&spec.gate_bias, self.hidden_biases.hidden(Bias::Gate)];
+        let biases = [spec.gate_bias, self.hidden_biases.hidden(Bias::Gate)];
         trace.gate = project(&self.products, self.matrices.gate(), biases, u, self.rows);
         let activation: Vec<i32> = trace.gate.y.iter().map(|&y| activate(spec, y)).collect();
         let lines = activation.chunks_exact(self.rows);
@@ -367,7 +366,7 @@ impl LayerPass<'_> {
             trace.inner = activation;
         }
         self.project_limbs(
-            &spec.down,
+            spec.down,
             self.matrices.down(),
             Bias::Down,
             &self.trace.inner,
@@ -401,7 +400,7 @@ impl LayerPass<'_> {
         x: &[i32],
         acc: &[i32],
     ) -> (ResidualAddTrace, Option<PostNormTrace>) {
-        let Some(norms) = self.features.post_norms else {
+        let Some(norms) = self.spec.features.post_norms else {
             return (self.add(Overflow::Stream, spec, x, acc), None);
         };
         let output = self.add(Overflow::Branch, spec, &vec![0; x.len()], acc);

@@ -5,7 +5,7 @@
 //! executors report it. Padding rows affect no token and are ignored.
 
 use super::forward::wrap_stream;
-use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
@@ -59,29 +59,25 @@ pub struct RangeMonitor<'a> {
 }
 
 impl<'a> RangeMonitor<'a> {
-    /// Creates the monitor of a layer, which must exist.
+    /// Creates the monitor of the layer with index `layer` and parameters `spec`.
     #[must_use]
-    pub fn new(descriptor: &'a Int16Model, layer: usize) -> Self {
-        let end = descriptor.layers[layer]
-            .activation_table()
-            .last_chunk::<PLATEAU_ENTRIES>();
-        // Experts that clamp their up projection also clamp the gate, as their float original does.
-        let experts = descriptor.layers[layer].features().experts;
-        let clamp = end
-            .filter(|_| experts.is_none_or(|experts| experts.up_clamp.is_none()))
-            .filter(|end| end[0] > 0 && **end == [end[0]; PLATEAU_ENTRIES])
-            .map(|end| end[0]);
+    pub fn new(descriptor: &'a Int16Model, layer: usize, spec: &LayerParams<'_>) -> Self {
         Self {
             descriptor,
             layer,
-            clamp,
+            clamp: Self::clipped_activation(spec),
         }
     }
 
     /// Returns the magnitude of a clipped activation, if the layer can clip one.
     #[must_use]
-    pub const fn clipped_activation(&self) -> Option<i32> {
-        self.clamp
+    pub fn clipped_activation(spec: &LayerParams<'_>) -> Option<i32> {
+        let end = spec.activation.last_chunk::<PLATEAU_ENTRIES>();
+        // Experts that clamp their up projection also clamp the gate, as their float original does.
+        let experts = spec.features.experts;
+        end.filter(|_| experts.is_none_or(|experts| experts.up_clamp.is_none()))
+            .filter(|end| end[0] > 0 && **end == [end[0]; PLATEAU_ENTRIES])
+            .map(|end| end[0])
     }
 
     /// Wraps `sums` to the residual stream's bits, and warns if that changes one of the first

@@ -21,7 +21,7 @@ use crate::biases::Biases;
 use crate::gains;
 use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
 use obelysk_protocol::circuit::descriptor::{
-    Bias, FeatureMatrix, Int16Layer, Int16Model, NormSpec, ResidualProjection,
+    Bias, FeatureMatrix, Int16Model, LayerParams, NormSpec, ResidualProjection,
 };
 use obelysk_protocol::circuit::int16::{
     EXACT, INDEX, SIGMA, ScoreCapTable, StreamBits, reciprocals, visible,
@@ -84,21 +84,21 @@ pub fn layer_with_features(
     input: &PublicInput,
 ) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
     let rows = padded_rows(input);
-    let spec = shape::check_pass(
+    let spec = &shape::check_pass(
         descriptor,
         &Pass::whole(index, input.tokens()),
         weights,
         x,
         input,
     )?;
-    let options = spec.features();
-    let matrices = LayerMatrices::new(descriptor, spec, &weights.matrices);
+    let options = &spec.features;
+    let matrices = LayerMatrices::new(descriptor, &descriptor.layers[index], &weights.matrices);
     let hidden_biases = Biases::from_weights(weights);
     let (x, shared_norm) = x.split_at(descriptor.width as usize * rows);
-    let u = if descriptor.shares_norm(index) {
+    let u = if spec.shares_norm() {
         shared_norm.iter().map(|&u| u as i16).collect()
     } else {
-        norm(&spec.attn_norm, x, rows).u
+        norm(spec.attn_norm, x, rows).u
     };
     let mut trace = Int16LayerTrace {
         u,
@@ -137,18 +137,18 @@ pub fn layer_with_features(
             .map(|&acc| rounded(acc.into(), 15 - options.mix_fraction) as i32)
             .collect();
         let acc = project_limbs(
-            &spec.o,
+            spec.o,
             matrices.o(),
             hidden_biases.hidden(Bias::O),
             &mix,
             rows,
         );
-        trace.attn = add_branch(0, &spec.o, &x, acc);
+        trace.attn = add_branch(0, spec.o, &x, acc);
         x.clone_from(&trace.attn.x);
     }
     if spec.has_feed_forward() {
         if spec.has_attention() {
-            trace.ffn_norm = norm(&spec.ffn_norm, &x, rows);
+            trace.ffn_norm = norm(spec.ffn_norm, &x, rows);
         } else {
             trace.ffn_norm.u.clone_from(&trace.u);
         }
@@ -159,7 +159,7 @@ pub fn layer_with_features(
         feature_trace.experts = experts;
         let acc =
             acc.unwrap_or_else(|| feed_forward(spec, &matrices, &hidden_biases, rows, &mut trace));
-        trace.ffn = add_branch(1, &spec.down, &x, acc);
+        trace.ffn = add_branch(1, spec.down, &x, acc);
     } else {
         trace.ffn.x = x;
     }
@@ -175,16 +175,16 @@ pub fn layer_with_features(
 /// Fills in the queries, keys and values, and returns any latents and norms.
 fn project_qkv(
     descriptor: &Int16Model,
-    spec: &Int16Layer,
+    spec: &LayerParams<'_>,
     matrices: &LayerMatrices<'_, Matrix>,
     hidden_biases: &Biases,
     trace: &mut Int16LayerTrace,
 ) -> FeatureTrace {
-    let options = spec.features();
+    let options = &spec.features;
     let rows = trace.u.len() / descriptor.width as usize;
     let biases = [
-        [&spec.q_bias[..], hidden_biases.hidden(Bias::Q)],
-        [&spec.k_bias[..], hidden_biases.hidden(Bias::K)],
+        [spec.q_bias, hidden_biases.hidden(Bias::Q)],
+        [spec.k_bias, hidden_biases.hidden(Bias::K)],
         [&options.v_bias[..], &[]],
     ];
     let latents = options.latents.map(|spec| {
@@ -227,18 +227,15 @@ fn project_qkv(
 /// Rotates the queries and keys `qk`, and fills in the trace up to the attention output.
 fn attend(
     descriptor: &Int16Model,
-    spec: &Int16Layer,
+    spec: &LayerParams<'_>,
     mut qk: [Vec<i16>; 2],
     v: &[i16],
     input: &PublicInput,
     trace: &mut Int16LayerTrace,
 ) {
-    let options = spec.features();
+    let options = &spec.features;
     if descriptor.rotates() {
-        let frequencies = options
-            .frequencies
-            .as_ref()
-            .unwrap_or(&descriptor.frequencies);
+        let frequencies = spec.frequencies(descriptor);
         qk = qk.map(|y| rotate_heads(descriptor, frequencies, &y, &positions_of(input)));
         trace.turned.clone_from(&qk);
     }
@@ -264,7 +261,7 @@ fn attend(
 /// Fills in the trace of a dense feed-forward block, and returns the two accumulators of its down
 /// projection.
 fn feed_forward(
-    spec: &Int16Layer,
+    spec: &LayerParams<'_>,
     matrices: &LayerMatrices<'_, Matrix>,
     hidden_biases: &Biases,
     rows: usize,
@@ -273,7 +270,7 @@ fn feed_forward(
     let u = &trace.ffn_norm.u;
     trace.gate = project(
         matrices.gate(),
-        [&spec.gate_bias, hidden_biases.hidden(Bias::Gate)],
+        [spec.gate_bias, hidden_biases.hidden(Bias::Gate)],
         u,
         rows,
     );
@@ -281,7 +278,7 @@ fn feed_forward(
         .gate
         .y
         .iter()
-        .map(|&y| spec.activation_table()[(i32::from(y) + (1 << 15)) as usize])
+        .map(|&y| spec.activation[(i32::from(y) + (1 << 15)) as usize])
         .collect();
     match spec.gated {
         None => trace.inner = activation,
@@ -294,7 +291,7 @@ fn feed_forward(
         }
     }
     let bias = hidden_biases.hidden(Bias::Down);
-    project_limbs(&spec.down, matrices.down(), bias, &trace.inner, rows)
+    project_limbs(spec.down, matrices.down(), bias, &trace.inner, rows)
 }
 
 /// Divides by `2^bits` and rounds to nearest, with halves rounded up.
@@ -581,7 +578,7 @@ fn exponential(i: i64) -> i64 {
 
 /// Returns a function from a key's row to its softmax input for query `i`.
 fn softmax_inputs<'a>(
-    spec: &Int16Layer,
+    spec: &LayerParams<'_>,
     scores: &'a [i32],
     head: usize,
     i: usize,
@@ -607,13 +604,13 @@ fn normaliser(logits: &[i64]) -> i64 {
 /// Returns the softmax normaliser of every head and query.
 fn normalisers(
     descriptor: &Int16Model,
-    spec: &Int16Layer,
+    spec: &LayerParams<'_>,
     scores: &[i32],
     visible_rows: &[(u32, u32)],
 ) -> Vec<i32> {
     let mut out = Vec::new();
     for head in 0..descriptor.heads as usize {
-        let sink = spec.features().sinks.get(head).map(|&sink| i64::from(sink));
+        let sink = spec.features.sinks.get(head).map(|&sink| i64::from(sink));
         for (i, &(first, end)) in visible_rows.iter().enumerate() {
             let logit = softmax_inputs(spec, scores, head, i, visible_rows.len());
             let logits: Vec<i64> = (first..end).map(logit).chain(sink).collect();
@@ -626,7 +623,7 @@ fn normalisers(
 /// Returns the attention-weighted sums of values, before rounding.
 fn mix(
     descriptor: &Int16Model,
-    spec: &Int16Layer,
+    spec: &LayerParams<'_>,
     scores: &[i32],
     lambda: &[i32],
     v: &[i16],

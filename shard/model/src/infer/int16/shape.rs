@@ -5,7 +5,7 @@ use crate::gains;
 use crate::packed::PackedWeights;
 use crate::weights::{SegmentWeights, int16_segment_shapes};
 use obelysk_protocol::circuit::descriptor::{
-    Experts, Int16Layer, Int16Model, LayerFeatures, MAX_TOKENS,
+    Experts, Int16Model, LayerFeatures, LayerParams, MAX_TOKENS,
 };
 use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::circuit::{Pass, PublicInput};
@@ -87,7 +87,7 @@ pub(super) fn check_pass<'d>(
     weights: &SegmentWeights,
     state: &[i32],
     input: &PublicInput,
-) -> Result<&'d Int16Layer, InferError> {
+) -> Result<LayerParams<'d>, InferError> {
     check_input(descriptor, input)?;
     check_size(
         "rows of a pass",
@@ -106,16 +106,16 @@ pub(super) fn check_pass<'d>(
     Ok(spec)
 }
 
-/// Returns layer `index` of the descriptor, after checking that its sizes and shifts are
-/// consistent.
+/// Unpacks layer `index` of the descriptor, and checks that its sizes and shifts are consistent.
 pub(super) fn checked_layer_spec(
     descriptor: &Int16Model,
     index: usize,
-) -> Result<&Int16Layer, InferError> {
+) -> Result<LayerParams<'_>, InferError> {
     let spec = descriptor
         .layers
         .get(index)
-        .ok_or(InferError::Segment(index + 1))?;
+        .ok_or(InferError::Segment(index + 1))?
+        .unpack();
     check_size(
         "group * kv_heads",
         descriptor
@@ -132,7 +132,7 @@ pub(super) fn checked_layer_spec(
         )?;
     }
     // The activation table has one entry for each 16-bit input.
-    check_size("activation", spec.activation_table().len(), 1 << 16)?;
+    check_size("activation", spec.activation.len(), 1 << 16)?;
     for (name, value) in [
         ("low", spec.o.low),
         ("low", spec.down.low),
@@ -151,16 +151,17 @@ pub(super) fn checked_layer_spec(
     if spec.has_attention() && descriptor.shares_norm(index + 1) {
         return Err(InferError::Segment(index + 1));
     }
-    check_features(descriptor, spec)?;
+    check_features(descriptor, &spec)?;
     Ok(spec)
 }
 
 /// Checks the sizes and shifts of a layer's features.
-fn check_features(descriptor: &Int16Model, spec: &Int16Layer) -> ShapeResult {
-    let features = spec.features();
-    if features == LayerFeatures::default() {
-        // Malformed features read as none.
-        return check_size("activation", spec.activation.len(), 1 << 16);
+fn check_features(descriptor: &Int16Model, spec: &LayerParams<'_>) -> ShapeResult {
+    let features = &spec.features;
+    if *features == LayerFeatures::default() {
+        // Malformed features read as none, and are reported as excess entries of the table.
+        let entries = spec.activation.len() + spec.malformed_words;
+        return check_size("activation", entries, 1 << 16);
     }
     if let Some(frequencies) = &features.frequencies {
         check_size(
@@ -172,7 +173,7 @@ fn check_features(descriptor: &Int16Model, spec: &Int16Layer) -> ShapeResult {
     if !features.sinks.is_empty() {
         check_size("sinks", features.sinks.len(), descriptor.heads as usize)?;
     }
-    let inner = descriptor.inner_width(spec) as usize;
+    let inner = spec.inner_width(descriptor) as usize;
     check_size("inner channels", inner, inner.max(1))?;
     super::super::check_shift("stream_shift", features.stream_shift.max(1))?;
     super::super::check_shift("mix_shift", features.mix_shift())?;

@@ -500,7 +500,7 @@ impl Stage {
             &batch.rotary_positions,
         );
         for (layer, segment) in self.layers(descriptor).enumerate() {
-            shape::checked_layer_spec(descriptor, segment - 1)?;
+            let spec = shape::checked_layer_spec(descriptor, segment - 1)?;
             check_size(
                 "layer input",
                 x.len(),
@@ -515,7 +515,7 @@ impl Stage {
             // Work that starts on a pool thread is distributed to the other threads much sooner.
             // Weights are read outside the pool, because fetching them may wait for work that needs
             // the pool.
-            rayon::scope(|_| pass.run_layer(segment - 1, &weights, &mut caches, &mut x));
+            rayon::scope(|_| pass.run_layer(segment - 1, &spec, &weights, &mut caches, &mut x));
             states
                 .iter_mut()
                 .zip(caches)

@@ -6,7 +6,7 @@ use crate::backend::launch::{Buffer, THREADS_PER_BLOCK, WARP_SIZE};
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::Pass;
-use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Latents};
+use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Latents, LayerParams};
 use std::ops::Range;
 
 /// Column suffixes for a key of a softmax: its index into the exponential table, a flag that the
@@ -46,6 +46,7 @@ struct Attention<D: Device> {
     key_rows: usize,
     /// The first and the end of each query's keys.
     visible: Buffer<D>,
+    score_shift: u8,
     cap: Option<CapTable<D>>,
     sinks: Option<Buffer<D>>,
     /// Receives the weighted sums of values.
@@ -55,16 +56,20 @@ struct Attention<D: Device> {
 impl<D: Device> Int16Pass<'_, '_, D> {
     /// Runs attention, and returns the accumulators of its output projection. `normed` has all rows
     /// of the text.
-    pub(super) fn attention(&mut self, pass: &Pass, normed: &Cells<D>) -> Option<Cells<D>> {
-        let spec = self.spec();
-        let features = spec.features();
+    pub(super) fn attention(
+        &mut self,
+        spec: &LayerParams<'_>,
+        pass: &Pass,
+        normed: &Cells<D>,
+    ) -> Option<Cells<D>> {
+        let features = &spec.features;
         let keys = pass.keys(self.input.input, spec.window);
         let latents = match features.latents {
             Some(latents) => Some(self.over(&keys.blocks).latents(latents, normed)?),
             None => None,
         };
         let [q, k, v] =
-            self.queries_keys_values(&keys.blocks, latents.as_ref().unwrap_or(normed))?;
+            self.queries_keys_values(spec, &keys.blocks, latents.as_ref().unwrap_or(normed))?;
         drop(latents);
         let visible: Vec<[u32; 2]> = keys.ranges.iter().map(|&range| range.into()).collect();
         let attention = Attention {
@@ -74,6 +79,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             v,
             key_rows: pass.rows_of(&keys.blocks).len(),
             visible: self.pass.backend.constant(cast_slice(&visible)),
+            score_shift: spec.score_shift,
             cap: self.cap_table(),
             sinks: self.upload_biases(&features.sinks).0,
         };
@@ -115,30 +121,30 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     /// Returns the queries of the current rows, and the keys and values of `key_blocks`.
     fn queries_keys_values(
         &mut self,
+        spec: &LayerParams<'_>,
         key_blocks: &Range<usize>,
         normed: &Cells<D>,
     ) -> Option<[Cells<D>; 3]> {
         let model = self.input.model;
-        let spec = self.spec();
         let len = (model.heads * model.head_dim) as usize * self.rows();
         // One product computes all three, unless the keys have more rows.
-        let is_joint = key_blocks.len() == self.blocks.count;
+        let is_fused = key_blocks.len() == self.blocks.count;
         let acc = self.multiply_next(
-            if is_joint { 3 } else { 1 },
+            if is_fused { 3 } else { 1 },
             &self.select_rows(normed),
             1,
             0,
         )?;
-        let mut q = self.finish_projection("q", &acc.slice(0, len), &spec.q_bias)?;
+        let mut q = self.finish_projection("q", &acc.slice(0, len), spec.q_bias)?;
         let mut keys = self.over(key_blocks);
-        let acc = if is_joint {
+        let acc = if is_fused {
             acc.slice(len, acc.len - len)
         } else {
             keys.multiply_next(2, &keys.select_rows(normed), 1, 0)?
         };
         let len = acc.len / 2;
-        let features = spec.features();
-        let mut k = keys.finish_projection("k", &acc.slice(0, len), &spec.k_bias)?;
+        let features = &spec.features;
+        let mut k = keys.finish_projection("k", &acc.slice(0, len), spec.k_bias)?;
         let mut v = keys.finish_projection("v", &acc.slice(len, len), &features.v_bias)?;
         if let Some(eps) = features.value_norm {
             v = keys.projection_norm("v", model.value_norm_shape(), eps, None, &v)?;
@@ -148,8 +154,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             k = self.over(key_blocks).qk_norm(norm, 1, &k)?;
         }
         if model.rotates() {
-            let tables =
-                self.rope_tables(features.frequencies.as_ref().unwrap_or(&model.frequencies))?;
+            let tables = self.rope_tables(spec.frequencies(model))?;
             q = self.apply_rope("q.turn", &q, model.heads, &tables)?;
             k = self
                 .over(key_blocks)
@@ -277,7 +282,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
                 .arg_at(size_of::<[u32; 2]>() * (block << token_log)),
             self.token_arg(),
             u32_arg(low_log),
-            Arg::U32(self.spec().score_shift.into()),
+            Arg::U32(attention.score_shift.into()),
             u32_arg(key_blocks.start << token_log),
             u32_arg(keys),
             Arg::U32(is_lean.into()),

@@ -8,7 +8,7 @@ use crate::backend::multiply::Routing;
 use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::TokenBlocks;
-use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix};
+use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, LayerParams};
 use obelysk_protocol::circuit::int16::{MASS_LOG, WEIGHTED_FRACTION_LOG};
 
 // `experts.cu` repeats this constant.
@@ -17,6 +17,7 @@ const _: () = assert!(WEIGHTED_FRACTION_LOG == 4);
 /// The forward pass of a mixture whose routes are known. Its arrays have a row for each route.
 struct Mixture<'m, 'r, 'a, D: Device> {
     layer: &'m mut Int16Pass<'r, 'a, D>,
+    params: &'m LayerParams<'m>,
     spec: Experts,
     routes: &'m Routes<D>,
 }
@@ -24,10 +25,16 @@ struct Mixture<'m, 'r, 'a, D: Device> {
 impl<D: Device> Int16Pass<'_, '_, D> {
     /// Runs the router and the experts, and returns the accumulators of their down projections,
     /// summed over each row's slots.
-    pub(super) fn mixture(&mut self, spec: Experts, normed: &Cells<D>) -> Option<Cells<D>> {
-        let routes = &self.route(spec, normed)?;
+    pub(super) fn mixture(
+        &mut self,
+        params: &LayerParams<'_>,
+        spec: Experts,
+        normed: &Cells<D>,
+    ) -> Option<Cells<D>> {
+        let routes = &self.route(&params.features, spec, normed)?;
         let mut mixture = Mixture {
             layer: self,
+            params,
             spec,
             routes,
         };
@@ -39,7 +46,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
 impl<'a, D: Device> Mixture<'_, '_, 'a, D> {
     /// Returns the inputs of the down projections.
     fn inner_values(&mut self, normed: &Cells<D>) -> Option<Cells<D>> {
-        let layer = self.layer.spec();
+        let layer = self.params;
         let weights = Some(&self.routes.weights);
         let [mut gate, mut up] = self.project_gate_and_up(normed)?;
         if self.spec.scales_input {
@@ -53,7 +60,7 @@ impl<'a, D: Device> Mixture<'_, '_, 'a, D> {
             up = self.layer.pass.apply_table(&up, &table)?;
             self.write(&up, "inner", &[".clamped"], 0)?;
         }
-        let activation = self.layer.activate(&gate)?;
+        let activation = self.layer.activate(layer, &gate)?;
         self.write(&activation, "inner", &[".g"], 0)?;
         let coarse = self
             .slots()
@@ -144,7 +151,7 @@ impl<'a, D: Device> Mixture<'_, '_, 'a, D> {
             inputs,
             first_inputs: &self.routes.first_inputs(inputs).repeat(limbs),
         };
-        let low_bits = self.layer.spec().down.low;
+        let low_bits = self.params.down.low;
         let pass = &mut *self.layer.pass;
         let x = pass.limb_inputs(x, columns, limbs, low_bits);
         let matrices = pass.take_matrices(count)?;

@@ -6,6 +6,7 @@ use super::{Cells, Int16Pass, u64_arg};
 use crate::device::{Arg, Device};
 use obelysk_model::infer::int16::accelerator::{Overflow, RangeMonitor};
 use obelysk_protocol::circuit::Pass;
+use obelysk_protocol::circuit::descriptor::LayerParams;
 
 /// Number of bits in the low limb of the residual stream after a stream shift.
 const SHIFTED_LOW_BITS: u8 = 16;
@@ -19,9 +20,10 @@ struct Stream<D: Device> {
 impl<D: Device> Int16Pass<'_, '_, D> {
     /// Runs the pass and returns the hidden state after it.
     pub(in super::super) fn layer(&mut self, pass: &Pass) -> Option<Cells<D>> {
+        let spec = self.input.model.layers[self.input.layer].unpack();
         let input = self.input_stream(pass)?;
         let mut own = self.over(&pass.blocks);
-        let output = own.apply_layer(pass, &input)?;
+        let output = own.apply_layer(&spec, pass, &input)?;
         let len = pass.output_len(own.input.model);
         if len == output.x.len {
             return Some(output.x);
@@ -64,30 +66,34 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     }
 
     /// Returns the layer's output for the pass's rows. `input` has all rows of the text.
-    fn apply_layer(&mut self, pass: &Pass, input: &Stream<D>) -> Option<Stream<D>> {
+    fn apply_layer(
+        &mut self,
+        spec: &LayerParams<'_>,
+        pass: &Pass,
+        input: &Stream<D>,
+    ) -> Option<Stream<D>> {
         let model = self.input.model;
-        let spec = self.spec();
-        let features = spec.features();
+        let features = &spec.features;
         let mut x = self.select_rows(&input.x);
         if features.stream_shift != 0 {
             x = self.coarsen(&x, None, features.stream_shift.into());
             self.write_two_limbs(&x, "shifted", SHIFTED_LOW_BITS)?;
         }
         if spec.has_attention() {
-            let acc = self.attention(pass, &input.normed)?;
-            x = self.add_branch(Branch::Attention, &x, &acc)?;
+            let acc = self.attention(spec, pass, &input.normed)?;
+            x = self.add_branch(spec, Branch::Attention, &x, &acc)?;
         }
         if spec.has_feed_forward() {
             let normed = if spec.has_attention() {
-                self.norm("ffn_norm", &x, &spec.ffn_norm)?
+                self.norm("ffn_norm", &x, spec.ffn_norm)?
             } else {
                 self.select_rows(&input.normed)
             };
             let acc = match features.experts {
-                Some(experts) => self.mixture(experts, &normed)?,
-                None => self.feed_forward(&normed)?,
+                Some(experts) => self.mixture(spec, experts, &normed)?,
+                None => self.feed_forward(spec, &normed)?,
             };
-            x = self.add_branch(Branch::FeedForward, &x, &acc)?;
+            x = self.add_branch(spec, Branch::FeedForward, &x, &acc)?;
             if model.shares_norm(pass.layer + 1) {
                 return Some(Stream { x, normed });
             }
@@ -97,12 +103,11 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     }
 
     /// Runs a dense feed-forward block, and returns the accumulators of its down projection.
-    fn feed_forward(&mut self, normed: &Cells<D>) -> Option<Cells<D>> {
-        let spec = self.spec();
-        let len = self.input.model.inner_width(spec) as usize * self.rows();
+    fn feed_forward(&mut self, spec: &LayerParams<'_>, normed: &Cells<D>) -> Option<Cells<D>> {
+        let len = spec.inner_width(self.input.model) as usize * self.rows();
         let acc = self.multiply_next(1 + usize::from(spec.gated.is_some()), normed, 1, 0)?;
-        let mut inner = self.finish_projection("gate", &acc.slice(0, len), &spec.gate_bias)?;
-        inner = self.activate(&inner)?;
+        let mut inner = self.finish_projection("gate", &acc.slice(0, len), spec.gate_bias)?;
+        inner = self.activate(spec, &inner)?;
         if let Some(shift) = spec.gated {
             let up = self.finish_projection("up", &acc.slice(len, len), &[])?;
             self.write_column(&inner, "inner", ".g")?;
@@ -118,13 +123,9 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     }
 
     /// Applies the layer's activation, and flags any value that it clips.
-    pub(super) fn activate(&self, gate: &Cells<D>) -> Option<Cells<D>> {
-        let out = self
-            .pass
-            .apply_table(gate, self.spec().activation_table())?;
-        if let Some(limit) =
-            RangeMonitor::new(self.input.model, self.input.layer).clipped_activation()
-        {
+    pub(super) fn activate(&self, spec: &LayerParams<'_>, gate: &Cells<D>) -> Option<Cells<D>> {
+        let out = self.pass.apply_table(gate, spec.activation)?;
+        if let Some(limit) = RangeMonitor::clipped_activation(spec) {
             let args = [
                 out.arg(),
                 self.rows_arg(),

@@ -20,7 +20,7 @@ use super::{Cells, ForwardPass};
 use crate::device::{Arg, Device};
 use obelysk_model::weights::int16_segment_shapes;
 use obelysk_protocol::circuit::TokenBlocks;
-use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Int16Layer};
+use obelysk_protocol::circuit::descriptor::FeatureMatrix;
 use obelysk_shard::kernels::layer::Int16Input;
 use std::ops::Range;
 
@@ -83,10 +83,6 @@ impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
                 count: blocks.len(),
             })
         }
-    }
-
-    fn spec(&self) -> &'r Int16Layer {
-        &self.input.model.layers[self.input.layer]
     }
 
     fn rows(&self) -> usize {

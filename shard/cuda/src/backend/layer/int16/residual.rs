@@ -4,7 +4,7 @@ use super::{Cells, Int16Pass, u32_arg};
 use crate::device::{Arg, Device};
 use obelysk_model::gains;
 use obelysk_model::infer::int16::accelerator::Overflow;
-use obelysk_protocol::circuit::descriptor::ResidualProjection;
+use obelysk_protocol::circuit::descriptor::{LayerParams, ResidualProjection};
 
 /// Column suffixes for the residual stream after a branch is added: its three limbs, followed by
 /// the columns that prove the addition's rounding and wrap-around.
@@ -24,15 +24,16 @@ impl<D: Device> Int16Pass<'_, '_, D> {
     /// one.
     pub(super) fn add_branch(
         &mut self,
+        spec: &LayerParams<'_>,
         branch: Branch,
         x: &Cells<D>,
         acc: &Cells<D>,
     ) -> Option<Cells<D>> {
         let (name, projection) = match branch {
-            Branch::Attention => ("attn", &self.spec().o),
-            Branch::FeedForward => ("ffn", &self.spec().down),
+            Branch::Attention => ("attn", spec.o),
+            Branch::FeedForward => ("ffn", spec.down),
         };
-        let Some(norms) = self.spec().features().post_norms else {
+        let Some(norms) = spec.features.post_norms else {
             return self.add(name, Overflow::Stream, projection, x, acc);
         };
         let norm = norms[branch as usize];

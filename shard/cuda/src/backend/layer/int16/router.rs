@@ -7,7 +7,7 @@ use super::attention::{WEIGHT_COLUMNS, softmax_row_columns};
 use super::{Cells, Int16Pass, NULL};
 use crate::backend::multiply::ROUTED_COLUMNS;
 use crate::device::{Arg, Device};
-use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix};
+use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, LayerFeatures};
 use obelysk_protocol::circuit::int16::{EXCLUDED_OFFSET, LOGIT_LOW_LOG};
 
 // `experts.cu` repeats these constants.
@@ -89,7 +89,12 @@ fn token_suffixes(spec: Experts) -> Vec<String> {
 
 impl<D: Device> Int16Pass<'_, '_, D> {
     /// Chooses each row's experts and writes the router's columns. The host waits for the choice.
-    pub(super) fn route(&mut self, spec: Experts, normed: &Cells<D>) -> Option<Routes<D>> {
+    pub(super) fn route(
+        &mut self,
+        features: &LayerFeatures,
+        spec: Experts,
+        normed: &Cells<D>,
+    ) -> Option<Routes<D>> {
         let rows = self.rows();
         let matrix = self.pass.matrices[self.matrix_index(FeatureMatrix::Router)?];
         let inputs = self.pass.limb_inputs(normed, rows, 1, 0);
@@ -98,7 +103,6 @@ impl<D: Device> Int16Pass<'_, '_, D> {
         let blocks = block_names("router", self.blocks.count);
         let cells = self.take_targets(&blocks, &cell_suffixes(spec), spec.padded_count() * rows)?;
         let tokens = self.take_targets(&blocks, &token_suffixes(spec), rows)?;
-        let features = self.spec().features();
         let (_bias_buffer, bias) = self.upload_biases(&features.router_bias);
         let sigmoids = match &features.sigmoid_routing {
             Some(routing) => Some(self.sigmoid_routing(spec, routing, &acc, bias)?),

@@ -8,7 +8,7 @@ use super::super::trace::{NormTrace, ResidualAddTrace};
 use super::{add, channel_index, exponential, norm, normaliser, products, rounded, weight};
 use crate::weights::{LayerMatrices, Matrix};
 use obelysk_protocol::circuit::descriptor::{
-    Experts, FeatureMatrix, Int16Layer, Int16Model, LayerFeatures, NormSpec, PostNorm,
+    Experts, FeatureMatrix, Int16Model, LayerFeatures, LayerParams, NormSpec, PostNorm,
     SigmoidRouting,
 };
 use obelysk_protocol::circuit::int16::SigmoidTable;
@@ -117,7 +117,7 @@ pub(super) fn post_norm(
 /// Runs a mixture of experts on the normalised stream `u`. Also returns the two accumulators of the
 /// down projection.
 pub(super) fn experts(
-    layer: &Int16Layer,
+    layer: &LayerParams<'_>,
     spec: Experts,
     matrices: &LayerMatrices<'_, Matrix>,
     u: &[i16],
@@ -127,7 +127,7 @@ pub(super) fn experts(
     let mut trace = route(
         spec,
         matrices.feature(FeatureMatrix::Router),
-        &layer.features(),
+        &layer.features,
         &u,
         rows,
     );
@@ -158,7 +158,7 @@ pub(super) fn experts(
                 up = up.max(min).min(max);
                 slot.clamped.push(up);
             }
-            let f = i64::from(layer.activation_table()[(i32::from(gate) + (1 << 15)) as usize]);
+            let f = i64::from(layer.activation[(i32::from(gate) + (1 << 15)) as usize]);
             let m = rounded(w * i64::from(up), 11);
             let product = f * m.div_euclid(16) + rounded(f, 4) * m.rem_euclid(16);
             slot.act.push(f as i32);
