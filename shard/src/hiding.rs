@@ -22,10 +22,10 @@ pub use keys::{EdgeKeys, ProofKeys, Secret, SegmentKeys, SegmentSecret, SharedKe
 pub use link::link;
 pub use pad_capacity::row_log_for_pads;
 pub(crate) use paths::OpenedOracles;
-pub(crate) use weights::missing_key;
 pub use weights::{
     commit_weights, commit_weights_with, rebuild_group, register_hidden, uncommitted_registration,
 };
+pub(crate) use weights::{masked_rows, missing_key};
 
 use crate::group::Masking;
 use crate::job::{Backend, BackendGrinder, JobError, SegmentRun};
@@ -35,7 +35,7 @@ use crate::kernels::{CodeShape, CommitKernels, Masks};
 use crate::local::{Phases, Progress, prove_with_masking};
 use crate::prover::blinder::Blinder;
 use crate::prover::commitment::{CommittedValues, Oracle};
-use crate::prover::masked::{MaskedPart, prove_masked};
+use crate::prover::masked::MaskedPart;
 use crate::prover::opening::{OpeningInput, row_phase};
 use crate::prover::{line, segment};
 use crate::registration::{code_shape, matrix_rows};
@@ -55,7 +55,6 @@ use obelysk_protocol::verifier::hiding::{
     self, BatchedPads, PadsProof, shared_pads, with_mask_column,
 };
 use obelysk_protocol::verifier::line as lines;
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{
     BatchedSegment, Claim, FRESH_ROWS, MaskedClaims, OpeningError, OpeningParams, OpeningProof,
 };
@@ -330,46 +329,6 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         )
     }
 
-    /// Proves a committed segment and returns the proof with the masked values of both boundaries.
-    ///
-    /// Consumes `committed`, because a second proof would reuse the same one-time pads.
-    ///
-    /// # Errors
-    /// Fails if the weights cannot be read, the witness does not satisfy the claims, too few pads
-    /// remain, or the segments of this statement share one opening.
-    pub fn prove_segment<S: HashSuite>(
-        &self,
-        statement: &impl StatementView,
-        seed: &Seed,
-        segment: usize,
-        committed: MaskedSegment<B>,
-    ) -> Result<(SegmentProof, BoundaryValues), JobError> {
-        if !Mode::from_id(statement.mode()).is_some_and(|mode| self.registered.opens_each(mode)) {
-            let reason = "in mode 2 or with joint trees, a segment has no opening of its own";
-            return Err(VerifyError::Input(reason.to_owned()).into());
-        }
-        let fork = self.prove_fork::<S>(statement, ForkSeeds::new(*seed), segment, &committed)?;
-        Ok((fork.proof, fork.boundary_values))
-    }
-
-    /// Like [`Self::prove_segment`], for a transcript fork that need not start from the seed.
-    pub(crate) fn prove_fork<S: HashSuite>(
-        &self,
-        statement: &impl StatementView,
-        seeds: ForkSeeds,
-        segment: usize,
-        committed: &MaskedSegment<B>,
-    ) -> Result<Fork<()>, JobError> {
-        let mut fork = self.run_fork::<S, _>(statement, seeds, segment, committed, prove_masked)?;
-        fork.proof.opening.combined = Some(fork.result);
-        Ok(Fork {
-            proof: fork.proof,
-            boundary_values: fork.boundary_values,
-            closing: fork.closing,
-            result: (),
-        })
-    }
-
     /// Runs the fork of a segment that shares its group's opening, up to its batched claim.
     pub(crate) fn batch_fork<S: HashSuite>(
         &self,
@@ -387,7 +346,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     }
 
     /// Runs a segment's fork, and passes the claims that remain on its oracles to `open`.
-    fn run_fork<S: HashSuite, T>(
+    pub(crate) fn run_fork<S: HashSuite, T>(
         &self,
         statement: &impl StatementView,
         seeds: ForkSeeds,
@@ -571,27 +530,20 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         job_key: &Key,
         progress: &Progress<'_>,
     ) -> Result<(Proof, Phases), JobError> {
-        self.prove_with_mode::<S>(input, self.registered.default_mode(), job_key, progress)
+        let keys = self.job_keys::<S>(input, self.registered.default_mode() as u8, job_key)?;
+        self.prove_with_keys::<S>(input, &keys, progress)
     }
 
-    /// Like [`Self::prove`], in the given mode.
-    ///
-    /// # Errors
-    /// As for [`Self::prove`].
-    pub fn prove_with_mode<S: HashSuite>(
+    /// Derives a proof's keys from the job's key and the statement, which includes the mode.
+    pub(crate) fn job_keys<S: HashSuite>(
         &self,
         input: &PublicInput,
-        mode: Mode,
+        mode: u8,
         job_key: &Key,
-        progress: &Progress<'_>,
-    ) -> Result<(Proof, Phases), JobError> {
-        let statement = LazyStatement::new::<S>(self.registered, input.clone(), mode as u8)?;
-        self.prove_with_keys_and_mode::<S>(
-            input,
-            mode,
-            &ProofKeys::from_job_key(job_key, &input_digest::<S>(self.registered, &statement)),
-            progress,
-        )
+    ) -> Result<ProofKeys, VerifyError> {
+        let statement = LazyStatement::new::<S>(self.registered, input.clone(), mode)?;
+        let digest = input_digest::<S>(self.registered, &statement);
+        Ok(ProofKeys::from_job_key(job_key, &digest))
     }
 
     /// Like [`Self::prove`], with explicit keys and a statement that may omit tokens. The proof is
@@ -605,23 +557,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         keys: &ProofKeys,
         progress: &Progress<'_>,
     ) -> Result<(Proof, Phases), JobError> {
-        self.prove_with_keys_and_mode::<S>(input, self.registered.default_mode(), keys, progress)
-    }
-
-    /// Like [`Self::prove_with_keys`], in the given mode.
-    ///
-    /// # Errors
-    /// As for [`Self::prove_with_mode`].
-    ///
-    /// # Secrecy
-    /// The mode is part of the statement, so keys used for one mode must not be reused for another.
-    pub fn prove_with_keys_and_mode<S: HashSuite>(
-        &self,
-        input: &PublicInput,
-        mode: Mode,
-        keys: &ProofKeys,
-        progress: &Progress<'_>,
-    ) -> Result<(Proof, Phases), JobError> {
+        let mode = self.registered.default_mode() as u8;
         prove_with_masking::<S, B>(&self.masking(keys), input, mode, progress)
     }
 

@@ -1,16 +1,16 @@
-//! Implements the steps of proving one segment of a job: forward pass, commit, prove and open.
+//! Implements the steps of proving one span, a run of segments with one circuit: forward pass,
+//! commit, prove and open.
 //!
-//! Each step is idempotent and depends only on public data and the segment's input hidden state, so
+//! Each step is idempotent and depends only on public data and the span's input hidden state, so
 //! any machine can repeat it and get the same bytes.
 //!
-//! A segment is proved in a fork: its own Fiat-Shamir transcript, derived from the proof's seed. An
+//! A span is proved in a fork: its own Fiat-Shamir transcript, derived from the proof's seed. An
 //! oracle is a committed stack of rows that can be opened, and tiles are the blocks in which weight
 //! matrices are committed.
 
 mod boundary;
 mod circuits;
 mod committed;
-mod earlier_formats;
 mod early_start;
 mod lists;
 mod opening;
@@ -20,14 +20,14 @@ mod span;
 mod values;
 mod weight_oracle;
 
-pub use committed::{CachedSegment, Committed};
-pub(crate) use earlier_formats::open_in_fork;
-pub use earlier_formats::{
-    answer_queries, open_claims, open_with_seeds, reduce_claims, reduce_with_seeds,
+pub use crate::earlier_formats::segment::{
+    answer_queries, commit, commit_with_callback, open_claims, open_with_seeds, prove,
+    prove_with_seeds, reduce_claims, reduce_with_seeds,
 };
+pub use committed::{CachedSegment, Committed};
 pub(crate) use early_start::{EarlyStart, start_early};
 pub use opening::Reduction;
-pub(crate) use opening::{answer_at, reduce_in_fork, replay_fork};
+pub(crate) use opening::{answer_at, opening_error, reduce_in_fork, with_opening_inputs};
 pub(crate) use prefetch::NextSpan;
 pub use run::forward_state;
 pub(crate) use run::{CpuWitness, SegmentRun};
@@ -36,6 +36,8 @@ pub(crate) use span::{registered_span, span_output, weight_rows};
 pub use values::hidden_after;
 
 use crate::codeword_cache::{CodewordCache, WeightSymbols};
+use crate::earlier_formats::int8_decoder;
+use crate::earlier_formats::segment::OwnTree;
 use crate::hidden_state::state_len;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::LayerKernels;
@@ -45,29 +47,25 @@ use crate::prover::blinder::Blinder;
 use crate::prover::commitment::{CommittedTree, CommittedValues, RegisteredOracle};
 use crate::prover::final_sumcheck::Grinder;
 use crate::prover::group_tree::{GroupTree, QueryPositions};
-use crate::prover::joint_tree::JointTree;
 use crate::prover::segment;
-use crate::registration::{RegisterError, code_shape, open_group_tree, open_weight_tree};
+use crate::registration::{RegisterError, code_shape, open_group_tree};
 use crate::witness::WitnessError;
 use boundary::BoundaryValues;
 use circuits::PrebuiltCircuits;
 use obelysk_model::bounded_cache::BoundedCache;
-use obelysk_model::infer::decoder::{
-    self as decode, DecoderLayerTrace, HeadTrace, TokenEmbedTrace,
-};
+use obelysk_model::infer::decoder::{DecoderLayerTrace, HeadTrace, TokenEmbedTrace};
 use obelysk_model::infer::int16::{self, Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace};
 use obelysk_model::infer::products::ProductCache;
 use obelysk_model::infer::{self, EmbedTrace, InferError, LayerTrace};
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::store::StoreError;
-use obelysk_model::validate::MAX_RETAINED_CODEWORD_BYTES;
 use obelysk_model::{SegmentWeights, WeightSource};
-use obelysk_protocol::circuit::descriptor::{Decoder, Descriptor, Encoder, Int16Model};
+use obelysk_protocol::circuit::descriptor::{Descriptor, Encoder, Int16Model};
 use obelysk_protocol::circuit::functions::{claimed_functions, for_opening};
 use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::{BuildError, PublicInput, Segments, segment_count};
 use obelysk_protocol::field::QM31;
-use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
+use obelysk_protocol::transcript::{Digest, HashSuite, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
     ForkSeeds, SegmentBoundaries, StatementView, input_for_span, oracle_claims, segment_fork,
@@ -177,7 +175,7 @@ pub struct LoadedModel<S: HashSuite, B: Backend> {
     pub id: Digest,
     /// The source of the model's weights.
     pub model: Box<dyn WeightSource>,
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
     /// The cached weight oracle of each span, or `None` for a segment without matrices.
     oracles: BoundedCache<Option<RegisteredOracle<B>>, Range<usize>>,
     /// The caller's limit for `oracles`. A span that needs the memory lowers the cache's own.
@@ -219,14 +217,6 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
             prebuilt: Mutex::default(),
             suite,
         }
-    }
-
-    /// Opens the joint tree of the weights, whose file is in the model's folder.
-    ///
-    /// # Errors
-    /// As [`open_weight_tree`].
-    pub fn weight_tree(&self) -> Result<JointTree, RegisterError> {
-        open_weight_tree(&self.registered, &self.dir)
     }
 
     /// Opens the tree of a layer group's weights, whose file is in the model's folder.
@@ -392,7 +382,7 @@ pub fn forward(
             forward_encoder(weights, descriptor, input, segment, input_state)
         }
         Descriptor::Decoder(descriptor) => {
-            forward_int8_decoder(weights, descriptor, input, segment, input_state)
+            int8_decoder::forward(weights, descriptor, input, segment, input_state)
         }
         Descriptor::Language(descriptor) => forward_int16_decoder(
             weights,
@@ -456,52 +446,8 @@ fn forward_encoder(
     }
 }
 
-/// Runs one segment of an int8 decoder.
-fn forward_int8_decoder(
-    weights: &SegmentWeights,
-    descriptor: &Decoder,
-    input: &PublicInput,
-    segment: usize,
-    input_state: &[i32],
-) -> Result<SegmentTrace, JobError> {
-    let rows = input.rows();
-    let padded_tokens = infer::padded_length(input.tokens());
-    if segment == 0 {
-        return Ok(SegmentTrace::TokenEmbed(Box::new(decode::embed(
-            descriptor,
-            weights,
-            &rows,
-            padded_tokens,
-        )?)));
-    }
-    if let Some(spec) = descriptor.layers.get(segment - 1) {
-        return Ok(SegmentTrace::DecoderLayer(Box::new(decode::layer(
-            descriptor,
-            spec,
-            weights,
-            input_state,
-            &rows,
-            padded_tokens,
-        )?)));
-    }
-    let checked = input.checked();
-    let checked_rows: Vec<u32> = checked.iter().map(|c| c.row).collect();
-    let head = decode::head(
-        descriptor,
-        weights,
-        input_state,
-        &checked_rows,
-        padded_tokens,
-    )?;
-    check_completion(&checked, &head.tokens)?;
-    Ok(SegmentTrace::Head(
-        Box::new(head),
-        checked.iter().map(|c| c.target).collect(),
-    ))
-}
-
 /// Checks that the claimed completion matches the tokens that the model produced.
-fn check_completion(checked: &[CheckedRow], tokens: &[u32]) -> Result<(), JobError> {
+pub(crate) fn check_completion(checked: &[CheckedRow], tokens: &[u32]) -> Result<(), JobError> {
     match checked
         .iter()
         .zip(tokens)
@@ -556,67 +502,21 @@ fn narrow_to_i16(hidden: &[i32]) -> Result<Vec<i16>, JobError> {
         .collect()
 }
 
-/// Computes a segment's witness and commits to it.
-///
-/// With a joint registration, nothing is encoded yet. The caller adds [`Committed::leaf_parts`] to
-/// the joint tree, and calls [`Committed::set_joint_root`] before the segment is proved.
-///
-/// # Errors
-/// Fails like [`forward`], if the witness cannot be built, or if the model has hidden weights.
-pub fn commit<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    input: &PublicInput,
-    segment: usize,
-    input_state: &[i32],
-) -> Result<Committed<B>, JobError> {
-    commit_with_callback(backend, model, input, segment, input_state, |_| ())
-}
-
-/// Like [`commit`], but passes the output hidden state to `on_output` as soon as it is computed,
-/// before anything is committed.
-///
-/// # Errors
-/// Same as [`commit`].
-pub fn commit_with_callback<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    input: &PublicInput,
-    segment: usize,
-    input_state: &[i32],
-    on_output: impl FnOnce(&[i32]),
-) -> Result<Committed<B>, JobError> {
-    commit_with_tree(
-        backend,
-        model,
-        input,
-        segment..segment + 1,
-        input_state,
-        TreeSource::New {
-            max_codeword_bytes: MAX_RETAINED_CODEWORD_BYTES,
-        },
-        |hidden, _| on_output(&hidden),
-    )
-}
-
 /// A hidden state in the backend's memory.
 pub(crate) type DeviceState<B> = <B as CommitKernels>::Base;
 
-/// log2 of the number of leaves from which a witness's Merkle tree is pruned. Smaller trees take
-/// less than 4 MiB, and an opening would recompute a large share of them.
-const MIN_PRUNED_TREE_LOG: u32 = 16;
-
-/// The source of a segment's Merkle tree.
+/// The source of a witness's Merkle tree.
 pub(crate) enum TreeSource<B: Backend> {
-    /// Encode the rows and build a new tree. The codewords are cached if they take at most
-    /// `max_codeword_bytes` and the tree is not pruned.
-    New { max_codeword_bytes: usize },
-    /// Reuse a tree that was built earlier from the same witness.
+    /// The group's tree of values. Nothing is encoded until the caller adds the witness to it.
+    Shared,
+    /// The tree of an earlier commitment to the same witness.
     Existing(CommittedTree<B>),
+    /// A new tree of its own, which only earlier formats build.
+    Own(OwnTree),
 }
 
-/// Like [`commit_with_callback`], for a span and any tree source. `on_output` also receives the
-/// backend's copy of the state, if it has one.
+/// Computes a span's witness, and lays it out as the rows of a commitment. `on_output` receives the
+/// output state as soon as it is known, with the backend's copy if it has one.
 pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
@@ -642,30 +542,14 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     let _span = tracing::info_span!("encode").entered();
     let code = code_shape(&model.registered.descriptor);
     let rows = value_rows(&circuit, code.h as usize);
-    // A cell takes four bytes. A row has `2^code.h` cells, and its codeword `2^code.log_n()`.
-    let codeword_bytes = (4 * rows) << code.log_n();
     let values = match tree_source {
-        TreeSource::New { .. } if model.registered.is_joint() => {
-            CommittedValues::in_joint_tree(code, stacked, rows, None)
-        }
-        TreeSource::New { max_codeword_bytes } => {
-            let commit = if code.log_n() >= MIN_PRUNED_TREE_LOG {
-                CommittedValues::pruned::<S>
-            } else {
-                CommittedValues::from_rows::<S>
-            };
-            commit(
-                backend,
-                code,
-                stacked,
-                rows,
-                codeword_bytes <= max_codeword_bytes,
-            )
-        }
+        TreeSource::Shared => CommittedValues::in_joint_tree(code, stacked, rows, None),
         TreeSource::Existing(tree) => tree.with_rows(stacked),
+        TreeSource::Own(tree) => tree.build::<S, B>(backend, code, stacked, rows),
     };
+    // A cell takes four bytes. A row has `2^code.h` cells, and its codeword `2^code.log_n()`.
     let codeword_bytes = if values.has_words() {
-        codeword_bytes
+        (4 * rows) << code.log_n()
     } else {
         0
     };
@@ -717,64 +601,15 @@ pub struct SegmentClaims {
     pub proof: ClaimsProof,
 }
 
-/// Proves a committed segment up to its opening, for modes in which every transcript fork starts
-/// from the seed.
-///
-/// # Errors
-/// Fails if the circuit cannot be built, the weights cannot be read, or the claims cannot be
-/// proved.
-pub fn prove<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    statement: &impl StatementView,
-    seed: &Seed,
-    segment: usize,
-    committed: &Committed<B>,
-) -> Result<SegmentClaims, JobError> {
-    prove_with_seeds(
-        backend,
-        model,
-        statement,
-        ForkSeeds::new(*seed),
-        segment,
-        committed,
-    )
-}
-
-/// Like [`prove`], for a transcript fork that need not start from the seed.
-///
-/// # Errors
-/// As for [`prove`].
-pub fn prove_with_seeds<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    statement: &impl StatementView,
-    seeds: ForkSeeds,
-    segment: usize,
-    committed: &Committed<B>,
-) -> Result<SegmentClaims, JobError> {
-    prove_forked(
-        backend,
-        model,
-        statement,
-        seeds,
-        segment,
-        committed,
-        None,
-        &mut || (),
-    )
-    .map(|(claims, _)| claims)
-}
-
 /// A segment's transcript fork just after its claims are proved, with the oracle claims that remain
 /// to be opened.
 pub(crate) struct Fork<S: HashSuite> {
-    transcript: Transcript<S>,
-    oracle_claims: Vec<OracleClaim>,
+    pub(crate) transcript: Transcript<S>,
+    pub(crate) oracle_claims: Vec<OracleClaim>,
 }
 
-/// Like [`prove_with_seeds`], but also returns the transcript fork, so that the opening can
-/// continue from it. `start_next` is called when a GPU has time for the next span.
+/// Proves the span that starts at `segment` up to its opening, and returns the fork in which the
+/// opening continues. `start_next` is called when a GPU has time for the next span.
 pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,

@@ -11,8 +11,8 @@
 //! 5. [`prover`] writes the protocol's messages, with one module for each step of the verifier.
 //! 6. [`kernels`] do the arithmetic, and never see a transcript.
 //!
-//! [`hiding`] replaces step 4 for hidden weights. Modules named `earlier_formats` serve only proofs
-//! without layer groups; skip them on a first reading.
+//! [`hiding`] replaces step 4 for hidden weights. The module `earlier_formats` serves only proofs
+//! without layer groups, and int8 decoders; skip it on a first reading.
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![deny(unsafe_code)]
@@ -20,6 +20,7 @@
 pub mod ceilings;
 pub mod codeword_cache;
 mod compat;
+mod earlier_formats;
 pub mod element_bytes;
 pub mod group;
 pub mod hidden_state;

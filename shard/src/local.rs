@@ -1,8 +1,10 @@
 //! Generates a complete proof in one process, by running the steps of [`crate::group`] for every
 //! group. The proof is byte-identical to a cluster's and does not depend on the number of devices.
 
+pub use crate::earlier_formats::modes::prove_with_mode;
 pub use crate::group::{Phases, ProverDevice};
 
+use crate::group::format::Format;
 use crate::group::{
     CommittedGroup, GroupProver, HiddenState, MaskedSteps, Masking, ProofSeed, SegmentChannels,
     in_segment_order, run_in_parallel, segment_channels,
@@ -26,9 +28,8 @@ pub use crate::compat::local::*;
 /// number of segments.
 pub type Progress<'a> = dyn Fn(&'static str, usize, usize) + Sync + 'a;
 
-/// Proves inference on a public input, one segment at a time, in the default mode of the
-/// registration. The input's `output` field is
-/// ignored, unless it has an int16 decoder's token lists.
+/// Proves inference on a public input, one span at a time. The input's `output` field is ignored,
+/// unless it has an int16 decoder's token lists.
 ///
 /// # Errors
 /// [`JobError`] if the input is invalid for the model, the model does not generate the claimed
@@ -39,24 +40,16 @@ pub fn prove<S: HashSuite, B: Backend>(
     input: &PublicInput,
 ) -> Result<(Proof, Phases), JobError> {
     let mode = model.registered.default_mode();
-    prove_with_mode(backend, model, input, mode, &|_, _, _| ())
+    prove_across_devices(
+        &[ProverDevice { backend, model }],
+        input,
+        mode,
+        &|_, _, _| (),
+    )
 }
 
-/// Like [`prove`], in the given mode and with progress reports.
-///
-/// # Errors
-/// As [`prove`].
-pub fn prove_with_mode<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    input: &PublicInput,
-    mode: Mode,
-    progress: &Progress<'_>,
-) -> Result<(Proof, Phases), JobError> {
-    prove_across_devices(&[ProverDevice { backend, model }], input, mode, progress)
-}
-
-/// Like [`prove_with_mode`], on several devices in parallel.
+/// Like [`prove`], on several devices in parallel and with progress reports. `mode` should be the
+/// registration's [default](Registered::default_mode).
 ///
 /// The devices take the groups in turn, or share them if there are more devices than groups. A device
 /// starts as soon as its input hidden state is available. The first runs on the calling thread.
@@ -77,19 +70,19 @@ pub fn prove_across_devices<S: HashSuite, B: Backend>(
         masking: None,
         text_root: None,
     };
-    prove_groups(&provers, input, mode, progress)
+    prove_groups(&provers, input, mode as u8, progress)
 }
 
-/// Like [`prove_with_mode`], for hidden weights. The masking must have the keys of all segments.
+/// Like [`prove`], for hidden weights. The masking must have the keys of all segments.
 pub(crate) fn prove_with_masking<S: HashSuite, B: Backend>(
     masking: &Masking<'_, B>,
     input: &PublicInput,
-    mode: Mode,
+    mode: u8,
     progress: &Progress<'_>,
 ) -> Result<(Proof, Phases), JobError> {
     // A segment's errors are redacted, so faults of the public statement are reported first.
     masking.check_model()?;
-    LazyStatement::new::<S>(masking.registered, input.clone(), mode as u8)?;
+    LazyStatement::new::<S>(masking.registered, input.clone(), mode)?;
     let provers = Provers::<S, B> {
         backend: masking.backend,
         registered: masking.registered,
@@ -115,7 +108,7 @@ struct Provers<'a, S: HashSuite, B: Backend> {
 fn prove_groups<S: HashSuite, B: Backend>(
     provers: &Provers<'_, S, B>,
     input: &PublicInput,
-    mode: Mode,
+    mode: u8,
     progress: &Progress<'_>,
 ) -> Result<(Proof, Phases), JobError> {
     let registered = provers.registered;
@@ -139,7 +132,7 @@ fn prove_groups<S: HashSuite, B: Backend>(
         output: output.to_vec(),
         ..input.clone()
     };
-    let statement = LazyStatement::new::<S>(registered, input, mode as u8)?;
+    let statement = LazyStatement::new::<S>(registered, input, mode)?;
     let mut roots = in_segment_order(roots).concat();
     roots.extend(provers.text_root);
     let seed = ProofSeed::<S>::draw(provers.backend, registered, &statement, &roots);
@@ -186,6 +179,7 @@ fn counting(
 struct Worker<'a, S: HashSuite, B: Backend> {
     devices: &'a [ProverDevice<'a, S, B>],
     masking: Option<&'a dyn MaskedSteps<S, B>>,
+    format: Format,
     groups: Vec<&'a Group>,
     /// The groups that are committed and not yet proved.
     committed: VecDeque<CommittedGroup<B>>,
@@ -195,11 +189,13 @@ struct Worker<'a, S: HashSuite, B: Backend> {
 impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
     fn divide(provers: &Provers<'a, S, B>, groups: &'a [Group]) -> Vec<Self> {
         let devices = provers.devices;
+        let format = Format::of(provers.registered);
         let count = devices.len().clamp(1, groups.len());
         let first_device = |worker: usize| worker * devices.len() / count;
         let worker = |index: usize| Self {
             devices: &devices[first_device(index)..first_device(index + 1)],
             masking: provers.masking,
+            format,
             groups: groups.iter().skip(index).step_by(count).collect(),
             committed: VecDeque::new(),
             phases: Phases::default(),
@@ -217,7 +213,7 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
             .iter()
             .map(CommittedGroup::witness_bytes)
             .sum();
-        GroupProver::from_parts(self.devices, self.masking, group)
+        GroupProver::from_parts(self.devices, self.masking, self.format, group)
             .with_reserved_bytes(waiting)
             .with_next_group(
                 self.groups

@@ -8,12 +8,13 @@
 //! padded with zero tiles. Weights are split into base-256 digits, and a digit plane holds one
 //! digit of every weight.
 
-mod earlier_formats;
 mod encoder;
 mod groups;
 
-pub use earlier_formats::separate_trees::{register, register_with_codewords};
-pub use earlier_formats::single_tree::{
+pub use crate::earlier_formats::separate_trees::{
+    committed_bytes, committed_bytes_of, register, register_with_codewords,
+};
+pub use crate::earlier_formats::single_tree::{
     JointRegistrar, WEIGHT_TREE_FILE, open_weight_tree, register_joint, weight_tree_bytes,
     weight_tree_path,
 };
@@ -23,11 +24,10 @@ pub use groups::{GroupWeights, group_tree_path, open_group_tree, rebuild_group, 
 
 use crate::kernels::simd::Simd;
 use crate::kernels::{CodeShape, CommitKernels};
-use crate::prover::commitment::{ByteRows, RegisteredOracle, RegisteredWords, RegistrationError};
+use crate::prover::commitment::{ByteRows, RegisteredOracle, RegistrationError};
 use obelysk_model::check::{CheckError, Checker, check_segment_weights};
 use obelysk_model::store::StoreError;
-use obelysk_model::weights::segment_shapes;
-use obelysk_model::{Matrix, SegmentWeights, WeightSource};
+use obelysk_model::{Matrix, WeightSource};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::functions::FunctionLayout;
@@ -108,7 +108,7 @@ pub enum Codewords {
 
 impl Codewords {
     /// Returns whether the codewords of this many rows are stored.
-    fn should_store(self, code: CodeShape, rows: usize) -> bool {
+    pub(crate) fn should_store(self, code: CodeShape, rows: usize) -> bool {
         match self {
             // A codeword has `2^log_n` symbols of four bytes each.
             Self::UpTo(max_bytes) => (4 * rows as u64) << code.log_n() <= max_bytes,
@@ -293,53 +293,6 @@ impl Committer {
         }
     }
 
-    /// Commits a segment's weights on the CPU, writes their file and returns their root. Only the
-    /// tile size, row size and code rate of `layout` are read. The original weights are freed
-    /// before encoding starts.
-    ///
-    /// # Errors
-    /// [`RegisterError::Weights`] if a matrix does not consist of whole tiles, or an error if the
-    /// file cannot be written.
-    pub fn commit_weights(
-        &self,
-        layout: &Descriptor,
-        segment: usize,
-        weights: SegmentWeights,
-    ) -> Result<Digest, RegisterError> {
-        self.commit_weights_with(&Simd::default(), layout, segment, weights, &|| ())
-    }
-
-    /// Like [`Self::commit_weights`], with any encoder. Calls `on_freed` once the weights are
-    /// freed. An allocator that retains memory can then return it to the system, which lowers peak
-    /// memory by the size of the weights.
-    ///
-    /// # Errors
-    /// As [`Self::commit_weights`], or the encoder's error.
-    pub fn commit_weights_with<E: WeightEncoder>(
-        &self,
-        encoder: &E,
-        layout: &Descriptor,
-        segment: usize,
-        weights: SegmentWeights,
-        on_freed: &dyn Fn(),
-    ) -> Result<Digest, E::Error> {
-        let is_tiled = |matrix: &Matrix| {
-            let whole_tiles = matrix.inputs.is_multiple_of(1 << layout.tile_k_log())
-                && matrix.outputs.is_multiple_of(1 << layout.tile_n_log());
-            let cells = matrix.inputs.checked_mul(matrix.outputs);
-            whole_tiles
-                && matrix.digits().count() == layout.weight_digits()
-                && matrix.digits().all(|digits| Some(digits.len()) == cells)
-        };
-        if weights.matrices.is_empty() || !weights.matrices.iter().all(is_tiled) {
-            return Err(RegisterError::Weights { segment }.into());
-        }
-        let stack = weight_stack(layout, &weights.matrices);
-        drop(weights);
-        on_freed();
-        self.encode(encoder, layout, stack, segment)
-    }
-
     /// Builds the registration of a model whose segments have these roots. It checks that the
     /// descriptor is provable, and commits the function tables if the suite opens them.
     ///
@@ -398,7 +351,7 @@ impl Committer {
         })
     }
 
-    fn encode<E: WeightEncoder>(
+    pub(crate) fn encode<E: WeightEncoder>(
         &self,
         encoder: &E,
         descriptor: &Descriptor,
@@ -421,7 +374,7 @@ impl Committer {
 }
 
 /// Lays out the function tables of all segments as rows.
-fn function_stack(descriptor: &Descriptor) -> Result<ByteRows, RegisterError> {
+pub(crate) fn function_stack(descriptor: &Descriptor) -> Result<ByteRows, RegisterError> {
     Ok(FunctionLayout::of_model(descriptor, &exp_tables())?
         .stack()
         .into())
@@ -443,7 +396,7 @@ fn oracle_file<'a>(
 }
 
 /// Encodes a segment's rows into its file in `dir` and returns their root.
-fn encode<S: HashSuite, E: WeightEncoder>(
+pub(crate) fn encode<S: HashSuite, E: WeightEncoder>(
     encoder: &E,
     descriptor: &Descriptor,
     stack: ByteRows,
@@ -479,25 +432,34 @@ pub fn rebuild_segment<S: HashSuite, E: WeightEncoder>(
         check_segment_weights(descriptor, segment, &segment_weights)?;
         Ok::<_, RegisterError>(weight_stack(descriptor, &segment_weights.matrices))
     };
-    let task = EncodeTask::new(checked_stack()?, code_shape(descriptor));
+    let rows = checked_stack()?;
+    rebuild_rows::<S, E>(encoder, rows, registered, dir, codewords, segment)
+}
+
+/// Like [`rebuild_segment`], from the segment's rows, which may have masks.
+pub(crate) fn rebuild_rows<S: HashSuite, E: WeightEncoder>(
+    encoder: &E,
+    rows: ByteRows,
+    registered: &Registered,
+    dir: &Path,
+    codewords: Codewords,
+    segment: usize,
+) -> Result<(), E::Error> {
+    let task = EncodeTask::new(rows, code_shape(&registered.descriptor));
     let root = registered.roots.get(segment).copied().flatten();
-    if task.rows.bytes.is_empty() {
-        return if root.is_none() {
-            Ok(())
-        } else {
-            Err(RegisterError::Weights { segment }.into())
-        };
+    let is_registered = if task.rows.bytes.is_empty() {
+        root.is_none()
+    } else if registered.is_joint() {
+        registered.segment_digest(segment) == Some(encoder.weight_parts::<S>(task)?.digest())
+    } else {
+        return oracle_file(&oracle_path(dir, segment), segment, &task, codewords)
+            .rebuild::<S, E>(encoder, task, root);
+    };
+    if is_registered {
+        Ok(())
+    } else {
+        Err(RegisterError::Weights { segment }.into())
     }
-    if registered.is_joint() {
-        let digest = encoder.weight_parts::<S>(task)?.digest();
-        return if registered.segment_digest(segment) == Some(digest) {
-            Ok(())
-        } else {
-            Err(RegisterError::Weights { segment }.into())
-        };
-    }
-    oracle_file(&oracle_path(dir, segment), segment, &task, codewords)
-        .rebuild::<S, E>(encoder, task, root)
 }
 
 /// Like [`rebuild_segment`] for a model's function tables, if its suite commits to them. The tables
@@ -520,38 +482,6 @@ pub fn rebuild_tables<S: HashSuite, E: WeightEncoder>(
     }
     let task = EncodeTask::new(function_stack(descriptor)?, code_shape(descriptor));
     oracle_file(&path, segment, &task, codewords).rebuild::<S, E>(encoder, task, registered.tables)
-}
-
-/// Returns the size in bytes of the file that [`rebuild_segment`] writes, or 0 for a segment
-/// without weights. This does not apply to joint registrations; see [`weight_tree_bytes`].
-#[must_use]
-pub fn committed_bytes(descriptor: &Descriptor, codewords: Codewords, segment: usize) -> u64 {
-    committed_bytes_of(
-        descriptor,
-        codewords,
-        segment_shapes(descriptor, segment)
-            .iter()
-            .map(|(_, k, n)| k * n)
-            .sum(),
-    )
-}
-
-/// Like [`committed_bytes`], for a segment with the given number of weights. Only the row size and
-/// code rate of `descriptor` are read.
-#[must_use]
-pub fn committed_bytes_of(
-    descriptor: &Descriptor,
-    codewords: Codewords,
-    weight_count: usize,
-) -> u64 {
-    let code = code_shape(descriptor);
-    let rows = weight_count.div_ceil(1 << code.h);
-    let store_codewords = codewords.should_store(code, rows);
-    if rows == 0 {
-        0
-    } else {
-        RegisteredWords::file_bytes(code, rows, store_codewords) as u64
-    }
 }
 
 /// Opens a segment's committed weights. The index after the last segment opens the model's
@@ -578,13 +508,24 @@ pub fn open_oracle<S: HashSuite, B: CommitKernels>(
         true => function_stack(descriptor)?,
         false => weight_stack(descriptor, &model.segment(segment)?.matrices),
     };
-    let code = code_shape(descriptor);
-    let oracle = if registered.is_joint() && !is_function_tables {
-        RegisteredOracle::in_joint_tree::<S>(backend, code, stack, &root)
+    open_rows::<S, B>(backend, stack, registered, dir, segment, &root).map(Some)
+}
+
+/// Like [`open_oracle`], from the segment's rows, which may have masks, and their tree's root.
+pub(crate) fn open_rows<S: HashSuite, B: CommitKernels>(
+    backend: &B,
+    rows: ByteRows,
+    registered: &Registered,
+    dir: &Path,
+    segment: usize,
+    root: &Digest,
+) -> Result<RegisteredOracle<B>, RegisterError> {
+    let code = code_shape(&registered.descriptor);
+    // The function tables have a tree and a file of their own.
+    let oracle = if registered.is_joint() && segment != segment_count(&registered.descriptor) {
+        RegisteredOracle::in_joint_tree::<S>(backend, code, rows, root)
     } else {
-        RegisteredOracle::open::<S>(backend, code, stack, &oracle_path(dir, segment), &root)
+        RegisteredOracle::open::<S>(backend, code, rows, &oracle_path(dir, segment), root)
     };
-    oracle
-        .map(Some)
-        .map_err(|source| RegisterError::Oracle { segment, source })
+    oracle.map_err(|source| RegisterError::Oracle { segment, source })
 }

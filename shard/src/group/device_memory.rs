@@ -4,13 +4,12 @@
 //! and other jobs share the GPU. The span comes first, then the group's weights, then its
 //! witnesses: recomputing a witness is quicker than uploading its weights again.
 
+use super::format::Format;
 use obelysk_protocol::verifier::registered::Registered;
 
 /// Divisor that gives a share of a device's dedicated memory. Cached witnesses and the working
 /// memory for one segment each get at least this share.
-pub(super) const DEVICE_MEMORY_DIVISOR: usize = 4;
-/// The share of weights with layer groups. Half of a 24 GB GPU holds the largest default group.
-const GROUP_WEIGHTS_DIVISOR: usize = 2;
+pub(crate) const DEVICE_MEMORY_DIVISOR: usize = 4;
 /// Working memory for one segment, as a multiple of its witness size. The LogUp tree alone takes
 /// up to nine times that size.
 pub(super) const WORKING_MEMORY_FACTOR: usize = 12;
@@ -22,11 +21,7 @@ const ENCODING_BYTES_PER_LEAF: usize = 448;
 /// Returns the most bytes of a model's weights that a device of this size should keep.
 #[must_use]
 pub fn weight_cache_bytes(device_bytes: usize, registered: &Registered) -> usize {
-    if registered.is_grouped() {
-        device_bytes / GROUP_WEIGHTS_DIVISOR
-    } else {
-        device_bytes / DEVICE_MEMORY_DIVISOR
-    }
+    device_bytes / Format::of(registered).settings().weights_divisor
 }
 
 /// The device memory that the next step of a span needs.

@@ -37,8 +37,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
     ) -> Result<HiddenState<B>, JobError> {
         let model = self.devices.first().ok_or(JobError::Place)?.model;
         let segments = model.registered.segments(input);
-        create_pipelines(self, segments, assign(self.group.spans(), 1), None)[0]
-            .forward(input, state)
+        create_pipelines(self, segments, assign(self.group.spans(), 1))[0].forward(input, state)
     }
 
     /// Waits for the group's input. Until it arrives, a GPU loads the weights that fit, so that
@@ -52,7 +51,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         if let Some(device) = self.devices.first() {
             let segments = device.model.registered.segments(input);
             let assigned = assign(self.group.spans(), self.devices.len());
-            for mut pipeline in create_pipelines(self, segments, assigned, None) {
+            for mut pipeline in create_pipelines(self, segments, assigned) {
                 pipeline.preload(input, &mut || {
                     if received.is_err() {
                         received = previous.try_recv();

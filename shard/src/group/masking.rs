@@ -4,10 +4,12 @@
 //! A fork leaves a few vectors of one row each to the opening. The weights are read again for the
 //! queries, so only one segment's weights are in memory at a time.
 
+use super::format::Format;
 use super::pipeline::RECOMMIT_PHASE;
 use super::value_tree::{SpanParts, ValueTreeBuilder};
 use super::{
-    CommittedGroup, GroupProver, HiddenState, Phases, ProofSeed, SharedTrees, witness_cache_bytes,
+    CommittedGroup, GroupProver, GroupTrees, HiddenState, Phases, ProofSeed, SharedTrees,
+    witness_cache_bytes,
 };
 use crate::hiding::{
     Fork, HidingProver, MaskedSegment, OpenedOracles, SegmentKeys, SegmentSecret, missing_key,
@@ -16,17 +18,16 @@ use crate::job::{Backend, JobError};
 use crate::prover::group_tree::QueryPositions;
 use crate::prover::masked::prove_masked_all;
 use crate::prover::opening::open_oracle;
-use crate::registration::{code_shape, open_group_tree, open_weight_tree};
+use crate::registration::{code_shape, open_group_tree};
 use obelysk_model::WeightSource;
 use obelysk_protocol::circuit::PublicInput;
-use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::field::M31;
+use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{
-    ForkSeeds, LazyStatement, absorb_closing, next_start, read_proof,
-};
-use obelysk_protocol::verifier::groups::{GroupProof, assemble, verify_piece};
+use obelysk_protocol::verifier::aggregate::{ForkSeeds, LazyStatement, absorb_closing, next_start};
+use obelysk_protocol::verifier::groups::{GroupProof, group_fork, verify_piece};
 use obelysk_protocol::verifier::hiding::check_supported;
-use obelysk_protocol::verifier::opening::BatchedSegment;
+use obelysk_protocol::verifier::opening::{BatchedSegment, TreeOpening};
 use obelysk_protocol::verifier::registered::Registered;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -42,15 +43,15 @@ pub struct Masking<'a, B: Backend> {
     pub(crate) backend: &'a B,
     pub(crate) registered: &'a Registered,
     model: &'a dyn WeightSource,
-    dir: &'a Path,
+    pub(crate) dir: &'a Path,
     secrets: BTreeMap<usize, SegmentSecret>,
     keys: BTreeMap<usize, SegmentKeys>,
     forger: Option<Forger<'a, B>>,
 }
 
 /// A masked segment between the two steps of its group.
-pub(super) struct MaskedSpan<B: Backend> {
-    segment: usize,
+pub(crate) struct MaskedSpan<B: Backend> {
+    pub(crate) segment: usize,
     input_state: Vec<i32>,
     cached: Option<MaskedSegment<B>>,
     witness_bytes: usize,
@@ -65,6 +66,20 @@ impl<B: Backend> MaskedSpan<B> {
         self.cached = None;
     }
 }
+
+/// What a masked opening needs to know about the trees that it reads.
+pub(crate) struct OpeningPlan<'a, S: HashSuite> {
+    /// The transcript in which the opening runs.
+    pub transcript: Transcript<S>,
+    /// The root of the tree of values that the segments share.
+    pub value_root: Option<Digest>,
+    /// Returns the positions that the trees need for these queries.
+    pub positions: &'a dyn Fn(&[usize]) -> QueryPositions,
+    pub add_paths: &'a AddPaths<'a>,
+}
+
+/// Adds the Merkle paths to the opened symbols.
+type AddPaths<'a> = dyn Fn(OpenedOracles<'_>) -> Result<Vec<TreeOpening<M31>>, JobError> + 'a;
 
 /// The steps of [`GroupProver`] under masks. It is a trait object so that the masked prover is
 /// compiled only for the suites and backends that use it.
@@ -142,7 +157,10 @@ impl<'a, B: Backend> Masking<'a, B> {
         Some(self.keys.get(&0)?.edges.text.as_ref()?.root())
     }
 
-    fn prover(&self, segment: usize) -> Result<HidingProver<'_, B, SegmentSecret>, JobError> {
+    pub(crate) fn prover(
+        &self,
+        segment: usize,
+    ) -> Result<HidingProver<'_, B, SegmentSecret>, JobError> {
         Ok(HidingProver {
             backend: self.backend,
             registered: self.registered,
@@ -181,7 +199,7 @@ impl<'a, B: Backend> Masking<'a, B> {
     }
 
     /// Takes a witness from the cache, or computes it again from the same keys.
-    fn take_or_recompute<S: HashSuite>(
+    pub(crate) fn take_or_recompute<S: HashSuite>(
         &self,
         span: &mut MaskedSpan<B>,
         input: &PublicInput,
@@ -195,37 +213,124 @@ impl<'a, B: Backend> Masking<'a, B> {
         }
     }
 
-    /// Proves each segment with its own opening.
-    fn open_each<S: HashSuite>(
+    /// Commits to the witness of each segment of the group, and passes it to `add_to_tree`.
+    pub(crate) fn commit_segments<S: HashSuite>(
+        &self,
+        prover: &GroupProver<'_, S, B>,
+        input: &PublicInput,
+        input_state: &[i32],
+        on_output: &dyn Fn(HiddenState<B>),
+        phases: &mut Phases,
+        add_to_tree: &mut dyn FnMut(&MaskedSegment<B>),
+    ) -> Result<Vec<MaskedSpan<B>>, JobError> {
+        let segments = prover.group.segments();
+        let code = code_shape(&self.registered.descriptor);
+        let cache_bytes = prover
+            .cache_bytes
+            .unwrap_or_else(|| witness_cache_bytes(self.backend));
+        let mut needed_bytes = prover.reserved_bytes;
+        let mut masked = Vec::new();
+        let mut state = input_state.to_vec();
+        for segment in segments.clone() {
+            let witness = phases.time("commit", || {
+                self.commit_segment::<S>(input, segment, &state)
+            })?;
+            // The head's output is the hidden text, which must not travel like a state.
+            let is_head = segment + 1 == self.registered.segments(input).count();
+            let output = if is_head { &[] } else { witness.output_state() };
+            let input_state = std::mem::replace(&mut state, output.to_vec());
+            if segment + 1 == segments.end {
+                on_output(HiddenState::new(std::mem::take(&mut state)));
+            }
+            phases.time("commit", || add_to_tree(&witness));
+            let witness_bytes = witness.bytes(code);
+            needed_bytes = needed_bytes.saturating_add(witness_bytes);
+            masked.push(MaskedSpan {
+                segment,
+                input_state,
+                cached: (needed_bytes <= cache_bytes).then_some(witness),
+                witness_bytes,
+            });
+            (prover.progress)(1);
+        }
+        Ok(masked)
+    }
+
+    /// Commits to the group's segments in one tree of values.
+    fn commit_group<S: HashSuite>(
+        &self,
+        prover: &GroupProver<'_, S, B>,
+        input: &PublicInput,
+        input_state: &[i32],
+        on_output: &dyn Fn(HiddenState<B>),
+        phases: &mut Phases,
+    ) -> Result<(Vec<MaskedSpan<B>>, SharedTrees), JobError> {
+        let backend = self.backend;
+        // A missing file is reported before any work is done.
+        let weights = open_group_tree(self.registered, self.dir, prover.group.index())?;
+        let log_n = self.registered.opening().log_n();
+        let mut builder = ValueTreeBuilder::new(log_n, prover.group.segments().len());
+        let add = &mut |witness: &MaskedSegment<B>| {
+            builder.push::<S>(backend, SpanParts::of::<S>(backend, &witness.values));
+        };
+        let masked = self.commit_segments(prover, input, input_state, on_output, phases, add)?;
+        let values = phases.time("commit", || builder.finish_group::<S>(backend));
+        Ok((masked, SharedTrees::Group(GroupTrees { weights, values })))
+    }
+
+    /// Proves and opens the group in its own fork of the seed, and verifies the piece.
+    fn prove_group<S: HashSuite>(
         &self,
         prover: &GroupProver<'_, S, B>,
         statement: &LazyStatement,
-        seed: &ProofSeed<S>,
-        committed: CommittedGroup<B>,
+        seed: &Seed,
+        masked: Vec<MaskedSpan<B>>,
+        trees: GroupTrees,
         phases: &mut Phases,
     ) -> Result<GroupProof, JobError> {
-        let mut proof = GroupProof::default();
-        let mut seeds = ForkSeeds::new(*seed.seed());
-        for mut span in committed.masked {
-            let witness = self.take_or_recompute::<S>(&mut span, &statement.input, phases)?;
-            let fork = phases.time("prove", || {
-                self.prover(span.segment)?
-                    .prove_fork::<S>(statement, seeds, span.segment, &witness)
-            })?;
-            seeds.start = next_start(statement.mode, seeds.start, fork.closing);
-            push_fork(&mut proof, fork);
-            (prover.progress)(1);
-        }
+        let registered = self.registered;
+        let group = prover.group;
+        let log_n = registered.opening().log_n();
+        let root = trees.values.root();
+        let trees = [trees.weights, trees.values];
+        let plan = OpeningPlan {
+            transcript: group_fork(registered, seed, group.index()),
+            value_root: Some(root),
+            positions: &|queried| QueryPositions::for_group_trees(log_n, queried),
+            add_paths: &|opened| opened.in_group_trees::<S>(&trees),
+        };
+        let proof = self.open_together(prover, statement, seed, masked, plan, phases)?;
+        self.check(phases, &|| {
+            verify_piece::<S>(registered, statement, seed, group, root, &proof.write()).map(drop)
+        })?;
         Ok(proof)
     }
 
+    /// Verifies a proof before it is released. If an invalid one were released, the corrected proof
+    /// would use the same pads under other challenges.
+    pub(crate) fn check(
+        &self,
+        phases: &mut Phases,
+        verify: &dyn Fn() -> Result<(), VerifyError>,
+    ) -> Result<(), VerifyError> {
+        if self.forger.is_some() {
+            return Ok(());
+        }
+        phases.time("verify", verify).map_err(|error| match error {
+            // The caller gets the step that failed, whether or not it is a step of a segment.
+            VerifyError::Segment { source, .. } => *source,
+            error => error,
+        })
+    }
+
     /// Proves each segment up to its batched claim, and opens all claims together.
-    fn open_together<S: HashSuite>(
+    pub(crate) fn open_together<S: HashSuite>(
         &self,
         prover: &GroupProver<'_, S, B>,
         statement: &LazyStatement,
-        seed: &ProofSeed<S>,
-        mut committed: CommittedGroup<B>,
+        seed: &Seed,
+        mut masked: Vec<MaskedSpan<B>>,
+        plan: OpeningPlan<'_, S>,
         phases: &mut Phases,
     ) -> Result<GroupProof, JobError> {
         let Self {
@@ -235,16 +340,16 @@ impl<'a, B: Backend> Masking<'a, B> {
         } = *self;
         let params = registered.opening();
         let mut proof = GroupProof::default();
-        let mut seeds = ForkSeeds::new(*seed.seed());
-        let mut transcript = seed.opening_transcript(registered, prover.group);
+        let mut seeds = ForkSeeds::new(*seed);
+        let mut transcript = plan.transcript;
         let mut claims = Vec::new();
         let mut parts = Vec::new();
         let mut retained = Vec::new();
-        for span in &mut committed.masked {
+        for span in &mut masked {
             let is_cached = span.cached.is_some();
             let mut witness = self.take_or_recompute::<S>(span, &statement.input, phases)?;
-            if registered.is_joint() {
-                witness.values.set_joint_root(committed.roots[0]);
+            if let Some(root) = plan.value_root {
+                witness.values.set_joint_root(root);
             }
             let fork = phases.time("prove", || {
                 self.prover(span.segment)?
@@ -263,13 +368,9 @@ impl<'a, B: Backend> Masking<'a, B> {
         let (mut opening, queried) = phases
             .time("open all", open)
             .map_err(|error| JobError::Opening(error.to_string()))?;
-        let positions = &if registered.is_grouped() {
-            QueryPositions::for_group_trees(params.log_n(), &queried)
-        } else {
-            QueryPositions::exact(&queried)
-        };
+        let positions = &(plan.positions)(&queried);
         let mut openings = Vec::new();
-        for (span, values) in committed.masked.iter_mut().zip(retained) {
+        for (span, values) in masked.iter_mut().zip(retained) {
             let values = match values {
                 Some(values) => values,
                 None => {
@@ -297,22 +398,14 @@ impl<'a, B: Backend> Masking<'a, B> {
             roots: oracles.map(|oracle| oracle.root).collect(),
             openings,
         };
-        opening.oracles = match committed.trees {
-            SharedTrees::Group { weights, values } => {
-                opened.in_group_trees::<S>(&[weights, values])?
-            }
-            SharedTrees::Joint { weights, values } => {
-                opened.in_whole_trees::<S>(&[&weights, &values])?
-            }
-            SharedTrees::None => opened.openings,
-        };
+        opening.oracles = (plan.add_paths)(opened)?;
         proof.opening = Some(opening);
         Ok(proof)
     }
 }
 
 /// Adds a fork's messages to a group's proof, and returns what it leaves to the opening.
-fn push_fork<T>(proof: &mut GroupProof, fork: Fork<T>) -> T {
+pub(crate) fn push_fork<T>(proof: &mut GroupProof, fork: Fork<T>) -> T {
     let (incoming, outgoing) = fork.boundary_values;
     proof.push(incoming, fork.proof, outgoing);
     fork.result
@@ -327,73 +420,18 @@ impl<S: HashSuite, B: Backend> MaskedSteps<S, B> for Masking<'_, B> {
         on_output: &dyn Fn(HiddenState<B>),
     ) -> Result<CommittedGroup<B>, JobError> {
         self.check_model()?;
-        let Self {
-            backend,
-            registered,
-            dir,
-            ..
-        } = *self;
-        let segments = prover.group.segments();
-        let code = code_shape(&registered.descriptor);
-        // A missing file is reported before any work is done.
-        let group_weights = registered
-            .is_grouped()
-            .then(|| open_group_tree(registered, dir, prover.group.index()))
-            .transpose()?;
-        let all_weights = registered
-            .joint_root()
-            .map(|_| open_weight_tree(registered, dir))
-            .transpose()?;
-
-        let cache_bytes = prover
-            .cache_bytes
-            .unwrap_or_else(|| witness_cache_bytes(backend));
-        let mut needed_bytes = prover.reserved_bytes;
-        let mut builder = registered
-            .is_joint()
-            .then(|| ValueTreeBuilder::new(code.log_n(), segments.len()));
         let mut phases = Phases::default();
-        let mut roots = Vec::new();
-        let mut masked = Vec::new();
-        let mut state = input_state.to_vec();
-        for segment in segments.clone() {
-            let witness = phases.time("commit", || {
-                self.commit_segment::<S>(input, segment, &state)
-            })?;
-            // The head's output is the hidden text, which must not travel like a state.
-            let is_head = segment + 1 == registered.segments(input).count();
-            let output = if is_head { &[] } else { witness.output_state() };
-            let input_state = std::mem::replace(&mut state, output.to_vec());
-            if segment + 1 == segments.end {
-                on_output(HiddenState::new(std::mem::take(&mut state)));
+        let (masked, trees) = match prover.format {
+            Format::Groups => {
+                self.commit_group(prover, input, input_state, on_output, &mut phases)?
             }
-            match &mut builder {
-                Some(tree) => phases.time("commit", || {
-                    tree.push::<S>(backend, SpanParts::of::<S>(backend, &witness.values))
-                }),
-                None => roots.push(witness.root()),
+            Format::Earlier(format) => {
+                format.commit_masked(self, prover, input, input_state, on_output, &mut phases)?
             }
-            let witness_bytes = witness.bytes(code);
-            needed_bytes = needed_bytes.saturating_add(witness_bytes);
-            masked.push(MaskedSpan {
-                segment,
-                input_state,
-                cached: (needed_bytes <= cache_bytes).then_some(witness),
-                witness_bytes,
-            });
-            (prover.progress)(1);
-        }
-        let trees = phases.time("commit", || {
-            SharedTrees::finish::<S, B>(backend, builder, group_weights, all_weights)
-        });
-        roots.extend(trees.value_root());
+        };
         Ok(CommittedGroup {
-            assigned: Vec::new(),
             masked,
-            roots,
-            trees,
-            output: None,
-            phases,
+            ..CommittedGroup::new(trees, phases)
         })
     }
 
@@ -402,52 +440,30 @@ impl<S: HashSuite, B: Backend> MaskedSteps<S, B> for Masking<'_, B> {
         prover: &GroupProver<'_, S, B>,
         statement: &LazyStatement,
         seed: &ProofSeed<S>,
-        mut committed: CommittedGroup<B>,
+        committed: CommittedGroup<B>,
     ) -> Result<(GroupProof, Phases), JobError> {
-        let registered = self.registered;
-        let group = prover.group;
-        let header = seed.header(registered, statement);
+        let CommittedGroup {
+            masked,
+            roots,
+            trees,
+            mut phases,
+            ..
+        } = committed;
         // Through the roots, one seed admits only one witness, so the pads mask nothing else.
-        let seed_roots = header.roots.get(group.index()..).unwrap_or_default();
-        if committed.masked.len() != group.spans().len()
-            || !seed_roots.starts_with(&committed.roots)
-        {
+        let seed_roots = seed.roots.get(prover.group.index()..).unwrap_or_default();
+        if masked.len() != prover.group.spans().len() || !seed_roots.starts_with(&roots) {
             return Err(JobError::Redacted(
                 "the seed was drawn for another commitment of this group",
             ));
         }
-        let root = committed.roots[0];
-        let mut phases = std::mem::take(&mut committed.phases);
-        let proof = if registered.opens_each(statement.mode) {
-            self.open_each(prover, statement, seed, committed, &mut phases)?
-        } else {
-            self.open_together(prover, statement, seed, committed, &mut phases)?
-        };
-        // If an invalid proof were released, the corrected one would use the same pads under other
-        // challenges.
-        let verify = || {
-            if registered.is_grouped() {
-                verify_piece::<S>(
-                    registered,
-                    statement,
-                    seed.seed(),
-                    group,
-                    root,
-                    &proof.write(),
-                )
-                .map(drop)
-            } else {
-                read_proof::<S>(registered, &assemble(header, vec![proof.clone()]).write())
-                    .map(drop)
+        let proof = match trees {
+            SharedTrees::Group(trees) => {
+                self.prove_group(prover, statement, seed.seed(), masked, trees, &mut phases)?
+            }
+            SharedTrees::Earlier(trees) => {
+                trees.prove_masked(self, prover, statement, seed, masked, &mut phases)?
             }
         };
-        if self.forger.is_none() {
-            phases.time("verify", verify).map_err(|error| match error {
-                // The caller gets the step that failed, whether or not a segment has its own opening.
-                VerifyError::Segment { source, .. } => *source,
-                error => error,
-            })?;
-        }
         Ok((proof, phases))
     }
 }

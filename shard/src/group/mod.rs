@@ -5,14 +5,16 @@
 //! 3. [`GroupProver::prove`], for every group;
 //! 4. [`assemble`](obelysk_protocol::verifier::groups::assemble).
 //!
-//! A registration of an earlier format is one group. Hidden weights take the same steps, with a
-//! [`Masking`].
+//! Hidden weights take the same steps, with a [`Masking`]. So does a registration of an earlier
+//! format, as a single group, but each step hands it to the module `earlier_formats` at once.
 
-mod device_memory;
+pub(crate) mod device_memory;
+pub(crate) mod format;
 mod handover;
-mod masking;
+pub(crate) mod masking;
+pub(crate) mod opening;
 mod phases;
-mod pipeline;
+pub(crate) mod pipeline;
 mod seed;
 mod stored_state;
 pub(crate) mod value_tree;
@@ -26,24 +28,21 @@ pub(crate) use pipeline::{
 };
 pub use seed::ProofSeed;
 
+use crate::earlier_formats;
 use crate::hidden_state;
-use crate::job::{self, Backend, DeviceState, JobError, LoadedModel, SegmentClaims};
-use crate::prover::aggregate::{Segment, open_all, open_all_joint, open_group};
-use crate::prover::group_tree::{GroupTree, QueryPositions};
-use crate::prover::joint_tree::JointTree;
+use crate::job::{Backend, DeviceState, JobError, LoadedModel};
+use crate::prover::group_tree::GroupTree;
+use format::Format;
 use masking::MaskedSpan;
 use obelysk_protocol::circuit::PublicInput;
-use obelysk_protocol::transcript::{Digest, HashSuite, Transcript};
-use obelysk_protocol::verifier::aggregate::{LazyStatement, absorb_closing};
+use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::groups::{Group, GroupProof};
-use obelysk_protocol::verifier::joint::{GroupOracles, TreeLayout};
-use obelysk_protocol::verifier::opening::{CombinedProof, OpeningProof};
-use obelysk_protocol::verifier::proof::SegmentProof;
+use obelysk_protocol::verifier::mode::Mode;
 use pipeline::{AssignedSegment, Pipeline, create_pipelines};
 use std::sync::Arc;
 use std::sync::mpsc::channel;
-use std::time::Instant;
-use value_tree::{ValueTreeBuilder, ValueTreeRelay};
+use value_tree::ValueTreeRelay;
 
 /// A device that proves segments: a backend and the model loaded for it.
 pub struct ProverDevice<'a, S: HashSuite, B: Backend> {
@@ -77,47 +76,16 @@ impl<B: Backend> HiddenState<B> {
     }
 }
 
-/// The trees that a group's opening reads, other than those of single segments.
-enum SharedTrees {
-    Group {
-        weights: GroupTree,
-        values: GroupTree,
-    },
-    Joint {
-        weights: JointTree,
-        values: JointTree,
-    },
-    None,
+/// The two trees that a group's opening reads.
+pub(crate) struct GroupTrees {
+    pub weights: GroupTree,
+    pub values: GroupTree,
 }
 
-impl SharedTrees {
-    /// Completes the tree of values, in the form that the tree of weights has.
-    fn finish<S: HashSuite, B: Backend>(
-        backend: &B,
-        values: Option<ValueTreeBuilder<B>>,
-        group_weights: Option<GroupTree>,
-        all_weights: Option<JointTree>,
-    ) -> Self {
-        match (values, group_weights, all_weights) {
-            (Some(builder), Some(weights), _) => Self::Group {
-                weights,
-                values: builder.finish_group::<S>(backend),
-            },
-            (Some(builder), _, Some(weights)) => Self::Joint {
-                weights,
-                values: builder.finish::<S>(backend),
-            },
-            _ => Self::None,
-        }
-    }
-
-    fn value_root(&self) -> Option<Digest> {
-        match self {
-            Self::Group { values, .. } => Some(values.root()),
-            Self::Joint { values, .. } => Some(values.root()),
-            Self::None => None,
-        }
-    }
+/// The trees of a committed group. Their kind decides how it is proved.
+pub(crate) enum SharedTrees {
+    Group(GroupTrees),
+    Earlier(earlier_formats::group::EarlierTrees),
 }
 
 /// A group between its two steps. It can recompute any witness that it does not hold.
@@ -133,7 +101,23 @@ pub struct CommittedGroup<B: Backend> {
 }
 
 impl<B: Backend> CommittedGroup<B> {
-    /// Returns the root of the group's values. With separate trees, each segment has one.
+    /// Creates a group without its spans.
+    fn new(trees: SharedTrees, phases: Phases) -> Self {
+        let roots = match &trees {
+            SharedTrees::Group(trees) => vec![trees.values.root()],
+            SharedTrees::Earlier(trees) => trees.value_roots(),
+        };
+        Self {
+            assigned: Vec::new(),
+            masked: Vec::new(),
+            roots,
+            trees,
+            output: None,
+            phases,
+        }
+    }
+
+    /// Returns the root of the group's values. An earlier format may have several.
     #[must_use]
     pub fn roots(&self) -> &[Digest] {
         &self.roots
@@ -169,13 +153,14 @@ impl<B: Backend> CommittedGroup<B> {
 /// calling thread. Memory grows with the largest span and the witness cache, not with the group.
 pub struct GroupProver<'a, S: HashSuite, B: Backend> {
     /// Empty with a masking, which has its own device.
-    devices: &'a [ProverDevice<'a, S, B>],
+    pub(crate) devices: &'a [ProverDevice<'a, S, B>],
     masking: Option<&'a dyn MaskedSteps<S, B>>,
-    group: &'a Group,
+    format: Format,
+    pub(crate) group: &'a Group,
     next_group: Option<&'a Group>,
     cache_bytes: Option<usize>,
     reserved_bytes: usize,
-    progress: &'a (dyn Fn(usize) + Sync),
+    pub(crate) progress: &'a (dyn Fn(usize) + Sync),
 }
 
 impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
@@ -184,26 +169,29 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
     /// # Errors
     /// [`JobError::Place`] if there is no device.
     pub fn new(devices: &'a [ProverDevice<'a, S, B>], group: &'a Group) -> Result<Self, JobError> {
-        devices.first().ok_or(JobError::Place)?;
-        Ok(Self::from_parts(devices, None, group))
+        let model = devices.first().ok_or(JobError::Place)?.model;
+        let format = Format::of(&model.registered);
+        Ok(Self::from_parts(devices, None, format, group))
     }
 
     /// Creates the prover for hidden weights. The masking needs the keys of the group's segments.
     /// [`Self::prove`] then verifies its result, and withholds an invalid one.
     #[must_use]
     pub fn masked(masking: &'a Masking<'a, B>, group: &'a Group) -> Self {
-        Self::from_parts(&[], Some(masking), group)
+        Self::from_parts(&[], Some(masking), Format::of(masking.registered), group)
     }
 
     /// Creates the prover from either devices or a masking.
     pub(crate) fn from_parts(
         devices: &'a [ProverDevice<'a, S, B>],
         masking: Option<&'a dyn MaskedSteps<S, B>>,
+        format: Format,
         group: &'a Group,
     ) -> Self {
         Self {
             devices,
             masking,
+            format,
             group,
             next_group: None,
             cache_bytes: None,
@@ -213,7 +201,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
     }
 
     /// Returns the model of a prover without a masking.
-    fn model(&self) -> &'a LoadedModel<S, B> {
+    pub(crate) fn model(&self) -> &'a LoadedModel<S, B> {
         self.devices[0].model
     }
 
@@ -260,37 +248,19 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         let segments = registered.segments(input);
         let spans = self.group.spans();
         let devices = self.devices.len();
-        // A missing file is reported before any work is done.
-        let open_group_tree = || self.model().group_tree(self.group.index());
-        let group_weights = registered.is_grouped().then(open_group_tree).transpose()?;
-        let all_weights = registered
-            .joint_root()
-            .map(|_| self.model().weight_tree())
-            .transpose()?;
-
         let mut states = segment_channels(devices, spans.len());
         let (to_first, first) = channel();
         let _ = to_first.send(input_state);
         states[0][0].0 = first;
-        let last_backend = self.devices[(spans.len() - 1) % devices].backend;
-        let (relays, filled_builder) =
-            ValueTreeRelay::for_devices(registered, spans.len(), devices);
-        let mut pipelines =
-            create_pipelines(self, segments, pipeline::assign(spans, devices), None);
-        let args = states.into_iter().zip(relays).collect();
-        let roots = run_in_parallel(&mut pipelines, args, |pipeline, (states, relay)| {
-            pipeline.commit(input, states, relay, on_output)
-        })?;
+        let mut pipelines = create_pipelines(self, segments, pipeline::assign(spans, devices));
 
-        let mut phases = Phases::default();
-        phases.merge_slowest(pipelines.iter().map(|pipeline| &pipeline.phases));
-        let values = filled_builder.try_recv().ok();
-        let finish_tree =
-            || SharedTrees::finish::<S, B>(last_backend, values, group_weights, all_weights);
-        let trees = phases.time("commit", finish_tree);
-        let roots = trees
-            .value_root()
-            .map_or_else(|| in_segment_order(roots), |root| vec![root]);
+        let (trees, phases) = match self.format {
+            Format::Groups => self.commit_spans(&mut pipelines, input, states, on_output)?,
+            Format::Earlier(format) => {
+                format.commit(self, &mut pipelines, input, states, on_output)?
+            }
+        };
+
         let assigned: Vec<_> = pipelines
             .into_iter()
             .map(|pipeline| pipeline.segments)
@@ -303,12 +273,39 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
             .map(|state| hidden_state::output(descriptor, input, &state));
         Ok(CommittedGroup {
             assigned,
-            masked: Vec::new(),
-            roots,
-            trees,
             output,
-            phases,
+            ..CommittedGroup::new(trees, phases)
         })
+    }
+
+    /// Runs the spans on their devices, and builds one tree over the values of all of them.
+    fn commit_spans(
+        &self,
+        pipelines: &mut [Pipeline<'_, S, B>],
+        input: &PublicInput,
+        states: Vec<Vec<SegmentChannels<HiddenState<B>>>>,
+        on_output: &(dyn Fn(HiddenState<B>) + Sync),
+    ) -> Result<(SharedTrees, Phases), JobError> {
+        // A missing file is reported before any work is done.
+        let weights = self.model().group_tree(self.group.index())?;
+        let log_n = self.model().registered.opening().log_n();
+        let (relays, filled) =
+            ValueTreeRelay::for_devices(log_n, self.group.spans().len(), self.devices.len());
+        let args = states.into_iter().zip(relays).collect();
+        run_in_parallel(pipelines, args, |pipeline, (states, relay)| {
+            pipeline.commit(input, states, relay, on_output)
+        })?;
+
+        let mut phases = Phases::default();
+        phases.merge_slowest(pipelines.iter().map(|pipeline| &pipeline.phases));
+        let builder = filled.try_recv().expect("no device has failed");
+        let values = phases.time("commit", || builder.finish_group::<S>(self.last_backend()));
+        Ok((SharedTrees::Group(GroupTrees { weights, values }), phases))
+    }
+
+    /// Returns the backend of the last span, which finishes the tree of values.
+    pub(crate) fn last_backend(&self) -> &'a B {
+        self.devices[(self.group.spans().len() - 1) % self.devices.len()].backend
     }
 
     /// Proves and opens a committed group. The times include those of its commitment.
@@ -326,7 +323,6 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         }
         let CommittedGroup {
             assigned,
-            roots,
             trees,
             mut phases,
             ..
@@ -334,120 +330,36 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         if assigned.len() != self.devices.len() {
             return Err(JobError::Place);
         }
-        let registered = &self.model().registered;
-        let joint_root = roots.first().copied().filter(|_| registered.is_joint());
-        let mut pipelines = create_pipelines(
-            self,
-            registered.segments(&statement.input),
-            assigned,
-            joint_root,
-        );
-        let starts = segment_channels(pipelines.len(), self.group.spans().len());
-        let mut proof = GroupProof::default();
-        let mut add_span = |claims: SegmentClaims, opening: OpeningProof| {
-            let span = SegmentProof {
-                claims: claims.proof,
-                pads: None,
-                opening,
-            };
-            proof.push(claims.boundaries.0, span, claims.boundaries.1);
-        };
+        let segments = self.model().registered.segments(&statement.input);
+        let pipelines = &mut create_pipelines(self, segments, assigned);
         let mut proving = Phases::default();
-        if registered.opens_each(statement.mode) {
-            let opened = run_in_parallel(&mut pipelines, starts, |pipeline, starts| {
-                pipeline.open(statement, seed.seed(), statement.mode, starts)
-            })?;
-            in_segment_order(opened)
-                .into_iter()
-                .for_each(|(claims, opening)| add_span(claims, opening));
-        } else {
-            let reduced = run_in_parallel(&mut pipelines, starts, |pipeline, starts| {
-                pipeline.reduce(statement, seed.seed(), starts)
-            })?;
-            let mut transcript = seed.opening_transcript(registered, self.group);
-            let mut spans = Vec::new();
-            for (span, device) in in_segment_order(reduced)
-                .into_iter()
-                .zip(self.devices.iter().cycle())
-            {
-                absorb_closing(&mut transcript, &span.closing);
-                add_span(span.claims, span.rows);
-                spans.push((device.backend, span.segment));
+        let proof = match &trees {
+            SharedTrees::Group(trees) if statement.mode != Mode::Sequential => {
+                let seed = seed.seed();
+                let no_args = vec![(); pipelines.len()];
+                let reduced = run_in_parallel(pipelines, no_args, |pipeline, ()| {
+                    pipeline.reduce(statement, seed, trees.values.root())
+                })?;
+                self.open(
+                    pipelines,
+                    &statement.input,
+                    seed,
+                    trees,
+                    reduced,
+                    &mut proving,
+                )?
             }
-            // Time spent recomputing witnesses to answer the queries is a phase of its own.
-            let recommit_time = |pipelines: &[Pipeline<'_, S, B>]| {
-                let times = pipelines
-                    .iter()
-                    .map(|p| p.phases.duration(pipeline::RECOMMIT_PHASE));
-                times.max().unwrap_or_default()
-            };
-            let started = Instant::now();
-            let recommitted_before = recommit_time(&pipelines);
-            proof.opening =
-                Some(self.open(transcript, &statement.input, spans, &trees, &mut pipelines)?);
-            let recommitted = recommit_time(&pipelines).saturating_sub(recommitted_before);
-            proving.add("open all", started.elapsed().saturating_sub(recommitted));
-        }
+            _ => earlier_formats::group::prove(
+                self,
+                pipelines,
+                statement,
+                seed,
+                &trees,
+                &mut proving,
+            )?,
+        };
         proving.merge_slowest(pipelines.iter().map(|pipeline| &pipeline.phases));
         phases.extend(&proving);
         Ok((proof, phases))
-    }
-
-    /// Opens the reduced claims of all spans together.
-    fn open(
-        &self,
-        transcript: Transcript<S>,
-        input: &PublicInput,
-        spans: Vec<(&B, Segment<B>)>,
-        trees: &SharedTrees,
-        pipelines: &mut [Pipeline<'_, S, B>],
-    ) -> Result<CombinedProof, JobError> {
-        let registered = &self.model().registered;
-        let params = &registered.opening();
-        let segments = registered.segments(input);
-        let mut answers = |positions: &QueryPositions| {
-            let no_args = vec![(); pipelines.len()];
-            run_in_parallel(pipelines, no_args, |pipeline, ()| {
-                pipeline.answer(input, positions)
-            })
-            .map(in_segment_order)
-        };
-        let exact_answers = |positions: &[usize]| answers(&QueryPositions::exact(positions));
-        match trees {
-            SharedTrees::Group { weights, values } => {
-                let mut oracles = GroupOracles::new(registered, segments);
-                for (span, (_, claims)) in self.group.spans().iter().zip(&spans) {
-                    let rows = job::weight_rows(
-                        &registered.descriptor,
-                        job::registered_span(segments, span),
-                    );
-                    let opens_tables = claims
-                        .reduced
-                        .iter()
-                        .any(|oracle| Some(oracle.root) == registered.tables);
-                    oracles.push_span(span.start, rows, opens_tables);
-                }
-                open_group(
-                    transcript,
-                    params,
-                    TreeLayout::Group(&oracles),
-                    spans,
-                    &[weights, values],
-                    answers,
-                )
-            }
-            SharedTrees::Joint { weights, values } => {
-                let layout = registered.tree_layout_for(segments);
-                open_all_joint(
-                    transcript,
-                    params,
-                    layout,
-                    spans,
-                    &[weights, values],
-                    exact_answers,
-                )
-            }
-            SharedTrees::None => open_all(transcript, params, spans, exact_answers),
-        }
     }
 }

@@ -1,32 +1,27 @@
-//! Runs several devices in parallel, each proving its assigned segments in order. Channels pass
-//! each segment's output to the device that has the next segment. Every segment is proved on a
-//! fork: its own Fiat-Shamir transcript, derived from the proof seed.
-
-mod earlier_formats;
+//! Runs several devices in parallel, each proving its assigned spans in order. Channels pass each
+//! span's output to the device that has the next span. Every span is proved on a fork: its own
+//! Fiat-Shamir transcript, derived from the proof seed.
 
 use super::device_memory::{DEVICE_MEMORY_DIVISOR, SpanNeeds, WORKING_MEMORY_FACTOR};
+use super::format::PipelineSettings;
 use super::phases::Phases;
 use super::stored_state::StoredState;
 use super::value_tree::ValueTreeRelay;
 use super::{GroupProver, HiddenState};
 use crate::job::{
-    self, Backend, CachedSegment, Committed, EarlyStart, Fork, JobError, LoadedModel, NextSpan,
-    Reduction, SegmentClaims, TreeSource,
+    self, Backend, CachedSegment, Committed, Fork, JobError, LoadedModel, NextSpan, Reduction,
+    SegmentClaims, TreeSource,
 };
 use crate::prover::aggregate::Segment;
 use crate::prover::commitment::{CommittedTree, RegisteredWords};
 use crate::prover::group_tree::QueryPositions;
 use crate::registration::code_shape;
-use obelysk_model::validate::MAX_RETAINED_CODEWORD_BYTES;
 use obelysk_model::weights::segment_shapes;
 use obelysk_protocol::circuit::{PublicInput, Segments};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
-use obelysk_protocol::verifier::aggregate::ForkSeeds;
-use obelysk_protocol::verifier::aggregate::{LazyStatement, next_start};
-use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::aggregate::{ForkSeeds, LazyStatement};
 use obelysk_protocol::verifier::opening::{OpeningProof, TreeOpening};
-
 use std::borrow::Cow;
 use std::ops::Range;
 use std::panic::resume_unwind;
@@ -36,7 +31,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 /// Memory budget for cached witnesses on a backend that uses host memory.
 const HOST_CACHE_BYTES: usize = 2 << 30;
 /// Name of the phase that recomputes evicted witnesses.
-pub(super) const RECOMMIT_PHASE: &str = "commit again";
+pub(crate) const RECOMMIT_PHASE: &str = "commit again";
 
 /// Returns the base memory budget for witnesses that a device caches until they are no longer
 /// needed. A witness that does not fit is recomputed from its input hidden state, so memory use
@@ -50,23 +45,22 @@ pub(crate) fn witness_cache_bytes<B: Backend>(backend: &B) -> usize {
 }
 
 /// One device and its assigned spans, which it processes in order.
-pub(super) struct Pipeline<'a, S: HashSuite, B: Backend> {
+pub(crate) struct Pipeline<'a, S: HashSuite, B: Backend> {
     pub backend: &'a B,
     pub model: &'a LoadedModel<S, B>,
     pub phases: Phases,
-    prover: &'a GroupProver<'a, S, B>,
+    pub prover: &'a GroupProver<'a, S, B>,
+    pub settings: PipelineSettings,
     /// The segments of the whole proof.
     layout: Segments,
     pub segments: Vec<AssignedSegment<B>>,
-    /// The root of the joint tree of values, once it is known.
-    pub joint_root: Option<Digest>,
     /// Number of spans from the end that were proved before the others.
-    moved_spans: usize,
+    pub moved_spans: usize,
 }
 
 /// The state of one span that is assigned to a device.
-pub(super) struct AssignedSegment<B: Backend> {
-    span: Range<usize>,
+pub(crate) struct AssignedSegment<B: Backend> {
+    pub span: Range<usize>,
     /// Size in bytes of the witness, without its codewords.
     witness_bytes: usize,
     /// The segment's input hidden state.
@@ -74,15 +68,15 @@ pub(super) struct AssignedSegment<B: Backend> {
     /// A handle to the device's backend that has the input state in device memory.
     backend_with_input: Option<B>,
     /// The committed witness, unless it was evicted.
-    cached: Option<CachedSegment<B>>,
+    pub cached: Option<CachedSegment<B>>,
     /// The Merkle tree, which is retained when the witness is evicted.
     tree: Option<CommittedTree<B>>,
-    /// The file of the segment's committed weights, retained for the queries of mode 2.
+    /// The file of the segment's committed weights, retained for the queries.
     weight_codewords: Option<RegisteredWords>,
 }
 
-/// A segment's result in mode 2, before the aggregated opening of all segments.
-pub(super) struct ReducedSegment<B: Backend> {
+/// A span's result before the opening of its group.
+pub(crate) struct ReducedSegment<B: Backend> {
     pub claims: SegmentClaims,
     /// The row step of the opening.
     pub rows: OpeningProof,
@@ -94,7 +88,7 @@ pub(super) struct ReducedSegment<B: Backend> {
 }
 
 /// Assigns spans to devices round-robin.
-pub(super) fn assign<B: Backend>(
+pub(crate) fn assign<B: Backend>(
     spans: &[Range<usize>],
     devices: usize,
 ) -> Vec<Vec<AssignedSegment<B>>> {
@@ -120,11 +114,10 @@ pub(super) fn assign<B: Backend>(
 }
 
 /// Creates one pipeline per device, for the spans that [`assign`] gave it.
-pub(super) fn create_pipelines<'a, S: HashSuite, B: Backend>(
+pub(crate) fn create_pipelines<'a, S: HashSuite, B: Backend>(
     prover: &'a GroupProver<'a, S, B>,
     layout: Segments,
     assigned: Vec<Vec<AssignedSegment<B>>>,
-    joint_root: Option<Digest>,
 ) -> Vec<Pipeline<'a, S, B>> {
     prover
         .devices
@@ -137,7 +130,7 @@ pub(super) fn create_pipelines<'a, S: HashSuite, B: Backend>(
             prover,
             layout,
             segments,
-            joint_root,
+            settings: prover.format.settings(),
             moved_spans: 0,
         })
         .collect()
@@ -201,7 +194,7 @@ pub(crate) fn in_segment_order<T>(per_device: Vec<Vec<T>>) -> Vec<T> {
 
 impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     /// Describes the span at `index` as the one that follows the running span.
-    fn next_span(&self, index: usize) -> Option<NextSpan> {
+    pub fn next_span(&self, index: usize) -> Option<NextSpan> {
         self.segments.get(index).map(|next| NextSpan {
             span: next.span.clone(),
             needs_witness: next.cached.is_none(),
@@ -221,13 +214,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         })
     }
 
-    /// Returns the device memory that is free or holds this model's weights. Only layer groups on
-    /// a GPU plan with it.
+    /// Returns the device memory that is free or holds this model's weights, if this device plans
+    /// with it. A CPU does not.
     fn available_bytes(&self) -> Option<usize> {
         let free = self
             .backend
             .free_memory()
-            .filter(|_| self.model.registered.is_grouped())?;
+            .filter(|_| self.settings.plans_memory)?;
         Some(free + self.model.cached_tile_bytes())
     }
 
@@ -258,7 +251,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
 
     /// Evicts other witnesses, and then weights, until the span at `index` fits. Returns the bytes
     /// that weights may now take.
-    fn make_room(&mut self, index: usize, input: &PublicInput) -> Option<usize> {
+    pub fn make_room(&mut self, index: usize, input: &PublicInput) -> Option<usize> {
         let needs = self.needs(index, input)?;
         // Earlier spans have one step less to go than later ones.
         for other in (0..index)
@@ -318,20 +311,17 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         Ok(state)
     }
 
-    /// Commits to the witnesses of this device's spans and returns their Merkle roots. With joint trees,
-    /// it adds their parts to `value_tree` instead.
+    /// Computes the witnesses of this device's spans, and adds them to the group's tree of values.
     pub fn commit(
         &mut self,
         input: &PublicInput,
         states: Vec<SegmentChannels<HiddenState<B>>>,
-        mut value_tree: Option<ValueTreeRelay<B>>,
+        mut value_tree: ValueTreeRelay<B>,
         on_output: &(dyn Fn(HiddenState<B>) + Sync),
-    ) -> Result<Vec<Digest>, JobError> {
+    ) -> Result<(), JobError> {
         // The next group waits for this group's output, so encoding is put off while the witnesses fit.
         // Devices that share a group wait for each other's parts, and cannot do that.
-        let may_defer = self.prover.devices.len() == 1 && self.model.registered.is_grouped();
-        let group_end = self.prover.group.segments().end;
-        let mut roots = Vec::new();
+        let may_defer = self.prover.devices.len() == 1;
         let mut encoded = 0;
         for (index, (previous, next)) in states.into_iter().enumerate() {
             let Ok(state) = previous.recv() else {
@@ -342,16 +332,8 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             } else if let Some(needs) = self.needs(index, input) {
                 self.restrict_weights(&needs);
             }
-            let ends_group = self.segments[index].span.end == group_end;
-            self.compute_witness(index, input, state, |output| {
-                if ends_group {
-                    on_output(output);
-                } else {
-                    // The receiver is gone only if its device has failed, and that device reports why.
-                    let _ = next.send(output);
-                }
-            })?;
-            self.release_products(index);
+            self.compute_witness(index, input, state, TreeSource::Shared, &next, on_output)?;
+            let ends_group = self.ends_group(index);
             // No witness may be evicted before it is encoded.
             if may_defer
                 && !ends_group
@@ -363,29 +345,30 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 continue;
             }
             let are_all_waiting = may_defer && ends_group && encoded == 0;
-            let is_tree_built = are_all_waiting
-                && value_tree
-                    .as_ref()
-                    .is_some_and(|tree| self.encode_all(tree));
-            for assigned in &self.segments[encoded..=index] {
-                if !is_tree_built && let Some(CachedSegment::Ready(committed)) = &assigned.cached {
-                    match &mut value_tree {
-                        Some(tree) => {
-                            let add_parts =
-                                || tree.add::<S>(self.backend, committed.committed_values());
-                            if !self.phases.time("commit", add_parts) {
-                                return Ok(roots);
-                            }
-                        }
-                        None => roots.push(committed.root()),
-                    }
+            let is_tree_built = are_all_waiting && self.encode_all(&value_tree);
+            for waiting in encoded..=index {
+                if !is_tree_built && !self.encode(waiting, &mut value_tree) {
+                    return Ok(());
                 }
-                (self.prover.progress)(assigned.span.len());
+                (self.prover.progress)(self.segments[waiting].span.len());
             }
             encoded = index + 1;
             self.evict_to_budget(index);
         }
-        Ok(roots)
+        Ok(())
+    }
+
+    fn ends_group(&self, index: usize) -> bool {
+        self.segments[index].span.end == self.prover.group.segments().end
+    }
+
+    /// Adds the witness at `index` to the tree. Returns `false` if another device has failed.
+    pub fn encode(&mut self, index: usize, tree: &mut ValueTreeRelay<B>) -> bool {
+        let Some(CachedSegment::Ready(committed)) = &self.segments[index].cached else {
+            return true;
+        };
+        let add_parts = || tree.add::<S>(self.backend, committed.committed_values());
+        self.phases.time("commit", add_parts)
     }
 
     /// Passes all witnesses to [`ValueTreeRelay::add_all`], and returns whether it built the tree.
@@ -401,14 +384,28 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         })
     }
 
-    /// Computes and caches the witness of the span at `index`.
-    fn compute_witness(
+    /// Computes and caches the witness of the span at `index`. Its output goes to `next`, or to
+    /// `on_output` if it ends the group.
+    pub fn compute_witness(
         &mut self,
         index: usize,
         input: &PublicInput,
         state: HiddenState<B>,
-        on_output: impl FnOnce(HiddenState<B>),
+        tree_source: TreeSource<B>,
+        next: &Sender<HiddenState<B>>,
+        on_output: &dyn Fn(HiddenState<B>),
     ) -> Result<(), JobError> {
+        let ends_group = self.ends_group(index);
+        let hand_on = |values, on_device: Option<_>| {
+            let on_device = on_device.map(Arc::new);
+            let output = HiddenState { values, on_device };
+            if ends_group {
+                on_output(output);
+            } else {
+                // The receiver is gone only if its device has failed, and that device reports why.
+                let _ = next.send(output);
+            }
+        };
         let next_span = self
             .next_span(index + 1)
             .or_else(|| self.next_group_span(true));
@@ -419,9 +416,6 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             .and_then(|state| self.backend.receiving(&state));
         let backend = assigned.backend_with_input.as_ref().unwrap_or(self.backend);
         let model = self.model;
-        let tree_source = TreeSource::New {
-            max_codeword_bytes: backend.own_memory().unwrap_or(MAX_RETAINED_CODEWORD_BYTES),
-        };
         let run_commit = || {
             job::commit_with_tree(
                 backend,
@@ -430,12 +424,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 assigned.span.clone(),
                 &assigned.input_state.values(),
                 tree_source,
-                |values, on_device| {
-                    on_output(HiddenState {
-                        values,
-                        on_device: on_device.map(Arc::new),
-                    })
-                },
+                hand_on,
             )
         };
         let committed = self.phases.time("commit", || {
@@ -450,6 +439,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 newest.input_state.share_with(&earlier.input_state);
             }
         }
+        self.release_products(index);
         Ok(())
     }
 
@@ -514,7 +504,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     /// It first drops codewords, which take most of the memory and are quick to re-encode, then
     /// compacts witnesses, and then evicts that segment. A device with dedicated memory evicts all
     /// witnesses before it drops any Merkle tree.
-    fn evict_to_budget(&mut self, newest: usize) {
+    pub fn evict_to_budget(&mut self, newest: usize) {
         let budget = self.cache_budget();
         let mut bytes = self.cached_bytes();
         for compact in [false, true] {
@@ -551,130 +541,143 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         }
     }
 
-    /// Proves each of this device's segments and reduces its claims, for one opening of all
-    /// segments.
-    pub fn reduce(
-        &mut self,
-        statement: &LazyStatement,
-        seed: &Seed,
-        starts: Vec<SegmentChannels<Seed>>,
-    ) -> Result<Vec<ReducedSegment<B>>, JobError> {
-        let backend = self.backend;
-        let model = self.model;
-        let mut reduced = Vec::new();
-        let mode = statement.mode;
-        // Folded rows pile up, and those of joint trees are long. The head needs the most working
-        // memory, so it goes first if the mode allows. A GPU makes room for it instead.
-        let mut order: Vec<usize> = (0..self.segments.len()).collect();
-        let may_reorder = self.joint_root.is_some() && mode != Mode::Sequential;
+    /// Returns the order in which this device proves its spans, if that order is free.
+    ///
+    /// Folded rows are long and pile up. The head needs the most working memory, so it goes first.
+    /// A GPU makes room for it instead.
+    pub fn head_first(&mut self) -> Vec<usize> {
         let has_head = self
             .segments
             .last()
             .is_some_and(|last| last.span.end == self.layout.count());
-        let moved = usize::from(has_head && may_reorder && self.available_bytes().is_none());
-        order.rotate_right(moved);
-        self.moved_spans = moved;
+        self.moved_spans = usize::from(has_head && self.available_bytes().is_none());
+        let mut order: Vec<usize> = (0..self.segments.len()).collect();
+        order.rotate_right(self.moved_spans);
+        order
+    }
+
+    /// Proves each of this device's spans, and reduces its claims for the group's opening.
+    /// `value_root` is the root of the group's values, to which the claims refer.
+    ///
+    /// Every fork starts from the seed, so no span waits for another. No span is verified here,
+    /// because the receiver of the group's piece verifies all of it.
+    pub fn reduce(
+        &mut self,
+        statement: &LazyStatement,
+        seed: &Seed,
+        value_root: Digest,
+    ) -> Result<Vec<ReducedSegment<B>>, JobError> {
+        let backend = self.backend;
+        let model = self.model;
+        let input = &statement.input;
+        let order = self.head_first();
+        let mut reduced = Vec::new();
         let mut next_started = None;
         for (step, &index) in order.iter().enumerate() {
-            let (previous, next) = &starts[index];
+            let next = order.get(step + 1).copied();
             // A span starts early only if it has room, but its witness may have been evicted since.
             let started = next_started
                 .take()
                 .filter(|_| self.segments[index].cached.is_some());
             if started.is_none() {
-                self.make_room(index, &statement.input);
+                self.make_room(index, input);
             }
-            let needs = self.needs(index, &statement.input);
-            let next_needs = order
-                .get(step + 1)
-                .and_then(|&next| self.needs(next, &statement.input));
-            let next_span = order.get(step + 1).and_then(|&next| self.next_span(next));
-            let (earlier, later) = self.segments.split_at_mut(index + 1);
-            let mut start_next = || {
-                if mode != Mode::Sequential
-                    && order.get(step + 1) == Some(&(index + 1))
-                    && let Some(CachedSegment::Ready(committed)) = &later[0].cached
-                    && let Some((needs, free)) = needs.as_ref().zip(backend.free_memory())
-                    && let Some(next_needs) = &next_needs
-                {
-                    let segment = later[0].span.start;
-                    let bytes = needs.spare_bytes(free).min(next_needs.spare_bytes(free));
-                    next_started = job::start_early(
-                        backend, model, statement, seed, segment, committed, bytes,
-                    );
-                }
-            };
-            let assigned = &mut earlier[index];
-            let span = assigned.span.clone();
-            let current = span.start;
-            let Some(start) = fork_start(
-                mode,
-                seed,
-                current - self.prover.group.segments().start,
-                previous,
-            ) else {
-                break;
-            };
-            let phases = &mut self.phases;
-            let prove_and_reduce = || -> Result<_, JobError> {
-                let mut committed =
-                    assigned.take_or_recompute(backend, model, &statement.input, phases)?;
-                if let Some(root) = self.joint_root {
-                    committed.set_joint_root(root);
-                }
-                let seeds = ForkSeeds::new(*seed).with_start(start);
-                let (claims, fork) = prove_claims(
-                    backend,
-                    model,
-                    statement,
-                    seeds,
-                    current,
-                    &committed,
-                    started,
-                    &mut start_next,
-                    phases,
-                )?;
-                let run_reduce = || job::reduce_in_fork(backend, model, &committed, fork);
-                let reduction = phases.time("open", run_reduce)?;
-                Ok((committed, claims, reduction))
-            };
-            let (mut committed, claims, reduction) = model.preparing(
-                backend,
-                &statement.input,
-                &span,
-                next_span,
-                prove_and_reduce,
-            )?;
-            let Reduction {
-                rows,
-                closing,
-                segment,
-                words: weight_codewords,
-            } = reduction;
-            let _ = next.send(next_start(mode, start, closing));
-            assigned.weight_codewords = weight_codewords;
-            committed.drop_columns();
-            // The folded rows take the place of the tiles, which are quick to lay out again for the
-            // queries. Those begin with the last span, which therefore retains its tiles.
-            let is_last = step + 1 == order.len();
-            if self.joint_root.is_some() && backend.own_memory().is_none() && !is_last {
-                model.evict_span(job::registered_span(self.layout, &span));
-            }
-            assigned.cached = Some(CachedSegment::Ready(committed));
-            self.evict_to_budget(index);
-            (self.prover.progress)(span.len());
-            reduced.push(ReducedSegment {
-                claims,
-                rows,
-                closing,
-                segment,
-            });
+            let needs = self.needs(index, input);
+            let next_needs = next.and_then(|next| self.needs(next, input));
+            let segment = self.segments[index].span.start;
+            let span = self.reduce_span(index, next, input, |committed, following, phases| {
+                let mut start_next = || {
+                    if let Some(following) = following
+                        && let Some(CachedSegment::Ready(witness)) = &following.cached
+                        && let Some((needs, free)) = needs.as_ref().zip(backend.free_memory())
+                        && let Some(next_needs) = &next_needs
+                    {
+                        let segment = following.span.start;
+                        let bytes = needs.spare_bytes(free).min(next_needs.spare_bytes(free));
+                        next_started = job::start_early(
+                            backend, model, statement, seed, segment, witness, bytes,
+                        );
+                    }
+                };
+                committed.set_joint_root(value_root);
+                let seeds = ForkSeeds::new(*seed);
+                phases.time("prove", || {
+                    job::prove_forked(
+                        backend,
+                        model,
+                        statement,
+                        seeds,
+                        segment,
+                        committed,
+                        started,
+                        &mut start_next,
+                    )
+                })
+            })?;
+            reduced.push(span);
         }
-        reduced.rotate_left(moved);
+        reduced.rotate_left(self.moved_spans);
         Ok(reduced)
     }
 
-    /// Opens the Merkle trees of this device's segments (mode 2). It starts with the last one proved,
+    /// Proves the claims of the span at `index` with `prove`, and reduces them to one folded row for
+    /// each oracle. The span at `next` is prepared meanwhile, and `prove` receives it if it follows
+    /// this one in the model.
+    pub fn reduce_span(
+        &mut self,
+        index: usize,
+        next: Option<usize>,
+        input: &PublicInput,
+        prove: impl FnOnce(
+            &mut Committed<B>,
+            Option<&AssignedSegment<B>>,
+            &mut Phases,
+        ) -> Result<(SegmentClaims, Fork<S>), JobError>,
+    ) -> Result<ReducedSegment<B>, JobError> {
+        let backend = self.backend;
+        let model = self.model;
+        let settings = self.settings;
+        let next_span = next.and_then(|next| self.next_span(next));
+        let (earlier, later) = self.segments.split_at_mut(index + 1);
+        let following = later.first().filter(|_| next == Some(index + 1));
+        let assigned = &mut earlier[index];
+        let span = assigned.span.clone();
+        let phases = &mut self.phases;
+        let prove_and_reduce = || -> Result<_, JobError> {
+            let mut committed =
+                assigned.take_or_recompute(backend, model, input, settings, phases)?;
+            let (claims, fork) = prove(&mut committed, following, phases)?;
+            let run_reduce = || job::reduce_in_fork(backend, model, &committed, fork);
+            let reduction = phases.time("open", run_reduce)?;
+            Ok((committed, claims, reduction))
+        };
+        let (mut committed, claims, reduction) =
+            model.preparing(backend, input, &span, next_span, prove_and_reduce)?;
+        let Reduction {
+            rows,
+            closing,
+            segment,
+            words: weight_codewords,
+        } = reduction;
+        assigned.weight_codewords = weight_codewords;
+        committed.drop_columns();
+        // The folded rows take the place of the tiles, which are quick to lay out again for the
+        // queries. Those begin with the last span, which therefore retains its tiles.
+        if settings.evicts_tiles && backend.own_memory().is_none() && next.is_some() {
+            model.evict_span(job::registered_span(self.layout, &span));
+        }
+        assigned.cached = Some(CachedSegment::Ready(committed));
+        self.evict_to_budget(index);
+        (self.prover.progress)(span.len());
+        Ok(ReducedSegment {
+            claims,
+            rows,
+            closing,
+            segment,
+        })
+    }
+
+    /// Opens the Merkle trees of this device's segments. It starts with the last one proved,
     /// because the most recently loaded data may still be cached.
     pub fn answer(
         &mut self,
@@ -700,8 +703,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             let assigned = &mut self.segments[index];
             let span = assigned.span.clone();
             let answer = || {
-                let committed =
-                    assigned.take_or_recompute(backend, model, input, &mut self.phases)?;
+                let committed = assigned.take_or_recompute(
+                    backend,
+                    model,
+                    input,
+                    self.settings,
+                    &mut self.phases,
+                )?;
                 let codewords = assigned.weight_codewords.as_ref();
                 job::answer_at(
                     backend,
@@ -714,7 +722,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             };
             trees.push(model.preparing(backend, input, &span, next_span, answer)?);
             // The next span's tiles can then take the same memory.
-            if self.joint_root.is_some()
+            if self.settings.evicts_tiles
                 && backend.own_memory().is_none()
                 && self.layout.first_pass(span.start) == span.start
             {
@@ -725,49 +733,6 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         trees.reverse();
         Ok(trees)
     }
-}
-
-/// Returns the digest from which a segment's fork starts. In mode 0 this waits for the previous
-/// segment, and returns `None` if that segment's device has failed.
-fn fork_start(
-    mode: Mode,
-    seed: &Seed,
-    offset_in_group: usize,
-    previous: &Receiver<Seed>,
-) -> Option<Seed> {
-    if mode == Mode::Sequential && offset_in_group > 0 {
-        previous.recv().ok()
-    } else {
-        Some(*seed)
-    }
-}
-
-/// Proves a segment's claims and returns them with the transcript fork in which to open them. CPU
-/// backends verify the claims first. A GPU would sit idle during that check, so its work is checked
-/// only when the whole proof is verified.
-fn prove_claims<S: HashSuite, B: Backend>(
-    backend: &B,
-    model: &LoadedModel<S, B>,
-    statement: &LazyStatement,
-    seeds: ForkSeeds,
-    segment: usize,
-    committed: &Committed<B>,
-    started: Option<EarlyStart<B>>,
-    start_next: &mut dyn FnMut(),
-    phases: &mut Phases,
-) -> Result<(SegmentClaims, Fork<S>), JobError> {
-    let (claims, mut fork) = phases.time("prove", || {
-        job::prove_forked(
-            backend, model, statement, seeds, segment, committed, started, start_next,
-        )
-    })?;
-    // The receiver of a group's piece verifies all of it, so no replay is needed here.
-    if backend.own_memory().is_none() && !model.registered.is_grouped() {
-        fork = phases.time("open", || {
-            job::replay_fork(model, statement, seeds, segment, committed, &claims)
-        })?;
-    }
-    Ok((claims, fork))
 }
 
 impl<B: Backend> AssignedSegment<B> {
@@ -787,7 +752,7 @@ impl<B: Backend> AssignedSegment<B> {
             + self.tree.as_ref().map_or(0, CommittedTree::bytes)
     }
 
-    /// Returns `true` if answering the queries of mode 2 recomputes anything from the weights.
+    /// Returns `true` if answering the queries recomputes anything from the weights.
     fn needs_weights_to_answer(&self) -> bool {
         let file = self.weight_codewords.as_ref();
         let has_codewords = file.is_some_and(|file| file.leaves(&[]).is_some());
@@ -806,22 +771,23 @@ impl<B: Backend> AssignedSegment<B> {
     }
 
     /// Takes the segment's committed witness from the cache, or recomputes it if it was evicted.
-    fn take_or_recompute<S: HashSuite>(
+    pub fn take_or_recompute<S: HashSuite>(
         &mut self,
         backend: &B,
         model: &LoadedModel<S, B>,
         input: &PublicInput,
+        settings: PipelineSettings,
         phases: &mut Phases,
     ) -> Result<Committed<B>, JobError> {
         if let Some(cached) = self.cached.take() {
             return cached.restore(backend);
         }
-        let tree_source = self.tree.take().map_or(
-            TreeSource::New {
-                max_codeword_bytes: MAX_RETAINED_CODEWORD_BYTES,
-            },
-            TreeSource::Existing,
-        );
+        let tree_source = match self.tree.take() {
+            Some(tree) => TreeSource::Existing(tree),
+            None => settings
+                .own_tree
+                .map_or(TreeSource::Shared, TreeSource::Own),
+        };
         let backend = self.backend_with_input.as_ref().unwrap_or(backend);
         phases.time(RECOMMIT_PHASE, || {
             job::commit_with_tree(

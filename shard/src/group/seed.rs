@@ -4,7 +4,6 @@ use crate::job::Backend;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{StatementView, absorb_roots, main_transcript};
-use obelysk_protocol::verifier::groups::{Group, group_fork};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::stretching::seed_grinding;
@@ -15,7 +14,7 @@ pub struct ProofSeed<S: HashSuite> {
     pub(crate) transcript: Transcript<S>,
     pub(crate) seed: Seed,
     pub(crate) nonce: u64,
-    roots: Vec<Digest>,
+    pub(super) roots: Vec<Digest>,
 }
 
 impl<S: HashSuite> ProofSeed<S> {
@@ -89,15 +88,6 @@ impl<S: HashSuite> ProofSeed<S> {
             roots: self.roots.clone(),
             seed_nonce: self.nonce,
             boundaries: Vec::new(),
-        }
-    }
-
-    /// Returns the transcript in which a group is opened. Earlier formats use the main transcript.
-    pub(crate) fn opening_transcript(&self, model: &Registered, group: &Group) -> Transcript<S> {
-        if model.is_grouped() {
-            group_fork(model, &self.seed, group.index())
-        } else {
-            self.transcript.clone()
         }
     }
 }

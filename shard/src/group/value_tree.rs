@@ -8,7 +8,6 @@ use crate::prover::commitment::CommittedValues;
 use crate::prover::group_tree::{GroupTree, pruned_levels};
 use crate::prover::joint_tree::{JointTree, JointTreeBuilder};
 use obelysk_protocol::transcript::HashSuite;
-use obelysk_protocol::verifier::registered::Registered;
 use std::sync::mpsc::{Receiver, channel};
 
 /// One span's part of every leaf.
@@ -104,35 +103,27 @@ impl<B: CommitKernels> ValueTreeBuilder<B> {
 }
 
 /// One device's access to the builder: the channels of its remaining segments.
-pub(super) struct ValueTreeRelay<B: CommitKernels> {
+pub(crate) struct ValueTreeRelay<B: CommitKernels> {
     channels: std::vec::IntoIter<SegmentChannels<ValueTreeBuilder<B>>>,
 }
 
 impl<B: CommitKernels> ValueTreeRelay<B> {
-    /// Creates the relay of every device, and the receiver that gets the builder after the last
-    /// segment. If the registration is not joint, there are no relays and nothing arrives.
+    /// Creates the relay of every device for a tree of `2^log_n` leaves, and the receiver that gets
+    /// the builder after the last segment.
     pub fn for_devices(
-        registered: &Registered,
+        log_n: u32,
         segments: usize,
         devices: usize,
-    ) -> (Vec<Option<Self>>, Receiver<ValueTreeBuilder<B>>) {
+    ) -> (Vec<Self>, Receiver<ValueTreeBuilder<B>>) {
         let (to_first, first) = channel();
         let (from_last, filled) = channel();
-        if !registered.is_joint() {
-            return ((0..devices).map(|_| None).collect(), filled);
-        }
-        let _ = to_first.send(ValueTreeBuilder::new(
-            registered.opening().log_n(),
-            segments,
-        ));
+        let _ = to_first.send(ValueTreeBuilder::new(log_n, segments));
         let mut channels = segment_channels(devices, segments);
         let last = segments - 1;
         channels[0][0].0 = first;
         channels[last % devices][last / devices].1 = from_last;
-        let relay = |channels: Vec<_>| {
-            Some(Self {
-                channels: channels.into_iter(),
-            })
+        let relay = |channels: Vec<_>| Self {
+            channels: channels.into_iter(),
         };
         (channels.into_iter().map(relay).collect(), filled)
     }

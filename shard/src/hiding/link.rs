@@ -3,14 +3,14 @@
 
 use super::pad_capacity::SPARE_PADS;
 use super::{HidingProver, OpenedOracles, random_rows};
-use crate::job::Backend;
-use crate::job::JobError;
+use crate::earlier_formats::hiding::trees_to_link;
+use crate::job::{Backend, JobError};
 use crate::prover::commitment::{Oracle, RegisteredOracle};
 use crate::prover::group_tree::{GroupTree, QueryPositions};
 use crate::prover::joint_tree::JointTreeBuilder;
 use crate::prover::masked::open_masked;
 use crate::prover::opening::{grind, open_oracle};
-use crate::registration::{RegisterError, code_shape, open_group_tree, open_weight_tree};
+use crate::registration::{RegisterError, code_shape, open_group_tree};
 use obelysk_protocol::field::{M31, QM31, eq_vector, mle_eval};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
@@ -48,10 +48,10 @@ pub fn link<S: HashSuite, B: Backend>(
     let pads: Vec<QM31> = random[1].chunks_exact(4).map(qm31_from_cells).collect();
     let mut random_commitment =
         new.commit_rows::<S>(backend.base(random.concat()), 1 + FRESH_ROWS, &key);
-    let mut joint_trees = Vec::new();
-    if new.registered.is_joint() {
-        joint_trees.extend(weight_trees(old)?);
-        joint_trees.extend(weight_trees(new)?);
+    let mut joint_trees = weight_trees(old)?
+        .zip(weight_trees(new)?)
+        .map(|(old, new)| old.into_iter().chain(new).collect::<Vec<_>>());
+    if let Some(joint_trees) = &mut joint_trees {
         let mut builder = JointTreeBuilder::new::<S>(code.log_n(), 1);
         builder.push(random_commitment.leaf_parts::<S>(backend));
         let fresh_tree = builder.finish_group();
@@ -128,7 +128,7 @@ pub fn link<S: HashSuite, B: Backend>(
             .map(|oracle| open_oracle(backend, &params, *oracle, positions))
             .collect()
     };
-    opening.oracles = if new.registered.is_joint() {
+    opening.oracles = if let Some(joint_trees) = joint_trees {
         let positions = &QueryPositions::for_group_trees(params.log_n(), &positions);
         let opened = OpenedOracles {
             registered: new.registered,
@@ -151,15 +151,18 @@ pub fn link<S: HashSuite, B: Backend>(
     Ok(bytes)
 }
 
-/// Opens the tree of weights of every group of a joint registration.
-fn weight_trees<B: Backend>(prover: &HidingProver<'_, B>) -> Result<Vec<GroupTree>, RegisterError> {
+/// Opens the tree of weights of every group. Returns `None` if the segments share no trees.
+fn weight_trees<B: Backend>(
+    prover: &HidingProver<'_, B>,
+) -> Result<Option<Vec<GroupTree>>, RegisterError> {
     let HidingProver {
         registered, dir, ..
     } = *prover;
     if !registered.is_grouped() {
-        return Ok(vec![GroupTree::prune(&open_weight_tree(registered, dir)?)]);
+        return trees_to_link(registered, dir);
     }
     (0..registered.groups().count())
         .map(|group| open_group_tree(registered, dir, group))
-        .collect()
+        .collect::<Result<_, _>>()
+        .map(Some)
 }

@@ -14,7 +14,6 @@ use obelysk_protocol::verifier::aggregate::{
 };
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::hiding::{self, PendingClaims};
-use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
 use obelysk_protocol::verifier::opening::OpeningParams;
 use obelysk_protocol::verifier::proof::read_segment;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
@@ -84,7 +83,7 @@ pub(super) fn check_model(registered: &Registered) -> Result<(), VerifyError> {
         // Hidden tokens need more pads than public tokens.
         let mut input = blank_input(descriptor, rows);
         input.ids.fill(HIDDEN_ID);
-        let statement = LazyStatement::new::<Blake2s>(&model, input, MODE_FORKED)?;
+        let statement = LazyStatement::new::<Blake2s>(&model, input, model.default_mode() as u8)?;
         for segment in distinct_segments(descriptor) {
             check_segment_fits(&model, &statement, segment, &zeros)?;
         }
@@ -146,7 +145,7 @@ fn check_segment_fits(
     let params = model.opening();
     let circuit = statement.circuit(model, segment)?;
     let seed = Seed([0; 32]);
-    let proof = read_segment(&mut Reader::new(zeros), &circuit, &params, Mode::Forked);
+    let proof = read_segment(&mut Reader::new(zeros), &circuit, &params, statement.mode);
     let proof = proof.map_err(|e| VerifyError::Malformed(e.to_string()))?;
     let limbs = model
         .descriptor

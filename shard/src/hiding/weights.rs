@@ -3,14 +3,15 @@
 //! weights.
 
 use super::{HidingProver, Secret, pad_capacity};
+use crate::earlier_formats::hiding::commit_separate_trees;
 use crate::job::Backend;
 use crate::kernels::Masks;
 use crate::prover::commitment::{ByteRows, RegisteredOracle};
 use crate::prover::group_tree::GroupTree;
 use crate::prover::joint_tree::{JointTree, JointTreeBuilder};
 use crate::registration::{
-    EncodeTask, OracleFile, RegisterError, WeightEncoder, check_provable, code_shape,
-    group_tree_path, oracle_path, weight_stack, weight_tree_path,
+    Codewords, EncodeTask, RegisterError, WeightEncoder, check_provable, code_shape,
+    group_tree_path, open_rows, rebuild_rows, weight_stack, weight_tree_path,
 };
 use obelysk_model::WeightSource;
 use obelysk_model::check::{Checker, check_segment_weights};
@@ -22,7 +23,6 @@ use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::groups::{Groups, GroupsError};
 use obelysk_protocol::verifier::hiding::check_supported;
-use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use std::ops::Range;
 use std::path::Path;
@@ -73,7 +73,7 @@ pub fn uncommitted_registration(
         manifest,
         epoch: None,
     };
-    check_supported(&registered, MODE_FORKED).map_err(RegisterError::Epoch)?;
+    check_supported(&registered, registered.default_mode() as u8).map_err(RegisterError::Epoch)?;
     if descriptor
         .int16()
         .is_some_and(Int16Model::has_public_biases)
@@ -139,34 +139,9 @@ pub fn commit_weights_with<S: HashSuite, E: WeightEncoder>(
     dir: &Path,
     progress: &dyn Fn(usize),
 ) -> Result<Vec<Option<Digest>>, E::Error> {
-    if registered.is_joint() {
-        return commit_joint::<S, E>(encoder, registered, model, secret, dir, progress);
+    if !registered.is_joint() {
+        return commit_separate_trees::<S, E>(encoder, registered, model, secret, dir, progress);
     }
-    let code = code_shape(&registered.descriptor);
-    let mut roots = Vec::new();
-    for segment in 0..segment_count(&registered.descriptor) {
-        let file = OracleFile {
-            path: &oracle_path(dir, segment),
-            segment,
-            stores_codewords: false,
-        };
-        let root = masked_rows(registered, model, secret, segment)?
-            .map(|rows| file.write::<S, E>(encoder, EncodeTask::new(rows, code)));
-        roots.push(root.transpose()?);
-        progress(segment + 1);
-    }
-    Ok(roots)
-}
-
-/// Like [`commit_weights_with`], with one tree over the salted leaves of each group.
-fn commit_joint<S: HashSuite, E: WeightEncoder>(
-    encoder: &E,
-    registered: &Registered,
-    model: &dyn WeightSource,
-    secret: &Key,
-    dir: &Path,
-    progress: &dyn Fn(usize),
-) -> Result<Vec<Option<Digest>>, E::Error> {
     let groups = registered.groups();
     let mut roots = Vec::new();
     let mut digests = Vec::new();
@@ -300,7 +275,7 @@ pub(super) fn masks(registered: &Registered, key: Key) -> Masks {
 }
 
 /// Returns a segment's weight rows with their masks, or `None` if the segment has no matrices.
-fn masked_rows(
+pub(crate) fn masked_rows(
     registered: &Registered,
     model: &dyn WeightSource,
     secret: &impl Secret,
@@ -332,15 +307,15 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         let Some((rows, root)) = self.masked_weight_rows(segment)?.zip(root) else {
             return Ok(None);
         };
-        let code = code_shape(&self.registered.descriptor);
-        let tree = if self.registered.is_joint() {
-            RegisteredOracle::in_joint_tree::<S>(self.backend, code, rows, &root)
-        } else {
-            let path = oracle_path(self.dir, segment);
-            RegisteredOracle::open::<S>(self.backend, code, rows, &path, &root)
-        };
-        tree.map(Some)
-            .map_err(|source| RegisterError::Oracle { segment, source })
+        open_rows::<S, B>(
+            self.backend,
+            rows,
+            self.registered,
+            self.dir,
+            segment,
+            &root,
+        )
+        .map(Some)
     }
 
     /// Rebuilds a segment's commitment file from untrusted weights. The file is written atomically,
@@ -368,28 +343,8 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
             check_segment_weights(descriptor, segment, &*self.model.segment(segment)?)?;
             self.masked_weight_rows(segment)
         };
-        let root = self.registered.roots.get(segment).copied().flatten();
-        let Some(rows) = checked_rows()? else {
-            return if root.is_none() {
-                Ok(())
-            } else {
-                Err(RegisterError::Weights { segment }.into())
-            };
-        };
-        let task = EncodeTask::new(rows, code_shape(descriptor));
-        if self.registered.is_joint() {
-            let digest = encoder.weight_parts::<S>(task)?.digest();
-            return if self.registered.segment_digest(segment) == Some(digest) {
-                Ok(())
-            } else {
-                Err(RegisterError::Weights { segment }.into())
-            };
-        }
-        let file = OracleFile {
-            path: &oracle_path(self.dir, segment),
-            segment,
-            stores_codewords: false,
-        };
-        file.rebuild::<S, E>(encoder, task, root)
+        let rows = checked_rows()?.unwrap_or_else(|| Vec::new().into());
+        let codewords = Codewords::Recomputed;
+        rebuild_rows::<S, E>(encoder, rows, self.registered, self.dir, codewords, segment)
     }
 }

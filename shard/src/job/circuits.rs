@@ -128,7 +128,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
 
 impl<B: Backend> Committed<B> {
     /// Returns the circuit that is proved: the retained one, or else the statement's.
-    pub(super) fn circuit<'a>(
+    pub(crate) fn circuit<'a>(
         &'a self,
         registered: &Registered,
         statement: &'a impl StatementView,

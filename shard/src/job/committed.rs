@@ -26,7 +26,7 @@ pub struct Committed<B: Backend> {
     pub(super) codeword_bytes: usize,
     pub(super) extra_column_bytes: usize,
     /// The segments of the registration whose weights it reads.
-    pub(super) weight_segments: Range<usize>,
+    pub(crate) weight_segments: Range<usize>,
     /// Whether the segment has claims on the model's committed function tables.
     pub(super) uses_function_tables: bool,
     /// The circuit from which the witness was computed, if the proof can reuse it.
@@ -62,7 +62,7 @@ impl<B: Backend> Committed<B> {
     }
 
     /// Returns the segments of the proof that the witness covers, given the first of them.
-    pub(super) fn span(&self, first: usize) -> Range<usize> {
+    pub(crate) fn span(&self, first: usize) -> Range<usize> {
         first..first + self.weight_segments.len()
     }
 

@@ -1,7 +1,7 @@
 //! Prepares a span's oracles (committed stacks of rows) for the aggregated opening of its group:
 //! runs the row sumchecks in the span's fork, and later answers the queries.
 
-use super::{Backend, Committed, Fork, JobError, LoadedModel, SegmentClaims};
+use super::{Backend, Committed, Fork, JobError, LoadedModel};
 use crate::codeword_cache::WeightSymbols;
 use crate::prover::aggregate::Segment;
 use crate::prover::aggregate::part::{SegmentPart, answer as answer_trees};
@@ -10,10 +10,6 @@ use crate::prover::group_tree::QueryPositions;
 use crate::prover::opening::{self, OpeningInput};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Transcript};
-use obelysk_protocol::verifier::aggregate::{
-    ForkSeeds, SegmentBoundaries, StatementView, input_for_span, oracle_claims, segment_fork,
-    verify_claims,
-};
 use obelysk_protocol::verifier::merkle::proof_nodes;
 use obelysk_protocol::verifier::opening::{
     Claim, OpeningError, OpeningProof, ReducedOracle, TreeOpening,
@@ -37,7 +33,6 @@ pub struct Reduction<B: Backend> {
 pub(crate) fn reduce_in_fork<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
-
     committed: &Committed<B>,
     fork: Fork<S>,
 ) -> Result<Reduction<B>, JobError> {
@@ -118,54 +113,14 @@ pub(crate) fn answer_at<S: HashSuite, B: Backend>(
     Ok(weights.into_iter().chain(other_openings).collect())
 }
 
-pub(super) fn opening_error(e: OpeningError) -> JobError {
+pub(crate) fn opening_error(e: OpeningError) -> JobError {
     JobError::Opening(e.to_string())
 }
 
-/// Rebuilds the segment's transcript fork by verifying its claims.
-pub(crate) fn replay_fork<S: HashSuite, B: Backend>(
-    model: &LoadedModel<S, B>,
-    statement: &impl StatementView,
-    seeds: ForkSeeds,
-    segment: usize,
-    committed: &Committed<B>,
-    claims: &SegmentClaims,
-) -> Result<Fork<S>, JobError> {
-    let ForkSeeds { seed, start, .. } = &seeds;
-    let _span = tracing::info_span!("open").entered();
-    let circuit = committed.circuit(&model.registered, statement, segment)?;
-    let boundary_values = SegmentBoundaries::default()
-        .with_incoming(&claims.boundaries.0)
-        .with_outgoing(&claims.boundaries.1);
-    let input = input_for_span::<S>(
-        &model.registered,
-        statement,
-        seed,
-        committed.span(segment),
-        &circuit,
-        boundary_values,
-    );
-    let mut transcript = segment_fork::<S>(start, statement, segment)
-        .with_stretching(model.registered.params().is_stretched);
-    let open_claims = verify_claims(&mut transcript, &input, &claims.proof)?;
-    let oracles = oracle_claims(
-        &model.registered,
-        input.circuit,
-        committed.weight_segments.start,
-        committed.root(),
-        open_claims,
-    );
-    Ok(Fork {
-        transcript,
-        oracle_claims: oracles,
-    })
-}
-
 /// Pairs the segment's oracles with their claims and runs `step` on them in the segment's fork.
-pub(super) fn with_opening_inputs<S: HashSuite, B: Backend, T>(
+pub(crate) fn with_opening_inputs<S: HashSuite, B: Backend, T>(
     backend: &B,
     model: &LoadedModel<S, B>,
-
     committed: &Committed<B>,
     Fork {
         mut transcript,

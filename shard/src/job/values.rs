@@ -3,11 +3,12 @@
 
 use super::run::{CpuWitness, SegmentRun};
 use super::{Backend, DeviceState, JobError, LoadedModel, SegmentTrace, narrow_to_i16};
+use crate::earlier_formats::int8_decoder;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::{LayerValues, NoWitness, WitnessBuffers};
 use crate::kernels::proof::ProofKernels;
 use crate::prover::commitment::RegisteredOracle;
-use crate::witness::{self, decoder, encoder};
+use crate::witness::{self, encoder};
 use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::{self, FeatureTrace, padded_rows};
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -190,22 +191,9 @@ pub(super) fn witness_columns(
             Ok(encoder::columns(d, circuit, witness_trace)?)
         }
         Descriptor::Decoder(d) => {
-            let input = input_state;
-            let witness_trace = match trace {
-                SegmentTrace::TokenEmbed(t) => decoder::Trace::Embed(t),
-                SegmentTrace::DecoderLayer(t) => decoder::Trace::Layer {
-                    spec: &d.layers[segment - 1],
-                    input,
-                    trace: t,
-                },
-                SegmentTrace::Head(t, targets) => decoder::Trace::Head {
-                    input,
-                    trace: t,
-                    targets,
-                },
-                _ => return Err(wrong_kind("an encoder")),
-            };
-            Ok(decoder::columns(d, circuit, witness_trace)?)
+            let witness_trace = int8_decoder::witness_trace(d, segment, input_state, trace)
+                .ok_or_else(|| wrong_kind("an encoder"))?;
+            Ok(int8_decoder::witness::columns(d, circuit, witness_trace)?)
         }
         Descriptor::Language(d) => {
             let normalised = if segment > d.layers.len() {

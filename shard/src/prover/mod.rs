@@ -4,7 +4,6 @@
 pub mod aggregate;
 pub mod blinder;
 pub mod commitment;
-mod earlier_formats;
 pub mod final_sumcheck;
 pub mod group_tree;
 pub mod joint_tree;

@@ -21,9 +21,9 @@ use obelysk_protocol::verifier::opening::{
     TreeOpening, absorb_statement, label,
 };
 
-pub use super::earlier_formats::prove;
 #[doc(hidden)]
 pub use crate::compat::prover_opening::*;
+pub use crate::earlier_formats::segment_opening::prove;
 
 /// One oracle to open.
 pub struct OpeningInput<'a, B: CommitKernels> {

@@ -12,19 +12,19 @@ use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::field::{M31, signed};
 
 /// The attention scores of one block of heads.
-pub(super) struct Scores<'a> {
+pub(crate) struct Scores<'a> {
     /// The values from which the index into the exponential table is derived, as
     /// `[key][head][query]`.
-    pub(super) values: &'a [i32],
+    pub(crate) values: &'a [i32],
     /// The softmax offsets lambda, as `[head][query]`.
-    pub(super) lambda: &'a [i32],
+    pub(crate) lambda: &'a [i32],
     /// The right shift g that is applied to each value.
-    pub(super) shift: u32,
+    pub(crate) shift: u32,
 }
 
 /// Transposes each block of `heads` heads from `[head][key][query]` to `[key][head][query]`, the
 /// order of the score rows.
-pub(super) fn transpose_by_key(values: &[i32], heads: usize, rows: usize) -> Vec<i32> {
+pub(crate) fn transpose_by_key(values: &[i32], heads: usize, rows: usize) -> Vec<i32> {
     let block = |values: &[i32]| {
         let offset = |k: usize| (k % heads * rows + k / heads) * rows;
         (0..heads * rows)
@@ -37,7 +37,7 @@ pub(super) fn transpose_by_key(values: &[i32], heads: usize, rows: usize) -> Vec
 impl Scores<'_> {
     /// Fills `{score}.*` and `{softmax}.*`. The attention mask comes from the circuit's `visible`
     /// list.
-    pub(super) fn fill(
+    pub(crate) fn fill(
         &self,
         builder: &mut ColumnBuilder<'_>,
         score: &str,

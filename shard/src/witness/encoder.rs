@@ -127,7 +127,7 @@ fn fill_layer(
 
 /// Returns the low bits that rounding drops from an accumulator of the attention output (the
 /// "mix").
-pub(super) fn mix_remainder(acc: i32) -> i64 {
+pub(crate) fn mix_remainder(acc: i32) -> i64 {
     (i64::from(acc) + (1 << (MIX_SHIFT - 1))) & ((1 << MIX_SHIFT) - 1)
 }
 

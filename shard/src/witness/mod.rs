@@ -4,13 +4,12 @@
 //! In a trace, the row index varies fastest and the channel index slowest, so the column of a block
 //! of channels is a contiguous slice.
 
-mod attention;
-pub mod decoder;
+pub(crate) mod attention;
 pub mod encoder;
 pub mod int16;
 mod multiplicity;
-mod norm;
-mod rounding;
+pub(crate) mod norm;
+pub(crate) mod rounding;
 mod short_block;
 mod table_rows;
 
@@ -20,6 +19,7 @@ use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::{M31, P, signed};
 use std::collections::BTreeMap;
 
+pub use crate::earlier_formats::int8_decoder::witness as decoder;
 pub use multiplicity::{centred, count};
 pub use short_block::shorten_columns;
 
@@ -55,8 +55,8 @@ pub enum WitnessError {
 
 /// Collects a segment's committed columns by name, followed by the rows of its sums (values such as
 /// matrix products, which are proved by sumcheck instead of being committed).
-struct ColumnBuilder<'a> {
-    circuit: &'a Circuit,
+pub(crate) struct ColumnBuilder<'a> {
+    pub(crate) circuit: &'a Circuit,
     /// The index in `columns` of each name.
     column_indices: BTreeMap<&'a str, usize>,
     columns: Vec<Vec<M31>>,
@@ -65,7 +65,7 @@ struct ColumnBuilder<'a> {
 }
 
 impl<'a> ColumnBuilder<'a> {
-    fn new(circuit: &'a Circuit) -> Self {
+    pub(crate) fn new(circuit: &'a Circuit) -> Self {
         let names = circuit
             .columns
             .iter()
@@ -82,7 +82,7 @@ impl<'a> ColumnBuilder<'a> {
 
     /// Sets a column. A name that the circuit does not have is a bug; it is ignored here, and
     /// `finish` then reports the unfilled column.
-    fn set(&mut self, name: &str, values: impl Iterator<Item = i64>) {
+    pub(crate) fn set(&mut self, name: &str, values: impl Iterator<Item = i64>) {
         self.set_elements(name, values.map(signed).collect());
     }
 
@@ -95,7 +95,7 @@ impl<'a> ColumnBuilder<'a> {
 
     /// Sets the blocks `{prefix}.0{suffix}`, `{prefix}.1{suffix}`, … from the `count` cells of a
     /// logical array.
-    fn fill(
+    pub(crate) fn fill(
         &mut self,
         prefix: &str,
         suffix: &str,
@@ -124,12 +124,23 @@ impl<'a> ColumnBuilder<'a> {
     }
 
     /// Like [`Self::fill`], with the values from a slice.
-    fn set_blocks<T: Copy + Into<i64> + Sync>(&mut self, prefix: &str, suffix: &str, values: &[T]) {
+    pub(crate) fn set_blocks<T: Copy + Into<i64> + Sync>(
+        &mut self,
+        prefix: &str,
+        suffix: &str,
+        values: &[T],
+    ) {
         self.fill(prefix, suffix, values.len(), |k| values[k].into());
     }
 
     /// Sets the per-row column `{name}.row.{column}`.
-    fn set_row(&mut self, name: &str, column: &str, rows: usize, value: impl Fn(usize) -> i64) {
+    pub(crate) fn set_row(
+        &mut self,
+        name: &str,
+        column: &str,
+        rows: usize,
+        value: impl Fn(usize) -> i64,
+    ) {
         self.set(&format!("{name}.row.{column}"), (0..rows).map(value));
     }
 
@@ -139,7 +150,7 @@ impl<'a> ColumnBuilder<'a> {
 
     /// Returns the columns, or an error if one other than a multiplicity column has the wrong
     /// length.
-    fn finish(self) -> Result<Vec<Vec<M31>>, WitnessError> {
+    pub(crate) fn finish(self) -> Result<Vec<Vec<M31>>, WitnessError> {
         if let Some(name) = self.mismatch {
             return Err(WitnessError::Column(name));
         }

@@ -22,19 +22,19 @@ fn split(v: i64, bits: u32) -> (i64, i64) {
 /// The intermediate values of a norm. The first four have one entry per row, the others one per
 /// cell.
 #[derive(Clone, Copy)]
-pub(super) struct NormValues<'a> {
+pub(crate) struct NormValues<'a> {
     /// The sum of squares S.
-    pub(super) sum_of_squares: &'a [u64],
+    pub(crate) sum_of_squares: &'a [u64],
     /// The shift that brings S into the range of the reciprocal square root table.
-    pub(super) sigma: &'a [u8],
+    pub(crate) sigma: &'a [u8],
     /// The index into that table.
-    pub(super) index: &'a [u32],
+    pub(crate) index: &'a [u32],
     /// The entry of that table.
-    pub(super) recip: &'a [i32],
+    pub(crate) recip: &'a [i32],
     /// The input, rescaled according to `sigma`.
-    pub(super) x_scaled: &'a [i32],
+    pub(crate) x_scaled: &'a [i32],
     /// The normalised output.
-    pub(super) u: &'a [i16],
+    pub(crate) u: &'a [i16],
 }
 
 /// Fills the LayerNorm named `name`; `dropped_bits` are the bits that rounding dropped before it.
@@ -73,7 +73,7 @@ pub(super) fn fill_layer_norm(
 }
 
 /// Fills the columns that all norms have in common, for an input `z` with `limbs` limbs.
-pub(super) fn fill(
+pub(crate) fn fill(
     builder: &mut ColumnBuilder<'_>,
     name: &str,
     z: &[i32],

@@ -6,7 +6,7 @@ use super::ColumnBuilder;
 /// Fills the columns of R1, where t is the accumulator divided by `2^shift` and rounded: `tau` is t
 /// wrapped to 16 bits, `s` flags an overflow, `c` is the saturation value, and `v` holds the
 /// remainder and the overflow bits.
-pub(super) fn fill_rounding(builder: &mut ColumnBuilder<'_>, name: &str, shift: u8, acc: &[i32]) {
+pub(crate) fn fill_rounding(builder: &mut ColumnBuilder<'_>, name: &str, shift: u8, acc: &[i32]) {
     let parts = |k: usize| {
         let biased = i64::from(acc[k]) + (1i64 << (shift - 1));
         let t = biased >> shift;
@@ -24,7 +24,7 @@ pub(super) fn fill_rounding(builder: &mut ColumnBuilder<'_>, name: &str, shift: 
 /// `low + 2^8 high` divided by `2^shift` and rounded, with remainder `r`. `d` pads `high` up to a
 /// multiple of `2^(shift - 8)`, and `h` is t minus that quotient. `top` holds the overflow bits, so
 /// `t = 2^16 top + tau`; `s` and `c` are as in R1.
-pub(super) fn fill_wide_rounding(
+pub(crate) fn fill_wide_rounding(
     builder: &mut ColumnBuilder<'_>,
     name: &str,
     shift: u8,

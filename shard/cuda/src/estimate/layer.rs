@@ -9,7 +9,6 @@ use obelysk_model::WeightSource;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Blake2s;
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::job::{JobError, LoadedModel};
 use obelysk_shard::local::prove_with_mode;
@@ -71,8 +70,8 @@ pub(super) fn prompt(descriptor: &Descriptor, first_token: u32, tokens: u32) -> 
     }
 }
 
-/// Proves `input` in mode 1. Calls `on_layer(true)` before each step of the first layer, whose
-/// passes follow the embedding, and `on_layer(false)` after it.
+/// Proves `input`. Calls `on_layer(true)` before each step of the first layer, whose passes follow
+/// the embedding, and `on_layer(false)` after it.
 ///
 /// # Errors
 /// [`JobError`] if the input cannot be proved. A device failure aborts the step instead; see
@@ -89,7 +88,8 @@ pub fn prove_around_layer<D: Device>(
             on_layer(done == 1);
         }
     };
-    prove_with_mode(backend, model, input, Mode::Forked, &progress).map(|_| ())
+    let mode = model.registered.default_mode();
+    prove_with_mode(backend, model, input, mode, &progress).map(|_| ())
 }
 
 /// Estimates the first layer of a decoder for a prompt of `tokens` tokens. The model is registered

@@ -9,13 +9,12 @@
 //! computed them.
 
 pub mod checks;
-mod earlier_formats;
 mod factored;
 pub mod join;
 pub mod part;
 pub mod rounds;
 
-pub use earlier_formats::{open_all, open_all_joint};
+pub use crate::earlier_formats::aggregate::{open_all, open_all_joint};
 
 use crate::kernels::CommitKernels;
 use crate::prover::group_tree::{GroupTree, QueryPositions};
@@ -66,7 +65,7 @@ pub fn open_group<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
 }
 
 /// Runs steps 2 to 4 and draws the queries. Also returns the backend that aggregates.
-fn run_until_queries<'a, S: HashSuite, B: CommitKernels>(
+pub(crate) fn run_until_queries<'a, S: HashSuite, B: CommitKernels>(
     transcript: Transcript<S>,
     params: &OpeningParams,
     segments: Vec<(&'a B, Segment<B>)>,

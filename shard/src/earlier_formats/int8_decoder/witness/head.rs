@@ -1,9 +1,9 @@
 //! Fills the columns of the int8 decoder's output head: the selected rows, their norm, the logits,
 //! and the gap between each logit and the largest.
 
-use super::super::ColumnBuilder;
-use super::super::rounding::fill_rounding;
 use super::{fill_limbs, fill_rms_norm};
+use crate::witness::ColumnBuilder;
+use crate::witness::rounding::fill_rounding;
 use obelysk_model::infer::decoder::HeadTrace;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::decoder::{ABSENT, GAP_LOG};

@@ -3,6 +3,7 @@
 //! The tree is the only stored commitment. Opened symbols are recomputed from the weights, so a
 //! segment needs no file of its own.
 
+use crate::job::{Backend, LoadedModel};
 use crate::kernels::LeafParts;
 use crate::prover::commitment::RegistrationError;
 use crate::prover::joint_tree::{JointTree, JointTreeBuilder};
@@ -54,6 +55,16 @@ pub fn open_weight_tree(registered: &Registered, dir: &Path) -> Result<JointTree
     let root = root.ok_or(tree_error(RegistrationError::Root))?;
     let log_n = code_shape(&registered.descriptor).log_n();
     JointTree::open(&weight_tree_path(dir), log_n, &root).map_err(tree_error)
+}
+
+impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
+    /// Opens the joint tree of the weights, whose file is in the model's folder.
+    ///
+    /// # Errors
+    /// As [`open_weight_tree`].
+    pub fn weight_tree(&self) -> Result<JointTree, RegisterError> {
+        open_weight_tree(&self.registered, &self.dir)
+    }
 }
 
 /// Commits the weights of all segments to one tree, and writes it into `dir`. `progress` is called

@@ -7,13 +7,13 @@
 //! contiguous, and has one contiguous block per member of a query group and set of key heads. A
 //! field `e` is the number of bits that rounding drops.
 
-use super::super::ColumnBuilder;
-use super::super::attention::{Scores, transpose_by_key};
-use super::super::encoder::mix_remainder;
-use super::super::norm::{self, NormValues};
-use super::super::rounding::fill_rounding;
 use super::fill_matrix_input;
 use crate::hidden_state::limb;
+use crate::witness::ColumnBuilder;
+use crate::witness::attention::{Scores, transpose_by_key};
+use crate::witness::encoder::mix_remainder;
+use crate::witness::norm::{self, NormValues};
+use crate::witness::rounding::fill_rounding;
 use obelysk_model::infer::decoder::{DecoderLayerTrace, RmsTrace, RotatedTrace};
 use obelysk_protocol::circuit::descriptor::{Decoder, DecoderLayer, Rotated, ScoreCap};
 use obelysk_protocol::circuit::exp_tables;

@@ -1,10 +1,10 @@
 //! Proves the opening of a single segment, as in modes 0 and 1 of proof format 2.
 
-use super::opening::{
+use crate::kernels::CommitKernels;
+use crate::prover::opening::{
     Folds, JointSumcheck, OpeningInput, draw_queries, fold_with_tail, grind_and_draw, joint_phase,
     open_layers, open_oracle, prove_rows,
 };
-use crate::kernels::CommitKernels;
 use obelysk_protocol::field::{QM31, ZERO, eq_vector};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
 use obelysk_protocol::verifier::opening::{

@@ -1,8 +1,8 @@
 //! Opens all segments of a proof of format 2 or 3, in the main transcript.
 
-use super::join::AggregateError;
-use super::{Segment, run_until_queries};
 use crate::kernels::CommitKernels;
+use crate::prover::aggregate::join::AggregateError;
+use crate::prover::aggregate::{Segment, run_until_queries};
 use crate::prover::joint_tree::JointTree;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{HashSuite, Transcript};

@@ -8,10 +8,10 @@
 mod attention;
 mod head;
 
-use super::norm::{self, NormValues};
-use super::rounding::{fill_rounding, fill_wide_rounding};
-use super::{ColumnBuilder, WitnessError, add_multiplicities};
 use crate::hidden_state::limb;
+use crate::witness::norm::{self, NormValues};
+use crate::witness::rounding::{fill_rounding, fill_wide_rounding};
+use crate::witness::{ColumnBuilder, WitnessError, add_multiplicities};
 use obelysk_model::infer::LinearTrace;
 use obelysk_model::infer::decoder::{
     AccumulatedTrace, BranchTrace, DecoderLayerTrace, HeadTrace, RmsTrace, TokenEmbedTrace,
