@@ -18,6 +18,7 @@ use obelysk_files::{Access, FileLock};
 use obelysk_model::WeightSource;
 use obelysk_protocol::field::{M31, P, signed};
 use obelysk_protocol::transcript::{Blake2s, HashSuite};
+use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::joint;
 use obelysk_protocol::verifier::registered::Registered;
 use std::collections::BTreeMap;
@@ -38,7 +39,7 @@ const WRITE_BYTES: usize = 256 << 10;
 
 /// The cached codewords of one model.
 pub struct CodewordCache<'a> {
-    registered: &'a Registered,
+    registration: Registration<'a>,
     code: CodeShape,
     folder: PathBuf,
 }
@@ -71,7 +72,7 @@ impl<'a> CodewordCache<'a> {
     pub fn new(registered: &'a Registered, dir: &Path) -> Option<Self> {
         let is_public = registered.epoch.is_none();
         (registered.is_grouped() && is_public && registered.suite() == Blake2s::ID).then(|| Self {
-            registered,
+            registration: registered.into(),
             code: code_shape(&registered.descriptor),
             folder: dir.join(FOLDER),
         })
@@ -86,7 +87,7 @@ impl<'a> CodewordCache<'a> {
     /// Returns the size of the full cache.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        let groups = 0..self.registered.groups().count();
+        let groups = 0..self.registration.groups().len();
         groups.map(|group| self.file_bytes(group)).sum()
     }
 
@@ -142,11 +143,11 @@ impl<'a> CodewordCache<'a> {
     }
 
     fn segments(&self, group: usize) -> Range<usize> {
-        self.registered.groups().ranges()[group].clone()
+        self.registration.groups()[group].segments()
     }
 
     fn rows(&self, segments: Range<usize>) -> usize {
-        weight_rows(&self.registered.descriptor, segments)
+        weight_rows(self.registration.descriptor(), segments)
             .iter()
             .sum()
     }
@@ -160,7 +161,7 @@ impl<'a> CodewordCache<'a> {
     }
 
     fn missing_groups(&self) -> impl Iterator<Item = usize> {
-        (0..self.registered.groups().count()).filter(|&group| {
+        (0..self.registration.groups().len()).filter(|&group| {
             !fs::metadata(self.path(group)).is_ok_and(|file| file.len() == self.file_bytes(group))
         })
     }
@@ -178,7 +179,7 @@ impl<'a> CodewordCache<'a> {
         let mut stripe = Vec::new();
         for segment in self.segments(group) {
             let weights = model.segment(segment).map_err(io::Error::other)?;
-            let stack = weight_stack(&self.registered.descriptor, &weights.matrices);
+            let stack = weight_stack(self.registration.descriptor(), &weights.matrices);
             let rows = self.rows(segment..segment + 1);
             if stack.bytes.len() != stack.digits * rows * row_len {
                 return Err(io::Error::other("the weights are not the registered ones"));
@@ -267,7 +268,7 @@ impl<'a> CodewordCache<'a> {
         tree: &GroupTree,
         positions: &QueryPositions,
     ) -> bool {
-        let params = self.registered.opening();
+        let params = self.registration.opening();
         let parts: Vec<_> = (symbols.segments.values())
             .map(|own| joint::parts::<Blake2s>(&params, own.len() / symbols.positions, own))
             .collect();

@@ -109,7 +109,7 @@ pub fn boundary(
     evaluate(any_model, tokens, None, segment, hidden, point)
 }
 
-fn evaluate(
+pub(crate) fn evaluate(
     any_model: &Descriptor,
     tokens: usize,
     short_block: Option<ShortBlock>,

@@ -45,14 +45,15 @@ use obelysk_protocol::circuit::{Circuit, LayerForm, PublicInput, segment_count};
 use obelysk_protocol::field::{FieldExpOps as _, M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
+use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    ForkSeeds, LazyStatement, SegmentBoundaries, StatementView, input_digest, input_for_segment,
-    segment_before, segment_fork,
+    ForkSeeds, LazyStatement, SegmentBoundaries, StatementView, segment_fork,
 };
+use obelysk_protocol::verifier::boundary::{input_for_span, segment_before};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::hiding::{
-    self, BatchedPads, PadsProof, shared_pads, with_mask_column,
+    self, BatchedPads, PadsProof, add_mask_column, shared_pads,
 };
 use obelysk_protocol::verifier::line as lines;
 use obelysk_protocol::verifier::opening::{
@@ -60,6 +61,7 @@ use obelysk_protocol::verifier::opening::{
 };
 use obelysk_protocol::verifier::proof::{Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::seed::input_digest;
 use obelysk_protocol::verifier::segment::ClaimsProof;
 use std::path::Path;
 
@@ -266,7 +268,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ) -> MaskedSegment<B> {
         let code = code_shape(&self.registered.descriptor);
         let mask_column = circuit.columns.len();
-        let circuit = with_mask_column(self.registered, circuit);
+        let circuit = add_mask_column(&self.registered.into(), circuit);
         let pads = random[1].chunks_exact(4).map(qm31_from_cells).collect();
         // The random rows go after the committed columns and before the rows of the sums, which are
         // uncommitted columns that the product sumcheck proves.
@@ -324,7 +326,10 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
             padded_boundary::<S>(registered, statement, seed, boundary, state, &mut pads)
         };
         (
-            masked_boundary(segment_before(registered, segment), &committed.input_state),
+            masked_boundary(
+                segment_before(&registered.into(), segment),
+                &committed.input_state,
+            ),
             masked_boundary(segment, &committed.output_state),
         )
     }
@@ -362,12 +367,12 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ) -> Result<Fork<T>, JobError> {
         let ForkSeeds { seed, start, .. } = &seeds;
         let backend = self.backend;
-        let registered = self.registered;
+        let registration = &Registration::from(self.registered);
         let pads = &committed.pads[..];
-        let circuit = statement.circuit(registered, segment)?;
+        let circuit = statement.circuit(self.registered, segment)?;
         let boundary_values = self.boundaries::<S>(statement, seed, segment, committed);
-        let padded_input = hiding::padded_input::<S>(
-            registered,
+        let padded_input = hiding::input_with_pads::<S>(
+            registration,
             statement,
             seed,
             segment,
@@ -379,7 +384,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         let first_private_pad = shared_pads(&padded_input) as usize;
         let fork = || {
             segment_fork::<S>(start, statement, segment)
-                .with_stretching(registered.params().is_stretched)
+                .with_stretching(registration.params().is_stretched)
         };
 
         // Prove the claims, masking every value sent with a pad.
@@ -400,11 +405,11 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
                     plane: oracle.plane(),
                 })
             });
-        let segment_input = input_for_segment::<S>(
-            registered,
+        let segment_input = input_for_span::<S>(
+            registration,
             statement,
             seed,
-            segment,
+            segment..segment + 1,
             &circuit,
             SegmentBoundaries::default()
                 .with_incoming(&boundary_values.0)
@@ -424,10 +429,10 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
 
         // Replay the claims as the verifier does, then run the row sumchecks.
         let mut transcript = fork();
-        let params = registered.opening();
-        let mut pending_claims = hiding::reduce_claims(
+        let params = registration.opening();
+        let mut pending_claims = hiding::reduce_padded_claims(
             &mut transcript,
-            registered,
+            registration,
             &padded_input,
             segment,
             committed.root(),
@@ -541,8 +546,9 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         mode: u8,
         job_key: &Key,
     ) -> Result<ProofKeys, VerifyError> {
-        let statement = LazyStatement::new::<S>(self.registered, input.clone(), mode)?;
-        let digest = input_digest::<S>(self.registered, &statement);
+        let registration = &Registration::from(self.registered);
+        let statement = LazyStatement::checked::<S>(registration, input.clone(), mode)?;
+        let digest = input_digest::<S>(registration, &statement);
         Ok(ProofKeys::from_job_key(job_key, &digest))
     }
 

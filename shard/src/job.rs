@@ -66,14 +66,15 @@ use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::{BuildError, PublicInput, Segments, segment_count};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Transcript};
+use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{
-    ForkSeeds, SegmentBoundaries, StatementView, input_for_span, oracle_claims, segment_fork,
-};
+use obelysk_protocol::verifier::aggregate::{ForkSeeds, SegmentBoundaries, StatementView};
+use obelysk_protocol::verifier::boundary::input_for_span;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::opening::OracleClaim;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
+use obelysk_protocol::verifier::span::{oracle_claims, segment_fork};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -217,6 +218,11 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
             prebuilt: Mutex::default(),
             suite,
         }
+    }
+
+    /// Returns the registration in the form on which proofs compute.
+    pub(crate) fn registration(&self) -> Registration<'_> {
+        Registration::from(&self.registered)
     }
 
     /// Opens the tree of a layer group's weights, whose file is in the model's folder.
@@ -621,19 +627,26 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
     start_next: &mut dyn FnMut(),
 ) -> Result<(SegmentClaims, Fork<S>), JobError> {
     let ForkSeeds { seed, start, .. } = &seeds;
+    let registration = &model.registration();
     let circuit = committed.circuit(&model.registered, statement, segment)?;
     let (boundaries, leaves) = started
         .map(|early| (early.boundaries, early.leaves))
         .unzip();
     let evaluate = || {
         let _span = tracing::info_span!("boundary").entered();
-        boundary::evaluate(
-            backend, model, statement, seed, segment, &circuit, committed,
+        boundary::evaluate::<S, B>(
+            backend,
+            registration,
+            statement,
+            seed,
+            segment,
+            &circuit,
+            committed,
         )
     };
     let BoundaryValues { before, after } = boundaries.map_or_else(evaluate, Ok)?;
     let input = input_for_span::<S>(
-        &model.registered,
+        registration,
         statement,
         seed,
         committed.span(segment),
@@ -643,7 +656,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
             .with_outgoing(&after),
     );
     let mut transcript = segment_fork::<S>(start, statement, segment)
-        .with_stretching(model.registered.params().is_stretched);
+        .with_stretching(registration.params().is_stretched);
     let grinder = BackendGrinder(backend);
     // If the backend supports it, fold the resident weights that will be opened later, instead of
     // copying them to the backend twice.
@@ -694,7 +707,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
         .lock()
         .unwrap_or_else(PoisonError::into_inner) = opening_point.zip(proved.partials);
     let oracles = oracle_claims(
-        &model.registered,
+        registration,
         &circuit,
         committed.weight_segments.start,
         committed.root(),

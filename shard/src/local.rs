@@ -4,7 +4,6 @@
 pub use crate::earlier_formats::modes::prove_with_mode;
 pub use crate::group::{Phases, ProverDevice};
 
-use crate::group::format::Format;
 use crate::group::{
     CommittedGroup, GroupProver, HiddenState, MaskedSteps, Masking, ProofSeed, SegmentChannels,
     in_segment_order, run_in_parallel, segment_channels,
@@ -12,8 +11,9 @@ use crate::group::{
 use crate::job::{Backend, JobError, LoadedModel};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
+use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView};
-use obelysk_protocol::verifier::groups::{Group, GroupProof, ProofLayout, assemble};
+use obelysk_protocol::verifier::groups::{Group, GroupProof, assemble};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::Registered;
@@ -82,7 +82,7 @@ pub(crate) fn prove_with_masking<S: HashSuite, B: Backend>(
 ) -> Result<(Proof, Phases), JobError> {
     // A segment's errors are redacted, so faults of the public statement are reported first.
     masking.check_model()?;
-    LazyStatement::new::<S>(masking.registered, input.clone(), mode)?;
+    LazyStatement::checked::<S>(&masking.registered.into(), input.clone(), mode)?;
     let provers = Provers::<S, B> {
         backend: masking.backend,
         registered: masking.registered,
@@ -112,10 +112,11 @@ fn prove_groups<S: HashSuite, B: Backend>(
     progress: &Progress<'_>,
 ) -> Result<(Proof, Phases), JobError> {
     let registered = provers.registered;
-    let segments = registered.segments(input).count();
-    let layout = ProofLayout::new(registered, input);
+    let registration = &Registration::from(registered);
+    let segments = registration.segments(input).count();
+    let layout = registration.layout(input.tokens());
     let groups = layout.groups();
-    let mut workers = Worker::divide(provers, groups);
+    let mut workers = Worker::divide(provers, registration, groups);
 
     let states = segment_channels(workers.len(), groups.len());
     let committing = counting("commit", segments, progress);
@@ -132,7 +133,7 @@ fn prove_groups<S: HashSuite, B: Backend>(
         output: output.to_vec(),
         ..input.clone()
     };
-    let statement = LazyStatement::new::<S>(registered, input, mode)?;
+    let statement = LazyStatement::checked::<S>(registration, input, mode)?;
     let mut roots = in_segment_order(roots).concat();
     roots.extend(provers.text_root);
     let seed = ProofSeed::<S>::draw(provers.backend, registered, &statement, &roots);
@@ -179,7 +180,7 @@ fn counting(
 struct Worker<'a, S: HashSuite, B: Backend> {
     devices: &'a [ProverDevice<'a, S, B>],
     masking: Option<&'a dyn MaskedSteps<S, B>>,
-    format: Format,
+    registration: &'a Registration<'a>,
     groups: Vec<&'a Group>,
     /// The groups that are committed and not yet proved.
     committed: VecDeque<CommittedGroup<B>>,
@@ -187,15 +188,18 @@ struct Worker<'a, S: HashSuite, B: Backend> {
 }
 
 impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
-    fn divide(provers: &Provers<'a, S, B>, groups: &'a [Group]) -> Vec<Self> {
+    fn divide(
+        provers: &Provers<'a, S, B>,
+        registration: &'a Registration<'a>,
+        groups: &'a [Group],
+    ) -> Vec<Self> {
         let devices = provers.devices;
-        let format = Format::of(provers.registered);
         let count = devices.len().clamp(1, groups.len());
         let first_device = |worker: usize| worker * devices.len() / count;
         let worker = |index: usize| Self {
             devices: &devices[first_device(index)..first_device(index + 1)],
             masking: provers.masking,
-            format,
+            registration,
             groups: groups.iter().skip(index).step_by(count).collect(),
             committed: VecDeque::new(),
             phases: Phases::default(),
@@ -213,7 +217,7 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
             .iter()
             .map(CommittedGroup::witness_bytes)
             .sum();
-        GroupProver::from_parts(self.devices, self.masking, self.format, group)
+        GroupProver::from_parts(self.devices, self.masking, self.registration.clone(), group)
             .with_reserved_bytes(waiting)
             .with_next_group(
                 self.groups

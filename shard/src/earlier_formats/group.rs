@@ -3,9 +3,9 @@
 use super::aggregate::{open_all, open_all_joint};
 use super::segment::OwnTree;
 use crate::group::device_memory::DEVICE_MEMORY_DIVISOR;
-use crate::group::format::PipelineSettings;
 use crate::group::opening::push_span;
 use crate::group::pipeline::Pipeline;
+use crate::group::settings::PipelineSettings;
 use crate::group::value_tree::{ValueTreeBuilder, ValueTreeRelay};
 use crate::group::{
     GroupProver, HiddenState, Phases, ProofSeed, SegmentChannels, SharedTrees, in_segment_order,
@@ -17,15 +17,8 @@ use crate::prover::joint_tree::JointTree;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::aggregate::LazyStatement;
+use obelysk_protocol::verifier::earlier_formats::EarlierFormat;
 use obelysk_protocol::verifier::groups::GroupProof;
-use obelysk_protocol::verifier::registered::Registered;
-
-/// The format of a registration without layer groups.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EarlierFormat {
-    SeparateTrees,
-    SingleTree,
-}
 
 /// The trees of a committed proof without layer groups.
 pub(crate) enum EarlierTrees {
@@ -69,53 +62,43 @@ impl EarlierTrees {
     }
 }
 
-impl EarlierFormat {
-    pub fn of(registered: &Registered) -> Self {
-        if registered.is_joint() {
-            Self::SingleTree
-        } else {
-            Self::SeparateTrees
-        }
+pub(crate) fn settings(format: &EarlierFormat) -> PipelineSettings {
+    PipelineSettings {
+        weights_divisor: DEVICE_MEMORY_DIVISOR,
+        plans_memory: false,
+        evicts_tiles: format.is_joint(),
+        own_tree: (!format.is_joint()).then_some(OwnTree::DEFAULT),
     }
+}
 
-    pub fn settings(self) -> PipelineSettings {
-        PipelineSettings {
-            weights_divisor: DEVICE_MEMORY_DIVISOR,
-            plans_memory: false,
-            evicts_tiles: self == Self::SingleTree,
-            own_tree: (self == Self::SeparateTrees).then_some(OwnTree::DEFAULT),
-        }
-    }
+/// Runs the segments on their devices, and builds their trees.
+pub(crate) fn commit<S: HashSuite, B: Backend>(
+    format: &EarlierFormat,
+    prover: &GroupProver<'_, S, B>,
+    pipelines: &mut [Pipeline<'_, S, B>],
+    input: &PublicInput,
+    states: Vec<Vec<SegmentChannels<HiddenState<B>>>>,
+    on_output: &(dyn Fn(HiddenState<B>) + Sync),
+) -> Result<(SharedTrees, Phases), JobError> {
+    let model = prover.model();
+    let is_single = format.is_joint();
+    // A missing file is reported before any work is done.
+    let weights = is_single.then(|| model.weight_tree()).transpose()?;
+    let log_n = model.registered.opening().log_n();
+    let (relays, filled) =
+        ValueTreeRelay::for_devices(log_n, prover.group.spans().len(), pipelines.len());
+    let args = states.into_iter().zip(relays).collect();
+    let roots = run_in_parallel(pipelines, args, |pipeline, (states, relay)| {
+        pipeline.commit_each(input, states, is_single.then_some(relay), on_output)
+    })?;
 
-    /// Runs the segments on their devices, and builds their trees.
-    pub fn commit<S: HashSuite, B: Backend>(
-        self,
-        prover: &GroupProver<'_, S, B>,
-        pipelines: &mut [Pipeline<'_, S, B>],
-        input: &PublicInput,
-        states: Vec<Vec<SegmentChannels<HiddenState<B>>>>,
-        on_output: &(dyn Fn(HiddenState<B>) + Sync),
-    ) -> Result<(SharedTrees, Phases), JobError> {
-        let model = prover.model();
-        // A missing file is reported before any work is done.
-        let is_single = self == Self::SingleTree;
-        let weights = is_single.then(|| model.weight_tree()).transpose()?;
-        let log_n = model.registered.opening().log_n();
-        let (relays, filled) =
-            ValueTreeRelay::for_devices(log_n, prover.group.spans().len(), pipelines.len());
-        let args = states.into_iter().zip(relays).collect();
-        let roots = run_in_parallel(pipelines, args, |pipeline, (states, relay)| {
-            pipeline.commit_each(input, states, is_single.then_some(relay), on_output)
-        })?;
-
-        let mut phases = Phases::default();
-        phases.merge_slowest(pipelines.iter().map(|pipeline| &pipeline.phases));
-        let single = weights.zip(filled.try_recv().ok());
-        let trees = phases.time("commit", || {
-            EarlierTrees::finish::<S, B>(prover.last_backend(), single, in_segment_order(roots))
-        });
-        Ok((trees, phases))
-    }
+    let mut phases = Phases::default();
+    phases.merge_slowest(pipelines.iter().map(|pipeline| &pipeline.phases));
+    let single = weights.zip(filled.try_recv().ok());
+    let trees = phases.time("commit", || {
+        EarlierTrees::finish::<S, B>(prover.last_backend(), single, in_segment_order(roots))
+    });
+    Ok((trees, phases))
 }
 
 /// Proves and opens the segments of an earlier format, or a layer group in mode 0.

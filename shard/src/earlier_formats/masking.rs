@@ -1,6 +1,6 @@
 //! Commits and proves hidden weights of an earlier format, as a single group.
 
-use super::group::{EarlierFormat, EarlierTrees};
+use super::group::EarlierTrees;
 use crate::group::masking::{MaskedSpan, OpeningPlan, push_fork};
 use crate::group::value_tree::{SpanParts, ValueTreeBuilder};
 use crate::group::{GroupProver, HiddenState, Masking, Phases, ProofSeed, SharedTrees};
@@ -11,39 +11,38 @@ use crate::registration::open_weight_tree;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::aggregate::{ForkSeeds, LazyStatement, next_start, read_proof};
+use obelysk_protocol::verifier::earlier_formats::EarlierFormat;
 use obelysk_protocol::verifier::groups::{GroupProof, assemble};
 
-impl EarlierFormat {
-    /// Commits to the witnesses of all segments, and builds their trees.
-    pub fn commit_masked<S: HashSuite, B: Backend>(
-        self,
-        masking: &Masking<'_, B>,
-        prover: &GroupProver<'_, S, B>,
-        input: &PublicInput,
-        input_state: &[i32],
-        on_output: &dyn Fn(HiddenState<B>),
-        phases: &mut Phases,
-    ) -> Result<(Vec<MaskedSpan<B>>, SharedTrees), JobError> {
-        let backend = masking.backend;
-        let log_n = masking.registered.opening().log_n();
-        let mut single = None;
-        if self == Self::SingleTree {
-            // A missing file is reported before any work is done.
-            let weights = open_weight_tree(masking.registered, masking.dir)?;
-            let values = ValueTreeBuilder::new(log_n, prover.group.segments().len());
-            single = Some((weights, values));
-        }
-        let mut roots = Vec::new();
-        let add = &mut |witness: &MaskedSegment<B>| match &mut single {
-            Some((_, values)) => {
-                values.push::<S>(backend, SpanParts::of::<S>(backend, &witness.values));
-            }
-            None => roots.push(witness.root()),
-        };
-        let masked = masking.commit_segments(prover, input, input_state, on_output, phases, add)?;
-        let finish = || EarlierTrees::finish::<S, B>(backend, single, roots);
-        Ok((masked, phases.time("commit", finish)))
+/// Commits to the witnesses of all segments, and builds their trees.
+pub(crate) fn commit<S: HashSuite, B: Backend>(
+    format: &EarlierFormat,
+    masking: &Masking<'_, B>,
+    prover: &GroupProver<'_, S, B>,
+    input: &PublicInput,
+    input_state: &[i32],
+    on_output: &dyn Fn(HiddenState<B>),
+    phases: &mut Phases,
+) -> Result<(Vec<MaskedSpan<B>>, SharedTrees), JobError> {
+    let backend = masking.backend;
+    let log_n = masking.registered.opening().log_n();
+    let mut single = None;
+    if format.is_joint() {
+        // A missing file is reported before any work is done.
+        let weights = open_weight_tree(masking.registered, masking.dir)?;
+        let values = ValueTreeBuilder::new(log_n, prover.group.segments().len());
+        single = Some((weights, values));
     }
+    let mut roots = Vec::new();
+    let add = &mut |witness: &MaskedSegment<B>| match &mut single {
+        Some((_, values)) => {
+            values.push::<S>(backend, SpanParts::of::<S>(backend, &witness.values));
+        }
+        None => roots.push(witness.root()),
+    };
+    let masked = masking.commit_segments(prover, input, input_state, on_output, phases, add)?;
+    let finish = || EarlierTrees::finish::<S, B>(backend, single, roots);
+    Ok((masked, phases.time("commit", finish)))
 }
 
 impl EarlierTrees {

@@ -4,7 +4,7 @@
 //! and other jobs share the GPU. The span comes first, then the group's weights, then its
 //! witnesses: recomputing a witness is quicker than uploading its weights again.
 
-use super::format::Format;
+use super::settings::PipelineSettings;
 use obelysk_protocol::verifier::registered::Registered;
 
 /// Divisor that gives a share of a device's dedicated memory. Cached witnesses and the working
@@ -21,7 +21,7 @@ const ENCODING_BYTES_PER_LEAF: usize = 448;
 /// Returns the most bytes of a model's weights that a device of this size should keep.
 #[must_use]
 pub fn weight_cache_bytes(device_bytes: usize, registered: &Registered) -> usize {
-    device_bytes / Format::of(registered).settings().weights_divisor
+    device_bytes / PipelineSettings::of(&registered.into()).weights_divisor
 }
 
 /// The device memory that the next step of a span needs.

@@ -35,9 +35,10 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         input: &PublicInput,
         state: HiddenState<B>,
     ) -> Result<HiddenState<B>, JobError> {
-        let model = self.devices.first().ok_or(JobError::Place)?.model;
-        let segments = model.registered.segments(input);
-        create_pipelines(self, segments, assign(self.group.spans(), 1))[0].forward(input, state)
+        create_pipelines(self, input, assign(self.group.spans(), 1))
+            .first_mut()
+            .ok_or(JobError::Place)?
+            .forward(input, state)
     }
 
     /// Waits for the group's input. Until it arrives, a GPU loads the weights that fit, so that
@@ -48,17 +49,14 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         previous: &Receiver<HiddenState<B>>,
     ) -> Result<HiddenState<B>, RecvError> {
         let mut received = Err(TryRecvError::Empty);
-        if let Some(device) = self.devices.first() {
-            let segments = device.model.registered.segments(input);
-            let assigned = assign(self.group.spans(), self.devices.len());
-            for mut pipeline in create_pipelines(self, segments, assigned) {
-                pipeline.preload(input, &mut || {
-                    if received.is_err() {
-                        received = previous.try_recv();
-                    }
-                    matches!(received, Err(TryRecvError::Empty))
-                });
-            }
+        let assigned = assign(self.group.spans(), self.devices.len());
+        for mut pipeline in create_pipelines(self, input, assigned) {
+            pipeline.preload(input, &mut || {
+                if received.is_err() {
+                    received = previous.try_recv();
+                }
+                matches!(received, Err(TryRecvError::Empty))
+            });
         }
         received.or_else(|_| previous.recv())
     }

@@ -4,13 +4,13 @@
 //! A fork leaves a few vectors of one row each to the opening. The weights are read again for the
 //! queries, so only one segment's weights are in memory at a time.
 
-use super::format::Format;
 use super::pipeline::RECOMMIT_PHASE;
 use super::value_tree::{SpanParts, ValueTreeBuilder};
 use super::{
     CommittedGroup, GroupProver, GroupTrees, HiddenState, Phases, ProofSeed, SharedTrees,
     witness_cache_bytes,
 };
+use crate::earlier_formats;
 use crate::hiding::{
     Fork, HidingProver, MaskedSegment, OpenedOracles, SegmentKeys, SegmentSecret, missing_key,
 };
@@ -25,8 +25,8 @@ use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{ForkSeeds, LazyStatement, absorb_closing, next_start};
-use obelysk_protocol::verifier::groups::{GroupProof, group_fork, verify_piece};
-use obelysk_protocol::verifier::hiding::check_supported;
+use obelysk_protocol::verifier::groups::{GroupProof, opening_fork};
+use obelysk_protocol::verifier::hiding::check_model;
 use obelysk_protocol::verifier::opening::{BatchedSegment, TreeOpening};
 use obelysk_protocol::verifier::registered::Registered;
 use std::collections::BTreeMap;
@@ -176,7 +176,7 @@ impl<'a, B: Backend> Masking<'a, B> {
     /// Rejects a model whose weights are not hidden. Without an epoch the rows have no random tails,
     /// so the opened symbols would reveal the pads.
     pub(crate) fn check_model(&self) -> Result<(), VerifyError> {
-        check_supported(self.registered, self.registered.default_mode() as u8)?;
+        check_model(&self.registered.into())?;
         if self.registered.epoch.is_some() {
             return Ok(());
         }
@@ -224,7 +224,7 @@ impl<'a, B: Backend> Masking<'a, B> {
         add_to_tree: &mut dyn FnMut(&MaskedSegment<B>),
     ) -> Result<Vec<MaskedSpan<B>>, JobError> {
         let segments = prover.group.segments();
-        let code = code_shape(&self.registered.descriptor);
+        let code = code_shape(prover.registration.descriptor());
         let cache_bytes = prover
             .cache_bytes
             .unwrap_or_else(|| witness_cache_bytes(self.backend));
@@ -236,7 +236,7 @@ impl<'a, B: Backend> Masking<'a, B> {
                 self.commit_segment::<S>(input, segment, &state)
             })?;
             // The head's output is the hidden text, which must not travel like a state.
-            let is_head = segment + 1 == self.registered.segments(input).count();
+            let is_head = segment + 1 == prover.registration.segments(input).count();
             let output = if is_head { &[] } else { witness.output_state() };
             let input_state = std::mem::replace(&mut state, output.to_vec());
             if segment + 1 == segments.end {
@@ -268,7 +268,7 @@ impl<'a, B: Backend> Masking<'a, B> {
         let backend = self.backend;
         // A missing file is reported before any work is done.
         let weights = open_group_tree(self.registered, self.dir, prover.group.index())?;
-        let log_n = self.registered.opening().log_n();
+        let log_n = prover.registration.opening().log_n();
         let mut builder = ValueTreeBuilder::new(log_n, prover.group.segments().len());
         let add = &mut |witness: &MaskedSegment<B>| {
             builder.push::<S>(backend, SpanParts::of::<S>(backend, &witness.values));
@@ -288,20 +288,22 @@ impl<'a, B: Backend> Masking<'a, B> {
         trees: GroupTrees,
         phases: &mut Phases,
     ) -> Result<GroupProof, JobError> {
-        let registered = self.registered;
+        let registration = &prover.registration;
         let group = prover.group;
-        let log_n = registered.opening().log_n();
+        let log_n = registration.opening().log_n();
         let root = trees.values.root();
         let trees = [trees.weights, trees.values];
         let plan = OpeningPlan {
-            transcript: group_fork(registered, seed, group.index()),
+            transcript: opening_fork(registration, seed, group.index()),
             value_root: Some(root),
             positions: &|queried| QueryPositions::for_group_trees(log_n, queried),
             add_paths: &|opened| opened.in_group_trees::<S>(&trees),
         };
         let proof = self.open_together(prover, statement, seed, masked, plan, phases)?;
         self.check(phases, &|| {
-            verify_piece::<S>(registered, statement, seed, group, root, &proof.write()).map(drop)
+            group
+                .verify_piece::<S>(registration, statement, seed, root, &proof.write())
+                .map(drop)
         })?;
         Ok(proof)
     }
@@ -421,13 +423,17 @@ impl<S: HashSuite, B: Backend> MaskedSteps<S, B> for Masking<'_, B> {
     ) -> Result<CommittedGroup<B>, JobError> {
         self.check_model()?;
         let mut phases = Phases::default();
-        let (masked, trees) = match prover.format {
-            Format::Groups => {
-                self.commit_group(prover, input, input_state, on_output, &mut phases)?
-            }
-            Format::Earlier(format) => {
-                format.commit_masked(self, prover, input, input_state, on_output, &mut phases)?
-            }
+        let (masked, trees) = match prover.registration.earlier_format() {
+            None => self.commit_group(prover, input, input_state, on_output, &mut phases)?,
+            Some(format) => earlier_formats::masking::commit(
+                format,
+                self,
+                prover,
+                input,
+                input_state,
+                on_output,
+                &mut phases,
+            )?,
         };
         Ok(CommittedGroup {
             masked,

@@ -9,13 +9,13 @@
 //! format, as a single group, but each step hands it to the module `earlier_formats` at once.
 
 pub(crate) mod device_memory;
-pub(crate) mod format;
 mod handover;
 pub(crate) mod masking;
 pub(crate) mod opening;
 mod phases;
 pub(crate) mod pipeline;
 mod seed;
+pub(crate) mod settings;
 mod stored_state;
 pub(crate) mod value_tree;
 
@@ -32,10 +32,10 @@ use crate::earlier_formats;
 use crate::hidden_state;
 use crate::job::{Backend, DeviceState, JobError, LoadedModel};
 use crate::prover::group_tree::GroupTree;
-use format::Format;
 use masking::MaskedSpan;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::groups::{Group, GroupProof};
 use obelysk_protocol::verifier::mode::Mode;
@@ -155,7 +155,7 @@ pub struct GroupProver<'a, S: HashSuite, B: Backend> {
     /// Empty with a masking, which has its own device.
     pub(crate) devices: &'a [ProverDevice<'a, S, B>],
     masking: Option<&'a dyn MaskedSteps<S, B>>,
-    format: Format,
+    pub(crate) registration: Registration<'a>,
     pub(crate) group: &'a Group,
     next_group: Option<&'a Group>,
     cache_bytes: Option<usize>,
@@ -170,28 +170,27 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
     /// [`JobError::Place`] if there is no device.
     pub fn new(devices: &'a [ProverDevice<'a, S, B>], group: &'a Group) -> Result<Self, JobError> {
         let model = devices.first().ok_or(JobError::Place)?.model;
-        let format = Format::of(&model.registered);
-        Ok(Self::from_parts(devices, None, format, group))
+        Ok(Self::from_parts(devices, None, model.registration(), group))
     }
 
     /// Creates the prover for hidden weights. The masking needs the keys of the group's segments.
     /// [`Self::prove`] then verifies its result, and withholds an invalid one.
     #[must_use]
     pub fn masked(masking: &'a Masking<'a, B>, group: &'a Group) -> Self {
-        Self::from_parts(&[], Some(masking), Format::of(masking.registered), group)
+        Self::from_parts(&[], Some(masking), masking.registered.into(), group)
     }
 
     /// Creates the prover from either devices or a masking.
     pub(crate) fn from_parts(
         devices: &'a [ProverDevice<'a, S, B>],
         masking: Option<&'a dyn MaskedSteps<S, B>>,
-        format: Format,
+        registration: Registration<'a>,
         group: &'a Group,
     ) -> Self {
         Self {
             devices,
             masking,
-            format,
+            registration,
             group,
             next_group: None,
             cache_bytes: None,
@@ -244,32 +243,36 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         if let Some(masking) = self.masking {
             return masking.commit(self, input, input_state.values(), on_output);
         }
-        let registered = &self.model().registered;
-        let segments = registered.segments(input);
         let spans = self.group.spans();
         let devices = self.devices.len();
         let mut states = segment_channels(devices, spans.len());
         let (to_first, first) = channel();
         let _ = to_first.send(input_state);
         states[0][0].0 = first;
-        let mut pipelines = create_pipelines(self, segments, pipeline::assign(spans, devices));
+        let mut pipelines = create_pipelines(self, input, pipeline::assign(spans, devices));
 
-        let (trees, phases) = match self.format {
-            Format::Groups => self.commit_spans(&mut pipelines, input, states, on_output)?,
-            Format::Earlier(format) => {
-                format.commit(self, &mut pipelines, input, states, on_output)?
-            }
+        let (trees, phases) = match self.registration.earlier_format() {
+            None => self.commit_spans(&mut pipelines, input, states, on_output)?,
+            Some(format) => earlier_formats::group::commit(
+                format,
+                self,
+                &mut pipelines,
+                input,
+                states,
+                on_output,
+            )?,
         };
 
         let assigned: Vec<_> = pipelines
             .into_iter()
             .map(|pipeline| pipeline.segments)
             .collect();
-        let descriptor = &registered.descriptor;
+        let descriptor = self.registration.descriptor();
+        let head = self.registration.segments(input).count() - 1;
         // The output of an int16 decoder is its token lists, which the caller supplies.
         let output = (assigned.iter().flatten())
             .filter(|_| descriptor.int16().is_none())
-            .find_map(|span| span.state_before(segments.count() - 1))
+            .find_map(|span| span.state_before(head))
             .map(|state| hidden_state::output(descriptor, input, &state));
         Ok(CommittedGroup {
             assigned,
@@ -288,7 +291,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
     ) -> Result<(SharedTrees, Phases), JobError> {
         // A missing file is reported before any work is done.
         let weights = self.model().group_tree(self.group.index())?;
-        let log_n = self.model().registered.opening().log_n();
+        let log_n = self.registration.opening().log_n();
         let (relays, filled) =
             ValueTreeRelay::for_devices(log_n, self.group.spans().len(), self.devices.len());
         let args = states.into_iter().zip(relays).collect();
@@ -330,8 +333,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         if assigned.len() != self.devices.len() {
             return Err(JobError::Place);
         }
-        let segments = self.model().registered.segments(&statement.input);
-        let pipelines = &mut create_pipelines(self, segments, assigned);
+        let pipelines = &mut create_pipelines(self, &statement.input, assigned);
         let mut proving = Phases::default();
         let proof = match &trees {
             SharedTrees::Group(trees) if statement.mode != Mode::Sequential => {

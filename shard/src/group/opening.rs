@@ -13,7 +13,7 @@ use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::aggregate::absorb_closing;
-use obelysk_protocol::verifier::groups::{GroupProof, group_fork};
+use obelysk_protocol::verifier::groups::{GroupProof, opening_fork};
 use obelysk_protocol::verifier::joint::{GroupOracles, TreeLayout};
 use obelysk_protocol::verifier::opening::{CombinedProof, OpeningProof, TreeOpening};
 use obelysk_protocol::verifier::proof::SegmentProof;
@@ -44,9 +44,9 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
         reduced: Vec<Vec<ReducedSegment<B>>>,
         phases: &mut Phases,
     ) -> Result<GroupProof, JobError> {
-        let registered = &self.model().registered;
-        let segments = registered.segments(input);
-        let fork = group_fork(registered, seed, self.group.index());
+        let registration = &self.registration;
+        let segments = registration.segments(input);
+        let fork = opening_fork(registration, seed, self.group.index());
         self.open_with(
             pipelines,
             input,
@@ -54,19 +54,26 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
             reduced,
             phases,
             |fork, spans, answers| {
-                let mut oracles = GroupOracles::new(registered, segments);
+                let mut oracles = GroupOracles::of(registration, segments);
                 for (span, (_, claims)) in self.group.spans().iter().zip(&spans) {
                     let weights = job::registered_span(segments, span);
-                    let rows = job::weight_rows(&registered.descriptor, weights);
+                    let rows = job::weight_rows(registration.descriptor(), weights);
                     let opens_tables = claims
                         .reduced
                         .iter()
-                        .any(|oracle| Some(oracle.root) == registered.tables);
+                        .any(|oracle| Some(oracle.root) == registration.tables());
                     oracles.push_span(span.start, rows, opens_tables);
                 }
                 let layout = TreeLayout::Group(&oracles);
                 let trees = [&trees.weights, &trees.values];
-                open_group(fork, &registered.opening(), layout, spans, &trees, answers)
+                open_group(
+                    fork,
+                    &registration.opening(),
+                    layout,
+                    spans,
+                    &trees,
+                    answers,
+                )
             },
         )
     }

@@ -3,8 +3,8 @@
 //! Fiat-Shamir transcript, derived from the proof seed.
 
 use super::device_memory::{DEVICE_MEMORY_DIVISOR, SpanNeeds, WORKING_MEMORY_FACTOR};
-use super::format::PipelineSettings;
 use super::phases::Phases;
+use super::settings::PipelineSettings;
 use super::stored_state::StoredState;
 use super::value_tree::ValueTreeRelay;
 use super::{GroupProver, HiddenState};
@@ -116,7 +116,7 @@ pub(crate) fn assign<B: Backend>(
 /// Creates one pipeline per device, for the spans that [`assign`] gave it.
 pub(crate) fn create_pipelines<'a, S: HashSuite, B: Backend>(
     prover: &'a GroupProver<'a, S, B>,
-    layout: Segments,
+    input: &PublicInput,
     assigned: Vec<Vec<AssignedSegment<B>>>,
 ) -> Vec<Pipeline<'a, S, B>> {
     prover
@@ -128,9 +128,9 @@ pub(crate) fn create_pipelines<'a, S: HashSuite, B: Backend>(
             model: device.model,
             phases: Phases::default(),
             prover,
-            layout,
+            layout: prover.registration.segments(input),
             segments,
-            settings: prover.format.settings(),
+            settings: PipelineSettings::of(&prover.registration),
             moved_spans: 0,
         })
         .collect()
@@ -240,7 +240,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         Some(SpanNeeds {
             witness_bytes: assigned.witness_bytes,
             has_witness: assigned.cached.is_some(),
-            log_n: self.model.registered.opening().log_n(),
+            log_n: self.prover.registration.opening().log_n(),
             weight_bytes: weight_bytes.min(self.model.tile_limit()),
         })
     }
@@ -377,7 +377,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             Some(CachedSegment::Ready(committed)) => Some(committed.rows()),
             _ => None,
         });
-        let code = code_shape(&self.model.registered.descriptor);
+        let code = code_shape(self.prover.registration.descriptor());
         rows.collect::<Option<Vec<_>>>().is_some_and(|rows| {
             self.phases
                 .time("commit", || tree.add_all::<S>(self.backend, &rows, code))
@@ -475,7 +475,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             // Few of a long text's witnesses would fit, and each pass needs the memory itself.
             return base_budget / self.layout.passes();
         };
-        let descriptor = &self.model.registered.descriptor;
+        let descriptor = self.prover.registration.descriptor();
         let segments = self
             .segments
             .iter()

@@ -20,9 +20,10 @@ use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Transcript};
+use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::groups::{Groups, GroupsError};
-use obelysk_protocol::verifier::hiding::check_supported;
+use obelysk_protocol::verifier::hiding::check_model;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use std::ops::Range;
 use std::path::Path;
@@ -73,7 +74,7 @@ pub fn uncommitted_registration(
         manifest,
         epoch: None,
     };
-    check_supported(&registered, registered.default_mode() as u8).map_err(RegisterError::Epoch)?;
+    check_model(&Registration::from(&registered)).map_err(RegisterError::Epoch)?;
     if descriptor
         .int16()
         .is_some_and(Int16Model::has_public_biases)
@@ -303,7 +304,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         &self,
         segment: usize,
     ) -> Result<Option<RegisteredOracle<B>>, RegisterError> {
-        let root = self.registered.roots.get(segment).copied().flatten();
+        let root = Registration::from(self.registered).weight_root(segment);
         let Some((rows, root)) = self.masked_weight_rows(segment)?.zip(root) else {
             return Ok(None);
         };

@@ -4,14 +4,16 @@
 //! evaluates the witness columns that hold the same states. The circuit's relations say which
 //! columns those are, for every kind of model and segment.
 
-use super::{Backend, Committed, LoadedModel};
+use super::{Backend, Committed};
 use crate::hidden_state;
 use crate::kernels::proof::{ProofKernels, Sum};
 use obelysk_protocol::circuit::segment::{Circuit, Coord, Value};
 use obelysk_protocol::field::{QM31, ZERO, signed};
 use obelysk_protocol::transcript::{HashSuite, Seed};
+use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{StatementView, boundary_point};
+use obelysk_protocol::verifier::aggregate::StatementView;
+use obelysk_protocol::verifier::boundary::boundary_point;
 use obelysk_protocol::verifier::points::Points;
 use std::collections::BTreeMap;
 
@@ -27,21 +29,22 @@ pub(super) struct BoundaryValues {
 /// [`VerifyError`] if the circuit does not tie its columns to the boundaries.
 pub(super) fn evaluate<S: HashSuite, B: Backend>(
     backend: &B,
-    model: &LoadedModel<S, B>,
+    registration: &Registration<'_>,
     statement: &impl StatementView,
     seed: &Seed,
     segment: usize,
     circuit: &Circuit,
     committed: &Committed<B>,
 ) -> Result<BoundaryValues, VerifyError> {
-    let descriptor = &model.registered.descriptor;
+    let descriptor = registration.descriptor();
     let tokens = statement.input().tokens();
-    let point = |index| boundary_point::<S>(seed, statement, &model.registered, index);
+    let point = |index| boundary_point::<S>(seed, statement, registration, index);
     let previous = segment.checked_sub(1);
     let last = committed.span(segment).end - 1;
     if let Some(input_state) = &committed.input_state {
+        let short_block = registration.short_block(tokens);
         let of_state = |index, state: &[i32]| {
-            hidden_state::proved_boundary(&model.registered, tokens, index, state, &point(index))
+            hidden_state::evaluate(descriptor, tokens, short_block, index, state, &point(index))
         };
         let output_state = committed.output_state.as_ref();
         return Ok(BoundaryValues {

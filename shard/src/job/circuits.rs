@@ -94,10 +94,11 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         input: &PublicInput,
         span: &Range<usize>,
     ) -> Option<Vec<SegmentCircuit>> {
-        let form = self.registered.layer_form(input.tokens());
+        let registration = self.registration();
+        let form = registration.layer_form(input.tokens());
+        let block = registration.short_block(input.tokens());
         let build = |segment| {
-            let whole = run::build_if_valid(&self.registered.descriptor, input, segment, form)?;
-            let block = self.registered.short_block(input.tokens());
+            let whole = run::build_if_valid(registration.descriptor(), input, segment, form)?;
             let short = block.map(|block| block.shorten(whole.clone()));
             Some(SegmentCircuit {
                 short: short.transpose().ok()?,

@@ -2,14 +2,13 @@
 //!
 //! A span has no kernel to run while the host plans its final sumcheck. By then its LogUp tree has
 //! been freed, so a GPU builds the next span's leaves in that time. Their challenges depend only on
-//! the seed and that span's boundaries, unless the mode chains the forks.
+//! the seed and that span's boundaries.
 
 use super::boundary::{self, BoundaryValues};
 use super::{Backend, Committed, LoadedModel};
 use obelysk_protocol::transcript::{HashSuite, Seed};
-use obelysk_protocol::verifier::aggregate::{
-    SegmentBoundaries, StatementView, input_for_span, segment_fork,
-};
+use obelysk_protocol::verifier::aggregate::{SegmentBoundaries, StatementView, segment_fork};
+use obelysk_protocol::verifier::boundary::input_for_span;
 use obelysk_protocol::verifier::segment::open_fork;
 
 /// The results of the first steps of a span's proof.
@@ -35,16 +34,25 @@ pub(crate) fn start_early<S: HashSuite, B: Backend>(
     if circuit.tree_log() == 0 || backend.queued_tree_bytes(circuit)? > spare_bytes {
         return None;
     }
-    let evaluate =
-        || boundary::evaluate(backend, model, statement, seed, segment, circuit, committed);
+    let registration = &model.registration();
+    let evaluate = || {
+        boundary::evaluate::<S, B>(
+            backend,
+            registration,
+            statement,
+            seed,
+            segment,
+            circuit,
+            committed,
+        )
+    };
     let boundaries = tracing::info_span!("boundary").in_scope(evaluate).ok()?;
     let _span = tracing::info_span!("logup").entered();
-    let registered = &model.registered;
     let values = SegmentBoundaries::default()
         .with_incoming(&boundaries.before)
         .with_outgoing(&boundaries.after);
     let input = input_for_span::<S>(
-        registered,
+        registration,
         statement,
         seed,
         committed.span(segment),
@@ -52,7 +60,7 @@ pub(crate) fn start_early<S: HashSuite, B: Backend>(
         values,
     );
     let mut transcript = segment_fork::<S>(seed, statement, segment)
-        .with_stretching(registered.params().is_stretched);
+        .with_stretching(registration.params().is_stretched);
     let (alpha, beta) = open_fork(&mut transcript, &input);
     let leaves = backend.leaves(circuit, &committed.columns, alpha, beta);
     Some(EarlyStart { boundaries, leaves })

@@ -50,14 +50,15 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     if span.len() == 1 {
         return values::compute_witness(backend, model, input, span.start, input_state);
     }
+    let registration = model.registration();
     let first = SegmentRun {
         model: &*model.model,
         public_input: input,
         input,
         segment: span.start,
         input_state,
-        form: model.registered.layer_form(input.tokens()),
-        short_block: model.registered.short_block(input.tokens()),
+        form: registration.layer_form(input.tokens()),
+        short_block: registration.short_block(input.tokens()),
     };
     let mut missed = None;
     if let Some(kernels) = backend.span_kernels().filter(|_| first.runs_on(backend))
@@ -293,7 +294,10 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
             );
         }
         let descriptor = &self.registered.descriptor;
-        let root = self.registered.roots[segment].ok_or(RegisterError::Weights { segment })?;
+        let root = self
+            .registration()
+            .weight_root(segment)
+            .ok_or(RegisterError::Weights { segment })?;
         let stack = SpanWeights::read(&*self.model, segments)?.stack(descriptor);
         RegisteredOracle::in_joint_tree::<S>(backend, code_shape(descriptor), stack, &root)
             .map(Some)

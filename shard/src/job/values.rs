@@ -42,14 +42,15 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     segment: usize,
     input_state: &[i32],
 ) -> Result<SegmentWitness<B>, JobError> {
+    let registration = model.registration();
     let run = SegmentRun {
         model: &*model.model,
         public_input: input,
         input,
         segment,
         input_state,
-        form: model.registered.layer_form(input.tokens()),
-        short_block: model.registered.short_block(input.tokens()),
+        form: registration.layer_form(input.tokens()),
+        short_block: registration.short_block(input.tokens()),
     };
     let mut missed = None;
     if run.runs_on(backend)
@@ -124,6 +125,7 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
     segment: usize,
     input_state: &[i32],
 ) -> Result<Option<Vec<i32>>, JobError> {
+    let registration = model.registration();
     let run = SegmentRun {
         model: &*model.model,
         public_input: input,
@@ -131,7 +133,7 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
         segment,
         input_state,
         form: LayerForm::Plain,
-        short_block: model.registered.short_block(input.tokens()),
+        short_block: registration.short_block(input.tokens()),
     };
     let Some(circuit) = run.circuit_for(backend) else {
         return run.state_on_cpu(backend, None);

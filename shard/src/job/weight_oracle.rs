@@ -49,7 +49,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         backend: &'a B,
         segments: Range<usize>,
     ) -> Result<WeightOracle<'a, B>, JobError> {
-        let root = self.registered.roots.get(segments.start).copied().flatten();
+        let root = self.registration().weight_root(segments.start);
         let Some((kernels, root)) = self.tile_kernels(backend).zip(root) else {
             return self.span_oracle(backend, segments).map(WeightOracle::Tiled);
         };

@@ -15,6 +15,7 @@ use obelysk_model::weights::segment_shapes;
 use obelysk_model::{SegmentWeights, WeightSource};
 use obelysk_protocol::circuit::{BuildError, segment_count};
 use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use std::ops::Range;
@@ -51,9 +52,10 @@ fn registered_group(
     registered: &Registered,
     group: usize,
 ) -> Result<(Range<usize>, Digest), RegisterError> {
-    let segments = registered.groups().ranges().get(group).cloned();
-    segments
-        .zip(registered.group_roots().get(group).copied())
+    Registration::from(registered)
+        .groups()
+        .get(group)
+        .and_then(|group| Some((group.segments(), group.weight_root()?)))
         .ok_or(RegisterError::Oracle {
             segment: 0,
             source: RegistrationError::Root,

@@ -1,0 +1,33 @@
+//! Holds the settings in which the devices of layer groups differ from those of earlier formats.
+
+use crate::earlier_formats::{self, segment::OwnTree};
+use obelysk_protocol::verifier::Registration;
+
+/// The settings of a device that depend on the format.
+#[derive(Clone, Copy)]
+pub(crate) struct PipelineSettings {
+    /// A GPU's memory, divided by this, is the most that cached weights may take.
+    pub weights_divisor: usize,
+    /// Whether a GPU makes room before each span, from the memory that is really free.
+    pub plans_memory: bool,
+    /// Whether a CPU frees a span's weight tiles after each use.
+    pub evicts_tiles: bool,
+    /// The tree of a witness that is in no shared tree.
+    pub own_tree: Option<OwnTree>,
+}
+
+impl PipelineSettings {
+    const GROUPS: Self = Self {
+        // Half of a 24 GB GPU holds the largest default group.
+        weights_divisor: 2,
+        plans_memory: true,
+        evicts_tiles: true,
+        own_tree: None,
+    };
+
+    pub fn of(registration: &Registration<'_>) -> Self {
+        registration
+            .earlier_format()
+            .map_or(Self::GROUPS, earlier_formats::group::settings)
+    }
+}
