@@ -1,6 +1,6 @@
 //! Commits, proves and opens single segments of proof formats 2 and 3. A cluster schedules each of
-//! their steps on its own, so the steps rebuild the segment's fork from its claims. In modes 0 and 1
-//! of format 2, the whole opening runs in that fork.
+//! their steps on its own, so the steps rebuild the segment's fork from its claims. In modes 0 and
+//! 1 of format 2, the whole opening runs in that fork.
 
 use super::segment_opening;
 use crate::job::{
@@ -61,7 +61,8 @@ impl OwnTree {
 /// the joint tree, and calls [`Committed::set_joint_root`] before the segment is proved.
 ///
 /// # Errors
-/// Fails like [`forward`](crate::job::forward), if the witness cannot be built, or if the model has hidden weights.
+/// Fails like [`forward`](crate::job::forward), if the witness cannot be built, or if the model has
+/// hidden weights.
 pub fn commit<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,

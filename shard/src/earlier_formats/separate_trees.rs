@@ -150,8 +150,8 @@ impl Committer {
     }
 }
 
-/// Returns the size in bytes of the file that [`rebuild_segment`](crate::registration::rebuild_segment)
-/// writes, or 0 for a segment without weights. This does not apply to joint registrations; see
+/// Returns the size in bytes of the file that [`crate::registration::rebuild_segment`] writes, or 0
+/// for a segment without weights. This does not apply to joint registrations; see
 /// [`weight_tree_bytes`](crate::registration::weight_tree_bytes).
 #[must_use]
 pub fn committed_bytes(descriptor: &Descriptor, codewords: Codewords, segment: usize) -> u64 {

@@ -620,9 +620,9 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         Ok(reduced)
     }
 
-    /// Proves the claims of the span at `index` with `prove`, and reduces them to one folded row for
-    /// each oracle. The span at `next` is prepared meanwhile, and `prove` receives it if it follows
-    /// this one in the model.
+    /// Proves the claims of the span at `index` with `prove`, and reduces them to one folded row
+    /// for each oracle. The span at `next` is prepared meanwhile, and `prove` receives it if it
+    /// follows this one in the model.
     pub fn reduce_span(
         &mut self,
         index: usize,
