@@ -22,10 +22,10 @@ pub use keys::{EdgeKeys, ProofKeys, Secret, SegmentKeys, SegmentSecret, SharedKe
 pub use link::link;
 pub use pad_capacity::row_log_for_pads;
 pub(crate) use paths::OpenedOracles;
-pub(crate) use weights::missing_key;
 pub use weights::{
     commit_weights, commit_weights_with, rebuild_group, register_hidden, uncommitted_registration,
 };
+pub(crate) use weights::{masked_rows, missing_key};
 
 use crate::group::Masking;
 use crate::job::{Backend, BackendGrinder, JobError, SegmentRun};
@@ -35,7 +35,7 @@ use crate::kernels::{CodeShape, CommitKernels, Masks};
 use crate::local::{Phases, Progress, prove_with_masking};
 use crate::prover::blinder::Blinder;
 use crate::prover::commitment::{CommittedValues, Oracle};
-use crate::prover::masked::{MaskedPart, prove_masked};
+use crate::prover::masked::MaskedPart;
 use crate::prover::opening::{OpeningInput, row_phase};
 use crate::prover::{line, segment};
 use crate::registration::{code_shape, matrix_rows};
@@ -45,22 +45,23 @@ use obelysk_protocol::circuit::{Circuit, LayerForm, PublicInput, segment_count};
 use obelysk_protocol::field::{FieldExpOps as _, M31, QM31, ZERO};
 use obelysk_protocol::masks::{Key, Stream};
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
+use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{
-    ForkSeeds, LazyStatement, SegmentBoundaries, StatementView, input_digest, input_for_segment,
-    segment_before, segment_fork,
+    ForkSeeds, LazyStatement, SegmentBoundaries, StatementView, segment_fork,
 };
+use obelysk_protocol::verifier::boundary::{input_for_span, segment_before};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::hiding::{
-    self, BatchedPads, PadsProof, shared_pads, with_mask_column,
+    self, BatchedPads, PadsProof, add_mask_column, shared_pads,
 };
 use obelysk_protocol::verifier::line as lines;
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{
     BatchedSegment, Claim, FRESH_ROWS, MaskedClaims, OpeningError, OpeningParams, OpeningProof,
 };
 use obelysk_protocol::verifier::proof::{Proof, SegmentProof};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::seed::input_digest;
 use obelysk_protocol::verifier::segment::ClaimsProof;
 use std::path::Path;
 
@@ -267,7 +268,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ) -> MaskedSegment<B> {
         let code = code_shape(&self.registered.descriptor);
         let mask_column = circuit.columns.len();
-        let circuit = with_mask_column(self.registered, circuit);
+        let circuit = add_mask_column(&self.registered.into(), circuit);
         let pads = random[1].chunks_exact(4).map(qm31_from_cells).collect();
         // The random rows go after the committed columns and before the rows of the sums, which are
         // uncommitted columns that the product sumcheck proves.
@@ -325,49 +326,12 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
             padded_boundary::<S>(registered, statement, seed, boundary, state, &mut pads)
         };
         (
-            masked_boundary(segment_before(registered, segment), &committed.input_state),
+            masked_boundary(
+                segment_before(&registered.into(), segment),
+                &committed.input_state,
+            ),
             masked_boundary(segment, &committed.output_state),
         )
-    }
-
-    /// Proves a committed segment and returns the proof with the masked values of both boundaries.
-    ///
-    /// Consumes `committed`, because a second proof would reuse the same one-time pads.
-    ///
-    /// # Errors
-    /// Fails if the weights cannot be read, the witness does not satisfy the claims, too few pads
-    /// remain, or the segments of this statement share one opening.
-    pub fn prove_segment<S: HashSuite>(
-        &self,
-        statement: &impl StatementView,
-        seed: &Seed,
-        segment: usize,
-        committed: MaskedSegment<B>,
-    ) -> Result<(SegmentProof, BoundaryValues), JobError> {
-        if !Mode::from_id(statement.mode()).is_some_and(|mode| self.registered.opens_each(mode)) {
-            let reason = "in mode 2 or with joint trees, a segment has no opening of its own";
-            return Err(VerifyError::Input(reason.to_owned()).into());
-        }
-        let fork = self.prove_fork::<S>(statement, ForkSeeds::new(*seed), segment, &committed)?;
-        Ok((fork.proof, fork.boundary_values))
-    }
-
-    /// Like [`Self::prove_segment`], for a transcript fork that need not start from the seed.
-    pub(crate) fn prove_fork<S: HashSuite>(
-        &self,
-        statement: &impl StatementView,
-        seeds: ForkSeeds,
-        segment: usize,
-        committed: &MaskedSegment<B>,
-    ) -> Result<Fork<()>, JobError> {
-        let mut fork = self.run_fork::<S, _>(statement, seeds, segment, committed, prove_masked)?;
-        fork.proof.opening.combined = Some(fork.result);
-        Ok(Fork {
-            proof: fork.proof,
-            boundary_values: fork.boundary_values,
-            closing: fork.closing,
-            result: (),
-        })
     }
 
     /// Runs the fork of a segment that shares its group's opening, up to its batched claim.
@@ -387,7 +351,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     }
 
     /// Runs a segment's fork, and passes the claims that remain on its oracles to `open`.
-    fn run_fork<S: HashSuite, T>(
+    pub(crate) fn run_fork<S: HashSuite, T>(
         &self,
         statement: &impl StatementView,
         seeds: ForkSeeds,
@@ -403,12 +367,12 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
     ) -> Result<Fork<T>, JobError> {
         let ForkSeeds { seed, start, .. } = &seeds;
         let backend = self.backend;
-        let registered = self.registered;
+        let registration = &Registration::from(self.registered);
         let pads = &committed.pads[..];
-        let circuit = statement.circuit(registered, segment)?;
+        let circuit = statement.circuit(self.registered, segment)?;
         let boundary_values = self.boundaries::<S>(statement, seed, segment, committed);
-        let padded_input = hiding::padded_input::<S>(
-            registered,
+        let padded_input = hiding::input_with_pads::<S>(
+            registration,
             statement,
             seed,
             segment,
@@ -420,7 +384,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         let first_private_pad = shared_pads(&padded_input) as usize;
         let fork = || {
             segment_fork::<S>(start, statement, segment)
-                .with_stretching(registered.params().is_stretched)
+                .with_stretching(registration.params().is_stretched)
         };
 
         // Prove the claims, masking every value sent with a pad.
@@ -441,11 +405,11 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
                     plane: oracle.plane(),
                 })
             });
-        let segment_input = input_for_segment::<S>(
-            registered,
+        let segment_input = input_for_span::<S>(
+            registration,
             statement,
             seed,
-            segment,
+            segment..segment + 1,
             &circuit,
             SegmentBoundaries::default()
                 .with_incoming(&boundary_values.0)
@@ -465,10 +429,10 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
 
         // Replay the claims as the verifier does, then run the row sumchecks.
         let mut transcript = fork();
-        let params = registered.opening();
-        let mut pending_claims = hiding::reduce_claims(
+        let params = registration.opening();
+        let mut pending_claims = hiding::reduce_padded_claims(
             &mut transcript,
-            registered,
+            registration,
             &padded_input,
             segment,
             committed.root(),
@@ -571,27 +535,21 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         job_key: &Key,
         progress: &Progress<'_>,
     ) -> Result<(Proof, Phases), JobError> {
-        self.prove_with_mode::<S>(input, self.registered.default_mode(), job_key, progress)
+        let keys = self.job_keys::<S>(input, self.registered.default_mode() as u8, job_key)?;
+        self.prove_with_keys::<S>(input, &keys, progress)
     }
 
-    /// Like [`Self::prove`], in the given mode.
-    ///
-    /// # Errors
-    /// As for [`Self::prove`].
-    pub fn prove_with_mode<S: HashSuite>(
+    /// Derives a proof's keys from the job's key and the statement, which includes the mode.
+    pub(crate) fn job_keys<S: HashSuite>(
         &self,
         input: &PublicInput,
-        mode: Mode,
+        mode: u8,
         job_key: &Key,
-        progress: &Progress<'_>,
-    ) -> Result<(Proof, Phases), JobError> {
-        let statement = LazyStatement::new::<S>(self.registered, input.clone(), mode as u8)?;
-        self.prove_with_keys_and_mode::<S>(
-            input,
-            mode,
-            &ProofKeys::from_job_key(job_key, &input_digest::<S>(self.registered, &statement)),
-            progress,
-        )
+    ) -> Result<ProofKeys, VerifyError> {
+        let registration = &Registration::from(self.registered);
+        let statement = LazyStatement::checked::<S>(registration, input.clone(), mode)?;
+        let digest = input_digest::<S>(registration, &statement);
+        Ok(ProofKeys::from_job_key(job_key, &digest))
     }
 
     /// Like [`Self::prove`], with explicit keys and a statement that may omit tokens. The proof is
@@ -605,23 +563,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         keys: &ProofKeys,
         progress: &Progress<'_>,
     ) -> Result<(Proof, Phases), JobError> {
-        self.prove_with_keys_and_mode::<S>(input, self.registered.default_mode(), keys, progress)
-    }
-
-    /// Like [`Self::prove_with_keys`], in the given mode.
-    ///
-    /// # Errors
-    /// As for [`Self::prove_with_mode`].
-    ///
-    /// # Secrecy
-    /// The mode is part of the statement, so keys used for one mode must not be reused for another.
-    pub fn prove_with_keys_and_mode<S: HashSuite>(
-        &self,
-        input: &PublicInput,
-        mode: Mode,
-        keys: &ProofKeys,
-        progress: &Progress<'_>,
-    ) -> Result<(Proof, Phases), JobError> {
+        let mode = self.registered.default_mode() as u8;
         prove_with_masking::<S, B>(&self.masking(keys), input, mode, progress)
     }
 
