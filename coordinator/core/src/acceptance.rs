@@ -29,8 +29,7 @@ impl Job {
         let is_logged = match work.kind {
             // This saves a disk sync. After a restart, the aggregated opening starts again.
             WorkKind::Joint => false,
-            // Stages keep the states between groups, so a new leader must not look for them.
-            WorkKind::Forward => !self.is_grouped || usage.is_some(),
+            WorkKind::Forward => self.plan.stores_offered_states || usage.is_some(),
             WorkKind::Commit | WorkKind::Prove | WorkKind::Open => true,
         };
         if is_logged {

@@ -1,7 +1,6 @@
 //! The steps of a job that the coordinator performs without a node: opening the job, deriving the
-//! Fiat-Shamir challenge once all commits (the segments' commitments) are accepted, stitching the
-//! proof once all segment results are accepted, and closing the job. In mode 2, stitching is
-//! preceded by *aggregated steps*, in which all segments contribute to one common opening.
+//! Fiat-Shamir challenge once all commits are accepted, assembling the proof once all pieces are
+//! accepted, and closing the job.
 
 use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
@@ -34,7 +33,7 @@ impl State {
             let number = self.next_job_number;
             self.next_job_number += 1;
             let mut opened = Job::new(model, spec, segments);
-            opened.is_grouped = self.grouped_models.contains(&model);
+            opened.plan = self.plan_for(&model);
             self.jobs.insert(job, opened);
             self.queue.push(job);
             // The worker set holds the nodes that may work on this job.
@@ -125,31 +124,6 @@ impl State {
         }
     }
 
-    /// Starts the next aggregated step, `step`, provided that `previous_step` is the step that the
-    /// checker was given to combine.
-    pub(super) fn on_aggregated_step(
-        &mut self,
-        id: JobId,
-        previous_step: Option<BlobRef>,
-        step: BlobRef,
-        effects: &mut Vec<Effect>,
-    ) {
-        let Some(job) = self.jobs.get_mut(&id) else {
-            return;
-        };
-        if job
-            .pending_join
-            .as_ref()
-            .is_none_or(|request| request.joint.as_ref().map(|(step, _)| *step) != previous_step)
-        {
-            return;
-        }
-        job.needs_advance = true;
-        if let Some(number) = job.start_aggregated_step(step) {
-            emit_event(id, JobEvent::Joining { number }, effects);
-        }
-    }
-
     pub(super) fn fail_job(&mut self, job: JobId, failure: JobFailure, effects: &mut Vec<Effect>) {
         if self.jobs.contains_key(&job) {
             effects.push(Effect::Record(Fact::Failed {
@@ -191,7 +165,7 @@ impl State {
     }
 
     /// Starts the steps that need no node: deriving the challenge once all commits are accepted,
-    /// and stitching once all segment results are accepted.
+    /// and assembling the proof once all pieces are.
     pub(super) fn advance_jobs(&mut self, effects: &mut Vec<Effect>) {
         for (id, job) in &mut self.jobs {
             if std::mem::take(&mut job.needs_advance) {
@@ -223,27 +197,7 @@ fn advance_job(id: JobId, job: &mut Job, effects: &mut Vec<Effect>) {
     if results_missing || job.pending_join.is_some() {
         return;
     }
-    // `revision` increases whenever the job's results or challenge change. The aggregated opening
-    // continues only if the results that it covers are still the same.
-    if job
-        .aggregated_opening
-        .as_ref()
-        .is_some_and(|joint| joint.revision != job.revision)
-    {
-        let basis = job.covered_results();
-        let revision = job.revision;
-        match &mut job.aggregated_opening {
-            Some(joint) if Some(&joint.covered_results) == basis.as_ref() => {
-                joint.revision = revision
-            }
-            _ => job
-                .abandon_aggregated_opening(
-                    "the results that the joint opening covers have changed",
-                )
-                .into_iter()
-                .for_each(|event| emit_event(id, event, effects)),
-        }
-    }
+    job.revalidate_aggregated_opening(id, effects);
     let (Some(request), Some(commits)) = (job.join_request(), job.settled_commits()) else {
         return;
     };

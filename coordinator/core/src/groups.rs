@@ -1,5 +1,4 @@
-//! Handles what differs in a job with layer groups, where each item covers a group instead of a
-//! segment.
+//! Chooses the plan of a job with layer groups, and acts on its groups' results.
 //!
 //! A group's prove item includes its opening, and is checked without the hidden states around it.
 //! Those are read only if two valid neighbours disagree, which makes their boundary *contested*.
@@ -7,6 +6,7 @@
 use obelysk_net::engine::WorkKind;
 
 use crate::job::{Job, ResultRecord};
+use crate::job_plan::JobPlan;
 use crate::limits::MAX_JOBS;
 use crate::messages::{Effect, emit_event};
 use crate::state::State;
@@ -24,7 +24,16 @@ impl State {
         }
         self.grouped_models.insert(model);
         for job in self.jobs.values_mut().filter(|job| job.model == model) {
-            job.is_grouped = true;
+            job.plan = JobPlan::GROUPS;
+        }
+    }
+
+    /// Returns the plan for a new job of this model.
+    pub(super) fn plan_for(&self, model: &[u8; 32]) -> JobPlan {
+        if self.grouped_models.contains(model) {
+            JobPlan::GROUPS
+        } else {
+            JobPlan::SEGMENTS
         }
     }
 
@@ -34,7 +43,8 @@ impl State {
     pub fn checks_states(&self, job: JobId, work: Work) -> bool {
         self.jobs.get(&job).is_none_or(|job| {
             let mut own_boundaries = job.contested.range(work.segment..=work.segment + 1);
-            !job.is_grouped || (work.kind == WorkKind::Prove && own_boundaries.next().is_some())
+            !job.plan.has_whole_pieces
+                || (work.kind == WorkKind::Prove && own_boundaries.next().is_some())
         })
     }
 
@@ -84,7 +94,7 @@ impl Job {
     /// Returns whether a forward result differs from the state that its author's commit named for
     /// the same input.
     pub(super) fn contradicts_own_commit(&self, work: Work, result: &ResultRecord) -> bool {
-        self.is_grouped
+        self.plan.has_whole_pieces
             && work.kind == WorkKind::Forward
             && self
                 .accepted(WorkKind::Commit, work.segment)
@@ -112,27 +122,5 @@ impl Job {
             WorkKind::Prove => self.accept_empty_opening(id, work.segment, node, effects),
             _ => {}
         }
-    }
-
-    fn accept_empty_opening(
-        &mut self,
-        id: JobId,
-        group: u32,
-        node: NodeId,
-        effects: &mut Vec<Effect>,
-    ) {
-        let work = Work::new(WorkKind::Open, group);
-        let is_open = self.items.get(&work).is_some_and(|item| item.is_open());
-        let Some(needs) = self.item_inputs(work).filter(|_| is_open) else {
-            return;
-        };
-        let output = self.empty_blob;
-        let record = ResultRecord {
-            node,
-            needs,
-            output,
-        };
-        self.record_earlier_usage(work.kind, 0, 0);
-        self.accept(id, work, record, None, effects);
     }
 }

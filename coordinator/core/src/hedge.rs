@@ -35,8 +35,6 @@ const LATE_LEASES: u64 = 4;
 /// Maximum number of times that the timeout doubles, which allows about a thousand times the
 /// expected duration.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 10;
-/// The limits above are this many times longer for a layer group, which has several layers.
-const GROUP_TIMEOUT_FACTOR: u64 = 8;
 
 impl State {
     /// Gives the stragglers of all jobs to nodes that would otherwise be idle. Returns whether any
@@ -295,12 +293,9 @@ impl State {
     }
 
     const fn lease_periods_ms(&self, job: &Job, leases: u64) -> u64 {
-        let factor = if job.is_grouped {
-            GROUP_TIMEOUT_FACTOR
-        } else {
-            1
-        };
-        self.policy.lease_ms.saturating_mul(leases * factor)
+        self.policy
+            .lease_ms
+            .saturating_mul(leases * job.plan.timeout_factor)
     }
 }
 

@@ -13,6 +13,7 @@ use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
 
 use crate::agenda::Agenda;
+use crate::job_plan::JobPlan;
 use crate::outcome::{JobEvent, Report};
 use crate::types::{Needs, NodeId, Work};
 use crate::worker_set::WorkerSet;
@@ -207,9 +208,9 @@ pub(super) struct Job {
     pub(super) model: [u8; 32],
     /// The blob that contains the job's specification.
     pub(super) spec: BlobRef,
+    /// Number of layer groups or, in earlier formats, of segments.
     pub(super) segments: u32,
-    /// Whether each of the `segments` is known to be a layer group.
-    pub(super) is_grouped: bool,
+    pub(super) plan: JobPlan,
     /// The groups whose piece did not continue from the one before it.
     pub(super) contested: BTreeSet<u32>,
     /// Such a group, from its discovery until the pending join has failed.
@@ -278,7 +279,7 @@ impl Job {
             model,
             spec,
             segments,
-            is_grouped: false,
+            plan: JobPlan::SEGMENTS,
             contested: BTreeSet::new(),
             newly_contested: None,
             items: works().map(|work| (work, Item::default())).collect(),

@@ -9,8 +9,9 @@
 //! - A result counts only for the inputs that it was computed from.
 //! - A node is quarantined only for a result that arrived intact and is wrong.
 //!
-//! Forward results (hidden states) are trusted until the segment's commit, which recomputes them,
-//! contradicts them.
+//! A job has a forward, a commit and a prove item for each layer group. The wire and the log number
+//! groups as *segments*. Forward results (hidden states) are trusted until the group's commit, which
+//! recomputes them, contradicts them. Open and joint items are in `earlier_formats`.
 //!
 //! [`ledger`] contains the part of the state that survives a change of leader. It is a pure
 //! function of the log.
@@ -18,7 +19,7 @@
 //! The modules form layers, and each imports only from its own layer or those before it, without
 //! cycles:
 //!
-//! 1. Plain data: `types`, `limits`, `outcome`, `fact`, `messages` and `inconsistency`.
+//! 1. Plain data: `types`, `limits`, `job_plan`, `outcome`, `fact`, `messages` and `inconsistency`.
 //! 2. Data structures that know nothing of [`State`], such as `leases`, `agenda`, `fleet`, `job`
 //!    and [`ledger`].
 //! 3. `state`, which combines them.
@@ -31,7 +32,6 @@
 mod acceptance;
 mod advance;
 mod agenda;
-mod aggregated;
 mod apply;
 mod audit;
 #[doc(hidden)]
@@ -39,6 +39,7 @@ pub mod autoscale;
 mod choose;
 mod compat;
 pub mod demand;
+mod earlier_formats;
 mod estimates;
 mod fact;
 mod fleet;
@@ -47,6 +48,7 @@ mod groups;
 mod hedge;
 mod inconsistency;
 mod job;
+mod job_plan;
 mod leases;
 pub mod ledger;
 mod limits;

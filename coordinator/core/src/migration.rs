@@ -75,7 +75,7 @@ impl State {
                 .mean_cost(job.model, WorkKind::Commit)
                 .is_some_and(|mean| mean >= MIN_LARGE_COMMIT_US);
             // Whether a spare node takes a group depends on the other jobs too.
-            let is_placed = job.is_grouped && self.placements.contains_key(&job.model);
+            let is_placed = job.plan.stays_with_weights && self.placements.contains_key(&job.model);
             if (std::mem::replace(&mut job.is_costly_to_move, is_large) || is_large || is_placed)
                 && job.workers.has_free_node()
             {
@@ -112,7 +112,7 @@ impl State {
     }
 
     pub(super) fn has_placed_groups(&self, job: &Job) -> bool {
-        job.is_grouped && self.placements.contains_key(&job.model)
+        job.plan.stays_with_weights && self.placements.contains_key(&job.model)
     }
 
     /// Returns the milliseconds until a node that has not worked on this segment of the job can

@@ -2,13 +2,13 @@
 //! may be at fault when an item is rejected, and the results that become stale when another
 //! changes.
 //!
-//! Each segment has a forward, a commit, a prove and an open item. In mode 2 it also has a joint
-//! item, which is its part of the current step of the opening that all segments share.
+//! A layer group's commit is checked against its forward result, and its prove item also needs the
+//! challenge. `earlier_formats` has the dependencies of open and joint items.
 
 use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
 
-use crate::job::{AggregatedOpening, Item, Job};
+use crate::job::{Item, Job};
 use crate::outcome::JobEvent;
 use crate::types::{Needs, NodeId, Work};
 
@@ -30,18 +30,7 @@ impl Job {
                 reference_result = Some(self.output(WorkKind::Forward, work.segment)?);
                 public_input = self.current_challenge()?;
             }
-            WorkKind::Open => {
-                public_input = self.current_challenge()?;
-                inputs.push(self.output(WorkKind::Prove, work.segment)?);
-            }
-            WorkKind::Joint => {
-                let joint = self.aggregated_opening.as_ref()?;
-                let [proof, opening] =
-                    [WorkKind::Prove, WorkKind::Open].map(|kind| self.output(kind, work.segment));
-                inputs.extend([proof?, opening?, self.current_challenge()?]);
-                reference_result = Some(joint.previous_parts.get(work.segment as usize)?.output);
-                public_input = joint.step;
-            }
+            WorkKind::Open | WorkKind::Joint => return self.opening_inputs(work, inputs),
         }
         Some(Needs {
             inputs,
@@ -63,22 +52,7 @@ impl Job {
                 WorkKind::Prove => {
                     is_accepted(WorkKind::Forward) && self.current_challenge().is_some()
                 }
-                WorkKind::Open => {
-                    is_accepted(WorkKind::Prove) && self.current_challenge().is_some()
-                }
-                WorkKind::Joint => {
-                    let has_previous_step = |joint: &AggregatedOpening| {
-                        joint.previous_parts.len() > work.segment as usize
-                    };
-                    let has_results = is_accepted(WorkKind::Prove)
-                        && is_accepted(WorkKind::Open)
-                        && self.current_challenge().is_some();
-                    has_results
-                        && self
-                            .aggregated_opening
-                            .as_ref()
-                            .is_some_and(has_previous_step)
-                }
+                WorkKind::Open | WorkKind::Joint => self.has_opening_inputs(work),
             }
     }
 
@@ -105,8 +79,7 @@ impl Job {
     }
 
     /// Returns the earlier result of the same segment that may be the real cause of an item's
-    /// rejection, and that result's author. The author of an aggregated step is responsible for all of
-    /// the segment's earlier steps.
+    /// rejection, and that result's author.
     pub(super) fn suspect_result(&self, work: Work) -> Option<(Work, NodeId)> {
         let same_segment = |kind| Work::new(kind, work.segment);
         let parent = match work.kind {
@@ -114,20 +87,7 @@ impl Job {
             WorkKind::Commit => same_segment(WorkKind::Forward),
             WorkKind::Prove => same_segment(WorkKind::Commit),
             WorkKind::Open => same_segment(WorkKind::Prove),
-            WorkKind::Joint => {
-                let joint = self.aggregated_opening.as_ref()?;
-                let author = joint.previous_parts.get(work.segment as usize)?.node;
-                // The first aggregated step builds on the segment's opening, and a later one on the
-                // previous run of the same item.
-                return Some((
-                    if joint.number == 0 {
-                        same_segment(WorkKind::Open)
-                    } else {
-                        work
-                    },
-                    author,
-                ));
-            }
+            WorkKind::Joint => return self.previous_step_of(work),
         };
         Some((parent, self.accepted(parent.kind, parent.segment)?.node))
     }

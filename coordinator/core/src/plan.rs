@@ -102,7 +102,8 @@ impl State {
         // Until costs are measured, all segments look alike here, whereas the placement is based on
         // their sizes. A placed group always stays with its weights and its input.
         let follows_placement = placement.is_some()
-            && (job.is_grouped || self.fleet.mean_cost(job.model, WorkKind::Open).is_none());
+            && (job.plan.stays_with_weights
+                || self.fleet.mean_cost(job.model, WorkKind::Open).is_none());
         let fast_enough = makespan(&loads, &machines, &previous)
             <= makespan(&loads, &machines, &assignments).saturating_mul(5) / 4;
         if previous_fits && (follows_placement || fast_enough) {

@@ -33,7 +33,7 @@ impl State {
         let is_proving_groups = |id: &JobId| {
             self.jobs
                 .get(id)
-                .is_some_and(|job| job.is_grouped && job.current_challenge().is_some())
+                .is_some_and(|job| job.plan.proves_first && job.current_challenge().is_some())
         };
         self.queue
             .iter()

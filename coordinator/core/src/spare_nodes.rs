@@ -47,7 +47,7 @@ impl State {
     }
 
     fn is_spare(&self, job: &Job, node: NodeId) -> bool {
-        job.is_grouped
+        job.plan.stays_with_weights
             && self
                 .placements
                 .get(&job.model)

@@ -67,7 +67,7 @@ impl State {
             return;
         }
         job.drop_stale_dispute(work);
-        let is_grouped = job.is_grouped;
+        let stands_alone = job.plan.has_whole_pieces;
         let is_inconsistent = job.contradicts_own_commit(work, &candidate.record);
         let is_outdated = job.predates_cross_check(work, node, candidate.epoch);
         if !self.may_settle(id, work, node) {
@@ -85,7 +85,7 @@ impl State {
                 // commitment that is invalid in itself, or a part of the aggregated opening (the
                 // single opening that all nodes compute together), whose author is responsible for
                 // all earlier steps. The same holds for a group's piece, which stands alone.
-                let author_at_fault = is_grouped
+                let author_at_fault = stands_alone
                     || matches!(
                         work.kind,
                         WorkKind::Forward | WorkKind::Commit | WorkKind::Joint
@@ -134,7 +134,7 @@ impl State {
         job.drop_stale_after(work, challenge)
             .into_iter()
             .for_each(|event| emit_event(id, event, out));
-        if job.is_grouped {
+        if job.plan.has_whole_pieces {
             job.on_group_result(id, work, node, out);
         }
         // Revoke all other leases of the item, whether live or expired.

@@ -6,12 +6,41 @@ use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
 
 use crate::job::{AggregatedOpening, CoveredResults, Job, JoinRequest, ResultRecord};
+use crate::messages::{Effect, emit_event};
 use crate::outcome::JobEvent;
-use crate::types::Work;
+use crate::state::State;
+use crate::types::{JobId, Work};
+
+impl State {
+    /// Starts the next aggregated step, `step`, provided that `previous_step` is the step that the
+    /// checker was given to combine.
+    pub(crate) fn on_aggregated_step(
+        &mut self,
+        id: JobId,
+        previous_step: Option<BlobRef>,
+        step: BlobRef,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(job) = self.jobs.get_mut(&id) else {
+            return;
+        };
+        if job
+            .pending_join
+            .as_ref()
+            .is_none_or(|request| request.joint.as_ref().map(|(step, _)| *step) != previous_step)
+        {
+            return;
+        }
+        job.needs_advance = true;
+        if let Some(number) = job.start_aggregated_step(step) {
+            emit_event(id, JobEvent::Joining { number }, effects);
+        }
+    }
+}
 
 impl Job {
     /// Returns the results that an aggregated opening would cover now.
-    pub(super) fn covered_results(&self) -> Option<CoveredResults> {
+    pub(crate) fn covered_results(&self) -> Option<CoveredResults> {
         Some(CoveredResults {
             challenge: self.current_challenge()?,
             proves: self.outputs(WorkKind::Prove)?,
@@ -21,7 +50,7 @@ impl Job {
 
     /// Returns the request that could be sent to the checker now, or `None` while results are
     /// missing.
-    pub(super) fn join_request(&self) -> Option<JoinRequest> {
+    pub(crate) fn join_request(&self) -> Option<JoinRequest> {
         let covered_results = self.covered_results()?;
         let joint = match &self.aggregated_opening {
             None => None,
@@ -35,7 +64,7 @@ impl Job {
 
     /// Advances to the step with the given public bytes, provided that the pending request is still
     /// current. Returns the step's number.
-    pub(super) fn start_aggregated_step(&mut self, step: BlobRef) -> Option<u32> {
+    pub(crate) fn start_aggregated_step(&mut self, step: BlobRef) -> Option<u32> {
         let request = self.pending_join.take()?;
         if self.join_request().as_ref() != Some(&request) {
             return None;
@@ -66,8 +95,33 @@ impl Job {
         Some(number)
     }
 
+    /// Abandons the aggregated opening unless the results that it covers are still the same.
+    pub(crate) fn revalidate_aggregated_opening(&mut self, id: JobId, effects: &mut Vec<Effect>) {
+        // `revision` increases whenever the job's results or challenge change.
+        let revision = self.revision;
+        if self
+            .aggregated_opening
+            .as_ref()
+            .is_none_or(|joint| joint.revision == revision)
+        {
+            return;
+        }
+        let basis = self.covered_results();
+        match &mut self.aggregated_opening {
+            Some(joint) if Some(&joint.covered_results) == basis.as_ref() => {
+                joint.revision = revision
+            }
+            _ => self
+                .abandon_aggregated_opening(
+                    "the results that the joint opening covers have changed",
+                )
+                .into_iter()
+                .for_each(|event| emit_event(id, event, effects)),
+        }
+    }
+
     /// Abandons the aggregated opening. It restarts once all segment results are accepted.
-    pub(super) fn abandon_aggregated_opening(&mut self, reason: &str) -> Vec<JobEvent> {
+    pub(crate) fn abandon_aggregated_opening(&mut self, reason: &str) -> Vec<JobEvent> {
         if self.aggregated_opening.take().is_none() {
             return Vec::new();
         }
@@ -83,7 +137,7 @@ impl Job {
     }
 
     /// Returns whether the aggregated opening depends on this blob.
-    pub(super) fn aggregated_opening_uses(&self, blob: BlobRef) -> bool {
+    pub(crate) fn aggregated_opening_uses(&self, blob: BlobRef) -> bool {
         self.aggregated_opening.as_ref().is_some_and(|joint| {
             joint.step == blob
                 || joint
