@@ -8,15 +8,13 @@
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![forbid(unsafe_code)]
 
-mod aggregated;
-pub mod aggregated_bytes;
 pub mod calibration;
 mod compat;
 pub mod config;
 pub mod device;
+mod earlier_formats;
 pub mod group_memory;
 mod heartbeat;
-pub mod joint_trees;
 pub mod metrics;
 pub mod model_cache;
 pub mod out_of_memory;
@@ -30,6 +28,7 @@ pub mod worker;
 
 pub use config::NodeSettings;
 pub use device::{DeviceChoice, DeviceEngine};
+pub use earlier_formats::{aggregated_bytes, joint_trees};
 pub use model_folder::{ModelFolder, ModelFolderError};
 pub use obelysk_net::engine::{
     CheckError, Checker, Engine, EngineError, JoinOutcome, Pieces, Trial, Verdict, WorkKind,

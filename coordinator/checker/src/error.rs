@@ -1,35 +1,18 @@
-//! The reasons why a segment's result or a job's permit is not accepted.
+//! Turns a cause into the checker's errors and verdicts.
 
-use obelysk_node::job_bytes::JobBytesError;
-use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::bytes::BytesError;
-use obelysk_shard::prover::aggregate::join::AggregateError;
+use std::fmt::Display;
 
-/// An error in decoding or verifying a segment's results.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum SegmentError {
-    #[error(transparent)]
-    Blob(#[from] JobBytesError),
-    #[error(transparent)]
-    Opening(#[from] BytesError),
-    #[error("the opening is malformed: it has {0} bytes too many")]
-    TrailingBytes(usize),
-    #[error("segments of mode {0} cannot be checked individually")]
-    Mode(u8),
-    #[error(transparent)]
-    Verify(#[from] VerifyError),
-    #[error(transparent)]
-    Aggregate(#[from] AggregateError),
+use obelysk_node::engine::{CheckError, Verdict};
+
+pub(super) fn spec_error<T>(error: impl Display) -> Result<T, CheckError> {
+    Err(CheckError::Spec(error.to_string()))
 }
 
-/// The reason why a job's permit does not fit its model.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum PermitError {
-    #[error(
-        "the model's weights are hidden, so the job needs a permit: submit it using the folder in \
-         which the weights were registered"
-    )]
-    Missing,
-    #[error("the job's permit is not valid for this model")]
-    Invalid,
+/// Returns the error for results that cannot be combined.
+pub(super) fn results_error(error: impl Display) -> CheckError {
+    CheckError::Pieces(error.to_string())
+}
+
+pub(super) fn reject(error: impl Display) -> Verdict {
+    Verdict::Reject(error.to_string())
 }

@@ -2,11 +2,16 @@
 //! (`docs/specification/layer-groups.md`, "Pieces"). Each piece is verified once, without any
 //! hidden state.
 
-use obelysk_node::engine::{CheckError, Pieces, Verdict, WorkKind};
-use obelysk_node::job_bytes::{CommitBlob, OpenJob};
+use std::sync::Arc;
+
+use obelysk_node::admission::admit;
+use obelysk_node::engine::{CheckError, GroupChecker, GroupWork, Verdict};
+use obelysk_node::group_memory;
+use obelysk_node::hidden::GroupShare;
+use obelysk_node::job_bytes::{Challenge, CommitBlob, OpenJob};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite};
-use obelysk_protocol::verifier::aggregate::{LazyStatement, boundary_point};
+use obelysk_protocol::verifier::aggregate::boundary_point;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::groups::{
     AssembleError, Group, ProofLayout, VerifiedGroup, assemble_bytes, verify_piece,
@@ -16,86 +21,189 @@ use obelysk_protocol::verifier::size::expected_group_bytes;
 use obelysk_protocol::verifier::{VerifyError, soundness, text};
 use obelysk_shard::hidden_state;
 use obelysk_shard::job::Backend;
-use std::sync::Arc;
 
-use super::error::SegmentError;
-use super::{Job, ProofChecker, StepBlobs, cache_key, reject, results_error};
+use crate::ProofChecker;
+use crate::error::{reject, results_error, spec_error};
+use crate::job::{Job, cache_key};
+use crate::memory::segment_peak_bytes;
+use crate::permit::{checked_permit, has_all_grants};
 
 /// A result may exceed twice its expected size by this much before it is rejected unread. Reading
 /// that many bytes is cheaper than building the circuits that give the size.
 const SIZE_MARGIN_BYTES: u64 = 8 << 20;
 
-impl Job {
-    pub(super) fn layout(&self) -> ProofLayout {
-        ProofLayout::new(&self.model, &self.spec.input())
+/// A job whose model has layer groups.
+pub(super) struct GroupJob<'a, S: HashSuite, B: Backend> {
+    checker: &'a ProofChecker<S, B>,
+    job: Job,
+}
+
+impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
+    fn plan(&self) -> Result<u32, CheckError> {
+        let Job { model, spec } = &self.job;
+        self.checker.refuse_calibration(&self.job)?;
+        checked_permit(model, spec, |permit| has_all_grants(model, permit)).or_else(spec_error)?;
+        admit::<S>(model, spec)?;
+        u32::try_from(model.groups().count()).or_else(spec_error)
     }
 
-    /// Returns the layer group with this index, if the model has layer groups.
-    pub(super) fn group(&self, index: usize) -> Option<Group> {
-        let layout = self.model.is_grouped().then(|| self.layout())?;
-        layout.groups().get(index).cloned()
+    fn peak_bytes(&self) -> Vec<u64> {
+        let Job { model, spec } = &self.job;
+        let bytes = segment_peak_bytes(&self.job);
+        group_memory::peak_bytes(model, spec.input().tokens(), &|segment| {
+            bytes.get(segment).copied().unwrap_or(0)
+        })
     }
 
-    pub(super) fn is_oversized<S: HashSuite>(
-        &self,
-        kind: WorkKind,
-        group: &Group,
-        bytes: u64,
-    ) -> bool {
-        let expected_bytes = || match kind {
-            WorkKind::Forward => {
-                Some((size_of::<i32>() * self.hidden_len(group.segments().end - 1)) as u64)
+    fn share(&self, group: u32) -> Option<Vec<u8>> {
+        // `None` would disclose the whole permit, so a group that does not exist gets nothing.
+        let Some(group) = self.group(group) else {
+            return Some(Vec::new());
+        };
+        GroupShare::for_group(&self.job.spec, group.registered()).map(|share| share.encode())
+    }
+
+    fn is_oversized(&self, work: GroupWork, group: u32, bytes: u64) -> bool {
+        let job = &self.job;
+        let expected_bytes = || {
+            let group = self.group(group)?;
+            match work {
+                GroupWork::Forward => {
+                    Some((size_of::<i32>() * job.hidden_len(group.segments().end - 1)) as u64)
+                }
+                GroupWork::Commit => Some(0),
+                GroupWork::Prove => {
+                    let output = vec![0; job.output_channels(job.segment_count() - 1)];
+                    let statement = job.statement::<S>(&output).ok()?;
+                    let sizes = expected_group_bytes(&job.model, &statement).ok()?;
+                    sizes.get(group.index()).copied()
+                }
             }
-            WorkKind::Prove => {
-                let output = vec![0; self.output_channels(self.segment_count() - 1)];
-                let statement = self.statement::<S>(&output).ok()?;
-                let sizes = expected_group_bytes(&self.model, &statement).ok()?;
-                sizes.get(group.index()).copied()
-            }
-            WorkKind::Commit | WorkKind::Open | WorkKind::Joint => Some(0),
         };
         bytes > SIZE_MARGIN_BYTES
             && expected_bytes().is_some_and(|expected| bytes - SIZE_MARGIN_BYTES > 2 * expected)
     }
 
-    fn statement<S: HashSuite>(&self, output: &[i64]) -> Result<LazyStatement, VerifyError> {
-        LazyStatement::new::<S>(
-            &self.model,
-            self.spec.input_with_output(output),
-            self.spec.mode,
-        )
+    fn check(
+        &self,
+        work: GroupWork,
+        group: u32,
+        boundaries: &[&[u8]],
+        challenge: &[u8],
+        output: &[u8],
+    ) -> Verdict {
+        let Some(group) = self.group(group) else {
+            return reject("no such group");
+        };
+        let outcome = match work {
+            GroupWork::Forward => {
+                let last = group.segments().end - 1;
+                self.job.decode_hidden_state(last, Some(&output)).map(drop)
+            }
+            GroupWork::Commit => {
+                let after = boundaries.last().copied().unwrap_or_default();
+                self.check_commit(&group, after, output)
+            }
+            GroupWork::Prove => self.check_piece(&group, boundaries, challenge, output),
+        };
+        outcome.err().unwrap_or(Verdict::Accept)
     }
 
-    /// Returns the first group whose piece does not continue from the one before it.
-    pub(super) fn contested_boundary<S: HashSuite>(&self, results: Pieces<'_>) -> Option<usize> {
-        let header = self
-            .header::<S>(results.challenge, Vec::new())
-            .ok()
-            .filter(Header::is_grouped)?;
-        match assemble_bytes(&self.model, header, results.proves) {
-            Err(AssembleError::Boundary(group)) => Some(group),
+    fn challenge(&self, commits: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
+        let job = &self.job;
+        let groups = job.model.groups().count();
+        let Some((last, others)) = commits.split_last().filter(|_| commits.len() == groups) else {
+            return Err(results_error(format!(
+                "got {} commits for {groups} groups",
+                commits.len()
+            )));
+        };
+        // Only the last group's commit can have an output.
+        let mut roots = Vec::new();
+        for commit in others {
+            roots.push(CommitBlob::decode(commit, 0).map_err(results_error)?.root);
+        }
+        let channels = job.output_channels(job.segment_count() - 1);
+        let last = CommitBlob::decode(last, channels).map_err(results_error)?;
+        roots.push(last.root);
+        Ok(self
+            .checker
+            .draw_challenge(job, roots, last.output)?
+            .encode())
+    }
+
+    /// Applies the rules that a verifier adds to those of the pieces. It verifies only the pieces
+    /// that another coordinator accepted.
+    fn assemble(&self, challenge: &[u8], pieces: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
+        let model = &*self.job.model;
+        if model.epoch.is_some()
+            && !model
+                .descriptor
+                .int16()
+                .is_some_and(|decoder| decoder.hidden_weights)
+        {
+            return Err(results_error(VerifyError::Hiding));
+        }
+        let challenge = Challenge::decode(challenge).map_err(results_error)?;
+        for (group, piece) in self.layout().groups().iter().zip(pieces) {
+            let verified = self
+                .verify_piece_cached(group, &challenge, piece)
+                .map_err(results_error)?;
+            if !soundness::is_sufficient(verified.security_bits) {
+                let found = verified.security_bits.floor() as i32;
+                return Err(results_error(VerifyError::Security { found }));
+            }
+        }
+        // The header is the job's own, so its sampling and token lists need no policy.
+        let proof =
+            assemble_bytes(model, self.header(&challenge), pieces).map_err(results_error)?;
+        if let Some(opening) = self.job.spec.text() {
+            let header = Header::read(&mut Reader::new(&proof)).map_err(results_error)?;
+            text::open(model, &header, opening).map_err(results_error)?;
+        }
+        Ok(proof)
+    }
+
+    fn contested_boundary(&self, challenge: &[u8], pieces: &[&[u8]]) -> Option<u32> {
+        let header = self.header(&Challenge::decode(challenge).ok()?);
+        match assemble_bytes(&self.job.model, header, pieces) {
+            Err(AssembleError::Boundary(group)) => u32::try_from(group).ok(),
             _ => None,
         }
+    }
+}
+
+impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
+    pub(super) const fn new(checker: &'a ProofChecker<S, B>, job: Job) -> Self {
+        Self { checker, job }
+    }
+
+    fn layout(&self) -> ProofLayout {
+        ProofLayout::new(&self.job.model, &self.job.spec.input())
+    }
+
+    pub(super) fn group(&self, index: u32) -> Option<Group> {
+        self.layout().groups().get(index as usize).cloned()
+    }
+
+    /// Returns the proof's header without its boundary values, which the pieces supply.
+    fn header(&self, challenge: &Challenge) -> Header {
+        challenge.header_for::<S>(&self.job.model, &self.job.spec, Vec::new())
     }
 
     /// Checks a group's commit. It must not be able to make the statement invalid, because the
     /// other groups' nodes would then fail.
-    fn check_group_commit<S: HashSuite>(
-        &self,
-        group: &Group,
-        after: &[u8],
-        output: &[u8],
-    ) -> Result<(), Verdict> {
-        let channels = self.output_channels(group.segments().end - 1);
+    fn check_commit(&self, group: &Group, after: &[u8], output: &[u8]) -> Result<(), Verdict> {
+        let channels = self.job.output_channels(group.segments().end - 1);
         let commit = CommitBlob::decode(output, channels).map_err(reject)?;
         if !S::is_canonical(&commit.root)
-            || self.model.group_roots().contains(&commit.root)
-            || self.model.tables == Some(commit.root)
+            || self.job.model.group_roots().contains(&commit.root)
+            || self.job.model.tables == Some(commit.root)
         {
             return Err(reject("no tree of values has this root"));
         }
         if channels > 0 {
-            self.statement::<S>(&commit.output).map_err(reject)?;
+            self.job.statement::<S>(&commit.output).map_err(reject)?;
         }
         if commit.after == as_digest(after).unwrap_or_else(|| blake3::hash(after).into()) {
             Ok(())
@@ -106,9 +214,40 @@ impl Job {
         }
     }
 
+    /// Verifies a group's piece, and compares its two ends with the boundaries.
+    fn check_piece(
+        &self,
+        group: &Group,
+        boundaries: &[&[u8]],
+        challenge: &[u8],
+        piece: &[u8],
+    ) -> Result<(), Verdict> {
+        let challenge = Challenge::decode(challenge).map_err(reject)?;
+        let piece = self
+            .verify_piece_cached(group, &challenge, piece)
+            .map_err(reject)?;
+        let open_job = self
+            .checker
+            .open_job(&self.job, &challenge)
+            .map_err(reject)?;
+        let segments = group.segments();
+        // With hidden tokens the groups form a ring: the head passes them back to the embedding.
+        let previous = segments
+            .start
+            .checked_sub(1)
+            .unwrap_or(self.job.segment_count() - 1);
+        self.check_boundary(&open_job, previous, boundaries.first(), &piece.incoming)?;
+        self.check_boundary(
+            &open_job,
+            segments.end - 1,
+            boundaries.last(),
+            &piece.outgoing,
+        )
+    }
+
     /// Compares a piece's values of the boundary after `segment` with the state there, unless only
     /// that state's digest is given. The hidden tokens, which follow the head, are always known.
-    fn check_boundary<S: HashSuite>(
+    fn check_boundary(
         &self,
         open_job: &OpenJob,
         segment: usize,
@@ -116,25 +255,28 @@ impl Job {
         claimed: &[QM31],
     ) -> Result<(), Verdict> {
         let OpenJob { statement, seed } = open_job;
-        let keys = self.spec.permit.as_ref().map(|permit| &permit.shared);
+        let keys = self.job.spec.permit.as_ref().map(|permit| &permit.shared);
         let mismatch =
             || Verdict::Dispute("the boundary values do not match the hidden states".to_owned());
-        let state = if segment + 1 == self.segment_count() {
+        let state = if segment + 1 == self.job.segment_count() {
             keys.map(|keys| keys.text_state())
         } else if blob.is_some_and(|blob| as_digest(blob).is_some()) {
             None
         } else {
             Some(
-                self.decode_hidden_state(segment, blob)
+                self.job
+                    .decode_hidden_state(segment, blob)
                     .map_err(|_| mismatch())?,
             )
         };
         let evaluate = |state: Vec<i32>| match keys {
-            Some(keys) => keys.masked_boundary::<S>(&self.model, statement, seed, segment, &state),
+            Some(keys) => {
+                keys.masked_boundary::<S>(&self.job.model, statement, seed, segment, &state)
+            }
             None => {
-                let point = boundary_point::<S>(seed, statement, &self.model, segment);
+                let point = boundary_point::<S>(seed, statement, &self.job.model, segment);
                 hidden_state::proved_boundary(
-                    &self.model,
+                    &self.job.model,
                     statement.input.tokens(),
                     segment,
                     &state,
@@ -148,62 +290,22 @@ impl Job {
             Err(mismatch())
         }
     }
-}
-
-/// Returns an input that is a digest. No hidden state has that length.
-fn as_digest(input: &[u8]) -> Option<Digest> {
-    input.try_into().ok()
-}
-
-impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
-    /// Checks the result of one of a group's items.
-    pub(super) fn check_group(
-        &self,
-        job: &Job,
-        kind: WorkKind,
-        group: &Group,
-        inputs: &[&[u8]],
-        blobs: StepBlobs<'_>,
-    ) -> Result<(), Verdict> {
-        let segments = group.segments();
-        let last = segments.end - 1;
-        match kind {
-            WorkKind::Forward => job.decode_hidden_state(last, Some(&blobs.output)).map(drop),
-            WorkKind::Commit => {
-                let after = inputs.last().copied().unwrap_or_default();
-                job.check_group_commit::<S>(group, after, blobs.output)
-            }
-            WorkKind::Prove => {
-                let piece = self
-                    .verify_piece_cached(job, group, blobs.public_input, blobs.output)
-                    .map_err(reject)?;
-                let open_job = self.open_job(job, blobs.public_input).map_err(reject)?;
-                let previous = segments
-                    .start
-                    .checked_sub(1)
-                    .unwrap_or(job.segment_count() - 1);
-                job.check_boundary::<S>(&open_job, previous, inputs.first(), &piece.incoming)?;
-                job.check_boundary::<S>(&open_job, last, inputs.last(), &piece.outgoing)
-            }
-            WorkKind::Open if blobs.output.is_empty() => Ok(()),
-            WorkKind::Open | WorkKind::Joint => {
-                Err(reject("a group's opening is part of its piece"))
-            }
-        }
-    }
 
     fn verify_piece_cached(
         &self,
-        job: &Job,
         group: &Group,
-        challenge: &[u8],
+        challenge: &Challenge,
         piece: &[u8],
-    ) -> Result<Arc<VerifiedGroup>, SegmentError> {
+    ) -> Result<Arc<VerifiedGroup>, VerifyError> {
+        let Self { checker, job } = self;
         let index = group.index();
-        let key = cache_key(job, &[challenge, &(index as u64).to_le_bytes(), piece]);
-        self.verified_pieces.get_or_compute(key, || {
-            let open_job = self.open_job(job, challenge)?;
-            let root = job.value_root(challenge, index)?;
+        let key = cache_key(
+            job,
+            &[&challenge.encode(), &(index as u64).to_le_bytes(), piece],
+        );
+        checker.verified_pieces.get_or_compute(key, || {
+            let open_job = checker.open_job(job, challenge)?;
+            let root = challenge.roots.get(index).copied().unwrap_or_default();
             let verified = verify_piece::<S>(
                 &job.model,
                 &open_job.statement,
@@ -215,37 +317,9 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             Ok((verified, 1))
         })
     }
+}
 
-    /// Assembles the proof, and applies the rules that a verifier adds to those of the pieces. It
-    /// verifies only the pieces that another coordinator accepted.
-    pub(super) fn assemble(&self, job: &Job, results: Pieces<'_>) -> Result<Vec<u8>, CheckError> {
-        let model = &*job.model;
-        if model.epoch.is_some()
-            && !model
-                .descriptor
-                .int16()
-                .is_some_and(|decoder| decoder.hidden_weights)
-        {
-            return Err(results_error(VerifyError::Hiding));
-        }
-        for (group, piece) in job.layout().groups().iter().zip(results.proves) {
-            let verified = self
-                .verify_piece_cached(job, group, results.challenge, piece)
-                .map_err(results_error)?;
-            if !soundness::is_sufficient(verified.security_bits) {
-                let found = verified.security_bits.floor() as i32;
-                return Err(results_error(VerifyError::Security { found }));
-            }
-        }
-        // The header is the job's own, so its sampling and token lists need no policy.
-        let header = job
-            .header::<S>(results.challenge, Vec::new())
-            .map_err(results_error)?;
-        let proof = assemble_bytes(model, header, results.proves).map_err(results_error)?;
-        if let Some(opening) = job.spec.text() {
-            let header = Header::read(&mut Reader::new(&proof)).map_err(results_error)?;
-            text::open(model, &header, opening).map_err(results_error)?;
-        }
-        Ok(proof)
-    }
+/// Returns an input that is a digest. No hidden state has that length.
+fn as_digest(input: &[u8]) -> Option<Digest> {
+    input.try_into().ok()
 }

@@ -3,35 +3,40 @@
 
 use obelysk_node::job_bytes::{JobSpec, Permit};
 use obelysk_protocol::circuit::segment_count;
-use obelysk_protocol::verifier::proof::MODE_FORKED;
 use obelysk_protocol::verifier::registered::Registered;
 
-use super::error::PermitError;
+/// The reason why a job's permit does not fit its model.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PermitError {
+    #[error(
+        "the model's weights are hidden, so the job needs a permit: submit it using the folder in \
+         which the weights were registered"
+    )]
+    Missing,
+    #[error("the job's permit is not valid for this model")]
+    Invalid,
+}
 
-/// Returns the permit of a job with hidden weights, after checking its shape. Its authenticity is
-/// checked by the nodes, each with the key of its segment.
+/// Returns the permit of a job with hidden weights, after checking its number and that `fits` holds
+/// for it. Its authenticity is checked by the nodes, each with the keys of its segments.
 pub(super) fn checked_permit<'a>(
     model: &Registered,
     spec: &'a JobSpec,
+    fits: impl FnOnce(&Permit) -> bool,
 ) -> Result<Option<&'a Permit>, PermitError> {
-    // A grant holds one segment's encrypted key for this proof. Permits from earlier releases have
-    // none.
-    let has_valid_grants = |permit: &Permit| {
-        permit.grants.len() == segment_count(&model.descriptor)
-            || (permit.grants.is_empty() && !model.is_grouped())
-    };
     // Only a model with hidden weights limits its number of proofs. `permit.number` counts the
-    // proofs before this one, and `MODE_FORKED` is mode 1.
+    // proofs before this one.
     match (model.max_proofs(), &spec.permit) {
         (None, None) => Ok(None),
-        (Some(max_proofs), Some(permit))
-            if permit.number < max_proofs
-                && (spec.mode == MODE_FORKED || model.is_grouped())
-                && has_valid_grants(permit) =>
-        {
+        (Some(max_proofs), Some(permit)) if permit.number < max_proofs && fits(permit) => {
             Ok(Some(permit))
         }
         (Some(_), None) => Err(PermitError::Missing),
         _ => Err(PermitError::Invalid),
     }
+}
+
+/// Returns whether a permit has a grant (an encrypted key for this proof) for every segment.
+pub(super) fn has_all_grants(model: &Registered, permit: &Permit) -> bool {
+    permit.grants.len() == segment_count(&model.descriptor)
 }

@@ -4,12 +4,12 @@
 use super::ProofChecker;
 use obelysk_node::NodeBackend;
 use obelysk_node::engine::{
-    CheckError, Checker, JoinOutcome, LoadPart, Pieces, Trial, Verdict, WorkKind,
+    CheckError, Checker, GroupChecker, JoinOutcome, JointStep, LoadPart, Pieces, Trial, Verdict,
+    WorkKind,
 };
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::wire::BlobRef;
 use std::sync::Arc;
 
 /// Combines one [`ProofChecker`] per hash suite.
@@ -52,6 +52,10 @@ impl SuiteChecker {
 }
 
 impl Checker for SuiteChecker {
+    fn groups(&self, spec: &[u8]) -> Option<Box<dyn GroupChecker + '_>> {
+        self.checker_for(spec).groups(spec)
+    }
+
     fn segments(&self, spec: &[u8]) -> Result<u32, CheckError> {
         self.checker_for(spec).segments(spec)
     }
@@ -67,15 +71,6 @@ impl Checker for SuiteChecker {
     ) -> Verdict {
         self.checker_for(spec)
             .check(spec, kind, segment, inputs, public_input, output)
-    }
-
-    fn is_oversized(&self, spec: &[u8], kind: WorkKind, segment: u32, bytes: u64) -> bool {
-        self.checker_for(spec)
-            .is_oversized(spec, kind, segment, bytes)
-    }
-
-    fn contested_boundary(&self, spec: &[u8], pieces: Pieces<'_>) -> Option<u32> {
-        self.checker_for(spec).contested_boundary(spec, pieces)
     }
 
     fn knows(&self, spec: &[u8]) -> Result<(), CheckError> {
@@ -149,38 +144,9 @@ impl Checker for SuiteChecker {
         &self,
         spec: &[u8],
         results: Pieces<'_>,
-        step: &[u8],
-        count: usize,
-        load: &LoadPart<'_>,
+        step: &JointStep<'_>,
     ) -> Result<JoinOutcome, CheckError> {
-        self.checker_for(spec)
-            .join_streamed(spec, results, step, count, load)
-    }
-
-    /// Like `join_streamed`, but with the blob reference of each segment's part of the aggregated step.
-    fn join_named(
-        &self,
-        spec: &[u8],
-        results: Pieces<'_>,
-        step: &[u8],
-        parts: &[BlobRef],
-        load: &LoadPart<'_>,
-    ) -> Result<JoinOutcome, CheckError> {
-        self.checker_for(spec)
-            .join_named(spec, results, step, parts, load)
-    }
-
-    fn join_loading_commits(
-        &self,
-        spec: &[u8],
-        results: Pieces<'_>,
-        step: &[u8],
-        parts: &[BlobRef],
-        load: &LoadPart<'_>,
-        load_commit: &LoadPart<'_>,
-    ) -> Result<JoinOutcome, CheckError> {
-        self.checker_for(spec)
-            .join_loading_commits(spec, results, step, parts, load, load_commit)
+        self.checker_for(spec).join_streamed(spec, results, step)
     }
 
     fn ignores_state_before(&self, kind: WorkKind) -> bool {

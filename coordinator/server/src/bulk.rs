@@ -72,7 +72,10 @@ pub(super) async fn grant_access(
             .map_err(temporarily_unavailable)?;
         // If the specification is lost, the job fails anyway.
         if let Some(share) = full_spec.map_or(Some(Vec::new()), |full_spec| {
-            shared.checker.share(&full_spec, assign.segment)
+            match shared.checker.groups(&full_spec) {
+                Some(groups) => groups.share(assign.segment),
+                None => shared.checker.share(&full_spec, assign.segment),
+            }
         }) {
             assign.spec = grants.store_share(share);
         }

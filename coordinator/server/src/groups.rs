@@ -8,12 +8,13 @@ use obelysk_protocol::wire::{Assign, BlobRef};
 
 use crate::commands::Command;
 use crate::generation::uploads::fetch_state;
+use crate::model_format::layer_groups;
 use crate::shared::Shared;
 
 /// Returns the segments whose weights an assignment needs, if its model has layer groups.
 pub(super) fn weights_of(shared: &Shared, assign: &Assign) -> Option<Range<u32>> {
-    let model = shared.checker.registration(&assign.model);
-    let groups = model.filter(|model| model.is_grouped())?.groups();
+    let model = shared.checker.registration(&assign.model)?;
+    let groups = layer_groups(&model)?;
     let segments = groups.ranges().get(assign.segment as usize)?;
     Some(segments.start as u32..segments.end as u32)
 }

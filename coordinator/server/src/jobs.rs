@@ -31,7 +31,10 @@ impl Shared {
             .load_registration(&self.checker, model)
             .await
             .map_err(|e| CoordinatorError::NotLeading(e.to_string()))?;
-        let segments = self.checker.segments(&spec)?;
+        let segments = match self.checker.groups(&spec) {
+            Some(groups) => groups.plan()?,
+            None => self.checker.segments(&spec)?,
+        };
         if segments == 0 || segments > MAX_SEGMENTS {
             let text = format!("it has {segments} segments; 1 to {MAX_SEGMENTS} can be proved");
             return Err(obelysk_net::engine::CheckError::Spec(text).into());
@@ -53,7 +56,10 @@ impl Shared {
             return Err(obelysk_net::engine::CheckError::Spec(text.to_owned()).into());
         }
         long_jobs::check_state_size(self, &model, &spec)?;
-        let peak_bytes = self.checker.peak_bytes(&spec);
+        let peak_bytes = match self.checker.groups(&spec) {
+            Some(groups) => groups.peak_bytes(),
+            None => self.checker.peak_bytes(&spec),
+        };
         let blob = BlobRef::of(&spec);
         let job_id_preimage = [&blob.digest[..], &model[..], &key[..]].concat();
         let job = JobId(BlobRef::of(&job_id_preimage).digest);

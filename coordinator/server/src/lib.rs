@@ -44,6 +44,7 @@ mod leadership;
 mod limits;
 mod long_jobs;
 mod memory_budget;
+mod model_format;
 mod models;
 mod observer;
 mod progress;

@@ -4,8 +4,10 @@
 //!
 //! A scheduler lasts for one leadership term; the next leader restores its own from the ledger.
 
+mod check_blobs;
 mod checks;
 pub(crate) mod context;
+mod earlier_formats;
 mod effects;
 mod groups;
 mod membership;

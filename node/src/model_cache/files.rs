@@ -11,9 +11,10 @@ use obelysk_protocol::wire::BlobRef;
 use obelysk_runtime::Error;
 use obelysk_shard::prover::commitment::RegistrationError;
 use obelysk_shard::registration::{
-    Codewords, RegisterError, committed_bytes, oracle_path, rebuild_segment, rebuild_tables,
+    Codewords, RegisterError, oracle_path, rebuild_segment, rebuild_tables,
 };
 
+use crate::earlier_formats::{CHECKED_MARKER, committed_file_bytes};
 use crate::error::TransportError;
 use crate::hidden;
 use crate::model_folder::ModelFolder;
@@ -25,9 +26,6 @@ use crate::{Encoder, NodeSuite};
 /// File name of the manifest in a model's folder. It is written last, so its presence means that
 /// all shared files are there. No model has a file of this name.
 const MANIFEST_FILE: &str = ".files";
-/// With joint trees, a segment has no committed weights of its own. Their file then only records
-/// that its weights match the registration.
-const CHECKED_MARKER: &[u8] = b"checked\n";
 /// Extension of files that are still being written.
 const TEMPORARY_EXTENSION: &str = "new";
 
@@ -115,20 +113,11 @@ impl CachedModel {
     /// Returns the path and expected size of a segment's committed-weights file.
     pub(super) fn committed_file(&self, segment: u32, codewords: Codewords) -> CommittedFile {
         let registered = &self.folder.registered;
-        // A registration has an epoch only if its weights are hidden, and the codewords of hidden
-        // weights are never stored.
-        let codewords = if registered.epoch.is_some() {
-            Codewords::Recomputed
+        // A group's tree takes the place of this file.
+        let bytes = if self.groups.is_empty() {
+            committed_file_bytes(registered, codewords, segment as usize)
         } else {
-            codewords
-        };
-        let bytes = if !self.groups.is_empty() {
-            // The group's tree takes the place of this file.
             0
-        } else if registered.is_joint() {
-            CHECKED_MARKER.len() as u64
-        } else {
-            committed_bytes(&registered.descriptor, codewords, segment as usize)
         };
         CommittedFile {
             path: oracle_path(&self.folder.path, segment as usize),

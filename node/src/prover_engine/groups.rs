@@ -1,15 +1,18 @@
 //! Runs the work items of a layer group through [`GroupProver`], as a single process does. Commit
 //! returns the group's root, and prove its piece of the proof.
 
+use super::ProverEngine;
+use super::errors::{check_root, engine_error, job_error, malformed};
 use super::gpu_states::{self, StateId};
 use super::group_cache::WaitingGroup;
-use super::hidden_weights::engine_error;
-use super::{ProverEngine, check_root, job_error, malformed};
-use crate::engine::{EngineError, WorkKind, WorkRequest};
-use crate::hidden::{GroupPermit, GroupShare};
+use super::limits::WitnessBudget;
+use crate::earlier_formats;
+use crate::engine::{EngineError, GroupWork, WorkRequest};
+use crate::hidden::{GroupPermit, GroupShare, HiddenError};
 use crate::job_bytes::{
     Challenge, CommitBlob, JobSpec, hidden_from_bytes, hidden_to_bytes, state_salt, strip_salt,
 };
+use crate::local_prover::TILE_MEMORY_DIVISOR;
 use obelysk_model::bounded_cache::Key;
 use obelysk_parallel::WorkMeter;
 use obelysk_protocol::circuit::PublicInput;
@@ -17,7 +20,7 @@ use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, check_input};
 use obelysk_protocol::verifier::groups::{Group, ProofLayout};
-use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed, ProverDevice};
+use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed, ProverDevice, weight_cache_bytes};
 use obelysk_shard::hidden_state;
 use obelysk_shard::job::{Backend, JobError, LoadedModel};
 use obelysk_shard::prover::group_tree::GroupTree;
@@ -63,19 +66,38 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         progress: &dyn Fn(u32),
     ) -> Result<Vec<u8>, EngineError> {
         let item = GroupItem::decode(self, model, request, inputs)?;
+        let Some(work) = GroupWork::from_kind(request.kind) else {
+            return earlier_formats::group_opening(request.kind);
+        };
         relay_progress(
             item.group.segments().len(),
             progress,
-            &|on_span| match request.kind {
-                WorkKind::Forward => item.forward(on_span),
-                WorkKind::Commit => item.commit(on_span),
-                WorkKind::Prove => item.prove(on_span),
-                WorkKind::Open => Ok(Vec::new()),
-                WorkKind::Joint => Err(EngineError::Malformed(
-                    "layer groups have no joint steps".to_owned(),
-                )),
+            &|on_span| match work {
+                GroupWork::Forward => item.forward(on_span),
+                GroupWork::Commit => item.commit(on_span),
+                GroupWork::Prove => item.prove(on_span),
             },
         )
+    }
+
+    /// Returns the keys for a layer group, or `None` if its weights are public. Every item needs
+    /// them: a client that can have layers computed freely could solve for their weights.
+    fn group_permit(
+        &self,
+        model: &LoadedModel<S, B>,
+        share: Option<&GroupShare>,
+        group: &Group,
+    ) -> Result<Option<GroupPermit>, EngineError> {
+        let open = |_| {
+            let share = share.ok_or(HiddenError::Forbidden)?;
+            GroupPermit::new(&self.folder_of(model), &model.registered, share, group)
+        };
+        model
+            .registered
+            .epoch
+            .map(open)
+            .transpose()
+            .map_err(engine_error)
     }
 }
 
@@ -198,13 +220,21 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             });
             return Ok(self.hand_over(output.map_err(job_error)?));
         };
-        engine.fit_caches(model, input.tokens());
+        self.fit_caches();
         let masking = permit.masking(&*engine.hidden_backend, &model.registered, &*model.model);
         for segment in self.group.segments() {
             state = masking.forward(input, segment, &state).map_err(job_error)?;
             on_span(1);
         }
         Ok(self.state_blob(&state))
+    }
+
+    /// Makes room for the item. A group's prover evicts tiles itself when a span needs the room.
+    fn fit_caches(&self) -> WitnessBudget {
+        let Self { engine, model, .. } = *self;
+        let gpu_bytes = engine.tile_bytes.map(|bytes| bytes * TILE_MEMORY_DIVISOR);
+        let tile_bytes = gpu_bytes.map(|bytes| weight_cache_bytes(bytes, &model.registered));
+        engine.fit_caches(model, self.input.tokens(), tile_bytes)
     }
 
     /// Runs a step with a prover whose witnesses fit beside those of the waiting groups.
@@ -214,7 +244,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         step: impl FnOnce(GroupProver<'_, S, B>) -> Result<T, JobError>,
     ) -> Result<T, JobError> {
         let Self { engine, model, .. } = *self;
-        let witnesses = engine.fit_caches(model, self.input.tokens());
+        let witnesses = self.fit_caches();
         let devices = [ProverDevice {
             backend: engine.backend(),
             model,

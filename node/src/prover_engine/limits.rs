@@ -37,7 +37,7 @@ pub fn largest_item_of(model: &Registered, tokens: usize) -> usize {
 }
 
 /// The memory for witnesses while an item runs.
-pub(super) struct WitnessBudget {
+pub(crate) struct WitnessBudget {
     pub(super) limit_bytes: usize,
     /// The part of it that other layer groups take.
     pub(super) waiting_bytes: usize,
@@ -57,9 +57,9 @@ pub(super) struct EffectiveLimits {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CacheLimits {
     pub(super) weight_bytes: usize,
-    pub(super) committed_bytes: usize,
-    pub(super) aggregated_bytes: usize,
-    pub(super) spill_folder: PathBuf,
+    pub(crate) committed_bytes: usize,
+    pub(crate) aggregated_bytes: usize,
+    pub(crate) spill_folder: PathBuf,
     budget: MemoryBudget,
     /// Live size of the weights that generation holds in memory.
     resident_weight_bytes: ResidentBytes,

@@ -1,27 +1,47 @@
 //! The interface between the cluster and the proof system: an [`Engine`] runs work items on a node,
-//! and a [`Checker`] verifies their results on the coordinator.
+//! and a [`GroupChecker`] verifies their results on the coordinator.
 //!
-//! A job (one proof) splits the model into segments, and each segment goes through work items of
-//! the kinds forward (compute the next boundary), commit (commit to the activations), prove (run
-//! the sumchecks) and open (open the commitments). In mode 2, joint items follow, in which all
-//! segments compute one opening together. A boundary is the hidden state between two segments.
+//! A job (one proof) has three items for each layer group of its model, see [`GroupWork`]. The
+//! coordinator draws the challenge once all groups are committed, and assembles the proof once all
+//! are proved. A boundary is the hidden state between two groups.
 //!
-//! With layer groups, a group takes the place of a segment throughout. Its prove item returns its
-//! whole piece of the proof, and the result of its open item is empty.
-//!
-//! Both traits are deterministic: equal arguments give equal bytes on every machine. The cluster
-//! relies on this to rerun work after a failure, and to decide which of two disagreeing nodes was
-//! wrong.
+//! Engines and checkers are deterministic: equal arguments give equal bytes on every machine. The
+//! cluster relies on this to rerun work after a failure, and to decide which of two disagreeing
+//! nodes was wrong.
 
-use std::sync::Arc;
+mod checker;
+mod earlier_formats;
 
-use obelysk_protocol::circuit::PublicInput;
-use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::wire::BlobRef;
+pub use checker::{Checker, Trial};
+pub use earlier_formats::{JoinOutcome, JointStep, LoadPart, Pieces};
 pub use obelysk_protocol::wire::WorkKind;
 
 #[doc(hidden)]
 pub use crate::compat::engine::*;
+
+/// The kinds of item of a layer group, in the order in which they run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GroupWork {
+    /// Computes the boundary after the group.
+    Forward,
+    /// Commits to the group's values. The result has their root and that boundary's digest.
+    Commit,
+    /// Proves and opens the group under the job's challenge. The result is its piece of the proof.
+    Prove,
+}
+
+impl GroupWork {
+    /// Converts a kind on the wire. Returns `None` for those of earlier formats.
+    #[must_use]
+    pub const fn from_kind(kind: WorkKind) -> Option<Self> {
+        match kind {
+            WorkKind::Forward => Some(Self::Forward),
+            WorkKind::Commit => Some(Self::Commit),
+            WorkKind::Prove => Some(Self::Prove),
+            WorkKind::Open | WorkKind::Joint => None,
+        }
+    }
+}
 
 /// A self-contained work item: a node can run it without having seen the job before.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,12 +52,12 @@ pub struct WorkRequest {
     pub model: [u8; 32],
     /// The kind of work.
     pub kind: WorkKind,
-    /// Index of the segment.
+    /// Index of the layer group or, in earlier formats, of the segment.
     pub segment: u32,
-    /// The job's specification, or this segment's [`Checker::share`] of it; opaque to the cluster.
+    /// The job's specification, or this item's [`GroupChecker::share`] of it.
     pub spec: Vec<u8>,
-    /// Public bytes that depend on the kind: empty for forward and commit, the result of
-    /// [`Checker::challenge`] for prove and open, and the result of [`Checker::join`] for joint.
+    /// The job's challenge for a prove item, and empty before it. See [`Checker`] for the items of
+    /// earlier formats.
     pub extra: Vec<u8>,
 }
 
@@ -103,10 +123,8 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Runs one work item. Blocking; called on a dedicated thread, one call at a time.
     ///
-    /// `inputs` depends on the kind of work:
-    /// - Forward, commit and prove: the boundary before the segment (none for segment 0).
-    /// - Open: the same boundary, then the result of prove.
-    /// - Joint: the inputs of open, then the result of open and the challenge.
+    /// `inputs` holds the boundary before the group, and is empty for the first group. See
+    /// [`Checker`] for the items of earlier formats.
     ///
     /// `progress` takes a value in thousandths. Only an **increasing** value renews the lease, so
     /// call it at intervals shorter than the lease. If the item has been cancelled, `progress`
@@ -148,275 +166,52 @@ pub enum CheckError {
     Pieces(String),
 }
 
-/// All accepted results of a job, each list in segment order.
-#[derive(Debug, Clone, Copy)]
-pub struct Pieces<'a> {
-    /// Results of commit.
-    pub commits: &'a [&'a [u8]],
-    /// Result of [`Checker::challenge`].
-    pub challenge: &'a [u8],
-    /// Results of the prove items.
-    pub proves: &'a [&'a [u8]],
-    /// Results of the open items.
-    pub opens: &'a [&'a [u8]],
-}
-
-/// Loads one segment's commit, or its contribution to a joint step, given the segment's index.
-pub type LoadPart<'a> = dyn Fn(usize) -> Result<std::sync::Arc<Vec<u8>>, CheckError> + 'a;
-
-/// The outcome of [`Checker::join`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum JoinOutcome {
-    /// The proof, verified as a whole.
-    Proof(Vec<u8>),
-    /// All segments must run another joint step. Holds the public bytes of their joint work items.
-    Step(Vec<u8>),
-}
-
-/// A small calibration job that tests whether a machine computes correctly, and how fast. See
-/// [`Checker::trial`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trial {
-    /// The id of the calibration model.
-    pub model: [u8; 32],
-    /// The job's specification.
-    pub spec: Vec<u8>,
-    /// Number of segments, at least 1.
-    pub segments: u32,
-}
-
-/// Verifies results on the coordinator. Its methods are synchronous and pure, and are called on
-/// blocking threads.
-pub trait Checker: Send + Sync + 'static {
-    /// Returns the number of segments of a job.
+/// Verifies the results of one job with layer groups. [`Checker::groups`] creates it. Its methods
+/// are synchronous and pure, and are called on blocking threads.
+pub trait GroupChecker {
+    /// Admits the job, and returns its number of groups.
     ///
     /// # Errors
     /// [`CheckError::Spec`] when the specification is invalid.
-    fn segments(&self, spec: &[u8]) -> Result<u32, CheckError>;
+    fn plan(&self) -> Result<u32, CheckError>;
 
-    /// Verifies one result. `output` comes from an untrusted peer and may be any bytes. `inputs`
-    /// and `extra` are the arguments that the engine received, with one more input appended for
-    /// some kinds:
-    /// - Commit and prove: the accepted boundary *after* the segment. A commit that differs from it
-    ///   is a [`Verdict::Dispute`].
-    /// - Joint: the segment's part in the previous step, or in the first step the result of open. A
-    ///   part that is inconsistent with this history is a [`Verdict::Dispute`]; any other fault is
-    ///   blamed on the node that delivered the part.
-    ///
-    /// With layer groups, each input may be replaced by its BLAKE3 digest. A piece is then verified
-    /// without comparing its boundary values with the hidden states.
-    fn check(
-        &self,
-        spec: &[u8],
-        kind: WorkKind,
-        segment: u32,
-        inputs: &[&[u8]],
-        extra: &[u8],
-        output: &[u8],
-    ) -> Verdict;
+    /// Estimates each group's peak memory in bytes. A group is not assigned to a node with less.
+    fn peak_bytes(&self) -> Vec<u64>;
+
+    /// Returns the part of the specification that a group's node may see. `None` means all of it.
+    fn share(&self, group: u32) -> Option<Vec<u8>>;
 
     /// Returns whether no valid result of an item has as many as `bytes` bytes, so that it can be
     /// rejected unread.
-    fn is_oversized(&self, spec: &[u8], kind: WorkKind, segment: u32, bytes: u64) -> bool {
-        let _ = (spec, kind, segment, bytes);
-        false
-    }
+    fn is_oversized(&self, work: GroupWork, group: u32, bytes: u64) -> bool;
 
-    /// Returns the first layer group whose accepted piece does not continue from the one before it.
-    fn contested_boundary(&self, spec: &[u8], pieces: Pieces<'_>) -> Option<u32> {
-        let _ = (spec, pieces);
-        None
-    }
-
-    /// Checks that this coordinator is able to verify results of this job. A failure here is not
-    /// the fault of any node.
+    /// Verifies one result. `output` comes from an untrusted peer and may be any bytes.
     ///
-    /// # Errors
-    /// [`CheckError::Spec`] if it is not, for example because it lacks the job's model.
-    fn knows(&self, spec: &[u8]) -> Result<(), CheckError> {
-        let _ = spec;
-        Ok(())
-    }
-
-    /// Returns whether this model is unknown, so that [`Checker::learn`] would allow more jobs to
-    /// be verified.
-    fn lacks(&self, model: &[u8; 32]) -> bool {
-        let _ = model;
-        false
-    }
-
-    /// Adds a published model, given the canonical bytes of its registration, so that its jobs can
-    /// be verified. Returns `false` if the bytes are not this model's registration, or if this
-    /// checker does not accept new models.
-    fn learn(&self, model: &[u8; 32], registration: &[u8]) -> bool {
-        let _ = (model, registration);
-        false
-    }
-
-    /// Returns the registration of a model that accepts jobs. Without it, the model is not placed
-    /// on nodes and cannot generate tokens there.
-    fn registration(&self, model: &[u8; 32]) -> Option<Arc<Registered>> {
-        let _ = model;
-        None
-    }
-
-    /// Returns the token sequences that a job proves, so that the hidden states saved during their
-    /// generation can serve as its forward results. Returns `None` if the job does not belong to
-    /// this model.
-    fn public_input(&self, model: &[u8; 32], spec: &[u8]) -> Option<PublicInput> {
-        let _ = (model, spec);
-        None
-    }
-
-    /// Returns the job's ticket, if it has one: the id of the secret masks of a zero-knowledge
-    /// proof. All jobs with the same ticket share one challenge, and none of their data is stored
-    /// as evidence.
-    fn ticket(&self, spec: &[u8]) -> Option<[u8; 32]> {
-        let _ = spec;
-        None
-    }
-
-    /// Returns whether the specification of this model's jobs may contain more than a single node
-    /// is allowed to see.
-    fn divides(&self, model: &[u8; 32]) -> bool {
-        let _ = model;
-        false
-    }
-
-    /// Returns the part of such a specification that is sent to the node working on `segment`.
-    /// `None` means the whole specification.
-    fn share(&self, spec: &[u8], segment: u32) -> Option<Vec<u8>> {
-        let _ = (spec, segment);
-        None
-    }
-
-    /// Derives the public bytes for prove and open from all commits, given in segment order.
-    ///
-    /// # Errors
-    /// [`CheckError`] when the accepted commits do not fit the specification.
-    fn challenge(&self, spec: &[u8], commits: &[&[u8]]) -> Result<Vec<u8>, CheckError>;
-
-    /// Like [`Checker::challenge`], but loads the `count` commits on demand, so that a checker
-    /// needs only one in memory at a time. The default implementation loads all of them.
-    ///
-    /// # Errors
-    /// As [`Checker::challenge`], and those of `load`.
-    fn challenge_streamed(
+    /// `boundaries` are the accepted one before the group, if there is one, and for commit and
+    /// prove the one after it. A result that differs from them is a [`Verdict::Dispute`]. Each may
+    /// be replaced by its BLAKE3 digest; a piece is then verified without comparing its boundary
+    /// values with the hidden states.
+    fn check(
         &self,
-        spec: &[u8],
-        count: usize,
-        load: &LoadPart<'_>,
-    ) -> Result<Vec<u8>, CheckError> {
-        let commits = (0..count).map(load).collect::<Result<Vec<_>, _>>()?;
-        let commits: Vec<&[u8]> = commits.iter().map(|commit| commit.as_slice()).collect();
-        self.challenge(spec, &commits)
-    }
+        work: GroupWork,
+        group: u32,
+        boundaries: &[&[u8]],
+        challenge: &[u8],
+        output: &[u8],
+    ) -> Verdict;
 
-    /// Stitches the final proof and verifies it as a whole.
+    /// Derives the challenge from all groups' commits.
     ///
     /// # Errors
-    /// [`CheckError::Pieces`] when the whole does not verify; such a proof is never published.
-    fn finish(&self, spec: &[u8], pieces: Pieces<'_>) -> Result<Vec<u8>, CheckError>;
+    /// [`CheckError::Pieces`] when the commits do not fit the specification.
+    fn challenge(&self, commits: &[&[u8]]) -> Result<Vec<u8>, CheckError>;
 
-    /// Combines the segments' results, either directly into the proof, like [`Checker::finish`], or
-    /// through joint steps that all segments run together. `step` is the output of the previous
-    /// call (empty at first), and `parts` are the segments' accepted results for it, in order.
+    /// Assembles the proof from all groups' pieces.
     ///
     /// # Errors
-    /// As [`Checker::finish`].
-    fn join(
-        &self,
-        spec: &[u8],
-        pieces: Pieces<'_>,
-        step: &[u8],
-        parts: &[&[u8]],
-    ) -> Result<JoinOutcome, CheckError> {
-        let _ = (step, parts);
-        self.finish(spec, pieces).map(JoinOutcome::Proof)
-    }
+    /// [`CheckError::Pieces`] when a verifier would reject it; such a proof is never published.
+    fn assemble(&self, challenge: &[u8], pieces: &[&[u8]]) -> Result<Vec<u8>, CheckError>;
 
-    /// Like [`Checker::join`], but loads the `count` parts on demand, so that a checker needs only
-    /// one in memory at a time. The default implementation loads all of them.
-    ///
-    /// # Errors
-    /// As [`Checker::join`], and those of `load`.
-    fn join_streamed(
-        &self,
-        spec: &[u8],
-        pieces: Pieces<'_>,
-        step: &[u8],
-        count: usize,
-        load: &LoadPart<'_>,
-    ) -> Result<JoinOutcome, CheckError> {
-        let parts = (0..count).map(load).collect::<Result<Vec<_>, _>>()?;
-        self.join(
-            spec,
-            pieces,
-            step,
-            &parts.iter().map(|part| part.as_slice()).collect::<Vec<_>>(),
-        )
-    }
-
-    /// Like [`Checker::join_streamed`], but with the blob reference of each part. A checker that
-    /// has already seen exactly these parts need not load them again.
-    ///
-    /// # Errors
-    /// As [`Checker::join_streamed`].
-    fn join_named(
-        &self,
-        spec: &[u8],
-        pieces: Pieces<'_>,
-        step: &[u8],
-        parts: &[BlobRef],
-        load: &LoadPart<'_>,
-    ) -> Result<JoinOutcome, CheckError> {
-        self.join_streamed(spec, pieces, step, parts.len(), load)
-    }
-
-    /// Like [`Checker::join_named`], but `pieces` has no commits: `load_commit` loads those that
-    /// the checker needs. The default implementation loads all of them.
-    ///
-    /// # Errors
-    /// As [`Checker::join_named`], and those of `load_commit`.
-    fn join_loading_commits(
-        &self,
-        spec: &[u8],
-        pieces: Pieces<'_>,
-        step: &[u8],
-        parts: &[BlobRef],
-        load: &LoadPart<'_>,
-        load_commit: &LoadPart<'_>,
-    ) -> Result<JoinOutcome, CheckError> {
-        let commits = (0..pieces.proves.len())
-            .map(load_commit)
-            .collect::<Result<Vec<_>, _>>()?;
-        let commits: Vec<&[u8]> = commits.iter().map(|commit| commit.as_slice()).collect();
-        let pieces = Pieces {
-            commits: &commits,
-            ..pieces
-        };
-        self.join_named(spec, pieces, step, parts, load)
-    }
-
-    /// Returns whether [`Checker::check`] ignores the hidden state before the segment for this kind
-    /// of work. The coordinator may then pass an empty slice instead of loading it.
-    fn ignores_state_before(&self, kind: WorkKind) -> bool {
-        let _ = kind;
-        false
-    }
-
-    /// Estimates each segment's peak memory in bytes, in segment order; empty if unknown. A segment
-    /// is not assigned to a node with less memory.
-    fn peak_bytes(&self, spec: &[u8]) -> Vec<u64> {
-        let _ = spec;
-        Vec::new()
-    }
-
-    /// Returns a job for calibrating new nodes, a different one for each `number`, or `None` if
-    /// nodes are not calibrated. [`Checker::check`] and [`Checker::challenge`] accept its
-    /// specification, but [`Checker::segments`] rejects it, so that clients cannot submit it.
-    fn trial(&self, number: u64) -> Option<Trial> {
-        let _ = number;
-        None
-    }
+    /// Returns the first group whose piece does not continue from the one before it.
+    fn contested_boundary(&self, challenge: &[u8], pieces: &[&[u8]]) -> Option<u32>;
 }

@@ -8,6 +8,8 @@ use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
 use obelysk_protocol::circuit::{Sampling, segment_count};
 use obelysk_protocol::verifier::registered::Registered;
 
+use crate::model_format::layer_groups;
+
 /// A model's sizes and limits.
 #[derive(Debug, Clone)]
 pub(super) struct ModelShape {
@@ -37,7 +39,7 @@ impl ModelShape {
     pub(super) fn from_registration(registered: &Registered) -> Self {
         let descriptor = &registered.descriptor;
         let int16 = descriptor.int16();
-        let groups = registered.is_grouped().then(|| registered.groups());
+        let groups = layer_groups(registered);
         let groups = groups.iter().flat_map(|groups| groups.ranges());
         Self {
             groups: groups

@@ -8,9 +8,9 @@ use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::stages::Upload;
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
-use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
 use obelysk_protocol::circuit::short_block::ShortBlock;
+use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 use obelysk_protocol::wire::BlobRef;
 use tokio::sync::{mpsc, oneshot};
 
@@ -21,6 +21,7 @@ use super::export::{
 use super::ids::ModelId;
 use super::timeouts::Timeouts;
 use crate::commands::ForwardResults;
+use crate::model_format::layer_groups;
 use crate::shared::Shared;
 
 /// Number of cached states whose nodes are remembered: 64 jobs in progress, of 128 groups each.
@@ -39,14 +40,34 @@ pub(crate) async fn forward_results(
         return ForwardResults::default();
     };
     let registered = shared.checker.registration(&model);
-    let is_grouped = registered
-        .as_ref()
-        .is_some_and(|registered| registered.is_grouped());
-    // Stages save the states between layers, but without groups a long text also needs those
-    // between passes.
-    if !is_grouped && input.tokens() > MAX_TOKENS {
-        return ForwardResults::default();
+    if registered.as_deref().and_then(layer_groups).is_none() {
+        // Stages save the states between layers, but without groups a long text also needs those
+        // between passes.
+        if input.tokens() > MAX_TOKENS {
+            return ForwardResults::default();
+        }
+        return export(shared, job, model, &input).await;
     }
+    let exported = export(shared, job, model, &input).await;
+    let mut cached = shared
+        .generation
+        .cached_states
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    for &(node, blob) in exported.results.iter().filter(|(_, blob)| blob.length > 0) {
+        cached.push_front(CachedState { model, node, blob });
+    }
+    cached.truncate(MAX_CACHED_STATES);
+    exported
+}
+
+/// Asks the stages for the hidden states of a job's texts.
+async fn export(
+    shared: &Shared,
+    job: JobId,
+    model: ModelId,
+    input: &PublicInput,
+) -> ForwardResults {
     // `input.ids` holds each sequence's prompt followed by its completion, and `sequence.prompt`
     // and `sequence.completion` are their lengths.
     let mut ids = input.ids.iter().copied();
@@ -58,6 +79,7 @@ pub(crate) async fn forward_results(
         texts.push(text);
     }
     let tokens = input.tokens();
+    let registered = shared.checker.registration(&model);
     let short_block = registered.and_then(|registered| registered.short_block(tokens));
     let proved_rows =
         short_block.map_or(TokenBlocks::blocks(tokens).rows(), ShortBlock::proved_rows);
@@ -82,20 +104,8 @@ pub(crate) async fn forward_results(
     // A statement's output is its token lists, which the client supplies.
     let is_text_attributed =
         input.output.is_empty() && uploads.iter().any(|upload| upload.is_own_text);
-    let results = consistent_prefix(uploads);
-    if is_grouped {
-        let mut cached = shared
-            .generation
-            .cached_states
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        for &(node, blob) in results.iter().filter(|(_, blob)| blob.length > 0) {
-            cached.push_front(CachedState { model, node, blob });
-        }
-        cached.truncate(MAX_CACHED_STATES);
-    }
     ForwardResults {
-        results,
+        results: consistent_prefix(uploads),
         is_text_attributed,
     }
 }

@@ -13,8 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
 use obelysk_coordinator_core::JobId;
-use obelysk_net::engine::WorkKind;
-
 use obelysk_protocol::wire::BlobRef;
 use serde::{Deserialize, Serialize};
 
@@ -157,13 +155,6 @@ pub fn aggregated_step_text(number: u32) -> String {
     format!("joint step {number}")
 }
 
-/// Returns whether a work item's name is that of an aggregated step.
-#[must_use]
-pub fn is_joint(work: &str) -> bool {
-    work.strip_prefix(WorkKind::Joint.name())
-        .is_some_and(|rest| rest.starts_with('/'))
-}
-
 /// The final state of a job according to its log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Replay {
@@ -186,9 +177,9 @@ pub fn replay<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Replay {
                     .push((entry.work.clone(), entry.node.clone(), entry.digest.clone()))
             }
             "redo" => replay.pieces.retain(|(work, ..)| *work != entry.work),
-            JOINING if entry.text == aggregated_step_text(0) => {
-                replay.pieces.retain(|(work, ..)| !is_joint(work))
-            }
+            JOINING if entry.text == aggregated_step_text(0) => replay
+                .pieces
+                .retain(|(work, ..)| !work.starts_with("joint/")),
             DONE | FAILED => replay.end = Some(entry.clone()),
             _ => {}
         }

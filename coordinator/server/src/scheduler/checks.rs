@@ -1,26 +1,24 @@
 //! Runs the checker, which verifies nodes' results and assembles proofs, and the referee, the
 //! coordinator's own prover for settling disputes, on blocking threads. Each task loads its blobs,
 //! does its work, and returns the outcome to the scheduler as an input.
-//!
-//! In mode 2, all nodes compute one aggregated opening in several steps; each segment contributes
-//! one part to each step.
 
-use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 
 use obelysk_coordinator_core::{Input, JobId, Needs, NodeId, Work};
-use obelysk_net::engine::{
-    CheckError, Checker, JoinOutcome, Pieces, Verdict, WorkKind, WorkRequest,
-};
+use obelysk_net::engine::{Checker, GroupChecker, GroupWork, Verdict, WorkKind, WorkRequest};
 use obelysk_net::identity::{Id, unix_now};
 use obelysk_protocol::wire::{Assign, BlobRef, Message};
 
 use super::Scheduler;
+use super::check_blobs::{
+    CheckFailure, largest_bytes, load_blob, load_blobs, slices, store_durably, store_transient,
+    total_bytes,
+};
+use super::earlier_formats::{self, JoinInputs};
 use crate::commands::Command;
 use crate::evidence::{Charge, Evidence, Exhibits};
 use crate::observer::NodeLabel;
-use crate::store::{BlobUnavailable, Store, StoreError};
+use crate::store::Store;
 
 /// A check needs about this multiple of its blobs' size in memory, because it decodes them.
 const CHECK_MEMORY_FACTOR: u64 = 2;
@@ -31,9 +29,6 @@ const AGGREGATED_MEMORY_FACTOR: u64 = 5;
 /// Deriving the challenge needs this multiple of the largest commit's size. With joint trees, it
 /// encodes the commits one at a time and builds one Merkle tree over them.
 const CHALLENGE_MEMORY_FACTOR: u64 = 48;
-/// Summing shares needs this multiple of one share's size, mostly for the codeword of the sum and
-/// its tree.
-const SUM_MEMORY_FACTOR: u64 = 12;
 /// Assembling and verifying a proof needs this multiple of the size of its pieces, the accepted
 /// results.
 const STITCH_MEMORY_FACTOR: u64 = 4;
@@ -49,25 +44,6 @@ pub(super) struct CheckRequest {
     /// compared with (`against`).
     pub(super) needs: Needs,
     pub(super) output: BlobRef,
-}
-
-/// The reason that a check produced no result.
-enum CheckFailure {
-    /// A blob is missing. The store records the loss, and the scheduler recomputes the results that
-    /// depend on it.
-    BlobLost,
-    /// The leadership term ended, so the result is no longer needed.
-    TermEnded,
-    /// This layer group's piece does not continue from the one before it.
-    Contested { group: u32, reason: String },
-    /// Any other error; the job fails.
-    Failed(String),
-}
-
-impl From<String> for CheckFailure {
-    fn from(reason: String) -> Self {
-        Self::Failed(reason)
-    }
 }
 
 impl Scheduler {
@@ -160,7 +136,13 @@ impl Scheduler {
                 let spec = load_blob(store, spec)?;
                 // The job may come from an earlier leader, with a model that only that leader had.
                 checker.knows(&spec).map_err(|e| e.to_string())?;
-                if checker.is_oversized(&spec, work.kind, work.segment, output.length) {
+                let groups = checker.groups(&spec);
+                let group_work = GroupWork::from_kind(work.kind);
+                // A group's empty open result is no larger than its commit.
+                let sized_as = group_work.unwrap_or(GroupWork::Commit);
+                if groups.as_ref().is_some_and(|groups| {
+                    groups.is_oversized(sized_as, work.segment, output.length)
+                }) {
                     let reason = format!("{} bytes are too many for this result", output.length);
                     let verdict = Verdict::Reject(reason);
                     let charge = build_charge(author, job, work, epoch, &verdict, true);
@@ -173,13 +155,17 @@ impl Scheduler {
                     });
                 }
                 let blobs = load_blobs(store, input_refs.iter())?;
-                let mut inputs: Vec<&[u8]> = blobs.iter().map(|blob| blob.as_slice()).collect();
+                let mut inputs = slices(&blobs);
                 inputs.extend(digests.iter().map(|digest| digest.as_slice()));
                 let [extra, output] = [needs.extra, output].map(|blob| load_blob(store, blob));
                 let extra = extra?;
                 let output = output?;
-                let verdict =
-                    checker.check(&spec, work.kind, work.segment, &inputs, &extra, &output);
+                let verdict = match groups.zip(group_work) {
+                    Some((groups, item)) => {
+                        groups.check(item, work.segment, &inputs, &extra, &output)
+                    }
+                    None => checker.check(&spec, work.kind, work.segment, &inputs, &extra, &output),
+                };
                 if verdict != Verdict::Accept {
                     tracing::warn!(%job, %work, ?verdict, "result not accepted");
                     // Evidence is retained and shared with others, so it must not contain keys or
@@ -219,7 +205,7 @@ impl Scheduler {
         );
     }
 
-    /// Derives the Fiat-Shamir challenge from the commit results of all segments.
+    /// Derives the Fiat-Shamir challenge from the commit results of all groups.
     pub(super) fn derive_challenge(&self, job: JobId, spec: BlobRef, commits: Vec<BlobRef>) {
         self.spawn_check(
             job,
@@ -227,11 +213,10 @@ impl Scheduler {
             largest_bytes(commits.iter()).saturating_mul(CHALLENGE_MEMORY_FACTOR),
             move |store, checker| {
                 let spec = load_blob(store, spec)?;
-                let loader = SegmentLoader::new(store);
-                let challenge = checker.challenge_streamed(&spec, commits.len(), &|segment| {
-                    loader.load(&commits, segment)
-                });
-                loader.finish()?;
+                let challenge = match checker.groups(&spec) {
+                    Some(groups) => groups.challenge(&slices(&load_blobs(store, commits.iter())?)),
+                    None => earlier_formats::challenge(store, checker, &spec, &commits)?,
+                };
                 let extra = match challenge {
                     Ok(bytes) => store_durably(store, job, bytes)?,
                     Err(error) => {
@@ -259,78 +244,23 @@ impl Scheduler {
         );
     }
 
-    /// Assembles the proof or, in mode 2, computes the next step of the aggregated opening.
-    /// `pieces` holds the commit results, the challenge, the prove results and the open results.
-    /// `joint` holds the previous step and each segment's part for it.
-    pub(super) fn finish(
-        &self,
-        job: JobId,
-        spec: BlobRef,
-        pieces: (Vec<BlobRef>, BlobRef, Vec<BlobRef>, Vec<BlobRef>),
-        joint: Option<(BlobRef, Vec<BlobRef>)>,
-    ) {
-        let (commits, challenge, proves, opens) = pieces;
-        let largest_part = largest_bytes(joint.iter().flat_map(|(_, parts)| parts));
-        let stitch_bytes =
-            total_bytes(proves.iter().chain(&opens)).saturating_mul(STITCH_MEMORY_FACTOR);
-        let memory_bytes =
-            stitch_bytes.saturating_add(largest_part.saturating_mul(SUM_MEMORY_FACTOR));
-        self.spawn_check(
-            job,
-            if joint.is_some() { "join" } else { "finish" },
-            memory_bytes,
-            move |store, checker| {
-                let blobs = [
-                    load_blobs(store, proves.iter())?,
-                    load_blobs(store, opens.iter())?,
-                ];
-                let [proves, opens] = blobs
-                    .each_ref()
-                    .map(|list| list.iter().map(|blob| blob.as_slice()).collect::<Vec<_>>());
-                let challenge = load_blob(store, challenge)?;
-                let pieces = Pieces {
-                    commits: &[],
-                    challenge: &challenge,
-                    proves: &proves,
-                    opens: &opens,
-                };
-                let previous_step = joint.as_ref().map(|(step, _)| *step);
-                let (step, parts) = joint.map_or((BlobRef::of(&[]), Vec::new()), |joint| joint);
-                let step = load_blob(store, step)?;
-                let loader = SegmentLoader::new(store);
-                let spec = load_blob(store, spec)?;
-                let join_outcome = checker.join_loading_commits(
-                    &spec,
-                    pieces,
-                    &step,
-                    &parts,
-                    &|segment| loader.load(&parts, segment),
-                    &|segment| loader.load(&commits, segment),
-                );
-                loader.finish()?;
-                if let Err(error) = &join_outcome
-                    && let Some(group) = checker.contested_boundary(&spec, pieces)
-                {
-                    let reason = error.to_string();
-                    return Err(CheckFailure::Contested { group, reason });
-                }
-                Ok(match join_outcome {
-                    Ok(JoinOutcome::Proof(bytes)) => Input::Finished {
-                        job,
-                        result: Ok(store_durably(store, job, bytes)?),
-                    },
-                    Ok(JoinOutcome::Step(bytes)) => Input::Joined {
-                        job,
-                        after: previous_step,
-                        step: store_transient(store, job, bytes)?,
-                    },
-                    Err(e) => Input::Finished {
-                        job,
-                        result: Err(e.to_string()),
-                    },
-                })
-            },
-        );
+    /// Assembles the proof from the job's accepted results.
+    pub(super) fn finish(&self, job: JobId, spec: BlobRef, inputs: JoinInputs) {
+        let step = if inputs.joint.is_some() {
+            "join"
+        } else {
+            "finish"
+        };
+        let memory_bytes = total_bytes(inputs.proves.iter().chain(&inputs.opens))
+            .saturating_mul(STITCH_MEMORY_FACTOR)
+            .saturating_add(inputs.joint_step_bytes());
+        self.spawn_check(job, step, memory_bytes, move |store, checker| {
+            let spec = load_blob(store, spec)?;
+            match checker.groups(&spec) {
+                Some(groups) => assemble(store, &*groups, job, inputs.challenge, &inputs.proves),
+                None => earlier_formats::join(store, checker, job, &spec, &inputs),
+            }
+        });
     }
 
     /// Runs a work item on the coordinator's own engine. The referee only settles disputes, so it
@@ -427,6 +357,30 @@ impl Scheduler {
     }
 }
 
+/// Assembles and stores the proof of a job with layer groups.
+fn assemble(
+    store: &Store,
+    groups: &dyn GroupChecker,
+    job: JobId,
+    challenge: BlobRef,
+    pieces: &[BlobRef],
+) -> Result<Input, CheckFailure> {
+    let pieces = load_blobs(store, pieces.iter())?;
+    let pieces = slices(&pieces);
+    let challenge = load_blob(store, challenge)?;
+    let result = match groups.assemble(&challenge, &pieces) {
+        Ok(proof) => Ok(store_durably(store, job, proof)?),
+        Err(error) => {
+            let reason = error.to_string();
+            if let Some(group) = groups.contested_boundary(&challenge, &pieces) {
+                return Err(CheckFailure::Contested { group, reason });
+            }
+            Err(reason)
+        }
+    };
+    Ok(Input::Finished { job, result })
+}
+
 /// Builds the record that accuses a node of a wrong result, for the evidence folder.
 fn build_charge(
     author: NodeLabel,
@@ -514,84 +468,5 @@ impl Assignment {
             extra,
             inputs,
         })
-    }
-}
-
-fn load_blob(store: &Store, blob: BlobRef) -> Result<Arc<Vec<u8>>, CheckFailure> {
-    store.get(blob).map_err(|error| match error {
-        BlobUnavailable::Missing => {
-            store.note_lost(blob);
-            CheckFailure::BlobLost
-        }
-        BlobUnavailable::TermEnded => CheckFailure::TermEnded,
-    })
-}
-
-fn load_blobs<'a>(
-    store: &Store,
-    blobs: impl Iterator<Item = &'a BlobRef>,
-) -> Result<Vec<Arc<Vec<u8>>>, CheckFailure> {
-    blobs.map(|blob| load_blob(store, *blob)).collect()
-}
-
-fn total_bytes<'a>(blobs: impl Iterator<Item = &'a BlobRef>) -> u64 {
-    blobs.map(|blob| blob.length).fold(0, u64::saturating_add)
-}
-
-fn largest_bytes<'a>(blobs: impl Iterator<Item = &'a BlobRef>) -> u64 {
-    blobs.map(|blob| blob.length).max().unwrap_or(0)
-}
-
-/// Loads segments' results when a checker asks for them. It remembers a failure to load one,
-/// because that result is then recomputed. Unlike a checker's error, it must not fail the job.
-struct SegmentLoader<'a> {
-    store: &'a Store,
-    failure: Cell<Option<CheckFailure>>,
-}
-
-impl<'a> SegmentLoader<'a> {
-    const fn new(store: &'a Store) -> Self {
-        Self {
-            store,
-            failure: Cell::new(None),
-        }
-    }
-
-    fn load(&self, results: &[BlobRef], segment: usize) -> Result<Arc<Vec<u8>>, CheckError> {
-        let result = results
-            .get(segment)
-            .ok_or_else(|| CheckError::Pieces(format!("there is no segment {segment}")))?;
-        load_blob(self.store, *result).map_err(|failure| {
-            self.failure.set(Some(failure));
-            CheckError::Pieces(format!("a result of segment {segment} cannot be loaded"))
-        })
-    }
-
-    /// Fails if any result could not be loaded.
-    fn finish(self) -> Result<(), CheckFailure> {
-        self.failure.into_inner().map_or(Ok(()), Err)
-    }
-}
-
-/// Stores bytes that a new leader would recompute. They stay in memory, without waiting for the
-/// disk, unless they are too large.
-fn store_transient(store: &Store, job: JobId, bytes: Vec<u8>) -> Result<BlobRef, CheckFailure> {
-    let blob = BlobRef::of(&bytes);
-    if !store.stays_in_memory(blob) {
-        return store_durably(store, job, bytes);
-    }
-    store
-        .put_transient(job, blob, bytes)
-        .map(|()| blob)
-        .map_err(|e| CheckFailure::Failed(e.to_string()))
-}
-
-/// Stores bytes durably, waiting until the store has space.
-fn store_durably(store: &Store, job: JobId, bytes: Vec<u8>) -> Result<BlobRef, CheckFailure> {
-    let blob = BlobRef::of(&bytes);
-    match store.put(job, blob, bytes) {
-        Ok(()) => Ok(blob),
-        Err(StoreError::Over) => Err(CheckFailure::TermEnded),
-        Err(error) => Err(CheckFailure::Failed(error.to_string())),
     }
 }

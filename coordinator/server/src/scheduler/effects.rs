@@ -15,6 +15,7 @@ use obelysk_protocol::wire::{Cancel, Message, ResultAck, Resume};
 
 use super::Scheduler;
 use super::checks::{Assignment, CheckRequest};
+use super::earlier_formats::JoinInputs;
 use super::membership::display_name;
 use crate::commands::Command;
 use crate::progress::{ProvedJob, Watcher};
@@ -179,7 +180,14 @@ impl Scheduler {
                 opens,
                 joint,
             } => {
-                self.finish(job, spec, (commits, challenge, proves, opens), joint);
+                let inputs = JoinInputs {
+                    commits,
+                    challenge,
+                    proves,
+                    opens,
+                    joint,
+                };
+                self.finish(job, spec, inputs);
             }
             Effect::Quarantine { node, reason } => self.quarantine(node, &reason),
             Effect::Notify { job, event } => {

@@ -6,12 +6,13 @@ use obelysk_protocol::verifier::groups::Groups;
 
 use super::Scheduler;
 use super::membership::display_name;
+use crate::model_format::layer_groups;
 use crate::progress::Watcher;
 
 impl Scheduler {
     fn groups_of(&self, model: &[u8; 32]) -> Option<Groups> {
         let registered = self.checker.registration(model)?;
-        registered.is_grouped().then(|| registered.groups())
+        layer_groups(&registered)
     }
 
     /// Places a model's items, given the node that holds each of its segments.

@@ -177,31 +177,42 @@ impl Deployment {
         let nodes = ranges
             .iter()
             .map(|(id, segments)| (hosts[id].caller.node, segments.clone()));
-        let is_grouped = !self.shape.groups.is_empty();
-        let prefixes = if is_grouped {
-            export.expect_caches(nodes.collect())
-        } else {
-            export.expect_uploads(nodes)
-        };
+        if self.shape.groups.is_empty() {
+            let prefixes = export.expect_uploads(nodes);
+            self.request_uploads(number, &prefixes, ranges.into_keys(), hosts);
+            return;
+        }
+        let prefixes = export.expect_caches(nodes.collect());
         prefixes
             .iter()
             .for_each(|prefix| self.release(prefix.sequence));
-        let model = Id(self.model);
         for (id, segments) in ranges {
-            let prefixes = prefixes.clone();
-            let frame = if is_grouped {
-                ToNode::Cache {
-                    model,
-                    export: number,
-                    prefixes,
-                    is_stage: !segments.is_empty(),
-                }
-            } else {
-                ToNode::Export {
-                    model,
-                    export: number,
-                    prefixes,
-                }
+            let frame = ToNode::Cache {
+                model: Id(self.model),
+                export: number,
+                prefixes: prefixes.clone(),
+                is_stage: !segments.is_empty(),
+            };
+            hosts[&id].send(frame, Vec::new());
+        }
+    }
+
+    /// Makes the stages of a model without layer groups upload all their states.
+    fn request_uploads(
+        &mut self,
+        export: u64,
+        prefixes: &[Prefix],
+        stages: impl Iterator<Item = HostId>,
+        hosts: &Hosts,
+    ) {
+        prefixes
+            .iter()
+            .for_each(|prefix| self.release(prefix.sequence));
+        for id in stages {
+            let frame = ToNode::Export {
+                model: Id(self.model),
+                export,
+                prefixes: prefixes.to_vec(),
             };
             hosts[&id].send(frame, Vec::new());
         }

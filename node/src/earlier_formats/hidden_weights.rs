@@ -2,52 +2,25 @@
 //! a permit (an authorisation from the model's owner). A segment is proved and opened in a single
 //! item, with every sent value masked by one-time pads unique to that proof.
 
-use super::{DecodedItem, ProverEngine, check_root, commit_blob, job_error};
+use super::item::{DecodedItem, commit_blob};
 use crate::engine::{EngineError, WorkKind};
-use crate::hidden::{GroupPermit, GroupShare, HiddenError, SegmentPermit, bind_seed};
+use crate::hidden::{SegmentPermit, bind_seed};
 use crate::job_bytes::segment_to_bytes;
+use crate::prover_engine::ProverEngine;
+use crate::prover_engine::errors::{check_root, engine_error, job_error};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::aggregate::{
     ForkSeeds, SegmentBoundaries, SegmentInstance, StatementView as _, verify_segment,
 };
-use obelysk_protocol::verifier::groups::Group;
 use obelysk_shard::hiding::{HidingProver, MaskedSegment};
-use obelysk_shard::job::{Backend, LoadedModel};
+use obelysk_shard::job::Backend;
 use obelysk_shard::registration::code_shape;
-use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
 /// A cached committed segment. Proving consumes it, which leaves `None`.
 pub type CommittedSlot<B> = Mutex<Option<MaskedSegment<B>>>;
 
 impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
-    fn folder_of(&self, model: &LoadedModel<S, B>) -> PathBuf {
-        self.folders()
-            .get(&model.id)
-            .map(|folder| folder.path.clone())
-            .unwrap_or_default()
-    }
-
-    /// Returns the keys for a layer group, or `None` if its weights are public. Every item needs
-    /// them: a client that can have layers computed freely could solve for their weights.
-    pub(super) fn group_permit(
-        &self,
-        model: &LoadedModel<S, B>,
-        share: Option<&GroupShare>,
-        group: &Group,
-    ) -> Result<Option<GroupPermit>, EngineError> {
-        let open = |_| {
-            let share = share.ok_or(HiddenError::Forbidden)?;
-            GroupPermit::new(&self.folder_of(model), &model.registered, share, group)
-        };
-        model
-            .registered
-            .epoch
-            .map(open)
-            .transpose()
-            .map_err(engine_error)
-    }
-
     /// Runs a work item with hidden weights, and returns its result.
     pub(super) fn run_with_hidden_weights(
         &self,
@@ -82,6 +55,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         };
         let cached_slot = || {
             self.caches
+                .segments
                 .committed_hidden
                 .get_or_compute(item.cache_key, || {
                     let committed = commit()?;
@@ -114,7 +88,10 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .take();
-                self.caches.committed_hidden.remove(&item.cache_key);
+                self.caches
+                    .segments
+                    .committed_hidden
+                    .remove(&item.cache_key);
                 let committed = cached.map_or_else(commit, Ok)?;
                 let committed_root = committed.root();
                 check_root(challenge.commit_root(item.segment), committed_root)?;
@@ -155,15 +132,5 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
                 ));
             }
         })
-    }
-}
-
-/// Attributes an error either to the job or to this node's copy of the model.
-pub(super) fn engine_error(error: HiddenError) -> EngineError {
-    match error {
-        HiddenError::Forbidden | HiddenError::Ungranted | HiddenError::SecondSeed => {
-            EngineError::Malformed(error.to_string())
-        }
-        _ => EngineError::Model(error.to_string()),
     }
 }

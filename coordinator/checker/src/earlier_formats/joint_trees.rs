@@ -20,7 +20,9 @@ use obelysk_shard::prover::aggregate::checks::{combine_opened_symbols, verify_we
 use obelysk_shard::prover::joint_tree::{JointTree, JointTreeBuilder};
 
 use super::aggregated::{into_openings, oracle_rows, require};
-use super::{Job, ProofChecker, reject, results_error};
+use crate::ProofChecker;
+use crate::error::{reject, results_error};
+use crate::job::Job;
 
 /// A segment's part in the last step of the aggregated opening.
 pub(super) struct Answers {
@@ -133,7 +135,9 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         }
         let tree = Arc::new(builder.finish());
         let bytes = JointTree::file_bytes(params.log_n()) as usize;
-        self.value_trees.insert(tree.root(), tree.clone(), bytes);
+        self.segment_caches
+            .value_trees
+            .insert(tree.root(), tree.clone(), bytes);
         Ok(tree)
     }
 
@@ -179,7 +183,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 continue;
             };
             let root = &oracles[first].root;
-            let nodes = match (tree, self.value_trees.get(root)) {
+            let nodes = match (tree, self.segment_caches.value_trees.get(root)) {
                 (Tree::Weights, _) => std::mem::take(&mut weight_nodes),
                 (Tree::Values, Some(cached)) => cached.paths(positions),
                 (Tree::Values, None) => self.build_value_tree(job, load_commit)?.paths(positions),
@@ -199,7 +203,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             openings[index] = TreeOpening::default();
         }
         for index in members(Some(Tree::Values)).into_iter().take(1) {
-            self.value_trees.remove(&oracles[index].root);
+            self.segment_caches.value_trees.remove(&oracles[index].root);
         }
         Ok(OpenedTrees::Valid(openings))
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use obelysk_model::bounded_cache::Key;
 use obelysk_node::aggregated_bytes::{AggregatedRecord, AggregatedStep, Payload, read_part};
-use obelysk_node::engine::{CheckError, Checker as _, JoinOutcome, LoadPart, Pieces, Verdict};
+use obelysk_node::engine::{CheckError, JoinOutcome, JointStep, Pieces, Verdict};
 use obelysk_node::joint_trees::Tree;
 use obelysk_protocol::field::{M31, QM31};
 use obelysk_protocol::transcript::{HashSuite, Transcript};
@@ -29,17 +29,10 @@ use obelysk_shard::prover::aggregate::join::{AggregateError, AggregatorFold, Agg
 
 use super::error::SegmentError;
 use super::joint_trees::{Answers, Audit, OpenedTrees};
-use super::{Job, ProofChecker, SegmentResults, StepBlobs, cache_key, reject, results_error};
-
-/// The accepted parts of an aggregated step, one for each segment.
-pub(super) struct StepParts<'a> {
-    pub(super) count: usize,
-    /// Blob references of the parts. Empty if the caller does not have them.
-    pub(super) blob_refs: &'a [BlobRef],
-    pub(super) load: &'a LoadPart<'a>,
-    /// Loads a segment's commit, from which the joint tree of values can be built again.
-    pub(super) load_commit: &'a LoadPart<'a>,
-}
+use super::{SegmentResults, StepBlobs};
+use crate::ProofChecker;
+use crate::error::{reject, results_error};
+use crate::job::{Job, cache_key};
 
 pub(super) fn require(condition: bool, reason: &str) -> Result<(), Verdict> {
     if condition {
@@ -108,7 +101,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             claims,
             opening_bytes,
         } = results;
-        self.verified_forks.get_or_compute(
+        self.segment_caches.verified_forks.get_or_compute(
             verified_fork_key(job, challenge, segment, claims, opening_bytes),
             || {
                 let verified_fork = self.verify_fork(job, challenge, segment, results)?;
@@ -233,7 +226,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                     is_valid,
                     "the share of the combined row contradicts the segment's values",
                 )?;
-                self.share_sums.add(
+                self.segment_caches.share_sums.add(
                     backend,
                     cache_key(job, &[challenge, record_bytes]),
                     segment,
@@ -253,32 +246,27 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
 
     /// Combines all segment results and the parts of the current step. Returns the next step, or
     /// the finished proof.
-    pub(super) fn join_parts(
+    pub(crate) fn join_segments(
         &self,
-        spec: &[u8],
+        job: &Job,
         results: Pieces<'_>,
-        step: &[u8],
-        parts: &StepParts<'_>,
-    ) -> Result<JoinOutcome, CheckError>
-    where
-        B: 'static,
-    {
-        let job = self.decode_job(spec)?;
+        step: &JointStep<'_>,
+    ) -> Result<JoinOutcome, CheckError> {
         if job.has_aggregated_opening() {
-            self.next_step(&job, results, step, parts)
+            self.next_step(job, results, step)
         } else {
-            self.finish(spec, results).map(JoinOutcome::Proof)
+            self.stitch(job, results, None).map(JoinOutcome::Proof)
         }
     }
 
-    /// Combines the parts of `step`, or issues the first step if `step` is empty.
+    /// Combines the parts of a step, or issues the first step if its record is empty.
     fn next_step(
         &self,
         job: &Job,
         results: Pieces<'_>,
-        step: &[u8],
-        parts: &StepParts<'_>,
+        finished: &JointStep<'_>,
     ) -> Result<JoinOutcome, CheckError> {
+        let step = finished.record;
         let segment_count = job.segment_count();
         if results.proves.len() != segment_count || results.opens.len() != segment_count {
             return Err(results_error("a segment is missing"));
@@ -341,13 +329,13 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             ));
         }
         let record = AggregatedRecord::decode(step).map_err(results_error)?;
-        if parts.count != segment_count || !record.fits(segment_count, &params) {
+        if finished.parts.len() != segment_count || !record.fits(segment_count, &params) {
             return Err(results_error("the parts do not belong to this joint step"));
         }
         let current_step = record.step(params.h as usize);
         let load_payload = |segment: usize| {
             Ok(read_part(
-                &(parts.load)(segment)?,
+                &(finished.load_part)(segment)?,
                 (current_step, &params),
                 &oracle_rows(&verified_forks[segment]),
             )
@@ -410,8 +398,9 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                     .resume_fold(resume_rounds(&record)?, &record, &verified_forks)
                     .map_err(results_error)?;
                 if let Some(sum) = self
+                    .segment_caches
                     .share_sums
-                    .take(&cache_key(job, &[results.challenge, step]), parts.blob_refs)
+                    .take(&cache_key(job, &[results.challenge, step]), finished.parts)
                 {
                     fold.summed_shares(sum);
                 } else {
@@ -431,8 +420,8 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                         job,
                         &verified_forks,
                         &record.positions,
-                        parts.load,
-                        parts.load_commit,
+                        finished.load_part,
+                        finished.load_commit,
                     )? {
                         OpenedTrees::Valid(openings) => openings,
                         OpenedTrees::Mismatch(tree) => {
@@ -445,13 +434,15 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
                 let opening = assemble_opening(&params, record, openings)?;
                 let proof = self.stitch(job, results, Some(opening))?;
                 (0..segment_count).for_each(|segment| {
-                    self.verified_forks.remove(&verified_fork_key(
-                        job,
-                        results.challenge,
-                        segment,
-                        results.proves[segment],
-                        results.opens[segment],
-                    ))
+                    self.segment_caches
+                        .verified_forks
+                        .remove(&verified_fork_key(
+                            job,
+                            results.challenge,
+                            segment,
+                            results.proves[segment],
+                            results.opens[segment],
+                        ))
                 });
                 Ok(JoinOutcome::Proof(proof))
             }

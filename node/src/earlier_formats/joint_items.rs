@@ -1,8 +1,10 @@
 //! The steps that a node adds for a registration with joint trees; see [`crate::joint_trees`].
 
-use super::{DecodedItem, ProverEngine, check_root, job_error};
+use super::item::DecodedItem;
 use crate::engine::EngineError;
 use crate::joint_trees::{JobChallenge, SegmentValues, Tree, WeightPaths};
+use crate::prover_engine::ProverEngine;
+use crate::prover_engine::errors::{check_root, job_error};
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_shard::job::{Backend, Committed};
 use obelysk_shard::registration::{EncodeTask, WeightEncoder as _, code_shape, weight_stack};
@@ -19,6 +21,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         let values = SegmentValues::encode::<S, B>(self.backend(), &params, committed);
         let digest = blake3::hash(&values).into();
         self.caches
+            .segments
             .value_digests
             .insert(item.cache_key, Arc::new(digest), 1);
         (values, digest)
@@ -32,7 +35,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         challenge: &JobChallenge,
     ) -> Result<Arc<Committed<B>>, EngineError> {
         let committed = self.get_or_commit(item)?;
-        let digest = match self.caches.value_digests.get(&item.cache_key) {
+        let digest = match self.caches.segments.value_digests.get(&item.cache_key) {
             Some(digest) => *digest,
             None => self.encode_values(item, &committed).1,
         };
@@ -41,18 +44,20 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         if committed.root() == root {
             return Ok(committed);
         }
-        self.caches.committed.remove(&item.cache_key);
+        self.caches.segments.committed.remove(&item.cache_key);
         let mut committed = Arc::into_inner(committed).map_or_else(|| self.commit(item), Ok)?;
         committed.set_joint_root(root);
         let committed = Arc::new(committed);
         self.caches
+            .segments
             .committed
             .insert(item.cache_key, committed.clone(), committed.bytes());
         Ok(committed)
     }
 
-    /// Returns the paths that follow the segment's answers. They are checked here, so that a
-    /// damaged file does not count as a lie.
+    /// Returns the Merkle paths of the queried positions in the tree of weights, which only segment
+    /// 0 sends. The node verifies them first: the coordinator would quarantine it for wrong paths,
+    /// even if they came from a damaged file.
     pub(super) fn weight_paths(
         item: &DecodedItem<'_, S, B>,
         positions: &[usize],

@@ -1,0 +1,126 @@
+//! Derives the challenge and the proof of a job without layer groups. Its commits, and its parts of
+//! an aggregated step, are large, so they are loaded one at a time.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use obelysk_coordinator_core::{Input, JobId};
+use obelysk_net::engine::{CheckError, Checker, JoinOutcome, JointStep, Pieces};
+use obelysk_protocol::wire::BlobRef;
+
+use super::check_blobs::{
+    CheckFailure, largest_bytes, load_blob, load_blobs, slices, store_durably, store_transient,
+};
+use crate::store::Store;
+
+/// Summing shares needs this multiple of one share's size, mostly for the codeword of the sum and
+/// its tree.
+const SUM_MEMORY_FACTOR: u64 = 12;
+
+/// The accepted results that the scheduler asks to combine. Layer groups need only `challenge` and
+/// `proves`.
+pub(super) struct JoinInputs {
+    pub(super) commits: Vec<BlobRef>,
+    pub(super) challenge: BlobRef,
+    pub(super) proves: Vec<BlobRef>,
+    pub(super) opens: Vec<BlobRef>,
+    /// The previous aggregated step, and each segment's part for it.
+    pub(super) joint: Option<(BlobRef, Vec<BlobRef>)>,
+}
+
+impl JoinInputs {
+    /// Returns the memory needed to combine the parts of the aggregated step.
+    pub(super) fn joint_step_bytes(&self) -> u64 {
+        let parts = self.joint.iter().flat_map(|(_, parts)| parts);
+        largest_bytes(parts).saturating_mul(SUM_MEMORY_FACTOR)
+    }
+}
+
+/// Derives the challenge. The inner error is the checker's.
+pub(super) fn challenge(
+    store: &Store,
+    checker: &dyn Checker,
+    spec: &[u8],
+    commits: &[BlobRef],
+) -> Result<Result<Vec<u8>, CheckError>, CheckFailure> {
+    let loader = SegmentLoader::new(store);
+    let challenge = checker.challenge_streamed(spec, commits.len(), &|segment| {
+        loader.load(commits, segment)
+    });
+    loader.finish()?;
+    Ok(challenge)
+}
+
+/// Stitches the proof or, in mode 2, computes the next step of the aggregated opening.
+pub(super) fn join(
+    store: &Store,
+    checker: &dyn Checker,
+    job: JobId,
+    spec: &[u8],
+    inputs: &JoinInputs,
+) -> Result<Input, CheckFailure> {
+    let proves = load_blobs(store, inputs.proves.iter())?;
+    let opens = load_blobs(store, inputs.opens.iter())?;
+    let challenge = load_blob(store, inputs.challenge)?;
+    let pieces = Pieces {
+        commits: &[],
+        challenge: &challenge,
+        proves: &slices(&proves),
+        opens: &slices(&opens),
+    };
+    let previous_step = inputs.joint.as_ref().map(|(step, _)| *step);
+    let parts = inputs.joint.as_ref().map_or(&[][..], |(_, parts)| parts);
+    let record = load_blob(store, previous_step.unwrap_or(BlobRef::of(&[])))?;
+    let loader = SegmentLoader::new(store);
+    let load_part = |segment| loader.load(parts, segment);
+    let load_commit = |segment| loader.load(&inputs.commits, segment);
+    let step = JointStep::new(&record, parts, &load_part, &load_commit);
+    let outcome = checker.join_streamed(spec, pieces, &step);
+    loader.finish()?;
+    Ok(match outcome {
+        Ok(JoinOutcome::Proof(bytes)) => Input::Finished {
+            job,
+            result: Ok(store_durably(store, job, bytes)?),
+        },
+        Ok(JoinOutcome::Step(bytes)) => Input::Joined {
+            job,
+            after: previous_step,
+            step: store_transient(store, job, bytes)?,
+        },
+        Err(error) => Input::Finished {
+            job,
+            result: Err(error.to_string()),
+        },
+    })
+}
+
+/// Loads segments' results when a checker asks for them. It remembers a failure to load one,
+/// because that result is then recomputed. Unlike a checker's error, it must not fail the job.
+struct SegmentLoader<'a> {
+    store: &'a Store,
+    failure: Cell<Option<CheckFailure>>,
+}
+
+impl<'a> SegmentLoader<'a> {
+    const fn new(store: &'a Store) -> Self {
+        Self {
+            store,
+            failure: Cell::new(None),
+        }
+    }
+
+    fn load(&self, results: &[BlobRef], segment: usize) -> Result<Arc<Vec<u8>>, CheckError> {
+        let result = results
+            .get(segment)
+            .ok_or_else(|| CheckError::Pieces(format!("there is no segment {segment}")))?;
+        load_blob(self.store, *result).map_err(|failure| {
+            self.failure.set(Some(failure));
+            CheckError::Pieces(format!("a result of segment {segment} cannot be loaded"))
+        })
+    }
+
+    /// Fails if any result could not be loaded.
+    fn finish(self) -> Result<(), CheckFailure> {
+        self.failure.into_inner().map_or(Ok(()), Err)
+    }
+}
