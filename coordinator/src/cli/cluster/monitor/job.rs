@@ -3,8 +3,8 @@
 
 use super::args::JobCommand;
 use super::observe::{
-    event_json, format_duration, format_time_left, format_timestamp, is_finished, item_json,
-    job_json, percent_done, short_id, state_name, strip_control_chars, work_label,
+    JobUnit, event_json, format_duration, format_time_left, format_timestamp, is_finished,
+    item_json, job_json, percent_done, short_id, state_name, strip_control_chars, work_label,
 };
 use super::service_watch::ServiceWatch;
 use crate::cli::cluster::admin_client::{AdminClient, find_by_prefix};
@@ -14,7 +14,10 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size, hex};
 use obelysk_coordinator_server::{SUBMISSIONS_SERVICE, SubmissionStatus};
 use obelysk_node::WorkKind;
-use obelysk_protocol::wire::{ItemPhase, JobCancel, JobEntry, LogEntry, MAX_PAGE, Message};
+use obelysk_node::service::placement::{self, Share};
+use obelysk_protocol::wire::{
+    ItemEntry, ItemPhase, JobCancel, JobEntry, LogEntry, MAX_PAGE, Message,
+};
 use serde_json::json;
 use std::time::Duration;
 
@@ -32,8 +35,9 @@ pub fn run(out: &Out, home: &Home, command: JobCommand) -> Result<(), Failure> {
             JobCommand::List { all, admin } => {
                 let client = AdminClient::open(home, &admin).await?;
                 let jobs = client.jobs().await?;
+                let shares = fetch_shares(out, &client).await;
                 client.close();
-                list(out, &jobs, all);
+                list(out, &jobs, &shares, all);
                 Ok(())
             }
             JobCommand::Show { id, admin } => {
@@ -75,7 +79,18 @@ async fn find_job(client: &AdminClient, id: &str) -> Result<JobEntry, Failure> {
         .ok_or_else(|| Failure::input("the job no longer exists"))
 }
 
-fn list(out: &Out, jobs: &[JobEntry], all: bool) {
+/// Fetches the placement, which only the text needs.
+async fn fetch_shares(out: &Out, client: &AdminClient) -> Vec<Share> {
+    if out.json {
+        return Vec::new();
+    }
+    let mut watch = ServiceWatch::new(placement::SERVICE);
+    let shares = watch.fetch(client).await;
+    watch.close().await;
+    shares.unwrap_or_default()
+}
+
+fn list(out: &Out, jobs: &[JobEntry], shares: &[Share], all: bool) {
     out.json(&jobs.iter().map(job_json).collect::<Vec<_>>());
     if jobs.is_empty() {
         out.line("no jobs yet; submit one with `obelysk prove --coordinator ADDRESS`");
@@ -98,19 +113,19 @@ fn list(out: &Out, jobs: &[JobEntry], all: bool) {
             "{}  {:9} {submitted_at}  {}",
             short_id(&job.job),
             state_name(job),
-            summary(job)
+            summary(job, JobUnit::of(job, shares))
         ));
     }
 }
 
 /// Describes a job in one line: its progress, the reason why it failed, or its duration and proof
 /// size.
-fn summary(job: &JobEntry) -> String {
+fn summary(job: &JobEntry, unit: JobUnit) -> String {
     if !is_finished(job) {
         return format!(
-            "{} % of {} segments, {} left",
+            "{} % of {}, {} left",
             percent_done(job),
-            job.segments,
+            unit.count(job),
             format_time_left(job)
         );
     }
@@ -119,8 +134,8 @@ fn summary(job: &JobEntry) -> String {
     }
     let duration = format_duration(job.ended_unix_s.saturating_sub(job.submitted_unix_s) * 1000);
     format!(
-        "{} segments in {duration}, proof of {}",
-        job.segments,
+        "{} in {duration}, proof of {}",
+        unit.count(job),
         format_size(job.proof.length)
     )
 }
@@ -187,17 +202,18 @@ async fn show(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<(), Fai
     value["not_submitted"] = json!(skipped.map(|(_, text)| text));
     value["submission"] = json!(submission);
     out.json(&value);
+    let unit = JobUnit::of(job, &fetch_shares(out, client).await);
     out.field("job", hex(&job.job));
     out.field("model", hex(&job.model));
     out.field("state", state_name(job));
-    out.field("", summary(job));
+    out.field("", summary(job, unit));
     if let Some((state, text)) = current.or(onchain).or(skipped) {
         out.field("on chain", strip_control_chars(&format!("{state}: {text}")));
     }
-    // `ALL` lists the four kinds of work that every job has, without mode 2's joint steps.
     for (kind, (done, core_us)) in WorkKind::ALL
         .into_iter()
         .zip(job.accepted.into_iter().zip(job.core_us))
+        .filter(|(kind, _)| unit.shows(kind.name()))
     {
         out.field(
             kind.name(),
@@ -208,6 +224,15 @@ async fn show(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<(), Fai
             ),
         );
     }
+    for row in item_rows(unit, &items, &accepted) {
+        out.row(format_args!("  {row}"));
+    }
+    Ok(())
+}
+
+/// Formats a row for each item that is under way, and for each result of a finished job.
+fn item_rows(unit: JobUnit, items: &[ItemEntry], accepted: &[&LogEntry]) -> Vec<String> {
+    let mut rows = Vec::new();
     for item in items
         .iter()
         .filter(|item| item.phase != ItemPhase::Blocked as u8)
@@ -229,20 +254,21 @@ async fn show(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<(), Fai
             String::new()
         };
         let disputed = if item.disputed { ", disputed" } else { "" };
-        out.row(format_args!(
-            "  {:12} {phase}{node}{progress}{tries}{disputed}",
+        rows.push(format!(
+            "{:12} {phase}{node}{progress}{tries}{disputed}",
             work_label(item.kind, item.segment)
         ));
     }
-    for entry in &accepted {
-        out.row(format_args!(
-            "  {:12} {} {}",
+    for entry in accepted {
+        rows.push(format!(
+            "{:12} {} {}",
             entry.work,
             short_id(&entry.digest.digest),
             entry.node
         ));
     }
-    Ok(())
+    rows.retain(|row| unit.shows(row));
+    rows
 }
 
 /// Returns the `accepted` events that no later event invalidated, in log order.
@@ -314,4 +340,52 @@ fn format_event(event: &LogEntry) -> String {
         text += &format!("  {}", strip_control_chars(&event.text));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use obelysk_protocol::wire::{BlobRef, JobState};
+
+    #[test]
+    fn a_job_with_layer_groups_is_shown_without_open_items() {
+        let mut job = JobEntry {
+            job: [1; 32],
+            model: [2; 32],
+            segments: 4,
+            state: JobState::Done as u8,
+            submitted_unix_s: 1,
+            ended_unix_s: 3,
+            accepted: [4; 4],
+            core_us: [10, 20, 30, 0],
+            left_ms: 0,
+            proof: BlobRef::of(b"proof"),
+            reason: String::new(),
+        };
+        let items = [WorkKind::Prove, WorkKind::Open].map(|kind| ItemEntry {
+            kind: kind.code(),
+            segment: 0,
+            phase: ItemPhase::Accepted as u8,
+            node: 1,
+            permille: 0,
+            disputed: false,
+            tries: 0,
+        });
+        let text = |job: &JobEntry| {
+            let unit = JobUnit::of(job, &[]);
+            summary(job, unit) + &item_rows(unit, &items, &[]).concat()
+        };
+        let grouped = text(&job);
+        assert!(grouped.starts_with("4 layer groups in "), "{grouped}");
+        assert!(
+            grouped.contains("prove/0") && !grouped.contains("open/0"),
+            "{grouped}"
+        );
+        job.core_us[3] = 40;
+        let earlier = text(&job);
+        assert!(
+            earlier.starts_with("4 segments in ") && earlier.contains("open/0"),
+            "{earlier}"
+        );
+    }
 }

@@ -5,6 +5,7 @@ use crate::cli::cluster::admin_client::{AdminClient, unexpected_response};
 use crate::cli::common::exit::Failure;
 use chrono::{DateTime, SecondsFormat, Utc};
 use obelysk_node::WorkKind;
+use obelysk_node::service::placement::Share;
 use obelysk_protocol::wire::{
     ItemEntry, ItemPhase, JobEntry, JobItemsGet, JobLog, JobLogAfter, JobState, JobsAfter,
     LogEntry, Message, NodeState, Status, StatusGet, WorkerEntry, WorkersAfter,
@@ -91,6 +92,44 @@ impl AdminClient {
             Message::JobLog(log) => Ok(log),
             other => Err(unexpected_response(&other)),
         }
+    }
+}
+
+/// What each of a job's items covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JobUnit {
+    LayerGroup,
+    Segment,
+}
+
+impl JobUnit {
+    /// Infers the unit, which the wire does not carry. A job has layer groups if it has fewer items
+    /// of a kind than its placed model has segments, or if its open results took no node's time.
+    pub fn of(job: &JobEntry, shares: &[Share]) -> Self {
+        let has_more_segments = |share: &Share| {
+            share.model.is_some_and(|id| id.0 == job.model) && share.model_segments > job.segments
+        };
+        let [_, _, _, opens] = job.accepted;
+        let [_, _, prove_us, open_us] = job.core_us;
+        if shares.iter().any(has_more_segments) || (opens > 0 && prove_us > 0 && open_us == 0) {
+            Self::LayerGroup
+        } else {
+            Self::Segment
+        }
+    }
+
+    /// Formats the size of a job, such as `4 layer groups`.
+    pub fn count(self, job: &JobEntry) -> String {
+        match self {
+            Self::LayerGroup => format!("{} layer groups", job.segments),
+            Self::Segment => format!("{} segments", job.segments),
+        }
+    }
+
+    /// Returns whether to show the items with this label, or of the kind with this name. A layer
+    /// group's open item is always empty.
+    pub fn shows(self, label: &str) -> bool {
+        self == Self::Segment || !label.starts_with(WorkKind::Open.name())
     }
 }
 

@@ -1,10 +1,10 @@
 //! Renders a cluster snapshot for `obelysk top`: totals, a table of nodes, and a grid for each job.
 //! A grid shows the job's work items (the steps of its proof), with one row per kind of work and
-//! one column per segment of the model.
+//! one column per layer group or, in earlier formats, per segment.
 
 use super::{Snapshot, TopState, layers};
 use crate::cli::cluster::monitor::observe::{
-    format_duration, format_time_left, node_state, percent_done, short_id, state_name,
+    JobUnit, format_duration, format_time_left, node_state, percent_done, short_id, state_name,
     strip_control_chars, work_label,
 };
 use crate::cli::cluster::monitor::status::format_counts;
@@ -202,6 +202,7 @@ fn progress_bar(permille: u32) -> String {
 fn job_lines(snapshot: &Snapshot, width: u16) -> Vec<Line<'static>> {
     let mut lines = Vec::new();
     for (job, items) in &snapshot.jobs {
+        let unit = JobUnit::of(job, &snapshot.shares);
         lines.push(Line::from(vec![
             bold(format!("job {}", short_id(&job.job))),
             Span::raw(format!(
@@ -211,12 +212,12 @@ fn job_lines(snapshot: &Snapshot, width: u16) -> Vec<Line<'static>> {
                 format_time_left(job)
             )),
             dim(format!(
-                "  model {}, {} segments",
+                "  model {}, {}",
                 short_id(&job.model),
-                job.segments
+                unit.count(job)
             )),
         ]));
-        lines.extend(grid(job, items, width));
+        lines.extend(grid(job, unit, items, width));
     }
     if let Some(job) = &snapshot.last_ended {
         let outcome = if job.state == JobState::Done as u8 {
@@ -255,13 +256,16 @@ fn job_lines(snapshot: &Snapshot, width: u16) -> Vec<Line<'static>> {
 }
 
 /// Renders one row per kind of work. A job with more segments than columns wraps onto further rows.
-fn grid(job: &JobEntry, items: &[ItemEntry], width: u16) -> Vec<Line<'static>> {
+fn grid(job: &JobEntry, unit: JobUnit, items: &[ItemEntry], width: u16) -> Vec<Line<'static>> {
     let columns = u32::from(width.saturating_sub(LABEL_WIDTH).max(1));
     let mut lines = Vec::new();
     let mut first_segment = 0;
     while first_segment < job.segments && !items.is_empty() {
         let end_segment = job.segments.min(first_segment.saturating_add(columns));
-        for kind in WorkKind::ALL {
+        for kind in WorkKind::ALL
+            .into_iter()
+            .filter(|kind| unit.shows(kind.name()))
+        {
             let mut cells = vec![dim(format!(
                 "{:<w$}",
                 kind.name(),
@@ -440,6 +444,23 @@ mod tests {
             "busy nodes must be listed first:\n{text}"
         );
         assert!(!text.contains('\u{1b}'));
+    }
+
+    #[test]
+    fn a_job_with_layer_groups_has_no_open_row() {
+        let mut state = sample_state(5);
+        assert!(render_text(&state).contains(", 5 segments"));
+        let snapshot = state.latest.as_mut().expect("a snapshot");
+        let mut share = obelysk_node::service::placement::Share::default();
+        share.model = Some(obelysk_node::identity::Id(snapshot.jobs[0].0.model));
+        share.model_segments = 12;
+        snapshot.shares.push(share);
+        let text = render_text(&state);
+        assert!(
+            text.contains(", 5 layer groups") && text.contains("prove    █4?!o"),
+            "{text}"
+        );
+        assert!(!text.contains("open     "), "{text}");
     }
 
     #[test]
