@@ -19,6 +19,8 @@ const SECRETS_ARGUMENTS: &str = "coordinator/src/cli/tools/secrets/args.rs";
 const SCORE_ARGUMENTS: &str = "coordinator/src/cli/proving/score.rs";
 const SERVED_ARGUMENTS: &str = "coordinator/src/cli/proving/given_completions.rs";
 const RESPONSE_ARGUMENTS: &str = "coordinator/src/cli/proving/verify_response.rs";
+const SEED_ARGUMENTS: &str = "coordinator/src/cli/proving/derived_seed.rs";
+const SUBMISSION_ARGUMENTS: &str = "coordinator/src/cli/starknet/coordinator_args.rs";
 const RUN_ARGUMENTS: &str = "coordinator/src/cli/start/run/args.rs";
 const CHAIN_ARGUMENTS: &str = "coordinator/starknet/src/command.rs";
 const POOL_ARGUMENTS: &str = "coordinator/pool/src/command/args.rs";
@@ -89,6 +91,8 @@ fn argument_sources() -> String {
         + &read(SCORE_ARGUMENTS)
         + &read(SERVED_ARGUMENTS)
         + &read(RESPONSE_ARGUMENTS)
+        + &read(SEED_ARGUMENTS)
+        + &read(SUBMISSION_ARGUMENTS)
         + &read(CHAIN_ARGUMENTS)
         + &read(POOL_ARGUMENTS)
 }

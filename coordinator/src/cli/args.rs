@@ -750,7 +750,7 @@ pub struct VerifyArgs {
     pub truncation: crate::cli::proving::given_completions::TruncationArgs,
     /// Options that require a seed that `serve` derived from your nonce.
     #[command(flatten)]
-    pub derived_seed: crate::cli::serving::args::DerivedSeedArgs,
+    pub derived_seed: crate::cli::proving::derived_seed::DerivedSeedArgs,
 }
 
 /// Arguments of `inspect`.

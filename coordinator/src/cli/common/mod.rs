@@ -6,6 +6,7 @@ pub mod exit;
 pub mod generation_device;
 pub mod home;
 pub mod job_progress;
+pub mod log_append;
 #[cfg(feature = "otlp")]
 pub mod otlp;
 pub mod output;

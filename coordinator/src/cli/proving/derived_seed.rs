@@ -3,10 +3,32 @@
 //! gives a preferred answer. See `docs/specification/seeds.md`, "Verification".
 
 use super::texts::split_sequences;
-use crate::cli::serving::args::DerivedSeedArgs;
-use obelysk_endpoint::seed::Derivation;
+use clap::{ArgGroup, Args};
+use obelysk_endpoint::seed::{Derivation, Nonce, SeedKey, SeedSignature};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::Accepted;
+
+/// Arguments of `verify` that require a derived seed. A server that can vary the prompt or
+/// temperature can search for a seed, so both must be given.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("signed_prompt").args(["prompt", "prompt_ids"]).multiple(true)))]
+pub struct DerivedSeedArgs {
+    /// Require a seed derived with this server key. You must have obtained the key, and
+    /// the model id, before choosing the nonce.
+    #[arg(long, value_name = "HEX", requires_all = ["seed_nonce", "seed_signature", "temperature", "signed_prompt"])]
+    #[arg(conflicts_with_all = ["seed", "drawn", "text"])]
+    pub seed_key: Option<SeedKey>,
+    /// The `seed_nonce` that you sent.
+    #[arg(long, value_name = "TEXT", requires = "seed_key", conflicts_with_all = ["seed", "drawn", "text"], allow_hyphen_values = true)]
+    pub seed_nonce: Option<Nonce>,
+    /// The `seed_signature` in the response.
+    #[arg(long, value_name = "HEX", requires = "seed_key", conflicts_with_all = ["seed", "drawn", "text"])]
+    pub seed_signature: Option<SeedSignature>,
+    /// The answer's position among the prompts × `n` answers that you requested, from 0. Count it
+    /// yourself: never copy the response's `index`.
+    #[arg(long, value_name = "INDEX", default_value_t = 0, requires = "seed_key", conflicts_with_all = ["seed", "drawn", "text"])]
+    pub choice: u32,
+}
 
 impl DerivedSeedArgs {
     /// Returns the derivation, if it was given. Clap requires either all three values or none.

@@ -1,12 +1,11 @@
-//! Defines the arguments of `serve`, `key`, `log` and `audit`, and the `verify` arguments that
-//! check a server's derived seed.
+//! Defines the arguments of `serve`, `key`, `log` and `audit`.
 
 use crate::cli::cluster::args::parse_seconds;
 use crate::cli::common::encryption::parse_recipient;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use obelysk_endpoint::audit::AllowSeeds;
 use obelysk_endpoint::checkpoint::LogKey;
-use obelysk_endpoint::seed::{HiddenSampling, Nonce, SeedKey, SeedSignature};
+use obelysk_endpoint::seed::HiddenSampling;
 use obelysk_endpoint::{Prove, Sampling};
 use obelysk_protocol::verifier::Tolerance;
 use std::path::PathBuf;
@@ -170,28 +169,6 @@ impl From<HiddenSamplingArg> for HiddenSampling {
             HiddenSamplingArg::Greedy => Self::Greedy,
         }
     }
-}
-
-/// Arguments of `verify` that require a derived seed. A server that can vary the prompt or
-/// temperature can search for a seed, so both must be given.
-#[derive(Debug, Args)]
-#[command(group(ArgGroup::new("signed_prompt").args(["prompt", "prompt_ids"]).multiple(true)))]
-pub struct DerivedSeedArgs {
-    /// Require a seed derived with this server key. You must have obtained the key, and
-    /// the model id, before choosing the nonce.
-    #[arg(long, value_name = "HEX", requires_all = ["seed_nonce", "seed_signature", "temperature", "signed_prompt"])]
-    #[arg(conflicts_with_all = ["seed", "drawn", "text"])]
-    pub seed_key: Option<SeedKey>,
-    /// The `seed_nonce` that you sent.
-    #[arg(long, value_name = "TEXT", requires = "seed_key", conflicts_with_all = ["seed", "drawn", "text"], allow_hyphen_values = true)]
-    pub seed_nonce: Option<Nonce>,
-    /// The `seed_signature` in the response.
-    #[arg(long, value_name = "HEX", requires = "seed_key", conflicts_with_all = ["seed", "drawn", "text"])]
-    pub seed_signature: Option<SeedSignature>,
-    /// The answer's position among the prompts × `n` answers that you requested, from 0. Count it
-    /// yourself: never copy the response's `index`.
-    #[arg(long, value_name = "INDEX", default_value_t = 0, requires = "seed_key", conflicts_with_all = ["seed", "drawn", "text"])]
-    pub choice: u32,
 }
 
 /// Arguments that decide which sampled answers pass an audit.

@@ -2,10 +2,10 @@
 //! an age file, so only the holder of the age key can read texts and proofs.
 
 use super::home_key;
-use super::log_append::LOG_FOLDER;
 use crate::cli::common::encryption::{Key, decrypt_bytes, encrypt_bytes};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
+use crate::cli::common::log_append::LOG_FOLDER;
 use crate::cli::common::output::Out;
 use obelysk_endpoint::log::{self, DataKey};
 use obelysk_node::identity::FolderLock;

@@ -8,7 +8,6 @@ pub mod calibrate;
 pub mod home_key;
 pub mod keys;
 pub mod log;
-pub mod log_append;
 pub mod log_key;
 pub mod prover;
 pub mod randomness;

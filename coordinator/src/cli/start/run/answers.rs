@@ -3,7 +3,7 @@
 
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::read_bounded;
-use crate::cli::serving::log_append;
+use crate::cli::common::log_append;
 use obelysk_endpoint::log::Answer as LogAnswer;
 use obelysk_endpoint::{ProofId, SamplingJson};
 use obelysk_node::identity::write_private;
