@@ -5,12 +5,13 @@
 //! [`core`] is the pure scheduler; [`blobs`] is the content-addressed store; [`consensus`] keeps
 //! the durable log; [`identity`] manages membership; [`server`] handles network I/O and timers.
 //! [`netem`] emulates a faulty network for tests and benchmarks. These are all independent of the
-//! proof system. [`checker`] checks proofs, and [`onchain`] submits them to a contract.
-//! Applications need only [`SdkExtension`].
+//! proof system. [`checker`] checks proofs, and `onchain`, with the default feature `starknet`,
+//! submits them to a contract. Applications need only [`SdkExtension`].
 #![forbid(unsafe_code)]
 
 mod compat;
 pub mod local_cluster;
+#[cfg(feature = "starknet")]
 pub mod onchain;
 mod sdk_extension;
 

@@ -11,15 +11,22 @@ use obelysk_runtime::extension::{Extension, LinkSigner};
 use obelysk_runtime::host::Host;
 use obelysk_runtime::models::home::HomeFolder;
 use obelysk_runtime::proving::prove::ProofWithCost;
+#[cfg(feature = "starknet")]
 use obelysk_runtime::register::CHAIN_RATE;
 use obelysk_sdk::error::RegistrationError;
-use obelysk_sdk::{ContractCost, Error, Mode};
+use obelysk_sdk::{ContractCost, Error};
+#[cfg(feature = "starknet")]
 use obelysk_starknet::model_cost::{JobCost, ModelCost};
 use std::path::PathBuf;
 use std::time::Duration;
 
 // The forecasts of fees must assume the code rate with which models are registered.
+#[cfg(feature = "starknet")]
 const _: () = assert!(CHAIN_RATE == obelysk_starknet::forecast::CHAIN_RATE);
+
+#[cfg(not(feature = "starknet"))]
+const NEEDS_STARKNET: &str = "an estimate of fees needs the Cargo feature `starknet` of the \
+                              package `obelysk`, which this build lacks";
 
 /// Lets the SDK start local nodes, register for Starknet and read `s3://` sources. Pass it to
 /// [`obelysk_sdk::Home::extension`].
@@ -65,18 +72,30 @@ impl Extension for SdkExtension {
         Ok(proved)
     }
 
+    #[cfg(feature = "starknet")]
     fn check_contract(&self, model: &Registered, input: &PublicInput) -> Result<u64, String> {
-        JobCost::new(model, input, Mode::Aggregated)
+        JobCost::new(model, input, obelysk_sdk::Mode::Aggregated)
             .map(|cost| cost.l2_gas)
             .map_err(|error| error.to_string())
     }
 
+    #[cfg(feature = "starknet")]
     fn contract_cost(&self, model: &Registered) -> Result<ContractCost, String> {
         let estimate = ModelCost::new(model).map_err(|error| error.to_string())?;
         let mut cost = ContractCost::default();
         cost.report = serde_json::json!(estimate);
         cost.lines = estimate.lines().into();
         Ok(cost)
+    }
+
+    #[cfg(not(feature = "starknet"))]
+    fn check_contract(&self, _: &Registered, _: &PublicInput) -> Result<u64, String> {
+        Err(NEEDS_STARKNET.to_owned())
+    }
+
+    #[cfg(not(feature = "starknet"))]
+    fn contract_cost(&self, _: &Registered) -> Result<ContractCost, String> {
+        Err(NEEDS_STARKNET.to_owned())
     }
 
     fn link_signer(&self, url: &str, lifetime: Duration) -> Result<LinkSigner, Error> {

@@ -5,19 +5,27 @@ pub use crate::cli::cluster::args::{
     AdminArgs, AdminCommand, ClientCommand, CoordinatorCommand, CoordinatorJoinArgs, DeviceArgs,
     DoctorArgs, EvidenceArgs, JoinArgs, NodeCommand, ServeArgs, TokenArgs, TokenCommand,
 };
-pub use crate::cli::cluster::monitor::args::{JobCommand, StatusArgs, TopArgs};
+pub use crate::cli::cluster::monitor::args::{JobCommand, StatusArgs};
+#[cfg(feature = "serve")]
 use crate::cli::serving::args::{AuditArgs, EndpointArgs, KeyCommand, LogCommand};
+#[cfg(feature = "serve")]
 use crate::cli::serving::relay::args::RelayCommand;
+#[cfg(feature = "serve")]
 use crate::cli::start::run::args::RunArgs;
-pub use crate::cli::tools::bench::args::BenchArgs;
+#[cfg(feature = "tools")]
+use crate::cli::tools::bench::args::BenchArgs;
+#[cfg(feature = "tools")]
 use crate::cli::tools::manual::{CompletionsArgs, ManualArgs};
+#[cfg(feature = "serve")]
 use crate::cli::tools::secrets::args::SecretsCommand;
 use clap::{ArgGroup, Args, Parser, Subcommand};
+#[cfg(feature = "starknet")]
 use obelysk_pool::command::Invocation;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_protocol::transcript::Digest;
 pub use obelysk_sdk::{Suite, Weights};
 use obelysk_shard::registration::Codewords;
+#[cfg(feature = "starknet")]
 use obelysk_starknet::command::{ChainCommand, SubmitArgs};
 use std::path::PathBuf;
 
@@ -59,11 +67,16 @@ pub enum LogFormat {
 
 /// The top-level commands.
 #[derive(Debug, Subcommand)]
+#[cfg_attr(
+    not(feature = "starknet"),
+    expect(clippy::large_enum_variant, reason = "a process has one command")
+)]
 pub enum Command {
     /// Prove and verify an example answer on this machine; needs no download.
     Demo(DemoArgs),
     /// Download, register, generate, prove, verify and audit in one command; run it again to
     /// resume.
+    #[cfg(feature = "serve")]
     Run(Box<RunArgs>),
     /// List, download, register and inspect models.
     #[command(subcommand)]
@@ -77,16 +90,21 @@ pub enum Command {
     /// Show the token ids of a prompt or chat.
     Tokenize(crate::cli::proving::tokenize::TokenizeArgs),
     /// Serve an OpenAI-compatible API and prove each answer.
+    #[cfg(feature = "serve")]
     Serve(EndpointArgs),
     /// Manage API keys for `serve`.
+    #[cfg(feature = "serve")]
     #[command(subcommand)]
     Key(KeyCommand),
     /// Check, export or erase entries of the answer log that `serve` writes.
+    #[cfg(feature = "serve")]
     #[command(subcommand)]
     Log(LogCommand),
     /// Re-run and prove a random sample of logged answers for an auditor.
+    #[cfg(feature = "serve")]
     Audit(Box<AuditArgs>),
     /// Run a relay that stores audit reports, manage its keys, or sign in to one.
+    #[cfg(feature = "serve")]
     #[command(subcommand)]
     Relay(RelayCommand),
     /// Verify a proof; exits with 0 only if it is accepted.
@@ -94,6 +112,7 @@ pub enum Command {
     /// Show the contents of a proof file without verifying it.
     Inspect(InspectArgs),
     /// Benchmark proving, generation and the cluster.
+    #[cfg(feature = "tools")]
     Bench(BenchArgs),
     /// Run a coordinator, or manage a cluster's coordinators.
     #[command(subcommand)]
@@ -115,24 +134,31 @@ pub enum Command {
     /// Show a cluster's status.
     Status(StatusArgs),
     /// Monitor a cluster's nodes, jobs and work items live.
-    Top(TopArgs),
+    #[cfg(feature = "tools")]
+    Top(crate::cli::cluster::monitor::args::TopArgs),
     /// List, inspect and cancel a cluster's jobs.
     #[command(subcommand)]
     Job(JobCommand),
     /// Declare, deploy and inspect contracts on Starknet.
+    #[cfg(feature = "starknet")]
     #[command(subcommand)]
     Chain(ChainCommand),
     /// Submit a proof to a verifier contract on Starknet.
+    #[cfg(feature = "starknet")]
     Submit(SubmitArgs),
     /// The shielded pool's commands, flattened into the top level.
+    #[cfg(feature = "starknet")]
     #[command(flatten)]
     Shielded(Box<Invocation>),
     /// Store tokens and keys in encrypted files that are compatible with `age`.
+    #[cfg(feature = "serve")]
     #[command(subcommand)]
     Secrets(SecretsCommand),
     /// Print a shell completion script.
+    #[cfg(feature = "tools")]
     Completions(CompletionsArgs),
     /// Write man pages for all commands.
+    #[cfg(feature = "tools")]
     Manual(ManualArgs),
 }
 
@@ -348,6 +374,7 @@ pub enum ModelCommand {
     Check(crate::cli::model::check::CheckArgs),
     /// Measure how far a llama.cpp, vLLM or SGLang server is from a registered model, and suggest a
     /// tolerance for its answers.
+    #[cfg(feature = "serve")]
     Calibrate(crate::cli::serving::calibrate::CalibrateArgs),
     /// Re-register a model with hidden weights that has reached its limit of proofs; gives a new
     /// model id and a link file that proves the weights are unchanged.

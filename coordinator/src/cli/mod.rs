@@ -3,13 +3,19 @@
 //!
 //! Commands are thin: they locate files, call the libraries and print the result. No flag weakens
 //! verification.
+#![cfg_attr(
+    not(all(feature = "serve", feature = "tools")),
+    expect(dead_code, reason = "the commands that are left out use the rest")
+)]
 
 mod args;
 mod cluster;
 mod common;
+mod features;
 mod help;
 mod model;
 mod proving;
+#[cfg(feature = "serve")]
 mod serving;
 mod starknet;
 mod start;
@@ -20,9 +26,12 @@ use common::exit::{Code, Failure};
 use common::home::Home;
 use common::output::{Out, heartbeat};
 use obelysk_coordinator::local_cluster::LOG_VARIABLE;
+#[cfg(feature = "starknet")]
 use obelysk_pool::command::{PoolCommand, ShieldedCommand};
+#[cfg(feature = "serve")]
 use serving::relay::args::RelayCommand;
 use std::process::ExitCode;
+#[cfg(feature = "tools")]
 use tools::bench::args::BenchCommand;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -31,18 +40,25 @@ use tracing_subscriber::{EnvFilter, Layer as _};
 /// Parses the arguments, runs the command and turns its outcome into an exit code.
 pub fn main() -> ExitCode {
     let cli = help::parse();
-    if matches!(cli.command, Command::Coordinator(_) | Command::Relay(_)) {
+    if matches!(cli.command, Command::Coordinator(_)) {
+        crate::release_memory_at_once();
+    }
+    #[cfg(feature = "serve")]
+    if matches!(cli.command, Command::Relay(_)) {
         crate::release_memory_at_once();
     }
     let level = match cli.command {
         // `serve` runs an internal cluster to prove its completions. Logging each of its steps
         // would be noise.
+        #[cfg(feature = "serve")]
         Command::Serve(_) => "info,obelysk_coordinator_server=warn",
         Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
-        | Command::Relay(RelayCommand::Serve { .. })
         | Command::Autoscale(_)
         | Command::Node(NodeCommand::Join(_)) => "info",
+        #[cfg(feature = "serve")]
+        Command::Relay(RelayCommand::Serve { .. }) => "info",
         // The GPU backend warns when it falls back to something slower, which must not be silent.
+        #[cfg(feature = "tools")]
         Command::Bench(_) => "error,obelysk_cuda=warn",
         // Nor must a value beyond a model's calibrated range, unless the weights are a benchmark's.
         _ => "error,obelysk_cuda=warn,obelysk_model=warn",
@@ -64,16 +80,19 @@ fn reports_progress(command: &Command) -> bool {
     match command {
         Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
         | Command::Node(NodeCommand::Join(_))
-        | Command::Relay(RelayCommand::Serve { .. })
-        | Command::Top(_)
         | Command::Autoscale(_)
-        | Command::Job(JobCommand::Logs { follow: true, .. })
-        | Command::Secrets(_) => false,
+        | Command::Job(JobCommand::Logs { follow: true, .. }) => false,
+        #[cfg(feature = "serve")]
+        Command::Relay(RelayCommand::Serve { .. }) | Command::Secrets(_) => false,
+        #[cfg(feature = "tools")]
+        Command::Top(_) => false,
+        #[cfg(feature = "starknet")]
         Command::Shielded(invocation) => !matches!(
             invocation.command(),
             ShieldedCommand::Pool(PoolCommand::Relay(_))
         ),
         // The parent process reports for the child processes of this benchmark.
+        #[cfg(feature = "tools")]
         Command::Bench(args) => {
             !matches!(&args.command, Some(BenchCommand::Transfer(args)) if args.side.is_some())
         }
@@ -83,17 +102,17 @@ fn reports_progress(command: &Command) -> bool {
 
 /// Returns whether a command stores files in the home folder long before it ends, if it ever does.
 fn fills_home_while_running(command: &Command) -> bool {
-    matches!(
-        command,
+    match command {
         Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
-            | Command::Node(NodeCommand::Join(_))
-            | Command::Relay(RelayCommand::Serve { .. })
-            | Command::Model(args::ModelCommand::Fetch { out: None, .. })
-            | Command::Serve(_)
-            | Command::Demo(_)
-            | Command::Bench(_)
-            | Command::Run(_)
-    )
+        | Command::Node(NodeCommand::Join(_))
+        | Command::Model(args::ModelCommand::Fetch { out: None, .. })
+        | Command::Demo(_) => true,
+        #[cfg(feature = "serve")]
+        Command::Relay(RelayCommand::Serve { .. }) | Command::Serve(_) | Command::Run(_) => true,
+        #[cfg(feature = "tools")]
+        Command::Bench(_) => true,
+        _ => false,
+    }
 }
 
 fn start(out: &Out, cli: Cli) -> Result<(), Failure> {
@@ -122,11 +141,17 @@ fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> 
         Command::Score(args) => proving::score::run(out, home, &args),
         Command::Generate(args) => proving::generate::run(out, home, &args),
         Command::Tokenize(args) => proving::tokenize::run(out, home, &args),
+        #[cfg(feature = "serve")]
         Command::Serve(args) => serving::serve::run(out, home, &args),
+        #[cfg(feature = "serve")]
         Command::Key(command) => serving::keys::run(out, home, command),
+        #[cfg(feature = "serve")]
         Command::Log(command) => serving::log::run(out, home, &command),
+        #[cfg(feature = "serve")]
         Command::Audit(args) => serving::audit::run(out, home, &args),
+        #[cfg(feature = "serve")]
         Command::Relay(command) => serving::relay::run(out, home, command),
+        #[cfg(feature = "tools")]
         Command::Bench(args) => tools::bench::run(out, home, &args),
         Command::Verify(args) => match &args.batch {
             Some(batch) => proving::question_set::verify(out, home, &args, batch),
@@ -179,14 +204,22 @@ fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> 
         Command::Node(NodeCommand::Doctor(args)) => cluster::node::doctor::run(out, home, &args),
         Command::Autoscale(args) => cluster::autoscale::run(out, home, &args),
         Command::Status(args) => cluster::monitor::status::run(out, home, &args),
+        #[cfg(feature = "tools")]
         Command::Top(args) => cluster::monitor::top::run(out, home, &args),
         Command::Job(command) => cluster::monitor::job::run(out, home, command),
+        #[cfg(feature = "starknet")]
         Command::Chain(command) => starknet::chain::run(out, home, &command),
+        #[cfg(feature = "starknet")]
         Command::Submit(args) => starknet::chain::submit(out, home, &args),
+        #[cfg(feature = "starknet")]
         Command::Shielded(command) => starknet::chain::run_pool_command(out, home, &command),
+        #[cfg(feature = "serve")]
         Command::Run(args) => start::run::run(out, home, &args),
+        #[cfg(feature = "serve")]
         Command::Secrets(command) => tools::secrets::run(out, &command),
+        #[cfg(feature = "tools")]
         Command::Completions(args) => tools::manual::print_completions(out, &args),
+        #[cfg(feature = "tools")]
         Command::Manual(args) => tools::manual::run(out, &args),
     }
 }

@@ -126,12 +126,15 @@ pub struct ServeArgs {
     pub metrics_listen: Option<String>,
     /// Also run a relay that stores the members' audit reports, for a standalone coordinator only
     /// [default address: 127.0.0.1:7470].
+    #[cfg(feature = "serve")]
     #[arg(long, value_name = "ADDRESS")]
     pub relay: Option<Option<std::net::SocketAddr>>,
     /// The relay's settings file; see configs/relay.toml for an example.
+    #[cfg(feature = "serve")]
     #[arg(long, value_name = "FILE", requires = "relay")]
     pub relay_config: Option<PathBuf>,
     /// On-chain submission options.
+    #[cfg(feature = "starknet")]
     #[command(flatten)]
     pub onchain: crate::cli::starknet::coordinator_args::OnChainArgs,
 }

@@ -8,7 +8,6 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use obelysk_node::identity::{Id, unix_now, write_private};
 use obelysk_protocol::wire::{ClientEntry, ClientRevoke, Message};
-pub use obelysk_runtime::cluster::credentials::{Client, find_credential};
 use obelysk_runtime::cluster::remote::{ClusterClient, GenerateOn};
 use std::path::Path;
 

@@ -1,6 +1,7 @@
 //! Holds what commands of several groups share: output, exit codes, the home folder and devices.
 
 pub mod device;
+#[cfg(feature = "serve")]
 pub mod encryption;
 pub mod exit;
 pub mod generation_device;

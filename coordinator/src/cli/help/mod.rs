@@ -11,7 +11,9 @@ mod tests;
 
 use crate::cli::args::Cli;
 use crate::cli::common::exit::EXIT_CODES;
+use crate::cli::features;
 use clap::builder::{StyledStr, Styles};
+use clap::error::ErrorKind;
 use clap::{Command, CommandFactory as _, FromArgMatches as _};
 pub use examples::examples;
 use std::fmt::Write as _;
@@ -61,6 +63,11 @@ pub fn parse() -> Cli {
     let mut matches = command
         .try_get_matches_from_mut(words)
         .unwrap_or_else(|error| error.exit());
+    if let Some(refusal) =
+        features::missing().find_map(|feature| feature.refuse(&command, &matches, ""))
+    {
+        clap::Error::raw(ErrorKind::InvalidSubcommand, refusal + "\n").exit();
+    }
     Cli::from_arg_matches_mut(&mut matches)
         .unwrap_or_else(|error| error.format(&mut command).exit())
 }
@@ -68,6 +75,7 @@ pub fn parse() -> Cli {
 /// Returns the command tree with its help layout.
 pub fn command() -> Command {
     let root = lay_out(Cli::command(), "");
+    let root = features::missing().fold(root, |root, feature| feature.add_placeholders(root, ""));
     let template = root_template(&root);
     root.help_template(template)
 }

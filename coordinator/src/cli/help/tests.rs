@@ -2,7 +2,6 @@
 
 use super::*;
 use clap::Parser as _;
-use clap::error::ErrorKind;
 
 const LOG_KEY: &str =
     "obelysk.log/8ef516a8df070cbd+ad76ae5d+AXwO1Q2b5QgoeLKidMiCIp9/kzaI0k9kgcgSX7PZLza1";

@@ -8,8 +8,8 @@ use super::{hidden_text, verify};
 use crate::cli::args::ProveArgs;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::starknet::model_cost::JobCost;
 use obelysk_sdk::{Inference, Model, Proof};
-use obelysk_starknet::model_cost::JobCost;
 
 /// The result of `prove`.
 pub struct ProofReport {

@@ -2,7 +2,6 @@
 //! model with hidden weights (one whose registration has an `epoch`) also needs a permit, the
 //! owner's authorisation for one proof. `ProveError::Away` marks a failure as retryable.
 
-use crate::cli::cluster::client_credentials::Client;
 use crate::cli::cluster::local_cluster::{LocalCluster, permit, runtime, start_nodes};
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
@@ -17,6 +16,7 @@ use obelysk_node::{CoordinatorAddress, ModelFolder};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::wire::Event;
+use obelysk_runtime::cluster::credentials::{Client, find_credential};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -258,11 +258,7 @@ pub fn proving_location(
         return Ok(ProvingLocation::Local(args.nodes));
     };
     let address: CoordinatorAddress = address.parse()?;
-    let client = crate::cli::cluster::client_credentials::find_credential(
-        home,
-        &address,
-        args.client.as_deref(),
-    )?;
+    let client = find_credential(home, &address, args.client.as_deref())?;
     if args.client.is_some() && client.is_none() {
         return Err(Failure {
             code: Code::Input,

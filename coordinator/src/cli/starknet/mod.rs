@@ -1,5 +1,12 @@
 //! Implements the commands that verify on Starknet, and those of private payments.
 
+#[cfg(feature = "starknet")]
 pub mod chain;
+#[cfg(feature = "starknet")]
 pub mod coordinator_args;
+#[cfg(not(feature = "starknet"))]
+pub mod model_cost;
 pub mod old_spellings;
+
+#[cfg(feature = "starknet")]
+pub use obelysk_starknet::model_cost;

@@ -13,15 +13,17 @@ use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
+use crate::cli::features;
 use anyhow::anyhow;
 use obelysk_coordinator::consensus::{Consensus as _, Role};
 use obelysk_coordinator::identity::FileStorage;
-use obelysk_coordinator::onchain::Submitter;
 use obelysk_coordinator::replica::{self, ReplicaAddresses};
 use obelysk_coordinator::{
-    Admissions, BlobError, Blobs, Coordinator, CoordinatorConfig, CoordinatorState,
-    Destination as _, Handle, Replica, ReplicaError, SuiteChecker,
+    Admissions, BlobError, Blobs, Coordinator, CoordinatorConfig, CoordinatorState, Handle,
+    Replica, ReplicaError, SuiteChecker,
 };
+#[cfg(feature = "starknet")]
+use obelysk_coordinator::{Destination as _, onchain::Submitter};
 use obelysk_node::identity::{unix_now, write_private};
 use obelysk_node::watch::WatchExt as _;
 use obelysk_node::{ModelFolder, calibration};
@@ -280,7 +282,14 @@ fn load_config(home: &Home, args: &ServeArgs) -> Result<(CoordinatorConfig, Path
     config.peer_listen = args
         .peer_listen
         .map_or(config.peer_listen, |listen| listen.to_string());
-    config.submit = args.onchain.clone().apply_to(config.submit);
+    #[cfg(feature = "starknet")]
+    {
+        config.submit = args.onchain.clone().apply_to(config.submit);
+    }
+    if config.submit.on && !cfg!(feature = "starknet") {
+        let setting = "the setting `submit.on`";
+        return Err(Failure::input(features::refusal(setting, "starknet")));
+    }
     let state_folder = args
         .state
         .clone()
@@ -299,6 +308,7 @@ fn load_config(home: &Home, args: &ServeArgs) -> Result<(CoordinatorConfig, Path
     obelysk_coordinator::server::recovery::check_finished(&state_folder)?;
     config.validate()?;
     // Reports are not replicated, so a change of leader would hide them from their owners.
+    #[cfg(feature = "serve")]
     if args.relay.is_some() && !config.peer_listen.is_empty() {
         return Err(Failure::input(
             "--relay needs a standalone coordinator; with several, run `obelysk relay serve`",
@@ -342,12 +352,13 @@ async fn serve(
     }
     let registrations = models.iter().map(|model| model.registered.clone());
     // Validate the on-chain submission settings before the coordinator starts accepting work.
+    #[cfg(feature = "starknet")]
     let submitter = config
         .submit
         .on
         .then(|| Submitter::new(&config.submit, registrations.clone(), home.root()))
-        .transpose();
-    let submitter = submitter.code(Code::Input)?;
+        .transpose()
+        .code(Code::Input)?;
     let checker = SuiteChecker::new(registrations);
     // The trial is the model with which new nodes are calibrated.
     let checker = Arc::new(match calibration::open_or_create(&home.calibration()) {
@@ -359,14 +370,19 @@ async fn serve(
     });
     let referee = super::referee::build_engine(out, models, &state_folder);
     crate::cli::common::transport::raise_open_file_limit();
+    #[cfg(feature = "serve")]
     let relay =
         crate::cli::serving::relay::start_in_coordinator(home, args, admissions.clone()).await?;
     let handle = Coordinator::start_with(config, admissions.clone(), checker, referee, facts)
         .await
         .code(Code::Cluster)?;
-    if let Some(relay) = &relay {
+    #[cfg(feature = "serve")]
+    let relay_url = relay.as_ref().map(|relay| {
         handle.offer_relay(crate::cli::serving::relay::key_issuer(relay));
-    }
+        relay.url().to_owned()
+    });
+    #[cfg(not(feature = "serve"))]
+    let relay_url: Option<String> = None;
     if replica.is_none()
         && let Err(error) = handle.offer_backups(&state_folder)
     {
@@ -375,6 +391,7 @@ async fn serve(
     if let Some(address) = args.fallback_listen {
         handle.listen_fallback(address).await.code(Code::Cluster)?;
     }
+    #[cfg(feature = "starknet")]
     if let Some(submitter) = submitter {
         out.field("submitting to", submitter.name());
         handle.forward_proofs(Arc::new(submitter));
@@ -403,7 +420,7 @@ async fn serve(
     out.json(&serde_json::json!({
         "address": handle.address(), "cluster": admissions.cluster(), "admin": file, "metrics": metrics, "coordinator": member_id,
         "tcp": handle.tcp_addresses(), "fallback": handle.fallback_address(),
-        "relay": relay.as_ref().map(obelysk_relay::Relay::url),
+        "relay": relay_url,
     }));
     out.field("address", handle.address());
     if let Some(fallback) = handle.fallback_address() {
@@ -418,10 +435,10 @@ async fn serve(
     if let Some(metrics) = &metrics {
         out.field("metrics", metrics);
     }
-    if let Some(relay) = &relay {
+    if let Some(url) = &relay_url {
         out.field(
             "relay",
-            format_args!("{}/storage, sign in with: obelysk relay link", relay.url()),
+            format_args!("{url}/storage, sign in with: obelysk relay link"),
         );
     }
     out.field("to add nodes", "create a token: obelysk token create");
@@ -439,6 +456,7 @@ async fn serve(
         replica.hand_over().await;
     }
     handle.shutdown().await;
+    #[cfg(feature = "serve")]
     if let Some(relay) = relay {
         relay.stop().await;
     }

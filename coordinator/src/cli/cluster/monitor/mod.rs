@@ -5,4 +5,5 @@ pub mod job;
 pub mod observe;
 pub mod service_watch;
 pub mod status;
+#[cfg(feature = "tools")]
 pub mod top;

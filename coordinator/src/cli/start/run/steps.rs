@@ -9,16 +9,14 @@ use super::is_conversation;
 use super::model_spec::{ModelSpec, Origin};
 use super::reporter::Reporter;
 use super::state::{FileFingerprint, Inputs, RunState};
-use crate::cli::args::{Cli, Command};
 use crate::cli::cluster::node::doctor;
-use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
+use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::model::register::LocalSource;
 use crate::cli::proving::token_ids;
 use crate::cli::serving::stores;
 use crate::cli::start::demo;
-use clap::Parser as _;
 use obelysk_node::identity::write_private;
 use obelysk_node::{ModelFolder, machine};
 use obelysk_runtime::cluster::remote;
@@ -328,8 +326,13 @@ impl<'a> Run<'a> {
         )))
     }
 
-    /// Checks the account and the contract before hours are spent on a proof.
-    fn check_contract(&mut self) -> Result<(), Failure> {
+    /// Reads the account that `submit` will pay with, and returns its address.
+    #[cfg(feature = "starknet")]
+    fn account_address(&self) -> Result<String, Failure> {
+        use crate::cli::args::{Cli, Command};
+        use crate::cli::common::exit::{Code, ExitCodeExt as _};
+        use clap::Parser as _;
+
         let line = std::iter::once("obelysk".into()).chain(self.submit_args());
         let Command::Submit(submit) = Cli::try_parse_from(line).code(Code::Input)?.command else {
             return Err(Failure {
@@ -339,7 +342,18 @@ impl<'a> Run<'a> {
                 ),
             });
         };
-        let account = format!("{:#x}", submit.account()?.address());
+        Ok(format!("{:#x}", submit.account()?.address()))
+    }
+
+    #[cfg(not(feature = "starknet"))]
+    fn account_address(&self) -> Result<String, Failure> {
+        let refusal = crate::cli::features::refusal("`--submit`", "starknet");
+        Err(Failure::input(refusal))
+    }
+
+    /// Checks the account and the contract before hours are spent on a proof.
+    fn check_contract(&mut self) -> Result<(), Failure> {
+        let account = self.account_address()?;
         let submission = &self.args.sending;
         let contract = submission.contract.clone().unwrap_or_default();
         let network = submission.network.clone().unwrap_or_default();

@@ -3,6 +3,7 @@
 
 use super::load_values;
 use crate::cli::common::exit::Failure;
+#[cfg(feature = "starknet")]
 use obelysk_starknet::variables::{self, VariablesGuard as StarknetVariablesGuard};
 use std::path::Path;
 use std::sync::{PoisonError, RwLock};
@@ -16,6 +17,7 @@ static LOADED_SECRETS: RwLock<Option<Lookup>> = RwLock::new(None);
 #[must_use]
 pub struct SecretsGuard {
     /// Keeps the same secrets available to the Starknet crate.
+    #[cfg(feature = "starknet")]
     _starknet_guard: StarknetVariablesGuard,
 }
 
@@ -35,11 +37,13 @@ impl Drop for SecretsGuard {
 pub fn load(file: Option<&Path>) -> Result<Option<SecretsGuard>, Failure> {
     let Some(file) = file else { return Ok(None) };
     let lookup = load_values(file)?;
+    #[cfg(feature = "starknet")]
     let starknet_guard = variables::provide(&lookup);
     *LOADED_SECRETS
         .write()
         .unwrap_or_else(PoisonError::into_inner) = Some(Box::new(lookup));
     Ok(Some(SecretsGuard {
+        #[cfg(feature = "starknet")]
         _starknet_guard: starknet_guard,
     }))
 }

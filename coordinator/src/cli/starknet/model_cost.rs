@@ -1,0 +1,42 @@
+//! Replaces `obelysk_starknet::model_cost` in a build without Starknet, where every estimate fails.
+
+use crate::cli::features;
+use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_sdk::Mode;
+use std::fmt;
+
+fn refusal() -> String {
+    features::refusal("an estimate of fees", "starknet")
+}
+
+pub fn unsupported(_: &Registered) -> Option<String> {
+    Some(refusal())
+}
+
+#[derive(Clone, Copy, serde::Serialize)]
+pub enum JobCost {}
+
+impl JobCost {
+    pub fn new(_: &Registered, _: &PublicInput, _: Mode) -> Result<Self, String> {
+        Err(refusal())
+    }
+}
+
+impl fmt::Display for JobCost {
+    fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {}
+    }
+}
+
+pub enum ModelCost {}
+
+impl ModelCost {
+    pub fn new(_: &Registered) -> Result<Self, String> {
+        Err(refusal())
+    }
+
+    pub fn lines(&self) -> Vec<String> {
+        match *self {}
+    }
+}
