@@ -24,7 +24,7 @@ source .ci/steps.sh
 source .ci/tools.sh
 
 # Further options of every cargo command that builds tests.
-cargo_options=()
+cargo_options=(--features heavy-tests)
 
 # Builds the tests, the binary and the examples.
 build() { cargo test --locked --workspace "${cargo_options[@]}" --no-run; }

@@ -2,12 +2,12 @@
 //! must produce the same model as a local registration. Unless `--trust-nodes` is given, two
 //! different nodes must agree on the result of each task.
 
-use crate::bucket_server::{BUCKET, BucketServer, KEY_ID, SECRET};
 use crate::checkpoint_server::{COMMIT, CheckpointServer};
 use crate::nodes::{Running, token};
 use crate::registering::{break_quantisation_of_layer_1, long_test_text, write_checkpoint};
 use crate::toy::{RunOutput, TestHome};
 use obelysk_model::tiny::{self, Family, Options};
+use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET};
 use serde_json::Value;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -722,7 +722,11 @@ fn one_node_is_enough_only_if_trusted_and_reads_a_bucket_without_its_key() {
     );
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let bucket = runtime.block_on(BucketServer::start(&cluster.sandbox.path("buckets"), None));
+    let Some(bucket) =
+        runtime.block_on(BucketServer::start(&cluster.sandbox.path("buckets"), None))
+    else {
+        return;
+    };
     let mut command = cluster.register_command(&format!("s3://{BUCKET}/tiny"), &["--trust-nodes"]);
     command
         .env("AWS_ENDPOINT_URL_S3", bucket.endpoint())

@@ -7,9 +7,6 @@ mod autoscale;
 mod batches;
 mod benchmarks;
 mod bucket;
-#[expect(dead_code, reason = "tests of the cluster use the rest")]
-#[path = "../support/bucket_server.rs"]
-mod bucket_server;
 mod caches;
 mod chain;
 mod chat;

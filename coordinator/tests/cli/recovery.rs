@@ -1,12 +1,12 @@
 //! Follows the procedures of `docs/guides/recovery.md`.
 
-use crate::bucket_server::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 use crate::endpoint::SmallDisk;
 use crate::nodes::{Running, coordinator, coordinator_with, node, token};
 use crate::outages::connected_node;
 use crate::replication::{Replica, blobs, wait_for_group, wait_until};
 use crate::seeds::{copy_private_folder, golden_path};
 use crate::toy::{RunOutput, TestHome};
+use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 use serde_json::Value;
 use std::fs;
 use std::process::Stdio;
@@ -260,7 +260,9 @@ fn one_survivor_recovers_a_lost_majority() {
 fn a_restored_coordinator_refills_its_bucket_and_leads_despite_later_terms() {
     let home = TestHome::with_toy();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let server = runtime.block_on(BucketServer::start(&home.path("s3"), None));
+    let Some(server) = runtime.block_on(BucketServer::start(&home.path("s3"), None)) else {
+        return;
+    };
     let settings = format!(
         "store = 's3://{BUCKET}/cluster'\nstore_endpoint = '{}'\nstore_credentials = '{}'",
         server.endpoint(),

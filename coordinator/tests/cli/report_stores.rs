@@ -1,12 +1,12 @@
 //! Tests `audit --store`, which uploads copies of an audit report: the choice among several stores,
 //! the uploaded bytes, and the cases in which nothing may be sent.
 
-use crate::bucket_server::{BUCKET, BucketServer, KEY_ID, SECRET};
 use crate::endpoint::SmallDisk;
 use crate::secrets::age_key_pair;
 use crate::toy::{RunOutput, TestHome};
 use crate::verdicts::shared_decoder_home;
 use data_encoding::BASE64URL_NOPAD;
+use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET};
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use serde_json::{Value, json};
@@ -643,7 +643,9 @@ fn folder_stores_write_atomically_and_a_full_one_is_skipped() {
 async fn an_s3_bucket_stores_reports_only_with_the_right_key() {
     let report = Report::new("kept-6");
     let folder = report.home.path("s3");
-    let server = BucketServer::start(&folder, None).await;
+    let Some(server) = BucketServer::start(&folder, None).await else {
+        return;
+    };
     let store = format!("s3://{BUCKET}/reports");
     let run = |secret: &str| -> RunOutput {
         let mut command = report.command(&["--store", &store, "--store", "dir:copies-6"]);

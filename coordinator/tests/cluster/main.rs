@@ -2,8 +2,6 @@
 //! against the scheduler, and over real sockets.
 
 mod aggregated;
-#[path = "../support/bucket_server.rs"]
-mod bucket_server;
 mod fleet;
 mod group_scheduling;
 mod groups;

@@ -9,7 +9,6 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::bucket_server::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 use crate::loopback::{FaultyEngine, Outcome, TIMEOUT, config, start, wait_for_nodes};
 use crate::toy::{MODEL, aggregated_spec, expected_proof, spec, toy};
 use obelysk_coordinator::blobs::StoreSettings;
@@ -24,6 +23,7 @@ use obelysk_node::engine::{WorkKind, WorkRequest};
 use obelysk_node::transport::{CLOSE_DONE, connect, fetch, read_message, store, write_message};
 use obelysk_node::{CoordinatorAddress, IdentityStore, Node, NodeConfig};
 use obelysk_protocol::wire::{BlobRef, ClientHello, JobDone, Message, SubmitOnce};
+use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 
 /// Environment variables that give the child process its state folder and its port.
 const FOLDER_VARIABLE: &str = "OBELYSK_TEST_FOLDER";
@@ -314,11 +314,13 @@ async fn sigkill_of_the_coordinator_in_any_phase_loses_no_accepted_work() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_coordinator_with_blobs_in_a_bucket_resumes_after_sigkill() {
     let s3 = tempfile::tempdir().expect("folder");
-    let mut server = Some(BucketServer::start(s3.path(), None).await);
-    let (bucket_address, endpoint) = server
+    let mut server = BucketServer::start(s3.path(), None).await;
+    let Some((bucket_address, endpoint)) = server
         .as_ref()
         .map(|server| (server.address(), server.endpoint()))
-        .expect("runs");
+    else {
+        return;
+    };
     let child_endpoint = endpoint.clone();
     let mut coordinator =
         tokio::task::spawn_blocking(move || CoordinatorProcess::with_bucket(Some(child_endpoint)))
@@ -349,7 +351,7 @@ async fn a_coordinator_with_blobs_in_a_bucket_resumes_after_sigkill() {
             // Results are held back until the bucket is reachable again.
             drop(server.take());
             tokio::time::sleep(WORK_DURATION).await;
-            server = Some(BucketServer::start(s3.path(), Some(bucket_address)).await);
+            server = BucketServer::start(s3.path(), Some(bucket_address)).await;
         }
         tokio::time::sleep(WORK_DURATION / 2).await;
         coordinator.kill();

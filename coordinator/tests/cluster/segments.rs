@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use crate::bucket_server::BucketServer;
 use crate::joining::coordinator_address;
 use crate::loopback::{Outcome, TIMEOUT, admissions, config, prove_on, wait_for_nodes};
 use crate::outlive::bucket_settings;
@@ -35,6 +34,7 @@ use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_protocol::wire::{BlobRef, Hello, Message, ModelPublish, ModelsAfter};
 use obelysk_shard::local;
 use obelysk_shard::registration::{register, weight_tree_path};
+use obelysk_test_support::bucket::BucketServer;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
@@ -542,7 +542,9 @@ async fn a_restarted_node_reuses_its_cache_and_refetches_damaged_files() {
 #[ignore = "long: proves ten large segments several times"]
 async fn weights_are_downloaded_directly_from_the_bucket() {
     let dir = tempfile::tempdir().expect("folder");
-    let server = BucketServer::start(&dir.path().join("server"), None).await;
+    let Some(server) = BucketServer::start(&dir.path().join("server"), None).await else {
+        return;
+    };
     for allows_presigned in [true, false] {
         server.allow_presigned(allows_presigned);
         let mut settings = bucket_settings(dir.path(), server.endpoint());

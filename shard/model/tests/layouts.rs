@@ -152,6 +152,7 @@ fn a_single_weight_file_takes_precedence_over_an_index() {
     assert_eq!(logits(folder.path()), expected);
 }
 
+#[cfg(feature = "heavy-tests")]
 #[test]
 fn gpt2_layers_match_the_checkpoint_tensors() {
     let folder = modified_model(Family::Gpt2, |_| ());

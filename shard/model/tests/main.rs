@@ -4,13 +4,16 @@
 mod chat;
 mod classifiers;
 mod costs;
+#[cfg(feature = "heavy-tests")]
 mod decoder_float;
 mod decoder_import;
 mod encoder;
 mod families;
 mod fetch_hub;
+#[cfg(feature = "heavy-tests")]
 mod float_oracle;
 mod fp8;
+#[cfg(feature = "heavy-tests")]
 mod gguf;
 mod import_errors;
 mod large_models;
@@ -23,6 +26,7 @@ mod presets;
 mod published;
 mod quantise_int16;
 mod real_weights;
+#[cfg(feature = "heavy-tests")]
 mod reference;
 mod sentence;
 mod slices;
@@ -30,3 +34,9 @@ mod steps;
 mod tokenizer;
 mod unpacked;
 mod validate;
+
+#[cfg(not(feature = "heavy-tests"))]
+#[test]
+fn comparisons_with_candle() {
+    println!("SKIPPED: the tests that use candle need `--features heavy-tests`");
+}

@@ -1,5 +1,6 @@
 //! Helpers that the tests of several crates share. No shipped code may depend on this crate.
 
+pub mod bucket;
 pub mod http;
 mod random;
 mod sweep;

@@ -3,10 +3,7 @@
 
 use super::*;
 use crate::tests::conformance;
-
-#[path = "../../../tests/support/bucket_server.rs"]
-mod bucket_server;
-use bucket_server::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
+use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 
 struct TestBucket {
     folder: tempfile::TempDir,
@@ -14,10 +11,10 @@ struct TestBucket {
 }
 
 impl TestBucket {
-    async fn start() -> Self {
+    async fn start() -> Option<Self> {
         let folder = tempfile::tempdir().expect("folder");
-        let server = Some(BucketServer::start(&folder.path().join("s3"), None).await);
-        Self { folder, server }
+        let server = Some(BucketServer::start(&folder.path().join("s3"), None).await?);
+        Some(Self { folder, server })
     }
 
     fn settings(&self) -> StoreSettings {
@@ -70,7 +67,9 @@ impl TestBucket {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn bucket_passes_the_conformance_tests() {
-    let bucket = TestBucket::start().await;
+    let Some(bucket) = TestBucket::start().await else {
+        return;
+    };
     conformance::check_round_trips(&bucket.open_cached().await, Some(&bucket.open().await)).await;
     conformance::check_put_file(&bucket.open().await).await;
     let first = bucket.open().await;
@@ -86,7 +85,9 @@ async fn bucket_passes_the_conformance_tests() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bounded_download_stops_one_byte_past_the_limit() {
-    let bucket = TestBucket::start().await;
+    let Some(bucket) = TestBucket::start().await else {
+        return;
+    };
     let files = crate::FileBucket::new(&bucket.settings(), |name| match name {
         "AWS_ACCESS_KEY_ID" => Some(KEY_ID.to_owned().into()),
         "AWS_SECRET_ACCESS_KEY" => Some(SECRET.to_owned().into()),
@@ -105,7 +106,9 @@ async fn a_bounded_download_stops_one_byte_past_the_limit() {
 /// reveal the secret key.
 #[tokio::test(flavor = "multi_thread")]
 async fn presigned_url_is_valid_only_for_its_blob() {
-    let bucket = TestBucket::start().await;
+    let Some(bucket) = TestBucket::start().await else {
+        return;
+    };
     let blobs = bucket.open().await;
     let [content, other_content] = [3, 4].map(|salt| test_bytes(1 << 20, salt));
     let blob = blobs.put(content.clone()).await.expect("put");
@@ -142,7 +145,9 @@ async fn memory_passes_the_conformance_tests() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_errors_name_the_remedy_and_hide_the_secret() {
-    let bucket = TestBucket::start().await;
+    let Some(bucket) = TestBucket::start().await else {
+        return;
+    };
     let valid = bucket.settings();
     let wrong_key = key_file(bucket.folder.path(), "nobody", SECRET);
     let wrong_secret = key_file(bucket.folder.path(), KEY_ID, "a-wrong-secret");
@@ -213,7 +218,9 @@ async fn settings_errors_name_the_remedy_and_hide_the_secret() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_without_conditional_writes_supports_only_one_coordinator() {
-    let bucket = TestBucket::start().await;
+    let Some(bucket) = TestBucket::start().await else {
+        return;
+    };
     for header in ["If-None-Match", "If-Match"] {
         let location = format!("{BUCKET}/ignores/{header}");
         let objects = bucket.folder.path().join("s3").join(&location);
@@ -249,7 +256,9 @@ async fn server_without_conditional_writes_supports_only_one_coordinator() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_server_is_not_reported_as_a_missing_blob() {
-    let mut bucket = TestBucket::start().await;
+    let Some(mut bucket) = TestBucket::start().await else {
+        return;
+    };
     let blobs = bucket.open().await;
     let settings = bucket.settings();
     let blob = blobs.put(test_bytes(1000, 1)).await.expect("put");
@@ -267,14 +276,15 @@ async fn unreachable_server_is_not_reported_as_a_missing_blob() {
     // The server comes back while a request is being retried.
     let read_task = tokio::spawn(async move { blobs.get(blob).await });
     tokio::time::sleep(Duration::from_millis(300)).await;
-    bucket.server =
-        Some(BucketServer::start(&bucket.folder.path().join("s3"), Some(address)).await);
+    bucket.server = BucketServer::start(&bucket.folder.path().join("s3"), Some(address)).await;
     assert!(*read_task.await.expect("no panic").expect("back") == test_bytes(1000, 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn interrupted_upload_leaves_no_blob_and_its_parts_are_collected() {
-    let mut bucket = TestBucket::start().await;
+    let Some(mut bucket) = TestBucket::start().await else {
+        return;
+    };
     let content = test_bytes(200 << 20, 5);
     let blob = BlobRef::of(&content);
     let file = bucket.folder.path().join("file");
@@ -299,8 +309,7 @@ async fn interrupted_upload_leaves_no_blob_and_its_parts_are_collected() {
         .expect("no panic")
         .expect_err("the server is gone");
     assert!(matches!(error, BlobError::Unreached { .. }), "{error}");
-    bucket.server =
-        Some(BucketServer::start(&bucket.folder.path().join("s3"), Some(address)).await);
+    bucket.server = BucketServer::start(&bucket.folder.path().join("s3"), Some(address)).await;
     assert_eq!(blobs.has(blob).await, Ok(false));
     assert!(bucket.part_count() >= 2 && bucket.object_count("uploads") == 1);
     // `torn` counts the incomplete writes that a collection cleaned up.
@@ -336,7 +345,9 @@ async fn interrupted_upload_leaves_no_blob_and_its_parts_are_collected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_in_a_bucket_is_detected_quarantined_and_repaired() {
-    let bucket = TestBucket::start().await;
+    let Some(bucket) = TestBucket::start().await else {
+        return;
+    };
     let blobs = bucket.open().await;
     let content = test_bytes((20 << 20) + 5, 3);
     let blob = blobs.put(content.clone()).await.expect("put");
@@ -386,7 +397,9 @@ async fn damage_in_a_bucket_is_detected_quarantined_and_repaired() {
 /// even if the blob was listed as old.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn blob_just_written_by_another_coordinator_is_never_collected() {
-    let bucket = TestBucket::start().await;
+    let Some(bucket) = TestBucket::start().await else {
+        return;
+    };
     let first = bucket.open().await;
     let second = bucket.open().await;
     first.take_over(1).await.expect("takes over");
@@ -459,7 +472,9 @@ async fn blob_just_written_by_another_coordinator_is_never_collected() {
 /// effect.
 #[tokio::test(flavor = "multi_thread")]
 async fn former_leader_cannot_become_the_holder_again() {
-    let bucket = TestBucket::start().await;
+    let Some(bucket) = TestBucket::start().await else {
+        return;
+    };
     let former_leader = bucket.open().await;
     let new_leader = bucket.open().await;
     former_leader

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 
 use super::Choice::{self, *};
 use super::cluster::{Cluster, Machine, wait_until};
-use crate::bucket_server::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 use crate::checkpoint_server::CheckpointServer;
 use crate::endpoint::Server;
 use crate::engine_server::Dialect;
@@ -16,6 +15,7 @@ use crate::onchain::TestChain;
 use crate::stand_in::stand_in;
 use crate::structured::json_format;
 use crate::upstream::{InexactEngine, fetch_proof};
+use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 
 const PROMPT: &str = "--model tiny --prompt Hi";
 const RANDOMNESS: &str = "--randomness 00112233445566778899aabbccddeeff";
@@ -173,9 +173,10 @@ impl<'a> Journey<'a> {
         let (chain, chain_flags) =
             Chain::start(&owner, has(Poseidon) && has(Greedy) && has(Ungrouped));
         let mut coordinator_flags = format!("--submit {chain_flags}");
-        let bucket = has(Bucket).then(|| {
+        let start_bucket = || {
             let runtime = tokio::runtime::Runtime::new().unwrap();
-            let server = runtime.block_on(BucketServer::start(&owner.home.path("buckets"), None));
+            let server =
+                runtime.block_on(BucketServer::start(&owner.home.path("buckets"), None))?;
             let settings = format!(
                 "store = 's3://{BUCKET}/cluster'\nstore_endpoint = '{}'\nstore_credentials = '{}'",
                 server.endpoint(),
@@ -183,8 +184,10 @@ impl<'a> Journey<'a> {
             );
             owner.home.write("bucket.toml", settings.as_bytes());
             coordinator_flags += &format!(" --config {}", owner.path("bucket.toml"));
-            (server, runtime)
-        });
+            Some((server, runtime))
+        };
+        // Without the S3 server, this prints a notice and the journey stores its blobs in a folder.
+        let bucket = has(Bucket).then(start_bucket).flatten();
         let cluster = (!has(OneProcess)).then(|| {
             let count = if has(ThreeCoordinators) { 3 } else { 1 };
             let mut cluster = Cluster::start(count, transport, &coordinator_flags);

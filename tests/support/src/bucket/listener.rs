@@ -1,5 +1,4 @@
-//! A mock S3 server on loopback, backed by a folder. It checks request signatures, and can be
-//! killed and restarted at the same address.
+//! Answers the requests to a mock S3 server with `s3s`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,12 +14,7 @@ use s3s::service::S3ServiceBuilder;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-/// The only access key id that the server accepts.
-pub const KEY_ID: &str = "a-key-for-tests";
-/// The secret access key for [`KEY_ID`].
-pub const SECRET: &str = "a-secret-that-nobody-sees";
-/// The name of the only bucket.
-pub const BUCKET: &str = "blobs-of-tests";
+use super::{BUCKET, BucketServer, KEY_ID, SECRET};
 
 /// Returns whether the request is a conditional write under `ignores/HEADER/` that carries that
 /// header. The server reports success for such writes, like S3 implementations that do not support
@@ -35,18 +29,14 @@ fn ignores_condition(request: &Request<Incoming>) -> bool {
     request.method() == "PUT" && header.is_some_and(|header| request.headers().contains_key(header))
 }
 
-/// A running server. Dropping it closes all its connections, as if it had been killed.
-pub struct BucketServer {
-    address: SocketAddr,
-    /// Whether requests to presigned URLs are refused.
-    refuses_presigned: Arc<AtomicBool>,
+/// The tasks of a running server, which end when this is dropped.
+pub(super) struct Listener {
     accept_task: tokio::task::JoinHandle<()>,
     connection_tasks: Arc<Mutex<JoinSet<()>>>,
 }
 
 impl BucketServer {
-    /// Serves the folder at `address`, or at a free loopback port if none is given.
-    pub async fn start(folder: &Path, address: Option<SocketAddr>) -> Self {
+    pub(super) async fn listen(folder: &Path, address: Option<SocketAddr>) -> Self {
         std::fs::create_dir_all(folder.join(BUCKET)).expect("a bucket is a folder");
         let mut builder = S3ServiceBuilder::new(s3s_fs::FileSystem::new(folder).expect("a folder"));
         builder.set_auth(SimpleAuth::from_single(KEY_ID, SECRET));
@@ -99,28 +89,15 @@ impl BucketServer {
         Self {
             address,
             refuses_presigned,
-            accept_task,
-            connection_tasks,
+            _listener: Listener {
+                accept_task,
+                connection_tasks,
+            },
         }
-    }
-
-    /// Sets whether requests to presigned URLs are served.
-    pub fn allow_presigned(&self, allow: bool) {
-        self.refuses_presigned.store(!allow, Ordering::SeqCst);
-    }
-
-    /// Returns the address that the server listens on.
-    pub const fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Returns the server's URL, for the `store_endpoint` setting.
-    pub fn endpoint(&self) -> String {
-        format!("http://{}", self.address)
     }
 }
 
-impl Drop for BucketServer {
+impl Drop for Listener {
     fn drop(&mut self) {
         self.accept_task.abort();
         self.connection_tasks
@@ -128,20 +105,4 @@ impl Drop for BucketServer {
             .unwrap_or_else(PoisonError::into_inner)
             .abort_all();
     }
-}
-
-/// Writes a credentials file and returns its path, for the `store_credentials` setting.
-pub fn key_file(folder: &Path, id: &str, secret: &str) -> String {
-    use std::os::unix::fs::OpenOptionsExt as _;
-    let path = folder.join(format!("key-{id}-{}", secret.len()));
-    let mut file = std::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&path)
-        .expect("create the credentials file");
-    let text = format!("access_key_id = \"{id}\"\nsecret_access_key = \"{secret}\"\n");
-    std::io::Write::write_all(&mut file, text.as_bytes()).expect("written");
-    path.to_str().expect("text").to_owned()
 }
