@@ -79,6 +79,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
         ModelCommand::Withdraw { id, admin } => admin_client::withdraw(out, home, &id, &admin),
         ModelCommand::Register(args) => register::run(out, home, args),
         ModelCommand::Check(args) => super::check::run(out, home, &args),
+        #[cfg(feature = "serve")]
         ModelCommand::Calibrate(args) => crate::cli::serving::calibrate::run(out, home, &args),
         ModelCommand::Renew {
             model,

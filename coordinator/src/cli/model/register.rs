@@ -13,10 +13,9 @@ use obelysk_node::ModelFolder;
 pub use obelysk_runtime::models::local_source::{LocalSource, is_model_file};
 pub use obelysk_runtime::models::sources::{cache_folder, default_name, find_preset};
 use obelysk_runtime::models::{resolve, sources};
-pub use obelysk_runtime::register::{
-    LayoutRequest, Recipe, folder_bytes, old_registration_path, open_encoder,
-    register as register_with,
-};
+pub use obelysk_runtime::register::{LayoutRequest, Recipe, folder_bytes, old_registration_path};
+#[cfg(feature = "tools")]
+pub use obelysk_runtime::register::{open_encoder, register as register_with};
 pub use obelysk_sdk::{Basis, Format, Precision, RegisterOptions, Security, TestText, Trees};
 use std::path::Path;
 

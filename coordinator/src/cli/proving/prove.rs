@@ -10,10 +10,10 @@ use crate::cli::common::device;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
+use crate::cli::starknet::model_cost::{JobCost, unsupported};
 use obelysk_coordinator_server::STARKNET_CLIENT;
 use obelysk_sdk::error::RequestError;
 use obelysk_sdk::{Inference, Job, Mode, Model, ProveOptions, Prover};
-use obelysk_starknet::model_cost::{JobCost, unsupported};
 
 /// The refusal of `--device` together with a cluster.
 pub const DEVICE_ON_CLUSTER: &str = "--device is for a proof in this process, not on a cluster: \

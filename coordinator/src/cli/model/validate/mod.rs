@@ -8,6 +8,7 @@ use crate::cli::args::SourceArgs;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
+use crate::cli::starknet::model_cost::ModelCost;
 use layout::LayoutSummary;
 use obelysk_coordinator::SdkExtension;
 use obelysk_model::fetch::{Source, space};
@@ -20,7 +21,6 @@ use obelysk_node::model_folder::REGISTERED_FILE;
 use obelysk_runtime::extension::Extension as _;
 use obelysk_runtime::register::contract;
 use obelysk_sdk::RegisterOptions;
-use obelysk_starknet::model_cost::ModelCost;
 use serde_json::json;
 use std::path::Path;
 
