@@ -10,6 +10,8 @@
 pub mod cluster;
 #[cfg(feature = "prover")]
 mod compat;
+#[cfg(feature = "prover")]
+pub mod earlier_formats;
 pub mod error;
 #[cfg(feature = "prover")]
 pub mod extension;

@@ -2,11 +2,11 @@
 
 use super::credentials::{admin_credential, block_on};
 use super::{copies, remote};
+use crate::earlier_formats::modes::check_provable_on_nodes;
 use crate::error::{ClusterError, Error};
 use crate::host::Host;
 use crate::models::home::{HomeFolder, name_of};
 use crate::models::model_folder::ModelFolder;
-use crate::proving::prove::check_nodes_can_prove;
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Credential, send_request_within};
 use obelysk_net::leader::Contact;
@@ -14,7 +14,6 @@ use obelysk_net::models::ModelManifest;
 use obelysk_net::service::{Dialer, ServiceError, catalog};
 use obelysk_net::transport::quinn::Connection;
 use obelysk_net::transport::{CLOSE_DONE, FileSource, MemorySource, offer};
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::wire::{
     BlobRef, MAX_CONTROL_BYTES, Message, ModelEntry, ModelPublish, ModelsAfter,
 };
@@ -73,7 +72,7 @@ pub fn push_model(
     model: &ModelFolder,
     credential_file: Option<&Path>,
 ) -> Result<String, Error> {
-    check_nodes_can_prove(&model.registered, Mode::Forked)?;
+    check_provable_on_nodes(&model.registered)?;
     remote::require_local_weights(
         model,
         "push it from a machine that has them; a model that the cluster registered needs no push",

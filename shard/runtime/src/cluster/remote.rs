@@ -11,7 +11,7 @@ use crate::models::model_folder::ModelFolder;
 use crate::models::pocket::POCKET;
 use crate::models::reproduce::{self, OnFailure, Target};
 use crate::models::resolve;
-use crate::register::{RegisterOptions, Trees};
+use crate::register::RegisterOptions;
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError};
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::store::segment_file;
@@ -293,8 +293,7 @@ fn reproduce_pocket(
 ) -> Result<Option<ModelFolder>, Error> {
     // The published registration only tells which recipes are worth trying.
     let published = remote.fetch(host, home, POCKET, id).ok();
-    let trees = published.map(|model| Trees::of(&model.registered));
-    let target = Target { id, trees };
+    let target = Target::of_published(id, published.as_ref().map(|model| &model.registered));
     let Some(found) = reproduce::find(host, home, POCKET, target, options, OnFailure::Skip)? else {
         host.note(&format!(
             "the coordinator's `{POCKET}` is not used, because no recipe gives the built-in model \

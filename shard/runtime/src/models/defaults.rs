@@ -4,7 +4,9 @@
 use super::home::write_atomic;
 use crate::Error;
 #[cfg(feature = "prover")]
-use crate::register::{Basis, Format, Precision, Recipe, TestText, Trees};
+use crate::earlier_formats::recipes;
+#[cfg(feature = "prover")]
+use crate::register::{Format, Recipe, Trees};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -38,15 +40,7 @@ pub const RELEASES: &[Defaults] = &[
     Defaults {
         release: "4107a5c",
         #[cfg(feature = "prover")]
-        recipe: Recipe {
-            format: Format::V2,
-            trees: Trees::Separate,
-            hidden_trees: Trees::Separate,
-            basis: Some(Basis::Original),
-            precision: Some(Precision::Standard),
-            test_text: Some(TestText::Full),
-            slices_large_layers: false,
-        },
+        recipe: recipes::SEPARATE_TREES,
         refuses_low_fidelity: false,
         separates_text_parts: false,
         separates_reasoning: false,
@@ -55,15 +49,7 @@ pub const RELEASES: &[Defaults] = &[
     Defaults {
         release: "7ca264fa",
         #[cfg(feature = "prover")]
-        recipe: Recipe {
-            format: Format::V3,
-            trees: Trees::Joint,
-            hidden_trees: Trees::Separate,
-            basis: None,
-            precision: None,
-            test_text: None,
-            slices_large_layers: true,
-        },
+        recipe: recipes::JOINT_TREES,
         refuses_low_fidelity: true,
         separates_text_parts: true,
         separates_reasoning: false,

@@ -85,10 +85,7 @@ pub fn for_proof(
     let Some((header, name)) = header.zip(published_name(model)) else {
         return Ok(None);
     };
-    let target = Target {
-        id: header.model_id,
-        trees: Some(Trees::of_proof(&header)),
-    };
+    let target = Target::of_proof(&header);
     let mut registered = open_registered(home, &name)?;
     if let Some(model) = registered.take_if(|model| target.matches(model)) {
         return Ok(Some(Reproduced {

@@ -1,44 +1,39 @@
 //! Encodes the blobs exchanged during a proof job: specification, boundaries (the hidden states
-//! between segments), commitments, challenge and claims. All encodings are little-endian, bounded
-//! and canonical. The table gives the result of each kind of work item.
+//! between groups), commitments and challenge. All encodings are little-endian, bounded and
+//! canonical. The table gives the result of each kind of work item, which covers one layer group.
 //!
 //! | Kind | Blob |
 //! |---|---|
-//! | forward | the hidden state after the segment, 2 bytes per value of an encoder, 3 of an int8
-//! decoder, 4 of an int16 decoder; with grants then its [`state_salt`]; empty for the head |
+//! | forward | the hidden state after the group, 2 bytes per value of an encoder, 3 of an int8
+//! decoder, 4 of an int16 decoder; with grants then its [`state_salt`]; empty after the head |
 //! | commit | value root, BLAKE3 of the forward blob, and for an encoder's head the pooled output
 //! as `i64` |
-//! | prove | boundary values before and after, as many as limbs, then the claims as in `proof.obk`;
-//! with hidden weights the whole segment as there |
-//! | open | the opening as in `proof.obk`; in mode 2 its rows; with hidden weights nothing |
-//! | joint | see `obelysk_node::aggregated_bytes` |
+//! | prove | the group's piece of the proof |
 //!
-//! `obelysk_node::joint_trees` describes what joint trees add. With layer groups, an item covers a
-//! group: prove returns the group's piece of the proof, and open nothing.
+//! `earlier_formats/job_bytes.rs` has the blobs of jobs without groups.
 
+use crate::earlier_formats::{job_bytes::segment_items, modes::JobMode};
 use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use obelysk_protocol::circuit::lists::{self, MAX_OUTPUT_VALUES, SequenceLists};
 use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
-use obelysk_protocol::circuit::segment::Circuit;
-use obelysk_protocol::circuit::{PublicInput, Segments, Sequence};
+use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, boundary_count, open_statement};
-use obelysk_protocol::verifier::bytes::{BytesError, Reader, put_felts};
-use obelysk_protocol::verifier::mode::Mode;
-use obelysk_protocol::verifier::proof::{
-    Header, SegmentProof, read_claims, read_segment, write_claims, write_segment,
-};
+use obelysk_protocol::verifier::bytes::{BytesError, Reader};
+use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::segment::ClaimsProof;
 use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_shard::hiding::SharedKeys;
 
 #[doc(hidden)]
 pub use crate::compat::job_bytes::*;
+pub use crate::earlier_formats::job_bytes::{
+    Boundaries, claims_to_bytes, decode_claims, decode_segment, segment_to_bytes,
+};
 
 const MAGIC: [u8; 4] = *b"OBKJ";
 /// Maximum number of output channels or segments in a challenge; the same limit as in a proof
@@ -182,11 +177,7 @@ impl Permit {
 /// group, or without groups for each segment.
 #[must_use]
 pub fn items_per_kind(model: &Registered, tokens: usize) -> usize {
-    if model.is_grouped() {
-        model.groups().count()
-    } else {
-        Segments::new(&model.descriptor, tokens).count()
-    }
+    segment_items(model, tokens).unwrap_or_else(|| model.groups().count())
 }
 
 /// The specification of a proof job.
@@ -330,7 +321,7 @@ impl JobSpec {
         }
         let mode = reader.u8().map_err(&to_error)?;
         let model = reader.digest().map_err(&to_error)?;
-        if Mode::from_id(mode).is_none() {
+        if JobMode::from_id(mode).is_none() {
             let cause = format!("there is no weight-binding mode {mode}");
             return Err(JobBytesError::Content { what, cause });
         }
@@ -595,104 +586,6 @@ impl CommitBlob {
             output,
         })
     }
-}
-
-/// Values of the boundaries before and after a segment.
-pub type Boundaries = (Vec<QM31>, Vec<QM31>);
-
-/// Encodes a segment's claims together with the boundary values before and after it.
-#[must_use]
-pub fn claims_to_bytes((before, after): &Boundaries, proof: &ClaimsProof) -> Vec<u8> {
-    let mut out = Vec::new();
-    put_felts(&mut out, before.iter().chain(after));
-    write_claims(proof, &mut out);
-    out
-}
-
-/// Decodes a segment's claims and boundary values in a job of `tokens` tokens. There is one value
-/// per boundary column, and no hidden-state boundary before the first segment or after the last.
-///
-/// # Errors
-/// Fails if the data is truncated, not canonical or has trailing bytes.
-pub fn decode_claims(
-    data: &[u8],
-    model: &Registered,
-    tokens: usize,
-    segment: usize,
-    circuit: &Circuit,
-) -> Result<(Boundaries, ClaimsProof), JobBytesError> {
-    let what = "claims";
-    let to_error = decode_error(what);
-    let mut reader = Reader::new(data);
-    let boundaries =
-        read_boundaries(&mut reader, model, tokens, segment, circuit).map_err(&to_error)?;
-    let proof = read_claims(
-        &mut reader,
-        circuit,
-        usize::from(model.descriptor.row_log()),
-    )
-    .map_err(&to_error)?;
-    expect_end(what, &reader)?;
-    Ok((boundaries, proof))
-}
-
-/// Reads the values of the boundaries before and after a segment. At the model's two ends there is
-/// one value if the circuit has hidden text, and none otherwise.
-fn read_boundaries(
-    reader: &mut Reader<'_>,
-    model: &Registered,
-    tokens: usize,
-    segment: usize,
-    circuit: &Circuit,
-) -> Result<Boundaries, BytesError> {
-    let descriptor = &model.descriptor;
-    let columns = |is_inner: bool| {
-        if is_inner {
-            descriptor.boundary_columns(tokens)
-        } else {
-            circuit.text.is_some().into()
-        }
-    };
-    let before = reader.many(columns(segment > 0), Reader::felt)?;
-    Ok((
-        before,
-        reader.many(
-            columns(segment + 1 < Segments::new(descriptor, tokens).count()),
-            Reader::felt,
-        )?,
-    ))
-}
-
-/// Encodes the complete proof of a segment with hidden weights, together with its boundary values.
-#[must_use]
-pub fn segment_to_bytes((before, after): &Boundaries, proof: &SegmentProof) -> Vec<u8> {
-    let mut out = Vec::new();
-    put_felts(&mut out, before.iter().chain(after));
-    write_segment(proof, &mut out);
-    out
-}
-
-/// Decodes the complete proof of a segment with hidden weights and its boundary values, in a job of
-/// `tokens` tokens.
-///
-/// # Errors
-/// Fails if the data is truncated, not canonical or has trailing bytes.
-pub fn decode_segment(
-    data: &[u8],
-    model: &Registered,
-    tokens: usize,
-    segment: usize,
-    circuit: &Circuit,
-) -> Result<(Boundaries, SegmentProof), JobBytesError> {
-    let what = "segment";
-    let to_error = decode_error(what);
-    let mut reader = Reader::new(data);
-    let boundaries =
-        read_boundaries(&mut reader, model, tokens, segment, circuit).map_err(&to_error)?;
-    let proof =
-        read_segment(&mut reader, circuit, &model.opening(), Mode::Forked).map_err(&to_error)?;
-    expect_end(what, &reader)?;
-    Ok((boundaries, proof))
 }
 
 #[cfg(test)]

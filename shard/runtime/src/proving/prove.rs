@@ -8,6 +8,7 @@
 use super::admission::admit_registered;
 use super::job_bytes::JobSpec;
 use super::{caches, gpu_fault, hidden, local_prover};
+use crate::earlier_formats::modes::JobMode;
 use crate::error::{ClusterError, Error, ProofFault, RequestError};
 use crate::host::Host;
 use crate::inference::generate::Tokens;
@@ -21,12 +22,12 @@ use obelysk_net::engine::CheckError;
 use obelysk_net::submit::JobResult;
 use obelysk_net::usage;
 use obelysk_protocol::circuit::lists::SequenceLists;
-use obelysk_protocol::verifier::mode::Mode;
-use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
 use obelysk_protocol::verifier::{self, CompletionScore, VerifyOptions};
 use serde::Serialize;
 use std::time::Instant;
+
+pub use crate::earlier_formats::modes::check_nodes_can_prove;
 
 /// The duration of one phase.
 #[derive(Clone, Debug, Serialize)]
@@ -86,27 +87,18 @@ pub struct PendingJob {
 }
 
 impl PendingJob {
-    /// Creates the job that proves these tokens, and checks that it can be proved.
+    /// Creates the job that proves these tokens with the token lists of each sequence, and checks
+    /// that it can be proved.
     pub fn new(
         model: &ModelFolder,
         tokens: Tokens,
-        mode: Mode,
-        hidden_parts: Option<HiddenParts>,
-    ) -> Result<Self, Error> {
-        Self::with_lists(model, tokens, &[], mode, hidden_parts)
-    }
-
-    /// Like [`Self::new`], with the token lists of each sequence.
-    pub fn with_lists(
-        model: &ModelFolder,
-        tokens: Tokens,
         lists: &[SequenceLists],
-        mode: Mode,
+        mode: JobMode,
         hidden_parts: Option<HiddenParts>,
     ) -> Result<Self, Error> {
         let mut spec = JobSpec {
             model: model.id,
-            mode: mode as u8,
+            mode: mode.id(),
             ids: tokens.ids,
             sequences: tokens.sequences,
             permit: None,
@@ -158,19 +150,6 @@ pub fn check_hiding(
         }
         _ => Ok(()),
     }
-}
-
-/// Refuses hidden weights with one opening of all segments, which only one process can prove. Call
-/// this before a proof on nodes is counted.
-pub fn check_nodes_can_prove(registered: &Registered, mode: Mode) -> Result<(), RequestError> {
-    // Only layer groups keep the chain of mode 0 within one node.
-    if mode == Mode::Sequential && !registered.is_grouped() {
-        return Err(RequestError::SequentialOnCluster);
-    }
-    if registered.epoch.is_some() && !registered.opens_each(mode) && !registered.is_grouped() {
-        return Err(RequestError::AggregatedHidden);
-    }
-    Ok(())
 }
 
 /// Tokenises an encoder's input with the model's own tokenizer.
@@ -297,7 +276,7 @@ fn prove_on(
     gpus: Vec<Gpu>,
     gpus_per_segment: usize,
 ) -> Result<ProofWithCost, Error> {
-    let mode = Mode::from_id(spec.mode)
+    let mode = JobMode::from_id(spec.mode)
         .ok_or_else(|| CheckError::Spec(format!("there is no mode {}", spec.mode)))?;
     let spinner = host.spinner("loading weights");
     let prover = local_prover::load_split(model, gpus, gpus_per_segment);
@@ -309,7 +288,7 @@ fn prove_on(
         2 * model.registered.segments(&spec.input()).count(),
         "proving",
     );
-    let outcome = prover.prove_job(spec, mode, &|phase, _, _| {
+    let outcome = prover.prove_job(spec, mode.into(), &|phase, _, _| {
         bar.set_message(phase);
         bar.inc(1);
     });

@@ -4,7 +4,10 @@
 //! Model ids are not compared, because they also cover the fidelity report, which can be measured
 //! on different amounts of text.
 
-use super::{BasisGuess, RecomputedRegistration, TestTextGuess, recompute};
+use super::{
+    BasisGuess, RecomputedRegistration, TestTextGuess, has_hidden_weights, is_integer_model,
+    recompute,
+};
 use crate::error::{Error, RegistrationError};
 use crate::host::Host;
 use crate::models::home::HomeFolder;
@@ -20,8 +23,6 @@ use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::aggregate::MINIMUM_SECURITY_BITS;
 use obelysk_protocol::verifier::groups::{ProofLayout, span_circuit};
-use obelysk_protocol::verifier::mode::Mode;
-use obelysk_protocol::verifier::proof::MODE_FORKED;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::statement::Statement;
 use obelysk_protocol::verifier::{VerifyError, soundness};
@@ -105,10 +106,6 @@ impl SourceKind {
     }
 }
 
-fn is_integer_model(folder: &Path) -> bool {
-    folder.join("descriptor.bin").is_file()
-}
-
 /// Checks that circuits can be built for the registration, and that its proofs can reach the
 /// minimum security level.
 fn check_parameters(registered: &Registered) -> Check {
@@ -121,10 +118,11 @@ fn check_parameters(registered: &Registered) -> Check {
         );
     }
     let input = blank_input(&registered.descriptor, 1);
-    let statement = Statement::for_registered_suite(registered, input, MODE_FORKED);
+    let mode = registered.default_mode();
+    let statement = Statement::for_registered_suite(registered, input, mode as u8);
     match statement.and_then(|statement| span_circuits(registered, &statement)) {
         Ok(circuits) => {
-            let budget = soundness::budget(registered, Mode::Forked, &circuits);
+            let budget = soundness::budget(registered, mode, &circuits);
             let bits = soundness::minimum(&budget);
             let outcome = if soundness::is_sufficient(bits) {
                 Outcome::Passed
@@ -191,12 +189,7 @@ pub fn check_registration(
     model: &ModelFolder,
     source: Option<&str>,
 ) -> Result<CheckReport, Error> {
-    if model
-        .registered
-        .descriptor
-        .int16()
-        .is_some_and(|decoder| decoder.hidden_weights)
-    {
+    if has_hidden_weights(&model.registered.descriptor) {
         return Err(RegistrationError::Uncheckable(
             "this registration has hidden weights. Its roots are salted with a secret, so they \
              cannot be compared with a source; it guarantees one answer per prompt without a check"

@@ -1,23 +1,16 @@
 //! Finds, from a float model's shape alone, the form in which a contract can verify it.
 
 use super::limits::ESTIMATED_TOKENS;
-use super::purpose::Purpose;
-use super::{
-    Basis, CHAIN_RATE, LayoutRequest, Precision, Recipe, RegisterOptions, Suite, Trees, Weights,
-};
+use super::{Basis, CHAIN_RATE, Precision, Recipe, RegisterOptions, Weights, layer_count};
+use crate::earlier_formats::purposes::cheapest_for_contract;
 use crate::error::{Error, RegistrationError};
 use obelysk_model::import::ModelConfig;
 use obelysk_model::validate::{add_logit_cap, default_outline, int8_outline};
-use obelysk_model::weights::segment_shapes;
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::MAX_LAYERS;
-use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::registration::blank_input;
-
-/// Smaller models are cheapest with one layer group. Each group adds an opening, but every call that
-/// opens a tree pays for all its rows.
-const MIN_GROUPED_WEIGHTS: u64 = 16_000_000_000;
 
 /// Estimates the gas of the proof of an input, or fails with the reason why it cannot be sent.
 pub type ContractCheck<'a> = &'a dyn Fn(&Registered, &PublicInput) -> Result<u64, String>;
@@ -35,8 +28,6 @@ pub fn forecast(
     check: ContractCheck<'_>,
 ) -> Result<Registered, Error> {
     recipe.format = options.format.unwrap_or(recipe.format);
-    let may_choose_groups =
-        options.trees.is_none() && options.groups.is_none() && recipe.trees == Trees::Groups;
     let gas = |model: &Registered, rows: usize| {
         // A decoder's last token has a position, but no row.
         let max_rows = (model.descriptor.positions() as usize).saturating_sub(1);
@@ -54,24 +45,8 @@ pub fn forecast(
                 Precision::apply_to_outline(options.precision.or(recipe.precision), model)
             }
         }
-        let lay_out = |trees| {
-            let options = RegisterOptions::default()
-                .purpose(Purpose::Starknet)
-                .suite(Suite::Poseidon252)
-                .groups(options.groups)
-                .trees(options.chosen_trees(Some(trees))?);
-            LayoutRequest::new(&options, recipe)?
-                .resolve(outline.clone(), outline.layer_count())?
-                .blank_registration()
-        };
-        let mut registered = lay_out(Trees::Joint)?;
-        if may_choose_groups && weight_count(&outline) >= MIN_GROUPED_WEIGHTS {
-            let grouped = lay_out(Trees::Groups)?;
-            let typical_gas = |model| gas(model, ESTIMATED_TOKENS).unwrap_or(u64::MAX);
-            if typical_gas(&grouped) < typical_gas(&registered) {
-                registered = grouped;
-            }
-        }
+        let typical_gas = |model: &Registered| gas(model, ESTIMATED_TOKENS).unwrap_or(u64::MAX);
+        let registered = cheapest_for_contract(&outline, options, recipe, typical_gas)?;
         gas(&registered, rows).map_err(RegistrationError::NotForContract)?;
         Ok(registered)
     };
@@ -91,13 +66,6 @@ pub fn forecast(
     }
 }
 
-fn weight_count(outline: &Descriptor) -> u64 {
-    let shapes = (0..segment_count(outline)).flat_map(|segment| segment_shapes(outline, segment));
-    shapes
-        .map(|(_, inputs, outputs)| (inputs * outputs) as u64)
-        .sum()
-}
-
 /// Gives an outline the layers and the cap on logits of `config`, and the format of `recipe`.
 pub fn with_all_layers(
     mut outline: Descriptor,
@@ -107,10 +75,7 @@ pub fn with_all_layers(
     fn repeat<T: Clone>(layers: &mut Vec<T>, count: usize) {
         *layers = layers.iter().cycle().take(count).cloned().collect();
     }
-    let count = match config {
-        ModelConfig::Encoder(config) => config.layers,
-        ModelConfig::Decoder(config) => config.layers,
-    };
+    let count = layer_count(config);
     if count > MAX_LAYERS {
         return Err(RegistrationError::TooManyLayers(MAX_LAYERS).into());
     }
@@ -132,6 +97,7 @@ pub fn with_all_layers(
 mod tests {
     use super::*;
     use crate::models::defaults::LATEST;
+    use crate::register::Trees;
     use obelysk_model::preset;
     use obelysk_model::validate::preset_config;
 

@@ -1,16 +1,17 @@
 //! Commits the weights of an integer model group by group. An interrupted run resumes after its
 //! last finished group.
 
-use super::joint::JointCommit;
+use super::encoder::Encoder;
 use super::layout::groups_error;
 use crate::Error;
+use crate::host::Host;
 use crate::models::home::write_atomic;
 use obelysk_model::check::Checker;
-use obelysk_model::{SegmentWeights, WeightSource as _};
+use obelysk_model::{SegmentWeights, StoredModel, WeightSource as _};
 use obelysk_protocol::circuit::encode::encode;
-use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::groups::Groups;
-use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_shard::registration::{
     Codewords, Committer, GroupWeights, RegisterError, group_tree_path,
 };
@@ -113,13 +114,34 @@ impl Checkpoint {
     }
 }
 
-impl JointCommit<'_> {
+/// A model with public weights that is about to be committed.
+pub(crate) struct WeightCommit<'a> {
+    pub host: &'a dyn Host,
+    pub encoder: &'a Encoder<'a>,
+    pub model: &'a StoredModel,
+    pub security: SecurityParams,
+    pub manifest: Digest,
+    /// The folder that receives the trees.
+    pub dest: &'a Path,
+    /// The file of the checkpoint, to which each group adds an extension. These files must be
+    /// removed whenever the weights change.
+    pub checkpoint: Option<&'a Path>,
+    /// Is called with the number of finished segments.
+    pub progress: &'a dyn Fn(usize),
+}
+
+impl WeightCommit<'_> {
+    /// Commits the weights under the hash suite with this id.
+    pub(super) fn run(&self, suite: u8, groups: &Groups) -> Result<Registered, Error> {
+        match suite {
+            Poseidon252::ID => self.run_with::<Poseidon252>(groups),
+            _ => self.run_with::<Blake2s>(groups),
+        }
+    }
+
     /// Commits each group to its own tree, with one segment and one tree in memory at a time.
-    pub(super) fn run_groups<S: HashSuite>(
-        &self,
-        groups: &Groups,
-        progress: &dyn Fn(usize),
-    ) -> Result<Registered, Error> {
+    fn run_with<S: HashSuite>(&self, groups: &Groups) -> Result<Registered, Error> {
+        let progress = self.progress;
         let descriptor = self.model.descriptor();
         // This refuses a model that cannot be proved, before its weights are encoded.
         let mut registered = Committer::new(S::ID, self.dest, Codewords::Recomputed).finish_with(

@@ -2,7 +2,9 @@
 //! Registration on one machine and by a cluster, estimates and benchmarks all decide it here.
 
 use super::purpose::Purpose;
-use super::{Recipe, RegisterOptions, Security, Trees};
+use super::{Recipe, RegisterOptions, Security, Trees, has_hidden_weights};
+use crate::earlier_formats::choice::TreeChoice;
+use crate::earlier_formats::trees::EarlierTrees;
 use crate::error::{Error, RegistrationError};
 use crate::models::model_folder::ModelFolder;
 use obelysk_model::quantise::QuantiseOptions;
@@ -13,10 +15,9 @@ use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::{Digest, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::groups::{self, Groups, GroupsError};
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
-use obelysk_protocol::verifier::size::choose_row_log;
 use obelysk_shard::hiding::row_log_for_pads;
 use obelysk_shard::prover::group_tree::GroupTree;
-use obelysk_shard::registration::{self, Codewords, RegisterError, code_shape};
+use obelysk_shard::registration::{Codewords, RegisterError, code_shape};
 use std::ops::RangeInclusive;
 use std::path::Path;
 
@@ -47,12 +48,17 @@ pub struct LayoutRequest {
 pub struct Layout {
     /// The model, with its final row length and code rate.
     pub descriptor: Descriptor,
-    /// The kind of trees.
-    pub trees: Trees,
-    /// The groups, exactly if the trees are [`Trees::Groups`]. There are at least two.
-    pub groups: Option<Groups>,
+    pub(super) commitments: Commitments,
     suite: u8,
     security: Security,
+}
+
+/// The trees to which a model's weights are committed.
+#[derive(Clone, Debug)]
+pub(super) enum Commitments {
+    /// One tree for each group. There are at least two.
+    Groups(Groups),
+    Earlier(EarlierTrees),
 }
 
 impl LayoutRequest {
@@ -83,8 +89,7 @@ impl LayoutRequest {
 
     /// Unless the options choose, a name that is not being replaced keeps its layout, and so does a
     /// source that is itself a registered model. Services register their models on every start, and
-    /// must get the same id after an upgrade. Shared trees do not carry over to another suite,
-    /// whose verifiers may refuse them.
+    /// must get the same id after an upgrade.
     fn following(
         options: &RegisterOptions,
         recipe: Recipe,
@@ -92,20 +97,9 @@ impl LayoutRequest {
         source: Option<&Registered>,
     ) -> Result<Self, Error> {
         let suite = options.suite.id();
-        let carries_over = |model: &&Registered| model.suite() == suite || !model.is_joint();
-        let earlier = || named.into_iter().chain(source).filter(carries_over);
-        let default = recipe.trees_for(options.suite, options.hidden);
-        let trees = options.chosen_trees(Some(earlier().next().map_or(default, Trees::of)))?;
-        if options.row_log.is_some() && trees == Trees::Separate {
-            return Err(RegistrationError::RowLogNeedsJointTrees.into());
-        }
-        let is_like = |model: &&Registered| {
-            Trees::of(model) == trees
-                && options
-                    .groups
-                    .is_none_or(|count| count == model.groups().count())
-        };
-        let mut request = earlier().find(is_like).map_or(
+        let existing = named.into_iter().chain(source);
+        let TreeChoice { trees, precedent } = TreeChoice::new(options, recipe, existing)?;
+        let mut request = precedent.map_or(
             Self {
                 trees,
                 suite,
@@ -136,15 +130,25 @@ impl LayoutRequest {
     pub(super) fn like(model: &Registered) -> Self {
         let row_log = model.descriptor.row_log();
         let is_supported = supported_row_logs(&model.descriptor).contains(&row_log);
-        Self {
+        let row_log = is_supported.then_some(row_log);
+        let request = Self {
             trees: Trees::of(model),
             suite: model.suite(),
             security: Security::default(),
             group_count: None,
-            kept_groups: model.is_grouped().then(|| model.groups()),
-            row_log: (model.is_joint() && is_supported).then_some(row_log),
-            blowup_log: model.is_grouped().then_some(model.descriptor.blowup_log()),
+            kept_groups: Some(model.groups()),
+            row_log,
+            blowup_log: Some(model.descriptor.blowup_log()),
             keeps_rate: false,
+        };
+        match request.trees.earlier() {
+            None => request,
+            Some(trees) => Self {
+                kept_groups: None,
+                row_log: trees.kept_row_log(row_log),
+                blowup_log: None,
+                ..request
+            },
         }
     }
 
@@ -162,43 +166,51 @@ impl LayoutRequest {
         if let Some(blowup_log) = self.blowup_log {
             *CodeFields::of(&mut descriptor).blowup_log = blowup_log;
         }
+        let (commitments, chosen_row_log) = match self.trees.earlier() {
+            None => self.choose_groups(&mut descriptor, layers)?,
+            Some(trees) => (
+                Commitments::Earlier(trees),
+                trees.choose_row_log(&descriptor, layers, self.row_log)?,
+            ),
+        };
+        self.set_row_log(&mut descriptor, chosen_row_log)?;
+        Ok(Layout {
+            descriptor,
+            commitments,
+            suite: self.suite,
+            security: self.security,
+        })
+    }
+
+    /// Returns the kept groups, or else new ones and their row length. New groups also set the
+    /// descriptor's code rate.
+    fn choose_groups(
+        &self,
+        descriptor: &mut Descriptor,
+        layers: usize,
+    ) -> Result<(Commitments, Option<u8>), Error> {
         let covers_model = |groups: &Groups| {
             groups
                 .ranges()
                 .last()
                 .is_some_and(|last| last.end == layers + 2)
         };
-        let mut groups = self.kept_groups.clone().filter(covers_model);
-        let chosen_row_log = match self.trees {
-            Trees::Groups if groups.is_none() => {
-                let choose = if self.keeps_rate {
-                    groups::choose_at_own_rate
-                } else {
-                    groups::choose
-                };
-                let choice = choose(&descriptor, layers, self.group_count).map_err(groups_error)?;
-                *CodeFields::of(&mut descriptor).blowup_log = choice.blowup_log;
-                groups = Some(choice.groups).filter(|groups| groups.count() > 1);
-                Some(choice.row_log)
-            }
-            Trees::Joint if self.row_log.is_none() => {
-                Some(choose_row_log(&descriptor, layers).map_err(RegisterError::from)?)
-            }
-            _ => None,
+        if let Some(groups) = self.kept_groups.clone().filter(covers_model) {
+            return Ok((Commitments::Groups(groups), None));
+        }
+        let choose = if self.keeps_rate {
+            groups::choose_at_own_rate
+        } else {
+            groups::choose
         };
-        self.set_row_log(&mut descriptor, chosen_row_log)?;
-        let is_one_group = self.trees == Trees::Groups && groups.is_none();
-        Ok(Layout {
-            descriptor,
-            trees: if is_one_group {
-                Trees::Joint
-            } else {
-                self.trees
-            },
-            groups,
-            suite: self.suite,
-            security: self.security,
-        })
+        let choice = choose(descriptor, layers, self.group_count).map_err(groups_error)?;
+        *CodeFields::of(descriptor).blowup_log = choice.blowup_log;
+        let commitments = if choice.groups.count() > 1 {
+            Commitments::Groups(choice.groups)
+        } else {
+            Commitments::Earlier(EarlierTrees::Joint)
+        };
+        Ok((commitments, Some(choice.row_log)))
     }
 
     fn set_row_log(&self, descriptor: &mut Descriptor, chosen: Option<u8>) -> Result<(), Error> {
@@ -241,6 +253,14 @@ impl LayoutRequest {
 }
 
 impl Layout {
+    /// Returns the layer groups, if the model has any.
+    pub(super) const fn groups(&self) -> Option<&Groups> {
+        match &self.commitments {
+            Commitments::Groups(groups) => Some(groups),
+            Commitments::Earlier(_) => None,
+        }
+    }
+
     /// Returns the registration that the model will get, with roots that commit to nothing. It
     /// serves to compute sizes and costs. The descriptor must have all its layers.
     ///
@@ -258,13 +278,13 @@ impl Layout {
             manifest: Digest::default(),
             epoch: has_hidden_weights(descriptor).then_some([0; 16]),
         };
-        if let Some(groups) = &self.groups {
-            model = model.with_blank_groups(groups).map_err(groups_error)?;
-        }
-        model.security = self.security.parameters_for(&model)?;
-        if self.trees != Trees::Separate {
-            model.security = model.security.joint();
-        }
+        model.security = match &self.commitments {
+            Commitments::Groups(groups) => {
+                model = model.with_blank_groups(groups).map_err(groups_error)?;
+                self.security.parameters_for(&model)?.joint()
+            }
+            Commitments::Earlier(trees) => trees.mark(self.security.parameters_for(&model)?),
+        };
         Ok(model)
     }
 
@@ -272,14 +292,11 @@ impl Layout {
     #[must_use]
     pub fn committed_bytes(&self, codewords: Codewords) -> u64 {
         let descriptor = &self.descriptor;
-        match &self.groups {
-            Some(groups) => {
+        match &self.commitments {
+            Commitments::Groups(groups) => {
                 groups.count() as u64 * GroupTree::bytes(code_shape(descriptor).log_n())
             }
-            None if self.trees == Trees::Joint => registration::weight_tree_bytes(descriptor),
-            None => (0..segment_count(descriptor))
-                .map(|segment| registration::committed_bytes(descriptor, codewords, segment))
-                .sum(),
+            Commitments::Earlier(trees) => trees.committed_bytes(descriptor, codewords),
         }
     }
 }
@@ -315,10 +332,6 @@ pub(super) fn groups_error(error: GroupsError) -> Error {
         GroupsError::Circuit(error) => RegisterError::from(error).into(),
         other => RegistrationError::Groups(other).into(),
     }
-}
-
-fn has_hidden_weights(descriptor: &Descriptor) -> bool {
-    descriptor.int16().is_some_and(|model| model.hidden_weights)
 }
 
 /// Returns log2 of the row lengths that joint trees of this model may have.

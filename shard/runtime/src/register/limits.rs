@@ -4,6 +4,7 @@ use super::{Suite, Trees};
 use crate::error::{Error, RegistrationError};
 use crate::extension::Extension;
 use crate::host::Host;
+use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::size::expected_bytes;
@@ -66,10 +67,7 @@ pub fn estimate(
     let tokens = ESTIMATED_TOKENS.min(max_tokens);
     // A decoder's last token has no row.
     let rows = tokens.saturating_sub(descriptor.generates().into());
-    let input = blank_input(descriptor, rows.max(1));
-    let proof_bytes = LazyStatement::for_registered_suite(model, input, model.default_mode() as u8)
-        .and_then(|statement| expected_bytes(model, &statement))
-        .map_err(RegistrationError::NoStatement)?;
+    let proof_bytes = proof_bytes(model, rows.max(1)).map_err(RegistrationError::NoStatement)?;
     Ok(Limits {
         max_tokens,
         tokens,
@@ -77,6 +75,16 @@ pub fn estimate(
         trees: Trees::of(model),
         starknet,
     })
+}
+
+/// Returns the expected size of a proof of this many rows, in the registration's default mode.
+///
+/// # Errors
+/// The model has no such proof.
+pub fn proof_bytes(model: &Registered, rows: usize) -> Result<u64, VerifyError> {
+    let input = blank_input(&model.descriptor, rows);
+    let statement = LazyStatement::for_registered_suite(model, input, model.default_mode() as u8)?;
+    expected_bytes(model, &statement)
 }
 
 fn contract_cost(

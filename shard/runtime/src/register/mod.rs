@@ -7,17 +7,16 @@ pub mod contract;
 pub mod encoder;
 mod features;
 mod format;
-mod groups;
-mod joint;
+pub(crate) mod groups;
 mod layout;
 pub mod limits;
 pub mod on_cluster;
 mod options;
 pub mod output_folder;
-mod precision;
+pub(crate) mod precision;
 mod progress;
 pub mod purpose;
-mod quantising;
+pub(crate) mod quantising;
 mod recipe;
 mod recompute;
 mod security;
@@ -42,6 +41,7 @@ pub use security::Security;
 pub use test_text::{Plans, SAMPLE_NOT_CONCLUSIVE, TestText, TestTextGuess};
 pub use trees::Trees;
 
+use crate::earlier_formats::{choice, commit, int8};
 use crate::error::{Error, RegistrationError};
 use crate::host::{Host, format_bytes};
 use crate::models::home::{HomeFolder, write_atomic};
@@ -49,9 +49,10 @@ use crate::models::manifest::{self, FIDELITY_FILE, MANIFEST_FILE};
 use crate::models::model_files::{GENERATION_FILES, ModelFiles, TOKENIZER_FILE};
 use crate::models::model_folder::{ModelFolder, REGISTERED_FILE};
 use crate::proving::device::DeviceChoice;
-use crate::proving::{hidden, local_prover};
+use crate::proving::hidden;
 use encoder::Encoder;
-use joint::JointCommit;
+use groups::WeightCommit;
+use layout::Commitments;
 use obelysk_cuda::CudaBackend;
 use obelysk_model::fetch::space;
 use obelysk_model::import::{ModelConfig, import_model, read_config};
@@ -60,7 +61,7 @@ use obelysk_model::{IntegerModel, StoredModel, WeightSource as _, store};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::{Digest, HashSuite as _, Poseidon252};
-use obelysk_shard::registration::{Codewords, Committer};
+use obelysk_shard::registration::Codewords;
 use quantising::QuantiseOutput;
 use std::path::{Path, PathBuf};
 
@@ -73,12 +74,12 @@ const DISK_NOTICE_BYTES: u64 = 64 << 20;
 #[derive(Clone, Copy, Debug)]
 pub struct CommitOptions {
     /// Id of the hash suite.
-    suite: u8,
+    pub(crate) suite: u8,
     /// Whether the encoded weights are stored on disk or recomputed during proving.
-    codewords: Codewords,
+    pub(crate) codewords: Codewords,
     /// The level that every proof must reach. It does not change the committed weights.
-    security: Security,
-    hidden: bool,
+    pub(crate) security: Security,
+    pub(crate) hidden: bool,
 }
 
 impl CommitOptions {
@@ -89,13 +90,6 @@ impl CommitOptions {
             security: options.security,
             hidden: options.hidden,
         }
-    }
-
-    /// Returns these options if a segment can be committed as soon as it is quantised. The row
-    /// length of shared trees depends on the finished descriptor, and hidden weights are committed
-    /// with a secret, after all segments have been quantised.
-    fn while_quantising(self, trees: Trees) -> Option<Self> {
-        (trees == Trees::Separate && !self.hidden).then_some(self)
     }
 
     fn warn_if_slow(self, host: &dyn Host, encoder: &Encoder<'_>, segments: usize) {
@@ -174,7 +168,7 @@ pub fn register_with_encoder(
     if hidden && (for_contract || weights == Some(Weights::Int8)) {
         return Err(RegistrationError::HiddenOptions.into());
     }
-    let is_integer_model = source.join("descriptor.bin").is_file();
+    let is_integer_model = is_integer_model(source);
     let is_int16 = is_integer_model && check_integer_source(source, options)?;
     if for_contract && read_config(source).is_ok_and(|config| config.is_classifier()) {
         return Err(RegistrationError::ClassifierInContract.into());
@@ -236,7 +230,7 @@ pub fn register_with_encoder(
             return commit_integer_model(host, encoder, commit_options, &layout, dest, None);
         }
         let quantised = if for_contract {
-            quantise_for_contract(host, &mut quantiser, request, dest)?
+            int8::quantise_for_contract(host, &mut quantiser, request, dest)?
         } else {
             quantiser.quantise(request, dest)?
         };
@@ -250,48 +244,38 @@ pub fn register_with_encoder(
     encoder.report_usage();
     // This process ran the bounds check on the weights that it committed.
     home.record_checked(&model)?;
-    if trees == Trees::Joint
-        && options.trees.is_none()
-        && options.groups.is_none()
-        && existing.is_none()
-        && !for_contract
-    {
-        host.note(
-            "this model has joint trees, as in earlier releases; clusters prove faster with \
-             --trees groups",
-        );
-    }
-    if model.registered.params().is_stretched {
-        host.note(
-            "at this security level, proofs cannot use mode 0, and earlier releases cannot verify \
-             them",
-        );
-    }
-    if format.is_none()
-        && defaults.recipe.format != Format::V2
-        && model
-            .registered
-            .descriptor
-            .int16()
-            .is_some_and(|d| !d.has_one_witness())
-    {
-        host.note(
-            "this model keeps format 2, and therefore its id. Verifiers must check its weights to \
-             know that a prompt has only one answer; register the float model with --replace to \
-             make that check unnecessary",
-        );
-    }
+    let is_new = existing.is_none();
+    choice::note_limits(
+        host,
+        options,
+        defaults.recipe,
+        trees,
+        is_new,
+        &model.registered,
+    );
     Ok(model)
+}
+
+/// Returns whether a source has a descriptor, and so needs no quantising.
+fn is_integer_model(folder: &Path) -> bool {
+    folder.join("descriptor.bin").is_file()
+}
+
+fn has_hidden_weights(descriptor: &Descriptor) -> bool {
+    descriptor.int16().is_some_and(|model| model.hidden_weights)
+}
+
+const fn layer_count(config: &ModelConfig) -> usize {
+    match config {
+        ModelConfig::Encoder(config) => config.layers,
+        ModelConfig::Decoder(config) => config.layers,
+    }
 }
 
 /// Refuses a number of groups that a float model cannot have, before any work is spent on it.
 fn check_layout(layout: &LayoutRequest, config: &ModelConfig) -> Result<(), Error> {
-    let layers = match config {
-        ModelConfig::Encoder(config) => config.layers,
-        ModelConfig::Decoder(config) => config.layers,
-    };
     // The quantiser reports every other obstacle.
-    match default_outline(config).map(|outline| layout.resolve(outline, layers)) {
+    match default_outline(config).map(|outline| layout.resolve(outline, layer_count(config))) {
         Ok(Err(error @ Error::Registration(RegistrationError::Groups(_)))) => Err(error),
         _ => Ok(()),
     }
@@ -302,7 +286,7 @@ fn check_layout(layout: &LayoutRequest, config: &ModelConfig) -> Result<(), Erro
 fn check_integer_source(source: &Path, options: &RegisterOptions) -> Result<bool, Error> {
     let model = StoredModel::open(source, 0)?;
     let int16 = model.descriptor().int16();
-    match (int16.is_some_and(|d| d.hidden_weights), options.hidden) {
+    match (has_hidden_weights(model.descriptor()), options.hidden) {
         (false, true) => return Err(RegistrationError::QuantisedPublic.into()),
         (true, false) => return Err(RegistrationError::QuantisedHidden.into()),
         _ => {}
@@ -342,77 +326,18 @@ fn write_registration(
     layout: &LayoutRequest,
     dest: &Path,
 ) -> Result<(), Error> {
-    let Some((descriptor, roots)) = quantised.committed else {
-        let checkpoint = quantised.checkpoint.as_deref();
-        return commit_integer_model(host, encoder, commit_options, layout, dest, checkpoint);
-    };
-    host.release_memory();
-    let spinner = host.spinner("checking circuits");
-    let manifest = file_digest(&dest.join(MANIFEST_FILE))?;
-    let security = commit_options
-        .security
-        .parameters(&descriptor, commit_options.suite)?;
-    let registered = Committer::new(commit_options.suite, dest, commit_options.codewords)
-        .finish_with(encoder, descriptor, &roots, manifest);
-    spinner.finish();
-    let mut registered = registered?;
-    registered.security = security;
-    // This file is written last, because its presence marks the folder as complete.
-    Ok(std::fs::write(
-        dest.join(REGISTERED_FILE),
-        registered.write(),
-    )?)
-}
-
-/// Quantises a model whose proofs a contract will verify.
-///
-/// Unless a precision was requested, int8 is tried first because its proofs are shorter. Int16
-/// weights keep their usual code rate, because [`CHAIN_RATE`] would take four times the hashing to
-/// save a tenth of the transactions.
-fn quantise_for_contract(
-    host: &dyn Host,
-    quantiser: &mut Quantiser<'_>,
-    request: QuantiseRequest,
-    dest: &Path,
-) -> Result<QuantiseOutput, Error> {
-    if request.weights == Some(Weights::Int16)
-        || request.basis == Some(Basis::Rotated)
-        || request.precision == Some(Precision::Extended)
-        || request.slice_weights.is_some()
-    {
-        return quantiser.quantise(request, dest);
+    if let Some((descriptor, roots)) = quantised.committed {
+        return commit::finish_separate_trees(
+            host,
+            encoder,
+            descriptor,
+            &roots,
+            commit_options,
+            dest,
+        );
     }
-    match quantiser.quantise(
-        QuantiseRequest {
-            blowup_log: Some(CHAIN_RATE),
-            weights: Some(Weights::Int8),
-            ..request
-        },
-        dest,
-    ) {
-        Err(int8_failure)
-            if request.weights.is_none()
-                && matches!(
-                    int8_failure,
-                    Error::Quantise(_) | Error::Registration(RegistrationError::LowFidelity(_))
-                ) =>
-        {
-            host.note("this model cannot use int8 weights: trying 16 bits");
-            let int16_result = quantiser.quantise(
-                QuantiseRequest {
-                    weights: Some(Weights::Int16),
-                    ..request
-                },
-                dest,
-            );
-            int16_result.map_err(|failure| match failure {
-                // The first cause is more useful, because the user can accept low fidelity.
-                Error::Quantise(_) => int8_failure,
-                _ => failure,
-            })
-        }
-        result => result,
-    }
+    let checkpoint = quantised.checkpoint.as_deref();
+    commit_integer_model(host, encoder, commit_options, layout, dest, checkpoint)
 }
 
 /// Returns the path where renewing a model saves the previous registration, against which earlier
@@ -487,11 +412,7 @@ fn copy_integer_model(source: &Path, dest: &Path, new_blowup_log: Option<u8>) ->
 /// Gives an integer model of unknown origin a manifest.
 fn write_missing_manifest(dest: &Path) -> Result<(), Error> {
     if !dest.join(MANIFEST_FILE).is_file() {
-        let hidden = StoredModel::open(dest, 0)?
-            .descriptor()
-            .int16()
-            .is_some_and(|d| d.hidden_weights);
-        let manifest = if hidden {
+        let manifest = if has_hidden_weights(StoredModel::open(dest, 0)?.descriptor()) {
             manifest::for_hidden_weights(dest)?
         } else {
             manifest::for_integer_model(dest)?
@@ -511,7 +432,7 @@ fn check_format(source: &Path, format: Format) -> Result<(), Error> {
     Ok(())
 }
 
-fn file_digest(file: &Path) -> Result<Digest, Error> {
+pub(crate) fn file_digest(file: &Path) -> Result<Digest, Error> {
     Ok(blake3::hash(&std::fs::read(file)?).into())
 }
 
@@ -529,7 +450,7 @@ fn check_disk_for_copy(host: &dyn Host, source: &Path, dest: &Path) -> Result<()
 }
 
 /// Checks that `needed` more bytes fit on the disk of `folder`.
-fn check_disk(
+pub(crate) fn check_disk(
     host: &dyn Host,
     folder: &Path,
     description: &'static str,
@@ -594,7 +515,6 @@ fn commit_integer_model(
         ..
     } = commit_options;
     let layout = layout.apply(dest)?;
-    let groups = layout.groups.as_ref();
     let model = &StoredModel::open(dest, 0)?;
     let manifest = file_digest(&dest.join(MANIFEST_FILE))?;
     let security = layout.blank_registration()?.security;
@@ -603,24 +523,23 @@ fn commit_integer_model(
     commit_options.warn_if_slow(host, encoder, model.segments());
     let bar = host.bar(model.segments(), "committing weights");
     let progress = |done: usize| bar.set_position(done as u64);
-    let registered = if hidden {
-        hidden::register_with(encoder, model, groups, security, manifest, dest, &progress)?
-    } else if layout.trees != Trees::Separate {
-        let commit = JointCommit {
-            host,
-            encoder,
-            model,
-            groups,
-            security,
-            manifest,
-            dest,
-            checkpoint,
-        };
-        commit.run(suite, &progress)
-    } else {
-        local_prover::register_with(
-            encoder, suite, model, security, manifest, dest, codewords, &progress,
-        )
+    let commit = WeightCommit {
+        host,
+        encoder,
+        model,
+        security,
+        manifest,
+        dest,
+        checkpoint,
+        progress: &progress,
+    };
+    let registered = match &layout.commitments {
+        _ if hidden => {
+            let groups = layout.groups();
+            hidden::register_with(encoder, model, groups, security, manifest, dest, &progress)?
+        }
+        Commitments::Groups(groups) => commit.run(suite, groups),
+        Commitments::Earlier(trees) => trees.commit(&commit, suite, codewords),
     };
     bar.finish();
     // This file is written last, because its presence marks the folder as complete.

@@ -22,7 +22,7 @@ pub enum Suite {
 }
 
 impl Suite {
-    pub(super) const fn id(self) -> u8 {
+    pub(crate) const fn id(self) -> u8 {
         match self {
             Self::Blake2s => NodeSuite::ID,
             Self::Poseidon252 => Poseidon252::ID,
@@ -44,7 +44,7 @@ pub enum Weights {
 
 impl Weights {
     /// Returns the weights of a decoder.
-    pub(super) const fn of(descriptor: &Descriptor) -> Option<Self> {
+    pub(crate) const fn of(descriptor: &Descriptor) -> Option<Self> {
         match descriptor {
             Descriptor::Encoder(_) => None,
             Descriptor::Decoder(_) => Some(Self::Int8),
@@ -66,24 +66,24 @@ impl Weights {
 pub struct RegisterOptions {
     /// One bit for each [`Purpose`].
     purposes: u8,
-    pub(super) replace: bool,
-    pub(super) suite: Suite,
-    pub(super) codewords: Codewords,
-    pub(super) weights: Option<Weights>,
-    pub(super) hidden: bool,
-    pub(super) accept_low_fidelity: bool,
-    pub(super) test_text: Option<TestText>,
-    pub(super) basis: Option<Basis>,
-    pub(super) precision: Option<Precision>,
-    pub(super) slice_weights: Option<u64>,
-    pub(super) format: Option<Format>,
-    pub(super) security: Security,
-    pub(super) trees: Option<Trees>,
-    pub(super) groups: Option<usize>,
-    pub(super) row_log: Option<u8>,
+    pub(crate) replace: bool,
+    pub(crate) suite: Suite,
+    pub(crate) codewords: Codewords,
+    pub(crate) weights: Option<Weights>,
+    pub(crate) hidden: bool,
+    pub(crate) accept_low_fidelity: bool,
+    pub(crate) test_text: Option<TestText>,
+    pub(crate) basis: Option<Basis>,
+    pub(crate) precision: Option<Precision>,
+    pub(crate) slice_weights: Option<u64>,
+    pub(crate) format: Option<Format>,
+    pub(crate) security: Security,
+    pub(crate) trees: Option<Trees>,
+    pub(crate) groups: Option<usize>,
+    pub(crate) row_log: Option<u8>,
     /// The index of the GPU that encodes and hashes the weights.
-    pub(super) gpu: Option<usize>,
-    pub(super) gpu_only: bool,
+    pub(crate) gpu: Option<usize>,
+    pub(crate) gpu_only: bool,
 }
 
 impl Default for RegisterOptions {
@@ -120,11 +120,11 @@ impl RegisterOptions {
         self
     }
 
-    pub(super) const fn is_for(&self, purpose: Purpose) -> bool {
+    pub(crate) const fn is_for(&self, purpose: Purpose) -> bool {
         self.purposes & (1 << purpose as u8) != 0
     }
 
-    pub(super) const fn has_purpose(&self) -> bool {
+    pub(crate) const fn has_purpose(&self) -> bool {
         self.purposes != 0
     }
 
@@ -259,15 +259,14 @@ impl RegisterOptions {
 
     /// Refuses options with which no float model can be registered, before any download.
     pub(crate) fn check_for_float_model(&self) -> Result<(), Error> {
-        // A name that is already registered may have shared trees.
-        let trees = self.chosen_trees(Some(Trees::Joint))?;
+        let trees = self.likely_trees()?;
         let for_contract = self.suite == Suite::Poseidon252;
         let is_int8 = self.weights == Some(Weights::Int8);
         let is_extended = self.precision == Some(Precision::Extended);
         let error = if self.hidden && (for_contract || is_int8) {
             RegistrationError::HiddenOptions
-        } else if self.row_log.is_some() && trees == Trees::Separate {
-            RegistrationError::RowLogNeedsJointTrees
+        } else if let Err(error) = self.check_row_log(trees) {
+            error
         } else if is_int8 && self.basis == Some(Basis::Rotated) {
             RegistrationError::BasisNeedsFloatDecoder
         } else if is_int8 && self.slice_weights.is_some() {

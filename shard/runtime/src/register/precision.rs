@@ -9,7 +9,7 @@ use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, LayerFeature
 /// The widths from which [`Plan::is_extended_by_default`] can be true, with and without other layer
 /// features. A forecast has no plan, because that needs the tokenizer.
 const MIN_WIDTH_WITH_FEATURES: u32 = 1024;
-pub(super) const MIN_PLAIN_WIDTH: u32 = 4096;
+pub(crate) const MIN_PLAIN_WIDTH: u32 = 4096;
 
 /// The precision of a 16-bit decoder's intermediate values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

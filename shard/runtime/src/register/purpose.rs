@@ -1,8 +1,8 @@
 //! Chooses the options that a purpose needs, and refuses a model that cannot serve it before any
 //! weights are downloaded.
 
-use super::precision::MIN_PLAIN_WIDTH;
 use super::{Format, Precision, RegisterOptions, Suite, Trees, Weights, contract};
+use crate::earlier_formats::purposes;
 use crate::error::{Error, RegistrationError};
 use crate::extension::Extension;
 use crate::host::Host;
@@ -116,16 +116,7 @@ pub(super) fn fit_contract(
     );
     spinner.finish();
     let forecast = forecast?;
-    let is_wide = forecast
-        .descriptor
-        .int16()
-        .is_some_and(|model| model.width >= MIN_PLAIN_WIDTH);
-    if is_wide && !forecast.is_grouped() && expected.precision.is_none() {
-        host.note(
-            "a model this wide may fail the fidelity test without `--precision extended`, which \
-             the contract supports",
-        );
-    }
+    purposes::note_if_imprecise(host, &forecast, &expected);
     Ok(options
         .weights(options.weights.or(Weights::of(&forecast.descriptor)))
         .trees(Trees::of(&forecast)))
@@ -148,33 +139,21 @@ fn with_switches(
     if let Some(conflict) = conflict(&options) {
         return Err(RegistrationError::PurposeConflict(conflict));
     }
-    if options.is_for(Purpose::SmallProofs) {
-        options.trees = options.trees.or(Some(Trees::Joint));
-    }
     if options.is_for(Purpose::Starknet) {
         options.suite = Suite::Poseidon252;
-        if options.groups.is_none() {
-            let kept = kept_registration(&options, existing).map(Trees::of);
-            options.trees = options.trees.or(kept).or(Some(Trees::Joint));
-        }
     }
+    options.trees = purposes::trees(&options, kept_registration(&options, existing));
     Ok(options)
 }
 
 fn conflict(options: &RegisterOptions) -> Option<&'static str> {
-    let has_groups = options
-        .groups
-        .map_or(options.trees == Some(Trees::Groups), |count| count > 1);
     let has_public_format = options.weights == Some(Weights::Int8) || options.format.is_some();
-    let has_several_trees = has_groups || options.trees == Some(Trees::Separate);
     if options.is_for(Purpose::Starknet) && options.hidden {
         Some("a contract cannot verify hidden weights: choose --for starknet or --for private")
     } else if options.is_for(Purpose::Private) && has_public_format {
         Some("hidden weights have 16 bits and their own format: remove --weights and --format")
-    } else if options.is_for(Purpose::SmallProofs) && has_several_trees {
-        Some("small proofs need joint trees: remove --groups and --trees")
     } else {
-        None
+        purposes::conflict(options)
     }
 }
 

@@ -7,9 +7,10 @@
 use super::Weights;
 use super::encoder::Encoder;
 use super::progress::ProgressFolder;
-use super::streaming::{self, StreamingDriver};
+use super::streaming::StreamingDriver;
 use super::{Basis, CommitOptions, FeaturePolicy, Format, Plans, Precision, TestText, Trees};
 use crate::Error;
+use crate::earlier_formats::int8;
 use crate::error::RegistrationError;
 use crate::host::{Host, format_bytes};
 use crate::models::defaults::Defaults;
@@ -18,26 +19,17 @@ use obelysk_model::IntegerModel;
 use obelysk_model::calibrate::{self, calibrate, calibrate_ids};
 use obelysk_model::fidelity::{self, LowFidelity, stored_report, with_source_format};
 use obelysk_model::graph::Graph;
-use obelysk_model::graph::decoder::FloatDecoder;
 use obelysk_model::import::{
     ClassifierHeads, ImportedModel, ModelConfig, dequantised_from, import_model, omits_vision_tower,
 };
 use obelysk_model::manifest::{Texts, write_generation_files};
-use obelysk_model::quantise::{QuantiseOptions, quantise, quantise_int8};
+use obelysk_model::quantise::{QuantiseOptions, quantise};
 use obelysk_model::steps::Plan;
-use obelysk_model::validate;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::Digest;
 use obelysk_text::classifier::CLASSIFIER_FILE;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
-
-/// Number of tokens per chunk of an int8 decoder's calibration or test text.
-const CHUNK_TOKENS: usize = 256;
-/// Number of chunks on which an int8 decoder is calibrated (4,096 tokens).
-const CALIBRATION_CHUNKS: usize = 16;
-/// Number of chunks on which an int8 decoder's fidelity is measured (11,264 tokens).
-const TEST_CHUNKS: usize = 44;
 
 /// The reason for quantising a float model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,23 +85,23 @@ pub struct QuantiseOutput {
 }
 
 /// A model that was quantised in memory.
-struct InMemoryModel {
-    model: IntegerModel,
-    report: Value,
+pub(crate) struct InMemoryModel {
+    pub model: IntegerModel,
+    pub report: Value,
     /// The verdict of the fidelity gate.
-    fidelity_verdict: Result<(), LowFidelity>,
+    pub fidelity_verdict: Result<(), LowFidelity>,
     /// The calibration and test texts that were used.
-    texts: Texts,
+    pub texts: Texts,
 }
 
 /// Quantises one source. It keeps the saved progress until [`Self::finish`] reports whether the
 /// model was installed.
 pub struct Quantiser<'a> {
     /// The calling program, which shows progress and notes.
-    host: &'a dyn Host,
+    pub(crate) host: &'a dyn Host,
     /// The folder of the float model.
-    source: &'a Path,
-    progress_path: PathBuf,
+    pub(crate) source: &'a Path,
+    pub(crate) progress_path: PathBuf,
     progress: Option<ProgressFolder>,
     /// Encodes and hashes the segments that are committed while they are in memory.
     encoder: Encoder<'a>,
@@ -173,10 +165,6 @@ impl<'a> Quantiser<'a> {
         if is_extended && is_int8 {
             return Err(RegistrationError::PrecisionNeedsFloatDecoder.into());
         }
-        let may_use_int8 = request.weights.is_none()
-            && !is_rotated
-            && !is_extended
-            && request.slice_weights.is_none();
         let read_plan = || {
             let plan = Plan::read(self.source, &options)?;
             request
@@ -199,26 +187,9 @@ impl<'a> Quantiser<'a> {
                     None => self.quantise_encoder(&imported, &graph, &options)?,
                 }
             }
-            ModelConfig::Decoder(_) if request.weights == Some(Weights::Int8) => {
-                self.quantise_int8_decoder(&imported, &options)?
-            }
-            ModelConfig::Decoder(_) => match read_plan() {
-                Err(error) if may_use_int8 && streaming::is_unsupported(&error) => {
-                    self.quantise_int8_decoder(&imported, &options)?
-                }
-                Ok(plan)
-                    if may_use_int8 && request.features.prefers_int8(&plan, request.format) =>
-                {
-                    self.quantise_int8_decoder(&imported, &options)?
-                }
-                plan => {
-                    return self.quantise_streaming(
-                        plan.map_err(Error::from)?,
-                        &imported,
-                        request,
-                        dest,
-                    );
-                }
+            ModelConfig::Decoder(_) => match int8::plan_unless_int8(request, read_plan)? {
+                Some(plan) => return self.quantise_streaming(plan, &imported, request, dest),
+                None => self.quantise_int8_decoder(&imported, &options)?,
             },
         };
         apply_fidelity_gate(self.host, quantised.fidelity_verdict, request)?;
@@ -381,57 +352,6 @@ impl<'a> Quantiser<'a> {
             report: stored_report(&report),
             fidelity_verdict: report.check(),
             texts: Texts::builtin(),
-        })
-    }
-
-    /// Quantises an int8 decoder. Calibration and fidelity use the texts in the model's folder if
-    /// present, and the built-in texts otherwise.
-    fn quantise_int8_decoder(
-        &self,
-        imported: &ImportedModel,
-        options: &QuantiseOptions,
-    ) -> Result<InMemoryModel, Error> {
-        let graph = FloatDecoder::build(imported)?;
-        let disk = self.progress_path.parent().unwrap_or(Path::new("."));
-        super::check_disk(
-            self.host,
-            disk,
-            "integer weights",
-            validate::weight_count(&graph.config),
-        )?;
-        let texts = Texts::from_folder(self.source)?;
-        let window = CHUNK_TOKENS.min(graph.config.positions);
-        let chunks = |text: &str, max_chunks: usize| {
-            imported.tokenizer.encode_chunks(text, window, max_chunks)
-        };
-        let calibration = chunks(&texts.calibration, CALIBRATION_CHUNKS)?;
-        let bar = self
-            .host
-            .bar(graph.config.layers, "calibrating and rounding weights");
-        let quantised = quantise_int8(&graph, &calibration, options, &|done, _| {
-            bar.set_position(done as u64)
-        });
-        bar.finish();
-        let quantised = quantised?;
-        let fraction = quantised
-            .scales
-            .iter()
-            .find(|s| s.name == "head")
-            .map_or(0, |s| s.fraction);
-        let spinner = self.host.spinner("measuring fidelity");
-        let report = fidelity::compare_decoder(
-            &graph,
-            &quantised.model,
-            fraction,
-            &chunks(&texts.test, TEST_CHUNKS)?,
-        );
-        spinner.finish();
-        let report = report?;
-        Ok(InMemoryModel {
-            model: quantised.model,
-            report: stored_report(&report),
-            fidelity_verdict: report.check(),
-            texts,
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Defines a recipe: the defaults with which one release registers models, and which therefore
 //! determine its model ids. Options and an existing registration of the name take precedence.
 
-use super::{Basis, Format, Precision, Suite, TestText, Trees};
+use super::{Basis, Format, Precision, TestText, Trees};
 use obelysk_model::steps::{Plan, StepError};
 
 /// The registration defaults of one release. `None` leaves the choice to the model's size and
@@ -27,18 +27,6 @@ pub struct Recipe {
 }
 
 impl Recipe {
-    /// Returns the trees of a new registration for which the user chose none.
-    ///
-    /// The contracts of earlier releases refuse layer groups, and the first ones joint trees too.
-    #[must_use]
-    pub fn trees_for(self, suite: Suite, hidden: bool) -> Trees {
-        match suite {
-            Suite::Blake2s if hidden => self.hidden_trees,
-            Suite::Blake2s => self.trees,
-            Suite::Poseidon252 => Trees::Separate,
-        }
-    }
-
     /// Cuts a plan's layers as requested, or else as this recipe does for a model of its own
     /// `format`.
     ///

@@ -7,7 +7,7 @@ use super::{
     Basis, CommitOptions, Format, Precision, QuantiseGoal, QuantiseRequest, Quantiser, Security,
     TestText, check_disk_for_copy, commit_integer_model, copy_integer_model, write_registration,
 };
-use super::{LayoutRequest, Weights, slices};
+use super::{LayoutRequest, Weights, is_integer_model, slices};
 use crate::Error;
 use crate::host::Host;
 use crate::models::home::HomeFolder;
@@ -53,8 +53,7 @@ pub fn recompute(
         .tempdir_in(home.cache())?;
     let dest = staging.path();
     let cpu = Encoder::default();
-    // A source with a descriptor is already an integer model, and needs no quantising.
-    if source.join("descriptor.bin").is_file() {
+    if is_integer_model(source) {
         check_disk_for_copy(host, source, dest)?;
         copy_integer_model(source, dest, quantised_rate)?;
         commit_integer_model(host, &cpu, commit_options, &layout, dest, None)?;

@@ -1,6 +1,7 @@
 //! Derives a model's security parameters from the level that the user asks for, such that the
 //! model's largest statement still reaches it (`docs/specification/soundness.md` §8).
 
+use super::has_hidden_weights;
 use crate::error::{Error, RegistrationError};
 use obelysk_model::import::ModelConfig;
 use obelysk_model::validate;
@@ -52,8 +53,8 @@ struct WorstCase {
 }
 
 impl WorstCase {
-    /// `grouped` is the registration, if it has layer groups.
-    fn of(descriptor: &Descriptor, grouped: Option<&Registered>) -> Result<Self, RegisterError> {
+    /// Layers are merged only if the `registered` model is given, because its groups decide that.
+    fn of(descriptor: &Descriptor, registered: Option<&Registered>) -> Result<Self, RegisterError> {
         let max_rows = match descriptor.encoder() {
             Some(encoder) => descriptor.max_tokens().min(encoder.positions as usize),
             None => descriptor.max_tokens(),
@@ -75,7 +76,7 @@ impl WorstCase {
             }
         }
         // Short statements merge several layers into one circuit, which can be the largest of all.
-        for (rows, layout) in grouped
+        for (rows, layout) in registered
             .iter()
             .flat_map(|model| merged_layouts(model, max_rows))
         {
@@ -83,7 +84,7 @@ impl WorstCase {
             for span in layout.spans().filter(|span| span.len() > 1) {
                 let layers = span.map(|layer| {
                     let whole = circuit::build(descriptor, &exponentials, &input, layer)?;
-                    ShortBlock::apply(grouped.and_then(|model| model.short_block(rows)), whole)
+                    ShortBlock::apply(registered.and_then(|model| model.short_block(rows)), whole)
                 });
                 let layers = layers.collect::<Result<_, _>>()?;
                 include(&merge(layers, descriptor.row_log().into())?.circuit);
@@ -158,24 +159,20 @@ impl Security {
     /// Returns the parameters of this level for a registration's descriptor, suite and groups.
     #[doc(hidden)]
     pub fn parameters_for(self, model: &Registered) -> Result<SecurityParams, Error> {
-        self.solve(
-            &model.descriptor,
-            model.suite(),
-            model.is_grouped().then_some(model),
-        )
+        self.solve(&model.descriptor, model.suite(), Some(model))
     }
 
     fn solve(
         self,
         descriptor: &Descriptor,
         suite: u8,
-        grouped: Option<&Registered>,
+        registered: Option<&Registered>,
     ) -> Result<SecurityParams, Error> {
         if self == Self::Bits100 {
             return Ok(default_parameters(descriptor));
         }
         self.check_suite(suite)?;
-        let worst = WorstCase::of(descriptor, grouped)?;
+        let worst = WorstCase::of(descriptor, registered)?;
         self.derive(descriptor, suite, &worst).map_err(|cause| {
             let possible = match Self::Bits110.derive(descriptor, suite, &worst) {
                 Ok(_) => Self::Bits110,
@@ -260,10 +257,6 @@ impl Security {
         }
         .into()
     }
-}
-
-fn has_hidden_weights(descriptor: &Descriptor) -> bool {
-    descriptor.int16().is_some_and(|model| model.hidden_weights)
 }
 
 fn default_parameters(descriptor: &Descriptor) -> SecurityParams {

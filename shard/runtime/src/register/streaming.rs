@@ -13,7 +13,6 @@ use crate::machine;
 use crate::models::manifest;
 use obelysk_model::import::TensorStore;
 use obelysk_model::manifest::{FileEntry, is_listed};
-use obelysk_model::quantise::QuantiseError;
 use obelysk_model::steps::{AssembleOutput, StepError, Steps};
 use obelysk_model::{IntegerModel, SegmentWeights, Weights, biases, store};
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -30,11 +29,6 @@ pub struct StreamingOutput {
     pub manifest: Vec<u8>,
     /// The root of every segment, if the segments were committed.
     pub roots: Option<Vec<Digest>>,
-}
-
-/// Returns whether the error means that the architecture does not support int16 weights.
-pub fn is_unsupported(error: &StepError) -> bool {
-    matches!(error, StepError::Quantise(QuantiseError::Step { .. }))
 }
 
 /// The source's files, with the size and modification time that each had before it was hashed.

@@ -1,11 +1,4 @@
-//! Defines how a registration arranges its commitments into Merkle trees, and chooses the default.
-
-use super::RegisterOptions;
-use crate::error::{Error, RegistrationError};
-use crate::models::defaults::LATEST;
-use obelysk_protocol::verifier::proof::Header;
-use obelysk_protocol::verifier::registered::Registered;
-use obelysk_shard::registration::Codewords;
+//! Defines how a registration arranges its commitments into Merkle trees.
 
 /// The Merkle trees of a model's weights and of its proofs. The choice is part of the model id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,29 +16,6 @@ pub enum Trees {
 }
 
 impl Trees {
-    /// Returns the trees of a registration.
-    #[doc(hidden)]
-    pub fn of(registered: &Registered) -> Self {
-        if registered.is_grouped() {
-            Self::Groups
-        } else if registered.is_joint() {
-            Self::Joint
-        } else {
-            Self::Separate
-        }
-    }
-
-    /// Returns the trees of the registration for which a proof was made.
-    pub(crate) fn of_proof(header: &Header) -> Self {
-        if header.is_grouped() {
-            Self::Groups
-        } else if header.is_joint() {
-            Self::Joint
-        } else {
-            Self::Separate
-        }
-    }
-
     /// Returns the value of `--trees`.
     #[doc(hidden)]
     pub const fn name(self) -> &'static str {
@@ -61,28 +31,5 @@ impl Trees {
 impl Default for Trees {
     fn default() -> Self {
         Self::Joint
-    }
-}
-
-impl RegisterOptions {
-    /// Returns the trees that these options lead to, given those of an `existing` registration.
-    #[doc(hidden)]
-    pub fn chosen_trees(&self, existing: Option<Trees>) -> Result<Trees, Error> {
-        // Only a segment's own file can hold its codewords.
-        let stores_codewords = self.codewords != Codewords::Recomputed;
-        let requested = match (self.trees, self.groups) {
-            (trees, None) => trees,
-            (None | Some(Trees::Groups | Trees::Joint), Some(1)) => Some(Trees::Joint),
-            (None | Some(Trees::Groups), Some(_)) => Some(Trees::Groups),
-            (Some(_), Some(_)) => return Err(RegistrationError::GroupsWithOtherTrees.into()),
-        };
-        let trees = requested
-            .or(stores_codewords.then_some(Trees::Separate))
-            .or(existing)
-            .unwrap_or_else(|| LATEST.recipe.trees_for(self.suite, self.hidden));
-        if trees != Trees::Separate && stores_codewords {
-            return Err(RegistrationError::JointCodewords.into());
-        }
-        Ok(trees)
     }
 }

@@ -4,15 +4,16 @@
 //! model), but never a weight matrix. It needs no state: the coordinator stores every result under
 //! the digest of its task, so the same command can resume from any machine.
 
-mod driver;
+pub(crate) mod driver;
 mod groups;
-mod joint_tree;
 mod pipeline;
 mod request;
 mod result_cache;
 mod schedule;
 mod session;
 mod source;
+
+pub(crate) use pipeline::invalid_output;
 
 use super::{
     Basis, Format, Precision, Recipe, RegisterOptions, Security, Suite, TestText, Trees, Weights,

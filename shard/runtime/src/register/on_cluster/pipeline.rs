@@ -2,24 +2,24 @@
 //! the tasks' small outputs.
 //!
 //! After the checkpoint's files are hashed, each segment goes through up to three steps: *scan*
-//! runs calibration text through the float model, *quantise* produces and commits the integer
-//! weights, and *measure* compares the two models. A *stream* is the residual stream that one
-//! segment's step passes to the next. With shared trees, the weights are committed after all that.
+//! runs calibration text through the float model, *quantise* produces the integer weights, and
+//! *measure* compares the two models. A *stream* is the residual stream that one segment's step
+//! passes to the next. The weights are then committed group by group.
 
 use super::Options;
 use super::REGISTER_LOCALLY_HINT;
 use super::driver::{Driver, Input, Job};
 use super::groups;
-use super::joint_tree::{self, part_bytes};
 use super::schedule::NodeRequirements;
+use crate::earlier_formats::trees::EarlierTrees;
 use crate::error::{ClusterError, Error, RegistrationError};
 use crate::host::Host;
 use crate::models::manifest::{FIDELITY_FILE, MANIFEST_FILE};
 use crate::models::model_folder::ModelFolder;
-use crate::register::tasks::{Checkpoint, RANGES, Step, TaskSpec};
+use crate::register::tasks::{Checkpoint, Step, TaskSpec};
 use crate::register::{
-    Basis, FeaturePolicy, GroupDigests, Layout, LayoutRequest, Plans, Precision, RegisterOptions,
-    SAMPLE_NOT_CONCLUSIVE, Security, Trees,
+    Basis, Commitments, FeaturePolicy, GroupDigests, Layout, LayoutRequest, Plans, Precision,
+    RegisterOptions, SAMPLE_NOT_CONCLUSIVE, Security,
 };
 use obelysk_model::fetch::remote::{FileDigests, PinnedCheckpoint};
 use obelysk_model::import::{ImportError, ModelConfig, TensorStore};
@@ -29,11 +29,12 @@ use obelysk_model::steps::{AssembleOutput, Plan, StepError, Steps};
 use obelysk_model::store::segment_file;
 use obelysk_model::validate::default_outline;
 use obelysk_net::identity::Id;
-use obelysk_net::models::{ModelFile, ModelManifest, REGISTERED_FILE, WEIGHT_TREE_FILE};
+use obelysk_net::models::{ModelFile, ModelManifest, REGISTERED_FILE};
 use obelysk_net::service::tasks::Blob;
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_shard::registration::{Codewords, Committer, committed_bytes_of};
+use obelysk_shard::registration::{Codewords, Committer, code_shape};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -43,20 +44,16 @@ use std::sync::Arc;
 const MAX_SMALL_OUTPUT_BYTES: u64 = 64 << 20;
 /// Size in bytes of one value of a residual stream.
 const VALUE_BYTES: u64 = 4;
-/// A joint tree and a copy of its leaves are as large as this many segments' parts.
-const TREE_PARTS: u64 = 3;
 /// While a group's tree is built, its hash states, pending parts and encoded rows are as large as
 /// this many segments' parts.
 const GROUP_MEMORY_PARTS: u64 = 6;
 
 /// The indices of the outputs in the result of a [`Step`]. A scan returns the stream and a summary;
-/// quantising returns a description, weights and, with separate trees, a root; measuring returns
-/// the streams and statistics.
+/// quantising returns a description and weights; measuring returns the streams and statistics.
 const STREAM_OUTPUT: usize = 0;
 const SUMMARY_OUTPUT: usize = 1;
 const DESCRIPTION_OUTPUT: usize = 0;
 const WEIGHTS_OUTPUT: usize = 1;
-const ROOT_OUTPUT: usize = 2;
 const STATISTICS_OUTPUT: usize = 1;
 
 /// The registration pipeline for one checkpoint.
@@ -69,6 +66,8 @@ pub struct Pipeline<'a> {
     sample: Option<Plan>,
     suite: u8,
     layout: LayoutRequest,
+    /// The requested trees, unless they are layer groups.
+    earlier: Option<EarlierTrees>,
     /// The layout of the model's outline, for estimates.
     expected: Layout,
 }
@@ -154,6 +153,7 @@ impl<'a> Pipeline<'a> {
             steps,
             sample: plans.sample,
             suite,
+            earlier: layout.trees().earlier(),
             layout,
             expected,
         })
@@ -186,11 +186,12 @@ impl<'a> Pipeline<'a> {
 
     /// Estimates the number of bytes in the coordinator's store when the registration ends.
     pub fn store_bytes(&self) -> u64 {
-        let is_joint = self.layout.trees() == Trees::Joint;
-        let part_bytes = u64::from(is_joint) * part_bytes(&self.expected.descriptor);
-        let segment_bytes =
-            |segment| self.plan().segment_bytes(segment) + self.stream_bytes() + part_bytes;
-        (0..self.plan().segments()).map(segment_bytes).sum::<u64>() + TREE_PARTS * part_bytes
+        let plan = self.plan();
+        let segment_bytes = |segment| plan.segment_bytes(segment) + self.stream_bytes();
+        let tree_bytes = self.earlier.map_or(0, |trees| {
+            trees.store_bytes(plan, part_bytes(&self.expected.descriptor))
+        });
+        (0..plan.segments()).map(segment_bytes).sum::<u64>() + tree_bytes
     }
 
     /// Returns the memory and disk space that a node needs for the largest task.
@@ -205,16 +206,9 @@ impl<'a> Pipeline<'a> {
                 .map(|range| range.bytes.end - range.bytes.start)
                 .sum();
             let weights = plan.segment_bytes(segment);
-            // `weights` is in bytes, and each 16-bit weight takes two.
-            let committed = match self.layout.trees() {
-                Trees::Groups => 0,
-                Trees::Joint => {
-                    part_bytes * TREE_PARTS.max(plan.segments().div_ceil(RANGES) as u64 + 1)
-                }
-                _ => {
-                    committed_bytes_of(plan.layout(), Codewords::Recomputed, (weights / 2) as usize)
-                }
-            };
+            let committed = self
+                .earlier
+                .map_or(0, |trees| trees.task_bytes(plan, part_bytes, weights));
             // The tensor cache takes up to half of a node's disk, and the task's files need the
             // other half.
             2 * tensors.max(weights + committed + 2 * self.stream_bytes())
@@ -226,8 +220,8 @@ impl<'a> Pipeline<'a> {
         // A group's task has the files of all its segments, and two copies of one in memory.
         for group in self
             .expected
-            .groups
-            .iter()
+            .groups()
+            .into_iter()
             .flat_map(|groups| groups.ranges())
         {
             let files = || group.clone().map(|segment| plan.segment_bytes(segment));
@@ -289,7 +283,7 @@ impl<'a> Pipeline<'a> {
         self.commit(driver, &checkpoint, assembled, &quantised)
     }
 
-    /// Has the nodes build the shared trees, if any, and lists all files of the model.
+    /// Has the nodes commit the weights, and lists all files of the model.
     fn commit(
         &self,
         driver: &mut Driver<'_>,
@@ -307,23 +301,17 @@ impl<'a> Pipeline<'a> {
         };
         let layers = assembled.descriptor.layer_count();
         let layout = self.layout.resolve(assembled.descriptor, layers)?;
-        let mut registered = layout.blank_registration()?;
-        let mut tree_file = None;
-        if let Some(groups) = &layout.groups {
-            let digests = groups::commit(driver, self.suite, &layout.descriptor, groups, &weights)?;
-            registered = GroupDigests::insert(&digests, groups, registered)?;
-        } else if layout.trees == Trees::Joint {
-            let tree = joint_tree::build(driver, self.suite, &layout.descriptor, &weights)?;
-            registered = registered
-                .with_joint_root(tree.root)
-                .with_segment_digests(tree.segment_digests.into_iter().map(Some).collect());
-            tree_file = Some(stored_file(WEIGHT_TREE_FILE.to_owned(), tree.file));
-        } else {
-            registered.roots = quantised
-                .iter()
-                .map(|outputs| download_digest(driver, outputs[ROOT_OUTPUT]).map(Some))
-                .collect::<Result<_, _>>()?;
-        }
+        let descriptor = &layout.descriptor;
+        let blank = layout.blank_registration()?;
+        let (registered, tree_file) = match &layout.commitments {
+            Commitments::Groups(groups) => {
+                let digests = groups::commit(driver, self.suite, descriptor, groups, &weights)?;
+                (GroupDigests::insert(&digests, groups, blank)?, None)
+            }
+            Commitments::Earlier(trees) => {
+                trees.commit_on_nodes(driver, self.suite, blank, &weights, quantised)?
+            }
+        };
         let mut model = self.assemble(checkpoint, &assembled.report, registered)?;
         model.manifest.files.extend(tree_file);
         let segment_files = (0..).map(segment_file).zip(weights);
@@ -394,10 +382,9 @@ impl<'a> Pipeline<'a> {
     ) -> Result<Vec<Vec<Blob>>, Error> {
         let empty = driver.add_input(Vec::new());
         let mut streams = empty;
-        let quantise = match self.layout.trees() {
-            Trees::Separate => Step::Quantise { suite: self.suite },
-            _ => Step::QuantiseOnly,
-        };
+        let quantise = self
+            .earlier
+            .map_or(Step::QuantiseOnly, |trees| trees.quantise_step(self.suite));
         let mut jobs = Vec::new();
         for (segment, settings) in settings.into_iter().enumerate() {
             // Layers and the head are quantised with the output of the previous segment's scan.
@@ -572,9 +559,9 @@ fn download(
         .collect()
 }
 
-/// Downloads an output that is one digest.
-pub(super) fn download_digest(driver: &mut Driver<'_>, output: Blob) -> Result<Digest, Error> {
-    Digest::try_from(driver.download(output)?).map_err(|_| invalid_output("a root"))
+/// Returns the size of one segment's parts of a tree's leaves, which is also the size of all leaves.
+fn part_bytes(descriptor: &Descriptor) -> u64 {
+    (size_of::<Digest>() as u64) << code_shape(descriptor).log_n()
 }
 
 /// The names of the files in a folder, sorted.
@@ -589,7 +576,7 @@ fn file_names(folder: &Path) -> Result<Vec<String>, Error> {
     Ok(names)
 }
 
-pub(super) fn invalid_output(what: &str) -> Error {
+pub(crate) fn invalid_output(what: &str) -> Error {
     let error = format!(
         "the nodes returned {what} that cannot be read; install this release on all of them"
     );

@@ -1,9 +1,10 @@
 //! Turns an inference into a proof: plans the job, then runs it in this process or on nodes.
 
 use crate::error::RequestError;
-use crate::{Error, Inference, Mode, Model, Proof, ProveOptions, Prover, PublicInput};
+use crate::{Error, Inference, Model, Proof, ProveOptions, Prover, PublicInput};
 use obelysk_model::infer::products::ProductCache;
 use obelysk_runtime::cluster::remote;
+use obelysk_runtime::earlier_formats::modes::JobMode;
 use obelysk_runtime::proving::device::min_gpus_per_segment;
 use obelysk_runtime::proving::prove::{self, DevicePlan, PendingJob};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ pub struct Job<'a> {
     model: &'a Model,
     pending: PendingJob,
     products: Option<Arc<ProductCache>>,
-    mode: Mode,
+    pub(super) mode: JobMode,
     priority: u8,
     gpus_per_segment: usize,
 }
@@ -55,13 +56,13 @@ impl Prover {
         model: &Model,
         options: &ProveOptions,
         is_sampled: bool,
-    ) -> Result<Mode, Error> {
+    ) -> Result<crate::Mode, Error> {
         let mode = self.check_options(model, options, is_sampled)?;
         // An encoder runs only inside its proof. For a decoder, generating gives the remedy.
         if self.cluster.is_none() && !model.is_decoder() {
             remote::require_weights(self.reporter.host(), &model.folder, usize::MAX)?;
         }
-        Ok(mode)
+        Ok(mode.into())
     }
 
     fn check_options(
@@ -69,13 +70,13 @@ impl Prover {
         model: &Model,
         options: &ProveOptions,
         is_sampled: bool,
-    ) -> Result<Mode, Error> {
+    ) -> Result<JobMode, Error> {
         let registered = &model.folder.registered;
-        let mode = options.mode.unwrap_or(registered.default_mode());
+        let mode = JobMode::choose(options.mode, registered);
         prove::check_hiding(&model.folder, options.hide, is_sampled)?;
         self.local_nodes()?;
         if self.proves_on_nodes() {
-            prove::check_nodes_can_prove(registered, mode)?;
+            prove::check_nodes_can_prove(registered, mode.into())?;
         }
         Ok(mode)
     }
@@ -98,7 +99,7 @@ impl Prover {
         let mode = self.check_options(model, options, is_sampled)?;
         let tokens = inference.measured.tokens.clone();
         let lists = &inference.measured.lists;
-        let pending = PendingJob::with_lists(&model.folder, tokens, lists, mode, options.hide)?;
+        let pending = PendingJob::new(&model.folder, tokens, lists, mode, options.hide)?;
         self.link_gpus()?;
         let gpus_per_segment =
             min_gpus_per_segment(&model.folder, pending.spec(), &self.gpus, self.split)?;
@@ -115,12 +116,6 @@ impl Prover {
 }
 
 impl Job<'_> {
-    /// Returns the proof mode.
-    #[must_use]
-    pub fn mode(&self) -> Mode {
-        self.mode
-    }
-
     /// Returns what the proof will state, from which its size and fees follow.
     #[must_use]
     pub fn input(&self) -> PublicInput {

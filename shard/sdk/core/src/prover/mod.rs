@@ -2,6 +2,7 @@
 //! `prover` adds is below this module. A request passes through `generate.rs`, then `job.rs`.
 
 mod cluster;
+mod earlier_formats;
 mod generate;
 mod home;
 mod inference;

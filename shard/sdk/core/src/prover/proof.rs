@@ -1,10 +1,9 @@
 //! Defines a proof and the options for making one.
 
-use crate::{
-    Classification, DeviceChoice, Error, HiddenParts, Mode, Model, PhaseTime, TextOpening,
-};
+use crate::{Classification, DeviceChoice, Error, HiddenParts, Model, PhaseTime, TextOpening};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
+use obelysk_runtime::earlier_formats::modes::JobMode;
 use obelysk_runtime::models::home::write_atomic;
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::prove::ProofWithCost;
@@ -19,7 +18,7 @@ const MAX_PRIORITY: u8 = 9;
 #[derive(Clone, Debug)]
 pub struct ProveOptions {
     /// The proof mode, or `None` for the default of the registration.
-    pub(crate) mode: Option<Mode>,
+    pub(crate) mode: Option<JobMode>,
     /// The parts of the text that the proof hides, if any.
     pub(crate) hide: Option<HiddenParts>,
     pub(crate) device: DeviceChoice,
@@ -38,15 +37,6 @@ impl Default for ProveOptions {
 }
 
 impl ProveOptions {
-    /// Sets the proof mode. With joint trees, the default is [`Mode::Aggregated`] (mode 2), and all
-    /// modes give proofs of the same size. With separate trees, the default is [`Mode::Forked`]
-    /// (mode 1), and mode 2 gives a smaller proof.
-    #[must_use]
-    pub fn mode(mut self, mode: Mode) -> Self {
-        self.mode = Some(mode);
-        self
-    }
-
     /// Hides the prompt, the completion or both; [`Proof::opening`] reveals them. Requires hidden
     /// weights.
     #[must_use]
@@ -78,7 +68,7 @@ pub struct Proof {
     /// The proof's bytes and the cost of making it.
     proved: ProofWithCost,
     opening: Option<TextOpening>,
-    mode: Mode,
+    pub(super) mode: JobMode,
     token_ids: Vec<u32>,
     classification: Option<Classification>,
 }
@@ -92,7 +82,7 @@ impl std::fmt::Debug for Proof {
 }
 
 impl Proof {
-    pub(crate) fn new(model: &Model, proved: ProofWithCost, spec: &JobSpec, mode: Mode) -> Self {
+    pub(crate) fn new(model: &Model, proved: ProofWithCost, spec: &JobSpec, mode: JobMode) -> Self {
         // The proof has been verified, wherever it was made.
         let header = Header::read(&mut Reader::new(&proved.proof)).ok();
         Self {
@@ -144,12 +134,6 @@ impl Proof {
     #[must_use]
     pub fn phases(&self) -> &[PhaseTime] {
         &self.proved.phases
-    }
-
-    /// Returns the proof mode.
-    #[must_use]
-    pub fn mode(&self) -> Mode {
-        self.mode
     }
 
     /// Returns the token ids that the proof states. A hidden token is

@@ -1,0 +1,103 @@
+//! Recognises the trees of earlier formats, and lays them out.
+
+use crate::Error;
+use crate::register::Trees;
+use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::segment_count;
+use obelysk_protocol::verifier::proof::Header;
+use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_protocol::verifier::size::choose_row_log;
+use obelysk_shard::registration::{self, Codewords, RegisterError};
+
+/// The trees of a registration without layer groups.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum EarlierTrees {
+    /// One tree for all segments.
+    Joint,
+    /// One tree for each segment.
+    Separate,
+}
+
+impl Trees {
+    /// Returns the trees of a registration.
+    #[doc(hidden)]
+    pub fn of(registered: &Registered) -> Self {
+        if registered.is_grouped() {
+            Self::Groups
+        } else if registered.is_joint() {
+            Self::Joint
+        } else {
+            Self::Separate
+        }
+    }
+
+    /// Returns the trees of the registration for which a proof was made.
+    pub(crate) fn of_proof(header: &Header) -> Self {
+        if header.is_grouped() {
+            Self::Groups
+        } else if header.is_joint() {
+            Self::Joint
+        } else {
+            Self::Separate
+        }
+    }
+
+    /// Returns `None` for layer groups.
+    pub(crate) const fn earlier(self) -> Option<EarlierTrees> {
+        match self {
+            Self::Groups => None,
+            Self::Joint => Some(EarlierTrees::Joint),
+            Self::Separate => Some(EarlierTrees::Separate),
+        }
+    }
+}
+
+/// Returns the value of `--trees` that gives a registration's trees.
+#[must_use]
+pub fn trees_name(registered: &Registered) -> &'static str {
+    Trees::of(registered).name()
+}
+
+impl EarlierTrees {
+    /// Returns the row length that is kept when a registration with this one is repeated. Separate
+    /// trees always have the quantiser's.
+    pub(crate) fn kept_row_log(self, row_log: Option<u8>) -> Option<u8> {
+        match self {
+            Self::Joint => row_log,
+            Self::Separate => None,
+        }
+    }
+
+    /// Chooses the row length of a joint tree, unless one is `requested`.
+    pub(crate) fn choose_row_log(
+        self,
+        descriptor: &Descriptor,
+        layers: usize,
+        requested: Option<u8>,
+    ) -> Result<Option<u8>, Error> {
+        Ok(match (self, requested) {
+            (Self::Joint, None) => {
+                Some(choose_row_log(descriptor, layers).map_err(RegisterError::from)?)
+            }
+            _ => None,
+        })
+    }
+
+    /// Records these trees in a registration's security parameters.
+    pub(crate) fn mark(self, security: SecurityParams) -> SecurityParams {
+        match self {
+            Self::Joint => security.joint(),
+            Self::Separate => security,
+        }
+    }
+
+    /// Returns the size of the files of committed weights.
+    pub(crate) fn committed_bytes(self, descriptor: &Descriptor, codewords: Codewords) -> u64 {
+        match self {
+            Self::Joint => registration::weight_tree_bytes(descriptor),
+            Self::Separate => (0..segment_count(descriptor))
+                .map(|segment| registration::committed_bytes(descriptor, codewords, segment))
+                .sum(),
+        }
+    }
+}
