@@ -57,13 +57,15 @@ impl JobCost {
     /// # Errors
     /// The reason why that proof could not be submitted, and what to change.
     pub fn new(model: &Registered, input: &PublicInput, mode: Mode) -> Result<Self, ChainError> {
-        Self::of_shape(model, &Shape::of(input), mode, Limits::PATCHED, programs)
+        let is_lower_bound = model.opens_each(mode);
+        let shape = Shape::of(input);
+        Self::of_shape(model, &shape, is_lower_bound, Limits::PATCHED, programs)
     }
 
     fn of_shape(
         model: &Registered,
         shape: &Shape,
-        mode: Mode,
+        is_lower_bound: bool,
         limits: Limits,
         programs: fn(&Registered, &Shape) -> Result<Vec<Program>, ProgramError>,
     ) -> Result<Self, ChainError> {
@@ -78,7 +80,7 @@ impl JobCost {
             tokens: shape.ids(),
             transactions: forecast.transactions(),
             l2_gas: forecast.l2_gas(),
-            is_lower_bound: model.opens_each(mode),
+            is_lower_bound,
         };
         match cost.exceeded_limit(&forecast) {
             Some(limit) => Err(input_error(format!("with {} tokens, {limit}", cost.tokens))),
@@ -157,6 +159,8 @@ impl ModelCost {
     /// The reason why not even the shortest text can be submitted.
     pub fn new(model: &Registered) -> Result<Self, ChainError> {
         let is_decoder = model.descriptor.generates();
+        // In mode 2, no segment has its own opening.
+        let is_lower_bound = false;
         let cost = |tokens: u32| {
             let answer = (tokens / 2).min(MAX_ANSWER_TOKENS);
             let shape = if is_decoder {
@@ -168,7 +172,7 @@ impl ModelCost {
             JobCost::of_shape(
                 model,
                 &shape,
-                Mode::Aggregated,
+                is_lower_bound,
                 Limits::FULL,
                 approximate_programs,
             )

@@ -6,6 +6,8 @@
 //! the values derived from the proof: model key, claim, session and sender. An event about another
 //! model proves nothing, whatever its name.
 
+mod earlier_formats;
+
 use crate::ChainError;
 use crate::abi::{Abi, DecodedEvent};
 use crate::chain::Chain;
@@ -14,6 +16,7 @@ use crate::release::{EARLIER_ADDRESSES, VERIFIER_ADDRESS};
 use crate::session::Step;
 use crate::terminal::note;
 use crate::transaction::Call;
+use earlier_formats::EarlierEncoding;
 use obelysk_protocol::chain::calls::{
     self, ContractCall, Limits, MAX_CARRIED, MAX_TRANSACTION, SessionCalls,
     session_calls_with_division, shape_of,
@@ -89,11 +92,8 @@ pub struct ChainModel {
     descriptor: Vec<Felt>,
     key: Felt,
     claim: Felt,
-    /// Whether the model needs the contract's encoding 2, which supports 16-bit weights and
-    /// programs larger than one call.
-    needs_second_encoding: bool,
-    /// Whether the model has joint trees, which need the entry points of encoding 3.
-    has_joint_trees: bool,
+    /// The encoding in case the descriptor does not have the fourth.
+    earlier: EarlierEncoding,
 }
 
 impl ChainModel {
@@ -130,14 +130,12 @@ impl ChainModel {
         let shape = shape_of(&header);
         let programs = programs(model, &shape).map_err(not_ready_error)?;
         let descriptor = calls::descriptor(model, &shape, &programs).map_err(not_ready_error)?;
-        let needs_second_encoding = calls::takes_second_encoding(model, &programs);
         Ok((
             Self {
                 key: calls::key(&descriptor),
                 claim: calls::claim(&header),
                 descriptor,
-                needs_second_encoding,
-                has_joint_trees: model.is_joint(),
+                earlier: EarlierEncoding::of(model, &programs),
             },
             programs,
         ))
@@ -171,34 +169,7 @@ impl ChainModel {
                 result => result,
             };
         }
-        if self.has_joint_trees {
-            let arguments = [SESSION_HANDLE_TYPE, NESTED_SPAN_TYPE, FELT_SPAN_TYPE];
-            return abi.require("joint_opening", &arguments).map_err(|error| match error {
-                ChainError::NoEntryPoint { .. } => ChainError::Input(format!(
-                    "the verifier at {contract:#x} is of an earlier class, which does not support \
-                     joint trees, so nothing was sent: `obelysk chain publish` deploys the current \
-                     verifier at {VERIFIER_ADDRESS}; or register the model with `--trees separate` \
-                     and prove again"
-                )),
-                other => other,
-            });
-        }
-        match self
-            .needs_second_encoding
-            .then(|| abi.require("evaluate", &[FELT_SPAN_TYPE, U32_TYPE, FELT_SPAN_TYPE]))
-        {
-            Some(Err(ChainError::NoEntryPoint { .. })) => Err(ChainError::Input(format!(
-                "the verifier at {contract:#x} is of an earlier class, which supports neither \
-                 16-bit weights nor programs larger than one call, so nothing was sent: `obelysk \
-                 chain publish` deploys the current verifier at {VERIFIER_ADDRESS}"
-            ))),
-            result => result.unwrap_or(Ok(())),
-        }
-    }
-
-    /// Returns whether the model has joint trees.
-    pub(crate) fn has_joint_trees(&self) -> bool {
-        self.has_joint_trees
+        self.earlier.check_supported_by(abi, contract)
     }
 
     /// Returns the on-chain identifier of the model for inputs of this shape.
@@ -291,11 +262,13 @@ impl Submission {
                 .collect::<Result<_, _>>()?;
             Ok((calls, steps))
         };
-        let (calls, fullest) = split(if model.is_joint() {
-            Limits::FULL
+        // Only sessions with shared trees may use all of a transaction's gas, or patch programs.
+        let (full_limits, patched_limits) = if model.is_joint() {
+            (Limits::FULL, Some(Limits::PATCHED))
         } else {
-            Limits::any_account(MAX_TRANSACTION)
-        })?;
+            (Limits::any_account(MAX_TRANSACTION), None)
+        };
+        let (calls, fullest) = split(full_limits)?;
         // Check the gas limit here: a node simulates only the start of a long session, so it would
         // report this only after many fees were paid.
         if let Some((call, gas)) = calls
@@ -316,10 +289,9 @@ impl Submission {
         // `MAX_CARRIED` is the transaction size that leaves room for a paymaster's overhead.
         let steps = split(Limits::any_account(MAX_CARRIED))
             .map_or_else(|_| fullest.clone(), |(_, steps)| steps);
-        let patched = if model.is_joint() {
-            split(Limits::PATCHED)?.1
-        } else {
-            fullest.clone()
+        let patched = match patched_limits {
+            Some(limits) => split(limits)?.1,
+            None => fullest.clone(),
         };
         Ok(Self {
             session: calls.name(opener, salt),
