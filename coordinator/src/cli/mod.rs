@@ -7,6 +7,7 @@
 mod args;
 mod cluster;
 mod common;
+mod earlier_formats;
 mod help;
 mod model;
 mod proving;

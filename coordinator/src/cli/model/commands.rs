@@ -9,6 +9,7 @@ use crate::cli::cluster::admin_client;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::earlier_formats;
 use crate::cli::proving::verify::MAX_PROOF_BYTES;
 use obelysk_model::preset;
 use obelysk_node::ModelFolder;
@@ -16,15 +17,17 @@ use obelysk_node::hidden::ProofCounter;
 use obelysk_node::models::RegisteredFolder as _;
 use obelysk_protocol::circuit::{encode, segment_count};
 use obelysk_protocol::verifier::aggregate::Statement;
-use obelysk_protocol::verifier::mode::{MODE_FORKED, Mode};
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{soundness, stretching};
+use obelysk_runtime::earlier_formats::trees::trees_name;
 use obelysk_runtime::models::known;
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::pocket::POCKET;
 use obelysk_runtime::register::check::span_circuits;
-use obelysk_sdk::{Download, Limits, Model, RegisterOptions, Trees};
+use obelysk_sdk::{Download, Limits, Model, RegisterOptions};
 use obelysk_shard::registration::blank_input;
 use serde_json::{Value, json};
+use std::ops::Range;
 use std::path::Path;
 
 /// Runs a model command.
@@ -161,12 +164,7 @@ pub fn print_limits(out: &Out, limits: &Limits) {
         return;
     }
     out.field("longest text", format_args!("{} tokens", limits.max_tokens));
-    if limits.trees == Trees::Joint {
-        out.field(
-            "in a cluster",
-            "the coordinator does much of each proof's work",
-        );
-    }
+    earlier_formats::model::print_cluster_limit(out, limits);
 }
 
 /// Prints the result of a successful registration.
@@ -357,6 +355,28 @@ fn list_registered(out: &Out, home: &Home) -> Result<Value, Failure> {
 /// Token count for which `model show` computes security bits, unless the context is shorter.
 const DEFAULT_SHOWN_TOKENS: usize = 128;
 
+/// What `model show` reports of the openings of a model's proofs.
+pub struct Openings {
+    /// The security of a proof in the model's default mode.
+    pub bits: f64,
+    /// The security of a proof with aggregated openings, and the heading under which it is printed.
+    pub aggregated_bits: f64,
+    pub title: &'static str,
+    /// The number of segments in each layer group.
+    pub group_sizes: Option<Vec<usize>>,
+}
+
+impl Openings {
+    fn of_groups(model: &Registered, bits: f64) -> Self {
+        Self {
+            bits,
+            aggregated_bits: bits,
+            title: "With each group's opening",
+            group_sizes: Some(model.groups().ranges().iter().map(Range::len).collect()),
+        }
+    }
+}
+
 /// Prints a model's dimensions, commitment parameters, fidelity, and security bits for a proof of
 /// `tokens` tokens.
 fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Failure> {
@@ -374,32 +394,23 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         out.note(&cause);
     }
     // A budget lists the security bits of each challenge, and the weakest determines the result.
-    // `Forked` is mode 1 and `Aggregated` is mode 2, which is also limited by its aggregated
-    // opening.
-    let statement =
-        Statement::for_registered_suite(registered, blank_input(descriptor, tokens), MODE_FORKED)?;
+    let mode = registered.default_mode();
+    let input = blank_input(descriptor, tokens);
+    let statement = Statement::for_registered_suite(registered, input, mode as u8)?;
     let circuits = span_circuits(registered, &statement)?;
-    let budget = soundness::budget(registered, Mode::Forked, &circuits);
+    let budget = soundness::budget(registered, mode, &circuits);
     let aggregated_budget =
         soundness::aggregated_budget_for(registered, registered.segments(&statement.input));
-    let mode2_segment_budget = soundness::budget(registered, Mode::Aggregated, &circuits);
-    let aggregated_bits =
-        soundness::minimum(&aggregated_budget).min(soundness::minimum(&mode2_segment_budget));
-    // With shared trees, every mode has the aggregated opening.
-    let bits = if registered.is_joint() {
-        aggregated_bits
-    } else {
-        soundness::minimum(&budget)
-    };
-    let trees = Trees::of(registered).name();
-    let group_sizes: Option<Vec<usize>> = registered.is_grouped().then(|| {
-        registered
-            .groups()
-            .ranges()
-            .iter()
-            .map(|group| group.len())
-            .collect()
-    });
+    let span_bits = soundness::minimum(&budget);
+    let opening_bits = soundness::minimum(&aggregated_budget);
+    let Openings {
+        bits,
+        aggregated_bits,
+        title,
+        group_sizes,
+    } = earlier_formats::model::openings(registered, &circuits, span_bits, opening_bits)
+        .unwrap_or_else(|| Openings::of_groups(registered, opening_bits.min(span_bits)));
+    let trees = trees_name(registered);
     let seed_grinding = stretching::seed_grinding(registered, &statement)?;
     let fidelity = fidelity_report(out, model);
     let roots: Vec<Option<String>> = registered
@@ -507,12 +518,7 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     }
     out.heading(&format!("Security at {tokens} tokens: {bits:.1} bits"));
     print_security(out, &budget);
-    let opening = if registered.is_grouped() {
-        "With each group's opening"
-    } else {
-        "In mode 2 (one joint opening of all segments)"
-    };
-    out.heading(&format!("{opening}: {aggregated_bits:.1} bits"));
+    out.heading(&format!("{title}: {aggregated_bits:.1} bits"));
     print_security(out, &aggregated_budget);
     match &fidelity {
         Some(report) => print_fidelity(out, report),

@@ -1,7 +1,6 @@
 //! Implements `obelysk inspect`, which prints a proof file's header and the sizes of its parts
-//! without verifying the proof. Each segment has claims and a commitment opening, except that in
-//! mode 2, and with joint trees, one *aggregated opening* covers all segments. With layer groups,
-//! each group has one, and its spans are listed as segments.
+//! without verifying the proof. Each layer group has the claims of its spans, which are listed as
+//! segments, and one *aggregated opening*.
 
 use super::hidden_text;
 use super::texts::sampling_params;
@@ -10,34 +9,40 @@ use crate::cli::args::InspectArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex};
-use obelysk_node::ModelFolder;
+use crate::cli::earlier_formats;
+use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::lists::{self, SequenceLists};
+use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
-use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::bytes::{BytesError, Reader};
 use obelysk_protocol::verifier::groups::{Group, ProofLayout, span_circuit};
 use obelysk_protocol::verifier::joint::read_compact_segment;
 use obelysk_protocol::verifier::opening::{CombinedProof, read_masked_all};
 use obelysk_protocol::verifier::proof::{
-    Header, opening_shape, read_segment, write_claims, write_segment,
+    Header, SegmentProof, opening_shape, write_claims, write_segment,
 };
+use obelysk_protocol::verifier::registered::Registered;
 use serde::Serialize;
 use serde_json::json;
 
 /// The sizes of one segment's claims and opening in bytes, and the segment's number of columns.
 #[derive(Debug, Serialize)]
-struct SegmentSizes {
+pub struct SegmentSizes {
     name: String,
     claims: usize,
     opening: usize,
     columns: usize,
+    /// The number of rows of each matrix that the segment opens.
+    #[serde(skip)]
+    row_counts: Vec<usize>,
 }
 
 /// The sizes of one layer group. A proof of an earlier format counts as one group.
 #[derive(Debug)]
-struct GroupSizes {
-    spans: Vec<SegmentSizes>,
+pub struct GroupSizes {
+    pub spans: Vec<SegmentSizes>,
     /// The bytes of the aggregated opening, if the proof's mode has one.
-    opening: Option<usize>,
+    pub opening: Option<usize>,
 }
 
 impl GroupSizes {
@@ -48,6 +53,33 @@ impl GroupSizes {
             .map(|span| span.claims + span.opening)
             .sum();
         json!({ "spans": self.spans.len(), "bytes": spans + self.opening.unwrap_or(0), "opening_bytes": self.opening })
+    }
+}
+
+/// What a header tells about the parts of its proof.
+pub struct Parts {
+    /// The number of layer groups, if the proof has any.
+    pub groups: Option<usize>,
+    /// The number of segments, if it is known without the model.
+    pub segments: Option<usize>,
+    /// Returns the root of the values of a group's span, given their indices.
+    pub root: fn(&Header, usize, usize) -> Option<Digest>,
+    /// Names the aggregated opening of the group with this index.
+    pub opening_name: fn(usize) -> String,
+}
+
+impl Parts {
+    fn of(header: &Header) -> Self {
+        earlier_formats::inspect::parts(header).unwrap_or_else(|| {
+            // The commitment to hidden tokens follows the groups' roots.
+            let text_roots = header.input().text_values();
+            Self {
+                groups: Some(header.roots.len().saturating_sub(text_roots)),
+                segments: None,
+                root: |header, group, _| header.roots.get(group).copied(),
+                opening_name: |group| format!("group {group}"),
+            }
+        })
     }
 }
 
@@ -132,15 +164,16 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     }
     let groups = model
         .as_ref()
-        .map(|model| read_groups(model, &header, &mut reader))
+        .map(|model| read_groups(&model.registered, &header, &mut reader))
         .transpose()?;
     let groups = groups.as_deref();
+    let parts = Parts::of(&header);
     let segments: Option<Vec<_>> =
         groups.map(|groups| groups.iter().flat_map(|group| &group.spans).collect());
     let aggregated_opening_bytes: Option<usize> =
         groups.and_then(|groups| groups.iter().map(|group| group.opening).sum());
     let layer_groups: Option<Vec<_>> = groups
-        .filter(|_| header.is_grouped())
+        .filter(|_| parts.groups.is_some())
         .map(|groups| groups.iter().map(GroupSizes::to_json).collect());
     let sequences: Vec<_> = header
         .sequences
@@ -186,22 +219,12 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
             .iter()
             .for_each(|sizes| out.field("token lists", sizes));
     }
-    if header.is_grouped() {
-        // The commitment to hidden tokens follows the groups' roots.
-        out.field(
-            "groups",
-            header
-                .roots
-                .len()
-                .saturating_sub(header.input().text_values()),
-        );
+    if let Some(count) = parts.groups {
+        out.field("groups", count);
     }
     if !out.verbose() {
-        match &segments {
-            Some(segments) => out.field("segments", segments.len()),
-            // One root commits to many segments, so only the model tells their number.
-            None if header.is_joint() || header.is_grouped() => {}
-            None => out.field("segments", header.roots.len()),
+        if let Some(count) = segments.as_ref().map(Vec::len).or(parts.segments) {
+            out.field("segments", count);
         }
         out.line("Use --verbose to see the token ids and the size of each part.");
         return Ok(());
@@ -210,7 +233,7 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     out.field("seed nonce", header.seed_nonce);
     out.field("header", format_args!("{header_bytes} bytes"));
     match groups {
-        Some(groups) => print_groups(out, &header, groups),
+        Some(groups) => print_groups(out, &header, &parts, groups),
         None => {
             roots.iter().for_each(|root| out.field("root", root));
             out.line(
@@ -222,14 +245,10 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn print_groups(out: &Out, header: &Header, groups: &[GroupSizes]) {
+fn print_groups(out: &Out, header: &Header, parts: &Parts, groups: &[GroupSizes]) {
     for (group_index, group) in groups.iter().enumerate() {
         for (index, span) in group.spans.iter().enumerate() {
-            let root = if header.is_grouped() {
-                header.roots.get(group_index).copied()
-            } else {
-                header.value_root(index)
-            };
+            let root = (parts.root)(header, group_index, index);
             let text = format!(
                 "claims {:>8}  opening {:>10}  {} columns  root {}",
                 span.claims,
@@ -240,11 +259,7 @@ fn print_groups(out: &Out, header: &Header, groups: &[GroupSizes]) {
             out.field(&span.name, text);
         }
         if let Some(bytes) = group.opening {
-            let name = if header.is_grouped() {
-                format!("group {group_index}")
-            } else {
-                "all segments".to_owned()
-            };
+            let name = (parts.opening_name)(group_index);
             out.field(&name, format_args!("opening {bytes:>10}"));
         }
     }
@@ -252,16 +267,20 @@ fn print_groups(out: &Out, header: &Header, groups: &[GroupSizes]) {
 
 /// Reads the proof after its header, and returns the sizes of its parts.
 fn read_groups(
-    model: &ModelFolder,
+    model: &Registered,
     header: &Header,
     reader: &mut Reader<'_>,
 ) -> Result<Vec<GroupSizes>, Failure> {
-    let statement =
-        LazyStatement::for_registered_suite(&model.registered, header.input(), header.mode)?;
-    let groups = ProofLayout::new(&model.registered, &statement.input)
+    let statement = LazyStatement::for_registered_suite(model, header.input(), header.mode)?;
+    let read = if model.is_joint() {
+        read_group
+    } else {
+        earlier_formats::inspect::read_separate_trees
+    };
+    let groups = ProofLayout::new(model, &statement.input)
         .groups()
         .iter()
-        .map(|group| read_group(model, &statement, group, reader))
+        .map(|group| read(model, &statement, group, reader))
         .collect::<Result<_, _>>()?;
     match reader.remaining() {
         0 => Ok(groups),
@@ -272,45 +291,60 @@ fn read_groups(
 }
 
 fn read_group(
-    model: &ModelFolder,
+    model: &Registered,
     statement: &LazyStatement,
     group: &Group,
     reader: &mut Reader<'_>,
 ) -> Result<GroupSizes, Failure> {
-    let params = model.registered.opening();
+    let spans = read_spans(model, statement, group, reader, |reader, circuit| {
+        read_compact_segment(reader, circuit, &model.opening())
+    })?;
+    let opening = Some(read_opening(model, &spans, reader)?);
+    Ok(GroupSizes { spans, opening })
+}
+
+/// Reads each span of a group with `read_span`, and returns their sizes.
+pub fn read_spans(
+    model: &Registered,
+    statement: &LazyStatement,
+    group: &Group,
+    reader: &mut Reader<'_>,
+    read_span: impl Fn(&mut Reader<'_>, &Circuit) -> Result<SegmentProof, BytesError>,
+) -> Result<Vec<SegmentSizes>, Failure> {
     let mut sizes = Vec::new();
-    let mut row_counts = Vec::new();
     for span in group.spans() {
-        let circuit = &*span_circuit(&model.registered, statement, span.clone())?;
+        let circuit = &*span_circuit(model, statement, span.clone())?;
         let remaining_before = reader.remaining();
-        let proof = if model.registered.is_joint() {
-            read_compact_segment(reader, circuit, &params)?
-        } else {
-            read_segment(reader, circuit, &params, statement.mode)?
-        };
+        let proof = read_span(reader, circuit)?;
         let mut claims = Vec::new();
         write_claims(&proof.claims, &mut claims);
-        // With joint trees, the file leaves out values that the full encoding has.
+        // The file may leave out values that the full encoding has.
         let mut full_encoding = Vec::new();
         write_segment(&proof, &mut full_encoding);
         let opening = full_encoding.len() - claims.len();
-        row_counts.push(opening_shape(circuit, &params).row_counts());
         sizes.push(SegmentSizes {
             name: circuit.name.clone(),
             claims: remaining_before - reader.remaining() - opening,
             opening,
             columns: circuit.columns.len(),
+            row_counts: opening_shape(circuit, &model.opening()).row_counts(),
         });
     }
-    let remaining_after_segments = reader.remaining();
-    let aggregated_opening = (!model.registered.opens_each(statement.mode))
-        .then(|| match model.registered.epoch {
-            Some(_) => read_masked_all(reader, &params, &row_counts),
-            None => CombinedProof::read(reader, &params, &row_counts.concat()),
-        })
-        .transpose()?;
-    Ok(GroupSizes {
-        spans: sizes,
-        opening: aggregated_opening.map(|_| remaining_after_segments - reader.remaining()),
-    })
+    Ok(sizes)
+}
+
+/// Reads the aggregated opening of these spans, and returns its size.
+pub fn read_opening(
+    model: &Registered,
+    spans: &[SegmentSizes],
+    reader: &mut Reader<'_>,
+) -> Result<usize, Failure> {
+    let params = model.opening();
+    let row_counts: Vec<_> = spans.iter().map(|span| span.row_counts.clone()).collect();
+    let remaining_before = reader.remaining();
+    match model.epoch {
+        Some(_) => read_masked_all(reader, &params, &row_counts)?,
+        None => CombinedProof::read(reader, &params, &row_counts.concat())?,
+    };
+    Ok(remaining_before - reader.remaining())
 }

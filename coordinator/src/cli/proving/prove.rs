@@ -12,8 +12,10 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use obelysk_coordinator_server::STARKNET_CLIENT;
 use obelysk_sdk::error::RequestError;
-use obelysk_sdk::{Inference, Job, Mode, Model, ProveOptions, Prover};
+use obelysk_sdk::{Inference, Job, Model, ProveOptions, Prover};
 use obelysk_starknet::model_cost::{JobCost, unsupported};
+
+pub use crate::cli::earlier_formats::mode;
 
 /// The refusal of `--device` together with a cluster.
 pub const DEVICE_ON_CLUSTER: &str = "--device is for a proof in this process, not on a cluster: \
@@ -182,17 +184,6 @@ fn unsubmittable(reason: impl std::fmt::Display) -> Failure {
     Failure::input(format!(
         "the proof could not be submitted, so nothing was proved: {reason}"
     ))
-}
-
-/// Returns the mode with this number, if the user gave one.
-pub fn mode(number: Option<u8>) -> Result<Option<Mode>, Failure> {
-    let Some(number) = number else {
-        return Ok(None);
-    };
-    let mode = Mode::from_id(number)
-        .ok_or_else(|| Failure::input(format!("there is no mode {number}: give 0, 1 or 2")))?;
-
-    Ok(Some(mode))
 }
 
 /// Returns an encoder's input.

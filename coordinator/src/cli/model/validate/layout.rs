@@ -1,7 +1,8 @@
 //! Estimates the memory and disk space that depend on a registration's trees, groups and rows.
 
 use crate::cli::common::exit::Failure;
-use crate::cli::model::register::{LayoutRequest, Recipe, RegisterOptions, Trees};
+use crate::cli::earlier_formats;
+use crate::cli::model::register::{LayoutRequest, Recipe, RegisterOptions};
 use obelysk_model::import::{ModelConfig, import_model};
 use obelysk_model::preset::Preset;
 use obelysk_model::validate::{self, Costs, ResourceEstimate};
@@ -10,9 +11,9 @@ use obelysk_node::ModelFolder;
 use obelysk_node::prover_engine::largest_item_of;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::earlier_formats::trees::trees_name;
 use obelysk_runtime::register::contract::with_all_layers;
 use obelysk_shard::prover::group_tree::GroupTree;
-use obelysk_shard::registration::weight_tree_bytes;
 use serde::Serialize;
 use std::path::Path;
 
@@ -81,12 +82,12 @@ pub fn apply(
     let groups = model.is_grouped().then(|| model.groups().count());
     let mut node_bytes =
         PROCESS_BYTES.saturating_add(largest_item_of(model, estimate.tokens as usize) as u64);
-    if model.is_joint() {
+    let tree_bytes = match groups {
+        Some(count) => Some(count as u64 * GroupTree::bytes(model.opening().log_n())),
+        None => earlier_formats::model::joint_tree_bytes(model),
+    };
+    if let Some(tree_bytes) = tree_bytes {
         let log_n = model.opening().log_n();
-        let tree_bytes = groups.map_or_else(
-            || weight_tree_bytes(descriptor),
-            |count| count as u64 * GroupTree::bytes(log_n),
-        );
         for cost in [&mut costs.register, &mut costs.prove] {
             cost.disk_bytes = cost
                 .disk_bytes
@@ -119,7 +120,7 @@ pub fn apply(
     // A node keeps a quarter of its memory in reserve.
     costs.prove.memory_bytes = (node_bytes / 3).saturating_mul(4);
     Ok(LayoutSummary {
-        trees: Trees::of(model).name(),
+        trees: trees_name(model),
         groups,
         row_log: descriptor.row_log(),
         blowup_log: descriptor.blowup_log(),

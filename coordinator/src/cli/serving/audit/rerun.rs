@@ -20,10 +20,10 @@ use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::service::generate::Prompt;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::lists::{self, MAX_MASK_VALUES, SequenceLists};
-use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::verifier::{CompletionScore, Rejection, Tolerance, VerifyOptions, verify};
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::cluster::submit::JobClient;
+use obelysk_runtime::earlier_formats::modes::{JobMode, smallest_proof_bytes};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -31,8 +31,6 @@ use std::path::Path;
 const RERUN_BATCH_SIZE: usize = 16;
 /// Maximum number of rows (tokens) in a proof of several answers, as in `obelysk serve`.
 const MAX_PROOF_ROWS: usize = 1024;
-/// Mode 2 opens all segments together, which gives the smallest proofs.
-const AGGREGATED_MODE: u8 = 2;
 
 /// An answer's index in the report, with its log line and body.
 type IndexedAnswer = (usize, Line, Body);
@@ -106,15 +104,8 @@ impl<'a> ModelAnswers<'a> {
         } else {
             self.pending.len()
         };
-        // The aggregated opening about halves a proof. Hidden weights cannot use it, and the
-        // estimate for joint trees already includes it.
-        let registered = &self.model.registered;
-        let divisor = if registered.epoch.is_some() || registered.is_joint() {
-            1
-        } else {
-            2
-        };
-        size.with_files(count as u64, estimate_proof_bytes(self.model) / divisor)
+        let bytes = smallest_proof_bytes(&self.model.registered, estimate_proof_bytes(self.model));
+        size.with_files(count as u64, bytes)
     }
 
     /// Re-runs the model on every input, and records in each entry's `same` field whether the
@@ -341,14 +332,6 @@ impl<'a> ModelAnswers<'a> {
                 .iter()
                 .flat_map(|(_, _, body)| body.ids.clone())
                 .collect();
-            // Only registrations with hidden weights have an epoch. Without layer groups, nodes
-            // cannot prove their aggregated opening, so they are proved in mode 1.
-            let registered = &self.model.registered;
-            let mode = if registered.epoch.is_some() && !registered.is_grouped() {
-                MODE_FORKED
-            } else {
-                AGGREGATED_MODE
-            };
             let lists_of = |(entry_index, ..): &IndexedAnswer| {
                 let measured = self.measured.get(entry_index);
                 measured.map_or_else(SequenceLists::default, |measured| measured.lists.clone())
@@ -356,7 +339,7 @@ impl<'a> ModelAnswers<'a> {
             let lists: Vec<SequenceLists> = group.iter().map(lists_of).collect();
             let mut spec = JobSpec {
                 model: self.model.id,
-                mode,
+                mode: JobMode::smallest_on_nodes(&self.model.registered).id(),
                 ids,
                 sequences,
                 permit: None,

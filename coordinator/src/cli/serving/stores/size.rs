@@ -2,10 +2,7 @@
 //! it is found before the time for proving is spent.
 
 use obelysk_node::ModelFolder;
-use obelysk_protocol::verifier::aggregate::LazyStatement;
-use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::size::expected_bytes;
-use obelysk_shard::registration::blank_input;
+use obelysk_runtime::register::limits::proof_bytes;
 
 /// Approximate size of one segment's part of a proof in mode 1. It gives 3.7 MB for GPT-2 and 8.4
 /// MB for SmolLM2-135M, whose short proofs have 3.9 and 8.2 MB.
@@ -38,16 +35,8 @@ impl ReportSize {
 pub fn estimate_proof_bytes(model: &ModelFolder) -> u64 {
     let registered = &model.registered;
     let segments = registered.descriptor.layer_count() as u64 + SEGMENTS_BESIDE_LAYERS;
-    joint_proof_bytes(registered).unwrap_or(segments * SEGMENT_BYTES)
-}
-
-/// Returns the expected size of the shortest proof, if the model has joint trees.
-fn joint_proof_bytes(registered: &Registered) -> Option<u64> {
-    if !registered.is_joint() {
-        return None;
-    }
-    let input = blank_input(&registered.descriptor, 1);
-    let mode = registered.default_mode() as u8;
-    let statement = LazyStatement::for_registered_suite(registered, input, mode).ok()?;
-    expected_bytes(registered, &statement).ok()
+    let shortest = registered.is_joint().then(|| proof_bytes(registered, 1));
+    shortest
+        .and_then(Result::ok)
+        .unwrap_or(segments * SEGMENT_BYTES)
 }

@@ -13,11 +13,11 @@ use crate::cli::args::Weights;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
-use crate::cli::model::register::Trees;
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::{StoredModel, WeightSource as _, store};
 use obelysk_node::usage;
 use obelysk_protocol::verifier::groups::ProofLayout;
+use obelysk_runtime::earlier_formats::trees::trees_name;
 use obelysk_runtime::proving::caches;
 use obelysk_shard::ceilings;
 use obelysk_shard::peak::Operations;
@@ -180,7 +180,7 @@ fn measure_model(
     Ok(ModelResult {
         layers: shape.layers,
         weights,
-        trees: Trees::of(&model.registered).name(),
+        trees: trees_name(&model.registered),
         groups: model.registered.groups().count(),
         register_seconds,
         rows,

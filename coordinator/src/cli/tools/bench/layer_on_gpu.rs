@@ -1,20 +1,17 @@
 //! Measures the proof of one layer on a GPU, by the same phases as the cost model estimates.
 
-use super::gpu::TILE_BUDGET_DIVISOR;
 use super::spans::{Spans, record};
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
-use obelysk_cuda::estimate::{GroupEvent, SampleGroup, prove_around_layer, prove_group_alone};
+use obelysk_cuda::estimate::{GroupEvent, SampleGroup, prove_group_alone};
 use obelysk_cuda::metered::Metered;
 use obelysk_cuda::{CudaBackend, Device, DeviceError, attempt};
 use obelysk_model::WeightSource as _;
-use obelysk_model::infer::generate_batch;
-use obelysk_model::random_model::RandomModel;
 use obelysk_node::NodeSuite;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_shard::group::weight_cache_bytes;
 use obelysk_shard::job::{LoadedModel, forward_state};
-use obelysk_shard::registration::{Codewords, register_groups, register_with_codewords};
+use obelysk_shard::registration::register_groups;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -74,47 +71,20 @@ impl Measurement {
 
 /// A model of one layer, or of one group of layers, that has been registered on a device.
 pub struct LayerOnGpu<D: Device> {
-    backend: CudaBackend<Metered<D>>,
-    model: LoadedModel<NodeSuite, CudaBackend<Metered<D>>>,
-    _folder: TempDir,
+    pub(super) backend: CudaBackend<Metered<D>>,
+    pub(super) model: LoadedModel<NodeSuite, CudaBackend<Metered<D>>>,
+    /// Returns the token that follows a prompt.
+    pub(super) answer: fn(&Self, &[u32]) -> Result<Vec<u32>, Failure>,
+    pub(super) prove_layers: ProveLayers<D>,
+    pub(super) _folder: TempDir,
 }
 
-impl<D: Device> LayerOnGpu<D> {
-    pub fn register(
-        device: D,
-        source: &RandomModel,
-        codewords: Codewords,
-        folder: TempDir,
-    ) -> Result<Self, Failure> {
-        let tile_bytes = device.facts().budget / TILE_BUDGET_DIVISOR;
-        let backend = CudaBackend::new(Metered::new(device));
-        let security = SecurityParams::standard(source.descriptor().blowup_log());
-        // A random model has no tokenizer or other files, so its manifest digest is zero.
-        let register = || {
-            register_with_codewords::<NodeSuite, _>(
-                &backend,
-                source,
-                security,
-                [0; 32],
-                folder.path(),
-                codewords,
-                &|_| (),
-            )
-        };
-        let registered = attempt(register)?.code(Code::Input)?;
-        let model = LoadedModel::with_tile_limit(
-            registered,
-            source.clone(),
-            folder.path().to_owned(),
-            tile_bytes,
-        );
-        Ok(Self {
-            backend,
-            model,
-            _folder: folder,
-        })
-    }
+/// Proves an input, and calls back with `true` when work on the layers starts, and `false` when it
+/// stops.
+type ProveLayers<D> =
+    fn(&LayerOnGpu<D>, &PublicInput, &(dyn Fn(bool) + Sync)) -> Result<(), Failure>;
 
+impl<D: Device> LayerOnGpu<D> {
     pub fn register_group(
         device: D,
         sample: &SampleGroup,
@@ -142,8 +112,24 @@ impl<D: Device> LayerOnGpu<D> {
         Ok(Self {
             backend,
             model,
+            // The head is not proved, so any token will do.
+            answer: |_, _| Ok(vec![0]),
+            prove_layers: Self::prove_group,
             _folder: folder,
         })
+    }
+
+    fn prove_group(
+        &self,
+        input: &PublicInput,
+        notify: &(dyn Fn(bool) + Sync),
+    ) -> Result<(), Failure> {
+        let Self { backend, model, .. } = self;
+        let state = forward_state(&*model.model, input, 0, &[])?.unwrap_or_default();
+        let on_event = |event: GroupEvent| event.starts_work().into_iter().for_each(notify);
+        let prove =
+            || prove_group_alone(backend, model, input, SampleGroup::INDEX, state, &on_event);
+        Ok(attempt(prove)??)
     }
 
     /// Proves three times: to load the weights, to take the wall time, and to time each kernel,
@@ -151,12 +137,7 @@ impl<D: Device> LayerOnGpu<D> {
     pub fn measure(&self, tokens: usize) -> Result<Measurement, Failure> {
         let descriptor = &self.model.registered.descriptor;
         let mut ids: Vec<u32> = (0..tokens as u32).map(|i| i % descriptor.vocab()).collect();
-        if self.model.registered.is_grouped() {
-            // The head is not proved, so any token will do.
-            ids.push(0);
-        } else {
-            ids.extend(generate_batch(descriptor, &*self.model.model, &[&ids], 1, &[])?.concat());
-        }
+        ids.extend((self.answer)(self, &ids)?);
         let input = PublicInput {
             ids,
             sequences: vec![Sequence::greedy(tokens as u32, 1)],
@@ -194,7 +175,7 @@ impl<D: Device> LayerOnGpu<D> {
         outcome.map(|()| measurement.divided_by(descriptor.layer_count()))
     }
 
-    /// Proves the input, and calls `on_layer` as `prove_around_layer` does, until it fails.
+    /// Proves the input, and calls `on_layer` as [`ProveLayers`] describes, until it fails.
     fn prove(
         &self,
         input: &PublicInput,
@@ -209,16 +190,7 @@ impl<D: Device> LayerOnGpu<D> {
                 *listener = Err(error);
             }
         };
-        let Self { backend, model, .. } = self;
-        if model.registered.is_grouped() {
-            let state = forward_state(&*model.model, input, 0, &[])?.unwrap_or_default();
-            let on_event = |event: GroupEvent| event.starts_work().into_iter().for_each(&notify);
-            attempt(|| {
-                prove_group_alone(backend, model, input, SampleGroup::INDEX, state, &on_event)
-            })??;
-        } else {
-            attempt(|| prove_around_layer(backend, model, input, &notify))??;
-        }
+        (self.prove_layers)(self, input, &notify)?;
         listener
             .into_inner()
             .unwrap_or_else(PoisonError::into_inner)
@@ -231,6 +203,7 @@ impl<D: Device> LayerOnGpu<D> {
 mod tests {
     use super::*;
     use crate::cli::tools::bench::gpu::tests::{TOY_SECURITY, emulated_gpu};
+    use obelysk_model::random_model::RandomModel;
 
     #[test]
     #[ignore = "long: runs a benchmark"]

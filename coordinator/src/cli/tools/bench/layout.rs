@@ -1,6 +1,7 @@
 //! Gives the random models of benchmarks the shape that a user names, and the trees, groups, rows
 //! and code rate that `model register` would choose.
 
+use super::earlier_formats;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
@@ -86,8 +87,5 @@ pub fn register(
 
 /// Names a registration's trees, as in "16 groups" or "joint trees".
 pub fn describe(model: &Registered) -> String {
-    match Trees::of(model) {
-        Trees::Groups => format!("{} groups", model.groups().count()),
-        trees => format!("{} trees", trees.name()),
-    }
+    earlier_formats::describe(model).unwrap_or_else(|| format!("{} groups", model.groups().count()))
 }

@@ -9,6 +9,7 @@
 pub mod args;
 mod cluster;
 mod coordinator_cost;
+mod earlier_formats;
 mod estimate;
 mod fit;
 mod fleet;
@@ -39,6 +40,7 @@ use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::groups::{ProofLayout, span_circuit};
 use obelysk_protocol::verifier::{VerifierCache, VerifyOptions, verify};
+use obelysk_runtime::earlier_formats::trees::trees_name;
 use obelysk_runtime::proving::caches;
 use obelysk_shard::ceilings::{self, Ceilings};
 use obelysk_shard::job::LoadedModel;
@@ -147,7 +149,7 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
             "qm31_products": kernels.products, "stream_bytes": kernels.stream },
         "peak_rates": { "m31_products": peak.base_products, "qm31_products": peak.extension_products,
             "blake2s_compressions": peak.compressions, "stream_bytes": peak.bytes },
-        "trees": crate::cli::model::register::Trees::of(&model.registered).name(), "groups": model.registered.groups().count(),
+        "trees": trees_name(&model.registered), "groups": model.registered.groups().count(),
         "cores": cores, "rows": rows, "scaling_from_one_core": scaling, "core_seconds_fit": fitted,
     }));
     Ok(())

@@ -4,7 +4,7 @@
 
 use super::args::{BenchArgs, LayerArgs};
 use super::layer::random_model;
-use super::{Model, bench_input, layout};
+use super::{Model, bench_input, earlier_formats, layout};
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
@@ -23,10 +23,10 @@ use obelysk_node::{ModelFolder, NodeSuite, local_prover};
 use obelysk_protocol::circuit::encode::encode;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::aggregate::check_input;
-use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::group::weight_cache_bytes;
 use obelysk_shard::job::{JobError, LoadedModel};
-use obelysk_shard::registration::{Codewords, register_with_codewords};
+use obelysk_shard::registration::Codewords;
 use serde::Serialize;
 use std::path::Path;
 
@@ -224,29 +224,13 @@ fn register_blank(
     codewords: Codewords,
     dir: &Path,
 ) -> Result<Registered, Failure> {
-    if model.is_grouped() {
-        for group in 0..model.groups().count() {
-            write_blank_tree(model, group, dir).code(Code::Input)?;
-        }
-        return Ok(model.clone());
+    if !model.is_grouped() {
+        return earlier_formats::register_blank(out, model, weights, codewords, dir);
     }
-    let mut security = model.security;
-    if security.is_joint() {
-        out.note("no kernel runs, so the counts are for separate trees instead of joint ones");
-        security = SecurityParams::standard(model.descriptor.blowup_log());
+    for group in 0..model.groups().count() {
+        write_blank_tree(model, group, dir).code(Code::Input)?;
     }
-    let bar = out.bar(weights.segments(), "registering");
-    let registered = register_with_codewords::<NodeSuite, _>(
-        &CudaBackend::new(Host::counting()),
-        weights,
-        security,
-        model.manifest,
-        dir,
-        codewords,
-        &|done| bar.set_position(done as u64),
-    );
-    bar.finish_and_clear();
-    registered.code(Code::Input)
+    Ok(model.clone())
 }
 
 /// Counts operations on devices that run no kernel.

@@ -1,11 +1,10 @@
 //! Simulates the coordinator's link, cores and memory, and counts what jobs use of them. Rates are
 //! estimates, unless their comments name a measurement.
 
+use super::earlier_formats::SegmentJob;
 use super::workload::Workload;
-use crate::cli::model::register::Trees;
 use crate::cli::tools::bench::coordinator_cost::CoordinatorCost;
 use obelysk_coordinator::core::{Needs, Work};
-use obelysk_node::aggregated_bytes::AggregatedStep;
 use obelysk_node::engine::WorkKind;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -25,10 +24,6 @@ const SEED_S: f64 = 0.1;
 const TRANSFER_S_PER_BYTE: f64 = 2.6e-9;
 /// Reading a blob, and hashing it or decoding and evaluating it.
 const READ_S_PER_BYTE: f64 = 3e-9;
-/// Encoding and folding the combined row, per byte of one share.
-const FOLD_S_PER_BYTE: f64 = 3e-8;
-/// The memory for building a joint tree of values, per leaf.
-const TREE_BYTES_PER_POSITION: u64 = 200;
 
 /// Returns the core-seconds of verifying a whole proof.
 pub fn verify_s(workload: &Workload) -> f64 {
@@ -40,18 +35,18 @@ pub fn verify_s(workload: &Workload) -> f64 {
 #[derive(Clone, Copy)]
 pub struct Task {
     seconds: f64,
-    memory_bytes: u64,
+    pub memory_bytes: u64,
 }
 
 impl Task {
-    fn reading(bytes: u64, memory_factor: u64) -> Self {
+    pub fn reading(bytes: u64, memory_factor: u64) -> Self {
         Self {
             seconds: READ_S_PER_BYTE * bytes as f64,
             memory_bytes: memory_factor * bytes,
         }
     }
 
-    fn plus(self, seconds: f64) -> Self {
+    pub fn plus(self, seconds: f64) -> Self {
         Self {
             seconds: self.seconds + seconds,
             ..self
@@ -63,27 +58,19 @@ impl Task {
         let task = |segments: usize| {
             Self::reading(workload.spec_bytes, 1).plus(ADMIT_SEGMENT_S * segments as f64)
         };
-        match workload.trees {
-            Trees::Groups => workload
-                .units
-                .iter()
-                .map(|unit| task(unit.segments.len()))
-                .collect(),
-            _ => vec![task(workload.segments)],
+        if workload.earlier.is_some() {
+            return vec![task(workload.segments)];
         }
+        let groups = workload.units.iter();
+        groups.map(|unit| task(unit.segments.len())).collect()
     }
 
     /// Returns the check of an item's result, which has `result_bytes` bytes.
     pub fn check(workload: &Workload, work: Work, needs: &Needs, result_bytes: u64) -> Self {
-        let compared_bytes = needs.against.map_or(0, |blob| blob.length);
-        let state_bytes = needs.inputs.first().map_or(0, |blob| blob.length);
-        let task = match work.kind {
+        let task = match workload.earlier {
             // A group's states are compared by their digests.
-            _ if workload.trees == Trees::Groups => Self::reading(result_bytes, 2),
-            WorkKind::Forward | WorkKind::Open => Self::reading(result_bytes, 2),
-            WorkKind::Commit => Self::reading(result_bytes + compared_bytes, 2),
-            WorkKind::Prove => Self::reading(result_bytes + compared_bytes + state_bytes, 2),
-            WorkKind::Joint => Self::reading(result_bytes + compared_bytes, 5),
+            None => Self::reading(result_bytes, 2),
+            Some(_) => SegmentJob::check(work, needs, result_bytes),
         };
         match work.kind {
             WorkKind::Prove => {
@@ -95,31 +82,16 @@ impl Task {
 
     /// Returns the derivation of the challenge from commits of this total size.
     pub fn challenge(workload: &Workload, commit_bytes: u64) -> Self {
-        let mut task = Self::reading(commit_bytes, 1).plus(SEED_S);
-        if workload.trees == Trees::Joint {
-            task.memory_bytes = TREE_BYTES_PER_POSITION * workload.positions;
-        }
-        task
-    }
-
-    /// Returns the work between two aggregated steps, of which the first is `finished`.
-    pub fn join(workload: &Workload, finished: Option<AggregatedStep>) -> Self {
-        let share_bytes = workload.share_bytes();
-        match finished {
-            Some(AggregatedStep::Fold) => {
-                Self::reading(share_bytes, 12).plus(FOLD_S_PER_BYTE * share_bytes as f64)
-            }
-            _ => Self::reading(workload.proof_bytes, 4),
-        }
+        let task = Self::reading(commit_bytes, 1).plus(SEED_S);
+        workload.earlier.map_or(task, |job| job.challenge(task))
     }
 
     /// Returns the assembly of the proof. Only without groups is it verified a second time.
     pub fn assemble(workload: &Workload) -> Self {
         let task = Self::reading(workload.proof_bytes, 4);
-        match workload.trees {
-            Trees::Groups => task,
-            _ => task.plus(verify_s(workload)),
-        }
+        workload
+            .earlier
+            .map_or(task, |_| task.plus(verify_s(workload)))
     }
 }
 

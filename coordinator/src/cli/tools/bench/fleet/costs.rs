@@ -4,10 +4,8 @@
 //! scaled by a layer's weights times the tokens, which is only a rough guide.
 
 use super::workload::{Unit, Workload};
-use crate::cli::model::register::Trees;
 use obelysk_coordinator::core::Work;
 use obelysk_cuda::estimate::GpuSpec;
-use obelysk_node::aggregated_bytes::AggregatedStep;
 use obelysk_node::engine::WorkKind;
 
 /// The layer and the text for which the tables were made.
@@ -148,11 +146,11 @@ impl Costs<'_> {
         self.sum(unit, |steps| steps.commit)
     }
 
-    fn prove(&self, unit: &Unit) -> f64 {
+    pub fn prove(&self, unit: &Unit) -> f64 {
         self.sum(unit, |steps| steps.prove)
     }
 
-    fn open(&self, unit: &Unit) -> f64 {
+    pub fn open(&self, unit: &Unit) -> f64 {
         self.sum(unit, |steps| steps.open)
     }
 
@@ -171,21 +169,16 @@ impl Costs<'_> {
 
     /// Returns the time of an item. `step` is the number of the job's aggregated step.
     pub fn item(&self, work: Work, step: u32) -> f64 {
-        let workload = self.workload;
-        let unit = workload.unit(work);
-        let is_grouped = workload.trees == Trees::Groups;
-        let open = self.open(unit);
-        // The shares of an opening's steps are estimates.
-        match (work.kind, workload.aggregated_step(step)) {
-            (WorkKind::Forward, _) if is_grouped && unit.state_bytes == 0 => 0.0,
-            (WorkKind::Forward, _) => self.forward(unit),
-            (WorkKind::Commit, _) => self.commit(unit),
-            (WorkKind::Prove, _) if is_grouped => self.prove(unit) + open,
-            (WorkKind::Prove, _) => self.prove(unit),
-            (WorkKind::Open, _) if !workload.has_aggregated_opening => open,
-            (WorkKind::Open, _) | (_, AggregatedStep::Answers) => open / 2.0,
-            (_, AggregatedStep::Fold) => open / 30.0,
-            _ => open / 180.0 + open / 30.0 / f64::from(1 << step),
+        let unit = self.workload.unit(work);
+        if let Some(job) = self.workload.earlier {
+            return job.item_s(self, unit, work.kind, step);
+        }
+        match work.kind {
+            WorkKind::Forward if unit.state_bytes == 0 => 0.0,
+            WorkKind::Forward => self.forward(unit),
+            WorkKind::Commit => self.commit(unit),
+            WorkKind::Prove => self.prove(unit) + self.open(unit),
+            WorkKind::Open | WorkKind::Joint => self.open(unit),
         }
     }
 }

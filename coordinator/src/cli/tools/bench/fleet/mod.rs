@@ -5,6 +5,7 @@
 mod chart;
 mod coordinator;
 mod costs;
+mod earlier_formats;
 mod node;
 mod placement;
 mod simulation;
@@ -14,15 +15,16 @@ use super::layout::{self, LayoutArgs};
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
-use crate::cli::model::register::Trees;
 use chart::{Chart, Curve, Point};
 use clap::Args;
 use coordinator::Machine;
 use costs::{Costs, Device, GpuKind};
+use earlier_formats::SegmentJob;
 use obelysk_model::WeightSource as _;
 use obelysk_model::random_model::RandomModel;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::earlier_formats::trees::trees_name;
 use placement::Placement;
 use serde::Serialize;
 use serde_json::json;
@@ -186,11 +188,7 @@ pub fn run(out: &Out, home: &Home, args: &FleetArgs) -> Result<(), Failure> {
             format_size(generation_bytes)
         ),
     );
-    let unit = if model.is_grouped() {
-        "group"
-    } else {
-        "segment"
-    };
+    let unit = workload.earlier.map_or("group", |_| "segment");
     out.field(
         "limit",
         format_args!(
@@ -198,7 +196,7 @@ pub fn run(out: &Out, home: &Home, args: &FleetArgs) -> Result<(), Failure> {
             100.0 * placement.busy_limit
         ),
     );
-    if model.is_grouped() && args.nodes as usize > workload.units.len() {
+    if workload.earlier.is_none() && args.nodes as usize > workload.units.len() {
         out.note("there are more nodes than groups; raise --groups to use them for one proof");
     }
     if (costs.scale() - 1.0).abs() > 0.01 {
@@ -213,7 +211,7 @@ pub fn run(out: &Out, home: &Home, args: &FleetArgs) -> Result<(), Failure> {
     out.json(&json!({
         "nodes": args.nodes, "cores": costs.device.cores, "gpu": costs.device.gpu.map(|gpu| &gpu.name),
         "gbit": args.gbit, "in_flight": args.in_flight, "busy_limit": placement.busy_limit,
-        "trees": workload.trees.name(), "groups": model.groups().count(),
+        "trees": trees_name(&model), "groups": model.groups().count(),
         "verify_core_seconds": verify_s,
         "generation_traffic_bytes": generation_bytes, "rows": rows, "curves": curves,
     }));
@@ -228,8 +226,9 @@ fn simulate_scenarios(
     model: &Registered,
     mode_1: &Workload,
 ) -> Result<Vec<Row>, Failure> {
-    // Only with separate trees does the mode change the work.
-    let mode_2 = (mode_1.trees == Trees::Separate)
+    let mode_2 = mode_1
+        .earlier
+        .is_some_and(SegmentJob::depends_on_mode)
         .then(|| args.workload(model, 2))
         .transpose()?;
     let mut rows = Vec::new();

@@ -1,7 +1,6 @@
 //! Tracks what a simulated node holds, and the work that it repeats for lack of memory.
 
 use super::costs::{Costs, GROUP_LAYERS};
-use crate::cli::model::register::Trees;
 use obelysk_coordinator::core::{JobId, Work};
 use obelysk_node::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
@@ -41,10 +40,9 @@ impl Node {
             .device
             .gpu
             .map_or(f64::INFINITY, |gpu| gpu.budget() as f64);
-        let weight_share = match workload.trees {
-            Trees::Groups => WEIGHT_SHARE,
-            _ => WEIGHT_SHARE / 2.0,
-        };
+        let weight_share = workload
+            .earlier
+            .map_or(WEIGHT_SHARE, |_| WEIGHT_SHARE / 2.0);
         let weight_bytes: u64 = self
             .weights
             .iter()

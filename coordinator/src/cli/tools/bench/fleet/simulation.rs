@@ -8,12 +8,10 @@ use super::coordinator::{Coordinator, Flow, Machine, Task};
 use super::costs::Costs;
 use super::node::Node;
 use super::workload::Workload;
-use crate::cli::model::register::Trees;
 use crate::cli::tools::bench::coordinator_cost::CoordinatorCost;
 use obelysk_coordinator::core::{
     Effect, Input, JobFailure, JobId, Needs, NodeId, Policy, State, Work,
 };
-use obelysk_node::aggregated_bytes::AggregatedStep;
 use obelysk_node::engine::{Verdict, WorkKind};
 use obelysk_protocol::wire::{BlobRef, PERMILLE};
 use serde::Serialize;
@@ -149,7 +147,7 @@ pub fn run(scenario: Scenario<'_>) -> Result<Outcome, SimulationError> {
     for (&node, unit) in scenario.placement.iter().zip(0..) {
         simulation.node(node).weights.insert(unit);
     }
-    if workload.trees == Trees::Groups {
+    if workload.earlier.is_none() {
         simulation.state.mark_grouped(MODEL_ID);
     }
     simulation
@@ -250,7 +248,7 @@ impl Simulation<'_> {
         let mut uploaded_ms = self.now_ms;
         let consumers = &self.scenario.placement[1..];
         for ((producer, state), &consumer) in self.saved_states(job).into_iter().zip(consumers) {
-            if self.workload.trees == Trees::Groups {
+            if self.workload.earlier.is_none() {
                 self.node(producer).receive(state);
                 self.node(consumer).receive(state);
                 self.withheld_states.insert(state.digest);
@@ -379,19 +377,19 @@ impl Simulation<'_> {
     fn finish_step(&mut self, job: JobId, finished_step: Option<BlobRef>) {
         let workload = self.workload;
         let number = finished_step.and(self.aggregated_steps.get(&job).copied());
-        let step = number.map(|number| workload.aggregated_step(number));
-        if !workload.has_aggregated_opening || step == Some(AggregatedStep::Answers) {
+        let join = workload.earlier.and_then(|job| job.join(workload, number));
+        let Some(join) = join else {
             let result = Ok(blob(job, "proof", workload.proof_bytes));
             return self.schedule_task(Task::assemble(workload), Input::Finished { job, result });
-        }
+        };
         let next = number.map_or(0, |number| number + 1);
         self.aggregated_steps.insert(job, next);
         self.schedule_task(
-            Task::join(workload, step),
+            join.task,
             Input::Joined {
                 job,
                 after: finished_step,
-                step: blob(job, &format!("record {next}"), workload.record_bytes),
+                step: blob(job, &format!("record {next}"), join.record_bytes),
             },
         );
     }

@@ -1,21 +1,19 @@
 //! Describes a simulated job: its units of work, and the size of every blob. Sizes come from the
 //! real circuits, encoders and decoders, and need no weights.
 
+use super::earlier_formats::{self, SegmentJob};
 use crate::cli::common::exit::Failure;
-use crate::cli::model::register::Trees;
 use obelysk_coordinator::core::Work;
 use obelysk_model::weights::segment_shapes;
-use obelysk_node::aggregated_bytes::{AggregatedRecord, AggregatedStep, Payload, part};
 use obelysk_node::engine::WorkKind;
 use obelysk_node::job_bytes::{Challenge, CommitBlob, JobSpec, hidden_to_bytes};
-use obelysk_node::joint_trees::{JobChallenge, SegmentValues};
+use obelysk_node::joint_trees::JobChallenge;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
-use obelysk_protocol::field::{M31, QM31, QM31_BYTES};
+use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::final_sumcheck::value_rows;
-use obelysk_protocol::verifier::proof::{MODE_AGGREGATED, read_claims};
+use obelysk_protocol::verifier::proof::read_claims;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::size::expected_group_bytes;
 use obelysk_shard::hidden_state::state_len;
@@ -23,8 +21,6 @@ use std::ops::Range;
 
 /// More bytes than the claims of any segment have.
 const MAX_CLAIMS_BYTES: usize = 1 << 26;
-/// A segment opens its weights and its values.
-const ORACLES_PER_SEGMENT: usize = 2;
 
 /// The unit of one lease: a layer group, or in earlier formats a segment.
 #[derive(Clone, Default)]
@@ -37,27 +33,22 @@ pub struct Unit {
     pub state_bytes: u64,
     commit_bytes: u64,
     /// A group's piece, or a segment's claims.
-    prove_bytes: u64,
+    pub prove_bytes: u64,
     /// A segment's opening, or its answers in an aggregated opening.
-    opening_bytes: u64,
+    pub opening_bytes: u64,
 }
 
 /// One job of a random int16 decoder.
 pub struct Workload {
-    pub trees: Trees,
+    /// Set if the model has no layer groups.
+    pub earlier: Option<SegmentJob>,
     pub units: Vec<Unit>,
     pub segments: usize,
     pub tokens: usize,
     pub layer_weight_bytes: u64,
-    /// The number of leaves of a Merkle tree.
-    pub positions: u64,
-    pub has_aggregated_opening: bool,
     pub spec_bytes: u64,
     pub challenge_bytes: u64,
-    /// The public input of an aggregated step.
-    pub record_bytes: u64,
     pub proof_bytes: u64,
-    row_log: u32,
 }
 
 impl Workload {
@@ -74,34 +65,31 @@ impl Workload {
         let segments = segment_units(model, &statement)?;
         let group_bytes = expected_group_bytes(model, &statement)?;
         let body_bytes = group_bytes.iter().sum();
-        let units = if model.is_grouped() {
+        let earlier = SegmentJob::of(model, mode, segments.len());
+        let (units, challenge_bytes) = if let Some(job) = earlier {
+            (
+                earlier_formats::with_openings(segments.clone(), body_bytes),
+                job.challenge_bytes(),
+            )
+        } else {
             let groups = model.groups();
             let members = groups.ranges().iter().map(|range| &segments[range.clone()]);
-            members
+            let units = members
                 .zip(group_bytes)
-                .map(|(members, bytes)| group_unit(members, bytes))
-                .collect()
-        } else {
-            with_openings(segments.clone(), body_bytes)
+                .map(|(members, bytes)| group_unit(members, bytes));
+            (units.collect(), challenge_bytes(groups.count(), 0))
         };
-        let trees = Trees::of(model);
         let spec_bytes = spec.encode().len() as u64;
-        let challenge_bytes = challenge_bytes(trees, units.len());
         Ok(Self {
-            trees,
+            earlier,
             units,
             segments: segments.len(),
             tokens: statement.input.tokens(),
             layer_weight_bytes: segments[1].weight_bytes,
-            positions: 1 << model.opening().log_n(),
-            has_aggregated_opening: trees == Trees::Joint
-                || (trees == Trees::Separate && mode == MODE_AGGREGATED),
             spec_bytes,
             challenge_bytes,
-            record_bytes: record_bytes(segments.len()),
             // The header repeats the specification and the roots.
             proof_bytes: spec_bytes + challenge_bytes + body_bytes,
-            row_log: model.opening().h,
         })
     }
 
@@ -109,36 +97,16 @@ impl Workload {
         &self.units[work.segment as usize]
     }
 
-    /// Returns the step of the aggregated opening that has this number.
-    pub fn aggregated_step(&self, number: u32) -> AggregatedStep {
-        match number.checked_sub(self.row_log) {
-            None => AggregatedStep::Round(number as usize),
-            Some(0) => AggregatedStep::Values,
-            Some(1) => AggregatedStep::Fold,
-            Some(_) => AggregatedStep::Answers,
-        }
-    }
-
-    /// Returns the size of a segment's share of the combined row.
-    pub fn share_bytes(&self) -> u64 {
-        part_bytes(1 << self.row_log)
-    }
-
     /// Returns the size of an item's result. `step` is the number of the job's aggregated step.
     pub fn result_bytes(&self, work: Work, step: u32) -> u64 {
         let unit = self.unit(work);
-        match (work.kind, self.aggregated_step(step)) {
-            (WorkKind::Forward, _) => unit.state_bytes,
-            (WorkKind::Commit, _) => unit.commit_bytes,
-            (WorkKind::Prove, _) => unit.prove_bytes,
-            // The few rounds of the row step are counted among the answers.
-            (WorkKind::Open, _) if self.has_aggregated_opening => 0,
-            (WorkKind::Open, _) | (_, AggregatedStep::Answers) => unit.opening_bytes,
-            (_, AggregatedStep::Round(_)) => {
-                part(&[], &Payload::Round(Default::default())).len() as u64
-            }
-            (_, AggregatedStep::Values) => part_bytes(ORACLES_PER_SEGMENT),
-            (_, AggregatedStep::Fold) => self.share_bytes(),
+        match work.kind {
+            WorkKind::Forward => unit.state_bytes,
+            WorkKind::Commit => unit.commit_bytes,
+            WorkKind::Prove => unit.prove_bytes,
+            kind => self
+                .earlier
+                .map_or(0, |job| job.opening_bytes(unit, kind, step)),
         }
     }
 }
@@ -162,8 +130,7 @@ fn segment_unit(
     index: usize,
 ) -> Result<Unit, Failure> {
     let circuit = statement.circuit(model, index)?;
-    let params = model.opening();
-    let row_log = params.h as usize;
+    let row_log = model.opening().h as usize;
     // The circuit alone determines how much the decoder reads.
     let zeros = vec![0; MAX_CLAIMS_BYTES];
     let mut reader = Reader::new(&zeros);
@@ -173,9 +140,7 @@ fn segment_unit(
         after: Digest::default(),
         output: Vec::new(),
     };
-    let values_bytes = model.joint_root().map_or(0, |_| {
-        SegmentValues::encoded_len(&params, value_rows(&circuit, row_log))
-    });
+    let values_bytes = earlier_formats::values_bytes(model, &circuit);
     let shapes = segment_shapes(&model.descriptor, index);
     let weights: usize = shapes
         .iter()
@@ -209,41 +174,13 @@ fn group_unit(members: &[Unit], piece_bytes: u64) -> Unit {
     }
 }
 
-/// Divides what a proof has beyond its claims evenly among the segments.
-fn with_openings(mut segments: Vec<Unit>, body_bytes: u64) -> Vec<Unit> {
-    let claims_bytes = segments.iter().map(|unit| unit.prove_bytes).sum();
-    let opening_bytes = body_bytes.saturating_sub(claims_bytes) / segments.len() as u64;
-    for unit in &mut segments {
-        unit.opening_bytes = opening_bytes;
-    }
-    segments
-}
-
-fn challenge_bytes(trees: Trees, units: usize) -> u64 {
-    let per_unit = vec![Digest::default(); units];
-    let (roots, value_digests) = match trees {
-        Trees::Joint => (vec![Digest::default()], per_unit),
-        _ => (per_unit, Vec::new()),
-    };
+/// Returns the size of a challenge with these numbers of roots and of digests of segments' values.
+pub fn challenge_bytes(roots: usize, value_digests: usize) -> u64 {
     let challenge = Challenge {
         output: Vec::new(),
-        roots,
+        roots: vec![Digest::default(); roots],
         seed_nonce: 0,
     };
+    let value_digests = vec![Digest::default(); value_digests];
     JobChallenge::new(challenge, value_digests).encode().len() as u64
-}
-
-fn record_bytes(segments: usize) -> u64 {
-    let record = AggregatedRecord {
-        counts: vec![ORACLES_PER_SEGMENT as u32; segments],
-        delta: vec![QM31::default(); ORACLES_PER_SEGMENT * segments],
-        claims: vec![QM31::default(); segments],
-        ..AggregatedRecord::default()
-    };
-    record.encode().len() as u64
-}
-
-/// Returns the size of an aggregated step's part that has this many field elements.
-fn part_bytes(felts: usize) -> u64 {
-    (part(&[], &Payload::Felts(Vec::new())).len() + felts * QM31_BYTES) as u64
 }

@@ -13,7 +13,6 @@ use crate::cli::cluster::node::join_token;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size, hex};
-use crate::cli::model::register::Trees;
 use anyhow::anyhow;
 use clap::Args;
 use obelysk_model::weights::segment_shapes;
@@ -21,6 +20,7 @@ use obelysk_node::model_folder::REGISTERED_FILE;
 use obelysk_node::service::placement::{self, Share};
 use obelysk_node::{ModelFolder, usage};
 use obelysk_protocol::circuit::segment_count;
+use obelysk_runtime::earlier_formats::trees::trees_name;
 use process::{Process, Usage, command};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -146,7 +146,7 @@ pub fn run(out: &Out, home: &Home, args: &ScaleArgs) -> Result<(), Failure> {
     out.json(&json!({
         "weights": weights, "register_core_seconds": register_core_seconds, "seconds": seconds, "proof_bytes": client_output["proof_bytes"],
         "phases": phases, "forward_items": has_forward_items, "processes": cluster.usage, "same_as_one_process": args.compare.then_some(true),
-        "trees": Trees::of(&model.registered).name(), "groups": model.registered.groups().count(),
+        "trees": trees_name(&model.registered), "groups": model.registered.groups().count(),
         "coordinator": coordinator, "node_core_seconds": node_core_seconds,
     }));
     out.field(
