@@ -1,5 +1,5 @@
-//! Reads the parts of a proof without layer groups, for `obelysk inspect`. With separate trees, each
-//! segment has its own opening, except in mode 2.
+//! Reads the parts of a proof without layer groups, for `obelysk inspect`. With separate trees,
+//! each segment has its own opening, except in mode 2.
 
 use crate::cli::common::exit::Failure;
 use crate::cli::proving::inspect::{GroupSizes, Parts, read_opening, read_spans};

@@ -16,8 +16,8 @@ pub(crate) struct TreeChoice<'a> {
 }
 
 impl<'a> TreeChoice<'a> {
-    /// The options decide first, then the `existing` registrations in order, then the recipe. Shared
-    /// trees do not carry over to another suite, whose verifiers may refuse them.
+    /// The options decide first, then the `existing` registrations in order, then the recipe.
+    /// Shared trees do not carry over to another suite, whose verifiers may refuse them.
     pub fn new(
         options: &RegisterOptions,
         recipe: Recipe,

@@ -11,8 +11,8 @@ use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::registered::Registered;
 
-/// Smaller models are cheapest with one layer group. Each group adds an opening, but every call that
-/// opens a tree pays for all its rows.
+/// Smaller models are cheapest with one layer group. Each group adds an opening, but every call
+/// that opens a tree pays for all its rows.
 const MIN_GROUPED_WEIGHTS: u64 = 16_000_000_000;
 
 /// Returns the trees for the options' purposes, before the model's size is known. `kept` is the

@@ -559,7 +559,7 @@ fn download(
         .collect()
 }
 
-/// Returns the size of one segment's parts of a tree's leaves, which is also the size of all leaves.
+/// Returns the size of one segment's parts of the leaves, which is also the size of all leaves.
 fn part_bytes(descriptor: &Descriptor) -> u64 {
     (size_of::<Digest>() as u64) << code_shape(descriptor).log_n()
 }
