@@ -11,6 +11,7 @@
 mod args;
 mod cluster;
 mod common;
+mod earlier_formats;
 mod features;
 mod help;
 mod model;
