@@ -22,6 +22,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-notes",
         "obelysk-spend",
         "obelysk-spend-prover",
+        "obelysk-import",
         "obelysk-model",
         "obelysk-endpoint",
         "obelysk-shard",
@@ -195,7 +196,7 @@ fn protocol_and_provers_have_only_allowed_dependencies() {
         for dependency in dependencies(&package, false) {
             let forbidden = match crate_name {
                 "obelysk-protocol" => !PROTOCOL_DEPENDENCIES.contains(&dependency.as_str()),
-                "obelysk-model" | "obelysk-shard" | "obelysk-cuda" => {
+                "obelysk-import" | "obelysk-model" | "obelysk-shard" | "obelysk-cuda" => {
                     NETWORK_CRATES.contains(&dependency.as_str())
                 }
                 _ => false,

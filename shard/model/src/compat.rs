@@ -1,7 +1,6 @@
 //! Former names of renamed public items, so that programs written against earlier releases keep
 //! compiling. Do not use them in new code.
 
-mod decoder_config;
 mod decoder_layer;
 mod float_model;
 
@@ -16,10 +15,6 @@ pub(crate) mod biases {
 
 pub(crate) mod check {
     pub use crate::check::check_segment_weights as check_alone;
-}
-
-pub(crate) mod fetch {
-    pub use crate::fetch::selected_files as kept_files;
 }
 
 pub(crate) mod fidelity {
@@ -40,8 +35,8 @@ pub(crate) mod graph_decoder {
 }
 
 pub(crate) mod import {
-    pub use super::decoder_config::DecoderConfig;
     pub use super::float_model::{Config, Imported, import};
+    pub use obelysk_import::DecoderConfig;
 }
 
 pub(crate) mod infer_decoder_decode {
@@ -197,34 +192,6 @@ impl crate::biases::Biases {
     }
 }
 
-impl crate::import::Pooling {
-    #[doc(hidden)]
-    pub fn of_mean(self, mean: Vec<f64>) -> Vec<f32> {
-        Self::apply_to_mean(self, mean)
-    }
-}
-
-impl crate::import::TextTokenizer {
-    #[doc(hidden)]
-    pub fn encode_first(
-        &self,
-        text: &str,
-        max_tokens: usize,
-    ) -> Result<Vec<u32>, crate::import::ImportError> {
-        Self::encode_truncated(self, text, max_tokens)
-    }
-
-    #[doc(hidden)]
-    pub fn pieces(
-        &self,
-        text: &str,
-        window: usize,
-        max_chunks: usize,
-    ) -> Result<Vec<Vec<u32>>, crate::import::ImportError> {
-        Self::encode_chunks(self, text, window, max_chunks)
-    }
-}
-
 impl crate::infer::decoder::DecoderTrace {
     #[doc(hidden)]
     pub fn entering(&self, index: usize) -> &[i32] {
@@ -252,13 +219,6 @@ impl crate::packed::PackedMatrix {
         map: impl Fn(std::ops::Range<usize>, &[i32]) -> T + Sync,
     ) -> Vec<T> {
         Self::map_products::<T>(self, outputs, columns, map)
-    }
-}
-
-impl crate::preset::Preset {
-    #[doc(hidden)]
-    pub fn count(&self) -> Option<u64> {
-        Self::parameter_count(self)
     }
 }
 

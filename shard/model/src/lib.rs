@@ -8,7 +8,8 @@
 //! - `fidelity` measures how far the integer model is from the floating-point model.
 //! - `steps` runs this whole pipeline one segment at a time.
 //!
-//! Only `fetch` uses the network, and the crate contains no proving code.
+//! `chat`, `fetch`, `preset` and the settings in `import` come from `obelysk-import`, which is not
+//! CPU-bound. Only `fetch` uses the network, and neither crate contains proving code.
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 #![deny(unsafe_code)]
@@ -17,11 +18,9 @@ pub mod biases;
 pub mod bounded_cache;
 pub mod bounds;
 pub mod calibrate;
-pub mod chat;
 pub mod check;
 mod compat;
 pub mod embedding;
-pub mod fetch;
 pub mod fidelity;
 pub mod gains;
 pub mod graph;
@@ -29,7 +28,6 @@ pub mod import;
 pub mod infer;
 pub mod manifest;
 pub mod packed;
-pub mod preset;
 pub mod quantise;
 pub mod random_model;
 pub mod source;
@@ -42,6 +40,7 @@ pub mod validate;
 pub mod vector;
 pub mod weights;
 
+pub use obelysk_import::{chat, fetch, preset};
 pub use source::{StoredModel, WeightSource};
 pub use weights::{IntegerModel, Matrix, SegmentWeights, Weights};
 

@@ -3,7 +3,6 @@
 
 #![doc(hidden)]
 
-use super::decoder_config::DecoderConfig;
 use crate::IntegerModel;
 use crate::fidelity::{DecoderFidelity, FidelityError, compare_decoder};
 use crate::graph::decoder::{DecoderLayer, DecoderLayerTensors, FloatDecoder, TensorRef};
@@ -13,11 +12,11 @@ use crate::import::{
     DecoderSpec, EncoderConfig, ImportError, ImportedModel, ModelConfig, TensorStore,
     TextTokenizer, import_model,
 };
-use crate::preset::{Preset, PresetError};
 use crate::quantise::{
     Progress, QuantiseError, QuantiseOptions, Quantised, quantise_int8, quantise_int16,
     quantise_with_text,
 };
+use obelysk_import::DecoderConfig;
 use std::ops::Range;
 use std::path::Path;
 
@@ -89,13 +88,6 @@ impl Graph {
     #[doc(hidden)]
     pub fn build(model: &Imported) -> Result<Self, ImportError> {
         Self::from_imported(&model.current())
-    }
-}
-
-impl Preset {
-    #[doc(hidden)]
-    pub fn check(&self, config: &DecoderConfig) -> Result<(), PresetError> {
-        self.check_spec(&config.into())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reads the bytes of a safetensors file from local disk or from any source that serves byte
 //! ranges.
 
-use super::ImportError;
+use super::{ByteSource, ImportError};
 use std::fmt;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -9,16 +9,6 @@ use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
-
-/// Serves byte ranges of a checkpoint's files, for example from a hub, a bucket or a cache of
-/// downloaded tensors.
-pub trait ByteSource: Send + Sync {
-    /// Fills `out` with the bytes of `file` from `offset` on.
-    ///
-    /// # Errors
-    /// Fails if the source cannot serve all of the requested bytes.
-    fn read_at(&self, file: &str, offset: u64, out: &mut [u8]) -> std::io::Result<()>;
-}
 
 /// A byte range in one of a checkpoint's files.
 #[derive(Clone, Debug, PartialEq, Eq)]

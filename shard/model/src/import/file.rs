@@ -8,10 +8,10 @@
 use super::error::unsupported_file;
 use super::{ImportError, ModelConfig, TensorStore, gguf, import_model, onnx};
 use crate::graph::decoder::FloatDecoder;
+use obelysk_import::unpacked::{GGUF, LINK_PREFIX};
 use std::path::{Path, PathBuf};
 
-/// Prefix of the names of the links in an unpacked folder.
-pub(super) const LINK_PREFIX: &str = "obelysk-source.";
+pub use obelysk_import::unpacked::is_link;
 
 /// A format in which one file describes a whole model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl FileFormat {
 
     fn extension(self) -> &'static str {
         match self {
-            Self::Gguf => "gguf",
+            Self::Gguf => GGUF,
             Self::Onnx => "onnx",
         }
     }
@@ -110,12 +110,6 @@ fn blame_file(error: ImportError, file: &Path, dest: &Path) -> ImportError {
         other => return other,
     };
     unsupported_file(file, problem)
-}
-
-/// Returns whether `name` is a link to weights in an unpacked folder.
-#[must_use]
-pub fn is_link(name: &str) -> bool {
-    name.starts_with(LINK_PREFIX)
 }
 
 /// Returns the format and the link of the file that `folder` was unpacked from, if any.

@@ -5,9 +5,10 @@
 //! lists. Without an index it uses every `*.safetensors` file. Headers are limited in size and must
 //! account for every byte of the file.
 
+use super::ImportError;
 use super::byte_source::WeightFile;
-use super::tensors::read_json;
-use super::{ImportError, detect_wrong_format, unsupported_weights_hint};
+use obelysk_import::error::{detect_wrong_format, unsupported_weights_hint};
+use obelysk_import::read_json;
 use safetensors::tensor::{Metadata, TensorInfo};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,10 +3,11 @@
 //! Only the headers are read up front, so a checkpoint may be larger than memory. The store rejects
 //! truncated files, missing shards, duplicate tensor names, non-float dtypes and non-finite values.
 
-use super::byte_source::{ByteRange, ByteSource, WeightFile};
+use super::byte_source::{ByteRange, WeightFile};
 use super::encoded::EncodedTensor;
 use super::shards::{self, Header};
-use super::{ImportError, detect_wrong_format, file, fp8, multimodal, mxfp4, names, read_file};
+use super::{ByteSource, ImportError, file, fp8, mxfp4};
+use obelysk_import::{multimodal, names};
 use safetensors::Dtype;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -438,19 +439,4 @@ fn check_finite(name: &str, first: usize, values: &[f32]) -> Result<(), ImportEr
         });
     }
     Ok(())
-}
-
-/// Reads a JSON file. If the file is in another known format, the error names that format.
-pub(super) fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, ImportError> {
-    let bytes = read_file(path)?;
-    serde_json::from_slice(&bytes).map_err(|source| match detect_wrong_format(&bytes) {
-        Some(found) => ImportError::Disguised {
-            path: path.to_owned(),
-            found,
-        },
-        None => ImportError::Json {
-            path: path.to_owned(),
-            source,
-        },
-    })
 }

@@ -4,8 +4,8 @@
 use super::metadata::Metadata;
 use super::{Header, tensors};
 use crate::import::ImportError;
-use crate::import::config::MAX_DIMENSION;
 use crate::import::error::quote;
+use obelysk_import::MAX_DIMENSION;
 use serde_json::{Value, json};
 
 /// Number of layers of Gemma 2 27B, the one size that scales attention by the width per head and

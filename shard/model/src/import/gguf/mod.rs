@@ -17,12 +17,11 @@ use super::{ImportError, TensorStore, detect_wrong_format};
 use anamnesis::{GgufTensorInfo, ParseLimits, parse_gguf_front_matter_from_reader_with_limits};
 use config::Architecture;
 use metadata::Metadata;
+use obelysk_import::unpacked::GGUF;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
-/// The `quant_method` in the generated `config.json`.
-pub(super) const METHOD: &str = "gguf";
 /// The first bytes of every GGUF file.
 const MAGIC: &[u8] = b"GGUF";
 /// Maximum memory for a parsed header. A vocabulary of 2^18 tokens with merges needs about 30 MB.
@@ -125,8 +124,7 @@ pub(super) fn unpack(path: &Path, dest: &Path) -> Result<(), ImportError> {
     let mut config = config::translate(&mut header)?;
     let types = tensors::quantised_types(&header)?;
     if !types.is_empty() {
-        config["quantization_config"] =
-            serde_json::json!({ "quant_method": METHOD, "types": types });
+        config["quantization_config"] = serde_json::json!({ "quant_method": GGUF, "types": types });
     }
     let tokenizer = tokenizer::translate(&mut header.metadata, header.architecture)?;
     config["vocab_size"] = tokenizer.vocab_size.into();

@@ -14,9 +14,9 @@ mod wire;
 
 use super::error::unsupported_file;
 use super::file::{link, write_json};
-use super::sentence::{MODULES_FILE, PIPELINE_CONFIG, TRANSFORMER_CONFIG, module_folders};
 use super::{ImportError, TensorStore, detect_wrong_format};
 use encoder::Encoder;
+use obelysk_import::sentence::{MODULES_FILE, PIPELINE_CONFIG, TRANSFORMER_CONFIG, module_folders};
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Component, Path, PathBuf};

@@ -6,8 +6,8 @@ use crate::import::ImportError;
 use crate::import::byte_source::WeightFile;
 use crate::import::encoded::{FileTensor, Layout};
 use crate::import::error::{quote, unsupported_file};
-use crate::import::file::LINK_PREFIX;
 use anamnesis::GgufType;
+use obelysk_import::unpacked::LINK_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 

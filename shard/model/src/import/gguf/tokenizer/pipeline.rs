@@ -5,7 +5,7 @@ use crate::import::ImportError;
 use crate::import::error::quote;
 use crate::import::gguf::config::Architecture;
 use crate::import::gguf::metadata::Metadata;
-use crate::import::tokenizer::{MISTRAL_PATTERN, QWEN2_PATTERN, SPACE_MARKER};
+use obelysk_import::{MISTRAL_PATTERN, QWEN2_PATTERN, SPACE_MARKER};
 use serde_json::{Value, json};
 
 /// The regular expression with which Llama 3 splits a text.
