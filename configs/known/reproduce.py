@@ -78,7 +78,8 @@ def reproduce(program: str, home: Path, shipped: Shipped, preset: str, releases:
     """Register a preset as each release does, and add new ids. Return whether all shipped ones were reproduced."""
     expected = {entry.release: entry for entry in shipped.entries if entry.preset == preset}
     source = next((entry.source for entry in expected.values()), preset)
-    arguments = ["pocket", "--weights", "int8"]
+    # The built-in name would copy the shipped fidelity report, whereas its folder is measured.
+    arguments = [str(HERE.parent / "pocket"), "--weights", "int8"]
     if preset != "pocket":
         try:
             fetched = run(program, home, ["fetch", source])

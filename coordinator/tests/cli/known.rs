@@ -118,3 +118,19 @@ fn a_tokenizer_that_the_id_does_not_cover_is_not_used() {
             .contains("tokenizer of smollm2 is not available")
     );
 }
+
+#[test]
+#[ignore = "ci: registers the built-in model twice"]
+fn the_shipped_report_of_pocket_is_the_one_that_is_measured() {
+    let home = TestHome::empty();
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../configs/pocket");
+    for (source, name) in [("pocket", "shipped"), (folder, "measured")] {
+        let options = ["--name", name, "--weights", "int8", "--json"];
+        let args = [&["model", "register", source][..], &options[..]].concat();
+        let output = home.run(&args).expect(0);
+        // The id covers the weights and the report.
+        assert_eq!(output.json()["model_id"], id_of("pocket", "0.2.0"));
+        let is_shipped = output.stderr.contains("not measured here");
+        assert_eq!(is_shipped, name == "shipped", "{}", output.stderr);
+    }
+}

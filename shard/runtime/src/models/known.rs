@@ -2,6 +2,7 @@
 //! verifier needs no weights. They are trusted as much as the program itself.
 
 use super::home::{HomeFolder, write_atomic};
+use super::manifest::FIDELITY_FILE;
 use super::model_files::{GENERATION_FILES, ModelFiles, TOKENIZER_FILE};
 use super::model_folder::{ModelFolder, REGISTERED_FILE};
 use super::sources;
@@ -91,6 +92,14 @@ impl KnownModel {
             ));
         }
         Ok(model)
+    }
+
+    /// Returns the shipped fidelity report, which has passed the fidelity gate.
+    pub(super) fn fidelity_report(&self) -> Option<serde_json::Value> {
+        let mut archive = zip::ZipArchive::new(Cursor::new(ARCHIVE)).ok()?;
+        let name = format!("{}/{FIDELITY_FILE}", self.model_id);
+        let file = archive.by_name(&name).ok()?;
+        serde_json::from_reader(file).ok()
     }
 
     /// Writes the shipped files. A cached file that differs is replaced, and so never trusted.

@@ -2,8 +2,10 @@
 //! no download.
 
 use super::home::{HomeFolder, write_atomic};
+use super::known;
 use crate::Error;
-use std::path::PathBuf;
+use serde_json::Value;
+use std::path::{Path, PathBuf};
 
 macro_rules! file {
     ($name:literal) => {
@@ -31,14 +33,31 @@ const FILES: [(&str, &[u8]); 7] = [
 /// Writes the model's files to the cache unless they are already there, and returns their folder.
 pub fn folder(home: &HomeFolder) -> Result<PathBuf, Error> {
     home.create()?;
-    let folder = home.cache().join("pocket");
+    let folder = home.cache().join(POCKET);
     std::fs::create_dir_all(&folder)?;
     for (name, bytes) in FILES {
         let path = folder.join(name);
-        let is_current = std::fs::read(&path).is_ok_and(|found| found == bytes);
-        if !is_current {
+        if !has_contents(&path, bytes) {
             write_atomic(&path, bytes)?;
         }
     }
     Ok(folder)
+}
+
+/// Returns the shipped fidelity report of the model's int8 weights, if `source` is the unchanged
+/// [`folder`]. A copy elsewhere has none, so registering it measures the report again.
+pub fn shipped_report(home: &HomeFolder, source: &Path) -> Option<Value> {
+    let is_unchanged = |(name, bytes): &(&str, &[u8])| has_contents(&source.join(name), bytes);
+    if source != home.cache().join(POCKET) || !FILES.iter().all(is_unchanged) {
+        return None;
+    }
+    let release = home.defaults().release;
+    known::all()
+        .iter()
+        .find(|known| known.preset == POCKET && known.release == release)?
+        .fidelity_report()
+}
+
+fn has_contents(path: &Path, bytes: &[u8]) -> bool {
+    std::fs::read(path).is_ok_and(|found| found == bytes)
 }

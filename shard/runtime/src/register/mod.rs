@@ -48,6 +48,7 @@ use crate::models::home::{HomeFolder, write_atomic};
 use crate::models::manifest::{self, FIDELITY_FILE, MANIFEST_FILE};
 use crate::models::model_files::{GENERATION_FILES, ModelFiles, TOKENIZER_FILE};
 use crate::models::model_folder::{ModelFolder, REGISTERED_FILE};
+use crate::models::pocket;
 use crate::proving::device::DeviceChoice;
 use crate::proving::{hidden, local_prover};
 use encoder::Encoder;
@@ -222,8 +223,9 @@ pub fn register_with_encoder(
             _ => FeaturePolicy::for_options(options),
         },
     };
-    let mut quantiser =
-        Quantiser::new(host, source, home.unfinished_folder(name)).with_encoder(encoder.clone());
+    let mut quantiser = Quantiser::new(host, source, home.unfinished_folder(name))
+        .with_encoder(encoder.clone())
+        .with_shipped_report(pocket::shipped_report(home, source).filter(|_| !for_contract));
     let installed = home.install(name, replace, |dest| {
         if is_integer_model {
             format.map_or(Ok(()), |format| check_format(source, format))?;

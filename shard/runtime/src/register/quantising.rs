@@ -113,6 +113,8 @@ pub struct Quantiser<'a> {
     progress: Option<ProgressFolder>,
     /// Encodes and hashes the segments that are committed while they are in memory.
     encoder: Encoder<'a>,
+    /// The fidelity report of the source as an int8 decoder, if it ships with the program.
+    shipped_report: Option<Value>,
 }
 
 impl<'a> Quantiser<'a> {
@@ -125,6 +127,7 @@ impl<'a> Quantiser<'a> {
             progress_path,
             progress: None,
             encoder: Encoder::default(),
+            shipped_report: None,
         }
     }
 
@@ -132,6 +135,16 @@ impl<'a> Quantiser<'a> {
     #[must_use]
     pub fn with_encoder(self, encoder: Encoder<'a>) -> Self {
         Self { encoder, ..self }
+    }
+
+    /// Stores this report with an int8 decoder instead of measuring one, which takes longer than
+    /// quantising. It must be the report of the same source and options, and pass the gate.
+    #[must_use]
+    pub(super) fn with_shipped_report(self, shipped_report: Option<Value>) -> Self {
+        Self {
+            shipped_report,
+            ..self
+        }
     }
 
     /// Writes the integer model into `dest`.
@@ -413,6 +426,16 @@ impl<'a> Quantiser<'a> {
         });
         bar.finish();
         let quantised = quantised?;
+        if let Some(report) = self.shipped_report.clone() {
+            self.host
+                .note("the built-in model's fidelity report is shipped with it, not measured here");
+            return Ok(InMemoryModel {
+                model: quantised.model,
+                report,
+                fidelity_verdict: Ok(()),
+                texts,
+            });
+        }
         let fraction = quantised
             .scales
             .iter()
