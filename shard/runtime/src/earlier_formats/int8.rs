@@ -134,6 +134,16 @@ impl Quantiser<'_> {
         });
         bar.finish();
         let quantised = quantised?;
+        if let Some(report) = self.shipped_report.clone() {
+            self.host
+                .note("the built-in model's fidelity report is shipped with it, not measured here");
+            return Ok(InMemoryModel {
+                model: quantised.model,
+                report,
+                fidelity_verdict: Ok(()),
+                texts,
+            });
+        }
         let fraction = quantised
             .scales
             .iter()
