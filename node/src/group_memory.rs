@@ -37,6 +37,17 @@ pub fn peak_bytes(
     layout.groups().iter().map(group_bytes).collect()
 }
 
+/// Returns the peak memory of a job's largest work item, given that of its largest segment. Without
+/// layer groups, an item is one segment.
+#[must_use]
+pub fn largest_item_bytes(model: &Registered, tokens: usize, segment_bytes: u64) -> u64 {
+    if !model.is_grouped() {
+        return segment_bytes;
+    }
+    let groups = peak_bytes(model, tokens, &|_| segment_bytes);
+    groups.into_iter().fold(segment_bytes, u64::max)
+}
+
 /// Returns the memory that one more layer adds to a span.
 fn merged_layer_bytes(model: &Registered, tokens: usize) -> u64 {
     let estimate = ResourceEstimate::estimate(&model.descriptor, 1, tokens, DEFAULT_RATE);

@@ -146,7 +146,7 @@ fn fenced_lines(text: &str) -> Vec<String> {
 
 /// Returns the arguments, if the text is an invocation of the `obelysk` CLI.
 fn invocation(text: &str) -> Option<&str> {
-    text.strip_prefix("cargo run --profile demo -- ")
+    text.strip_prefix("cargo run --profile demo --no-default-features -- ")
         .or_else(|| text.strip_prefix("obelysk "))
 }
 
@@ -272,7 +272,10 @@ fn ci_runs_the_two_quickstart_commands() {
         .collect();
     assert_eq!(
         lines,
-        ["cargo run --profile demo -- demo", "cargo test --workspace"]
+        [
+            "cargo run --profile demo --no-default-features -- demo",
+            "cargo test --workspace"
+        ]
     );
     // CI runs the demo with the binary that the tests built, because a second build would compile
     // everything again.

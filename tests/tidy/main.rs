@@ -4,6 +4,7 @@
 
 mod cycles;
 mod documents;
+mod formats;
 mod layering;
 mod limits;
 mod settings;

@@ -43,7 +43,7 @@ pub fn production_code(text: &str) -> String {
 }
 
 /// Returns the Rust files in these folders, except those that contain only tests.
-fn production_files(folders: &[&str]) -> Vec<String> {
+pub fn production_files(folders: &[&str]) -> Vec<String> {
     folders
         .iter()
         .flat_map(|folder| files(folder, ".rs"))

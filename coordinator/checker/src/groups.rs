@@ -11,12 +11,13 @@ use obelysk_node::hidden::GroupShare;
 use obelysk_node::job_bytes::{Challenge, CommitBlob, OpenJob};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite};
-use obelysk_protocol::verifier::aggregate::boundary_point;
+use obelysk_protocol::verifier::boundary::boundary_point;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::groups::{
-    AssembleError, Group, ProofLayout, VerifiedGroup, assemble_bytes, verify_piece,
+    AssembleError, Group, ProofLayout, VerifiedGroup, join_pieces,
 };
 use obelysk_protocol::verifier::proof::Header;
+use obelysk_protocol::verifier::registration::Registration;
 use obelysk_protocol::verifier::size::expected_group_bytes;
 use obelysk_protocol::verifier::{VerifyError, soundness, text};
 use obelysk_shard::hidden_state;
@@ -44,7 +45,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
         self.checker.refuse_calibration(&self.job)?;
         checked_permit(model, spec, |permit| has_all_grants(model, permit)).or_else(spec_error)?;
         admit::<S>(model, spec)?;
-        u32::try_from(model.groups().count()).or_else(spec_error)
+        u32::try_from(self.registration().groups().len()).or_else(spec_error)
     }
 
     fn peak_bytes(&self) -> Vec<u64> {
@@ -111,7 +112,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
 
     fn challenge(&self, commits: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
         let job = &self.job;
-        let groups = job.model.groups().count();
+        let groups = self.registration().groups().len();
         let Some((last, others)) = commits.split_last().filter(|_| commits.len() == groups) else {
             return Err(results_error(format!(
                 "got {} commits for {groups} groups",
@@ -135,10 +136,10 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
     /// Applies the rules that a verifier adds to those of the pieces. It verifies only the pieces
     /// that another coordinator accepted.
     fn assemble(&self, challenge: &[u8], pieces: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
-        let model = &*self.job.model;
-        if model.epoch.is_some()
+        let model = self.registration();
+        if model.epoch().is_some()
             && !model
-                .descriptor
+                .descriptor()
                 .int16()
                 .is_some_and(|decoder| decoder.hidden_weights)
         {
@@ -155,18 +156,17 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
             }
         }
         // The header is the job's own, so its sampling and token lists need no policy.
-        let proof =
-            assemble_bytes(model, self.header(&challenge), pieces).map_err(results_error)?;
+        let proof = join_pieces(&model, self.header(&challenge), pieces).map_err(results_error)?;
         if let Some(opening) = self.job.spec.text() {
             let header = Header::read(&mut Reader::new(&proof)).map_err(results_error)?;
-            text::open(model, &header, opening).map_err(results_error)?;
+            text::open(&self.job.model, &header, opening).map_err(results_error)?;
         }
         Ok(proof)
     }
 
     fn contested_boundary(&self, challenge: &[u8], pieces: &[&[u8]]) -> Option<u32> {
         let header = self.header(&Challenge::decode(challenge).ok()?);
-        match assemble_bytes(&self.job.model, header, pieces) {
+        match join_pieces(&self.registration(), header, pieces) {
             Err(AssembleError::Boundary(group)) => u32::try_from(group).ok(),
             _ => None,
         }
@@ -178,8 +178,12 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
         Self { checker, job }
     }
 
+    fn registration(&self) -> Registration<'_> {
+        Registration::from(&*self.job.model)
+    }
+
     fn layout(&self) -> ProofLayout {
-        ProofLayout::new(&self.job.model, &self.job.spec.input())
+        self.registration().layout(self.job.spec.input().tokens())
     }
 
     pub(super) fn group(&self, index: u32) -> Option<Group> {
@@ -196,9 +200,10 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
     fn check_commit(&self, group: &Group, after: &[u8], output: &[u8]) -> Result<(), Verdict> {
         let channels = self.job.output_channels(group.segments().end - 1);
         let commit = CommitBlob::decode(output, channels).map_err(reject)?;
-        if !S::is_canonical(&commit.root)
-            || self.job.model.group_roots().contains(&commit.root)
-            || self.job.model.tables == Some(commit.root)
+        let model = self.registration();
+        let weight_roots = model.groups().iter().map(|group| group.weight_root());
+        let mut registered_roots = weight_roots.chain([model.tables()]);
+        if !S::is_canonical(&commit.root) || registered_roots.any(|root| root == Some(commit.root))
         {
             return Err(reject("no tree of values has this root"));
         }
@@ -274,7 +279,7 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
                 keys.masked_boundary::<S>(&self.job.model, statement, seed, segment, &state)
             }
             None => {
-                let point = boundary_point::<S>(seed, statement, &self.job.model, segment);
+                let point = boundary_point::<S>(seed, statement, &self.registration(), segment);
                 hidden_state::proved_boundary(
                     &self.job.model,
                     statement.input.tokens(),
@@ -306,11 +311,10 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
         checker.verified_pieces.get_or_compute(key, || {
             let open_job = checker.open_job(job, challenge)?;
             let root = challenge.roots.get(index).copied().unwrap_or_default();
-            let verified = verify_piece::<S>(
-                &job.model,
+            let verified = group.verify_piece::<S>(
+                &self.registration(),
                 &open_job.statement,
                 &open_job.seed,
-                group,
                 root,
                 piece,
             )?;

@@ -29,11 +29,8 @@ pub(super) fn largest_item_bytes(descriptor: &Descriptor, tokens: usize) -> usiz
 /// groups.
 pub fn largest_item_of(model: &Registered, tokens: usize) -> usize {
     let segment_bytes = largest_item_bytes(&model.descriptor, tokens);
-    if !model.is_grouped() {
-        return segment_bytes;
-    }
-    let groups = group_memory::peak_bytes(model, tokens, &|_| segment_bytes as u64);
-    usize::try_from(groups.into_iter().max().unwrap_or(0)).unwrap_or(usize::MAX)
+    let bytes = group_memory::largest_item_bytes(model, tokens, segment_bytes as u64);
+    usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 /// The memory for witnesses while an item runs.

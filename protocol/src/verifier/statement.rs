@@ -42,7 +42,8 @@ pub trait StatementView {
     /// [`VerifyError::Input`] for a segment that the model does not have, [`VerifyError::Circuit`].
     fn circuit(&self, model: &Registered, index: usize) -> Result<Cow<'_, Circuit>, VerifyError>;
 
-    /// Returns the number of variables in a boundary point.
+    /// Returns the number of variables in a boundary point. The circuits fix it, so the verifier
+    /// takes it from the descriptor.
     fn boundary_vars(&self, model: &Registered) -> usize {
         model.descriptor.boundary_vars(self.input().tokens())
     }
@@ -90,7 +91,7 @@ impl LazyStatement {
     ) -> Result<Self, VerifyError> {
         let mode = Mode::of_statement(mode)?;
         if model.descriptor.generates() && !input.output.is_empty() {
-            check_lists_supported(model)?;
+            lists::check_model(model)?;
         }
         stretching::check_supported(model)?;
         earlier_formats::check_stretched(model, mode)?;
@@ -230,15 +231,6 @@ pub(super) fn missing_segment_error(index: usize, segments: usize) -> VerifyErro
     VerifyError::Input(format!(
         "no segment {index} in a model of {segments} segments"
     ))
-}
-
-/// Checks that proofs of this registration may have token lists.
-fn check_lists_supported(model: &Registration<'_>) -> Result<(), ListsError> {
-    if model.epoch.is_some() {
-        return Err(ListsError::HiddenWeights);
-    }
-    lists::check_descriptor(model.descriptor)?;
-    model.tables.map_or(Ok(()), |_| Err(ListsError::Contract))
 }
 
 /// Checks that the model supports the ids, sequences and token lists of a public input. If so, its

@@ -8,7 +8,6 @@ use obelysk_node::ModelFolder;
 use obelysk_node::job_bytes::JobSpec;
 pub use obelysk_runtime::cluster::blocking::Runtime;
 use obelysk_runtime::proving::prove;
-use obelysk_sdk::Mode;
 
 /// Creates a multi-threaded runtime.
 pub fn runtime() -> Result<Runtime, Failure> {
@@ -35,14 +34,6 @@ pub fn start_nodes(
 
 /// Counts a proof with hidden weights, and adds its permit to the job. Other models need no permit.
 pub fn permit(model: &ModelFolder, spec: &mut JobSpec) -> Result<(), Failure> {
-    check_provable_on_nodes(model)?;
+    prove::check_provable_on_nodes(&model.registered)?;
     Ok(prove::attach_permit(model, spec, None)?)
-}
-
-/// Refuses a model that nodes cannot prove in any mode.
-pub fn check_provable_on_nodes(model: &ModelFolder) -> Result<(), Failure> {
-    Ok(prove::check_nodes_can_prove(
-        &model.registered,
-        Mode::Forked,
-    )?)
 }

@@ -79,7 +79,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let mut options = EndpointOptions::default();
     for name in &config.models {
         let model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
-        crate::cli::cluster::local_cluster::check_provable_on_nodes(&model)?;
+        obelysk_runtime::proving::prove::check_provable_on_nodes(&model.registered)?;
         if upstream_options.is_some() && model.registered.descriptor.generates() {
             super::upstream::check_supported(&model)?;
         }

@@ -5,13 +5,13 @@ use crate::cli::args::DemoArgs;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::earlier_formats;
 use crate::cli::model::register;
 use crate::cli::proving::texts::sequence_lengths;
 use crate::cli::proving::{proof_report, prove, verify};
 use obelysk_model::graph::{Graph, evaluate};
 use obelysk_model::import::import_model;
 use obelysk_node::ModelFolder;
-use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::{self, Verdict};
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::pocket::POCKET;
@@ -39,9 +39,7 @@ const EARLIER_MINILM_SOURCES: [&str; 2] = [
 
 /// Runs the demo.
 pub fn run(out: &Out, home: &Home, args: &DemoArgs) -> Result<(), Failure> {
-    if prove::mode(args.mode)? == Some(Mode::Sequential) && args.nodes.is_some() {
-        return Err(obelysk_sdk::error::RequestError::SequentialOnCluster.into());
-    }
+    earlier_formats::check_demo_nodes(args)?;
     let model = match (args.model.as_str(), &args.source) {
         (POCKET, Some(_)) => {
             return Err(Failure::input(
@@ -153,9 +151,7 @@ fn prove_and_verify(
 ) -> Result<Outcome, Failure> {
     let options = prove::options(args.mode)?;
     let mut prover = home.sdk(out).prover(DeviceChoice::Cpu)?;
-    if prover.check(model, &options, false)? == Mode::Sequential {
-        out.note("mode 0 is proved in this process, without nodes");
-    } else {
+    if !earlier_formats::keeps_demo_in_process(out, prover.check(model, &options, false)?) {
         prover = prover.nodes(args.nodes.unwrap_or(DEFAULT_NODES));
     }
     let proof = prover.prove(model, inference, &options)?;

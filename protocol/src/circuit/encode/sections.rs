@@ -93,9 +93,7 @@ impl Reader<'_> {
             let words = payload.bounded_i32_vec(FEATURES_FIELD, MAX_WORDS)?;
             LayerFeatures::from_words(&words).ok_or(INVALID_FEATURES)
         })?;
-        payload
-            .0
-            .is_empty()
+        (payload.0.remaining() == 0)
             .then_some(layers)
             .ok_or(INVALID_FEATURES)
     }

@@ -3,7 +3,7 @@
 use super::{MASS_LIMB_LOG, MAX_MASKED_LOGITS, SequenceLists, check_logprobs, decode};
 use crate::circuit::PublicInput;
 use crate::circuit::descriptor::{Descriptor, Int16Model};
-use crate::verifier::registered::Registered;
+use crate::verifier::registration::Registration;
 
 /// The reason why token lists cannot be stated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,12 +54,12 @@ pub enum ListsError {
 ///
 /// # Errors
 /// [`ListsError::Model`], [`ListsError::HiddenWeights`] or [`ListsError::Contract`].
-pub fn check_model(model: &Registered) -> Result<(), ListsError> {
-    if model.epoch.is_some() {
+pub fn check_model(model: &Registration<'_>) -> Result<(), ListsError> {
+    if model.epoch().is_some() {
         return Err(ListsError::HiddenWeights);
     }
-    check_descriptor(&model.descriptor)?;
-    model.tables.map_or(Ok(()), |_| Err(ListsError::Contract))
+    check_descriptor(model.descriptor())?;
+    model.tables().map_or(Ok(()), |_| Err(ListsError::Contract))
 }
 
 /// Checks the part of [`check_model`] that depends on the descriptor. Returns the model and the

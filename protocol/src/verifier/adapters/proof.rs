@@ -85,13 +85,6 @@ impl BatchedPads {
             line: self.line,
         }
     }
-
-    /// Undoes [`Self::into_stored`]. Returns `None` if the list is empty.
-    #[must_use]
-    pub fn from_stored(mut stored: PadsProof) -> Option<Self> {
-        let sigma = stored.line.masked.pop()?;
-        Some(Self::new(stored, sigma))
-    }
 }
 
 /// Joins the proofs of all groups, in order. It replaces the header's boundary values.
@@ -147,7 +140,7 @@ impl Proof {
 }
 
 /// Like [`SpanProof::write`].
-pub fn write_compact_segment(proof: &SegmentProof, out: &mut Vec<u8>) {
+fn write_compact_segment(proof: &SegmentProof, out: &mut Vec<u8>) {
     write_claims_with(&proof.claims, round_values(proof.pads.is_some()), out);
     proof.pads.iter().for_each(|pads| pads.write(out));
     proof.opening.write(out);

@@ -14,6 +14,6 @@ pub(super) use tree::verify_oracles;
 pub use tree::{MAX_PACKED_ROWS, TreeLayout, is_packed, leaves, part, parts, verify_tree};
 
 #[doc(hidden)]
-pub use super::adapters::{check_sequential, read_compact_segment, write_compact_segment};
+pub use super::adapters::{check_sequential, read_compact_segment};
 #[doc(hidden)]
 pub use super::earlier_formats::JOINT_PROOF_VERSION;

@@ -27,7 +27,7 @@ use obelysk_protocol::verifier::{self, CompletionScore, VerifyOptions};
 use serde::Serialize;
 use std::time::Instant;
 
-pub use crate::earlier_formats::modes::check_nodes_can_prove;
+pub use crate::earlier_formats::modes::{check_nodes_can_prove, check_provable_on_nodes};
 
 /// The duration of one phase.
 #[derive(Clone, Debug, Serialize)]

@@ -73,22 +73,18 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
     }
     let registered = home.open(model)?.registered;
     let input = JobSpec::decode(&case.exhibits.spec).map(|spec| spec.input());
-    let segments =
+    let items =
         obelysk_node::job_bytes::items_per_kind(&registered, input.unwrap_or_default().tokens());
-    let unit = if registered.is_grouped() {
-        "group"
-    } else {
-        "segment"
-    };
     let checker = SuiteChecker::new([registered]);
     if checker.knows(&case.exhibits.spec).is_err() {
         return Err(Failure::input(format!(
             "the case does not belong to {model}: give the model that its job was for"
         )));
     }
-    if case.charge.segment as usize >= segments {
+    if case.charge.segment as usize >= items {
         return Err(Failure::input(format!(
-            "{model} has {segments} {unit}s; the case's description does not match its job"
+            "{model} has {items} work items of each kind; the case's description does not match \
+             its job"
         )));
     }
     let verdict = case.judge(&checker).ok_or_else(|| {

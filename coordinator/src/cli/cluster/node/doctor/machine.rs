@@ -110,11 +110,11 @@ fn estimate_memory(folder: &ModelFolder) -> Result<u64, BuildError> {
     let tokens = ESTIMATE_TOKENS.min(descriptor.positions() as usize);
     let layers = descriptor.layer_count() as u64;
     let bytes = ResourceEstimate::estimate(descriptor, layers, tokens, DEFAULT_RATE)?.memory_bytes;
-    if !folder.registered.is_grouped() {
-        return Ok(bytes);
-    }
-    let groups = obelysk_node::group_memory::peak_bytes(&folder.registered, tokens, &|_| bytes);
-    Ok(groups.into_iter().fold(bytes, u64::max))
+    Ok(obelysk_node::group_memory::largest_item_bytes(
+        &folder.registered,
+        tokens,
+        bytes,
+    ))
 }
 
 /// Returns a warning, with a remedy, if a node with `total` bytes of memory (0 if unknown) is too
