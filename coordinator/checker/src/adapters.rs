@@ -188,21 +188,26 @@ impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
         let blob_refs: Vec<BlobRef> = parts.iter().map(|part| BlobRef::of(part)).collect();
         let load_part = |segment| copy_of(parts, segment);
         let load_commit = |segment| copy_of(results.commits, segment);
-        let step = JointStep::new(step, &blob_refs, &load_part, &load_commit);
-        self.join_streamed(spec, results, &step)
+        self.join_loading_commits(spec, results, step, &blob_refs, &load_part, &load_commit)
     }
 
-    fn join_streamed(
+    fn join_loading_commits(
         &self,
         spec: &[u8],
         results: Pieces<'_>,
-        step: &JointStep<'_>,
+        step: &[u8],
+        parts: &[BlobRef],
+        load_part: &LoadPart<'_>,
+        load_commit: &LoadPart<'_>,
     ) -> Result<JoinOutcome, CheckError> {
         match self.format_of(spec)? {
             Format::Groups(job) => job
                 .assemble(results.challenge, results.proves)
                 .map(JoinOutcome::Proof),
-            Format::Earlier(job) => self.join_segments(&job, results, step),
+            Format::Earlier(job) => {
+                let step = JointStep::new(step, parts, load_part, load_commit);
+                self.join_segments(&job, results, &step)
+            }
         }
     }
 }

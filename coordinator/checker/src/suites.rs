@@ -4,12 +4,12 @@
 use super::ProofChecker;
 use obelysk_node::NodeBackend;
 use obelysk_node::engine::{
-    CheckError, Checker, GroupChecker, JoinOutcome, JointStep, LoadPart, Pieces, Trial, Verdict,
-    WorkKind,
+    CheckError, Checker, GroupChecker, JoinOutcome, LoadPart, Pieces, Trial, Verdict, WorkKind,
 };
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::wire::BlobRef;
 use std::sync::Arc;
 
 /// Combines one [`ProofChecker`] per hash suite.
@@ -140,13 +140,23 @@ impl Checker for SuiteChecker {
         self.checker_for(spec).join(spec, results, step, parts)
     }
 
-    fn join_streamed(
+    fn join_loading_commits(
         &self,
         spec: &[u8],
         results: Pieces<'_>,
-        step: &JointStep<'_>,
+        step: &[u8],
+        parts: &[BlobRef],
+        load_part: &LoadPart<'_>,
+        load_commit: &LoadPart<'_>,
     ) -> Result<JoinOutcome, CheckError> {
-        self.checker_for(spec).join_streamed(spec, results, step)
+        self.checker_for(spec).join_loading_commits(
+            spec,
+            results,
+            step,
+            parts,
+            load_part,
+            load_commit,
+        )
     }
 
     fn ignores_state_before(&self, kind: WorkKind) -> bool {

@@ -191,6 +191,8 @@ fn advance_job(id: JobId, job: &mut Job, effects: &mut Vec<Effect>) {
         }
         return;
     };
+    // A group's empty open item is accepted with its piece, so the last piece ends this wait. The
+    // request then has no joint step, and the checker assembles the proof.
     let results_missing = [WorkKind::Prove, WorkKind::Open]
         .into_iter()
         .any(|kind| job.accepted_count(kind) < job.segments);

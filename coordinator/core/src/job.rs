@@ -562,4 +562,27 @@ impl Job {
                 .collect(),
         }
     }
+
+    /// Returns the results from which the proof would be assembled now.
+    pub(crate) fn covered_results(&self) -> Option<CoveredResults> {
+        Some(CoveredResults {
+            challenge: self.current_challenge()?,
+            proves: self.outputs(WorkKind::Prove)?,
+            opens: self.outputs(WorkKind::Open)?,
+        })
+    }
+
+    /// Returns the request that could be sent to the checker now, or `None` while results are
+    /// missing.
+    pub(crate) fn join_request(&self) -> Option<JoinRequest> {
+        let covered_results = self.covered_results()?;
+        let joint = match &self.aggregated_opening {
+            None => None,
+            Some(joint) => Some((joint.step, self.outputs(WorkKind::Joint)?)),
+        };
+        Some(JoinRequest {
+            covered_results,
+            joint,
+        })
+    }
 }

@@ -1,11 +1,13 @@
 //! Acts on the verdicts of the checker, which verifies nodes' results: accepts a result,
 //! quarantines its author, or opens a dispute for a third party to settle.
 //!
-//! A rejected item may be the fault of its own author or of the author of the earlier result that
-//! it builds on. If one node produced both, that node is quarantined. Otherwise an uninvolved node
-//! runs the rejected item again. If its result is accepted, the first reporter lied; if it is
-//! rejected too, the earlier result's author lied. A result from the referee (the coordinator's own
-//! prover) needs no confirmation.
+//! With layer groups, only the author of a rejected result can be at fault, and is quarantined.
+//!
+//! A result that contradicts an earlier one may be the fault of either author, and so may a
+//! rejected proof of one segment in an earlier format. If one node produced both, that node is
+//! quarantined. Otherwise an uninvolved node runs the item again. If its result is accepted, the
+//! first reporter lied; if not, the earlier result's author lied. A result from the referee (the
+//! coordinator's own prover) needs no confirmation.
 //!
 //! If no uninvolved node is left, one of the two nodes is excluded from this job and the other
 //! redoes both items. Any further lie is then attributable to that node, because a wrong

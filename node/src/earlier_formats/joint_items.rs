@@ -46,7 +46,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         }
         self.caches.segments.committed.remove(&item.cache_key);
         let mut committed = Arc::into_inner(committed).map_or_else(|| self.commit(item), Ok)?;
-        committed.set_joint_root(root);
+        committed.set_tree_root(root);
         let committed = Arc::new(committed);
         self.caches
             .segments

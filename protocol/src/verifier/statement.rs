@@ -91,7 +91,7 @@ impl LazyStatement {
     ) -> Result<Self, VerifyError> {
         let mode = Mode::of_statement(mode)?;
         if model.descriptor.generates() && !input.output.is_empty() {
-            lists::check_model(model)?;
+            lists::check_registration(model)?;
         }
         stretching::check_supported(model)?;
         earlier_formats::check_stretched(model, mode)?;

@@ -80,7 +80,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             let next_index = order.get(step + 1).copied();
             let span = self.reduce_span(index, next_index, input, |committed, _, phases| {
                 if let Some(root) = value_root {
-                    committed.set_joint_root(root);
+                    committed.set_tree_root(root);
                 }
                 prove_claims(backend, model, statement, seeds, segment, committed, phases)
             })?;

@@ -58,7 +58,7 @@ impl OwnTree {
 /// Computes a segment's witness and commits to it.
 ///
 /// With a joint registration, nothing is encoded yet. The caller adds [`Committed::leaf_parts`] to
-/// the joint tree, and calls [`Committed::set_joint_root`] before the segment is proved.
+/// the joint tree, and calls [`Committed::set_tree_root`] before the segment is proved.
 ///
 /// # Errors
 /// Fails like [`forward`](crate::job::forward), if the witness cannot be built, or if the model has

@@ -300,6 +300,7 @@ impl<'a, B: Backend> Masking<'a, B> {
             add_paths: &|opened| opened.in_group_trees::<S>(&trees),
         };
         let proof = self.open_together(prover, statement, seed, masked, plan, phases)?;
+        drop(trees);
         self.check(phases, &|| {
             group
                 .verify_piece::<S>(registration, statement, seed, root, &proof.write())
@@ -351,7 +352,7 @@ impl<'a, B: Backend> Masking<'a, B> {
             let is_cached = span.cached.is_some();
             let mut witness = self.take_or_recompute::<S>(span, &statement.input, phases)?;
             if let Some(root) = plan.value_root {
-                witness.values.set_joint_root(root);
+                witness.values.set_tree_root(root);
             }
             let fork = phases.time("prove", || {
                 self.prover(span.segment)?

@@ -335,6 +335,8 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         }
         let pipelines = &mut create_pipelines(self, &statement.input, assigned);
         let mut proving = Phases::default();
+        // By default every span starts from the seed, so all devices work at once. Mode 0 chains
+        // the spans instead, as the earlier formats could.
         let proof = match &trees {
             SharedTrees::Group(trees) if statement.mode != Mode::Sequential => {
                 let seed = seed.seed();

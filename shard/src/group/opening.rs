@@ -13,10 +13,9 @@ use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{HashSuite, Seed, Transcript};
 use obelysk_protocol::verifier::aggregate::absorb_closing;
-use obelysk_protocol::verifier::groups::{GroupProof, opening_fork};
+use obelysk_protocol::verifier::groups::{GroupProof, SpanProof, opening_fork};
 use obelysk_protocol::verifier::joint::{GroupOracles, TreeLayout};
 use obelysk_protocol::verifier::opening::{CombinedProof, OpeningProof, TreeOpening};
-use obelysk_protocol::verifier::proof::SegmentProof;
 use std::time::Instant;
 
 /// Returns the symbols of every span's oracles at the queried positions.
@@ -24,11 +23,7 @@ type Answers<'a> = dyn FnMut(&QueryPositions) -> Result<Vec<Vec<TreeOpening<M31>
 
 /// Adds the next span to a group's proof.
 pub(crate) fn push_span(proof: &mut GroupProof, claims: SegmentClaims, opening: OpeningProof) {
-    let span = SegmentProof {
-        claims: claims.proof,
-        pads: None,
-        opening,
-    };
+    let span = SpanProof::new(claims.proof, opening);
     proof.push(claims.boundaries.0, span, claims.boundaries.1);
 }
 

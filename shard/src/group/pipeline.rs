@@ -599,7 +599,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                         );
                     }
                 };
-                committed.set_joint_root(value_root);
+                committed.set_tree_root(value_root);
                 let seeds = ForkSeeds::new(*seed);
                 phases.time("prove", || {
                     job::prove_forked(

@@ -55,7 +55,7 @@ pub fn link<S: HashSuite, B: Backend>(
         let mut builder = JointTreeBuilder::new::<S>(code.log_n(), 1);
         builder.push(random_commitment.leaf_parts::<S>(backend));
         let fresh_tree = builder.finish_group();
-        random_commitment.set_joint_root(fresh_tree.root());
+        random_commitment.set_tree_root(fresh_tree.root());
         joint_trees.push(fresh_tree);
     }
 

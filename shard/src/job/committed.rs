@@ -83,8 +83,8 @@ impl<B: Backend> Committed<B> {
     }
 
     /// Sets the root of the proof's joint tree of values, which the segment's claims refer to.
-    pub fn set_joint_root(&mut self, root: Digest) {
-        self.values.set_joint_root(root);
+    pub fn set_tree_root(&mut self, root: Digest) {
+        self.values.set_tree_root(root);
     }
 
     /// Returns the number of rows of the witness.

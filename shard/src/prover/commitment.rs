@@ -167,7 +167,7 @@ impl<B: CommitKernels> CommittedValues<B> {
     }
 
     /// Wraps `rows` rows that are committed as part of a joint tree. Nothing is encoded. The root
-    /// is zero until [`Self::set_joint_root`] is called, and openings have no nodes.
+    /// is zero until [`Self::set_tree_root`] is called, and openings have no nodes.
     pub fn in_joint_tree(
         code: CodeShape,
         values: B::Base,
@@ -203,7 +203,7 @@ impl<B: CommitKernels> CommittedValues<B> {
     }
 
     /// Sets the root of the joint tree that contains these rows.
-    pub fn set_joint_root(&mut self, root: Digest) {
+    pub fn set_tree_root(&mut self, root: Digest) {
         self.root = root;
     }
 

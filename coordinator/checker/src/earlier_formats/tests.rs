@@ -5,7 +5,7 @@ use crate::SuiteChecker;
 use obelysk_model::toy::{SMALL, model_with_shape};
 use obelysk_node::aggregated_bytes::{AggregatedRecord, AggregatedStep};
 use obelysk_node::engine::{
-    Checker as _, Engine as _, JoinOutcome, JointStep, Pieces, Verdict, WorkKind, WorkRequest,
+    Checker as _, Engine as _, JoinOutcome, Pieces, Verdict, WorkKind, WorkRequest,
 };
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::machine::MemoryBudget;
@@ -183,9 +183,15 @@ fn count_commits(limits: CacheLimits) -> u64 {
         };
         let blob_refs: Vec<BlobRef> = parts.iter().map(|part| BlobRef::of(part)).collect();
         let load_commit = |segment: usize| Ok(Arc::new(commits[segment].clone()));
-        let finished = JointStep::new(&step, &blob_refs, &load, &load_commit);
         outcome = checker
-            .join_streamed(&spec, segment_results, &finished)
+            .join_loading_commits(
+                &spec,
+                segment_results,
+                &step,
+                &blob_refs,
+                &load,
+                &load_commit,
+            )
             .unwrap();
         // `h` is log2 of the row length. In the `Fold` step, each segment sends its share of the
         // random linear combination of all committed rows.
@@ -201,7 +207,14 @@ fn count_commits(limits: CacheLimits) -> u64 {
             // A coordinator that took over has no sum, and loads the shares.
             assert!(
                 checker
-                    .join_streamed(&spec, segment_results, &finished)
+                    .join_loading_commits(
+                        &spec,
+                        segment_results,
+                        &step,
+                        &blob_refs,
+                        &load,
+                        &load_commit
+                    )
                     .unwrap()
                     == outcome
             );

@@ -5,7 +5,7 @@
 use obelysk_net::engine::WorkKind;
 use obelysk_protocol::wire::BlobRef;
 
-use crate::job::{AggregatedOpening, CoveredResults, Job, JoinRequest, ResultRecord};
+use crate::job::{AggregatedOpening, Job, ResultRecord};
 use crate::messages::{Effect, emit_event};
 use crate::outcome::JobEvent;
 use crate::state::State;
@@ -39,29 +39,6 @@ impl State {
 }
 
 impl Job {
-    /// Returns the results that an aggregated opening would cover now.
-    pub(crate) fn covered_results(&self) -> Option<CoveredResults> {
-        Some(CoveredResults {
-            challenge: self.current_challenge()?,
-            proves: self.outputs(WorkKind::Prove)?,
-            opens: self.outputs(WorkKind::Open)?,
-        })
-    }
-
-    /// Returns the request that could be sent to the checker now, or `None` while results are
-    /// missing.
-    pub(crate) fn join_request(&self) -> Option<JoinRequest> {
-        let covered_results = self.covered_results()?;
-        let joint = match &self.aggregated_opening {
-            None => None,
-            Some(joint) => Some((joint.step, self.outputs(WorkKind::Joint)?)),
-        };
-        Some(JoinRequest {
-            covered_results,
-            joint,
-        })
-    }
-
     /// Advances to the step with the given public bytes, provided that the pending request is still
     /// current. Returns the step's number.
     pub(crate) fn start_aggregated_step(&mut self, step: BlobRef) -> Option<u32> {

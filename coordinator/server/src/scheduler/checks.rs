@@ -22,10 +22,6 @@ use crate::store::Store;
 
 /// A check needs about this multiple of its blobs' size in memory, because it decodes them.
 const CHECK_MEMORY_FACTOR: u64 = 2;
-/// The memory factor for an aggregated step's result. It can be a segment's share of the combined row
-/// (the linear combination of committed rows that is opened), which is also multiplied with a
-/// kernel (a claim's public vector), or encoded.
-const AGGREGATED_MEMORY_FACTOR: u64 = 5;
 /// Deriving the challenge needs this multiple of the largest commit's size. With joint trees, it
 /// encodes the commits one at a time and builds one Merkle tree over them.
 const CHALLENGE_MEMORY_FACTOR: u64 = 48;
@@ -114,18 +110,8 @@ impl Scheduler {
         if stands_alone {
             digests.extend(input_refs.drain(..).map(|input| input.digest));
         }
-        // The hidden state is the largest input, and would otherwise be read again at every joint
-        // step.
-        let skips_state = work.segment > 0 && self.checker.ignores_state_before(work.kind);
-        let skipped_state = input_refs
-            .first_mut()
-            .filter(|_| skips_state)
-            .map(|state| std::mem::replace(state, BlobRef::of(&[])));
-        let memory_factor = if work.kind == WorkKind::Joint {
-            AGGREGATED_MEMORY_FACTOR
-        } else {
-            CHECK_MEMORY_FACTOR
-        };
+        let skipped_state = earlier_formats::skip_state(&*self.checker, work, &mut input_refs);
+        let memory_factor = earlier_formats::memory_factor(work).unwrap_or(CHECK_MEMORY_FACTOR);
         let memory_bytes =
             total_bytes(input_refs.iter().chain([&output])).saturating_mul(memory_factor);
         self.spawn_check(
@@ -136,13 +122,7 @@ impl Scheduler {
                 let spec = load_blob(store, spec)?;
                 // The job may come from an earlier leader, with a model that only that leader had.
                 checker.knows(&spec).map_err(|e| e.to_string())?;
-                let groups = checker.groups(&spec);
-                let group_work = GroupWork::from_kind(work.kind);
-                // A group's empty open result is no larger than its commit.
-                let sized_as = group_work.unwrap_or(GroupWork::Commit);
-                if groups.as_ref().is_some_and(|groups| {
-                    groups.is_oversized(sized_as, work.segment, output.length)
-                }) {
+                if checker.is_oversized(&spec, work.kind, work.segment, output.length) {
                     let reason = format!("{} bytes are too many for this result", output.length);
                     let verdict = Verdict::Reject(reason);
                     let charge = build_charge(author, job, work, epoch, &verdict, true);
@@ -160,7 +140,7 @@ impl Scheduler {
                 let [extra, output] = [needs.extra, output].map(|blob| load_blob(store, blob));
                 let extra = extra?;
                 let output = output?;
-                let verdict = match groups.zip(group_work) {
+                let verdict = match checker.groups(&spec).zip(GroupWork::from_kind(work.kind)) {
                     Some((groups, item)) => {
                         groups.check(item, work.segment, &inputs, &extra, &output)
                     }
@@ -246,11 +226,7 @@ impl Scheduler {
 
     /// Assembles the proof from the job's accepted results.
     pub(super) fn finish(&self, job: JobId, spec: BlobRef, inputs: JoinInputs) {
-        let step = if inputs.joint.is_some() {
-            "join"
-        } else {
-            "finish"
-        };
+        let step = inputs.step_name();
         let memory_bytes = total_bytes(inputs.proves.iter().chain(&inputs.opens))
             .saturating_mul(STITCH_MEMORY_FACTOR)
             .saturating_add(inputs.joint_step_bytes());

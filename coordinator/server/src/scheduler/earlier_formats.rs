@@ -4,8 +4,8 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use obelysk_coordinator_core::{Input, JobId};
-use obelysk_net::engine::{CheckError, Checker, JoinOutcome, JointStep, Pieces};
+use obelysk_coordinator_core::{Input, JobId, Work};
+use obelysk_net::engine::{CheckError, Checker, JoinOutcome, Pieces, WorkKind};
 use obelysk_protocol::wire::BlobRef;
 
 use super::check_blobs::{
@@ -13,6 +13,10 @@ use super::check_blobs::{
 };
 use crate::store::Store;
 
+/// The memory factor for an aggregated step's result. It can be a segment's share of the combined row
+/// (the linear combination of committed rows that is opened), which is also multiplied with a
+/// kernel (a claim's public vector), or encoded.
+const AGGREGATED_MEMORY_FACTOR: u64 = 5;
 /// Summing shares needs this multiple of one share's size, mostly for the codeword of the sum and
 /// its tree.
 const SUM_MEMORY_FACTOR: u64 = 12;
@@ -29,11 +33,37 @@ pub(super) struct JoinInputs {
 }
 
 impl JoinInputs {
+    /// Returns the name of the step in logs and metrics.
+    pub(super) const fn step_name(&self) -> &'static str {
+        if self.joint.is_some() {
+            "join"
+        } else {
+            "finish"
+        }
+    }
+
     /// Returns the memory needed to combine the parts of the aggregated step.
     pub(super) fn joint_step_bytes(&self) -> u64 {
         let parts = self.joint.iter().flat_map(|(_, parts)| parts);
         largest_bytes(parts).saturating_mul(SUM_MEMORY_FACTOR)
     }
+}
+
+/// Returns the multiple of its blobs' size that checking a joint item needs in memory.
+pub(super) fn memory_factor(work: Work) -> Option<u64> {
+    (work.kind == WorkKind::Joint).then_some(AGGREGATED_MEMORY_FACTOR)
+}
+
+/// Removes and returns the hidden state before a segment, if the checker ignores it. It is the
+/// largest input, and would otherwise be read again at every joint step.
+pub(super) fn skip_state(
+    checker: &dyn Checker,
+    work: Work,
+    inputs: &mut [BlobRef],
+) -> Option<BlobRef> {
+    let is_ignored = work.segment > 0 && checker.ignores_state_before(work.kind);
+    let state = inputs.first_mut().filter(|_| is_ignored)?;
+    Some(std::mem::replace(state, BlobRef::of(&[])))
 }
 
 /// Derives the challenge. The inner error is the checker's.
@@ -74,9 +104,16 @@ pub(super) fn join(
     let loader = SegmentLoader::new(store);
     let load_part = |segment| loader.load(parts, segment);
     let load_commit = |segment| loader.load(&inputs.commits, segment);
-    let step = JointStep::new(&record, parts, &load_part, &load_commit);
-    let outcome = checker.join_streamed(spec, pieces, &step);
+    let outcome =
+        checker.join_loading_commits(spec, pieces, &record, parts, &load_part, &load_commit);
     loader.finish()?;
+    // A checker that only implements the released methods sends layer groups this way too.
+    if let Err(error) = &outcome
+        && let Some(group) = checker.contested_boundary(spec, pieces)
+    {
+        let reason = error.to_string();
+        return Err(CheckFailure::Contested { group, reason });
+    }
     Ok(match outcome {
         Ok(JoinOutcome::Proof(bytes)) => Input::Finished {
             job,

@@ -17,8 +17,6 @@ use obelysk_sdk::{Inference, Job, Model, ProveOptions, Prover};
 
 pub use crate::cli::earlier_formats::mode;
 
-pub use crate::cli::earlier_formats::mode;
-
 /// The refusal of `--device` together with a cluster.
 pub const DEVICE_ON_CLUSTER: &str = "--device is for a proof in this process, not on a cluster: \
                                      remove it, and give it to `node join`";

@@ -125,7 +125,7 @@ fn failure(error: UpstreamError) -> Failure {
 /// # Errors
 /// Names the reason why they cannot.
 pub fn check_supported(model: &ModelFolder) -> Result<(), Failure> {
-    check_model(&(&model.registered).into()).map_err(|error| {
+    check_model(&model.registered).map_err(|error| {
         let name = name_of(model);
         Failure::input(format!("`{name}` cannot have an upstream: {error}"))
     })

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::wire::BlobRef;
 
-use super::earlier_formats::{JoinOutcome, JointStep, LoadPart, Pieces};
-use super::{CheckError, GroupChecker, Verdict, WorkKind};
+use super::earlier_formats::{JoinOutcome, LoadPart, Pieces};
+use super::{CheckError, GroupChecker, GroupWork, Verdict, WorkKind};
 
 /// A small calibration job that tests whether a machine computes correctly, and how fast. See
 /// [`Checker::trial`].
@@ -193,24 +194,70 @@ pub trait Checker: Send + Sync + 'static {
         self.finish(spec, pieces).map(JoinOutcome::Proof)
     }
 
-    /// Like [`Checker::join`], but loads parts and commits on demand, so that a checker needs only
-    /// one in memory at a time. `pieces` has no commits. The default implementation loads all.
+    /// Like [`Checker::join`], but loads the `count` parts on demand.
     ///
     /// # Errors
-    /// As [`Checker::join`], and those of loading.
+    /// As [`Checker::join`], and those of `load`.
     fn join_streamed(
         &self,
         spec: &[u8],
         pieces: Pieces<'_>,
-        step: &JointStep<'_>,
+        step: &[u8],
+        count: usize,
+        load: &LoadPart<'_>,
     ) -> Result<JoinOutcome, CheckError> {
-        let commits = load_all(pieces.proves.len(), step.load_commit)?;
-        let parts = load_all(step.parts.len(), step.load_part)?;
+        self.join(spec, pieces, step, &slices(&load_all(count, load)?))
+    }
+
+    /// Like [`Checker::join_streamed`], but with the blob reference of each part.
+    ///
+    /// # Errors
+    /// As [`Checker::join_streamed`].
+    fn join_named(
+        &self,
+        spec: &[u8],
+        pieces: Pieces<'_>,
+        step: &[u8],
+        parts: &[BlobRef],
+        load: &LoadPart<'_>,
+    ) -> Result<JoinOutcome, CheckError> {
+        self.join_streamed(spec, pieces, step, parts.len(), load)
+    }
+
+    /// Like [`Checker::join_named`], but also loads the commits on demand, which `pieces` lacks. The
+    /// coordinator calls this one, so that a checker needs only one large blob in memory at a time.
+    ///
+    /// # Errors
+    /// As [`Checker::join_named`], and those of `load_commit`.
+    fn join_loading_commits(
+        &self,
+        spec: &[u8],
+        pieces: Pieces<'_>,
+        step: &[u8],
+        parts: &[BlobRef],
+        load: &LoadPart<'_>,
+        load_commit: &LoadPart<'_>,
+    ) -> Result<JoinOutcome, CheckError> {
+        let commits = load_all(pieces.proves.len(), load_commit)?;
         let pieces = Pieces {
             commits: &slices(&commits),
             ..pieces
         };
-        self.join(spec, pieces, step.record, &slices(&parts))
+        self.join_named(spec, pieces, step, parts, load)
+    }
+
+    /// Adapts [`GroupChecker::is_oversized`] to any kind of item.
+    fn is_oversized(&self, spec: &[u8], kind: WorkKind, segment: u32, bytes: u64) -> bool {
+        // A group's empty open result is no larger than its commit.
+        let work = GroupWork::from_kind(kind).unwrap_or(GroupWork::Commit);
+        self.groups(spec)
+            .is_some_and(|groups| groups.is_oversized(work, segment, bytes))
+    }
+
+    /// Adapts [`GroupChecker::contested_boundary`], for a checker that wraps another one.
+    fn contested_boundary(&self, spec: &[u8], pieces: Pieces<'_>) -> Option<u32> {
+        self.groups(spec)?
+            .contested_boundary(pieces.challenge, pieces.proves)
     }
 }
 

@@ -3,6 +3,7 @@
 use super::{MASS_LIMB_LOG, MAX_MASKED_LOGITS, SequenceLists, check_logprobs, decode};
 use crate::circuit::PublicInput;
 use crate::circuit::descriptor::{Descriptor, Int16Model};
+use crate::verifier::registered::Registered;
 use crate::verifier::registration::Registration;
 
 /// The reason why token lists cannot be stated.
@@ -54,7 +55,11 @@ pub enum ListsError {
 ///
 /// # Errors
 /// [`ListsError::Model`], [`ListsError::HiddenWeights`] or [`ListsError::Contract`].
-pub fn check_model(model: &Registration<'_>) -> Result<(), ListsError> {
+pub fn check_model(model: &Registered) -> Result<(), ListsError> {
+    check_registration(&model.into())
+}
+
+pub(crate) fn check_registration(model: &Registration<'_>) -> Result<(), ListsError> {
     if model.epoch().is_some() {
         return Err(ListsError::HiddenWeights);
     }

@@ -18,6 +18,7 @@ mod mask;
 mod mass;
 mod truncation;
 
+pub(crate) use check::check_registration;
 pub use check::{ListsError, check, check_choices, check_descriptor, check_model};
 pub use encoding::{MAX_OUTPUT_VALUES, decode, encode, has_masks};
 pub use mask::{MAX_MASK_VALUES, MAX_MASKED_LOGITS, MAX_MASKED_TOKENS, MaskEncoder, TokenMask};

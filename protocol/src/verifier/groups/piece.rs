@@ -39,6 +39,17 @@ pub(in crate::verifier) const fn round_values(has_pads: bool) -> usize {
 }
 
 impl SpanProof {
+    /// Returns the proof of a span with public weights.
+    #[must_use]
+    pub const fn new(claims: ClaimsProof, opening: OpeningProof) -> Self {
+        Self {
+            claims,
+            pads: None,
+            sigma: None,
+            opening,
+        }
+    }
+
     /// Appends the canonical encoding (`docs/specification/proof-format.md`).
     pub fn write(&self, out: &mut Vec<u8>) {
         write_claims_with(&self.claims, round_values(self.pads.is_some()), out);

@@ -29,7 +29,7 @@ pub struct MeasuredBatch {
 
 /// Fails unless proofs of this model may state gaps, log-probabilities, top-k and top-p.
 pub fn require_lists(model: &ModelFolder) -> Result<(), Error> {
-    Ok(lists::check_model(&(&model.registered).into()).map_err(ScoreError::from)?)
+    Ok(lists::check_model(&model.registered).map_err(ScoreError::from)?)
 }
 
 fn open(host: &dyn Host, model: &ModelFolder) -> Result<StoredModel, Error> {

@@ -73,7 +73,7 @@ pub fn admit_with_circuits<S: HashSuite>(
         Ok(soundness::minimum(&budget))
     };
     let mut security_bits = weakest_span(&ProofLayout::new(model, &statement.input), &span_bits)?;
-    // A single opening for all segments has its own soundness error.
+    // A group's opening has its own soundness error. Only separate trees may have no such opening.
     if !model.opens_each(statement.mode) {
         security_bits = soundness::weaker(
             security_bits,

@@ -35,7 +35,7 @@ pub fn run(out: &Out, home: &Home, command: JobCommand) -> Result<(), Failure> {
             JobCommand::List { all, admin } => {
                 let client = AdminClient::open(home, &admin).await?;
                 let jobs = client.jobs().await?;
-                let shares = fetch_shares(out, &client).await;
+                let shares = fetch_shares(out, &client, &jobs).await;
                 client.close();
                 list(out, &jobs, &shares, all);
                 Ok(())
@@ -79,9 +79,10 @@ async fn find_job(client: &AdminClient, id: &str) -> Result<JobEntry, Failure> {
         .ok_or_else(|| Failure::input("the job no longer exists"))
 }
 
-/// Fetches the placement, which only the text needs.
-async fn fetch_shares(out: &Out, client: &AdminClient) -> Vec<Share> {
-    if out.json {
+/// Fetches the placement. Only the text needs it, to tell what a running job's items cover.
+async fn fetch_shares(out: &Out, client: &AdminClient, jobs: &[JobEntry]) -> Vec<Share> {
+    let has_piece = |job: &JobEntry| matches!(job.accepted, [_, _, _, 1..]);
+    if out.json || jobs.iter().all(has_piece) {
         return Vec::new();
     }
     let mut watch = ServiceWatch::new(placement::SERVICE);
@@ -202,7 +203,10 @@ async fn show(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<(), Fai
     value["not_submitted"] = json!(skipped.map(|(_, text)| text));
     value["submission"] = json!(submission);
     out.json(&value);
-    let unit = JobUnit::of(job, &fetch_shares(out, client).await);
+    let unit = JobUnit::of(
+        job,
+        &fetch_shares(out, client, std::slice::from_ref(job)).await,
+    );
     out.field("job", hex(&job.job));
     out.field("model", hex(&job.model));
     out.field("state", state_name(job));
