@@ -66,6 +66,7 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     ("shard/src/hiding/weights.rs", 2),
     ("shard/src/registration.rs", 2),
     // Limits, estimates, checks and reports that cover every format.
+    ("coordinator/src/cli/cluster/coordinator/evidence.rs", 1),
     ("coordinator/src/cli/cluster/coordinator/referee.rs", 1),
     ("coordinator/src/cli/model/validate/layout.rs", 1),
     ("coordinator/src/cli/proving/inspect.rs", 1),

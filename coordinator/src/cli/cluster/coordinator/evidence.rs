@@ -73,18 +73,22 @@ fn recheck(out: &Out, home: &Home, folder: &Path, model: &str) -> Result<(), Fai
     }
     let registered = home.open(model)?.registered;
     let input = JobSpec::decode(&case.exhibits.spec).map(|spec| spec.input());
-    let items =
+    let segments =
         obelysk_node::job_bytes::items_per_kind(&registered, input.unwrap_or_default().tokens());
+    let unit = if registered.is_grouped() {
+        "group"
+    } else {
+        "segment"
+    };
     let checker = SuiteChecker::new([registered]);
     if checker.knows(&case.exhibits.spec).is_err() {
         return Err(Failure::input(format!(
             "the case does not belong to {model}: give the model that its job was for"
         )));
     }
-    if case.charge.segment as usize >= items {
+    if case.charge.segment as usize >= segments {
         return Err(Failure::input(format!(
-            "{model} has {items} work items of each kind; the case's description does not match \
-             its job"
+            "{model} has {segments} {unit}s; the case's description does not match its job"
         )));
     }
     let verdict = case.judge(&checker).ok_or_else(|| {

@@ -81,7 +81,7 @@ async fn find_job(client: &AdminClient, id: &str) -> Result<JobEntry, Failure> {
 
 /// Fetches the placement. Only the text needs it, to tell what a running job's items cover.
 async fn fetch_shares(out: &Out, client: &AdminClient, jobs: &[JobEntry]) -> Vec<Share> {
-    let has_piece = |job: &JobEntry| matches!(job.accepted, [_, _, _, 1..]);
+    let has_piece = |job: &JobEntry| !matches!(job.accepted, [_, _, _, 0]);
     if out.json || jobs.iter().all(has_piece) {
         return Vec::new();
     }
