@@ -7,6 +7,9 @@ mod release_4107a5c;
 #[rustfmt::skip]
 #[path = "releases/7ca264fa/mod.rs"]
 mod release_7ca264fa;
+#[rustfmt::skip]
+#[path = "releases/c9cbc35e/mod.rs"]
+mod release_c9cbc35e;
 
 use sha2::{Digest as _, Sha256};
 use std::fs;
@@ -14,6 +17,11 @@ use std::path::Path;
 
 /// Compiles only for a future that can be spawned on another thread.
 fn is_send(_: impl Send) {}
+
+/// A documented call that no snapshot can express, because the trait of its argument is internal.
+fn extend(home: obelysk_sdk::Home) -> obelysk_sdk::Home {
+    home.extension(obelysk_coordinator::SdkExtension::default())
+}
 
 #[test]
 fn frozen_releases_are_unchanged() {

@@ -236,6 +236,12 @@ def declared_bounds(syntax: Syntax, owner: Json) -> Generics:
     return Generics((), bounded + generics.predicates)
 
 
+def is_generic(item: Json) -> bool:
+    """Whether a function has type or const parameters, including `impl Trait` arguments."""
+    content = item["inner"].get("function")
+    return bool(content) and any("lifetime" not in param["kind"] for param in content["generics"]["params"])
+
+
 def implementations(api: Api, crate: Crate) -> Iterator[str]:
     """Calls every offered method, and requires of every offered type its traits, `Send` and `Sync` included."""
     traits: dict[tuple[str, Generics], set[str]] = defaultdict(set)
@@ -272,7 +278,8 @@ def implementations(api: Api, crate: Crate) -> Iterator[str]:
                 uses = list(or_omitted(name, member(syntax, name, inherent, generics)))
                 yield from uses
                 # A method whose signature cannot be written down must at least keep its name.
-                if any(use.startswith(OMITTED) for use in uses):
+                # A generic one cannot be named without its type arguments.
+                if any(use.startswith(OMITTED) for use in uses) and not is_generic(inherent):
                     yield function(generics, "()", f"let _ = {name};")
     for (owner, generics), bounds in traits.items():
         yield function(generics, f"(a0: Box<{owner}>) -> Box<impl ?Sized + {' + '.join(sorted(bounds))}>", "a0")

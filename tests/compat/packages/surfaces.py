@@ -14,11 +14,17 @@ import obelysk
 CASES_FILE = Path(__file__).resolve().with_name("cases.json")
 CASES: dict[str, Any] = json.loads(CASES_FILE.read_text())
 GOLDEN = CASES_FILE.parents[2] / "golden"
-# Messages may be reworded, and the security level may be analysed more tightly, so only their types are frozen.
-TYPE_ONLY_KEYS = {"reason", "unusable", "warnings", "security_bits", "securityBits"}
+# A stored response, the files of its model, its proof, and by name the requests with which it is verified.
+EXCHANGE: dict[str, Any] = json.loads((GOLDEN / "schema-1/receipts.jsonl").read_text(encoding="utf-8"))
+RESPONSE_MODEL = GOLDEN / "74861ab/home/models/drawn"
+RESPONSE_PROOF = (GOLDEN / "schema-1/p.obk").read_bytes()
+REQUESTS = {"response": EXCHANGE["request"], "other request": EXCHANGE["request"] | {"response_format": None}}
+# Messages may be reworded, more fields verified, and the security level analysed more tightly, so only their types are frozen.
+TYPE_ONLY_KEYS = {"reason", "unusable", "unverified", "warnings", "security_bits", "securityBits"}
 # The last digits of a logarithm depend on the platform.
 DECIMALS = 5
 LENGTH_BYTES = 4
+CACHE_BYTES = 1 << 26
 
 
 def flatten(path: str, value: object) -> Iterator[str]:
@@ -63,8 +69,21 @@ def python_declarations() -> Iterator[str]:
     yield from flatten("RequestFailed", vars(obelysk.RequestFailed("refused", 401)))
 
 
+def python_responses() -> Iterator[str]:
+    response = EXCHANGE["response"]
+    model_id = response["obelysk"]["model_id"]
+    for name, request in REQUESTS.items():
+        result: object
+        try:
+            result = obelysk.verify_response(request, response, model_id, files=RESPONSE_MODEL, proofs=[RESPONSE_PROOF])
+        except obelysk.Rejected as error:
+            result = {"raises": type(error).__name__, **vars(error)}
+        yield from flatten(f"{name}: $", result)
+
+
 def python() -> Iterator[str]:
     yield from python_declarations()
+    yield from python_responses()
     for name, case in CASES.items():
         folder = GOLDEN / case["model"]
         registration = (folder / "registered.obr").read_bytes()
@@ -78,19 +97,49 @@ def python() -> Iterator[str]:
         yield from flatten(f"{name}: $", result)
 
 
-def call_c(library: ctypes.CDLL, name: str, *inputs: bytes) -> dict[str, Any]:
-    """Calls a function by its symbol, as a C program does."""
+def call_c(library: ctypes.CDLL, name: str, *inputs: bytes | ctypes.c_void_p) -> dict[str, Any]:
+    """Calls a function by its symbol, as a C program does. Bytes are passed as a pointer and a length."""
     function = library[name]
     function.restype = ctypes.c_void_p
-    address = function(*(argument for content in inputs for argument in (content, ctypes.c_size_t(len(content)))))
+    arguments: list[object] = []
+    for value in inputs:
+        arguments += [value, ctypes.c_size_t(len(value))] if isinstance(value, bytes) else [value]
+    address = function(*arguments)
     length = int.from_bytes(ctypes.string_at(address, LENGTH_BYTES), "little")
     response: dict[str, Any] = json.loads(ctypes.string_at(address + LENGTH_BYTES, length))
     library.obelysk_free(ctypes.c_void_p(address), ctypes.c_size_t(LENGTH_BYTES + length))
     return response
 
 
+def c_responses(library: ctypes.CDLL) -> Iterator[str]:
+    paths = (RESPONSE_MODEL / file for file in ("registered.obr", *obelysk.MODEL_FILES))
+    files = {path.name: path.read_bytes() for path in paths if path.exists()}
+    call = {
+        "model_id": EXCHANGE["response"]["obelysk"]["model_id"],
+        "options": {"tolerance": 0, "unfinished": False, "weights_checked": True},
+        "files": [{"name": file, "bytes": len(content)} for file, content in files.items()],
+        "proofs": [len(RESPONSE_PROOF)],
+    }
+    contents = b"".join([*files.values(), RESPONSE_PROOF])
+    for name, request in REQUESTS.items():
+        bodies = (json.dumps(body).encode() for body in (call, request, EXCHANGE["response"]))
+        yield from flatten(f"{name}: $", call_c(library, "obelysk_verify_response", *bodies, contents))
+
+
+def c_cache(library: ctypes.CDLL) -> Iterator[str]:
+    case = CASES["groups"]
+    inputs = [(GOLDEN / case["model"] / "registered.obr").read_bytes(), (GOLDEN / case["proof"]).read_bytes(), b""]
+    library.obelysk_cache_new.restype = ctypes.c_void_p
+    cache = ctypes.c_void_p(library.obelysk_cache_new(ctypes.c_size_t(CACHE_BYTES)))
+    for state in ("empty", "filled"):
+        yield from flatten(f"{state} cache: $.digest", call_c(library, "obelysk_verify_with_cache", cache, *inputs)["digest"])
+    library.obelysk_cache_free(cache)
+
+
 def c_library() -> Iterator[str]:
     library = ctypes.CDLL(str(next(Path(obelysk.__file__).parent.glob("*obelysk_verify.*"))))
+    yield from c_responses(library)
+    yield from c_cache(library)
     for name, case in CASES.items():
         folder = GOLDEN / case["model"]
         registration = (folder / "registered.obr").read_bytes()

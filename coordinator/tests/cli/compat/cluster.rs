@@ -79,23 +79,16 @@ fn free_udp_address() -> std::net::SocketAddr {
         .expect("a free port")
 }
 
-fn record_job_commands(session: &mut Session, address: &str) {
+/// Proves the input that `flags` name on the cluster at `address`, and records the job.
+pub fn record_job_commands(session: &mut Session, address: &str, flags: &str) {
     session.record(
         "prove",
-        &format!(
-            "--model toy --ids 3,1,4 --coordinator {address} --client client.toml --out proof.obk"
-        ),
+        &format!("{flags} --coordinator {address} --out proof.obk"),
     );
     session.wait_for("job list", |jobs| jobs[0]["state"] == "done");
     let jobs = session.record("job list", "--all");
     let id = expect_str(&jobs[0]["id"]);
-    poll_until("the job's log", || {
-        session
-            .run(&format!("job logs {id}"))
-            .stdout
-            .contains("\"event\":\"done\"")
-            .then_some(())
-    });
+    session.wait_for_job_log(id);
     session.record("job logs", id);
     session.record("job show", id);
     session.record_exit(3, "job cancel", id);
@@ -123,7 +116,7 @@ fn cluster_json_keys_and_metrics_are_backward_compatible() {
         free_udp_address(),
         free_udp_address()
     );
-    let (_coordinator, ready) = session.start_server(&format!(
+    let (coordinator, ready) = session.start_server(&format!(
         "coordinator serve {addresses} --metrics-listen 127.0.0.1:0"
     ));
     session.surface.add_json("coordinator serve: $", &ready);
@@ -131,9 +124,15 @@ fn cluster_json_keys_and_metrics_are_backward_compatible() {
     let client = session.record("client create", "laptop");
     session.record("admin create", "second-admin.toml");
     session.record("model push", "toy");
+    session.record("autoscale", "--provider true --min 1 --max 1 --dry-run");
     let (mut node, node_metrics) = start_node(&session, expect_str(&token["token"]));
     session.wait_for("status", |status| status["nodes"]["here"] == 1);
-    record_job_commands(&mut session, expect_str(&ready["address"]));
+    record_job_commands(
+        &mut session,
+        expect_str(&ready["address"]),
+        "--model toy --ids 3,1,4 --client client.toml",
+    );
+    session.record("coordinator backup", "backup");
 
     for command in [
         "status",
@@ -172,6 +171,13 @@ fn cluster_json_keys_and_metrics_are_backward_compatible() {
     session.record("admin revoke-others", "");
     let model = session.json("model show toy --tokens 8");
     session.record("model withdraw", expect_str(&model["model_id"]));
+
+    drop(coordinator);
+    session.record("coordinator recover", "");
+    session.record(
+        "coordinator restore",
+        "backup --state restored --keep-clients",
+    );
     assert_superset("cluster.txt", &session.surface);
 }
 

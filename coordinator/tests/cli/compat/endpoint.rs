@@ -6,6 +6,8 @@ use super::session::{Request, Session, copy_private, expect_str, poll_until};
 use crate::toy::TestHome;
 use serde_json::{Value, json};
 
+const TOOL_CALL: &str = r#"<tool_call>{"name": "H", "arguments": {}}</tool_call>"#;
+
 fn register(sandbox: &TestHome, folder: &str, name: &str) {
     sandbox
         .run(&[
@@ -26,8 +28,7 @@ pub fn register_encoder(sandbox: &TestHome) {
 /// Registers a copy of `tiny` as `tools`. With the tool `H` and the message `i`, its prompt is
 /// `Hi`. The answer begins with a byte that is not UTF-8, which its tokenizer decodes as a call.
 pub fn register_tool_model(sandbox: &TestHome) {
-    let call = r#"<tool_call>{"name": "H", "arguments": {}}</tool_call>"#;
-    register_model_that_says(sandbox, call);
+    register_model_that_says(sandbox, TOOL_CALL);
 }
 
 /// Like [`register_tool_model`], with `text` in place of the call.
@@ -119,6 +120,7 @@ fn endpoint_routes_are_backward_compatible() {
         "/",
         "/assets/icon.svg",
         "/health",
+        "/live",
         "/v1/models",
         "/v1/models/tiny",
         "/v1/models/tiny/registered.obr",
@@ -209,6 +211,7 @@ fn endpoint_routes_are_backward_compatible() {
             &get(&format!("{proof_path}{suffix}")),
         );
     }
+    session.request("POST /v1/proofs/ID", &post(&proof_path, json!({})));
     session.request("GET /v1/proofs", &get("/v1/proofs"));
 
     // A log entry is served only once a checkpoint covers it. Restarting signs a checkpoint
@@ -222,4 +225,56 @@ fn endpoint_routes_are_backward_compatible() {
     session.request("GET /v1/proofs/ID/entry", &Request::get(url, key));
     session.record("key revoke", "spare");
     assert_superset("endpoint.txt", &session.surface);
+}
+
+/// Records the reasoning fields of both APIs. `post` makes a request from a path and a body.
+fn record_reasoning(session: &mut Session, post: impl Fn(&str, Value) -> Request) {
+    let effects = [
+        "/choices/0/message/content",
+        "/choices/0/message/reasoning",
+        "/choices/0/message/reasoning_content",
+        "/output/0/content/0/text",
+        "/output/0/type",
+    ];
+    for (path, mut body) in generation_requests(&Value::Null) {
+        if body["model"] != "tools" {
+            continue;
+        }
+        let route = format!("POST {path}");
+        let response = session.request(&route, &post(path, body.clone()));
+        let response = serde_json::from_str(&response).expect("JSON");
+        session.surface.add_values(&route, &response, &effects);
+        body["stream"] = json!(true);
+        session.request(&format!("{route} streaming"), &post(path, body.clone()));
+        body["stream"] = json!(false);
+        body["tool_choice"] = json!("required");
+        session.request(&format!("{route} with a required call"), &post(path, body));
+    }
+}
+
+#[test]
+fn classifier_routes_and_reasoning_are_backward_compatible() {
+    let mut session = Session::with_groups().and_decoder();
+    let answer = format!("<think>Hm</think> So. {TOOL_CALL}");
+    register_model_that_says(&session.sandbox, &answer);
+    let key = session.json("key create own");
+    let (_server, ready) = session.start_server(
+        "serve --model tools --model reranker --listen 127.0.0.1:0 --prove requested",
+    );
+    let origin = expect_str(&ready["address"]).trim_end_matches("/v1");
+    let get = |path: &str| Request::get(format!("{origin}{path}"), expect_str(&key["key"]));
+    let post = |path: &str, body: Value| Request {
+        body: Some(body),
+        ..get(path)
+    };
+
+    record_reasoning(&mut session, post);
+    get("/v1/models/reranker/classifier.json").json();
+    let texts = json!({ "model": "reranker", "input": ["a", "b"], "use_activation": false });
+    session.request("POST /classify", &post("/classify", texts));
+    let search = json!({ "model": "reranker", "query": "a", "documents": ["b", "c"], "top_n": 1 });
+    for path in ["/rerank", "/v1/rerank", "/v2/rerank"] {
+        session.request(&format!("POST {path}"), &post(path, search.clone()));
+    }
+    assert_superset("endpoint-models.txt", &session.surface);
 }

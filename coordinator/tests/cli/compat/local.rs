@@ -1,10 +1,11 @@
 //! Checks backward compatibility of the JSON keys and the defaults of the commands that run
 //! locally, without a server.
 
-use super::assert_superset;
-use super::session::{Session, expect_str};
+use super::session::{Session, copy_private, expect_str};
+use super::{assert_superset, repository_path};
 use crate::engine_server::Dialect;
 use crate::upstream::InexactEngine;
+use serde_json::Value;
 
 fn record_model_commands(session: &mut Session) {
     session.record("model validate", "float --tokens 8 --rate 1");
@@ -76,12 +77,47 @@ fn record_proof_commands(session: &mut Session) {
     );
     session.record("verify", "scored.obk --model new --scored");
     session.record("inspect", "scored.obk --model new");
+    session.sandbox.write(
+        "questions.jsonl",
+        br#"{"prompt": "Hi", "continuations": ["a", "b"]}"#,
+    );
+    session.record("score --batch", "questions.jsonl --model new --out scores/");
+    session.record("verify --batch", "questions.jsonl --model new scores");
     let proof = session.record("prove", "--model toy --ids 3,1,4 --out encoder.obk");
     session
         .surface
         .add_values("prove with separate trees by default", &proof, &["/mode"]);
     session.record("verify", "encoder.obk --model toy");
     session.record("inspect", "encoder.obk --model toy");
+}
+
+fn record_response_commands(session: &mut Session) {
+    let sandbox = &session.sandbox;
+    copy_private(
+        &repository_path("tests/golden/schema-1"),
+        &sandbox.path("stored"),
+    );
+    let saved: Value =
+        serde_json::from_slice(&sandbox.read("stored/receipts.jsonl")).expect("JSON");
+    for part in ["request", "response"] {
+        sandbox.write(&format!("{part}.json"), saved[part].to_string().as_bytes());
+    }
+    let key = String::from_utf8(sandbox.read("stored/serve/log/key.pub")).expect("text");
+    session.record(
+        "verify --response",
+        "response.json --prompt-from request.json --model tiny stored/p.obk",
+    );
+    session.record(
+        "log receipts",
+        &format!("stored/receipts.jsonl --log-key {}", key.trim()),
+    );
+    session.record(
+        "audit --receipts",
+        &format!(
+            "stored/receipts.jsonl --model tiny --evaluate --randomness {} --out signed stored/serve",
+            "07".repeat(16)
+        ),
+    );
 }
 
 fn record_run_commands(session: &mut Session) {
@@ -127,7 +163,7 @@ fn record_secret_commands(session: &mut Session) {
     session.record("chain account create", "account.json");
     let (secret, public) = crate::secrets::age_key_pair();
     session.sandbox.write("exposed", secret.as_bytes());
-    super::session::copy_private(
+    copy_private(
         &session.sandbox.path("exposed"),
         &session.sandbox.path("identity"),
     );
@@ -149,6 +185,7 @@ fn json_keys_of_local_commands_are_backward_compatible() {
     let mut session = Session::with_encoder().and_decoder().and_checkpoint();
     record_model_commands(&mut session);
     record_proof_commands(&mut session);
+    record_response_commands(&mut session);
     record_run_commands(&mut session);
     record_secret_commands(&mut session);
     session.record("bench brain", "--nodes 2 --jobs 1 --segments 2");

@@ -5,6 +5,7 @@ mod adapters;
 mod cluster;
 pub mod endpoint;
 mod environment;
+mod groups;
 mod help;
 mod local;
 mod relay;
@@ -12,6 +13,7 @@ mod requests;
 mod session;
 mod settings;
 mod stored;
+mod stored_groups;
 mod version;
 
 use session::Surface;

@@ -109,6 +109,17 @@ impl Session {
         session
     }
 
+    /// Creates a session whose home folder registers layer groups by default. It has the decoder
+    /// `grouped` and the classifier `reranker`, with two groups each.
+    pub fn with_groups() -> Self {
+        let session = Self::empty();
+        copy_private(
+            &super::repository_path("tests/golden/c9cbc35e/home"),
+            &session.sandbox.path("home"),
+        );
+        session
+    }
+
     /// Adds a small decoder with a tokenizer and a chat template, registered as `tiny`.
     pub fn and_decoder(self) -> Self {
         copy_private(
@@ -120,9 +131,17 @@ impl Session {
 
     /// Adds the checkpoint of a small decoder, in the folder `float`.
     pub fn and_checkpoint(self) -> Self {
+        self.and_checkpoint_with_layers(1)
+    }
+
+    /// Like [`Self::and_checkpoint`], with this many layers.
+    pub fn and_checkpoint_with_layers(self, layers: usize) -> Self {
         let folder = self.sandbox.path("float");
         fs::create_dir(&folder).expect("created");
-        let options = smallest(Options::for_family(Family::Llama));
+        let options = Options {
+            layers,
+            ..smallest(Options::for_family(Family::Llama))
+        };
         tiny::write(Family::Llama, &folder, 1, &options).expect("written");
         self.sandbox.write_short_texts("float");
         self
@@ -213,6 +232,15 @@ impl Session {
         poll_until(line, || {
             let output = self.run(line);
             (output.code == Some(0) && condition(&output.json())).then_some(())
+        });
+    }
+
+    /// Waits until a job's log says that it is done. `job` is its id, with any flags.
+    #[track_caller]
+    pub fn wait_for_job_log(&self, job: &str) {
+        poll_until("the job's log", || {
+            let log = self.run(&format!("job logs {job}")).stdout;
+            log.contains("\"event\":\"done\"").then_some(())
         });
     }
 

@@ -34,14 +34,14 @@ const VOLATILE_KEYS: [&str; 6] = [
 ];
 
 /// A copy of a release's files, and the results that the release gave for them.
-struct ReleaseFixture {
-    session: Session,
-    expected: Value,
+pub struct ReleaseFixture {
+    pub session: Session,
+    pub expected: Value,
 }
 
 impl ReleaseFixture {
     /// Returns one fixture per release that has these `parts`, each with a fresh copy of them.
-    fn for_each_release(parts: &[&str]) -> impl Iterator<Item = Self> {
+    pub fn for_each_release(parts: &[&str]) -> impl Iterator<Item = Self> {
         let mut releases = folders_with("tests/golden", EXPECTED_FILE);
         releases.retain(|release| parts.iter().all(|part| release.join(part).exists()));
         assert!(!releases.is_empty(), "no release has {parts:?}");
@@ -62,7 +62,7 @@ impl ReleaseFixture {
 
     /// Repeats the commands that read one part, and compares their results with the release's.
     #[track_caller]
-    fn assert_same_results(&self, part: &str) {
+    pub fn assert_same_results(&self, part: &str) {
         for (command, expected) in self.expected[part].as_object().expect("commands") {
             let actual = self.session.json(command);
             assert!(
@@ -125,7 +125,7 @@ fn prove_on_new_node(session: &Session, folder: &str, address: &str, ids: &str) 
 }
 
 /// Proves a prompt with these flags, and returns the stable part of the verdict.
-fn prove_prompt(session: &Session, flags: &str) -> Value {
+pub fn prove_prompt(session: &Session, flags: &str) -> Value {
     let proof = session.json(&format!(
         "prove --prompt Hi --max-tokens 2 --out prompt.obk {flags}"
     ));
@@ -143,14 +143,15 @@ fn prove_prompt(session: &Session, flags: &str) -> Value {
     json!({ "model_id": verdict["model_id"], "ids": verdict["ids"], "digest": verdict["digest"] })
 }
 
-/// Starts a node without models for the coordinator of the folder `registered`, and calls `work`
-/// with the flags that name this cluster.
-fn on_registering_cluster<T>(
+/// Starts the coordinator of a folder and a node without models, and calls `work` with the flags
+/// that name this cluster.
+pub fn on_cluster<T>(
     session: &mut Session,
+    folder: &str,
     work: impl FnOnce(&mut Session, &str) -> T,
 ) -> T {
-    let (_coordinator, ready) = start_coordinator(session, "registered");
-    let token = session.json("token create --admin registered/admin.toml");
+    let (_coordinator, ready) = start_coordinator(session, folder);
+    let token = session.json(&format!("token create --admin {folder}/admin.toml"));
     let node_session = Session::empty();
     let _node = node(&node_session.sandbox, expect_str(&token["token"]), &[]);
     work(
@@ -179,7 +180,7 @@ fn a_model_with_layer_features_gives_the_same_proof() {
 #[test]
 fn a_model_that_a_cluster_registered_gives_the_same_proof() {
     for mut fixture in ReleaseFixture::for_each_release(&["registered"]) {
-        let verdict = on_registering_cluster(&mut fixture.session, prove_cluster_model);
+        let verdict = on_cluster(&mut fixture.session, "registered", prove_cluster_model);
         assert_eq!(verdict, fixture.expected["registered"]);
     }
 }
@@ -305,7 +306,7 @@ fn serve_prompts(session: &mut Session, key: &str, prompts: &[&str]) {
 }
 
 /// Runs the commands, and returns their JSON results keyed by command line.
-fn collect_results(session: &Session, commands: &[String]) -> Value {
+pub fn collect_results(session: &Session, commands: &[String]) -> Value {
     commands
         .iter()
         .map(|command| (command.clone(), session.json(command)))
@@ -327,14 +328,7 @@ fn populate_coordinator(session: &Session, folder: &str) -> Value {
     session.json(&format!("model push toy {admin}"));
     prove_on_new_node(session, folder, expect_str(&ready["address"]), "3,1,4");
     let jobs = session.json(&format!("job list --all {admin}"));
-    let logs = format!("job logs {} {admin}", expect_str(&jobs[0]["id"]));
-    poll_until("the job's log", || {
-        session
-            .run(&logs)
-            .stdout
-            .contains("\"event\":\"done\"")
-            .then_some(())
-    });
+    session.wait_for_job_log(&format!("{} {admin}", expect_str(&jobs[0]["id"])));
     stop(coordinator);
     copy_private(
         &session.sandbox.path(folder),
@@ -389,7 +383,7 @@ fn write_stored_files() {
     for folder in COORDINATOR_FOLDERS {
         expected[folder] = populate_coordinator(&session, folder);
     }
-    on_registering_cluster(&mut session, |session, cluster| {
+    on_cluster(&mut session, "registered", |session, cluster| {
         super::cluster::register_on_cluster(
             session,
             &format!("{cluster} --admin registered/admin.toml"),
@@ -399,7 +393,7 @@ fn write_stored_files() {
         &session.sandbox.path("registered"),
         &session.sandbox.path("new/registered"),
     );
-    expected["registered"] = on_registering_cluster(&mut session, prove_cluster_model);
+    expected["registered"] = on_cluster(&mut session, "registered", prove_cluster_model);
 
     let source = session.sandbox.path("mixture");
     fs::create_dir(&source).expect("created");
@@ -426,6 +420,7 @@ fn write_stored_files() {
             &session.sandbox.path("new").join(part),
         );
     }
+    super::stored_groups::write(&session.sandbox.path("new"), &mut expected);
     session.sandbox.write(
         &format!("new/{EXPECTED_FILE}"),
         &serde_json::to_vec_pretty(&expected).expect("JSON"),
