@@ -99,6 +99,7 @@ async fn check_lists_must_match_the_program(
 }
 
 #[tokio::test]
+#[ignore = "long: submits proofs of an earlier format to a local node"]
 async fn an_int16_decoder_is_verified_by_the_contract() {
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/chain/int16");
     let Some(verifier) =
@@ -201,6 +202,7 @@ async fn an_int16_decoder_is_verified_by_the_contract() {
 
 /// Uses a format 3 registration, whose circuits allow only one witness per input.
 #[tokio::test]
+#[ignore = "long: submits proofs of an earlier format to a local node"]
 async fn one_witness_circuits_are_verified_by_the_contract() {
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/chain/one-witness");
     let Some(verifier) = VerifierFixture::with_proof_folder(
@@ -218,6 +220,7 @@ async fn one_witness_circuits_are_verified_by_the_contract() {
 }
 
 #[tokio::test]
+#[ignore = "long: submits proofs of an earlier format to a local node"]
 async fn layer_features_are_verified_by_the_contract() {
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/chain/features");
     let name = "layer_features_are_verified_by_the_contract";

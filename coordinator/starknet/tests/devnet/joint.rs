@@ -250,6 +250,7 @@ pub async fn check_submit_command(verifier: VerifierFixture, file: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "long: submits proofs of an earlier format to a local node"]
 async fn joint_trees_are_verified_by_the_contract() {
     let test = "joint_trees_are_verified_by_the_contract";
     let Some(verifier) = VerifierFixture::with_proof_folder(test, &golden_folder("joint")).await

@@ -51,21 +51,37 @@ fn the_shim_counts_without_nvrtc() {
 }
 
 #[test]
-fn moved_crates_are_re_exported_from_their_old_folders() {
+fn the_folders_of_4107a5c_have_their_crates_in_version_0_1() {
     let manifest = |folder: &Path| -> toml::Table {
         toml::from_str(&std::fs::read_to_string(folder.join("Cargo.toml")).unwrap()).unwrap()
     };
-    let folders =
-        "blobs checker consensus core endpoint identity net netem pool raft server starknet";
-    for name in folders.split(' ') {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
-        let old = manifest(&folder);
-        let dependency = &old["dependencies"]["moved"];
-        let new = manifest(&folder.join(dependency["path"].as_str().unwrap()));
-        assert_eq!(
-            [&old["package"]["name"], &dependency["package"]],
-            [&new["package"]["name"]; 2]
-        );
-        assert!(folder.join(old["lib"]["path"].as_str().unwrap()).is_file());
+    let folders = [
+        ("obelysk", "endpoint net pool starknet"),
+        (
+            "obelysk-coordinator",
+            "blobs checker consensus core identity netem raft server",
+        ),
+    ];
+    for (prefix, names) in folders {
+        for name in names.split(' ') {
+            let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
+            let found = manifest(&folder);
+            let package = &found["package"];
+            assert_eq!(package["name"].as_str(), Some(&*format!("{prefix}-{name}")));
+            assert!(package["version"].as_str().unwrap().starts_with("0.1."));
+            // `net` and `netem` re-export a crate from another folder.
+            if let Some(dependency) = found["dependencies"].get("moved") {
+                let moved = manifest(&folder.join(dependency["path"].as_str().unwrap()));
+                assert_eq!(
+                    [&package["name"], &dependency["package"]],
+                    [&moved["package"]["name"]; 2]
+                );
+                assert!(
+                    folder
+                        .join(found["lib"]["path"].as_str().unwrap())
+                        .is_file()
+                );
+            }
+        }
     }
 }
