@@ -29,7 +29,7 @@ const MAX_VALUE_DIGESTS: usize = 4096;
 /// that its weights match the registration.
 pub(crate) const CHECKED_MARKER: &[u8] = b"checked\n";
 
-/// What one item of a segment leaves for the next.
+/// The results of a segment's items that its later items reuse.
 pub(crate) struct SegmentCaches<B: Backend> {
     /// Each segment's activations with their commitment, from commit until the opening.
     pub(crate) committed: BoundedCache<Committed<B>>,

@@ -51,7 +51,7 @@ const VALUE_TREE_CACHE_BYTES: usize = 1 << 29;
 /// Estimated memory to build and open a joint tree of values, in bytes per codeword position.
 const JOINT_TREE_POSITION_BYTES: u64 = 200;
 
-/// What one check of a segment leaves for the next.
+/// The results of a segment's checks that its later checks reuse.
 pub(crate) struct SegmentCaches<S: HashSuite, B: Backend> {
     circuits: BoundedCache<Circuit>,
     verified_claims: BoundedCache<VerifiedClaims<S>>,

@@ -356,7 +356,7 @@ fn list_registered(out: &Out, home: &Home) -> Result<Value, Failure> {
 /// Token count for which `model show` computes security bits, unless the context is shorter.
 const DEFAULT_SHOWN_TOKENS: usize = 128;
 
-/// What `model show` reports of the openings of a model's proofs.
+/// The description of a model's openings in `model show`.
 pub struct Openings {
     /// The security of a proof in the model's default mode.
     pub bits: f64,

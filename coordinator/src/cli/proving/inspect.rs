@@ -56,7 +56,7 @@ impl GroupSizes {
     }
 }
 
-/// What a header tells about the parts of its proof.
+/// The parts of a proof, as its header describes them.
 pub struct Parts {
     /// The number of layer groups, if the proof has any.
     pub groups: Option<usize>,

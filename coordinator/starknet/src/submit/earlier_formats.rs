@@ -8,7 +8,7 @@ use obelysk_protocol::chain::{Program, calls};
 use obelysk_protocol::verifier::registered::Registered;
 use starknet_rust_core::types::Felt;
 
-/// What a model needs of the contract's encodings 1 to 3.
+/// A model's requirements on the contract's encodings 1 to 3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct EarlierEncoding {
     /// Whether the model needs the contract's encoding 2, which supports 16-bit weights and

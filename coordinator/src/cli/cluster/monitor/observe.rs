@@ -95,7 +95,7 @@ impl AdminClient {
     }
 }
 
-/// What each of a job's items covers.
+/// The part of the model that each of a job's items covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobUnit {
     LayerGroup,
