@@ -134,6 +134,19 @@ fn the_second_best_allowed_token_is_rejected() {
 }
 
 #[test]
+fn a_mask_does_not_excuse_a_free_position() {
+    let best = ranking(None);
+    let masks = [TokenMask::free(), all_but(&[])];
+    assert_false(&statement(
+        &[best[1], 7],
+        &[masks[0].clone(), TokenMask::from_iter([7])],
+        None,
+    ));
+    let honest = forger(&statement(&generate(&masks, None), &masks, None)).prove();
+    assert_eq!(honest.violations, [""; 0]);
+}
+
+#[test]
 fn a_mask_does_not_excuse_another_sequence() {
     let best = ranking(None);
     let masked = statement(&[best[1]], &[all_but(&best[..1])], None);
@@ -220,20 +233,12 @@ fn statements_that_the_circuit_would_not_protect_are_refused() {
     }
 }
 
-#[test]
-fn the_encoding_is_the_specified_one_and_is_canonical() {
-    let masks =
-        [&[1, 33, 64][..], &[1], &[1, 33, 65], &[1]].map(|ids| ids.iter().copied().collect());
-    let input = statement(&[1; 4], &masks, None);
-    let pairs: Vec<[i64; 2]> = input
-        .output
-        .iter()
-        .map(|value| [value & 0xffff_ffff, value >> 32])
-        .collect();
-    assert_eq!(pairs[..3], [[2, 0], [1, 0], [0, 0]]);
-    assert_eq!(pairs[3..7], [[0, 3], [0, 2], [1, 2], [2, 1]]);
-    assert_eq!(pairs[7..], [[0, 1], [0, 2], [1, 1], [2, 3], [2, 0]]);
-    assert_eq!(lists::decode(&input).unwrap()[0].masks, masks);
+fn to_pairs(input: &PublicInput) -> Vec<[i64; 2]> {
+    let pair = |value: &i64| [value & 0xffff_ffff, value >> 32];
+    input.output.iter().map(pair).collect()
+}
+
+fn assert_canonical(input: &PublicInput) {
     for bit in 0..input.output.len() * 64 {
         let mut changed = input.clone();
         changed.output[bit / 64] ^= 1 << (bit % 64);
@@ -241,4 +246,38 @@ fn the_encoding_is_the_specified_one_and_is_canonical() {
             assert_eq!(lists::encode(&lists), changed.output);
         }
     }
+}
+
+#[test]
+fn free_positions_are_left_out_of_the_encoding_and_count_against_no_limit() {
+    let [free, one] = [TokenMask::free(), TokenMask::from_iter([1])];
+    let masks = [&free, &one, &one, &free, &one].map(TokenMask::clone);
+    let input = statement(&[1; 5], &masks, None);
+    let pairs = to_pairs(&input);
+    assert_eq!(pairs[..5], [[3, 0], [1, 0], [0, 2], [1, 2], [4, 1]]);
+    assert_eq!(pairs[5..], [[0, 1], [0, 2], [1, 0], [1, 0]]);
+    assert_eq!(lists::decode(&input).unwrap()[0].masks, masks);
+    assert_canonical(&input);
+    assert_eq!(statement(&[1], &masks[..1], None).output, [0; 0]);
+
+    let decode = |masked: usize| {
+        let masks = [vec![free.clone(); 2000], vec![one.clone(); masked]].concat();
+        lists::decode(&statement(&vec![1; masks.len()], &masks, None))
+    };
+    assert!(decode(MAX_MASKED_TOKENS).is_ok());
+    let error = decode(MAX_MASKED_TOKENS + 1).unwrap_err();
+    assert!(error.to_string().contains("too many tokens"), "{error}");
+}
+
+#[test]
+fn the_encoding_is_the_specified_one_and_is_canonical() {
+    let masks =
+        [&[1, 33, 64][..], &[1], &[1, 33, 65], &[1]].map(|ids| ids.iter().copied().collect());
+    let input = statement(&[1; 4], &masks, None);
+    let pairs = to_pairs(&input);
+    assert_eq!(pairs[..3], [[2, 0], [1, 0], [0, 0]]);
+    assert_eq!(pairs[3..7], [[0, 3], [0, 2], [1, 2], [2, 1]]);
+    assert_eq!(pairs[7..], [[0, 1], [0, 2], [1, 1], [2, 3], [2, 0]]);
+    assert_eq!(lists::decode(&input).unwrap()[0].masks, masks);
+    assert_canonical(&input);
 }

@@ -43,6 +43,7 @@ pub use segment::Circuit;
 
 use attention::ExpTables;
 use descriptor::Descriptor;
+use lists::MaskStorage;
 
 #[doc(hidden)]
 pub use crate::compat::circuit::*;
@@ -78,9 +79,23 @@ pub fn build_with_form(
     index: usize,
     form: LayerForm,
 ) -> Result<Circuit, BuildError> {
+    build_with_storage(descriptor, exp, input, index, form, MaskStorage::Circuit)
+}
+
+/// Like [`build_with_form`], with a choice of where the head finds its masks.
+pub(crate) fn build_with_storage(
+    descriptor: &Descriptor,
+    exp: &ExpTables,
+    input: &PublicInput,
+    index: usize,
+    form: LayerForm,
+    masks: MaskStorage,
+) -> Result<Circuit, BuildError> {
     match descriptor {
         Descriptor::Encoder(model) => encoder::build(model, exp, input, index),
         Descriptor::Decoder(model) => decoder::build(model, exp, input, index),
-        Descriptor::Language(model) => int16::build_with_form(model, exp, input, index, form),
+        Descriptor::Language(model) => {
+            int16::build_with_form(model, exp, input, index, form, masks)
+        }
     }
 }

@@ -110,6 +110,7 @@ impl NoiseSource {
             position,
             prompt_hash,
             offset: None,
+            masked_row: None,
         })
     }
 }
@@ -126,6 +127,9 @@ pub struct Noise {
     prompt_hash: [u32; 2],
     /// If this is set, it replaces the noise.
     offset: Option<TokenOffset>,
+    /// If this is set, the values are those of the mask of this row of the head. Only a verifier's
+    /// own circuits have such rows, which it evaluates with the statement.
+    masked_row: Option<u32>,
 }
 
 /// A value that is added to the logit of one token.
@@ -144,7 +148,21 @@ impl Noise {
             position: 0,
             prompt_hash: [0; 2],
             offset: Some(TokenOffset { id, value }),
+            masked_row: None,
         }
+    }
+
+    /// Returns a reference to the mask of a row of the head.
+    pub(crate) const fn mask_of_row(row: u32) -> Self {
+        Self {
+            masked_row: Some(row),
+            ..Self::on_token(0, 0)
+        }
+    }
+
+    /// Returns the row, if this is a reference to a mask.
+    pub(crate) const fn masked_row(&self) -> Option<u32> {
+        self.masked_row
     }
 
     /// Returns the only value, if this is not sampling noise.

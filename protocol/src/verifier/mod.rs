@@ -58,6 +58,7 @@ pub mod joint;
 pub mod line;
 pub mod link;
 pub mod logup;
+mod masks;
 pub mod merkle;
 pub mod opening;
 #[deny(clippy::arithmetic_side_effects)]

@@ -9,6 +9,7 @@
 
 use super::error::VerifyError;
 use super::logup::LeafClaim;
+use super::masks::StatementMasks;
 use super::points::{Points, checked_eq_at_index, coordinates, mask_eval, public_eval};
 use super::product::powers;
 use super::tables;
@@ -79,6 +80,7 @@ pub struct PlanInput<'a, V: Value = QM31> {
 /// Collects the weighted items of a [`Plan`], merging equal terms.
 struct PlanBuilder<'a, V: Value> {
     circuit: &'a Circuit,
+    masks: &'a StatementMasks,
     points: &'a Points,
     accumulators: &'a [V],
     claim: V::Form,
@@ -113,8 +115,19 @@ pub fn plan<V: Value>(
     points: &Points,
     input: &PlanInput<'_, V>,
 ) -> Result<Plan<V::Form>, VerifyError> {
+    plan_with_masks(circuit, points, input, &StatementMasks::default())
+}
+
+/// Like [`plan`], for a circuit that may refer to its statement's masks.
+pub(super) fn plan_with_masks<V: Value>(
+    circuit: &Circuit,
+    points: &Points,
+    input: &PlanInput<'_, V>,
+    masks: &StatementMasks,
+) -> Result<Plan<V::Form>, VerifyError> {
     let mut builder = PlanBuilder {
         circuit,
+        masks,
         points,
         accumulators: input.accumulators,
         claim: V::Form::from(ZERO),
@@ -226,7 +239,7 @@ impl<'a, V: Value> PlanBuilder<'a, V> {
                             let value = match masks.entry(mask) {
                                 Entry::Occupied(cached) => *cached.get(),
                                 Entry::Vacant(slot) => {
-                                    *slot.insert(source_eval(circuit, lo, mask, &[])?)
+                                    *slot.insert(self.masks.numerator(circuit, lo, mask)?)
                                 }
                             };
                             multiply(block_weight, value)

@@ -10,7 +10,8 @@
 use super::error::VerifyError;
 use super::final_sumcheck::{self, FinalProof, RowShape, closing_columns, point_len};
 use super::logup::{self, GkrLayer, LeafClaim};
-use super::plan::{PlanInput, item_count, plan};
+use super::masks::StatementMasks;
+use super::plan::{PlanInput, item_count, plan_with_masks};
 use super::points::{Points, tile_point, tile_weights, weight_rows};
 use super::product::{self, ProductProof};
 use super::tables;
@@ -279,20 +280,30 @@ pub fn reduce<S: HashSuite, V: Value>(
     // a row to one element. They enforce all ranges and non-linear functions.
     let alpha_beta = open_fork(transcript, input);
     let leaf = logup::verify(transcript, &proof.logup, checks)?;
-    reduce_after_lookups(transcript, input, proof, checks, alpha_beta, &leaf)
+    let masks = StatementMasks::default();
+    reduce_after_lookups(transcript, input, proof, checks, alpha_beta, &leaf, &masks)
 }
 
-/// Like [`verify`], for claims that were read without their derivable values, which it fills in.
-pub(super) fn verify_compact<S: HashSuite>(
+/// Like [`verify`], for a circuit that may refer to its statement's masks. If the claims are
+/// compact, they were read without their derivable values, which this fills in.
+pub(super) fn verify_with_masks<S: HashSuite>(
     transcript: &mut Transcript<S>,
     input: &SegmentInput<'_>,
     proof: &mut ClaimsProof,
+    is_compact: bool,
+    masks: &StatementMasks,
 ) -> Result<OpeningClaims, VerifyError> {
     check_counts(input.circuit, input.shape.h, proof)?;
     check_boundaries(input)?;
     let alpha_beta = open_fork(transcript, input);
-    let leaf = logup::verify_compact(transcript, &mut proof.logup)?;
-    reduce_after_lookups(transcript, input, proof, &mut Clear, alpha_beta, &leaf)
+    let leaf = if is_compact {
+        logup::verify_compact(transcript, &mut proof.logup)?
+    } else {
+        logup::verify(transcript, &proof.logup, &mut Clear)?
+    };
+    reduce_after_lookups(
+        transcript, input, proof, &mut Clear, alpha_beta, &leaf, masks,
+    )
 }
 
 /// Runs the steps that follow LogUp, whose result is `leaf`.
@@ -303,6 +314,7 @@ fn reduce_after_lookups<S: HashSuite, V: Value>(
     checks: &mut impl Checks<V>,
     alpha_beta: (QM31, QM31),
     leaf: &LeafClaim<V::Form>,
+    masks: &StatementMasks,
 ) -> Result<OpeningClaims<V::Form>, VerifyError> {
     let circuit = input.circuit;
     // Lookups, constraints and products are all claimed at one point rho, so that each column needs
@@ -328,7 +340,7 @@ fn reduce_after_lookups<S: HashSuite, V: Value>(
     // product, and boundaries. If one is false, so is sum_i lambda^i claim_i, except for fewer
     // values of lambda than there are claims.
     let lambda = transcript.draw_with_degree("final.lambda", item_count(circuit));
-    let plan = plan(
+    let plan = plan_with_masks(
         circuit,
         &points,
         &collect_plan_input(
@@ -339,6 +351,7 @@ fn reduce_after_lookups<S: HashSuite, V: Value>(
             &proof.tables,
             &proof.product,
         ),
+        masks,
     )?;
     // One sumcheck reduces that sum to P(r) = v, where P is the stack of all columns.
     let values =

@@ -8,6 +8,7 @@ use super::final_sumcheck::value_rows;
 use super::groups::SpanProof;
 use super::hiding::{PadsProof, opening_error};
 use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
+use super::masks::StatementMasks;
 use super::opening::{Claim, OracleClaim, ReducedOracle, verify_row_step};
 use super::registration::Registration;
 use super::segment::{self, OpeningClaims, TileClaim, registered_rows};
@@ -50,11 +51,14 @@ pub(super) fn verify_span<S: HashSuite>(
         circuit,
         boundaries,
     );
-    let claims = if is_compact {
-        segment::verify_compact(&mut transcript, &input, &mut proof.claims)?
-    } else {
-        segment::verify(&mut transcript, &input, &proof.claims)?
-    };
+    let masks = StatementMasks::for_circuit(circuit, statement.input())?;
+    let claims = segment::verify_with_masks(
+        &mut transcript,
+        &input,
+        &mut proof.claims,
+        is_compact,
+        &masks,
+    )?;
     let oracles = checked_oracles(model, statement, &transcript, instance, claims)?;
     // Each claim becomes <F, K> = v, for one combination F of the oracle's rows and a public K.
     // The group's opening then handles one row per oracle.

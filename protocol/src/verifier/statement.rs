@@ -15,6 +15,7 @@ use crate::circuit::attention::ExpTables;
 use crate::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use crate::circuit::functions::{FunctionLayout, for_opening};
 use crate::circuit::input::HIDDEN_ID;
+use crate::circuit::lists::MaskStorage;
 use crate::circuit::lists::{self, ListsError};
 use crate::circuit::segment::Circuit;
 use crate::circuit::short_block::ShortTables;
@@ -142,13 +143,28 @@ impl LazyStatement {
         model: &Registration<'_>,
         index: usize,
     ) -> Result<Circuit, VerifyError> {
+        self.build_segment(model, index, MaskStorage::Circuit)
+    }
+
+    pub(super) fn build_segment(
+        &self,
+        model: &Registration<'_>,
+        index: usize,
+        masks: MaskStorage,
+    ) -> Result<Circuit, VerifyError> {
         let segments = model.segments(&self.input).count();
         if index >= segments {
             return Err(missing_segment_error(index, segments));
         }
         let form = model.layer_form(self.input.tokens());
-        let circuit =
-            circuit::build_with_form(model.descriptor, &self.exp_tables, &self.input, index, form)?;
+        let circuit = circuit::build_with_storage(
+            model.descriptor,
+            &self.exp_tables,
+            &self.input,
+            index,
+            form,
+            masks,
+        )?;
         let circuit = if model.tables.is_some() {
             for_opening(circuit)
         } else if let Some(block) = model.short_block(self.input.tokens()) {
@@ -176,7 +192,7 @@ impl LazyStatement {
         model: &Registration<'_>,
         span: Range<usize>,
     ) -> Result<Circuit, VerifyError> {
-        SpanCircuit::merged(model, self, span).map(|span| span.circuit)
+        SpanCircuit::merged(model, self, span, MaskStorage::Circuit).map(|span| span.circuit)
     }
 
     /// Returns the circuit of a span for the verifier, from the cache if there is one.

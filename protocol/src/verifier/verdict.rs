@@ -313,6 +313,24 @@ pub enum Warning {
     UncheckedScale,
     /// An answer was chosen from masks, which the caller must compare with its own.
     Masked,
+    /// These sequences, counted from 0, have a prompt that is hidden from the verifier.
+    HiddenPrompts(Vec<usize>),
+}
+
+impl Warning {
+    /// Returns the warning's code. Unlike its text, a code never changes.
+    #[must_use]
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::UncheckedWeights => "unchecked_weights",
+            Self::UncomparedSeeds(_) => "server_seed",
+            Self::Tolerance(_) => "tolerance",
+            Self::Scored(_) => "scored_text",
+            Self::UncheckedScale => "unchecked_scale",
+            Self::Masked => "uncompared_masks",
+            Self::HiddenPrompts(_) => "hidden_prompt",
+        }
+    }
 }
 
 /// Formats "sequence 3" or "sequences 0, 1 and 5 more".
@@ -345,6 +363,12 @@ impl fmt::Display for Warning {
             ),
             Self::Masked => f.write_str(
                 "whoever chose the allowed tokens of a constrained answer could have dictated it",
+            ),
+            Self::HiddenPrompts(sequences) => write!(
+                f,
+                "the prompt of {} is hidden, so the prover could have written the answer into it; \
+                 ask for the opening of the hidden text",
+                name_sequences(sequences)
             ),
             Self::UncomparedSeeds(sequences) => write!(
                 f,
@@ -493,7 +517,7 @@ pub fn verify(
     proof: &[u8],
     options: &VerifyOptions,
 ) -> Result<Verdict, Rejection> {
-    // This comes first, because the circuits of masks take much memory.
+    // This comes first, because masks take time and memory to check.
     let is_masked = read_header(proof).is_ok_and(|header| has_masks(&header.input()));
     if is_masked && !options.any_masks {
         return Err(Rejection::Masked);
@@ -532,6 +556,7 @@ pub fn verify(
         .into_iter()
         .chain(seed_warning)
         .chain(is_masked.then_some(Warning::Masked))
+        .chain(hidden_prompt_warning(&accepted))
         .chain(options.check_gaps(&scores)?)
         .collect();
     // The header's id was just compared with the registration's, which is slow to hash again.
@@ -541,6 +566,19 @@ pub fn verify(
         warnings,
         scores,
     })
+}
+
+fn hidden_prompt_warning(accepted: &Accepted) -> Option<Warning> {
+    let mut rest = accepted.ids.as_slice();
+    let mut hidden = Vec::new();
+    for (index, sequence) in accepted.sequences.iter().enumerate() {
+        let prompt = rest.split_off(..sequence.prompt as usize);
+        rest = rest.get(sequence.completion as usize..).unwrap_or_default();
+        if prompt.is_some_and(|prompt| prompt.contains(&HIDDEN_ID)) {
+            hidden.push(index);
+        }
+    }
+    (!hidden.is_empty()).then_some(Warning::HiddenPrompts(hidden))
 }
 
 /// Returns the warning that applies to every proof of this registration, if any.

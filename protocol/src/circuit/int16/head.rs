@@ -18,7 +18,7 @@ use super::super::segment::{Coord, PublicColumn, Relation, Value};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
 use super::super::table::{RowIndex, TableColumn};
 use super::hidden_text::HiddenTokens;
-use super::listed::{self, ListOffsets, MassColumns};
+use super::listed::{self, BlockMasks, ListOffsets, MassColumns};
 use super::projection::{Projection, ProjectionInput};
 use super::{Context, boundary, claim_input, norm, soft_cap};
 use std::sync::Arc;
@@ -249,6 +249,7 @@ fn constrain_argmax(
         hidden_tokens.target(builder, model, block_index, &targets, logits)
     });
     let offsets = ListOffsets::new(block_rows, row_log, logits);
+    let masks = BlockMasks::new(block_rows, block_index, row_log, context.masks);
     let low_log = mass_table.map_or(GAP_LOGS[0], |_| MASS_GAP_LOGS[0]);
     let mut gaps = [Vec::new(), Vec::new()];
     let mut mass_limbs = Vec::new();
@@ -258,7 +259,8 @@ fn constrain_argmax(
             builder.bound_column(&format!("{name}.0"), log_size, (0, (1 << low_log) - 1));
         let high_part = match mass_table {
             None => {
-                let allowed = listed::allowed_tokens(builder, block_rows, i, logits);
+                let allowed =
+                    (masks.as_ref()).map(|masks| masks.allowed_tokens(builder, i, logits));
                 gap_high_part(builder, &format!("{name}.1"), log_size, allowed)
             }
             Some(table) => {

@@ -3,7 +3,7 @@
 
 use super::super::builder::Builder;
 use super::super::expr::{Expr, Source};
-use super::super::lists::{HeadRow, MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable};
+use super::super::lists::{HeadRow, MASS_GAP_LOGS, MASS_LIMB_LOG, MaskStorage, MassTable};
 use super::super::sampling::{LogitNoise, Noise};
 use super::super::segment::{Coord, Eval, PublicColumn, Relation};
 use super::super::shape::{Blocks, join, rho};
@@ -73,29 +73,58 @@ impl ListOffsets {
     }
 }
 
-/// Returns the 0/1 column of the allowed tokens in a block of logits, if any row has a mask.
-pub(super) fn allowed_tokens(
-    builder: &mut Builder,
-    rows: &[HeadRow],
-    block: usize,
-    logits: Blocks,
-) -> Option<Source> {
-    rows.iter().find(|row| row.mask.is_some())?;
-    let row_log = builder.circuit().token_log;
-    let mut values = vec![1; 1 << (row_log + logits.log)];
-    for (cells, id) in values
-        .chunks_mut(1 << row_log)
-        .zip((block << logits.log) as u32..)
-    {
-        for (cell, row) in cells.iter_mut().zip(rows) {
-            *cell = i32::from(row.mask.as_ref().is_none_or(|mask| mask.allows(id)));
-        }
+/// The masks of one block of rows, of which at least one has a mask.
+pub(super) struct BlockMasks<'a> {
+    rows: &'a [HeadRow],
+    row_log: usize,
+    /// The references to the masks, if the statement stores them.
+    references: Option<Arc<Vec<Option<Noise>>>>,
+}
+
+impl<'a> BlockMasks<'a> {
+    /// Returns the masks of the block of rows with this index, if it has any.
+    pub fn new(
+        rows: &'a [HeadRow],
+        index: usize,
+        row_log: usize,
+        storage: MaskStorage,
+    ) -> Option<Self> {
+        rows.iter().find(|row| row.mask.is_some())?;
+        let reference = |row: usize| {
+            rows.get(row)?.mask.as_ref()?;
+            Some(Noise::mask_of_row(((index << row_log) + row) as u32))
+        };
+        let references = || Arc::new((0..1 << row_log).map(reference).collect());
+        Some(Self {
+            rows,
+            row_log,
+            references: (storage == MaskStorage::Statement).then(references),
+        })
     }
-    Some(Source::Public(builder.public(PublicColumn::Table {
-        values: Arc::new(values),
-        skip: 0,
-        log_channels: logits.log,
-    })))
+
+    /// Returns the column that is 0 for the forbidden tokens in a block of logits, and 1 elsewhere.
+    pub fn allowed_tokens(&self, builder: &mut Builder, block: usize, logits: Blocks) -> Source {
+        let first = (block << logits.log) as u32;
+        if let Some(rows) = self.references.clone() {
+            return Source::Public(builder.public(PublicColumn::Noise(LogitNoise {
+                rows,
+                first,
+                count: 1 << logits.log,
+                log_channels: logits.log,
+            })));
+        }
+        let mut values = vec![1; 1 << (self.row_log + logits.log)];
+        for (cells, id) in values.chunks_mut(1 << self.row_log).zip(first..) {
+            for (cell, row) in cells.iter_mut().zip(self.rows) {
+                *cell = i32::from(row.mask.as_ref().is_none_or(|mask| mask.allows(id)));
+            }
+        }
+        Source::Public(builder.public(PublicColumn::Table {
+            values: Arc::new(values),
+            skip: 0,
+            log_channels: logits.log,
+        }))
+    }
 }
 
 /// Adds the lookup table of `(high part of a gap, low limb, high limb)`.

@@ -59,6 +59,7 @@ use super::descriptor::{
 };
 use super::expr::Expr;
 use super::input::{PublicInput, TokenBlocks};
+use super::lists::MaskStorage;
 use super::passes::Segments;
 use super::sampling::Sampling;
 use super::segment::{Circuit, Factor};
@@ -147,6 +148,7 @@ struct Context<'a> {
     tables: &'a ExpTables,
     tokens: TokenBlocks,
     form: LayerForm,
+    masks: MaskStorage,
 }
 
 impl Context<'_> {
@@ -171,7 +173,14 @@ pub fn build(
     input: &PublicInput,
     index: usize,
 ) -> Result<Circuit, BuildError> {
-    build_with_form(model, tables, input, index, LayerForm::Plain)
+    build_with_form(
+        model,
+        tables,
+        input,
+        index,
+        LayerForm::Plain,
+        MaskStorage::Circuit,
+    )
 }
 
 pub(super) fn build_with_form(
@@ -180,6 +189,7 @@ pub(super) fn build_with_form(
     input: &PublicInput,
     index: usize,
     form: LayerForm,
+    masks: MaskStorage,
 ) -> Result<Circuit, BuildError> {
     let check_sampling = || {
         if supports_sampling(model, input) {
@@ -235,6 +245,7 @@ pub(super) fn build_with_form(
         tables,
         tokens,
         form,
+        masks,
     };
     match layer.zip(pass) {
         _ if index == 0 => embed::build(&mut builder, &context),

@@ -6,11 +6,14 @@ use super::{
     MaskEncoder, ScoredRow, SequenceLists, TokenList, TokenMask, Truncation, completions,
 };
 use crate::circuit::PublicInput;
+use std::ops::Range;
 
 /// The number of this encoding.
 const FORMAT: u32 = 1;
 /// The number of the encoding in which masks follow the lists.
 const MASKED_FORMAT: u32 = 2;
+/// The number of the encoding in which masks cover only some runs of a completion's tokens.
+const RUNS_FORMAT: u32 = 3;
 /// Maximum number of output values. The longest proof has room for its largest top-k in every row.
 pub const MAX_OUTPUT_VALUES: usize = 1 << 19;
 
@@ -21,7 +24,7 @@ pub fn has_masks(input: &PublicInput) -> bool {
         && input
             .output
             .first()
-            .is_some_and(|&value| value as u32 == MASKED_FORMAT)
+            .is_some_and(|&value| matches!(value as u32, MASKED_FORMAT | RUNS_FORMAT))
 }
 
 /// Returns the output values for the lists of all sequences.
@@ -38,8 +41,12 @@ pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
     if listed.is_empty() && masked.is_empty() {
         return Vec::new();
     }
+    let has_free = |(lists, _): &(&SequenceLists, u32)| lists.masks.iter().any(TokenMask::is_free);
+    // Every statement has the earliest format that can express it, for earlier verifiers.
     let format = if masked.is_empty() {
         FORMAT
+    } else if masked.iter().any(has_free) {
+        RUNS_FORMAT
     } else {
         MASKED_FORMAT
     };
@@ -62,14 +69,35 @@ pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
             put_list(&mut pairs, &row.list);
         }
     }
-    pairs.extend((format == MASKED_FORMAT).then_some([masked.len() as u32, 0]));
+    pairs.extend((format != FORMAT).then_some([masked.len() as u32, 0]));
     let mut encoder = MaskEncoder::default();
     for (lists, index) in masked {
-        pairs.push([index, 0]);
-        pairs.extend(lists.masks.iter().flat_map(|mask| encoder.encode(mask)));
+        let runs = masked_runs(&lists.masks);
+        let stated_runs = if format == RUNS_FORMAT {
+            &runs[..]
+        } else {
+            &[]
+        };
+        pairs.push([index, stated_runs.len() as u32]);
+        let run_pair = |run: &Range<usize>| [run.start as u32, run.len() as u32];
+        pairs.extend(stated_runs.iter().map(run_pair));
+        let masks = lists.masks.iter().filter(|mask| !mask.is_free());
+        pairs.extend(masks.flat_map(|mask| encoder.encode(mask)));
     }
     let value = |[low, high]: [u32; 2]| (u64::from(low) | u64::from(high) << 32).cast_signed();
     pairs.into_iter().map(value).collect()
+}
+
+/// Returns the longest runs of positions that are not free.
+fn masked_runs(masks: &[TokenMask]) -> Vec<Range<usize>> {
+    let mut runs = Vec::new();
+    let mut start = 0usize;
+    for run in masks.chunk_by(|a, b| a.is_free() == b.is_free()) {
+        let end = start.saturating_add(run.len());
+        runs.extend((!run[0].is_free()).then_some(start..end));
+        start = end;
+    }
+    runs
 }
 
 /// Returns the lists of each sequence of a decoder's statement. Checks everything that does not
@@ -86,13 +114,10 @@ pub fn decode(input: &PublicInput) -> Result<Vec<SequenceLists>, ListsError> {
     let completions: Vec<&[u32]> = completions(input).collect();
     let mut reader = PairReader(input.output.iter());
     let [format, count] = reader.pair()?;
-    if ![FORMAT, MASKED_FORMAT].contains(&format) {
+    if ![FORMAT, MASKED_FORMAT, RUNS_FORMAT].contains(&format) {
         return Err(ListsError::Format(format));
     }
-    require(
-        count > 0 || format == MASKED_FORMAT,
-        "they cover no sequence",
-    )?;
+    require(count > 0 || format != FORMAT, "they cover no sequence")?;
     let mut previous = None;
     for _ in 0..count {
         let [index, scores] = reader.pair()?;
@@ -106,8 +131,8 @@ pub fn decode(input: &PublicInput) -> Result<Vec<SequenceLists>, ListsError> {
         let is_sampled = input.sequences[index].sampling.is_some();
         all_lists[index] = reader.sequence(completions[index], is_sampled, scores as usize)?;
     }
-    if format == MASKED_FORMAT {
-        reader.masks(&completions, &mut all_lists)?;
+    if format != FORMAT {
+        reader.masks(format, &completions, &mut all_lists)?;
         require(
             encode(&all_lists) == input.output,
             "the masks are not canonical",
@@ -177,34 +202,63 @@ impl PairReader<'_> {
     /// Adds the masks to the lists of all sequences. The caller checks that they are canonical.
     fn masks(
         &mut self,
+        format: u32,
         completions: &[&[u32]],
         all_lists: &mut [SequenceLists],
     ) -> Result<(), ListsError> {
         let generated: usize = completions.iter().map(|ids| ids.len()).sum();
         require(
-            generated <= MAX_MASKED_TOKENS,
+            format == RUNS_FORMAT || generated <= MAX_MASKED_TOKENS,
             "a proof with masks has too many tokens",
         )?;
         let is_unscored = all_lists.iter().all(|lists| lists.scores.is_empty());
         require(is_unscored, "a proof has both masks and log-probabilities")?;
         let mut bases = vec![TokenMask::default()];
         for _ in 0..self.single()? {
-            let index = self.single()? as usize;
+            let [index, runs] = self.pair()?;
             let lists = all_lists
-                .get_mut(index)
+                .get_mut(index as usize)
                 .ok_or(ListsError::Malformed("a sequence does not exist"))?;
             require(
                 *lists == SequenceLists::default(),
                 "a masked sequence has other lists",
             )?;
-            for &served in completions[index] {
+            let completion = completions[index as usize];
+            let positions: Vec<usize> = if format == RUNS_FORMAT {
+                self.masked_positions(runs, completion.len())?
+            } else {
+                (0..completion.len()).collect()
+            };
+            require(!positions.is_empty(), "a masked sequence has no mask")?;
+            lists.masks = vec![TokenMask::free(); completion.len()];
+            for position in positions {
+                // The first base is the empty set, and the others are the masks so far.
+                require(
+                    bases.len() <= MAX_MASKED_TOKENS,
+                    "too many tokens have masks",
+                )?;
                 let mask = self.mask(&bases)?;
-                require(mask.allows(served), "a mask omits its served token")?;
+                let allows_served = mask.allows(completion[position]);
+                require(allows_served, "a mask omits its served token")?;
                 bases.push(mask.clone());
-                lists.masks.push(mask);
+                lists.masks[position] = mask;
             }
         }
         Ok(())
+    }
+
+    /// Reads ascending runs of positions in a completion of `length` tokens.
+    fn masked_positions(&mut self, runs: u32, length: usize) -> Result<Vec<usize>, ListsError> {
+        let mut positions: Vec<usize> = Vec::new();
+        for _ in 0..runs {
+            let [first, count] = self.pair()?.map(|word| word as usize);
+            let is_next = positions.last() < Some(&first);
+            require(is_next, "runs of masks overlap or are out of order")?;
+            let end = first.saturating_add(count);
+            require(end <= length, "a row does not exist")?;
+            positions.extend(first..end);
+        }
+        Ok(positions)
     }
 
     fn mask(&mut self, bases: &[TokenMask]) -> Result<TokenMask, ListsError> {

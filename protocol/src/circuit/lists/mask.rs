@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Maximum number of generated tokens in a proof with masks. Its verifier holds a value for each of
+/// Maximum number of tokens that have a mask in one proof. Its verifier holds a bit for each of
 /// their logits.
 pub const MAX_MASKED_TOKENS: usize = 1024;
 /// Maximum number of logits of a model whose proofs have masks, for the same reason.
@@ -15,39 +15,70 @@ pub const MAX_MASK_VALUES: usize = 120_000;
 
 /// The tokens that are allowed at one position. Clones share their memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TokenMask(Arc<[u32]>);
+pub struct TokenMask {
+    words: Arc<[u32]>,
+    is_free: bool,
+}
 
 impl TokenMask {
+    /// Returns the mask of a *free* position, at which the model chooses among all tokens. A proof
+    /// states nothing for it, so it counts against no limit.
+    #[must_use]
+    pub fn free() -> Self {
+        Self {
+            is_free: true,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether this is [`Self::free`].
+    #[must_use]
+    pub const fn is_free(&self) -> bool {
+        self.is_free
+    }
+
+    /// Returns a mask that allows the same tokens of a vocabulary, and has [`Self::words`].
+    #[must_use]
+    pub fn with_words(self, vocab: u32) -> Self {
+        if self.is_free {
+            (0..vocab).collect()
+        } else {
+            self
+        }
+    }
+
     /// Creates a mask in which bit `b` of word `w` allows token `32 w + b`.
     #[must_use]
     pub fn from_words(mut words: Vec<u32>) -> Self {
         while words.pop_if(|word| *word == 0).is_some() {}
-        Self(words.into())
+        Self {
+            words: words.into(),
+            is_free: false,
+        }
     }
 
-    /// Returns the words, of which the last is not 0.
+    /// Returns the words, of which the last is not 0. A free mask has none.
     #[must_use]
     pub fn words(&self) -> &[u32] {
-        &self.0
+        &self.words
     }
 
     fn word(&self, index: usize) -> u32 {
-        self.0.get(index).copied().unwrap_or(0)
+        self.words.get(index).copied().unwrap_or(0)
     }
 
     /// Returns whether a token is allowed.
     #[must_use]
     pub fn allows(&self, id: u32) -> bool {
-        self.word(id as usize / 32) >> (id % 32) & 1 == 1
+        self.is_free || self.word(id as usize / 32) >> (id % 32) & 1 == 1
     }
 
     /// Returns whether some token is allowed, and none outside a vocabulary of this size.
     #[must_use]
     pub fn fits(&self, vocab: u32) -> bool {
-        let end = |last: &u32| 32 * self.0.len() - last.leading_zeros() as usize;
-        self.0
-            .last()
-            .is_some_and(|last| end(last) <= vocab as usize)
+        let end = |last: &u32| 32 * self.words.len() - last.leading_zeros() as usize;
+        let fits = |last| end(last) <= vocab as usize;
+        self.is_free || self.words.last().is_some_and(fits)
     }
 
     /// Returns the allowed token with the largest logit, or the smallest id among equals.
@@ -58,12 +89,12 @@ impl TokenMask {
     }
 
     fn count(&self) -> u32 {
-        self.0.iter().map(|word| word.count_ones()).sum()
+        self.words.iter().map(|word| word.count_ones()).sum()
     }
 
     /// Returns the index and the toggled bits of each word that differs from `base`.
     fn changes_from(&self, base: &Self) -> Vec<[u32; 2]> {
-        (0..self.0.len().max(base.0.len()))
+        (0..self.words.len().max(base.words.len()))
             .map(|index| [index as u32, self.word(index) ^ base.word(index)])
             .filter(|&[_, bits]| bits != 0)
             .collect()
@@ -82,6 +113,15 @@ impl FromIterator<u32> for TokenMask {
     }
 }
 
+/// Where a head's circuit finds the 0/1 columns of its masks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MaskStorage {
+    /// In the circuit, with four bytes for each logit. Provers' kernels read these.
+    Circuit,
+    /// In the statement, with one bit for each logit. The circuit only names their rows.
+    Statement,
+}
+
 /// Encodes the masks of one proof, in order. Most repeat, have few tokens, or nearly equal the
 /// largest, which is that of a string's inside.
 #[derive(Debug, Default)]
@@ -93,7 +133,7 @@ pub struct MaskEncoder {
 }
 
 impl MaskEncoder {
-    /// Returns the pairs of words that state the next mask.
+    /// Returns the pairs of words that state the next mask, which must not be free.
     pub fn encode(&mut self, mask: &TokenMask) -> Vec<[u32; 2]> {
         self.count += 1;
         if let Some(&number) = self.numbers.get(mask) {

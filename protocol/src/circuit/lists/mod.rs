@@ -21,6 +21,7 @@ mod truncation;
 pub(crate) use check::check_registration;
 pub use check::{ListsError, check, check_choices, check_descriptor, check_model};
 pub use encoding::{MAX_OUTPUT_VALUES, decode, encode, has_masks};
+pub(crate) use mask::MaskStorage;
 pub use mask::{MAX_MASK_VALUES, MAX_MASKED_LOGITS, MAX_MASKED_TOKENS, MaskEncoder, TokenMask};
 pub use mass::{MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable, check_logprobs};
 pub use truncation::{DEFAULT_TOP_K, MAX_TOP_K, Truncation, TruncationError};
@@ -180,14 +181,19 @@ pub struct SequenceLists {
     /// One row for each token of the completion, or none. If the deciding logits have no noise,
     /// these rows replace `choices`.
     pub scores: Vec<ScoredRow>,
-    /// The allowed tokens at each position of a constrained answer, which has no other lists.
+    /// The allowed tokens at each position of a constrained answer, which has no other lists. Some
+    /// positions may be [free](TokenMask::free), but not all.
     pub masks: Vec<TokenMask>,
 }
 
 impl SequenceLists {
-    /// Returns the lists of an answer whose tokens were chosen from these masks.
+    /// Returns the lists of an answer whose tokens were chosen from these masks. If all of them are
+    /// free, it is a plain answer.
     #[must_use]
-    pub fn masked(masks: Vec<TokenMask>) -> Self {
+    pub fn masked(mut masks: Vec<TokenMask>) -> Self {
+        if masks.iter().all(TokenMask::is_free) {
+            masks.clear();
+        }
         Self {
             masks,
             ..Self::default()
@@ -259,7 +265,7 @@ pub fn head_rows(input: &PublicInput) -> Result<Vec<HeadRow>, ListsError> {
         };
         if has_noise || lists.scores.is_empty() {
             let choice = |(index, row): (usize, &CheckedRow)| HeadRow {
-                mask: lists.masks.get(index).cloned(),
+                mask: (lists.masks.get(index).cloned()).filter(|mask| !mask.is_free()),
                 ..head_row(row, lists.choice(is_sampled, index, row.target), None)
             };
             rows.extend(served.iter().enumerate().map(choice));

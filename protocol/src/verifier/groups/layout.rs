@@ -3,6 +3,7 @@
 //! number of tokens determine the division.
 
 use crate::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};
+use crate::circuit::lists::MaskStorage;
 use crate::circuit::merge::merge;
 use crate::circuit::short_block::ShortBlock;
 use crate::circuit::{Circuit, LayerForm, Segments, TokenBlocks};
@@ -212,7 +213,13 @@ impl SpanCircuit {
         statement: &LazyStatement,
         span: &Range<usize>,
     ) -> Result<Self, VerifyError> {
-        let built = Self::merged(model, statement, span.clone())?;
+        // Only `verify_span` reads masks from the statement.
+        let masks = if model.merges_layers() {
+            MaskStorage::Statement
+        } else {
+            MaskStorage::Circuit
+        };
+        let built = Self::merged(model, statement, span.clone(), masks)?;
         earlier_formats::check_sequential(model, statement.mode, &built.circuit)?;
         Ok(built)
     }
@@ -222,10 +229,11 @@ impl SpanCircuit {
         model: &Registration<'_>,
         statement: &LazyStatement,
         span: Range<usize>,
+        masks: MaskStorage,
     ) -> Result<Self, VerifyError> {
         let circuits = span
             .clone()
-            .map(|index| statement.segment_circuit(model, index));
+            .map(|index| statement.build_segment(model, index, masks));
         Self::of_segments(model, span, circuits.collect::<Result<_, _>>()?)
     }
 

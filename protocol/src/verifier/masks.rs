@@ -1,0 +1,137 @@
+//! Evaluates the 0/1 columns of a constrained answer's masks directly from the statement, so that
+//! the verifier holds one bit for each masked logit and nothing for the other rows.
+
+use super::error::VerifyError;
+use super::plan::source_eval;
+use super::points::coordinates;
+use crate::circuit::PublicInput;
+use crate::circuit::expr::Source;
+use crate::circuit::lists::{TokenMask, head_rows};
+use crate::circuit::sampling::LogitNoise;
+use crate::circuit::segment::{Circuit, PublicColumn};
+use crate::field::{ONE, QM31, ZERO, eq_vector, multiply};
+
+/// The mask of each row of the head. The default suits circuits that refer to none.
+#[derive(Default)]
+pub(super) struct StatementMasks(Vec<Option<TokenMask>>);
+
+/// Returns the rows of the head whose masks a column refers to.
+pub(super) fn referenced_rows(column: &LogitNoise) -> impl Iterator<Item = usize> {
+    let rows = column.rows.iter().flatten();
+    rows.filter_map(|row| Some(row.masked_row()? as usize))
+}
+
+fn as_references(column: &PublicColumn) -> Option<&LogitNoise> {
+    match column {
+        PublicColumn::Noise(column) => referenced_rows(column).next().map(|_| column),
+        _ => None,
+    }
+}
+
+impl StatementMasks {
+    /// Reads the statement's masks if its circuit refers to them.
+    pub fn for_circuit(circuit: &Circuit, input: &PublicInput) -> Result<Self, VerifyError> {
+        if circuit.public.iter().find_map(as_references).is_none() {
+            return Ok(Self::default());
+        }
+        let rows = head_rows(input)?;
+        Ok(Self(rows.into_iter().map(|row| row.mask).collect()))
+    }
+
+    /// Evaluates the numerator of a lookup at `z`.
+    ///
+    /// The weights `eq(z, cell)` of all cells add up to 1, so a column of allowed tokens has the
+    /// value `1 - sum of eq(z, cell)` over the forbidden cells.
+    pub fn numerator(
+        &self,
+        circuit: &Circuit,
+        z: &[QM31],
+        source: Source,
+    ) -> Result<QM31, VerifyError> {
+        let column = match source {
+            Source::Public(index) => circuit.public.get(index as usize).and_then(as_references),
+            _ => None,
+        };
+        let Some(column) = column else {
+            return source_eval(circuit, z, source, &[]);
+        };
+        let point = |first, count| coordinates("a row's point", z, first, count);
+        let row_weights = eq_vector(point(0, circuit.token_log)?);
+        let token_weights = eq_vector(point(circuit.token_log, column.log_channels)?);
+        let mut value = ONE;
+        for (row, &weight) in column.rows.iter().zip(&row_weights) {
+            let Some(index) = row.and_then(|row| row.masked_row()) else {
+                continue;
+            };
+            let mask = self.0.get(index as usize).and_then(Option::as_ref);
+            let mask = mask.ok_or(VerifyError::Dangling {
+                what: "a mask",
+                index: index as usize,
+            })?;
+            value -= multiply(weight, forbidden_weight(mask, column.first, &token_weights));
+        }
+        Ok(value)
+    }
+}
+
+/// Adds up the weights of the forbidden tokens among those from `first` on. All weights add up to 1,
+/// so it suffices to add those of the rarer kind of token.
+fn forbidden_weight(mask: &TokenMask, first: u32, weights: &[QM31]) -> QM31 {
+    let tokens = || weights.iter().zip(first..);
+    let allowed = tokens().filter(|&(_, id)| mask.allows(id)).count();
+    let adds_allowed = allowed < weights.len() / 2;
+    let rarer = tokens().filter(|&(_, id)| mask.allows(id) == adds_allowed);
+    let sum = rarer.fold(ZERO, |sum, (&weight, _)| sum + weight);
+    if adds_allowed { ONE - sum } else { sum }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::circuit::Sequence;
+    use crate::circuit::lists::{MaskStorage, SequenceLists, encode};
+    use crate::field::M31;
+    use crate::verifier::registered::Registered;
+    use crate::verifier::registration::Registration;
+    use crate::verifier::statement::LazyStatement;
+
+    #[test]
+    fn masks_in_the_statement_have_the_values_of_the_provers_tables() {
+        let file = include_bytes!("../../../tests/golden/groups-1/proofs/registered.obr");
+        let registered = Registered::read(file).unwrap();
+        let model = Registration::from(&registered);
+        let vocab = registered.descriptor.vocab();
+        // The second of the three blocks of rows has no mask.
+        let mask = |row: u32| match row {
+            0..5 | 60..130 => TokenMask::free(),
+            _ if row.is_multiple_of(2) => (0..vocab).filter(|id| id % row != 2).collect(),
+            _ => TokenMask::from_iter([1, row % vocab]),
+        };
+        let input = PublicInput {
+            ids: vec![1; 142],
+            sequences: vec![Sequence::greedy(2, 140)],
+            output: encode(&[SequenceLists::masked((0..140).map(mask).collect())]),
+        };
+        let head = model.segments(&input).count() - 1;
+        let mode = registered.default_mode() as u8;
+        let statement = LazyStatement::for_registered_suite(&registered, input, mode).unwrap();
+        let [tables, references] = [MaskStorage::Circuit, MaskStorage::Statement]
+            .map(|storage| statement.build_segment(&model, head, storage).unwrap());
+        assert!(references.estimated_bytes() < tables.estimated_bytes());
+        let masks = StatementMasks::for_circuit(&references, &statement.input).unwrap();
+        let coordinate = |i: u32| QM31::from_m31_array([3, 5, 7, 11].map(|k| M31::from(k * i + 2)));
+        let z: Vec<QM31> = (0..32).map(coordinate).collect();
+
+        let sources = |circuit: &Circuit| -> Vec<Source> {
+            circuit.lookups.iter().filter_map(|l| l.masked).collect()
+        };
+        assert!(sources(&tables).len() >= 2 && sources(&tables) == sources(&references));
+        for source in sources(&tables) {
+            let expected = source_eval(&tables, &z, source, &[]).unwrap();
+            assert_eq!(masks.numerator(&references, &z, source), Ok(expected));
+            // A verifier without the statement's masks fails, and does not take them for 0.
+            let without_masks = StatementMasks::default().numerator(&references, &z, source);
+            assert!(without_masks.is_err() && source_eval(&references, &z, source, &[]).is_err());
+        }
+    }
+}
