@@ -1,6 +1,8 @@
 //! Handles inference requests: finds the model, checks capacity, runs inference and builds the
 //! response.
 
+mod proof_queue;
+
 use crate::adapter::Adapter;
 use crate::admission::{Authenticator, Caller};
 use crate::answers::{AnswerRecorder, AnswerStream, Chunk, new_answer, start_generation};
@@ -214,53 +216,6 @@ impl Service {
             )
         };
         self.slots.try_acquire(caller.id(), slots).ok_or_else(busy)
-    }
-
-    /// Checks that the proof queue has room for this many answers.
-    fn check_proof_queue(&self, answers: usize) -> Result<(), ApiError> {
-        let waiting = self.recorder.proofs.unproved();
-        if waiting + answers > self.config.max_unproved && self.config.prove != Prove::None {
-            let text = format!("{waiting} answers wait for their proofs: retry later");
-            return Err(ApiError::too_many_requests("proof_queue_full", 60, text));
-        }
-        Ok(())
-    }
-
-    /// Queues the proof of one of the caller's answers, unless it has one or waits for one.
-    ///
-    /// # Errors
-    /// The server makes no proofs, no longer serves the model, or has a full queue.
-    pub async fn demand_proof(
-        &self,
-        caller: &Caller,
-        id: ProofId,
-        model_id: &str,
-    ) -> Result<(), ApiError> {
-        let guard = self.demand_lock.clone().lock_owned().await;
-        let proofs = self.recorder.proofs.clone();
-        if !proofs.can_demand(id) {
-            return Ok(());
-        }
-        if self.config.prove == Prove::None {
-            let text = "this server proves answers only in audits: send the saved response to its \
-                        operator, for `obelysk audit --receipts`";
-            return Err(ApiError::new(
-                StatusCode::FORBIDDEN,
-                "proofs_disabled",
-                text,
-            ));
-        }
-        self.model(&format!("{MODEL_ID_PREFIX}{model_id}"), caller)?;
-        self.check_proof_queue(1)?;
-        let demand = move || {
-            let _guard = guard;
-            proofs.demand(id)
-        };
-        let outcome = tokio::task::spawn_blocking(demand).await;
-        outcome.map_err(ApiError::internal)?.map_err(|error| {
-            tracing::error!(%error, "cannot read an answer whose proof is demanded");
-            ApiError::internal("the answer cannot be read from the log: tell the operator")
-        })
     }
 
     fn should_prove(&self, request: &Request) -> bool {

@@ -64,6 +64,12 @@ impl Constraint {
         &self.prefix
     }
 
+    /// Returns the constraint that release 0.2.0 applies to the same request, if it applies one.
+    #[must_use]
+    pub fn released(&self) -> Option<Self> {
+        Some(self.clone())
+    }
+
     /// Returns the mask of each token of a completion.
     ///
     /// # Errors
