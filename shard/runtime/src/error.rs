@@ -355,6 +355,15 @@ pub enum RequestError {
         /// The model's context length.
         context: usize,
     },
+    /// The beginning of a text already exceeds the model's context, so the rest was not tokenised.
+    #[error("a text of {bytes} bytes exceeds this model's context of {context} tokens: shorten it")]
+    #[non_exhaustive]
+    TextTooLong {
+        /// Length of the text.
+        bytes: usize,
+        /// The model's context length.
+        context: usize,
+    },
     /// The prompts and their completions may not fit into one proof, which has one row per token
     /// that the model reads.
     #[error(

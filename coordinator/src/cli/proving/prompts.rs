@@ -257,7 +257,7 @@ pub fn usable_prompts(
     });
     if let Some(first) = parsed.skipped.first().filter(|_| strict) {
         return Err(Failure::input(format!(
-            "--strict: {} of the batch's lines cannot be used; the first is {first}",
+            "{} of the batch's lines cannot be used, so none is; the first is {first}",
             parsed.skipped.len()
         )));
     }
@@ -284,7 +284,9 @@ pub fn read_prompts(
     let encoder_cell = OnceCell::new();
     let encoder = || {
         encoder_cell
-            .get_or_init(|| PromptEncoder::open(&files))
+            .get_or_init(|| {
+                PromptEncoder::open(&files).map(|encoder| encoder.for_model(descriptor))
+            })
             .as_ref()
             .map_err(|error| Failure::input(format!("{error}; or give token ids with --ids")))
     };

@@ -14,9 +14,11 @@ use crate::host::Host;
 use crate::inference::generate::Tokens;
 use crate::models::model_files::ModelFiles;
 use crate::models::model_folder::ModelFolder;
+use crate::text::prompts::check_text_size;
 use obelysk_cuda::gpu::Gpu;
 use obelysk_cuda::{Device as _, DeviceError, attempt};
 use obelysk_model::import::ImportError;
+use obelysk_model::import::TextTokenizer;
 use obelysk_model::infer::InferError;
 use obelysk_net::engine::CheckError;
 use obelysk_net::submit::JobResult;
@@ -152,12 +154,21 @@ pub fn check_hiding(
     }
 }
 
+/// Loads an encoder's tokenizer, and refuses texts that are too large to tokenise.
+fn tokenizer_for(model: &ModelFolder, texts: &[&str]) -> Result<TextTokenizer, Error> {
+    let tokenizer = ModelFiles::of(model)
+        .tokenizer()
+        .map_err(RequestError::NoTokenizer)?;
+    let context = model.registered.descriptor.positions() as usize;
+    for text in texts {
+        check_text_size(&tokenizer, text, context)?;
+    }
+    Ok(tokenizer)
+}
+
 /// Tokenises an encoder's input with the model's own tokenizer.
 pub fn encode_text(model: &ModelFolder, text: &str) -> Result<Vec<u32>, Error> {
-    let ids = ModelFiles::of(model)
-        .tokenizer()
-        .map_err(RequestError::NoTokenizer)?
-        .encode(text)?;
+    let ids = tokenizer_for(model, &[text])?.encode(text)?;
     check_length(model, &ids)?;
     Ok(ids)
 }
@@ -167,10 +178,7 @@ pub fn encode_pair(model: &ModelFolder, text: &str, text_pair: &str) -> Result<V
     if !model.registered.descriptor.is_classifier() {
         return Err(RequestError::NotAClassifier.into());
     }
-    let tokenizer = ModelFiles::of(model)
-        .tokenizer()
-        .map_err(RequestError::NoTokenizer)?;
-    Ok(tokenizer.encode_pair(text, text_pair)?)
+    Ok(tokenizer_for(model, &[text, text_pair])?.encode_pair(text, text_pair)?)
 }
 
 /// Checks an encoder's input against the model's vocabulary and length limits.

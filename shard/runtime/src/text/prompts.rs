@@ -14,6 +14,11 @@ use std::cell::OnceCell;
 
 /// Maximum number of messages in a conversation. Each message takes at least one token.
 pub(crate) const MAX_MESSAGES: usize = MAX_SEQUENCES;
+/// A tokenizer needs some 150 bytes of memory for each byte of text, so a longer text is first
+/// measured in pieces of this size.
+const PIECE_BYTES: usize = 256 << 10;
+/// The tokens that cutting a text may add to a piece.
+const TOKENS_PER_CUT: usize = 16;
 
 /// One prompt to complete.
 pub struct Prompt {
@@ -54,6 +59,8 @@ pub struct PromptEncoder<'a> {
     files: &'a ModelFiles,
     tokenizer: TextTokenizer,
     template: OnceCell<FileContent<ChatTemplate>>,
+    /// The model's context length, if longer texts are refused early.
+    context: Option<usize>,
 }
 
 impl<'a> PromptEncoder<'a> {
@@ -71,7 +78,24 @@ impl<'a> PromptEncoder<'a> {
             files,
             tokenizer,
             template: OnceCell::new(),
+            context: None,
         }
+    }
+
+    /// Refuses texts that are far too long for this model, without tokenising all of them.
+    #[must_use]
+    pub fn for_model(self, descriptor: &Descriptor) -> Self {
+        Self {
+            context: Some(descriptor.positions() as usize),
+            ..self
+        }
+    }
+
+    fn check_size<'t>(&self, text: &'t str) -> Result<&'t str, Error> {
+        if let Some(context) = self.context {
+            check_text_size(&self.tokenizer, text, context)?;
+        }
+        Ok(text)
     }
 
     /// Tokenises a prompt, either as plain text or as the user message of a conversation.
@@ -80,7 +104,7 @@ impl<'a> PromptEncoder<'a> {
             return Err(RequestError::EmptyPrompt.into());
         }
         match chat {
-            None => Ok(self.tokenizer.encode(text)?),
+            None => Ok(self.tokenizer.encode(self.check_size(text)?)?),
             Some(chat) => self.encode_conversation(&chat.messages(text)),
         }
     }
@@ -90,14 +114,14 @@ impl<'a> PromptEncoder<'a> {
         if messages.is_empty() || messages.len() > MAX_MESSAGES {
             return Err(RequestError::MessageCount(messages.len()).into());
         }
-        Ok(self
-            .tokenizer
-            .encode_plain(&self.template()?.content.render(messages)?)?)
+        let text = self.template()?.content.render(messages)?;
+        Ok(self.tokenizer.encode_plain(self.check_size(&text)?)?)
     }
 
     /// Tokenises a text that continues a prompt. Some tokenizers mark the start of a text, so it is
     /// tokenised after the prompt, unless that would change the prompt's tokens.
     pub fn encode_continuation(&self, prompt: &[u32], text: &str) -> Result<Vec<u32>, Error> {
+        self.check_size(text)?;
         let before = self.tokenizer.decode(prompt, true)?;
         let whole = self.tokenizer.encode_plain(&format!("{before}{text}"))?;
         match whole.strip_prefix(self.tokenizer.encode_plain(&before)?.as_slice()) {
@@ -127,6 +151,27 @@ impl<'a> PromptEncoder<'a> {
             Err(error) => Err(RequestError::ChatTemplate(error).into()),
         }
     }
+}
+
+/// Refuses a long text as soon as its beginning has more than `context` tokens. A text that passes
+/// may still be too long, but tokenising it takes little memory.
+pub(crate) fn check_text_size(
+    tokenizer: &TextTokenizer,
+    text: &str,
+    context: usize,
+) -> Result<(), Error> {
+    let mut rest = text;
+    let mut tokens = 0;
+    while rest.len() > PIECE_BYTES {
+        let (piece, later) = rest.split_at(rest.floor_char_boundary(PIECE_BYTES));
+        rest = later;
+        tokens += (tokenizer.encode_plain(piece)?.len()).saturating_sub(TOKENS_PER_CUT);
+        if tokens > context {
+            let bytes = text.len();
+            return Err(RequestError::TextTooLong { bytes, context }.into());
+        }
+    }
+    Ok(())
 }
 
 /// Checks a prompt against the model's vocabulary and context length.
@@ -221,6 +266,25 @@ mod tests {
                 // Role markers are encoded as single tokens, not letter by letter.
                 assert!(ids.len() < text.len() - 20, "{family:?}: {ids:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_huge_text_is_refused_by_its_beginning() {
+        let folder = tiny_model_folder(Family::Mistral);
+        let files = model_files(&folder);
+        let encoder = PromptEncoder {
+            context: Some(64),
+            ..PromptEncoder::open(&files).unwrap()
+        };
+        let text = "é b ".repeat(3_000_000);
+        for result in [
+            encoder.encode_prompt(&text, None),
+            encoder.encode_prompt(&text, Some(Chat { system: None })),
+            encoder.encode_continuation(&[BOS], &text),
+        ] {
+            let message = error_message(result);
+            assert!(message.contains("context of 64 tokens"), "{message}");
         }
     }
 

@@ -73,7 +73,9 @@ impl<'a> Questions<'a> {
         note_ignored(out, &batch.ignored);
         let mut questions = Self {
             model,
-            encoder: PromptEncoder::open(files).map_err(|error| error.to_string()),
+            encoder: PromptEncoder::open(files)
+                .map(|encoder| encoder.for_model(&model.registered.descriptor))
+                .map_err(|error| error.to_string()),
             chat,
             tokenised: VecDeque::new(),
             unread: VecDeque::new(),

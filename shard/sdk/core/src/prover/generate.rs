@@ -111,6 +111,7 @@ impl Prover {
         let files = ModelFiles::of(&model.folder);
         // Token ids need no tokenizer, so it is loaded for the first text.
         let mut encoder = None;
+        let descriptor = &model.folder.registered.descriptor;
         let mut prompts = Vec::new();
         for (prompt, max_tokens) in &request.prompts {
             let ids = match (prompt.ids(), &encoder) {
@@ -118,10 +119,10 @@ impl Prover {
                 (None, Some(encoder)) => prompt.encode(encoder)?,
                 (None, None) => {
                     let opened = PromptEncoder::open(&files).map_err(RequestError::NoTokenizer)?;
-                    prompt.encode(encoder.insert(opened))?
+                    prompt.encode(encoder.insert(opened.for_model(descriptor)))?
                 }
             };
-            let prompt = validate_prompt(&model.folder.registered.descriptor, ids, *max_tokens)?;
+            let prompt = validate_prompt(descriptor, ids, *max_tokens)?;
             require_one_proof(&model.folder, [&prompt])?;
             prompts.push(prompt);
         }
