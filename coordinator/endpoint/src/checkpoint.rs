@@ -8,13 +8,13 @@
 
 use data_encoding::BASE64;
 use obelysk_protocol::transcript::Digest;
+use obelysk_response::receipt::{self, TEXT_SIGNATURE};
 use ring::digest::{SHA256, digest};
-use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use std::fmt;
 use std::str::FromStr;
 
-/// Signature types: of the text alone, and of the text with a timestamp.
-const TEXT_SIGNATURE: u8 = 1;
+/// The type of a signature of the text with a timestamp.
 const TIMESTAMPED_SIGNATURE: u8 = 4;
 /// Prefix of a signature line.
 const SIGNATURE_PREFIX: &str = "\u{2014} ";
@@ -29,7 +29,7 @@ const MAX_CHECKPOINT_BYTES: usize = 64 << 10;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogKey {
     name: String,
-    public_key: [u8; 32],
+    public_key: receipt::LogKey,
 }
 
 /// The signed content of a checkpoint.
@@ -66,24 +66,19 @@ impl LogKey {
         );
         Self {
             name,
-            public_key: public,
+            public_key: receipt::LogKey::from_bytes(public),
         }
     }
 
     /// Returns the key id for a signature type, as `signed-note` defines it.
     fn key_id(&self, signature_type: u8) -> [u8; 4] {
-        let preimage = [
-            self.name.as_bytes(),
-            b"\n",
-            &[signature_type],
-            &self.public_key,
-        ]
-        .concat();
-        digest(&SHA256, &preimage)
-            .as_ref()
-            .first_chunk()
-            .copied()
-            .unwrap_or_default()
+        self.public_key.id(&self.name, signature_type)
+    }
+
+    /// Returns the key without the log's name.
+    #[must_use]
+    pub const fn public_key(&self) -> &receipt::LogKey {
+        &self.public_key
     }
 
     /// Verifies and parses a checkpoint signed by this key.
@@ -153,20 +148,15 @@ impl LogKey {
         }
     }
 
-    pub(crate) fn verify_signature(
-        &self,
-        text: &str,
-        signature: &[u8],
-    ) -> Result<(), CheckpointError> {
-        let key = UnparsedPublicKey::new(&ED25519, self.public_key);
-        key.verify(text.as_bytes(), signature)
-            .map_err(|_| CheckpointError::Forged)
+    fn verify_signature(&self, text: &str, signature: &[u8]) -> Result<(), CheckpointError> {
+        let is_valid = self.public_key.has_signed(text, signature);
+        is_valid.then_some(()).ok_or(CheckpointError::Forged)
     }
 }
 
 impl fmt::Display for LogKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let key = [&[TEXT_SIGNATURE], &self.public_key[..]].concat();
+        let key = [&[TEXT_SIGNATURE], &self.public_key.to_bytes()[..]].concat();
         write!(
             f,
             "{}+{}+{}",
@@ -181,33 +171,11 @@ impl FromStr for LogKey {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        // The text is `name+id+key`, where the key is a signature type byte and the 32-byte public
-        // key, in base64.
-        let parts: Vec<&str> = text.trim().splitn(3, '+').collect();
-        let parsed = if let [name, id, key] = parts[..] {
-            let key: Option<[u8; 33]> = BASE64
-                .decode(key.as_bytes())
-                .ok()
-                .and_then(|key| key.try_into().ok());
-            key.and_then(|key| {
-                key.split_first()
-                    .map(|(kind, public)| (*kind, public.first_chunk().copied()))
-            })
-            .and_then(|(kind, public)| {
-                Some(Self {
-                    name: name.to_owned(),
-                    public_key: public?,
-                })
-                .filter(|_| kind == TEXT_SIGNATURE)
-            })
-            .filter(|key| hex::decode(id).is_ok_and(|id| id == key.key_id(TEXT_SIGNATURE)))
-        } else {
-            None
-        };
-        parsed.ok_or_else(|| {
-            "give all of the log's key, as `obelysk log check` prints it: name, key id and key, \
-             joined by `+`"
-                .to_owned()
+        let (name, public_key) =
+            receipt::LogKey::parse_named(text).map_err(|error| error.to_string())?;
+        Ok(Self {
+            name: name.to_owned(),
+            public_key,
         })
     }
 }

@@ -778,6 +778,9 @@ pub struct VerifyArgs {
     /// Options that require a seed that `serve` derived from your nonce.
     #[command(flatten)]
     pub derived_seed: crate::cli::proving::derived_seed::DerivedSeedArgs,
+    /// Options that fail on warnings.
+    #[command(flatten)]
+    pub warnings: crate::cli::proving::strict::StrictArgs,
 }
 
 /// Arguments of `inspect`.

@@ -1,11 +1,16 @@
-//! The C function that verifies a whole API response.
+//! The C functions that verify a whole API response, or only its receipt.
 
+use crate::json::refusal_object;
 use crate::text::{FileEntry, split_files};
 use crate::{respond, slice_from_raw};
 use obelysk_protocol::verifier::Tolerance;
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_response::known::ExpectedModel;
+use obelysk_response::receipt::verify_receipt;
 use obelysk_response::verify::{
     Evidence, Exchange, Mismatch, Progress, ResponseError, ResponseOptions,
 };
+use obelysk_response::warnings::WarningPolicy;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -18,11 +23,21 @@ struct Call {
     proofs: Vec<usize>,
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ReceiptCall {
+    model_id: Option<String>,
+    options: Map<String, Value>,
+}
+
+/// The options that apply without a proof.
+const RECEIPT_OPTIONS: [&str; 4] = ["log_key", "sent_at", "strict", "allow"];
+
 /// Verifies an API response against the body of its request.
 ///
-/// `call` is a JSON object with the trusted `model_id`, the `options`, the `name` and `bytes` of
-/// each of the `files`, and the lengths of the `proofs`. `contents` has those files and proofs, one
-/// after the other.
+/// `call` is a JSON object with the trusted `model_id` or a known model's name, the `options`, the
+/// `name` and `bytes` of each of the `files`, and the lengths of the `proofs`. `contents` has those
+/// files and proofs, one after the other.
 ///
 /// The result has `verified`, the `reason` for a rejection, an `unusable` or `unavailable` message,
 /// or `not_proved`. If it has `downloads`, add them to the files and call again.
@@ -50,21 +65,71 @@ pub unsafe extern "C" fn obelysk_verify_response(
             slice_from_raw(contents, contents_len),
         ]
     };
-    respond(|| {
-        let result = match verify(call, request, response, contents) {
-            Ok(progress) => json!(progress),
-            Err(ResponseError::Rejected(reason)) => {
-                let inexact = matches!(reason, Mismatch::Inexact { .. });
-                json!({ "reason": reason.to_string(), "inexact": inexact })
-            }
-            Err(ResponseError::Unavailable(message)) => json!({ "unavailable": message }),
-            Err(ResponseError::NotProved { state, reason }) => {
-                json!({ "not_proved": { "state": state, "reason": reason } })
-            }
-            Err(error) => json!({ "unusable": error.to_string() }),
-        };
-        result.to_string()
-    })
+    respond(|| to_json(verify(call, request, response, contents).map(|result| json!(result))))
+}
+
+/// Verifies the receipt of an API response, without a proof.
+///
+/// `call` is a JSON object with the `options`, among them `log_key`, and perhaps a trusted
+/// `model_id`. The result has `verified`, the `reason` for a rejection, or an `unusable` message.
+///
+/// # Safety
+/// Each pointer must be valid for reads of its length, and the bytes must not be modified during
+/// the call.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn obelysk_verify_receipt(
+    call: *const u8,
+    call_len: usize,
+    request: *const u8,
+    request_len: usize,
+    response: *const u8,
+    response_len: usize,
+) -> *mut u8 {
+    // SAFETY: the caller guarantees that all three pointers are valid for their lengths.
+    let [call, request, response] = unsafe {
+        [
+            slice_from_raw(call, call_len),
+            slice_from_raw(request, request_len),
+            slice_from_raw(response, response_len),
+        ]
+    };
+    respond(|| to_json(check_receipt(call, request, response)))
+}
+
+fn to_json(outcome: Result<Value, ResponseError>) -> String {
+    let result = match outcome {
+        Ok(result) => result,
+        Err(ResponseError::Rejected(Mismatch::Warnings(refused))) => {
+            return refusal_object(&refused);
+        }
+        Err(ResponseError::Rejected(reason)) => {
+            let inexact = matches!(reason, Mismatch::Inexact { .. });
+            json!({ "reason": reason.to_string(), "inexact": inexact })
+        }
+        Err(ResponseError::Unavailable(message)) => json!({ "unavailable": message }),
+        Err(ResponseError::NotProved { state, reason }) => {
+            json!({ "not_proved": { "state": state, "reason": reason } })
+        }
+        Err(error) => json!({ "unusable": error.to_string() }),
+    };
+    result.to_string()
+}
+
+fn check_receipt(call: &[u8], request: &[u8], response: &[u8]) -> Result<Value, ResponseError> {
+    let call: ReceiptCall = serde_json::from_slice(call).map_err(unusable)?;
+    let is_for_proofs = |name: &&String| !RECEIPT_OPTIONS.contains(&name.as_str());
+    if let Some(name) = call.options.keys().find(is_for_proofs) {
+        return Err(unusable(format!("there is no option {name} for a receipt")));
+    }
+    let model = call.model_id.map(|id| id.parse::<ExpectedModel>());
+    let model = model.transpose().map_err(unusable)?;
+    let verified = verify_receipt(
+        request,
+        response,
+        model.as_ref(),
+        &read_options(&call.options)?,
+    )?;
+    Ok(json!({ "verified": verified }))
 }
 
 fn verify(
@@ -74,8 +139,7 @@ fn verify(
     mut contents: &[u8],
 ) -> Result<Progress, ResponseError> {
     let call: Call = serde_json::from_slice(call).map_err(unusable)?;
-    let mut model_id = [0; 32];
-    hex::decode_to_slice(&call.model_id, &mut model_id).map_err(unusable)?;
+    let model: ExpectedModel = call.model_id.parse().map_err(unusable)?;
     let files = split_files(&call.files, &mut contents);
     let proofs = call
         .proofs
@@ -85,13 +149,20 @@ fn verify(
     let (files, proofs) = files
         .zip(proofs)
         .ok_or_else(|| unusable("the contents are shorter than the call states"))?;
-    Exchange::read(request, response, model_id, read_options(&call.options)?)?
+    let registration = files
+        .get("registered.obr")
+        .filter(|_| model.has_several_ids());
+    let registered_id = registration.and_then(|bytes| Some(Registered::read(bytes).ok()?.id()));
+    let options = read_options(&call.options)?;
+    Exchange::read_for(request, response, &model, registered_id, options)?
         .verify(&Evidence { files, proofs })
 }
 
 /// Reads the options. An unknown name, a null or a wrong type is an error, so none skips a check.
 fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseError> {
     let mut options = ResponseOptions::default();
+    let mut strict = false;
+    let mut allow = Vec::<String>::new();
     for (name, value) in given {
         let invalid = |kind: &str| unusable(format!("{name} must be {kind}, not {value}"));
         let flag = || value.as_bool().ok_or_else(|| invalid("true or false"));
@@ -105,6 +176,12 @@ fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseE
             "tolerance" => options.tolerance = Tolerance::new(number()?).map_err(unusable)?,
             "sent_at" => options.sent_at = Some(number()? as u64),
             "max_bytes" => options.max_bytes = number()? as u64,
+            "strict" => strict = flag()?,
+            "allow" => allow = Vec::deserialize(value).map_err(|_| invalid("a list of codes"))?,
+            "log_key" => {
+                let key = value.as_str().ok_or_else(|| invalid("a text"))?;
+                options.log_key = Some(key.parse().map_err(unusable)?);
+            }
             "unfinished" => options.unfinished = flag()?,
             "weights_checked" => {
                 options.weights_checked = flag()?;
@@ -113,6 +190,7 @@ fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseE
             _ => return Err(unusable(format!("there is no option {name}"))),
         }
     }
+    options.warnings = WarningPolicy::parse(strict, &allow).map_err(unusable)?;
     Ok(options)
 }
 

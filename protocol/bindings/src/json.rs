@@ -1,6 +1,7 @@
 //! Writes JSON by hand. Verdicts hold only numbers, hex digits and simple strings, which does not
 //! justify shipping a JSON library with every web page that verifies.
 
+use crate::warnings::{RefusedWarnings, WarningCode};
 use std::fmt::{Display, Write as _};
 
 /// Begins a JSON object with its first field.
@@ -8,7 +9,6 @@ pub(crate) fn open_object(key: &str, value: impl Display) -> String {
     format!("{{\"{key}\":{value}")
 }
 
-#[cfg(feature = "proofs")]
 pub(crate) fn add_field(out: &mut String, key: &str, value: impl Display) {
     // Writing to a string does not fail.
     let _ = write!(out, ",\"{key}\":{value}");
@@ -23,7 +23,18 @@ pub(crate) fn message_object(key: &str, value: &impl Display) -> String {
     close_object(open_object(key, json_string(&value.to_string())))
 }
 
-#[cfg(feature = "proofs")]
+/// Formats the rejection by a strict verifier.
+pub(crate) fn refusal_object(refused: &RefusedWarnings) -> String {
+    let mut out = open_object("reason", json_string(&refused.to_string()));
+    add_codes(&mut out, refused.codes());
+    close_object(out)
+}
+
+pub(crate) fn add_codes(out: &mut String, codes: &[WarningCode]) {
+    let codes = codes.iter().map(|code| json_string(code.as_str()));
+    add_field(out, "warning_codes", json_array(codes));
+}
+
 pub(crate) fn json_array<T: Display>(values: impl IntoIterator<Item = T>) -> String {
     let mut out = String::from("[");
     for (i, value) in values.into_iter().enumerate() {

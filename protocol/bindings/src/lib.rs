@@ -22,10 +22,21 @@ mod response;
 #[cfg(feature = "text")]
 mod text;
 
+// The module for proofs alone compiles these two files itself, because their crate needs a
+// tokenizer.
+#[cfg(not(feature = "text"))]
+#[path = "../../response/src/known.rs"]
+pub mod known;
+#[cfg(not(feature = "text"))]
+#[path = "../../response/src/warnings.rs"]
+pub mod warnings;
+#[cfg(feature = "text")]
+use obelysk_response::{known, warnings};
+
 #[cfg(feature = "proofs")]
 pub use cache::{obelysk_cache_free, obelysk_cache_new, obelysk_verify_with_cache};
 #[cfg(feature = "text")]
-pub use exchange::obelysk_verify_response;
+pub use exchange::{obelysk_verify_receipt, obelysk_verify_response};
 #[cfg(feature = "proofs")]
 pub use proofs::{
     obelysk_inspect, obelysk_model, obelysk_verify, obelysk_verify_hidden,
@@ -35,7 +46,7 @@ pub use proofs::{
 pub use response::{inspect, model, verify, verify_hidden, verify_with_draws, verify_with_options};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 #[cfg(feature = "text")]
-pub use text::obelysk_check_texts;
+pub use text::{obelysk_check_texts, obelysk_check_verdict, obelysk_proof_options};
 
 /// Size of a response's length prefix.
 const PREFIX_BYTES: usize = size_of::<u32>();
@@ -64,6 +75,12 @@ pub unsafe extern "C" fn obelysk_free(block: *mut u8, len: usize) {
         // this length.
         drop(unsafe { Box::from_raw(std::ptr::slice_from_raw_parts_mut(block, len)) });
     }
+}
+
+/// Returns the known `models`, each with its `preset`, `release`, `source` and `model_id`.
+#[unsafe(no_mangle)]
+pub extern "C" fn obelysk_known_models() -> *mut u8 {
+    respond(|| json::close_object(json::open_object("models", known::KNOWN_MODELS)))
 }
 
 /// Borrows the caller's bytes. A null pointer gives an empty slice.

@@ -3,6 +3,8 @@
 //!
 //! The options have the same meaning and limits as the flags of `obelysk verify`.
 
+use crate::known::{ExpectedModel, UnknownModel};
+use crate::warnings::{PolicyError, WarningPolicy};
 use obelysk_protocol::circuit::lists::{Truncation, TruncationError};
 use obelysk_protocol::verifier::verdict::temperature_parts;
 use obelysk_protocol::verifier::{SamplingPolicy, ToleranceError, VerifyOptions};
@@ -28,16 +30,30 @@ pub(crate) enum OptionError {
     Tolerance(#[from] ToleranceError),
     #[error(transparent)]
     Truncation(#[from] TruncationError),
+    #[error(transparent)]
+    Policy(#[from] PolicyError),
+    #[error(transparent)]
+    Model(#[from] UnknownModel),
+}
+
+/// The options of verifying a proof.
+pub(crate) struct Options {
+    pub proof: VerifyOptions,
+    pub model: Option<ExpectedModel>,
+    pub policy: WarningPolicy,
 }
 
 /// Parses space-separated options. The error names the invalid option.
-pub(crate) fn parse(text: &str) -> Result<VerifyOptions, OptionError> {
+pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
     let mut options = VerifyOptions::default();
     let mut accepts_sampled = false;
     let mut temperature = None;
     let mut seed = None;
     let mut top_k = None;
     let mut top_p = None;
+    let mut model = None;
+    let mut strict = false;
+    let mut allow = Vec::new();
     for option in text.split_ascii_whitespace() {
         match option.split_once('=') {
             // `drawn` accepts completions that were sampled with any temperature and seed.
@@ -45,6 +61,9 @@ pub(crate) fn parse(text: &str) -> Result<VerifyOptions, OptionError> {
             None if option == "hidden" => options = options.hidden_text(true),
             None if option == "weights_checked" => options = options.weights_checked(true),
             None if option == "scored" => options = options.scored(true),
+            None if option == "strict" => strict = true,
+            Some(("allow", code)) => allow.push(code),
+            Some(("model_id", value)) => model = Some(value.parse()?),
             Some(("tolerance", value)) => options = options.tolerance(value.parse()?),
             Some(("top_k", value)) => top_k = Some(parse_integer("top_k", value)?),
             Some(("top_p", value)) => {
@@ -83,7 +102,11 @@ pub(crate) fn parse(text: &str) -> Result<VerifyOptions, OptionError> {
     if truncation.is_some() && temperature.is_none() {
         return Err(OptionError::TruncationWithoutTemperature);
     }
-    Ok(options.sampling(sampling).truncation(truncation))
+    Ok(Options {
+        proof: options.sampling(sampling).truncation(truncation),
+        model,
+        policy: WarningPolicy::parse(strict, &allow)?,
+    })
 }
 
 fn parse_integer<T: std::str::FromStr>(name: &'static str, value: &str) -> Result<T, OptionError> {

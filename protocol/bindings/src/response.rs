@@ -1,7 +1,13 @@
 //! Formats the verifier's responses as JSON, with the same keys as `obelysk verify --json` and
 //! `obelysk inspect --json`.
 
-use crate::json::{add_field, close_object, json_array, json_string, message_object, open_object};
+use crate::json::{
+    add_codes, add_field, close_object, json_array, json_string, message_object, open_object,
+    refusal_object,
+};
+use crate::known::is_known;
+use crate::options::Options;
+use crate::warnings::{WarningCode, Warnings};
 use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
 use obelysk_protocol::circuit::{Sampling, Sequence};
@@ -18,7 +24,9 @@ use obelysk_protocol::verifier::{
 ///
 /// `options` is a space-separated list of: `drawn` (accept sampled completions), `hidden`,
 /// `weights_checked`, `scored`, `temperature=T`, `seed=N`, `top_k=K`, `top_p=P`, `sequence=N`,
-/// `tolerance=T`. A rejection also has `inexact` if the proof is valid, but outside the tolerance.
+/// `tolerance=T`, `model_id=ID` (or a known model's name), `strict` and any number of `allow=CODE`.
+/// A rejection also has `inexact` if the proof is valid, but outside the tolerance, and
+/// `warning_codes` if `strict` caused it.
 #[must_use]
 pub fn verify_with_options(registration: &[u8], proof: &[u8], options: &str) -> String {
     verify_with_cache(None, registration, proof, options)
@@ -31,19 +39,42 @@ pub(crate) fn verify_with_cache(
     proof: &[u8],
     options: &str,
 ) -> String {
-    let options = match crate::options::parse(options) {
-        Ok(options) => match cache {
-            Some(cache) => options.cache(cache),
-            None => options,
-        },
+    let Options {
+        proof: mut options,
+        model: expected,
+        policy,
+    } = match crate::options::parse(options) {
+        Ok(options) => options,
         Err(error) => return message_object("unusable", &error),
     };
+    if let Some(cache) = cache {
+        options = options.cache(cache);
+    }
     let model = match Registered::read(registration) {
         Ok(model) => model,
         Err(error) => return message_object("unusable", &error),
     };
+    let id = model.id();
+    let mut warnings = Warnings::default();
+    if let Some(expected) = expected {
+        if expected.select(Some(id)) != id {
+            let id = hex::encode(id);
+            let reason = format!("the registration is of model {id}, not of the one that you gave");
+            return message_object("reason", &reason);
+        }
+        warnings.add_all(WarningCode::EARLIER_REGISTRATION, expected.warning(&id));
+    }
+    if is_known(&id) {
+        options = options.weights_checked(true);
+    }
     match verifier::verify(&model, proof, &options) {
-        Ok(verdict) => statement_json(&verdict),
+        Ok(verdict) => {
+            warnings.add_proved(verdict.warnings());
+            match policy.check(&warnings) {
+                Ok(()) => statement_json(&verdict, &warnings),
+                Err(refused) => refusal_object(&refused),
+            }
+        }
         Err(reason @ Rejection::Inexact { .. }) => {
             let mut out = open_object("reason", json_string(&reason.to_string()));
             add_field(&mut out, "inexact", true);
@@ -123,7 +154,7 @@ pub fn model(registration: &[u8]) -> String {
 }
 
 /// Formats the statement of an accepted proof, with its warnings.
-fn statement_json(verdict: &Verdict) -> String {
+fn statement_json(verdict: &Verdict, warnings: &Warnings) -> String {
     let accepted = verdict.accepted();
     let mut out = open_object("security_bits", accepted.security_bits);
     add_field(&mut out, "mode", accepted.mode as u8);
@@ -151,16 +182,9 @@ fn statement_json(verdict: &Verdict) -> String {
             _ => None,
         });
     add_field(&mut out, "scored", json_array(scored.flatten()));
-    add_field(
-        &mut out,
-        "warnings",
-        json_array(
-            verdict
-                .warnings()
-                .iter()
-                .map(|warning| json_string(&warning.to_string())),
-        ),
-    );
+    let texts = warnings.iter().map(|text| json_string(text));
+    add_field(&mut out, "warnings", json_array(texts));
+    add_codes(&mut out, warnings.codes());
     add_field(
         &mut out,
         "digest",

@@ -6,7 +6,19 @@
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
 pub mod json;
+pub mod known;
+pub mod receipt;
+pub mod received;
 pub mod reply;
 pub mod schema;
 pub mod seed;
+pub mod texts;
 pub mod verify;
+pub mod warnings;
+
+// This is not beside the type, because a module without Serde compiles that file too.
+impl serde::Serialize for warnings::WarningCode {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}

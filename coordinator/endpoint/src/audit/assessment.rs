@@ -13,6 +13,7 @@ use crate::log::{Body, Kind, Line};
 use crate::receipt::ClientReceipts;
 use crate::seed::SeedKey;
 use obelysk_response::reply::Dialect;
+use obelysk_response::warnings::{WarningCode, Warnings};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The party that assesses a report, and how much it has checked.
@@ -46,7 +47,7 @@ pub struct Criteria {
     /// The audited models, by their ids in hexadecimal.
     pub models: BTreeMap<String, AuditedModel>,
     /// Warnings about these inputs, to be shown with the verdict.
-    pub warnings: Vec<String>,
+    pub warnings: Warnings,
     /// The clients' receipts, if the sample is selected from their answers.
     pub(super) receipts: Option<ClientReceipts>,
 }
@@ -56,7 +57,7 @@ impl Criteria {
     /// [`Self::requests`].
     pub fn set_receipts(&mut self, receipts: ClientReceipts) {
         self.requests = ClientRequests::of_receipts(&receipts);
-        self.warnings.extend(receipts.warnings());
+        self.warnings.append(&receipts.warnings());
         self.receipts = Some(receipts);
     }
 
@@ -114,7 +115,7 @@ pub struct Assessment {
     /// Number of answers with a receipt, if the sample was selected from those.
     pub receipts: Option<u64>,
     /// Caveats that limit the verdict.
-    pub warnings: Vec<String>,
+    pub warnings: Warnings,
 }
 
 impl Assessment {
@@ -134,9 +135,9 @@ impl Assessment {
         let answers: Vec<AssessedAnswer> =
             findings.iter().zip(&report.entries).map(assess).collect();
         let mut warnings = criteria.warnings.clone();
-        warnings.extend(seed_warnings(&answers, criteria, &matcher));
-        warnings.extend(matcher.warnings(answers.len() as u64, report.size));
-        warnings.extend(text_warnings(&answers));
+        warnings.append(&seed_warnings(&answers, criteria, &matcher));
+        warnings.append(&matcher.warnings(answers.len() as u64, report.size));
+        warnings.append(&text_warnings(&answers));
         let model_names = criteria
             .models
             .iter()
@@ -163,12 +164,15 @@ impl Assessment {
         }
         self.gaps = checked.gaps();
         if self.passed() && self.relies_on_tolerance() {
-            self.warnings.push(format!(
-                "another engine served these answers, and the model nearly gave them: wherever \
+            self.warnings.add(
+                WarningCode::TOLERANCE,
+                format!(
+                    "another engine served these answers, and the model nearly gave them: wherever \
                  another token was within {} nats of its choice, the server could pick that \
                  token, and so steer all later text",
-                checked.tolerance
-            ));
+                    checked.tolerance
+                ),
+            );
         }
         self
     }
@@ -198,8 +202,8 @@ fn seed_warnings(
     answers: &[AssessedAnswer],
     criteria: &Criteria,
     matcher: &Matcher<'_>,
-) -> Vec<String> {
-    let mut warnings = Vec::new();
+) -> Warnings {
+    let mut warnings = Warnings::default();
     for (status, assumption) in [
         (
             SeedStatus::Derived,
@@ -214,9 +218,12 @@ fn seed_warnings(
     ] {
         let count = count_passing(answers, |answer| answer.seed == Some(status));
         if count > 0 {
-            warnings.push(format!(
-                "{count} of the answers passed only because of --allow-seeds: {assumption}"
-            ));
+            warnings.add(
+                WarningCode::SERVER_SEED,
+                format!(
+                    "{count} of the answers passed only because of --allow-seeds: {assumption}"
+                ),
+            );
         }
     }
     let keys: BTreeSet<String> = answers
@@ -224,7 +231,7 @@ fn seed_warnings(
         .filter_map(|answer| Some(answer.seed_key?.to_string()))
         .collect();
     if keys.len() > 1 {
-        warnings.push(format!(
+        warnings.add(WarningCode::SERVER_SEED, format!(
             "the seeds are derived from {} different keys: ask the operator why its key changed",
             keys.len()
         ));
@@ -240,7 +247,7 @@ fn seed_warnings(
         .count()
         - matcher.confirmed_with_model_id();
     if decoders > 1 && without_model_id > 0 {
-        warnings.push(format!(
+        warnings.add(WarningCode::UNMATCHED_REQUEST, format!(
             "for {without_model_id} of the answers sampled with a temperature, no client request \
              names the model by its id (obk:ID), so the operator could have tried all {decoders} \
              decoders and kept the answer it preferred"
@@ -249,7 +256,7 @@ fn seed_warnings(
     warnings
 }
 
-fn text_warnings(answers: &[AssessedAnswer]) -> Vec<String> {
+fn text_warnings(answers: &[AssessedAnswer]) -> Warnings {
     let count_prompts =
         |kind: PromptMatch| count_passing(answers, |answer| answer.prompt_match == kind);
     let count_endings = |kind: Ending| count_passing(answers, |answer| answer.ending == Some(kind));
@@ -259,10 +266,15 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Vec<String> {
     let in_dialect = |dialect: Dialect| {
         let warning = dialect.warning();
         let count = count_passing(answers, |answer| answer.dialect_warning == warning);
-        (count, warning.unwrap_or_default())
+        (
+            WarningCode::EARLIER_DIALECT,
+            count,
+            warning.unwrap_or_default(),
+        )
     };
     let caveats = [
         (
+            WarningCode::SERVER_TIME,
             count_passing(answers, |answer| {
                 answer.prompt_date == PromptDate::Unconfirmed
             }),
@@ -270,6 +282,7 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Vec<String> {
              operator could have tried several dates and kept the answer it preferred",
         ),
         (
+            WarningCode::UNCOMPARED_MASKS,
             count_passing(answers, |answer| answer.has_unconfirmed_schema),
             "no receipt confirms the JSON schema, with which the operator could have dictated the \
              answer; they passed only because of --allow-schemas",
@@ -277,38 +290,44 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Vec<String> {
         in_dialect(Dialect::InlineReasoning),
         in_dialect(Dialect::ConcatenatedParts),
         (
+            WarningCode::LOGGED_TEXT,
             count_prompts(PromptMatch::Differs),
             "the request in the log differs from the prompt that its token ids encode",
         ),
         (
+            WarningCode::UNCHECKED_TEMPLATE,
             count_prompts(PromptMatch::NotCompared),
             "the logged chat messages were not compared with the prompt's token ids, because no \
              chat template covered by the model id is available",
         ),
         (
+            WarningCode::LOGGED_TEXT,
             shortened,
             "the text in the log ends before the generated tokens do; the logged reason, such as \
              a stop sequence, is not proved",
         ),
         (
+            WarningCode::EARLY_CUTOFF,
             count_endings(Ending::CutOff),
             "the tokens are cut off before an end-of-sequence token, for example by max_tokens",
         ),
         (
+            WarningCode::UNCHECKED_END,
             count_endings(Ending::ContinuesAfterEnd),
             "the tokens go on after an end-of-sequence token",
         ),
         (
+            WarningCode::UNCHECKED_END,
             count_endings(Ending::Unknown),
             "it is unknown whether generation was cut off, because the model's files name no \
              end-of-sequence token",
         ),
     ];
-    caveats
-        .iter()
-        .filter(|(count, _)| *count > 0)
-        .map(|(count, caveat)| format!("for {count} of the answers, {caveat}"))
-        .collect()
+    let mut warnings = Warnings::default();
+    for (code, count, caveat) in caveats.into_iter().filter(|(_, count, _)| *count > 0) {
+        warnings.add(code, format!("for {count} of the answers, {caveat}"));
+    }
+    warnings
 }
 
 fn assess_answer(

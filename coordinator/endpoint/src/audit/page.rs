@@ -57,7 +57,7 @@ pub fn render(report: &Report, assessment: &Assessment) -> String {
         summary(report, assessment),
         scope_statement(assessment.scope)
     );
-    for warning in &assessment.warnings {
+    for warning in assessment.warnings.texts() {
         body += &format!(
             "<p class=\"warning\"><strong>Warning:</strong> {}.</p>",
             escape_html(warning)

@@ -15,6 +15,7 @@ use obelysk_response::reply::{
     Abilities, Fields, Prompt, Request, RequestRules, read_request, to_chat_request,
 };
 use obelysk_response::schema::Constraint;
+use obelysk_response::warnings::{WarningCode, Warnings};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -412,23 +413,29 @@ impl<'a> Matcher<'a> {
 
     /// Returns the caveats of the confirmations. Call it after matching all `selected` entries of a
     /// log with `size` entries.
-    pub fn warnings(&self, selected: u64, size: u64) -> Vec<String> {
-        let mut warnings = Vec::new();
+    pub fn warnings(&self, selected: u64, size: u64) -> Warnings {
+        let mut warnings = Warnings::default();
         if self.ignored_truncations > 0 {
-            warnings.push(format!(
-                "{} of the answers were sampled without the top_k or top_p of their requests",
-                self.ignored_truncations
-            ));
+            warnings.add(
+                WarningCode::WAIVED_PARAMETER,
+                format!(
+                    "{} of the answers were sampled without the top_k or top_p of their requests",
+                    self.ignored_truncations
+                ),
+            );
         }
         if self.clients.partly_read > 0 {
-            warnings.push(format!(
+            warnings.add(WarningCode::IGNORED_PARAMETER, format!(
                 "{} of the clients' requests have invalid or unsupported fields, which were not \
                  compared with the log",
                 self.clients.partly_read
             ));
         }
         for (warning, count) in &self.dialect_warnings {
-            warnings.push(format!("for {count} of the clients' requests, {warning}"));
+            warnings.add(
+                WarningCode::EARLIER_DIALECT,
+                format!("for {count} of the clients' requests, {warning}"),
+            );
         }
         let missing = if selected == size {
             self.clients
@@ -443,16 +450,19 @@ impl<'a> Matcher<'a> {
                 .filter(|recorded| !recorded.has_entry_numbers)
                 .count();
             if unnumbered > 0 {
-                warnings.push(format!(
-                    "{unnumbered} of the answers were confirmed by requests without \
+                warnings.add(
+                    WarningCode::UNMATCHED_REQUEST,
+                    format!(
+                        "{unnumbered} of the answers were confirmed by requests without \
                      `{LOG_ENTRIES}`: the operator could have reused them for other requests \
                      outside the sample"
-                ));
+                    ),
+                );
             }
             self.clients.by_entry.range(size..).count()
         };
         if missing > 0 {
-            warnings.push(format!(
+            warnings.add(WarningCode::MISSING_ANSWER, format!(
                 "{missing} of the answers that the clients requested were not found in the log: \
                  they were logged after the root was published, withheld, replaced, or generated \
                  greedily"

@@ -1,12 +1,12 @@
 //! Collects the answers of one response while they are sent, and signs its receipt.
 
-use super::{Api, DeliveredAnswer, End, FORMAT, Receipt, SignedAnswer, digest};
 use crate::answers::{AnswerRecorder, Chunk};
 use crate::id::ProofId;
 use crate::response::ResponseBuilder;
 use obelysk_protocol::transcript::Digest;
+use obelysk_response::receipt::{Api, DeliveredAnswer, End, Receipt, SignedAnswer};
 use obelysk_response::reply::{Reply, Request};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// Builds the receipt of one response.
 pub struct ReceiptIssuer {
@@ -34,16 +34,7 @@ impl ReceiptIssuer {
     ) -> Self {
         Self {
             recorder: recorder.clone(),
-            receipt: Receipt {
-                format: FORMAT.to_owned(),
-                api,
-                id: String::new(),
-                created,
-                model_id,
-                request: digest(body),
-                ignored: request.ignored.clone(),
-                answers: Vec::new(),
-            },
+            receipt: Receipt::new(api, model_id, body, &request.ignored, created),
             open_answers: Vec::new(),
         }
     }
@@ -97,13 +88,7 @@ impl ReceiptIssuer {
     pub fn sign(&mut self, response: &ResponseBuilder) -> Option<Value> {
         self.receipt.answers.first()?;
         response.id_digits().clone_into(&mut self.receipt.id);
-        let signature = self
-            .recorder
-            .log
-            .signer()
-            .sign_text(&self.receipt.signed_message());
-        let mut receipt = json!(self.receipt);
-        receipt["signature"] = json!(hex::encode(signature));
-        Some(receipt)
+        let signer = self.recorder.log.signer();
+        Some(self.receipt.to_signed_json(|text| signer.sign_text(text)))
     }
 }

@@ -51,8 +51,9 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             ),
             (
                 "API requests and responses",
-                "prompt-from response extra-proof sent-at unfinished",
+                "prompt-from response extra-proof sent-at unfinished log-key",
             ),
+            ("Warnings", "strict allow"),
             ("Expected sampling", "sampled temperature seed top-k top-p"),
             ("Answers of other engines", "tolerance"),
             ("Scored texts", "scored continuation batch"),

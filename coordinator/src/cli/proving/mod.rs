@@ -15,6 +15,7 @@ pub mod ranking;
 pub mod request_prompt;
 pub mod score;
 pub mod score_report;
+pub mod strict;
 pub mod texts;
 pub mod token_ids;
 pub mod tokenize;

@@ -3,10 +3,10 @@
 use super::batch::read_text;
 use super::prompts::PromptEncoder;
 use crate::cli::common::exit::Failure;
-use crate::cli::common::output::Out;
 use obelysk_endpoint::Dialect;
 use obelysk_node::ModelFolder;
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_sdk::{WarningCode, Warnings};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -16,20 +16,18 @@ pub struct RequestPrompt {
     pub ids: Vec<u32>,
     /// The ids in earlier dialects, where they differ.
     pub earlier_ids: BTreeMap<Dialect, Vec<u32>>,
-    /// A warning that names the fields that were left out, if any were.
-    pub warning: Option<String>,
+    /// Warnings about the template, and about fields that were left out.
+    pub warnings: Warnings,
 }
 
 /// Returns the token ids of the request's prompt, from the model's own tokenizer and template.
-pub fn read(out: &Out, model: &ModelFolder, file: &Path) -> Result<RequestPrompt, Failure> {
+pub fn read(model: &ModelFolder, file: &Path) -> Result<RequestPrompt, Failure> {
     let files = ModelFiles::of(model);
     let tokenizer = files.tokenizer().map_err(Failure::input)?;
     let encoder = PromptEncoder::new(&files, tokenizer.clone());
     let template = encoder.template().ok().map(|template| &template.content);
-    encoder
-        .template_warning()
-        .into_iter()
-        .for_each(|warning| out.note(warning));
+    let mut warnings = Warnings::default();
+    warnings.add_all(WarningCode::UNCHECKED_TEMPLATE, encoder.template_warning());
     let body = read_text(file)?;
     let rebuild = |dialect| {
         obelysk_endpoint::rebuild_prompt_with(body.as_bytes(), &tokenizer, template, dialect)
@@ -44,8 +42,9 @@ pub fn read(out: &Out, model: &ModelFolder, file: &Path) -> Result<RequestPrompt
             skipped.join("`, `")
         )
     });
+    warnings.add_all(WarningCode::IGNORED_PARAMETER, warning);
     Ok(RequestPrompt {
-        warning,
+        warnings,
         earlier_ids: Dialect::ALL
             .into_iter()
             .filter_map(|dialect| Some((dialect, rebuild(dialect).ok()?)))

@@ -21,7 +21,7 @@ use obelysk_protocol::verifier::verdict::{registration_warning, scale_warning};
 use obelysk_protocol::verifier::{Tolerance, Verdict, VerifyOptions, Warning};
 pub use obelysk_runtime::models::model_folder::model_of_proof;
 pub use obelysk_runtime::text::encoder_output::embedding;
-use obelysk_sdk::{Model, Prompt, Verifier};
+use obelysk_sdk::{Model, Prompt, Verifier, WarningCode, Warnings};
 use std::time::Instant;
 
 /// Size limit for a proof file, far above any proof that this version can produce. A larger file is
@@ -39,7 +39,8 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
     let proof_bytes = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
     let model = open_model(out, home, args, &proof_bytes)?;
     // Warnings about the model and the prompt that the proof is compared with.
-    let mut caveats = Vec::from_iter(model.warning().map(str::to_owned));
+    let mut caveats = Warnings::default();
+    caveats.add_all(WarningCode::EARLIER_REGISTRATION, model.warning());
     if let Some(response) = &args.exchange.response {
         return verify_response::run(
             out,
@@ -48,33 +49,32 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
             response,
             model.folder(),
             proof_bytes,
-            caveats,
+            &caveats,
         );
     }
-    let verifier = build_verifier(out, &model, args, &proof_bytes, &mut caveats)?;
+    let verifier = build_verifier(&model, args, &proof_bytes, &mut caveats)?;
     verify_and_print(out, args, &verifier, &proof_bytes, caveats)
 }
 
 /// Returns a verifier with the expectations of the arguments, and of the request in
 /// `--prompt-from`.
 fn build_verifier<'a>(
-    out: &Out,
     model: &'a Model,
     args: &VerifyArgs,
     proof: &[u8],
-    caveats: &mut Vec<String>,
+    caveats: &mut Warnings,
 ) -> Result<Verifier<'a>, Failure> {
     let Some(file) = &args.prompt_from else {
         return expectations::build_verifier(model, args);
     };
-    let request = request_prompt::read(out, model.folder(), file)?;
+    let request = request_prompt::read(model.folder(), file)?;
     let verifier = expectations::build_verifier(model, args)?;
-    caveats.extend(request.warning);
+    caveats.append(&request.warnings);
     // An earlier release may have rendered the request as another prompt.
     for (dialect, ids) in request.earlier_ids {
         let earlier = verifier.clone().prompt(Prompt::Ids(ids));
         if earlier.verify(proof).is_ok() {
-            caveats.extend(dialect.warning().map(str::to_owned));
+            caveats.add_all(WarningCode::EARLIER_DIALECT, dialect.warning());
             return Ok(earlier);
         }
     }
@@ -86,12 +86,12 @@ fn verify_and_print(
     args: &VerifyArgs,
     verifier: &Verifier<'_>,
     proof_bytes: &[u8],
-    mut caveats: Vec<String>,
+    mut caveats: Warnings,
 ) -> Result<(), Failure> {
     let verification = verifier.prepare(proof_bytes)?;
     let model = verification.model().folder();
     let decoder = verification.model().text_decoder();
-    let notes = verification.notes().to_vec();
+    let notes = verification.coded_notes();
     notes.iter().for_each(|note| out.note(note));
     let started = Instant::now();
     let outcome = verification.run().map_err(explain_rejection);
@@ -105,16 +105,25 @@ fn verify_and_print(
         }
         Ok(verdict)
     });
-    let verdict = outcome.as_ref().ok();
-    let statement = verdict.map(Verdict::accepted);
-    let mut ranking = verdict
+    let valid = outcome.as_ref().ok();
+    let mut ranking = valid
         .map(|verdict| Ranking::new(&sequences_of(verdict)))
         .unwrap_or_default();
     let has_own_candidates = !args.continuation.is_empty()
         || (args.prompt_ids.is_some() && args.completion_ids.is_some());
-    if let Some(statement) = statement.filter(|_| !has_own_candidates) {
-        caveats.extend(ranking.distrust(statement, decoder));
+    if let Some(verdict) = valid.filter(|_| !has_own_candidates) {
+        let doubts = ranking.distrust(verdict.accepted(), decoder);
+        caveats.add_all(WarningCode::PROVER_CANDIDATES, doubts);
     }
+    let mut all_warnings = caveats.clone();
+    all_warnings.append(notes);
+    all_warnings.add_proved(valid.into_iter().flat_map(Verdict::warnings));
+    let outcome = outcome.and_then(|verdict| {
+        args.warnings.policy().check(&all_warnings)?;
+        Ok(verdict)
+    });
+    let verdict = outcome.as_ref().ok();
+    let statement = verdict.map(Verdict::accepted);
     out.json(&serde_json::json!({
         "accepted": statement.is_some(),
         "security_bits": statement.map(|statement| statement.security_bits),
@@ -124,7 +133,8 @@ fn verify_and_print(
         "hidden": model.registered.epoch.is_some(),
         "mode": Header::read(&mut Reader::new(proof_bytes)).ok().map(|header| header.mode),
         "reason": outcome.as_ref().err().map(ToString::to_string),
-        "warnings": caveats.iter().chain(&notes).cloned().chain(verdict.into_iter().flat_map(warnings)).collect::<Vec<_>>(),
+        "warnings": all_warnings.texts(),
+        "warning_codes": all_warnings.codes(),
         "tolerance": verdict.and_then(used_tolerance).map(Tolerance::nats),
         "scored": verdict.map(scored_sequences),
         "scores": verdict.map(|verdict| sequences_of(verdict).scores_json()),
@@ -221,6 +231,11 @@ pub fn options(home: &Home, model: &ModelFolder) -> VerifyOptions {
 /// Returns a verdict's warnings, for the JSON key `warnings`.
 pub fn warnings(verdict: &Verdict) -> Vec<String> {
     verdict.warnings().iter().map(ToString::to_string).collect()
+}
+
+/// Returns their codes, for the JSON key `warning_codes`.
+pub fn warning_codes(verdict: &Verdict) -> Vec<WarningCode> {
+    verdict.warnings().iter().map(WarningCode::from).collect()
 }
 
 /// Returns the warnings that apply to every proof of a model, for commands that rely on a proof

@@ -8,10 +8,14 @@ use crate::cli::common::home::{Home, read_bounded};
 use crate::cli::common::output::{Out, hex};
 use clap::Args;
 use obelysk_node::ModelFolder;
-use obelysk_sdk::{Rejection, ResponseError, ResponseOptions, ResponseVerifier, VerifiedResponse};
+use obelysk_sdk::{
+    LogKey, Rejection, ResponseError, ResponseOptions, ResponseVerifier, VerifiedResponse, Warnings,
+};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
+/// Maximum size of a response's file, as for other text files.
+const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 /// The options that the request and the response replace. None may be given and then skipped.
 const REPLACED_OPTIONS: [&str; 22] = [
     "opening",
@@ -56,6 +60,10 @@ pub struct ResponseArgs {
     /// Accept the beginning of a stream that was stopped, with a warning.
     #[arg(long, requires = "response", conflicts_with_all = REPLACED_OPTIONS)]
     pub unfinished: bool,
+    /// Also require the response's receipt, signed with this key: `obelysk.log_key` in the server's
+    /// list of models.
+    #[arg(long, value_name = "KEY", requires = "response", conflicts_with_all = REPLACED_OPTIONS)]
+    pub log_key: Option<LogKey>,
 }
 
 /// Verifies the response in a file. `caveats` are warnings about the choice of `given_model`.
@@ -66,7 +74,7 @@ pub fn run(
     response: &Path,
     given_model: &ModelFolder,
     proof: Vec<u8>,
-    caveats: Vec<String>,
+    caveats: &Warnings,
 ) -> Result<(), Failure> {
     let request = args.prompt_from.as_deref();
     let request = request.ok_or_else(|| Failure::input("--response needs --prompt-from"))?;
@@ -76,12 +84,18 @@ pub fn run(
         .filter(|id| ![given_model.id, model.id].contains(id))
     {
         let found = given_model.id;
-        return reject(out, &model, Rejection::ModelId { found, expected }.into());
+        return reject(
+            out,
+            &model,
+            Rejection::ModelId { found, expected }.into(),
+            caveats,
+        );
     }
     let mut options = ResponseOptions::default();
     options.tolerance = args.tolerance.unwrap_or_default();
     options.sent_at = args.exchange.sent_at;
     options.unfinished = args.exchange.unfinished;
+    options.log_key = args.exchange.log_key;
     options.weights_checked =
         home.are_weights_checked(given_model) || home.are_weights_checked(&model);
     options.source_checked = home.is_source_checked(given_model) || home.is_source_checked(&model);
@@ -94,23 +108,78 @@ pub fn run(
     for file in &args.exchange.extra_proof {
         verifier = verifier.proof(read_bounded(file, MAX_PROOF_BYTES)?);
     }
-    match verifier.verify(read_text(request)?, read_text(response)?) {
-        Ok(mut verified) => {
-            verified.warnings.extend(caveats);
-            print(out, &verified, &options);
-            Ok(())
+    let mut verified = match verifier.verify(read_text(request)?, read_body(response)?) {
+        Ok(verified) => verified,
+        Err(ResponseError::Rejected(reason)) => {
+            return reject(out, &model, reason.into(), &Warnings::default());
         }
-        Err(ResponseError::Rejected(reason)) => reject(out, &model, reason.into()),
-        Err(error) => Err(error.into()),
+        Err(error) => return Err(error.into()),
+    };
+    let mut warnings = Warnings::default();
+    for (&code, text) in verified.warning_codes.iter().zip(&verified.warnings) {
+        warnings.add(code, text);
     }
+    warnings.append(caveats);
+    if let Err(refused) = args.warnings.policy().check(&warnings) {
+        return reject(out, &model, refused.into(), &warnings);
+    }
+    verified.warnings = warnings.to_vec();
+    verified.warning_codes = warnings.codes().to_vec();
+    print(out, &verified, &options);
+    Ok(())
 }
 
-fn reject(out: &Out, model: &ModelFolder, reason: anyhow::Error) -> Result<(), Failure> {
-    out.json(
-        &json!({ "accepted": false, "model_id": hex(&model.id), "reason": reason.to_string() }),
-    );
+/// Reads a response without changing its line ends or its marks, of which the verifier must judge.
+/// PowerShell saves files as UTF-16.
+fn read_body(path: &Path) -> Result<Vec<u8>, Failure> {
+    let bytes = read_bounded(path, MAX_RESPONSE_BYTES)?;
+    let to_unit = match bytes[..] {
+        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => u16::from_be_bytes,
+        _ => return Ok(bytes),
+    };
+    let (pairs, odd_byte) = bytes.as_chunks::<2>();
+    let units: Vec<u16> = pairs.iter().copied().map(to_unit).collect();
+    let text = String::from_utf16(&units)
+        .ok()
+        .filter(|_| odd_byte.is_empty());
+    let invalid = || Failure::input(format!("{} is neither UTF-8 nor UTF-16", path.display()));
+    text.map(String::into_bytes).ok_or_else(invalid)
+}
+
+fn reject(
+    out: &Out,
+    model: &ModelFolder,
+    reason: anyhow::Error,
+    warnings: &Warnings,
+) -> Result<(), Failure> {
+    out.json(&json!({
+        "accepted": false, "model_id": hex(&model.id), "reason": reason.to_string(),
+        "warnings": warnings.texts(), "warning_codes": warnings.codes(),
+    }));
     out.verdict(false, "rejected", format_args!(": {reason}"));
     Err(reason).code(Code::Rejected)
+}
+
+/// Returns the ways in which the proved response falls short of the request, for the first line.
+fn qualifications(verified: &VerifiedResponse, options: &ResponseOptions) -> Vec<String> {
+    let mut parts = Vec::new();
+    if verified.choices.iter().any(|choice| !choice.exact) {
+        parts.push(format!("within tolerance {}", options.tolerance));
+    }
+    for (names, verb) in [(&verified.waived, "waived"), (&verified.ignored, "ignored")] {
+        let names: Vec<_> = names
+            .iter()
+            .map(|name| name.escape_debug().to_string())
+            .collect();
+        if !names.is_empty() {
+            parts.push(format!(
+                "without `{}`, which the server {verb}",
+                names.join("`, `")
+            ));
+        }
+    }
+    parts
 }
 
 fn print(out: &Out, verified: &VerifiedResponse, options: &ResponseOptions) {
@@ -118,24 +187,24 @@ fn print(out: &Out, verified: &VerifiedResponse, options: &ResponseOptions) {
     result["accepted"] = json!(true);
     result["reason"] = json!(null);
     out.json(&result);
-    if verified.choices.iter().all(|choice| choice.exact) {
+    let parts = qualifications(verified, options);
+    if parts.is_empty() {
         out.verdict(
             true,
             "accepted",
             ": the model gives this response to this request",
         );
     } else {
-        out.verdict(
-            true,
-            &format!("accepted within tolerance {}", options.tolerance),
-            "",
-        );
+        out.verdict(true, &format!("accepted {}", parts.join(", and ")), "");
     }
     out.field(
         "security",
         format_args!("{:.1} bits", verified.security_bits),
     );
     out.field("model id", &verified.model_id);
+    if verified.receipt {
+        out.field("receipt", "signed with the log's key");
+    }
     out.field("not verified", verified.unverified.join(", "));
     print_warnings(out, &verified.warnings);
 }

@@ -19,7 +19,7 @@ pub fn run(out: &Out, files: &[PathBuf], key: &LogKey) -> Result<(), Failure> {
     let receipts = read(files, key, &|reason| reject(out, reason))?;
     let entries = receipts.entries();
     let warnings = receipts.warnings();
-    out.json(&json!({ "holds": true, "entries": entries, "warnings": warnings }));
+    out.json(&json!({ "holds": true, "entries": entries, "warnings": warnings.texts(), "warning_codes": warnings.codes() }));
     out.verdict(true, "passed", "");
     out.field("signed answers", entries.len());
     out.field(

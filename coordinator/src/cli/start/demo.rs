@@ -114,6 +114,7 @@ fn run_decoder(out: &Out, home: &Home, args: &DemoArgs, opened: &Model) -> Resul
         "peak_memory_bytes": proof.peak_memory_bytes(), "phases": proof.phases(), "proof": args.out,
         "proof_bytes": proof.bytes().len(), "accepted": true, "security_bits": accepted.security_bits,
         "verify_seconds": seconds, "fidelity": fidelity, "warnings": verify::warnings(&verdict),
+        "warning_codes": verify::warning_codes(&verdict),
     }));
     out.heading(&format!("Completed and proved “{text}”"));
     proof_report::print_details(out, &proof);
@@ -220,6 +221,7 @@ fn run_encoder(
         "security_bits": accepted.security_bits, "verify_seconds": seconds, "embedding": embedding, "float_cosine": cosine,
         "classification": text_decoder.classify(&accepted.output),
         "warnings": verify::warnings(&verdict),
+        "warning_codes": verify::warning_codes(&verdict),
     }));
     let result = if model.registered.descriptor.is_classifier() {
         "label"

@@ -230,6 +230,7 @@ impl<'a> Replay<'a> {
                 seed,
                 server_chose_sampling: seed != required.seed || self.declined_sampling,
                 constrained,
+                ..Default::default()
             },
         })
     }

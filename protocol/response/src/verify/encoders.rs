@@ -1,16 +1,18 @@
 //! Verifies the response of an encoder: embeddings, labels or a ranking. Each input has its own
 //! proof.
 
-use super::compare::Comparison;
-use super::error::{Mismatch, ResponseError, malformed, printable, unusable_request};
+use super::error::{Mismatch, ResponseError, malformed, unusable_request};
 use super::replay::ProvedModel;
-use super::{Exchange, ResponseOptions, VerifiedChoice, VerifiedResponse};
+use super::verdict::Findings;
+use super::{Exchange, VerifiedChoice, VerifiedMessage};
+use crate::received::{Comparison, Received};
 use crate::reply::{
     Dialect, EncoderAnswer, EncoderResponse, EncoderTask, Fields, Kind, Prompt, Request,
     RequestRules,
 };
+use crate::warnings::Warnings;
 use obelysk_protocol::circuit::descriptor::Encoder;
-use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::Verdict;
 use obelysk_protocol::verifier::aggregate::Accepted;
 use obelysk_text::embedding::EmbeddingFormula;
 use obelysk_text::files::CoveredFiles;
@@ -42,34 +44,18 @@ fn read_request(body: &[u8], is_classifier: bool) -> Result<Request, ResponseErr
 }
 
 impl Exchange {
-    pub(super) fn of_encoder(
-        request: &[u8],
-        response: Value,
-        model_id: Digest,
-        options: ResponseOptions,
-    ) -> Result<Self, ResponseError> {
-        let mut exchange = Self {
-            model_id,
-            options,
-            kind: Kind::Embedding,
-            body: request.to_vec(),
-            context: None,
-            choice_count: read_request(request, false)?.prompts.len(),
-            response,
-            events: None,
-            id: 0,
-            created: 0,
-        };
-        if (0..exchange.choice_count).any(|index| exchange.listed_proof(index).is_none()) {
+    pub(super) fn read_encoder(&mut self, received: &Received) -> Result<(), ResponseError> {
+        self.choice_count = read_request(&self.body, false)?.prompts.len();
+        self.response = received.json.clone();
+        if (0..self.choice_count).any(|index| self.listed_proof(index).is_none()) {
             return Err(malformed("`obelysk.proofs` does not name a proof of each input").into());
         }
-        exchange.id = exchange.listed_proof(0).unwrap_or_default();
+        self.id = self.listed_proof(0).unwrap_or_default();
         // Only a classifier's response has a time.
-        if exchange.response.get("created").is_some() {
-            exchange.read_time()?;
+        if self.response.get("created").is_some() {
+            self.read_time()?;
         }
-        exchange.check_named_model()?;
-        Ok(exchange)
+        Ok(self.check_named_model()?)
     }
 
     /// Returns the number in the id of an input's proof, if this is an encoder's response.
@@ -85,7 +71,7 @@ impl Exchange {
         &self,
         files: &CoveredFiles<'_>,
         model: &ProvedModel,
-    ) -> Result<VerifiedResponse, ResponseError> {
+    ) -> Result<Findings, ResponseError> {
         let encoder = model.registered.descriptor.encoder();
         let encoder = encoder.ok_or_else(|| malformed("the model is not an encoder"))?;
         let mut request = read_request(&self.body, encoder.is_classifier())?;
@@ -101,7 +87,8 @@ impl Exchange {
             tokens: statements.iter().map(|statement| statement.ids.len()).sum(),
             extension: json!({ "model_id": hex::encode(self.model_id) }),
         };
-        let proved = response.write(&request, &answers(files, encoder, &request, &statements)?);
+        let answers = answers(files, encoder, &request, &statements)?;
+        let proved = response.write(&request, &answers);
         let mut comparison = Comparison {
             is_raw: true,
             ..Comparison::default()
@@ -113,27 +100,23 @@ impl Exchange {
         comparison.unverified.extend(chosen.map(str::to_owned));
 
         // Every proof of an encoder has the same warnings.
-        let about_model = model
-            .verdicts
-            .iter()
-            .take(1)
-            .flat_map(|verdict| verdict.warnings());
-        let ignored = request.ignored.iter().map(|name| {
-            format!(
-                "the server did not obey the request's `{}`",
-                printable(name)
-            )
-        });
+        let mut warnings = Warnings::default();
+        warnings.add_proved(model.verdicts.iter().take(1).flat_map(Verdict::warnings));
         let bits = statements.iter().map(|statement| statement.security_bits);
-        Ok(VerifiedResponse {
-            model_id: hex::encode(self.model_id),
+        let choice = |(statement, answer): (&&Accepted, &EncoderAnswer)| VerifiedChoice {
+            message: VerifiedMessage::of_encoder(request.encoder.task, answer),
+            digest: hex::encode(statement.digest),
+            prompt_tokens: statement.ids.len(),
+            exact: true,
+            ..VerifiedChoice::default()
+        };
+        Ok(Findings {
             security_bits: bits.fold(f64::INFINITY, f64::min),
-            choices: statements.into_iter().map(summary).collect(),
-            unverified: comparison.unverified.into_iter().collect(),
-            warnings: about_model
-                .map(ToString::to_string)
-                .chain(ignored)
-                .collect(),
+            choices: statements.iter().zip(&answers).map(choice).collect(),
+            unverified: comparison.unverified,
+            waived: Vec::new(),
+            ignored: request.ignored,
+            warnings,
         })
     }
 }
@@ -184,17 +167,4 @@ fn answers(
         Ok(request.encoder.answer(result))
     };
     statements.iter().map(classify).collect()
-}
-
-fn summary(statement: &Accepted) -> VerifiedChoice {
-    VerifiedChoice {
-        digest: hex::encode(statement.digest),
-        sequence: 0,
-        prompt_tokens: statement.ids.len(),
-        completion_tokens: 0,
-        exact: true,
-        seed: None,
-        server_chose_sampling: false,
-        constrained: false,
-    }
 }

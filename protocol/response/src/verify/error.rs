@@ -1,6 +1,8 @@
 //! Defines the reasons why a response is not verified.
 
+use crate::receipt::ReceiptError;
 use crate::seed::SeedError;
+use crate::warnings::RefusedWarnings;
 use obelysk_protocol::verifier::{Rejection, Tolerance};
 use obelysk_text::files::FileError;
 use serde_json::Value;
@@ -85,6 +87,12 @@ pub enum Mismatch {
     /// The proof of this choice lacks log-probabilities.
     #[error("the proof of choice {0} lacks the requested log-probabilities")]
     Logprobs(usize),
+    /// The response has no valid receipt under the caller's key.
+    #[error("the response is not the one that the server signed: {0}")]
+    Receipt(#[from] ReceiptError),
+    /// Verification is strict, and the verdict has warnings that are not allowed.
+    #[error(transparent)]
+    Warnings(#[from] RefusedWarnings),
     /// A field has another value than the proved one.
     #[error("{path} is {received}, but the proof gives {proved}")]
     Field {
@@ -112,14 +120,14 @@ pub fn printable(text: &str) -> String {
     shown
 }
 
-pub(super) fn quoted(value: &Value) -> String {
+pub(crate) fn quoted(value: &Value) -> String {
     printable(&value.to_string())
 }
 
-pub(super) fn malformed(problem: &str) -> Mismatch {
+pub(crate) fn malformed(problem: &str) -> Mismatch {
     Mismatch::Malformed(problem.to_owned())
 }
 
-pub(super) fn unusable_request(error: impl std::fmt::Display) -> ResponseError {
+pub(crate) fn unusable_request(error: impl std::fmt::Display) -> ResponseError {
     ResponseError::Unusable(format!("the request cannot be verified: {error}"))
 }

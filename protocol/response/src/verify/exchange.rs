@@ -1,12 +1,16 @@
 //! Reads a request and its response, and makes the checks that need no proof.
 
+use super::ResponseOptions;
 use super::encoders::is_for_encoder;
 use super::error::{Mismatch, ResponseError, malformed, quoted, unusable_request};
-use super::{ResponseOptions, stream};
+use crate::known::ExpectedModel;
+use crate::receipt::{LogKey, Origin, ReceiptError, SignedResponse};
+use crate::received::Received;
 use crate::reply::{
     Abilities, CHAT_PREFIX, COMPLETION_PREFIX, Fields, Kind, RESPONSE_PREFIX, RequestRules,
     ResponseContext, read_request, to_chat_request,
 };
+use crate::warnings::{WarningCode, Warnings};
 use obelysk_protocol::transcript::Digest;
 use serde_json::Value;
 
@@ -32,6 +36,8 @@ pub struct Exchange {
     pub(super) id: u128,
     /// The response's time, in Unix seconds.
     pub(super) created: u64,
+    /// The warnings that need no proof.
+    pub(super) warnings: Warnings,
 }
 
 impl Exchange {
@@ -46,62 +52,105 @@ impl Exchange {
         model_id: Digest,
         options: ResponseOptions,
     ) -> Result<Self, ResponseError> {
-        let response = parse_response(response)?;
-        let mut fields = Fields::read_leniently(request, false).map_err(unusable_request)?;
-        if is_for_encoder(&fields, &response) {
-            return Self::of_encoder(request, response, model_id, options);
-        }
-        let kind = kind_of(&fields)?;
-        let mut context = None;
-        let mut body = request.to_vec();
-        if fields.get("input").is_some() {
-            // The Responses API skips no invalid parameter.
-            fields = Fields::read(request).map_err(unusable_request)?;
-            context = Some(to_chat_request(&mut fields, &|_| None).map_err(unusable_request)?);
-            body = fields.into_body();
-        }
-        let request = read_request(kind, &body, RequestRules::default(), |_| Abilities::ALL)
-            .map_err(unusable_request)?;
+        Self::read_for(request, response, &model_id.into(), None, options)
+    }
+
+    /// Like [`Self::read`], for a model that may have several ids. The id of a registration that the
+    /// caller has selects among them, and otherwise the response does.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn read_for(
+        request: &[u8],
+        response: &[u8],
+        model: &ExpectedModel,
+        registered_id: Option<Digest>,
+        options: ResponseOptions,
+    ) -> Result<Self, ResponseError> {
+        let received = Received::parse(response)?;
+        let model_id = model.select(registered_id.or_else(|| received.claimed_model()));
+        let mut warnings = received.warnings.clone();
+        warnings.add_all(WarningCode::EARLIER_REGISTRATION, model.warning(&model_id));
         let mut exchange = Self {
             model_id,
             options,
-            kind,
-            body,
-            context,
-            choice_count: request.answer_prompts().count(),
-            response,
+            kind: Kind::Embedding,
+            body: request.to_vec(),
+            context: None,
+            choice_count: 0,
+            response: Value::Null,
             events: None,
             id: 0,
             created: 0,
+            warnings,
         };
-        exchange.join_stream()?;
-        exchange.read_envelope()?;
+        let fields = Fields::read_leniently(request, false).map_err(unusable_request)?;
+        if is_for_encoder(&fields, &received.json) {
+            exchange.read_encoder(&received)?;
+        } else {
+            exchange.kind = kind_of(&fields)?;
+            exchange.read_request(&fields)?;
+            exchange.join_stream(&received)?;
+            exchange.read_envelope()?;
+        }
+        if let Some(key) = &options.log_key {
+            exchange.check_receipt(request, &received, key)?;
+        }
         Ok(exchange)
     }
 
-    fn join_stream(&mut self) -> Result<(), Mismatch> {
-        let Some(mut events) = self.response.as_array_mut().map(std::mem::take) else {
-            return Ok(());
+    fn read_request(&mut self, fields: &Fields) -> Result<(), ResponseError> {
+        if fields.get("input").is_some() {
+            // The Responses API skips no invalid parameter.
+            let mut fields = Fields::read(&self.body).map_err(unusable_request)?;
+            self.context = Some(to_chat_request(&mut fields, &|_| None).map_err(unusable_request)?);
+            self.body = fields.into_body();
+        }
+        let rules = RequestRules::default();
+        let request = read_request(self.kind, &self.body, rules, |_| Abilities::ALL);
+        self.choice_count = request.map_err(unusable_request)?.answer_prompts().count();
+        Ok(())
+    }
+
+    fn join_stream(&mut self, received: &Received) -> Result<(), Mismatch> {
+        let joined = match self.context {
+            Some(_) => received.join_events(),
+            None => received.join_chunks(self.choice_count)?,
         };
-        let is_complete = if self.context.is_some() {
-            self.response = events
-                .last()
-                .map_or(Value::Null, |last| last["response"].clone());
-            self.response["usage"].is_object()
-        } else {
-            let is_error =
-                |last: &mut Value| last.get("error").is_some() && last.get("choices").is_none();
-            let has_failed = events.pop_if(is_error).is_some();
-            self.response = stream::join(&events, self.choice_count)?;
-            let is_finished = |index| !self.choice(index)["finish_reason"].is_null();
-            self.options.unfinished || (!has_failed && (0..self.choice_count).all(is_finished))
+        self.response = joined.response;
+        self.events = joined.events;
+        let is_finished = |index| !self.choice(index)["finish_reason"].is_null();
+        let is_complete = match self.context {
+            _ if self.events.is_none() => true,
+            Some(_) => self.response["usage"].is_object(),
+            None if self.options.unfinished => true,
+            None => !joined.has_failed && (0..self.choice_count).all(is_finished),
         };
-        self.events = Some(events);
         if is_complete {
             Ok(())
         } else {
             Err(Mismatch::Unfinished)
         }
+    }
+
+    fn check_receipt(
+        &self,
+        request: &[u8],
+        received: &Received,
+        key: &LogKey,
+    ) -> Result<(), ResponseError> {
+        let request = crate::json::parse(request).map_err(unusable_request)?;
+        // What clients' helpers add is reported later, as unverified.
+        let origin = if self.events.is_some() {
+            Origin::Server
+        } else {
+            Origin::Client
+        };
+        let signed = SignedResponse::check(&request, received, key, origin, &|_| None);
+        if signed.map_err(Mismatch::Receipt)?.receipt.model_id != self.model_id {
+            return Err(Mismatch::Receipt(ReceiptError::Model).into());
+        }
+        Ok(())
     }
 
     fn read_envelope(&mut self) -> Result<(), Mismatch> {
@@ -118,7 +167,7 @@ impl Exchange {
         // Python's client turns `created_at` into a float.
         let created = self.response[self.time_field()].as_f64();
         self.created = created
-            .filter(|time| (0.0..=f64::from(u32::MAX)).contains(time))
+            .filter(|time| time.fract() == 0.0 && (0.0..=f64::from(u32::MAX)).contains(time))
             .ok_or_else(|| malformed("it has no valid time"))? as u64;
         let skew = self.options.sent_at.map(|sent| sent.abs_diff(self.created));
         if let Some(skew) = skew.filter(|&skew| skew > MAX_SKEW_SECONDS) {
@@ -167,22 +216,6 @@ impl Exchange {
             self.listed_proof(index).unwrap_or(consecutive)
         )
     }
-}
-
-fn parse_response(bytes: &[u8]) -> Result<Value, ResponseError> {
-    let events = || stream::read_events(str::from_utf8(bytes).ok()?).map(Value::Array);
-    let response = crate::json::parse(bytes)
-        .ok()
-        .or_else(events)
-        .unwrap_or_default();
-    let problem = match &response {
-        Value::Array(events) if events.is_empty() => {
-            "has no chunks: a stream can be read only once, so keep its chunks in a list"
-        }
-        Value::Array(_) | Value::Object(_) => return Ok(response),
-        _ => "must be a JSON object, a list of a stream's chunks, or server-sent events",
-    };
-    Err(ResponseError::Unusable(format!("the response {problem}")))
 }
 
 /// Tells the API from the request alone, so that the server cannot choose which prompt counts.

@@ -1,11 +1,10 @@
 //! Writes the response that follows from proved answers, and compares the received one with it.
 
 use super::answer::Answer;
-use super::compare::{Comparison, is_empty};
 use super::error::Mismatch;
 use super::replay::Replay;
-use super::stream::cut_to_received;
-use crate::reply::{CHAT_PREFIX, COMPLETION_PREFIX, Kind, LogprobWriter, ResponseWriter, usage};
+use crate::received::{Comparison, cut_to_received};
+use crate::reply::{CHAT_PREFIX, COMPLETION_PREFIX, Kind, LogprobWriter, usage};
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -30,7 +29,12 @@ impl Replay<'_> {
     pub fn compare_response(&self, answers: &[Answer<'_>]) -> Result<BTreeSet<String>, Mismatch> {
         let received = &self.exchange.response;
         let mut proved = self.completion(answers);
-        let mut comparison = Comparison::default();
+        let mut comparison = Comparison {
+            max_cached_tokens: proved["usage"]["prompt_tokens"]
+                .as_u64()
+                .unwrap_or_default(),
+            ..Comparison::default()
+        };
         let Some(context) = &self.exchange.context else {
             comparison.is_raw = self.exchange.events.is_some();
             // A stream has token counts only on request. A client's helper may have joined it.
@@ -44,21 +48,8 @@ impl Replay<'_> {
             comparison.compare("", received, &proved)?;
             return Ok(comparison.unverified);
         };
-        let mut object = ResponseWriter::new(context.clone()).response(&proved);
-        // OpenAI's JavaScript client adds this field.
-        if received.get("output_text").is_some() {
-            object["output_text"] = proved["choices"][0]["message"]["content"].clone();
-        }
-        comparison.compare("", received, &object)?;
-        if let Some(events) = &self.exchange.events {
-            let mut writer = ResponseWriter::new(context.clone());
-            let chunks = split_like(proved, events);
-            let proved = chunks
-                .iter()
-                .flat_map(|chunk| writer.events(chunk))
-                .collect();
-            comparison.compare("events", &json!(events), &proved)?;
-        }
+        let events = self.exchange.events.as_deref();
+        comparison.compare_translated(context, received, events, proved)?;
         Ok(comparison.unverified)
     }
 
@@ -104,7 +95,8 @@ impl Replay<'_> {
         response
     }
 
-    fn choice(&self, answer: &Answer<'_>) -> Value {
+    /// Writes a choice, or the part of it that an unfinished stream has delivered.
+    pub fn choice(&self, answer: &Answer<'_>) -> Value {
         let request = &self.request;
         let tokenizer = &self.model.tokenizer;
         let Answer {
@@ -176,34 +168,4 @@ impl Replay<'_> {
             "proofs": answers.iter().map(proof).collect::<Value>(),
         })
     }
-}
-
-/// Splits a chat completion into chunks whose texts are the deltas of `events`. These are the proved
-/// texts if they lead to the same last event, which has the whole response.
-fn split_like(mut last: Value, events: &[Value]) -> Vec<Value> {
-    let mut first = last.clone();
-    if let Some(fields) = first.as_object_mut() {
-        fields.retain(|name, _| !["choices", "usage", "obelysk"].contains(&name.as_str()));
-    }
-    let choice = &mut last["choices"][0];
-    choice["message"] = json!({ "tool_calls": choice["message"]["tool_calls"] });
-    let mut chunks = vec![first];
-    let mut has_content = false;
-    for event in events {
-        let text = &event["delta"];
-        let delta = match event["type"].as_str() {
-            Some("response.output_text.delta") => {
-                has_content = true;
-                json!({ "content": text })
-            }
-            Some("response.reasoning_text.delta") if !has_content => {
-                json!({ "reasoning": text, "reasoning_content": text })
-            }
-            _ => continue,
-        };
-        let logprobs = (!is_empty(&event["logprobs"])).then(|| choice["logprobs"].take());
-        chunks.push(json!({ "choices": [{ "delta": delta, "logprobs": logprobs }] }));
-    }
-    chunks.push(last);
-    chunks
 }

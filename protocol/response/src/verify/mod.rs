@@ -6,20 +6,25 @@
 //! the client received.
 
 mod answer;
-mod compare;
 mod encoders;
 mod error;
 mod evidence;
 mod exchange;
 mod expected;
 mod replay;
-mod stream;
+mod verdict;
 
+pub use crate::received::{VerifiedCall, VerifiedMessage};
 pub use error::{Mismatch, ResponseError, printable};
+pub(crate) use error::{malformed, quoted, unusable_request};
 pub use evidence::{Download, Evidence, model_files};
 pub use exchange::{Exchange, MAX_SKEW_SECONDS};
+pub use verdict::{VerifiedChoice, VerifiedResponse};
 
+use crate::known::is_known;
+use crate::receipt::LogKey;
 use crate::reply::{Dialect, Kind};
+use crate::warnings::WarningPolicy;
 use evidence::Collector;
 use obelysk_protocol::verifier::{self, Tolerance, VerifyOptions};
 use obelysk_text::files::CoveredFiles;
@@ -28,9 +33,6 @@ use serde::Serialize;
 
 /// The default limit on all files together. SmolLM2 needs 5 MiB.
 const DEFAULT_MAX_BYTES: u64 = 256 << 20;
-
-/// The ids that this project computed from published weights.
-const KNOWN_IDS: &str = include_str!("../../../../configs/known/ids.json");
 
 /// The options of verifying a response. The default accepts only complete, exact answers.
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +52,11 @@ pub struct ResponseOptions {
     pub source_checked: bool,
     /// The limit on the size of all downloaded files together.
     pub max_bytes: u64,
+    /// The warnings with which the response is accepted.
+    pub warnings: WarningPolicy,
+    /// The key of the server's log. With it, the response must have a valid receipt, and the request
+    /// must have exactly the fields that were sent.
+    pub log_key: Option<LogKey>,
 }
 
 impl Default for ResponseOptions {
@@ -61,46 +68,10 @@ impl Default for ResponseOptions {
             weights_checked: false,
             source_checked: false,
             max_bytes: DEFAULT_MAX_BYTES,
+            warnings: WarningPolicy::default(),
+            log_key: None,
         }
     }
-}
-
-/// The verdict on an accepted response.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-#[non_exhaustive]
-pub struct VerifiedResponse {
-    /// The model id, in hexadecimal.
-    pub model_id: String,
-    /// The security of the weakest proof.
-    pub security_bits: f64,
-    /// One entry for each choice.
-    pub choices: Vec<VerifiedChoice>,
-    /// The paths of the response's fields about which the proofs say nothing.
-    pub unverified: Vec<String>,
-    /// The ways in which the server or the registrar could have influenced the response.
-    pub warnings: Vec<String>,
-}
-
-/// The proved answer behind one choice of a response.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct VerifiedChoice {
-    /// The identifier of its proof, in hexadecimal.
-    pub digest: String,
-    /// Its sequence in that proof, counted from 0.
-    pub sequence: usize,
-    /// The number of tokens in its prompt.
-    pub prompt_tokens: usize,
-    /// The number of tokens that were generated.
-    pub completion_tokens: usize,
-    /// Whether each of them is the model's own choice, and not only within the tolerance.
-    pub exact: bool,
-    /// The seed, if the answer was sampled.
-    pub seed: Option<u64>,
-    /// Whether the server could have chosen that seed, or declined the requested sampling.
-    pub server_chose_sampling: bool,
-    /// Whether it follows the request's schema. A server may decline that for strict tools.
-    pub constrained: bool,
 }
 
 /// The result of [`Exchange::verify`], unless it fails.
@@ -157,7 +128,7 @@ impl Exchange {
             .map_err(Mismatch::Proof)?;
         let model = ProvedModel::load(self, &files, registered, verdicts)?;
         if self.kind == Kind::Embedding {
-            return self.check_encoder(&files, &model).map(Progress::Verified);
+            return self.conclude(self.check_encoder(&files, &model)?);
         }
         let check = |dialect| Replay::new(self, &model, dialect)?.check();
         let verified = check(Dialect::Current).or_else(|error| {
@@ -166,13 +137,6 @@ impl Exchange {
                 .filter(|&dialect| dialect != Dialect::Current);
             older.find_map(|dialect| check(dialect).ok()).ok_or(error)
         });
-        verified.map(Progress::Verified)
+        self.conclude(verified?)
     }
-}
-
-fn is_known(model_id: &[u8]) -> bool {
-    let known: Vec<serde_json::Value> = serde_json::from_str(KNOWN_IDS).unwrap_or_default();
-    known
-        .iter()
-        .any(|entry| entry["model_id"] == hex::encode(model_id))
 }

@@ -1,12 +1,14 @@
 //! Reads a request as its server did, and reaches the verdict on the response.
 
 use super::answer::Answer;
-use super::error::{ResponseError, malformed, printable, unusable_request};
-use super::{Exchange, MAX_SKEW_SECONDS, VerifiedResponse};
+use super::error::{ResponseError, malformed, unusable_request};
+use super::verdict::Findings;
+use super::{Exchange, MAX_SKEW_SECONDS, VerifiedChoice, VerifiedMessage};
 use crate::reply::{
     Abilities, Dialect, EncodedPrompt, Kind, Request, RequestRules, STRICT, read_request,
 };
 use crate::schema::Vocabulary;
+use crate::warnings::{WarningCode, Warnings};
 use obelysk_protocol::circuit::lists::{MAX_MASKED_TOKENS, TokenMask, check_model};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Verdict, Warning};
@@ -89,6 +91,8 @@ pub(super) struct Replay<'a> {
     pub prompts: Vec<EncodedPrompt>,
     /// Whether the server left out sampling, or top-k and top-p, that the model can prove.
     pub declined_sampling: bool,
+    /// The parameters that even a server that declines nothing would ignore.
+    unobeyable: Vec<String>,
 }
 
 impl<'a> Replay<'a> {
@@ -111,7 +115,8 @@ impl<'a> Replay<'a> {
             can_truncate: check_model(&model.registered).is_ok(),
             ..Abilities::ALL
         };
-        let unobeyable = read(abilities)?.ignored;
+        let mut fully_obeyed = read(abilities)?;
+        let unobeyable = &fully_obeyed.ignored;
         // A server may declare that it did not sample, or not with top-k and top-p. The request
         // then lists those parameters as ignored, which gives a warning.
         let declared = exchange.claims()["ignored"]
@@ -127,23 +132,25 @@ impl<'a> Replay<'a> {
             }
         }
         let mut request = read(abilities)?;
-        let declined_sampling = request.ignored != unobeyable;
+        let declined_sampling = request.ignored != *unobeyable;
         let prompts = model.encode(&request, dialect, exchange.created)?;
-        if let [prompt] = &prompts[..]
-            && !declined_strict
-        {
-            request.constrain_call(&prompt.format);
+        if let [prompt] = &prompts[..] {
+            fully_obeyed.constrain_call(&prompt.format);
+            if !declined_strict {
+                request.constrain_call(&prompt.format);
+            }
         }
         Ok(Self {
             exchange,
             model,
             declined_sampling,
+            unobeyable: fully_obeyed.ignored,
             request,
             prompts,
         })
     }
 
-    pub fn check(&self) -> Result<VerifiedResponse, ResponseError> {
+    pub fn check(&self) -> Result<Findings, ResponseError> {
         let answers = (0..self.exchange.choice_count).map(|index| self.find_answer(index));
         let answers = answers.collect::<Result<Vec<_>, _>>()?;
         let mut unverified = self.compare_response(&answers)?;
@@ -152,12 +159,19 @@ impl<'a> Replay<'a> {
         let bits = answers
             .iter()
             .map(|answer| answer.verdict.accepted().security_bits);
-        Ok(VerifiedResponse {
-            model_id: hex::encode(self.exchange.model_id),
+        let choice = |answer: &Answer<'_>| VerifiedChoice {
+            message: VerifiedMessage::of_choice(&self.choice(answer)),
+            ..answer.summary.clone()
+        };
+        let (ignored, waived) =
+            (self.request.ignored.iter().cloned()).partition(|name| self.unobeyable.contains(name));
+        Ok(Findings {
             security_bits: bits.fold(f64::INFINITY, f64::min),
-            unverified: unverified.into_iter().collect(),
+            choices: answers.iter().map(choice).collect(),
+            unverified,
+            waived,
+            ignored,
             warnings: self.warnings(&answers),
-            choices: answers.into_iter().map(|answer| answer.summary).collect(),
         })
     }
 
@@ -178,31 +192,37 @@ impl<'a> Replay<'a> {
         }
     }
 
-    fn warnings(&self, answers: &[Answer<'_>]) -> Vec<String> {
+    fn warnings(&self, answers: &[Answer<'_>]) -> Warnings {
         let options = &self.exchange.options;
         let about_model = answers
             .iter()
             .flat_map(|answer| answer.verdict.warnings())
             .find(|warning| matches!(warning, Warning::UncheckedWeights | Warning::UncheckedScale));
-        let mut warnings: Vec<String> = about_model.iter().map(ToString::to_string).collect();
-        let mut warn =
-            |applies: bool, text: &str| warnings.extend(applies.then(|| text.to_owned()));
+        let mut warnings = Warnings::default();
+        warnings.add_proved(about_model);
+        let mut warn = |code, applies: bool, text: &str| {
+            warnings.add_all(code, applies.then_some(text));
+        };
         warn(
+            WarningCode::SERVER_SEED,
             answers.iter().any(|answer| answer.server_chose_seed),
             "the server could have tried many seeds and chosen the answer: send `seed_key` and \
              `seed_nonce`, or a `seed` if the weights are public",
         );
         warn(
+            WarningCode::TOLERANCE,
             answers.iter().any(|answer| !answer.summary.exact),
             &Warning::Tolerance(options.tolerance).to_string(),
         );
         warn(
+            WarningCode::UNFINISHED_STREAM,
             answers
                 .iter()
                 .any(|answer| self.exchange.is_unfinished(answer.index)),
             "the stream is unfinished, so this is only the beginning of the model's answer",
         );
         warn(
+            WarningCode::EARLY_CUTOFF,
             answers.iter().any(|answer| self.was_cut_early(answer)),
             "the server chose where to cut the answer off, before the request's token limit",
         );
@@ -210,20 +230,8 @@ impl<'a> Replay<'a> {
             Some(_) => ", within five minutes of yours",
             None => ": give the time at which you sent the request",
         };
-        let ignored: Vec<String> = self
-            .request
-            .ignored
-            .iter()
-            .map(|name| printable(name))
-            .collect();
         warn(
-            !ignored.is_empty(),
-            &format!(
-                "the server did not obey the request's `{}`",
-                ignored.join("`, `")
-            ),
-        );
-        warn(
+            WarningCode::SERVER_TIME,
             self.could_choose_time(),
             &format!(
                 "the chat template puts the time into the prompt, and the server chose it (Unix \
@@ -231,7 +239,7 @@ impl<'a> Replay<'a> {
                 self.exchange.created
             ),
         );
-        warnings.extend(self.request.dialect.warning().map(str::to_owned));
+        warnings.add_all(WarningCode::EARLIER_DIALECT, self.request.dialect.warning());
         warnings
     }
 

@@ -29,8 +29,15 @@ pub use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
 pub use obelysk_protocol::verifier::{
     CompletionScore, SamplingPolicy, TokenLogprob, TokenScore, Tolerance, Verdict, Warning,
 };
+pub use obelysk_response::receipt::{
+    InvalidLogKey, LogKey, ReceiptError, SignedChoice, VerifiedReceipt,
+};
 pub use obelysk_response::verify::{
-    Mismatch, ResponseError, ResponseOptions, VerifiedChoice, VerifiedResponse,
+    Mismatch, ResponseError, ResponseOptions, VerifiedCall, VerifiedChoice, VerifiedMessage,
+    VerifiedResponse,
+};
+pub use obelysk_response::warnings::{
+    PolicyError, RefusedWarnings, WarningCode, WarningPolicy, Warnings,
 };
 #[doc(inline)]
 pub use obelysk_runtime::text::texts::{CompletionEnd, SequenceText, TextDecoder};

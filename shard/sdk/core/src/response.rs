@@ -2,10 +2,12 @@
 
 use crate::ModelId;
 use obelysk_model::fetch::root_certificates;
+use obelysk_response::receipt::{LogKey, VerifiedReceipt, verify_receipt};
 use obelysk_response::verify::{
     Download, Evidence, Exchange, Progress, ResponseError, ResponseOptions, VerifiedResponse,
     model_files, printable,
 };
+use obelysk_response::warnings::{WarningCode, WarningPolicy};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -43,6 +45,9 @@ pub fn verify_response(
 pub struct ResponseVerifier {
     model_id: ModelId,
     options: ResponseOptions,
+    /// These two are kept apart from the options, so that setting those cannot remove a check.
+    strict: Option<WarningPolicy>,
+    log_key: Option<LogKey>,
     base_url: Option<String>,
     api_key: Option<String>,
     timeout: Duration,
@@ -57,6 +62,8 @@ impl ResponseVerifier {
         Self {
             model_id,
             options: ResponseOptions::default(),
+            strict: None,
+            log_key: None,
             base_url: None,
             api_key: None,
             timeout: DEFAULT_TIMEOUT,
@@ -87,6 +94,18 @@ impl ResponseVerifier {
     /// Sets the tolerance and the other options.
     pub const fn options(mut self, options: ResponseOptions) -> Self {
         self.options = options;
+        self
+    }
+
+    /// Rejects a response with any warning whose code is not among these.
+    pub fn strict(mut self, allow: &[WarningCode]) -> Self {
+        self.strict = Some(WarningPolicy::strict(allow));
+        self
+    }
+
+    /// Also requires a valid receipt under the key of the server's log.
+    pub const fn log_key(mut self, key: LogKey) -> Self {
+        self.log_key = Some(key);
         self
     }
 
@@ -123,7 +142,7 @@ impl ResponseVerifier {
             request.as_ref(),
             response.as_ref(),
             self.model_id,
-            self.options,
+            self.all_options(),
         )?;
         let mut files = self
             .folder
@@ -176,6 +195,32 @@ impl ResponseVerifier {
                 files.insert(download.name, bytes);
             }
         }
+    }
+
+    /// Verifies only the response's receipt under [`Self::log_key`], without proofs or downloads. It
+    /// shows that the server signed the response, and not that the model gave it.
+    ///
+    /// # Errors
+    /// As [`Self::verify`].
+    pub fn verify_receipt(
+        &self,
+        request: impl AsRef<[u8]>,
+        response: impl AsRef<[u8]>,
+    ) -> Result<VerifiedReceipt, ResponseError> {
+        let model = Some(self.model_id.into());
+        verify_receipt(
+            request.as_ref(),
+            response.as_ref(),
+            model.as_ref(),
+            &self.all_options(),
+        )
+    }
+
+    fn all_options(&self) -> ResponseOptions {
+        let mut options = self.options;
+        options.warnings = self.strict.unwrap_or(options.warnings);
+        options.log_key = self.log_key.or(options.log_key);
+        options
     }
 
     fn read_folder(&self, folder: &Path) -> Result<BTreeMap<String, Vec<u8>>, ResponseError> {

@@ -8,15 +8,16 @@
 //! support. It has another id, but commits to the same weights and computes the same function.
 
 use crate::error::{Error, ExpectationError, Rejection, RequestError};
-use crate::{Model, Prompt, Tolerance, Truncation};
+use crate::{Model, Prompt, Sequence, Tolerance, Truncation};
 use obelysk_protocol::transcript::Digest;
-use obelysk_protocol::verifier::aggregate::Accepted;
 use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_protocol::verifier::{self, SamplingPolicy, Verdict, VerifyOptions, Warning};
+use obelysk_response::known::is_known;
+use obelysk_response::texts::{CompletionReader, Expected, Mismatch, ProvedSequence};
+use obelysk_response::warnings::{WarningCode, Warnings};
 use obelysk_runtime::models::home::HomeFolder;
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::model_folder::{ModelFolder, model_of_proof};
-use obelysk_runtime::text::hidden_text::is_hidden;
 use obelysk_runtime::text::prompts::PromptEncoder;
 use obelysk_runtime::text::texts::{CompletionEnd, TextDecoder, split_sequences};
 use std::sync::Arc;
@@ -27,18 +28,10 @@ pub(crate) struct Expectations {
     /// Shared by all proofs that a verifier and its clones check.
     pub cache: verifier::VerifierCache,
     pub model_id: Option<Digest>,
-    pub text: Option<String>,
+    pub texts: Expected<Prompt>,
     pub text_pair: Option<String>,
-    pub selected_sequence: usize,
-    pub prompt: Option<Prompt>,
-    pub completion: Option<String>,
-    pub prompt_ids: Option<Vec<Vec<u32>>>,
-    pub completion_ids: Option<Vec<Vec<u32>>>,
-    pub must_end_at_eos: bool,
     pub sampling: Option<SamplingPolicy>,
-    pub only_selected_sequence: bool,
     pub opening: Option<TextOpening>,
-    pub stops: Vec<String>,
     pub tolerance: Tolerance,
     pub scored: bool,
     pub truncation: Option<Truncation>,
@@ -47,49 +40,22 @@ pub(crate) struct Expectations {
 impl Expectations {
     /// Fails if an expectation does not apply to this kind of model.
     fn check_kind(&self, is_decoder: bool) -> Result<(), ExpectationError> {
-        let needs_decoder = self.prompt.is_some()
-            || self.completion.is_some()
-            || self.must_end_at_eos
-            || self.has_ids()
-            || self.sampling.is_some()
-            || self.truncation.is_some();
+        let needs_decoder =
+            self.texts.needs_decoder() || self.sampling.is_some() || self.truncation.is_some();
         match is_decoder {
-            true if self.text.is_some() => Err(ExpectationError::TextForDecoder),
+            true if self.texts.text.is_some() => Err(ExpectationError::TextForDecoder),
             false if needs_decoder => Err(ExpectationError::PromptForEncoder),
             _ => Ok(()),
         }
     }
 
-    fn has_ids(&self) -> bool {
-        self.prompt_ids.is_some() || self.completion_ids.is_some()
-    }
-
-    /// Returns a warning if a completion is compared without its prompt.
-    fn prompt_warning(&self) -> Option<String> {
-        let flag = match (&self.completion, &self.completion_ids) {
-            _ if self.prompt.is_some() || self.prompt_ids.is_some() => return None,
-            (Some(_), _) => "--prompt",
-            (None, Some(_)) => "--prompt-ids",
-            (None, None) => return None,
-        };
-        Some(format!(
-            "the completion is compared, but its prompt is not, and the prover chose the prompt: \
-             also give {flag}"
-        ))
-    }
-
     /// Returns the expectations that the protocol's verifier checks. Hidden text is allowed here,
     /// and rejected later if it would have to be compared.
     fn options(&self) -> VerifyOptions {
-        // Expected texts apply to one answer, while token ids and the required ending apply to all.
-        // The sampling policy covers the same answers.
-        let applies_to_all = self.has_ids() || self.must_end_at_eos;
-        let applies_to_one = self.only_selected_sequence
-            || (!applies_to_all && (self.prompt.is_some() || self.completion.is_some()));
         VerifyOptions::default()
             .cache(&self.cache)
             .sampling(self.sampling.unwrap_or_default())
-            .sequence(applies_to_one.then_some(self.selected_sequence))
+            .sequence(self.texts.sampled_sequence())
             .tolerance(self.tolerance)
             .scored(self.scored)
             .truncation(self.truncation)
@@ -107,7 +73,7 @@ pub struct Verification<'a> {
     given_id: Digest,
     /// The model with the registration that the proof refers to.
     model: Model,
-    /// Whether the home folder records that the weights have been checked.
+    /// Whether the id is known, or the home folder records that the weights have been checked.
     weights_checked: bool,
     /// Whether that check compared them with a source.
     source_checked: bool,
@@ -115,7 +81,7 @@ pub struct Verification<'a> {
     text_ids: Option<Vec<u32>>,
     /// The token ids of the selected sequence's expected prompt.
     prompt_ids: Option<Vec<u32>>,
-    notes: Vec<String>,
+    notes: Warnings,
 }
 
 impl<'a> Verification<'a> {
@@ -135,29 +101,29 @@ impl<'a> Verification<'a> {
         }
         let files = ModelFiles::of(&model);
         let mut text_decoder = TextDecoder::load(&files);
-        let mut notes: Vec<String> = [
-            text_decoder.warning(),
+        let mut notes = Warnings::default();
+        notes.add_all(WarningCode::UNCHECKED_FILES, text_decoder.warning());
+        notes.add_all(
+            WarningCode::UNCHECKED_FILES,
             encoder_warning(&model, &text_decoder),
-        ]
-        .into_iter()
-        .flatten()
-        .collect();
+        );
+        let texts = &expected.texts;
         let mut text_ids = None;
-        let mut prompt_ids = expected
+        let mut prompt_ids = texts
             .prompt
             .as_ref()
             .and_then(Prompt::ids)
             .map(<[u32]>::to_vec);
-        if expected.text.is_some()
-            || expected.completion.is_some()
-            || (expected.prompt.is_some() && prompt_ids.is_none())
+        if texts.text.is_some()
+            || texts.completion.is_some()
+            || (texts.prompt.is_some() && prompt_ids.is_none())
         {
             let tokenizer;
             (text_decoder, tokenizer) = text_decoder
                 .require_tokenizer()
                 .map_err(ExpectationError::NoTokenizer)?;
             let encoder = PromptEncoder::new(&files, tokenizer.clone());
-            text_ids = expected
+            text_ids = texts
                 .text
                 .as_ref()
                 .map(|text| match &expected.text_pair {
@@ -165,26 +131,39 @@ impl<'a> Verification<'a> {
                     None => encoder.encode_prompt(text, None),
                 })
                 .transpose()?;
-            prompt_ids = expected
+            prompt_ids = texts
                 .prompt
                 .as_ref()
                 .map(|prompt| prompt.encode(&encoder))
                 .transpose()?;
-            notes.extend(encoder.template_warning().map(str::to_owned));
+            notes.add_all(WarningCode::UNCHECKED_TEMPLATE, encoder.template_warning());
         }
-        notes.extend(expected.prompt_warning());
+        let prompt_flag = match texts.completion {
+            Some(_) => "--prompt",
+            None => "--prompt-ids",
+        };
+        notes.add_all(
+            WarningCode::UNCOMPARED_PROMPT,
+            texts.prompt_warning(prompt_flag),
+        );
         if is_decoder && let Err(reason) = text_decoder.check_eos_tokens_bound() {
-            if expected.must_end_at_eos {
+            if texts.ended {
                 return Err(ExpectationError::NoEndTokens(reason.to_string()).into());
             }
-            notes.push(format!("how completions end is not checked: {reason}"));
+            notes.add(
+                WarningCode::UNCHECKED_END,
+                format!("how completions end is not checked: {reason}"),
+            );
         }
-        let weights_checked = home.is_some_and(|home| {
-            home.are_weights_checked(given_model) || home.are_weights_checked(&model)
-        });
-        let source_checked = home.is_some_and(|home| {
-            home.is_source_checked(given_model) || home.is_source_checked(&model)
-        });
+        let is_known = is_known(&given_model.id);
+        let weights_checked = is_known
+            || home.is_some_and(|home| {
+                home.are_weights_checked(given_model) || home.are_weights_checked(&model)
+            });
+        let source_checked = is_known
+            || home.is_some_and(|home| {
+                home.is_source_checked(given_model) || home.is_source_checked(&model)
+            });
         Ok(Self {
             expected,
             proof,
@@ -208,6 +187,11 @@ impl<'a> Verification<'a> {
 
     /// Returns warnings about what the model's files and the expectations leave unchecked.
     pub fn notes(&self) -> &[String] {
+        &self.notes
+    }
+
+    /// Returns the [`Self::notes`] with their codes.
+    pub fn coded_notes(&self) -> &Warnings {
         &self.notes
     }
 
@@ -243,119 +227,80 @@ impl<'a> Verification<'a> {
             return Err(Rejection::Text);
         }
         if !accepted.sequences.is_empty() {
-            self.check_sequences(accepted)?;
-            self.check_scored_texts(&verdict)?;
+            self.check_sequences(&verdict)?;
         }
         Ok(verdict)
     }
 
-    /// Checks the compared completions that are not the model's answers. The caller must have
-    /// allowed each, and a text must be scored in its usual tokens, since others are less likely.
-    fn check_scored_texts(&self, verdict: &Verdict) -> Result<(), Rejection> {
-        let expected = self.expected;
+    fn check_sequences(&self, verdict: &Verdict) -> Result<(), Rejection> {
         let accepted = verdict.accepted();
-        let sequences: Vec<_> = split_sequences(&accepted.ids, &accepted.sequences).collect();
-        let not_answers = verdict
-            .warnings()
+        let not_answers = verdict.warnings().iter().find_map(|warning| match warning {
+            Warning::Scored(indices) => Some(indices.as_slice()),
+            _ => None,
+        });
+        let not_answers = not_answers.unwrap_or_default();
+        let sequences: Vec<_> = split_sequences(&accepted.ids, &accepted.sequences)
+            .enumerate()
+            .map(|(index, (prompt, completion))| ProvedSequence {
+                prompt,
+                completion,
+                is_scored: not_answers.contains(&index),
+            })
+            .collect();
+        let texts = &self.expected.texts;
+        let reader = Reader(self.model.text_decoder());
+        texts
+            .check_sequences(self.prompt_ids.as_deref(), &sequences, &reader)
+            .map_err(|mismatch| rejection(mismatch, sequences.len()))?;
+        // Compared ids that are not the model's answer need the caller's consent.
+        for &sequence in not_answers
             .iter()
-            .filter_map(|warning| match warning {
-                Warning::Scored(indices) => Some(indices),
-                _ => None,
-            });
-        for &sequence in not_answers.flatten() {
+            .filter(|_| texts.completion_ids.is_some())
+        {
             let score = &verdict.scores()[sequence];
-            let is_allowed = expected.scored && score.logprob().is_some();
-            if expected.completion_ids.is_some() && !is_allowed {
+            if !self.expected.scored || score.logprob().is_none() {
                 let least = score.least_tolerance();
                 return Err(verifier::Rejection::Inexact { sequence, least }.into());
-            }
-            if sequence == expected.selected_sequence && expected.completion.is_some() {
-                let (prompt, completion) = sequences[sequence];
-                if !self.model.text_decoder().has_usual_tokens(
-                    prompt,
-                    completion,
-                    expected.must_end_at_eos,
-                ) {
-                    return Err(Rejection::Completion);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks the prompt tokens and completion text of the selected sequence, and the token ids and
-    /// endings of all sequences.
-    fn check_sequences(&self, accepted: &Accepted) -> Result<(), Rejection> {
-        let expected = self.expected;
-        let sequences = || split_sequences(&accepted.ids, &accepted.sequences);
-        let selected = expected.selected_sequence;
-        let must_end = |i: usize| {
-            expected.must_end_at_eos && (i == selected || !expected.only_selected_sequence)
-        };
-        let (prompt, completion) =
-            sequences()
-                .nth(selected)
-                .ok_or(verifier::Rejection::NoSequence {
-                    index: selected,
-                    count: accepted.sequences.len(),
-                })?;
-        for (i, (prompt, completion)) in sequences().enumerate() {
-            let checks_prompt =
-                expected.prompt_ids.is_some() || (i == selected && expected.prompt.is_some());
-            if checks_prompt && is_hidden(prompt) {
-                return Err(Rejection::Hidden("prompt"));
-            }
-            let checks_completion = expected.completion_ids.is_some()
-                || must_end(i)
-                || (i == selected && expected.completion.is_some());
-            if checks_completion && is_hidden(completion) {
-                return Err(Rejection::Hidden("completion"));
-            }
-        }
-        if self.prompt_ids.as_ref().is_some_and(|ids| ids != prompt) {
-            return Err(Rejection::Prompt);
-        }
-        if expected.completion.as_ref().is_some_and(|text| {
-            !self
-                .model
-                .text_decoder()
-                .matches_until_stop(prompt, completion, &expected.stops, text)
-        }) {
-            return Err(Rejection::Completion);
-        }
-        if !ids_match(
-            sequences().map(|(prompt, _)| prompt),
-            expected.prompt_ids.as_ref(),
-        ) {
-            return Err(Rejection::PromptIds);
-        }
-        if !ids_match(
-            sequences().map(|(_, completion)| completion),
-            expected.completion_ids.as_ref(),
-        ) {
-            return Err(Rejection::CompletionIds);
-        }
-        let ends = self
-            .model
-            .text_decoder()
-            .completion_ends(&accepted.ids, &accepted.sequences);
-        for (i, end) in ends.into_iter().enumerate().filter(|&(i, _)| must_end(i)) {
-            match end {
-                Some(CompletionEnd::Ended) => {}
-                Some(CompletionEnd::GoesOn) => return Err(Rejection::ContinuesAfterEnd(i + 1)),
-                Some(CompletionEnd::CutOff) | None => return Err(Rejection::CutOff(i + 1)),
             }
         }
         Ok(())
     }
 }
 
-/// Returns whether the proved id lists equal the expected ones, or none are expected.
-fn ids_match<'a>(
-    proved: impl Iterator<Item = &'a [u32]>,
-    expected: Option<&Vec<Vec<u32>>>,
-) -> bool {
-    expected.is_none_or(|expected| proved.eq(expected.iter().map(Vec::as_slice)))
+/// Decodes completions with the files of a model's folder.
+struct Reader<'a>(&'a TextDecoder);
+
+impl CompletionReader for Reader<'_> {
+    fn matches(&self, sequence: &ProvedSequence<'_>, stops: &[String], text: &str) -> bool {
+        self.0
+            .matches_until_stop(sequence.prompt, sequence.completion, stops, text)
+    }
+
+    fn has_usual_tokens(&self, sequence: &ProvedSequence<'_>, requires_end: bool) -> bool {
+        self.0
+            .has_usual_tokens(sequence.prompt, sequence.completion, requires_end)
+    }
+
+    fn end(&self, sequence: &ProvedSequence<'_>) -> Option<CompletionEnd> {
+        let ids = sequence.completion;
+        let alone = Sequence::greedy(0, ids.len() as u32);
+        self.0.completion_ends(ids, &[alone]).pop().flatten()
+    }
+}
+
+/// Converts the difference from the expected texts of a proof with `count` sequences.
+fn rejection(mismatch: Mismatch, count: usize) -> Rejection {
+    match mismatch {
+        Mismatch::Text => Rejection::Text,
+        Mismatch::Prompt => Rejection::Prompt,
+        Mismatch::Completion => Rejection::Completion,
+        Mismatch::PromptIds => Rejection::PromptIds,
+        Mismatch::CompletionIds => Rejection::CompletionIds,
+        Mismatch::NoSequence(index) => verifier::Rejection::NoSequence { index, count }.into(),
+        Mismatch::Hidden(part) => Rejection::Hidden(part),
+        Mismatch::ContinuesAfterEnd(number) => Rejection::ContinuesAfterEnd(number),
+        Mismatch::CutOff(number) => Rejection::CutOff(number),
+    }
 }
 
 /// Returns a warning if the model id does not determine how an encoder's result is computed.

@@ -3,9 +3,10 @@
 use crate::verification::{Expectations, Verification};
 use crate::{
     Classification, CompletionScore, Error, Model, ModelId, Prompt, Sampling, SamplingPolicy,
-    TextOpening, Tolerance, Truncation, Verdict,
+    TextOpening, Tolerance, Truncation, Verdict, Warning,
 };
 use obelysk_protocol::verifier::VerifierCache;
+use obelysk_response::warnings::{RefusedWarnings, WarningCode, WarningPolicy, Warnings};
 use obelysk_runtime::text::encoder_output::embedding;
 use obelysk_runtime::text::hidden_text::is_hidden;
 use obelysk_runtime::text::texts::{CompletionEnd, SequenceText};
@@ -66,7 +67,7 @@ impl<'a> Verifier<'a> {
     /// Requires this input of an encoder.
     #[must_use]
     pub fn text(mut self, text: impl Into<String>) -> Self {
-        self.expected.text = Some(text.into());
+        self.expected.texts.text = Some(text.into());
         self
     }
 
@@ -80,7 +81,7 @@ impl<'a> Verifier<'a> {
     /// Requires this prompt. It is tokenised and compared token by token.
     #[must_use]
     pub fn prompt(mut self, prompt: impl Into<Prompt>) -> Self {
-        self.expected.prompt = Some(prompt.into());
+        self.expected.texts.prompt = Some(prompt.into());
         self
     }
 
@@ -88,7 +89,7 @@ impl<'a> Verifier<'a> {
     /// prompt too, because a prover that chooses the prompt can obtain any completion.
     #[must_use]
     pub fn completion(mut self, text: impl Into<String>) -> Self {
-        self.expected.completion = Some(text.into());
+        self.expected.texts.completion = Some(text.into());
         self
     }
 
@@ -96,7 +97,7 @@ impl<'a> Verifier<'a> {
     /// the first stop sequence in it.
     #[must_use]
     pub fn stop(mut self, text: impl Into<String>) -> Self {
-        self.expected.stops.push(text.into());
+        self.expected.texts.stops.push(text.into());
         self
     }
 
@@ -128,21 +129,21 @@ impl<'a> Verifier<'a> {
     /// default is the first, 0.
     #[must_use]
     pub fn sequence(mut self, index: usize) -> Self {
-        self.expected.selected_sequence = index;
+        self.expected.texts.sequence = index;
         self
     }
 
     /// Requires these prompt token ids, one list for every sequence of the proof.
     #[must_use]
     pub fn prompt_ids(mut self, ids: Vec<Vec<u32>>) -> Self {
-        self.expected.prompt_ids = Some(ids);
+        self.expected.texts.prompt_ids = Some(ids);
         self
     }
 
     /// Requires these completion token ids, one list for every sequence of the proof.
     #[must_use]
     pub fn completion_ids(mut self, ids: Vec<Vec<u32>>) -> Self {
-        self.expected.completion_ids = Some(ids);
+        self.expected.texts.completion_ids = Some(ids);
         self
     }
 
@@ -150,7 +151,7 @@ impl<'a> Verifier<'a> {
     /// nor continued after it.
     #[must_use]
     pub fn ended(mut self, ended: bool) -> Self {
-        self.expected.must_end_at_eos = ended;
+        self.expected.texts.ended = ended;
         self
     }
 
@@ -172,7 +173,7 @@ impl<'a> Verifier<'a> {
     /// selects.
     #[must_use]
     pub fn only_selected_sequence(mut self, only: bool) -> Self {
-        self.expected.only_selected_sequence = only;
+        self.expected.texts.only_selected_sequence = only;
         self
     }
 
@@ -193,21 +194,17 @@ impl<'a> Verifier<'a> {
         let verdict = verification.run()?;
         let accepted = verdict.accepted();
         let texts = verification.model().text_decoder();
-        let warnings = verdict.warnings().iter().map(ToString::to_string);
+        let mut warnings = Warnings::default();
+        warnings.add_all(WarningCode::EARLIER_REGISTRATION, self.model.warning());
+        warnings.append(verification.coded_notes());
+        warn_of_hidden_text(&verdict, &mut warnings);
+        warnings.add_proved(verdict.warnings());
         Ok(Verified {
             texts: texts.decode_sequences(&accepted.ids, &accepted.sequences),
             ends: texts.completion_ends(&accepted.ids, &accepted.sequences),
             embedding: embedding(&verification.model().folder, texts, accepted),
             classification: texts.classify(&accepted.output),
-            warnings: self
-                .model
-                .warning
-                .iter()
-                .chain(verification.notes())
-                .cloned()
-                .chain(hidden_text_warning(&accepted.ids))
-                .chain(warnings)
-                .collect(),
+            warnings,
             verdict,
         })
     }
@@ -227,15 +224,23 @@ impl<'a> Verifier<'a> {
     }
 }
 
-/// Returns a warning if tokens stay hidden. The command line says the same in place of the text.
-fn hidden_text_warning(ids: &[u32]) -> Option<String> {
-    let hidden = ids.iter().filter(|id| is_hidden(&[**id])).count();
-    (hidden > 0).then(|| {
-        format!(
+/// Adds a warning if tokens stay hidden. The command line says the same in place of the text.
+fn warn_of_hidden_text(verdict: &Verdict, warnings: &mut Warnings) {
+    let ids = verdict.accepted().ids.iter();
+    let hidden = ids.filter(|id| is_hidden(&[**id])).count();
+    let is_about_prompts = |warning: &Warning| matches!(warning, Warning::HiddenPrompts(_));
+    let code = if verdict.warnings().iter().any(is_about_prompts) {
+        WarningCode::HIDDEN_PROMPT
+    } else {
+        WarningCode::HIDDEN_COMPLETION
+    };
+    if hidden > 0 {
+        let text = format!(
             "{hidden} tokens are hidden, and a hidden prompt can be any text that the prover \
              chose: give the proof's opening to check them"
-        )
-    })
+        );
+        warnings.add(code, text);
+    }
 }
 
 /// An accepted proof. Show its warnings wherever you show its texts.
@@ -246,10 +251,20 @@ pub struct Verified {
     ends: Vec<Option<CompletionEnd>>,
     embedding: Option<Vec<f32>>,
     classification: Option<Classification>,
-    warnings: Vec<String>,
+    warnings: Warnings,
 }
 
 impl Verified {
+    /// Makes verification strict: keeps the result only if each of its warnings has one of these
+    /// codes.
+    ///
+    /// # Errors
+    /// The other warnings. Treat this as a rejection.
+    pub fn strict(self, allow: &[WarningCode]) -> Result<Self, RefusedWarnings> {
+        WarningPolicy::strict(allow).check(&self.warnings)?;
+        Ok(self)
+    }
+
     /// Returns the proof's security in bits, which is at least 96.
     #[must_use]
     pub fn security_bits(&self) -> f64 {
@@ -261,6 +276,12 @@ impl Verified {
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.warnings
+    }
+
+    /// Returns the code of each warning.
+    #[must_use]
+    pub fn warning_codes(&self) -> &[WarningCode] {
+        self.warnings.codes()
     }
 
     /// Returns the prompt and completion of each sequence. The list is empty for an encoder, and if

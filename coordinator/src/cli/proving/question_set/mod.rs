@@ -16,7 +16,7 @@ use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, read_bounded, write_atomic};
 use crate::cli::common::output::{Out, hex};
 use obelysk_runtime::models::model_files::ModelFiles;
-use obelysk_sdk::{Model, Verifier};
+use obelysk_sdk::{Model, Verifier, WarningCode, Warnings};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -83,11 +83,15 @@ pub fn verify(out: &Out, home: &Home, args: &VerifyArgs, batch: &Path) -> Result
     let read = |path: &PathBuf| read_bounded(path, MAX_PROOF_BYTES);
     let mut first_proof = paths.first().map(read).transpose()?;
     let model = verify::open_model(out, home, args, first_proof.as_deref().unwrap_or_default())?;
-    let mut warnings = Vec::from_iter(model.warning().map(str::to_owned));
+    let mut warnings = Warnings::default();
+    warnings.add_all(WarningCode::EARLIER_REGISTRATION, model.warning());
     let folder = model.folder();
     let files = ModelFiles::of(folder);
     let mut questions = Questions::read(out, folder, &files, batch, args.chat.to_chat())?;
-    warnings.extend(questions.template_warning().map(str::to_owned));
+    warnings.add_all(
+        WarningCode::UNCHECKED_TEMPLATE,
+        questions.template_warning(),
+    );
     let verifier = args
         .model_id
         .into_iter()
@@ -119,15 +123,17 @@ pub fn verify(out: &Out, home: &Home, args: &VerifyArgs, batch: &Path) -> Result
             batch.display()
         ));
     }
-    if let Some(reason) = reason {
-        out.json(&json!({ "accepted": false, "reason": reason, "model_id": hex(&folder.id), "warnings": warnings }));
+    results.warnings.append(&warnings);
+    let warnings = &results.warnings;
+    let refused = args.warnings.policy().check(warnings).err();
+    if let Some(reason) = reason.or(refused.map(|refused| refused.to_string())) {
+        out.json(&json!({ "accepted": false, "reason": reason, "model_id": hex(&folder.id), "warnings": warnings.texts(), "warning_codes": warnings.codes() }));
         out.verdict(false, "rejected", format_args!(": {reason}"));
         return Err(Failure {
             code: Code::Rejected,
             ..Failure::input(reason)
         });
     }
-    results.warnings.extend(warnings);
     out.verdict(
         true,
         "accepted as the scores of every text in the batch",

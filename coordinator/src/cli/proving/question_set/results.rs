@@ -6,10 +6,9 @@ use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::proving::ranking::Likeliest;
 use crate::cli::proving::texts::split_sequences;
 use obelysk_protocol::verifier::Warning;
-use obelysk_sdk::{CompletionScore, Verifier};
+use obelysk_sdk::{CompletionScore, Verifier, WarningCode, Warnings};
 use serde::Serialize;
 use serde_json::Value;
-use std::collections::BTreeSet;
 
 /// The result of one line of the batch.
 #[derive(Serialize)]
@@ -35,7 +34,8 @@ pub struct Results {
     /// The security of the weakest proof.
     security_bits: Option<f64>,
     /// The distinct warnings of all proofs.
-    pub warnings: BTreeSet<String>,
+    #[serde(skip)]
+    pub warnings: Warnings,
     questions: Vec<QuestionResult>,
     /// The scores of a question whose other continuations follow.
     #[serde(skip)]
@@ -49,6 +49,8 @@ struct Output<'a> {
     own_keys: Value,
     #[serde(flatten)]
     results: &'a Results,
+    warnings: &'a [String],
+    warning_codes: &'a [WarningCode],
 }
 
 impl Results {
@@ -110,8 +112,9 @@ impl Results {
             .warnings()
             .iter()
             .filter(|warning| !matches!(warning, Warning::Scored(_)));
-        self.warnings.extend(warnings.map(ToString::to_string));
-        self.warnings.extend(verification.notes().iter().cloned());
+        let mut found = verification.coded_notes().clone();
+        found.add_proved(warnings);
+        self.warnings.append(&found);
         Ok(())
     }
 
@@ -132,6 +135,8 @@ impl Results {
         out.json(&Output {
             own_keys,
             results: self,
+            warnings: self.warnings.texts(),
+            warning_codes: self.warnings.codes(),
         });
         for question in &self.questions {
             let winner = question

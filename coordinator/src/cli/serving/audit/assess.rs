@@ -18,6 +18,7 @@ use obelysk_model::embedding::embedding;
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_sdk::WarningCode;
 use std::collections::BTreeMap;
 
 /// Maximum size of a requests file: a few hundred thousand requests, all of which are held in
@@ -66,10 +67,13 @@ impl<'a> Assessor<'a> {
                 .map_err(|reason| Failure::input(format!("{}: {reason}", path.display())))?
                 == 0
             {
-                criteria.warnings.push(format!(
-                    "{} has no sampled request with `seed` or `seed_nonce`",
-                    path.display()
-                ));
+                criteria.warnings.add(
+                    WarningCode::UNMATCHED_REQUEST,
+                    format!(
+                        "{} has no sampled request with `seed` or `seed_nonce`",
+                        path.display()
+                    ),
+                );
             }
         }
         let mut decoders = BTreeMap::new();
@@ -97,13 +101,17 @@ impl<'a> Assessor<'a> {
                 .filter(|template| template.covered_by_id)
                 .map(|template| template.content);
             if audited.tokenizer.is_none() {
-                criteria.warnings.push(format!(
-                    "only token ids of {} were checked, and no texts: put the model's own \
+                criteria.warnings.add(
+                    WarningCode::UNCHECKED_FILES,
+                    format!(
+                        "only token ids of {} were checked, and no texts: put the model's own \
                      manifest.json and tokenizer.json beside its registration",
-                    audited.name
-                ));
+                        audited.name
+                    ),
+                );
             }
-            criteria.warnings.extend(
+            criteria.warnings.add_all(
+                WarningCode::UNCHECKED_WEIGHTS,
                 model_warnings(home, model)
                     .iter()
                     .map(|warning| format!("{}: {warning}", audited.name)),
@@ -176,9 +184,10 @@ impl<'a> Assessor<'a> {
                 && (line.sequence().sampling.is_some()
                     || answer.gaps.is_some_and(|gaps| !gaps.is_exact()))
             {
-                assessment
-                    .warnings
-                    .extend(scale_warnings.remove(&line.model_id));
+                assessment.warnings.add_all(
+                    WarningCode::UNCHECKED_SCALE,
+                    scale_warnings.remove(&line.model_id),
+                );
             }
         }
         assessment

@@ -49,6 +49,9 @@ pub struct Verdict {
     wrong: Vec<FailedAnswer>,
     #[serde(default)]
     warnings: Vec<String>,
+    /// The code of each warning. A verdict that an earlier release stored has none.
+    #[serde(default)]
+    warning_codes: Vec<String>,
     /// Smallest fraction of false answers that this sample detects with 99 % probability. `None` if
     /// the selection was not checked.
     finds_share: Option<f64>,
@@ -107,7 +110,13 @@ impl Verdict {
                 .count(),
             gaps: assessment.gaps,
             wrong: failures.collect(),
-            warnings: assessment.warnings.clone(),
+            warnings: assessment.warnings.to_vec(),
+            warning_codes: assessment
+                .warnings
+                .codes()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             finds_share: (assessment.scope != Scope::AuditorWithoutChallenge).then(|| {
                 detectable_fraction(
                     assessment.receipts.unwrap_or(report.size),

@@ -80,6 +80,7 @@ pub fn summary(run: &Run<'_>) -> Value {
         "classification": verify_result["classification"],
         "submitted": chain_outcome(run).1, "steps": steps.collect::<Vec<_>>(),
         "warnings": verify_result["warnings"],
+        "warning_codes": verify_result["warning_codes"],
         "total_seconds": state.steps.iter().map(|record| record.seconds).sum::<f64>(), "timestamp": format_timestamp(last_end_unix_s * 1000),
     })
 }
@@ -101,6 +102,7 @@ fn receipt(run: &Run<'_>) -> Value {
         "verified_at": end_time(run, Step::Verify), "accepted_onchain": accepted, "assurance_level": assurance, "tx_hashes": hashes,
         "network": submission.network, "contract": submission.contract, "submitted_at": end_time(run, Step::Submit).filter(|_| has_transactions),
         "gas_sponsored": has_transactions && submission.paymaster.is_some(), "warnings": verify_result["warnings"],
+        "warning_codes": verify_result["warning_codes"],
     })
 }
 

@@ -1,13 +1,36 @@
-//! Compares the JSON that a client received with the JSON that follows from the proofs. Every
-//! received field is compared, rejected or reported as unverified.
+//! Compares the JSON that a client received with the JSON that follows from the proofs, or from
+//! a receipt. Every received field is compared, rejected or reported as unverified.
 
-use super::error::{Mismatch, printable, quoted};
-use serde_json::{Map, Number, Value};
+use super::chunks::split_like;
+use crate::reply::{ResponseContext, ResponseWriter};
+use crate::verify::{Mismatch, printable, quoted};
+use serde_json::{Map, Number, Value, json};
 use std::collections::BTreeSet;
 
 /// The fields that contain answers. Programs act on anything in them, such as an added
 /// `function_call`, so nothing may be added.
 const ANSWER_FIELDS: [&str; 6] = ["choices", "output", "item", "part", "data", "results"];
+/// The fields in which programs look for an answer of any API. None may be added anywhere.
+const CONTENT_FIELDS: [&str; 9] = [
+    "arguments",
+    "content",
+    "delta",
+    "error",
+    "function_call",
+    "message",
+    "response",
+    "text",
+    "tool_calls",
+];
+/// The fields that a receipt does not cover.
+const UNSIGNED_FIELDS: [&str; 6] = [
+    "logprobs",
+    "model",
+    "obelysk",
+    "prompt_token_ids",
+    "token_ids",
+    "usage",
+];
 /// The fields that the helpers of OpenAI's clients add to answers.
 const CLIENT_FIELDS: [&str; 2] = ["parsed", "parsed_arguments"];
 /// The fields that may be an empty text instead of null.
@@ -19,9 +42,21 @@ const OPTIONAL_FIELDS: [&str; 2] = ["obelysk", "system_fingerprint"];
 /// The last digits of a logarithm depend on the platform and on the JSON parser.
 const MAX_ROUNDING_ERROR: f64 = 1e-9;
 
+/// The source of the expected response.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Coverage {
+    #[default]
+    Proofs,
+    /// It lacks the [`UNSIGNED_FIELDS`], and has fractions as 32-bit floats.
+    Receipt,
+}
+
 /// The state of a comparison.
 #[derive(Default)]
-pub(super) struct Comparison {
+pub struct Comparison {
+    pub coverage: Coverage,
+    /// The length of the prompts, any part of which the server may have had in its cache.
+    pub max_cached_tokens: u64,
     /// The paths of the received fields about which the proofs say nothing.
     pub unverified: BTreeSet<String>,
     /// Whether the response is as the server sent it, so that no client has added to it.
@@ -44,6 +79,29 @@ fn is_absent(path: &str, value: &Value) -> bool {
 }
 
 impl Comparison {
+    /// Compares a response of the Responses API, and its events, with the translation of a chat
+    /// completion.
+    pub fn compare_translated(
+        &mut self,
+        context: &ResponseContext,
+        received: &Value,
+        events: Option<&[Value]>,
+        chat: Value,
+    ) -> Result<(), Mismatch> {
+        // A stream that failed has no other output than its deltas.
+        if chat["error"].is_null() {
+            let object = ResponseWriter::new(context.clone()).response(&chat);
+            self.compare("", received, &object)?;
+        }
+        let Some(events) = events else {
+            return Ok(());
+        };
+        let mut writer = ResponseWriter::new(context.clone());
+        let chunks = split_like(chat, events);
+        let proved = chunks.iter().flat_map(|chunk| writer.events(chunk));
+        self.compare("events", &json!(events), &proved.collect())
+    }
+
     /// Compares the values at `path`. The depth of `proved` bounds the recursion.
     pub fn compare(
         &mut self,
@@ -61,7 +119,19 @@ impl Comparison {
                     self.compare(&format!("{path}[{index}]"), received, proved)
                 })
             }
-            (Value::Number(received), Value::Number(proved)) if is_close(received, proved) => {
+            (Value::Number(cached), _) if path.ends_with("tokens_details.cached_tokens") => {
+                self.unverified.insert(printable(path));
+                let max = self.max_cached_tokens;
+                if cached.as_u64().is_some_and(|cached| cached <= max) {
+                    return Ok(());
+                }
+                Err(Mismatch::Field {
+                    path: printable(path),
+                    received: quoted(received),
+                    proved: format!("at most {max}"),
+                })
+            }
+            (Value::Number(received), Value::Number(proved)) if self.is_close(received, proved) => {
                 Ok(())
             }
             _ if received == proved || (is_absent(path, received) && is_empty(proved)) => Ok(()),
@@ -87,7 +157,9 @@ impl Comparison {
         // Release 7ca264fa sends no `bytes` for a token that is part of a character.
         let token = proved.get("token").and_then(Value::as_str);
         let is_fragment = token.is_some_and(|token| token.contains(char::REPLACEMENT_CHARACTER));
-        for (name, proved) in proved {
+        let is_receipt = self.coverage == Coverage::Receipt;
+        let is_covered = |name: &str| !(is_receipt && UNSIGNED_FIELDS.contains(&name));
+        for (name, proved) in proved.iter().filter(|(name, _)| is_covered(name)) {
             let received = received.get(name).unwrap_or(&Value::Null);
             let is_optional = (!is_answer && OPTIONAL_FIELDS.contains(&name.as_str()))
                 || (is_fragment && name == "bytes");
@@ -95,8 +167,18 @@ impl Comparison {
                 self.compare(&path_of(name), received, proved)?;
             }
         }
-        for (name, value) in received {
+        for (name, value) in received.iter().filter(|(name, _)| is_covered(name)) {
             if proved.contains_key(name) || is_absent(&path_of(name), value) {
+                continue;
+            }
+            // OpenAI's JavaScript client adds this field, and others would pass on the server's.
+            if name == "output_text" {
+                self.compare(&path_of(name), value, &output_text(proved))?;
+                continue;
+            }
+            if name == "prompt_tokens_details" && path == "usage" {
+                let cached = json!({ "cached_tokens": null });
+                self.compare(&path_of(name), value, &cached)?;
                 continue;
             }
             // A client that joins a stream keeps the position of each call.
@@ -107,21 +189,33 @@ impl Comparison {
             let is_from_client = CLIENT_FIELDS.contains(&name.as_str())
                 && !self.is_raw
                 && !path.contains("logprobs");
-            if name == "error" || (is_answer && !is_from_client) {
+            let looks_like_answer =
+                ANSWER_FIELDS.contains(&name.as_str()) || CONTENT_FIELDS.contains(&name.as_str());
+            if looks_like_answer || (is_answer && !is_from_client) {
                 self.compare(&path_of(name), value, &Value::Null)?;
             }
             self.unverified.insert(printable(&path_of(name)));
         }
         Ok(())
     }
+
+    fn is_close(&self, received: &Number, proved: &Number) -> bool {
+        let pair = received.as_f64().zip(proved.as_f64());
+        pair.is_some_and(|(a, b)| match self.coverage {
+            _ if !proved.is_f64() => a == b,
+            Coverage::Proofs => (a - b).abs() <= MAX_ROUNDING_ERROR,
+            Coverage::Receipt => a as f32 == b as f32,
+        })
+    }
 }
 
-fn is_close(received: &Number, proved: &Number) -> bool {
-    let pair = received.as_f64().zip(proved.as_f64());
-    let max_error = if proved.is_f64() {
-        MAX_ROUNDING_ERROR
-    } else {
-        0.0
-    };
-    pair.is_some_and(|(a, b)| (a - b).abs() <= max_error)
+/// Returns the text of the message in a response of the Responses API, or null.
+fn output_text(response: &Map<String, Value>) -> Value {
+    let mut items = response
+        .get("output")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
+    let message = items.find(|item| item["type"] == "message");
+    message.map_or(Value::Null, |message| message["content"][0]["text"].clone())
 }

@@ -1,8 +1,8 @@
 //! Joins the chunks of a stream into one response. It refuses any stream that two clients could
-//! join differently, because only the joined response is compared with the proofs.
+//! join differently, because only the joined response is compared with proofs and receipts.
 
 use super::compare::is_empty;
-use super::error::{Mismatch, malformed, printable};
+use crate::verify::{Mismatch, malformed, printable};
 use serde_json::{Map, Value, json};
 
 /// The fields that arrive in pieces. Every other field of a choice arrives once.
@@ -14,35 +14,6 @@ const JOINED_FIELDS: [&str; 6] = [
     "token_ids",
     "tool_calls",
 ];
-
-/// Parses the body of a streamed response. Returns `None` unless each event is one line of JSON.
-pub(super) fn read_events(body: &str) -> Option<Vec<Value>> {
-    let body = body.replace("\r\n", "\n").replace('\r', "\n");
-    let mut events = Vec::new();
-    let mut is_done = false;
-    for block in body.split("\n\n") {
-        let lines = block
-            .lines()
-            .filter(|line| !line.is_empty() && !line.starts_with(':'));
-        let (name, data) = match lines.collect::<Vec<_>>()[..] {
-            [] => continue,
-            _ if is_done => return None,
-            [data] => (None, data),
-            [name, data] => (Some(name.strip_prefix("event: ")?), data),
-            _ => return None,
-        };
-        let data = data.strip_prefix("data: ")?;
-        is_done = data == "[DONE]";
-        if !is_done {
-            let event = crate::json::parse(data.as_bytes()).ok()?;
-            if name != event["type"].as_str() {
-                return None;
-            }
-            events.push(event);
-        }
-    }
-    (!events.is_empty()).then_some(events)
-}
 
 /// Joins the chunks of a chat or text completion that has `choice_count` choices.
 pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Mismatch> {
@@ -76,8 +47,11 @@ pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Misma
             _ => return Err(malformed("a chunk must list at most one choice")),
         }
         // Only the last chunks have the receipt.
-        if let Some(Value::Object(extension)) = chunk.get_mut("obelysk") {
-            receipt = extension.remove("receipt").or(receipt);
+        if let Some(Value::Object(extension)) = chunk.get_mut("obelysk")
+            && let Some(next) = extension.remove("receipt")
+            && *receipt.get_or_insert_with(|| next.clone()) != next
+        {
+            return Err(conflict("receipt"));
         }
         for (name, value) in chunk.into_iter().filter(|(_, value)| !value.is_null()) {
             // A program may add up the counts of all chunks.
@@ -139,7 +113,7 @@ fn add_field(owner: &mut Value, name: &str, piece: &Value) -> Result<(), Mismatc
 
 /// Shortens a proved choice to the part that an unfinished stream has delivered, if that part is
 /// its beginning.
-pub(super) fn cut_to_received(proved: &mut Value, received: &Value) {
+pub fn cut_to_received(proved: &mut Value, received: &Value) {
     for (name, proved) in proved.as_object_mut().into_iter().flatten() {
         let received = &received[name];
         let is_joined = JOINED_FIELDS.contains(&name.as_str());
@@ -155,6 +129,43 @@ pub(super) fn cut_to_received(proved: &mut Value, received: &Value) {
             _ => {}
         }
     }
+}
+
+/// Splits a chat completion into chunks whose texts are the deltas of `events`. These are its own
+/// texts if they lead to the same last event, which has the whole response.
+pub(super) fn split_like(mut last: Value, events: &[Value]) -> Vec<Value> {
+    let mut first = last.clone();
+    if let Some(fields) = first.as_object_mut() {
+        let late_fields = ["choices", "usage", "obelysk", "error"];
+        fields.retain(|name, _| !late_fields.contains(&name.as_str()));
+    }
+    let choice = &mut last["choices"][0];
+    choice["message"] = json!({ "tool_calls": choice["message"]["tool_calls"] });
+    let mut chunks = vec![first];
+    let mut has_content = false;
+    for event in events {
+        let text = &event["delta"];
+        let delta = match event["type"].as_str() {
+            Some("response.output_text.delta") => {
+                has_content = true;
+                json!({ "content": text })
+            }
+            Some("response.reasoning_text.delta") if !has_content => {
+                json!({ "reasoning": text, "reasoning_content": text })
+            }
+            _ => continue,
+        };
+        let logprobs = (!is_empty(&event["logprobs"])).then(|| choice["logprobs"].take());
+        chunks.push(json!({ "choices": [{ "delta": delta, "logprobs": logprobs }] }));
+    }
+    chunks.push(last);
+    chunks
+}
+
+/// Joins the deltas of one type of event of the Responses API.
+pub fn delta_text(events: &[Value], event_type: &str) -> String {
+    let events = events.iter().filter(|event| event["type"] == event_type);
+    events.filter_map(|event| event["delta"].as_str()).collect()
 }
 
 fn object(value: &Value) -> Result<&Map<String, Value>, Mismatch> {

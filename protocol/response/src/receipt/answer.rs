@@ -1,0 +1,103 @@
+//! Defines the part of an answer that a receipt covers. The server and the auditor derive it from
+//! the generated tokens, and the client reads it from the response.
+
+use super::Api;
+use super::statement::digest;
+use crate::reply::{EncoderAnswer, Reply};
+use data_encoding::BASE64;
+use obelysk_protocol::transcript::Digest;
+use serde::Serialize;
+use serde_json::json;
+
+/// The way an answer ends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum End {
+    /// It has a finish reason other than `length`.
+    Stop,
+    /// It reached the token limit.
+    Length,
+    /// Its stream failed before a finish reason.
+    #[default]
+    Error,
+}
+
+impl End {
+    /// Converts the finish reason of a response or of a log entry.
+    pub fn of(finish: &str) -> Self {
+        match finish {
+            "error" => Self::Error,
+            "length" => Self::Length,
+            _ => Self::Stop,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+struct Call {
+    name: String,
+    arguments: String,
+}
+
+/// An answer as a client receives it, in one form for all APIs, streamed or not.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct DeliveredAnswer {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    reasoning: String,
+    /// A classifier's label.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    label: String,
+    /// The text outside reasoning and tool calls, or an embedding or scores in base64.
+    text: String,
+    calls: Vec<Call>,
+    /// The way it ends.
+    pub end: End,
+}
+
+impl DeliveredAnswer {
+    /// Returns what a client receives of a reply, whose content includes any echoed prompt.
+    pub fn of_reply(api: Api, reply: Reply, end: End) -> Self {
+        let mut answer = Self {
+            reasoning: reply.reasoning,
+            text: reply.content,
+            end,
+            ..Self::default()
+        };
+        // The Responses API sends calls only with the end of the answer.
+        if api != Api::Responses || end != End::Error {
+            let calls = reply.calls.into_iter();
+            answer.calls.extend(calls.map(|call| Call {
+                name: call.name,
+                arguments: call.arguments,
+            }));
+        }
+        answer
+    }
+
+    /// Returns what a client receives of an embedding.
+    pub fn of_vector(vector: &[f32]) -> Self {
+        // The addition removes the sign of a zero, as JavaScript does when it writes JSON.
+        let bytes: Vec<u8> = vector
+            .iter()
+            .flat_map(|value| (value + 0.0).to_le_bytes())
+            .collect();
+        Self {
+            text: BASE64.encode(&bytes),
+            end: End::Stop,
+            ..Self::default()
+        }
+    }
+
+    /// Returns what a client receives of any encoder.
+    pub fn of_encoder(answer: &EncoderAnswer) -> Self {
+        Self {
+            label: answer.label.clone(),
+            ..Self::of_vector(&answer.values)
+        }
+    }
+
+    /// Returns the digest that a receipt has for this answer.
+    pub fn digest(&self) -> Digest {
+        digest(&json!(self))
+    }
+}

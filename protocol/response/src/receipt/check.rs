@@ -1,0 +1,227 @@
+//! Checks a request and its response against the receipt in that response.
+
+use super::rewrite::Rewriter;
+use super::statement::{FORMAT, digest};
+use super::{Api, End, LogKey, Receipt};
+use crate::received::{Received, VerifiedMessage};
+use crate::reply::{
+    Abilities, Fields, Request, RequestError, RequestRules, read_request, to_chat_request,
+};
+use crate::verify::MAX_SKEW_SECONDS;
+use crate::warnings::Warnings;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The prefix with which a request names a model by its id.
+const MODEL_ID_PREFIX: &str = "obk:";
+
+/// The reason why a response has no valid receipt.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReceiptError {
+    /// There is no `obelysk.receipt`.
+    #[error("it has no receipt: save the whole response, or all events of a stream")]
+    Missing,
+    /// The receipt is malformed, or from a later release.
+    #[error("its receipt does not have the format `{FORMAT}`")]
+    Format,
+    /// The signature is invalid.
+    #[error("its receipt was changed, or is not signed with this log's key")]
+    Signature,
+    /// The request's digest differs.
+    #[error(
+        "its receipt is for another request: save the body with exactly the fields that were sent"
+    )]
+    Request,
+    /// The model id or the ignored parameters differ.
+    #[error("its receipt names another model or other ignored parameters")]
+    Model,
+    /// The response cannot be read in one way only.
+    #[error("it is malformed, or its parts contradict each other")]
+    Response,
+    /// The strict parser refuses the response, for this reason.
+    #[error("{0}")]
+    Unreadable(String),
+    /// The answer with this index is not the signed one.
+    #[error("its answer {0} is not the one that the server signed")]
+    Answer(usize),
+    /// Two answers have this entry number.
+    #[error("the server signed two different answers as entry {0} of its log")]
+    SharedEntry(u64),
+    /// An earlier response has the same id.
+    #[error("the server signed two different responses with its id")]
+    SharedId,
+    /// Something other than the answers differs from the receipt.
+    #[error("it has a time, id, role or other content that the server did not sign")]
+    Unsigned,
+    /// The signed time is not the client's.
+    #[error("its receipt is dated more than {MAX_SKEW_SECONDS} seconds from the saved `time`")]
+    Time,
+    /// Answers were withheld or added.
+    #[error("it does not have exactly the {0} requested answers")]
+    AnswerCount(usize),
+}
+
+/// The last party that may have changed a response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Server,
+    /// A helper of OpenAI's clients, which may have added parsed copies of the answer.
+    Client,
+}
+
+/// A response that matches its receipt.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SignedResponse {
+    /// The statement, whose signature is valid.
+    pub receipt: Receipt,
+    /// The request. Reading it fails if it continues a conversation that was not saved.
+    pub request: Result<Request, RequestError>,
+    /// The signed answers, in the order of the receipt.
+    pub messages: Vec<VerifiedMessage>,
+    /// The indices of the signed answers whose stream failed.
+    pub failed: BTreeSet<usize>,
+    /// The number of answers that a failed stream left without a receipt.
+    pub uncovered: usize,
+    /// The lists of items of the Responses API that later requests may refer to, as JSON, by id.
+    pub stored_items: BTreeMap<String, String>,
+    /// The parser's warnings.
+    pub warnings: Warnings,
+}
+
+impl SignedResponse {
+    /// Checks a response. `lookup` returns the [`Self::stored_items`] of earlier ones.
+    pub(crate) fn check(
+        body: &Value,
+        received: &Received,
+        key: &LogKey,
+        origin: Origin,
+        lookup: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<Self, ReceiptError> {
+        let extension = &received.last()["obelysk"];
+        let receipt = Receipt::verify(&extension["receipt"], key)?;
+        check_request(&receipt, body, extension)?;
+        let mut items = Vec::new();
+        let request = read(receipt.api, body, lookup, &mut items);
+        let has_failed = received.json.is_array() && received.last()["error"].is_object();
+        let count = match &request {
+            Ok(request) => request.answer_prompts().count(),
+            Err(_) => receipt.answers.len(),
+        };
+        // Only a failed stream may leave answers out.
+        let is_signed = |index| {
+            receipt
+                .answers
+                .binary_search_by_key(&index, |signed| signed.index)
+        };
+        let uncovered = (0..count)
+            .filter(|&index| is_signed(index).is_err())
+            .count();
+        if receipt.answers.len() + uncovered != count || (uncovered > 0 && !has_failed) {
+            return Err(ReceiptError::AnswerCount(count));
+        }
+        let rewriter = Rewriter {
+            receipt: &receipt,
+            received,
+            origin,
+        };
+        let answers = rewriter.read_answers(request.as_ref().ok(), count)?;
+        if answers.len() != count {
+            return Err(ReceiptError::AnswerCount(count));
+        }
+        let mut messages = Vec::new();
+        let mut failed = BTreeSet::new();
+        for (index, (answer, message)) in answers.into_iter().enumerate() {
+            let is_cut = answer.end == End::Error;
+            match is_signed(index).map(|position| &receipt.answers[position]) {
+                Ok(signed) if signed.digest == answer.digest() && (has_failed || !is_cut) => {
+                    messages.push(message);
+                    failed.extend(is_cut.then_some(index));
+                }
+                Err(_) if is_cut => {}
+                _ => return Err(ReceiptError::Answer(index)),
+            }
+        }
+        let has_items = receipt.api == Api::Responses && request.is_ok();
+        let stored_items = has_items.then(|| stored_items(received.last(), items));
+        Ok(Self {
+            receipt,
+            request,
+            messages,
+            failed,
+            uncovered,
+            stored_items: stored_items.unwrap_or_default(),
+            warnings: received.warnings.clone(),
+        })
+    }
+
+    /// Compares the signed time with the Unix time at which the request was sent, if that is known.
+    pub(super) fn check_time(&self, sent_at: Option<f64>) -> Result<(), ReceiptError> {
+        let skew = sent_at.map(|time| (time - self.receipt.created as f64).abs());
+        if skew.is_some_and(|skew| skew > MAX_SKEW_SECONDS as f64) {
+            return Err(ReceiptError::Time);
+        }
+        Ok(())
+    }
+}
+
+/// Compares a receipt with the request, and with the response's field `obelysk`.
+fn check_request(
+    receipt: &Receipt,
+    request: &Value,
+    extension: &Value,
+) -> Result<(), ReceiptError> {
+    // The server chooses the receipt's API, and must not answer in the form of another.
+    let input = match receipt.api {
+        Api::Chat => "messages",
+        Api::Completions => "prompt",
+        Api::Rerank => "documents",
+        Api::Embeddings | Api::Responses | Api::Classify => "input",
+    };
+    if digest(request) != receipt.request || request[input].is_null() {
+        return Err(ReceiptError::Request);
+    }
+    let model_id = hex::encode(receipt.model_id);
+    let requested_id = request["model"]
+        .as_str()
+        .and_then(|name| name.strip_prefix(MODEL_ID_PREFIX));
+    if requested_id.is_some_and(|id| id != model_id)
+        || extension["model_id"] != model_id
+        || extension["ignored"] != json!(receipt.ignored)
+    {
+        return Err(ReceiptError::Model);
+    }
+    Ok(())
+}
+
+/// Parses a request as the server does. One of the Responses API also gives its `items`.
+fn read(
+    api: Api,
+    body: &Value,
+    lookup: &dyn Fn(&str) -> Option<String>,
+    items: &mut Vec<Value>,
+) -> Result<Request, RequestError> {
+    let body = body.to_string();
+    let rules = RequestRules::default();
+    if let Some(task) = api.encoder_task() {
+        return task.read(body.as_bytes(), rules);
+    }
+    let mut fields = Fields::read_leniently(body.as_bytes(), false)?;
+    if api == Api::Responses {
+        *items = to_chat_request(&mut fields, lookup)?.items;
+    }
+    read_request(api.kind(), &fields.into_body(), rules, |_| Abilities::ALL)
+}
+
+/// Returns what the server stores of a response to a conversation with these items.
+fn stored_items(response: &Value, mut items: Vec<Value>) -> BTreeMap<String, String> {
+    let id = |owner: &Value| owner["id"].as_str().unwrap_or_default().to_owned();
+    let mut stored = BTreeMap::new();
+    for item in response["output"].as_array().into_iter().flatten() {
+        stored.insert(id(item), json!([item]).to_string());
+        items.push(item.clone());
+    }
+    stored.insert(id(response), json!(items).to_string());
+    stored
+}

@@ -1,0 +1,142 @@
+//! Checks receipts without proofs: that of one response, or those in a client's file.
+
+use super::check::Origin;
+use super::{LogKey, ReceiptError, SignedAnswer, SignedResponse};
+use crate::known::ExpectedModel;
+use crate::received::{Received, VerifiedMessage};
+use crate::verify::{Mismatch, ResponseError, ResponseOptions, printable, unusable_request};
+use crate::warnings::WarningCode;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+/// One line of a client's file.
+#[derive(Deserialize)]
+pub struct SavedExchange<'a> {
+    request: Value,
+    /// The response, the list of a stream's events, or a text with the body that was received.
+    #[serde(borrow)]
+    response: &'a RawValue,
+    /// The Unix time at which the client sent the request, in seconds.
+    pub time: Option<f64>,
+}
+
+impl SavedExchange<'_> {
+    /// Checks the response. `lookup` returns the [`SignedResponse::stored_items`] of earlier ones.
+    ///
+    /// # Errors
+    /// It has no valid receipt under `key`.
+    pub fn check(
+        &self,
+        key: &LogKey,
+        lookup: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<SignedResponse, ReceiptError> {
+        let json = self.response.get();
+        let body = serde_json::from_str::<String>(json);
+        let received = Received::parse(body.as_deref().unwrap_or(json).as_bytes())
+            .map_err(|error| ReceiptError::Unreadable(error.to_string()))?;
+        let signed = SignedResponse::check(&self.request, &received, key, Origin::Server, lookup)?;
+        signed.check_time(self.time)?;
+        Ok(signed)
+    }
+}
+
+/// The verdict on a response that the server signed. It does not show that the model gave it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct VerifiedReceipt {
+    /// The signed model id, in hexadecimal.
+    pub model_id: String,
+    /// The signed Unix time, in seconds.
+    pub created: u64,
+    /// The signed answers.
+    pub choices: Vec<SignedChoice>,
+    /// The caveats of the receipt.
+    pub warnings: Vec<String>,
+    /// The code of each warning.
+    pub warning_codes: Vec<WarningCode>,
+}
+
+/// One answer that the server signed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct SignedChoice {
+    /// Its index in the response.
+    pub index: usize,
+    /// Its number in the server's log.
+    pub entry: u64,
+    /// The answer itself.
+    pub message: VerifiedMessage,
+}
+
+/// Verifies that the server signed `response` as its answer to `request`, and as that of `model` if
+/// one is given. Of the options, it uses `log_key`, `sent_at` and `warnings`.
+///
+/// # Errors
+/// [`ResponseError::Rejected`] if the response has no valid receipt.
+pub fn verify_receipt(
+    request: &[u8],
+    response: &[u8],
+    model: Option<&ExpectedModel>,
+    options: &ResponseOptions,
+) -> Result<VerifiedReceipt, ResponseError> {
+    let no_key = || ResponseError::Unusable("a receipt needs the server's log_key".to_owned());
+    let key = options.log_key.ok_or_else(no_key)?;
+    let request = crate::json::parse(request).map_err(unusable_request)?;
+    let received = Received::parse(response)?;
+    let signed = SignedResponse::check(&request, &received, &key, Origin::Server, &|_| None)
+        .map_err(Mismatch::Receipt)?;
+    let sent_at = options.sent_at.map(|time| time as f64);
+    signed.check_time(sent_at).map_err(Mismatch::Receipt)?;
+    let receipt = signed.receipt;
+    let mut warnings = signed.warnings;
+    if let Some(model) = model {
+        if model.select(Some(receipt.model_id)) != receipt.model_id {
+            return Err(Mismatch::Model(hex::encode(receipt.model_id)).into());
+        }
+        let warning = model.warning(&receipt.model_id);
+        warnings.add_all(WarningCode::EARLIER_REGISTRATION, warning);
+    }
+    // Without the model, what it supports is unknown. Only what no model supports is not waived.
+    let unobeyable = signed
+        .request
+        .map(|request| request.ignored)
+        .unwrap_or_default();
+    for name in &receipt.ignored {
+        let code = if unobeyable.contains(name) && name != crate::reply::STRICT {
+            WarningCode::IGNORED_PARAMETER
+        } else {
+            WarningCode::WAIVED_PARAMETER
+        };
+        let name = printable(name);
+        warnings.add(
+            code,
+            format!("the server did not obey the request's `{name}`"),
+        );
+    }
+    if signed.uncovered > 0 || !signed.failed.is_empty() {
+        warnings.add(
+            WarningCode::UNFINISHED_STREAM,
+            "the stream failed, so the receipt covers only what was delivered",
+        );
+    }
+    let policy = options.warnings;
+    policy.check(&warnings).map_err(Mismatch::Warnings)?;
+    let choice = |(answer, message): (&SignedAnswer, _)| SignedChoice {
+        index: answer.index,
+        entry: answer.entry,
+        message,
+    };
+    Ok(VerifiedReceipt {
+        model_id: hex::encode(receipt.model_id),
+        created: receipt.created,
+        choices: receipt
+            .answers
+            .iter()
+            .zip(signed.messages)
+            .map(choice)
+            .collect(),
+        warnings: warnings.to_vec(),
+        warning_codes: warnings.codes().to_vec(),
+    })
+}

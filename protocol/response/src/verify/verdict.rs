@@ -1,0 +1,102 @@
+//! Defines the verdict on a response, and applies the caller's policy to its warnings.
+
+use super::error::{Mismatch, ResponseError, printable};
+use super::{Exchange, Progress, VerifiedMessage};
+use crate::warnings::{WarningCode, Warnings};
+use serde::Serialize;
+use std::collections::BTreeSet;
+
+/// The verdict on an accepted response.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct VerifiedResponse {
+    /// The model id, in hexadecimal.
+    pub model_id: String,
+    /// The security of the weakest proof.
+    pub security_bits: f64,
+    /// One entry for each choice.
+    pub choices: Vec<VerifiedChoice>,
+    /// The paths of the response's fields about which the proofs say nothing.
+    pub unverified: Vec<String>,
+    /// The ways in which the server or the registrar could have influenced the response.
+    pub warnings: Vec<String>,
+    /// The code of each warning.
+    pub warning_codes: Vec<WarningCode>,
+    /// The request's parameters that the server declined, although the model supports them.
+    pub waived: Vec<String>,
+    /// Those that no server obeys with this model.
+    pub ignored: Vec<String>,
+    /// Whether the response's receipt was checked too.
+    pub receipt: bool,
+}
+
+/// The proved answer behind one choice of a response.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct VerifiedChoice {
+    /// The answer itself. Act on this, instead of parsing the response again.
+    pub message: VerifiedMessage,
+    /// The identifier of its proof, in hexadecimal.
+    pub digest: String,
+    /// Its sequence in that proof, counted from 0.
+    pub sequence: usize,
+    /// The number of tokens in its prompt.
+    pub prompt_tokens: usize,
+    /// The number of tokens that were generated.
+    pub completion_tokens: usize,
+    /// Whether each of them is the model's own choice, and not only within the tolerance.
+    pub exact: bool,
+    /// The seed, if the answer was sampled.
+    pub seed: Option<u64>,
+    /// Whether the server could have chosen that seed, or declined the requested sampling.
+    pub server_chose_sampling: bool,
+    /// Whether it follows the request's schema. A server may decline that for strict tools.
+    pub constrained: bool,
+}
+
+/// The result of comparing a response with its proofs.
+pub(super) struct Findings {
+    pub security_bits: f64,
+    pub choices: Vec<VerifiedChoice>,
+    pub unverified: BTreeSet<String>,
+    pub waived: Vec<String>,
+    pub ignored: Vec<String>,
+    /// The warnings other than those about parameters.
+    pub warnings: Warnings,
+}
+
+impl Exchange {
+    pub(super) fn conclude(&self, findings: Findings) -> Result<Progress, ResponseError> {
+        let mut warnings = findings.warnings;
+        for (code, names) in [
+            (WarningCode::WAIVED_PARAMETER, &findings.waived),
+            (WarningCode::IGNORED_PARAMETER, &findings.ignored),
+        ] {
+            if !names.is_empty() {
+                let names: Vec<String> = names.iter().map(|name| printable(name)).collect();
+                let names = names.join("`, `");
+                warnings.add(
+                    code,
+                    format!("the server did not obey the request's `{names}`"),
+                );
+            }
+        }
+        warnings.append(&self.warnings);
+        let policy = self.options.warnings;
+        policy.check(&warnings).map_err(Mismatch::Warnings)?;
+        let receipt = self.options.log_key.is_some();
+        let mut unverified = findings.unverified;
+        unverified.retain(|path| !(receipt && path == "obelysk.receipt"));
+        Ok(Progress::Verified(VerifiedResponse {
+            model_id: hex::encode(self.model_id),
+            security_bits: findings.security_bits,
+            choices: findings.choices,
+            unverified: unverified.into_iter().collect(),
+            warnings: warnings.to_vec(),
+            warning_codes: warnings.codes().to_vec(),
+            waived: findings.waived,
+            ignored: findings.ignored,
+            receipt,
+        }))
+    }
+}

@@ -1,0 +1,7 @@
+//! Tests that an accepted response has one reading, and what its verdict tells a program.
+
+mod golden;
+mod mutations;
+mod readings;
+mod receipts;
+mod warnings;
