@@ -505,6 +505,8 @@ fn a_hidden_text_is_revealed_only_with_its_opening() {
 
     prove(&["--hide", "prompt", "--out", "q.obk"]);
     let shown = verify("q.obk", &["--json"]).expect(0).json();
+    assert_eq!(shown["warning_codes"], json!(["hidden_prompt"]));
+    verify("q.obk", &["--strict"]).expect(1);
     assert_eq!(
         (
             &shown["texts"][0]["hidden"],

@@ -68,6 +68,7 @@ mod secrets;
 mod security;
 mod seeds;
 mod stand_in;
+mod strict;
 mod structured;
 mod token_options;
 mod toy;

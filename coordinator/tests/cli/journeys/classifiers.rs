@@ -278,9 +278,19 @@ fn assert_only_this_response_verifies(
         fetch_proof(home, server, &proof["id"], "p.obk");
         verifier = verifier.proof(home.read("p.obk"));
     }
-    verifier
-        .verify(request.to_string(), response.to_string())
-        .unwrap();
+    let key = String::from_utf8(home.read("home/serve/log/key.pub")).unwrap();
+    let signed = verifier.clone().log_key(key.parse().unwrap());
+    let proved = signed.verify(request.to_string(), response.to_string());
+    let message = json!(proved.unwrap().choices[0].message);
+    let item = &response["data"][0];
+    let scores = match request.get("query") {
+        Some(_) => json!([response["obelysk"]["scores"][0]]),
+        None => item["probs"].clone(),
+    };
+    let floats = |list: &Value| serde_json::from_value::<Option<Vec<f32>>>(list.clone()).unwrap();
+    assert_eq!(floats(&message["scores"]), floats(&scores));
+    assert_eq!(floats(&message["embedding"]), floats(&item["embedding"]));
+    assert_eq!(message["label"], item["label"]);
     let (input, answers) = match request.get("query") {
         Some(_) => ("query", "results"),
         None => ("input", "data"),

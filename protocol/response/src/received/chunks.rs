@@ -14,6 +14,8 @@ const JOINED_FIELDS: [&str; 6] = [
     "token_ids",
     "tool_calls",
 ];
+/// The fields of `obelysk` that only the last chunks have.
+const LATE_CLAIMS: [&str; 2] = ["receipt", "cached_tokens"];
 
 /// Joins the chunks of a chat or text completion that has `choice_count` choices.
 pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Mismatch> {
@@ -21,7 +23,7 @@ pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Misma
     let mut choices: Vec<Value> = (0..choice_count)
         .map(|index| json!({ "index": index }))
         .collect();
-    let mut receipt = None;
+    let mut late_claims = Map::new();
     for chunk in chunks {
         let mut chunk = object(chunk)?.clone();
         // Some clients skip a chunk that lacks one of these.
@@ -46,12 +48,14 @@ pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Misma
             Some([piece]) => add_piece(&mut choices, piece)?,
             _ => return Err(malformed("a chunk must list at most one choice")),
         }
-        // Only the last chunks have the receipt.
-        if let Some(Value::Object(extension)) = chunk.get_mut("obelysk")
-            && let Some(next) = extension.remove("receipt")
-            && *receipt.get_or_insert_with(|| next.clone()) != next
-        {
-            return Err(conflict("receipt"));
+        if let Some(Value::Object(extension)) = chunk.get_mut("obelysk") {
+            for name in LATE_CLAIMS {
+                if let Some(claim) = extension.remove(name)
+                    && *late_claims.entry(name).or_insert_with(|| claim.clone()) != claim
+                {
+                    return Err(conflict(name));
+                }
+            }
         }
         for (name, value) in chunk.into_iter().filter(|(_, value)| !value.is_null()) {
             // A program may add up the counts of all chunks.
@@ -65,7 +69,7 @@ pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Misma
         }
     }
     if let Some(Value::Object(extension)) = response.get_mut("obelysk") {
-        extension.extend(receipt.map(|receipt| ("receipt".to_owned(), receipt)));
+        extension.extend(late_claims);
     }
     response.insert("choices".to_owned(), choices.into());
     Ok(response.into())

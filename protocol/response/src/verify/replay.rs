@@ -244,12 +244,14 @@ impl<'a> Replay<'a> {
     }
 
     fn was_cut_early(&self, answer: &Answer<'_>) -> bool {
-        let descriptor = &self.model.registered.descriptor;
-        let context = descriptor.max_tokens().min(descriptor.positions() as usize);
+        let registered = &self.model.registered;
+        let descriptor = &registered.descriptor;
+        let context = registered.max_tokens().min(descriptor.positions() as usize);
         answer.completion.finish_reason == "length"
             && !self.exchange.is_unfinished(answer.index)
             && Some(answer.ids.len()) != self.request.max_tokens
             && !(answer.summary.constrained && answer.ids.len() == MAX_MASKED_TOKENS)
+            && answer.ids.len() < descriptor.max_tokens()
             && answer.summary.prompt_tokens + answer.ids.len() < context
     }
 

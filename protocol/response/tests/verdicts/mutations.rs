@@ -85,7 +85,8 @@ fn read_loosely(body: &str, keeps_first: bool) -> (String, Vec<Value>) {
         read.0 += piece["content"].as_str().unwrap_or_default();
         let calls = piece["tool_calls"].as_array().into_iter().flatten();
         let functions = calls.map(|call| &call["function"]);
-        read.1.extend(functions.map(|function| json!([function["name"], function["arguments"]])));
+        read.1
+            .extend(functions.map(|function| json!([function["name"], function["arguments"]])));
     }
     read
 }
