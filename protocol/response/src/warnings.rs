@@ -75,6 +75,8 @@ codes! {
     UNMATCHED_REQUEST = "unmatched_request";
     /// A text in the log is not the one that its tokens give.
     LOGGED_TEXT = "logged_text";
+    /// An audit relies on a cluster's word for an answer or for a model's name.
+    TRUSTED_CLUSTER = "trusted_cluster";
 }
 
 // A policy has one bit for each code.

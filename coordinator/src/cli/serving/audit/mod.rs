@@ -30,6 +30,7 @@ use obelysk_endpoint::log::{self, DataKey, LogError};
 use obelysk_endpoint::receipt::ClientReceipts;
 use obelysk_node::ModelFolder;
 use obelysk_runtime::cluster::remote::{ClusterClient, GenerateOn};
+use obelysk_sdk::WarningCode;
 use private::ReportEncryption;
 use rerun::ModelAnswers;
 use std::collections::{BTreeMap, BTreeSet};
@@ -405,11 +406,14 @@ fn warn_of_remote_rerun(assessment: &mut Assessment, on_cluster: &[usize]) {
         .filter(|index| !is_proved(**index))
         .count();
     if count > 0 {
-        assessment.warnings.push(format!(
-            "for {count} of the answers, the result rests on the cluster's re-run without a \
+        assessment.warnings.add(
+            WarningCode::TRUSTED_CLUSTER,
+            format!(
+                "for {count} of the answers, the result rests on the cluster's re-run without a \
              proof, so nodes that gave a false answer could confirm it: rely only on --prove, or \
              on a machine that has the weights"
-        ));
+            ),
+        );
     }
 }
 
@@ -425,7 +429,7 @@ fn warn_of_remote_names(
         let name = name_of(model);
         let is_pinned = name.eq_ignore_ascii_case(&hex(&model.id));
         if model.path.starts_with(home.cache()) && names.contains(&name) && !is_pinned {
-            assessment.warnings.push(format!(
+            assessment.warnings.add(WarningCode::TRUSTED_CLUSTER, format!(
                 "the coordinator chose which model `{name}` stands for: give a model id that you \
                  trust as --model"
             ));
