@@ -6,14 +6,6 @@ use obelysk_verify::{
 };
 use serde_json::{Value, json};
 
-const FILES: [&str; 5] = [
-    "registered.obr",
-    "manifest.json",
-    "tokenizer.json",
-    "tokenizer_config.json",
-    "config.json",
-];
-
 fn golden(path: &str) -> Vec<u8> {
     std::fs::read(format!("../../tests/golden/{path}")).unwrap()
 }
@@ -23,9 +15,16 @@ fn file(name: &str) -> Vec<u8> {
 }
 
 /// Returns the listing and the contents of the model's files.
-fn files() -> (Value, Vec<u8>) {
-    let listing = FILES.map(|name| json!({ "name": name, "bytes": file(name).len() }));
-    (json!(listing), FILES.map(file).concat())
+fn files(folder: &str) -> (Vec<Value>, Vec<u8>) {
+    let mut listing = Vec::new();
+    let mut contents = Vec::new();
+    for name in obelysk_response::verify::model_files() {
+        if let Ok(bytes) = std::fs::read(format!("../../tests/golden/{folder}/{name}")) {
+            listing.push(json!({ "name": name, "bytes": bytes.len() }));
+            contents.extend(bytes);
+        }
+    }
+    (listing, contents)
 }
 
 fn parse(json: impl AsRef<[u8]>) -> Value {
@@ -48,19 +47,17 @@ macro_rules! call {
 
 /// Takes the three steps with which the packages verify a proof and its texts.
 fn verify_texts(folder: &str, proof: &str, options: &Value) -> Value {
-    let read = |name| golden(&format!("{folder}/{name}"));
     let given = options.to_string();
     let first = call!(obelysk_proof_options(given));
     let Some(words) = first["options"].as_str() else {
         return first;
     };
-    let registration = read("registered.obr");
+    let registration = golden(&format!("{folder}/registered.obr"));
     let verdict = parse(verify_with_options(&registration, &golden(proof), words));
     if verdict["ids"].is_null() {
         return verdict;
     }
-    let listing = FILES.map(|name| json!({ "name": name, "bytes": read(name).len() }));
-    let contents = FILES.map(read).concat();
+    let (listing, contents) = files(folder);
     let manifest = &parse(model(&registration))["manifest"];
     let last = json!({
         "manifest": manifest, "files": listing, "time": 0, "options": options, "verdict": verdict,
@@ -149,7 +146,7 @@ fn a_response_gives_its_message_and_a_receipt_passes_alone() {
         file("response.json"),
         file("proof.obk"),
     );
-    let (listing, mut contents) = files();
+    let (listing, mut contents) = files("response-1");
     contents.extend(&proof);
     let id = parse(model(&file("registered.obr")))["model_id"].take();
     let verify = |id: &Value, options: Value| {

@@ -6,7 +6,6 @@
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
 pub mod chat;
-pub mod check;
 pub mod classifier;
 pub mod detokenizer;
 pub mod embedding;

@@ -231,7 +231,10 @@ fn hidden_text_is_compared_only_with_its_opening() {
             .iter()
             .any(|warning| warning.contains("tokens are hidden"))
     };
-    assert!(warns(Verifier::new(&model).verify(&proof).unwrap()));
+    let unopened = Verifier::new(&model).verify(&proof).unwrap();
+    assert!(unopened.clone().strict(&[]).is_err());
+    let allowed = [obelysk_sdk::WarningCode::HIDDEN_PROMPT];
+    assert!(warns(unopened.strict(&allowed).unwrap()));
     let verifier = verifier.opening(proof.opening().unwrap().clone());
     assert!(!warns(verifier.verify(&proof).unwrap()));
     let public = sandbox.register_tiny();

@@ -141,7 +141,7 @@ impl Exchange {
     ) -> Result<(), ResponseError> {
         let request = crate::json::parse(request).map_err(unusable_request)?;
         // What clients' helpers add is reported later, as unverified.
-        let origin = if self.events.is_some() {
+        let origin = if self.events.is_some() && self.context.is_none() {
             Origin::Server
         } else {
             Origin::Client

@@ -48,6 +48,28 @@ fn a_response_verifies_on_a_later_day_and_a_changed_one_is_rejected() {
     assert_eq!(path, "choices[0].message.tool_calls[0].function.name");
 }
 
+#[test]
+fn later_options_remove_neither_strictness_nor_the_log_key() {
+    let verifier = ResponseVerifier::new(model_id())
+        .files(GOLDEN)
+        .proof(golden("proof.obk"));
+    let verify = |verifier: ResponseVerifier| {
+        let verifier = verifier.options(ResponseOptions::default());
+        verifier.verify(golden("request.json"), golden("response.json"))
+    };
+    let codes = verify(verifier.clone()).unwrap().warning_codes;
+    assert!(verify(verifier.clone().strict(&codes)).is_ok());
+    assert!(matches!(
+        verify(verifier.clone().strict(&[])),
+        Err(ResponseError::Rejected(Mismatch::Warnings(refused))) if refused.codes() == codes
+    ));
+    let other_key = String::from_utf8(golden("../receipt-1/serve/log/key.pub")).unwrap();
+    assert!(matches!(
+        verify(verifier.log_key(other_key.parse().unwrap())),
+        Err(ResponseError::Rejected(Mismatch::Receipt(_)))
+    ));
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Endless,
