@@ -1,4 +1,5 @@
 //! Tests the C functions for texts, responses and receipts with the strict option.
+#![expect(clippy::disallowed_methods, reason = "the tests read golden files")]
 
 use obelysk_verify::{
     model, obelysk_check_verdict, obelysk_free, obelysk_known_models, obelysk_proof_options,

@@ -1,4 +1,5 @@
 //! Provides a stored response with its proof, in each form in which a server could send it.
+#![expect(clippy::disallowed_methods, reason = "the tests read golden files")]
 
 use ed25519_dalek::{Signer as _, SigningKey};
 use obelysk_protocol::verifier::registered::Registered;
