@@ -4,6 +4,7 @@ use crate::admission::{Caller, admit};
 use crate::error::{ApiError, json_response};
 use crate::id::{ProofId, random};
 use crate::page;
+use crate::proofs::Variant;
 use crate::receipt::Api;
 use crate::service::Service;
 use axum::Router;
@@ -205,17 +206,46 @@ async fn rerank(
 async fn proofs(
     State(service): ServiceState,
     Extension(caller): CallerExtension,
-) -> Response<Body> {
-    json_response(
-        &json!({ "object": "list", "data": service.recorder.proofs.latest(caller.id(), MAX_LISTED_PROOFS) }),
-    )
+    query: Result<Query<ProofQuery>, QueryRejection>,
+) -> HandlerResult {
+    // No release refused a list for its query.
+    let wanted = query.map_or(Variant::Released, |query| query.variant());
+    let proofs = &service.recorder.proofs;
+    let ids = proofs.latest_ids(caller.id(), MAX_LISTED_PROOFS);
+    // An answer that cannot be read is logged, and must not hide the others.
+    let _ = service.request_proofs(&caller, &ids, wanted).await;
+    let state = |id| proofs.state_of(id, caller.id(), wanted);
+    let states: Value = ids.into_iter().filter_map(state).collect();
+    Ok(json_response(&json!({ "object": "list", "data": states })))
 }
 
+/// The parameters of the proof routes. Unknown names and values are ignored, so that later verifiers
+/// can add some.
 #[derive(Deserialize)]
-struct WaitQuery {
+struct ProofQuery {
     /// Maximum time to wait, in seconds.
     #[serde(default)]
     wait: u64,
+    /// `conversation` if the client's verifier accepts a conversation's proof.
+    scope: Option<String>,
+    /// The newest grammar that it knows. Every verifier that sends `scope` knows grammar 2.
+    grammar: Option<String>,
+}
+
+impl ProofQuery {
+    fn read(query: Result<Query<Self>, QueryRejection>) -> Result<Self, ApiError> {
+        let text = "`wait` must be a whole number of seconds, and no parameter may be repeated";
+        let invalid = |_| ApiError::invalid_field("invalid_value", "wait", text);
+        Ok(query.map_err(invalid)?.0)
+    }
+
+    fn variant(&self) -> Variant {
+        if self.scope.as_deref() == Some("conversation") && self.grammar.as_deref() != Some("1") {
+            Variant::Preferred
+        } else {
+            Variant::Released
+        }
+    }
 }
 
 fn proof_not_found() -> ApiError {
@@ -231,17 +261,17 @@ async fn wait_for_proof(
     service: &Service,
     caller: &Caller,
     id: ProofId,
-    query: Result<Query<WaitQuery>, QueryRejection>,
+    query: &ProofQuery,
 ) -> Result<Value, ApiError> {
-    let invalid = |_| {
-        ApiError::invalid_field(
-            "invalid_value",
-            "wait",
-            "`wait` must be a whole number of seconds",
-        )
-    };
-    let timeout = Duration::from_secs(query.map_err(invalid)?.wait.min(MAX_WAIT_S));
-    let state = service.recorder.proofs.finished(id, caller.id(), timeout);
+    let proofs = &service.recorder.proofs;
+    let wanted = query.variant();
+    proofs.state(id, caller.id()).ok_or_else(proof_not_found)?;
+    service.request_proofs(caller, &[id], wanted).await?;
+    if query.wait > 0 {
+        proofs.hurry(id, wanted);
+    }
+    let timeout = Duration::from_secs(query.wait.min(MAX_WAIT_S));
+    let state = proofs.finished(id, caller.id(), wanted, timeout);
     state.await.ok_or_else(proof_not_found)
 }
 
@@ -249,11 +279,12 @@ async fn proof(
     State(service): ServiceState,
     Extension(caller): CallerExtension,
     Path(id): Path<String>,
-    query: Result<Query<WaitQuery>, QueryRejection>,
+    query: Result<Query<ProofQuery>, QueryRejection>,
 ) -> HandlerResult {
     let id = ProofId::from_any_id(&id).ok_or_else(proof_not_found)?;
+    let query = ProofQuery::read(query)?;
     Ok(json_response(
-        &wait_for_proof(&service, &caller, id, query).await?,
+        &wait_for_proof(&service, &caller, id, &query).await?,
     ))
 }
 
@@ -262,7 +293,7 @@ async fn demand_proof(
     State(service): ServiceState,
     Extension(caller): CallerExtension,
     Path(id): Path<String>,
-    query: Result<Query<WaitQuery>, QueryRejection>,
+    query: Result<Query<ProofQuery>, QueryRejection>,
 ) -> HandlerResult {
     let id = ProofId::from_any_id(&id).ok_or_else(proof_not_found)?;
     let state = service
@@ -271,9 +302,12 @@ async fn demand_proof(
         .state(id, caller.id())
         .ok_or_else(proof_not_found)?;
     let model_id = state["model_id"].as_str().unwrap_or_default();
-    service.demand_proof(&caller, id, model_id).await?;
+    let query = ProofQuery::read(query)?;
+    service
+        .demand_proof(&caller, id, model_id, query.variant())
+        .await?;
     Ok(json_response(
-        &wait_for_proof(&service, &caller, id, query).await?,
+        &wait_for_proof(&service, &caller, id, &query).await?,
     ))
 }
 
@@ -311,12 +345,18 @@ async fn proof_file(
     State(service): ServiceState,
     Extension(caller): CallerExtension,
     Path(id): Path<String>,
-    query: Result<Query<WaitQuery>, QueryRejection>,
+    query: Result<Query<ProofQuery>, QueryRejection>,
     headers: HeaderMap,
 ) -> HandlerResult {
     let id = ProofId::from_any_id(&id).ok_or_else(proof_not_found)?;
-    let state = wait_for_proof(&service, &caller, id, query).await?;
-    let Some((path, digest)) = service.recorder.proofs.file(id, caller.id()) else {
+    let mut query = ProofQuery::read(query)?;
+    let proofs = service.recorder.proofs.clone();
+    // A client that sleeps and then downloads would have found this proof ready.
+    if query.wait == 0 && query.variant() == Variant::Released && proofs.is_late(id) {
+        query.wait = MAX_WAIT_S;
+    }
+    let state = wait_for_proof(&service, &caller, id, &query).await?;
+    let Some((path, digest)) = proofs.file_of(id, caller.id(), query.variant()) else {
         let text = format!(
             "the proof is not available, its state is `{}`: GET /v1/proofs/{id}?wait=60 waits for \
              it",
@@ -328,7 +368,6 @@ async fn proof_file(
             text,
         ));
     };
-    let proofs = service.recorder.proofs.clone();
     serve_file(
         move || proofs.read_file(&path),
         "application/octet-stream",

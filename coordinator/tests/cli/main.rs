@@ -15,6 +15,7 @@ mod checkpoint_server;
 mod cluster_register;
 mod commands;
 mod compat;
+mod conversations;
 mod credentials;
 mod determinism;
 mod doctor_full;

@@ -1,8 +1,10 @@
 //! Groups answers into batches that share one proof, so that the weights are read once per batch. A
 //! batch has a single API key, user and model, because a proof reveals all of its token ids.
 
+use super::conversation::Turn;
+use super::record::Variant;
 use crate::id::ProofId;
-use crate::log::Decoding;
+use crate::log::{Body, Decoding, Line};
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
@@ -13,23 +15,31 @@ use std::time::{Duration, Instant};
 /// The limits that decide when a batch is proved.
 #[derive(Clone, Copy, Debug)]
 pub struct Batching {
-    /// Maximum time that an answer waits for others to join its batch.
+    /// The time that an answer waits for others to join its batch. A conversation's waits are
+    /// multiples of it.
     pub wait: Duration,
     /// Maximum number of token rows per proof. A single longer answer gets a proof of its own.
     pub rows: usize,
 }
 
-/// An answer that is queued for proving.
+/// An answer that is queued for proving, with the earlier turns that its proof also covers.
 #[derive(Clone, Debug)]
 pub struct QueuedAnswer {
     pub id: ProofId,
     /// The API key and user, from [`batch_owner`]. Only answers with the same owner share a proof.
-    owner: String,
+    pub owner: String,
     pub model: Digest,
-    ids: Vec<u32>,
-    sequence: Sequence,
-    decoding: Decoding,
-    queued_at: Instant,
+    pub ids: Vec<u32>,
+    pub sequence: Sequence,
+    pub decoding: Decoding,
+    /// The variant as which its proof is stored.
+    pub variant: Variant,
+    pub turn: Turn,
+    /// Whether it is proved without the batching delay, normally because a client waits.
+    pub is_awaited: bool,
+    /// Whether it was generated with another decoding, and may not be the model's under this one.
+    pub is_unchecked: bool,
+    pub queued_at: Instant,
     /// Hash of the statement to prove and its owner; equal for duplicate answers.
     digest: Digest,
     /// Number of failed proof attempts that included this answer.
@@ -60,9 +70,42 @@ impl QueuedAnswer {
             ids,
             sequence,
             decoding: Decoding::default(),
+            variant: Variant::Released,
+            turn: Turn::default(),
+            is_awaited: false,
+            is_unchecked: false,
             queued_at: Instant::now(),
             digest,
             failed_attempts: 0,
+        }
+    }
+
+    /// Creates a queue entry for an answer from the log.
+    pub fn logged(id: ProofId, model: Digest, line: &Line, body: Body, decoding: Decoding) -> Self {
+        let owner = batch_owner(&line.key, &body.user);
+        Self::new(id, owner, model, body.ids, line.sequence()).with_decoding(decoding)
+    }
+
+    /// Returns the entry for this answer's released proof, if that states something else.
+    pub fn released(&self) -> Option<Self> {
+        let logged = self.decoding.constraint.as_ref()?;
+        let constraint = logged.released();
+        (constraint.as_ref() != Some(logged)).then(|| {
+            let owner = self.owner.clone();
+            let mut answer = Self::new(self.id, owner, self.model, self.ids.clone(), self.sequence);
+            answer.is_unchecked = true;
+            answer.with_decoding(Decoding {
+                constraint,
+                ..self.decoding.clone()
+            })
+        })
+    }
+
+    /// Returns this answer, now known to be the model's under its decoding.
+    pub fn checked(self) -> Self {
+        Self {
+            is_unchecked: false,
+            ..self
         }
     }
 
@@ -95,8 +138,18 @@ impl QueuedAnswer {
         self.digest
     }
 
+    /// Returns the key under which identical answers find its proof. A conversation has none.
+    pub fn cache_key(&self) -> Option<(Variant, Digest)> {
+        (!self.is_conversation()).then_some((self.variant, self.digest))
+    }
+
+    /// Returns the id of its API key.
+    pub fn key(&self) -> &str {
+        self.owner.split('\n').next().unwrap_or_default()
+    }
+
     /// Whether the answer has a completion. An embedding has none.
-    fn has_completion(&self) -> bool {
+    pub fn has_completion(&self) -> bool {
         self.sequence.completion > 0
     }
 
@@ -106,15 +159,36 @@ impl QueuedAnswer {
         self.ids.len() - usize::from(self.has_completion())
     }
 
-    /// Whether this answer may share a proof with `first`. Retries and embeddings never do. Nor do
-    /// answers with different decodings, because the options that verify one would reject the
-    /// other.
-    fn can_join(&self, first: &Self) -> bool {
-        self.failed_attempts == 0
-            && first.failed_attempts == 0
-            && self.has_completion()
-            && self.decoding == first.decoding
-            && (&self.owner, &self.model) == (&first.owner, &first.model)
+    /// Whether it never waits. A retry is proved alone, so that it cannot make others fail.
+    fn is_proved_at_once(&self) -> bool {
+        self.failed_attempts > 0 || self.is_unchecked || !self.has_completion()
+    }
+
+    /// Whether it may be one of several sequences in a proof. A turn that waits for the next one
+    /// must not be taken along.
+    fn can_be_batched(&self) -> bool {
+        let is_chat = self.is_conversation() || (self.turn.can_join && self.turn.continues);
+        !self.is_proved_at_once() && !is_chat
+    }
+
+    /// Whether this answer may share a proof with `other`. Answers with different decodings do not,
+    /// because the options that verify one would reject the other.
+    fn can_join(&self, other: &Self) -> bool {
+        self.can_be_batched()
+            && other.can_be_batched()
+            && (self.variant, &self.decoding) == (other.variant, &other.decoding)
+            && (&self.owner, &self.model) == (&other.owner, &other.model)
+    }
+
+    /// Returns the time until it is proved even if its batch is not full.
+    fn wait_left(&self, batching: &Batching) -> Duration {
+        if self.is_awaited || self.is_proved_at_once() {
+            Duration::ZERO
+        } else if self.turn.can_join {
+            self.turn_wait_left(batching.wait)
+        } else {
+            batching.wait.saturating_sub(self.queued_at.elapsed())
+        }
     }
 }
 
@@ -133,7 +207,9 @@ pub struct Batch {
     pub ids: Vec<u32>,
     /// The division of `ids` into sequences; empty for an encoder.
     pub sequences: Vec<Sequence>,
-    /// The answers, each with the index of its sequence. Identical answers share one sequence.
+    pub(super) variant: Variant,
+    /// The answers, each with the index of its sequence. Identical answers share one sequence. A
+    /// conversation is a batch's only member.
     pub(super) members: Vec<(QueuedAnswer, u32)>,
     /// The decoding that all the answers have.
     pub(super) decoding: Decoding,
@@ -152,11 +228,21 @@ impl Batch {
             .collect()
     }
 
-    /// Returns the completions that must be measured before proving.
-    pub(super) fn to_measure(&self) -> Vec<GivenCompletion> {
-        if self.decoding.is_plain() {
-            return Vec::new();
-        }
+    pub(super) fn is_conversation(&self) -> bool {
+        self.members.iter().any(|(last, _)| last.is_conversation())
+    }
+
+    /// Returns all the answers that the proof covers.
+    pub(super) fn answers(&self) -> impl Iterator<Item = &QueuedAnswer> {
+        self.members.iter().flat_map(|(member, _)| member.turns())
+    }
+
+    pub(super) fn into_members(self) -> impl Iterator<Item = QueuedAnswer> {
+        self.members.into_iter().map(|(member, _)| member)
+    }
+
+    /// Describes each sequence for measuring it.
+    pub(super) fn completions(&self) -> Vec<GivenCompletion> {
         let mut rest = &self.ids[..];
         let given = |&sequence: &Sequence| {
             let length = (sequence.prompt + sequence.completion) as usize;
@@ -168,8 +254,42 @@ impl Batch {
     }
 }
 
-/// Removes the next batch from the queue. An answer whose proof failed before is proved alone, so
-/// that it cannot make others fail.
+/// The entries of the queue that one proof would cover.
+struct Selection {
+    /// Their indices, in ascending order.
+    indices: Vec<usize>,
+    is_full: bool,
+}
+
+/// Selects the entry at `index`, and the oldest others that fit into its proof.
+fn select(queue: &[QueuedAnswer], index: usize, batching: &Batching) -> Selection {
+    let answer = &queue[index];
+    let max_rows = match answer.decoding.constraint {
+        Some(_) => batching.rows.min(MAX_MASKED_TOKENS),
+        None => batching.rows,
+    };
+    let mut rows = answer.rows();
+    let mut indices = vec![index];
+    for (i, other) in queue.iter().enumerate() {
+        if i == index || !other.can_join(answer) {
+            continue;
+        }
+        rows += other.rows();
+        if rows > max_rows || indices.len() == MAX_SEQUENCES {
+            rows = max_rows;
+            break;
+        }
+        indices.push(i);
+    }
+    indices.sort_unstable();
+    Selection {
+        indices,
+        is_full: rows >= max_rows,
+    }
+}
+
+/// Removes the next batch from the queue: that of the oldest answer whose wait is over, or else a
+/// full one.
 ///
 /// # Errors
 /// No batch is ready. The error is the time to wait for more answers, or `None` if the queue is
@@ -178,37 +298,29 @@ pub fn take_batch(
     queue: &mut Vec<QueuedAnswer>,
     batching: &Batching,
 ) -> Result<Batch, Option<Duration>> {
-    let first = queue.first().ok_or(None)?;
-    let max_rows = match first.decoding.constraint {
-        Some(_) => batching.rows.min(MAX_MASKED_TOKENS),
-        None => batching.rows,
+    let waits = queue.iter().map(|answer| answer.wait_left(batching));
+    let (wait, due) = waits.zip(0..).min().ok_or(None)?;
+    let chosen_indices = if wait.is_zero() {
+        select(queue, due, batching).indices
+    } else {
+        // A long first turn fills a batch by itself, but must still wait for the second.
+        let oldest = queue.iter().position(|answer| !answer.turn.can_join);
+        let selection = oldest.map(|index| select(queue, index, batching));
+        let full = selection.filter(|selection| selection.is_full);
+        full.ok_or(Some(wait))?.indices
     };
-    let mut rows = first.rows();
-    let mut chosen_indices = vec![0];
-    let mut is_full = !first.has_completion() || first.failed_attempts > 0;
-    for (i, other) in queue
-        .iter()
-        .enumerate()
-        .skip(1)
-        .filter(|(_, other)| other.can_join(first))
-    {
-        if is_full || rows + other.rows() > max_rows || chosen_indices.len() == MAX_SEQUENCES {
-            is_full = true;
-            break;
-        }
-        rows += other.rows();
-        chosen_indices.push(i);
-    }
-    let remaining = batching.wait.saturating_sub(first.queued_at.elapsed());
-    if !is_full && rows < max_rows && !remaining.is_zero() {
-        return Err(Some(remaining));
-    }
+    let first = &queue[chosen_indices[0]];
     let mut batch = Batch {
         model: first.model,
         ids: Vec::new(),
         sequences: Vec::new(),
+        variant: first.variant,
         members: Vec::new(),
-        decoding: first.decoding.clone(),
+        decoding: if first.is_conversation() {
+            Decoding::default()
+        } else {
+            first.decoding.clone()
+        },
         measured: Vec::new(),
     };
     // Removing from the back keeps the remaining indices valid. The sequence indices are filled in
@@ -230,7 +342,7 @@ pub fn take_batch(
         } else {
             batch.ids.extend(&answer.ids);
             if answer.has_completion() {
-                batch.sequences.push(answer.sequence);
+                batch.sequences.push(answer.proved_sequence());
             }
             distinct.push((i, distinct.len() as u32));
             distinct.len() as u32 - 1

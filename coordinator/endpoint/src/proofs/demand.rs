@@ -1,7 +1,8 @@
-//! Queues the proof of a logged answer that has none, when its client demands it.
+//! Queues proofs of logged answers when a client asks for them.
 
-use super::batch::{QueuedAnswer, batch_owner};
-use super::{Proofs, State};
+use super::batch::QueuedAnswer;
+use super::record::ERASED;
+use super::{Proofs, State, Variant};
 use crate::id::ProofId;
 use crate::log::{self, Entry, LogError};
 
@@ -11,36 +12,87 @@ impl Proofs {
         self.inner().records.get(&id)?.entry
     }
 
-    /// Whether an answer's proof was never requested, or has expired.
-    pub(crate) fn can_demand(&self, id: ProofId) -> bool {
+    /// Notes that a key asks about these proofs of its own. Returns those that were deferred until
+    /// now, for [`Self::demand`].
+    pub(crate) fn note_request(&self, key: &str, ids: &[ProofId], wanted: Variant) -> Vec<ProofId> {
+        let mut inner = self.inner();
+        if wanted == Variant::Released {
+            inner.note_released_request(key);
+            self.wake.notify_all();
+        }
+        let is_deferred = |id: &ProofId| {
+            let record = inner.record_of(*id, key);
+            record.is_some_and(|record| *record.state(wanted) == State::Deferred)
+        };
+        ids.iter().copied().filter(is_deferred).collect()
+    }
+
+    /// Ends the batching delay of a proof for which a client waits.
+    pub(crate) fn hurry(&self, id: ProofId, wanted: Variant) {
+        self.inner().hurry(id, wanted);
+        self.wake.notify_all();
+    }
+
+    /// Ends the delay of all turns that wait for further ones.
+    pub(crate) fn hurry_conversations(&self) {
+        for answer in &mut self.inner().waiting {
+            answer.is_awaited |= answer.turn.can_join;
+        }
+        self.wake.notify_all();
+    }
+
+    /// Whether an answer's released proof was put off, because of its conversation or grammar.
+    pub(crate) fn is_late(&self, id: ProofId) -> bool {
         let inner = self.inner();
-        let state = inner.records.get(&id).map(|record| &record.state);
+        inner.records.get(&id).is_some_and(|record| record.is_late)
+    }
+
+    /// Whether an answer's proof was never requested, or has expired.
+    pub(crate) fn can_demand(&self, id: ProofId, wanted: Variant) -> bool {
+        let inner = self.inner();
+        let state = inner.records.get(&id).map(|record| record.state(wanted));
         matches!(state, Some(State::NotRequested | State::Expired))
     }
 
-    /// Reads an answer from the log and queues its proof. This blocks. The caller must check
-    /// [`Self::can_demand`], and allow no other demand between that and the end of this one.
-    pub(crate) fn demand(&self, id: ProofId) -> Result<(), LogError> {
-        let record = self.inner().records.get(&id).cloned();
-        let Some((entry, record)) = record.and_then(|record| Some((record.entry?, record))) else {
-            return Ok(());
-        };
+    /// Reads answers from the log and queues those of their proofs that are missing, while fewer
+    /// than `max_unproved` answers wait. This blocks.
+    pub(crate) fn demand(
+        &self,
+        ids: &[ProofId],
+        wanted: Variant,
+        max_unproved: usize,
+    ) -> Result<(), LogError> {
         let folder = &self.log_folder;
-        if log::erased(folder)?.contains(&entry.number) {
-            self.inner()
-                .set_state(id, State::Failed("its text was erased".to_owned()));
-            return Ok(());
+        let erased = log::erased(folder)?;
+        let mut lines = Vec::new();
+        for (id, entry) in ids.iter().filter_map(|&id| Some((id, self.entry(id)?))) {
+            if !erased.contains(&entry.number) {
+                lines.push((id, log::line_of(folder, entry)?));
+            } else if let Some(record) = self.inner().records.get_mut(&id) {
+                record.set(record.resolve(wanted), State::Failed(ERASED.to_owned()));
+            }
         }
-        let line = log::line_of(folder, entry)?;
-        let bodies =
-            log::bodies_with_decodings(folder, self.data_key.as_ref(), std::iter::once(&line))?;
+        lines.sort_by_key(|(_, line)| line.n);
+        let in_order = lines.iter().map(|(_, line)| line);
+        let mut bodies = log::bodies_with_decodings(folder, self.data_key.as_ref(), in_order)?;
         let mut inner = self.inner();
-        for (body, decoding) in bodies.into_values() {
-            let owner = batch_owner(&record.key, &body.user);
-            let answer = QueuedAnswer::new(id, owner, record.model, body.ids, line.sequence());
-            inner.waiting.push(answer.with_decoding(decoding));
+        for (id, line) in &lines {
+            let has_room = inner.unproved() < max_unproved;
+            let record = inner.records.get(id);
+            // Another demand may have been faster.
+            let record = record.filter(|record| record.state(wanted).is_missing());
+            let Some((record, (body, decoding))) = record.zip(bodies.remove(&line.n)) else {
+                continue;
+            };
+            let answer = QueuedAnswer::logged(*id, record.model, line, body, decoding);
+            // A released proof that turns out to be the preferred one needs no prover.
+            let is_settled = wanted == Variant::Preferred
+                && !record.released.is_missing()
+                && answer.released().is_none();
+            if is_settled || (has_room && self.models.contains(&answer.model)) {
+                inner.enqueue(answer, wanted);
+            }
         }
-        inner.set_state(id, State::Queued);
         drop(inner);
         self.notify();
         Ok(())

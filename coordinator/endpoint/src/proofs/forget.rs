@@ -1,8 +1,9 @@
 //! Deletes the proofs of erased answers. A proof reveals the token ids of all its answers, so the
-//! other answers in its batch lose their proof too.
+//! other answers in its batch or conversation lose their proof too.
 
 use super::outcome::{Event, Outcome, OutcomeLog};
-use super::{PROOFS_FOLDER, State, file_name};
+use super::record::ERASED;
+use super::{State, Variant, file_name};
 use crate::log::LogError;
 use obelysk_protocol::transcript::Digest;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,71 +20,82 @@ pub fn forget_texts(
     numbers: &BTreeSet<u64>,
     to_be_proved: &BTreeSet<u64>,
 ) -> Result<usize, LogError> {
-    let (mut outcomes, recorded) = OutcomeLog::open(folder)?;
-    let states: BTreeMap<u64, State> = recorded.into_iter().flat_map(Outcome::states).collect();
-    let proof_digest = |state: &State| {
-        if let State::Proved(proved) = state {
-            Some(proved.digest)
-        } else {
-            None
-        }
-    };
-    let files: BTreeSet<Digest> = numbers
-        .iter()
-        .filter_map(|number| proof_digest(states.get(number)?))
-        .collect();
-    // An outcome lists each answer's entry number with the index of its sequence in the proof. A
-    // cancelled answer has no proof, so its index is 0.
-    let expired: Vec<(u64, u32)> = states
-        .iter()
-        .filter_map(|(number, state)| {
-            if let State::Proved(proved) = state {
-                Some((*number, proved))
-            } else {
-                None
-            }
-        })
-        .filter(|(_, proved)| files.contains(&proved.digest))
-        .map(|(number, proved)| (number, proved.sequence))
-        .collect();
-    let cancelled: Vec<(u64, u32)> = to_be_proved
-        .iter()
-        .filter(|number| !states.contains_key(number))
-        .map(|number| (*number, 0))
-        .collect();
     let file_error = |path: &Path| {
         let path = path.to_owned();
         move |source| LogError::File { path, source }
     };
-    let other_answers = expired
-        .iter()
-        .filter(|(number, _)| !numbers.contains(number))
-        .count();
-    // Delete the files first: after a crash here they are still recorded, so the next run finishes
-    // the job.
-    for file in files {
-        let path = folder.join(PROOFS_FOLDER).join(file_name(&file));
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(file_error(&path)(error));
+    let mut other_answers = BTreeSet::new();
+    for variant in Variant::ALL {
+        let (mut outcomes, recorded) = OutcomeLog::open(folder, variant)?;
+        let History { states, files } = History::replay(recorded, numbers);
+        // An outcome lists each answer's entry number with the index of its sequence in the proof.
+        let expired: Vec<(u64, u32)> = states
+            .iter()
+            .filter_map(|(number, state)| Some((*number, state.proof()?)))
+            .filter(|(_, proof)| files.contains(&proof.digest))
+            .map(|(number, proof)| (number, proof.sequence))
+            .collect();
+        // An answer with an outcome of either variant is not queued again, so one is enough.
+        let cancelled: Vec<(u64, u32)> = to_be_proved
+            .iter()
+            .filter(|number| variant == Variant::Released && !states.contains_key(number))
+            .map(|number| (*number, 0))
+            .collect();
+        other_answers.extend(expired.iter().map(|(number, _)| *number));
+        // Delete the files first: after a crash here they are still recorded, so the next run
+        // finishes the job.
+        for file in files {
+            let path = folder.join(variant.folder()).join(file_name(&file));
+            match std::fs::remove_file(&path) {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    return Err(file_error(&path)(error));
+                }
+                _ => {}
             }
-            _ => {}
+        }
+        let reason = ERASED.to_owned();
+        for (entries, event) in [
+            (expired, Event::Expired),
+            (cancelled, Event::Failed { reason }),
+        ] {
+            if !entries.is_empty() {
+                outcomes
+                    .append(&Outcome::new(variant, entries, event))
+                    .map_err(file_error(folder))?;
+            }
         }
     }
-    for (entries, event) in [
-        (expired, Event::Expired),
-        (
-            cancelled,
-            Event::Failed {
-                reason: "its text was erased".to_owned(),
-            },
-        ),
-    ] {
-        if !entries.is_empty() {
-            outcomes
-                .append(&Outcome::new(entries, event))
-                .map_err(file_error(folder))?;
+    Ok(other_answers.difference(numbers).count())
+}
+
+/// The result of all outcomes of one variant.
+struct History {
+    states: BTreeMap<u64, State>,
+    /// The files that contain an erased answer.
+    files: BTreeSet<Digest>,
+}
+
+impl History {
+    /// An answer's proof may have expired while its file remains for an identical, newer answer.
+    /// So a file counts from its first use by an erased answer until nobody uses it.
+    fn replay(recorded: Vec<Outcome>, erased: &BTreeSet<u64>) -> Self {
+        let mut states = BTreeMap::new();
+        let mut files = BTreeSet::new();
+        let mut users = BTreeMap::<Digest, usize>::new();
+        for (number, state) in recorded.into_iter().flat_map(Outcome::states) {
+            if let Some(file) = state.file() {
+                *users.entry(file).or_default() += 1;
+                files.extend(erased.contains(&number).then_some(file));
+            }
+            if let Some(file) = states.insert(number, state).as_ref().and_then(State::file)
+                && let Some(count) = users.get_mut(&file)
+            {
+                *count -= 1;
+                if *count == 0 {
+                    files.remove(&file);
+                }
+            }
         }
+        Self { states, files }
     }
-    Ok(other_answers)
 }

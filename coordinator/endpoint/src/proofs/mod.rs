@@ -1,114 +1,41 @@
-//! Tracks the proof of every answer: queued, in progress, proved, failed or expired.
+//! Tracks the proofs of every answer: queued, in progress, proved, failed or expired.
 //!
-//! An answer gets its proof id before its first token. Proofs that are unfinished at shutdown are
-//! made after the restart, from the answers in the log and the outcomes in `proofs.jsonl`.
+//! An answer gets its proof id before its first token. That id names up to two proofs: the one that
+//! current verifiers prefer, and the one that released verifiers accept. Proofs that are unfinished
+//! at shutdown are made after the restart, from the answers in the log and the recorded outcomes.
 
 mod batch;
+mod conversation;
 mod demand;
 mod forget;
 mod outcome;
+mod queue;
+mod record;
+mod statement;
 mod worker;
 
 pub use batch::{Batch, Batching};
 pub use forget::forget_texts;
+pub(crate) use record::Variant;
 pub use worker::{ProveError, Prover, work};
 
 use crate::id::{ProofId, parse_hex};
-use crate::log::{DataKey, Decoding, Entry, Line, LogError};
+use crate::log::{DataKey, Decoding, Entry, Line, LogError, VERSION_DECODING};
 use batch::QueuedAnswer;
 use obelysk_net::backoff::Backoff;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::transcript::Digest;
 use outcome::{Outcome, OutcomeLog};
-use serde_json::{Value, json};
+use record::{Progress, Record, State, StoredProof};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Subfolder that holds the proof files.
-const PROOFS_FOLDER: &str = "proofs";
 /// The context to which a proof's hash is sealed in an encrypted log.
 const HASH_CONTEXT: &str = "proof hash";
-
-/// The state of an answer's proof.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum State {
-    /// The answer is still being generated.
-    Answering,
-    /// No proof was requested.
-    NotRequested,
-    Queued,
-    Proving,
-    Proved(StoredProof),
-    Failed(String),
-    /// The proof was deleted, normally at the end of its retention period.
-    Expired,
-}
-
-impl State {
-    const fn name(&self) -> &'static str {
-        match self {
-            Self::Answering => "answering",
-            Self::NotRequested => "not_asked",
-            Self::Queued => "queued",
-            Self::Proving => "proving",
-            Self::Proved(_) => "proved",
-            Self::Failed(_) => "failed",
-            Self::Expired => "expired",
-        }
-    }
-
-    const fn is_pending(&self) -> bool {
-        matches!(self, Self::Answering | Self::Queued | Self::Proving)
-    }
-}
-
-/// A stored proof.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct StoredProof {
-    /// The name of the file: its BLAKE3 hash, which is keyed if the log is encrypted.
-    digest: Digest,
-    /// In an encrypted log: the proof's own hash, encrypted.
-    encrypted_hash: Option<String>,
-    bytes: u64,
-    /// Index of the answer's sequence in the proof.
-    sequence: u32,
-    /// Creation time.
-    unix_s: u64,
-}
-
-impl StoredProof {
-    /// Returns the BLAKE3 hash of the proof as clients download it, in hexadecimal.
-    fn hash(&self, key: Option<&DataKey>) -> Option<String> {
-        match &self.encrypted_hash {
-            Some(line) => key?.open_line(HASH_CONTEXT, line),
-            None => Some(hex::encode(self.digest)),
-        }
-    }
-}
-
-/// The tracking record of one answer's proof.
-#[derive(Clone, Debug)]
-struct Record {
-    /// Id of the API key that owns the answer.
-    key: Arc<str>,
-    model: Digest,
-    /// The answer's place in the log; `None` until it is logged.
-    entry: Option<Entry>,
-    state: State,
-}
-
-/// The progress of a running proof.
-#[derive(Clone, Copy, Debug)]
-struct Progress {
-    started_at: Instant,
-    percent: u8,
-    /// Hash of the statement being proved. An identical answer waits for this proof instead of
-    /// getting its own.
-    statement_hash: Digest,
-}
 
 /// The most recent backoff after a failure.
 #[derive(Clone, Copy, Debug)]
@@ -122,17 +49,23 @@ struct Pause {
 #[derive(Default)]
 struct Inner {
     records: BTreeMap<ProofId, Record>,
-    /// Proof ids by log entry number.
-    by_entry_number: BTreeMap<u64, ProofId>,
     /// The proof ids of each API key, in log order.
     by_key: BTreeMap<Arc<str>, Vec<ProofId>>,
     /// The queue of answers to prove.
     waiting: Vec<QueuedAnswer>,
     /// Proofs made by this process, by statement hash. An identical answer for the same key reuses
     /// the proof.
-    proof_cache: BTreeMap<Digest, StoredProof>,
+    proof_cache: BTreeMap<(Variant, Digest), StoredProof>,
     /// The answers whose proofs are being made.
-    proving: BTreeMap<ProofId, Progress>,
+    proving: BTreeMap<(ProofId, Variant), Progress>,
+    /// The time at which each API key last asked for a released proof.
+    released_requests: BTreeMap<Arc<str>, Instant>,
+    /// Whether every key counts as asking for released proofs.
+    is_released_only: bool,
+    /// For each model that can prove conversations: the limit on the tokens after the first prompt.
+    /// `None` until a prover has started.
+    max_spans: Option<BTreeMap<Digest, usize>>,
+    last_turns: conversation::LastTurns,
     /// After a failure all provers pause. Otherwise the other provers would use up an answer's
     /// retries immediately.
     pause: Option<Pause>,
@@ -146,10 +79,14 @@ pub struct Proofs {
     wake: Condvar,
     /// Counts state changes, to wake long-polling clients.
     changed: watch::Sender<u64>,
-    outcomes: Mutex<OutcomeLog>,
+    /// The outcomes of each variant.
+    outcomes: [Mutex<OutcomeLog>; 2],
     /// Held from writing a proof file until it is recorded, and while expired files are removed,
     /// because identical proofs share a file.
     files_lock: Mutex<()>,
+    /// The ids of the served models.
+    models: Vec<Digest>,
+    /// The server's state folder.
     folder: PathBuf,
     log_folder: PathBuf,
     batching: Batching,
@@ -168,29 +105,43 @@ impl Inner {
         key
     }
 
-    fn set_state(&mut self, id: ProofId, state: State) {
-        if state != State::Proving {
-            self.proving.remove(&id);
-        }
-        self.records
-            .get_mut(&id)
-            .into_iter()
-            .for_each(|record| record.state = state.clone());
+    /// Returns an answer's record, unless it belongs to another key.
+    fn record_of(&self, id: ProofId, key: &str) -> Option<&Record> {
+        self.records.get(&id).filter(|record| *record.key == *key)
     }
 
-    /// Indexes an answer by its log entry number and by its key.
-    fn index_entry(&mut self, id: ProofId, number: u64) {
-        self.by_entry_number.insert(number, id);
-        let key = self.records.get(&id).map(|record| record.key.clone());
-        key.and_then(|key| self.by_key.get_mut(&key))
-            .into_iter()
-            .for_each(|key_proofs| key_proofs.push(id));
+    fn set_state(&mut self, id: ProofId, variant: Variant, state: State) {
+        if state != State::Proving {
+            self.proving.remove(&(id, variant));
+        }
+        if let Some(record) = self.records.get_mut(&id) {
+            record.set(variant, state);
+        }
+    }
+
+    /// Notes an answer's place in the log, and lists it under its key.
+    fn set_entry(&mut self, id: ProofId, entry: Entry) -> Option<&mut Record> {
+        let record = self.records.get_mut(&id)?;
+        record.entry = Some(entry);
+        self.by_key.get_mut(&record.key)?.push(id);
+        Some(record)
+    }
+
+    fn unproved(&self) -> usize {
+        self.waiting.iter().flat_map(QueuedAnswer::turns).count() + self.proving.len()
+    }
+
+    /// Lets the turns go on that waited for this answer's generation.
+    fn end_generation(&mut self, id: ProofId) {
+        for answer in &mut self.waiting {
+            answer.turn.successors.retain(|&other| other != id);
+        }
     }
 }
 
 impl Proofs {
     /// Restores the proof states of a log's answers. Unproved answers are queued again if their
-    /// model is in `models`.
+    /// model is in `models`. The public methods show only released proofs, so only those are made.
     ///
     /// # Errors
     /// A file cannot be read, or the token ids of an unproved answer are missing.
@@ -201,10 +152,14 @@ impl Proofs {
         models: &[Digest],
         batching: Batching,
     ) -> Result<Arc<Self>, LogError> {
-        Self::restore_with_key(folder, log, None, lines, models, batching)
+        let inner = Inner {
+            is_released_only: true,
+            ..Inner::default()
+        };
+        Self::restore_into(inner, folder, log, None, lines, models, batching)
     }
 
-    /// As [`Self::restore`], with the key if the log is encrypted.
+    /// As [`Self::restore`], with both variants, and with the key if the log is encrypted.
     pub(crate) fn restore_with_key(
         folder: &Path,
         log: &Path,
@@ -213,76 +168,82 @@ impl Proofs {
         models: &[Digest],
         batching: Batching,
     ) -> Result<Arc<Self>, LogError> {
+        Self::restore_into(
+            Inner::default(),
+            folder,
+            log,
+            data_key,
+            lines,
+            models,
+            batching,
+        )
+    }
+
+    fn restore_into(
+        mut inner: Inner,
+        folder: &Path,
+        log: &Path,
+        data_key: Option<&DataKey>,
+        lines: &[(Line, Digest)],
+        models: &[Digest],
+        batching: Batching,
+    ) -> Result<Arc<Self>, LogError> {
         let data_key = crate::log::require_key(log, data_key)?;
-        let proofs_folder = folder.join(PROOFS_FOLDER);
-        std::fs::create_dir_all(&proofs_folder).map_err(|source| LogError::File {
-            path: proofs_folder.clone(),
-            source,
-        })?;
-        let (outcomes, recorded) = OutcomeLog::open(folder)?;
-        let mut states: BTreeMap<u64, State> =
-            recorded.into_iter().flat_map(Outcome::states).collect();
-        remove_orphan_files(&proofs_folder, &states);
-        let mut inner = Inner::default();
-        let is_unproved = |line: &&Line| line.prove && !states.contains_key(&line.n);
-        let is_served = |line: &&Line| {
-            parse_hex::<32>(&line.model_id).is_some_and(|model| models.contains(&model))
-        };
-        let (pending, deferred): (Vec<&Line>, Vec<&Line>) = lines
-            .iter()
-            .map(|(line, _)| line)
-            .filter(is_unproved)
-            .partition(is_served);
-        if !deferred.is_empty() {
-            tracing::warn!(
-                answers = deferred.len(),
-                "some unproved answers belong to models that are not being served; their proofs \
-                 are deferred"
-            );
-        }
-        let bodies = crate::log::bodies_with_decodings(log, data_key, pending.iter().copied())?;
-        for line in deferred.into_iter().chain(pending) {
-            states.insert(line.n, State::Queued);
-        }
+        let (released_outcomes, mut released) = open_variant(folder, Variant::Released)?;
+        let (preferred_outcomes, mut preferred) = open_variant(folder, Variant::Preferred)?;
+        let mut pending = Vec::new();
+        let mut unserved = 0;
         for (line, hash) in lines {
             let (Ok(id), Some(model)) = (line.id.parse(), parse_hex::<32>(&line.model_id)) else {
                 continue;
             };
+            let mut record = Record::new(inner.intern_key(&line.key), model, State::NotRequested);
+            record.preferred = preferred.remove(&line.n);
+            match released.remove(&line.n) {
+                Some(state) => {
+                    record.released = state;
+                    // Only the body shows whether such an answer's two proofs differ.
+                    if line.v == VERSION_DECODING && record.preferred.is_none() {
+                        record.preferred = Some(State::Deferred);
+                    }
+                }
+                None if record.preferred.is_some() => record.defer_released(),
+                None if !line.prove => {}
+                None if models.contains(&model) => pending.push((id, model, line)),
+                None => {
+                    record.released = State::Queued;
+                    unserved += 1;
+                }
+            }
+            inner.records.insert(id, record);
             let entry = Entry {
                 number: line.n,
                 hash: *hash,
             };
-            let state = states.remove(&line.n).unwrap_or(State::NotRequested);
-            if let Some((body, decoding)) = bodies.get(&line.n) {
-                let owner = batch::batch_owner(&line.key, &body.user);
-                inner.waiting.push(
-                    QueuedAnswer::new(id, owner, model, body.ids.clone(), line.sequence())
-                        .with_decoding(decoding.clone()),
-                );
-            }
-            let key = inner.intern_key(&line.key);
-            inner.records.insert(
-                id,
-                Record {
-                    key,
-                    model,
-                    entry: Some(entry),
-                    state,
-                },
-            );
-            inner.index_entry(id, line.n);
+            inner.set_entry(id, entry);
         }
-        let (changed, _) = watch::channel(0);
-        let inner = Mutex::new(inner);
-        let wake = Condvar::new();
-        let outcomes = Mutex::new(outcomes);
+        if unserved > 0 {
+            tracing::warn!(
+                answers = unserved,
+                "some unproved answers belong to models that are not being served; their proofs \
+                 are deferred"
+            );
+        }
+        let pending_lines = pending.iter().map(|&(_, _, line)| line);
+        let mut bodies = crate::log::bodies_with_decodings(log, data_key, pending_lines)?;
+        for (id, model, line) in pending {
+            if let Some((body, decoding)) = bodies.remove(&line.n) {
+                inner.enqueue_default(QueuedAnswer::logged(id, model, line, body, decoding));
+            }
+        }
         Ok(Arc::new(Self {
-            inner,
-            wake,
-            changed,
-            outcomes,
+            inner: Mutex::new(inner),
+            wake: Condvar::new(),
+            changed: watch::channel(0).0,
+            outcomes: [released_outcomes, preferred_outcomes].map(Mutex::new),
             files_lock: Mutex::new(()),
-            folder: proofs_folder,
+            models: models.to_vec(),
+            folder: folder.to_owned(),
             log_folder: log.to_owned(),
             data_key: data_key.cloned(),
             batching,
@@ -296,23 +257,23 @@ impl Proofs {
     /// Returns the number of answers that are queued or being proved.
     #[must_use]
     pub fn unproved(&self) -> usize {
-        let inner = self.inner();
-        inner.waiting.len() + inner.proving.len()
+        self.inner().unproved()
     }
 
     /// Registers the proof id of an answer whose generation is starting.
     pub fn announce(&self, id: ProofId, key: &str, model: Digest) {
         let mut inner = self.inner();
-        let key = inner.intern_key(key);
-        inner.records.insert(
-            id,
-            Record {
-                key,
-                model,
-                entry: None,
-                state: State::Answering,
-            },
-        );
+        // Generating the next turn can take longer than the pause that its conversation waits for.
+        for answer in &mut inner.waiting {
+            if answer.turn.can_join
+                && (answer.key(), answer.model) == (key, model)
+                && !answer.pause_left(self.batching.wait).is_zero()
+            {
+                answer.turn.successors.push(id);
+            }
+        }
+        let record = Record::new(inner.intern_key(key), model, State::Answering);
+        inner.records.insert(id, record);
     }
 
     /// Removes the record of an answer that was never logged.
@@ -325,6 +286,7 @@ impl Proofs {
         {
             inner.records.remove(&id);
         }
+        inner.end_generation(id);
         drop(inner);
         self.notify();
     }
@@ -355,19 +317,14 @@ impl Proofs {
         user: &str,
     ) {
         let mut inner = self.inner();
-        inner.index_entry(id, entry.number);
-        if let Some(record) = inner.records.get_mut(&id) {
-            record.entry = Some(entry);
-            record.state = if prove {
-                State::Queued
-            } else {
-                State::NotRequested
-            };
-            let owner = batch::batch_owner(&record.key, user);
-            let queued = prove.then(|| {
-                QueuedAnswer::new(id, owner, record.model, ids, sequence).with_decoding(decoding)
-            });
-            inner.waiting.extend(queued);
+        inner.end_generation(id);
+        if let Some(record) = inner.set_entry(id, entry) {
+            record.released = State::NotRequested;
+            if prove {
+                let owner = batch::batch_owner(&record.key, user);
+                let answer = QueuedAnswer::new(id, owner, record.model, ids, sequence);
+                inner.enqueue_default(answer.with_decoding(decoding));
+            }
         }
         drop(inner);
         self.notify();
@@ -386,108 +343,91 @@ impl Proofs {
         self.notify();
     }
 
-    /// Returns a proof's state as JSON, or `None` if it is unknown or belongs to another key.
+    /// Returns a released proof's state as JSON, or `None` if it is unknown or belongs to another
+    /// key.
     #[must_use]
     pub fn state(&self, id: ProofId, key: &str) -> Option<Value> {
+        self.state_of(id, key, Variant::Released)
+    }
+
+    /// As [`Self::state`], for either variant.
+    pub(crate) fn state_of(&self, id: ProofId, key: &str, wanted: Variant) -> Option<Value> {
         let inner = self.inner();
-        inner
-            .records
-            .get(&id)
-            .filter(|record| *record.key == *key)
-            .map(|record| {
-                proof_json(
-                    id,
-                    record,
-                    self.data_key.as_ref(),
-                    inner.proving.get(&id).copied(),
-                )
-            })
+        let record = inner.record_of(id, key)?;
+        let progress = inner.proving.get(&(id, record.resolve(wanted))).copied();
+        Some(record.json(id, wanted, self.data_key.as_ref(), progress))
     }
 
     /// Like [`Self::state`], but first waits until the state changes or the timeout expires. A
     /// final state is returned immediately.
     pub async fn changed(&self, id: ProofId, key: &str, timeout: Duration) -> Option<Value> {
-        let mut changes = self.changed.subscribe();
-        let current_state = |proofs: &Self| {
-            proofs
-                .inner()
-                .records
-                .get(&id)
-                .filter(|record| *record.key == *key)
-                .map(|record| record.state.clone())
-        };
-        let before = current_state(self)?;
-        let change = async {
-            while before.is_pending()
-                && !self.inner().stopped
-                && current_state(self).as_ref() == Some(&before)
-                && changes.changed().await.is_ok()
-            {}
-        };
-        let _ = tokio::time::timeout(timeout, change).await;
+        let before = self.inner().record_of(id, key)?.released.clone();
+        let is_unchanged = |record: &Record| before.is_pending() && record.released == before;
+        self.wait_while(id, key, timeout, is_unchanged).await;
         self.state(id, key)
     }
 
-    /// Like [`Self::state`], but first waits until the state is final or the timeout expires.
+    /// Like [`Self::state_of`], but first waits until the state is final or the timeout expires.
     pub(crate) async fn finished(
         &self,
         id: ProofId,
         key: &str,
+        wanted: Variant,
         timeout: Duration,
     ) -> Option<Value> {
-        let mut changes = self.changed.subscribe();
-        let is_pending = || {
-            let inner = self.inner();
-            let record = inner.records.get(&id);
-            !inner.stopped
-                && record.is_some_and(|record| *record.key == *key && record.state.is_pending())
-        };
-        let finish = async { while is_pending() && changes.changed().await.is_ok() {} };
-        let _ = tokio::time::timeout(timeout, finish).await;
-        self.state(id, key)
+        let is_pending = |record: &Record| record.state(wanted).is_pending();
+        self.wait_while(id, key, timeout, is_pending).await;
+        self.state_of(id, key, wanted)
     }
 
-    /// Returns up to `limit` of a key's proofs, newest first.
+    async fn wait_while(
+        &self,
+        id: ProofId,
+        key: &str,
+        timeout: Duration,
+        condition: impl Fn(&Record) -> bool,
+    ) {
+        let mut changes = self.changed.subscribe();
+        let must_wait = || {
+            let inner = self.inner();
+            !inner.stopped && inner.record_of(id, key).is_some_and(&condition)
+        };
+        let wait = async { while must_wait() && changes.changed().await.is_ok() {} };
+        let _ = tokio::time::timeout(timeout, wait).await;
+    }
+
+    /// Returns the states of up to `limit` of a key's released proofs, newest first.
     #[must_use]
     pub fn latest(&self, key: &str, limit: usize) -> Vec<Value> {
-        let inner = self.inner();
-        let lookup = |id: &ProofId| inner.records.get(id).map(|record| (*id, record));
-        let records = inner
-            .by_key
-            .get(key)
-            .into_iter()
-            .flatten()
-            .rev()
-            .filter_map(lookup);
-        records
-            .take(limit)
-            .map(|(id, record)| {
-                proof_json(
-                    id,
-                    record,
-                    self.data_key.as_ref(),
-                    inner.proving.get(&id).copied(),
-                )
-            })
-            .collect()
+        let ids = self.latest_ids(key, limit).into_iter();
+        ids.filter_map(|id| self.state(id, key)).collect()
     }
 
-    /// Returns the path and BLAKE3 hash of a key's proof file, or `None` if there is no file.
+    /// Returns the proof ids of up to `limit` of a key's answers, newest first.
+    pub(crate) fn latest_ids(&self, key: &str, limit: usize) -> Vec<ProofId> {
+        let inner = self.inner();
+        let ids = inner.by_key.get(key).into_iter().flatten();
+        ids.rev().take(limit).copied().collect()
+    }
+
+    /// Returns the path and BLAKE3 hash of a key's released proof, or `None` if there is no file.
     #[must_use]
     pub fn file(&self, id: ProofId, key: &str) -> Option<(PathBuf, String)> {
+        self.file_of(id, key, Variant::Released)
+    }
+
+    /// As [`Self::file`], for either variant.
+    pub(crate) fn file_of(
+        &self,
+        id: ProofId,
+        key: &str,
+        wanted: Variant,
+    ) -> Option<(PathBuf, String)> {
         let inner = self.inner();
-        match &inner
-            .records
-            .get(&id)
-            .filter(|record| *record.key == *key)?
-            .state
-        {
-            State::Proved(proved) => Some((
-                self.path(&proved.digest),
-                proved.hash(self.data_key.as_ref())?,
-            )),
-            _ => None,
-        }
+        let record = inner.record_of(id, key)?;
+        let proof = record.state(wanted).proof()?;
+        let path = self.path(record.resolve(wanted), &proof.digest);
+        Some((path, proof.hash(self.data_key.as_ref())?))
     }
 
     /// Reads a file that [`Self::file`] named, and decrypts it if the log is encrypted.
@@ -501,8 +441,8 @@ impl Proofs {
             .ok_or_else(|| std::io::Error::other("it is damaged"))
     }
 
-    fn path(&self, digest: &Digest) -> PathBuf {
-        self.folder.join(file_name(digest))
+    fn path(&self, variant: Variant, digest: &Digest) -> PathBuf {
+        self.folder.join(variant.folder()).join(file_name(digest))
     }
 }
 
@@ -510,61 +450,29 @@ fn file_name(digest: &Digest) -> String {
     format!("{}.obk", hex::encode(digest))
 }
 
-/// Removes proof files that no outcome refers to, left by a crash between writing a file and
-/// recording it.
-fn remove_orphan_files(proofs_folder: &Path, states: &BTreeMap<u64, State>) {
-    let file_of = |state: &State| {
-        if let State::Proved(proved) = state {
-            Some(file_name(&proved.digest))
-        } else {
-            None
-        }
-    };
-    let referenced: BTreeSet<String> = states.values().filter_map(file_of).collect();
-    for entry in std::fs::read_dir(proofs_folder)
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+/// Opens a variant's outcomes, and returns them with the state of each log entry that has one.
+fn open_variant(
+    folder: &Path,
+    variant: Variant,
+) -> Result<(OutcomeLog, BTreeMap<u64, State>), LogError> {
+    let path = folder.join(variant.folder());
+    if let Err(source) = std::fs::create_dir_all(&path) {
+        return Err(LogError::File { path, source });
+    }
+    let (outcomes, recorded) = OutcomeLog::open(folder, variant)?;
+    let states: BTreeMap<u64, State> = recorded.into_iter().flat_map(Outcome::states).collect();
+    // A crash between writing a file and recording it leaves one that no outcome refers to.
+    let files = states.values().filter_map(State::file);
+    let referenced: BTreeSet<String> = files.map(|file| file_name(&file)).collect();
+    for entry in std::fs::read_dir(path).into_iter().flatten().flatten() {
         if !referenced.contains(&*entry.file_name().to_string_lossy()) {
             let _ = std::fs::remove_file(entry.path());
         }
     }
+    Ok((outcomes, states))
 }
 
-/// Builds the API's JSON object for a proof.
-fn proof_json(
-    id: ProofId,
-    record: &Record,
-    key: Option<&DataKey>,
-    progress: Option<Progress>,
-) -> Value {
-    let proved = if let State::Proved(proved) = &record.state {
-        Some(proved)
-    } else {
-        None
-    };
-    let progress = progress.filter(|_| record.state == State::Proving);
-    // Below 5 % progress, no estimate of the remaining time is given.
-    let remaining_s = progress.filter(|progress| progress.percent >= 5).map(
-        |Progress {
-             started_at: since,
-             percent,
-             ..
-         }| {
-            (since.elapsed().as_secs_f64() * f64::from(100 - percent.min(100)) / f64::from(percent))
-                .ceil()
-        },
-    );
-    json!({
-        "id": id.to_string(), "object": "obelysk.proof", "state": record.state.name(), "model_id": hex::encode(record.model),
-        "percent": proved.map(|_| 100).or(progress.map(|progress| progress.percent)), "left_s": remaining_s,
-        "reason": if let State::Failed(reason) = &record.state { Some(reason) } else { None },
-        "file_url": proved.map(|_| format!("/v1/proofs/{id}/proof.obk")), "file_bytes": proved.map(|proved| proved.bytes),
-        "file_blake3": proved.and_then(|proved| proved.hash(key)), "sequence": proved.map(|proved| proved.sequence),
-        "entry": record.entry.map(|entry| json!({ "number": entry.number, "hash": hex::encode(entry.hash) })),
-    })
-}
-
+#[cfg(test)]
+mod conversation_tests;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
-//! Reads and appends to `proofs.jsonl`, which records the outcome of each proof on one line. The
-//! last line that names an answer gives its state.
+//! Reads and appends to `proofs.jsonl` and `proofs-2.jsonl`, which record the outcome of each proof
+//! on one line. The last line that names an answer gives the state of that variant of its proof.
 
-use super::{State, StoredProof};
+use super::record::{State, StoredProof, Variant};
 use crate::id::{ProofId, in_hex};
 use crate::log::{LogError, complete_lines};
 use obelysk_net::identity::unix_now;
@@ -11,10 +11,15 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-const VERSION: u8 = 1;
-const FILE_NAME: &str = "proofs.jsonl";
+/// Returns the format version of a variant's lines.
+const fn version(variant: Variant) -> u8 {
+    match variant {
+        Variant::Released => 1,
+        Variant::Preferred => 2,
+    }
+}
 
-/// One line of `proofs.jsonl`.
+/// One line of a file of outcomes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
     /// Format version.
@@ -67,9 +72,9 @@ impl Event {
 
 impl Outcome {
     /// Creates an outcome for these answers, with the current time.
-    pub fn new(entries: Vec<(u64, u32)>, event: Event) -> Self {
+    pub fn new(variant: Variant, entries: Vec<(u64, u32)>, event: Event) -> Self {
         Self {
-            v: VERSION,
+            v: version(variant),
             t: unix_now(),
             entries,
             event,
@@ -102,7 +107,7 @@ impl Outcome {
     }
 }
 
-/// `proofs.jsonl`, open for appending.
+/// A file of outcomes, open for appending.
 pub struct OutcomeLog {
     path: PathBuf,
     file: File,
@@ -112,8 +117,8 @@ pub struct OutcomeLog {
 
 impl OutcomeLog {
     /// Opens or creates the file and returns its outcomes. An incomplete last line is truncated.
-    pub fn open(folder: &Path) -> Result<(Self, Vec<Outcome>), LogError> {
-        let path = folder.join(FILE_NAME);
+    pub fn open(folder: &Path, variant: Variant) -> Result<(Self, Vec<Outcome>), LogError> {
+        let path = folder.join(variant.folder()).with_extension("jsonl");
         let lines = complete_lines(&path)?;
         let length = lines.last().map_or(0, |(_, end)| *end);
         let damaged = |number| LogError::Line {
@@ -124,7 +129,7 @@ impl OutcomeLog {
         let parse_outcome = |(number, (text, _)): (u64, &(String, u64))| {
             let outcome = serde_json::from_str(text)
                 .ok()
-                .filter(|outcome: &Outcome| outcome.v == VERSION);
+                .filter(|outcome: &Outcome| outcome.v == version(variant));
             outcome.ok_or_else(|| damaged(number))
         };
         let recorded = (0..)

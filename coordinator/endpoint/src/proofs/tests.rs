@@ -176,7 +176,7 @@ async fn a_restart_requeues_only_unproved_answers() {
         }
         let take_next_batch = || take_batch(&mut proofs.inner().waiting, &NO_WAIT).unwrap();
         proofs.finish_batch(
-            take_next_batch(),
+            &take_next_batch(),
             &outcome::Event::Proved {
                 file: [0; 32],
                 bytes: 5,
@@ -184,7 +184,7 @@ async fn a_restart_requeues_only_unproved_answers() {
             },
         );
         proofs.finish_batch(
-            take_next_batch(),
+            &take_next_batch(),
             &outcome::Event::Failed {
                 reason: "no".to_owned(),
             },
@@ -231,7 +231,7 @@ async fn an_identical_answer_for_the_same_key_reuses_the_proof() {
         panic!("expected a batch")
     };
     proofs.finish_batch(
-        *batch,
+        &batch,
         &outcome::Event::Proved {
             file: [0; 32],
             bytes: 5,
@@ -293,7 +293,7 @@ async fn several_proofs_are_in_flight_and_end_in_any_order() {
         [10, 60]
     );
     proofs.finish_batch(
-        second,
+        &second,
         &outcome::Event::Proved {
             file: [3; 32],
             bytes: 5,
@@ -310,7 +310,7 @@ async fn several_proofs_are_in_flight_and_end_in_any_order() {
     let failed_at = Instant::now();
     proofs.requeue(third.members.into_iter().map(|(answer, _)| answer));
     proofs.finish_batch(
-        first,
+        &first,
         &outcome::Event::Proved {
             file: [1; 32],
             bytes: 5,

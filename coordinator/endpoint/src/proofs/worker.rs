@@ -3,22 +3,24 @@
 
 use super::batch::{self, Batch, Batching, QueuedAnswer};
 use super::outcome::{Event, Outcome};
-use super::{HASH_CONTEXT, Inner, Pause, Progress, Proofs, Record, State, StoredProof, file_name};
-use crate::id::ProofId;
+use super::record::{Progress, StoredProof};
+use super::statement::{has_statement, is_generated, measure_batch, verify_batch_proof};
+use super::{HASH_CONTEXT, Inner, Pause, Proofs, State, Variant, conversation, file_name};
 use crate::model::Model;
-use crate::scoring;
-use crate::upstream::MAX_USUAL_TOLERANCE;
 use obelysk_net::backoff::Backoff;
 use obelysk_net::identity::{unix_now, write_private};
-use obelysk_protocol::circuit::lists::{self, MAX_MASK_VALUES};
 use obelysk_protocol::transcript::Digest;
-use obelysk_protocol::verifier::{CompletionScore, VerifyOptions, verify};
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Number of failed proof attempts after which an answer is marked as failed.
 const MAX_TRIES: u32 = 5;
+/// Number of failed attempts after which a conversation's turns get their own proofs.
+const MAX_CONVERSATION_TRIES: u32 = 2;
+/// The reason why an answer has no released proof.
+const NEEDS_NEW_VERIFIER: &str = "this answer follows a newer grammar than your verifier knows: \
+    upgrade the verifier, which then asks for the proof with `scope=conversation&grammar=2`";
 /// Initial and maximum backoff after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 /// Maximum number of entries in the proof cache, at about 100 bytes each.
@@ -71,12 +73,13 @@ pub fn work(
     prover: &mut dyn Prover,
     retention: Option<Duration>,
 ) {
+    proofs.inner().set_models(models, &proofs.batching);
     let mut last_sweep = None::<Instant>;
     loop {
         if last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
-            retention
-                .into_iter()
-                .for_each(|retention| proofs.delete_expired(retention));
+            if let Some(retention) = retention {
+                proofs.delete_expired(retention);
+            }
             last_sweep = Some(Instant::now());
         }
         let mut batch = match proofs.wait_for_next_action() {
@@ -88,110 +91,14 @@ pub fn work(
         let Some(model) = models.iter().find(|model| model.id == batch.model) else {
             continue;
         };
-        let measured = measure_batch(model, &mut batch);
-        let on_progress = |percent: u8| proofs.set_progress(&batch, percent);
-        let outcome = measured
-            .and_then(|()| prover.prove(model, &batch, &on_progress))
-            .and_then(|proof| verify_batch_proof(model, &batch, proof));
-        let files_guard = proofs
-            .files_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let error = match outcome.and_then(|proof| proofs.store_proof(&proof)) {
-            Ok(event) => {
-                proofs
-                    .inner()
-                    .pause
-                    .take_if(|pause| pause.until <= Instant::now());
-                proofs.finish_batch(batch, &event);
-                continue;
-            }
-            Err(error) => error,
+        let outcome = if batch.answers().any(|answer| answer.is_unchecked) {
+            proofs.check_released(model, &batch)
+        } else {
+            proofs.prove(model, prover, &mut batch)
         };
-        drop(files_guard);
-        // The failure may be transient. Start the backoff before the answers are queued again.
-        proofs.start_backoff();
-        match error {
-            ProveError::Away(reason) => {
-                tracing::warn!(
-                    reason,
-                    "no prover is available; queued answers will be retried"
-                );
-                proofs.requeue(batch.members.into_iter().map(|(answer, _)| answer));
-            }
-            ProveError::Failed(reason) => {
-                tracing::warn!(reason, answers = batch.members.len(), "a proof failed");
-                if batch
-                    .members
-                    .iter()
-                    .any(|(answer, _)| answer.failed_attempts + 1 >= MAX_TRIES)
-                {
-                    proofs.finish_batch(batch, &Event::Failed { reason });
-                } else {
-                    proofs.requeue(
-                        batch
-                            .members
-                            .into_iter()
-                            .map(|(answer, _)| answer.after_failure()),
-                    );
-                }
-            }
+        if let Err(error) = outcome {
+            proofs.retry(batch, error);
         }
-    }
-}
-
-/// Computes the masks, gaps or log-probabilities that the proof states.
-fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), ProveError> {
-    if let Some(constraint) = &batch.decoding.constraint {
-        batch.measured = scoring::masks_for_proof(model, constraint, &batch.to_measure())?;
-        // Each answer fits by itself, and is proved alone after a failure.
-        if lists::encode(&batch.lists()).len() > MAX_MASK_VALUES {
-            return Err(ProveError::Failed(
-                "the masks need several proofs".to_owned(),
-            ));
-        }
-        return Ok(());
-    }
-    for measured in scoring::for_proof(model, &batch.to_measure())? {
-        let least = measured.score.least_tolerance();
-        let is_usual = least.is_some_and(|least| least.nats() <= MAX_USUAL_TOLERANCE);
-        if batch.decoding.upstream.is_some() && !batch.decoding.scores_prompt && !is_usual {
-            tracing::warn!(
-                largest_gap = measured.score.largest_gap(),
-                "an answer fails at tolerance {MAX_USUAL_TOLERANCE}: check the upstream's weights \
-                 with `obelysk model calibrate`"
-            );
-        }
-        batch.measured.push(measured);
-    }
-    Ok(())
-}
-
-/// Verifies a proof from an untrusted prover, and checks that it covers exactly this batch.
-fn verify_batch_proof(model: &Model, batch: &Batch, proof: Vec<u8>) -> Result<Vec<u8>, ProveError> {
-    let verdict = verify(
-        &model.about.registered,
-        &proof,
-        &VerifyOptions::any_statement().any_masks(batch.decoding.constraint.is_some()),
-    )
-    .map_err(|error| ProveError::Failed(error.to_string()))?;
-    let accepted = verdict.accepted();
-    let is_plain = |score: &CompletionScore| {
-        score.is_exact() && score.truncation().is_none() && score.logprob().is_none()
-    };
-    let has_expected_scores = if batch.measured.is_empty() {
-        verdict.scores().iter().all(is_plain)
-    } else {
-        let expected = batch.measured.iter().map(|measured| &measured.score);
-        verdict.scores().iter().eq(expected)
-    };
-    if (&accepted.ids, &accepted.sequences) == (&batch.ids, &batch.sequences) && has_expected_scores
-    {
-        Ok(proof)
-    } else {
-        Err(ProveError::Failed(
-            "the proof is of another input".to_owned(),
-        ))
     }
 }
 
@@ -205,18 +112,44 @@ impl Inner {
         {
             return Err(Some(remaining));
         }
-        let in_flight: BTreeSet<Digest> = self
+        let in_flight: BTreeSet<(Variant, Digest)> = self
             .proving
-            .values()
-            .map(|progress| progress.statement_hash)
+            .iter()
+            .filter_map(|(&(_, variant), progress)| Some((variant, progress.statement_hash?)))
             .collect();
-        let duplicates: Vec<QueuedAnswer> = self
-            .waiting
-            .extract_if(.., |answer| in_flight.contains(&answer.digest()))
-            .collect();
+        let is_duplicate = |answer: &mut QueuedAnswer| {
+            answer
+                .cache_key()
+                .is_some_and(|key| in_flight.contains(&key))
+        };
+        let duplicates: Vec<QueuedAnswer> = self.waiting.extract_if(.., is_duplicate).collect();
         let batch = batch::take_batch(&mut self.waiting, batching);
         self.waiting.splice(..0, duplicates);
         batch
+    }
+
+    /// Removes the waiting answers that are identical to a proved one, and returns each with that
+    /// proof.
+    fn take_cached(&mut self) -> Vec<(QueuedAnswer, StoredProof)> {
+        let cached = |answer: &QueuedAnswer| self.proof_cache.get(&answer.cache_key()?).cloned();
+        self.waiting
+            .extract_if(.., |answer| cached(answer).is_some())
+            .filter_map(|answer| cached(&answer).map(|proof| (answer, proof)))
+            .collect()
+    }
+
+    fn mark_proving(&mut self, batch: &Batch) {
+        for (member, _) in &batch.members {
+            let progress = Progress {
+                started_at: Instant::now(),
+                percent: 0,
+                statement_hash: member.cache_key().map(|(_, digest)| digest),
+            };
+            for answer in member.turns() {
+                self.set_state(answer.id, batch.variant, State::Proving);
+                self.proving.insert((answer.id, batch.variant), progress);
+            }
+        }
     }
 }
 
@@ -228,41 +161,16 @@ impl Proofs {
             if inner.stopped {
                 return NextAction::Stop;
             }
-            let Inner {
-                waiting,
-                proof_cache: cached_proofs,
-                ..
-            } = &mut *inner;
-            let cached: Vec<QueuedAnswer> = waiting
-                .extract_if(.., |answer| cached_proofs.contains_key(&answer.digest()))
-                .collect();
+            let cached = inner.take_cached();
             if !cached.is_empty() {
-                let proofs: Vec<_> = cached
-                    .into_iter()
-                    .filter_map(|answer| {
-                        Some((inner.proof_cache.get(&answer.digest())?.clone(), answer))
-                    })
-                    .collect();
                 drop(inner);
-                for (
-                    StoredProof {
-                        digest,
-                        bytes,
-                        sequence,
-                        encrypted_hash,
-                        ..
-                    },
-                    answer,
-                ) in proofs
-                {
-                    self.record_outcome(
-                        &[(answer, sequence)],
-                        &Event::Proved {
-                            file: digest,
-                            bytes,
-                            encrypted_hash,
-                        },
-                    );
+                for (answer, proof) in cached {
+                    let event = Event::Proved {
+                        file: proof.digest,
+                        bytes: proof.bytes,
+                        encrypted_hash: proof.encrypted_hash,
+                    };
+                    self.record_outcome(answer.variant, &[(answer, proof.sequence)], &event);
                 }
                 self.notify();
                 inner = self.inner();
@@ -270,17 +178,7 @@ impl Proofs {
             }
             let wait = match inner.next_batch(&self.batching) {
                 Ok(batch) => {
-                    for (answer, _) in &batch.members {
-                        inner.set_state(answer.id, State::Proving);
-                        inner.proving.insert(
-                            answer.id,
-                            Progress {
-                                started_at: Instant::now(),
-                                percent: 0,
-                                statement_hash: answer.digest(),
-                            },
-                        );
-                    }
+                    inner.mark_proving(&batch);
                     drop(inner);
                     self.notify();
                     return NextAction::Prove(Box::new(batch));
@@ -298,6 +196,99 @@ impl Proofs {
         }
     }
 
+    /// Proves a batch, and stores its proof.
+    fn prove(
+        &self,
+        model: &Model,
+        prover: &mut dyn Prover,
+        batch: &mut Batch,
+    ) -> Result<(), ProveError> {
+        if batch.is_conversation() {
+            let separate = conversation::measure(model, batch)?;
+            self.inner().separate(separate, true);
+            self.notify();
+            if batch.members.is_empty() {
+                return Ok(());
+            }
+        } else {
+            measure_batch(model, batch)?;
+        }
+        let on_progress = |percent: u8| self.set_progress(batch, percent);
+        let proof = match self.proof_of_other_variant(model, batch) {
+            Some(proof) => proof,
+            None => verify_batch_proof(model, batch, prover.prove(model, batch, &on_progress)?)?,
+        };
+        let _files_guard = self.lock_files();
+        let event = self.store_proof(batch.variant, &proof)?;
+        self.inner()
+            .pause
+            .take_if(|pause| pause.until <= Instant::now());
+        self.finish_batch(batch, &event);
+        Ok(())
+    }
+
+    /// Returns the other variant's proof if it has this batch's statement. Two grammars often give
+    /// one answer the same masks.
+    fn proof_of_other_variant(&self, model: &Model, batch: &Batch) -> Option<Vec<u8>> {
+        let other = Variant::ALL.into_iter().find(|&v| v != batch.variant)?;
+        let id = batch.answers().next()?.id;
+        let file = self.inner().records.get(&id)?.stored(other)?.file()?;
+        let proof = self.read_file(&self.path(other, &file)).ok()?;
+        let proof = Some(proof).filter(|proof| has_statement(batch, proof))?;
+        verify_batch_proof(model, batch, proof).ok()
+    }
+
+    /// Finds out whether an answer has a released proof at all. If so, it goes back to the queue to
+    /// be batched. If not, no retry can help, and it gets its preferred proof instead.
+    fn check_released(&self, model: &Model, batch: &Batch) -> Result<(), ProveError> {
+        if is_generated(model, batch)? {
+            self.requeue(batch.answers().cloned().map(QueuedAnswer::checked));
+            return Ok(());
+        }
+        let reason = NEEDS_NEW_VERIFIER.to_owned();
+        self.finish_batch(batch, &Event::Failed { reason });
+        let ids: Vec<_> = batch.answers().map(|answer| answer.id).collect();
+        // The answer has just left its place in the queue, so the limit need not be checked.
+        if let Err(error) = self.demand(&ids, Variant::Preferred, usize::MAX) {
+            tracing::error!(%error, "cannot read an answer from the log");
+        }
+        Ok(())
+    }
+
+    /// Queues a batch again after a failure, or gives up.
+    pub(super) fn retry(&self, batch: Batch, error: ProveError) {
+        // The failure may be transient. Start the backoff before the answers are queued again.
+        self.start_backoff();
+        let reason = match error {
+            ProveError::Away(reason) => {
+                tracing::warn!(
+                    reason,
+                    "no prover is available; queued answers will be retried"
+                );
+                return self.requeue(batch.into_members());
+            }
+            ProveError::Failed(reason) => reason,
+        };
+        tracing::warn!(reason, answers = batch.answers().count(), "a proof failed");
+        let earlier_tries = batch.answers().map(|answer| answer.failed_attempts).max();
+        let tries = earlier_tries.unwrap_or_default() + 1;
+        if batch.is_conversation() && tries >= MAX_CONVERSATION_TRIES {
+            let turns = batch.into_members().flat_map(QueuedAnswer::into_turns);
+            self.inner().separate(turns.collect(), true);
+            self.notify();
+        } else if tries >= MAX_TRIES {
+            self.finish_batch(&batch, &Event::Failed { reason });
+        } else {
+            self.requeue(batch.into_members().map(QueuedAnswer::after_failure));
+        }
+    }
+
+    fn lock_files(&self) -> MutexGuard<'_, ()> {
+        self.files_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Starts a backoff, twice as long as the previous one. Failures during a backoff do not extend
     /// it.
     pub(super) fn start_backoff(&self) {
@@ -313,12 +304,10 @@ impl Proofs {
     /// Records the progress of a batch's proof.
     pub(super) fn set_progress(&self, batch: &Batch, percent: u8) {
         let mut inner = self.inner();
-        for (answer, _) in &batch.members {
-            inner
-                .proving
-                .get_mut(&answer.id)
-                .into_iter()
-                .for_each(|progress| progress.percent = percent.min(99));
+        for answer in batch.answers() {
+            if let Some(progress) = inner.proving.get_mut(&(answer.id, batch.variant)) {
+                progress.percent = percent.min(99);
+            }
         }
     }
 
@@ -326,15 +315,16 @@ impl Proofs {
     pub(super) fn requeue(&self, members: impl Iterator<Item = QueuedAnswer>) {
         let mut inner = self.inner();
         for answer in members {
-            inner.set_state(answer.id, State::Queued);
-            inner.waiting.push(answer);
+            // The answer may join a conversation now, and so change its variant.
+            inner.proving.remove(&(answer.id, answer.variant));
+            inner.push(answer);
         }
         drop(inner);
         self.notify();
     }
 
     /// Writes a proof's file.
-    fn store_proof(&self, proof: &[u8]) -> Result<Event, ProveError> {
+    fn store_proof(&self, variant: Variant, proof: &[u8]) -> Result<Event, ProveError> {
         // A full disk must not count as a failed attempt for the answers.
         let retry_later = |error: &dyn std::fmt::Display| ProveError::Away(error.to_string());
         let hash = *blake3::hash(proof).as_bytes();
@@ -353,7 +343,7 @@ impl Proofs {
             );
         }
         write_private(
-            &self.path(&file),
+            &self.path(variant, &file),
             encrypted_proof.as_deref().unwrap_or(proof),
         )
         .map_err(|error| retry_later(&error))?;
@@ -365,92 +355,84 @@ impl Proofs {
     }
 
     /// Records the outcome of a batch, in memory and on disk, and notifies waiters.
-    pub(super) fn finish_batch(&self, batch: Batch, event: &Event) {
-        self.record_outcome(&batch.members, event);
+    pub(super) fn finish_batch(&self, batch: &Batch, event: &Event) {
+        self.record_outcome(batch.variant, &batch.members, event);
         self.notify();
     }
 
     /// Records an outcome. The state lock is released during the disk write, so that other threads
     /// are not blocked.
-    fn record_outcome(&self, members: &[(QueuedAnswer, u32)], event: &Event) {
-        let inner = self.inner();
-        let entry = |(answer, index): &(QueuedAnswer, u32)| {
-            Some((
-                (answer.id, answer.digest()),
-                (inner.records.get(&answer.id)?.entry?.number, *index),
-            ))
-        };
-        let (answers, entries): (Vec<(ProofId, Digest)>, Vec<_>) =
-            members.iter().filter_map(entry).unzip();
-        drop(inner);
-        event.trace(answers.iter().map(|(id, _)| id));
-        let outcome = Outcome::new(entries, event.clone());
-        // If the write fails, the next process proves these answers again.
-        let _ = self
-            .outcomes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .append(&outcome);
-        let mut inner = self.inner();
-        for ((id, statement_hash), (_, state)) in answers.into_iter().zip(outcome.states()) {
-            if let State::Proved(proved) = &state {
-                inner.proof_cache.insert(statement_hash, proved.clone());
+    fn record_outcome(&self, variant: Variant, members: &[(QueuedAnswer, u32)], event: &Event) {
+        let mut answers = Vec::new();
+        let mut entries = Vec::new();
+        for (member, index) in members {
+            for answer in member.turns() {
+                if let Some(entry) = self.entry(answer.id) {
+                    answers.push((answer.id, member.cache_key()));
+                    entries.push((entry.number, *index));
+                }
             }
-            inner.set_state(id, state);
+        }
+        event.trace(answers.iter().map(|(id, _)| id));
+        let outcome = Outcome::new(variant, entries, event.clone());
+        // If the write fails, the next process proves these answers again.
+        let _ = self.append_outcome(variant, &outcome);
+        let mut inner = self.inner();
+        for ((id, cache_key), (_, state)) in answers.into_iter().zip(outcome.states()) {
+            inner
+                .proof_cache
+                .extend(cache_key.zip(state.proof().cloned()));
+            inner.set_state(id, variant, state);
         }
         while inner.proof_cache.len() > MAX_CACHED_PROOFS {
             inner.proof_cache.pop_first();
         }
     }
 
-    /// Deletes proofs that are older than the retention period.
-    fn delete_expired(&self, retention: Duration) {
-        let _files_guard = self
-            .files_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let now = unix_now();
-        let is_expired =
-            |proved: &StoredProof| now.saturating_sub(proved.unix_s) > retention.as_secs();
-        let mut inner = self.inner();
-        let mut files = BTreeSet::new();
-        let mut entries = Vec::new();
-        for record in inner.records.values_mut() {
-            if let (State::Proved(proved), Some(entry)) = (&record.state, record.entry)
-                && is_expired(proved)
-            {
-                files.insert(proved.digest);
-                entries.push((entry.number, proved.sequence));
-                record.state = State::Expired;
-            }
-        }
-        // Identical answers share a proof file, so keep the files that a newer answer still uses.
-        let proof_digest = |record: &Record| {
-            if let State::Proved(proved) = &record.state {
-                Some(proved.digest)
-            } else {
-                None
-            }
-        };
-        let in_use: BTreeSet<Digest> = inner.records.values().filter_map(proof_digest).collect();
-        files.retain(|digest| !in_use.contains(digest));
-        inner.proof_cache.retain(|_, proved| !is_expired(proved));
-        drop(inner);
-        if entries.is_empty() {
-            return;
-        }
-        let outcome = Outcome::new(entries, Event::Expired);
-        if self
-            .outcomes
+    fn append_outcome(&self, variant: Variant, outcome: &Outcome) -> std::io::Result<()> {
+        self.outcomes[variant as usize]
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .append(&outcome)
-            .is_ok()
-        {
-            files
-                .iter()
-                .for_each(|file| drop(std::fs::remove_file(self.path(file))));
+            .append(outcome)
+    }
+
+    /// Deletes proofs that are older than the retention period.
+    pub(super) fn delete_expired(&self, retention: Duration) {
+        let _files_guard = self.lock_files();
+        let now = unix_now();
+        let is_expired =
+            |proof: &StoredProof| now.saturating_sub(proof.unix_s) > retention.as_secs();
+        for variant in Variant::ALL {
+            let mut inner = self.inner();
+            let mut files = BTreeSet::new();
+            // Identical answers share a proof file, so a newer answer may still use it.
+            let mut in_use = BTreeSet::new();
+            let mut entries = Vec::new();
+            for record in inner.records.values_mut() {
+                let proof = record.stored(variant).and_then(State::proof);
+                let Some((proof, entry)) = proof.zip(record.entry) else {
+                    continue;
+                };
+                if is_expired(proof) {
+                    files.insert(proof.digest);
+                    entries.push((entry.number, proof.sequence));
+                    record.set(variant, State::Expired);
+                } else {
+                    in_use.insert(proof.digest);
+                }
+            }
+            inner.proof_cache.retain(|_, proof| !is_expired(proof));
+            drop(inner);
+            if entries.is_empty() {
+                continue;
+            }
+            let outcome = Outcome::new(variant, entries, Event::Expired);
+            if self.append_outcome(variant, &outcome).is_ok() {
+                for file in files.difference(&in_use) {
+                    let _ = std::fs::remove_file(self.path(variant, file));
+                }
+            }
+            self.notify();
         }
-        self.notify();
     }
 }

@@ -5,12 +5,17 @@ use crate::admission::Caller;
 use crate::config::Prove;
 use crate::error::ApiError;
 use crate::id::ProofId;
+use crate::proofs::Variant;
 use axum::http::StatusCode;
 
 impl Service {
     /// Checks that the proof queue has room for this many answers.
     pub(super) fn check_proof_queue(&self, answers: usize) -> Result<(), ApiError> {
         let waiting = self.recorder.proofs.unproved();
+        // Turns that wait for further ones must not fill the queue while the provers are idle.
+        if waiting + answers > self.config.max_unproved / 2 {
+            self.recorder.proofs.hurry_conversations();
+        }
         if waiting + answers > self.config.max_unproved && self.config.prove != Prove::None {
             let text = format!("{waiting} answers wait for their proofs: retry later");
             return Err(ApiError::too_many_requests("proof_queue_full", 60, text));
@@ -27,10 +32,9 @@ impl Service {
         caller: &Caller,
         id: ProofId,
         model_id: &str,
+        wanted: Variant,
     ) -> Result<(), ApiError> {
-        let guard = self.demand_lock.clone().lock_owned().await;
-        let proofs = self.recorder.proofs.clone();
-        if !proofs.can_demand(id) {
+        if !self.recorder.proofs.can_demand(id, wanted) {
             return Ok(());
         }
         if self.config.prove == Prove::None {
@@ -44,9 +48,39 @@ impl Service {
         }
         self.model(&format!("{MODEL_ID_PREFIX}{model_id}"), caller)?;
         self.check_proof_queue(1)?;
+        self.queue_from_log(vec![id], wanted).await?;
+        // Other demands may have filled the queue in the meantime.
+        if self.recorder.proofs.can_demand(id, wanted) {
+            self.check_proof_queue(1)?;
+        }
+        Ok(())
+    }
+
+    /// Notes that the caller asks about these proofs, and queues those that were deferred until
+    /// then. If the queue is full, a later request does that.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub async fn request_proofs(
+        &self,
+        caller: &Caller,
+        ids: &[ProofId],
+        wanted: Variant,
+    ) -> Result<(), ApiError> {
+        let deferred = self.recorder.proofs.note_request(caller.id(), ids, wanted);
+        if deferred.is_empty() {
+            return Ok(());
+        }
+        self.queue_from_log(deferred, wanted).await
+    }
+
+    async fn queue_from_log(&self, ids: Vec<ProofId>, wanted: Variant) -> Result<(), ApiError> {
+        let guard = self.demand_lock.clone().lock_owned().await;
+        let proofs = self.recorder.proofs.clone();
+        let max_unproved = self.config.max_unproved;
         let demand = move || {
             let _guard = guard;
-            proofs.demand(id)
+            proofs.demand(&ids, wanted, max_unproved)
         };
         let outcome = tokio::task::spawn_blocking(demand).await;
         outcome.map_err(ApiError::internal)?.map_err(|error| {

@@ -1,15 +1,20 @@
 //! Finds the proved sequence that answers one choice of a request, and checks how it was decoded.
 
 use super::VerifiedChoice;
+use super::conversation::{Conversation, TurnDecoding};
 use super::error::Mismatch;
+use super::exchange::Exchange;
 use super::replay::Replay;
 use crate::reply::{Completion, EncodedPrompt, SeedSource};
 use crate::seed::{Derivation, SeedSignature};
+use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::{Sampling, Sequence};
-use obelysk_protocol::verifier::{CompletionScore, TokenScore, Verdict};
+use obelysk_protocol::verifier::verdict::scale_warning;
+use obelysk_protocol::verifier::{CompletionScore, TokenScore, Verdict, Warning};
 use std::cmp::Reverse;
 
-/// One sequence of a valid proof.
+/// One sequence of a valid proof, or its beginning up to the end of a turn.
+#[derive(Clone, Copy)]
 struct Candidate<'a> {
     verdict: &'a Verdict,
     /// Its index in the proof.
@@ -18,6 +23,10 @@ struct Candidate<'a> {
     /// The ids of its prompt and completion.
     ids: &'a [u32],
     score: &'a CompletionScore,
+    /// The scores of the tokens of `ids` after the prompt.
+    scores: &'a [TokenScore],
+    /// The parameters with which the verifier itself sampled those tokens from their lists.
+    resampled: Option<Sampling>,
 }
 
 /// A proved answer that obeys the request.
@@ -33,6 +42,8 @@ pub(super) struct Answer<'a> {
     /// The verified signature from which its seed follows.
     pub seed_signature: Option<SeedSignature>,
     pub server_chose_seed: bool,
+    /// The way in which the registrar could have influenced it.
+    pub model_warning: Option<Warning>,
     pub summary: VerifiedChoice,
 }
 
@@ -57,8 +68,20 @@ fn candidates(verdict: &Verdict) -> impl Iterator<Item = Candidate<'_>> {
                 sequence,
                 ids,
                 score,
+                scores: score.tokens(),
+                resampled: None,
             })
         })
+}
+
+impl Exchange {
+    /// Returns the seed that the response names for a choice.
+    pub(super) fn claimed_seed(&self, index: usize) -> Option<u64> {
+        let claims = self.claims();
+        claims["proofs"][index]["seed"]
+            .as_u64()
+            .or(claims["seed"].as_u64())
+    }
 }
 
 impl<'a> Replay<'a> {
@@ -73,9 +96,107 @@ impl<'a> Replay<'a> {
             .read(&model.tokenizer, ids, &model.eos_ids, &self.request.stops)
     }
 
-    /// Returns the proved answer that reads as the received choice. A proof may have several for
-    /// one prompt, from requests with other limits or seeds.
+    /// Returns the proved answer that reads as the received choice.
     pub fn find_answer(&self, index: usize) -> Result<Answer<'a>, Mismatch> {
+        self.find_sequence(index).or_else(|own_reason| {
+            self.find_turn(index).map_err(|reason| {
+                // A conversation's first turn has the prompt of a greedy sequence that goes on.
+                let is_conversation = match own_reason {
+                    Mismatch::Prompt(_) => true,
+                    Mismatch::Inexact { .. } | Mismatch::Sampling(_) => {
+                        matches!(reason, Mismatch::Field { .. })
+                    }
+                    _ => false,
+                };
+                if is_conversation { reason } else { own_reason }
+            })
+        })
+    }
+
+    /// Looks for the choice among the turns of conversations.
+    fn find_turn(&self, index: usize) -> Result<Answer<'a>, Mismatch> {
+        let prompt = &self.prompt(index).ids;
+        let mut reason = None;
+        for (verdict, encoded_lists) in self.model.verdicts.iter().zip(&self.model.lists) {
+            let mut found: Vec<_> = candidates(verdict).collect();
+            found.retain(|candidate| {
+                candidate.sequence.prompt as usize <= prompt.len()
+                    && candidate.ids.len() > prompt.len()
+                    && candidate.ids.starts_with(prompt)
+            });
+            // An echoed prompt needs scores of its own.
+            if found.is_empty() || self.request.decoding.scores_prompt {
+                continue;
+            }
+            let Some(all_lists) = encoded_lists.decode() else {
+                continue;
+            };
+            let required = self.required_seed(index)?;
+            for whole in found {
+                for turn in self.turns(index, whole, &all_lists[whole.position], required) {
+                    let answer = self.judge(index, &turn, required);
+                    match answer.and_then(|answer| self.compare_choice(&answer).map(|()| answer)) {
+                        Ok(answer) => return Ok(answer),
+                        Err(mismatch) => reason = reason.or(Some(mismatch)),
+                    }
+                }
+            }
+            reason = reason.or(Some(Mismatch::Sampling(index)));
+        }
+        Err(reason.unwrap_or(Mismatch::Prompt(index)))
+    }
+
+    /// Cuts a sequence that continues a choice's prompt where its reply can end: where the request
+    /// ends it, or else before the first token that is not the model's.
+    fn turns(
+        &self,
+        index: usize,
+        whole: Candidate<'a>,
+        lists: &SequenceLists,
+        required: RequiredSeed,
+    ) -> Vec<Candidate<'a>> {
+        let prompt = &self.prompt(index).ids;
+        let resampled = match self.request.sampling {
+            None => None,
+            Some(requested) => match required.seed.or(self.exchange.claimed_seed(index)) {
+                None => return Vec::new(),
+                Some(seed) => Some(Sampling { seed, ..requested }),
+            },
+        };
+        let rest = &whole.ids[prompt.len()..];
+        let limit = rest
+            .len()
+            .min(self.request.max_tokens.unwrap_or(usize::MAX));
+        let requested = self.read(index, &rest[..limit]).tokens;
+        let descriptor = &self.model.registered.descriptor;
+        let own = Conversation::new(descriptor, whole.ids, *whole.sequence, lists)
+            .zip(TurnDecoding::new(
+                resampled,
+                self.request.decoding.truncation,
+            ))
+            .and_then(|(conversation, decoding)| {
+                conversation.own_tokens(prompt, decoding, requested)
+            });
+        let Some(own) = own else {
+            return Vec::new();
+        };
+        // The gaps of a greedy reply are judged later, with the tolerance. A sampled one has none.
+        let mut lengths = vec![if resampled.is_some() { own } else { requested }, own];
+        lengths.dedup();
+        lengths.retain(|&length| length > 0);
+        let first_row = prompt.len() - whole.sequence.prompt as usize;
+        let cut = |length: usize| Candidate {
+            ids: &whole.ids[..prompt.len() + length],
+            scores: &whole.scores[first_row..][..length],
+            resampled,
+            ..whole
+        };
+        lengths.into_iter().map(cut).collect()
+    }
+
+    /// Looks for the choice among whole sequences. A proof may have several for one prompt, from
+    /// requests with other limits or seeds.
+    fn find_sequence(&self, index: usize) -> Result<Answer<'a>, Mismatch> {
         let prompt = &self.prompt(index).ids;
         // Only a completion has log-probabilities, so an echoed prompt is proved as part of it.
         let proved_prompt = if self.request.decoding.scores_prompt {
@@ -149,10 +270,7 @@ impl<'a> Replay<'a> {
         candidate: &Candidate<'_>,
         required: RequiredSeed,
     ) -> bool {
-        let claims = self.exchange.claims();
-        let claimed = claims["proofs"][index]["seed"]
-            .as_u64()
-            .or(claims["seed"].as_u64());
+        let claimed = self.exchange.claimed_seed(index);
         let is_requested = match (self.request.sampling, candidate.sequence.sampling) {
             (Some(requested), Some(proved)) => {
                 proved.temperature == requested.temperature
@@ -164,6 +282,17 @@ impl<'a> Replay<'a> {
             (requested, proved) => requested == proved,
         };
         is_requested && candidate.score.truncation() == self.request.decoding.truncation
+    }
+
+    /// Returns the warning about the registration that applies to one answer. The proof's own is
+    /// about all its rows, and knows nothing of noise that is added outside it.
+    fn model_warning(&self, verdict: &Verdict, uses_scale: bool) -> Option<Warning> {
+        if verdict.warnings().contains(&Warning::UncheckedWeights) {
+            return Some(Warning::UncheckedWeights);
+        }
+        let exchange = self.exchange;
+        let source_checked = exchange.options.source_checked || super::is_known(&exchange.model_id);
+        scale_warning(&self.model.registered, source_checked).filter(|_| uses_scale)
     }
 
     /// Checks the masks, gaps, length and log-probabilities of a sequence with the right prompt and
@@ -183,14 +312,17 @@ impl<'a> Replay<'a> {
         {
             return Err(Mismatch::Masks(index));
         }
-        let scores = candidate.score.tokens();
+        let scores = candidate.scores;
         let (echoed, generated) = scores.split_at(scores.len().saturating_sub(ids.len()));
-        if generated.len() != ids.len() || !self.exchange.options.tolerance.admits_tokens(generated)
-        {
-            let least = candidate
-                .score
-                .least_tolerance()
-                .filter(|_| echoed.is_empty());
+        let has_all_rows = generated.len() == ids.len();
+        // These gaps are from the greedy choice, which says nothing about a resampled token.
+        let generated = match candidate.resampled {
+            Some(_) => &[],
+            None => generated,
+        };
+        if !has_all_rows || !self.exchange.options.tolerance.admits_tokens(generated) {
+            let is_whole = echoed.is_empty() && scores.len() == candidate.score.tokens().len();
+            let least = candidate.score.least_tolerance().filter(|_| is_whole);
             return Err(Mismatch::Inexact {
                 choice: index,
                 least,
@@ -212,9 +344,15 @@ impl<'a> Replay<'a> {
                 return Err(Mismatch::Logprobs(index));
             }
         }
-        let seed = candidate.sequence.sampling.map(|sampling| sampling.seed);
+        let sampling = candidate.sequence.sampling.or(candidate.resampled);
+        let seed = sampling.map(|sampling| sampling.seed);
+        // Only an exact greedy answer stays the same when all logits are scaled.
+        let uses_scale = seed.is_some()
+            || generated.iter().any(|token| token.choice != token.id)
+            || self.request.decoding.top_logprobs.is_some();
         Ok(Answer {
             index,
+            model_warning: self.model_warning(candidate.verdict, uses_scale),
             verdict: candidate.verdict,
             ids,
             scores,

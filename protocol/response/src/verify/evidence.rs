@@ -5,6 +5,7 @@
 
 use super::error::{ResponseError, printable, quoted};
 use super::exchange::Exchange;
+use crate::reply::{Abilities, RequestRules, SeedSource, read_request};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_text::files::{ENCODER_FILES, FileError};
 use obelysk_text::{chat, eos};
@@ -24,6 +25,10 @@ const POLL_S: u64 = 20;
 const BASE_TIMEOUT_S: u64 = POLL_S + 10;
 /// A slower server counts as stalled.
 const MIN_BYTES_PER_S: u64 = 32 << 10;
+
+/// The parameters that ask for a conversation's proof and for the current grammar. Releases without
+/// those ignore them.
+const PREFERRED_PROOF: &str = "scope=conversation&grammar=2";
 
 /// Returns the names of a model's files that verifying reads, as far as the model has them.
 pub fn model_files() -> impl Iterator<Item = &'static str> {
@@ -161,7 +166,12 @@ impl<'a> Collector<'a> {
         let mut proofs = BTreeMap::new();
         for index in 0..self.exchange.choice_count {
             let id = self.exchange.proof_id(index);
-            let Some(state) = self.proved_state(&id)? else {
+            let query = if self.needs_own_proof(index) {
+                ""
+            } else {
+                PREFERRED_PROOF
+            };
+            let Some(state) = self.proved_state(&id, query)? else {
                 continue;
             };
             let digest = state["file_blake3"]
@@ -171,7 +181,8 @@ impl<'a> Collector<'a> {
                 .zip(state["file_bytes"].as_u64())
                 .ok_or_else(|| invalid_state(&state))?;
             let name = format!("{digest}.obk");
-            let download = Download::get(&name, format!("proofs/{id}/proof.obk"), size);
+            let path = with_query(&format!("proofs/{id}/proof.obk"), &[query]);
+            let download = Download::get(&name, path, size);
             if let Some(proof) = self.take(download)?
                 && proofs.insert(name, proof).is_none()
                 && blake3::hash(proof) != digest
@@ -187,19 +198,34 @@ impl<'a> Collector<'a> {
             .then(|| proofs.into_values().collect()))
     }
 
+    /// Whether a choice's seed is only in its own proof: the server chose it, and the client did not
+    /// keep the field that names it.
+    fn needs_own_proof(&self, index: usize) -> bool {
+        let Exchange { kind, body, .. } = self.exchange;
+        let read = || read_request(*kind, body, RequestRules::default(), |_| Abilities::ALL);
+        self.exchange.claimed_seed(index).is_none()
+            && self.exchange.claims()["sampling"] != "greedy"
+            && read().is_ok_and(|request| {
+                request.decoding.truncation.is_some()
+                    && !matches!(request.seed_source, SeedSource::Client)
+            })
+    }
+
     /// Returns a proof's state once it is proved. Demands the proof if the request did not.
-    fn proved_state(&mut self, id: &str) -> Result<Option<Value>, ResponseError> {
+    fn proved_state(&mut self, id: &str, query: &str) -> Result<Option<Value>, ResponseError> {
+        let route = format!("proofs/{id}");
         let demand = Download {
             method: "POST",
             ..Download::get(
                 &format!("{id} demanded"),
-                format!("proofs/{id}"),
+                with_query(&route, &[query]),
                 MAX_STATE_BYTES,
             )
         };
         let was_demanded = self.evidence.files.contains_key(demand.name.as_str());
         let name = if was_demanded { &demand.name } else { id };
-        let poll = Download::get(name, format!("proofs/{id}?wait={POLL_S}"), MAX_STATE_BYTES);
+        let path = with_query(&route, &[&format!("wait={POLL_S}"), query]);
+        let poll = Download::get(name, path, MAX_STATE_BYTES);
         let Some(state) = self.take(poll.clone())? else {
             return Ok(None);
         };
@@ -222,6 +248,12 @@ impl<'a> Collector<'a> {
         }
         Ok(None)
     }
+}
+
+/// Appends those of the parameters that are not empty.
+fn with_query(route: &str, parameters: &[&str]) -> String {
+    let path = format!("{route}?{}", parameters.join("&"));
+    path.trim_end_matches(['?', '&']).to_owned()
 }
 
 fn invalid_state(state: &Value) -> ResponseError {

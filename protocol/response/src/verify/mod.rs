@@ -7,6 +7,7 @@
 
 mod answer;
 mod compare;
+pub mod conversation;
 mod encoders;
 mod error;
 mod evidence;

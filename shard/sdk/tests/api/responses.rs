@@ -19,7 +19,8 @@ fn model_id() -> ModelId {
 }
 
 fn file_of(request: &Request) -> &str {
-    let name = request.target.rsplit('/').next().unwrap();
+    let path = request.target.split('?').next().unwrap();
+    let name = path.rsplit('/').next().unwrap();
     if name.starts_with("prf_") {
         "state.json"
     } else {

@@ -1,0 +1,256 @@
+//! Tests of how the queue joins turns, how long they wait, and what becomes of their two proofs.
+
+use super::batch::take_batch;
+use super::outcome::Event;
+use super::worker::NextAction;
+use super::*;
+use crate::log::{Answer, Log};
+use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::lists::Truncation;
+
+const MODEL: Digest = [1; 32];
+const DELAY: Duration = Duration::from_secs(3600);
+const BATCHING: Batching = Batching {
+    wait: DELAY,
+    rows: 8,
+};
+
+/// A state folder whose model can prove conversations.
+struct Server {
+    folder: tempfile::TempDir,
+    log: Log,
+    proofs: Arc<Proofs>,
+}
+
+fn id(number: u8) -> ProofId {
+    ProofId([number; 16])
+}
+
+impl Server {
+    fn new(max_span: usize) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let (log, _) = Log::open(&folder.path().join("log")).unwrap();
+        let proofs = Self::open(folder.path(), max_span);
+        Self {
+            folder,
+            log,
+            proofs,
+        }
+    }
+
+    fn open(folder: &Path, max_span: usize) -> Arc<Proofs> {
+        let log = folder.join("log");
+        let lines = crate::log::chain(&log).unwrap();
+        let proofs = Proofs::restore_with_key(folder, &log, None, &lines, &[MODEL], BATCHING);
+        let proofs = proofs.unwrap();
+        proofs.inner().max_spans = Some([(MODEL, max_span)].into());
+        proofs
+    }
+
+    /// Logs an answer whose tokens count up from 0, so that longer ones extend it.
+    async fn answer(&self, number: u8, key: &str, reply: std::ops::Range<u32>, top_k: Option<u32>) {
+        self.proofs.announce(id(number), key, MODEL);
+        self.finish(number, key, reply, top_k).await;
+    }
+
+    async fn finish(&self, number: u8, key: &str, reply: std::ops::Range<u32>, top_k: Option<u32>) {
+        let answer = Answer {
+            key: key.to_owned(),
+            ids: (0..reply.end).collect(),
+            prompt_tokens: reply.start as usize,
+            sampling: top_k.map(|_| Sampling {
+                temperature: 1000,
+                seed: 1,
+            }),
+            prove: true,
+            ..Answer::numbered(number)
+        };
+        let decoding = Decoding {
+            truncation: Truncation::new(top_k, None).unwrap(),
+            ..Decoding::default()
+        };
+        let (ids, sequence) = (answer.ids.clone(), answer.sequence());
+        let entry = self.log.append_decoded(answer, None, decoding.clone());
+        let entry = entry.await.unwrap();
+        self.proofs
+            .mark_logged_with(id(number), entry, ids, sequence, decoding, true, "");
+    }
+
+    /// Returns the numbers of the answers in each entry of the queue.
+    fn queue(&self) -> Vec<Vec<u8>> {
+        let numbers = |entry: &QueuedAnswer| entry.turns().map(|turn| turn.id.0[0]).collect();
+        self.proofs.inner().waiting.iter().map(numbers).collect()
+    }
+
+    /// Returns the time until the next proof starts, in batching delays.
+    fn wait(&self) -> u64 {
+        let wait = take_batch(&mut self.proofs.inner().waiting, &BATCHING).unwrap_err();
+        wait.unwrap().div_duration_f64(DELAY).round() as u64
+    }
+
+    /// Starts the proof for which a client of this answer waits.
+    fn start(&self, number: u8) -> Batch {
+        self.proofs.hurry(id(number), Variant::Preferred);
+        self.proofs.inner().pause = None;
+        match self.proofs.wait_for_next_action() {
+            NextAction::Prove(batch) => *batch,
+            _ => panic!("expected a batch"),
+        }
+    }
+
+    fn prove(&self, number: u8) {
+        let batch = self.start(number);
+        let file = [number; 32];
+        std::fs::write(self.proofs.path(batch.variant, &file), "proof").unwrap();
+        let event = Event::Proved {
+            file,
+            bytes: 5,
+            encrypted_hash: None,
+        };
+        self.proofs.finish_batch(&batch, &event);
+    }
+}
+
+fn states(proofs: &Proofs, number: u8) -> [Value; 2] {
+    Variant::ALL.map(|variant| proofs.state_of(id(number), "a", variant).unwrap()["state"].take())
+}
+
+#[tokio::test]
+async fn a_conversation_waits_for_a_pause_but_not_forever() {
+    let server = Server::new(4096);
+    // This turn has more rows than a batch.
+    server.answer(1, "a", 20..22, None).await;
+    assert_eq!(server.wait(), 1);
+    server.proofs.announce(id(9), "b", MODEL);
+    assert_eq!(server.wait(), 1);
+    server.proofs.announce(id(2), "a", MODEL);
+    assert_eq!(server.wait(), 360);
+    server.proofs.withdraw(id(2));
+    assert_eq!(server.wait(), 1);
+    server.answer(3, "a", 24..26, None).await;
+    assert_eq!((server.wait(), server.proofs.unproved()), (6, 2));
+    server.prove(1);
+    // The next turn is known to be part of a chat, although the earlier ones have left the queue.
+    server.answer(4, "a", 28..30, None).await;
+    assert_eq!((server.wait(), server.proofs.unproved()), (6, 1));
+}
+
+#[tokio::test]
+async fn a_conversation_stays_within_one_key_and_the_limits_of_a_proof() {
+    let server = Server::new(10);
+    for (number, key, reply) in [
+        (1, "a", 2..4),
+        (2, "b", 6..8),
+        (3, "a", 10..12),
+        (4, "a", 13..14),
+        (5, "a", 15..16),
+        // Nothing lies between these two replies.
+        (6, "b", 8..9),
+    ] {
+        server.answer(number, key, reply, None).await;
+    }
+    assert_eq!(server.queue(), [vec![2], vec![1, 3], vec![4, 5], vec![6]]);
+    let batch = server.start(1);
+    assert_eq!(batch.sequences, [Sequence::greedy(2, 10)]);
+    assert_eq!(batch.ids, (0..12).collect::<Vec<_>>());
+
+    // Three replies with lists of 100 tokens do not fit into a job.
+    let server = Server::new(4096);
+    for number in 0..3 {
+        let start = 1 + 501 * u32::from(number);
+        server
+            .answer(number, "a", start..start + 500, Some(100))
+            .await;
+    }
+    assert_eq!(server.queue(), [vec![0, 1], vec![2]]);
+}
+
+#[tokio::test]
+async fn a_failing_conversation_and_a_released_client_get_own_proofs() {
+    let server = Server::new(4096);
+    server.answer(1, "a", 2..4, None).await;
+    server.answer(2, "a", 6..8, None).await;
+    let failure = || ProveError::Failed("no".to_owned());
+    for error in [ProveError::Away(String::new()), failure()] {
+        server.proofs.retry(server.start(1), error);
+        assert_eq!(server.queue(), [[1, 2]]);
+    }
+    server.proofs.retry(server.start(1), failure());
+    assert_eq!(
+        (server.queue(), server.proofs.unproved()),
+        (vec![vec![1], vec![2]], 2)
+    );
+    server.prove(1);
+    assert_eq!(states(&server.proofs, 1), ["proved", "proved"]);
+
+    let server = Server::new(4096);
+    for (number, key, reply) in [
+        (1, "a", 2..4),
+        (2, "a", 6..8),
+        (3, "b", 2..4),
+        (4, "b", 6..8),
+    ] {
+        server.answer(number, key, reply, None).await;
+    }
+    assert_eq!(
+        server.proofs.note_request("a", &[id(1)], Variant::Released),
+        []
+    );
+    server.answer(5, "a", 10..12, None).await;
+    assert_eq!(server.queue(), [vec![3, 4], vec![1], vec![2], vec![5]]);
+}
+
+#[tokio::test]
+async fn both_proofs_expire_and_only_a_demand_renews_them() {
+    let server = Server::new(4096);
+    server.answer(1, "a", 2..4, None).await;
+    server.answer(2, "a", 6..8, None).await;
+    server.prove(1);
+    let restarted = Server::open(server.folder.path(), 4096);
+    assert_eq!(states(&restarted, 1), ["queued", "proved"]);
+    assert_eq!(restarted.unproved(), 0);
+
+    for record in server.proofs.inner().records.values_mut() {
+        if let Some(State::Proved(proof)) = &mut record.preferred {
+            proof.unix_s = 0;
+        }
+    }
+    server.proofs.delete_expired(DELAY);
+    assert!(!server.proofs.path(Variant::Preferred, &[1; 32]).exists());
+    let restarted = Server::open(server.folder.path(), 4096);
+    assert_eq!(states(&restarted, 1), ["expired", "expired"]);
+    assert_eq!(restarted.note_request("a", &[id(1)], Variant::Released), []);
+    restarted
+        .demand(&[id(1), id(2)], Variant::Preferred, 1)
+        .unwrap();
+    assert_eq!(states(&restarted, 1), ["queued", "queued"]);
+    assert_eq!(states(&restarted, 2), ["expired", "expired"]);
+}
+
+#[tokio::test]
+async fn erasing_deletes_a_file_that_outlived_the_answers_own_proof() {
+    let server = Server::new(4096);
+    let file = server.proofs.path(Variant::Released, &[0xab; 32]);
+    let outcome = |entries: &str, event: &str| {
+        let file = "ab".repeat(32);
+        format!(
+            r#"{{"v":1,"t":1,"entries":{entries},"event":"{event}","file":"{file}","bytes":5}}"#
+        )
+    };
+    let erase = |lines: &[String]| {
+        std::fs::write(&file, "proof").unwrap();
+        let outcomes = server.folder.path().join("proofs.jsonl");
+        std::fs::write(outcomes, lines.join("\n") + "\n").unwrap();
+        let lost = forget_texts(server.folder.path(), &[1].into(), &BTreeSet::new()).unwrap();
+        (lost, file.exists())
+    };
+    let batch = outcome("[[0,0],[1,1]]", "proved");
+    let identical = outcome("[[2,0]]", "proved");
+    let expiry = outcome("[[0,0],[1,1]]", "expired");
+    assert_eq!(
+        erase(&[batch.clone(), identical.clone(), expiry.clone()]),
+        (1, false)
+    );
+    // A file that was made anew is from later requests alone.
+    assert_eq!(erase(&[batch, expiry, identical]), (0, true));
+}

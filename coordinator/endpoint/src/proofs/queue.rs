@@ -1,0 +1,156 @@
+//! Decides which proof of an answer is queued, and keeps the records in step with the queue.
+
+use super::batch::{Batching, QueuedAnswer};
+use super::record::{State, Variant};
+use super::{Inner, conversation};
+use crate::id::ProofId;
+use crate::model::Model;
+use obelysk_protocol::circuit::lists::check_model;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// For this long after a key has asked for a released proof, its answers get that one unasked.
+const RELEASED_MEMORY: Duration = Duration::from_secs(24 * 3600);
+
+impl Inner {
+    fn wants_released(&self, key: &str) -> bool {
+        let asked_at = self.released_requests.get(key);
+        self.is_released_only || asked_at.is_some_and(|at| at.elapsed() < RELEASED_MEMORY)
+    }
+
+    /// Queues the proof of a new answer that its key is expected to ask for.
+    pub(super) fn enqueue_default(&mut self, answer: QueuedAnswer) {
+        let wanted = if self.wants_released(answer.key()) {
+            Variant::Released
+        } else {
+            Variant::Preferred
+        };
+        self.enqueue(answer, wanted);
+    }
+
+    /// Queues one proof of an answer, which must have its logged decoding.
+    pub(super) fn enqueue(&mut self, mut answer: QueuedAnswer, wanted: Variant) {
+        let Some(record) = self.records.get_mut(&answer.id) else {
+            return;
+        };
+        match (answer.released(), wanted) {
+            (Some(released), Variant::Released) => {
+                record.preferred.get_or_insert(State::Deferred);
+                answer = released;
+            }
+            (Some(_), Variant::Preferred) => {
+                if record.released.is_missing() {
+                    record.defer_released();
+                }
+                answer.variant = Variant::Preferred;
+            }
+            (None, Variant::Released) => answer.variant = Variant::Released,
+            (None, Variant::Preferred) => {
+                // The answer's own proof serves as both, unless the answer joins a conversation.
+                record.preferred = None;
+                if !record.released.is_missing() {
+                    return;
+                }
+                answer.variant = Variant::Released;
+                answer.turn.can_join = conversation::can_be_turn(&answer);
+                answer.turn.continues = answer.turn.can_join && self.last_turns.note(&answer);
+                record.is_late |= answer.turn.continues;
+            }
+        }
+        self.push(answer);
+    }
+
+    /// Puts an answer or a conversation into the queue, and joins it with its waiting turns.
+    pub(super) fn push(&mut self, mut answer: QueuedAnswer) {
+        answer.turn.can_join &= !self.wants_released(answer.key());
+        // Before the first prover starts, the limits are unknown and the turns wait as they are.
+        if let Some(max_spans) = &self.max_spans {
+            match max_spans.get(&answer.model) {
+                Some(&max_span) => answer = conversation::join(&mut self.waiting, answer, max_span),
+                None => answer.turn.can_join = false,
+            }
+        }
+        if answer.is_conversation() {
+            answer.variant = Variant::Preferred;
+        }
+        let mut is_awaited = false;
+        for turn in answer.turns() {
+            self.proving.remove(&(turn.id, answer.variant));
+            let Some(record) = self.records.get_mut(&turn.id) else {
+                continue;
+            };
+            if answer.is_conversation() && record.preferred.is_none() {
+                record.defer_released();
+            }
+            record.set(answer.variant, State::Queued);
+            is_awaited |= record.is_awaited;
+        }
+        answer.is_awaited |= is_awaited;
+        self.waiting.push(answer);
+    }
+
+    /// Gives turns of a conversation their own proofs instead.
+    pub(super) fn separate(&mut self, turns: Vec<QueuedAnswer>, is_urgent: bool) {
+        for mut turn in turns {
+            self.proving.remove(&(turn.id, Variant::Preferred));
+            let Some(record) = self.records.get_mut(&turn.id) else {
+                continue;
+            };
+            record.preferred = None;
+            if record.released.is_missing() {
+                turn.turn = conversation::Turn::default();
+                turn.failed_attempts = 0;
+                turn.is_awaited = is_urgent;
+                self.enqueue(turn, Variant::Released);
+            }
+        }
+    }
+
+    /// Notes that a key asks for released proofs. Its waiting conversations are then proved turn by
+    /// turn, unless a client waits for them.
+    pub(super) fn note_released_request(&mut self, key: &str) {
+        let is_known = self.wants_released(key);
+        let interned = self.intern_key(key);
+        self.released_requests.insert(interned, Instant::now());
+        if is_known {
+            return;
+        }
+        let is_separated = |answer: &mut QueuedAnswer| {
+            answer.turn.can_join &= answer.key() != key;
+            answer.key() == key && answer.is_conversation() && !answer.is_awaited
+        };
+        let conversations: Vec<_> = self.waiting.extract_if(.., is_separated).collect();
+        for conversation in conversations {
+            self.separate(conversation.into_turns(), false);
+        }
+    }
+
+    /// Ends the batching delay of the proof that a client waits for.
+    pub(super) fn hurry(&mut self, id: ProofId, wanted: Variant) {
+        let Some(record) = self.records.get_mut(&id) else {
+            return;
+        };
+        record.is_awaited = true;
+        let variant = record.resolve(wanted);
+        for answer in &mut self.waiting {
+            answer.is_awaited |=
+                answer.variant == variant && answer.turns().any(|turn| turn.id == id);
+        }
+    }
+
+    /// Learns which models can prove conversations, and joins the turns that already wait.
+    pub(super) fn set_models(&mut self, models: &[Arc<Model>], batching: &Batching) {
+        if self.max_spans.is_some() {
+            return;
+        }
+        // A budget of one token is the documented way to turn all sharing off.
+        let can_join =
+            |model: &&Arc<Model>| batching.rows > 1 && check_model(&model.about.registered).is_ok();
+        let max_span =
+            |model: &Arc<Model>| (model.id, model.about.registered.descriptor.max_tokens());
+        self.max_spans = Some(models.iter().filter(can_join).map(max_span).collect());
+        for answer in std::mem::take(&mut self.waiting) {
+            self.push(answer);
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Defines the states of an answer's two proofs (`docs/specification/conversations.md`), and the
+//! JSON object that the API shows for one.
+
+use super::HASH_CONTEXT;
+use crate::id::ProofId;
+use crate::log::{DataKey, Entry};
+use obelysk_protocol::transcript::Digest;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Instant;
+
+/// The reason why an erased answer has no proof.
+pub const ERASED: &str = "its text was erased";
+
+/// One of an answer's two proofs. Each variant has its own files, so that a program that reads
+/// those of a release finds only proofs that this release accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Variant {
+    /// The answer's own proof, as release 0.2.0 makes it.
+    Released,
+    /// The proof of its conversation, or its own under the logged grammar.
+    Preferred,
+}
+
+impl Variant {
+    pub const ALL: [Self; 2] = [Self::Released, Self::Preferred];
+
+    /// Returns the folder of the proofs. Their outcomes are in this name with `.jsonl`.
+    pub const fn folder(self) -> &'static str {
+        match self {
+            Self::Released => "proofs",
+            Self::Preferred => "proofs-2",
+        }
+    }
+
+    /// Returns the query that selects this variant on the proof routes.
+    const fn query(self) -> &'static str {
+        match self {
+            Self::Released => "",
+            Self::Preferred => "?scope=conversation&grammar=2",
+        }
+    }
+}
+
+/// The state of an answer's proof.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum State {
+    /// The answer is still being generated.
+    Answering,
+    /// No proof was requested.
+    NotRequested,
+    /// The other variant was requested. This one is queued as soon as a client asks about it.
+    Deferred,
+    Queued,
+    Proving,
+    Proved(StoredProof),
+    Failed(String),
+    /// The proof was deleted, normally at the end of its retention period.
+    Expired,
+}
+
+impl State {
+    const fn name(&self) -> &'static str {
+        match self {
+            Self::Answering => "answering",
+            Self::NotRequested => "not_asked",
+            Self::Deferred | Self::Queued => "queued",
+            Self::Proving => "proving",
+            Self::Proved(_) => "proved",
+            Self::Failed(_) => "failed",
+            Self::Expired => "expired",
+        }
+    }
+
+    pub const fn is_pending(&self) -> bool {
+        matches!(
+            self,
+            Self::Answering | Self::Deferred | Self::Queued | Self::Proving
+        )
+    }
+
+    /// Whether a logged answer has no such proof, and none is on its way or has failed.
+    pub const fn is_missing(&self) -> bool {
+        matches!(self, Self::NotRequested | Self::Deferred | Self::Expired)
+    }
+
+    pub const fn proof(&self) -> Option<&StoredProof> {
+        match self {
+            Self::Proved(proof) => Some(proof),
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the proof's file, if there is one.
+    pub fn file(&self) -> Option<Digest> {
+        self.proof().map(|proof| proof.digest)
+    }
+}
+
+/// A stored proof.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredProof {
+    /// The name of the file: its BLAKE3 hash, which is keyed if the log is encrypted.
+    pub digest: Digest,
+    /// In an encrypted log: the proof's own hash, encrypted.
+    pub encrypted_hash: Option<String>,
+    pub bytes: u64,
+    /// Index of the answer's sequence in the proof.
+    pub sequence: u32,
+    /// Creation time.
+    pub unix_s: u64,
+}
+
+impl StoredProof {
+    /// Returns the BLAKE3 hash of the proof as clients download it, in hexadecimal.
+    pub fn hash(&self, key: Option<&DataKey>) -> Option<String> {
+        match &self.encrypted_hash {
+            Some(line) => key?.open_line(HASH_CONTEXT, line),
+            None => Some(hex::encode(self.digest)),
+        }
+    }
+}
+
+/// The progress of a running proof.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress {
+    pub started_at: Instant,
+    pub percent: u8,
+    /// Hash of the statement being proved, unless it is a conversation. An identical answer waits
+    /// for this proof instead of getting its own.
+    pub statement_hash: Option<Digest>,
+}
+
+impl Progress {
+    /// Estimates the remaining time. Below 5 % there is too little to go by.
+    fn remaining_s(self) -> Option<f64> {
+        let share_left = f64::from(100 - self.percent.min(100)) / f64::from(self.percent);
+        (self.percent >= 5).then(|| (self.started_at.elapsed().as_secs_f64() * share_left).ceil())
+    }
+}
+
+/// The tracking record of one answer's proofs.
+#[derive(Clone, Debug)]
+pub struct Record {
+    /// Id of the API key that owns the answer.
+    pub key: Arc<str>,
+    pub model: Digest,
+    /// The answer's place in the log; `None` until it is logged.
+    pub entry: Option<Entry>,
+    pub released: State,
+    /// `None` if the released proof is also the preferred one.
+    pub preferred: Option<State>,
+    /// Whether a client has waited for one of its proofs.
+    pub is_awaited: bool,
+    /// Whether its released proof comes later than the batching delay would make a client expect.
+    pub is_late: bool,
+}
+
+impl Record {
+    pub const fn new(key: Arc<str>, model: Digest, released: State) -> Self {
+        Self {
+            key,
+            model,
+            entry: None,
+            released,
+            preferred: None,
+            is_awaited: false,
+            is_late: false,
+        }
+    }
+
+    /// Returns the variant that a client gets if it asks for `wanted`.
+    pub const fn resolve(&self, wanted: Variant) -> Variant {
+        match self.preferred {
+            Some(_) => wanted,
+            None => Variant::Released,
+        }
+    }
+
+    /// Returns the state that a client sees. A deferred proof expires with the other one, so that
+    /// only an explicit demand proves an old answer again.
+    pub fn state(&self, wanted: Variant) -> &State {
+        let (state, other) = match (&self.preferred, wanted) {
+            (None, _) => return &self.released,
+            (Some(preferred), Variant::Released) => (&self.released, preferred),
+            (Some(preferred), Variant::Preferred) => (preferred, &self.released),
+        };
+        match (state, other) {
+            (State::Deferred, State::Expired) => other,
+            _ => state,
+        }
+    }
+
+    /// Returns the state of the proof that is stored as this variant.
+    pub fn stored(&self, variant: Variant) -> Option<&State> {
+        match variant {
+            Variant::Released => Some(&self.released),
+            Variant::Preferred => self.preferred.as_ref(),
+        }
+    }
+
+    pub fn set(&mut self, variant: Variant, state: State) {
+        match variant {
+            Variant::Released => self.released = state,
+            Variant::Preferred => self.preferred = Some(state),
+        }
+    }
+
+    pub fn defer_released(&mut self) {
+        self.released = State::Deferred;
+        self.is_late = true;
+    }
+
+    /// Builds the API's JSON object for one of the proofs.
+    pub fn json(
+        &self,
+        id: ProofId,
+        wanted: Variant,
+        key: Option<&DataKey>,
+        progress: Option<Progress>,
+    ) -> Value {
+        let state = self.state(wanted);
+        let proof = state.proof();
+        let progress = progress.filter(|_| *state == State::Proving);
+        let reason = match state {
+            State::Failed(reason) => Some(reason),
+            _ => None,
+        };
+        let entry =
+            |entry: Entry| json!({ "number": entry.number, "hash": hex::encode(entry.hash) });
+        json!({
+            "id": id.to_string(),
+            "object": "obelysk.proof",
+            "state": state.name(),
+            "model_id": hex::encode(self.model),
+            "percent": proof.map(|_| 100).or(progress.map(|progress| progress.percent)),
+            "left_s": progress.and_then(Progress::remaining_s),
+            "reason": reason,
+            "file_url": proof.map(|_| format!("/v1/proofs/{id}/proof.obk{}", wanted.query())),
+            "file_bytes": proof.map(|proof| proof.bytes),
+            "file_blake3": proof.and_then(|proof| proof.hash(key)),
+            "sequence": proof.map(|proof| proof.sequence),
+            "entry": self.entry.map(entry),
+        })
+    }
+}

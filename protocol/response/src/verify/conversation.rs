@@ -1,0 +1,119 @@
+//! Finds one turn's reply in the proof of a whole conversation
+//! (`docs/specification/conversations.md`).
+//!
+//! Such a proof states what the model would choose after each token of a text, but not who wrote
+//! which token. The turn's boundaries therefore come from the caller's request.
+
+use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::lists::{self, SequenceLists, Truncation};
+use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
+use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::proof::Header;
+
+/// The token lists of a valid proof. Its verdict has only the gaps that follow from them, and those
+/// do not say which token the noise selects.
+pub(super) struct EncodedLists(Option<PublicInput>);
+
+impl EncodedLists {
+    /// Takes the lists from each proof's header. A proof with masks has no conversation.
+    pub fn of_all(proofs: &[&[u8]]) -> Vec<Self> {
+        let read = |proof: &&[u8]| {
+            let statement = Header::read(&mut Reader::new(proof)).map(|header| header.input());
+            Self(statement.ok().filter(|input| !lists::has_masks(input)))
+        };
+        proofs.iter().map(read).collect()
+    }
+
+    /// Returns the lists of each sequence.
+    pub fn decode(&self) -> Option<Vec<SequenceLists>> {
+        lists::decode(self.0.as_ref()?).ok()
+    }
+}
+
+/// The way in which a turn's tokens are chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TurnDecoding {
+    /// Each token is the likeliest.
+    Greedy,
+    /// Each token is sampled from the likeliest few, to which the verifier adds the noise.
+    Truncated(Sampling, Truncation),
+}
+
+impl TurnDecoding {
+    /// Returns `None` if a conversation's proof cannot cover such a turn. Without top-k, any token
+    /// of the vocabulary can be sampled, and a list has only a few.
+    #[must_use]
+    pub const fn new(sampling: Option<Sampling>, truncation: Option<Truncation>) -> Option<Self> {
+        match (sampling, truncation) {
+            (None, None) => Some(Self::Greedy),
+            (Some(sampling), Some(truncation)) => Some(Self::Truncated(sampling, truncation)),
+            _ => None,
+        }
+    }
+}
+
+/// A sequence whose rows state the model's logits without noise and without masks.
+#[derive(Clone, Copy, Debug)]
+pub struct Conversation<'a> {
+    descriptor: &'a Descriptor,
+    ids: &'a [u32],
+    /// The number of leading tokens that have no row.
+    first_prompt: usize,
+    lists: &'a SequenceLists,
+}
+
+impl<'a> Conversation<'a> {
+    /// Reads a sequence with these ids and lists. Returns `None` if it is sampled or masked, since
+    /// its rows then rank other values than the model's logits.
+    #[must_use]
+    pub fn new(
+        descriptor: &'a Descriptor,
+        ids: &'a [u32],
+        sequence: Sequence,
+        lists: &'a SequenceLists,
+    ) -> Option<Self> {
+        (sequence.sampling.is_none() && lists.masks.is_empty()).then_some(Self {
+            descriptor,
+            ids,
+            first_prompt: sequence.prompt as usize,
+            lists,
+        })
+    }
+
+    /// Counts the tokens after `prompt` that the model itself generates from it, up to `limit`.
+    /// Returns `None` unless the sequence continues `prompt` and has a row for every later token.
+    ///
+    /// # Soundness
+    /// The sequence must be from a valid proof, and `prompt` and `decoding` from the caller's
+    /// request. The caller must end the reply where the request does.
+    #[must_use]
+    pub fn own_tokens(
+        &self,
+        prompt: &[u32],
+        decoding: TurnDecoding,
+        limit: usize,
+    ) -> Option<usize> {
+        let first_row = prompt.len().checked_sub(self.first_prompt)?;
+        let rest = self.ids.strip_prefix(prompt)?;
+        // The noise depends on the turn's prompt, not on the sequence's.
+        let sampler = match decoding {
+            TurnDecoding::Greedy => None,
+            TurnDecoding::Truncated(sampling, truncation) => {
+                Some((sampling.for_prompt(prompt), truncation))
+            }
+        };
+        let choice = |index: usize, id: u32| {
+            let list = self.lists.choice(false, first_row + index, id);
+            let Some((source, truncation)) = sampler else {
+                return Some(list.ranking().first()?.id);
+            };
+            let position = (prompt.len() + index).checked_sub(1)? as u32;
+            let noise = source.noise(self.descriptor.logit_fraction()?, position)?;
+            truncation.choose(&list, &noise, self.descriptor.vocab())
+        };
+        let tokens = rest.iter().take(limit).enumerate();
+        let own = tokens.take_while(|&(index, &id)| choice(index, id) == Some(id));
+        Some(own.count())
+    }
+}
