@@ -6,6 +6,7 @@
 //! the client received.
 
 mod answer;
+pub mod conversation;
 mod encoders;
 mod error;
 mod evidence;
