@@ -5,6 +5,7 @@
 //!
 //! This crate is internal to Obelysk. Applications should use `obelysk-sdk`.
 
+pub mod grammar;
 pub mod json;
 pub mod reply;
 pub mod schema;

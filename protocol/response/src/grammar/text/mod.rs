@@ -1,0 +1,11 @@
+//! Describes sets of strings by automata over characters, and reads their JSON spellings.
+
+mod dfa;
+mod format;
+mod languages;
+mod pattern;
+mod string;
+mod syntax;
+
+pub use languages::{Language, Languages};
+pub use string::{StringRule, StringState, StringStep, Utf8, is_ordinary};
