@@ -1,8 +1,10 @@
 //! Answers the requests of `tests/schemas`, which measures grammar 2.
 //!
-//! Each line of the input is a JSON request, and each line of the output its result. The first line
-//! has the bytes of a vocabulary, whose last token is the end token.
+//! The first line of the input has the bytes of a vocabulary, whose last token is the end token.
+//! Each later line is `{"compile": SCHEMA}`, `{"follow": TOKENS}`, `{"encode": null}` or
+//! `{"sample": WORDS}`, and gets a line with a `result` or an `error`.
 
+use obelysk_protocol::circuit::lists::{MaskEncoder, TokenMask};
 use obelysk_response::grammar::{Cursor, Expression, Grammar, GrammarError, TokenTrie};
 use serde_json::{Value, json};
 use std::error::Error;
@@ -21,10 +23,24 @@ fn random(state: &mut u64) -> u64 {
     *state >> 16
 }
 
-/// Returns a random answer, unless it grows too long. Longer answers prefer bytes that close.
-fn sample(mut cursor: Cursor, state: &mut u64) -> Result<Option<String>, GrammarError> {
+/// Returns a random answer, unless it grows too long. Longer answers prefer bytes that close, and
+/// the words are often tried, so that required keys appear.
+fn sample(
+    mut cursor: Cursor,
+    words: &[String],
+    state: &mut u64,
+) -> Result<Option<String>, Box<dyn Error>> {
     let mut bytes = Vec::new();
     while bytes.len() < MAX_SAMPLE_BYTES {
+        if !words.is_empty()
+            && !random(state).is_multiple_of(8)
+            && cursor.mask()?.allows(b'"'.into())
+        {
+            let word = &words[random(state) as usize % words.len()];
+            if cursor.read(word.as_bytes()).is_ok() {
+                bytes.extend(word.bytes());
+            }
+        }
         let mask = cursor.mask()?;
         let urge = 1 + bytes.len() as u64 / 40;
         let weight = |id: u32| match u8::try_from(id) {
@@ -44,65 +60,75 @@ fn sample(mut cursor: Cursor, state: &mut u64) -> Result<Option<String>, Grammar
         cursor.push(id)?;
         match u8::try_from(id) {
             Ok(byte) => bytes.push(byte),
-            Err(_) => return Ok(String::from_utf8(bytes).ok()),
+            Err(_) => return Ok(Some(String::from_utf8(bytes)?)),
         }
     }
     Ok(None)
 }
 
-/// Follows a text's tokens. Returns whether all were in their masks, and the masks' number and time.
-#[expect(clippy::disallowed_types, reason = "this program measures time")]
-fn follow(mut cursor: Cursor, ids: &[u32]) -> Result<Value, GrammarError> {
-    let start = std::time::Instant::now();
-    let mut is_allowed = true;
-    let mut masks = 0;
+/// Returns the mask of each token, if all allow their tokens.
+fn follow(mut cursor: Cursor, ids: &[u32]) -> Result<Option<Vec<TokenMask>>, GrammarError> {
+    let mut masks = Vec::new();
     for &id in ids {
-        masks += 1;
-        is_allowed = cursor.mask()?.allows(id);
-        if !is_allowed {
-            break;
+        let mask = cursor.mask()?;
+        if !mask.allows(id) {
+            return Ok(None);
         }
         cursor.push(id)?;
+        masks.push(mask);
     }
-    Ok(json!({ "allowed": is_allowed, "masks": masks, "seconds": start.elapsed().as_secs_f64() }))
+    Ok(Some(masks))
 }
 
-fn answer(
-    request: &Value,
-    tokens: &Arc<TokenTrie>,
-    bytes: &Arc<TokenTrie>,
-) -> Result<Value, Box<dyn Error>> {
-    let grammar = match Grammar::compile(&Expression::Json(request["schema"].clone())) {
-        Ok(grammar) => grammar,
-        Err(error) => return Ok(json!({ "refusal": error.to_string() })),
-    };
-    let mut texts = Vec::new();
-    for ids in serde_json::from_value::<Vec<Vec<u32>>>(request["texts"].clone())? {
-        texts.push(follow(Cursor::new(grammar.clone(), tokens.clone())?, &ids)?);
+struct Engine {
+    tokens: Arc<TokenTrie>,
+    bytes: Arc<TokenTrie>,
+    grammar: Option<Arc<Grammar>>,
+    /// The masks of the text that was followed last.
+    masks: Option<Vec<TokenMask>>,
+    random: u64,
+}
+
+impl Engine {
+    fn answer(&mut self, request: &Value) -> Result<Value, Box<dyn Error>> {
+        if let Some(schema) = request.get("compile") {
+            self.grammar = Some(Grammar::compile(&Expression::Json(schema.clone()))?);
+            return Ok(Value::Null);
+        }
+        let grammar = self.grammar.clone().ok_or("no schema")?;
+        if let Some(ids) = request.get("follow") {
+            let ids: Vec<u32> = serde_json::from_value(ids.clone())?;
+            self.masks = follow(Cursor::new(grammar, self.tokens.clone())?, &ids)?;
+            return Ok(self.masks.is_some().into());
+        }
+        if request.get("encode").is_some() {
+            let mut encoder = MaskEncoder::default();
+            let masks = self.masks.take().unwrap_or_default();
+            let pairs: usize = masks.iter().map(|mask| encoder.encode(mask).len()).sum();
+            return Ok(pairs.into());
+        }
+        let words: Vec<String> = serde_json::from_value(request["sample"].clone())?;
+        let cursor = Cursor::new(grammar, self.bytes.clone())?;
+        Ok(sample(cursor, &words, &mut self.random)?.into())
     }
-    let mut state = 0x9e37_79b9_7f4a_7c15;
-    let mut samples = Vec::new();
-    for _ in 0..request["samples"].as_u64().unwrap_or(0) {
-        samples.extend(sample(
-            Cursor::new(grammar.clone(), bytes.clone())?,
-            &mut state,
-        )?);
-    }
-    Ok(json!({ "texts": texts, "samples": samples }))
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut lines = std::io::stdin().lines();
     let vocabulary: Vec<Vec<u8>> = serde_json::from_str(&lines.next().ok_or("no vocabulary")??)?;
-    let tokens = TokenTrie::new(&vocabulary, &[vocabulary.len().saturating_sub(1) as u32]);
     let bytes: Vec<Vec<u8>> = (0..=END).map(|id| vec![id as u8]).collect();
-    let bytes = TokenTrie::new(&bytes, &[END]);
+    let mut engine = Engine {
+        tokens: TokenTrie::new(&vocabulary, &[vocabulary.len().saturating_sub(1) as u32]),
+        bytes: TokenTrie::new(&bytes, &[END]),
+        grammar: None,
+        masks: None,
+        random: 0x9e37_79b9_7f4a_7c15,
+    };
     for line in lines {
-        let result = answer(&serde_json::from_str(&line?)?, &tokens, &bytes);
-        println!(
-            "{}",
-            result.unwrap_or_else(|error| json!({ "failure": error.to_string() }))
-        );
+        match engine.answer(&serde_json::from_str(&line?)?) {
+            Ok(result) => println!("{}", json!({ "result": result })),
+            Err(error) => println!("{}", json!({ "error": error.to_string() })),
+        }
     }
     Ok(())
 }

@@ -140,6 +140,19 @@ impl Decimal {
         let (whole, fraction) = padded.split_at(padded.len() - places);
         format!("{sign}{whole}.{fraction}")
     }
+
+    /// Returns the texts with an exponent that Python, JavaScript and Rust would print, if any.
+    pub fn scientific_texts(self) -> Vec<String> {
+        let power = self.magnitude() - 1;
+        if (-4..16).contains(&power) {
+            return Vec::new();
+        }
+        let mantissa = Self::new(self.digits, self.exponent - power).text();
+        vec![
+            format!("{mantissa}e{power}"),
+            format!("{mantissa}e{power:+03}"),
+        ]
+    }
 }
 
 impl Ord for Decimal {

@@ -58,6 +58,25 @@ fn quoted(text: &str) -> Vec<u8> {
     Value::from(text).to_string().into()
 }
 
+/// Returns the usual other spellings of constant numbers. Without them, a model that begins `1.0`
+/// or `1e-7` could be forced to end as another constant.
+fn other_spellings(shapes: &[Shape]) -> Vec<String> {
+    let constant = |shape: &Shape| match &shape.kind {
+        Kind::Number(numbers) if numbers.is_constant && !numbers.is_integer => {
+            Some(numbers.interval.low.value)
+        }
+        _ => None,
+    };
+    let constants: Vec<_> = shapes.iter().filter_map(constant).collect();
+    let has_fraction = constants.iter().any(|number| number.exponent < 0);
+    let mut texts = Vec::new();
+    for number in constants {
+        texts.extend(number.scientific_texts());
+        texts.extend((has_fraction && number.exponent >= 0).then(|| number.text() + ".0"));
+    }
+    texts
+}
+
 impl<'a> Builder<'a, '_> {
     /// Returns a value that is built later, so that a schema may contain itself.
     fn value(&mut self, terms: &Terms) -> Result<ValueId> {
@@ -113,7 +132,9 @@ impl<'a> Builder<'a, '_> {
     fn alternatives(&mut self, terms: Terms) -> Result<Vec<RuleId>> {
         let mut alternatives = Vec::new();
         let mut literals = Vec::new();
-        for shape in self.algebra.expand_all(terms)? {
+        let shapes = self.algebra.expand_all(terms)?;
+        literals.extend(other_spellings(&shapes).into_iter().map(Vec::from));
+        for shape in shapes {
             if let Some(texts) = self.literals(&shape)? {
                 literals.extend(texts);
                 continue;

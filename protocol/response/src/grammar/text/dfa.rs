@@ -220,6 +220,11 @@ impl Dfa {
         !start.accepts && start.edges.iter().all(|edge| edge.target == DEAD)
     }
 
+    pub fn is_universal(&self) -> bool {
+        let is_live = |edge: &Edge| edge.target != DEAD;
+        (self.states.iter()).all(|state| state.accepts && state.edges.iter().all(is_live))
+    }
+
     /// Whether a state accepts, and stays whatever follows.
     pub fn is_final(&self, id: u32) -> bool {
         let state = &self.states[id as usize];

@@ -19,6 +19,7 @@ impl Language {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Recipe {
     Pattern(String),
+    Format(String),
     Words(Vec<String>),
     Complement(Language),
     Intersection(Language, Language),
@@ -45,10 +46,7 @@ impl Languages {
     fn add(&mut self, recipe: Recipe, dfa: Dfa) -> Language {
         let language = if dfa.is_empty() {
             Language::EMPTY
-        } else if dfa.states.iter().all(|state| state.accepts)
-            && (dfa.states.iter().flat_map(|state| &state.edges))
-                .all(|edge| edge.target != super::dfa::DEAD)
-        {
+        } else if dfa.is_universal() {
             Language::ALL
         } else {
             self.automata.push(dfa.into());
@@ -82,10 +80,12 @@ impl Languages {
 
     /// Returns the strings of a format and their largest length, or `None` if it is unknown.
     pub fn format(&mut self, name: &str, budget: &mut Budget) -> Result<Option<(Language, u32)>> {
-        let Some(source) = format::pattern(name) else {
-            return Ok(None);
-        };
-        let language = self.pattern(&source, budget)?;
+        budget.spend(1 + name.len() / 8)?;
+        let recipe = Recipe::Format(name.to_owned());
+        let mut language = self.known.get(&recipe).copied();
+        if let Some(source) = language.is_none().then(|| format::pattern(name)).flatten() {
+            language = pattern::compile(&source, budget)?.map(|dfa| self.add(recipe, dfa));
+        }
         Ok(language.map(|language| (language, format::max_length(name))))
     }
 

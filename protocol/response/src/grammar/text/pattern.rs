@@ -4,7 +4,7 @@
 //! depends on that crate's version or on Unicode tables.
 
 use super::dfa::{DEAD, Dfa, Edge, LAST_LETTER, State, letter};
-use super::syntax::{self, NEGATIVE_LOOKAHEAD, POSITIVE_LOOKAHEAD};
+use super::syntax::{self, NEGATIVE_LOOKAHEAD};
 use crate::grammar::budget::Budget;
 use crate::grammar::{GrammarError, Result};
 use regex_syntax::ast::{
@@ -53,12 +53,12 @@ enum Node {
 
 /// One way of matching, with the automaton and state of each lookahead that is still undecided.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Thread {
+struct Attempt {
     node: u32,
     lookaheads: Vec<[u32; 2]>,
 }
 
-impl Thread {
+impl Attempt {
     const fn at(node: u32) -> Self {
         Self {
             node,
@@ -174,9 +174,9 @@ impl Nfa {
                 _ => return Err(UNSUPPORTED),
             },
             Ast::Group(group) => match &group.kind {
+                // Only lookaheads have names after rewriting.
                 GroupKind::CaptureName { name, .. } => {
                     let is_negated = name.name.starts_with(NEGATIVE_LOOKAHEAD);
-                    debug_assert!(is_negated || name.name.starts_with(POSITIVE_LOOKAHEAD));
                     self.lookahead(&group.ast, is_negated, next, budget)?
                 }
                 _ => return self.part(&group.ast, next, budget),
@@ -262,20 +262,20 @@ impl Nfa {
         &self.lookaheads[automaton as usize].states[state as usize]
     }
 
-    /// Returns the threads that these reach without reading a letter.
+    /// Returns the attempts that these reach without reading a letter.
     fn closure(
         &self,
-        mut pending: Vec<Thread>,
+        mut pending: Vec<Attempt>,
         is_start: bool,
         budget: &mut Budget,
-    ) -> Result<BTreeSet<Thread>> {
+    ) -> Result<BTreeSet<Attempt>> {
         let mut seen = BTreeSet::new();
-        while let Some(mut thread) = pending.pop() {
+        while let Some(mut attempt) = pending.pop() {
             budget.spend(1)?;
-            if !seen.insert(thread.clone()) {
+            if !seen.insert(attempt.clone()) {
                 continue;
             }
-            let successors = match &self.nodes[thread.node as usize] {
+            let successors = match &self.nodes[attempt.node as usize] {
                 Node::Choice(alternatives) => &alternatives[..],
                 Node::AtStart(next) if is_start => std::slice::from_ref(next),
                 Node::Letter(..) | Node::AtStart(_) => &[],
@@ -285,29 +285,29 @@ impl Nfa {
                     next,
                 } => {
                     let started = [if is_start { *at_start } else { *later }, 0];
-                    if let Err(index) = thread.lookaheads.binary_search(&started) {
-                        thread.lookaheads.insert(index, started);
+                    if let Err(index) = attempt.lookaheads.binary_search(&started) {
+                        attempt.lookaheads.insert(index, started);
                     }
                     std::slice::from_ref(next)
                 }
             };
-            budget.spend_each(successors.len(), thread.lookaheads.len())?;
-            pending.extend(successors.iter().map(|&node| Thread {
+            budget.spend_each(successors.len(), attempt.lookaheads.len())?;
+            pending.extend(successors.iter().map(|&node| Attempt {
                 node,
-                lookaheads: thread.lookaheads.clone(),
+                lookaheads: attempt.lookaheads.clone(),
             }));
         }
         Ok(seen)
     }
 
-    /// Returns a thread after a letter, if it can read that letter.
-    fn advance(&self, thread: &Thread, letter: u32) -> Option<Thread> {
-        let Node::Letter(class, next) = &self.nodes[thread.node as usize] else {
+    /// Returns an attempt after a letter, if it can read that letter.
+    fn advance(&self, attempt: &Attempt, letter: u32) -> Option<Attempt> {
+        let Node::Letter(class, next) = &self.nodes[attempt.node as usize] else {
             return None;
         };
         class.iter().find(|x| (x[0]..=x[1]).contains(&letter))?;
-        let mut advanced = Thread::at(*next);
-        for &[automaton, state] in &thread.lookaheads {
+        let mut advanced = Attempt::at(*next);
+        for &[automaton, state] in &attempt.lookaheads {
             match self.state([automaton, state]).next(letter) {
                 DEAD => return None,
                 state if self.lookaheads[automaton as usize].is_final(state) => {}
@@ -320,45 +320,49 @@ impl Nfa {
     }
 
     fn determinise(&self, first: u32, is_start: bool, budget: &mut Budget) -> Result<Dfa> {
-        let start = (is_start, vec![Thread::at(first)]);
-        Dfa::explore(start, budget, |(is_start, threads), budget| {
-            let mut threads = self.closure(threads.clone(), *is_start, budget)?;
-            if threads.contains(&Thread::at(MATCH)) {
-                return Ok(State::uniform(true, Some((false, vec![Thread::at(MATCH)]))));
+        let start = (is_start, vec![Attempt::at(first)]);
+        Dfa::explore(start, budget, |(is_start, attempts), budget| {
+            let mut attempts = self.closure(attempts.clone(), *is_start, budget)?;
+            if attempts.contains(&Attempt::at(MATCH)) {
+                return Ok(State::uniform(
+                    true,
+                    Some((false, vec![Attempt::at(MATCH)])),
+                ));
             }
-            threads.retain(|thread| matches!(self.nodes[thread.node as usize], Node::Letter(..)));
+            attempts
+                .retain(|attempt| matches!(self.nodes[attempt.node as usize], Node::Letter(..)));
             let mut cuts = vec![0];
-            for thread in &threads {
+            for attempt in &attempts {
                 let before = cuts.len();
-                if let Node::Letter(class, _) = &self.nodes[thread.node as usize] {
+                if let Node::Letter(class, _) = &self.nodes[attempt.node as usize] {
                     cuts.extend(class.iter().flat_map(|&[first, last]| [first, last + 1]));
                 }
-                for &lookahead in &thread.lookaheads {
+                for &lookahead in &attempt.lookaheads {
                     cuts.extend(self.state(lookahead).edges.iter().map(|edge| edge.first));
                 }
                 budget.spend((cuts.len() - before) / 4)?;
             }
-            let steps_per_cut = threads.len() / 2 + cuts.len() / 32;
+            let steps_per_cut = attempts.len() / 2 + cuts.len() / 32;
             cuts.sort_unstable();
             cuts.dedup();
             cuts.retain(|&letter| letter <= LAST_LETTER);
             budget.spend_each(cuts.len(), steps_per_cut)?;
             let mut edges = Vec::new();
             for first in cuts {
-                let advanced = threads.iter().filter_map(|x| self.advance(x, first));
-                let mut advanced: Vec<Thread> = advanced.collect();
+                let advanced = attempts.iter().filter_map(|x| self.advance(x, first));
+                let mut advanced: Vec<Attempt> = advanced.collect();
                 budget.spend(advanced.iter().map(|x| 1 + 2 * x.lookaheads.len()).sum())?;
                 advanced.sort_unstable();
                 advanced.dedup();
                 let target = (!advanced.is_empty()).then_some((false, advanced));
                 edges.push(Edge { first, target });
             }
-            let is_match = |thread: &Thread| {
-                let mut lookaheads = thread.lookaheads.iter();
-                thread.node == MATCH && lookaheads.all(|&lookahead| self.state(lookahead).accepts)
+            let is_match = |attempt: &Attempt| {
+                let mut lookaheads = attempt.lookaheads.iter();
+                attempt.node == MATCH && lookaheads.all(|&lookahead| self.state(lookahead).accepts)
             };
             Ok(State {
-                accepts: threads.iter().any(is_match),
+                accepts: attempts.iter().any(is_match),
                 edges,
             })
         })
