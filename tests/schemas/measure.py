@@ -62,13 +62,8 @@ class Engines:
     def __init__(self, program: Path, tokenizer: Path) -> None:
         self.tokenizer = llguidance.LLTokenizer(str(tokenizer))
         self.end = self.tokenizer.vocab_size
-        tokens = [
-            [] if self.tokenizer.is_special_token(id) else [*self.tokenizer.decode_bytes([id])]
-            for id in range(self.end)
-        ]
-        self.process = subprocess.Popen(
-            [program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        )
+        tokens = [[] if self.tokenizer.is_special_token(id) else [*self.tokenizer.decode_bytes([id])] for id in range(self.end)]
+        self.process = subprocess.Popen([program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         print(json.dumps([*tokens, []]), file=self.process.stdin, flush=True)
         # Both engines are timed by CPU clocks, which other programs hardly disturb.
         self.clock = ctypes.c_int()

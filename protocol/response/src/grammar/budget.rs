@@ -2,7 +2,7 @@
 
 use super::{GrammarError, Result};
 
-/// The steps that compiling may take. A step allocates about 16 bytes at most.
+/// The steps that compiling may take. A step allocates about 12 bytes at most.
 const MAX_COMPILE_STEPS: usize = 1 << 23;
 /// The steps that one token may take.
 pub const MAX_MATCH_STEPS: usize = 1 << 22;

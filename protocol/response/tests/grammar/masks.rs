@@ -86,7 +86,10 @@ fn masks_follow_their_definition_and_never_change() {
             }
         }
     }
-    assert_eq!(hasher.finalize().to_hex().as_str(), "05011e1bc4de09d01ceb418f094406b880203e1c048c41ab046171513b132d6e");
+    assert_eq!(
+        hasher.finalize().to_hex().as_str(),
+        "0e348e74ca33326514005e69ce9d98c3bec6f33d385dc34932521c583666a0aa"
+    );
 }
 
 /// Returns a schema of the keywords that grammar 1 has.

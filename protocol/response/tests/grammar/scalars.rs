@@ -226,7 +226,11 @@ fn other_formats_have_the_specified_strings() {
         ),
         ("time", "00:00:00z", "24:00:00Z 12:00Z"),
         ("duration", "P1Y2M3DT4H5M6S PT36H P2W", "P PT P1W2D P1D2H"),
-        ("email", "a.b+c@example.com", "a..b@example.com a@-b a"),
+        (
+            "email",
+            "a.b+c@example.com \"a..b\"@[IPv6:::1]",
+            "a..b@example.com a@-b a",
+        ),
         ("hostname", "a-b.example 1a", "-a a..b a_b"),
         (
             "uri",

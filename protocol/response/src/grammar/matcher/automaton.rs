@@ -14,7 +14,7 @@ pub type StateId = u16;
 pub const DEAD: StateId = 0;
 /// Marks a transition that has not been computed.
 const UNKNOWN: StateId = StateId::MAX;
-/// The steps that a state and each of its positions cost. A step stands for about 8 bytes.
+/// The steps that a state and each of its positions cost. A step stands for up to 8 bytes.
 const STATE_STEPS: usize = 128;
 const POSITION_STEPS: usize = 8;
 /// The steps' worth of states and masks at which the cache is emptied before the next token.

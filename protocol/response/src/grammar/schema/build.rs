@@ -125,7 +125,7 @@ impl<'a> Builder<'a, '_> {
             }) => constants.iter().map(|text| quoted(text)).collect(),
             _ => return Ok(None),
         };
-        (self.algebra.budget).spend(texts.iter().map(|text| 4 + text.len() / 8).sum())?;
+        (self.algebra.budget).spend(texts.iter().map(|text| 6 + text.len() / 4).sum())?;
         Ok(Some(texts))
     }
 

@@ -87,7 +87,13 @@ impl<'a> Document<'a> {
         let old_id = self.early_draft.is_some_and(|draft| draft <= 4) && role == Role::Schema;
         let id = value["$id"].as_str();
         let id = id.or(value["id"].as_str().filter(|_| old_id));
-        let id = id.unwrap_or_default();
+        // Up to draft 7, an identifier beside a reference is ignored. Grammar 1 starts a fragment
+        // at it nevertheless, and grammar 2 must agree with that.
+        let has_address = value["$ref"]
+            .as_str()
+            .is_some_and(|text| !text.starts_with('#'));
+        let is_ignored = self.early_draft.is_some() && place != ROOT && has_address;
+        let id = id.filter(|_| !is_ignored).unwrap_or_default();
         let (address, fragment) = id.split_once('#').unwrap_or((id, ""));
         if !address.is_empty() {
             let address = join(self.address(resource), address, budget)?;

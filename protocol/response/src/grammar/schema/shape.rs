@@ -172,7 +172,7 @@ impl<'a> Shape<'a> {
             Kind::String(strings) => strings.constants.iter().flatten().map(|x| text(x)).sum(),
             Kind::Array(arrays) => {
                 let items = arrays.prefix.iter().chain([&arrays.rest]);
-                let items: usize = items.map(|terms| 2 + set(terms.len())).sum();
+                let items: usize = items.map(|terms| 4 + set(terms.len())).sum();
                 8 + items + 3 * set(arrays.wanted.len())
             }
             Kind::Object(objects) => {
@@ -183,7 +183,7 @@ impl<'a> Shape<'a> {
                     objects.keys.len(),
                     objects.demands.len(),
                 ];
-                32 + named.chain(sets.map(set)).sum::<usize>()
+                72 + named.chain(sets.map(set)).sum::<usize>()
             }
         }
     }

@@ -11,6 +11,7 @@ const DURATION_TIME: &str = r"T(\d+S|\d+M(\d+S)?|\d+H(\d+M(\d+S)?)?)";
 const HEX: &str = "[0-9A-Fa-f]";
 const OCTET: &str = r"(25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)";
 const ATOM: &str = r"[\w!#$%&'*+/=?^`{|}~-]+";
+const QUOTED: &str = r#""([ !#-\[\]-~]|\\[ -~])*""#;
 const POINTER: &str = "(/([^~/]|~[01])*)*";
 /// What RFC 3987 adds to the unreserved characters, in the first three planes.
 const INTERNATIONAL: &str =
@@ -51,11 +52,11 @@ fn uri(more: &str, may_be_relative: bool) -> String {
     format!(r"{start}({network}|(?!//){path})(\?{query})?(#{query})?")
 }
 
-/// RFC 6570, section 2.
+/// RFC 6570, section 2, with the apostrophe as a literal.
 fn uri_template() -> String {
     let letter = format!(r"(\w|%{HEX}{HEX})");
     let variable = format!(r"{letter}(\.?{letter})*(:[1-9]\d{{0,3}}|\*)?");
-    let literal = format!(r"[!#$&(-;=?-\[\]_a-z~{INTERNATIONAL}]|%{HEX}{HEX}");
+    let literal = format!(r"[!#$&-;=?-\[\]_a-z~{INTERNATIONAL}]|%{HEX}{HEX}");
     format!(r"({literal}|\{{[+#./;?&]?{variable}(,{variable})*\}})*")
 }
 
@@ -76,7 +77,12 @@ pub fn pattern(name: &str) -> Option<String> {
         "time" => TIME.to_owned(),
         "date-time" => format!("{DATE}[Tt]{TIME}"),
         "duration" => format!(r"P({DURATION_DATE}({DURATION_TIME})?|{DURATION_TIME}|\d+W)"),
-        "email" => format!(r"{ATOM}(\.{ATOM})*@{}", domain("*")),
+        "email" => format!(
+            r"({ATOM}(\.{ATOM})*|{QUOTED})@({}|\[({}|IPv6:{})\])",
+            domain("*"),
+            ipv4(),
+            ipv6()
+        ),
         "hostname" => domain("{0,61}"),
         "ipv4" => ipv4(),
         "ipv6" => ipv6(),

@@ -12,6 +12,7 @@ use regex_syntax::ast::{
     RepetitionKind, RepetitionRange,
 };
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 /// Ranges of letters, each with its first and last.
 type Class = Vec<[u32; 2]>;
@@ -155,7 +156,11 @@ impl Nfa {
             Ast::Empty(_) => return Ok(next),
             Ast::Literal(literal) => Node::Letter(class(&[[literal.c; 2]]), next),
             Ast::Dot(_) => Node::Letter(negated_if(true, class(LINE_ENDS)), next),
-            Ast::ClassPerl(named) => Node::Letter(named_class(named), next),
+            Ast::ClassPerl(named) => {
+                let ranges = named_class(named);
+                budget.spend_each(ranges.len(), 2)?;
+                Node::Letter(ranges, next)
+            }
             Ast::ClassBracketed(bracketed) => {
                 let ClassSet::Item(item) = &bracketed.kind else {
                     return Err(UNSUPPORTED);
@@ -320,13 +325,13 @@ impl Nfa {
     }
 
     fn determinise(&self, first: u32, is_start: bool, budget: &mut Budget) -> Result<Dfa> {
-        let start = (is_start, vec![Attempt::at(first)]);
+        let start: (bool, Rc<[Attempt]>) = (is_start, [Attempt::at(first)].into());
         Dfa::explore(start, budget, |(is_start, attempts), budget| {
-            let mut attempts = self.closure(attempts.clone(), *is_start, budget)?;
+            let mut attempts = self.closure(attempts.to_vec(), *is_start, budget)?;
             if attempts.contains(&Attempt::at(MATCH)) {
                 return Ok(State::uniform(
                     true,
-                    Some((false, vec![Attempt::at(MATCH)])),
+                    Some((false, [Attempt::at(MATCH)].into())),
                 ));
             }
             attempts
@@ -354,7 +359,7 @@ impl Nfa {
                 budget.spend(advanced.iter().map(|x| 1 + 2 * x.lookaheads.len()).sum())?;
                 advanced.sort_unstable();
                 advanced.dedup();
-                let target = (!advanced.is_empty()).then_some((false, advanced));
+                let target = (!advanced.is_empty()).then(|| (false, advanced.into()));
                 edges.push(Edge { first, target });
             }
             let is_match = |attempt: &Attempt| {
