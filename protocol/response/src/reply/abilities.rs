@@ -34,7 +34,7 @@ pub struct RequestedDecoding {
     pub top_logprobs: Option<u32>,
     /// Whether the client also receives the log-probabilities of the prompt's tokens.
     pub scores_prompt: bool,
-    /// The schema that the answers follow.
+    /// The rules that the answers follow. They are complete once the request is constrained.
     pub constraint: Option<Constraint>,
 }
 

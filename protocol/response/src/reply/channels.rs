@@ -12,11 +12,11 @@ use super::tools::{CallRules, is_json_object};
 use obelysk_text::tokenizer::Tokenize;
 
 const CHANNEL: &str = "<|channel|>";
-const MESSAGE: &str = "<|message|>";
+pub const MESSAGE: &str = "<|message|>";
 const START: &str = "<|start|>";
 const RECIPIENT: &str = "to=";
 /// The markers that end a message.
-const ENDS: [&str; 4] = ["<|end|>", "<|call|>", "<|return|>", START];
+pub const ENDS: [&str; 4] = ["<|end|>", "<|call|>", "<|return|>", START];
 
 /// Whether a model with this tokenizer writes channels.
 pub fn are_used(tokenizer: &dyn Tokenize) -> bool {
@@ -61,6 +61,8 @@ enum State {
 #[derive(Default)]
 pub struct ChannelParser {
     rules: CallRules,
+    /// Whether the final message is JSON, in whose strings markers mean nothing.
+    is_structured: bool,
     state: State,
     reasoning: Trimmer,
     /// The text so far of a message in [`State::Commentary`].
@@ -73,9 +75,10 @@ pub struct ChannelParser {
 
 impl ChannelParser {
     /// Starts an answer.
-    pub fn new(rules: CallRules) -> Self {
+    pub fn new(rules: CallRules, is_structured: bool) -> Self {
         Self {
             rules,
+            is_structured,
             ..Self::default()
         }
     }
@@ -110,12 +113,15 @@ impl ChannelParser {
             State::Header => {
                 let (header, after) = rest.split_once(MESSAGE)?;
                 *rest = after;
-                let function = word_after(header, RECIPIENT).strip_prefix("functions.");
                 Some(match word_after(header, CHANNEL) {
                     "analysis" if !self.has_final => State::Analysis,
                     "analysis" | "final" => State::Final,
-                    _ => State::Commentary(function.map(str::to_owned)),
+                    _ => State::Commentary(called_function(header).map(str::to_owned)),
                 })
+            }
+            State::Final if self.is_structured => {
+                self.held_content += std::mem::take(rest);
+                None
             }
             _ => {
                 let section = take_section(rest, &ENDS, is_last);
@@ -154,6 +160,13 @@ impl ChannelParser {
             self.held_content.push('\n');
         }
     }
+}
+
+/// Returns the name of the function that the message with this header calls.
+pub fn called_function(header: &str) -> Option<&str> {
+    let may_call = !["analysis", "final"].contains(&word_after(header, CHANNEL));
+    let name = word_after(header, RECIPIENT).strip_prefix("functions.");
+    name.filter(|_| may_call)
 }
 
 /// Returns the word that follows `label` in a header, or an empty text.

@@ -4,7 +4,7 @@ use super::dialect::Dialect;
 use super::error::RequestError;
 use super::fields::Fields;
 use super::messages::{self, MessageError, Roles};
-use super::prompt::{Chat, Prompt};
+use super::prompt::{Chat, Preamble, Prompt};
 use super::{response_format, tools};
 use obelysk_text::chat::{Conversation, PromptEnd};
 use serde_json::{Map, Value, json};
@@ -51,9 +51,6 @@ pub fn take(fields: &mut Fields, dialect: Dialect) -> Result<ChatPrompt, Request
         });
     }
     if is_structured {
-        if offer.rules.has_tools() {
-            return Err(response_format::conflict("`tools`"));
-        }
         if conversation.end != PromptEnd::NewReply {
             return Err(response_format::conflict(
                 "`continue_final_message` or `add_generation_prompt`",
@@ -80,10 +77,17 @@ pub fn take(fields: &mut Fields, dialect: Dialect) -> Result<ChatPrompt, Request
         if has_reasoning {
             add_reasoning(&sent, &mut conversation.messages);
         }
+        let preamble = match turns_reasoning_on(&conversation.variables) {
+            // Earlier dialects have reasoning in the content, which would then not be JSON.
+            _ if !is_current => Preamble::Skipped,
+            Some(true) => Preamble::Requested,
+            None if offer.rules.has_tools() => Preamble::Allowed,
+            _ => Preamble::Skipped,
+        };
         Prompt::Conversation(Chat {
             conversation,
             rules: offer.rules,
-            is_structured,
+            structured: is_structured.then_some(preamble),
         })
     } else {
         Prompt::Messages(messages::read(&sent, Roles::Standard).map_err(invalid_message)?)
@@ -94,6 +98,13 @@ pub fn take(fields: &mut Fields, dialect: Dialect) -> Result<ChatPrompt, Request
         ignored: offer.ignored,
         has_strict_call: offer.has_strict_call,
     })
+}
+
+/// Returns whether the template's variables turn reasoning on or off, if they do either.
+fn turns_reasoning_on(variables: &BTreeMap<String, Value>) -> Option<bool> {
+    let mut switches = ["enable_thinking", "thinking"].into_iter();
+    let switch = switches.find_map(|name| variables.get(name)?.as_bool());
+    switch.or_else(|| Some(variables.get("reasoning_effort")?.as_str()? != "none"))
 }
 
 /// Copies the reasoning of each sent message, under every name that templates use.

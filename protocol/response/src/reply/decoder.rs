@@ -6,7 +6,7 @@ use super::output::Reply;
 use super::tags::{TagParser, TagSyntax};
 use super::text::{Detokeniser, StopMatcher, Symbol, special_name};
 use super::tools::CallRules;
-use crate::schema::Constraint;
+use crate::schema::{CallFormat, Reasoning, Validator, Vocabulary};
 use obelysk_text::tokenizer::Tokenize;
 
 /// The way in which a model marks the parts of a reply.
@@ -36,15 +36,27 @@ pub struct ReplyFormat {
     pub(super) rules: CallRules,
     /// The beginning of a call with which the prompt ends, if the request demands one.
     pub(super) call_prefix: String,
+    /// Whether the content is JSON.
+    pub(super) is_structured: bool,
+    /// The block inside which the prompt ends, or with which a structured answer may begin.
+    pub(super) reasoning: Option<Reasoning>,
+    /// The schema of the content, once the request is constrained.
+    pub(super) content: Option<Validator>,
 }
 
 impl ReplyFormat {
-    /// Returns the constraint on the rest of a demanded call, if there can be one.
-    pub(super) fn call_constraint(&self) -> Option<Constraint> {
+    /// Returns the notation of calls, unless no grammar describes it.
+    pub(super) fn notation(&self) -> Option<CallFormat> {
         match &self.syntax {
-            Syntax::Tags(tags) => tags.notation?.constraint(&self.rules),
-            Syntax::Plain | Syntax::Channels => None,
+            Syntax::Plain => None,
+            Syntax::Tags(tags) => tags.notation?.format(),
+            Syntax::Channels => Some(CallFormat::Harmony),
         }
+    }
+
+    /// Returns the notation of calls, if a grammar can follow it with these tokens.
+    pub(super) fn call_format(&self, vocabulary: &Vocabulary) -> Option<CallFormat> {
+        self.notation().filter(|format| format.suits(vocabulary))
     }
 }
 
@@ -82,6 +94,9 @@ pub struct ReplyDecoder {
     unparsed: String,
     tokens: usize,
     reasoning_tokens: usize,
+    /// The schema of the content, if it has one, with the content so far.
+    structured: Option<(Validator, String)>,
+    has_calls: bool,
 }
 
 impl ReplyDecoder {
@@ -95,12 +110,14 @@ impl ReplyDecoder {
             stop_matcher: StopMatcher::new(stops),
             parser: match &format.syntax {
                 Syntax::Plain => Parser::Plain,
-                Syntax::Tags(tags) => Parser::Tags(TagParser::new(tags, rules)),
-                Syntax::Channels => Parser::Channels(ChannelParser::new(rules)),
+                Syntax::Tags(tags) => Parser::Tags(TagParser::new(tags, rules, format.is_structured)),
+                Syntax::Channels => Parser::Channels(ChannelParser::new(rules, format.is_structured)),
             },
             unparsed: format.call_prefix.clone(),
             tokens: 0,
             reasoning_tokens: 0,
+            structured: format.content.clone().map(|schema| (schema, String::new())),
+            has_calls: false,
         }
     }
 
@@ -139,6 +156,16 @@ impl ReplyDecoder {
     #[must_use]
     pub const fn has_stopped(&self) -> bool {
         self.stop_matcher.has_matched()
+    }
+
+    /// Whether a [finished](Self::finish) answer with a schema is neither calls nor valid content,
+    /// because a stop sequence cut it off or it ended inside its reasoning. Its finish reason is
+    /// then `length`, so that `stop` always means valid.
+    #[must_use]
+    pub fn is_incomplete(&self) -> bool {
+        self.structured.as_ref().is_some_and(|(schema, content)| {
+            !((self.has_calls && content.is_empty()) || schema.accepts(content))
+        })
     }
 
     /// Returns the number of tokens up to the last one that gave reasoning.
@@ -193,6 +220,10 @@ impl ReplyDecoder {
         self.unparsed = rest.to_owned();
         if !step.reply.reasoning.is_empty() {
             self.reasoning_tokens = self.tokens;
+        }
+        self.has_calls |= !step.reply.calls.is_empty();
+        if let Some((_, content)) = &mut self.structured {
+            *content += &step.reply.content;
         }
         step
     }

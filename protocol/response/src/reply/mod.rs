@@ -5,7 +5,8 @@
 //! [`ReplyDecoder`] reads the completion token by token. Audits and verifiers repeat these steps.
 
 mod abilities;
-mod channels;
+pub(crate) mod channels;
+mod constrain;
 mod conversation;
 mod decoder;
 mod dialect;
@@ -44,4 +45,6 @@ pub use rebuild::{rebuild_prompt, skipped_parameters};
 pub use request::{MAX_ANSWERS, Request, RequestRules, read_request};
 pub use responses::{ResponseContext, ResponseWriter, to_chat_request};
 pub use text::decode_as_served;
+pub(crate) use text::special_name;
 pub use tools::STRICT;
+pub(crate) use tools::{MAX_NAME_BYTES, MAX_TOOLS};

@@ -109,7 +109,7 @@ impl Probe<'_> {
             let format = ReplyFormat {
                 syntax: syntax.clone(),
                 rules: CallRules::of(&[tool()]),
-                call_prefix: String::new(),
+                ..ReplyFormat::default()
             };
             let mut decoder = ReplyDecoder::new(&format, before, &[]);
             let mut calls: Vec<_> = answer

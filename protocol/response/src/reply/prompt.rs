@@ -7,8 +7,9 @@ use super::error::RequestError;
 use super::messages::is_about_tools;
 use super::output::{Reply, finish_reason};
 use super::probe::Probe;
-use super::tags::{REASONING_TAGS, ReasoningTags, TagSyntax};
+use super::tags::TagSyntax;
 use super::tools::CallRules;
+use crate::schema::{Block, Reasoning};
 use obelysk_text::chat::{ChatError, Conversation, Message, PromptEnd, Template};
 use obelysk_text::tokenizer::Tokenize;
 use serde_json::Value;
@@ -33,8 +34,19 @@ pub enum Prompt {
 pub struct Chat {
     pub(super) conversation: Conversation,
     pub(super) rules: CallRules,
-    /// Whether the answer is JSON from its first token on.
-    pub(super) is_structured: bool,
+    /// What may precede the content, if that is JSON.
+    pub(super) structured: Option<Preamble>,
+}
+
+/// Whether a model may reason before it answers in JSON.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Preamble {
+    /// The prompt makes it skip its reasoning.
+    Skipped,
+    /// It may, if its tokens or its prompt show that it is a model that reasons.
+    Allowed,
+    /// It may, because the request turns reasoning on.
+    Requested,
 }
 
 /// A tokenised prompt.
@@ -55,8 +67,11 @@ pub struct Completion {
     pub text: String,
     /// The parts of that text.
     pub reply: Reply,
-    /// `stop` or `tool_calls`; `length` if there is neither an end token nor a stop sequence.
+    /// `stop` or `tool_calls`; `length` if there is neither an end token nor a stop sequence, or
+    /// if the answer is incomplete under its schema.
     pub finish_reason: &'static str,
+    /// Whether there is an end token or a stop sequence.
+    pub has_ended: bool,
     /// The number of tokens up to the one that ended the answer.
     pub tokens: usize,
     /// The number of tokens up to the last one that gave reasoning.
@@ -115,7 +130,11 @@ impl Prompt {
                 render(chat, tokenizer, template?, &mut format)?
             }
         };
-        if matches!(self, Self::Conversation(chat) if chat.is_structured) {
+        let preamble = match self {
+            Self::Conversation(chat) => chat.structured,
+            _ => None,
+        };
+        if preamble == Some(Preamble::Skipped) && !format.rules.has_tools() {
             begin_content(&mut text, tokenizer);
             return Ok(tokenise("messages", &text, false)?.into());
         }
@@ -133,9 +152,25 @@ impl Prompt {
         }
         if format.rules.demands_call() {
             begin_call(&mut text, &mut format);
+        } else {
+            format.reasoning = begin_reasoning(&mut text, &mut format.syntax, preamble, tokenizer);
         }
+        format.is_structured = preamble.is_some();
         let ids = tokenise("messages", &text, false)?;
         Ok(EncodedPrompt { ids, format })
+    }
+
+    /// Makes a model skip its reasoning before JSON, as release 0.2.0 always does. Returns whether
+    /// that is a change.
+    pub fn skip_reasoning(&mut self) -> bool {
+        let Self::Conversation(Chat {
+            structured: Some(preamble),
+            ..
+        }) = self
+        else {
+            return false;
+        };
+        std::mem::replace(preamble, Preamble::Skipped) != Preamble::Skipped
     }
 
     /// Returns the text with which `echo` repeats the prompt.
@@ -177,13 +212,15 @@ impl EncodedPrompt {
             decoder.has_stopped()
         });
         whole.append(&decoder.finish(tokenizer));
-        let finish = if last.is_some() || decoder.has_stopped() {
+        let has_ended = last.is_some() || decoder.has_stopped();
+        let finish = if has_ended && !decoder.is_incomplete() {
             "stop"
         } else {
             "length"
         };
         Completion {
             finish_reason: finish_reason(finish, whole.reply.calls.len()),
+            has_ended,
             text: whole.text,
             reply: whole.reply,
             tokens: last.map_or(completion.len(), |last| last + 1),
@@ -235,13 +272,13 @@ fn render(
 /// Records the block of reasoning that the template or the `continued` message leaves open. Tags
 /// in other messages do not count, because a user can write them.
 fn find_open_block(prompt: &str, continued: &str, syntax: &mut TagSyntax) {
-    let was_just_opened = |tags: &ReasoningTags| prompt.trim_end().ends_with(tags.opening);
-    let is_continued = |tags: &ReasoningTags| {
-        continued.trim_start().starts_with(tags.opening) && !continued.contains(tags.closing)
+    let was_just_opened = |tags: &Block| prompt.trim_end().ends_with(tags.opening());
+    let is_continued = |tags: &Block| {
+        continued.trim_start().starts_with(tags.opening()) && !continued.contains(tags.closing())
     };
-    syntax.open_block = REASONING_TAGS.into_iter().find(was_just_opened);
+    syntax.open_block = Block::TAGGED.into_iter().find(was_just_opened);
     if syntax.open_block.is_none() {
-        syntax.open_block = REASONING_TAGS.into_iter().find(is_continued);
+        syntax.open_block = Block::TAGGED.into_iter().find(is_continued);
         syntax.is_continued = syntax.open_block.is_some();
     }
 }
@@ -264,6 +301,46 @@ fn begin_call(prompt: &mut String, format: &mut ReplyFormat) {
     *prompt += &format.call_prefix;
 }
 
+/// Returns the block of reasoning that the answer continues, or with which a structured one may
+/// begin. If it must have none, closes the prompt's block.
+fn begin_reasoning(
+    prompt: &mut String,
+    syntax: &mut Syntax,
+    preamble: Option<Preamble>,
+    tokenizer: &dyn Tokenize,
+) -> Option<Reasoning> {
+    let unopened = |block| Reasoning {
+        block,
+        is_open: false,
+    };
+    let tags = match syntax {
+        Syntax::Tags(tags) => tags,
+        Syntax::Channels if preamble? != Preamble::Skipped => {
+            return Some(unopened(Block::Analysis));
+        }
+        _ => return None,
+    };
+    if preamble == Some(Preamble::Skipped) {
+        close_block(prompt, tags);
+        return None;
+    }
+    if let Some(block) = tags.open_block {
+        let is_open = true;
+        return Some(Reasoning { block, is_open });
+    }
+    let fallback = (preamble? == Preamble::Requested).then_some(Block::Think);
+    let has_token = |block: &Block| {
+        let ids = tokenizer.to_ids(block.closing(), false).unwrap_or_default();
+        // Some tokenizers put a token for a space first.
+        ids.iter().any(|&id| {
+            let text = tokenizer.to_text(&[id], true);
+            text.is_some_and(|text| text.trim() == block.closing())
+        })
+    };
+    let own = Block::TAGGED.into_iter().find(has_token);
+    own.or(fallback).map(unopened)
+}
+
 /// Ends the prompt where the content begins, so that the model skips its reasoning.
 fn begin_content(prompt: &mut String, tokenizer: &dyn Tokenize) {
     let mut syntax = TagSyntax::default();
@@ -277,6 +354,6 @@ fn close_block(prompt: &mut String, syntax: &mut TagSyntax) {
     match syntax.open_block.take() {
         // Qwen's templates write empty reasoning in this way.
         Some(_) if prompt.ends_with("<think>\n") => *prompt += "\n</think>\n\n",
-        open_block => prompt.extend(open_block.map(|tags| tags.closing)),
+        open_block => prompt.extend(open_block.map(|tags| tags.closing())),
     }
 }

@@ -2,7 +2,6 @@
 
 use super::abilities::{Abilities, RequestedDecoding};
 use super::conversation;
-use super::decoder::ReplyFormat;
 use super::dialect::Dialect;
 use super::encoders::EncoderOptions;
 use super::error::RequestError;
@@ -85,7 +84,9 @@ pub struct Request {
     pub choices_per_prompt: usize,
     /// Names of the fields that were ignored.
     pub ignored: Vec<String>,
-    /// Whether a demanded call of strict tools is left for [`Self::constrain_call`].
+    /// Whether strict tools are left for [`Self::constrain`].
+    pub has_strict_tools: bool,
+    /// Whether release 0.2.0 tries to constrain a demanded call, in [`Self::constrain_call`].
     pub has_strict_call: bool,
 }
 
@@ -113,17 +114,6 @@ enum Input {
 }
 
 impl Request {
-    /// Makes a demanded call of strict tools follow their schemas, if these and the notation in the
-    /// prompt's `format` are supported. Otherwise `tools.strict` stays ignored.
-    pub fn constrain_call(&mut self, format: &ReplyFormat) {
-        if self.has_strict_call
-            && let Some(constraint) = format.call_constraint()
-        {
-            self.decoding.constraint = Some(constraint);
-            self.ignored.retain(|name| name != STRICT);
-        }
-    }
-
     /// Returns the prompt of each answer, in order.
     pub fn answer_prompts(&self) -> impl Iterator<Item = &(Prompt, Value)> {
         self.prompts
@@ -192,7 +182,7 @@ pub fn read_request(
     };
     let mut ignored = Vec::new();
     let mut has_strict_call = false;
-    // A stop sequence would cut JSON off, and still give the finish reason of a whole answer.
+    let mut has_strict_tools = false;
     let has_stops = fields
         .get("stop")
         .is_some_and(|stops| !stops.as_array().is_some_and(Vec::is_empty));
@@ -204,8 +194,10 @@ pub fn read_request(
             let has_no_lists = token_options.logprobs.is_none()
                 && token_options.top_k.is_none()
                 && token_options.top_p.is_none();
-            has_strict_call =
-                chat.has_strict_call && abilities.can_constrain && has_no_lists && !has_stops;
+            has_strict_tools = abilities.can_constrain
+                && has_no_lists
+                && ignored.iter().any(|name| name == STRICT);
+            has_strict_call = has_strict_tools && chat.has_strict_call && !has_stops;
             vec![(chat.prompt, chat.original)]
         }
         Kind::Completion => parse_prompts("prompt", &mut fields)?,
@@ -214,9 +206,6 @@ pub fn read_request(
     if is_structured {
         if decoding.top_logprobs.is_some() {
             return Err(response_format::conflict("`logprobs`"));
-        }
-        if has_stops {
-            return Err(response_format::conflict("`stop`"));
         }
         decoding.constraint = Some(response_format::take(&mut fields)?);
     }
@@ -267,6 +256,7 @@ pub fn read_request(
         decoding,
         seed_source,
         derivations: Vec::new(),
+        has_strict_tools,
         has_strict_call,
         choices_per_prompt,
         ignored: [fields.finish(rules.strict_sampling)?, ignored].concat(),

@@ -2,7 +2,7 @@
 
 use super::error::RequestError;
 use super::fields::Fields;
-use crate::schema::Constraint;
+use crate::schema::{Constraint, canonical};
 use serde_json::{Value, json};
 
 /// The parameter's name.
@@ -15,7 +15,8 @@ pub fn is_structured(fields: &Fields) -> bool {
         .is_some_and(|format| format["type"] != "text")
 }
 
-/// Consumes the parameter, which must ask for JSON.
+/// Consumes the parameter, which must ask for JSON. The schema is compiled later, by
+/// `Request::constrain`.
 pub fn take(fields: &mut Fields) -> Result<Constraint, RequestError> {
     let format: Value = fields.require(NAME, "an object")?;
     let schema = match format["type"].as_str() {
@@ -31,7 +32,7 @@ pub fn take(fields: &mut Fields) -> Result<Constraint, RequestError> {
             return Err(RequestError::invalid_value(NAME, problem));
         }
     };
-    Ok(Constraint::new(schema, "")?)
+    Ok(Constraint::of_text(canonical(schema)?))
 }
 
 /// Returns the error for a schema together with `other`.

@@ -7,29 +7,7 @@
 use super::markers::{Trimmer, take_section};
 use super::output::Reply;
 use super::tools::{CallRules, NoCall, Notation};
-
-/// The tags around a block of reasoning.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReasoningTags {
-    pub opening: &'static str,
-    pub closing: &'static str,
-}
-
-/// The tags of most models, of Mistral and of Gemma 4.
-pub const REASONING_TAGS: [ReasoningTags; 3] = [
-    ReasoningTags {
-        opening: "<think>",
-        closing: "</think>",
-    },
-    ReasoningTags {
-        opening: "[THINK]",
-        closing: "[/THINK]",
-    },
-    ReasoningTags {
-        opening: "<|channel>thought",
-        closing: "<channel|>",
-    },
-];
+use crate::schema::Block;
 
 /// The tags in the replies to one prompt.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +15,7 @@ pub struct TagSyntax {
     /// The notation of calls, if tools are offered.
     pub notation: Option<&'static Notation>,
     /// The block inside which the prompt ends, if any.
-    pub open_block: Option<ReasoningTags>,
+    pub open_block: Option<Block>,
     /// Whether the prompt has some of that block's text.
     pub is_continued: bool,
     /// Whether reasoning stays in the content, with its tags.
@@ -47,9 +25,9 @@ pub struct TagSyntax {
 impl TagSyntax {
     /// Whether the parser needs to see the special token with this name.
     pub fn is_marker(&self, name: &str) -> bool {
-        REASONING_TAGS
+        Block::TAGGED
             .iter()
-            .any(|tags| tags.opening.starts_with(name) || tags.closing == name)
+            .any(|tags| tags.opening().starts_with(name) || tags.closing() == name)
             || self
                 .notation
                 .is_some_and(|notation| notation.is_marker(name))
@@ -61,7 +39,9 @@ pub struct TagParser {
     notation: Option<&'static Notation>,
     rules: CallRules,
     is_inline: bool,
-    open_block: Option<ReasoningTags>,
+    /// Whether the content is JSON, in whose strings tags mean nothing.
+    is_structured: bool,
+    open_block: Option<Block>,
     reasoning: Trimmer,
     has_content: bool,
     /// Whether a call or separated reasoning has just ended.
@@ -70,11 +50,12 @@ pub struct TagParser {
 
 impl TagParser {
     /// Starts an answer.
-    pub fn new(syntax: &TagSyntax, rules: CallRules) -> Self {
+    pub fn new(syntax: &TagSyntax, rules: CallRules, is_structured: bool) -> Self {
         Self {
             notation: syntax.notation,
             rules,
             is_inline: syntax.is_inline,
+            is_structured,
             open_block: syntax.open_block,
             reasoning: if syntax.is_continued {
                 Trimmer::inside()
@@ -90,7 +71,7 @@ impl TagParser {
     pub fn read(&mut self, rest: &mut &str, is_last: bool, reply: &mut Reply) {
         loop {
             if let Some(tags) = self.open_block {
-                let section = take_section(rest, &[tags.closing], is_last);
+                let section = take_section(rest, &[tags.closing()], is_last);
                 // A tag inside the content may be a quotation, so its block stays there. It is
                 // still not searched for calls.
                 if self.has_content {
@@ -142,21 +123,22 @@ impl TagParser {
         is_last: bool,
         reply: &mut Reply,
     ) -> Result<bool, NoCall> {
-        if self.has_content && self.notation.is_none() {
+        if self.has_content && (self.is_structured || self.notation.is_none()) {
             return Err(NoCall::Text);
         }
-        for tags in REASONING_TAGS {
-            if let Some(after) = text.strip_prefix(tags.opening) {
+        for tags in Block::TAGGED {
+            if let Some(after) = text.strip_prefix(tags.opening()) {
                 *text = after;
                 self.open_block = Some(tags);
                 return Ok(!self.has_content && !self.is_inline);
             }
-            if tags.opening.starts_with(*text) {
+            if tags.opening().starts_with(*text) {
                 return Err(NoCall::Incomplete);
             }
         }
         let notation = self.notation.ok_or(NoCall::Text)?;
-        let calls = notation.read(text, &self.rules, !self.has_content, is_last)?;
+        let may_be_bare = !(self.has_content || (self.is_structured && notation.is_tagged()));
+        let calls = notation.read(text, &self.rules, may_be_bare, is_last)?;
         self.follows_tag = self.rules.admit(&calls);
         if self.follows_tag {
             reply.calls.extend(calls);

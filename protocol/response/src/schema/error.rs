@@ -1,7 +1,8 @@
 //! Defines the reasons why an answer cannot follow a schema.
 
 use super::MAX_SCHEMA_BYTES;
-use super::compile::{MAX_DEPTH, MAX_SIZE};
+use super::earlier_formats::{MAX_DEPTH, MAX_SIZE};
+use crate::grammar::GrammarError;
 use crate::reply::RequestError;
 
 /// The reason why there are no masks.
@@ -51,9 +52,24 @@ pub enum SchemaError {
     /// A token is not in its mask.
     #[error("the answer does not follow the schema")]
     Violated,
+    /// Grammar 2 refuses the schema, or cannot follow the answer.
+    #[error(transparent)]
+    Refused(GrammarError),
+    /// A logged constraint is not one that a server makes.
+    #[error("the constraint is malformed")]
+    Malformed,
     /// A later release logged the constraint.
     #[error("the schema is for grammar {0}, which this release does not know: use a newer one")]
     Grammar(u32),
+}
+
+impl From<GrammarError> for SchemaError {
+    fn from(error: GrammarError) -> Self {
+        match error {
+            GrammarError::Violated => Self::Violated,
+            error => Self::Refused(error),
+        }
+    }
 }
 
 impl From<SchemaError> for RequestError {

@@ -1,69 +1,20 @@
-//! Follows one answer token by token, and tries each token of the vocabulary as the next.
+//! Follows one answer token by token, and gives each position its mask.
 
-use super::automaton::{Automaton, DEAD, StateId};
-use super::{Constraint, SchemaError};
-use crate::reply::LogprobWriter;
-use obelysk_protocol::circuit::lists::{
-    MAX_MASK_VALUES, MAX_MASKED_TOKENS, MaskEncoder, TokenMask,
-};
-use obelysk_text::tokenizer::Tokenize;
+use super::budget::Budget;
+use super::reasoning::Block;
+use super::scanner::{Recent, Scanner};
+use super::{Constraint, SchemaError, Vocabulary, earlier_formats};
+use crate::grammar::{Cursor, Grammar};
+use obelysk_protocol::circuit::lists::TokenMask;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The output values of a statement that precede the masks of its only answer.
-const HEADER_VALUES: usize = 3;
-
-/// The bytes of a model's tokens.
-#[derive(Debug)]
-pub struct Vocabulary {
-    /// Special tokens and end tokens have no bytes.
-    tokens: Vec<Vec<u8>>,
-    end_tokens: Vec<u32>,
-}
-
-impl Vocabulary {
-    /// Decodes each of the model's `size` tokens.
-    ///
-    /// # Errors
-    /// The model has no end token, or some printable ASCII character is not a token.
-    pub fn new(
-        tokenizer: &dyn Tokenize,
-        size: u32,
-        end_tokens: &[u32],
-    ) -> Result<Arc<Self>, SchemaError> {
-        let end_tokens: Vec<u32> = end_tokens.iter().copied().filter(|&id| id < size).collect();
-        let writer = LogprobWriter::new(tokenizer, 0);
-        let bytes = |id| {
-            writer
-                .content_bytes(id)
-                .filter(|_| !end_tokens.contains(&id))
-                .unwrap_or_default()
-        };
-        let tokens: Vec<Vec<u8>> = (0..size).map(bytes).collect();
-        let letters: Vec<u8> = tokens
-            .iter()
-            .filter(|bytes| bytes.len() == 1)
-            .map(|bytes| bytes[0])
-            .collect();
-        if end_tokens.is_empty() || !(b' '..=b'~').all(|letter| letters.contains(&letter)) {
-            return Err(SchemaError::Vocabulary);
-        }
-        Ok(Arc::new(Self { tokens, end_tokens }))
-    }
-}
-
 /// Computes the masks of one answer.
-pub struct Matcher {
-    vocabulary: Arc<Vocabulary>,
-    automaton: Automaton,
-    state: StateId,
-    /// The number of tokens that led to `state`.
-    tokens: usize,
-    mask: TokenMask,
-    cached_masks: BTreeMap<StateId, TokenMask>,
-    /// Measures the masks, so that no answer is delivered whose proof could not state them.
-    encoder: MaskEncoder,
-    output_values: usize,
+pub struct Matcher(Version);
+
+enum Version {
+    Earlier(Box<earlier_formats::Matcher>),
+    Current(Box<ReplyMatcher>),
 }
 
 impl Matcher {
@@ -72,72 +23,181 @@ impl Matcher {
     /// # Errors
     /// As [`Constraint::new`] and [`Self::mask_after`].
     pub fn new(constraint: &Constraint, vocabulary: Arc<Vocabulary>) -> Result<Self, SchemaError> {
-        let mut automaton = Automaton::new(constraint.compile()?);
-        let start = automaton.start()?;
+        Ok(Self(if constraint.grammar == earlier_formats::GRAMMAR {
+            Version::Earlier(earlier_formats::Matcher::new(constraint, vocabulary)?.into())
+        } else {
+            Version::Current(ReplyMatcher::new(constraint, vocabulary)?.into())
+        }))
+    }
+
+    /// Returns the mask of the token that follows `completion`, which must begin with the
+    /// completion of the previous call. It is [free](TokenMask::free) in free text.
+    ///
+    /// # Errors
+    /// [`SchemaError::TooManyMasks`] if no proof has room for this mask, so that the answer must
+    /// end before it. Otherwise the completion has ended or violates the constraint, no token can
+    /// continue it, or it takes too much work. The matcher is then unusable.
+    pub fn mask_after(&mut self, completion: &[u32]) -> Result<TokenMask, SchemaError> {
+        match &mut self.0 {
+            Version::Earlier(matcher) => matcher.mask_after(completion),
+            Version::Current(matcher) => matcher.mask_after(completion),
+        }
+    }
+}
+
+/// The part of a reply in which the next token stands.
+enum Stage {
+    /// Free text, which a call may follow.
+    Text(Scanner),
+    /// Free reasoning, which calls or valid content must follow.
+    Reasoning(Block, Recent),
+    /// Text that the grammar decides.
+    Masked(Box<Cursor>),
+}
+
+/// Computes the masks of grammar 2. No cursor reads free text, so its length costs nothing.
+struct ReplyMatcher {
+    vocabulary: Arc<Vocabulary>,
+    grammar: Arc<Grammar>,
+    stage: Stage,
+    /// The block that the first masked tokens may still open, with their text.
+    opening: Option<(Block, Vec<u8>)>,
+    /// The masks in reasoning, by the number of bytes of its closing tag that precede them.
+    reasoning_masks: BTreeMap<usize, TokenMask>,
+    /// The number of tokens that led to `stage`.
+    tokens: usize,
+    mask: TokenMask,
+    budget: Budget,
+}
+
+impl ReplyMatcher {
+    fn new(constraint: &Constraint, vocabulary: Arc<Vocabulary>) -> Result<Self, SchemaError> {
+        let grammar = constraint.compile(Some(&vocabulary))?;
+        let reasoning = constraint.reasoning;
+        let open_block = reasoning.and_then(|start| start.is_open.then_some(start.block));
+        let stage = match (&constraint.calls, open_block) {
+            (Some(calls), _) if constraint.has_free_content() => {
+                Stage::Text(Scanner::new(calls, open_block))
+            }
+            (_, Some(block)) => Stage::Reasoning(block, Recent::default()),
+            _ => Stage::Masked(start(&grammar, &vocabulary, &[constraint.prefix.as_bytes()])?),
+        };
+        let may_open = matches!(stage, Stage::Masked(_));
         let mut matcher = Self {
             vocabulary,
-            state: automaton.read(start, constraint.prefix.as_bytes())?,
-            automaton,
+            grammar,
+            stage,
+            opening: reasoning
+                .filter(|_| may_open)
+                .map(|start| (start.block, Vec::new())),
+            reasoning_masks: BTreeMap::new(),
             tokens: 0,
             mask: TokenMask::default(),
-            cached_masks: BTreeMap::new(),
-            encoder: MaskEncoder::default(),
-            output_values: HEADER_VALUES,
+            budget: Budget::default(),
         };
         matcher.update_mask()?;
         Ok(matcher)
     }
 
-    /// Returns the mask of the token that follows `completion`, which must begin with the
-    /// completion of the previous call.
-    ///
-    /// # Errors
-    /// The completion has ended or violates the schema, no token can continue it, or it exceeds a
-    /// limit. The matcher is then unusable.
-    pub fn mask_after(&mut self, completion: &[u32]) -> Result<TokenMask, SchemaError> {
+    fn mask_after(&mut self, completion: &[u32]) -> Result<TokenMask, SchemaError> {
         for &id in completion.iter().skip(self.tokens) {
             if !self.mask.allows(id) || self.vocabulary.end_tokens.contains(&id) {
                 return Err(SchemaError::Violated);
             }
-            self.state = self
-                .automaton
-                .read(self.state, &self.vocabulary.tokens[id as usize])?;
+            self.push(id)?;
             self.tokens += 1;
             self.update_mask()?;
         }
         Ok(self.mask.clone())
     }
 
-    fn update_mask(&mut self) -> Result<(), SchemaError> {
-        if let Some(renumbered) = self.automaton.begin_token(self.state)? {
-            self.state = renumbered;
-            self.cached_masks.clear();
+    fn push(&mut self, id: u32) -> Result<(), SchemaError> {
+        let vocabulary = self.vocabulary.clone();
+        let bytes = vocabulary.spelling(id);
+        match &mut self.stage {
+            Stage::Text(scanner) => {
+                // If the token's own rest spoils a call, the text stays free, and is read as content.
+                let call = bytes.iter().enumerate().find_map(|(index, &byte)| {
+                    let call = scanner.push(byte)?;
+                    let texts = [call.as_bytes(), &bytes[index + 1..]];
+                    start(&self.grammar, &vocabulary, &texts).ok()
+                });
+                if let Some(cursor) = call {
+                    self.stage = Stage::Masked(cursor);
+                }
+                Ok(())
+            }
+            Stage::Reasoning(..) => self.reason(bytes),
+            Stage::Masked(cursor) => {
+                cursor.push(id)?;
+                let Some((block, mut text)) = self.opening.take() else {
+                    return Ok(());
+                };
+                text.extend_from_slice(bytes);
+                let (tag, visible) = (block.opening().as_bytes(), text.trim_ascii_start());
+                if let Some(rest) = visible.strip_prefix(tag) {
+                    self.stage = Stage::Reasoning(block, Recent::default());
+                    return self.reason(rest);
+                }
+                self.opening = tag.starts_with(visible).then_some((block, text));
+                Ok(())
+            }
         }
-        self.mask = match self.cached_masks.get(&self.state) {
-            Some(mask) => mask.clone(),
-            None => self.compute_mask()?,
+    }
+
+    /// Reads reasoning, and what follows its closing tag.
+    fn reason(&mut self, bytes: &[u8]) -> Result<(), SchemaError> {
+        let Stage::Reasoning(block, recent) = &mut self.stage else {
+            return Ok(());
         };
-        self.cached_masks.insert(self.state, self.mask.clone());
-        self.output_values += self.encoder.encode(&self.mask).len();
-        if self.output_values > MAX_MASK_VALUES || self.tokens >= MAX_MASKED_TOKENS {
-            return Err(SchemaError::TooManyMasks);
+        let closes = |&byte: &u8| {
+            recent.push(byte);
+            recent.ends_with(block.closing())
+        };
+        if let Some(last) = bytes.iter().position(closes) {
+            let tags = [block.opening(), block.closing()].concat();
+            let texts = [tags.as_bytes(), &bytes[last + 1..]];
+            self.stage = Stage::Masked(start(&self.grammar, &self.vocabulary, &texts)?);
         }
         Ok(())
     }
 
-    fn compute_mask(&mut self) -> Result<TokenMask, SchemaError> {
-        let mut allowed = Vec::new();
-        if self.automaton.is_complete(self.state) {
-            allowed.clone_from(&self.vocabulary.end_tokens);
-        }
-        for (bytes, id) in self.vocabulary.tokens.iter().zip(0..) {
-            if !bytes.is_empty() && self.automaton.read(self.state, bytes)? != DEAD {
-                allowed.push(id);
+    fn update_mask(&mut self) -> Result<(), SchemaError> {
+        self.mask = match &mut self.stage {
+            Stage::Text(_) => TokenMask::free(),
+            Stage::Masked(cursor) => cursor.mask()?,
+            Stage::Reasoning(block, recent) => {
+                let (block, matched) = (*block, recent.matched(block.closing()));
+                self.reasoning_mask(block, matched)?
             }
-        }
-        if allowed.is_empty() {
-            return Err(SchemaError::Vocabulary);
-        }
-        Ok(allowed.into_iter().collect())
+        };
+        self.budget.spend(&self.mask)
     }
+
+    /// Reasoning is free, except where one token could both close it and begin the answer.
+    fn reasoning_mask(&mut self, block: Block, matched: usize) -> Result<TokenMask, SchemaError> {
+        if let Some(mask) = self.reasoning_masks.get(&matched) {
+            return Ok(mask.clone());
+        }
+        let closing = block.closing().as_bytes();
+        let mask = if self.vocabulary.can_run_past(closing, matched) {
+            let texts = [block.opening().as_bytes(), &closing[..matched]];
+            start(&self.grammar, &self.vocabulary, &texts)?.mask()?
+        } else {
+            TokenMask::free()
+        };
+        self.reasoning_masks.insert(matched, mask.clone());
+        Ok(mask)
+    }
+}
+
+/// Returns a cursor that has read these texts.
+fn start(
+    grammar: &Arc<Grammar>,
+    vocabulary: &Vocabulary,
+    texts: &[&[u8]],
+) -> Result<Box<Cursor>, SchemaError> {
+    let mut cursor = Cursor::new(grammar.clone(), vocabulary.trie())?;
+    cursor.read(&texts.concat())?;
+    Ok(Box::new(cursor))
 }

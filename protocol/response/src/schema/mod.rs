@@ -1,58 +1,89 @@
-//! Computes the tokens that a JSON Schema allows at each position of an answer
+//! Computes the tokens that a request's schemas allow at each position of a reply
 //! (`docs/specification/structured-output.md`).
 //!
 //! Verifiers compare a proof's masks with these, so any change to them needs a new grammar number.
 
-mod automaton;
-mod compile;
+mod budget;
+mod calls;
+mod earlier_formats;
 mod error;
-mod grammar;
 mod matcher;
-mod scalars;
+mod reasoning;
+mod scanner;
+mod syntax;
+mod tagged_arguments;
+mod validator;
+mod vocabulary;
 
+pub(crate) use calls::{CallCount, CallFormat, Calls};
 pub use error::SchemaError;
-pub use matcher::{Matcher, Vocabulary};
+pub use matcher::Matcher;
+pub(crate) use reasoning::{Block, Reasoning};
+pub(crate) use validator::Validator;
+pub use vocabulary::Vocabulary;
 
-use grammar::Grammar;
-use obelysk_protocol::circuit::lists::TokenMask;
+use crate::grammar::{Expression, Grammar};
+use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::sync::Arc;
+use syntax::{Markers, choice, optional, sequence, text};
 
-/// The number of the rules by which this release turns a schema into masks.
-const GRAMMAR: u32 = 1;
-/// Maximum size of a schema as compact JSON. The log has a copy for each answer.
-const MAX_SCHEMA_BYTES: usize = 64 << 10;
+/// The number of the rules by which this release turns schemas into masks.
+const GRAMMAR: u32 = 2;
+/// Maximum size of the content's schema as compact JSON, and of the strict tools' schemas together.
+/// The log has a copy for each answer.
+pub(crate) const MAX_SCHEMA_BYTES: usize = 64 << 10;
 
-/// The schema of an answer, in the form that the log stores.
+/// The rules that an answer follows, in the form that the log stores. With the model's tokens, they
+/// determine its masks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Constraint {
     grammar: u32,
-    schema: String,
-    /// The beginning of the JSON text, if the prompt has it.
+    /// The schema of the content. Without one, the content is free.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    prefix: String,
+    schema: String,
+    /// The beginning of the answer, if the prompt has it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) prefix: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) reasoning: Option<Reasoning>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) calls: Option<Calls>,
+    /// Whether release 0.2.0 constrains the same request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_grammar_1: bool,
 }
 
 impl Constraint {
-    /// Constrains an answer that continues `prefix`.
+    /// Constrains an answer that is one JSON value, and continues `prefix`.
     ///
     /// # Errors
     /// The schema is invalid, unsupported or too large, or no value satisfies it.
-    pub fn new(mut schema: Value, prefix: &str) -> Result<Self, SchemaError> {
-        normalise_numbers(&mut schema);
-        // A program that links this crate may have turned on serde_json's `preserve_order`.
-        schema.sort_all_objects();
-        let constraint = Self {
-            grammar: GRAMMAR,
-            schema: schema.to_string(),
-            prefix: prefix.to_owned(),
-        };
-        constraint.compile().map(|_| constraint)
+    pub fn new(schema: Value, prefix: &str) -> Result<Self, SchemaError> {
+        let mut constraint = Self::of_text(canonical(schema)?);
+        prefix.clone_into(&mut constraint.prefix);
+        constraint.compile(None)?;
+        constraint.has_grammar_1 = constraint.in_grammar_1().is_ok();
+        Ok(constraint)
     }
 
-    /// Returns the schema as compact JSON.
+    /// Constrains the content by a [`canonical`] schema, or not at all if that is empty. Nothing is
+    /// compiled yet.
+    pub(crate) const fn of_text(schema: String) -> Self {
+        Self {
+            grammar: GRAMMAR,
+            schema,
+            prefix: String::new(),
+            reasoning: None,
+            calls: None,
+            has_grammar_1: false,
+        }
+    }
+
+    /// Returns the schema of the content as compact JSON, or an empty text. In grammar 1, this may
+    /// be the schema of a call.
     #[must_use]
     pub fn schema(&self) -> &str {
         &self.schema
@@ -64,13 +95,30 @@ impl Constraint {
         &self.prefix
     }
 
+    /// Returns the name of each tool that may be called, and the schema of its arguments if they
+    /// must follow one.
+    pub fn tools(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+        let tools = self.calls.iter().flat_map(|calls| &calls.tools);
+        tools.map(|(name, schema)| (name.as_str(), schema.as_deref()))
+    }
+
+    /// Whether this is a constraint of grammar 1, which forbids some valid answers.
+    #[must_use]
+    pub const fn is_released(&self) -> bool {
+        self.grammar == earlier_formats::GRAMMAR
+    }
+
     /// Returns the constraint that release 0.2.0 applies to the same request, if it applies one.
     #[must_use]
     pub fn released(&self) -> Option<Self> {
-        Some(self.clone())
+        if self.is_released() {
+            return Some(self.clone());
+        }
+        self.has_grammar_1
+            .then(|| earlier_formats::translate(self))?
     }
 
-    /// Returns the mask of each token of a completion.
+    /// Returns the mask of each token of a completion, or no masks if all are free.
     ///
     /// # Errors
     /// A token is not in its mask, or as for [`Matcher::mask_after`].
@@ -84,19 +132,86 @@ impl Constraint {
             let mask = matcher.mask_after(&completion[..index])?;
             mask.allows(id).then_some(mask).ok_or(SchemaError::Violated)
         };
-        completion.iter().enumerate().map(mask).collect()
+        let masks = completion.iter().enumerate().map(mask);
+        Ok(SequenceLists::masked(masks.collect::<Result<_, _>>()?).masks)
     }
 
-    fn compile(&self) -> Result<Grammar, SchemaError> {
+    /// Whether no proof has room for the mask of a token after this completion.
+    #[must_use]
+    pub fn is_exhausted_by(&self, vocabulary: &Arc<Vocabulary>, completion: &[u32]) -> bool {
+        let next = Matcher::new(self, vocabulary.clone())
+            .and_then(|mut matcher| matcher.mask_after(completion));
+        next == Err(SchemaError::TooManyMasks)
+    }
+
+    /// Returns the content's schema, or the demanded call, as a constraint of grammar 1.
+    pub(crate) fn in_grammar_1(&self) -> Result<Self, SchemaError> {
+        let earlier = earlier_formats::translate(self).ok_or(SchemaError::Malformed)?;
+        earlier_formats::compile(&earlier).map(|_| earlier)
+    }
+
+    const fn has_free_content(&self) -> bool {
+        self.schema.is_empty() && self.prefix.is_empty()
+    }
+
+    /// Compiles the grammar of the whole reply. If the content is free, it has only the calls.
+    pub(crate) fn compile(
+        &self,
+        vocabulary: Option<&Vocabulary>,
+    ) -> Result<Arc<Grammar>, SchemaError> {
         if self.grammar != GRAMMAR {
             return Err(SchemaError::Grammar(self.grammar));
         }
-        if self.schema.len() > MAX_SCHEMA_BYTES {
-            return Err(SchemaError::TooManyBytes);
+        if self.prefix.len() > MAX_SCHEMA_BYTES {
+            return Err(SchemaError::Malformed);
         }
-        let schema = crate::json::parse(self.schema.as_bytes());
-        compile::compile(&schema.map_err(|_| SchemaError::NotSchema)?)
+        let markers = Markers(vocabulary);
+        let calls = self.calls.as_ref().map(|calls| calls.expression(markers));
+        let reply = match calls.transpose()? {
+            Some(calls) if self.schema.is_empty() || !self.prefix.is_empty() => calls,
+            calls => self.reply(calls, markers)?,
+        };
+        Ok(Grammar::compile(&reply)?)
     }
+
+    /// Returns optional reasoning, followed by the calls or else the content.
+    fn reply(
+        &self,
+        calls: Option<Expression>,
+        markers: Markers<'_>,
+    ) -> Result<Expression, SchemaError> {
+        let block = self.reasoning.map(|start| start.block);
+        let format = self.calls.as_ref().map(|calls| calls.format);
+        let mut content = Expression::Json(parse(&self.schema)?);
+        let has_channels = block == Some(Block::Analysis) || format == Some(CallFormat::Harmony);
+        if has_channels {
+            let channel = [markers.of("<|channel|>"), text("final")];
+            content = sequence([sequence(channel), calls::end_of_header(markers), content]);
+        }
+        // Without tools, an answer begins as in grammar 1, so that it usually has the same tokens.
+        let space = (calls.is_some() && !has_channels).then_some(Expression::Space);
+        let reasoning = block.map(|block| optional(block.expression(markers)));
+        let answer = choice(calls.into_iter().chain([content]));
+        Ok(sequence(space.into_iter().chain(reasoning).chain([answer])))
+    }
+}
+
+/// Returns a schema as compact JSON that does not depend on how a client wrote it.
+pub(crate) fn canonical(mut schema: Value) -> Result<String, SchemaError> {
+    normalise_numbers(&mut schema);
+    // A program that links this crate may have turned on serde_json's `preserve_order`.
+    schema.sort_all_objects();
+    let text = schema.to_string();
+    (text.len() <= MAX_SCHEMA_BYTES)
+        .then_some(text)
+        .ok_or(SchemaError::TooManyBytes)
+}
+
+fn parse(schema: &str) -> Result<Value, SchemaError> {
+    if schema.len() > MAX_SCHEMA_BYTES {
+        return Err(SchemaError::TooManyBytes);
+    }
+    crate::json::parse(schema.as_bytes()).map_err(|_| SchemaError::NotSchema)
 }
 
 /// Turns `1.0` into `1`, as JavaScript does when a client saves its request.

@@ -1,11 +1,13 @@
 //! Tests the way from a request to its prompt, and from a completion to its reply.
 
 mod calls;
+mod constraints;
+mod earlier_formats;
 mod fields;
 mod model;
 mod prompts;
 mod published;
 mod reasoning;
 mod requests;
-mod schemas;
+mod stray_calls;
 mod text;

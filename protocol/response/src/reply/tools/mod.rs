@@ -9,5 +9,5 @@ mod rules;
 
 pub use cursor::{NoCall, is_json_object};
 pub use notation::{NOTATIONS, Notation};
-pub use offer::{STRICT, read_arguments, take_offer};
+pub use offer::{MAX_NAME_BYTES, MAX_TOOLS, STRICT, read_arguments, take_offer};
 pub use rules::CallRules;

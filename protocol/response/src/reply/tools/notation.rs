@@ -4,10 +4,10 @@ use super::cursor::{Cursor, NoCall, is_json_object};
 use super::literal::{self, GEMMA_QUOTE};
 use super::rules::CallRules;
 use crate::reply::output::ToolCall;
-use crate::schema::Constraint;
+use crate::schema::CallFormat;
 use serde::Deserialize;
+use serde_json::Value;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
 /// The text between a notation's tags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,21 +119,28 @@ impl Notation {
         [opening, start, &name.unwrap_or_default()].concat()
     }
 
-    /// Returns the constraint on what follows [`Self::call_prefix`] in one call, without a closing
-    /// tag. Returns `None` unless the notation uses JSON and the tools' schemas are supported.
-    pub fn constraint(&self, rules: &CallRules) -> Option<Constraint> {
-        let key = if self.is_tagged {
-            "arguments"
-        } else {
-            "parameters"
-        };
-        let mut schema = rules.call_schema(key).filter(|_| self.body == Body::Json)?;
-        let prefix = self.call_prefix(rules.only_name());
-        let prefix = prefix.trim_start_matches(self.opening).trim_start();
-        if prefix.starts_with('[') {
-            schema = json!({ "type": "array", "items": schema, "maxItems": 1 });
-        }
-        Constraint::new(schema, prefix).ok()
+    /// Returns the notation's name in a constraint, or `None` if it quotes strings in a way that no
+    /// grammar of JSON describes.
+    pub fn format(&self) -> Option<CallFormat> {
+        Some(match self.body {
+            Body::Json if !self.is_tagged => CallFormat::BareJson,
+            Body::Json => [
+                CallFormat::TaggedJson,
+                CallFormat::MistralList,
+                CallFormat::GraniteList,
+            ]
+            .into_iter()
+            .find(|format| format.opening() == self.opening)?,
+            Body::Xml => CallFormat::Xml,
+            Body::Pairs => CallFormat::Pairs,
+            Body::Args => CallFormat::Args,
+            Body::Braces | Body::Python => return None,
+        })
+    }
+
+    /// Whether the template writes the tags.
+    pub const fn is_tagged(&self) -> bool {
+        self.is_tagged
     }
 
     /// Writes the `tool_calls` of a message. Returns `None` unless the notation uses JSON.

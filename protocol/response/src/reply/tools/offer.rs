@@ -6,9 +6,9 @@ use crate::reply::fields::Fields;
 use serde_json::{Value, json};
 
 /// Maximum number of tools in a request, as at OpenAI.
-const MAX_TOOLS: usize = 128;
+pub const MAX_TOOLS: usize = 128;
 /// Maximum length of a tool's name. OpenAI allows 64, and the Model Context Protocol 128.
-const MAX_NAME_BYTES: usize = 128;
+pub const MAX_NAME_BYTES: usize = 128;
 
 /// The name under which `ignored` says that arguments need not follow their schema.
 pub const STRICT: &str = "tools.strict";
@@ -70,7 +70,7 @@ pub fn take_offer(fields: &mut Fields) -> Result<ToolOffer, RequestError> {
         names.push(name);
         offer.tools.push(definition);
     }
-    // Only `Request::constrain_call` makes arguments follow their schema.
+    // Only `Request::constrain` makes arguments follow their schema.
     let is_strict = |tool: &Value| tool["function"]["strict"] == true;
     if sent.iter().any(is_strict) {
         offer.ignored.push(STRICT.to_owned());
@@ -90,6 +90,12 @@ pub fn take_offer(fields: &mut Fields) -> Result<ToolOffer, RequestError> {
     }
     offer.rules = CallRules::of(&allowed);
     offer.rules.demands_call = demands_call;
+    offer.rules.asks_for_several = allows_several == Some(true);
+    let named_tools = sent.iter().zip(names).enumerate();
+    offer.rules.strict = named_tools
+        .filter(|(_, (tool, _))| is_strict(tool) && is_allowed(tool))
+        .map(|(position, (_, name))| (position, name))
+        .collect();
     if allows_several == Some(false) {
         offer.rules.remaining_calls = 1;
     }

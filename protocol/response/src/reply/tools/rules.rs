@@ -1,7 +1,8 @@
 //! Decides which calls an answer may make, and what types their arguments have.
 
 use crate::reply::output::ToolCall;
-use serde_json::{Value, json};
+use crate::schema::Validator;
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -15,6 +16,12 @@ pub struct CallRules {
     schemas: Arc<BTreeMap<String, Value>>,
     pub(super) remaining_calls: usize,
     pub(super) demands_call: bool,
+    /// Whether the request sets `parallel_tool_calls` to true itself.
+    pub(super) asks_for_several: bool,
+    /// The position in the request and the name of each allowed tool that is strict.
+    pub(super) strict: Arc<[(usize, String)]>,
+    /// The tools whose calls count only with valid arguments.
+    validators: Arc<BTreeMap<String, Validator>>,
 }
 
 impl CallRules {
@@ -30,7 +37,7 @@ impl CallRules {
         Self {
             schemas: Arc::new(tools.iter().filter_map(entry).collect()),
             remaining_calls: usize::MAX,
-            demands_call: false,
+            ..Self::default()
         }
     }
 
@@ -44,6 +51,33 @@ impl CallRules {
         self.demands_call
     }
 
+    /// Whether the answer may make more than one call.
+    pub const fn allows_several(&self) -> bool {
+        self.remaining_calls > 1
+    }
+
+    /// Whether the request says so, instead of leaving it to the default.
+    pub const fn asks_for_several(&self) -> bool {
+        self.asks_for_several
+    }
+
+    /// Returns the names of the allowed tools.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.schemas.keys().map(String::as_str)
+    }
+
+    /// Returns the position in the request, the name and the schema of each strict tool.
+    pub fn strict_tools(&self) -> impl Iterator<Item = (usize, &str, &Value)> {
+        self.strict
+            .iter()
+            .filter_map(|(position, name)| Some((*position, &**name, self.schemas.get(name)?)))
+    }
+
+    /// Admits calls of these tools only with valid arguments.
+    pub fn validate_with(&mut self, validators: BTreeMap<String, Validator>) {
+        self.validators = Arc::new(validators);
+    }
+
     /// Returns the tool's name, if only one is allowed.
     pub fn only_name(&self) -> Option<&str> {
         let first = self.schemas.keys().next()?;
@@ -52,28 +86,17 @@ impl CallRules {
 
     /// Returns whether there are calls and all are allowed. If so, they are counted.
     pub fn admit(&mut self, calls: &[ToolCall]) -> bool {
-        let is_allowed = (1..=self.remaining_calls).contains(&calls.len())
-            && calls
-                .iter()
-                .all(|call| self.schemas.contains_key(&call.name));
+        let is_valid = |call: &ToolCall| {
+            let validator = self.validators.get(&call.name);
+            self.schemas.contains_key(&call.name)
+                && validator.is_none_or(|validator| validator.accepts(&call.arguments))
+        };
+        let is_allowed =
+            (1..=self.remaining_calls).contains(&calls.len()) && calls.iter().all(is_valid);
         if is_allowed {
             self.remaining_calls -= calls.len();
         }
         is_allowed
-    }
-
-    /// Returns the schema of one call in JSON, whose arguments are under `key`.
-    pub(super) fn call_schema(&self, key: &str) -> Option<Value> {
-        let call = |(name, parameters): (&String, &Value)| {
-            let mut arguments = (parameters["type"] == "object").then(|| parameters.clone())?;
-            // References then still start at the tool's own schema.
-            arguments["$id"] = json!(name);
-            Some(
-                json!({ "properties": { "name": { "const": name }, key: arguments }, "required": ["name", key] }),
-            )
-        };
-        let calls: Value = self.schemas.iter().map(call).collect::<Option<_>>()?;
-        Some(json!({ "anyOf": calls }))
     }
 
     /// Returns the JSON types that a tool's schema names for one of its parameters.

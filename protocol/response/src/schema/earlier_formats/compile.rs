@@ -1,7 +1,7 @@
 //! Translates a JSON Schema to a grammar whose texts are all valid under it. A keyword that could
 //! restrict values is either enforced or refused.
 
-use super::error::SchemaError;
+use crate::schema::SchemaError;
 use super::grammar::{Count, Grammar, NodeId, RETURN, START};
 use super::scalars::{self, Interval, Numbers};
 use crate::verify::printable;

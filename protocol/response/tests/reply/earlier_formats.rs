@@ -1,8 +1,6 @@
-//! Tests the texts and masks of schemas. Stored proofs depend on them, so they must never change.
+//! Tests the texts and masks of grammar 1. Stored proofs depend on them, so they must never change.
 
-use crate::model::{
-    HARMONY, JSON_CALL, Model, byte_tokenizer, chat, chat_with_tools, parts, template,
-};
+use crate::model::{JSON_CALL, Model, byte_tokenizer, chat, parts, template};
 use obelysk_response::schema::{Constraint, Matcher, SchemaError, Vocabulary};
 use obelysk_text::tokenizer::Tokenize;
 use serde_json::{Value, json};
@@ -22,8 +20,9 @@ fn accepts(constraint: &Constraint, text: &str) -> bool {
         .is_ok()
 }
 
-fn json_format(schema: Value) -> Value {
-    json!({ "type": "json_schema", "json_schema": { "name": "n", "schema": schema } })
+/// Returns a constraint as release 0.2.0 logs it.
+fn stored(schema: &Value) -> Constraint {
+    serde_json::from_value(json!({ "grammar": 1, "schema": schema.to_string() })).unwrap()
 }
 
 #[test]
@@ -88,7 +87,7 @@ fn each_keyword_has_the_specified_texts() {
         ),
         (tree, "1|[[1],[]]", "[[2]]"),
     ] {
-        let constraint = Constraint::new(schema.clone(), "").unwrap();
+        let constraint = stored(&schema);
         for (texts, is_accepted) in [(texts, true), (others, false)] {
             for text in texts.split('|') {
                 assert_eq!(accepts(&constraint, text), is_accepted, "{schema}: {text}");
@@ -105,7 +104,7 @@ fn bounds_agree_with_arithmetic() {
             ("exclusiveMinimum", "maximum"),
         ] {
             let constraint =
-                Constraint::new(json!({ "type": "number", lower: min, upper: max }), "").unwrap();
+                stored(&json!({ "type": "number", lower: min, upper: max }));
             let excluded = if lower == "minimum" { max } else { min };
             for halves in [min, max, 0, 10, -100]
                 .into_iter()
@@ -130,7 +129,7 @@ fn masks_have_long_tokens_but_no_special_ones_and_no_dead_ends() {
         .add_tokens(&["{\"", "x\"}", "\"}}"].map(|text| tokenizers::AddedToken::from(text, false)));
     let vocabulary = Vocabulary::new(&tokenizer, 270, &[END]).unwrap();
     let schema = json!({ "properties": { "a": { "type": "string" }, "b": false } });
-    let constraint = Constraint::new(schema, "").unwrap();
+    let constraint = Constraint::new(schema, "").unwrap().released().unwrap();
     let completion = [vec![258], ids("a\":\""), vec![259, END]].concat();
     let masks = constraint.masks(&vocabulary, &completion).unwrap();
     let allowed = |index: usize, from: u32| {
@@ -148,13 +147,12 @@ fn masks_have_long_tokens_but_no_special_ones_and_no_dead_ends() {
     let logged =
         r#"{"grammar":1,"schema":"{\"properties\":{\"a\":{\"type\":\"string\"},\"b\":false}}"}"#;
     assert_eq!(serde_json::to_string(&constraint).unwrap(), logged);
-    let later: Constraint = serde_json::from_str(&logged.replace('1', "2")).unwrap();
-    assert_eq!(later.masks(&vocabulary, &[]), Err(SchemaError::Grammar(2)));
+    let later: Constraint = serde_json::from_str(&logged.replace('1', "3")).unwrap();
+    assert_eq!(later.masks(&vocabulary, &[]), Err(SchemaError::Grammar(3)));
 }
 
 #[test]
 fn refusals_name_the_keyword_or_limit() {
-    let model = Model::new(&template(JSON_CALL), &[]);
     let long = json!({ "type": "string", "maxLength": 60_000 });
     for (schema, reason) in [
         (json!({ "items": { "pattern": "a" } }), "`pattern`"),
@@ -172,64 +170,19 @@ fn refusals_name_the_keyword_or_limit() {
         (json!({ "title": "a".repeat(1 << 16) }), "65536 bytes"),
         (json!({ "anyOf": [long, long, long] }), "262144 states"),
     ] {
-        let error = model
-            .request(&chat(json!({ "response_format": json_format(schema) })))
-            .unwrap_err();
-        assert!(error.message.contains(reason), "{reason}: {error}");
-    }
-    let format = json_format(json!({}));
-    for (body, reason) in [
-        (
-            chat(json!({ "response_format": format, "stop": "}" })),
-            "`stop`",
-        ),
-        (
-            chat_with_tools(json!({ "response_format": format })),
-            "`tools`",
-        ),
-        (
-            chat(json!({ "response_format": format, "logprobs": true })),
-            "`logprobs`",
-        ),
-        (
-            chat(json!({ "response_format": format, "continue_final_message": true })),
-            "`continue_",
-        ),
-    ] {
-        assert!(
-            model.request(&body).unwrap_err().message.contains(reason),
-            "{reason}"
-        );
+        let error = stored(&schema).masks(&BYTES, &[]).unwrap_err();
+        assert!(error.to_string().contains(reason), "{reason}: {error}");
     }
 }
 
 #[test]
 fn an_exponentially_ambiguous_schema_ends_its_answer() {
     let list = json!({ "type": "array", "items": { "$ref": "#" } });
-    let constraint = Constraint::new(json!({ "anyOf": vec![list; 16] }), "").unwrap();
+    let constraint = stored(&json!({ "anyOf": vec![list; 16] }));
     let outcome = Matcher::new(&constraint, BYTES.clone())
         .unwrap()
         .mask_after(&ids("[[[[[[[["));
     assert_eq!(outcome, Err(SchemaError::TooAmbiguous));
-}
-
-#[test]
-fn a_structured_answer_skips_reasoning_and_is_all_content() {
-    let mut body = chat(json!({ "response_format": { "type": "json_object" } }));
-    let channels = Model::new(&template(JSON_CALL), &HARMONY);
-    assert!(
-        channels
-            .prompt(&body)
-            .ends_with("[assistant]<|channel|>final<|message|>")
-    );
-    let model = Model::new(&template(JSON_CALL), &[]);
-    body["chat_template_kwargs"] = json!({ "opening": "<think>" });
-    assert!(model.prompt(&body).ends_with("<think></think>"));
-    let answer = r#"{"a":"<think>"}"#;
-    assert_eq!(
-        model.reply(&model.encode(&body).unwrap(), answer).content,
-        answer
-    );
 }
 
 #[test]
@@ -261,7 +214,7 @@ fn a_demanded_strict_call_follows_its_own_tools_schema() {
         let model = Model::new(&template(call), &[]);
         let body = chat(json!({ "tools": [tool("a"), tool("b")], "tool_choice": choice }));
         let prompt = model.encode(&body).unwrap();
-        let mut request = model.request(&body).unwrap();
+        let mut request = model.request(&body).unwrap().released().unwrap();
         request.constrain_call(&prompt.format);
         assert_eq!(
             request.ignored == ["tools.strict"],

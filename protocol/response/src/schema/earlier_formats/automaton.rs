@@ -2,7 +2,7 @@
 //!
 //! Work is limited by counting steps, not time, so a verifier can match whatever a server could.
 
-use super::error::SchemaError;
+use crate::schema::SchemaError;
 use super::grammar::{Grammar, Node, NodeId, RETURN, START};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,0 +1,208 @@
+//! Derives the constraint on a request's answers from its schemas and from the way in which its
+//! model writes replies. Servers, auditors and verifiers all do this, so their masks agree.
+
+use super::decoder::ReplyFormat;
+use super::error::RequestError;
+use super::prompt::{EncodedPrompt, Prompt};
+use super::request::Request;
+use super::response_format;
+use super::tools::STRICT;
+use crate::schema::{
+    CallCount, CallFormat, Calls, Constraint, MAX_SCHEMA_BYTES, Validator, Vocabulary, canonical,
+};
+use std::collections::BTreeMap;
+
+/// After this many refused schemas, no more tools are tried, because a refusal can take as long as
+/// the largest grammar.
+const MAX_REFUSED_TOOLS: usize = 8;
+
+/// The strict tools of a request, divided by whether their schemas can be followed.
+#[derive(Default)]
+struct StrictTools {
+    schemas: BTreeMap<String, String>,
+    validators: BTreeMap<String, Validator>,
+    /// The positions of the other ones in the request.
+    refused: Vec<usize>,
+}
+
+impl StrictTools {
+    fn compile(format: &ReplyFormat, notation: CallFormat, vocabulary: &Vocabulary) -> Self {
+        let mut tools = Self::default();
+        let mut bytes = 0;
+        for (position, name, schema) in format.rules.strict_tools() {
+            let compiled = canonical(schema.clone())
+                .ok()
+                .filter(|text| bytes + text.len() <= MAX_SCHEMA_BYTES)
+                .filter(|_| tools.refused.len() < MAX_REFUSED_TOOLS)
+                .and_then(|text| {
+                    let validator = Validator::of_arguments(&text, notation, vocabulary).ok()?;
+                    Some((text, validator))
+                });
+            let Some((text, validator)) = compiled else {
+                tools.refused.push(position);
+                continue;
+            };
+            bytes += text.len();
+            tools.schemas.insert(name.to_owned(), text);
+            tools.validators.insert(name.to_owned(), validator);
+        }
+        tools
+    }
+}
+
+impl Request {
+    /// Whether [`Self::constrain`] has anything to do.
+    #[must_use]
+    pub const fn may_be_constrained(&self) -> bool {
+        self.decoding.constraint.is_some() || self.has_strict_tools
+    }
+
+    /// Makes the answers follow the request's schema and its strict tools, and makes `prompts` read
+    /// them accordingly. `tools.strict` stays ignored unless all strict tools are obeyed. This
+    /// compiles grammars, so it can block for a moment.
+    ///
+    /// # Errors
+    /// The schema of `response_format` is refused, or the model cannot combine it with tools.
+    pub fn constrain(
+        &mut self,
+        prompts: &mut [EncodedPrompt],
+        vocabulary: &Vocabulary,
+    ) -> Result<(), RequestError> {
+        let Some(first) = prompts.first().filter(|_| self.may_be_constrained()) else {
+            return Ok(());
+        };
+        let mut format = first.format.clone();
+        match self.decoding.constraint.clone() {
+            Some(content) => self.constrain_reply(content, &mut format, vocabulary)?,
+            None if format.rules.strict_tools().next().is_none() => self.report_refused(&[]),
+            None => self.constrain_calls(&mut format, vocabulary),
+        }
+        // Only a chat has a format of its own, and it has one prompt.
+        for prompt in prompts {
+            prompt.format = format.clone();
+        }
+        Ok(())
+    }
+
+    /// Constrains a reply whose content has a schema.
+    fn constrain_reply(
+        &mut self,
+        mut constraint: Constraint,
+        format: &mut ReplyFormat,
+        vocabulary: &Vocabulary,
+    ) -> Result<(), RequestError> {
+        let content = Validator::new(constraint.schema())?;
+        constraint.reasoning = format.reasoning;
+        if format.rules.has_tools() {
+            let notation = format.call_format(vocabulary).ok_or_else(|| {
+                response_format::conflict("`tools` in this model's notation of calls")
+            })?;
+            let strict = StrictTools::compile(format, notation, vocabulary);
+            add_calls(&mut constraint, format, notation, &strict);
+            constraint.compile(Some(vocabulary))?;
+            self.report_refused(&strict.refused);
+            format.rules.validate_with(strict.validators);
+        } else {
+            constraint.has_grammar_1 = self.stops.is_empty() && constraint.in_grammar_1().is_ok();
+        }
+        format.content = Some(content);
+        self.decoding.constraint = Some(constraint);
+        Ok(())
+    }
+
+    /// Constrains the calls of a reply whose content is free, if that is possible.
+    fn constrain_calls(&mut self, format: &mut ReplyFormat, vocabulary: &Vocabulary) {
+        let Some(notation) = format.call_format(vocabulary) else {
+            return;
+        };
+        let strict = StrictTools::compile(format, notation, vocabulary);
+        let mut constraint = Constraint::of_text(String::new());
+        constraint.reasoning = format.reasoning;
+        add_calls(&mut constraint, format, notation, &strict);
+        // A released verifier expects no masks once `ignored` lists `tools.strict`.
+        constraint.has_grammar_1 =
+            self.has_strict_call && strict.refused.is_empty() && constraint.in_grammar_1().is_ok();
+        if let Some(calls) = &mut constraint.calls
+            && constraint.has_grammar_1
+            && !format.rules.asks_for_several()
+        {
+            calls.count = CallCount::Unclosed;
+        }
+        if strict.schemas.is_empty() {
+            self.report_refused(&strict.refused);
+        } else if constraint.compile(Some(vocabulary)).is_ok() {
+            self.report_refused(&strict.refused);
+            format.rules.validate_with(strict.validators);
+            self.decoding.constraint = Some(constraint);
+        }
+    }
+
+    /// Lists the strict tools at these positions as ignored, and no others.
+    fn report_refused(&mut self, positions: &[usize]) {
+        self.ignored
+            .retain(|name| name != STRICT || !positions.is_empty());
+        let name = |position| format!("tools[{position}].strict");
+        self.ignored.extend(positions.iter().map(name));
+    }
+
+    /// Returns this request, which must not be [constrained](Self::constrain) yet, as release 0.2.0
+    /// reads it, or `None` if that refuses it. Its prompts may differ. [`Self::constrain_call`]
+    /// comes next, unless the server declared that it ignores `tools.strict`.
+    #[must_use]
+    pub fn released(&self) -> Option<Self> {
+        let mut request = self.clone();
+        request.has_strict_tools = false;
+        let Some(constraint) = &mut request.decoding.constraint else {
+            return Some(request);
+        };
+        *constraint = constraint.in_grammar_1().ok()?;
+        for (prompt, _) in &mut request.prompts {
+            if matches!(prompt, Prompt::Conversation(chat) if chat.rules.has_tools()) {
+                return None;
+            }
+            prompt.skip_reasoning();
+        }
+        self.stops.is_empty().then_some(request)
+    }
+
+    /// Constrains a demanded call of strict tools as release 0.2.0 does, if grammar 1 supports
+    /// their schemas and the notation in the prompt's `format`.
+    pub fn constrain_call(&mut self, format: &ReplyFormat) {
+        let Some(notation) = format.notation().filter(|_| self.has_strict_call) else {
+            return;
+        };
+        let mut strict = StrictTools::default();
+        for (_, name, schema) in format.rules.strict_tools() {
+            let schema = canonical(schema.clone()).ok();
+            strict
+                .schemas
+                .extend(schema.map(|text| (name.to_owned(), text)));
+        }
+        let mut constraint = Constraint::of_text(String::new());
+        add_calls(&mut constraint, format, notation, &strict);
+        if let Ok(constraint) = constraint.in_grammar_1() {
+            self.decoding.constraint = Some(constraint);
+            self.report_refused(&[]);
+        }
+    }
+}
+
+/// Allows the calls of a prompt's tools.
+fn add_calls(
+    constraint: &mut Constraint,
+    format: &ReplyFormat,
+    notation: CallFormat,
+    strict: &StrictTools,
+) {
+    let tool = |name: &str| (name.to_owned(), strict.schemas.get(name).cloned());
+    constraint.prefix.clone_from(&format.call_prefix);
+    constraint.calls = Some(Calls {
+        format: notation,
+        count: if format.rules.allows_several() {
+            CallCount::Any
+        } else {
+            CallCount::One
+        },
+        tools: format.rules.names().map(tool).collect(),
+    });
+}

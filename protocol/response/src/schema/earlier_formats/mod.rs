@@ -1,0 +1,60 @@
+//! Implements grammar 1, by which release 0.2.0 constrains one JSON value from the first token on.
+//! Stored logs and proofs depend on every bit of its masks.
+
+mod automaton;
+mod compile;
+mod grammar;
+mod matcher;
+mod scalars;
+
+pub use compile::{MAX_DEPTH, MAX_SIZE};
+pub use matcher::Matcher;
+
+use super::calls::{CallFormat, Calls};
+use super::{Constraint, SchemaError, canonical, parse};
+use serde_json::{Value, json};
+
+/// The number of this grammar.
+pub const GRAMMAR: u32 = 1;
+
+/// Returns the constraint that release 0.2.0 puts on the content or on the demanded call of
+/// `current`. The result has not been compiled.
+pub fn translate(current: &Constraint) -> Option<Constraint> {
+    let (schema, prefix) = match &current.calls {
+        None => (current.schema.clone(), ""),
+        Some(calls) => {
+            let prefix = current.prefix.trim_start_matches(calls.format.opening());
+            (canonical(call_schema(calls)?).ok()?, prefix.trim_start())
+        }
+    };
+    Some(Constraint {
+        grammar: GRAMMAR,
+        prefix: prefix.to_owned(),
+        ..Constraint::of_text(schema)
+    })
+}
+
+/// Returns the schema of one call in JSON.
+fn call_schema(calls: &Calls) -> Option<Value> {
+    let key = calls.format.arguments_key()?;
+    let call = |(name, schema): (&String, &Option<String>)| {
+        let mut arguments = parse(schema.as_ref()?).ok()?;
+        (arguments["type"] == "object").then_some(())?;
+        // References then still start at the tool's own schema.
+        arguments["$id"] = json!(name);
+        let properties = json!({ "name": { "const": name }, key: arguments });
+        Some(json!({ "properties": properties, "required": ["name", key] }))
+    };
+    let call = json!({ "anyOf": calls.tools.iter().map(call).collect::<Option<Value>>()? });
+    Some(match calls.format {
+        CallFormat::MistralList | CallFormat::GraniteList => {
+            json!({ "type": "array", "items": call, "maxItems": 1 })
+        }
+        _ => call,
+    })
+}
+
+/// Compiles a constraint of this grammar.
+pub fn compile(constraint: &Constraint) -> Result<grammar::Grammar, SchemaError> {
+    compile::compile(&parse(&constraint.schema)?)
+}
