@@ -7,48 +7,7 @@ use super::prompt::{EncodedPrompt, Prompt};
 use super::request::Request;
 use super::response_format;
 use super::tools::STRICT;
-use crate::schema::{
-    CallCount, CallFormat, Calls, Constraint, MAX_SCHEMA_BYTES, Validator, Vocabulary, canonical,
-};
-use std::collections::BTreeMap;
-
-/// After this many refused schemas, no more tools are tried, because a refusal can take as long as
-/// the largest grammar.
-const MAX_REFUSED_TOOLS: usize = 8;
-
-/// The strict tools of a request, divided by whether their schemas can be followed.
-#[derive(Default)]
-struct StrictTools {
-    schemas: BTreeMap<String, String>,
-    validators: BTreeMap<String, Validator>,
-    /// The positions of the other ones in the request.
-    refused: Vec<usize>,
-}
-
-impl StrictTools {
-    fn compile(format: &ReplyFormat, notation: CallFormat, vocabulary: &Vocabulary) -> Self {
-        let mut tools = Self::default();
-        let mut bytes = 0;
-        for (position, name, schema) in format.rules.strict_tools() {
-            let compiled = canonical(schema.clone())
-                .ok()
-                .filter(|text| bytes + text.len() <= MAX_SCHEMA_BYTES)
-                .filter(|_| tools.refused.len() < MAX_REFUSED_TOOLS)
-                .and_then(|text| {
-                    let validator = Validator::of_arguments(&text, notation, vocabulary).ok()?;
-                    Some((text, validator))
-                });
-            let Some((text, validator)) = compiled else {
-                tools.refused.push(position);
-                continue;
-            };
-            bytes += text.len();
-            tools.schemas.insert(name.to_owned(), text);
-            tools.validators.insert(name.to_owned(), validator);
-        }
-        tools
-    }
-}
+use crate::schema::{CallCount, CallFormat, Calls, Constraint, StrictTools, Validator, Vocabulary};
 
 impl Request {
     /// Whether [`Self::constrain`] has anything to do.
@@ -91,17 +50,18 @@ impl Request {
         format: &mut ReplyFormat,
         vocabulary: &Vocabulary,
     ) -> Result<(), RequestError> {
-        let content = Validator::new(constraint.schema())?;
+        let content = Validator::of_content(constraint.schema())?;
         constraint.reasoning = format.reasoning;
         if format.rules.has_tools() {
             let notation = format.call_format(vocabulary).ok_or_else(|| {
                 response_format::conflict("`tools` in this model's notation of calls")
             })?;
-            let strict = StrictTools::compile(format, notation, vocabulary);
+            let mut strict = StrictTools::new(format.rules.strict_tools(), notation);
+            let validator = strict.compile();
             add_calls(&mut constraint, format, notation, &strict);
             constraint.compile(Some(vocabulary))?;
             self.report_refused(&strict.refused);
-            format.rules.validate_with(strict.validators);
+            format.rules.validate_with(validator);
         } else {
             constraint.has_grammar_1 = self.stops.is_empty() && constraint.in_grammar_1().is_ok();
         }
@@ -115,7 +75,8 @@ impl Request {
         let Some(notation) = format.call_format(vocabulary) else {
             return;
         };
-        let strict = StrictTools::compile(format, notation, vocabulary);
+        let mut strict = StrictTools::new(format.rules.strict_tools(), notation);
+        let validator = strict.compile();
         let mut constraint = Constraint::of_text(String::new());
         constraint.reasoning = format.reasoning;
         add_calls(&mut constraint, format, notation, &strict);
@@ -128,11 +89,11 @@ impl Request {
         {
             calls.count = CallCount::Unclosed;
         }
-        if strict.schemas.is_empty() {
+        if validator.is_none() {
             self.report_refused(&strict.refused);
         } else if constraint.compile(Some(vocabulary)).is_ok() {
             self.report_refused(&strict.refused);
-            format.rules.validate_with(strict.validators);
+            format.rules.validate_with(validator);
             self.decoding.constraint = Some(constraint);
         }
     }
@@ -171,13 +132,7 @@ impl Request {
         let Some(notation) = format.notation().filter(|_| self.has_strict_call) else {
             return;
         };
-        let mut strict = StrictTools::default();
-        for (_, name, schema) in format.rules.strict_tools() {
-            let schema = canonical(schema.clone()).ok();
-            strict
-                .schemas
-                .extend(schema.map(|text| (name.to_owned(), text)));
-        }
+        let strict = StrictTools::new(format.rules.strict_tools(), notation);
         let mut constraint = Constraint::of_text(String::new());
         add_calls(&mut constraint, format, notation, &strict);
         if let Ok(constraint) = constraint.in_grammar_1() {
@@ -194,7 +149,7 @@ fn add_calls(
     notation: CallFormat,
     strict: &StrictTools,
 ) {
-    let tool = |name: &str| (name.to_owned(), strict.schemas.get(name).cloned());
+    let tool = |name: &str| (name.to_owned(), strict.schema(name));
     constraint.prefix.clone_from(&format.call_prefix);
     constraint.calls = Some(Calls {
         format: notation,

@@ -110,8 +110,12 @@ impl ReplyDecoder {
             stop_matcher: StopMatcher::new(stops),
             parser: match &format.syntax {
                 Syntax::Plain => Parser::Plain,
-                Syntax::Tags(tags) => Parser::Tags(TagParser::new(tags, rules, format.is_structured)),
-                Syntax::Channels => Parser::Channels(ChannelParser::new(rules, format.is_structured)),
+                Syntax::Tags(tags) => {
+                    Parser::Tags(TagParser::new(tags, rules, format.is_structured))
+                }
+                Syntax::Channels => {
+                    Parser::Channels(ChannelParser::new(rules, format.is_structured))
+                }
             },
             unparsed: format.call_prefix.clone(),
             tokens: 0,

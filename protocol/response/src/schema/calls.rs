@@ -94,9 +94,10 @@ impl CallFormat {
         match self {
             Self::Xml => ArgumentTags::Xml.expression(schema.as_ref(), markers),
             Self::Pairs => ArgumentTags::Pairs.expression(schema.as_ref(), markers),
-            _ => Some(Json(
-                schema.map_or_else(|| Some(json!({ "type": "object" })), object_schema)?,
-            )),
+            _ => Some(Json(schema.map_or_else(
+                || Some(json!({ "type": "object" })),
+                object_schema,
+            )?)),
         }
     }
 

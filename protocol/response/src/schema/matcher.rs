@@ -80,7 +80,11 @@ impl ReplyMatcher {
                 Stage::Text(Scanner::new(calls, open_block))
             }
             (_, Some(block)) => Stage::Reasoning(block, Recent::default()),
-            _ => Stage::Masked(start(&grammar, &vocabulary, &[constraint.prefix.as_bytes()])?),
+            _ => Stage::Masked(start(
+                &grammar,
+                &vocabulary,
+                &[constraint.prefix.as_bytes()],
+            )?),
         };
         let may_open = matches!(stage, Stage::Masked(_));
         let mut matcher = Self {

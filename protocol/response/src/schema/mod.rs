@@ -10,6 +10,7 @@ mod error;
 mod matcher;
 mod reasoning;
 mod scanner;
+mod strict_tools;
 mod syntax;
 mod tagged_arguments;
 mod validator;
@@ -19,6 +20,7 @@ pub(crate) use calls::{CallCount, CallFormat, Calls};
 pub use error::SchemaError;
 pub use matcher::Matcher;
 pub(crate) use reasoning::{Block, Reasoning};
+pub(crate) use strict_tools::StrictTools;
 pub(crate) use validator::Validator;
 pub use vocabulary::Vocabulary;
 
@@ -33,7 +35,7 @@ use syntax::{Markers, choice, optional, sequence, text};
 const GRAMMAR: u32 = 2;
 /// Maximum size of the content's schema as compact JSON, and of the strict tools' schemas together.
 /// The log has a copy for each answer.
-pub(crate) const MAX_SCHEMA_BYTES: usize = 64 << 10;
+const MAX_SCHEMA_BYTES: usize = 64 << 10;
 
 /// The rules that an answer follows, in the form that the log stores. With the model's tokens, they
 /// determine its masks.

@@ -9,10 +9,12 @@ use super::syntax::{Markers, choice, optional, repeat, sequence, spaced, text, t
 use crate::grammar::Expression::{self, Json, Space};
 use serde_json::{Map, Value};
 
-/// Maximum number of schemas that are visited for one tool. References can form cycles.
+/// Maximum number of schemas and types that are visited for one tool. References can form cycles.
 const MAX_VISITED_SCHEMAS: usize = 64;
 /// Maximum number of a tool's values that need their own copy of its definitions.
 const MAX_COPIES: usize = 8;
+/// Maximum number of constants in a tool's values. References could multiply them.
+const MAX_CONSTANTS: usize = 1024;
 
 const KEY_CLOSING: &str = "</arg_key>";
 const DEFINITIONS: [&str; 2] = ["$defs", "definitions"];
@@ -36,6 +38,7 @@ struct Translator<'a> {
     markers: Markers<'a>,
     visited: usize,
     copies: usize,
+    constants: usize,
 }
 
 fn has_any(schema: &Map<String, Value>, keywords: &[&str]) -> bool {
@@ -70,6 +73,7 @@ impl ArgumentTags {
             markers,
             visited: 0,
             copies: 0,
+            constants: 0,
         };
         let mut arguments = Vec::new();
         for name in listed {
@@ -119,13 +123,15 @@ impl ArgumentTags {
 }
 
 impl Translator<'_> {
+    fn visit(&mut self) -> Option<()> {
+        self.visited += 1;
+        (self.visited <= MAX_VISITED_SCHEMAS).then_some(())
+    }
+
     /// Returns the values of a schema, with the closing tag.
     fn value(&mut self, schema: &Value) -> Option<Expression> {
-        self.visited += 1;
+        self.visit()?;
         let mut keywords = schema.as_object()?.clone();
-        if self.visited > MAX_VISITED_SCHEMAS {
-            return None;
-        }
         let combinator = COMBINATORS
             .into_iter()
             .find_map(|keyword| Some((keyword, keywords.remove(keyword)?)));
@@ -156,6 +162,7 @@ impl Translator<'_> {
 
     /// Returns the values of a schema that have one type.
     fn typed(&mut self, schema: &Value, kind: &Value) -> Option<Expression> {
+        self.visit()?;
         let mut keywords = schema.as_object()?.clone();
         if kind.as_str()? == "string" {
             let is_plain = !has_any(&keywords, &STRING_KEYWORDS);
@@ -177,9 +184,11 @@ impl Translator<'_> {
         Some(self.closed(Json(keywords.into())))
     }
 
-    fn constant(&self, value: &Value) -> Option<Expression> {
+    fn constant(&mut self, value: &Value) -> Option<Expression> {
+        self.constants += 1;
         let written = value.as_str().map_or_else(|| value.to_string(), Into::into);
-        (!written.contains(['<', '\n'])).then(|| self.closed(text(&written)))
+        let is_usable = self.constants <= MAX_CONSTANTS && !written.contains(['<', '\n']);
+        is_usable.then(|| self.closed(text(&written)))
     }
 
     fn closed(&self, value: Expression) -> Expression {

@@ -3,20 +3,26 @@
 //! Masks make a model write valid texts. But free text can also have the form of a call, and a
 //! stop sequence can cut JSON off, so the reply's decoder checks what it has read.
 
-use super::calls::{CallFormat, object_schema};
-use super::syntax::Markers;
-use super::{SchemaError, Vocabulary, parse};
+use super::calls::object_schema;
+use super::syntax::{choice, sequence, text};
+use super::{SchemaError, parse};
 use crate::grammar::{Cursor, Expression, Grammar, TokenTrie};
 use std::sync::Arc;
 
-/// A compiled schema.
+/// The bytes that get as much work as one token does.
+const BYTES_PER_READ: usize = 2048;
+
+/// One compiled schema, or those of several tools.
 #[derive(Clone, Debug)]
-pub struct Validator(Arc<Grammar>);
+pub struct Validator {
+    grammar: Arc<Grammar>,
+    tools: Arc<[String]>,
+}
 
 /// Validators are equal if one is a clone of the other.
 impl PartialEq for Validator {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        Arc::ptr_eq(&self.grammar, &other.grammar)
     }
 }
 
@@ -24,26 +30,40 @@ impl Eq for Validator {}
 
 impl Validator {
     /// Compiles a schema that is given as compact JSON.
-    pub fn new(schema: &str) -> Result<Self, SchemaError> {
-        Ok(Self(Grammar::compile(&Expression::Json(parse(schema)?))?))
+    pub fn of_content(schema: &str) -> Result<Self, SchemaError> {
+        Ok(Self {
+            grammar: Grammar::compile(&Expression::Json(parse(schema)?))?,
+            tools: Arc::default(),
+        })
     }
 
-    /// Compiles a tool's schema, if a notation's arguments can be made to follow it.
-    pub fn of_arguments(
-        schema: &str,
-        format: CallFormat,
-        vocabulary: &Vocabulary,
+    /// Compiles the schemas of tools, given with their names, under one limit on work.
+    pub fn of_tools<'a>(
+        tools: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Result<Self, SchemaError> {
-        let schema = object_schema(parse(schema)?).ok_or(SchemaError::Malformed)?;
-        let arguments = format.arguments(Some(schema.clone()), Markers(Some(vocabulary)));
-        arguments.ok_or(SchemaError::Malformed)?;
-        Ok(Self(Grammar::compile(&Expression::Json(schema))?))
+        let mut names = Vec::new();
+        let mut calls = Vec::new();
+        for (name, schema) in tools {
+            let schema = object_schema(parse(schema)?).ok_or(SchemaError::Malformed)?;
+            calls.push(sequence([text(name), Expression::Json(schema)]));
+            names.push(name.to_owned());
+        }
+        Ok(Self {
+            grammar: Grammar::compile(&choice(calls))?,
+            tools: names.into(),
+        })
     }
 
     /// Whether a text is one of the schema's.
     pub fn accepts(&self, text: &str) -> bool {
-        Cursor::new(self.0.clone(), TokenTrie::new(&[], &[])).is_ok_and(|mut cursor| {
-            cursor.read(text.trim_ascii().as_bytes()).is_ok() && cursor.is_complete()
+        Cursor::new(self.grammar.clone(), TokenTrie::new(&[], &[])).is_ok_and(|mut cursor| {
+            let mut parts = text.trim_ascii().as_bytes().chunks(BYTES_PER_READ);
+            parts.all(|part| cursor.read(part).is_ok()) && cursor.is_complete()
         })
+    }
+
+    /// Whether a call has valid arguments, or is of none of the tools. They must begin with `{`.
+    pub fn accepts_call(&self, name: &str, arguments: &str) -> bool {
+        !self.tools.iter().any(|tool| tool == name) || self.accepts(&[name, arguments].concat())
     }
 }

@@ -126,7 +126,11 @@ impl<'a> Prepared<'a> {
     }
 
     fn ids(&self, answer: &str) -> Vec<u32> {
-        [self.model.tokenizer.to_ids(answer, false).unwrap(), vec![END]].concat()
+        [
+            self.model.tokenizer.to_ids(answer, false).unwrap(),
+            vec![END],
+        ]
+        .concat()
     }
 
     fn masks(&self, answer: &str) -> Result<Vec<TokenMask>, SchemaError> {
@@ -221,7 +225,10 @@ fn a_demanded_call_continues_its_prompt_in_every_notation() {
                     let calls = notation.calls(euros);
                     calls[calls.find("pay").unwrap() - usize::from(before_name)..].to_owned()
                 };
-                assert_eq!(demanded.reply(&rest("5"))[2], json!(["pay", { "euros": 5 }]));
+                assert_eq!(
+                    demanded.reply(&rest("5"))[2],
+                    json!(["pay", { "euros": 5 }])
+                );
                 assert!(demanded.forbids(&rest("0")));
             }
         }
@@ -313,7 +320,8 @@ fn a_schema_skips_reasoning_unless_the_request_turns_it_on_or_has_tools() {
     let prompt = channels.prompt(&chat(fields.clone()));
     assert!(prompt.ends_with("[assistant]<|channel|>final<|message|>"));
     fields["chat_template_kwargs"] = json!({ "reasoning_effort": "high" });
-    let thought = "<|channel|>analysis<|message|>Hm.<|end|><|start|>assistant<|channel|>final<|message|>";
+    let thought =
+        "<|channel|>analysis<|message|>Hm.<|end|><|start|>assistant<|channel|>final<|message|>";
     assert_eq!(
         Prepared::new(&channels, fields).reply(&format!("{thought}{answer}")),
         json!(["Hm.", answer])
@@ -338,7 +346,8 @@ fn no_token_runs_from_reasoning_into_invalid_content() {
 fn an_answer_that_ends_before_its_json_does_has_the_finish_reason_length() {
     let model = NOTATIONS[0].model();
     let variables = json!({ "enable_thinking": true });
-    let fields = json!({ "response_format": output(), "chat_template_kwargs": variables, "stop": "!" });
+    let fields =
+        json!({ "response_format": output(), "chat_template_kwargs": variables, "stop": "!" });
     let prepared = Prepared::new(&model, fields);
     for (answer, content, finish) in [
         (r#"{"ok":"a"}"#, r#"{"ok":"a"}"#, "stop"),
@@ -380,7 +389,8 @@ fn arguments_between_tags_follow_all_that_their_notation_can_express() {
     schema["$defs"] = json!({ "unit": { "type": "string", "enum": ["kg", "5"] } });
     let prepared = Prepared::new(&model, json!({ "tools": [strict_tool("f", &schema)] }));
     let call = |arguments: &[(&str, &str)]| {
-        let tag = |(key, value): &(&str, &str)| format!("<parameter={key}>\n{value}\n</parameter>\n");
+        let tag =
+            |(key, value): &(&str, &str)| format!("<parameter={key}>\n{value}\n</parameter>\n");
         let tags: String = arguments.iter().map(tag).collect();
         format!("<tool_call>\n<function=f>\n{tags}</function>\n</tool_call>")
     };
@@ -411,7 +421,10 @@ fn ignored_names_each_strict_tool_that_is_not_obeyed() {
         let model = NOTATIONS[notation].model();
         let prepared = Prepared::new(&model, json!({ "tools": [pay, strict_tool("f", schema)] }));
         let listed = ["tools.strict", "tools[1].strict"];
-        assert_eq!(prepared.request.ignored, listed[..2 * usize::from(!is_obeyed)]);
+        assert_eq!(
+            prepared.request.ignored,
+            listed[..2 * usize::from(!is_obeyed)]
+        );
         assert!(prepared.forbids(&NOTATIONS[notation].calls("9")));
     }
 
@@ -428,7 +441,11 @@ fn ignored_names_each_strict_tool_that_is_not_obeyed() {
     for (model, mut fields, reason) in [
         (&python, json!({ "tools": tools() }), "`tools`"),
         (&json, json!({ "logprobs": true }), "`logprobs`"),
-        (&json, json!({ "continue_final_message": true }), "`continue_"),
+        (
+            &json,
+            json!({ "continue_final_message": true }),
+            "`continue_",
+        ),
     ] {
         fields["response_format"] = output();
         let error = Prepared::with_tokens(model, model, fields).err().unwrap();
@@ -462,9 +479,13 @@ fn the_released_constraint_is_that_of_the_released_reading() {
                 request.constrain_call(&prepared.prompt.format);
                 request.decoding.constraint
             });
-            let logged = serde_json::to_string(prepared.constraint()).unwrap();
-            let logged: Constraint = serde_json::from_str(&logged).unwrap();
-            assert_eq!(logged.released(), expected, "{fields}");
+            let logged = json!(prepared.request.decoding.constraint);
+            let logged: Option<Constraint> = serde_json::from_value(logged).unwrap();
+            assert_eq!(
+                logged.and_then(|rules| rules.released()),
+                expected,
+                "{fields}"
+            );
             constrained += usize::from(expected.is_some_and(|rules| rules.is_released()));
         }
     }

@@ -87,7 +87,8 @@ fn each_keyword_has_the_specified_texts() {
         ),
         (tree, "1|[[1],[]]", "[[2]]"),
     ] {
-        let constraint = stored(&schema);
+        let constraint = Constraint::new(schema.clone(), "").unwrap();
+        let constraint = constraint.released().unwrap();
         for (texts, is_accepted) in [(texts, true), (others, false)] {
             for text in texts.split('|') {
                 assert_eq!(accepts(&constraint, text), is_accepted, "{schema}: {text}");
@@ -103,8 +104,7 @@ fn bounds_agree_with_arithmetic() {
             ("minimum", "exclusiveMaximum"),
             ("exclusiveMinimum", "maximum"),
         ] {
-            let constraint =
-                stored(&json!({ "type": "number", lower: min, upper: max }));
+            let constraint = stored(&json!({ "type": "number", lower: min, upper: max }));
             let excluded = if lower == "minimum" { max } else { min };
             for halves in [min, max, 0, 10, -100]
                 .into_iter()

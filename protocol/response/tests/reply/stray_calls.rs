@@ -115,7 +115,10 @@ fn every_call_and_all_finished_content_is_valid() {
         }
         // The prompt keeps its plain tokens, because the pieces would split its special ones.
         let plain = notation.model();
-        let pieces: Vec<_> = pieces.iter().map(|text| AddedToken::from(text, false)).collect();
+        let pieces: Vec<_> = pieces
+            .iter()
+            .map(|text| AddedToken::from(text, false))
+            .collect();
         model.tokenizer.add_tokens(&pieces);
         let size = model.tokenizer.get_vocab_size(true) as u32;
         let spelling = |id: u32| match u8::try_from(id) {
@@ -135,7 +138,11 @@ fn every_call_and_all_finished_content_is_valid() {
                 calls += usize::from(completion.finish_reason == "tool_calls");
                 contents += usize::from(completion.finish_reason == "stop");
             }
-            assert!(calls >= 5 && contents >= 2, "{calls}, {contents}: {}", notation.calls);
+            assert!(
+                calls >= 5 && contents >= 2,
+                "{calls}, {contents}: {}",
+                notation.calls
+            );
         }
     }
 }

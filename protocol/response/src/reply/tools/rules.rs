@@ -20,8 +20,8 @@ pub struct CallRules {
     pub(super) asks_for_several: bool,
     /// The position in the request and the name of each allowed tool that is strict.
     pub(super) strict: Arc<[(usize, String)]>,
-    /// The tools whose calls count only with valid arguments.
-    validators: Arc<BTreeMap<String, Validator>>,
+    /// The schemas of the tools whose calls count only with valid arguments.
+    validator: Option<Validator>,
 }
 
 impl CallRules {
@@ -73,9 +73,9 @@ impl CallRules {
             .filter_map(|(position, name)| Some((*position, &**name, self.schemas.get(name)?)))
     }
 
-    /// Admits calls of these tools only with valid arguments.
-    pub fn validate_with(&mut self, validators: BTreeMap<String, Validator>) {
-        self.validators = Arc::new(validators);
+    /// Admits calls of a validator's tools only with valid arguments.
+    pub fn validate_with(&mut self, validator: Option<Validator>) {
+        self.validator = validator;
     }
 
     /// Returns the tool's name, if only one is allowed.
@@ -87,9 +87,10 @@ impl CallRules {
     /// Returns whether there are calls and all are allowed. If so, they are counted.
     pub fn admit(&mut self, calls: &[ToolCall]) -> bool {
         let is_valid = |call: &ToolCall| {
-            let validator = self.validators.get(&call.name);
+            let validator = self.validator.as_ref();
             self.schemas.contains_key(&call.name)
-                && validator.is_none_or(|validator| validator.accepts(&call.arguments))
+                && validator
+                    .is_none_or(|validator| validator.accepts_call(&call.name, &call.arguments))
         };
         let is_allowed =
             (1..=self.remaining_calls).contains(&calls.len()) && calls.iter().all(is_valid);

@@ -2,8 +2,8 @@
 //!
 //! Work is limited by counting steps, not time, so a verifier can match whatever a server could.
 
-use crate::schema::SchemaError;
 use super::grammar::{Grammar, Node, NodeId, RETURN, START};
+use crate::schema::SchemaError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
 //! Translates a JSON Schema to a grammar whose texts are all valid under it. A keyword that could
 //! restrict values is either enforced or refused.
 
-use crate::schema::SchemaError;
 use super::grammar::{Count, Grammar, NodeId, RETURN, START};
 use super::scalars::{self, Interval, Numbers};
+use crate::schema::SchemaError;
 use crate::verify::printable;
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
