@@ -38,11 +38,9 @@ class Team(pydantic.BaseModel):
     rating: float = pydantic.Field(gt=0, le=1)
 
 
-def verify(request: dict[str, Any] | bytes, response: object) -> bool:
-    """Verifies a response, which must give no warning, and returns whether a schema constrained it."""
-    verified = obelysk.verify_response(request, response, MODEL_ID, server=CLIENT, weights_checked=True)
-    if verified.warnings:
-        raise AssertionError(verified.warnings)
+def verify(request: dict[str, Any], response: object) -> bool:
+    """Verifies a response strictly, and returns whether a schema constrained it."""
+    verified = obelysk.verify_response(request, response, MODEL_ID, server=CLIENT, weights_checked=True, strict=True)
     return verified.choices[0].constrained
 
 
@@ -75,15 +73,15 @@ class Structured(unittest.TestCase):
         self.assertEqual((response.output_parsed, verify(request, response)), (person, True))
 
     def test_an_agent_with_one_tool(self) -> None:
-        """A hook of the HTTP client records each step."""
-        steps: list[Any] = []
-        http_client = openai.DefaultHttpxClient(event_hooks={"response": [steps.append]})
+        """The recorder sees each step."""
+        recorder = obelysk.Recorder(MODEL_ID, weights_checked=True)
+        http_client = recorder.attach(openai.DefaultHttpxClient())
         model = ChatOpenAI(model="agent", base_url=BASE, api_key="none", max_tokens=8, http_client=http_client)
         agent = create_agent(model, [weather], middleware=[wrap_model_call(demand_first_call)])
         messages = agent.invoke({"messages": "What is the weather in Oslo?"}, {"recursion_limit": 8})["messages"]
         self.assertEqual([message.type for message in messages], ["human", "ai", "tool", "ai"])
         self.assertIn(messages[2].content, (weather("Oslo"), weather("Rome")))
-        self.assertEqual([verify(step.request.content, step.content) for step in steps], [True, False])
+        self.assertEqual([step.choices[0].constrained for step in recorder.verify()], [True, False])
 
     def test_sampled_answers_end_and_pass_an_independent_validator(self) -> None:
         """Ten answers share each pass over the weights."""

@@ -20,15 +20,32 @@ export class Badge {
 export class Exchange {
   text = element("p", { className: "text" });
   #note = element("p", { className: "note", hidden: true });
-  reply = element("div", { className: "reply" }, this.text, this.#note);
+  #reasoningLabel = element("summary");
+  #reasoningText = element("p");
+  #reasoning = element("details", { className: "reasoning", hidden: true, open: true }, this.#reasoningLabel, this.#reasoningText);
+  #hasAnswer = false;
+  reply = element("div", { className: "reply" }, this.#reasoning, this.text, this.#note);
 
   constructor(question) {
     this.node = element("article", { className: "turn" }, element("p", { className: "question", hidden: !question }, question), this.reply);
   }
 
+  /** Adds streamed text. The reasoning folds away when the answer begins. */
+  append(reasoning, text) {
+    if (reasoning) this.#reasoningText.append(reasoning);
+    if (reasoning.trim()) this.#reasoning.hidden = false;
+    if (text) this.text.append(text);
+    if (text.trim() && !this.#hasAnswer) {
+      this.#hasAnswer = true;
+      this.#reasoning.open = false;
+    }
+    this.#reasoningLabel.textContent = this.#hasAnswer ? "Reasoning" : "Thinking …";
+  }
+
   /** Shows the answer. A span with a title is marked. */
   show(spans, note) {
     this.text.replaceChildren(...spans.map(({ text, title }) => (title ? element("mark", { title }, text) : text)));
+    this.#reasoningLabel.textContent = "Reasoning";
     this.#note.textContent = note ?? "";
     this.#note.hidden = !note;
   }

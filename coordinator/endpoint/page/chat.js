@@ -4,11 +4,9 @@
 import { Badge, Exchange } from "./answer.js";
 import { download, element, find, showError } from "./dom.js";
 import { proofFile, proofStates, RequestError, stream } from "./server.js";
-import { judgeTurn, pending, textOf, unverified } from "./verdict.js";
+import { judgeTurn, pending, reasoningOf, textOf, unverified } from "./verdict.js";
 import { verify } from "./verifier.js";
 
-/** Limits the answer: small models do not always stop, and long answers take longer to prove. */
-const MAX_TOKENS = 200;
 const HISTORY_KEY = "obelysk-chat-2";
 const NO_PROOF = {
   not_asked: "This server does not prove this answer",
@@ -28,6 +26,7 @@ class TurnView {
   constructor(turn) {
     this.turn = turn;
     this.exchange = new Exchange(turn.question);
+    this.exchange.append(reasoningOf(turn.chunks), textOf(turn.chunks));
     this.exchange.reply.append(this.#badge.node);
     this.#show(pending("Answering …", "The proof is made when the answer is complete."));
     find("#chat").append(this.exchange.node);
@@ -111,11 +110,10 @@ async function receive({ turn, exchange }, signal) {
   turn.proofId = proofId;
   let finished = false;
   for await (const chunk of events) {
-    const text = textOf([chunk]);
     const form = find("#ask");
     const follows = form.getBoundingClientRect().top < innerHeight;
     turn.chunks.push(chunk);
-    exchange.text.append(text);
+    exchange.append(reasoningOf([chunk]), textOf([chunk]));
     if (follows) form.scrollIntoView({ block: "nearest" });
     finished ||= Boolean(chunk.choices[0]?.finish_reason);
   }
@@ -124,15 +122,16 @@ async function receive({ turn, exchange }, signal) {
 
 /**
  * Adds a question to the conversation, and streams the answer until it ends or `signal` stops it.
- * Returns whether there is an answer. Without one, the question is removed again.
+ * Returns whether the model wrote anything. If not, the question is removed again.
  */
-export async function ask(model, question, temperature, signal) {
-  const history = views.flatMap(({ turn }) => [
+export async function ask(model, question, { temperature, maxTokens }, signal) {
+  const answered = views.filter(({ turn }) => textOf(turn.chunks).trim());
+  const history = answered.flatMap(({ turn }) => [
     { role: "user", content: turn.question },
     { role: "assistant", content: textOf(turn.chunks) },
   ]);
   const input = model.obelysk.kind === "chat" ? { messages: [...history, { role: "user", content: question }] } : { prompt: question };
-  const request = { model: model.id, ...input, ...samplingFor(model.obelysk, temperature), max_tokens: MAX_TOKENS, prove: true, stream: true };
+  const request = { model: model.id, ...input, ...samplingFor(model.obelysk, temperature), max_tokens: maxTokens, prove: true, stream: true };
   const view = new TurnView({ modelId: model.obelysk.model_id, question, request, sentAt: Date.now() / 1000, chunks: [], stopped: false });
   const { turn, exchange } = view;
   // Screen readers announce the answer once, when it is complete.
@@ -147,7 +146,7 @@ export async function ask(model, question, temperature, signal) {
   }
   exchange.text.ariaBusy = "false";
   if (!exchange.node.isConnected) return true;
-  if (turn.stopped && !textOf(turn.chunks)) {
+  if (turn.stopped && !textOf(turn.chunks) && !reasoningOf(turn.chunks)) {
     exchange.node.remove();
     return false;
   }

@@ -2,12 +2,14 @@
 import { Badge, Exchange } from "./answer.js";
 import { ask, chosenTolerance, clear, restore, verifyAgain } from "./chat.js";
 import { download, element, find, showError } from "./dom.js";
-import { json, proofFile, useKey } from "./server.js";
-import { judgeFile, pending, unverified } from "./verdict.js";
+import { json, latestProofs, proofFile, useKey } from "./server.js";
+import { judgeFile, otherModel, pending, unverified } from "./verdict.js";
 import { verify } from "./verifier.js";
 
 const LISTED_PROOFS = 10;
 const LIST_REFRESH_MS = 5_000;
+/** Enough for a model to reason before it answers. Small models do not always stop, and long answers take longer to prove. */
+const DEFAULT_MAX_TOKENS = 2048;
 const TOLERANCE_KEY = "obelysk-tolerance";
 
 const form = find("#ask");
@@ -20,8 +22,8 @@ let checkCount = 0;
 
 const chosenModel = () => models.find((model) => model.id === form.elements.model.value);
 
-/** Verifies the chosen proof file, and shows its texts. */
-async function checkFile() {
+/** Verifies the chosen proof file, and shows its texts. With `selectsModel`, it first turns to the served model that the proof names. */
+async function checkFile({ selectsModel = false } = {}) {
   if (!chosenFile) return;
   const number = ++checkCount;
   const badge = new Badge();
@@ -30,8 +32,13 @@ async function checkFile() {
   const run = async (options) => verify(find("#registration").value, new Uint8Array(await chosenFile.arrayBuffer()), options);
   const verdict = await judgeFile(run, chosenTolerance()).catch((error) => unverified(error.message));
   if (number !== checkCount) return;
-  badge.show(verdict);
-  badge.node.open = verdict.tone !== "verified";
+  const named = models.find(({ obelysk }) => obelysk.model_id === verdict.namedModelId);
+  if (named && selectsModel) {
+    find("#registration").value = named.id;
+    return checkFile();
+  }
+  badge.show(verdict.namedModelId ? otherModel(verdict.namedModelId, named?.id) : verdict);
+  badge.node.open = !verdict.sequences || verdict.tone === "caution";
   for (const { prompt, spans, note } of verdict.sequences ?? []) {
     const exchange = new Exchange(prompt);
     exchange.show(spans ?? [], note);
@@ -44,13 +51,13 @@ function chooseFile(file) {
   if (!file) return;
   chosenFile = file;
   find("#check").scrollIntoView({ block: "nearest" });
-  checkFile();
+  checkFile({ selectsModel: true });
 }
 
 let listedProofs;
 
 async function refreshProofList() {
-  const proofs = (await json("/v1/proofs")).data.slice(0, LISTED_PROOFS);
+  const proofs = (await latestProofs()).slice(0, LISTED_PROOFS);
   // Drawing an unchanged list again would drop the keyboard focus.
   if (JSON.stringify(proofs) === listedProofs) return;
   listedProofs = JSON.stringify(proofs);
@@ -68,8 +75,10 @@ async function refreshProofList() {
 
 /** Adapts the form to what the chosen model supports. */
 function showModel() {
-  const { seed_key: seedKey, upstream } = chosenModel()?.obelysk ?? {};
-  const { temperature } = form.elements;
+  const { seed_key: seedKey, upstream, max_tokens: limit = DEFAULT_MAX_TOKENS } = chosenModel()?.obelysk ?? {};
+  const { temperature, maxTokens } = form.elements;
+  // The server's limit also covers the conversation so far.
+  Object.assign(maxTokens, { max: limit, value: Math.min(DEFAULT_MAX_TOKENS, Math.ceil(limit / 2)) });
   temperature.disabled = !seedKey;
   if (!seedKey) temperature.value = 0;
   find("#upstream").hidden = !upstream;
@@ -90,7 +99,7 @@ async function loadModels() {
 
 form.onsubmit = async (event) => {
   event.preventDefault();
-  const { question, temperature } = form.elements;
+  const { question, temperature, maxTokens } = form.elements;
   const text = question.value;
   if (answering || !text.trim() || !chosenModel()) return;
   showError();
@@ -99,7 +108,8 @@ form.onsubmit = async (event) => {
   // One button sends and stops, so that it keeps the keyboard focus.
   find("#send").textContent = "Stop";
   try {
-    if (!(await ask(chosenModel(), text, Number(temperature.value), answering.signal))) question.value ||= text;
+    const settings = { temperature: Number(temperature.value), maxTokens: Number(maxTokens.value) };
+    if (!(await ask(chosenModel(), text, settings, answering.signal))) question.value ||= text;
   } finally {
     answering = undefined;
     find("#send").textContent = "Send";
@@ -142,7 +152,7 @@ find("#key").onsubmit = (event) => {
   loadModels().catch(showError);
 };
 find("#file").onchange = (event) => chooseFile(event.target.files[0]);
-find("#registration").onchange = checkFile;
+find("#registration").onchange = () => checkFile();
 document.ondragover = (event) => {
   if (event.dataTransfer.types.includes("Files")) event.preventDefault();
 };

@@ -3,6 +3,8 @@
 const KEY = "obelysk-key";
 /** How long a request for a proof's state waits. It is short, so that the progress keeps moving. */
 const POLL_SECONDS = 2;
+/** The proofs that this page can check. Without these parameters, the server would also prove for earlier verifiers. */
+const PROOF_FORMS = "scope=conversation&grammar=2";
 
 /** A failed request, with its HTTP status (0 if there was no response) and a message for the user. */
 export class RequestError extends Error {
@@ -61,14 +63,17 @@ async function* eventsOf(response) {
   }
 }
 
+/** Returns the states of the latest proofs. */
+export const latestProofs = async () => (await json(`/v1/proofs?${PROOF_FORMS}`)).data;
+
 /** Downloads a proof's file. */
-export const proofFile = (id) => bytes(`/v1/proofs/${encodeURIComponent(id)}/proof.obk`);
+export const proofFile = (id) => bytes(`/v1/proofs/${encodeURIComponent(id)}/proof.obk?${PROOF_FORMS}`);
 
 /** Polls a proof and yields its state until that state is final. */
 export async function* proofStates(id) {
   let wait = 0;
   for (;;) {
-    const state = await json(`/v1/proofs/${encodeURIComponent(id)}?wait=${wait}`);
+    const state = await json(`/v1/proofs/${encodeURIComponent(id)}?wait=${wait}&${PROOF_FORMS}`);
     yield state;
     if (!["answering", "queued", "proving"].includes(state.state)) return;
     wait = POLL_SECONDS;

@@ -1,8 +1,8 @@
 // Decides what the page says about a proof. This file does not touch the document, so that tests can run it in Node.
 //
-// A verdict has a `tone` (verified, caution, failed or pending), the badge's `label`, a `summary` sentence and a list of `facts`.
+// A verdict has a `tone` (verified, qualified, caution, failed or pending), the badge's `label`, a `summary` sentence and a list of `facts`.
 // `verify(options, exchange)` verifies the proof, and with `exchange` a whole response.
-// It returns `{ accepted }` or `{ reason, judged, inexact }`.
+// It returns `{ accepted }` or `{ reason, judged, inexact, namedModelId }`, where the id is that of another model.
 
 /** The verifier rejects a response that is dated further from `sentAt`. */
 const MAX_SKEW_S = 300;
@@ -13,11 +13,20 @@ export const pending = (label, summary) => ({ tone: "pending", label, summary, f
 /** The verdict when the answer could be neither accepted nor rejected. */
 export const unverified = (reason) => ({ tone: "caution", label: "Not verified", summary: sentence(reason), facts: [] });
 
+/** The verdict on a proof of another model than the chosen one. `name` is its name, if this server has it. */
+export function otherModel(modelId, name) {
+  const summary = name ? `Choose the model ${name} to check this proof.` : "This server does not have the model that the proof names, so it cannot be checked here.";
+  return { tone: "caution", label: "Not verified: for another model", summary, facts: [{ name: "Named model id", value: modelId }] };
+}
+
 const sentence = (text) => `${text.replace(/^the /, "The ").replace(/\.$/, "")}.`;
 const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
 
 /** Returns the answer in a stream's chunks. */
 export const textOf = (chunks) => chunks.map(({ choices: [choice] }) => choice?.delta?.content ?? choice?.text ?? "").join("");
+
+/** Returns the reasoning in a stream's chunks. */
+export const reasoningOf = (chunks) => chunks.map(({ choices: [choice] }) => choice?.delta?.reasoning_content ?? "").join("");
 
 /**
  * Verifies one turn of the chat.
@@ -37,18 +46,22 @@ export async function judgeTurn(verify, { request, chunks, modelId, sentAt, stop
     spans: [{ text }],
     facts: decodingFacts(choice.promptTokens, choice.completionTokens, drawn),
   };
-  const reasoning = chunks.map(({ choices }) => choices[0]?.delta?.reasoning_content ?? "").join("");
-  const facts = [...(reasoning ? [{ name: "Reasoning", value: reasoning }] : []), ...answer.facts, ...proofFacts(accepted)];
-  const note = chunks.some(({ choices }) => choices[0]?.finish_reason === "length") ? END_NOTES.cut_off : undefined;
-  if (choice.serverChoseSampling) {
-    const doubt = "The server could have chosen the seed or the sampling, and so this answer.";
-    return { tone: "caution", label: "Valid proof, seed not checked", summary: doubt, facts, spans: answer.spans, note };
+  const isCutOff = chunks.some(({ choices }) => choices[0]?.finish_reason === "length");
+  const wasThinking = !text.trim() && Boolean(reasoningOf(chunks).trim());
+  const note = isCutOff ? (wasThinking ? STILL_THINKING : END_NOTES.cut_off) : undefined;
+  const details = { facts: [...answer.facts, ...proofFacts(accepted)], spans: answer.spans, note };
+  const caution = (label, summary) => ({ tone: "caution", label: `Valid proof, ${label}`, summary, ...details });
+  if (accepted.waived.length > 0) {
+    const names = accepted.waived.join(", ");
+    return caution(`but the server ignored ${names}`, `The model gives this text, but not with the ${names} that you asked for.`);
   }
+  if (choice.serverChoseSampling) return caution("seed not checked", "The server could have chosen the seed or the sampling, and so this answer.");
+  if (!text.trim()) return caution("but no answer", wasThinking ? "The model gives this reasoning, and no answer follows it." : "The model gives no text here.");
   const input = request.messages ? "this conversation" : "this prompt";
   const summary = choice.exact
     ? `The model gives exactly this text for ${input}.`
     : `Each token is the model's first choice for ${input}, or within your tolerance of it.`;
-  return { ...acceptance(accepted, choice.exact, tolerance), summary, facts, spans: answer.spans, note };
+  return { ...acceptance(accepted, choice.exact, tolerance), summary, ...details };
 }
 
 /** Describes the gaps of a verified answer, and marks them in its text unless reasoning or special tokens come between. */
@@ -65,6 +78,9 @@ export async function judgeFile(verify, tolerance) {
   const result = await verify(options);
   // A text that is not the model's answer may still come with proved log-probabilities.
   const { accepted } = result.inexact ? await verify({ ...options, scored: true }) : result;
+  if (!accepted && result.namedModelId) return { ...otherModel(result.namedModelId), namedModelId: result.namedModelId };
+  // The verifier refuses such a file without judging it, and names the function that can.
+  if (!accepted && result.reason.includes("`verify_response`")) return { ...unverified(result.reason), label: "Not verified: needs its request" };
   if (!accepted && result.reason.includes("another top-k or top-p")) return unverified(`${result.reason}: check it with obelysk verify`);
   if (!accepted) return refusal(result);
   if (accepted.sequences.length === 0) {
@@ -89,7 +105,8 @@ export async function judgeFile(verify, tolerance) {
 
 function acceptance({ warnings }, exact, tolerance) {
   const label = exact ? "✓ Verified" : `✓ Verified within tolerance ${tolerance}`;
-  return { tone: "verified", label: warnings.length ? `${label} · ${count(warnings.length, "warning")}` : `${label} in your browser` };
+  if (warnings.length === 0) return { tone: "verified", label: `${label} in your browser` };
+  return { tone: "qualified", label: `${label}, with ${count(warnings.length, "warning")}` };
 }
 
 function refusal({ reason, judged, inexact }) {
@@ -104,6 +121,7 @@ function describePrompt({ prompt, exact }) {
   return { prompt, note: exact ? undefined : "The prompt's tokens are not those that this text normally gives, which can change the answer." };
 }
 
+const STILL_THINKING = "The model was still thinking at the token limit. Raise “Max tokens”, and ask again.";
 const END_NOTES = {
   cut_off: "The answer was cut off before the model ended it.",
   goes_on: "The answer continues after the model ended it.",

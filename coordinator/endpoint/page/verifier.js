@@ -23,7 +23,7 @@ async function downloadModel(name) {
 
 /**
  * Verifies a proof and its texts or, with `exchange`, a whole response.
- * Returns `{ accepted }`, or `{ reason, judged, inexact }`, where `judged` means rejected.
+ * Returns `{ accepted }`, or `{ reason, judged, inexact, namedModelId }`, where `judged` means rejected.
  */
 export async function verify(name, proof, options, exchange) {
   if (!models.has(name)) models.set(name, downloadModel(name));

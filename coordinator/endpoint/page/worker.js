@@ -9,9 +9,20 @@ function verifierOf(name, registration, files) {
   return verifiers.get(name);
 }
 
-self.onmessage = async ({ data: { number, name, registration, files, proof, options, exchange } }) => {
+/** Returns the model id in a proof's unverified header, if it is not the verifier's. */
+function otherModelId(verifier, proof) {
   try {
-    const verifier = exchange ? undefined : await verifierOf(name, registration, files);
+    const { modelId } = verifier.inspect(proof);
+    return modelId === verifier.modelId ? undefined : modelId;
+  } catch {
+    return undefined;
+  }
+}
+
+self.onmessage = async ({ data: { number, name, registration, files, proof, options, exchange } }) => {
+  let verifier;
+  try {
+    verifier = exchange ? undefined : await verifierOf(name, registration, files);
     const from = performance.now();
     const evidence = { files: { ...files, "registered.obr": registration }, proofs: [proof] };
     const accepted = exchange
@@ -20,6 +31,6 @@ self.onmessage = async ({ data: { number, name, registration, files, proof, opti
     self.postMessage({ number, accepted: { ...accepted, seconds: (performance.now() - from) / 1000 } });
   } catch (error) {
     verifiers.delete(name);
-    self.postMessage({ number, reason: error.message, judged: error.name === "Rejected", inexact: error.inexact });
+    self.postMessage({ number, reason: error.message, judged: error.name === "Rejected", inexact: error.inexact, namedModelId: otherModelId(verifier, proof) });
   }
 };

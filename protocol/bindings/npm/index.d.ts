@@ -25,6 +25,8 @@ export interface Accepted extends Statement {
   digest: string;
   /** Ways in which the prover could have influenced the answer. Show them with the result. */
   warnings: string[];
+  /** The stable code of each warning. */
+  warningCodes: string[];
   /** Decoders only: how each completion compares with the model's own choices. */
   scores: Score[];
   /** The sequences, counted from 0, that were accepted although they are not the model's answers. */
@@ -85,8 +87,11 @@ export interface AcceptedTexts extends Accepted {
 
 /** An unknown option is an error, and so is a `modelId`, or the `seed` of a sampled answer, that is `null` or `undefined`. */
 export interface VerifyOptions {
-  /** Require that the registration has this id, 64 hexadecimal digits. */
+  /** Require that the registration has this id, or is that of the known model with this name. */
   modelId?: string;
+  /** Reject a proof with a warning whose code is not in `allow`. */
+  strict?: boolean;
+  allow?: string[];
   /** Require that answers were sampled at this temperature; 0 means greedy. Without `seed` this gives a warning. */
   temperature?: number;
   /** Require this seed, which the prover must not have chosen. Needs `temperature`. */
@@ -113,7 +118,7 @@ export interface VerifyOptions {
 export interface TextOptions extends VerifyOptions {
   /** Require this prompt, tokenised without a chat template. */
   prompt?: string;
-  /** Require this conversation, rendered with the model's chat template. */
+  /** Require this conversation, rendered with the model's chat template. Messages are read as the server reads them. */
   messages?: { role: string; content: string }[];
   /** Require this completion. */
   completion?: string;
@@ -172,6 +177,8 @@ export class Rejected extends Error {
   name: "Rejected";
   /** The proof is valid, but its tokens are further from the model's own choices than the tolerance allows. */
   inexact: boolean;
+  /** If `strict` is the only reason: the codes of the warnings that `allow` lacks. */
+  warningCodes: string[];
 }
 
 /**
@@ -200,6 +207,11 @@ export class NotProved extends Error {
 
 /** An unknown option is an error, and so is `null` or `undefined` for one that affects the verdict. */
 export interface ResponseOptions {
+  /** Reject a response with a warning whose code is not in `allow`. */
+  strict?: boolean;
+  allow?: string[];
+  /** Require a receipt that this key of the server has signed. */
+  logKey?: string;
   /** Your OpenAI client, or its base URL. Default: OPENAI_BASE_URL, with OPENAI_API_KEY. */
   server?: string | URL | { baseURL: string; apiKey?: string | null };
   /** The API key with which the request was sent, if `server` does not have it. */
@@ -224,6 +236,22 @@ export interface ResponseOptions {
   module?: WebAssembly.Module | Promise<WebAssembly.Module>;
 }
 
+/** One answer, as the verifier read it. It has the same form for every API, streamed or not. */
+export interface Message {
+  /** The text of a chat's answer, or of a text completion. */
+  content: string | null;
+  reasoning: string | null;
+  refusal: string | null;
+  /** The calls of functions. Their `arguments` are JSON. */
+  toolCalls: { id: string; name: string; arguments: string }[];
+  finishReason: string | null;
+  embedding: number[] | null;
+  /** A classifier's label. */
+  label: string | null;
+  /** A classifier's scores, or a reranker's one score. */
+  scores: number[] | null;
+}
+
 /** The proved answer behind one choice of a response. */
 export interface VerifiedChoice {
   /** The identifier of its proof. */
@@ -240,6 +268,8 @@ export interface VerifiedChoice {
   serverChoseSampling: boolean;
   /** Whether it follows the request's schema. A server may decline that for strict tools. */
   constrained: boolean;
+  /** The proved answer. Act on this, and not on another parser's reading of the response. */
+  message: Message;
 }
 
 export interface VerifiedResponse {
@@ -251,14 +281,86 @@ export interface VerifiedResponse {
   unverified: string[];
   /** The ways in which the server or the registrar could have influenced the response. */
   warnings: string[];
+  /** The stable code of each warning. */
+  warningCodes: string[];
+  /** The request's parameters that the model supports, but the server declined. */
+  waived: string[];
+  /** The request's parameters that no server can obey with this model. */
+  ignored: string[];
+  /** Whether the receipt was checked, which needs `logKey`. */
+  receipt: boolean;
 }
 
 /**
  * Verifies that a model gives this response to this request, after waiting for the proofs.
  * @param request what you gave to OpenAI's client, or the HTTP body
  * @param response what the client returned, the list of a stream's chunks, or the HTTP body
- * @param modelId 64 hexadecimal digits. Never take them from the server.
+ * @param modelId 64 hexadecimal digits, or the name of one of the `knownModels`. Never take it from the server.
  * @throws {Rejected} with the reason
  * @throws {RequestFailed | NotProved} if the response could not be checked
  */
 export function verifyResponse(request: object | string, response: object | string, modelId: string, options?: ResponseOptions): Promise<VerifiedResponse>;
+
+export interface ReceiptOptions extends Pick<ResponseOptions, "sentAt" | "strict" | "allow" | "module"> {
+  /** Require that the receipt names this model: an id, or the name of a known model. */
+  modelId?: string;
+}
+
+/** A response that the server has signed. Only a proof shows that the model gave it. */
+export interface VerifiedReceipt {
+  modelId: string;
+  /** The response's Unix time. */
+  created: number;
+  /** `entry` is the answer's number in the server's log. */
+  choices: { index: number; entry: number; message: Message }[];
+  warnings: string[];
+  warningCodes: string[];
+}
+
+/**
+ * Verifies that the server with this key has signed `response` as its answer to `request`. It downloads nothing.
+ * @throws {Rejected} with the reason
+ */
+export function verifyReceipt(request: object | string, response: object | string, logKey: string, options?: ReceiptOptions): Promise<VerifiedReceipt>;
+
+/** A model id that this project computed from published weights. */
+export interface KnownModel {
+  /** The name that stands for this id, and for those of the preset's other releases. */
+  preset: string;
+  release: string;
+  source: string;
+  modelId: string;
+}
+
+/** @param module the compiled `obelysk_verify.wasm`, if it cannot be fetched from this script's folder */
+export function knownModels(module?: WebAssembly.Module | Promise<WebAssembly.Module>): Promise<KnownModel[]>;
+
+/** The bodies of a request and of its response, as they were sent and received. They are not verified. */
+export interface RecordedExchange {
+  url: string;
+  /** The Unix time of the request in seconds. */
+  sentAt: number;
+  request: Uint8Array;
+  response: Uint8Array;
+}
+
+/** `strict` is on by default. Without `server`, proofs come from where each request went, with its API key. */
+export interface RecorderOptions extends Omit<ResponseOptions, "sentAt"> {
+  /** The function that sends the recorded requests. Default: the global one. */
+  fetch?: typeof fetch;
+}
+
+/** Records every answer that its `fetch` gets from one model. It retains all bodies, so use one for each run of an agent. */
+export class Recorder {
+  constructor(modelId: string, options?: RecorderOptions);
+  /** Give this to your client as its `fetch`. */
+  readonly fetch: typeof fetch;
+  /** The exchanges so far, in the order in which their responses began. HTTP errors are left out. */
+  readonly exchanges: RecordedExchange[];
+  /**
+   * Waits for the proofs of all `exchanges`, and returns their verdicts. A later call verifies only what is new.
+   * @throws {Rejected | RequestFailed | NotProved} like `verifyResponse`
+   * @throws {Error} if nothing was recorded
+   */
+  verify(): Promise<VerifiedResponse[]>;
+}

@@ -8,6 +8,8 @@ const MAX_CACHE_BYTES = 64 << 20;
 /** The verifier rejected the proof. The message gives the reason. */
 export class Rejected extends Error {
   name = "Rejected";
+  inexact = false;
+  warningCodes = [];
 }
 
 /** The server refused a request, was unreachable or sent a wrong file. This is no verdict on a response. */
@@ -30,11 +32,14 @@ export const MODEL_FILES = Object.freeze([
   "config.json",
 ]);
 
-const FLAG_OPTIONS = ["drawn", "hidden", "weightsChecked", "scored"];
+const FLAG_OPTIONS = ["drawn", "hidden", "weightsChecked", "scored", "strict"];
 const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", "topK", "topP"];
 const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended"];
-const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "modelId"];
-const RESPONSE_OPTIONS = ["server", "apiKey", "files", "proofs", "timeout", "module", "tolerance", "sentAt", "unfinished", "weightsChecked", "maxBytes"];
+const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "modelId", "allow"];
+const SHARED_OPTIONS = ["module", "strict", "allow"];
+const RECEIPT_OPTIONS = [...SHARED_OPTIONS, "sentAt", "modelId"];
+const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey"];
+const RESPONSE_OPTIONS = [...RECORDER_OPTIONS, "sentAt"];
 /** The default time for proving and all downloads. */
 const TIMEOUT_S = 600;
 const MAX_ERROR_BYTES = 64 << 10;
@@ -47,30 +52,26 @@ const MAX_MESSAGE_CHARACTERS = 200;
  */
 export async function createVerifier(registration, module) {
   const registrationBytes = bytesOf(registration, "the registration").slice();
-  const proofs = await Library.of(module ?? loadModule(new URL("./obelysk_verify.wasm", import.meta.url)));
+  const proofs = await proofLibrary(module);
   const { model_id: modelId, manifest } = proofs.invoke("obelysk_model", registrationBytes);
   const inspect = (proof) => camelCaseKeys(proofs.invoke("obelysk_inspect", bytesOf(proof, "the proof")));
+  const verifyProof = (proof, words) => proofs.verify(registrationBytes, bytesOf(proof, "the proof"), new TextEncoder().encode(words));
 
   function verify(proof, given = {}) {
     const options = readOptions(given);
     const unchecked = TEXT_OPTIONS.find((name) => name in options);
     if (unchecked) throw new TypeError(`${unchecked} needs the model's tokenizer: use the verifier that withFiles returns`);
-    if ("modelId" in options && options.modelId.toLowerCase() !== modelId) {
-      throw Object.assign(new Rejected(`the registration is of model ${modelId}, not of the one that you gave`), { inexact: false });
-    }
-    return camelCaseKeys(proofs.verify(registrationBytes, bytesOf(proof, "the proof"), optionBytes(options)));
+    return camelCaseKeys(verifyProof(proof, optionWords(options)));
   }
 
   async function withFiles(files, textModule) {
     const { listing, contents } = concatenate(selectFiles(files, MODEL_FILES));
-    const texts = await Library.of(textModule ?? loadModule(new URL("./obelysk_text.wasm", import.meta.url)));
-    function verifyTexts(proof, options = {}) {
-      const { expected, others } = splitOptions(readOptions(options));
-      const accepted = verify(proof, others);
-      const { ids, sequences, scored, scores } = accepted;
-      const request = { manifest, files: listing, ids, sequences, scored, expected, named_ids: namedIds(scores), time: Math.floor(Date.now() / 1000) };
-      const checked = texts.invoke("obelysk_check_texts", new TextEncoder().encode(JSON.stringify(request)), contents);
-      return { ...accepted, texts: checked.texts, tokenTexts: checked.token_texts, warnings: [...accepted.warnings, ...checked.warnings] };
+    const texts = await textLibrary(textModule);
+    function verifyTexts(proof, given = {}) {
+      const options = jsonOptions(readOptions(given));
+      const verdict = verifyProof(proof, texts.invoke("obelysk_proof_options", jsonBytes(options)).options);
+      const call = { manifest, files: listing, time: Math.floor(Date.now() / 1000), options, verdict };
+      return camelCaseKeys({ ...verdict, ...texts.invoke("obelysk_check_verdict", jsonBytes(call), contents) });
     }
     return Object.freeze({ modelId, verify: verifyTexts, inspect });
   }
@@ -78,34 +79,156 @@ export async function createVerifier(registration, module) {
   return Object.freeze({ modelId, verify, inspect, withFiles });
 }
 
+/** Returns the models whose names can be given instead of a model id. */
+export async function knownModels(module) {
+  return (await proofLibrary(module)).invoke("obelysk_known_models").models.map(camelCaseKeys);
+}
+
 /** Verifies that the model with this id gives `response` to `request`. `index.d.ts` describes the options. */
 export async function verifyResponse(request, response, modelId, options = {}) {
-  const { server, apiKey, files = {}, proofs = [], timeout = TIMEOUT_S, module, ...checks } = copyOptions(options, RESPONSE_OPTIONS);
-  checkModelId(modelId);
+  return verifyExchange(request, response, modelId, copyOptions(options, RESPONSE_OPTIONS), new Map());
+}
+
+/** `retained` has a model's files and the latest proof from earlier calls, because answers share them. */
+async function verifyExchange(request, response, modelId, options, retained) {
+  const { server, apiKey, files = {}, proofs = [], timeout = TIMEOUT_S, module, ...checks } = options;
   if (!(typeof timeout === "number" && timeout >= 0)) throw new TypeError("timeout must be a number of seconds");
   if (typeof files !== "object") throw new TypeError("files must have the contents of the model's files, by name");
   const givenProofs = [...proofs].map((proof) => bytesOf(proof, "a proof"));
-  const call = {
-    model_id: modelId,
-    // JSON would drop an undefined option, whereas the module refuses a null.
-    options: Object.fromEntries(Object.entries(checks).map(([name, value]) => [snakeCase(name), JSON.stringify(value) ? value : null])),
-    proofs: givenProofs.map((proof) => proof.length),
-  };
+  const call = { model_id: word("modelId", modelId), options: jsonOptions(checks), proofs: givenProofs.map((proof) => proof.length) };
   const bodies = [await bodyOf(request), await bodyOf(response)];
   const found = selectFiles(files, ["registered.obr", "sentence.json", "classifier.json", ...MODEL_FILES]);
-  const library = await Library.of(module ?? loadModule(new URL("./obelysk_text.wasm", import.meta.url)));
+  const library = await textLibrary(module);
   const deadline = Date.now() + timeout * 1000;
   for (;;) {
     const { listing, contents } = concatenate(found, givenProofs);
-    const result = library.invoke("obelysk_verify_response", await bodyOf({ ...call, files: listing }), ...bodies, contents);
+    const result = library.invoke("obelysk_verify_response", jsonBytes({ ...call, files: listing }), ...bodies, contents);
     if (result.verified) return camelCaseKeys(result.verified);
     if (result.unavailable) throw new RequestFailed(result.unavailable);
     if (result.not_proved) {
       const { state, reason } = result.not_proved;
       throw Object.assign(new NotProved(`${state}: ${reason}`), { state });
     }
-    for (const file of result.downloads) found.set(file.name, await download(addressOf(server, apiKey), file, deadline));
+    for (const file of result.downloads) {
+      const body = retained.get(file.name) ?? (await download(addressOf(server, apiKey), file, deadline));
+      found.set(file.name, body);
+      // A proof is named by its digest, whereas its state changes.
+      if (isProof(file.name)) [...retained.keys()].filter(isProof).forEach((name) => retained.delete(name));
+      if (isProof(file.name) || file.path.startsWith("models/")) retained.set(file.name, body);
+    }
   }
+}
+
+const isProof = (name) => name.endsWith(".obk");
+
+/** Verifies that the server with this key has signed `response`. That does not show that the model gave it. */
+export async function verifyReceipt(request, response, logKey, options = {}) {
+  const { module, ...given } = copyOptions(options, RECEIPT_OPTIONS);
+  const { modelId, ...checks } = given;
+  const call = { options: jsonOptions({ ...checks, logKey }), model_id: "modelId" in given ? word("modelId", modelId) : undefined };
+  const bodies = [await bodyOf(request), await bodyOf(response)];
+  return camelCaseKeys((await textLibrary(module)).invoke("obelysk_verify_receipt", jsonBytes(call), ...bodies).verified);
+}
+
+/** Records every answer that its `fetch` gets from one model, and verifies them all. */
+export class Recorder {
+  #modelId;
+  #options;
+  #send;
+  #recordings = [];
+  #retained = new Map();
+
+  constructor(modelId, options = {}) {
+    const { fetch: send = (...given) => fetch(...given), ...others } = copyOptions(options, [...RECORDER_OPTIONS, "fetch"]);
+    this.#modelId = word("modelId", modelId);
+    this.#options = { strict: true, ...others };
+    this.#send = send;
+  }
+
+  fetch = async (input, init) => {
+    const send = this.#send;
+    const url = String(input.url ?? input).replace(/[?#].*/, "");
+    // Unknown routes count too, so that their answers fail to verify instead of passing unnoticed.
+    if ((init?.method ?? input.method)?.toUpperCase() !== "POST" || /\/proofs\/[^/]+$/.test(url)) return send(input, init);
+    const request = new Request(input, init);
+    const { headers } = request;
+    const body = new Uint8Array(await request.arrayBuffer());
+    const sentAt = Date.now() / 1000;
+    const response = await send(request.url, { signal: request.signal, redirect: request.redirect, ...init, method: "POST", headers, body });
+    if (response.status >= 400) return response;
+    const key = headers.get("authorization")?.replace(/^\S+ /, "");
+    const recording = { url: request.url.replace(/[?#].*/, ""), sentAt, request: body, key, chunks: [], hasEnded: !response.body, isOk: response.ok };
+    this.#recordings.push(recording);
+    return response.body ? recordBody(response, recording) : response;
+  };
+
+  get exchanges() {
+    return this.#usedRecordings().map(({ url, sentAt, request, chunks }) => ({ url, sentAt, request, response: join(chunks) }));
+  }
+
+  async verify() {
+    const recordings = this.#usedRecordings();
+    if (recordings.length === 0) throw new Error("no answer was recorded: give the recorder's fetch to your client");
+    const verdicts = [];
+    for (const recording of recordings) {
+      try {
+        verdicts.push(await this.#verify(recording));
+      } catch (error) {
+        // A wrong download must not spoil the next attempt.
+        this.#retained = new Map();
+        throw Object.assign(error, { message: `exchange ${verdicts.length + 1} of ${recordings.length}: ${error.message}` });
+      }
+    }
+    return verdicts;
+  }
+
+  /** A client retries after a broken response, but may have acted on any part of a stream. */
+  #usedRecordings() {
+    return this.#recordings.filter(({ hasEnded, isOk, chunks, request }) => hasEnded || !isOk || (chunks.length > 0 && asksForStream(request)));
+  }
+
+  async #verify(recording) {
+    const { url, sentAt, request, key, chunks, isOk } = recording;
+    // The client may take its answer from the target, with a GET request that is not recorded.
+    if (!isOk) throw new RequestFailed(`${url} redirects, so use the final address as the base URL`);
+    const { length } = chunks;
+    if (recording.verifiedChunks !== length) {
+      // A request's API key goes only to the server that has already received it.
+      const { server, apiKey } = this.#options;
+      const source = server ? {} : { server: url.replace(/(\/chat)?\/[^/]*$/, ""), apiKey: apiKey ?? key };
+      const verdict = await verifyExchange(request, join(chunks), this.#modelId, { ...this.#options, ...source, sentAt }, this.#retained);
+      Object.assign(recording, { verdict, verifiedChunks: length });
+    }
+    return recording.verdict;
+  }
+}
+
+function asksForStream(body) {
+  try {
+    return Boolean(JSON.parse(new TextDecoder().decode(body)).stream);
+  } catch {
+    return true;
+  }
+}
+
+/** Returns a response that adds each chunk to the recording when the client reads it. */
+function recordBody(response, recording) {
+  const reader = response.body.getReader();
+  const source = {
+    async pull(controller) {
+      const { done, value } = await reader.read();
+      recording.hasEnded ||= done;
+      if (done) return controller.close();
+      recording.chunks.push(new Uint8Array(value));
+      controller.enqueue(value);
+    },
+    cancel(reason) {
+      recording.hasEnded = true;
+      return reader.cancel(reason);
+    },
+  };
+  const copy = new Response(new ReadableStream(source, { highWaterMark: 0 }), response);
+  return Object.defineProperties(copy, { url: { value: response.url }, redirected: { value: response.redirected } });
 }
 
 /** Returns the bytes of an HTTP body, or the JSON of an object or of a stream's chunks. */
@@ -185,15 +308,18 @@ function selectFiles(files, names) {
 
 /** Copies files and proofs into one block, and lists the names and lengths of the files. */
 function concatenate(files, proofs = []) {
-  const names = [...files.keys()];
-  const parts = [...files.values(), ...proofs];
-  const contents = new Uint8Array(parts.reduce((sum, part) => sum + part.length, 0));
+  const listing = [...files].map(([name, content]) => ({ name, bytes: content.length }));
+  return { listing, contents: join([...files.values(), ...proofs]) };
+}
+
+function join(parts) {
+  const joined = new Uint8Array(parts.reduce((sum, part) => sum + part.length, 0));
   let offset = 0;
   for (const part of parts) {
-    contents.set(part, offset);
+    joined.set(part, offset);
     offset += part.length;
   }
-  return { listing: names.map((name, i) => ({ name, bytes: parts[i].length })), contents };
+  return joined;
 }
 
 /** Copies the options, including inherited ones, and refuses other names. */
@@ -205,47 +331,36 @@ function copyOptions(given, names) {
   return Object.fromEntries(names.filter((name) => name in given).map((name) => [name, given[name]]));
 }
 
-function checkModelId(value) {
-  if (!(typeof value === "string" && /^[0-9a-f]{64}$/i.test(value))) throw new TypeError("modelId must be 64 hexadecimal digits");
+/** Returns a string without white space, which could otherwise add an option. */
+function word(name, value) {
+  if (!(typeof value === "string" && /^\S+$/.test(value))) throw new TypeError(`${name} must be a string without spaces`);
+  return value;
 }
 
-/** Copies the options of `verify`. No misspelt name, missing value or wrong type may skip a check. */
+/** Copies the options of `verify`, without those that are off. No misspelt name, missing value or wrong type may skip a check. */
 function readOptions(given) {
   const options = copyOptions(given, OPTIONS);
+  const read = {};
   for (const [name, value] of Object.entries(options)) {
     // Without a value, each of the other options is at its strictest.
     const isRequirement = TEXT_OPTIONS.includes(name) || (name === "seed" && (options.temperature || options.drawn));
-    if (isRequirement && (value === undefined || value === null)) throw new TypeError(`${name} is ${value}: give a value, or leave the option out`);
+    const isMissing = value === undefined || value === null;
+    if (isRequirement && isMissing) throw new TypeError(`${name} is ${value}: give a value, or leave the option out`);
     // The string "false" must not remove a warning or admit an answer.
-    const needsBoolean = name === "ended" || (FLAG_OPTIONS.includes(name) && value && value !== 1);
+    const needsBoolean = name === "ended" || name === "strict" || (FLAG_OPTIONS.includes(name) && value && value !== 1);
     if (needsBoolean && typeof value !== "boolean") throw new TypeError(`${name} must be true or false`);
-    if (name === "modelId") checkModelId(value);
+    if (name === "modelId") word(name, value);
+    if (isMissing || (FLAG_OPTIONS.includes(name) && !value)) continue;
+    if (NUMBER_OPTIONS.includes(name) && typeof value !== "number" && typeof value !== "bigint") throw new TypeError(`${name} must be a number`);
+    if (name === "allow" && !Array.isArray(value)) throw new TypeError("allow must be a list of warning codes");
+    if (name === "allow") value.forEach((code) => word("each code in allow", code));
+    read[name] = FLAG_OPTIONS.includes(name) || value;
   }
-  return options;
+  return read;
 }
 
-/** Separates the expected texts from the options that concern the proof. */
-function splitOptions(options) {
-  const expected = {};
-  const others = {};
-  for (const [name, value] of Object.entries(options)) {
-    if (TEXT_OPTIONS.includes(name)) expected[name] = name === "stop" ? [value].flat() : value;
-    else others[name] = value;
-  }
-  if (others.sequence !== undefined && others.sequence !== null) {
-    expected.sequence = Number(others.sequence);
-  } else if (!expected.ended && ["prompt", "messages", "completion"].some((name) => name in expected)) {
-    // As in `obelysk verify`, the other requirements apply to the sequence whose texts are compared.
-    others.sequence = 0;
-  }
-  return { expected, others };
-}
-
-/** Returns the tokens that the scores name beside the proved ones. */
-function namedIds(scores) {
-  const tokens = scores.flatMap((score) => score.tokens);
-  return [...new Set(tokens.flatMap(({ id, choice, top }) => [...(choice === id ? [] : [choice]), ...top.map(([likely]) => likely)]))];
-}
+const proofLibrary = (module) => Library.of(module ?? loadModule(new URL("./obelysk_verify.wasm", import.meta.url)));
+const textLibrary = (module) => Library.of(module ?? loadModule(new URL("./obelysk_text.wasm", import.meta.url)));
 
 /** One WebAssembly module and its instance. */
 class Library {
@@ -289,7 +404,7 @@ class Library {
       this.#cache = undefined;
       throw new Error(`the verifier crashed, so nothing is proved: ${cause.message}`, { cause });
     }
-    if (result.reason !== undefined) throw Object.assign(new Rejected(result.reason), { inexact: result.inexact === true });
+    if (result.reason !== undefined) throw Object.assign(new Rejected(result.reason), { inexact: result.inexact === true, warningCodes: result.warning_codes ?? [] });
     if (result.unusable !== undefined) throw new Error(result.unusable);
     return result;
   }
@@ -312,24 +427,30 @@ function call(exports, exported, inputs) {
 }
 
 const snakeCase = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+const jsonBytes = (value) => new TextEncoder().encode(JSON.stringify(value));
 
-/** Encodes the options for the module, which validates their values. */
-function optionBytes(options) {
-  const words = FLAG_OPTIONS.filter((name) => options[name]).map(snakeCase);
-  for (const name of NUMBER_OPTIONS) {
-    const value = options[name];
-    if (value === undefined || value === null) continue;
-    if (typeof value !== "number" && typeof value !== "bigint") throw new TypeError(`${name} must be a number`);
-    words.push(`${snakeCase(name)}=${value}`);
-  }
-  return new TextEncoder().encode(words.join(" "));
+/** Encodes options for the module that verifies proofs, which reads no JSON. */
+function optionWords(options) {
+  const words = ([name, value]) => [value].flat().map((item) => (item === true ? snakeCase(name) : `${snakeCase(name)}=${item}`));
+  return Object.entries(options).flatMap(words).join(" ");
 }
 
-/** Converts the keys of a result and of its scores and choices from snake_case to camelCase. */
-function camelCaseKeys(result) {
+/** Converts options for the other module. JSON would drop some values or turn them into null, which could skip a check. */
+function jsonOptions(options) {
+  const convert = (name, value) => {
+    if (typeof value === "bigint") return name === "seed" ? String(value) : Number(value);
+    if (typeof value === "number" && !Number.isFinite(value)) throw new Error(`${name} must be a finite number, not ${value}`);
+    return JSON.stringify(value) ? value : null;
+  };
+  return Object.fromEntries(Object.entries(options).map(([name, value]) => [snakeCase(name), convert(name, value)]));
+}
+
+/** Converts the keys of a result, at any depth, from snake_case to camelCase. */
+function camelCaseKeys(value) {
+  if (Array.isArray(value)) return value.map(camelCaseKeys);
+  if (value === null || typeof value !== "object") return value;
   const camel = (key) => key.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
-  const convert = ([key, value]) => [camel(key), ["scores", "choices"].includes(key) ? value.map(camelCaseKeys) : value];
-  return Object.fromEntries(Object.entries(result).map(convert));
+  return Object.fromEntries(Object.entries(value).map(([key, item]) => [camel(key), camelCaseKeys(item)]));
 }
 
 function bytesOf(value, what) {

@@ -30,7 +30,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         """Send a file, or a proof's state."""
-        _, fault, faulty_file, *_, name = self.path.split("/")
+        _, fault, faulty_file, *_, name = self.path.partition("?")[0].split("/")
         name = "state.json" if name.startswith("prf_") else name
         with contextlib.suppress(OSError):
             self.respond(fault if name == faulty_file else "", (GOLDEN / name).read_bytes())

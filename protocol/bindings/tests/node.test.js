@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { Rejected, createVerifier } from "@obelysk/verify";
+import { Rejected, createVerifier, knownModels } from "@obelysk/verify";
 
 const table = JSON.parse(readFileSync(process.env.OBELYSK_TABLE, "utf8"));
 const verifiers = new Map();
@@ -30,12 +30,15 @@ for (const { name, registration, proof, options: { weights_checked: weightsCheck
     if (options.drawn) assert.throws(() => verifier.verify(readFileSync(proof)), /^Rejected: the proof is valid, but an answer was sampled/);
     const { securityBits, modelId, output, scores, ...rest } = verify();
     assert.equal(scores.length, rest.sequences.length);
-    const { security_bits: bits, model_id: id, ...expected } = verdict;
+    const { security_bits: bits, model_id: id, warning_codes: warningCodes, ...expected } = verdict;
     assert.ok(Math.abs(securityBits - bits) < 1e-9, `${securityBits} and ${bits} bits`);
     assert.equal(modelId, id);
     assert.equal(verifier.modelId === id, !name.startsWith("older proof"));
     assert.equal(output.length > 0, expected.sequences.length === 0);
-    assert.deepEqual(rest, expected);
+    assert.deepEqual(rest, { ...expected, warningCodes });
+    const verifyStrictly = (allow) => verifier.verify(readFileSync(proof), { ...options, hidden, weightsChecked, strict: true, allow });
+    if (warningCodes.length > 0) assert.throws(() => verifyStrictly(warningCodes.slice(1)), { name: "Rejected", warningCodes: [warningCodes[0]] });
+    verifyStrictly(warningCodes);
     assert.deepEqual(verifier.inspect(readFileSync(proof)).ids, rest.ids);
   });
 }
@@ -51,9 +54,16 @@ test("invalid options are an error, not a verdict", async () => {
   for (const options of [{ seed: 5 }, { temperature: 3 }, { temperature: 1, seed: -1 }, { temperature: 1, drawn: true }, { tolerance: -1 }, { tolerance: NaN }, { topK: 5 }]) {
     assert.throws(() => verifier.verify(proof, options), { name: "Error" });
   }
-  for (const options of [{ weightsChecked: "false" }, { temperature: "1 weights_checked" }, { scored: "false" }, { tolerance: "1" }, { prompt: "Hi" }]) {
+  for (const options of [{ weightsChecked: "false" }, { temperature: "1 weights_checked" }, { scored: "false" }, { tolerance: "1" }, { prompt: "Hi" }, { strict: undefined }, { allow: ["tolerance scored"] }, { modelId: "smollm2 scored" }]) {
     assert.throws(() => verifier.verify(proof, options), TypeError);
   }
+});
+
+test("a known name stands for its ids", async () => {
+  assert.match((await knownModels()).find(({ preset }) => preset === "smollm2").modelId, /^[0-9a-f]{64}$/);
+  const verifier = await verifierFor(table[0].registration);
+  assert.throws(() => verifier.verify(readFileSync(table[0].proof), { modelId: "smollm2" }), { name: "Rejected", message: /is of model/ });
+  assert.throws(() => verifier.verify(readFileSync(table[0].proof), { modelId: "no-such-model" }), { name: "Error" });
 });
 
 // A mock module with the same exports: `obelysk_verify_with_options` traps, and the others return `{}`.

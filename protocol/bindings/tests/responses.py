@@ -50,6 +50,8 @@ def named_requests(nonce: Json) -> dict[str, Json]:
         "plain": CHAT,
         "call": TOOLS | {"return_token_ids": True},
         "streamed call": TOOLS | {"stream": True, "stream_options": {"include_usage": True}},
+        "streamed reasoning": CHAT | {"stream": True, "max_tokens": 2},
+        "streamed chat": CHAT | {"stream": True},
         "dated": TOOLS | {"chat_template_kwargs": {"dated": True}},
         "cut": {"prompt": "Ho", "max_tokens": 5},
         "whole": {"prompt": "Ha"},
@@ -193,6 +195,12 @@ def changed_responses(honest: dict[str, Case]) -> Iterator[Case]:
     plain, stream, dated = honest["plain"], honest["streamed call"], honest["dated"]
     declined = plain.response | {"obelysk": plain.response["obelysk"] | {"ignored": ["temperature"]}}
     yield Case("sampling declined", plain.request | {"temperature": 1}, declined, plain.proofs, says="not obey.*temperature")
+    chat = honest["streamed chat"]
+    chunks = [
+        chunk | {"obelysk": chunk["obelysk"] | {"ignored": ["temperature"]}} if "obelysk" in chunk else chunk
+        for chunk in chat.response
+    ]
+    yield Case("sampling declined in a stream", chat.request | {"temperature": 1}, chunks, chat.proofs, says="temperature")
     yield replace(plain, name="time given, but not in the prompt", options={"sent_at": plain.response["created"]})
     start = replace(stream, name="beginning", response=stream.response[:3], options={"unfinished": True}, says="beginning")
     yield start
@@ -205,6 +213,16 @@ def changed_responses(honest: dict[str, Case]) -> Iterator[Case]:
     yield replace(dated, name="time not given", says="the server chose it")
     yield replace(dated, name="time given", options={"sent_at": dated.response["created"] - 5}, says="five minutes")
     yield replace(dated, name="other time given", options={"sent_at": dated.response["created"] - 301}, code=1, says="301")
+
+
+def strict_cases(honest: dict[str, Case], log_key: str) -> Iterator[Case]:
+    """Yield responses under the options `strict`, `allow` and `log_key`."""
+    plain, unseeded = honest["plain"], honest["unseeded"]
+    yield replace(plain, name="strict and signed", options={"strict": True, "log_key": log_key})
+    yield replace(unseeded, name="strict with a warning", options={"strict": True}, code=1, says="server_seed")
+    yield replace(unseeded, name="strict with an allowed warning", options={"strict": True, "allow": ["server_seed"]})
+    unsigned = plain.response | {"obelysk": plain.response["obelysk"] | {"receipt": None}}
+    yield replace(plain, name="no receipt", response=unsigned, options={"log_key": log_key}, code=1, says="receipt")
 
 
 def false_proofs(program: list[str], folder: Path, honest: dict[str, Case]) -> Iterator[Case]:
@@ -225,7 +243,9 @@ def row(program: list[str], folder: Path, case: Case) -> Json:
     response.write_text(case.response if isinstance(case.response, str) else json.dumps(case.response))
     command = [*program, "verify", case.proofs[0], "--model=scripted", f"--prompt-from={request}", f"--response={response}"]
     command += [f"--extra-proof={proof}" for proof in case.proofs[1:]]
-    command += [f"--{name.replace('_', '-')}{'' if value is True else f'={value}'}" for name, value in case.options.items()]
+    for name, value in case.options.items():
+        flag = f"--{name.replace('_', '-')}"
+        command += [flag] if value is True else [f"{flag}={item}" for item in (value if isinstance(value, list) else [value])]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     verdict = json.loads(result.stdout or "{}")
     said = result.stderr if result.returncode > 1 else verdict["reason"] or " ".join(verdict["warnings"])
@@ -237,18 +257,20 @@ def row(program: list[str], folder: Path, case: Case) -> Json:
 def main(path: str, folder: Path) -> None:
     """Write the proofs and `responses.json`."""
     program = [path, "--home", str(folder / "home"), "--json"]
-    scripted_model.write(folder / "scripted")
+    scripted_model.write(folder / "scripted", scripted_model.Model())
     register = ["model", "register", str(folder / "scripted"), "--name", "scripted", "--weights", "int16"]
     subprocess.run([*program, *register], stdout=subprocess.DEVNULL, timeout=120, check=True)
     with serve(program, folder) as send:
         honest = {case.name: case for case in honest_cases(send, folder)}
+        log_key = json.loads(send("models/scripted"))["obelysk"]["log_key"]
     message = honest["call"].response["choices"][0]["message"]
     assert message["reasoning"] and message["content"] == "Café now." and len(message["tool_calls"]) == 1, message
     cases = [*honest.values(), *changed_requests(honest), *changed_responses(honest), *false_proofs(program, folder, honest)]
+    cases += strict_cases(honest, log_key)
     rows = [row(program, folder, case) | {"honest": case.name in honest} for case in cases]
     print(f"{len(rows)} responses, {sum(case.code == 0 for case in cases)} of them accepted by {path}")
     table = {"folder": str(folder / "home" / "models" / "scripted"), "model_id": rows[0]["verdict"]["model_id"], "rows": rows}
-    (folder / "responses.json").write_text(json.dumps(table))
+    (folder / "responses.json").write_text(json.dumps(table | {"log_key": log_key}))
 
 
 if __name__ == "__main__":

@@ -4,11 +4,12 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { verifyResponse } from "@obelysk/verify";
+import { verifyReceipt, verifyResponse } from "@obelysk/verify";
 
-const camelCase = (object) =>
-  Object.fromEntries(Object.entries(object).map(([key, value]) => [key.replace(/_(.)/g, (_, letter) => letter.toUpperCase()), value]));
-const { folder, modelId, rows } = camelCase(JSON.parse(readFileSync(process.env.OBELYSK_RESPONSES, "utf8")));
+const camelKey = (key) => key.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+const camelCase = (object) => Object.fromEntries(Object.entries(object).map(([key, value]) => [camelKey(key), value]));
+const camelChoice = (choice) => ({ ...camelCase(choice), message: camelCase(choice.message) });
+const { folder, modelId, logKey, rows } = camelCase(JSON.parse(readFileSync(process.env.OBELYSK_RESPONSES, "utf8")));
 const servers = JSON.parse(process.env.OBELYSK_SERVERS);
 const page = await import(`data:text/javascript;base64,${readFileSync(join(process.env.OBELYSK_PAGE, "verdict.js"), "base64")}`);
 
@@ -24,7 +25,7 @@ for (const row of rows) {
     if (!accepted) return assert.rejects(verify(row), { name: "Rejected", message: reason, inexact: reason.includes("tolerance") });
     const { securityBits: bits, ...found } = await verify(row);
     assert.ok(Math.abs(bits - securityBits) < 1e-9);
-    assert.deepEqual(found, { ...verdict, choices: verdict.choices.map(camelCase) });
+    assert.deepEqual(found, { ...verdict, choices: verdict.choices.map(camelChoice) });
   });
 }
 
@@ -36,16 +37,29 @@ for (const row of rows.filter(({ request, response }) => Array.isArray(response)
         (error) => ({ reason: error.message, judged: error.name === "Rejected" }),
       );
     const turn = { request: row.request, chunks: row.response, modelId, stopped: row.options.unfinished === true };
-    const { tone, facts } = await page.judgeTurn(worker, turn, 0);
+    const { tone, label, facts } = await page.judgeTurn(worker, turn, 0);
     // The exit codes stand for accepted, rejected and no verdict.
-    assert.equal(tone, ["verified", "failed", "caution"][row.code]);
+    if (row.code > 0) assert.equal(tone, ["failed", "caution"][row.code - 1]);
+    else if (row.verdict.waived.length > 0) assert.equal(`${tone}: ${label}`, "caution: Valid proof, but the server ignored temperature");
+    else if (!row.verdict.choices[0].message.content?.trim()) assert.equal(`${tone}: ${label}`, "caution: Valid proof, but no answer");
+    else assert.equal(tone, row.verdict.warnings.length > 0 ? "qualified" : "verified");
     assert.deepEqual(facts.filter(({ name }) => name === "Warning").map(({ value }) => value), row.verdict.warnings ?? []);
   });
 }
 
+test("a receipt verifies alone, and only for its own response", async () => {
+  const { request, response, verdict } = rows.find(({ name }) => name === "call");
+  const signed = await verifyReceipt(request, response, logKey, { modelId, strict: true });
+  assert.deepEqual(signed.choices[0].message, camelChoice(verdict.choices[0]).message);
+  await assert.rejects(verifyReceipt(request, JSON.stringify(response).replace("now", "later"), logKey), { name: "Rejected" });
+  await assert.rejects(verifyReceipt(request, response, logKey, { modelId: "smollm2" }), { name: "Rejected" });
+  await assert.rejects(verifyReceipt(request, response, logKey, { modelId: undefined }), TypeError);
+  await assert.rejects(verifyReceipt(request, response, undefined), { name: "Error" });
+});
+
 test("no mistake switches a check off", async () => {
   const [row] = rows;
-  for (const options of [{ sentAt: undefined }, { sentAt: Date.now }, { sentAt: NaN }, { unfinished: "false" }, { tolerance: "1" }]) {
+  for (const options of [{ sentAt: undefined }, { sentAt: Date.now }, { sentAt: NaN }, { unfinished: "false" }, { tolerance: "1" }, { logKey: undefined }, { strict: undefined }]) {
     await assert.rejects(verify(row, options), { name: "Error" });
   }
   await assert.rejects(verify(row, { sent_at: 1 }), TypeError);

@@ -1,8 +1,10 @@
-"""Writes a one-layer Llama whose greedy answer is always `SCRIPT`: reasoning, awkward text and a tool call."""
+"""Writes a one-layer Llama whose greedy answers follow scripts. The default has reasoning, awkward text and a tool call."""
 
+import itertools
 import json
 import random
 import struct
+from dataclasses import dataclass
 from pathlib import Path
 
 END, TURN, NOTE = SPECIAL = (b"<|end|>", b"<|turn|>", b"<|note|>")
@@ -18,36 +20,53 @@ TEMPLATE = (
 )
 """With the variable `dated`, the prompt has the time. With `thinking`, it opens the reasoning."""
 WIDTH = 32
-TOKENS = list(dict.fromkeys([*(bytes([byte]) for byte in range(256)), *SPECIAL, *SCRIPT]))
 
 
-def tokenizer() -> dict[str, object]:
+@dataclass(frozen=True)
+class Model:
+    """Each token of a script is followed by the next one, and any other token by the beginning of the first script."""
+
+    scripts: tuple[tuple[bytes, ...], ...] = (SCRIPT,)
+    template: str = TEMPLATE
+    special: tuple[bytes, ...] = SPECIAL
+    positions: int = 128
+
+    @property
+    def tokens(self) -> list[bytes]:
+        """The vocabulary."""
+        scripted = (token for script in self.scripts for token in script)
+        return list(dict.fromkeys([*(bytes([byte]) for byte in range(256)), *self.special, *scripted]))
+
+
+def tokenizer(tokens: list[bytes], special: tuple[bytes, ...]) -> dict[str, object]:
     """Return a byte-level tokenizer without merges."""
     visible = [*range(33, 127), *range(161, 173), *range(174, 256)]
     letters = {byte: chr(256 + index) for index, byte in enumerate(byte for byte in range(256) if byte not in visible)}
-    vocabulary = {token.decode("latin-1").translate(letters): index for index, token in enumerate(TOKENS)}
+    vocabulary = {token.decode("latin-1").translate(letters): index for index, token in enumerate(tokens)}
     flags = dict.fromkeys(("normalized", "single_word", "lstrip", "rstrip"), False)
     added = [
-        {"id": TOKENS.index(token), "content": token.decode(), "special": token in SPECIAL, **flags}
-        for token in (*SPECIAL, SCRIPT[0])
+        {"id": tokens.index(token), "content": token.decode(), "special": token in special, **flags}
+        for token in (*special, b"<think>")
     ]
     byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
     model = {"type": "BPE", "vocab": vocabulary, "merges": []}
     return {"version": "1.0", "added_tokens": added, "pre_tokenizer": byte_level, "decoder": byte_level, "model": model}
 
 
-def weights() -> bytes:
-    """Return a safetensors file. Channel i of the embedding means that token i of the script is next."""
+def weights(tokens: list[bytes], scripts: tuple[tuple[bytes, ...], ...]) -> bytes:
+    """Return a safetensors file. Channel i of the embedding means that token i of the scripts is next."""
+    targets = list(dict.fromkeys(token for script in scripts for token in script))
+    following = {token: after for script in scripts for token, after in itertools.pairwise(script)}
     noise = random.Random(1)
 
     def matrix(rows: int) -> list[list[float]]:
         return [[noise.gauss(0, 0.02) for _ in range(WIDTH)] for _ in range(rows)]
 
-    embedding, head, ones = matrix(len(TOKENS)), matrix(len(TOKENS)), [[1.0] * WIDTH]
-    for index, token in enumerate(TOKENS):
-        embedding[index][SCRIPT.index(token) + 1 if token in SCRIPT[:-1] else 0] = 1
-    for channel, token in enumerate(SCRIPT):
-        head[TOKENS.index(token)][channel] = 2
+    embedding, head, ones = matrix(len(tokens)), matrix(len(tokens)), [[1.0] * WIDTH]
+    for index, token in enumerate(tokens):
+        embedding[index][targets.index(following.get(token, targets[0]))] = 1
+    for channel, token in enumerate(targets):
+        head[tokens.index(token)][channel] = 2
     tensors = {"model.embed_tokens": embedding, "lm_head": head, "model.norm": ones}
     for part in ("self_attn.q", "self_attn.k", "self_attn.v", "self_attn.o", "mlp.gate", "mlp.up", "mlp.down"):
         tensors[f"model.layers.0.{part}_proj"] = matrix(WIDTH)
@@ -62,8 +81,9 @@ def weights() -> bytes:
     return struct.pack("<Q", len(encoded)) + encoded + data
 
 
-def write(folder: Path) -> None:
+def write(folder: Path, model: Model) -> None:
     """Write the checkpoint into a new folder."""
+    tokens = model.tokens
     config = {
         "architectures": ["LlamaForCausalLM"],
         "model_type": "llama",
@@ -71,13 +91,14 @@ def write(folder: Path) -> None:
         "intermediate_size": WIDTH,
         "num_hidden_layers": 1,
         "num_attention_heads": 1,
-        "vocab_size": len(TOKENS),
-        "max_position_embeddings": 128,
+        "vocab_size": len(tokens),
+        "max_position_embeddings": model.positions,
         "rms_norm_eps": 1e-5,
         "tie_word_embeddings": False,
-        "eos_token_id": TOKENS.index(END),
+        "eos_token_id": tokens.index(END),
     }
     folder.mkdir(parents=True)
-    (folder / "model.safetensors").write_bytes(weights())
-    for name, content in {"config": config, "tokenizer": tokenizer(), "tokenizer_config": {"chat_template": TEMPLATE}}.items():
+    (folder / "model.safetensors").write_bytes(weights(tokens, model.scripts))
+    files = {"tokenizer": tokenizer(tokens, model.special), "tokenizer_config": {"chat_template": model.template}}
+    for name, content in {"config": config, **files}.items():
         (folder / f"{name}.json").write_text(json.dumps(content))

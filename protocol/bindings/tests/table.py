@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 KEYS = ("security_bits", "mode", "model_id", "ids", "sequences", "sampling", "digest")
+PROOF_WARNINGS = ("unchecked_weights", "unchecked_scale", "server_seed", "hidden_prompt")
 GOLDEN = Path(__file__).resolve().parents[3] / "tests" / "golden"
 # Offsets in a registration, and of the model id in a proof.
 SEED_GRINDING, DESCRIPTOR_LENGTH, DESCRIPTOR, KIND, NAME_LENGTH = 10, 45, 49, 55, 56
@@ -136,8 +137,10 @@ def row(program: str, case: Case, proof: Path) -> dict[str, Any]:
     verdict = {"reason": found["reason"]}
     if found["accepted"]:
         # The program also warns about tokenizer files, which the packages do not read.
-        warnings = [warning for warning in found["warnings"] if "could have chosen" in warning or "chose the scale" in warning]
-        verdict = {key: found[key] for key in KEYS} | {"warnings": warnings, "scored": []}
+        pairs = zip(found["warning_codes"], found["warnings"], strict=True)
+        warnings = {code: warning for code, warning in pairs if code in PROOF_WARNINGS}
+        verdict = {key: found[key] for key in KEYS} | {"scored": []}
+        verdict |= {"warnings": list(warnings.values()), "warning_codes": list(warnings)}
     files = {"registration": str(case.registration), "proof": str(proof)}
     return {"name": case.name, **files, "options": case.options, "verdict": verdict}
 

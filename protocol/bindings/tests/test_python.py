@@ -1,9 +1,11 @@
 """Tests that the wheel gives the CLI's verdicts, and that its client waits for proofs and reports failures."""
 
+import inspect
 import json
 import os
 import threading
 import unittest
+import warnings
 from dataclasses import asdict
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -18,6 +20,13 @@ TEXTS: list[dict[str, Any]] = json.loads(Path(os.environ["OBELYSK_TEXTS"]).read_
 
 class Verdicts(unittest.TestCase):
     """Verdicts and reasons."""
+
+    def check_strictness(self, proof: bytes, registration: bytes, options: dict[str, Any], codes: list[str]) -> None:
+        """A strict verifier needs every one of the codes allowed."""
+        obelysk.verify(proof, registration, **options, strict=True, allow=codes)
+        with self.assertRaises(obelysk.Rejected) as rejected:
+            obelysk.verify(proof, registration, **options, strict=True, allow=set(codes) - {codes[-1]})
+        self.assertEqual(set(rejected.exception.warning_codes), {codes[-1]})
 
     def test_all_verdicts_are_those_of_the_native_program(self) -> None:
         """Every proof in the table gets the same verdict and reason."""
@@ -43,6 +52,8 @@ class Verdicts(unittest.TestCase):
                 self.assertEqual(len(found.pop("scores")), len(accepted.sequences))
                 self.assertEqual((found.pop("texts"), found.pop("token_texts")), ([], {}))
                 self.assertEqual(found, row["verdict"])
+                if accepted.warning_codes and not hidden:
+                    self.check_strictness(proof, registration, row["options"], accepted.warning_codes)
                 self.assertEqual(obelysk.model_id(registration) != accepted.model_id, row["name"].startswith("older proof"))
                 self.assertEqual(obelysk.inspect(memoryview(proof)).ids, accepted.ids)
 
@@ -64,7 +75,9 @@ class Verdicts(unittest.TestCase):
                     accepted = obelysk.verify(proof, registration, **options)
                     found = [{"prompt": t.prompt, "completion": t.completion, "end": t.end} for t in accepted.texts]
                     self.assertEqual(found, row["texts"])
-                    self.assertEqual(len(accepted.warnings), len(row["warnings"]))
+                    self.assertEqual(accepted.warning_codes, row["warning_codes"])
+                    if accepted.warning_codes:
+                        self.check_strictness(proof, registration, options, accepted.warning_codes)
                     self.assertEqual(sum(s.gap_sum for s in accepted.scores), sum(s["gap_sum"] for s in row["scores"] or []))
                     choices = {token.choice for score in accepted.scores for token in score.tokens if token.choice != token.id}
                     self.assertLessEqual(choices, accepted.token_texts.keys())
@@ -85,7 +98,11 @@ class Verdicts(unittest.TestCase):
             (TypeError, {"hidden": "false"}),
             (TypeError, {"drawn": "false"}),
             (TypeError, {"ended": None}),
-            (TypeError, {"temperature": 1, "seed": None}),
+            (TypeError, {"strict": None}),
+            (TypeError, {"strict": True, "allow": ["tolerance scored"]}),
+            (TypeError, {"model_id": "smollm2 scored"}),
+            (ValueError, {"model_id": "no-such-model"}),
+            (ValueError, {"strict": True, "allow": ["no_such_code"]}),
             (TypeError, {"seed_signature": "00"}),
             (TypeError, {"weights_checked": "false"}),
             (TypeError, {"temperature": "1 weights_checked"}),
@@ -94,18 +111,42 @@ class Verdicts(unittest.TestCase):
             with self.subTest(options), self.assertRaises(error):
                 obelysk.verify(proof, registration, **options)
 
-    def test_no_missing_or_false_value_switches_a_check_off(self) -> None:
+    def test_no_false_value_switches_a_check_off(self) -> None:
         """A proof that passes without an option fails with any empty value of it."""
         row = next(row for row in TEXTS if row["name"] == "true chat")
         proof, registration = Path(row["proof"]).read_bytes(), Path(row["folder"], "registered.obr").read_bytes()
         obelysk.verify(proof, registration, model_id=obelysk.model_id(registration).upper(), temperature=None, seed=None)
         with self.assertRaises(obelysk.Rejected):
             obelysk.verify(proof, registration, model_id="0" * 64)
-        values: list[Any] = [None, False, 0, "", []]
+        values: list[Any] = [False, 0, "", []]
         for name in ("prompt", "messages", "completion", "text", "model_id"):
             for value in values:
                 with self.subTest(name, value=value), self.assertRaises((TypeError, ValueError, obelysk.Rejected)):
                     obelysk.verify(proof, registration, files=row["folder"], **{name: value})
+
+    def test_every_declared_default_can_be_given(self) -> None:
+        """A wrapper may forward them. Python warns of the checks that None leaves out."""
+        row = next(row for row in TEXTS if row["name"] == "true chat")
+        proof, registration = Path(row["proof"]).read_bytes(), Path(row["folder"], "registered.obr").read_bytes()
+        parameters = inspect.signature(obelysk.verify).parameters.values()
+        defaults = {parameter.name: parameter.default for parameter in parameters if parameter.default is not parameter.empty}
+        with self.assertWarnsRegex(UserWarning, "None: completion, model_id, prompt, messages, text$"):
+            self.assertEqual(obelysk.verify(proof, registration, **defaults), obelysk.verify(proof, registration))
+        options = row["options"] | {"files": row["folder"], "model_id": obelysk.model_id(registration)}
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            accepted = obelysk.verify(proof, registration, **defaults | options)
+        self.assertEqual(accepted, obelysk.verify(proof, registration, **options))
+        row = next(row for row in TEXTS if row["name"] == "sampled")
+        proof, registration = Path(row["proof"]).read_bytes(), Path(row["folder"], "registered.obr").read_bytes()
+        self.assertIn("server_seed", obelysk.verify(proof, registration, temperature=0.8, seed=None).warning_codes)
+
+    def test_a_known_name_stands_for_its_ids(self) -> None:
+        """The list is that of the repository, and a toy model is not SmolLM2."""
+        known = json.loads((Path(__file__).resolve().parents[3] / "configs" / "known" / "ids.json").read_text())
+        self.assertEqual([model.model_id for model in obelysk.known_models()], [model["model_id"] for model in known])
+        proof, registration = Path(TABLE[0]["proof"]).read_bytes(), Path(TABLE[0]["registration"]).read_bytes()
+        self.assertRaisesRegex(obelysk.Rejected, "is of model", obelysk.verify, proof, registration, model_id="smollm2")
 
     def test_invalid_registration_is_an_error(self) -> None:
         """An invalid registration raises ValueError or TypeError, not Rejected."""
@@ -154,8 +195,8 @@ class Waiting(unittest.TestCase):
         Server.responses[:] = [(200, b'{"state": "proving"}'), (503, b""), (200, b'{"state": "proved"}'), (200, b"proof")]
         answer = SimpleNamespace(obelysk={"version": 1, "proofs": [{"id": "prf_1"}]})
         self.assertEqual(self.client.wait(answer), b"proof")
-        poll = ("/v1/proofs/prf_1?wait=60", "Bearer obk-key")
-        self.assertEqual(Server.requests, [poll, poll, poll, ("/v1/proofs/prf_1/proof.obk", "Bearer obk-key")])
+        poll = ("/v1/proofs/prf_1?wait=60&grammar=2", "Bearer obk-key")
+        self.assertEqual(Server.requests, [poll, poll, poll, ("/v1/proofs/prf_1/proof.obk?grammar=2", "Bearer obk-key")])
 
     def test_missing_proof_raises_with_the_reason(self) -> None:
         """A failed proof, an HTTP error and a timeout each raise a different exception."""

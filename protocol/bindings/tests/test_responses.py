@@ -8,12 +8,16 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import obelysk
 
 TABLE = json.loads(Path(os.environ["OBELYSK_RESPONSES"]).read_text())
 SERVERS = json.loads(os.environ["OBELYSK_SERVERS"])
-UNPROVED = re.compile(r"(^|response\.)(id|created|created_at|obelysk\.(receipt|ignored|proofs\[\d+\]\.state))$")
+UNPROVED = re.compile(
+    r"(^|response\.)(id|created|created_at|obelysk\.(receipt|ignored|proofs\[\d+\]\.state)"
+    r"|usage\.(prompt|input)_tokens_details\.cached_tokens)$"
+)
 """The only fields of an honest response that may be left unverified."""
 
 
@@ -60,8 +64,9 @@ class Responses(unittest.TestCase):
                     self.assertEqual(asdict(verified) | {"accepted": True, "reason": None}, row["verdict"])
                     self.assertEqual([path for path in verified.unverified if not UNPROVED.search(path)], [])
 
+    @mock.patch.dict(os.environ, OBELYSK_LIBRARY=os.environ["C_LIBRARY"])
     def test_any_changed_field_is_rejected(self) -> None:
-        """Each kind of field is changed once or, with OBELYSK_LONG, once in each response."""
+        """Each kind of field is changed once or, with OBELYSK_LONG, once in each response. The shared library is faster."""
         seen = set()
         for row in (row for row in TABLE["rows"] if row["honest"] and not isinstance(row["response"], str)):
             for path, response in changes(row["response"]):
@@ -77,10 +82,28 @@ class Responses(unittest.TestCase):
         row = TABLE["rows"][0]
         self.assertIn("cost", verify(row | {"response": row["response"] | {"cost": 3}}).unverified)
 
+    def test_a_receipt_verifies_alone_and_only_for_its_own_response(self) -> None:
+        """Its message is the proved one."""
+        for row in (row for row in TABLE["rows"] if row["honest"]):
+            with self.subTest(row["name"]):
+                signed = obelysk.verify_receipt(row["request"], row["response"], TABLE["log_key"], model_id=TABLE["model_id"])
+                proved = [choice["message"] for choice in row["verdict"]["choices"]]
+                self.assertEqual([asdict(choice.message) for choice in signed.choices], proved)
+        request, response = TABLE["rows"][0]["request"], json.dumps(TABLE["rows"][0]["response"])
+        self.assertRaises(obelysk.Rejected, obelysk.verify_receipt, request, response.replace("now", "later"), TABLE["log_key"])
+        self.assertRaises(obelysk.Rejected, obelysk.verify_receipt, request, response, TABLE["log_key"], model_id="smollm2")
+        self.assertRaises(ValueError, obelysk.verify_receipt, request, response, None)
+
     def test_no_mistake_switches_a_check_off(self) -> None:
         """Missing values, wrong types and unknown options are errors."""
         row = TABLE["rows"][0]
-        for options in ({"sent_at": None}, {"unfinished": "false"}, {"weights_checked": 1}, {"tolerance": "1"}):
+        for options in (
+            {"sent_at": None},
+            {"unfinished": "false"},
+            {"weights_checked": 1},
+            {"tolerance": "1"},
+            {"log_key": None},
+        ):
             self.assertRaises(ValueError, verify, row, **options)
         self.assertRaises(TypeError, verify, row, sentAt=1)
         for model_id in (None, "", False):

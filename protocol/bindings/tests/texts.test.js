@@ -23,19 +23,19 @@ for (const row of table) {
     const verify = () => verifier.verify(readFileSync(row.proof), camelCase(row.options));
     if (row.unusable) return assert.throws(verify, { name: "Error", message: new RegExp(row.unusable) });
     if (row.reason) return assert.throws(verify, { name: "Rejected", message: row.reason, inexact: row.reason.includes("tolerance") });
-    const { texts, sequences, warnings, scores } = verify();
+    const { texts, sequences, warningCodes, scores } = verify();
     // The CLI leaves out the scores of plain exact answers.
     if (row.scores) assert.deepEqual(rounded(scores.map(({ exact, ...score }) => score)), rounded(row.scores.map(camelCase)));
     else assert.ok(scores.every((score) => score.exact));
     assert.deepEqual(texts.map(({ prompt, completion, end }) => ({ prompt, completion, end })), row.texts);
     assert.deepEqual(texts.map(({ pieces }) => pieces.length), sequences.map(([, completion]) => completion));
-    assert.equal(warnings.length, row.warnings.length);
+    assert.deepEqual(warningCodes, row.warning_codes);
   });
 }
 
-test("the role developer is read as the server reads it", async () => {
+test("messages are read as the server reads them", async () => {
   const { folder, proof, options, texts } = rowNamed("true chat");
-  const messages = options.messages.map(({ role, content }) => ({ role: role.replace("system", "developer"), content }));
+  const messages = options.messages.map(({ role, content }) => ({ role: role.replace("system", "developer"), content: [{ type: "text", text: content }], refusal: null }));
   assert.equal((await verifierFor(folder)).verify(readFileSync(proof), { messages }).texts[0].prompt, texts[0].prompt);
 });
 
@@ -65,8 +65,8 @@ test("no missing or false value switches a check off", async () => {
 });
 
 /** Returns the function that the page's worker provides, and the turn of a chat that shows this row's texts. */
-async function pageOf(name) {
-  const { folder, proof, options } = rowNamed(name);
+async function pageOf(name, proof = rowNamed(name).proof) {
+  const { folder, options } = rowNamed(name);
   const verifier = await verifierFor(folder);
   const bytes = readFileSync(proof);
   const verify = async (options, exchange) => {
@@ -94,7 +94,7 @@ const shownText = ({ spans }) => spans.map((span) => span.text).join("");
 test("the page accepts a true text, and rejects a changed one", async () => {
   const { verify, turn } = await pageOf("true chat");
   const verdict = await page.judgeTurn(verify, turn, 0);
-  assert.equal(verdict.tone, "verified");
+  assert.match(`${verdict.tone} ${verdict.label}`, /^qualified ✓ Verified, with \d warning/);
   const text = page.textOf(turn.chunks);
   assert.equal(shownText(verdict), text);
   assert.ok(verdict.spans.every((span) => !span.title));
@@ -133,9 +133,19 @@ test("the page needs the user's tolerance for a served answer, and marks its tok
 test("the page shows a proof file as text", async () => {
   const { verify } = await pageOf("nothing expected");
   const { tone, sequences } = await page.judgeFile(verify, 0);
-  assert.equal(tone, "verified");
+  assert.equal(tone, "qualified");
   const texts = sequences.map((sequence) => ({ prompt: sequence.prompt, completion: shownText(sequence), end: "cut_off" }));
   assert.deepEqual(texts, rowNamed("nothing expected").texts);
+});
+
+test("the page does not reject a proof file that it cannot judge", async () => {
+  const golden = join(process.env.OBELYSK_PAGE, "../../../tests/golden");
+  const { verify } = await pageOf("nothing expected", join(golden, "schema-1/p.obk"));
+  const { tone, label } = await page.judgeFile(verify, 0);
+  assert.deepEqual({ tone, label }, { tone: "caution", label: "Not verified: needs its request" });
+  const other = await pageOf("nothing expected", join(golden, "b880065/proofs/decoder-1.obk"));
+  const verdict = await page.judgeFile(async (options) => ({ ...(await other.verify(options)), namedModelId: "ab" }), 0);
+  assert.deepEqual([verdict.tone, verdict.namedModelId], ["caution", "ab"]);
 });
 
 test("the page does not call a scored text an answer", async () => {

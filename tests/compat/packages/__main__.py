@@ -1,6 +1,6 @@
 """Compares the installed Python, C and Node packages with every release's snapshots. `protocol/bindings/test` runs it.
 
-Argument: a copy of `node.mjs` in a folder where `@obelysk/verify` is installed.
+Argument: a copy of `node.mjs` in a folder where `@obelysk/verify` is installed. C_LIBRARY names the shared library.
 """
 
 import os

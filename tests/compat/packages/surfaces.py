@@ -1,9 +1,10 @@
-"""Lists what the Python package, its C library and the Node package offer, as lines with one fact each."""
+"""Lists what the Python package, the C library and the Node package offer, as lines with one fact each."""
 
 import ctypes
 import dataclasses
 import inspect
 import json
+import os
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -137,7 +138,7 @@ def c_cache(library: ctypes.CDLL) -> Iterator[str]:
 
 
 def c_library() -> Iterator[str]:
-    library = ctypes.CDLL(str(next(Path(obelysk.__file__).parent.glob("*obelysk_verify.*"))))
+    library = ctypes.CDLL(os.environ["C_LIBRARY"])
     yield from c_responses(library)
     yield from c_cache(library)
     for name, case in CASES.items():

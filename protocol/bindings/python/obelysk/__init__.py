@@ -1,16 +1,27 @@
 """Verifies Obelysk proofs of LLM inference.
 
->>> verified = obelysk.verify_response(request, response, model_id, server=client)
+>>> verified = obelysk.verify_response(request, response, model_id, server=client, strict=True)
 >>> accepted = obelysk.verify(Path("p.obk").read_bytes(), Path("registered.obr").read_bytes())
 """
 
 from ._client import Client, NotProved, RequestFailed
-from ._response import VerifiedChoice, VerifiedResponse, verify_response
+from ._library import Rejected
+from ._recorder import RecordedExchange, Recorder
+from ._response import (
+    Message,
+    SignedChoice,
+    ToolCall,
+    VerifiedChoice,
+    VerifiedReceipt,
+    VerifiedResponse,
+    verify_receipt,
+    verify_response,
+)
 from ._verifier import (
     MODEL_FILES,
     Accepted,
     Header,
-    Rejected,
+    KnownModel,
     Sampling,
     Score,
     Sequence,
@@ -18,6 +29,7 @@ from ._verifier import (
     TokenLogprob,
     TokenScore,
     inspect,
+    known_models,
     model_id,
     verify,
 )
@@ -27,19 +39,28 @@ __all__ = [
     "Accepted",
     "Client",
     "Header",
+    "KnownModel",
+    "Message",
     "NotProved",
+    "RecordedExchange",
+    "Recorder",
     "Rejected",
     "RequestFailed",
     "Sampling",
     "Score",
     "Sequence",
+    "SignedChoice",
     "Texts",
     "TokenLogprob",
     "TokenScore",
+    "ToolCall",
     "VerifiedChoice",
+    "VerifiedReceipt",
     "VerifiedResponse",
     "inspect",
+    "known_models",
     "model_id",
     "verify",
+    "verify_receipt",
     "verify_response",
 ]

@@ -19,6 +19,8 @@ _MIN_POLL_INTERVAL_S = 1
 """Minimum time between polls, in case the server responds without waiting."""
 _MAX_BYTES = 1 << 30
 """Maximum response size, far above the size of any proof."""
+_FORM = "grammar=2"
+"""The proof to ask for. It is not that of a whole conversation, which `verify` could not check."""
 _TRANSIENT = {408, 429, 500, 502, 503, 504}
 
 
@@ -75,10 +77,10 @@ class Client:
         while True:
             left = _POLL_S if deadline is None else deadline - time.monotonic()
             poll_started = time.monotonic()
-            state = json.loads(self._get(f"/proofs/{proof}?wait={max(0, min(_POLL_S, int(left)))}", deadline))
+            state = json.loads(self._get(f"/proofs/{proof}?wait={max(0, min(_POLL_S, int(left)))}&{_FORM}", deadline))
             match state.get("state"):
                 case "proved":
-                    return self._get(f"/proofs/{proof}/proof.obk", deadline)
+                    return self._get(f"/proofs/{proof}/proof.obk?{_FORM}", deadline)
                 case "answering" | "queued" | "proving":
                     pause = poll_started + _MIN_POLL_INTERVAL_S - time.monotonic()
                     _pause(max(0, pause), deadline, f"the proof {proof} is still {state['state']}")

@@ -1,10 +1,12 @@
-"""Makes one HTTP request to an untrusted server, within limits on its size and total time."""
+"""Downloads from an untrusted server, within limits on each request's size and total time."""
 
 import http.client
 import io
 import json
+import os
 import socket
 import time
+import urllib.parse
 import urllib.request
 from typing import Any
 
@@ -56,8 +58,44 @@ class _DeadlineHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler):
         return response
 
 
-def download(method: str, url: str, key: str | None, max_bytes: int, deadline: float) -> bytearray:
-    """Return the body of a response, or raise RequestFailed. `deadline` is a value of `time.monotonic`."""
+class Downloader:
+    """Makes the requests that the verifier asks for. It retains a model's files and the latest proof, which answers share."""
+
+    def __init__(self, server: object, api_key: str | None) -> None:
+        """Take an OpenAI client, a base URL, or None for OpenAI's environment variables."""
+        self._server = server
+        self._api_key = api_key
+        self._files: dict[str, bytearray] = {}
+
+    def get(self, file: dict[str, Any], deadline: float) -> bytearray:
+        """Return the body for one of the verifier's `downloads`. `deadline` is a value of `time.monotonic`."""
+        name = file["name"]
+        if name in self._files:
+            return self._files[name]
+        base_url, key = self._address()
+        time.sleep(file["delay_s"])
+        until = min(deadline, time.monotonic() + file["timeout_s"])
+        body = _download(file["method"], f"{base_url}/{file['path']}", key, file["max_bytes"], until)
+        # A proof is named by its digest, whereas its state changes.
+        if name.endswith(".obk"):
+            self._files = {other: content for other, content in self._files.items() if not other.endswith(".obk")}
+        if name.endswith(".obk") or file["path"].startswith("models/"):
+            self._files[name] = body
+        return body
+
+    def _address(self) -> tuple[str, str | None]:
+        """Return the base URL and the API key. The environment's key goes only to the environment's server."""
+        if self._server is None:
+            url, key = os.environ.get("OPENAI_BASE_URL", ""), os.environ.get("OPENAI_API_KEY")
+        else:
+            url, key = str(getattr(self._server, "base_url", self._server)), getattr(self._server, "api_key", None)
+        if urllib.parse.urlsplit(url).scheme not in ("http", "https"):
+            raise ValueError("files must be downloaded: give your OpenAI client or its base URL as server")
+        return url.rstrip("/"), self._api_key or key
+
+
+def _download(method: str, url: str, key: str | None, max_bytes: int, deadline: float) -> bytearray:
+    """Return the body of a response, or raise RequestFailed."""
     # This opener follows no redirect: a server must not direct its client's requests elsewhere.
     opener = urllib.request.OpenerDirector()
     opener.add_handler(urllib.request.ProxyHandler())

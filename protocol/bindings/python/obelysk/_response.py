@@ -1,23 +1,48 @@
-"""Verifies a whole API response. This module converts arguments and downloads what the library asks for."""
+"""Verifies a whole API response, or its receipt. This module converts arguments and downloads what the verifier asks for."""
 
 import importlib
-import json
-import os
 import time
-import urllib.parse
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import EllipsisType
 from typing import Any
 
 from ._client import NotProved, RequestFailed
-from ._download import download
-from ._verifier import MODEL_FILES, Bytes, Files, _bytes, _call, _model_id_digits, _read_files
+from ._download import Downloader
+from ._library import TEXT_MODULE, Bytes, call, to_bytes, to_json
+from ._verifier import MODEL_FILES, Files, read_files, strictness, word
 
 _TRANSPORT_ARGUMENTS = ("extra_body", "extra_headers", "extra_query", "timeout")
 """The arguments of OpenAI's `create` methods that are not fields of the request."""
 _OMITTED_TYPES = ("NotGiven", "Omit")
 """The types with which OpenAI's client marks an argument as absent."""
+
+
+@dataclass(frozen=True)
+class ToolCall:
+    """A call of a function."""
+
+    id: str
+    name: str
+    arguments: str
+    """The arguments as JSON."""
+
+
+@dataclass(frozen=True)
+class Message:
+    """One answer, as the verifier read it. It has the same form for every API, streamed or not."""
+
+    content: str | None = None
+    """The text of a chat's answer, or of a text completion."""
+    reasoning: str | None = None
+    refusal: str | None = None
+    tool_calls: list[ToolCall] = field(default_factory=list)
+    finish_reason: str | None = None
+    embedding: list[float] | None = None
+    label: str | None = None
+    """A classifier's label."""
+    scores: list[float] | None = None
+    """A classifier's scores, or a reranker's one score."""
 
 
 @dataclass(frozen=True)
@@ -38,6 +63,8 @@ class VerifiedChoice:
     """Whether the server could have chosen that seed, or declined the requested sampling."""
     constrained: bool = False
     """Whether it follows the request's schema. A server may decline that for strict tools."""
+    message: Message = field(default_factory=Message, hash=False)
+    """The proved answer. Act on this, and not on another parser's reading of the response."""
 
 
 @dataclass(frozen=True)
@@ -52,6 +79,36 @@ class VerifiedResponse:
     """The paths of the response's fields about which the proofs say nothing."""
     warnings: list[str]
     """The ways in which the server or the registrar could have influenced the response."""
+    warning_codes: list[str] = field(default_factory=list)
+    """The stable code of each warning."""
+    waived: list[str] = field(default_factory=list)
+    """The request's parameters that the model supports, but the server declined."""
+    ignored: list[str] = field(default_factory=list)
+    """The request's parameters that no server can obey with this model."""
+    receipt: bool = False
+    """Whether the receipt was checked, which needs `log_key`."""
+
+
+@dataclass(frozen=True)
+class SignedChoice:
+    """One answer that a receipt covers."""
+
+    index: int
+    entry: int
+    """Its number in the server's log."""
+    message: Message
+
+
+@dataclass(frozen=True)
+class VerifiedReceipt:
+    """A response that the server has signed. Only a proof shows that the model gave it."""
+
+    model_id: str
+    created: int
+    """The response's Unix time."""
+    choices: list[SignedChoice]
+    warnings: list[str]
+    warning_codes: list[str]
 
 
 def verify_response(
@@ -69,8 +126,14 @@ def verify_response(
     proofs: Iterable[Bytes] = (),
     timeout: float = 600,
     max_bytes: int | EllipsisType = ...,
+    strict: bool = False,
+    allow: Iterable[str] = (),
+    log_key: str | EllipsisType = ...,
 ) -> VerifiedResponse:
     """Verify that the model with this id gives `response` to `request`. Never take the id from the server.
+
+    `model_id` can also be the name of one of the `known_models`. `strict` rejects a response with a warning whose code is not
+    in `allow`. `log_key` requires a receipt that this key of the server has signed.
 
     `request` has the arguments that you gave to OpenAI's client, and `response` is its result, or the list of a stream's
     chunks. Both can also be the HTTP bodies.
@@ -92,48 +155,76 @@ def verify_response(
         "unfinished": unfinished,
         "weights_checked": weights_checked,
         "max_bytes": max_bytes,
+        "log_key": log_key,
     }
-    given_proofs = [_bytes(proof) for proof in proofs]
-    call = {
-        "model_id": _model_id_digits(model_id),
-        "options": {name: value for name, value in options.items() if value is not ...},
+    given_proofs = [to_bytes(proof) for proof in proofs]
+    arguments = {
+        "model_id": word("model_id", model_id),
+        "options": _given(options) | strictness(strict, allow),
         "proofs": [len(proof) for proof in given_proofs],
     }
-    bodies = [_body(_request_fields(request) if isinstance(request, Mapping) else request), _body(response)]
+    bodies = _bodies(request, response)
     names = ("registered.obr", "sentence.json", "classifier.json", *MODEL_FILES)
-    contents: dict[str, Bytes] = {**_read_files({} if files is None else files, names)}
-    deadline = time.monotonic() + timeout
+    contents: dict[str, Bytes] = {**read_files({} if files is None else files, names)}
+    downloader = server if isinstance(server, Downloader) else Downloader(server, api_key)
+    deadline = 0.0
     while True:
         listing = [{"name": name, "bytes": len(content)} for name, content in contents.items()]
         joined = b"".join([*contents.values(), *given_proofs])
-        result = _call("obelysk_verify_response", _body({**call, "files": listing}), *bodies, joined)
+        result = call(TEXT_MODULE, "obelysk_verify_response", to_json({**arguments, "files": listing}), *bodies, joined)
         if verified := result.get("verified"):
-            return VerifiedResponse(**verified | {"choices": [VerifiedChoice(**choice) for choice in verified["choices"]]})
+            choices = [VerifiedChoice(**_with_message(choice)) for choice in verified["choices"]]
+            return VerifiedResponse(**verified | {"choices": choices})
         if "unavailable" in result:
             raise RequestFailed(result["unavailable"])
         if "not_proved" in result:
             raise NotProved(**result["not_proved"])
-        base_url, key = _address(server, api_key)
+        # The timeout is the server's, so it starts after the first call, which may compile the module.
+        deadline = deadline or time.monotonic() + timeout
         for file in result["downloads"]:
-            time.sleep(file["delay_s"])
-            until = min(deadline, time.monotonic() + file["timeout_s"])
-            contents[file["name"]] = download(file["method"], f"{base_url}/{file['path']}", key, file["max_bytes"], until)
+            contents[file["name"]] = downloader.get(file, deadline)
 
 
-def _address(server: object, api_key: str | None) -> tuple[str, str | None]:
-    """Return the base URL and the API key. The environment's key goes only to the environment's server."""
-    if server is None:
-        url, key = os.environ.get("OPENAI_BASE_URL", ""), os.environ.get("OPENAI_API_KEY")
-    else:
-        url, key = str(getattr(server, "base_url", server)), getattr(server, "api_key", None)
-    if urllib.parse.urlsplit(url).scheme not in ("http", "https"):
-        raise ValueError("files must be downloaded: give your OpenAI client or its base URL as server")
-    return url.rstrip("/"), api_key or key
+def verify_receipt(
+    request: Mapping[str, Any] | str | Bytes,
+    response: object,
+    log_key: str,
+    *,
+    model_id: str | EllipsisType = ...,
+    sent_at: float | EllipsisType = ...,
+    strict: bool = False,
+    allow: Iterable[str] = (),
+) -> VerifiedReceipt:
+    """Verify that the server with this `log_key` has signed `response` as its answer to `request`.
+
+    This is immediate and downloads nothing, but it does not show that the model gave the answer. The arguments and exceptions
+    are those of `verify_response`.
+    """
+    options = _given({"log_key": log_key, "sent_at": sent_at}) | strictness(strict, allow)
+    arguments = {"options": options} | ({} if model_id is ... else {"model_id": word("model_id", model_id)})
+    verified = call(TEXT_MODULE, "obelysk_verify_receipt", to_json(arguments), *_bodies(request, response))["verified"]
+    return VerifiedReceipt(**verified | {"choices": [SignedChoice(**_with_message(choice)) for choice in verified["choices"]]})
+
+
+def _given(options: dict[str, Any]) -> dict[str, Any]:
+    """Leave out omitted options. None is passed on, and the verifier refuses it."""
+    return {name: value for name, value in options.items() if value is not ...}
+
+
+def _with_message(choice: dict[str, Any]) -> dict[str, Any]:
+    message = choice["message"]
+    return choice | {"message": Message(**message | {"tool_calls": [ToolCall(**each) for each in message["tool_calls"]]})}
+
+
+def _bodies(request: object, response: object) -> list[bytes]:
+    return [to_json(_request_fields(request) if isinstance(request, Mapping) else request), to_json(response)]
 
 
 def _request_fields(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields that OpenAI's client sends for these arguments."""
     fields = {name: value for name, value in arguments.items() if name not in _TRANSPORT_ARGUMENTS}
+    if "input" in fields and isinstance(tools := fields.get("tools"), list | tuple):
+        fields["tools"] = [_responses_tool(tool) for tool in tools]
     fields |= arguments.get("extra_body") or {}
     if isinstance(model := fields.get("response_format"), type):
         fields["response_format"] = {"type": "json_schema", "json_schema": _named_schema(model)}
@@ -148,20 +239,9 @@ def _named_schema(model: type) -> dict[str, Any]:
     return {"name": function["name"], "schema": function["parameters"], "strict": True}
 
 
-def _body(value: object) -> bytes:
-    if isinstance(value, Bytes):
-        return bytes(value)
-    return (value if isinstance(value, str) else json.dumps(value, default=_plain)).encode()
-
-
-def _plain(value: Any) -> object:
-    """Convert an object of OpenAI's client to the JSON that it was read from."""
-    if hasattr(value, "model_dump"):
-        # Pydantic 2 warns about the type of `parsed`, and Pydantic 1 has no such option.
-        quiet = {"warnings": False} if hasattr(value, "__pydantic_serializer__") else {}
-        return value.model_dump(mode="json", by_alias=True, exclude_unset=True, **quiet)
-    if isinstance(value, Mapping):
-        return dict(value)
-    if isinstance(value, Iterable):
-        return list(value)
-    raise TypeError(f"{type(value).__name__} is not JSON: for an asynchronous stream, give the list of its chunks")
+def _responses_tool(tool: Any) -> object:
+    """Convert the result of `pydantic_function_tool`, which has the form for chats, as `responses.parse` does."""
+    function = tool.get("function") if isinstance(tool, Mapping) else None
+    if isinstance(function, Mapping) and type(function).__name__ == "PydanticFunctionTool":
+        return {"type": "function", "description": None, **function}
+    return tool

@@ -1,28 +1,17 @@
-"""A thin ctypes wrapper. All verification happens in the shared library next to this file."""
+"""Verifies proofs and their texts. This module only converts arguments and results."""
 
-import ctypes
 import functools
-import json
 import os
 import re
-import sys
 import time
+import warnings
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from numbers import Real
+from numbers import Integral, Real
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec
 
-_LIBRARIES = {"win32": "obelysk_verify.dll", "darwin": "libobelysk_verify.dylib"}
-_LENGTH_BYTES = 4
-_FUNCTIONS = {
-    "obelysk_verify_with_options": 3,
-    "obelysk_verify_response": 4,
-    "obelysk_check_texts": 2,
-    "obelysk_inspect": 1,
-    "obelysk_model": 1,
-}
-"""The library's functions, and the number of byte strings that each takes."""
+from ._library import PROOF_MODULE, TEXT_MODULE, Bytes, call, to_bytes, to_json
 
 MODEL_FILES = (
     "manifest.json",
@@ -34,16 +23,10 @@ MODEL_FILES = (
 )
 """The files that `verify` reads to compare texts, as far as the model has them."""
 
-Bytes = bytes | bytearray | memoryview
+_INPUT_OPTIONS = ("prompt", "messages", "text")
+
 Files = Mapping[str, Bytes] | str | os.PathLike[str]
 _Parameters = ParamSpec("_Parameters")
-
-
-class Rejected(Exception):
-    """The verifier rejected the proof. The message gives the reason."""
-
-    inexact: bool = False
-    """The proof is valid, but its tokens are further from the model's own choices than the tolerance allows."""
 
 
 class Sequence(NamedTuple):
@@ -150,6 +133,8 @@ class Accepted:
     """With `files`: the texts of each sequence."""
     token_texts: dict[int, str] = field(default_factory=dict)
     """With `files`: the text of each token that `scores` names as another choice or in `top`, by its id."""
+    warning_codes: list[str] = field(default_factory=list)
+    """The stable code of each warning."""
 
 
 @dataclass(frozen=True)
@@ -168,23 +153,32 @@ class Header:
     sampling: list[Sampling | None]
 
 
-def _refuse_missing_values(function: Callable[_Parameters, Accepted]) -> Callable[_Parameters, Accepted]:
-    """Tell an explicit None from an omitted option, where None would skip a check. A tool call's `content` is None."""
+@dataclass(frozen=True)
+class KnownModel:
+    """A model id that this project computed from published weights."""
+
+    preset: str
+    """The name that stands for this id, and for those of the preset's other releases."""
+    release: str
+    source: str
+    model_id: str
+
+
+def _warn_of_none(function: Callable[_Parameters, Accepted]) -> Callable[_Parameters, Accepted]:
+    """Warn where an explicit None skips a check. It may be a forwarded default, but also a tool call's `content`."""
 
     @functools.wraps(function)
     def checked(*arguments: _Parameters.args, **options: _Parameters.kwargs) -> Accepted:
-        requirements = ["prompt", "messages", "completion", "text", "model_id"]
-        if options.get("temperature") or options.get("drawn"):
-            requirements.append("seed")
-        for name in requirements:
-            if name in options and options[name] is None:
-                raise TypeError(f"{name} is None: give a value, or leave the option out")
+        has_input = any(options.get(name) is not None for name in _INPUT_OPTIONS)
+        names = ("completion", "model_id", *(() if has_input else _INPUT_OPTIONS))
+        if skipped := [name for name in names if options.get(name, ...) is None]:
+            warnings.warn(f"not checked, because the value is None: {', '.join(skipped)}", stacklevel=2)
         return function(*arguments, **options)
 
     return checked
 
 
-@_refuse_missing_values
+@_warn_of_none
 def verify(
     proof: Bytes,
     registration: Bytes,
@@ -201,16 +195,19 @@ def verify(
     top_p: float | None = None,
     files: Files | None = None,
     prompt: str | None = None,
-    messages: Iterable[Mapping[str, str]] | None = None,
+    messages: Iterable[Mapping[str, Any]] | None = None,
     completion: str | None = None,
     stop: str | Iterable[str] | None = None,
     ended: bool = False,
     text: str | None = None,
     model_id: str | None = None,
+    strict: bool = False,
+    allow: Iterable[str] = (),
 ) -> Accepted:
     """Verify a proof against `registration`, the contents of the model's `registered.obr` file.
 
-    `model_id` requires that the registration has this id.
+    `model_id` requires that the registration has this id, or is that of the known model with this name.
+    `strict` rejects a proof with a warning whose code is not in `allow`.
     `temperature` and `seed` require an answer sampled with them; the prover must not have chosen the seed. Without `seed`, or
     with `drawn`, which accepts any sampling, the result has a warning. `sequence` applies this to one sequence of a batch only.
     `hidden` accepts proofs that leave prompts or completions out: their ids are -1.
@@ -223,154 +220,113 @@ def verify(
     with its end token, or an encoder's `text`. The texts apply to `sequence`, or else to the first sequence.
 
     Raises Rejected with the reason, and ValueError for an invalid registration, invalid options or files that the model id does
-    not cover. Raises TypeError if a text, the model id or the seed of a sampled answer is given as None.
+    not cover. A text or a model id that is None is not checked, and gives a UserWarning.
     """
-    # The string "false" must not remove a warning or admit an answer.
+    # The string "false" must not remove a warning or admit an answer, and None must not turn a requirement off.
     flags = {"drawn": drawn, "hidden": hidden, "weights_checked": weights_checked, "scored": scored}
-    for name, flag in {**flags, "ended": ended}.items():
-        if (flag or name == "ended") and flag not in (True, False):
-            raise TypeError(f"{name} must be True or False")
+    numbers = {"temperature": temperature, "seed": seed, "sequence": sequence, "tolerance": tolerance}
+    numbers |= {"top_k": top_k, "top_p": top_p}
+    options: dict[str, Any] = {name: True for name, flag in flags.items() if flag and _flag(name, flag)}
+    options |= {name: _number(name, value) for name, value in numbers.items() if value is not None}
+    options |= strictness(strict, allow)
+    if model_id is not None:
+        options["model_id"] = word("model_id", model_id)
     texts = {
         "prompt": prompt,
         "messages": None if messages is None else [dict(message) for message in messages],
         "completion": completion,
-        "stop": None if stop is None else [stop] if isinstance(stop, str) else list(stop),
-        "ended": bool(ended) or None,
+        "stop": stop,
+        "ended": _flag("ended", ended) or None,
         "text": text,
     }
-    expected: dict[str, Any] = {name: value for name, value in texts.items() if value is not None}
-    if expected and files is None:
-        raise ValueError(f"{next(iter(expected))} needs the model's tokenizer: give the model's folder as files")
-    if sequence is not None:
-        expected["sequence"] = sequence
-    elif not ended and expected.keys() & {"prompt", "messages", "completion"}:
-        # As in `obelysk verify`, the other requirements apply to the sequence whose texts are compared.
-        sequence = 0
-    options = _options(
-        flags,
-        {"temperature": temperature, "seed": seed, "sequence": sequence, "tolerance": tolerance, "top_k": top_k, "top_p": top_p},
-    )
-    # The texts must be checked under the same bytes as the proof, even if the caller's buffer changes meanwhile.
-    registration = _bytes(registration)
-    if model_id is not None:
-        _check_model(registration, model_id)
-    verdict = _call("obelysk_verify_with_options", registration, proof, options)
+    expected = {name: value for name, value in texts.items() if value is not None}
     if files is not None:
-        verdict |= _check_texts(verdict, registration, files, expected)
-    fields = _statement(verdict)
-    fields["scores"] = [_score(score) for score in verdict["scores"]]
-    return Accepted(**fields)
+        # The texts must be checked under the same bytes as the proof, even if the caller's buffer changes meanwhile.
+        verdict = _verify_with_texts(proof, to_bytes(registration), files, options | expected)
+    elif expected:
+        raise ValueError(f"{next(iter(expected))} needs the model's tokenizer: give the model's folder as files")
+    else:
+        verdict = call(PROOF_MODULE, "obelysk_verify_with_options", registration, proof, _words(options))
+    verdict["scores"] = [_score(score) for score in verdict["scores"]]
+    return Accepted(**_statement(verdict))
 
 
 def inspect(proof: Bytes) -> Header:
     """Return a proof's header without verifying anything. Raises Rejected if the bytes are not a proof."""
-    return Header(**_statement(_call("obelysk_inspect", proof)))
+    return Header(**_statement(call(PROOF_MODULE, "obelysk_inspect", proof)))
 
 
 def model_id(registration: Bytes) -> str:
     """Return the id of a registered model, 64 hexadecimal digits. Raises ValueError if the registration is invalid."""
-    return str(_call("obelysk_model", registration)["model_id"])
+    return str(call(PROOF_MODULE, "obelysk_model", registration)["model_id"])
 
 
-def _model_id_digits(given: object) -> str:
-    if not isinstance(given, str) or not re.fullmatch(r"[0-9a-fA-F]{64}", given):
-        raise TypeError("model_id must be 64 hexadecimal digits")
-    return given.lower()
+def known_models() -> list[KnownModel]:
+    """Return the models whose names can be given instead of a model id."""
+    return [KnownModel(**model) for model in call(PROOF_MODULE, "obelysk_known_models")["models"]]
 
 
-def _check_model(registration: bytes, expected: object) -> None:
-    if _model_id_digits(expected) != (found := model_id(registration)):
-        raise Rejected(f"the registration is of model {found}, not of the one that you gave")
+def word(name: str, value: object) -> str:
+    """Return a string without white space, which could otherwise add an option."""
+    if not isinstance(value, str) or not re.fullmatch(r"\S+", value):
+        raise TypeError(f"{name} must be a string without spaces, not {value!r}")
+    return value
 
 
-def _options(flags: dict[str, bool], numbers: dict[str, float | None]) -> bytes:
-    """Encode the options for the library, which validates their values."""
-    words = [name for name, given in flags.items() if given]
-    for name, value in numbers.items():
-        if value is None:
-            continue
-        if not isinstance(value, Real):
-            raise TypeError(f"{name} must be a number, not {type(value).__name__}")
-        words.append(f"{name}={value}")
-    return " ".join(words).encode()
+def strictness(strict: bool, allow: Iterable[str]) -> dict[str, Any]:
+    """Return those of the two options that are set."""
+    codes = [word("each code in allow", code) for code in ([allow] if isinstance(allow, str) else allow)]
+    return {name: value for name, value in {"strict": _flag("strict", strict), "allow": codes}.items() if value}
 
 
-def _read_files(files: Files, names: Iterable[str]) -> dict[str, bytes]:
+def _flag(name: str, value: object) -> bool:
+    if value not in (True, False):
+        raise TypeError(f"{name} must be True or False")
+    return bool(value)
+
+
+def _number(name: str, value: object) -> float:
+    if not isinstance(value, Real) or isinstance(value, bool):
+        raise TypeError(f"{name} must be a number, not {type(value).__name__}")
+    # The text of a NumPy float32 has the decimals that its author wrote.
+    return int(value) if isinstance(value, Integral) else float(str(value))
+
+
+def _words(options: dict[str, Any]) -> bytes:
+    """Encode options for the module that verifies proofs, which reads no JSON."""
+    pairs = [(name, item) for name, value in options.items() for item in (value if isinstance(value, list) else [value])]
+    return " ".join(name if value is True else f"{name}={value}" for name, value in pairs).encode()
+
+
+def read_files(files: Files, names: Iterable[str]) -> dict[str, bytes]:
     """Return the contents of those of the named files that exist."""
     if isinstance(files, Mapping):
-        return {name: _bytes(files[name]) for name in names if name in files}
+        return {name: to_bytes(files[name]) for name in names if name in files}
     return {name: Path(files, name).read_bytes() for name in names if Path(files, name).is_file()}
 
 
-def _check_texts(verdict: dict[str, Any], registration: bytes, files: Files, expected: dict[str, Any]) -> dict[str, Any]:
-    """Compare an accepted proof's ids with the expected texts. Return the fields that this adds to the verdict."""
-    contents = _read_files(files, MODEL_FILES)
-    tokens = [token for score in verdict["scores"] for token in score["tokens"]]
-    choices = {token["choice"] for token in tokens if token["choice"] != token["id"]}
+def _verify_with_texts(proof: Bytes, registration: bytes, files: Files, options: dict[str, Any]) -> dict[str, Any]:
+    """Verify a proof in one module, and its texts in the other."""
+    words = call(TEXT_MODULE, "obelysk_proof_options", to_json(options))["options"]
+    verdict = call(PROOF_MODULE, "obelysk_verify_with_options", registration, proof, words.encode())
+    contents = read_files(files, MODEL_FILES)
     request = {
-        "manifest": _call("obelysk_model", registration)["manifest"],
+        "manifest": call(PROOF_MODULE, "obelysk_model", registration)["manifest"],
         "files": [{"name": name, "bytes": len(content)} for name, content in contents.items()],
-        "ids": verdict["ids"],
-        "sequences": verdict["sequences"],
-        "scored": verdict["scored"],
-        "expected": expected,
-        "named_ids": sorted(choices | {likely for token in tokens for likely, _ in token["top"]}),
         "time": int(time.time()),
+        "options": options,
+        "verdict": verdict,
     }
-    checked = _call("obelysk_check_texts", json.dumps(request).encode(), b"".join(contents.values()))
-    return {
-        "texts": [Texts(**texts) for texts in checked["texts"]],
-        "token_texts": {int(token): text for token, text in checked["token_texts"].items()},
-        "warnings": verdict["warnings"] + checked["warnings"],
-    }
+    checked = call(TEXT_MODULE, "obelysk_check_verdict", to_json(request), b"".join(contents.values()))
+    checked["texts"] = [Texts(**texts) for texts in checked["texts"]]
+    checked["token_texts"] = {int(token): text for token, text in checked["token_texts"].items()}
+    return verdict | checked
 
 
 def _score(score: dict[str, Any]) -> Score:
     tokens = [TokenScore(**token | {"top": [TokenLogprob(*likely) for likely in token["top"]]}) for token in score["tokens"]]
     fields: dict[str, Any] = {**score, "tokens": tokens}
     return Score(**fields)
-
-
-def _bytes(given: Bytes) -> bytes:
-    if not isinstance(given, Bytes):
-        raise TypeError(f"expected the file's contents as bytes, got {type(given).__name__}")
-    # This does not copy a value that is already `bytes`.
-    return bytes(given)
-
-
-def _load() -> ctypes.CDLL:
-    library = ctypes.CDLL(str(Path(__file__).with_name(_LIBRARIES.get(sys.platform, "libobelysk_verify.so"))))
-    block = [ctypes.c_char_p, ctypes.c_size_t]
-    for name, inputs in _FUNCTIONS.items():
-        function = getattr(library, name)
-        function.argtypes = block * inputs
-        function.restype = ctypes.c_void_p
-    library.obelysk_free.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
-    library.obelysk_free.restype = None
-    return library
-
-
-_library = _load()
-
-
-def _call(name: str, *inputs: Bytes) -> dict[str, Any]:
-    """Call a library function with byte strings. Return its result, or raise the error that it reports."""
-    arguments: list[bytes | int] = []
-    for content in map(_bytes, inputs):
-        arguments += [content, len(content)]
-    at = getattr(_library, name)(*arguments)
-    length = int.from_bytes(ctypes.string_at(at, _LENGTH_BYTES), "little")
-    answer: dict[str, Any] = json.loads(ctypes.string_at(at + _LENGTH_BYTES, length))
-    _library.obelysk_free(at, _LENGTH_BYTES + length)
-    if "reason" in answer:
-        rejected = Rejected(answer["reason"])
-        rejected.inexact = answer.get("inexact", False)
-        raise rejected
-    if "unusable" in answer:
-        raise ValueError(answer["unusable"])
-    if "failure" in answer:
-        raise RuntimeError(f"the verifier crashed, so nothing is proved: {answer['failure']}")
-    return answer
 
 
 def _statement(answer: dict[str, Any]) -> dict[str, Any]:

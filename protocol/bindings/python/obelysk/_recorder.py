@@ -1,0 +1,216 @@
+"""Records the HTTP exchanges of an httpx client, such as that of an agent framework, and verifies them all."""
+
+import functools
+import importlib
+import inspect
+import json
+import re
+import threading
+import time
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from ._client import NotProved, RequestFailed
+from ._download import Downloader
+from ._library import Rejected
+from ._response import VerifiedResponse, verify_response
+
+_Client = TypeVar("_Client")
+_SENT_AT = "obelysk_sent_at"
+"""The extension of an httpx request in which the recorder notes its time."""
+_ROUTE = re.compile(r"(/chat)?/[^/]*$")
+_PROOF_ROUTE = re.compile(r"/proofs/[^/]+$")
+
+
+@dataclass(frozen=True)
+class RecordedExchange:
+    """The bodies of a request and of its response, as they were sent and received. They are not verified."""
+
+    url: str
+    sent_at: float
+    """The Unix time of the request."""
+    request: bytes
+    response: bytes
+
+
+class _Recording:
+    """One exchange, whose response may still be arriving."""
+
+    def __init__(self, response: Any) -> None:
+        self.request = response.request
+        self.status: int = response.status_code
+        self.received = bytearray()
+        self.has_ended = False
+        """Whether the client has finished reading, without an error."""
+        self.verdict: tuple[RecordedExchange, VerifiedResponse] | None = None
+        self._httpx = importlib.import_module(type(self.request).__module__.partition(".")[0])
+        self._encoding = ""
+        if response.is_stream_consumed:
+            # An earlier hook, or a transport with a cache, has read and decompressed the body.
+            self.received += response.content
+            self.has_ended = True
+        else:
+            self._encoding = response.headers.get("content-encoding", "")
+            response.stream = _recording_stream(self._httpx)(response.stream, self)
+
+    def may_have_been_used(self) -> bool:
+        """A client retries after a broken response, but may have acted on any part of a stream."""
+        return self.has_ended or self.status >= 300 or (bool(self.received) and _asks_for_stream(self.request.content))
+
+    def exchange(self) -> RecordedExchange:
+        body = self._httpx.Response(200, headers={"content-encoding": self._encoding}, content=bytes(self.received)).content
+        url = str(self.request.url.copy_with(query=None))
+        return RecordedExchange(url, self.request.extensions[_SENT_AT], self.request.content, body)
+
+
+def _asks_for_stream(body: bytes) -> bool:
+    try:
+        return bool(json.loads(body).get("stream"))
+    except (ValueError, AttributeError):
+        return True
+
+
+@functools.cache
+def _recording_stream(httpx: Any) -> Any:
+    """Return a stream class for `httpx` or `httpx2`, each of which requires its own base classes."""
+
+    class RecordingStream(httpx.SyncByteStream, httpx.AsyncByteStream):  # type: ignore[misc]
+        def __init__(self, stream: Any, recording: _Recording) -> None:
+            self._stream = stream
+            self._recording = recording
+            self._is_reading = False
+            """Stays true if reading raises an error."""
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self._stream, name)
+
+        def __iter__(self) -> Iterator[bytes]:
+            self._is_reading = True
+            for chunk in self._stream:
+                self._recording.received += chunk
+                self._is_reading = False
+                yield chunk
+                self._is_reading = True
+            self._is_reading = False
+
+        async def __aiter__(self) -> AsyncIterator[bytes]:
+            self._is_reading = True
+            async for chunk in self._stream:
+                self._recording.received += chunk
+                self._is_reading = False
+                yield chunk
+                self._is_reading = True
+            self._is_reading = False
+
+        def close(self) -> None:
+            self._recording.has_ended = not self._is_reading
+            self._stream.close()
+
+        async def aclose(self) -> None:
+            self._recording.has_ended = not self._is_reading
+            await self._stream.aclose()
+
+    return RecordingStream
+
+
+class Recorder:
+    """Records every answer that an HTTP client gets from one model, and verifies them all.
+
+    >>> recorder = obelysk.Recorder(model_id)
+    >>> client = openai.OpenAI(base_url=url, http_client=recorder.attach(openai.DefaultHttpxClient()))
+    >>> run_agent(client)
+    >>> messages = [step.choices[0].message for step in recorder.verify()]
+
+    It retains all bodies, so use one recorder for each run of an agent.
+    """
+
+    def __init__(self, model_id: str, *, strict: bool = True, **options: Any) -> None:
+        """Take the options of `verify_response`, except `sent_at`. Proofs come from where each request went, with its key."""
+        inspect.signature(verify_response).bind(b"", b"", model_id, sent_at=0, strict=strict, **options)
+        self._model_id = model_id
+        self._server = options.pop("server", None)
+        self._api_key = options.pop("api_key", None)
+        self._options: dict[str, Any] = {"strict": strict, **options}
+        self._recordings: list[_Recording] = []
+        self._downloaders: dict[tuple[object, str | None], Downloader] = {}
+        self._verifying = threading.Lock()
+
+    def attach(self, client: _Client) -> _Client:
+        """Record the exchanges of an `httpx` or `httpx2` client, synchronous or not, and return it."""
+        hooks = getattr(client, "event_hooks", None)
+        if hooks is None:
+            raise TypeError("attach takes an httpx client, such as openai.DefaultHttpxClient(), to pass on as http_client")
+        is_async = hasattr(client, "aclose")
+        hooks["request"].append(self._on_async_request if is_async else self._on_request)
+        hooks["response"].append(self._on_async_response if is_async else self._on_response)
+        return client
+
+    @property
+    def exchanges(self) -> list[RecordedExchange]:
+        """The exchanges so far, in the order in which their responses began. HTTP errors are left out."""
+        return [recording.exchange() for recording in self._used_recordings()]
+
+    def verify(self) -> list[VerifiedResponse]:
+        """Wait for the proofs of all `exchanges`, and return their verdicts, whose choices have the proved messages.
+
+        Call it again after further steps: it verifies only what is new. It blocks, so use `asyncio.to_thread` in an event
+        loop. Raises like `verify_response`, and ValueError if nothing was recorded.
+        """
+        with self._verifying:
+            recordings = self._used_recordings()
+            if not recordings:
+                raise ValueError("no answer was recorded: give the client that attach returns to your framework")
+            verdicts = []
+            for number, recording in enumerate(recordings, 1):
+                try:
+                    verdicts.append(self._verify(recording))
+                except (Rejected, RequestFailed, NotProved, ValueError) as error:
+                    # A wrong download must not spoil the next attempt.
+                    self._downloaders.clear()
+                    error.args = (f"exchange {number} of {len(recordings)}: {error}",)
+                    raise
+            return verdicts
+
+    def _used_recordings(self) -> list[_Recording]:
+        return [recording for recording in self._recordings if recording.may_have_been_used()]
+
+    def _verify(self, recording: _Recording) -> VerifiedResponse:
+        exchange = recording.exchange()
+        if recording.status >= 300:
+            # The client takes its answer from the target, perhaps with a GET request that is not recorded.
+            raise RequestFailed(f"{exchange.url} redirects, so use the final address as the base URL", recording.status)
+        if recording.verdict is None or recording.verdict[0] != exchange:
+            options = {**self._options, "server": self._downloader(exchange.url, recording), "sent_at": exchange.sent_at}
+            recording.verdict = exchange, verify_response(exchange.request, exchange.response, self._model_id, **options)
+        return recording.verdict[1]
+
+    def _downloader(self, url: str, recording: _Recording) -> Downloader:
+        """A request's API key goes only to the server that has already received it."""
+        source = (self._server, self._api_key)
+        if self._server is None:
+            key = recording.request.headers.get("authorization", "").partition(" ")[2]
+            source = (_ROUTE.sub("", url), self._api_key or key)
+        return self._downloaders.setdefault(source, Downloader(*source))
+
+    def _on_request(self, request: Any) -> None:
+        if _asks_model(request):
+            request.read()
+            request.extensions[_SENT_AT] = time.time()
+
+    async def _on_async_request(self, request: Any) -> None:
+        if _asks_model(request):
+            await request.aread()
+            request.extensions[_SENT_AT] = time.time()
+
+    def _on_response(self, response: Any) -> None:
+        if _asks_model(response.request) and response.status_code < 400:
+            self._recordings.append(_Recording(response))
+
+    async def _on_async_response(self, response: Any) -> None:
+        self._on_response(response)
+
+
+def _asks_model(request: Any) -> bool:
+    """Unknown routes count too, so that their answers fail to verify instead of passing unnoticed."""
+    return request.method == "POST" and not _PROOF_ROUTE.search(request.url.path)
