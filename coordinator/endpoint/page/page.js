@@ -66,7 +66,7 @@ async function refreshProofList() {
     const save = () => proofFile(proof.id).then((content) => download(`${proof.id}.obk`, content), showError);
     const state = proof.state === "proving" ? `proving, ${proof.percent} %` : proof.state.replace("_", " ");
     const button = proof.file_url ? element("button", { className: "quiet", onclick: save }, "Download") : "";
-    return element("tr", {}, element("td", { title: proof.id }, proof.id), ...[model, state, button].map((cell) => element("td", {}, cell)));
+    return element("tr", {}, ...[proof.id, model].map((title) => element("td", { title }, title)), element("td", {}, state), element("td", {}, button));
   };
   find("#latest tbody").replaceChildren(...proofs.map(row));
   find("#latest table").hidden = proofs.length === 0;
