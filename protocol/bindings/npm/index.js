@@ -86,11 +86,14 @@ export async function knownModels(module) {
 
 /** Verifies that the model with this id gives `response` to `request`. `index.d.ts` describes the options. */
 export async function verifyResponse(request, response, modelId, options = {}) {
-  return verifyExchange(request, response, modelId, copyOptions(options, RESPONSE_OPTIONS), new Map());
+  return verifyExchange(request, response, modelId, copyOptions(options, RESPONSE_OPTIONS), { retained: new Map(), mayWait: true });
 }
 
-/** `retained` has a model's files and the latest proof from earlier calls, because answers share them. */
-async function verifyExchange(request, response, modelId, options, retained) {
+/**
+ * `retained` has a model's files and the latest proof from earlier calls, because answers share them.
+ * Without `mayWait`, the result is undefined if a proof is not ready.
+ */
+async function verifyExchange(request, response, modelId, options, { retained, mayWait }) {
   const { server, apiKey, files = {}, proofs = [], timeout = TIMEOUT_S, module, ...checks } = options;
   if (!(typeof timeout === "number" && timeout >= 0)) throw new TypeError("timeout must be a number of seconds");
   if (typeof files !== "object") throw new TypeError("files must have the contents of the model's files, by name");
@@ -110,6 +113,7 @@ async function verifyExchange(request, response, modelId, options, retained) {
       throw Object.assign(new NotProved(`${state}: ${reason}`), { state });
     }
     for (const file of result.downloads) {
+      if (file.delay_s > 0 && !mayWait) return undefined;
       const body = retained.get(file.name) ?? (await download(addressOf(server, apiKey), file, deadline));
       found.set(file.name, body);
       // A proof is named by its digest, whereas its state changes.
@@ -169,17 +173,18 @@ export class Recorder {
   async verify() {
     const recordings = this.#usedRecordings();
     if (recordings.length === 0) throw new Error("no answer was recorded: give the recorder's fetch to your client");
-    const verdicts = [];
-    for (const recording of recordings) {
-      try {
-        verdicts.push(await this.#verify(recording));
-      } catch (error) {
-        // A wrong download must not spoil the next attempt.
-        this.#retained = new Map();
-        throw Object.assign(error, { message: `exchange ${verdicts.length + 1} of ${recordings.length}: ${error.message}` });
+    // A server proves steps together only if all are demanded before a client waits for one.
+    for (const mayWait of [false, true]) {
+      for (const [index, recording] of recordings.entries()) {
+        await this.#verify(recording, mayWait).catch((error) => {
+          if (!mayWait && error.status === 429) return;
+          // A wrong download must not spoil the next attempt.
+          this.#retained = new Map();
+          throw Object.assign(error, { message: `exchange ${index + 1} of ${recordings.length}: ${error.message}` });
+        });
       }
     }
-    return verdicts;
+    return recordings.map(({ verdict }) => verdict);
   }
 
   /** A client retries after a broken response, but may have acted on any part of a stream. */
@@ -187,19 +192,18 @@ export class Recorder {
     return this.#recordings.filter(({ hasEnded, isOk, chunks, request }) => hasEnded || !isOk || (chunks.length > 0 && asksForStream(request)));
   }
 
-  async #verify(recording) {
+  async #verify(recording, mayWait) {
     const { url, sentAt, request, key, chunks, isOk } = recording;
     // The client may take its answer from the target, with a GET request that is not recorded.
     if (!isOk) throw new RequestFailed(`${url} redirects, so use the final address as the base URL`);
     const { length } = chunks;
-    if (recording.verifiedChunks !== length) {
-      // A request's API key goes only to the server that has already received it.
-      const { server, apiKey } = this.#options;
-      const source = server ? {} : { server: url.replace(/(\/chat)?\/[^/]*$/, ""), apiKey: apiKey ?? key };
-      const verdict = await verifyExchange(request, join(chunks), this.#modelId, { ...this.#options, ...source, sentAt }, this.#retained);
-      Object.assign(recording, { verdict, verifiedChunks: length });
-    }
-    return recording.verdict;
+    if (recording.verifiedChunks === length) return;
+    // A request's API key goes only to the server that has already received it.
+    const { server, apiKey } = this.#options;
+    const source = server ? {} : { server: url.replace(/(\/chat)?\/[^/]*$/, ""), apiKey: apiKey ?? key };
+    const options = { ...this.#options, ...source, sentAt };
+    const verdict = await verifyExchange(request, join(chunks), this.#modelId, options, { retained: this.#retained, mayWait });
+    if (verdict) Object.assign(recording, { verdict, verifiedChunks: length });
   }
 }
 

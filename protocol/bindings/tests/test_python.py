@@ -195,8 +195,12 @@ class Waiting(unittest.TestCase):
         Server.responses[:] = [(200, b'{"state": "proving"}'), (503, b""), (200, b'{"state": "proved"}'), (200, b"proof")]
         answer = SimpleNamespace(obelysk={"version": 1, "proofs": [{"id": "prf_1"}]})
         self.assertEqual(self.client.wait(answer), b"proof")
-        poll = ("/v1/proofs/prf_1?wait=60&grammar=2", "Bearer obk-key")
-        self.assertEqual(Server.requests, [poll, poll, poll, ("/v1/proofs/prf_1/proof.obk?grammar=2", "Bearer obk-key")])
+        poll = ("/v1/proofs/prf_1?wait=60", "Bearer obk-key")
+        self.assertEqual(Server.requests, [poll, poll, poll, ("/v1/proofs/prf_1/proof.obk", "Bearer obk-key")])
+        Server.responses[:] = [(200, b'{"state": "proved"}'), (200, b"proof")]
+        self.assertEqual(self.client.wait_all(answer, for_response=True), [b"proof"])
+        paths = [f"/v1/proofs/prf_1{start}scope=conversation&grammar=2" for start in ("?wait=60&", "/proof.obk?")]
+        self.assertEqual([path for path, _ in Server.requests[4:]], paths)
 
     def test_missing_proof_raises_with_the_reason(self) -> None:
         """A failed proof, an HTTP error and a timeout each raise a different exception."""

@@ -19,8 +19,8 @@ _MIN_POLL_INTERVAL_S = 1
 """Minimum time between polls, in case the server responds without waiting."""
 _MAX_BYTES = 1 << 30
 """Maximum response size, far above the size of any proof."""
-_FORM = "grammar=2"
-"""The proof to ask for. It is not that of a whole conversation, which `verify` could not check."""
+_RESPONSE_PROOF = "scope=conversation&grammar=2"
+"""The query for the proof that `verify_response` prefers. `verify` cannot check it, since it may cover a conversation."""
 _TRANSIENT = {408, 429, 500, 502, 503, 504}
 
 
@@ -52,35 +52,37 @@ class Client:
         self._base = base_url.rstrip("/")
         self._key = key
 
-    def wait(self, response: object, timeout: float | None = None) -> bytes:
+    def wait(self, response: object, timeout: float | None = None, *, for_response: bool = False) -> bytes:
         """Wait for the proof of an answer and return its bytes, unverified: pass them to `obelysk.verify`.
 
         `response` is what OpenAI's client returned, as an object or a dict, or the id of a proof. `timeout` is in seconds; None
         waits until proving ends, however long. Raises NotProved, RequestFailed and TimeoutError; ValueError for an answer that
-        has no proof, or several.
+        has no proof, or several. With `for_response`, the proof is for the `proofs` of `verify_response` instead: it may cover
+        a whole conversation, and follows the current grammar.
         """
         ids = proof_ids(response)
         match ids:
             case [proof]:
-                return self._wait(proof, timeout)
+                return self._wait(proof, timeout, for_response)
             case []:
                 raise ValueError("the answer names no proof")
             case _:
                 raise ValueError(f"the answer has {len(ids)} proofs, {', '.join(ids)}: wait for each, or use wait_all")
 
-    def wait_all(self, response: object, timeout: float | None = None) -> list[bytes]:
+    def wait_all(self, response: object, timeout: float | None = None, *, for_response: bool = False) -> list[bytes]:
         """Like `wait`, but return all proofs of an answer in order. `timeout` applies to each proof."""
-        return [self._wait(proof, timeout) for proof in proof_ids(response)]
+        return [self._wait(proof, timeout, for_response) for proof in proof_ids(response)]
 
-    def _wait(self, proof: str, timeout: float | None) -> bytes:
+    def _wait(self, proof: str, timeout: float | None, for_response: bool) -> bytes:
+        poll_query, file_query = (f"&{_RESPONSE_PROOF}", f"?{_RESPONSE_PROOF}") if for_response else ("", "")
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
             left = _POLL_S if deadline is None else deadline - time.monotonic()
             poll_started = time.monotonic()
-            state = json.loads(self._get(f"/proofs/{proof}?wait={max(0, min(_POLL_S, int(left)))}&{_FORM}", deadline))
+            state = json.loads(self._get(f"/proofs/{proof}?wait={max(0, min(_POLL_S, int(left)))}{poll_query}", deadline))
             match state.get("state"):
                 case "proved":
-                    return self._get(f"/proofs/{proof}/proof.obk?{_FORM}", deadline)
+                    return self._get(f"/proofs/{proof}/proof.obk{file_query}", deadline)
                 case "answering" | "queued" | "proving":
                     pause = poll_started + _MIN_POLL_INTERVAL_S - time.monotonic()
                     _pause(max(0, pause), deadline, f"the proof {proof} is still {state['state']}")

@@ -58,6 +58,10 @@ class _DeadlineHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler):
         return response
 
 
+class ProofPending(Exception):
+    """A proof is not ready, and the downloader must not wait for it."""
+
+
 class Downloader:
     """Makes the requests that the verifier asks for. It retains a model's files and the latest proof, which answers share."""
 
@@ -66,12 +70,15 @@ class Downloader:
         self._server = server
         self._api_key = api_key
         self._files: dict[str, bytearray] = {}
+        self.may_wait = True
 
     def get(self, file: dict[str, Any], deadline: float) -> bytearray:
         """Return the body for one of the verifier's `downloads`. `deadline` is a value of `time.monotonic`."""
         name = file["name"]
         if name in self._files:
             return self._files[name]
+        if file["delay_s"] and not self.may_wait:
+            raise ProofPending
         base_url, key = self._address()
         time.sleep(file["delay_s"])
         until = min(deadline, time.monotonic() + file["timeout_s"])

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from ._client import NotProved, RequestFailed
-from ._download import Downloader
+from ._download import Downloader, ProofPending
 from ._library import Rejected
 from ._response import VerifiedResponse, verify_response
 
@@ -43,7 +43,8 @@ class _Recording:
         self.received = bytearray()
         self.has_ended = False
         """Whether the client has finished reading, without an error."""
-        self.verdict: tuple[RecordedExchange, VerifiedResponse] | None = None
+        self.verified: RecordedExchange | None = None
+        self.verdict: VerifiedResponse | None = None
         self._httpx = importlib.import_module(type(self.request).__module__.partition(".")[0])
         self._encoding = ""
         if response.is_stream_consumed:
@@ -161,29 +162,34 @@ class Recorder:
             recordings = self._used_recordings()
             if not recordings:
                 raise ValueError("no answer was recorded: give the client that attach returns to your framework")
-            verdicts = []
-            for number, recording in enumerate(recordings, 1):
-                try:
-                    verdicts.append(self._verify(recording))
-                except (Rejected, RequestFailed, NotProved, ValueError) as error:
-                    # A wrong download must not spoil the next attempt.
-                    self._downloaders.clear()
-                    error.args = (f"exchange {number} of {len(recordings)}: {error}",)
-                    raise
-            return verdicts
+            # A server proves steps together only if all are demanded before a client waits for one.
+            for may_wait in (False, True):
+                for number, recording in enumerate(recordings, 1):
+                    try:
+                        self._verify(recording, may_wait)
+                    except (ProofPending, Rejected, RequestFailed, NotProved, ValueError) as error:
+                        if not may_wait and (isinstance(error, ProofPending) or getattr(error, "status", None) == 429):
+                            continue
+                        # A wrong download must not spoil the next attempt.
+                        self._downloaders.clear()
+                        error.args = (f"exchange {number} of {len(recordings)}: {error}",)
+                        raise
+            return [recording.verdict for recording in recordings if recording.verdict]
 
     def _used_recordings(self) -> list[_Recording]:
         return [recording for recording in self._recordings if recording.may_have_been_used()]
 
-    def _verify(self, recording: _Recording) -> VerifiedResponse:
+    def _verify(self, recording: _Recording, may_wait: bool) -> None:
         exchange = recording.exchange()
         if recording.status >= 300:
             # The client takes its answer from the target, perhaps with a GET request that is not recorded.
             raise RequestFailed(f"{exchange.url} redirects, so use the final address as the base URL", recording.status)
-        if recording.verdict is None or recording.verdict[0] != exchange:
-            options = {**self._options, "server": self._downloader(exchange.url, recording), "sent_at": exchange.sent_at}
-            recording.verdict = exchange, verify_response(exchange.request, exchange.response, self._model_id, **options)
-        return recording.verdict[1]
+        if recording.verified != exchange:
+            downloader = self._downloader(exchange.url, recording)
+            downloader.may_wait = may_wait
+            options = {**self._options, "server": downloader, "sent_at": exchange.sent_at}
+            recording.verdict = verify_response(exchange.request, exchange.response, self._model_id, **options)
+            recording.verified = exchange
 
     def _downloader(self, url: str, recording: _Recording) -> Downloader:
         """A request's API key goes only to the server that has already received it."""
