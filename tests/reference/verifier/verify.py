@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from .inputs.header import CHAINED_MODE, Sequence
+from .inputs.header import CHAINED_MODE
 from .inputs.reader import Reader
 from .inputs.registration import Registration, read_registration
 from .outcomes import BadRegistration, Rejected
@@ -12,6 +12,7 @@ from .protocol.opening import check_opening
 from .protocol.proof import Proof, read_proof
 from .protocol.security import check_security_level, seed_bits
 from .protocol.span import Boundary, check_span
+from .token_lists.results import SequenceResult, result_of
 
 BOUNDARY_FORK = 1
 SPAN_FORK = 2
@@ -19,10 +20,10 @@ SPAN_FORK = 2
 
 @dataclass(frozen=True)
 class Valid:
-    """What was proved. The caller must still compare the model id and the sequences, with any seeds, with its own."""
+    """What was proved. The caller must still compare the model id and the sequences with its own, and judge any gaps."""
 
     model_id: bytes
-    sequences: list[Sequence]
+    sequences: list[SequenceResult]
     security_bits: float
     digest: bytes
 
@@ -50,7 +51,8 @@ def verify(registration_file: bytes, proof_file: bytes) -> Valid:
         check_opening(transcript, registration, group, claims)
         if registration.several_groups:
             main.absorb("closing", transcript.digest())
-    return Valid(registration.model_id, proof.header.sequences, security_bits, main.digest())
+    sequences = [result_of(registration.model, sequence) for sequence in proof.header.sequences]
+    return Valid(registration.model_id, sequences, security_bits, main.digest())
 
 
 def absorb_header(registration: Registration, proof: Proof) -> Transcript:
@@ -64,7 +66,7 @@ def absorb_header(registration: Registration, proof: Proof) -> Transcript:
     main.absorb("registration", registration.file)
     main.absorb("ids", u32(*header.ids))
     main.absorb("sequences", header.sequence_bytes)
-    main.absorb("output", b"")
+    main.absorb("output", header.output_bytes)
     for index, root in enumerate(header.value_roots):
         main.absorb("segment", u64(index))
         main.absorb("root", root)

@@ -1,11 +1,11 @@
-"""The head: every logit lies a non-negative gap below the best one, and the target's gap is 0."""
+"""The head: every logit lies a non-negative gap below the best one, and the gaps of target and listed tokens are 0."""
 
 import numpy as np
 
 from ..constraints.circuit import Circuit
-from ..constraints.expression import Public, Sent, Total
+from ..constraints.expression import Column, Public, Sent, Total
 from ..constraints.interval import signed, unsigned
-from ..constraints.items import KAPPA, RHO, Matrix, Select
+from ..constraints.items import HALVES, KAPPA, RHO, Evaluation, Matrix, Select
 from ..inputs.model import Model
 from ..inputs.rows import CheckedRow, Rows
 from ..primitives.integers import Array, lg
@@ -18,6 +18,11 @@ from .weights import bias, claim_input, times
 
 def add_head(circuit: Circuit, rows: Rows) -> None:
     model = circuit.model
+    mass = None
+    if any(row.limb_sums for block in rows.checked_blocks for row in block):
+        assert model.logit_fraction_bits is not None
+        mass = lookup.mass_table(model.logit_fraction_bits)
+        circuit.declare(mass)
     matrices = circuit.matrix_blocks(model.width, model.logit_blocks)
     received = receive(circuit, rows)
     sources = [select_sources(block, rows.tau) for block in rows.checked_blocks]
@@ -30,7 +35,7 @@ def add_head(circuit: Circuit, rows: Rows) -> None:
         selected = over.columns(model.stream_blocks.count)
         for i, y in enumerate(selected):
             over.zero(y - Total(circuit.product(rows.tau, selection, norms[t][i]) for t, selection in selections.items()))
-        choose_targets(circuit, block, claim_input(circuit, selected), matrices)
+        choose_targets(circuit, block, claim_input(circuit, selected), matrices, mass)
 
 
 def select_sources(block: list[CheckedRow], tau: int) -> dict[int, Select]:
@@ -40,44 +45,84 @@ def select_sources(block: list[CheckedRow], tau: int) -> dict[int, Select]:
         if row.source:
             t, within_block = divmod(row.source.row, 1 << tau)
             selections.setdefault(t, Select(RHO[: lg(len(block))], [])).pairs.append((r, within_block))
-    return selections
+    # A sequence's scored rows go back to the sources of its first rows.
+    return dict(sorted(selections.items()))
 
 
-def choose_targets(circuit: Circuit, block: list[CheckedRow], norm: Sent, matrices: list[Matrix]) -> None:
+def choose_targets(circuit: Circuit, block: list[CheckedRow], norm: Sent, matrices: list[Matrix], mass: lookup.Table | None) -> None:
     model = circuit.model
     log = model.logit_blocks.log
     per_row = circuit.over(circuit.tau)
     per_logit = circuit.over(circuit.tau + log)
     soft_cap = model.layers[-1].features.logit_cap if model.layers else None
     adjustments = np.array([logit_adjustments(model, row) for row in block])
+    allowed = np.array([allowed_tokens(model, row) for row in block]) if any(row.mask for row in block) else None
+    low_bits = 14 if mass else 16
+
+    def per_logit_vector(values: Array, i: int) -> Public:
+        return Public(values[:, i << log : (i + 1) << log], circuit.tau, log)
 
     best = per_row.column(unsigned(16)) + 2**16 * per_row.column(signed(14))
-    if any(row.source and row.source.sequence.sampling for row in block):
+    if any(row.noise for row in block):
         best += MAX_NOISE
     lows = []
     highs = []
+    mass_limbs = []
     for i, matrix in enumerate(matrices):
-        low = per_logit.column(unsigned(16))
+        low = per_logit.column(unsigned(low_bits))
         high = per_logit.column()
-        per_logit.lookup(lookup.gap(), 2**14 - 1 - high)
+        if mass:
+            mass_limbs.append(per_logit.columns(2))
+            per_logit.lookup(mass, high, *mass_limbs[-1])
+        else:
+            per_logit.lookup(lookup.gap(), 2**14 - 1 - high, mask=1 if allowed is None else per_logit_vector(allowed, i))
         logit = capped(per_logit, times(circuit, norm, matrix) + bias(circuit, model.head_biases, i, matrix.outputs), soft_cap)
-        adjustment = Public(adjustments[:, i << log : (i + 1) << log], circuit.tau, log)
-        per_logit.zero(best - logit - adjustment - low - 2**16 * high)
+        per_logit.zero(best - logit - per_logit_vector(adjustments, i) - low - (high << low_bits))
         lows.append(low)
         highs.append(high)
 
-    targets = Select(RHO[: circuit.tau], [(r, r + (row.target << circuit.tau)) for r, row in enumerate(block)])
+    pairs = [(r, r + (j << circuit.tau)) for r, row in enumerate(block) for j in row.tokens.differences]
+    targets = Select(RHO[: circuit.tau], pairs)
     variables = per_logit.variables + lg(len(matrices))
     low_gap = circuit.product(variables, targets, circuit.claim(lows, KAPPA))
     high_gap = circuit.product(variables, targets, circuit.claim(highs, KAPPA))
-    circuit.relate([], low_gap + 2**16 * high_gap)
+    if any(row.tokens.others for row in block):
+        # Several whole gaps could add up to p.
+        circuit.relate([], low_gap)
+        circuit.relate([], high_gap)
+    else:
+        circuit.relate([], low_gap + (high_gap << low_bits))
+    if mass:
+        add_up_mass(circuit, block, mass_limbs)
+
+
+def add_up_mass(circuit: Circuit, block: list[CheckedRow], limbs: list[list[Column]]) -> None:
+    """Compares each scored row's sums of probabilities with the stated ones. `limbs` goes by block of logits."""
+    per_row = circuit.over(circuit.tau)
+    scored = Public(np.array([int(row.limb_sums is not None) for row in block]), circuit.tau)
+    for k in range(2):
+        total = per_row.column()
+        mean = Evaluation([pair[k] for pair in limbs], RHO[: circuit.tau] + HALVES, 1 << lg(circuit.model.logits))
+        circuit.relate([mean, Evaluation([total], RHO, -1)], 0)
+        claimed = Public(np.array([row.limb_sums[k] if row.limb_sums else 0 for row in block]), circuit.tau)
+        per_row.zero(scored * total - claimed)
 
 
 def logit_adjustments(model: Model, row: CheckedRow) -> Array:
-    """Returns the public addends that give ties to the smaller index, rule out padding tokens, and sample."""
-    values = np.zeros(model.logit_blocks.count << model.logit_blocks.log, dtype=np.int64)
-    values[: row.target] += 1
+    """Returns the public addends that give ties to the smaller index, rule out padding tokens, sample, and list."""
+    target = row.tokens.anchor
+    values = np.zeros(model.logits, dtype=np.int64)
+    values[:target] += 1
     values[model.vocabulary :] -= 2**29
-    if row.source and (sampling := row.source.sequence.sampling):
-        values[: model.vocabulary] += noise(model, sampling, row.source.sequence.prompt, row.source.position)
+    if row.source and row.noise:
+        values[: model.vocabulary] += noise(model, row.noise, row.source.prompt, row.source.position)
+    for j, difference in row.tokens.others.items():
+        values[j] -= difference + (j < target)
     return values
+
+
+def allowed_tokens(model: Model, row: CheckedRow) -> Array:
+    if row.mask is None:
+        return np.ones(model.logits, dtype=np.int64)
+    packed = np.frombuffer(row.mask.to_bytes(model.logits // 8 + 1, "little"), np.uint8)
+    return np.unpackbits(packed, count=model.logits, bitorder="little").astype(np.int64)

@@ -1,28 +1,18 @@
-"""Parses a proof's header, which holds the statement."""
+"""Parses a proof's header, which holds the statement, and checks it against a registration whose ranges are checked."""
 
 from dataclasses import dataclass
 
-from ..outcomes import Unsupported, require
+from ..outcomes import require
 from ..primitives.field import Felts
 from ..primitives.integers import u32
 from ..primitives.transcript import BLAKE2S_SUITE
+from ..token_lists.parsing import read_token_lists
 from .reader import Reader
 from .registration import Registration
+from .sequence import Sampling, Sequence
+from .statement import check_statement
 
 CHAINED_MODE = 0
-
-
-@dataclass(frozen=True)
-class Sampling:
-    temperature_thousandths: int
-    seed: int
-
-
-@dataclass(frozen=True)
-class Sequence:
-    prompt: list[int]
-    completion: list[int]
-    sampling: Sampling | None
 
 
 @dataclass(frozen=True)
@@ -31,6 +21,7 @@ class Header:
     ids: list[int]
     sequences: list[Sequence]
     sequence_bytes: bytes
+    output_bytes: bytes
     value_roots: list[bytes]
     seed_nonce: int
     boundary_values: Felts
@@ -47,14 +38,17 @@ def read_header(reader: Reader, registration: Registration) -> Header:
     start = reader.offset
     sequences = read_sequences(reader, count, ids)
     sequence_bytes = reader.data[start : reader.offset]
-    output = reader.take("output values", 8 * reader.count("output values", 2**19))
+    output_length = 8 * reader.count("output values", 2**19)
+    output_bytes = reader.data[reader.offset : reader.offset + output_length]
+    if output_length > 0:
+        with reader.exactly("token lists", output_length):
+            read_token_lists(reader, registration.model, sequences)
+    check_statement(registration.model, sequences)
     value_roots = reader.digests("value roots", reader.count("value roots", 2**12))
     seed_nonce = reader.u64("seed nonce")
     boundary_values = reader.felts("boundary values", reader.count("boundary values"))
-    if output:
-        raise Unsupported("token lists")
     require(not (registration.stretched and mode == CHAINED_MODE), "a stretched registration has no mode 0")
-    return Header(mode, ids, sequences, sequence_bytes, value_roots, seed_nonce, boundary_values)
+    return Header(mode, ids, sequences, sequence_bytes, output_bytes, value_roots, seed_nonce, boundary_values)
 
 
 def read_sequences(reader: Reader, count: int, ids: list[int]) -> list[Sequence]:

@@ -116,6 +116,10 @@ class Model:
         log = max(lg(self.vocabulary) - 4, self.tile_outputs_log)
         return Blocks(ceil_div(self.vocabulary, 1 << log), log)
 
+    @property
+    def logits(self) -> int:  # V'
+        return self.logit_blocks.count << self.logit_blocks.log
+
     def padded_inputs(self, inputs: int) -> int:
         return ceil_div(inputs, 1 << self.tile_inputs_log) << self.tile_inputs_log
 

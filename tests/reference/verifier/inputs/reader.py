@@ -70,6 +70,12 @@ class Reader:
     def count(self, name: str, maximum: int = 2**32 - 1) -> int:
         return self.u32(f"number of {name}", maximum)
 
+    def ascending(self, name: str, previous: int, end: int) -> int:
+        """Reads a u32 that lies strictly between `previous` and `end`."""
+        value = self.u32(name, end - 1)
+        self.require(value > previous, f"{name}: does not ascend")
+        return value
+
     def array(self, name: str, dtype: str, count: int) -> Array:
         return np.frombuffer(self.take(name, count * np.dtype(dtype).itemsize), dtype).astype(np.int64)
 

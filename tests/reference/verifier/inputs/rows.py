@@ -1,12 +1,11 @@
-"""Checks a statement against a model, and lays its tokens out in blocks of rows."""
+"""Lays a statement's tokens out in blocks of rows."""
 
 from dataclasses import dataclass
 from typing import TypeVar
 
-from ..outcomes import require
 from ..primitives.integers import lg
-from .header import Sequence
 from .model import Model
+from .sequence import Sampling, Sequence, TokenList
 
 T = TypeVar("T")
 
@@ -24,13 +23,16 @@ class Source:
 
     row: int
     position: int
-    sequence: Sequence
+    prompt: list[int]
 
 
 @dataclass(frozen=True)
 class CheckedRow:
-    target: int
-    source: Source | None  # None for padding
+    tokens: TokenList  # its anchor is the target
+    source: Source | None = None  # None for padding
+    noise: Sampling | None = None
+    mask: int | None = None
+    limb_sums: tuple[int, int] | None = None  # of a scored row
 
 
 @dataclass(frozen=True)
@@ -62,31 +64,38 @@ class Rows:
 
 
 def lay_out_rows(model: Model, sequences: list[Sequence], *, format_4: bool) -> Rows:
-    require(len(sequences) > 0, "the statement has no sequence")
     rows: list[Row] = []
     checked = []
     for sequence in sequences:
-        tokens = sequence.prompt + sequence.completion
-        require(len(tokens) <= model.positions, "a sequence is longer than the model allows")
-        require(max(tokens) < model.vocabulary, "a token is outside the vocabulary")
         start = len(rows)
-        rows += [Row(token, position, start) for position, token in enumerate(tokens[:-1])]
-        for position, target in enumerate(sequence.completion, start=len(sequence.prompt) - 1):
-            checked.append(CheckedRow(target, Source(start + position, position, sequence)))
-    require(len(checked) <= 4096, "the completions have too many tokens")
-    require(len(rows) <= (16_384 if model.head_width <= 1024 else 4096), "the statement has too many tokens")
+        rows += [Row(token, position, start) for position, token in enumerate(sequence.prompt + sequence.completion[:-1])]
+        checked += checked_rows(sequence, start)
     padding_target = int(model.head_biases.argmax()) if len(model.head_biases) else 0
-    blocks = in_blocks(rows, Row(None, 0, rows[-1].start))
+    blocks = in_blocks(rows, Row(None, 0, rows[-1].start), min(block_log(len(rows)), 9))
     tau = lg(len(blocks[0]))
     sigma = max(2, lg(len(rows) - ((len(blocks) - 1) << tau)))
     short = format_4 and sigma < tau and sigma <= 6 and len(rows) <= 4096
     g = max((layer.score_shift for layer in model.layers), default=0)
     lean = format_4 and len(rows) <= 4096 and model.heads * (len(blocks) << tau) ** 2 >= 1 << max(19, g + 10)
-    return Rows(blocks, in_blocks(checked, CheckedRow(padding_target, None)), sigma if short else tau, lean)
+    checked_blocks = in_blocks(checked, CheckedRow(TokenList(padding_target)), block_log(len(checked)))
+    return Rows(blocks, checked_blocks, sigma if short else tau, lean)
 
 
-def in_blocks(rows: list[T], padding: T) -> list[list[T]]:
-    log = lg(len(rows))
-    size = 1 << min(log, max(6, log - 3), 9)
+def checked_rows(sequence: Sequence, start: int) -> list[CheckedRow]:
+    positions = map(sequence.source_position, range(len(sequence.completion)))
+    sources = [Source(start + position, position, sequence.prompt) for position in positions]
+    rows = []
+    if sequence.noisy or not sequence.scored_rows:
+        noise = sequence.sampling if sequence.noisy else None
+        rows += [CheckedRow(sequence.deciding_list(i), source, noise, sequence.masks.get(i)) for i, source in enumerate(sources)]
+    return rows + [CheckedRow(row.tokens, sources[i], limb_sums=row.limb_sums) for i, row in enumerate(sequence.scored_rows)]
+
+
+def block_log(rows: int) -> int:
+    return min(lg(rows), max(6, lg(rows) - 3))
+
+
+def in_blocks(rows: list[T], padding: T, log: int) -> list[list[T]]:
+    size = 1 << log
     padded = rows + [padding] * (-len(rows) % size)
     return [padded[i : i + size] for i in range(0, len(padded), size)]

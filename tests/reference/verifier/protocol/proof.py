@@ -87,8 +87,8 @@ class Proof:
 
 def read_proof(reader: Reader, registration: Registration) -> Proof:
     model = registration.model
-    header = read_header(reader, registration)
     check_ranges(registration)
+    header = read_header(reader, registration)
     rows = lay_out_rows(model, header.sequences, format_4=registration.several_groups)
     groups = divide(registration, rows)
     boundaries = sum(len(group) for group in groups) - 1

@@ -3,12 +3,14 @@
 import math
 from dataclasses import dataclass
 from functools import cache
+from itertools import takewhile
 
 import numpy as np
 
 from ..inputs.features import SoftCap
 from ..inputs.model import Layer
 from ..primitives.integers import Array, bit_field, lg
+from .decay import mass
 
 FAR_MARK = 2**17  # what a lean layer adds to `before` for a far key
 
@@ -117,6 +119,14 @@ def signed() -> Table:
 @cache
 def gap() -> Table:
     return table(441, indices_without_zero(14))
+
+
+@cache
+def mass_table(f: int) -> Table:
+    nonzero = list(takewhile(bool, (mass(j, f) for j in range(2**16))))
+    j = np.minimum(indices(16), 2**16 - 5)
+    values = np.pad(nonzero, (0, 2**16 - len(nonzero)))[j]
+    return table(442, j, values % 2**12, values >> 12)
 
 
 @cache

@@ -2,8 +2,8 @@
 
 from functools import cache
 
-from ..inputs.header import Sampling
 from ..inputs.model import Model
+from ..inputs.sequence import Sampling
 from ..outcomes import Rejected, require
 from ..primitives.integers import ceil_div
 

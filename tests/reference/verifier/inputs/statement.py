@@ -1,0 +1,21 @@
+"""Checks a statement's sequences against a model."""
+
+from ..outcomes import require
+from ..tables.noise import noise_scale
+from ..token_lists.truncation import check_truncation
+from .model import Model
+from .sequence import Sequence
+
+
+def check_statement(model: Model, sequences: list[Sequence]) -> None:
+    require(len(sequences) > 0, "the statement has no sequence")
+    rows = sum(len(sequence.prompt + sequence.completion) - 1 for sequence in sequences)
+    require(rows <= (16_384 if model.head_width <= 1024 else 4096), "the statement has too many tokens")
+    require(sum(len(sequence.completion) for sequence in sequences) <= 4096, "the completions have too many tokens")
+    for sequence in sequences:
+        tokens = sequence.prompt + sequence.completion
+        require(len(tokens) <= model.positions, "a sequence is longer than the model allows")
+        require(max(tokens) < model.vocabulary, "a token is outside the vocabulary")
+        if sequence.sampling:
+            noise_scale(model, sequence.sampling)
+        check_truncation(model, sequence)
