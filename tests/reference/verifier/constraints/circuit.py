@@ -70,9 +70,9 @@ class Circuit:
     def matrix_blocks(self, inputs: int, outputs: Blocks) -> list[Matrix]:
         return [self.matrix(inputs, 1 << outputs.log) for _ in range(outputs.count)]
 
-    def claim(self, blocks: list[Column], point: Point) -> Sent:
+    def claim(self, blocks: list[Column], point: Point, *, padding: int = 0) -> Sent:
         self.claims.append(Sent("claims", len(self.claims)))
-        evaluation = self.segment.claimed[self.claims[-1]] = Evaluation(blocks, point)
+        evaluation = self.segment.claimed[self.claims[-1]] = Evaluation(blocks, point, padding=padding)
         self.relate([evaluation], self.claims[-1])
         return self.claims[-1]
 

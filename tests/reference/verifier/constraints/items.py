@@ -86,6 +86,7 @@ class Evaluation:
     blocks: list[Column]
     point: Point
     coefficient: int = 1
+    padding: int = 0  # further coordinates, whose other blocks are 0
 
     @property
     def within_block(self) -> Point:
@@ -93,7 +94,7 @@ class Evaluation:
 
     @property
     def across_blocks(self) -> Point:
-        return self.point[self.blocks[0].variables :][: lg(len(self.blocks))]
+        return self.point[self.blocks[0].variables :][: lg(len(self.blocks)) + self.padding]
 
 
 @dataclass(frozen=True, eq=False)

@@ -63,7 +63,7 @@ class Shortener:
         dropped = {coordinate for k, coordinate in enumerate(term.within_block) if k not in remaining}
         halves = sum(name == "halves" for name, _ in dropped)
         blocks = [self.circuit.columns[block.index] for block in term.blocks]
-        return Evaluation(blocks, omit(term.within_block + term.across_blocks, dropped), term.coefficient >> halves)
+        return Evaluation(blocks, omit(term.within_block + term.across_blocks, dropped), term.coefficient >> halves, term.padding)
 
     def lookup(self, item: Lookup) -> Lookup:
         entries = tuple(self._expression(item, entry) for entry in item.entries)

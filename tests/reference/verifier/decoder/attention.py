@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from ..constraints.circuit import Circuit
-from ..constraints.expression import Column, Sent, Total
+from ..constraints.expression import Column, Public, Sent, Total
 from ..constraints.interval import signed, unsigned
 from ..constraints.items import KAPPA, RHO, Equal, Point
 from ..inputs.model import Layer
@@ -12,8 +12,10 @@ from ..inputs.rows import Rows
 from ..primitives.integers import lg
 from ..tables import lookup
 from .boundary import Received
-from .queries_and_keys import qk_norm, rotate
-from .softmax import attention_masks, softmax
+from .latents import claim_latents
+from .projection_norm import WHOLE, normalise_projection
+from .rotation import rotate
+from .softmax import Softmax, attention_masks
 from .weights import LayerWeights, SplitInput, claim_input, gain, project
 
 
@@ -32,9 +34,13 @@ class Attention:
         key_blocks = range(self.rows.blocks_met(own_blocks.start, layer.window).start, own_blocks.stop)
 
         norms = {t: claim_input(circuit, received[t].norm) for t in key_blocks}
+        if latents := layer.features.latents:
+            norms = claim_latents(circuit, latents, self.weights.blocks["latent"], norms)
         queries = {t: project(circuit, norms[t], self.weights.blocks["q"], layer.q_biases) for t in own_blocks}
         keys = {t: project(circuit, norms[t], self.weights.blocks["k"], layer.k_biases) for t in key_blocks}
         values = {t: project(circuit, norms[t], self.weights.blocks["v"], layer.features.v_biases) for t in key_blocks}
+        if (epsilon := layer.features.value_norm_epsilon) is not None:
+            values = {t: normalise_projection(circuit, y, epsilon, circuit.model.key_sets) for t, y in values.items()}
         queries = self._normalise_and_rotate("q", queries)
         keys = self._normalise_and_rotate("k", keys)
 
@@ -48,7 +54,9 @@ class Attention:
         circuit = self.circuit
         if norm := self.layer.features.qk_norms.get(name):
             gains = [gain(circuit, self.weights.gains[name], 2 * i, signed(15)) for i in range(len(self.weights.blocks[name]))]
-            y = {t: qk_norm(circuit, blocks, gains, norm) for t, blocks in y.items()}
+            heads = circuit.model.query_sets if name == "q" else circuit.model.key_sets
+            heads = heads if norm.per_head else WHOLE
+            y = {t: normalise_projection(circuit, blocks, norm.epsilon, heads, gains) for t, blocks in y.items()}
         if frequencies := circuit.model.frequencies_of(self.layer):
             y = {t: rotate(circuit, blocks, self.rows.blocks[t], frequencies) for t, blocks in y.items()}
         return y
@@ -65,12 +73,21 @@ class Attention:
     def _attention_weights(self, t: int, q: list[Sent], k: dict[int, list[Sent]]) -> list[dict[int, Column]]:
         """Returns the weights of block t's queries, by head set and block of keys."""
         model = self.circuit.model
-        masks = attention_masks(self.rows, t, self.layer.window, model.key_sets.log)
+        features = self.layer.features
+        tau = self.circuit.tau
+        eta = model.key_sets.log
+        masks = attention_masks(self.rows, t, self.layer.window, eta)
         result = []
         for i, query in enumerate(q):
-            key_set = i % model.key_sets.count
-            scores = {block: self._product_per_head(lg(model.head_width), query, k[block][key_set]) for block in masks}
-            result.append(softmax(self.circuit, self.layer, i, scores, masks, lean=self.rows.lean))
+            softmax = Softmax(self.circuit.over(tau + eta), self.layer.score_shift, lean=self.rows.lean)
+            weights = {}
+            for block, mask in masks.items():
+                score = self._product_per_head(lg(model.head_width), query, k[block][i % model.key_sets.count])
+                weights[block] = softmax.add_keys(tau, score, mask, features.score_cap)
+            if features.sinks is not None:
+                softmax.add_keys(0, Public(features.sinks[i << eta : (i + 1) << eta], tau, eta) << self.layer.score_shift)
+            softmax.finish()
+            result.append(weights)
         return result
 
     def _mix(self, attention_weights: list[dict[int, Column]], v: dict[int, list[Sent]]) -> SplitInput:

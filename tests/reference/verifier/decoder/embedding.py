@@ -8,7 +8,7 @@ from ..inputs.rows import Rows
 from ..tables import lookup
 from .boundary import send
 from .stream import Limbs, join
-from .weights import times
+from .weights import dense_product
 
 
 def add_embedding(circuit: Circuit, rows: Rows) -> None:
@@ -25,9 +25,9 @@ def add_embedding(circuit: Circuit, rows: Rows) -> None:
             limbs = dict(enumerate(over.columns(3)))
             over.lookup(lookup.two_bytes(), limbs[0], limbs[1])
             over.bound(limbs[2], signed(model.stream_bits - 16))
-            embedded = [times(circuit, ids, token_matrices[i])]
+            embedded = [dense_product(circuit, ids, token_matrices[i])]
             if model.learned_positions:
-                embedded.append(times(circuit, positions, position_matrices[i]))
+                embedded.append(dense_product(circuit, positions, position_matrices[i]))
             over.zero(join(limbs) - Total(embedded))
             x.blocks.append(limbs)
         send(circuit, t, x, model.epsilon_before(0))

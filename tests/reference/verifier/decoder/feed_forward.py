@@ -1,8 +1,8 @@
 """The feed-forward block of one token block, from its norm to the input of down."""
 
-from ..constraints.circuit import Circuit
-from ..constraints.expression import Sent
-from ..constraints.interval import exactly, signed, spanning, unsigned
+from ..constraints.circuit import Circuit, Scope
+from ..constraints.expression import Column, Expression, Sent
+from ..constraints.interval import Interval, exactly, signed, spanning, unsigned
 from ..inputs.model import Layer
 from ..outcomes import require
 from ..primitives.field import P
@@ -11,25 +11,29 @@ from .weights import LayerWeights, SplitInput, claim_input, project
 
 
 def feed_forward(circuit: Circuit, layer: Layer, weights: LayerWeights, norm: Sent, *, lean: bool) -> SplitInput:
-    s = layer.gated_shift
-    a = layer.down.limb_bits
     table = lookup.activation(layer, lean=lean)
     gates = project(circuit, norm, weights.blocks["gate"], layer.gate_biases, bounded=not lean)
     over = circuit.over(gates[0].variables)
-    lows = []
-    highs = []
-    if s == 0:
+    limbs = []
+    if layer.gated_shift == 0:
         for gate in gates:
-            lows.append(over.column())
-            highs.append(over.column())
-            over.lookup(table, gate, lows[-1], highs[-1])
+            limbs.append((over.column(), over.column()))
+            over.lookup(table, gate, *limbs[-1])
     else:
-        remainder = spanning(layer.activation) * signed(16) + exactly(1 << (s - 1)) - (signed(31 - s) << s)
-        require(remainder.magnitude + (1 << s) - 1 < P, "a gated product can wrap around (W3)")
         for gate, up in zip(gates, project(circuit, norm, weights.blocks["up"], None), strict=True):
             activation = over.column()
             over.lookup(table, gate, activation)
-            lows.append(over.column(unsigned(a)))
-            highs.append(over.column(signed(31 - s - a)))
-            over.rounds_to(activation * up, lows[-1] + (highs[-1] << a), s)
-    return SplitInput(claim_input(circuit, lows), claim_input(circuit, highs))
+            limbs.append(round_product(over, layer, activation * up, spanning(layer.activation) * signed(16)))
+    return SplitInput(claim_input(circuit, [low for low, _ in limbs]), claim_input(circuit, [high for _, high in limbs]))
+
+
+def round_product(over: Scope, layer: Layer, product: Expression, interval: Interval) -> tuple[Column, Column]:
+    """Rounds s bits off a gated product that lies in `interval`, and returns the low and the high limb."""
+    s = layer.gated_shift
+    a = layer.down.limb_bits
+    remainder = interval + exactly(1 << (s - 1)) - (signed(31 - s) << s)
+    require(remainder.magnitude + (1 << s) - 1 < P, "a gated product can wrap around (W3)")
+    low = over.column(unsigned(a))
+    high = over.column(signed(31 - s - a))
+    over.rounds_to(product, low + (high << a), s)
+    return low, high

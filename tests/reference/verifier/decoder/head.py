@@ -49,7 +49,9 @@ def select_sources(block: list[CheckedRow], tau: int) -> dict[int, Select]:
     return dict(sorted(selections.items()))
 
 
-def choose_targets(circuit: Circuit, block: list[CheckedRow], norm: Sent, matrices: list[Matrix], mass: lookup.Table | None) -> None:
+def choose_targets(
+    circuit: Circuit, block: list[CheckedRow], norm: Sent, matrices: list[Matrix], mass: lookup.Table | None
+) -> None:
     model = circuit.model
     log = model.logit_blocks.log
     per_row = circuit.over(circuit.tau)

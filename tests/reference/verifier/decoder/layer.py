@@ -1,6 +1,7 @@
 """One pass of a layer or slice. Maps go by token block, and each finishes its step for all blocks."""
 
 from ..constraints.circuit import Circuit
+from ..experts.slots import Mixture
 from ..inputs.rows import Rows
 from ..inputs.segments import Segment
 from .attention import Attention
@@ -36,11 +37,16 @@ def add_layer(circuit: Circuit, rows: Rows, segment: Segment) -> None:
         if layer.features.has_attention:
             limbs = add_attention()
             stream = {t: limbs[t].joined() for t in own}
-            norms = {t: claim_input(circuit, normalise(circuit, limbs[t], layer.feed_forward_epsilon).blocks) for t in own}
+            norms = ((t, normalise(circuit, limbs[t], layer.feed_forward_epsilon).blocks) for t in own)
         else:
             stream = {t: incoming(t) for t in own}
-            norms = {t: claim_input(circuit, received[t].norm) for t in own}
-        inner = {t: feed_forward(circuit, layer, weights, norms[t], lean=rows.lean) for t in own}
+            norms = ((t, received[t].norm) for t in own)
+        # `norms` is lazy, so each block's claim directly follows its norm.
+        claimed = {t: (norm, claim_input(circuit, norm)) for t, norm in norms}
+        if experts := layer.features.experts:
+            inner = {t: Mixture(circuit, layer, experts, weights).apply(norm, claim) for t, (norm, claim) in claimed.items()}
+        else:
+            inner = {t: feed_forward(circuit, layer, weights, claim, lean=rows.lean) for t, (_, claim) in claimed.items()}
         down = Branch(circuit, layer, weights, "down")
         for t in own:
             send_on(t, down.add_to(stream[t], inner[t]))

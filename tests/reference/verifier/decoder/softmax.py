@@ -1,12 +1,12 @@
-"""Attention weights, from scores and a normaliser that two inequalities determine."""
+"""The weights of attention or of a router, from scores and a normaliser that two inequalities determine."""
 
 import numpy as np
 
-from ..constraints.circuit import Circuit, Scope
-from ..constraints.expression import Column, Expression, Public, Sent
+from ..constraints.circuit import Scope
+from ..constraints.expression import Column, Expression, Public, expression
 from ..constraints.interval import signed, unsigned
 from ..constraints.items import HALVES, RHO, Evaluation
-from ..inputs.model import Layer
+from ..inputs.features import SoftCap
 from ..inputs.rows import Rows
 from ..tables import lookup
 from .soft_cap import capped
@@ -24,61 +24,48 @@ def attention_masks(rows: Rows, t: int, window: int, eta: int) -> dict[int, Publ
     return masks
 
 
-def exponential(over: Scope, mask: Public | int = 1, *, lean: bool) -> tuple[Column, Expression, Column, Column]:
-    """Returns index, beyond, p and before. A lean layer has `before - p` in place of the column beyond."""
-    if lean:
-        index, weight, before = over.columns(3)
-        over.lookup(lookup.lean_exp(), index, weight, before, mask=mask)
-        return index, before - weight, weight, before
-    index, beyond, weight, before = over.columns(4)
-    over.lookup(lookup.exp(), index, beyond, weight, before, mask=mask)
-    return index, beyond, weight, before
+class Softmax:
+    """One softmax for each row of `per_row`. Creating it appends the tables and the normaliser."""
 
+    def __init__(self, per_row: Scope, g: int, *, lean: bool) -> None:
+        self.per_row = per_row
+        self.g = g
+        self.lean = lean
+        self.exp_table = lookup.lean_exp() if lean else lookup.exp()
+        self.over_table = lookup.lean_over(g) if lean else lookup.over(g)
+        per_row.circuit.declare(self.exp_table)
+        per_row.circuit.declare(self.over_table)
+        self.normaliser = per_row.column(unsigned(16)) + 2**16 * per_row.column(signed(14 - g))
+        self.sum_at: list[Evaluation] = []
+        self.sum_before: list[Evaluation] = []
 
-def softmax(
-    circuit: Circuit, layer: Layer, head_set: int, scores: dict[int, Sent], masks: dict[int, Public], *, lean: bool
-) -> dict[int, Column]:
-    """Returns the weights of one head set and block of queries. All three maps go by the block of keys."""
-    tau = circuit.tau
-    eta = circuit.model.key_sets.log
-    g = layer.score_shift
-    per_query = circuit.over(tau + eta)
-    per_pair = circuit.over(2 * tau + eta)
-    query = RHO[: tau + eta]
-    over_table = lookup.lean_over(g) if lean else lookup.over(g)
-
-    circuit.declare(lookup.lean_exp() if lean else lookup.exp())
-    circuit.declare(over_table)
-    normaliser = per_query.column(unsigned(16)) + 2**16 * per_query.column(signed(14 - g))
-    weights = {}
-    sum_at = []
-    sum_before = []
-    for block, mask in masks.items():
-        index, beyond, weight, before = exponential(per_pair, mask, lean=lean)
-        score = capped(per_pair, scores[block], layer.features.score_cap)
-        per_pair.lookup(over_table, ((normaliser - index) << g) - score, beyond, mask=mask)
-        if not mask.values.all():
-            per_pair.zero((1 - mask) * weight)
-            per_pair.zero((1 - mask) * before)
-        weights[block] = weight
+    def add_keys(
+        self, key_variables: int, score: Expression | int, mask: Public | None = None, cap: SoftCap | None = None
+    ) -> Column:
+        """Returns the weights of a block of keys. A sink is a block of one key."""
+        over = self.per_row.circuit.over(self.per_row.variables + key_variables)
+        columns = over.columns(3 if self.lean else 4)
+        index, *_, weight, before = columns
+        beyond = before - weight if self.lean else columns[1]
+        over.lookup(self.exp_table, *columns, mask=mask or 1)
+        capped_score = capped(over, expression(score), cap)
+        over.lookup(self.over_table, ((self.normaliser - index) << self.g) - capped_score, beyond, mask=mask or 1)
+        if mask and not mask.values.all():
+            over.zero((1 - mask) * weight)
+            over.zero((1 - mask) * before)
         # An extension at (1/2, ..., 1/2) is the mean over those variables.
-        sum_at.append(Evaluation([weight], query + HALVES, 1 << tau))
-        sum_before.append(Evaluation([before], query + HALVES, 1 << tau))
+        point = RHO[: self.per_row.variables] + HALVES
+        self.sum_at.append(Evaluation([weight], point, 1 << key_variables))
+        self.sum_before.append(Evaluation([before], point, 1 << key_variables))
+        return weight
 
-    if layer.features.sinks is not None:
-        sink = Public(layer.features.sinks[None, head_set << eta : (head_set + 1) << eta], tau, eta)
-        index, beyond, weight, before = exponential(per_query, lean=lean)
-        per_query.lookup(over_table, (normaliser - index - sink) << g, beyond)
-        sum_at.append(Evaluation([weight], query))
-        sum_before.append(Evaluation([before], query))
-
-    if lean:
-        far = per_query.column(unsigned(13))
-        sum_before.append(Evaluation([far], query, -lookup.FAR_MARK))
-
-    # The weights sum to at most 2^15, and would sum to more if the normaliser were smaller by one.
-    below = per_query.column(unsigned(16))
-    circuit.relate([*sum_at, Evaluation([below], query)], 2**15)
-    above = per_query.column(unsigned(16))
-    circuit.relate([*sum_before, Evaluation([above], query, -1)], 2**15 + 1)
-    return weights
+    def finish(self) -> None:
+        """The weights sum to at most 2^15, and would sum to more if the normaliser were smaller by one."""
+        circuit = self.per_row.circuit
+        if self.lean:
+            far = self.per_row.column(unsigned(13))
+            self.sum_before.append(Evaluation([far], RHO, -lookup.FAR_MARK))
+        below = self.per_row.column(unsigned(16))
+        circuit.relate([*self.sum_at, Evaluation([below], RHO)], 2**15)
+        above = self.per_row.column(unsigned(16))
+        circuit.relate([*self.sum_before, Evaluation([above], RHO, -1)], 2**15 + 1)

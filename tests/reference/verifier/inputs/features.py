@@ -2,8 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from ..outcomes import Unsupported
-from ..primitives.integers import Array
+from ..primitives.integers import Array, lg
 from .reader import Reader
 
 
@@ -27,6 +26,42 @@ class PostNorm:
 
 
 @dataclass
+class Experts:
+    count: int  # E
+    slots: int  # k
+    renormalise: bool
+    shift: int  # g_r
+    scale_input: bool = False
+    has_offsets: bool = False
+    clamp: tuple[int, int] | None = None
+
+    @property
+    def log(self) -> int:  # e
+        return lg(self.count)
+
+
+@dataclass(frozen=True)
+class SigmoidRouting:
+    groups: int  # G
+    active_groups: int  # k_G
+    biases: Array
+
+
+@dataclass(frozen=True)
+class Latents:
+    parts: list[int]
+    epsilons: list[int]
+
+    @property
+    def width(self) -> int:  # d_L
+        return sum(self.parts)
+
+    @property
+    def block_log(self) -> int:  # l_L
+        return min(lg(channels & -channels) for channels in self.parts)
+
+
+@dataclass
 class Features:
     tags: set[int] = field(default_factory=set)
     stream_shift: int = 0
@@ -42,6 +77,11 @@ class Features:
     v_biases: Array | None = None
     logit_cap: SoftCap | None = None
     mix_fraction_bits: int = 0
+    experts: Experts | None = None
+    router_biases: Array | None = None
+    value_norm_epsilon: int | None = None
+    latents: Latents | None = None
+    sigmoid_routing: SigmoidRouting | None = None
 
 
 def read_features(reader: Reader) -> Features:
@@ -69,8 +109,18 @@ def read_feature(reader: Reader, tag: int, features: Features) -> None:
         case 5:
             for name in ("o", "down"):
                 features.post_norms[name] = PostNorm(reader.u64("epsilon"), reader.u32("post-norm shift", 255))
-        case 6 | 7 | 8 | 9 | 14:
-            raise Unsupported("experts")
+        case 6:
+            features.experts = Experts(
+                reader.u32("experts"), reader.u32("slots"), bool(reader.u32("renormalise", 1)), reader.u32("router shift", 255)
+            )
+        case 7 if features.experts:
+            features.experts.scale_input = True
+        case 8 if features.experts:
+            features.experts.has_offsets = True
+        case 9 if features.experts:
+            lowest, highest = reader.array("clamp", "<i4", 2).tolist()
+            reader.require(all(-(2**15) <= limit < 2**15 for limit in (lowest, highest)), "a clamp has more than 16 bits")
+            features.experts.clamp = lowest, highest
         case 10:
             features.has_feed_forward = False
         case 11:
@@ -82,6 +132,8 @@ def read_feature(reader: Reader, tag: int, features: Features) -> None:
             features.sinks = read_nonempty_list(reader, "sinks")
         case 13:
             features.v_biases = read_nonempty_list(reader, "biases of v")
+        case 14:
+            features.router_biases = read_nonempty_list(reader, "biases of the router")
         case 15:
             for norm in features.post_norms.values():
                 norm.keeps_fraction = bool(reader.u32("keeps fraction", 1))
@@ -90,10 +142,18 @@ def read_feature(reader: Reader, tag: int, features: Features) -> None:
             features.logit_cap = SoftCap(reader.u32("cap"), reader.u64("decay"))
         case 17:
             features.mix_fraction_bits = read_nonzero_byte(reader, "fraction of the mix")
-        case 18 | 19:
-            raise Unsupported("value norms and latents")
+        case 18:
+            features.value_norm_epsilon = reader.u64("epsilon")
+        case 19:
+            features.latents = Latents(
+                [reader.u32("part of the latents") for _ in range(3)], [reader.u64("epsilon") for _ in range(2)]
+            )
+        case 20:
+            features.sigmoid_routing = SigmoidRouting(
+                reader.u32("groups of experts"), reader.u32("active groups"), reader.vector("biases of sigmoids")
+            )
         case _:
-            raise reader.error(f"unknown feature {tag}")
+            raise reader.error(f"feature {tag} is unknown, or lacks its experts")
 
 
 def read_frequencies(reader: Reader) -> tuple[int, ...]:

@@ -1,7 +1,8 @@
 """The ranges of a registration's numbers. The circuits are sound only within them, so any proof outside is rejected."""
 
 from ..outcomes import require
-from ..primitives.integers import Array
+from ..primitives.integers import Array, lg
+from .features import Experts, Latents, SigmoidRouting
 from .model import Layer, Model, odd_blocks
 from .registration import Registration
 
@@ -84,7 +85,7 @@ def check_features(model: Model, index: int) -> None:
     if features.slice_width is not None:
         within("slice width", features.slice_width, 1, 2**17)
         check_inner_width(model, features.slice_width)
-        require(features.tags.isdisjoint({2, 3, 4, 12, 13, 17}), "a feed-forward slice has features of attention")
+        require(features.tags.isdisjoint({2, 3, 4, 12, 13, 17, 18, 19}), "a feed-forward slice has features of attention")
     if features.shares_norm:
         require(index > 0 and not model.layers[index - 1].features.has_attention, "only feed-forward slices share a norm")
     if features.sinks is not None:
@@ -94,6 +95,53 @@ def check_features(model: Model, index: int) -> None:
     if features.logit_cap:
         require(index == len(model.layers) - 1, "the cap on logits is not in the last layer")
         require(len(model.head_biases) == 0, "capped logits have biases")
+    if features.latents:
+        check_latents(model, features.latents)
+    if features.experts:
+        check_experts(model, model.layers[index], features.experts)
+    else:
+        require(features.tags.isdisjoint({14, 20}), "a layer without experts has features of a router")
+
+
+def check_latents(model: Model, latents: Latents) -> None:
+    for channels in latents.parts:
+        within("part of the latents", channels, 1, 2**14)
+    check_whole_tiles(1 << latents.block_log, model.tile_inputs_log)
+    check_whole_tiles(1 << latents.block_log, model.tile_outputs_log)
+    check_whole_tiles(latents.width, model.tile_inputs_log)
+    within("blocks of latents", latents.width >> latents.block_log, 1, MAX_BLOCKS)
+
+
+def check_experts(model: Model, layer: Layer, experts: Experts) -> None:
+    features = layer.features
+    require(features.has_feed_forward, "an attention slice has experts")
+    within("experts", experts.count, 2, 256)
+    within("slots", experts.slots, 1, min(experts.count, 16))
+    within("router shift", experts.shift, 1, 12)
+    require(layer.gated_shift > 0, "experts are ungated")
+    require(len(layer.gate_biases) == len(layer.down.biases) == 0, "experts have biases of gate or down")
+    for inputs in (model.width, model.inner_width_of(layer)):
+        check_whole_tiles(experts.count << lg(inputs), model.tile_inputs_log)
+    if experts.scale_input:
+        require(experts.slots == 1 and experts.renormalise, "experts that scale their input need one renormalised slot")
+        require(features.tags.isdisjoint({8, 9, 20}), "experts that scale their input have other features")
+    if experts.clamp:
+        require(experts.clamp[0] <= experts.clamp[1], "a clamp is empty")
+    if features.router_biases is not None:
+        check_biases(features.router_biases, experts.count)
+    if features.sigmoid_routing:
+        check_sigmoid_routing(experts, features.sigmoid_routing)
+
+
+def check_sigmoid_routing(experts: Experts, routing: SigmoidRouting) -> None:
+    require(experts.renormalise, "sigmoid routing does not renormalise")
+    require(routing.groups.bit_count() == 1 and experts.count % routing.groups == 0, "the groups do not divide the experts")
+    members = experts.count // routing.groups
+    require(members >= 2, "a group has one expert")
+    within("active groups", routing.active_groups, 1, max(1, min(16, routing.groups - 1)))
+    require(experts.slots <= routing.active_groups * members, "the active groups have too few experts")
+    check_vector("biases of sigmoids", routing.biases, experts.count, 7 * 2**17)
+    require(int(routing.biases.min()) >= 0, "a bias of a sigmoid is negative")
 
 
 def check_whole_tiles(channels: int, tile_log: int) -> None:

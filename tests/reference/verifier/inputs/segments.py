@@ -68,9 +68,14 @@ def passes(blocks: int) -> list[range]:
 def longest_span(model: Model, rows: int) -> int:
     longest = MAX_SPAN_LAYERS
     for layer in model.layers:
-        inner_width = model.inner_width_of(layer)
-        values = rows * (model.width + inner_width + model.heads * (model.head_width + rows))
-        weights = model.width * (4 * model.heads * model.head_width + 3 * inner_width) + (1 << model.row_log)
+        experts = layer.features.experts
+        latents = layer.features.latents.width if layer.features.latents else 0
+        active_width = model.inner_width_of(layer) * (experts.slots if experts else 1)
+        stored_width = model.inner_width_of(layer) * (experts.count if experts else 1)
+        attention_width = model.heads * model.head_width
+        values = rows * (model.width + latents + active_width + model.heads * (model.head_width + rows))
+        weights = model.width * (4 * attention_width + 3 * stored_width) + latents * (model.width + 3 * attention_width)
+        weights += 1 << model.row_log
         longest = min(longest, 2**21 // values, 2**27 // weights, 2**20 // (weights >> model.tile_log))
     return max(longest, 1)
 

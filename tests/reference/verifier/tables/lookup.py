@@ -11,6 +11,7 @@ from ..inputs.features import SoftCap
 from ..inputs.model import Layer
 from ..primitives.integers import Array, bit_field, lg
 from .decay import mass
+from .sigmoid import sigmoids_and_logarithms
 
 FAR_MARK = 2**17  # what a lean layer adds to `before` for a far key
 
@@ -78,6 +79,28 @@ def activation(layer: Layer, *, lean: bool) -> Table:
         return table(323, inputs, outputs)
     a = layer.down.limb_bits
     return table(323, inputs, outputs % (1 << a), outputs >> a)
+
+
+def expert_activation(layer: Layer) -> Table:
+    return table(451, indices(16) - 2**15, layer.activation, (layer.activation + 8) >> 4)
+
+
+@cache
+def fraction() -> Table:
+    i = indices(15)
+    return table(452, bit_field(i, 0, 11), bit_field(i, 11, 15))
+
+
+@cache
+def clamp(lowest: int, highest: int) -> Table:
+    j = indices(16) - 2**15
+    return table(453, j, np.clip(j, lowest, highest))
+
+
+@cache
+def sigmoid(g: int) -> Table:
+    values, logarithms = sigmoids_and_logarithms(g)
+    return table(454, indices(16) - 2**15, values, logarithms << g)
 
 
 @cache
