@@ -14,6 +14,7 @@ mod int16;
 mod joint;
 mod segment;
 mod short_block;
+mod test_vectors;
 #[path = "../src/prover/tests/view.rs"]
 mod view;
 mod weights_in_place;

@@ -1,4 +1,4 @@
-"""Compares the reference verifier with `obelysk verify` on golden proofs, forgeries and damaged files."""
+"""Compares the reference verifier with `obelysk verify` on golden proofs, forgeries, damaged files and changed inputs."""
 
 import argparse
 import sys
@@ -9,10 +9,14 @@ from random import Random
 
 from comparison.cases import Case, forged_cases, golden_cases, out_of_scope_cases
 from comparison.damage import damaged_cases
-from comparison.verdicts import binary_verdict, reference_verdict
+from comparison.inputs import feature_cases, list_cases, mask_cases
 
 # A short run damages only this proof, which has several groups and is quick to verify.
 SHORT_RUN_PROOF = "reference-1/gpt2/greedy.obk"
+# A short run changes the features of these proofs' models. They have the tags of experts and latents, and few rows.
+SHORT_RUN_FEATURES = ("features-3/proofs/features-2.obk", "groups-1/proofs/features-2.obk")
+# This proof has one greedy sequence.
+MASKED_PROOF = "reference-2/lists/format-2.obk"
 
 
 def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case]:
@@ -23,11 +27,18 @@ def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case
         yield from forged_cases(forgeries)
     for honest in golden.values() if long else [golden[SHORT_RUN_PROOF]]:
         yield from damaged_cases(honest, Random(f"{seed} {honest.name}"), long=long)
+    for name, honest in golden.items():
+        random = Random(f"{seed} inputs of {name}")
+        yield from list_cases(honest, random, long=long)
+        if name in SHORT_RUN_FEATURES or (long and name.startswith("reference-2")):
+            yield from feature_cases(honest, random, long=long)
+        if name == MASKED_PROOF:
+            yield from mask_cases(honest, random, long=long)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("obelysk", type=Path, help="the path of the binary")
+    parser.add_argument("obelysk", type=Path, help="the path of the binary, with examples/verify_lists beside it")
     parser.add_argument("--forgeries", type=Path, help="a folder of NAME/registered.obr and NAME/*.obk; honest*.obk are valid")
     parser.add_argument("--long", action="store_true", help="do every kind of damage to every golden proof")
     parser.add_argument("--seed", type=int, default=0, help="chooses the damaged bits")
@@ -41,8 +52,7 @@ def main() -> int:
         if arguments.only not in case.name:
             continue
         try:
-            reference = reference_verdict(case.registration, case.proof)
-            binary = binary_verdict(arguments.obelysk, case.registration, case.proof)
+            reference, binary = case.verdicts(arguments.obelysk)
         except Exception as error:
             error.add_note(f"in the case {case.name}")
             raise

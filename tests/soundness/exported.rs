@@ -31,7 +31,7 @@ use std::sync::LazyLock;
 use std::{env, fs};
 
 /// 96.1 bits, so that one query fewer is too few.
-const SECURITY: SecurityParams = SecurityParams {
+pub const SECURITY: SecurityParams = SecurityParams {
     queries: 127,
     g_seed: 10,
     g_fold: 6,
@@ -39,8 +39,8 @@ const SECURITY: SecurityParams = SecurityParams {
 };
 /// The embedding with two merged layers, and the head.
 const SIZES: [usize; 2] = [3, 1];
-const ROW_LOG: u8 = 11;
-const VIOLATED: &str = "constraints, lookups and relations";
+pub const ROW_LOG: u8 = 11;
+pub const VIOLATED: &str = "constraints, lookups and relations";
 
 static CASE: LazyLock<Case> = LazyLock::new(one_witness_case);
 static WITNESS: LazyLock<Forger> = LazyLock::new(|| forger(&CASE, &CASE.honest_trace));
@@ -59,13 +59,13 @@ fn prove(witness: &Forger, cheat: &dyn GroupCheat) -> Pieces {
 }
 
 /// A proof, with a part of the debug form of its verdict.
-struct Sample {
+pub struct Sample {
     name: &'static str,
     pieces: Pieces,
     verdict: &'static str,
 }
 
-fn sample(name: &'static str, pieces: Pieces, verdict: &'static str) -> Sample {
+pub fn sample(name: &'static str, pieces: Pieces, verdict: &'static str) -> Sample {
     Sample {
         name,
         pieces,
@@ -74,7 +74,7 @@ fn sample(name: &'static str, pieces: Pieces, verdict: &'static str) -> Sample {
 }
 
 /// Exports proofs of one registration, and asserts their verdicts.
-fn check_and_export(subfolder: &str, samples: &[Sample]) {
+pub fn check_and_export(subfolder: &str, samples: &[Sample]) {
     let registered = &samples[0].pieces.registered;
     let export = |name: &str, bytes: &[u8]| {
         if let Some(folder) = env::var_os("EXPORT_FORGERIES") {
@@ -84,11 +84,12 @@ fn check_and_export(subfolder: &str, samples: &[Sample]) {
         }
     };
     export("registered.obr", &registered.write());
+    let options = VerifyOptions::any_statement().any_masks(true);
     let mut unexpected = Vec::new();
     for sample in samples {
         let bytes = sample.pieces.proof().write();
         export(&format!("{}.obk", sample.name), &bytes);
-        let verdict = verify(registered, &bytes, &VerifyOptions::default()).map(drop);
+        let verdict = verify(registered, &bytes, &options).map(drop);
         if !format!("{verdict:?}").contains(sample.verdict) {
             unexpected.push((sample.name, verdict));
         }

@@ -6,7 +6,8 @@
 use crate::harness::{Forger, Honest, Steps, Toy, segment_error};
 use obelysk_model::infer::generate_batch;
 use obelysk_model::infer::int16::{
-    self, Int16LayerTrace, Int16Trace, NormTrace, ResidualAddTrace, normalised_stream, padded_rows,
+    self, FeatureTrace, Int16LayerTrace, Int16Trace, NormTrace, ResidualAddTrace,
+    normalised_stream, padded_rows,
 };
 use obelysk_model::toy::{self, Int16Toy, Prng, int16_of};
 use obelysk_model::weights::{Matrix, int16_slot};
@@ -18,7 +19,7 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{verify, verify_reduced};
 use obelysk_protocol::verifier::proof::{MODE_FORKED, Proof};
-use obelysk_shard::witness::int16::{Trace, columns_without_multiplicities};
+use obelysk_shard::witness::int16::{Trace, columns_with_features};
 use std::sync::{Arc, OnceLock};
 
 /// Prompt and completion lengths. They give two sequences of 4 and 2 rows followed by two padding
@@ -146,6 +147,16 @@ pub fn forger(case: &'static Case, trace: &Int16Trace) -> Forger {
 
 /// Returns a forger that offers `trace` as the registered model's witness for the input `claimed`.
 pub fn forger_claiming(case: &'static Case, trace: &Int16Trace, claimed: &PublicInput) -> Forger {
+    forger_with_features(case, trace, claimed, &FeatureTrace::default())
+}
+
+/// Like [`forger_claiming`], for a model whose only layer has features with this trace.
+pub fn forger_with_features(
+    case: &'static Case,
+    trace: &Int16Trace,
+    claimed: &PublicInput,
+    features: &FeatureTrace,
+) -> Forger {
     let descriptor = case.model_descriptor();
     let model = &case.toy.model;
     let build = |s| circuit::build(&model.descriptor, &exp_tables(), claimed, s).unwrap();
@@ -173,8 +184,14 @@ pub fn forger_claiming(case: &'static Case, trace: &Int16Trace, claimed: &Public
                     trace: &trace.head,
                 },
             };
-            columns_without_multiplicities(descriptor, segment_circuit, claimed, segment_trace)
-                .unwrap()
+            columns_with_features(
+                descriptor,
+                segment_circuit,
+                claimed,
+                segment_trace,
+                features,
+            )
+            .unwrap()
         });
     let mut dishonest_prover = Forger {
         toy: &case.toy,

@@ -23,6 +23,7 @@ mod decoder_forger;
 mod enumerate;
 mod equations;
 mod exported;
+mod exported_features;
 mod forged_attention;
 mod forged_linear;
 mod forged_lookups;

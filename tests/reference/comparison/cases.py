@@ -1,21 +1,28 @@
 """The stored proofs that both verifiers judge, and what is expected of each."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
-from .verdicts import Outcome, Verdict
+from verifier.inputs.header import read_header
+from verifier.inputs.reader import Field, Reader
+from verifier.inputs.registration import read_registration
+from verifier.inputs.sequence import Sequence
+from verifier.outcomes import BadRegistration, Rejected
+
+from .verdicts import Outcome, Verdict, check_inputs, check_proof, command_verdict, example_verdict, reference_verdict
 
 GOLDEN = Path(__file__).resolve().parents[2] / "golden"
 
+# Proofs beside their registrations.
+IN_SCOPE = ("reference-*/*/*.obk", "features-[23]/proofs/*.obk", "groups-1/proofs/*.obk")
 # One valid proof for each way in which a decoder's registration can be out of scope.
 OUT_OF_SCOPE = {
     "b880065/proofs/decoder-2.obk": "b880065/home/models/decoder",
     "74861ab/proofs/drawn-1.obk": "74861ab/home/models/drawn",
     "format-3/proofs/sections-2.obk": "format-3/home/models/sections",
     "joint-1/proofs/contract-2.obk": "joint-1/home/models/contract",
-    "groups-1/proofs/features-2.obk": "groups-1/proofs",
     "d021971/proofs/hidden-1.obk": "d021971/home/models/hidden",
 }
 
@@ -25,6 +32,9 @@ class Kind(StrEnum):
     OUT_OF_SCOPE = "out of scope"
     FORGED = "forged"
     DAMAGED = "damaged"
+    # Only the inputs of these two kinds are checked, and not their proofs.
+    STATEMENT = "changed token lists"
+    MODEL = "changed features"
 
 
 @dataclass(frozen=True)
@@ -33,22 +43,51 @@ class Case:
     name: str
     registration: bytes
     proof: bytes
+    has_lists: bool = False
+
+    def verdicts(self, obelysk: Path) -> tuple[Verdict, Verdict]:
+        """Returns the verdicts of the reference verifier and of the Rust one."""
+        files = self.registration, self.proof
+        if self.kind in (Kind.STATEMENT, Kind.MODEL):
+            reference = reference_verdict(lambda: check_inputs(*files, with_circuits=self.kind is Kind.MODEL))
+            return reference, example_verdict(obelysk, *files, only_inputs=True)
+        binary = example_verdict(obelysk, *files, only_inputs=False) if self.has_lists else command_verdict(obelysk, *files)
+        return reference_verdict(lambda: check_proof(*files)), binary
 
     def passes(self, reference: Verdict, binary: Verdict) -> bool:
         match self.kind:
             case Kind.HONEST:
-                return reference == binary and binary.outcome is Outcome.VALID
+                return reference.confirms(binary) and binary.outcome is Outcome.VALID
             case Kind.OUT_OF_SCOPE:
                 return reference.outcome is Outcome.UNSUPPORTED and binary.outcome is Outcome.VALID
             case Kind.FORGED:
-                return reference == binary and binary.outcome is Outcome.REJECTED
+                return reference.confirms(binary) and binary.outcome is Outcome.REJECTED
             case Kind.DAMAGED:
                 # Damage can turn a file into one of another kind, which only the binary can judge.
                 return reference.outcome in (binary.outcome, Outcome.UNSUPPORTED) and binary.outcome is not Outcome.VALID
+            case Kind.STATEMENT | Kind.MODEL:
+                return reference.confirms(binary)
+
+
+@dataclass(frozen=True)
+class ParsedHeader:
+    registration_fields: list[Field]
+    proof_fields: list[Field]
+    sequences: list[Sequence]
+
+
+def parse_header(case: Case) -> ParsedHeader:
+    registration = Reader(case.registration, BadRegistration)
+    proof = Reader(case.proof, Rejected)
+    header = read_header(proof, read_registration(registration))
+    return ParsedHeader(registration.fields, proof.fields, header.sequences)
 
 
 def read_case(kind: Kind, proof: Path, model_folder: Path) -> Case:
-    return Case(kind, "/".join(proof.parts[-3:]), (model_folder / "registered.obr").read_bytes(), proof.read_bytes())
+    case = Case(kind, "/".join(proof.parts[-3:]), (model_folder / "registered.obr").read_bytes(), proof.read_bytes())
+    if kind is Kind.OUT_OF_SCOPE:
+        return case
+    return replace(case, has_lists=any(sequence.has_lists or sequence.masks for sequence in parse_header(case).sequences))
 
 
 def proofs_in(folder: Path, pattern: str) -> list[Path]:
@@ -61,8 +100,9 @@ def proofs_in(folder: Path, pattern: str) -> list[Path]:
 def golden_cases() -> Iterator[Case]:
     for proof in proofs_in(GOLDEN, "joint-1/proofs/joint-*.obk"):
         yield read_case(Kind.HONEST, proof, GOLDEN / "joint-1/home/models/joint")
-    for proof in proofs_in(GOLDEN, "reference-*/*/*.obk"):
-        yield read_case(Kind.HONEST, proof, proof.parent)
+    for pattern in IN_SCOPE:
+        for proof in proofs_in(GOLDEN, pattern):
+            yield read_case(Kind.HONEST, proof, proof.parent)
 
 
 def out_of_scope_cases() -> Iterator[Case]:

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from random import Random
 
 from verifier.inputs.reader import Field, Reader
@@ -32,24 +33,25 @@ def damaged_cases(honest: Case, random: Random, *, long: bool) -> Iterator[Case]
     """Always damages every kind of field of the proof. A short run has only a third of the other cases."""
     registration_reader = Reader(honest.registration, BadRegistration)
     proof_reader = Reader(honest.proof, Rejected)
-    parsed = read_registration(registration_reader)
-    read_proof(proof_reader, parsed)
+    read_proof(proof_reader, read_registration(registration_reader))
 
     def sample(damages: Iterator[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
         every = list(damages)
         return every if long else random.sample(every, len(every) // 3)
 
-    def damaged(damage: str, registration: bytes, proof: bytes) -> Case:
-        return Case(Kind.DAMAGED, f"{honest.name}, {damage}", registration, proof)
-
     for damage, proof in (*damage_bytes(proof_reader, random), *sample(damage_lists(proof_reader, random))):
-        yield damaged(f"proof: {damage}", honest.registration, proof)
+        yield replace(honest, kind=Kind.DAMAGED, name=f"{honest.name}, proof: {damage}", proof=proof)
     for damage, registration in sample(damage_bytes(registration_reader, random)):
-        # The proof gets the new model id, so that the verifiers go on to use the damaged numbers.
-        model_id = parsed.model_id
-        with suppress(BadRegistration, Unsupported):
-            model_id = read_registration(Reader(registration, BadRegistration)).model_id
-        yield damaged(f"registration: {damage}", registration, honest.proof.replace(parsed.model_id, model_id, 1))
+        yield replace(with_registration(honest, registration), kind=Kind.DAMAGED, name=f"{honest.name}, registration: {damage}")
+
+
+def with_registration(honest: Case, registration: bytes) -> Case:
+    """Gives the proof the new model id, so that the verifiers go on to use the changed numbers."""
+    proof = honest.proof
+    with suppress(BadRegistration, Unsupported):
+        old, new = (read_registration(Reader(file, BadRegistration)).model_id for file in (honest.registration, registration))
+        proof = proof.replace(old, new, 1)
+    return replace(honest, registration=registration, proof=proof)
 
 
 def damage_bytes(reader: Reader, random: Random) -> Iterator[tuple[str, bytes]]:

@@ -2,16 +2,31 @@
 
 import json
 import subprocess
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import numpy as np
+from verifier.constraints.layout import Layout
+from verifier.decoder.build import build_circuit
+from verifier.inputs.header import read_header
+from verifier.inputs.ranges import check_ranges
+from verifier.inputs.reader import Reader
+from verifier.inputs.registration import read_registration
+from verifier.inputs.rows import lay_out_rows
+from verifier.inputs.segments import divide
 from verifier.outcomes import BadRegistration, Rejected, Unsupported
+from verifier.token_lists.results import SequenceResult, TokenResult, result_of
 from verifier.verify import verify
 
 # Far more than any case needs, even on a busy machine.
 TIMEOUT_SECONDS = 120
+# Real numbers are compared to this many decimals.
+DECIMALS = 6
+
+Report = dict[str, object]  # with the keys of `obelysk verify --json` and of the example `verify_lists`
 
 
 class Outcome(StrEnum):
@@ -24,49 +39,100 @@ class Outcome(StrEnum):
 @dataclass(frozen=True)
 class Verdict:
     outcome: Outcome
-    reason: str = field(default="", compare=False)
-    proved: dict[str, object] = field(default_factory=dict)  # with the keys of `obelysk verify --json`
+    reason: str = ""
+    proved: Report = field(default_factory=dict)
+
+    def confirms(self, other: "Verdict") -> bool:
+        """Returns whether this verdict has the other's outcome, and everything that the other reports."""
+        return self.outcome is other.outcome and all(self.proved[key] == value for key, value in other.proved.items())
 
 
-def reference_verdict(registration: bytes, proof: bytes) -> Verdict:
+def reference_verdict(check: Callable[[], Report]) -> Verdict:
     try:
-        valid = verify(registration, proof)
+        return Verdict(Outcome.VALID, proved=rounded(json.dumps(check())))
     except Rejected as error:
         return Verdict(Outcome.REJECTED, str(error))
     except BadRegistration as error:
         return Verdict(Outcome.BAD_REGISTRATION, str(error))
     except Unsupported as error:
         return Verdict(Outcome.UNSUPPORTED, str(error))
+
+
+def check_proof(registration: bytes, proof: bytes) -> Report:
+    valid = verify(registration, proof)
     samplings = (sequence.sampling for sequence in valid.sequences)
-    proved = {
+    return {
         "model_id": valid.model_id.hex(),
         "digest": valid.digest.hex(),
         "ids": [token for sequence in valid.sequences for token in sequence.prompt + sequence.completion],
         "sequences": [[len(sequence.prompt), len(sequence.completion)] for sequence in valid.sequences],
         "sampling": [{"temperature": s.temperature_thousandths / 1000, "seed": s.seed} if s else None for s in samplings],
-        "security_bits": round(valid.security_bits, 6),
+        "security_bits": valid.security_bits,
+        "lists": list(map(sequence_report, valid.sequences)),
     }
-    return Verdict(Outcome.VALID, proved=proved)
 
 
-def binary_verdict(obelysk: Path, registration: bytes, proof: bytes) -> Verdict:
+def check_inputs(registration_file: bytes, proof: bytes, *, with_circuits: bool) -> Report:
+    """Checks the registration and the statement. Building the circuits adds checks of the registration, but is slow."""
+    registration = read_registration(Reader(registration_file, BadRegistration))
+    model = registration.model
+    check_ranges(registration)
+    sequences = read_header(Reader(proof, Rejected), registration).sequences
+    if with_circuits:
+        rows = lay_out_rows(model, sequences, format_4=registration.several_groups)
+        for group in divide(registration, rows):
+            for span in group:
+                Layout(build_circuit(model, rows, span))
+    return {"lists": [sequence_report(result_of(model, sequence)) for sequence in sequences]}
+
+
+def sequence_report(sequence: SequenceResult) -> Report:
+    def token_report(token: TokenResult) -> Report:
+        words = None
+        if token.mask:
+            words = np.trim_zeros(np.frombuffer(token.mask + bytes(-len(token.mask) % 4), "<u4"), "b").tolist()
+        return {"choice": token.choice, "gap": token.gap, "logprob": token.logprob, "mask": words}
+
+    limits = sequence.truncation
+    return {
+        "truncation": [limits.top_k, limits.top_p_millionths / 10**6] if limits else None,
+        "tokens": list(map(token_report, sequence.tokens)),
+    }
+
+
+def rounded(text: str) -> Report:
+    report: Report = json.loads(text, parse_float=lambda number: round(float(number), DECIMALS))
+    return report
+
+
+def command_verdict(obelysk: Path, registration: bytes, proof: bytes) -> Verdict:
+    # `--sampled` admits any seed, so that only validity decides.
+    arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--sampled", "--json", "--home", "home"]
+    return run(obelysk, arguments, registration, proof, ("model_id", "digest", "ids", "sequences", "sampling", "security_bits"))
+
+
+def example_verdict(obelysk: Path, registration: bytes, proof: bytes, *, only_inputs: bool) -> Verdict:
+    """Asks the same verifier without the command's policy, which refuses masks and most gaps."""
+    arguments = ["registered.obr", "proof.obk", *(["--statement"] if only_inputs else [])]
+    keys = ("lists",) if only_inputs else ("lists", "digest", "security_bits")
+    return run(obelysk.parent / "examples" / "verify_lists", arguments, registration, proof, keys)
+
+
+def run(program: Path, arguments: list[str], registration: bytes, proof: bytes, keys: tuple[str, ...]) -> Verdict:
     with TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "registered.obr").write_bytes(registration)
         (folder / "proof.obk").write_bytes(proof)
-        # `--sampled` admits any seed, so that only validity decides.
-        arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--sampled", "--json", "--home", "home"]
         result = subprocess.run(
-            [obelysk.resolve(), *arguments], cwd=folder, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
+            [program.resolve(), *arguments], cwd=folder, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
         )
     match result.returncode:
         case 0:
-            report = json.loads(result.stdout)
-            proved = {key: report[key] for key in ("model_id", "digest", "ids", "sequences", "sampling")}
-            return Verdict(Outcome.VALID, proved=proved | {"security_bits": round(report["security_bits"], 6)})
+            report = rounded(result.stdout)
+            return Verdict(Outcome.VALID, proved={key: report[key] for key in keys})
         case 1:
-            return Verdict(Outcome.REJECTED, json.loads(result.stdout)["reason"])
+            return Verdict(Outcome.REJECTED, json.loads(result.stdout)["reason"] if result.stdout else result.stderr.strip())
         case 2:
             return Verdict(Outcome.BAD_REGISTRATION, result.stderr.strip())
         case code:
-            raise RuntimeError(f"obelysk exited with {code}: {result.stderr}")
+            raise RuntimeError(f"{program.name} exited with {code}: {result.stderr}")

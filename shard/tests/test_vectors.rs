@@ -1,0 +1,212 @@
+//! Proves the specification's test vectors with token lists, masks and experts.
+
+use crate::groups::grouped;
+use crate::int16::toys::{input, toys};
+use crate::joint::JointModel;
+use obelysk_model::IntegerModel;
+use obelysk_model::infer::BatchGenerator;
+use obelysk_model::infer::int16::score::{GivenCompletion, measure};
+use obelysk_model::toy::{Int16Toy, int16_with_features, latent_features, slices};
+use obelysk_protocol::circuit::descriptor::{Descriptor, Experts, LayerFeatures, SigmoidRouting};
+use obelysk_protocol::circuit::lists::{self, SequenceLists, TokenMask, Truncation};
+use obelysk_protocol::circuit::{LayerForm, PublicInput, Sampling};
+use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::verifier::mode::Mode;
+use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_protocol::verifier::{VerifyOptions, verify};
+use obelysk_shard::kernels::simd::Simd;
+use obelysk_shard::local::{ProverDevice, prove_across_devices};
+use std::fs;
+use std::path::Path;
+
+const GOLDEN: &str = "../../tests/golden";
+/// A mask has three words, and the last block of logits has padding.
+const VOCABULARY: u32 = 70;
+const PROMPT: [u32; 2] = [4, 9];
+const SAMPLING: Sampling = Sampling {
+    temperature: 1000,
+    seed: 5_000_000_000,
+};
+
+/// Registers a toy whose last layer is in a group with the head.
+fn register(toy: Int16Toy, features: &[LayerFeatures]) -> JointModel {
+    let toy = Int16Toy {
+        layers: features.len(),
+        ..toy
+    };
+    let mut model = int16_with_features(&toy, features);
+    let Descriptor::Language(descriptor) = &mut model.descriptor else {
+        unreachable!()
+    };
+    // The lowest rate needs the fewest queries, so the files stay small.
+    descriptor.blowup_log = 4;
+    descriptor.row_log = 14;
+    grouped::<Blake2s>(model, &[toy.layers, 2], SecurityParams::standard(4))
+}
+
+fn proof(model: &JointModel, input: &PublicInput) -> Vec<u8> {
+    let devices = [ProverDevice {
+        backend: &Simd::default(),
+        model: &model.load::<Blake2s, _>(),
+    }];
+    let (proof, _) =
+        prove_across_devices(&devices, input, Mode::Aggregated, &|_, _, _| ()).unwrap();
+    let options = VerifyOptions::any_statement().any_masks(true);
+    verify(&model.registered, &proof.write(), &options).unwrap();
+    proof.write()
+}
+
+/// One sequence of a statement.
+struct Answer {
+    given: GivenCompletion,
+    lists: SequenceLists,
+}
+
+impl Answer {
+    fn measured(model: &IntegerModel, given: GivenCompletion) -> Self {
+        let measured = measure(&model.descriptor, &model.weights, &given).unwrap();
+        Self {
+            given,
+            lists: measured.lists,
+        }
+    }
+
+    fn masked(model: &IntegerModel, sampling: Option<Sampling>, masks: Vec<TokenMask>) -> Self {
+        let mut generator = BatchGenerator::new(&model.descriptor).unwrap();
+        let sequence = generator.join_sampled(&PROMPT, sampling).unwrap();
+        let next = |mask: &TokenMask| {
+            generator.set_mask(sequence, mask.clone()).unwrap();
+            generator.step(&model.weights).unwrap()[0].id
+        };
+        Self {
+            given: after_prompt(masks.iter().map(next)).sampled(sampling),
+            lists: SequenceLists::masked(masks),
+        }
+    }
+
+    fn truncated(model: &IntegerModel, top_logprobs: Option<u32>) -> Self {
+        let truncation = Truncation::new(Some(5), Some(0.9)).unwrap();
+        let mut generator = BatchGenerator::new(&model.descriptor).unwrap();
+        generator
+            .join_truncated(&PROMPT, SAMPLING, truncation.unwrap())
+            .unwrap();
+        let given = after_prompt((0..4).map(|_| generator.step(&model.weights).unwrap()[0].id));
+        let given = given.sampled(Some(SAMPLING)).truncated(truncation);
+        Self::measured(model, given.logprobs(top_logprobs))
+    }
+}
+
+fn after_prompt(completion: impl IntoIterator<Item = u32>) -> GivenCompletion {
+    GivenCompletion::new(PROMPT.to_vec(), completion.into_iter().collect())
+}
+
+fn statement(answers: &[Answer]) -> PublicInput {
+    let all_lists: Vec<_> = answers.iter().map(|answer| answer.lists.clone()).collect();
+    let given = || answers.iter().map(|answer| &answer.given);
+    PublicInput {
+        ids: given().flat_map(GivenCompletion::ids).collect(),
+        sequences: given().map(GivenCompletion::sequence).collect(),
+        output: lists::encode(&all_lists),
+    }
+}
+
+/// Returns a statement in each format of token lists.
+fn listed_statements(model: &IntegerModel) -> [PublicInput; 3] {
+    let with_gaps = || Answer::measured(model, after_prompt([8, 2, 69]));
+    let free = |count| vec![TokenMask::free(); count];
+    // The second block of the head has the last rows with noise, and then scored rows whose sources
+    // lie in an earlier token block. The third block has no list.
+    let long = after_prompt((0..59).map(|index| index * 11 % VOCABULARY));
+    let scored = [
+        with_gaps(),
+        Answer::truncated(model, Some(2)),
+        Answer::measured(model, long.sampled(Some(SAMPLING)).logprobs(Some(1))),
+        Answer::masked(model, None, free(5)),
+    ];
+
+    // Their bases are the empty set, the largest mask and an equal mask.
+    let large = |absent| {
+        (0..VOCABULARY)
+            .filter(|id| id % 3 != 0 && *id != absent)
+            .collect()
+    };
+    let small = TokenMask::from_iter([3, 33, 69]);
+    let masks = vec![small.clone(), large(0), large(40), small];
+    let always_masked = || Answer::masked(model, None, masks.clone());
+    // The second of the head's three blocks has no mask.
+    let runs = [&free(2)[..], &masks, &free(116), &masks[2..], &free(1)].concat();
+    let partly_masked = [
+        with_gaps(),
+        Answer::truncated(model, None),
+        Answer::masked(model, Some(SAMPLING), runs),
+        always_masked(),
+    ];
+    [&scored[..], &[always_masked()], &partly_masked].map(statement)
+}
+
+/// Returns a lean model with latents, a value norm and every kind of router and expert.
+fn model_with_experts() -> JointModel {
+    let toy = Int16Toy {
+        kv_heads: 32,
+        group: 1,
+        head_dim: 4,
+        ..toys()[0]
+    };
+    let [_, with_offsets, scaled, mut over_all_experts] = slices(&toy);
+    let mut one_group = over_all_experts.clone();
+    over_all_experts.experts = Some(Experts::new(2, 1, false, 10));
+    // This slice is not merged, so its tables have their own tags.
+    let experts = one_group.experts.insert(Experts::new(3, 2, true, 7));
+    experts.up_clamp = Some([-2000, 1000]);
+    one_group.sigmoid_routing = Some(SigmoidRouting::new(1, 1, vec![0, 70_000, 9]));
+    let latents = latent_features(&toy);
+    register(
+        toy,
+        &[latents, with_offsets, scaled, over_all_experts, one_group],
+    )
+}
+
+/// Returns the path and the bytes of each file.
+fn files() -> Vec<(String, Vec<u8>)> {
+    let toy = Int16Toy {
+        vocab: VOCABULARY,
+        biases: true,
+        fraction: Some(24),
+        ..toys()[0]
+    };
+    let model = register(toy, &[LayerFeatures::default()]);
+    let mut files = vec![("lists/registered.obr".to_owned(), model.registered.write())];
+    for (input, format) in listed_statements(&model.model).iter().zip(1u32..) {
+        assert_eq!(input.output[0] as u32, format);
+        files.push((format!("lists/format-{format}.obk"), proof(&model, input)));
+    }
+
+    let model = model_with_experts();
+    let input = input(&model.model, &[(66, 2)], 0);
+    assert!(model.registered.short_block(input.tokens()).is_some());
+    assert_eq!(model.registered.layer_form(input.tokens()), LayerForm::Lean);
+    files.push((
+        "experts/registered.obr".to_owned(),
+        model.registered.write(),
+    ));
+    files.push(("experts/greedy.obk".to_owned(), proof(&model, &input)));
+    files
+}
+
+#[test]
+fn the_prover_gives_the_golden_proofs_with_lists_and_experts() {
+    for (path, bytes) in files() {
+        let golden = fs::read(format!("{GOLDEN}/reference-2/{path}")).unwrap();
+        assert!(bytes == golden, "{path}");
+    }
+}
+
+#[test]
+#[ignore = "writes golden files"]
+fn write_golden_proofs_with_lists_and_experts() {
+    for (path, bytes) in files() {
+        let path = Path::new(GOLDEN).join("new").join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, bytes).unwrap();
+    }
+}
