@@ -1,11 +1,14 @@
 """Proves with z3 that every gadget of the exported circuits has at most one witness: python3 tests/smt CIRCUITS.jsonl.
 
-Exits with 1 if a gadget has two witnesses or exceeds its bound, the solver gives no answer, a column belongs to no gadget, or the
-control passes.
+It also shows that lean layers and short blocks admit the values of those circuits.
+
+Exits with 1 if a gadget has two witnesses or exceeds its bound, the solver gives no answer, a column belongs to no gadget, a
+variant differs from its original, or a control passes.
 """
 
 import argparse
 import collections
+import gc
 import itertools
 import re
 import sys
@@ -15,14 +18,20 @@ from pathlib import Path
 
 import circuits
 import gadgets
+import lean
+import short_block
 import z3
-from circuits import Circuit, Equation, Interval
+from circuits import Circuit, Equation, Interval, Variant
 from gadgets import Gadget
 from query import Query, UnsupportedError, Witness
+from variants import MismatchError
 
 # The limit of one query, in z3's own units of work. Unlike a time limit, it gives the same result on a busy machine.
 MAX_WORK = 500_000_000
 MAX_FAILURES = 20
+# The control of short blocks drops a real row, so it must differ from its original.
+TOO_SHORT = "too short"
+COMPARISONS = {"lean": lean.check, "short": short_block.check, TOO_SHORT: short_block.check}
 
 
 @dataclass(frozen=True)
@@ -84,6 +93,7 @@ class Checker:
         self.proved: dict[str, set[str]] = collections.defaultdict(set)
         self.ambiguous_in_control: set[str] = set()
         self.stated_tokens: dict[str, list[Instance]] = collections.defaultdict(list)
+        self.variants: collections.Counter[str] = collections.Counter()
 
     def solve(self, query: Query) -> str:
         text = query.text()
@@ -168,14 +178,29 @@ class Checker:
             other.add_witness(query)
             self.expect_unsatisfiable(query, gadgets.NEXT_TOKEN, one)
 
-    def check(self, exported: Iterable[Circuit]) -> None:
-        for circuit in exported:
-            self.check_circuit(circuit)
+    def check_variant(self, variant: Variant) -> None:
+        self.variants[variant.change] += 1
+        try:
+            COMPARISONS[variant.change](variant)
+        except MismatchError as error:
+            if variant.change != TOO_SHORT:
+                self.failures.append(f"{variant.change}: {error}, for {variant.original}")
+        else:
+            if variant.change == TOO_SHORT:
+                self.failures.append("a short block that drops a real row equals its original")
+
+    def check(self, exported: Iterable[Circuit | Variant]) -> None:
+        for item in exported:
+            if isinstance(item, Variant):
+                self.check_variant(item)
+            else:
+                self.check_circuit(item)
             if len(self.failures) >= MAX_FAILURES:
                 return
         self.check_stated_tokens()
         listed = gadgets.EMBEDDING + gadgets.LAYER + gadgets.HEAD + gadgets.HEAD_WITH_HIDDEN_TEXT
         self.failures += [f"{name}: nothing was proved" for name in sorted({g.name for g in listed} - self.proved.keys())]
+        self.failures += [f"no variant is {change}" for change in COMPARISONS if change not in self.variants]
         if self.ambiguous_in_control != gadgets.AMBIGUOUS_IN_CONTROL:
             expected = sorted(gadgets.AMBIGUOUS_IN_CONTROL)
             self.failures.append(f"the control has two witnesses in {sorted(self.ambiguous_in_control)}, expected {expected}")
@@ -184,11 +209,14 @@ class Checker:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("circuits", type=Path, help="the output of the example export_circuits")
+    # The equations are millions of small objects without cycles, which the default would scan again and again.
+    gc.set_threshold(1_000_000)
     checker = Checker()
     with parser.parse_args().circuits.open(encoding="utf-8") as lines:
         checker.check(circuits.read(lines))
     for name, queries in checker.proved.items():
         print(f"{name}: {len(queries)} distinct queries are unsatisfiable")
+    print(f"compared with their originals: {', '.join(f'{count} {change}' for change, count in checker.variants.items())}")
     print(f"control: second witnesses found for {', '.join(sorted(checker.ambiguous_in_control)) or 'nothing'}")
     for failure in checker.failures[:MAX_FAILURES]:
         print(f"FAILED {failure}", file=sys.stderr)

@@ -76,6 +76,9 @@ class Table:
         self.columns = [TableColumn(column) for column in exported["columns"]]
         self.listed = [k for k, column in enumerate(self.columns) if column.listed is not None]
 
+    def rows(self) -> set[tuple[int, ...]]:
+        return set(zip(*(column.values[self.first_row :] for column in self.columns), strict=True))
+
     @cached_property
     def fields(self) -> list[Field]:
         affine = [column.weights for column in self.columns if column.listed is None]
@@ -111,7 +114,10 @@ class Equation:
 
 @dataclass(frozen=True)
 class Variable:
-    """A cell of a committed column, or a row of a sum, which is some function of the weights and of the columns that it reads."""
+    """A cell of a committed column, or a row of a sum, which is some function of the weights and of the columns that it reads.
+
+    A variant has weights and boundary cells in place of sums.
+    """
 
     name: str
     row: int
@@ -148,6 +154,8 @@ class Circuit:
             if "column" in variable:
                 column = variable["column"]
                 self.variables.append(Variable(self.columns[column], variable["row"], column, frozenset([column])))
+            elif "name" in variable:
+                self.variables.append(Variable(variable["name"], variable["row"], None, frozenset()))
             else:
                 summed = exported["sums"][variable["sum"]]
                 self.variables.append(Variable(summed["name"], variable["row"], None, frozenset(summed["reads"])))
@@ -177,11 +185,26 @@ class Circuit:
         return found
 
 
-def read(lines: Iterable[str]) -> Iterator[Circuit]:
+class Variant:
+    """A lean or shortened circuit, and the original whose values it must admit."""
+
+    def __init__(self, exported: dict[str, Any], tables: list[Table]) -> None:
+        self.change: str = exported["change"]
+        self.original = Circuit(exported["original"], tables)
+        self.changed = Circuit(exported["changed"], tables)
+        # For each changed column, a mask of the variables that it has lost. Its cells keep their original rows.
+        self.dropped: list[int] = exported["dropped"]
+        # The most keys in a row of a lean softmax, in any statement.
+        self.max_keys: int = exported.get("max_keys", 0)
+
+
+def read(lines: Iterable[str]) -> Iterator[Circuit | Variant]:
     tables: list[Table] = []
     for line in lines:
         exported = json.loads(line)
         if "table" in exported:
             tables.append(Table(exported["table"]))
+        elif "variant" in exported:
+            yield Variant(exported["variant"], tables)
         else:
             yield Circuit(exported["circuit"], tables)

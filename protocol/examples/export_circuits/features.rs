@@ -87,7 +87,7 @@ pub fn for_each_case(export: &mut dyn FnMut(Case) -> Result<()>) -> Result<()> {
     Ok(())
 }
 
-fn with_features(mut model: Int16Model, edit: impl FnOnce(&mut LayerFeatures)) -> Int16Model {
+pub fn with_features(mut model: Int16Model, edit: impl FnOnce(&mut LayerFeatures)) -> Int16Model {
     let mut features = LayerFeatures::default();
     edit(&mut features);
     model.layers[0].set_features(&features);
@@ -95,7 +95,7 @@ fn with_features(mut model: Int16Model, edit: impl FnOnce(&mut LayerFeatures)) -
 }
 
 /// Returns models with both kinds of QK norm, and one with a soft cap and its own frequencies.
-fn attention_models() -> Vec<Int16Model> {
+pub fn attention_models() -> Vec<Int16Model> {
     let qk_norm = |per_head, heads, kv_heads, head_dim: u32| {
         let model = Int16Model {
             heads,
@@ -122,7 +122,7 @@ fn attention_models() -> Vec<Int16Model> {
 }
 
 /// Returns models with several slots. Four experts of two tokens fill the exported rows.
-fn router_models() -> Vec<Int16Model> {
+pub fn router_models() -> Vec<Int16Model> {
     let mixture = |model, count, active, renormalise| {
         with_features(model, |features| {
             features.experts = Some(Experts::new(count, active, renormalise, GATED.score_shift));
@@ -147,7 +147,7 @@ fn router_models() -> Vec<Int16Model> {
 }
 
 /// Returns latents with a value norm, and sigmoid routing with and without groups.
-fn latent_models() -> [Int16Model; 3] {
+pub fn latent_models() -> [Int16Model; 3] {
     let sigmoid = |count: u32, groups, active| {
         with_features(tiny_model(GATED, 1), |features| {
             let mut bias = vec![SigmoidRouting::MAX_BIAS; count as usize];
@@ -165,7 +165,7 @@ fn latent_models() -> [Int16Model; 3] {
 
 /// Returns slices with sinks at every score shift, slices of each kind of experts, and post-norms
 /// that keep their fractions.
-fn slice_models() -> Vec<Int16Model> {
+pub fn slice_models() -> Vec<Int16Model> {
     let with_sinks = |score_shift| {
         let model = tiny_model(
             Shifts {

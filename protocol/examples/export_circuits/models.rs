@@ -7,7 +7,9 @@ use obelysk_protocol::circuit::descriptor::{
 };
 use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::lists::{self, ListedToken, SequenceLists, TokenList};
-use obelysk_protocol::circuit::{self, BuildError, Circuit, PublicInput, Sampling, Sequence};
+use obelysk_protocol::circuit::{
+    self, BuildError, Circuit, LayerForm, PublicInput, Sampling, Sequence,
+};
 use std::ops::RangeInclusive;
 
 /// The variant of the circuits to build for a model.
@@ -20,12 +22,23 @@ pub enum CircuitVariant {
     Control,
 }
 
-/// Builds a circuit under test. No other function selects the circuit variant.
+/// Builds a circuit whose layers are plain.
 pub fn build_circuit(
     variant: CircuitVariant,
     model: &Int16Model,
     input: &PublicInput,
     segment: usize,
+) -> std::result::Result<Circuit, BuildError> {
+    build_with_form(variant, model, input, segment, LayerForm::Plain)
+}
+
+/// Builds a circuit under test. No other function selects the circuit variant.
+pub fn build_with_form(
+    variant: CircuitVariant,
+    model: &Int16Model,
+    input: &PublicInput,
+    segment: usize,
+    form: LayerForm,
 ) -> std::result::Result<Circuit, BuildError> {
     let mut descriptor = Descriptor::Language(model.clone());
     if variant == CircuitVariant::OneWitness {
@@ -33,7 +46,7 @@ pub fn build_circuit(
             .set_sections(&Sections::default().with_one_witness())
             .expect("a 16-bit decoder can have this section");
     }
-    circuit::build(&descriptor, &circuit::exp_tables(), input, segment)
+    circuit::build_with_form(&descriptor, &circuit::exp_tables(), input, segment, form)
 }
 
 /// Builds the circuit of a model's only layer.
@@ -54,9 +67,9 @@ pub struct Case {
 }
 
 /// Segment indices of a model with one layer.
-const EMBEDDING: usize = 0;
+pub const EMBEDDING: usize = 0;
 pub const LAYER: usize = 1;
-const HEAD: usize = 2;
+pub const HEAD: usize = 2;
 /// The vocabulary size. The three tokens fill two blocks of two logits, and the fourth logit is
 /// padding.
 const VOCABULARY: u32 = 3;
@@ -98,7 +111,7 @@ impl Shifts {
 }
 
 /// Baseline parameters of a GPT-2-like layer.
-const UNGATED: Shifts = Shifts {
+pub const UNGATED: Shifts = Shifts {
     stream_bits: 24,
     stream_shift: 1,
     limb_bits: 8,

@@ -5,7 +5,7 @@ use crate::{Result, json_list};
 use obelysk_protocol::circuit::table::{Table, TableColumn};
 
 /// log2 of the largest number of rows that are listed. Larger tables must be plain ranges.
-const MAX_LISTED_LOG: usize = 16;
+const MAX_LISTED_LOG: usize = 19;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Column {

@@ -12,7 +12,10 @@
 use crate::Result;
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::expr::{Expr, Source};
-use obelysk_protocol::circuit::segment::{Coord, Eval, Factor, Product, Relation, Value};
+use obelysk_protocol::circuit::segment::{
+    Coord, Eval, Factor, Product, Relation, Value, log2_ceil,
+};
+use obelysk_protocol::circuit::short_block::DroppedVariables;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of exported rows. Only wide models have more, and those rows repeat the same
@@ -29,6 +32,36 @@ pub enum Variable {
     /// A row of a sum that multiplies weights or several columns. Only the columns that it reads
     /// are exported.
     Sum { sum: u32, row: usize },
+    /// A registered weight.
+    Weight {
+        matrix: usize,
+        input: usize,
+        output: usize,
+    },
+    /// A cell of the previous segment's output.
+    Incoming { value: usize, row: usize },
+    /// A cell of the next segment's input.
+    Outgoing { value: usize, row: usize },
+}
+
+/// The first `count` tokens of every token block.
+#[derive(Clone, Copy)]
+pub struct TokenRows {
+    pub block_log: usize,
+    pub count: usize,
+}
+
+/// How much of a circuit is written out.
+#[derive(Clone, Copy)]
+pub enum Detail<'a> {
+    /// The first [`MAX_ROWS`] rows, with opaque sums, for a solver.
+    FirstRows,
+    /// Everything about some tokens, for a comparison with another circuit. Products are multiplied
+    /// out, and cells are numbered as before their columns lost the `dropped` variables.
+    Exact {
+        rows: TokenRows,
+        dropped: &'a [DroppedVariables],
+    },
 }
 
 /// A tuple that must be a row of a lookup table.
@@ -38,9 +71,10 @@ pub struct Lookup {
     pub tuple: Vec<Polynomial>,
 }
 
-/// A circuit's equations, written out for its first [`MAX_ROWS`] rows.
+/// A circuit's equations, written out row by row.
 pub struct Equations<'a> {
     circuit: &'a Circuit,
+    detail: Detail<'a>,
     /// The position of each variable in `variables`.
     indices: BTreeMap<Variable, i64>,
     pub variables: Vec<Variable>,
@@ -54,15 +88,11 @@ pub struct Equations<'a> {
 }
 
 /// Boolean values of the verifier's random points, lowest coordinate in bit 0: `rho` selects the
-/// row, and `kappa` the index that a product sums over.
+/// row, also of a boundary, and `kappa` the index that a product sums over.
 #[derive(Clone, Copy)]
 struct Point {
     rho: usize,
     kappa: usize,
-}
-
-fn exported_rows(log_size: usize) -> std::ops::Range<usize> {
-    0..MAX_ROWS.min(1 << log_size)
 }
 
 fn low_bits(value: usize, bits: usize) -> usize {
@@ -84,27 +114,26 @@ fn constant(value: i64) -> Polynomial {
 
 /// Returns the indices that the coordinates select at a point. A coordinate of one half selects
 /// both of its Boolean values.
-fn select_indices(coords: &[Coord], point: Point) -> Result<Vec<usize>> {
+fn select_indices(coords: &[Coord], point: Point) -> Vec<usize> {
     let mut indices = vec![0];
     for (position, coord) in coords.iter().enumerate() {
         let bits = match *coord {
-            Coord::Rho(k) => vec![point.rho >> k & 1],
+            Coord::Rho(k) | Coord::BoundaryIn(k) | Coord::BoundaryOut(k) => {
+                vec![point.rho >> k & 1]
+            }
             Coord::Kappa(k) => vec![point.kappa >> k & 1],
             Coord::Half => vec![0, 1],
-            Coord::BoundaryIn(_) | Coord::BoundaryOut(_) => {
-                return Err("a boundary point outside a boundary relation".into());
-            }
         };
         indices = indices
             .iter()
             .flat_map(|index| bits.iter().map(move |bit| index | bit << position))
             .collect();
     }
-    Ok(indices)
+    indices
 }
 
 impl<'a> Equations<'a> {
-    pub fn from_circuit(circuit: &'a Circuit) -> Result<Self> {
+    pub fn from_circuit(circuit: &'a Circuit, detail: Detail<'a>) -> Result<Self> {
         let columns_read_by = |products: &[usize]| {
             let factors = products
                 .iter()
@@ -124,6 +153,7 @@ impl<'a> Equations<'a> {
         };
         let mut equations = Self {
             circuit,
+            detail,
             indices: BTreeMap::new(),
             variables: Vec::new(),
             sum_reads: circuit
@@ -137,18 +167,18 @@ impl<'a> Equations<'a> {
         };
         // Every cell is listed, so that one without any equation is noticed.
         for (column, shape) in (0..).zip(&circuit.columns) {
-            for row in exported_rows(shape.log_size) {
-                equations.variable(Variable::Cell { column, row });
+            for row in 0..MAX_ROWS.min(1 << shape.log_size) {
+                equations.cell(column, row);
             }
         }
         for constraint in &circuit.constraints {
-            for row in exported_rows(constraint.log_size) {
+            for row in equations.rows(constraint.log_size, std::slice::from_ref(&constraint.expr)) {
                 let polynomial = equations.expand_expression(&constraint.expr, row)?;
                 equations.constraints.push(polynomial);
             }
         }
         for lookup in &circuit.lookups {
-            for row in exported_rows(lookup.log_size) {
+            for row in equations.rows(lookup.log_size, &lookup.inputs) {
                 if lookup
                     .masked
                     .map(|mask| equations.source(mask, row))
@@ -172,6 +202,43 @@ impl<'a> Equations<'a> {
             .iter()
             .try_for_each(|relation| equations.relation(relation))?;
         Ok(equations)
+    }
+
+    /// Returns the rows to export of a lookup or constraint.
+    fn rows(&self, log_size: usize, expressions: &[Expr]) -> Vec<usize> {
+        let is_short = |source: &Source| match (self.detail, *source) {
+            (Detail::Exact { dropped, .. }, Source::Col(column)) => {
+                !dropped[column as usize].is_empty()
+            }
+            _ => false,
+        };
+        let terms = expressions.iter().flat_map(Expr::terms);
+        if terms.flat_map(|term| term.factors).any(is_short) {
+            (0..1 << log_size).collect()
+        } else {
+            self.whole_rows(log_size, self.circuit.token_log)
+        }
+    }
+
+    /// Returns the rows to export, if their lowest `token_log` variables are those of a whole block.
+    fn whole_rows(&self, log_size: usize, token_log: usize) -> Vec<usize> {
+        let all = 0..1 << log_size;
+        match self.detail {
+            Detail::FirstRows => all.take(MAX_ROWS).collect(),
+            Detail::Exact { rows, .. } => all
+                .filter(|&row| low_bits(row, token_log) < rows.count)
+                .collect(),
+        }
+    }
+
+    fn cell(&mut self, column: u32, row: usize) -> Polynomial {
+        let row = match self.detail {
+            Detail::FirstRows => row,
+            Detail::Exact { dropped, .. } => {
+                dropped[column as usize].whole_index(row as u64) as usize
+            }
+        };
+        self.variable(Variable::Cell { column, row })
     }
 
     /// Returns the polynomial that consists of this variable, numbering the variable if it is new.
@@ -198,10 +265,10 @@ impl<'a> Equations<'a> {
     fn source(&mut self, source: Source, row: usize) -> Result<Polynomial> {
         let circuit = self.circuit;
         Ok(match source {
-            Source::Col(column) => self.variable(Variable::Cell {
+            Source::Col(column) => self.cell(
                 column,
-                row: low_bits(row, circuit.columns[column as usize].log_size),
-            }),
+                low_bits(row, circuit.columns[column as usize].log_size),
+            ),
             Source::Param(id) => {
                 let param = &circuit.params[id as usize];
                 constant(param.values[low_bits(row >> circuit.token_log, param.log_size)].into())
@@ -216,13 +283,13 @@ impl<'a> Equations<'a> {
         })
     }
 
-    /// Expands a row of a sum if all its products are linear. Otherwise the row becomes an opaque
+    /// Expands a row of a sum if all its products can be. Otherwise the row becomes an opaque
     /// variable.
     fn sum(&mut self, sum: u32, row: usize) -> Result<Polynomial> {
         let circuit = self.circuit;
         let mut total = Vec::new();
         for &product in &circuit.sums[sum as usize].products {
-            match self.expand_linear_product(&circuit.products[product], row)? {
+            match self.expand_product(&circuit.products[product], row)? {
                 Some(polynomial) => total.extend(polynomial),
                 None => return Ok(self.variable(Variable::Sum { sum, row })),
             }
@@ -230,43 +297,62 @@ impl<'a> Equations<'a> {
         Ok(total)
     }
 
-    /// Expands a product at `rho` if it only selects and adds cells. Returns `None` for any other
-    /// product.
-    fn expand_linear_product(
-        &mut self,
-        product: &Product,
-        rho: usize,
-    ) -> Result<Option<Polynomial>> {
-        let circuit = self.circuit;
-        let (claim, selection) = match product.factors[..] {
-            [Factor::Claim(claim)] => (claim, None),
-            [Factor::OneHot(selection), Factor::Claim(claim)] => {
-                (claim, Some(&circuit.selections[selection]))
-            }
-            _ => return Ok(None),
-        };
-        // A selection is a public list of pairs of a token and a summed index. Without one, the
-        // product runs over all indices.
-        let summed_indices: Vec<usize> = match selection {
-            None => (0..1 << product.vars).collect(),
-            Some(selection) if selection.vars == product.vars => {
-                let selected = selection
-                    .entries
-                    .iter()
-                    .filter(|entry| entry.0 as usize == low_bits(rho, circuit.token_log));
-                selected.map(|entry| entry.1 as usize).collect()
-            }
-            Some(_) => return Ok(None),
-        };
+    /// Expands a product at `rho`. For a solver, it returns `None` unless the product only selects and
+    /// adds cells.
+    fn expand_product(&mut self, product: &Product, rho: usize) -> Result<Option<Polynomial>> {
+        let is_linear = matches!(
+            product.factors[..],
+            [Factor::Claim(_)] | [Factor::OneHot(_), Factor::Claim(_)]
+        );
+        if !is_linear && matches!(self.detail, Detail::FirstRows) {
+            return Ok(None);
+        }
         let mut total = Vec::new();
-        for kappa in summed_indices {
-            total.extend(self.expand_evaluation(
-                1,
-                &circuit.claims[claim],
-                Point { rho, kappa },
-            )?);
+        for kappa in 0..1 << product.vars {
+            let mut term = constant(1);
+            for factor in &product.factors {
+                if !term.is_empty() {
+                    term = multiply(&term, &self.factor(factor, Point { rho, kappa })?);
+                }
+            }
+            total.extend(term);
         }
         Ok(Some(total))
+    }
+
+    fn factor(&mut self, factor: &Factor, point: Point) -> Result<Polynomial> {
+        let circuit = self.circuit;
+        Ok(match *factor {
+            Factor::Claim(claim) => self.expand_evaluation(1, &circuit.claims[claim], point)?,
+            Factor::Weight(matrix) => {
+                let shape = circuit.matrices[matrix];
+                self.variable(Variable::Weight {
+                    matrix,
+                    input: low_bits(point.kappa, log2_ceil(shape.inputs)),
+                    output: low_bits(point.rho >> circuit.token_log, log2_ceil(shape.outputs)),
+                })
+            }
+            Factor::Eq { offset, ref coords } => {
+                let summed = low_bits(point.kappa >> offset, coords.len());
+                constant((select_indices(coords, point) == [summed]).into())
+            }
+            // A selection is a public list of pairs of a token and a summed index.
+            Factor::OneHot(selection) => {
+                let selection = &circuit.selections[selection];
+                let token = low_bits(point.rho, circuit.token_log) as u32;
+                let pair = (token, low_bits(point.kappa, selection.vars) as u32);
+                constant(
+                    selection
+                        .entries
+                        .iter()
+                        .filter(|&&entry| entry == pair)
+                        .count() as i64,
+                )
+            }
+            Factor::RealTokens | Factor::Radix(_) => {
+                return Err("only encoders and hidden biases have this factor".into());
+            }
+        })
     }
 
     /// Returns `coefficient` times the value at `point` of a column that is stored as several
@@ -279,8 +365,8 @@ impl<'a> Equations<'a> {
     ) -> Result<Polynomial> {
         // `lo` addresses a row within a block, and `hi` the block. Coordinates of one half select
         // several cells, and the evaluation is their average.
-        let rows = select_indices(&eval.lo, point)?;
-        let blocks = select_indices(&eval.hi, point)?;
+        let rows = select_indices(&eval.lo, point);
+        let blocks = select_indices(&eval.hi, point);
         let averaged_cells = (rows.len() * blocks.len()) as i64;
         if coefficient % averaged_cells != 0 {
             return Err("an average of cells has no integer coefficients".into());
@@ -290,15 +376,15 @@ impl<'a> Equations<'a> {
             for &row in &rows {
                 total.extend(multiply(
                     &constant(coefficient / averaged_cells),
-                    &self.variable(Variable::Cell { column, row }),
+                    &self.cell(column, row),
                 ));
             }
         }
         Ok(total)
     }
 
-    /// Adds a linear relation as one constraint per row. Relations that only bind inputs or outputs
-    /// add no constraint.
+    /// Adds a linear relation as one constraint per row. For a solver, relations that only bind inputs
+    /// or outputs add no constraint.
     fn relation(&mut self, relation: &Relation) -> Result<()> {
         let circuit = self.circuit;
         let unsupported = || {
@@ -307,6 +393,7 @@ impl<'a> Equations<'a> {
                 relation.name
             )
         };
+        let is_exact = matches!(self.detail, Detail::Exact { .. });
         match (
             &relation.terms[..],
             &relation.constant,
@@ -317,12 +404,12 @@ impl<'a> Equations<'a> {
             ([(1, eval)], None, [(1, Value::Claim(claim))]) if *eval == circuit.claims[*claim] => {
                 return Ok(());
             }
-            ([(1, eval)], None, [(1, Value::BoundaryIn(_))]) => {
+            ([(1, eval)], None, [(1, Value::BoundaryIn(_))]) if !is_exact => {
                 self.inputs.extend(&eval.blocks);
                 return Ok(());
             }
             // Passes columns to the next segment without constraining them.
-            (_, None, [(1, Value::BoundaryOut(_))]) => return Ok(()),
+            (_, None, [(1, Value::BoundaryOut(_))]) if !is_exact => return Ok(()),
             _ => {}
         }
         // Only a constant that applies to a single block is supported.
@@ -339,13 +426,18 @@ impl<'a> Equations<'a> {
             return Err(unsupported().into());
         }
         let rho_bits_used = coords.filter_map(|coord| {
-            if let Coord::Rho(k) = coord {
+            if let Coord::Rho(k) | Coord::BoundaryIn(k) | Coord::BoundaryOut(k) = coord {
                 Some(k + 1)
             } else {
                 None
             }
         });
-        for rho in exported_rows(rho_bits_used.fold(circuit.token_log, usize::max)) {
+        // The head's own rows are fewer than those that it receives.
+        let token_log = match (self.detail, &relation.values[..]) {
+            (Detail::Exact { rows, .. }, [(_, Value::BoundaryIn(_))]) => rows.block_log,
+            _ => circuit.token_log,
+        };
+        for rho in self.whole_rows(rho_bits_used.fold(token_log, usize::max), token_log) {
             let mut total = constant(offset);
             for (coefficient, eval) in &relation.terms {
                 total.extend(self.expand_evaluation(
@@ -355,12 +447,18 @@ impl<'a> Equations<'a> {
                 )?);
             }
             for (coefficient, value) in &relation.values {
-                let Value::Accumulator(product) = *value else {
-                    return Err(unsupported().into());
+                let polynomial = match *value {
+                    Value::Accumulator(product) => self
+                        .expand_product(&circuit.products[product], rho)?
+                        .ok_or_else(unsupported)?,
+                    Value::BoundaryIn(value) if is_exact => {
+                        self.variable(Variable::Incoming { value, row: rho })
+                    }
+                    Value::BoundaryOut(value) if is_exact => {
+                        self.variable(Variable::Outgoing { value, row: rho })
+                    }
+                    _ => return Err(unsupported().into()),
                 };
-                let polynomial = self
-                    .expand_linear_product(&circuit.products[product], rho)?
-                    .ok_or_else(unsupported)?;
                 total.extend(multiply(&constant(-coefficient), &polynomial));
             }
             self.constraints.push(total);
