@@ -17,7 +17,7 @@ use obelysk_protocol::verifier::aggregate::{
     verify_claims, verify_segment,
 };
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::groups::{Groups, ProofLayout, span_circuit};
+use obelysk_protocol::verifier::groups::{self, Groups, ProofLayout, span_circuit};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::opening::{
     CombinedProof, OpeningError, absorb_all, label, row_vars,
@@ -292,11 +292,12 @@ fn table_cells(model: &Registered, circuits: &[Circuit]) -> Vec<String> {
         .max(max(|c| c.products.len()))
         .max(64)
         .to_string();
-    let mut s = usize::from(security.g_seed);
+    // The two highest bits are flags.
+    let mut s = usize::from(security.g_seed % 64);
     if security.is_stretched() {
         v = 1;
         d = "1/17".to_owned();
-        s = s % 128 + tree_log;
+        s += tree_log;
     }
     vec![
         format!("2^{tree_log}"),
@@ -311,19 +312,39 @@ fn table_cells(model: &Registered, circuits: &[Circuit]) -> Vec<String> {
     ]
 }
 
+/// Returns a preset's registration with the default groups, rows and rate, but without weights.
+fn default_registration(name: &str, level: Security) -> Registered {
+    let mut descriptor = outline(name);
+    let layers = preset::named(name).unwrap().layers as usize;
+    let choice = groups::choose(&descriptor, layers, None).unwrap();
+    let Descriptor::Language(decoder) = &mut descriptor else {
+        unreachable!()
+    };
+    decoder.layers = vec![decoder.layers[0].clone(); layers];
+    decoder.blowup_log = choice.blowup_log;
+    // At 128 bits, registration keeps the outline's rows.
+    if level != Security::Bits128 {
+        decoder.row_log = choice.row_log;
+    }
+    let mut model = registration(&descriptor, Security::Bits100, layers + 2)
+        .with_blank_groups(&choice.groups)
+        .unwrap();
+    model.security = level.parameters_for(&model).unwrap().joint();
+    model
+}
+
 #[test]
 fn worked_table_follows_from_the_formula() {
     let mut table = String::new();
     for name in ["smollm2", "llama3-8b", "llama3-70b"] {
         let descriptor = outline(name);
-        let segments = preset::named(name).unwrap().layers as usize + 2;
         let circuits = circuits(&descriptor, &blank_input(&descriptor, 4096));
         for (label, level) in [
             (100, Security::Bits100),
             (110, Security::Bits110),
             (128, Security::Bits128),
         ] {
-            let model = registration(&descriptor, level, segments);
+            let model = default_registration(name, level);
             let cells = table_cells(&model, &circuits);
             let bits = formula(&cells);
             assert!(bits >= f64::from(label), "{name}: {cells:?}");
