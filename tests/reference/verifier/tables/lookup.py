@@ -3,12 +3,15 @@
 import math
 from dataclasses import dataclass
 from functools import cache
+from itertools import takewhile
 
 import numpy as np
 
 from ..inputs.features import SoftCap
 from ..inputs.model import Layer
 from ..primitives.integers import Array, bit_field, lg
+from .decay import mass
+from .sigmoid import sigmoids_and_logarithms
 
 FAR_MARK = 2**17  # what a lean layer adds to `before` for a far key
 
@@ -78,6 +81,28 @@ def activation(layer: Layer, *, lean: bool) -> Table:
     return table(323, inputs, outputs % (1 << a), outputs >> a)
 
 
+def expert_activation(layer: Layer) -> Table:
+    return table(451, indices(16) - 2**15, layer.activation, (layer.activation + 8) >> 4)
+
+
+@cache
+def fraction() -> Table:
+    i = indices(15)
+    return table(452, bit_field(i, 0, 11), bit_field(i, 11, 15))
+
+
+@cache
+def clamp(lowest: int, highest: int) -> Table:
+    j = indices(16) - 2**15
+    return table(453, j, np.clip(j, lowest, highest))
+
+
+@cache
+def sigmoid(g: int) -> Table:
+    values, logarithms = sigmoids_and_logarithms(g)
+    return table(454, indices(16) - 2**15, values, logarithms << g)
+
+
 @cache
 def carry(a: int) -> Table:
     i = indices_without_zero(15)
@@ -117,6 +142,14 @@ def signed() -> Table:
 @cache
 def gap() -> Table:
     return table(441, indices_without_zero(14))
+
+
+@cache
+def mass_table(f: int) -> Table:
+    nonzero = list(takewhile(bool, (mass(j, f) for j in range(2**16))))
+    j = np.minimum(indices(16), 2**16 - 5)
+    values = np.pad(nonzero, (0, 2**16 - len(nonzero)))[j]
+    return table(442, j, values % 2**12, values >> 12)
 
 
 @cache
