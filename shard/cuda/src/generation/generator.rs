@@ -160,6 +160,7 @@ impl Generator {
         let row_count = pass.input.len() / input_width;
         let output_is_valid = match pass.output {
             PassOutput::Rows => end <= head,
+            PassOutput::HeadInput => end == head,
             PassOutput::Tokens(requests) => {
                 end == head + 1
                     && requests
@@ -206,6 +207,9 @@ impl Generator {
             outputs.extend(output.values);
             state = output.state;
         }
+        if let (PassOutput::HeadInput, Some(state)) = (pass.output, state) {
+            return Ok(state.download_stream()?);
+        }
         let is_foreign = |id: &i32| id.cast_unsigned() >= self.model.vocab;
         if matches!(pass.output, PassOutput::Tokens(_)) && outputs.iter().any(is_foreign) {
             return Err(DeviceError::Differs {
@@ -241,6 +245,11 @@ impl Accelerator for Generator {
                 .iter_mut()
                 .try_for_each(|part| part.copy_cache(from, to, positions as usize))?)
         })
+    }
+
+    fn has_room(&self, positions: usize) -> bool {
+        let parts = self.lock();
+        parts.iter().flatten().all(|part| part.has_room(positions))
     }
 
     fn release(&self, cache: CacheId) {

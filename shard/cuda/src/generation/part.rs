@@ -21,6 +21,10 @@ use std::ops::Range;
 /// replaced whenever a context grows by a token.
 const WORKSPACE_SLACK_DIVISOR: usize = 4;
 
+/// The memory limit divided by this number stays free of retained KV caches, for activations and
+/// for the first pages of new sequences.
+const HEADROOM_DIVISOR: usize = 16;
+
 /// The weights that are on one GPU, by segment.
 struct ResidentWeights {
     gpu: GenerationGpu,
@@ -141,6 +145,14 @@ impl Part {
             self.weights.get(model, source, segment)?;
         }
         Ok(())
+    }
+
+    /// Returns whether the KV caches can grow by this many positions without displacing weights.
+    pub fn has_room(&self, positions: usize) -> bool {
+        let page_bytes = self.size.page_bytes(self.cached_layers.len());
+        let budget = self.gpu.info().budget;
+        self.gpu.used_bytes() + positions.div_ceil(PAGE_POSITIONS) * page_bytes
+            <= budget - budget / HEADROOM_DIVISOR
     }
 
     /// Adds pages to a cache until it has room for `positions` positions.

@@ -27,6 +27,14 @@ pub(super) struct DeviceState<'a> {
     shared_norm: Option<Range<usize>>,
 }
 
+impl DeviceState<'_> {
+    /// Returns the residual stream, row by row.
+    pub fn download_stream(&self) -> Result<Vec<i32>, DeviceError> {
+        let values = self.stream.len() / size_of::<i32>();
+        self.buffer.download(self.stream.start, values)
+    }
+}
+
 /// The part of a pass that runs on one GPU.
 pub(super) struct PartialPass<'a> {
     pub segments: Range<usize>,

@@ -9,14 +9,14 @@ use super::InferError;
 use super::int16::accelerator::{GenerationError, Offload, TokenRequest};
 use super::int16::score::Restriction;
 use super::offloaded::OffloadedSequences;
+use super::prefix_cache::{CacheScope, PrefixCache, kv_bytes_per_token};
 use super::sequences::{InputToken, Sequences};
 use super::source::Source;
 use super::{decoder, int16};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::lists::{TokenMask, Truncation};
 use obelysk_protocol::circuit::sampling::{Noise, NoiseSource, Sampling};
-use obelysk_protocol::circuit::segment_count;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of rows (tokens) per step. This bounds the memory used to prefill long prompts
 /// and does not affect results.
@@ -67,6 +67,11 @@ pub struct BatchGenerator<'d> {
     restrictions: BTreeMap<usize, Restriction>,
     /// Tokens that each sequence still has to feed, in the order in which the sequences joined.
     pending: Vec<(usize, Vec<u32>)>,
+    /// The sequences that get no token until their next mask is set.
+    awaiting_mask: BTreeSet<usize>,
+    prefix_cache: PrefixCache,
+    /// Size of one token's keys and values.
+    token_bytes: usize,
 }
 
 impl<'d> BatchGenerator<'d> {
@@ -75,19 +80,20 @@ impl<'d> BatchGenerator<'d> {
     /// # Errors
     /// Fails for encoders, which cannot generate text.
     pub fn new(descriptor: &'d Descriptor) -> Result<Self, InferError> {
-        match descriptor {
+        let generator = match descriptor {
             Descriptor::Encoder(_) => {
-                Err(InferError::Kind(descriptor.name().to_owned(), "a decoder"))
+                return Err(InferError::Kind(descriptor.name().to_owned(), "a decoder"));
             }
-            Descriptor::Decoder(d) => Ok(Self::from_session(
-                decoder::decode::Session::new(d, 0),
-                None,
-            )),
-            Descriptor::Language(d) => Ok(Self {
-                int16_model: Some(d),
-                ..Self::from_session(int16::decode::Session::new(d, 0), d.head.fraction)
-            }),
-        }
+            Descriptor::Decoder(d) => Self::from_session(decoder::decode::Session::new(d, 0), None),
+            Descriptor::Language(d) => {
+                Self::from_session(int16::decode::Session::new(d, 0), d.head.fraction)
+            }
+        };
+        Ok(Self {
+            int16_model: descriptor.int16(),
+            token_bytes: kv_bytes_per_token(descriptor),
+            ..generator
+        })
     }
 
     /// Like [`Self::new`], but generates on the accelerator of `offload` if there is one. Call
@@ -103,11 +109,22 @@ impl<'d> BatchGenerator<'d> {
             let name = descriptor.name().to_owned();
             return Err(InferError::Kind(name, "an int16 decoder"));
         }
-        let segments = segment_count(descriptor);
         Ok(Self {
-            offloaded: offload.map(|offload| OffloadedSequences::new(offload, segments)),
+            offloaded: offload
+                .zip(descriptor.int16())
+                .map(|(offload, model)| OffloadedSequences::new(offload, model)),
             ..Self::new(descriptor)?
         })
+    }
+
+    /// Lets a new generator retain up to `max_bytes` of KV caches for [`Self::reuse_prefix`]. On an
+    /// accelerator, they also give way to weights and running sequences.
+    #[must_use]
+    pub fn with_prefix_cache(self, max_bytes: usize) -> Self {
+        Self {
+            prefix_cache: PrefixCache::new(max_bytes / self.token_bytes.max(1)),
+            ..self
+        }
     }
 
     /// Wraps an empty session. `logit_fraction` is `None` if the model does not support sampling.
@@ -120,6 +137,9 @@ impl<'d> BatchGenerator<'d> {
             int16_model: None,
             restrictions: BTreeMap::new(),
             pending: Vec::new(),
+            awaiting_mask: BTreeSet::new(),
+            prefix_cache: PrefixCache::default(),
+            token_bytes: 0,
         }
     }
 
@@ -127,6 +147,13 @@ impl<'d> BatchGenerator<'d> {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty()
+    }
+
+    /// Returns whether a step would compute anything.
+    #[must_use]
+    pub fn can_step(&self) -> bool {
+        let mut pending = self.pending.iter();
+        pending.any(|(sequence, ids)| ids.len() > self.awaiting_mask.contains(sequence).into())
     }
 
     /// Adds a greedy sequence that begins with `prompt`, and returns its index. Nothing is computed
@@ -174,37 +201,100 @@ impl<'d> BatchGenerator<'d> {
     /// Like [`Self::join_sampled`], but draws only from the tokens that top-k and top-p keep.
     ///
     /// # Errors
-    /// Same as [`Self::join_sampled`]. Also fails with an accelerator, which returns no logits.
+    /// Same as [`Self::join_sampled`].
     pub fn join_truncated(
         &mut self,
         prompt: &[u32],
         sampling: Sampling,
         truncation: Truncation,
     ) -> Result<usize, InferError> {
-        if self.offloaded.is_some() {
-            let kind = "available on a GPU with top-k or top-p";
-            return Err(InferError::Kind("generation".to_owned(), kind));
-        }
         let sequence = self.join_sampled(prompt, Some(sampling))?;
         self.restrictions
             .insert(sequence, Restriction::Truncated(truncation));
         Ok(sequence)
     }
 
+    /// Starts a sequence that has just joined from the longest prefix of its prompt that a running or
+    /// retained sequence of `scope` has, and lets later sequences of that scope start from this one.
+    /// Returns the number of tokens that need no computing.
+    pub fn reuse_prefix(&mut self, sequence: usize, scope: CacheScope) -> usize {
+        let index = self.pending.iter().position(|(own, _)| *own == sequence);
+        let Some(index) = index.filter(|_| self.session.sequences().length(sequence) == 0) else {
+            return 0;
+        };
+        // The last token is always fed, because the head needs its hidden state.
+        let prompt = &self.pending[index].1;
+        let reusable = &prompt[..prompt.len() - 1];
+        let Some(hit) = self.prefix_cache.join(sequence, scope, reusable) else {
+            return 0;
+        };
+        self.make_room(hit.tokens, Some(hit.sequence));
+        let prompt = &mut self.pending[index].1;
+        if let Some(offloaded) = &mut self.offloaded
+            && !offloaded.copy_prefix(hit.sequence, sequence, &prompt[..hit.tokens])
+        {
+            return 0;
+        }
+        self.session
+            .sequences()
+            .copy_prefix(hit.sequence, sequence, hit.tokens);
+        let reused = prompt.drain(..hit.tokens);
+        self.prefix_cache
+            .record(reused.map(|id| InputToken { sequence, id }));
+        hit.tokens
+    }
+
+    /// Evicts retained sequences other than `spared`, until the accelerator has room for this many
+    /// more positions.
+    fn make_room(&mut self, positions: usize, spared: Option<usize>) {
+        while let Some(offloaded) = &self.offloaded
+            && !offloaded.has_room(positions)
+            && let Some(sequence) = self.prefix_cache.evict(spared)
+        {
+            self.free(sequence);
+        }
+    }
+
+    /// Evicts all retained sequences. They do not move between the accelerator and the CPU.
+    fn clear_prefix_cache(&mut self) {
+        while let Some(sequence) = self.prefix_cache.evict(None) {
+            self.free(sequence);
+        }
+    }
+
+    /// Frees a sequence's KV cache and its index.
+    fn free(&mut self, sequence: usize) {
+        self.session.sequences().leave(sequence);
+        if let Some(offloaded) = &mut self.offloaded {
+            offloaded.leave(sequence);
+        }
+    }
+
+    /// Holds a sequence's next token back until [`Self::set_mask`] is called. Its prefill and the
+    /// other sequences go on.
+    pub fn await_mask(&mut self, sequence: usize) {
+        self.awaiting_mask.insert(sequence);
+    }
+
     /// Chooses a sequence's next tokens from `mask`, which replaces any earlier mask, top-k or top-p.
     ///
     /// # Errors
-    /// Fails unless an int16 decoder generates on the CPU, and the mask fits its vocabulary.
+    /// Fails unless the model is an int16 decoder, and the mask fits its vocabulary.
     pub fn set_mask(&mut self, sequence: usize, mask: TokenMask) -> Result<(), InferError> {
         let fits = self.int16_model.is_some_and(|model| mask.fits(model.vocab));
-        if !fits || self.offloaded.is_some() {
+        if !fits {
             return Err(InferError::Kind(
                 "generation".to_owned(),
                 "available with this mask",
             ));
         }
-        self.restrictions
-            .insert(sequence, Restriction::Masked(mask));
+        self.awaiting_mask.remove(&sequence);
+        if mask.is_free() {
+            self.restrictions.remove(&sequence);
+        } else {
+            self.restrictions
+                .insert(sequence, Restriction::Masked(mask));
+        }
         Ok(())
     }
 
@@ -213,10 +303,17 @@ impl<'d> BatchGenerator<'d> {
         self.pending.retain(|(other, _)| *other != sequence);
         self.noise_sources.remove(&sequence);
         self.restrictions.remove(&sequence);
-        self.session.sequences().leave(sequence);
-        if let Some(offloaded) = &mut self.offloaded {
-            offloaded.leave(sequence);
-            offloaded.is_on_cpu &= !self.pending.is_empty();
+        self.awaiting_mask.remove(&sequence);
+        for unused in self.prefix_cache.retain(sequence) {
+            self.free(unused);
+        }
+        self.session.sequences().shrink(sequence);
+        if let Some(offloaded) = &mut self.offloaded
+            && offloaded.is_on_cpu
+            && self.pending.is_empty()
+        {
+            offloaded.is_on_cpu = false;
+            self.clear_prefix_cache();
         }
     }
 
@@ -246,7 +343,9 @@ impl<'d> BatchGenerator<'d> {
         let mut tokens: Vec<InputToken> = Vec::new();
         let mut output_rows: Vec<u32> = Vec::new();
         for (sequence, ids) in decoding.into_iter().chain(prefilling) {
-            let count = ids.len().min(MAX_ROWS_PER_STEP - tokens.len());
+            let held_back = self.awaiting_mask.contains(sequence).into();
+            let ready = ids.len().saturating_sub(held_back);
+            let count = ready.min(MAX_ROWS_PER_STEP - tokens.len());
             tokens.extend(ids.drain(..count).map(|id| InputToken {
                 sequence: *sequence,
                 id,
@@ -258,7 +357,9 @@ impl<'d> BatchGenerator<'d> {
         if tokens.is_empty() {
             return Ok(Vec::new());
         }
+        self.make_room(tokens.len(), None);
         let ids = self.forward(source, &tokens, &output_rows)?;
+        self.prefix_cache.record(tokens.iter().copied());
         let mut next = Vec::with_capacity(ids.len());
         for (&row, id) in output_rows.iter().zip(ids) {
             let sequence = tokens[row as usize].sequence;
@@ -293,27 +394,32 @@ impl<'d> BatchGenerator<'d> {
                 .noise(self.logit_fraction?, positions[row as usize])
         };
         let noise: Vec<Option<Noise>> = output_rows.iter().map(noise).collect();
-        let session = &mut self.session;
+        let requests: Vec<TokenRequest> = output_rows
+            .iter()
+            .zip(&noise)
+            .map(|(&row, &noise)| TokenRequest { row, noise })
+            .collect();
         let mut lost_tokens = Vec::new();
         if let Some(offloaded) = &mut self.offloaded
             && !offloaded.is_on_cpu
         {
-            let requests: Vec<TokenRequest> = output_rows
-                .iter()
-                .zip(&noise)
-                .map(|(&row, &noise)| TokenRequest { row, noise })
-                .collect();
-            match offloaded.step(source, tokens, &positions, &requests) {
+            let restriction = |row: u32| self.restrictions.get(&tokens[row as usize].sequence);
+            let error = match offloaded.step(source, tokens, &positions, &requests, &restriction) {
                 Ok(ids) => {
-                    session.sequences().advance_lengths(tokens);
+                    self.session.sequences().advance_lengths(tokens);
                     return Ok(ids);
                 }
-                Err(error) => lost_tokens = offloaded.fall_back(error)?,
+                Err(error) => error,
+            };
+            self.clear_prefix_cache();
+            if let Some(offloaded) = &mut self.offloaded {
+                lost_tokens = offloaded.fall_back(error)?;
             }
-            session.sequences().rewind();
+            self.session.sequences().rewind();
         }
         // Run on a pool thread, which distributes work to the other threads much faster than an
         // outside thread does.
+        let session = &mut self.session;
         let restrictions = &self.restrictions;
         let int16_model = self.int16_model;
         rayon::scope(|_| {
@@ -329,10 +435,6 @@ impl<'d> BatchGenerator<'d> {
             let Some(model) = int16_model.filter(|_| is_restricted) else {
                 return Ok(session.next_tokens(source, &x, output_rows, &noise, tokens.len())?);
             };
-            let rows = output_rows.iter().zip(&noise);
-            let requests: Vec<_> = rows
-                .map(|(&row, &noise)| TokenRequest { row, noise })
-                .collect();
             Ok(int16::score::next_tokens(
                 model,
                 source,
@@ -393,6 +495,34 @@ mod tests {
             }
             assert!(active.is_empty() && steps > 6);
         }
+    }
+
+    #[test]
+    fn a_sequence_waits_alone_for_its_mask_and_a_free_mask_allows_all_tokens() {
+        let model = toy::int16(&Int16Toy::default());
+        let alone = |prompt: &[u32]| {
+            generate_batch(&model.descriptor, &model.weights, &[prompt], 2, &[]).unwrap()[0].clone()
+        };
+        let step = |generator: &mut BatchGenerator<'_>| -> Vec<u32> {
+            let tokens = generator.step(&model.weights).unwrap();
+            tokens.iter().map(|token| token.id).collect()
+        };
+        let mut generator = BatchGenerator::new(&model.descriptor).unwrap();
+        let masked = generator.join(&[1, 2, 3]).unwrap();
+        let plain = generator.join(&[4, 5]).unwrap();
+        generator.await_mask(masked);
+        let tokens = [step(&mut generator), step(&mut generator)].concat();
+        assert_eq!(tokens, alone(&[4, 5]));
+        generator.leave(plain);
+        assert!(!generator.can_step());
+
+        let forced = (alone(&[1, 2, 3])[0] + 1) % 21;
+        let mask = TokenMask::from_iter([forced]);
+        generator.set_mask(masked, mask).unwrap();
+        assert_eq!(step(&mut generator), [forced]);
+        generator.set_mask(masked, TokenMask::free()).unwrap();
+        let tokens = [step(&mut generator), step(&mut generator)].concat();
+        assert_eq!(tokens, alone(&[1, 2, 3, forced]));
     }
 
     #[test]

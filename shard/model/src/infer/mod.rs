@@ -23,6 +23,7 @@ pub mod int16;
 mod kernel;
 pub mod multiplier;
 mod offloaded;
+mod prefix_cache;
 pub mod products;
 pub mod reference;
 mod sequences;
@@ -30,6 +31,7 @@ mod source;
 
 pub use batching::{BatchGenerator, NextToken};
 pub use generate::{generate_batch, sample_batch, sample_batch_with};
+pub use prefix_cache::{CacheScope, MIN_CACHED_TOKENS, kv_bytes_per_token};
 
 use crate::tables;
 use crate::weights::{EmbedAxis, IntegerModel, Matrix, SegmentWeights, layer_shapes};

@@ -4,8 +4,10 @@
 use super::int16::accelerator::{
     AcceleratorCache, GenerationError, Offload, Pass, PassOutput, Row, TokenRequest,
 };
+use super::int16::score::{Restriction, next_tokens_on};
 use super::sequences::InputToken;
 use super::source::Source;
+use obelysk_protocol::circuit::descriptor::Int16Model;
 use std::collections::BTreeMap;
 
 /// A sequence whose KV cache is on the accelerator.
@@ -18,18 +20,17 @@ struct OffloadedSequence {
 /// The sequences of a generator that has an accelerator.
 pub(super) struct OffloadedSequences<'d> {
     offload: Offload<'d>,
-    /// Number of segments of the model.
-    segment_count: usize,
+    model: &'d Int16Model,
     sequences: BTreeMap<usize, OffloadedSequence>,
     /// Whether the CPU has taken over the current sequences.
     pub is_on_cpu: bool,
 }
 
 impl<'d> OffloadedSequences<'d> {
-    pub fn new(offload: Offload<'d>, segment_count: usize) -> Self {
+    pub fn new(offload: Offload<'d>, model: &'d Int16Model) -> Self {
         Self {
             offload,
-            segment_count,
+            model,
             sequences: BTreeMap::new(),
             is_on_cpu: false,
         }
@@ -40,13 +41,36 @@ impl<'d> OffloadedSequences<'d> {
         self.sequences.remove(&sequence);
     }
 
+    /// Returns whether the KV caches can grow by this many positions without displacing weights.
+    pub fn has_room(&self, positions: usize) -> bool {
+        self.is_on_cpu || self.offload.accelerator().has_room(positions)
+    }
+
+    /// Starts the empty sequence `to` with `ids`, with which the sequence `from` begins. Returns
+    /// whether that worked. A failure that lasts is reported by the next step.
+    pub fn copy_prefix(&mut self, from: usize, to: usize, ids: &[u32]) -> bool {
+        if self.is_on_cpu {
+            return true;
+        }
+        let original = self.sequence(from).cache.id;
+        let cache = self.offload.new_cache();
+        let accelerator = self.offload.accelerator();
+        let outcome = accelerator.copy_cache(original, cache.id, ids.len() as u32);
+        if outcome.is_ok() {
+            let ids = ids.to_vec();
+            self.sequences.insert(to, OffloadedSequence { cache, ids });
+        }
+        outcome.is_ok()
+    }
+
     /// Appends `tokens` at `positions` of their sequences, and returns the requested next tokens.
-    pub fn step(
+    pub fn step<'r>(
         &mut self,
         source: &dyn Source,
         tokens: &[InputToken],
         positions: &[u32],
         requests: &[TokenRequest],
+        restriction: &(dyn Fn(u32) -> Option<&'r Restriction> + Sync),
     ) -> Result<Vec<u32>, GenerationError> {
         let rows: Vec<Row> = tokens
             .iter()
@@ -59,18 +83,29 @@ impl<'d> OffloadedSequences<'d> {
             })
             .collect();
         let input: Vec<i32> = tokens.iter().map(|token| token.id.cast_signed()).collect();
-        let ids = self.offload.accelerator().run(&Pass {
-            segments: 0..self.segment_count,
-            rows: &rows,
-            input: &input,
-            output: PassOutput::Tokens(requests),
-            source,
-            progress: &|| (),
-        })?;
+        let accelerator = self.offload.accelerator();
+        let run = |end, output| {
+            accelerator.run(&Pass {
+                segments: 0..end,
+                rows: &rows,
+                input: &input,
+                output,
+                source,
+                progress: &|| (),
+            })
+        };
+        let head = self.model.layers.len() + 1;
+        let ids = if requests.iter().any(|r| restriction(r.row).is_some()) {
+            let x = run(head, PassOutput::HeadInput)?;
+            next_tokens_on(accelerator, self.model, source, &x, requests, restriction)?
+        } else {
+            let ids = run(head + 1, PassOutput::Tokens(requests))?;
+            ids.into_iter().map(i32::cast_unsigned).collect()
+        };
         for token in tokens {
             self.sequence(token.sequence).ids.push(token.id);
         }
-        Ok(ids.into_iter().map(i32::cast_unsigned).collect())
+        Ok(ids)
     }
 
     /// Returns a sequence, which starts empty.

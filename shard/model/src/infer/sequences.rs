@@ -29,6 +29,18 @@ pub(super) struct KvHeadCache {
     pub values: Vec<i16>,
 }
 
+impl KvHeadCache {
+    /// Returns a copy of the first `positions` of the cache's `length` positions. The cache of a
+    /// slice without attention is empty, and so is one that an accelerator holds.
+    pub fn prefix(&self, positions: usize, length: usize) -> Self {
+        let end = self.keys.len() / length.max(1) * positions;
+        Self {
+            keys: self.keys[..end].to_vec(),
+            values: self.values[..end].to_vec(),
+        }
+    }
+}
+
 /// The lengths and KV caches of all sequences, by sequence index.
 #[derive(Clone, Debug)]
 pub(super) struct Sequences {
@@ -74,6 +86,28 @@ impl Sequences {
             self.caches
                 .iter_mut()
                 .for_each(|layer| layer[sequence].clone_from(&self.empty_cache));
+        }
+    }
+
+    /// Starts the empty sequence `to` with the first `positions` of the sequence `from`.
+    pub fn copy_prefix(&mut self, from: usize, to: usize, positions: usize) {
+        let length = self.length(from);
+        for layer in &mut self.caches {
+            let heads = layer[from].iter();
+            layer[to] = heads.map(|head| head.prefix(positions, length)).collect();
+        }
+        self.lengths[to] = Some(positions);
+    }
+
+    /// Frees the room that a sequence's KV caches have for further tokens.
+    pub fn shrink(&mut self, sequence: usize) {
+        let heads = self
+            .caches
+            .iter_mut()
+            .filter_map(|layer| layer.get_mut(sequence));
+        for head in heads.flatten() {
+            head.keys.shrink_to_fit();
+            head.values.shrink_to_fit();
         }
     }
 

@@ -4,6 +4,7 @@ mod budgets;
 mod faults;
 mod features;
 mod overflows;
+mod prefixes;
 mod traffic;
 mod wrapper;
 

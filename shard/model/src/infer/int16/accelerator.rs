@@ -80,6 +80,9 @@ pub enum PassOutput<'a> {
     /// The hidden state after each of the pass's segments, by segment, row and channel. Such a
     /// pass does not include the head.
     Rows,
+    /// The hidden state that enters the head, by row and channel. Such a pass ends with the last
+    /// layer.
+    HeadInput,
     /// One token id for each request. Such a pass ends with the head.
     Tokens(&'a [TokenRequest]),
 }
@@ -117,6 +120,11 @@ pub trait Accelerator: Send + Sync {
     /// Fails if the device fails.
     fn copy_cache(&self, from: CacheId, to: CacheId, positions: u32)
     -> Result<(), GenerationError>;
+
+    /// Returns whether the caches can grow by this many positions without displacing weights.
+    fn has_room(&self, _positions: usize) -> bool {
+        true
+    }
 
     /// Frees a cache.
     fn release(&self, cache: CacheId);

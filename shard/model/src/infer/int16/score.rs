@@ -5,7 +5,7 @@ use super::super::InferError;
 use super::super::batching::MAX_ROWS_PER_STEP;
 use super::super::sequences::InputToken;
 use super::super::source::Source;
-use super::accelerator::TokenRequest;
+use super::accelerator::{Accelerator, GenerationError, Pass, PassOutput, TokenRequest};
 use super::decode::{Session, head_products, normalise_rows};
 use super::shape;
 use crate::infer::products::ProductCache;
@@ -405,5 +405,49 @@ pub(in crate::infer) fn next_tokens<'r>(
         let chosen: Option<Vec<u32>> = logits.into_par_iter().zip(requests).map(choose).collect();
         ids.extend(chosen.ok_or(InferError::Drawn)?);
     }
+    Ok(ids)
+}
+
+/// Like [`next_tokens`], but runs the head on an accelerator first. That returns no logits, so the
+/// CPU repeats the head for the rows whose restriction may change the token.
+pub(in crate::infer) fn next_tokens_on<'r>(
+    accelerator: &dyn Accelerator,
+    model: &Int16Model,
+    source: &dyn Source,
+    x: &[i32],
+    requests: &[TokenRequest],
+    restriction: &(dyn Fn(u32) -> Option<&'r Restriction> + Sync),
+) -> Result<Vec<u32>, GenerationError> {
+    let width = model.width as usize;
+    let head = model.layers.len() + 1;
+    let row = |request: &TokenRequest| &x[request.row as usize * width..][..width];
+    let input: Vec<i32> = requests.iter().flat_map(row).copied().collect();
+    let renumbered: Vec<TokenRequest> = (0..)
+        .zip(requests)
+        .map(|(row, request)| TokenRequest { row, ..*request })
+        .collect();
+    let unrestricted = accelerator.run(&Pass {
+        segments: head..head + 1,
+        rows: &[],
+        input: &input,
+        output: PassOutput::Tokens(&renumbered),
+        source,
+        progress: &|| (),
+    })?;
+    let mut ids: Vec<u32> = unrestricted.into_iter().map(i32::cast_unsigned).collect();
+    // If a mask allows the best of all tokens, that is also the best of the mask's.
+    let (open_ids, open_requests): (Vec<&mut u32>, Vec<TokenRequest>) = ids
+        .iter_mut()
+        .zip(requests.iter().copied())
+        .filter(|(id, request)| match restriction(request.row) {
+            Some(Restriction::Masked(mask)) => !mask.allows(**id),
+            other => other.is_some(),
+        })
+        .unzip();
+    let chosen = next_tokens(model, source, x, &open_requests, restriction)?;
+    open_ids
+        .into_iter()
+        .zip(chosen)
+        .for_each(|(id, chosen)| *id = chosen);
     Ok(ids)
 }

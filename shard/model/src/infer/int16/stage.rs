@@ -237,6 +237,12 @@ impl Stage {
         self.sequences.is_empty()
     }
 
+    /// Returns whether the stage has these rows.
+    #[must_use]
+    pub fn has_rows(&self, prefix: Prefix) -> bool {
+        self.sequence_with_prefix(prefix).is_ok()
+    }
+
     /// Frees a sequence's KV cache and saved rows.
     pub fn release(&mut self, sequence: u64) {
         self.sequences.remove(&sequence);
@@ -274,15 +280,54 @@ impl Stage {
         chunks: &[Chunk<'_>],
         progress: &dyn Fn(),
     ) -> Result<Vec<i32>, GenerationError> {
+        self.with_fallback(descriptor, source, progress, |stage| {
+            stage.run_chunks(descriptor, source, chunks, progress)
+        })
+    }
+
+    /// Starts `sequence` with a copy of the rows and the KV cache of `from`, which then need no
+    /// computing. Its chunks begin after those rows.
+    ///
+    /// # Errors
+    /// Fails if the stage lacks the rows, or as [`Self::try_run`] if the accelerator fails.
+    pub fn fork(
+        &mut self,
+        descriptor: &Int16Model,
+        source: &dyn Source,
+        from: Prefix,
+        sequence: u64,
+        progress: &dyn Fn(),
+    ) -> Result<(), GenerationError> {
+        self.with_fallback(descriptor, source, progress, |stage| {
+            let mut state = stage.new_sequence(descriptor, Some(from))?;
+            state.padding_after = None;
+            state.rows = from.rows;
+            let original = stage.sequence_with_prefix(from)?;
+            for (copy, saved) in state.boundaries.iter_mut().zip(&original.boundaries) {
+                *copy = saved[..saved.len() / original.rows.max(1) * from.rows].to_vec();
+            }
+            stage.sequences.insert(sequence, state);
+            Ok(())
+        })
+    }
+
+    /// Calls `work`. If the accelerator fails and the CPU may take over, moves all sequences to the
+    /// CPU and calls it again.
+    fn with_fallback<T>(
+        &mut self,
+        descriptor: &Int16Model,
+        source: &dyn Source,
+        progress: &dyn Fn(),
+        work: impl Fn(&mut Self) -> Result<T, GenerationError>,
+    ) -> Result<T, GenerationError> {
         self.has_fallen_back &= !self.is_empty();
-        let outcome = self.run_chunks(descriptor, source, chunks, progress);
-        match (outcome, &self.offload) {
+        match (work(self), &self.offload) {
             (Err(error @ GenerationError::Accelerator(_)), Some(offload)) => {
                 let sequences = std::mem::take(&mut self.sequences);
                 offload.allow_fallback(error)?;
                 self.has_fallen_back = true;
                 self.replay(descriptor, source, sequences, progress)?;
-                self.run_chunks(descriptor, source, chunks, progress)
+                work(self)
             }
             (outcome, _) => outcome,
         }
@@ -303,7 +348,7 @@ impl Stage {
         sequences.sort_by_key(|(_, state)| state.is_padding());
         for (sequence, state) in sequences {
             let padding_after = state.padding_after;
-            if padding_after.is_some_and(|prefix| self.sequence_with_prefix(prefix).is_err()) {
+            if padding_after.is_some_and(|prefix| !self.has_rows(prefix)) {
                 continue;
             }
             for (i, input) in state.boundaries[0].chunks(values_per_chunk).enumerate() {
@@ -383,13 +428,10 @@ impl Stage {
                 .accelerator()
                 .copy_cache(from.id, to.id, prefix.rows as u32)?;
         } else {
-            let values = prefix.rows * descriptor.head_dim as usize;
+            let length = original.cache_offset() + original.rows;
             let originals = original.cache.iter().flatten();
             for (head, original) in state.cache.iter_mut().flatten().zip(originals) {
-                // The cache of a slice without attention is empty.
-                let values = values.min(original.keys.len());
-                head.keys = original.keys[..values].to_vec();
-                head.values = original.values[..values].to_vec();
+                *head = original.prefix(prefix.rows, length);
             }
         }
         Ok(state)
@@ -609,8 +651,8 @@ impl Stage {
         list_tokens(descriptor, source, given, tokens.start, states, progress)
     }
 
-    /// Returns the token of `mask` that follows these rows, which must have passed this stage. The
-    /// head runs on the CPU, as for [`Self::score`].
+    /// Returns the token of `mask` that follows these rows, which must have passed this stage. With
+    /// an accelerator, the CPU runs the head only if the mask forbids the best of all tokens.
     ///
     /// # Errors
     /// Fails if the stage lacks the head or the rows, if weights cannot be read, or if no token is
@@ -631,9 +673,18 @@ impl Stage {
             .and_then(|rows| rows.chunks_exact(descriptor.width as usize).nth(position))
             .ok_or_else(missing)?;
         let noise = noise.and_then(|noise| noise.noise(descriptor.head.fraction?, position as u32));
-        let request = TokenRequest { row: 0, noise };
+        let requests = [TokenRequest { row: 0, noise }];
         let mask = Restriction::Masked(mask);
-        let ids = score::next_tokens(descriptor, source, state, &[request], &|_| Some(&mask))?;
+        let restriction = |_| Some(&mask);
+        // If the accelerator has failed for good, the next pass reports it.
+        let accelerated = self.active_offload().and_then(|offload| {
+            let device = offload.accelerator();
+            score::next_tokens_on(device, descriptor, source, state, &requests, &restriction).ok()
+        });
+        let ids = match accelerated {
+            Some(ids) => ids,
+            None => score::next_tokens(descriptor, source, state, &requests, &restriction)?,
+        };
         ids.first().copied().ok_or_else(missing)
     }
 

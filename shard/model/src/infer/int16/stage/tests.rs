@@ -324,3 +324,33 @@ fn a_stage_saves_only_the_requested_states_and_drops_rejected_drafts() {
         );
     }
 }
+
+#[test]
+fn a_fork_outlives_its_original_and_has_the_rows_and_tokens_of_a_computed_sequence() {
+    let [base, _, windowed] = toys();
+    let features = [toy::all_features(&base), toy::latent_features(&base)];
+    for model in [
+        toy::int16(&windowed),
+        toy::int16_with_features(&base, &features),
+    ] {
+        let descriptor = toy::int16_of(&model);
+        let mut chain = Chain::new(&model, &[0, 2, 4, 5]);
+        let original = chain.complete(0, &[1, 2, 3, 4, 5, 6], 4, None);
+        for stage in &mut chain.stages {
+            let mut fork =
+                |rows| stage.fork(descriptor, &model.weights, Prefix::new(0, rows), 1, &|| ());
+            assert!(fork(10).is_err() && fork(8).is_ok());
+            stage.release(0);
+        }
+        let ids = [&original[..8], &[9, 8, 7]].concat();
+        let forked = chain.feed(&ids[8..], |x| Chunk::new(1, 8, x).with_next_tokens(3, None));
+        let computed = chain.feed(&ids, |x| Chunk::new(2, 0, x).with_next_tokens(3, None));
+        assert_eq!(forked, computed);
+        for stage in &chain.stages {
+            for segment in stage.segments() {
+                let rows = |sequence| stage.rows_before(descriptor, segment, sequence, 0..11);
+                assert!(rows(1).is_some() && rows(1) == rows(2));
+            }
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Decides which KV caches a generator retains after their sequences end, and finds the longest
+//! prefix from which a new sequence can start.
+//!
+//! A position's key and value depend only on the tokens up to it, never on sampling, masks or
+//! batching. A copied prefix therefore equals a computed one.
+
+use super::sequences::InputToken;
+use obelysk_protocol::circuit::descriptor::Descriptor;
+use std::collections::BTreeMap;
+
+/// Minimum length of a reused prefix. Fewer rows add almost nothing to the time of a pass.
+pub const MIN_CACHED_TOKENS: usize = 16;
+/// Maximum number of retained sequences, because each request is compared with those of its scope.
+const MAX_RETAINED: usize = 1024;
+
+/// Identifies the sequences that may share KV caches. A hit shows in the response time, so people
+/// who must not learn each other's prompts need different scopes.
+pub type CacheScope = [u8; 32];
+
+/// Returns the size of one token's keys and values in all layers of a decoder, or 0 for an encoder.
+#[must_use]
+pub fn kv_bytes_per_token(descriptor: &Descriptor) -> usize {
+    let (layers, channels) = match descriptor {
+        Descriptor::Encoder(_) => (0, 0),
+        Descriptor::Decoder(model) => (model.layers.len(), model.kv_heads * model.head_dim),
+        Descriptor::Language(model) => {
+            let layers = model.layers.iter().filter(|layer| layer.has_attention());
+            (layers.count(), model.kv_heads * model.head_dim)
+        }
+    };
+    layers * channels as usize * 2 * size_of::<i16>()
+}
+
+/// Returns the number of leading tokens that two texts have in common.
+fn common_length(a: &[u32], b: &[u32]) -> usize {
+    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+}
+
+/// A sequence whose KV cache others may copy.
+struct Entry {
+    scope: CacheScope,
+    /// The tokens that are in the KV cache.
+    ids: Vec<u32>,
+    /// The time of the last use of a retained sequence, or `None` while it is running.
+    used_at: Option<u64>,
+}
+
+/// The first tokens of a sequence, which another one shares.
+#[derive(Clone, Copy)]
+pub(super) struct Hit {
+    pub sequence: usize,
+    pub tokens: usize,
+}
+
+/// An index of running and retained sequences. The generator holds their KV caches.
+#[derive(Default)]
+pub(super) struct PrefixCache {
+    /// Maximum number of tokens in all retained sequences.
+    max_tokens: usize,
+    entries: BTreeMap<usize, Entry>,
+    clock: u64,
+}
+
+impl PrefixCache {
+    pub fn new(max_tokens: usize) -> Self {
+        Self {
+            max_tokens,
+            ..Self::default()
+        }
+    }
+
+    /// Adds an empty, running sequence. Returns the longest prefix of `ids` that another sequence of
+    /// the scope has, and marks that one as used.
+    pub fn join(&mut self, sequence: usize, scope: CacheScope, ids: &[u32]) -> Option<Hit> {
+        if self.max_tokens == 0 {
+            return None;
+        }
+        let entry = Entry {
+            scope,
+            ids: Vec::new(),
+            used_at: None,
+        };
+        self.entries.insert(sequence, entry);
+        let hit = self
+            .in_scope(scope)
+            .map(|(sequence, entry)| Hit {
+                sequence,
+                tokens: common_length(&entry.ids, ids),
+            })
+            .max_by_key(|hit| hit.tokens)
+            .filter(|hit| hit.tokens >= MIN_CACHED_TOKENS)?;
+        self.clock += 1;
+        let source = self.entries.get_mut(&hit.sequence)?;
+        source.used_at = source.used_at.map(|_| self.clock);
+        Some(hit)
+    }
+
+    fn in_scope(&self, scope: CacheScope) -> impl Iterator<Item = (usize, &Entry)> {
+        let entries = self.entries.iter();
+        entries
+            .filter(move |(_, entry)| entry.scope == scope)
+            .map(|(sequence, entry)| (*sequence, entry))
+    }
+
+    /// Records tokens whose keys and values were appended to their sequences.
+    pub fn record(&mut self, tokens: impl IntoIterator<Item = InputToken>) {
+        for token in tokens {
+            if let Some(entry) = self.entries.get_mut(&token.sequence) {
+                entry.ids.push(token.id);
+            }
+        }
+    }
+
+    /// Retains a sequence that has ended, if that is of any use. Returns the sequences whose KV
+    /// caches must be freed, which may include this one.
+    pub fn retain(&mut self, sequence: usize) -> Vec<usize> {
+        let Some(mut ended) = self
+            .entries
+            .remove(&sequence)
+            .filter(|entry| (MIN_CACHED_TOKENS..=self.max_tokens).contains(&entry.ids.len()))
+        else {
+            return vec![sequence];
+        };
+        let retained = || {
+            self.in_scope(ended.scope)
+                .filter(|(_, entry)| entry.used_at.is_some())
+        };
+        if retained().any(|(_, entry)| entry.ids.starts_with(&ended.ids)) {
+            return vec![sequence];
+        }
+        // A conversation's turn replaces the one before it.
+        let mut freed: Vec<usize> = retained()
+            .filter(|(_, entry)| ended.ids.starts_with(&entry.ids))
+            .map(|(sequence, _)| sequence)
+            .collect();
+        self.entries.retain(|sequence, _| !freed.contains(sequence));
+        self.clock += 1;
+        ended.used_at = Some(self.clock);
+        self.entries.insert(sequence, ended);
+        while self.is_over_limit() {
+            freed.extend(self.evict(None));
+        }
+        freed
+    }
+
+    fn is_over_limit(&self) -> bool {
+        let retained = self.entries.values().filter(|e| e.used_at.is_some());
+        let tokens: usize = retained.clone().map(|entry| entry.ids.len()).sum();
+        tokens > self.max_tokens || retained.count() > MAX_RETAINED
+    }
+
+    /// Removes and returns the least recently used retained sequence, other than `spared`.
+    pub fn evict(&mut self, spared: Option<usize>) -> Option<usize> {
+        let (_, sequence) = self
+            .entries
+            .iter()
+            .filter(|(sequence, _)| Some(**sequence) != spared)
+            .filter_map(|(sequence, entry)| Some((entry.used_at?, *sequence)))
+            .min()?;
+        self.entries.remove(&sequence);
+        Some(sequence)
+    }
+}
+
+#[cfg(test)]
+mod tests;
