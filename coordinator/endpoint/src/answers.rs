@@ -1,7 +1,7 @@
 //! Generates the answers to a request. Tokens are decoded to text and streamed, and each answer is
 //! written to the log before the client sees it finish.
 
-use crate::engine::{Finish, Token};
+use crate::engine::{CompletionRequest, Event, Finish, Token};
 use crate::error::ApiError;
 use crate::id::{ProofId, random};
 use crate::log::{Answer, Decoding, Log};
@@ -11,9 +11,11 @@ use crate::proofs::Proofs;
 use crate::seed::Derivation;
 use crate::slots::SlotGuard;
 use crate::structured::{self, MaskFailure};
+use obelysk_net::service::masks::{MaskSource, NextMask};
 use obelysk_protocol::circuit::lists::MAX_MASKED_TOKENS;
 use obelysk_response::reply::{EncodedPrompt, Reply, ReplyDecoder, Request, Step};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
@@ -50,6 +52,8 @@ pub enum Chunk {
         tokens: usize,
         /// Number of those that belong to reasoning.
         reasoning_tokens: usize,
+        /// Number of the prompt's tokens that came from the prefix cache.
+        cached_tokens: usize,
         /// The log-probabilities of all tokens, or null if they were not requested.
         logprobs: Value,
     },
@@ -76,7 +80,10 @@ struct Generation {
     decoding: Decoding,
     /// Reports the first token, or a failure before it.
     started: Sender<Result<(), ApiError>>,
-    max_tokens: usize,
+    /// The request's limit on the answer's tokens.
+    max_tokens: Option<usize>,
+    /// Number of the prompt's tokens that came from the prefix cache.
+    cached_tokens: usize,
     decoder: ReplyDecoder,
     /// Whether the client receives chunks before the answer is complete.
     is_streamed: bool,
@@ -136,11 +143,8 @@ pub fn start_generation(
             started: start_sender.clone(),
             model: model.clone(),
             recorder: recorder.clone(),
-            // `longest` is the token limit for a prompt and its completion together.
-            max_tokens: request
-                .max_tokens
-                .unwrap_or(usize::MAX)
-                .min(model.longest - prompt.ids.len()),
+            max_tokens: request.max_tokens,
+            cached_tokens: 0,
             decoder: ReplyDecoder::new(&prompt.format, &prompt.ids, &request.stops),
             is_streamed: request.stream,
         };
@@ -224,6 +228,17 @@ impl AnswerRecorder {
     }
 }
 
+/// Ends a source of masks where a proof could state no further one. Free positions do not count.
+fn within_mask_limit(mut next_mask: Box<NextMask<'static>>) -> Box<NextMask<'static>> {
+    let mut masked_positions = BTreeSet::new();
+    Box::new(move |completion| {
+        let mask = next_mask(completion)?;
+        // A position may be requested again after a reconnection.
+        masked_positions.extend((!mask.is_free()).then_some(completion.len()));
+        (masked_positions.len() <= MAX_MASKED_TOKENS).then_some(mask)
+    })
+}
+
 impl Generation {
     async fn run(mut self, answer_index: usize, sender: &Sender<(usize, Chunk)>) {
         let outcome = self.complete(answer_index, sender).await;
@@ -260,6 +275,7 @@ impl Generation {
             ids,
             tokens,
             reasoning_tokens: self.decoder.reasoning_tokens(),
+            cached_tokens: self.cached_tokens,
             logprobs,
         });
         // A failed send is harmless: the answer of a disconnected client is still in the log.
@@ -273,7 +289,7 @@ impl Generation {
         answer_index: usize,
         sender: &Sender<(usize, Chunk)>,
     ) -> Result<Vec<u32>, ApiError> {
-        let prompt = self.answer.ids.clone();
+        let prompt_tokens = self.answer.prompt_tokens;
         let thread_stopped_error =
             || ApiError::internal("the model's inference thread has stopped: restart the server");
         let completer = self
@@ -282,29 +298,51 @@ impl Generation {
             .as_ref()
             .ok_or_else(thread_stopped_error)?;
         let tokenizer = &self.model.about.tokenizer;
+        // A source of masks that returns none has failed if it sets this. Otherwise it has reached
+        // a limit, and the answer finishes with `length`.
         let mask_failure = MaskFailure::default();
         let mut masks = None;
         if let Some(constraint) = self.decoding.constraint.clone() {
-            masks = Some(
-                structured::masks(self.model.clone(), constraint, mask_failure.clone()).await?,
-            );
-            self.max_tokens = self.max_tokens.min(MAX_MASKED_TOKENS);
+            let source =
+                structured::masks(self.model.clone(), constraint, mask_failure.clone()).await?;
+            let vocab = self.model.about.registered.descriptor.vocab();
+            masks = Some(MaskSource::new(within_mask_limit(source), vocab));
         }
-        let mut tokens = completer.stream(
-            prompt,
-            self.answer.sampling,
-            self.decoding.truncation,
-            masks,
-            self.max_tokens,
-        );
+        let request = CompletionRequest {
+            prompt: self.answer.ids.clone(),
+            sampling: self.answer.sampling,
+            truncation: self.decoding.truncation,
+            max_tokens: completer
+                .limit
+                .for_decoding(&self.decoding)
+                .answer_tokens(prompt_tokens, self.max_tokens),
+            cache_scope: completer.cache_scope(&self.answer.key, &self.answer.user),
+        };
+        let mut events = completer.stream(request, masks);
         let mut ids = Vec::new();
         loop {
-            let token = tokio::select! {
-                token = tokens.next() => token.unwrap_or_else(|| Err(thread_stopped_error())),
+            let event = tokio::select! {
+                event = events.next() => event.unwrap_or_else(|| Err(thread_stopped_error())),
                 () = sender.closed() => return Ok(ids),
             };
-            let token = token.map_err(|error| mask_failure.get().cloned().unwrap_or(error));
-            if self.answer.ids.len() == self.answer.prompt_tokens {
+            let is_first = self.answer.ids.len() == prompt_tokens;
+            let token = match event {
+                // A cluster reports again when it restarts a completion, which saves the prompt nothing.
+                Ok(Event::Cached(tokens)) => {
+                    if is_first {
+                        self.cached_tokens = tokens.min(prompt_tokens);
+                    }
+                    continue;
+                }
+                Ok(Event::Token(token)) => Ok(Some(token)),
+                Ok(Event::MasksEnded) => match mask_failure.get() {
+                    Some(error) => Err(error.clone()),
+                    None if is_first => Err(ApiError::internal("no token is allowed")),
+                    None => Ok(None),
+                },
+                Err(error) => Err(error),
+            };
+            if is_first {
                 // Only the first report of a request is read, so a full channel is no loss.
                 let _ = self.started.try_send(token.clone().map(drop));
             }
@@ -318,19 +356,21 @@ impl Generation {
                 let held_back = sender.send((answer_index, Chunk::Text { reply, ids }));
                 let _ = tokio::time::timeout(STALL_TIMEOUT, held_back).await;
             }
-            let Token { id, end } = token.inspect_err(|_| {
+            let token = token.inspect_err(|_| {
                 // The log and the proof must not have tokens that the client never receives.
                 self.answer.ids.truncate(self.answer.ids.len() - ids.len());
                 self.answer.finish = FAILED;
             })?;
-            self.answer.ids.push(id);
-            ids.push(id);
-            // The end-of-sequence token contributes no text.
-            let mut step = if end == Some(Finish::Stop) {
-                Step::default()
-            } else {
-                self.decoder.push(tokenizer, id)
-            };
+            let end = token.map_or(Some(Finish::Length), |token| token.end);
+            let mut step = Step::default();
+            if let Some(Token { id, .. }) = token {
+                self.answer.ids.push(id);
+                ids.push(id);
+                // The end-of-sequence token contributes no text.
+                if end != Some(Finish::Stop) {
+                    step = self.decoder.push(tokenizer, id);
+                }
+            }
             let is_last = end.is_some() || self.decoder.has_stopped();
             if is_last {
                 step.append(&self.decoder.finish(tokenizer));
@@ -358,5 +398,29 @@ impl Generation {
                 return Ok(ids);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use obelysk_protocol::circuit::lists::TokenMask;
+
+    #[test]
+    fn only_positions_that_are_not_free_count_against_the_limit_of_masks() {
+        const FREE_TOKENS: usize = 2000;
+        let mut masks = within_mask_limit(Box::new(|completion| {
+            let is_free = completion.len() < FREE_TOKENS;
+            Some(if is_free {
+                TokenMask::free()
+            } else {
+                TokenMask::from_iter([0])
+            })
+        }));
+        let mut completion = Vec::new();
+        while masks(&completion).is_some() && masks(&completion).is_some() {
+            completion.push(0);
+        }
+        assert_eq!(completion.len(), FREE_TOKENS + MAX_MASKED_TOKENS);
     }
 }

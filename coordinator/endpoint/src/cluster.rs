@@ -1,17 +1,18 @@
 //! Generates and scores completions on a cluster's nodes, for models whose weights are not on this
 //! machine.
 
-use crate::engine::{Finish, Token};
+use crate::engine::{CompletionRequest, Event, Events, Finish, Token};
 use crate::error::ApiError;
 use axum::http::StatusCode;
-use obelysk_net::service::generate::{self, DraftSource, NextMask, Prompt, Request, Update};
+use obelysk_net::identity::Id;
+use obelysk_net::service::generate::{self, DraftSource, Prompt, Request, Update};
+use obelysk_net::service::masks::MaskSource;
 use obelysk_net::service::score::{self, TooFar};
 use obelysk_net::service::{Dialer, ServiceError, catalog};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::transcript::Digest;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 /// A cluster, and the models that generate on its nodes.
 pub struct ClusterGeneration {
@@ -96,14 +97,16 @@ impl ClusterCompleter {
         score::score(&mut self.dialer.clone(), self.model, texts, &mut log_status).await
     }
 
-    /// Streams the generated tokens, or the error that ended generation. Dropping the receiver
-    /// cancels the completion.
+    /// Sends a completion's events, or the error that ended it. Dropping their receiver cancels the
+    /// completion.
     pub(crate) fn complete(
         &self,
-        prompt: Prompt,
-        masks: Option<Box<NextMask<'static>>>,
-    ) -> UnboundedReceiver<Result<Token, ServiceError>> {
-        let (tokens, receiver) = unbounded_channel();
+        request: CompletionRequest,
+        masks: Option<MaskSource>,
+        events: Events,
+    ) {
+        let mut prompt = Prompt::new(request.prompt, request.max_tokens.max(1), request.sampling);
+        prompt.cache_scope = request.cache_scope.map(Id);
         let Self {
             mut dialer,
             model,
@@ -121,8 +124,9 @@ impl ClusterCompleter {
                     } else {
                         last.then_some(Finish::Length)
                     };
-                    let _ = tokens.send(Ok(Token { id, end }));
+                    let _ = events.send(Ok(Event::Token(Token { id, end })));
                 }
+                &Update::Cached { tokens, .. } => _ = events.send(Ok(Event::Cached(tokens))),
                 Update::Status(status) => {
                     tracing::warn!(status, "a request is waiting for the cluster")
                 }
@@ -135,7 +139,7 @@ impl ClusterCompleter {
                         generate::generate_masked(
                             &mut dialer,
                             &mut request,
-                            &mut *masks,
+                            &mut masks,
                             &mut forward,
                         )
                         .await
@@ -144,10 +148,13 @@ impl ClusterCompleter {
                 }
             };
             tokio::select! {
-                Err(error) = generated => drop(tokens.send(Err(error))),
-                () = tokens.closed() => {}
+                outcome = generated => {
+                    // Nothing is read after a last token, and only masks end a completion without one.
+                    let end = outcome.map(|()| Event::MasksEnded);
+                    let _ = events.send(end.map_err(|cause| unavailable(&cause)));
+                }
+                () = events.closed() => {}
             }
         });
-        receiver
     }
 }

@@ -56,7 +56,8 @@ pub struct EndpointConfig {
     pub mode: u8,
     /// The policy for requests that ask for sampling.
     pub sampling: Sampling,
-    /// Maximum number of tokens in a prompt and its completion together.
+    /// Maximum number of tokens in a prompt and its completion together, or 0 for as many as the
+    /// model, its proofs and the memory allow.
     pub max_tokens: usize,
     /// Maximum number of answers generated at the same time. They are batched, and share each pass
     /// over the weights.
@@ -67,7 +68,7 @@ pub struct EndpointConfig {
     pub max_unproved: usize,
     /// Seconds that an answer waits for others to join its proof batch.
     pub batch_wait_s: u64,
-    /// Token budget of a batch of answers that share one proof.
+    /// Token budget of a batch of answers that share one proof, or 0 to follow `max_tokens`.
     pub batch_tokens: usize,
     /// Days after which proofs are deleted; 0 keeps them forever.
     pub keep_proofs_days: u64,
@@ -85,12 +86,12 @@ impl Default for EndpointConfig {
             prove: Prove::All,
             mode: 2,
             sampling: Sampling::Drawn,
-            max_tokens: 1024,
+            max_tokens: 0,
             max_running: 8,
             max_waiting: 64,
             max_unproved: 4096,
             batch_wait_s: 10,
-            batch_tokens: 1024,
+            batch_tokens: 0,
             keep_proofs_days: 90,
         }
     }
@@ -165,15 +166,10 @@ impl EndpointConfig {
         if !(1..=2).contains(&self.mode) {
             return invalid("mode", "must be 1 or 2");
         }
-        for (field, value) in [
-            ("max_running", self.max_running),
-            ("batch_tokens", self.batch_tokens),
-        ] {
-            if value == 0 {
-                return invalid(field, "must not be 0");
-            }
+        if self.max_running == 0 {
+            return invalid("max_running", "must not be 0");
         }
-        if self.max_tokens < 2 {
+        if self.max_tokens == 1 {
             return invalid("max_tokens", "must be at least 2: a prompt and an answer");
         }
         Ok(())

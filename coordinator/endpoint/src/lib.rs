@@ -38,6 +38,7 @@ mod server;
 mod service;
 mod slots;
 mod structured;
+mod token_limit;
 mod tree;
 pub mod upstream;
 #[doc(hidden)]
@@ -52,6 +53,7 @@ pub use obelysk_response::reply::{Dialect, messages};
 pub use rebuild::{RebuildError, rebuild_prompt, rebuild_prompt_with, skipped_parameters};
 pub use sampling_json::SamplingJson;
 pub use server::{Endpoint, EndpointOptions};
+pub use token_limit::EARLIER_DEFAULT_TOKENS;
 pub use tree::Tree;
 
 #[doc(hidden)]

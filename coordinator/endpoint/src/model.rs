@@ -2,9 +2,10 @@
 //! covers.
 
 use crate::cluster::ClusterGeneration;
-use crate::engine::{Completer, encode};
+use crate::engine::{Completer, LocalGeneration, Location, encode};
 use crate::error::ApiError;
-use crate::log::Kind;
+use crate::log::{Decoding, Kind};
+use crate::token_limit::TokenLimit;
 use crate::upstream::Upstream;
 use obelysk_model::StoredModel;
 use obelysk_model::chat::ChatTemplate;
@@ -55,48 +56,65 @@ pub struct Model {
     pub longest: usize,
 }
 
+/// Where a model generates: at the first of `upstream`, `cluster` if that serves the model, and the
+/// accelerator of `offload` that there is, or else on the CPU.
+#[derive(Default)]
+pub(crate) struct Placement<'a> {
+    pub upstream: Option<Upstream>,
+    pub cluster: Option<&'a ClusterGeneration>,
+    pub offload: Option<Offload<'static>>,
+    /// The size of the prefix cache in this process. 0 also turns off that of a cluster.
+    pub prefix_cache_bytes: usize,
+}
+
 impl Model {
     /// Starts the model with up to `max_running` concurrent sequences of at most `max_tokens`
-    /// tokens each.
+    /// tokens each, or with 0 as many as the model takes.
     #[must_use]
     pub fn start(served: ServedModel, max_running: usize, max_tokens: usize) -> Self {
-        Self::start_with(served, max_running, max_tokens, None, None, None)
+        let limit = TokenLimit::new(&served, max_tokens, None, None);
+        Self::start_with(served, max_running, limit, Placement::default())
     }
 
-    /// Like [`Self::start`], but generates on the first of these that there is: `upstream`,
-    /// `cluster` if that serves this model, and the accelerator of `offload`.
+    /// Like [`Self::start`], for a model that need not generate on the CPU.
     pub(crate) fn start_with(
         served: ServedModel,
         max_running: usize,
-        max_tokens: usize,
-        upstream: Option<Upstream>,
-        cluster: Option<&ClusterGeneration>,
-        offload: Option<Offload<'static>>,
+        limit: TokenLimit,
+        placement: Placement<'_>,
     ) -> Self {
-        let descriptor = &served.registered.descriptor;
-        // The limit is the smallest of the server's, the descriptor's, the embedding settings' and
-        // the upstream's limits.
-        let max_tokens = max_tokens
-            .min(descriptor.max_tokens())
-            .min(descriptor.positions() as usize)
-            .min(served.sentence.longest.unwrap_or(usize::MAX))
-            .min(upstream.as_ref().map_or(usize::MAX, Upstream::max_tokens));
         let id = served.registered.id();
-        let on_cluster = || cluster?.completer(id, &served.ends, max_running);
-        let start_thread = || {
-            let weights = served.weights.clone();
-            Completer::start_with(weights, offload, served.ends.clone(), max_running)
+        let cluster = placement
+            .cluster
+            .and_then(|cluster| cluster.completer(id, &served.ends, max_running));
+        let location = match (placement.upstream, cluster) {
+            (Some(upstream), cluster) => Some(Location::Upstream { upstream, cluster }),
+            (None, Some(cluster)) => Some(Location::Cluster(cluster)),
+            (None, None) => served.registered.descriptor.generates().then(|| {
+                Location::thread(LocalGeneration {
+                    weights: served.weights.clone(),
+                    offload: placement.offload,
+                    end_tokens: served.ends.clone(),
+                    max_running,
+                    prefix_cache_bytes: placement.prefix_cache_bytes,
+                })
+            }),
         };
-        let completer = upstream
-            .map(|upstream| Completer::on_upstream(upstream, on_cluster()))
-            .or_else(|| on_cluster().map(Completer::on_cluster))
-            .or_else(|| descriptor.generates().then(start_thread));
+        let has_prefix_cache = placement.prefix_cache_bytes > 0;
         Self {
             id,
-            completer,
-            longest: max_tokens,
+            completer: location.map(|location| Completer::new(location, limit, has_prefix_cache)),
+            longest: limit.tokens,
             about: served,
         }
+    }
+
+    /// Returns [`Self::longest`] with its cause.
+    pub(crate) fn limit(&self) -> TokenLimit {
+        self.completer.as_ref().map_or_else(
+            || TokenLimit::new(&self.about, self.longest, None, None),
+            |completer| completer.limit,
+        )
     }
 
     /// Returns the upstream, if one generates this model's answers.
@@ -169,7 +187,9 @@ impl Model {
                 .tokenizer
                 .encode(text)
                 .map_err(|error| match error {
-                    ImportError::TooLong { tokens, .. } => self.too_long_error(kind, param, tokens),
+                    ImportError::TooLong { tokens, .. } => {
+                        too_long_error(self.limit(), kind, param, tokens)
+                    }
                     error => invalid(&error),
                 })?
                 .into(),
@@ -212,7 +232,7 @@ impl Model {
         let tokens = ids.len();
         let max_prompt_tokens = self.longest - usize::from(kind != Kind::Embedding);
         if tokens > max_prompt_tokens {
-            return Err(self.too_long_error(kind, param, tokens));
+            return Err(too_long_error(self.limit(), kind, param, tokens));
         }
         Ok(encoded)
     }
@@ -228,18 +248,18 @@ impl Model {
         })
     }
 
-    fn too_long_error(&self, kind: Kind, param: &str, tokens: usize) -> ApiError {
-        let message_middle = if kind == Kind::Embedding {
-            "; the input"
-        } else {
-            ", of prompt and answer together; the prompt"
-        };
-        let text = format!(
-            "This model's maximum context length is {} tokens{message_middle} has {tokens}. \
-             Shorten it.",
-            self.longest
-        );
-        ApiError::invalid_field("context_length_exceeded", param, text)
+    /// Checks that a proof can state the log-probabilities of these prompts, if it must.
+    pub(crate) fn check_scored_prompts(
+        &self,
+        decoding: &Decoding,
+        prompts: &[EncodedPrompt],
+    ) -> Result<(), ApiError> {
+        let limit = self.limit().for_decoding(decoding);
+        let longest = prompts.iter().map(|prompt| prompt.ids.len()).max();
+        match longest.filter(|tokens| decoding.scores_prompt && *tokens >= limit.tokens) {
+            Some(tokens) => Err(too_long_error(limit, Kind::Completion, "prompt", tokens)),
+            None => Ok(()),
+        }
     }
 
     /// Checks that the model can perform an encoder's task, or with `None` that it generates text.
@@ -305,4 +325,24 @@ impl Model {
         let vector = embedding(self.about.sentence, &encoder.output, &sums, ids.len());
         Ok((sums, vector))
     }
+}
+
+fn too_long_error(limit: TokenLimit, kind: Kind, param: &str, tokens: usize) -> ApiError {
+    let message_middle = if kind == Kind::Embedding {
+        "; the input"
+    } else {
+        ", of prompt and answer together; the prompt"
+    };
+    // Some clients recognise the error by the first words of OpenAI's message.
+    let (owner, cause) = if limit.is_context() {
+        ("model", String::new())
+    } else {
+        ("server", format!(" The limit is {limit}."))
+    };
+    let text = format!(
+        "This {owner}'s maximum context length is {} tokens{message_middle} has {tokens}. \
+         Shorten it.{cause}",
+        limit.tokens
+    );
+    ApiError::invalid_field("context_length_exceeded", param, text)
 }

@@ -44,6 +44,8 @@ pub struct ResponseBuilder {
     /// Completion tokens of the finished answers.
     completion_tokens: usize,
     reasoning_tokens: usize,
+    /// Number of prompt tokens that each finished answer took from the prefix cache.
+    cached_tokens: Vec<usize>,
     return_ids: bool,
     include_usage: bool,
 }
@@ -103,6 +105,7 @@ impl ResponseBuilder {
             id: format!("{prefix}{}", digits.unwrap_or_default()),
             created,
             call_counts: vec![0; prompts.len()],
+            cached_tokens: vec![0; prompts.len()],
             completion_tokens: 0,
             reasoning_tokens: 0,
             kind: request.kind,
@@ -149,28 +152,44 @@ impl ResponseBuilder {
     }
 
     /// Adds the tokens of an answer to the usage, if this chunk ends it.
-    pub const fn count_tokens(&mut self, chunk: &Chunk) {
+    pub fn count_tokens(&mut self, index: usize, chunk: &Chunk) {
         if let Chunk::End {
             tokens,
             reasoning_tokens,
+            cached_tokens,
             ..
         } = chunk
         {
             self.completion_tokens += *tokens;
             self.reasoning_tokens += *reasoning_tokens;
+            self.cached_tokens[index] = *cached_tokens;
         }
     }
 
-    /// Builds the `usage` object, with the token counts of all prompts and completions.
-    #[must_use]
-    pub fn usage(&self) -> Value {
+    /// Adds `usage`, with the token counts of all prompts and completions, and `obelysk`.
+    fn add_totals(&self, response: &mut Map<String, Value>) {
         let prompt_tokens: usize = self
             .prompts
             .iter()
             .step_by(self.choices_per_prompt)
             .map(Vec::len)
             .sum();
-        usage(prompt_tokens, self.completion_tokens, self.reasoning_tokens)
+        let mut usage = usage(prompt_tokens, self.completion_tokens, self.reasoning_tokens);
+        let mut extension = self.proofs.clone();
+        // A prompt counts once, so its tokens are cached only if none of its answers computed them.
+        let cached_tokens: usize = self
+            .cached_tokens
+            .chunks(self.choices_per_prompt)
+            .filter_map(|answers| answers.iter().min())
+            .sum();
+        if cached_tokens > 0 {
+            usage["prompt_tokens_details"] = json!({ "cached_tokens": cached_tokens });
+            // This is the only place in the Responses API: the verifiers of release c9cbc35e reject
+            // any `input_tokens_details.cached_tokens` but 0.
+            extension["cached_tokens"] = json!(cached_tokens);
+        }
+        response.insert("usage".to_owned(), usage);
+        response.insert("obelysk".to_owned(), extension);
     }
 
     /// Adds token ids to a choice if they were requested, in the fields that vLLM uses.
@@ -221,8 +240,7 @@ impl ResponseBuilder {
         if self.return_ids && self.kind == Kind::Chat {
             response.insert("prompt_token_ids".to_owned(), json!(self.prompts.first()));
         }
-        response.insert("usage".to_owned(), self.usage());
-        response.insert("obelysk".to_owned(), self.proofs.clone());
+        self.add_totals(&mut response);
         Value::Object(response)
     }
 
@@ -334,8 +352,7 @@ impl ResponseBuilder {
     #[must_use]
     pub fn usage_chunk(&self) -> Option<Value> {
         let mut chunk = self.chunk(Vec::new());
-        chunk.insert("usage".to_owned(), self.usage());
-        chunk.insert("obelysk".to_owned(), self.proofs.clone());
+        self.add_totals(&mut chunk);
         self.include_usage.then_some(Value::Object(chunk))
     }
 }

@@ -8,13 +8,14 @@ use crate::config::{EndpointConfig, EndpointError, Sampling};
 use crate::erase;
 use crate::keys::KeyFile;
 use crate::log::Log;
-use crate::model::{Model, ServedModel};
+use crate::model::{Model, Placement, ServedModel};
 use crate::proofs::{Batching, Proofs, Prover, work};
 use crate::responses::ResponseStore;
 use crate::routes::router;
 use crate::seed::{HiddenSampling, SeedSigner};
 use crate::service::Service;
 use crate::slots::Slots;
+use crate::token_limit::{self, TokenLimit};
 use axum::Router;
 use hyper_util::rt::TokioIo;
 use hyper_util::server::graceful::GracefulShutdown;
@@ -71,6 +72,12 @@ pub struct EndpointOptions {
     pub upstreams: BTreeMap<String, crate::upstream::Upstream>,
     /// The heads of the classifiers, by model name.
     pub classifiers: BTreeMap<String, obelysk_text::classifier::Classifier>,
+    /// The most tokens for which this machine has memory, by model name. They apply unless
+    /// `max_tokens` is set.
+    pub memory_tokens: BTreeMap<String, usize>,
+    /// The size of the prefix cache of each model that generates in this process. With 0, a cluster
+    /// reuses no prefixes either.
+    pub prefix_cache_bytes: usize,
 }
 
 /// A running API server.
@@ -79,6 +86,7 @@ pub struct Endpoint {
     stop: watch::Sender<bool>,
     accept_task: JoinHandle<()>,
     proofs: Arc<Proofs>,
+    notes: Vec<String>,
     /// Held for the server's lifetime, so that only one process uses the folder.
     _folder_lock: FolderLock,
 }
@@ -143,9 +151,35 @@ impl Endpoint {
             data_key,
             upstreams,
             classifiers,
+            memory_tokens,
+            prefix_cache_bytes,
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
+        let limit = |model: &ServedModel| {
+            let memory_tokens = memory_tokens.get(&model.name).copied();
+            TokenLimit::new(
+                model,
+                config.max_tokens,
+                memory_tokens,
+                upstreams.get(&model.name),
+            )
+        };
+        let limits: Vec<TokenLimit> = models.iter().map(limit).collect();
+        token_limit::check_setting(&models, &limits)?;
+        let model_limits = || models.iter().zip(limits.iter().copied());
+        let notes = model_limits()
+            .filter(|(_, limit)| limit.is_unexpected())
+            .map(|(model, limit)| {
+                format!(
+                    "`{}` takes at most {} tokens, which is {limit}",
+                    model.name, limit.tokens
+                )
+            })
+            .collect();
+        let decoder_limits = model_limits()
+            .filter(|(model, _)| model.registered.descriptor.generates())
+            .map(|(_, limit)| limit);
         let tls = load_tls(&config.tls_cert, &config.tls_key)?;
         let lock = FolderLock::take(folder)?;
         let listen = config.listen;
@@ -155,7 +189,7 @@ impl Endpoint {
 
         let batching = Batching {
             wait: Duration::from_secs(config.batch_wait_s),
-            rows: config.batch_tokens,
+            rows: token_limit::batch_tokens(config.batch_tokens, decoder_limits),
         };
         let (log, lines) = Log::open_with_key(&folder.join(LOG_FOLDER), data_key.as_ref())?;
         erase::finish(folder)?;
@@ -169,19 +203,21 @@ impl Endpoint {
             &model_ids,
             batching,
         )?;
-        let start = |served: ServedModel| {
-            let offload = accelerators.get(&served.name).cloned();
-            let upstream = upstreams.get(&served.name).cloned();
+        let start = |(served, limit): (ServedModel, TokenLimit)| {
+            let placement = Placement {
+                upstream: upstreams.get(&served.name).cloned(),
+                cluster: cluster.as_ref(),
+                offload: accelerators.get(&served.name).cloned(),
+                prefix_cache_bytes,
+            };
             Arc::new(Model::start_with(
                 served,
                 config.max_running,
-                config.max_tokens,
-                upstream,
-                cluster.as_ref(),
-                offload,
+                limit,
+                placement,
             ))
         };
-        let models: Vec<Arc<Model>> = models.into_iter().map(start).collect();
+        let models: Vec<Arc<Model>> = models.into_iter().zip(limits).map(start).collect();
         let retention = (config.keep_proofs_days > 0)
             .then(|| Duration::from_secs(config.keep_proofs_days.saturating_mul(86_400)));
         for mut prover in prover.concurrent().into_iter().chain([prover]) {
@@ -229,6 +265,7 @@ impl Endpoint {
             stop,
             accept_task: accepting,
             proofs,
+            notes,
             _folder_lock: lock,
         })
     }
@@ -237,6 +274,13 @@ impl Endpoint {
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Returns a sentence for each model that takes fewer tokens than `max_tokens`, or whose limit
+    /// the memory sets.
+    #[must_use]
+    pub fn notes(&self) -> &[String] {
+        &self.notes
     }
 
     /// Returns the number of answers that are waiting for their proofs.

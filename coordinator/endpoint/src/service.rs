@@ -319,6 +319,7 @@ impl Service {
         let prompts = tokio::task::spawn_blocking(tokenise)
             .await
             .map_err(ApiError::internal)??;
+        model.check_scored_prompts(&request.decoding.clone().into(), &prompts)?;
         let prompts: Vec<_> = prompts
             .into_iter()
             .flat_map(|prompt| vec![prompt; request.choices_per_prompt])
@@ -515,7 +516,7 @@ async fn collect_response(
             .await
             .ok_or_else(|| ApiError::internal("generation ended unexpectedly"))?;
         issuer.push(i, &chunk);
-        builder.count_tokens(&chunk);
+        builder.count_tokens(i, &chunk);
         match chunk {
             Chunk::Text { reply, ids } => {
                 choices[i].reply.append(&reply);
@@ -605,7 +606,7 @@ impl ResponseStream {
                 // Clients raise the error and stop reading.
                 Chunk::Failed(_) => self.remaining_answers = 0,
                 Chunk::End { .. } => {
-                    self.builder.count_tokens(&chunk);
+                    self.builder.count_tokens(i, &chunk);
                     self.remaining_answers -= 1;
                     if self.remaining_answers == 0 {
                         if let Some(usage) = self.builder.usage_chunk() {

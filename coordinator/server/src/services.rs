@@ -62,7 +62,10 @@ async fn dispatch(
             generation::uploads::serve_upload(shared, node.node, send, recv).await
         }
         (
-            generate::SERVICE | generate::MASKED_SERVICE | score::SERVICE,
+            generate::SERVICE
+            | generate::MASKED_SERVICE
+            | generate::FREE_MASKS_SERVICE
+            | score::SERVICE,
             Caller::Client | Caller::Admin(_),
         ) => generation::clients::serve_generate(shared, send, recv).await,
         (placement::SERVICE, Caller::Admin(key)) => {

@@ -277,10 +277,10 @@ fn a_response_matches_generate_and_is_proved_afterwards() {
     assert_eq!(json!(text), reply["choices"][0]["message"]["content"]);
     let usage_event = &events[events.len() - 1];
     let finish_event = &events[events.len() - 2];
-    assert_eq!(
-        (&usage_event["usage"], &usage_event["choices"]),
-        (&reply["usage"], &json!([]))
-    );
+    assert_eq!(usage_event["choices"], json!([]));
+    for count in ["prompt_tokens", "completion_tokens", "total_tokens"] {
+        assert_eq!(usage_event["usage"][count], reply["usage"][count]);
+    }
     assert_eq!(
         finish_event["choices"][0]["finish_reason"],
         reply["choices"][0]["finish_reason"]

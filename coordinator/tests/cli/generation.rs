@@ -3,7 +3,9 @@
 //! must match a local run, even when nodes or the coordinator fail.
 
 mod every_command;
+mod long_texts;
 mod on_gpu;
+mod prefix_cache;
 mod replicas;
 
 use crate::endpoint::{Server, chat_request};

@@ -69,6 +69,14 @@ impl MirroredRows {
         }
     }
 
+    /// Starts `sequence` with the first `values` values of `from`, if they are here.
+    pub(super) fn fork(&mut self, from: RowsKey, values: usize, sequence: u64) {
+        let prefix = self.rows.get(&from).and_then(|saved| saved.get(..values));
+        if let Some(prefix) = prefix.map(<[i32]>::to_vec) {
+            self.write(RowsKey { sequence, ..from }, 0, &prefix);
+        }
+    }
+
     pub(super) fn release(&mut self, model: Id<32>, sequence: u64) {
         let key = |segment| RowsKey {
             sequence,
@@ -162,7 +170,11 @@ mod tests {
         );
         rows.write(key(2), 0, &[5; 4]);
         assert_eq!([state(&rows, 1), state(&rows, 2)], [None, Some(vec![5; 4])]);
+        rows.fork(key(2), 2, 3);
+        rows.write(key(3), 2, &[6, 7]);
+        assert_eq!(state(&rows, 3), Some(vec![5, 6, 5, 7]));
         rows.release(model, 2);
+        rows.release(model, 3);
         assert_eq!(rows.value_count, 0);
     }
 }

@@ -264,6 +264,7 @@ impl StageContext {
             gpu_bytes: self.host.gpus.total_bytes,
             can_verify_drafts: true,
             has_gpu: self.host.gpus.weight_limit().is_some(),
+            can_fork: true,
         };
         service::send(&mut send, &offer, &[]).await?;
         let (frames, mut outgoing) = mpsc::unbounded_channel();

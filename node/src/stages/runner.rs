@@ -56,6 +56,7 @@ pub(super) fn start(
             let (ToNode::Run { model, .. }
             | ToNode::Release { model, .. }
             | ToNode::Rows { model, .. }
+            | ToNode::Fork { model, .. }
             | ToNode::Cache { model, .. }
             | ToNode::Export { model, .. }) = frame
             else {
@@ -169,6 +170,11 @@ impl Runner {
                     Vec::new(),
                 );
             }
+            ToNode::Fork {
+                model,
+                from,
+                sequence,
+            } => self.fork(model, from, sequence)?,
             ToNode::Release { model, sequences } => {
                 for sequence in &sequences {
                     self.mirrored.release(model, *sequence);
@@ -201,6 +207,38 @@ impl Runner {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Starts a sequence with a copy of the rows `from`, in the stage and among the mirrored rows,
+    /// wherever those are.
+    fn fork(&mut self, model: Id<32>, from: Prefix, sequence: u64) -> Result<(), StageError> {
+        let folder = self.context.folder(&model)?;
+        let descriptor = int16_model(&folder)?;
+        for segment in group_starts(&folder) {
+            let key = RowsKey {
+                sequence: from.sequence,
+                model,
+                segment,
+            };
+            let values = from
+                .rows
+                .saturating_mul(descriptor.state_width(segment - 1));
+            self.mirrored.fork(key, values, sequence);
+        }
+        let stage = self.stages.get_mut(&model);
+        let Some(stage) = stage.filter(|stage| stage.has_rows(prefix(from))) else {
+            return Ok(());
+        };
+        let segments = stage.segments();
+        let source = StageWeights {
+            context: &self.context,
+            outbox: &self.outbox,
+            runtime: &self.runtime,
+            folder: &folder,
+            segments: segments.start as u32..segments.end as u32,
+        };
+        let progress = || _ = self.outbox.send_heartbeat();
+        Ok(stage.fork(descriptor, &source, prefix(from), sequence, &progress)?)
     }
 
     /// Returns the payload of the chunks' rows as they enter a segment of the stage.

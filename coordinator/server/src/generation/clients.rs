@@ -6,12 +6,13 @@ use std::time::Duration;
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::service::generate::{DraftSource, Prompt, Request, Update};
+use obelysk_net::service::masks::receive_mask;
 use obelysk_net::service::score::MAX_REQUEST_TOKENS;
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
-use obelysk_protocol::circuit::lists::{self, ListsError, MAX_TOP_K, TokenMask, TruncationError};
+use obelysk_protocol::circuit::lists::{self, ListsError, MAX_TOP_K, TruncationError};
 use tokio::sync::{mpsc, oneshot};
 
 use super::deployment::Client;
@@ -80,7 +81,10 @@ pub(crate) async fn serve_generate(
     loop {
         // Exactly one mask is read for each token, so none changes while a node works with it.
         if needs_mask {
-            let Some(mask) = receive_mask(recv, vocab).await? else {
+            let mask = tokio::time::timeout(REQUEST_TIMEOUT, receive_mask(recv, vocab)).await;
+            let Some(mask) =
+                mask.map_err(|_| TransportError::Timeout(REQUEST_TIMEOUT.as_secs()))??
+            else {
                 return Ok(());
             };
             if let Some(client) = own_channel.upgrade() {
@@ -112,33 +116,6 @@ pub(crate) async fn serve_generate(
             return Ok(());
         }
     }
-}
-
-/// Reads the mask of the next token, or returns `None` at the end of the stream.
-async fn receive_mask(
-    recv: &mut RecvStream,
-    vocab: u32,
-) -> Result<Option<TokenMask>, ServiceError> {
-    let frame = service::receive::<()>(recv, 4 * u64::from(vocab.div_ceil(32)));
-    let frame = tokio::time::timeout(REQUEST_TIMEOUT, frame).await;
-    let Some(((), payload)) =
-        frame.map_err(|_| TransportError::Timeout(REQUEST_TIMEOUT.as_secs()))??
-    else {
-        return Ok(None);
-    };
-    let words = payload
-        .as_chunks()
-        .0
-        .iter()
-        .copied()
-        .map(u32::from_le_bytes);
-    let mask = TokenMask::from_words(words.collect());
-    if !mask.fits(vocab) {
-        return Err(ServiceError::Invalid(
-            "a mask that is empty or exceeds the vocabulary".to_owned(),
-        ));
-    }
-    Ok(Some(mask))
 }
 
 /// The reason why a request is refused.

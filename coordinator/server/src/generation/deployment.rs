@@ -8,6 +8,7 @@
 
 mod drafting;
 mod handover;
+mod prefixes;
 mod replicas;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -87,7 +88,7 @@ pub(super) struct Deployment {
     waiting: VecDeque<(Listener, Prompt)>,
     /// The recipient of each generating sequence's tokens, by sequence number.
     running: BTreeMap<u64, Listener>,
-    /// The time at which each retained sequence finished.
+    /// The time at which each retained sequence finished, or was last used as a prefix.
     retained_at: BTreeMap<u64, Instant>,
     /// The nodes that have been sent a pass or mirrored rows.
     visited_hosts: BTreeSet<HostId>,
@@ -401,8 +402,9 @@ impl Deployment {
                 .last_key_value()
                 .filter(|(_, other)| Arc::ptr_eq(&other.client, &listener.client))
                 .map(|(sequence, _)| *sequence);
-            if let Some(replica) = self.find_replica(&prompt, sibling, hosts) {
-                let replica = &mut self.replicas[replica];
+            if let Some(index) = self.find_replica(&prompt, sibling, hosts) {
+                let replica = &mut self.replicas[index];
+                let cached = replica.longest_prefix(&prompt);
                 let draft = if prompt.scoring.is_some() || prompt.is_masked {
                     Source::None
                 } else {
@@ -410,6 +412,14 @@ impl Deployment {
                 };
                 let sequence = replica.start(prompt, listener.client.end_tokens.clone());
                 replica.set_draft_source(sequence, draft);
+                if let Some(cached) = cached {
+                    replica.skip_rows(sequence, cached.rows);
+                    self.send_fork(index, cached, sequence, hosts);
+                    listener.send(Update::Cached {
+                        prompt: listener.index,
+                        tokens: cached.rows,
+                    });
+                }
                 self.running.insert(sequence, listener);
                 continue;
             }
@@ -432,7 +442,7 @@ impl Deployment {
         }
     }
 
-    /// Evicts a replica's oldest retained sequences, other than `spared`, until `rows` more fit
+    /// Evicts a replica's least recently used sequences, other than `spared`, until `rows` more fit
     /// within `limit`. Returns whether they fit.
     fn evict_until_fits(
         &mut self,
@@ -446,7 +456,8 @@ impl Deployment {
         {
             let Some(oldest) = self.replicas[replica]
                 .retained()
-                .find(|sequence| Some(*sequence) != spared && !self.is_exporting(*sequence))
+                .filter(|sequence| Some(*sequence) != spared && !self.is_exporting(*sequence))
+                .min_by_key(|sequence| self.retained_at.get(sequence))
             else {
                 break;
             };

@@ -33,6 +33,8 @@ pub(super) struct Host {
     /// Whether it can be the last stage for tokens that are chosen from masks.
     pub(super) can_mask: bool,
     pub(super) can_verify_drafts: bool,
+    /// Whether it can start a sequence from the rows of another.
+    pub(super) can_fork: bool,
     pub(super) latency: Latency,
     /// Whether the node is shutting down, and waits for its requests to move.
     pub(super) is_draining: bool,

@@ -11,6 +11,8 @@
 //!
 //! A text that is scored is one long prefill, for whose rows the last stage returns token lists.
 
+mod prefixes;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
@@ -25,7 +27,7 @@ use super::ids::HostId;
 use super::shape::ModelShape;
 
 /// Minimum number of rows in a prefill chunk. With fewer rows, a pass is mostly memory-bound.
-const MIN_CHUNK_ROWS: usize = 16;
+pub(super) const MIN_CHUNK_ROWS: usize = 16;
 /// Number of rows queued between stages at which the first stage pauses: 128 MiB at the width of a
 /// 70B model.
 const MAX_QUEUED_ROWS: usize = 4096;
@@ -137,6 +139,8 @@ pub(super) struct Pipeline {
     released: Vec<u64>,
     /// Whether every stage can verify drafts.
     pub(super) can_speculate: bool,
+    /// Whether every stage can start a sequence from the rows of another.
+    pub(super) can_fork: bool,
     pub(super) draft_requests: Vec<DraftRequest>,
     /// Source of pass numbers.
     counter: u64,
@@ -153,6 +157,7 @@ impl Pipeline {
             sequences: BTreeMap::new(),
             released: Vec::new(),
             can_speculate: false,
+            can_fork: false,
             draft_requests: Vec::new(),
             counter: 0,
             pass_key: RandomState::new(),
@@ -398,7 +403,7 @@ impl Pipeline {
         }
     }
 
-    /// Returns the retained sequences, oldest first.
+    /// Returns the retained sequences.
     pub(super) fn retained(&self) -> impl Iterator<Item = u64> {
         self.sequences
             .iter()
@@ -583,7 +588,8 @@ impl Pipeline {
             }
         } else if let Some(draft_tokens) = chunk.rows.end.checked_sub(tokens.len()) {
             let prompt_tokens = prompt.ids.len();
-            if let Some(mask) = &prompt.next_mask {
+            // A free position is an ordinary token to the stage, whatever its release.
+            if let Some(mask) = prompt.next_mask.as_ref().filter(|mask| !mask.is_free()) {
                 chunk.kind = ChunkKind::Masked {
                     prompt_tokens,
                     mask_words: mask.words().len(),

@@ -43,6 +43,7 @@ pub(crate) async fn serve(
             gpu_bytes,
             can_verify_drafts,
             has_gpu,
+            can_fork,
         },
         _,
     )) = service::receive(recv, 0).await?
@@ -87,6 +88,7 @@ pub(crate) async fn serve(
         can_score,
         can_mask,
         can_verify_drafts,
+        can_fork,
         is_draining: false,
         queued_bytes: queued_bytes.clone(),
         models,

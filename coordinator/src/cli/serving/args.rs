@@ -67,9 +67,13 @@ pub struct EndpointArgs {
     #[arg(long, value_enum, value_name = "POLICY", default_value_t)]
     pub hidden_sampling: HiddenSamplingArg,
     /// Maximum number of tokens in a prompt and its answer combined. Proving memory grows with this
-    /// limit [default: 1024].
+    /// limit [default: what the model, its proofs and the memory allow, up to 16384].
     #[arg(long, value_name = "TOKENS")]
     pub max_tokens: Option<usize>,
+    /// Memory for the KV caches of finished answers, from which later prompts of the same API key
+    /// and user start. 0 turns this off, on a cluster too [default: an eighth of the memory].
+    #[arg(long, value_name = "MB")]
+    pub prefix_cache_mb: Option<usize>,
     /// How long an answer waits to be batched with others into one proof: a number followed by s,
     /// m, h or d [default: 10s].
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]

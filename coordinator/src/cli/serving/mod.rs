@@ -9,6 +9,7 @@ pub mod home_key;
 pub mod keys;
 pub mod log;
 pub mod log_key;
+mod memory;
 pub mod prover;
 pub mod randomness;
 pub mod receipts;

@@ -2,6 +2,7 @@
 //! background. The submodules implement `key`, `log` and `audit`.
 
 use super::args::EndpointArgs;
+use super::memory::Workload;
 use super::prover::{BatchProver, proving_location};
 use crate::cli::cluster::coordinator::daemon;
 use crate::cli::cluster::local_cluster::runtime;
@@ -10,7 +11,7 @@ use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, heartbeat, hex};
 use obelysk_endpoint::Dialect;
 use obelysk_endpoint::{
-    ClusterGeneration, Endpoint, EndpointConfig, EndpointError, EndpointOptions, ServedModel,
+    ClusterGeneration, Endpoint, EndpointConfig, EndpointError, EndpointOptions, Prove, ServedModel,
 };
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::{StoredModel, WeightSource as _};
@@ -119,6 +120,24 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         .with_max_proving(args.max_proving, &models);
     // With an upstream there is only one decoder.
     let scoring_cluster = remote.as_ref().filter(|_| !cluster_model_ids.is_empty());
+    let generates_here = |model: &&ServedModel| {
+        let registered = &model.registered;
+        registered.descriptor.generates()
+            && upstream_options.is_none()
+            && !cluster_model_ids.contains(&registered.id())
+    };
+    let proves_here = args.coordinator.is_none() && config.prove != Prove::None;
+    let workload = Workload {
+        generating: models.iter().filter(generates_here).collect(),
+        max_running: config.max_running,
+        provers: if proves_here { args.nodes } else { 0 },
+        devices: &devices,
+    };
+    options.prefix_cache_bytes = workload.prefix_cache_bytes(args.prefix_cache_mb);
+    for model in models.iter().filter(|_| config.max_tokens == 0) {
+        let tokens = workload.max_tokens(model, &options);
+        options.memory_tokens.insert(model.name.clone(), tokens);
+    }
     options.cluster = remote.as_ref().map(|remote| {
         ClusterGeneration::new(remote.dialer(), cluster_model_ids)
             .with_draft(args.draft.source.clone())
@@ -156,6 +175,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         let endpoint = Endpoint::start_with_options(config, models, options, &state, prover)
             .await
             .map_err(start_failure)?;
+        endpoint.notes().iter().for_each(|note| out.note(note));
         let _idle = heartbeat::pause();
         let page = format!("{scheme}://{}/", endpoint.address());
         let address = format!("{page}v1");

@@ -1,5 +1,5 @@
 //! Checks that the settings files of each release are accepted, and that their values are still
-//! the defaults.
+//! the defaults, except for the resource limits that are listed here.
 
 use super::releases_with;
 use super::session::{Session, copy_private};
@@ -32,7 +32,14 @@ fn settings_of_every_release_are_the_defaults() {
     assert_is_default("local", &LocalConfig::default());
     assert_is_default("node", &NodeConfig::new("node"));
     assert_is_default("relay", &RelayConfig::default());
-    assert_is_default("serve", &EndpointConfig::default());
+    // These resource limits now follow the model and the memory by default. A file that states them
+    // keeps its values.
+    let released_serve = EndpointConfig {
+        max_tokens: 1024,
+        batch_tokens: 1024,
+        ..EndpointConfig::default()
+    };
+    assert_is_default("serve", &released_serve);
 }
 
 /// One release suffices, because the files of all releases decode to the same values.

@@ -11,25 +11,26 @@ use obelysk_protocol::circuit::lists::TokenMask;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use serde::{Deserialize, Serialize};
 
+use super::masks::{MaskSource, send_mask};
 use super::score::{ScoredTokens, Scoring};
 use super::stages::SamplingParams;
 use super::{Dialer, LeaderStream, ServiceError, receive, send};
 use crate::error::TransportError;
 use crate::identity::Id;
 
+pub use super::masks::NextMask;
+
 /// The service's name.
 pub const SERVICE: &str = "generate/1";
 /// The name of the service for one prompt whose tokens are chosen from masks. Before each token, the
 /// client sends a frame whose payload is its mask.
 pub const MASKED_SERVICE: &str = "masked/1";
+/// Like [`MASKED_SERVICE`], but masks may be free. Earlier releases lack it.
+pub const FREE_MASKS_SERVICE: &str = "masked/2";
 /// Time to keep reconnecting after losing a coordinator that accepted the request. A restart takes
 /// seconds; a new machine takes minutes.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
-
-/// Returns the mask of the token that follows a completion, or `None` to give up. It is called with
-/// a growing completion, and perhaps several times with the same one.
-pub type NextMask<'a> = dyn FnMut(&[u32]) -> Option<TokenMask> + Send + 'a;
 
 /// A prompt and its completion so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +55,11 @@ pub struct Prompt {
     /// At the coordinator, the mask of the next token, once it has arrived.
     #[serde(skip)]
     pub next_mask: Option<TokenMask>,
+    /// Lets the prompt start from the rows of other prompts with the same scope, and they from its
+    /// rows. Whoever knows a scope can learn its prompts from response times, so it is a secret.
+    /// Coordinators of earlier releases ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache_scope: Option<Id<32>>,
 }
 
 impl Prompt {
@@ -69,6 +75,7 @@ impl Prompt {
             scoring: None,
             is_masked: false,
             next_mask: None,
+            cache_scope: None,
         }
     }
 
@@ -159,6 +166,14 @@ pub enum Update {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         speculated: bool,
     },
+    /// A prompt starts from rows that the nodes already have. Only a prompt with a
+    /// [scope](Prompt::cache_scope) gets this.
+    Cached {
+        /// The prompt's index in the request.
+        prompt: usize,
+        /// Number of tokens that need no computing.
+        tokens: usize,
+    },
     /// The lists of the next tokens of a given completion.
     Scored {
         /// The prompt's index in the request.
@@ -188,24 +203,30 @@ pub async fn generate(
     request: &mut Request,
     on_update: &mut (dyn FnMut(&Update) + Send),
 ) -> Result<(), ServiceError> {
-    run_request(dialer, SERVICE, request, &mut |_| None, on_update).await
+    run_request(dialer, SERVICE, request, None, on_update).await
 }
 
-/// Like [`generate`], for a request with one prompt, whose tokens are chosen from masks.
+/// Like [`generate`], for a request with one prompt, whose tokens are chosen from masks. The
+/// completion also ends where `masks` has no next mask.
 ///
 /// # Errors
-/// As [`generate`], or `next_mask` gives up.
+/// As [`generate`] and [`MaskSource::after`].
 pub async fn generate_masked(
     dialer: &mut Dialer,
     request: &mut Request,
-    next_mask: &mut NextMask<'_>,
+    masks: &mut MaskSource,
     on_update: &mut (dyn FnMut(&Update) + Send),
 ) -> Result<(), ServiceError> {
     request
         .prompts
         .iter_mut()
         .for_each(|prompt| prompt.is_masked = true);
-    run_request(dialer, MASKED_SERVICE, request, next_mask, on_update).await
+    match run_request(dialer, FREE_MASKS_SERVICE, request, Some(masks), on_update).await {
+        Err(ServiceError::Unsupported(_)) => {
+            run_request(dialer, MASKED_SERVICE, request, Some(masks), on_update).await
+        }
+        outcome => outcome,
+    }
 }
 
 /// Sends the request to a service until all its prompts are finished. `on_update` receives only
@@ -214,14 +235,16 @@ pub(super) async fn run_request(
     dialer: &mut Dialer,
     service: &str,
     request: &mut Request,
-    next_mask: &mut NextMask<'_>,
+    mut masks: Option<&mut MaskSource>,
     on_update: &mut (dyn FnMut(&Update) + Send),
 ) -> Result<(), ServiceError> {
     let mut last_contact: Option<Instant> = None;
     while request.prompts.iter().any(|prompt| !prompt.finished) {
         let outcome = match dialer.open(service).await {
             Ok(mut stream) => {
-                let outcome = stream_completions(&mut stream, request, next_mask, on_update).await;
+                let masks = masks.as_deref_mut();
+                let outcome =
+                    stream_completions(&mut stream, service, request, masks, on_update).await;
                 stream.close().await;
                 // The coordinator was not lost, so the caller decides whether to try again.
                 if matches!(outcome, Err(ServiceError::Unavailable(_))) {
@@ -253,26 +276,27 @@ pub(super) async fn run_request(
 /// Sends the request on one stream, and applies updates until every completion has ended.
 async fn stream_completions(
     stream: &mut LeaderStream,
+    service: &str,
     request: &mut Request,
-    next_mask: &mut NextMask<'_>,
+    mut masks: Option<&mut MaskSource>,
     on_update: &mut (dyn FnMut(&Update) + Send),
 ) -> Result<(), ServiceError> {
     send(&mut stream.send, request, &[]).await?;
     let mut sent_mask = None;
     while request.prompts.iter().any(|prompt| !prompt.finished) {
-        if let [prompt] = &request.prompts[..]
-            && prompt.is_masked
+        if let [prompt] = &mut request.prompts[..]
+            && let Some(masks) = &mut masks
             && sent_mask.is_none()
         {
-            let mask = next_mask(&prompt.completion)
-                .ok_or_else(|| ServiceError::refused("no token is allowed"))?;
-            let bytes: Vec<u8> = mask
-                .words()
-                .iter()
-                .flat_map(|word| word.to_le_bytes())
-                .collect();
+            let Some(mut mask) = masks.after(&prompt.completion).await? else {
+                prompt.finished = true;
+                break;
+            };
+            if service != FREE_MASKS_SERVICE {
+                mask = masks.spell_out(mask);
+            }
             // A coordinator that stopped reading has sent the reason, which is received below.
-            let _ = send(&mut stream.send, &(), &bytes).await;
+            let _ = send_mask(&mut stream.send, &mask).await;
             sent_mask = Some(mask);
         }
         let (update, _) = receive(&mut stream.recv, 0)
@@ -304,7 +328,7 @@ async fn stream_completions(
             }
             Update::Failed(reason) => return Err(ServiceError::refused(reason)),
             Update::Unavailable(reason) => return Err(ServiceError::Unavailable(reason.clone())),
-            Update::Status(_) => {}
+            Update::Status(_) | Update::Cached { .. } => {}
         }
         on_update(&update);
     }

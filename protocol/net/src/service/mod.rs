@@ -14,6 +14,7 @@ pub mod catalog;
 mod dial;
 mod frame;
 pub mod generate;
+pub mod masks;
 pub mod placement;
 pub mod score;
 pub mod stages;

@@ -167,7 +167,7 @@ pub async fn score(
             on_update(update);
         };
         let mut request = Request::new(model, group.to_vec(), Vec::new());
-        run_request(dialer, SERVICE, &mut request, &mut |_| None, &mut collect).await?;
+        run_request(dialer, SERVICE, &mut request, None, &mut collect).await?;
         for (text, parts) in group.iter().zip(parts) {
             results.push(match parts.last().and_then(|part| part.too_far) {
                 Some(too_far) => Err(too_far),

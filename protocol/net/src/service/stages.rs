@@ -223,6 +223,16 @@ pub enum ToNode {
         /// Bytes of the state.
         length: u64,
     },
+    /// Start a sequence with a copy of another's first rows, in the stage and among the mirrored rows,
+    /// wherever the node has them.
+    Fork {
+        /// The model's id.
+        model: Id<32>,
+        /// The rows to copy.
+        from: Prefix,
+        /// The new sequence's number.
+        sequence: u64,
+    },
     /// No request needs this node any more. Answers [`FromNode::Draining`].
     Drained,
     /// Drop the state of these sequences.
@@ -277,6 +287,9 @@ pub enum FromNode {
         /// Whether the node generates on a GPU.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         has_gpu: bool,
+        /// Whether the node understands [`ToNode::Fork`], which earlier releases do not.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        can_fork: bool,
     },
     /// The node is shutting down, and serves until [`ToNode::Drained`]. A coordinator of an earlier
     /// release ends the stream instead.

@@ -93,6 +93,7 @@ fn headers_match_golden_bytes() {
             gpu_bytes: None,
             can_verify_drafts: false,
             has_gpu: false,
+            can_fork: false,
         },
     );
     assert_matches_next_line(

@@ -17,6 +17,7 @@ use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::store::segment_file;
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::service::generate::{self, DraftSource, Prompt, Request, Update};
+use obelysk_net::service::masks::MaskSource;
 use obelysk_net::service::score::{self, Scoring};
 use obelysk_net::service::{Dialer, ServiceError, catalog};
 use obelysk_protocol::circuit::descriptor::Descriptor;
@@ -167,11 +168,13 @@ impl ClusterClient {
         masks: &[TokenMask],
     ) -> Result<Vec<u32>, Error> {
         let mut request = Request::new(model.id, vec![prompt], Vec::new());
-        let mut next_mask = |completion: &[u32]| masks.get(completion.len()).cloned();
+        let masks = masks.to_vec();
+        let next_mask = move |completion: &[u32]| masks.get(completion.len()).cloned();
+        let vocab = model.registered.descriptor.vocab();
         block_on(generate::generate_masked(
             &mut self.dialer(),
             &mut request,
-            &mut next_mask,
+            &mut MaskSource::new(Box::new(next_mask), vocab),
             &mut |_| (),
         ))?
         .map_err(ClusterError::Service)?;

@@ -183,9 +183,7 @@ impl Deployment {
             return;
         }
         let prefixes = export.expect_caches(nodes.collect());
-        prefixes
-            .iter()
-            .for_each(|prefix| self.release(prefix.sequence));
+        self.hand_over(&prefixes, hosts);
         for (id, segments) in ranges {
             let frame = ToNode::Cache {
                 model: Id(self.model),
@@ -205,9 +203,7 @@ impl Deployment {
         stages: impl Iterator<Item = HostId>,
         hosts: &Hosts,
     ) {
-        prefixes
-            .iter()
-            .for_each(|prefix| self.release(prefix.sequence));
+        self.hand_over(prefixes, hosts);
         for id in stages {
             let frame = ToNode::Export {
                 model: Id(self.model),

@@ -1,6 +1,7 @@
 //! Keeps a deployment's replicas on the planned routes, and chooses the replica of each sequence.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use obelysk_net::identity::Id;
 use obelysk_net::service::generate::Prompt;
@@ -9,8 +10,11 @@ use super::{Deployment, MAX_RUNNING};
 use crate::generation::host::{Host, Hosts};
 use crate::generation::ids::HostId;
 use crate::generation::layout::Demand;
-use crate::generation::pipeline::{Hop, Pipeline};
+use crate::generation::pipeline::{Hop, MIN_CHUNK_ROWS, Pipeline};
 use crate::generation::routes::{Occupied, Route};
+
+/// The length that the choice of a replica assumes for an answer, since most end before their limit.
+const TYPICAL_ANSWER_TOKENS: usize = 128;
 
 impl Deployment {
     /// Returns the most rows that each running or waiting sequence can reach.
@@ -115,6 +119,7 @@ impl Deployment {
         tracing::info!(model = %Id(self.model), stages = route.len(), "generation pipeline changed");
         replica.set_route(route.to_vec());
         replica.can_speculate = route.iter().all(|hop| hosts[&hop.host].can_verify_drafts);
+        replica.can_fork = route.iter().all(|hop| hosts[&hop.host].can_fork);
         // With fewer nodes, each sequence takes more of a node's memory.
         self.requeue_beyond(
             &mut replica,
@@ -146,7 +151,7 @@ impl Deployment {
     }
 
     /// Makes room for a prompt, and returns its replica: that of `sibling` if possible, and
-    /// otherwise the one with the least product of latency and load.
+    /// otherwise the one with the least product of latency, load and passes.
     pub(super) fn find_replica(
         &mut self,
         prompt: &Prompt,
@@ -173,21 +178,40 @@ impl Deployment {
                     .seconds(self.shape.weight_bytes(&hop.segments)),
             )
         };
-        let delay_us = |replica: &Pipeline| {
+        let rows = self.shape.max_rows(prompt);
+        let cached: Vec<_> = self
+            .replicas
+            .iter()
+            .map(|replica| replica.longest_prefix(prompt))
+            .collect();
+        let delay_us = |index: usize| {
+            let replica = &self.replicas[index];
             if sibling.is_some_and(|sequence| replica.contains(sequence)) {
                 return 0;
             }
             let latency: f64 = replica.route().iter().filter_map(seconds).sum();
-            (latency * 1e6) as usize * (replica.running_count() + 1)
+            // A cached prefix draws a conversation back to its replica, unless that is much busier.
+            let prefill_rows = prompt
+                .ids
+                .len()
+                .saturating_sub(cached[index].map_or(0, |p| p.rows));
+            let decode_passes = rows
+                .saturating_sub(prompt.ids.len())
+                .min(TYPICAL_ANSWER_TOKENS);
+            let passes = 1 + decode_passes + prefill_rows / MIN_CHUNK_ROWS;
+            ((latency * 1e6) as usize * (replica.running_count() + 1)).saturating_mul(passes)
         };
         let mut order: Vec<usize> = (0..self.replicas.len())
             .filter(|&i| !is_any_able || is_able(&self.replicas[i]))
             .collect();
-        order.sort_by_cached_key(|&i| delay_us(&self.replicas[i]));
-        let rows = self.shape.max_rows(prompt);
-        order
-            .into_iter()
-            .find(|&i| self.make_room(i, rows, None, hosts))
+        order.sort_by_cached_key(|&i| delay_us(i));
+        order.into_iter().find(|&i| {
+            // The prefix becomes the last sequence that making room evicts.
+            if let Some(at) = cached[i].and_then(|rows| self.retained_at.get_mut(&rows.sequence)) {
+                *at = Instant::now();
+            }
+            self.make_room(i, rows, None, hosts)
+        })
     }
 
     /// Evicts retained sequences other than `spared`, and returns whether a sequence can start.

@@ -316,3 +316,49 @@ fn a_masked_sequence_waits_for_each_mask_and_takes_only_its_tokens() {
     assert_eq!(tokens_of(&outputs, plain), [(8, true)]);
     assert!(pipeline.next_passes().is_empty());
 }
+
+#[test]
+fn a_prompt_starts_from_finished_rows_of_its_own_scope_and_route() {
+    let scoped = |ids: &[u32], scope: u8| {
+        let mut prompt = Prompt::new(ids.to_vec(), 3, None);
+        prompt.cache_scope = Some(obelysk_net::identity::Id([scope; 32]));
+        prompt
+    };
+    let mut pipeline = pipeline(&[1, 2]);
+    pipeline.can_fork = true;
+    let first = pipeline.start(scoped(&[5; 20], 1), Vec::new());
+    pipeline.start(Prompt::new(vec![5; 20], 3, None), Vec::new());
+    let turn = [&[5; 20][..], &[20, 21, 22, 7]].concat();
+    assert_eq!(pipeline.longest_prefix(&scoped(&turn, 1)), None);
+    run_until_idle(&mut pipeline);
+    let rows = Prefix::new(first, 22);
+    assert_eq!(pipeline.longest_prefix(&scoped(&turn, 1)), Some(rows));
+    for stranger in [scoped(&turn, 2), Prompt::new(turn.clone(), 3, None)] {
+        assert_eq!(pipeline.longest_prefix(&stranger), None);
+    }
+
+    let copy = pipeline.retain_copy(rows).unwrap();
+    pipeline.release(first);
+    let found = pipeline.longest_prefix(&scoped(&turn, 1));
+    assert_eq!(found, Some(Prefix::new(copy, 22)));
+    let second = pipeline.start(scoped(&turn, 1), Vec::new());
+    pipeline.skip_rows(second, 22);
+    assert_eq!(from_payload(&pipeline.next_passes()[0].payload), [22, 7]);
+
+    // A new route has none of the rows, so the whole text is fed.
+    pipeline.set_route(route(&[3]));
+    assert_eq!(pipeline.longest_prefix(&scoped(&turn, 1)), None);
+    assert_eq!(pipeline.next_passes()[0].chunks[0].rows, 0..turn.len());
+}
+
+#[test]
+fn a_free_position_is_an_ordinary_token_to_the_stages() {
+    let mut pipeline = pipeline(&[1]);
+    let mut prompt = Prompt::new(vec![5; 2], 3, None);
+    prompt.is_masked = true;
+    prompt.next_mask = Some(circuit::lists::TokenMask::free());
+    let sequence = pipeline.start(prompt, Vec::new());
+    let (outputs, rounds) = run_until_idle(&mut pipeline);
+    assert_eq!(rounds[0][0].chunks[0].kind, ChunkKind::Greedy);
+    assert_eq!(tokens_of(&outputs, sequence), [(2, false)]);
+}

@@ -1,0 +1,234 @@
+//! Decides how many tokens a prompt and its answer may have together, and names what limits them.
+
+use crate::config::EndpointError;
+use crate::log::Decoding;
+use crate::model::ServedModel;
+use crate::upstream::Upstream;
+use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
+use obelysk_protocol::circuit::lists::MAX_MASK_VALUES;
+use std::fmt;
+
+/// The default of `max_tokens` and `batch_tokens` in earlier releases, whose settings files state it.
+/// No default is lower, and no model is refused with it.
+pub const EARLIER_DEFAULT_TOKENS: usize = 1024;
+/// The length of an answer to a long prompt, unless the request or the server states a limit.
+const DEFAULT_ANSWER_TOKENS: usize = 1024;
+/// The most values that a proof states about a sampled token, besides its top-k candidates.
+const EXTRA_LIST_VALUES: usize = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Context,
+    Format,
+    ScoredPrompt,
+    Upstream,
+    Setting,
+    Memory,
+}
+
+/// A model's limit on the tokens of a prompt and its answer together.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TokenLimit {
+    pub tokens: usize,
+    cause: Cause,
+    /// The server's `max_tokens`, if it is set.
+    setting: Option<usize>,
+    /// Maximum number of generated tokens in one proof.
+    max_generated: usize,
+}
+
+impl TokenLimit {
+    /// Returns the smallest of the limits that apply. `max_tokens` is the server's setting. If that is
+    /// 0, `memory_tokens` takes its place.
+    pub fn new(
+        served: &ServedModel,
+        max_tokens: usize,
+        memory_tokens: Option<usize>,
+        upstream: Option<&Upstream>,
+    ) -> Self {
+        let descriptor = &served.registered.descriptor;
+        let positions = descriptor.positions() as usize;
+        let context = positions.min(served.sentence.longest.unwrap_or(positions));
+        let setting = (max_tokens > 0).then_some(max_tokens);
+        let memory = memory_tokens
+            .filter(|_| setting.is_none())
+            .map(|tokens| tokens.max(EARLIER_DEFAULT_TOKENS));
+        let mut limit = Self {
+            tokens: context,
+            cause: Cause::Context,
+            setting,
+            max_generated: descriptor.max_tokens(),
+        };
+        for (tokens, cause) in [
+            (Some(served.registered.max_tokens()), Cause::Format),
+            (upstream.map(Upstream::max_tokens), Cause::Upstream),
+            (setting, Cause::Setting),
+            (memory, Cause::Memory),
+        ] {
+            if let Some(tokens) = tokens.filter(|tokens| *tokens < limit.tokens) {
+                limit.tokens = tokens;
+                limit.cause = cause;
+            }
+        }
+        limit
+    }
+
+    /// Returns the limit for answers whose proof has the token lists of this decoding.
+    pub fn for_decoding(mut self, decoding: &Decoding) -> Self {
+        if let Some(truncation) = decoding.truncation {
+            // The lists must fit a coordinator's job, as masks must.
+            let listed = truncation.top_k().max(decoding.top_logprobs.unwrap_or(0));
+            let values = listed as usize + EXTRA_LIST_VALUES;
+            self.max_generated = self.max_generated.min(MAX_MASK_VALUES / values);
+        }
+        // A proof treats a prompt with log-probabilities as generated.
+        if decoding.scores_prompt && self.max_generated < self.tokens {
+            self.tokens = self.max_generated;
+            self.cause = Cause::ScoredPrompt;
+        }
+        self
+    }
+
+    /// Whether the limit is the model's own context length.
+    pub fn is_context(&self) -> bool {
+        self.cause == Cause::Context
+    }
+
+    /// Whether the operator would expect more: the limit is below the setting, or memory sets it.
+    pub fn is_unexpected(&self) -> bool {
+        self.cause == Cause::Memory || self.setting.is_some_and(|setting| self.tokens < setting)
+    }
+
+    /// Returns the most tokens that the answer to a prompt gets, given the request's `max_tokens`.
+    pub fn answer_tokens(&self, prompt_tokens: usize, requested: Option<usize>) -> usize {
+        let default = match self.setting {
+            Some(_) => usize::MAX,
+            // Clients of earlier releases rely on such an answer ending where it did there.
+            None if prompt_tokens < EARLIER_DEFAULT_TOKENS => {
+                EARLIER_DEFAULT_TOKENS - prompt_tokens
+            }
+            None => DEFAULT_ANSWER_TOKENS,
+        };
+        requested
+            .unwrap_or(default)
+            .min(self.tokens.saturating_sub(prompt_tokens))
+            .min(self.max_generated)
+    }
+
+    /// Returns the default of `batch_tokens` for this model. It is at most the limit on generated
+    /// tokens, so that every batch fits one proof.
+    fn batch_tokens(&self) -> usize {
+        self.tokens.clamp(
+            EARLIER_DEFAULT_TOKENS,
+            self.max_generated.max(EARLIER_DEFAULT_TOKENS),
+        )
+    }
+}
+
+/// Names the limit, and the setting that changes it.
+impl fmt::Display for TokenLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.cause {
+            Cause::Context => "the model's context length",
+            Cause::Format => "the most that a proof of this registration covers",
+            Cause::ScoredPrompt => "the most for which a proof has log-probabilities, with `echo`",
+            Cause::Upstream => "the context length that the upstream engine was started with",
+            Cause::Setting => "the server's --max-tokens, or `max_tokens` in its settings file",
+            Cause::Memory => "what the server's memory allows, which its --max-tokens overrides",
+        })
+    }
+}
+
+/// Refuses a `max_tokens` that none of the models, which are given with their limits, can reach.
+pub(crate) fn check_setting(
+    models: &[ServedModel],
+    limits: &[TokenLimit],
+) -> Result<(), EndpointError> {
+    let longest = models
+        .iter()
+        .zip(limits)
+        .max_by_key(|(_, limit)| limit.tokens);
+    if let Some((model, limit)) = longest
+        && let Some(setting) = limit.setting
+        && setting > limit.tokens.max(EARLIER_DEFAULT_TOKENS)
+    {
+        return Err(EndpointError::Config {
+            field: "max_tokens",
+            cause: format!(
+                "(--max-tokens) is {setting}, but `{}` takes at most {} tokens, which is {limit}: \
+                 lower or remove it",
+                model.name, limit.tokens
+            ),
+        });
+    }
+    Ok(())
+}
+
+/// Returns the token budget of a batch: the setting, or if that is 0, what suits every decoder.
+pub(crate) fn batch_tokens(setting: usize, decoders: impl Iterator<Item = TokenLimit>) -> usize {
+    match setting {
+        0 => decoders
+            .map(|limit| limit.batch_tokens())
+            .min()
+            .unwrap_or(MAX_TOKENS),
+        setting => setting,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use obelysk_protocol::circuit::lists::Truncation;
+
+    fn limit(tokens: usize, setting: Option<usize>) -> TokenLimit {
+        TokenLimit {
+            tokens,
+            cause: Cause::Context,
+            setting,
+            max_generated: 4096,
+        }
+    }
+
+    #[test]
+    fn answers_keep_their_earlier_caps_and_fit_a_proof() {
+        let default = limit(8192, None);
+        let caps = [10, 1023, 1024, 5000, 8000].map(|prompt| default.answer_tokens(prompt, None));
+        assert_eq!(caps, [1014, 1, 1024, 1024, 192]);
+        let requested = [2000, 5000].map(|tokens| default.answer_tokens(10, Some(tokens)));
+        assert_eq!(requested, [2000, 4096]);
+        assert_eq!(limit(3000, Some(3000)).answer_tokens(1500, None), 1500);
+    }
+
+    #[test]
+    fn token_lists_shorten_only_what_their_proof_could_not_state() {
+        let truncated = |top_k| {
+            let decoding = Decoding {
+                truncation: Truncation::new(Some(top_k), None).unwrap(),
+                ..Decoding::default()
+            };
+            limit(8192, None)
+                .for_decoding(&decoding)
+                .answer_tokens(10, Some(8000))
+        };
+        assert_eq!([20, 100].map(truncated), [4096, 1165]);
+        let scored = Decoding {
+            scores_prompt: true,
+            ..Decoding::default()
+        };
+        assert_eq!(limit(8192, None).for_decoding(&scored).tokens, 4096);
+    }
+
+    #[test]
+    fn batches_grow_with_the_shortest_decoder_unless_they_are_set() {
+        let batch = |setting, limits: &[usize]| {
+            batch_tokens(setting, limits.iter().map(|&tokens| limit(tokens, None)))
+        };
+        let sizes = [
+            batch(0, &[16_384]),
+            batch(0, &[8192, 2048]),
+            batch(0, &[256]),
+            batch(7, &[8192]),
+        ];
+        assert_eq!(sizes, [4096, 2048, 1024, 7]);
+    }
+}

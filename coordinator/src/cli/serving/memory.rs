@@ -1,0 +1,108 @@
+//! Divides the memory of `serve`: sizes its prefix cache, and finds the longest text that it has the
+//! memory to generate and prove.
+
+use obelysk_endpoint::{EARLIER_DEFAULT_TOKENS, EndpointOptions, ServedModel};
+use obelysk_model::infer::kv_bytes_per_token;
+use obelysk_model::validate::segment_memory_bytes;
+use obelysk_node::group_memory::largest_item_bytes;
+use obelysk_node::prover_engine::largest_item_of;
+use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_runtime::inference::generation_devices::GenerationDevices;
+use obelysk_runtime::machine::MemoryBudget;
+
+/// By default, the prefix caches take the memory divided by this number.
+const PREFIX_CACHE_DIVISOR: usize = 8;
+
+/// What `serve` does on this machine.
+pub(super) struct Workload<'a> {
+    /// The decoders that generate here.
+    pub generating: Vec<&'a ServedModel>,
+    pub max_running: usize,
+    /// Number of local prover processes, which is 0 if a cluster proves or nothing is proved.
+    pub provers: u32,
+    pub devices: &'a GenerationDevices,
+}
+
+impl Workload<'_> {
+    /// Returns the size of each model's prefix cache, given `--prefix-cache-mb`.
+    pub fn prefix_cache_bytes(&self, megabytes: Option<usize>) -> usize {
+        let default = || MemoryBudget::of_node(1).total_bytes() / PREFIX_CACHE_DIVISOR;
+        let bytes = megabytes.map_or_else(default, |megabytes| megabytes.saturating_mul(1 << 20));
+        bytes / self.generating.len().max(1)
+    }
+
+    /// Returns the most tokens for which a model has memory.
+    pub fn max_tokens(&self, model: &ServedModel, options: &EndpointOptions) -> usize {
+        let generates_here = self.generating.iter().any(|other| other.name == model.name);
+        let kv_bytes = if options.accelerators.contains_key(&model.name) {
+            let gpus = self.devices.gpus().iter();
+            gpus.map(|gpu| gpu.info().budget.saturating_sub(gpu.used_bytes()))
+                .sum()
+        } else {
+            MemoryBudget::of_node(1).reserve_bytes()
+        };
+        let memory = Memory {
+            kv_bytes: generates_here.then(|| kv_bytes / self.max_running.max(1)),
+            prover_bytes: (self.provers > 0).then(|| {
+                let budget = MemoryBudget::of_node(self.provers);
+                budget.total_bytes() - budget.reserve_bytes()
+            }),
+        };
+        memory.max_tokens(&model.registered)
+    }
+}
+
+/// The memory for one text. A step that another machine runs has none.
+struct Memory {
+    kv_bytes: Option<usize>,
+    prover_bytes: Option<usize>,
+}
+
+impl Memory {
+    /// Doubles the earlier default for as long as the text fits.
+    fn max_tokens(&self, model: &Registered) -> usize {
+        let descriptor = &model.descriptor;
+        let longest = model.max_tokens().min(descriptor.positions() as usize);
+        let fits = |tokens: usize| {
+            let kv_bytes = tokens * kv_bytes_per_token(descriptor);
+            self.kv_bytes.is_none_or(|bytes| kv_bytes <= bytes)
+                && self.prover_bytes.is_none_or(|bytes| {
+                    proving_bytes(model, tokens).is_some_and(|needed| needed <= bytes)
+                })
+        };
+        let mut tokens = EARLIER_DEFAULT_TOKENS;
+        while tokens < longest && fits(longest.min(2 * tokens)) {
+            tokens = longest.min(2 * tokens);
+        }
+        tokens
+    }
+}
+
+/// Estimates the memory with which a local process proves any text of this length. Returns `None` if
+/// it cannot.
+fn proving_bytes(model: &Registered, tokens: usize) -> Option<usize> {
+    let generated = model.descriptor.max_tokens();
+    if tokens <= generated {
+        return Some(largest_item_of(model, tokens));
+    }
+    // Without layer groups, a long text's hidden states need the store of a real coordinator.
+    if !model.is_grouped() {
+        return None;
+    }
+    let input = PublicInput {
+        ids: vec![0; tokens],
+        sequences: vec![Sequence::greedy(
+            (tokens - generated) as u32,
+            generated as u32,
+        )],
+        output: Vec::new(),
+    };
+    let segments = segment_memory_bytes(&model.descriptor, &input).ok()?;
+    usize::try_from(largest_item_bytes(
+        model,
+        tokens,
+        segments.into_iter().max()?,
+    ))
+    .ok()
+}
