@@ -61,7 +61,11 @@ fn restricted_tokens_and_reused_prefixes_match_the_cpu_also_after_a_failure() {
 #[test]
 fn retained_caches_give_way_to_the_weights() {
     let Some(host) = devices::host() else { return };
-    let model = toy::int16(&llama());
+    let model = toy::int16(&Int16Toy {
+        group: 1,
+        kv_heads: 2,
+        ..llama()
+    });
     let gpus = [GenerationGpu::new(Arc::new(host.with_budget(900 << 10))).without_check()];
     let generator = whole_model(&gpus, &model);
     let offload = Offload::required(generator.clone());
