@@ -3,6 +3,7 @@
 
 use crate::responses::ResponseStore;
 use axum::response::sse::Event;
+use obelysk_response::received::event_data;
 use obelysk_response::reply::ResponseWriter;
 use serde_json::Value;
 
@@ -18,13 +19,22 @@ pub enum Adapter {
     },
 }
 
+/// Copies the number of cached tokens into `obelysk`. The Responses API has a field for it in
+/// `usage`, but the verifiers of release 0.2.0 reject any value there but 0.
+fn with_cached_tokens(mut response: Value) -> Value {
+    if let Some(count) = response.pointer("/usage/prompt_tokens_details/cached_tokens") {
+        response["obelysk"]["cached_tokens"] = count.clone();
+    }
+    response
+}
+
 impl Adapter {
     /// Converts a non-streaming response.
     pub fn response(mut self, response: Value) -> Value {
         let Self::Responses { writer, store, key } = &mut self else {
             return response;
         };
-        let response = writer.response(&response);
+        let response = writer.response(&with_cached_tokens(response));
         store.save(key, writer);
         response
     }
@@ -32,14 +42,14 @@ impl Adapter {
     /// Converts the next chunk of a stream to events.
     pub fn events(&mut self, chunk: Value) -> Vec<Event> {
         let Self::Responses { writer, store, key } = self else {
-            return vec![Event::default().data(chunk.to_string())];
+            return vec![Event::default().data(event_data(&chunk))];
         };
         let named = |event: &Value| {
             Event::default()
                 .event(event["type"].as_str().unwrap_or_default())
-                .data(event.to_string())
+                .data(event_data(event))
         };
-        let events = writer.events(&chunk);
+        let events = writer.events(&with_cached_tokens(chunk));
         store.save(key, writer);
         events.iter().map(named).collect()
     }

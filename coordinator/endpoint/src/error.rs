@@ -47,6 +47,12 @@ impl ApiError {
         }
     }
 
+    /// Appends a sentence to the message.
+    pub(crate) fn with_note(mut self, note: &str) -> Self {
+        self.message = format!("{}. {note}", self.message.trim_end_matches('.'));
+        self
+    }
+
     /// Creates a 429 error: the request was not processed, and may be retried after `seconds`.
     #[must_use]
     pub fn too_many_requests(code: &'static str, seconds: u32, message: impl Into<String>) -> Self {

@@ -175,7 +175,6 @@ impl ResponseBuilder {
             .map(Vec::len)
             .sum();
         let mut usage = usage(prompt_tokens, self.completion_tokens, self.reasoning_tokens);
-        let mut extension = self.proofs.clone();
         // A prompt counts once, so its tokens are cached only if none of its answers computed them.
         let cached_tokens: usize = self
             .cached_tokens
@@ -184,12 +183,9 @@ impl ResponseBuilder {
             .sum();
         if cached_tokens > 0 {
             usage["prompt_tokens_details"] = json!({ "cached_tokens": cached_tokens });
-            // This is the only place in the Responses API: the verifiers of release c9cbc35e reject
-            // any `input_tokens_details.cached_tokens` but 0.
-            extension["cached_tokens"] = json!(cached_tokens);
         }
         response.insert("usage".to_owned(), usage);
-        response.insert("obelysk".to_owned(), extension);
+        response.insert("obelysk".to_owned(), self.proofs.clone());
     }
 
     /// Adds token ids to a choice if they were requested, in the fields that vLLM uses.

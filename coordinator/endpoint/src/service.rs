@@ -24,8 +24,8 @@ use axum::response::IntoResponse as _;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use obelysk_net::identity::unix_now;
 use obelysk_response::reply::{
-    Abilities, EncodedPrompt, Fields, MAX_BODY_BYTES, Request, RequestRules, ResponseWriter,
-    read_request, to_chat_request,
+    Abilities, EncodedPrompt, Fields, MAX_BODY_BYTES, Prompt, Request, RequestRules,
+    ResponseWriter, read_request, to_chat_request,
 };
 use obelysk_text::classifier::Classifier;
 use serde_json::{Value, json};
@@ -299,6 +299,7 @@ impl Service {
         };
         let model = self.model(&request.model, caller)?.clone();
         model.check_task(api.encoder_task(), self.classifiers.get(&model.about.name))?;
+        request.truncate_for(&model.about.registered.descriptor);
         if request.prove == Some(true) && !self.should_prove(&request) {
             request.ignored.push("prove".to_owned());
         }
@@ -310,9 +311,22 @@ impl Service {
             let model = model.clone();
             let inputs = request.prompts.clone();
             move || {
+                let tokenise = |(index, (prompt, _)): (usize, &(Prompt, Value))| {
+                    let outcome = model.tokenise_prompt(kind, prompt, rules.dialect, created);
+                    outcome.map_err(|error| match prompt {
+                        Prompt::Pair(_) => error.with_note(&format!(
+                            "This is about document {index}, counted from 0. Send \
+                             `truncate_prompt_tokens: -1` to have long documents cut off."
+                        )),
+                        _ if inputs.len() > 1 => error
+                            .with_note(&format!("This is about input {index}, counted from 0.")),
+                        _ => error,
+                    })
+                };
                 inputs
                     .iter()
-                    .map(|(prompt, _)| model.tokenise_prompt(kind, prompt, rules.dialect, created))
+                    .enumerate()
+                    .map(tokenise)
                     .collect::<Result<Vec<_>, _>>()
             }
         };

@@ -323,6 +323,17 @@ fn a_server_that_sends_one_answer_and_logs_another_is_caught_from_one_receipt() 
         )
     };
     check().expect(0);
+    // The same response twice gives a warning.
+    save(&home, [&honest, &honest]);
+    let key = log_key(&home);
+    let strict = ["log", "receipts", FILE, "--log-key", &key, "--strict"];
+    assert_fails(home.run(&strict), "(repeated_receipt)");
+    home.run(&[&strict[..], &["--allow", "repeated_receipt"]].concat())
+        .expect(0);
+    let strict = ["--receipts", FILE, "--sample", "1", "--strict"];
+    assert_fails(auditor_check(&home, &strict), "repeated_receipt");
+    let allow = "--allow=repeated_receipt,early_cutoff,unchecked_weights,unchecked_scale";
+    auditor_check(&home, &[&strict[..], &[allow]].concat()).expect(0);
     assert_fails(
         auditor_check(&home, &["--sample", "1"]),
         "the same --receipts",

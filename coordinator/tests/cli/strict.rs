@@ -90,6 +90,44 @@ fn a_stream_is_judged_as_it_was_saved() {
 }
 
 #[test]
+fn a_stream_escapes_the_line_separators_of_unicode() {
+    let home = decoder_home();
+    let server = Server::start(&home, &["--prove", "none"]);
+    let text = "a\u{85}\u{2028}\u{2029}";
+    let request = json!({ "model": "tiny", "stream": true });
+    for (route, fields) in [
+        (
+            "/v1/completions",
+            json!({ "prompt": text, "echo": true, "max_tokens": 1 }),
+        ),
+        (
+            "/v1/responses",
+            json!({ "input": "a", "instructions": text, "max_output_tokens": 1 }),
+        ),
+    ] {
+        let request = with(&request, fields);
+        let body = server.post(route, &[], &request).body;
+        assert!(body.contains(r"a\u0085\u2028\u2029"), "{body}");
+        home.write(
+            "saved",
+            json!({ "request": request, "response": body })
+                .to_string()
+                .as_bytes(),
+        );
+        let key = String::from_utf8(home.read("home/serve/log/key.pub")).unwrap();
+        home.run(&[
+            "log",
+            "receipts",
+            "saved",
+            "--log-key",
+            key.trim(),
+            "--strict",
+        ])
+        .expect(0);
+    }
+}
+
+#[test]
 fn a_waived_parameter_changes_the_first_line_and_fails_strict_verification() {
     let home = TestHome::empty();
     let request = with(

@@ -167,8 +167,10 @@ pub(super) fn logged_request(line: &Line, body: &Body) -> Option<Prompt> {
 
 /// Parses a prompt or messages in the form in which the log has them.
 fn parse_prompt(kind: Kind, original: &Value, dialect: Dialect) -> Option<Prompt> {
-    if let Some(pair) = original.get("pair").filter(|_| kind == Kind::Embedding) {
-        return serde_json::from_value(pair.clone()).ok().map(Prompt::Pair);
+    if kind == Kind::Embedding && original.get("pair").is_some() {
+        return serde_json::from_value(original.clone())
+            .ok()
+            .map(Prompt::Pair);
     }
     let (kind, field) = if kind == Kind::Chat {
         (Kind::Chat, "messages")

@@ -264,9 +264,11 @@ struct Selection {
 /// Selects the entry at `index`, and the oldest others that fit into its proof.
 fn select(queue: &[QueuedAnswer], index: usize, batching: &Batching) -> Selection {
     let answer = &queue[index];
-    let max_rows = match answer.decoding.constraint {
-        Some(_) => batching.rows.min(MAX_MASKED_TOKENS),
-        None => batching.rows,
+    // Masks and the lists of top-k must fit into the statement of one job.
+    let max_rows = if answer.decoding.constraint.is_some() || answer.decoding.truncation.is_some() {
+        batching.rows.min(MAX_MASKED_TOKENS)
+    } else {
+        batching.rows
     };
     let mut rows = answer.rows();
     let mut indices = vec![index];

@@ -2,6 +2,7 @@
 
 use crate::cli::cluster::args::parse_seconds;
 use crate::cli::common::encryption::parse_recipient;
+use crate::cli::proving::strict::StrictArgs;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use obelysk_endpoint::audit::AllowSeeds;
 use obelysk_endpoint::checkpoint::LogKey;
@@ -304,6 +305,9 @@ pub enum LogCommand {
         /// The log's public key: `obelysk.log_key` in the server's list of models.
         #[arg(long, value_name = "KEY")]
         log_key: LogKey,
+        /// Options that fail on warnings.
+        #[command(flatten)]
+        warnings: StrictArgs,
     },
     /// Export a range of logged answers as an archive, without revealing the other answers;
     /// `log check` can check it once unpacked.
@@ -537,6 +541,9 @@ pub struct CheckArgs {
     /// Clients' receipts and earlier roots.
     #[command(flatten)]
     pub history: HistoryArgs,
+    /// Options that fail on warnings.
+    #[command(flatten)]
+    pub warnings: StrictArgs,
 }
 
 /// The unpredictable bytes that select an audit's sample.

@@ -115,6 +115,10 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
         })
         .map_err(reject)?;
     let assessment = assessor.assess(&report, &checked);
+    if assessment.passed() {
+        let outcome = args.warnings.policy().check(&assessment.warnings);
+        outcome.map_err(|refused| reject(refused.to_string()))?;
+    }
     if let Some(page) = &args.page {
         write_atomic(page, render(&report, &assessment).as_bytes())?;
     }

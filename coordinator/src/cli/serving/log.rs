@@ -32,7 +32,11 @@ pub fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> 
             let key = log_key::unlock(home, &state, identity.as_deref())?;
             run_check(out, &state.join("log"), key.as_ref(), entry)
         }
-        LogCommand::Receipts { files, log_key } => super::receipts::run(out, files, log_key),
+        LogCommand::Receipts {
+            files,
+            log_key,
+            warnings,
+        } => super::receipts::run(out, files, log_key, warnings.policy()),
         LogCommand::Export {
             from,
             to,

@@ -8,6 +8,7 @@ use crate::cli::common::output::Out;
 use crate::cli::proving::verify::print_warnings;
 use obelysk_endpoint::checkpoint::LogKey;
 use obelysk_endpoint::receipt::{ClientReceipts, ReceiptsError};
+use obelysk_sdk::WarningPolicy;
 use serde_json::json;
 use std::path::PathBuf;
 
@@ -15,10 +16,18 @@ use std::path::PathBuf;
 const MAX_FILE_BYTES: u64 = 256 << 20;
 
 /// Runs `log receipts`.
-pub fn run(out: &Out, files: &[PathBuf], key: &LogKey) -> Result<(), Failure> {
+pub fn run(
+    out: &Out,
+    files: &[PathBuf],
+    key: &LogKey,
+    policy: WarningPolicy,
+) -> Result<(), Failure> {
     let receipts = read(files, key, &|reason| reject(out, reason))?;
     let entries = receipts.entries();
     let warnings = receipts.warnings();
+    policy
+        .check(&warnings)
+        .map_err(|refused| reject(out, refused.to_string()))?;
     out.json(&json!({ "holds": true, "entries": entries, "warnings": warnings.texts(), "warning_codes": warnings.codes() }));
     out.verdict(true, "passed", "");
     out.field("signed answers", entries.len());

@@ -186,6 +186,14 @@ fn responses_verify_and_pass_an_audit_unless_they_are_changed() {
     let search = json!({ "model": "tiny", "query": "a", "documents": ["b", "c d"], "top_n": 1 });
     let text = json!({ "model": "labels", "input": "a" });
     let vectors = json!({ "model": "vectors" });
+    let long = with(
+        &search,
+        json!({ "documents": ["b", { "text": "c ".repeat(99) }] }),
+    );
+    let refusal = server.post(RERANK, &[], &long).body;
+    assert!(refusal.contains("document 1,"), "{refusal}");
+    let nothing = server.post(RERANK, &[], &with(&search, json!({ "documents": [] })));
+    assert_eq!(nothing.json()["results"], json!([]), "{}", nothing.body);
     let saved = [
         exchange(&server, RERANK, &search),
         exchange(&server, "/classify", &text),
@@ -195,6 +203,11 @@ fn responses_verify_and_pass_an_audit_unless_they_are_changed() {
             &with(&text, json!({ "use_activation": false })),
         ),
         exchange(&server, "/v1/embeddings", &with(&text, vectors.clone())),
+        exchange(
+            &server,
+            RERANK,
+            &with(&long, json!({ "truncate_prompt_tokens": -1 })),
+        ),
     ];
     let number = |index: usize, pointer: &str| {
         saved[index]["response"]
@@ -215,7 +228,7 @@ fn responses_verify_and_pass_an_audit_unless_they_are_changed() {
     save(&home, &saved);
     assert_eq!(
         operator_audit(&home, &models).expect(0).json()["receipts"],
-        5
+        7
     );
     assert_changes_are_rejected(&home, &saved);
 
@@ -224,8 +237,8 @@ fn responses_verify_and_pass_an_audit_unless_they_are_changed() {
         (RERANK, with(&search, json!({ "model": "labels" })), "model"),
         (
             RERANK,
-            with(&search, json!({ "documents": [] })),
-            "documents",
+            with(&search, json!({ "max_tokens_per_doc": 0 })),
+            "max_tokens_per_doc",
         ),
         (
             RERANK,

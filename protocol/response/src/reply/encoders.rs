@@ -1,10 +1,12 @@
 //! Reads the requests of `/classify` and `/v1/rerank`, and writes the responses of all encoders, in
 //! the formats of vLLM.
 
+use super::pair::TextPair;
 use super::{
     Abilities, Fields, Kind, MAX_BODY_BYTES, Prompt, Request, RequestError, RequestRules,
     read_request,
 };
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_text::classifier::{Classification, floats_in_base64};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -110,11 +112,43 @@ impl EncoderTask {
     }
 }
 
-/// Consumes `query` and `documents`, and returns each pair with its JSON for the log.
+/// Consumes a limit on tokens. -1 asks for the model's own limit.
+fn take_limit(fields: &mut Fields, name: &str) -> Result<Option<u32>, RequestError> {
+    const EXPECTED: &str = "a positive number, or -1 for the model's limit";
+    match fields.take::<i64>(name, EXPECTED)? {
+        None => Ok(None),
+        Some(limit @ (-1 | 1..)) => Ok(Some(u32::try_from(limit).unwrap_or(u32::MAX))),
+        Some(_) => Err(RequestError::invalid_value(
+            name,
+            &format!("must be {EXPECTED}"),
+        )),
+    }
+}
+
+/// Consumes `documents`, each of which is a text or an object with a `text`.
+fn take_documents(fields: &mut Fields) -> Result<Vec<(Prompt, Value)>, RequestError> {
+    if let Some(Value::Array(documents)) = fields.get("documents") {
+        let text = |document: &Value| document.get("text").unwrap_or(document).clone();
+        let texts: Vec<Value> = documents.iter().map(text).collect();
+        if texts.is_empty() {
+            return fields
+                .require::<Value>("documents", "a list")
+                .map(|_| Vec::new());
+        }
+        fields.set("documents", texts.into());
+    }
+    super::request::parse_prompts("documents", fields)
+}
+
+/// Consumes `query`, `documents` and their limits, and returns each pair with its JSON for the log.
 fn take_pairs(fields: &mut Fields) -> Result<Vec<(Prompt, Value)>, RequestError> {
     let query: String = fields.require("query", "a text")?;
     let not_texts = || RequestError::invalid_value("documents", "must be a list of texts");
-    let documents = super::request::parse_prompts("documents", fields)?;
+    let documents = take_documents(fields)?;
+    let max_document_tokens = take_limit(fields, "max_tokens_per_doc")?;
+    // A client that allows any truncation also allows it to the model's limit.
+    let max_tokens =
+        take_limit(fields, "truncate_prompt_tokens")?.or(max_document_tokens.and(Some(u32::MAX)));
     if query.len().saturating_mul(documents.len()) > MAX_REPEATED_QUERY_BYTES {
         return Err(RequestError::invalid_value(
             "query",
@@ -123,13 +157,30 @@ fn take_pairs(fields: &mut Fields) -> Result<Vec<(Prompt, Value)>, RequestError>
     }
     let pair = |(document, _)| match document {
         Prompt::Text(document) => {
-            let texts = [query.clone(), document];
-            let original = json!({ "pair": texts });
-            Ok((Prompt::Pair(texts), original))
+            let pair = TextPair {
+                texts: [query.clone(), document],
+                max_tokens,
+                max_document_tokens,
+            };
+            let original = json!(pair);
+            Ok((Prompt::Pair(pair), original))
         }
         _ => Err(not_texts()),
     };
     documents.into_iter().map(pair).collect()
+}
+
+impl Request {
+    /// Lowers the length to which pairs are truncated to the most that this model can prove.
+    pub fn truncate_for(&mut self, model: &Descriptor) {
+        let limit = model.positions().min(model.max_tokens() as u32);
+        for (prompt, original) in &mut self.prompts {
+            if let Prompt::Pair(pair) = prompt {
+                pair.max_tokens = pair.max_tokens.map(|tokens| tokens.min(limit));
+                *original = json!(pair);
+            }
+        }
+    }
 }
 
 impl EncoderOptions {

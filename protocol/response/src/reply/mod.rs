@@ -17,6 +17,7 @@ mod logprobs;
 mod markers;
 pub mod messages;
 mod output;
+mod pair;
 mod parameters;
 mod probe;
 mod prompt;
@@ -40,6 +41,7 @@ pub use logprobs::LogprobWriter;
 pub use output::{
     CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX, Reply, ToolCall, call_id, finish_reason, usage,
 };
+pub use pair::TextPair;
 pub use prompt::{Chat, Completion, EncodedPrompt, Prompt};
 pub use rebuild::{rebuild_prompt, skipped_parameters};
 pub use request::{MAX_ANSWERS, Request, RequestRules, read_request};

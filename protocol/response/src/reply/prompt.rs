@@ -6,6 +6,7 @@ use super::dialect::Dialect;
 use super::error::RequestError;
 use super::messages::is_about_tools;
 use super::output::{Reply, finish_reason};
+use super::pair::TextPair;
 use super::probe::Probe;
 use super::tags::TagSyntax;
 use super::tools::CallRules;
@@ -20,7 +21,7 @@ pub enum Prompt {
     /// Plain text.
     Text(String),
     /// A reranker's query and document.
-    Pair([String; 2]),
+    Pair(TextPair),
     /// Token ids.
     Ids(Vec<u32>),
     /// A conversation.
@@ -110,14 +111,11 @@ impl Prompt {
         let mut text = match self {
             Self::Ids(ids) => return Ok(ids.clone().into()),
             Self::Text(text) => return Ok(tokenise("prompt", text, true)?.into()),
-            Self::Pair([query, document]) => {
+            Self::Pair(pair) => {
                 let refused = || {
                     RequestError::invalid_value("documents", "is refused by the model's tokenizer")
                 };
-                return Ok(tokenizer
-                    .pair_to_ids(query, document)
-                    .ok_or_else(refused)?
-                    .into());
+                return Ok(pair.encode(tokenizer).ok_or_else(refused)?.into());
             }
             Self::Messages(messages) => template?.render(messages).map_err(refused)?,
             Self::Conversation(chat) => {

@@ -46,6 +46,11 @@ fn read_request(body: &[u8], is_classifier: bool) -> Result<Request, ResponseErr
 impl Exchange {
     pub(super) fn read_encoder(&mut self, received: &Received) -> Result<(), ResponseError> {
         self.choice_count = read_request(&self.body, false)?.prompts.len();
+        if self.choice_count == 0 {
+            return Err(unusable_request(
+                "it has no documents, so nothing was proved",
+            ));
+        }
         self.response = received.json.clone();
         if (0..self.choice_count).any(|index| self.listed_proof(index).is_none()) {
             return Err(malformed("`obelysk.proofs` does not name a proof of each input").into());
@@ -75,6 +80,7 @@ impl Exchange {
         let encoder = model.registered.descriptor.encoder();
         let encoder = encoder.ok_or_else(|| malformed("the model is not an encoder"))?;
         let mut request = read_request(&self.body, encoder.is_classifier())?;
+        request.truncate_for(&model.registered.descriptor);
         // OpenAI's clients ask for base64 by themselves, and may have decoded it.
         request.base64 = self.response["data"][0]["embedding"].is_string();
         let prompts = request.prompts.iter().enumerate();

@@ -127,7 +127,7 @@ impl Exchange {
         let verdicts = verdicts
             .collect::<Result<_, _>>()
             .map_err(Mismatch::Proof)?;
-        let model = ProvedModel::load(self, &files, registered, verdicts)?;
+        let model = ProvedModel::load(self, &files, registered, verdicts, &proofs)?;
         if self.kind == Kind::Embedding {
             return self.conclude(self.check_encoder(&files, &model)?);
         }

@@ -28,6 +28,8 @@ pub(super) struct ProvedModel {
     template: Option<Template>,
     pub eos_ids: Vec<u32>,
     pub verdicts: Vec<Verdict>,
+    /// The token lists of each verdict's proof.
+    pub lists: Vec<super::conversation::EncodedLists>,
     vocabulary: OnceCell<Option<Arc<Vocabulary>>>,
 }
 
@@ -37,6 +39,7 @@ impl ProvedModel {
         files: &CoveredFiles<'_>,
         registered: Registered,
         verdicts: Vec<Verdict>,
+        proofs: &[&[u8]],
     ) -> Result<Self, ResponseError> {
         let template = match exchange.kind {
             Kind::Chat => files.template().map_err(unusable_request)?,
@@ -48,6 +51,7 @@ impl ProvedModel {
             template,
             eos_ids: files.eos_ids()?,
             verdicts,
+            lists: super::conversation::EncodedLists::of_all(proofs),
             vocabulary: OnceCell::new(),
         })
     }
@@ -196,7 +200,7 @@ impl<'a> Replay<'a> {
         let options = &self.exchange.options;
         let about_model = answers
             .iter()
-            .flat_map(|answer| answer.verdict.warnings())
+            .flat_map(|answer| &answer.model_warning)
             .find(|warning| matches!(warning, Warning::UncheckedWeights | Warning::UncheckedScale));
         let mut warnings = Warnings::default();
         warnings.add_proved(about_model);
