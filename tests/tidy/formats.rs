@@ -70,6 +70,7 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     ("coordinator/src/cli/cluster/coordinator/referee.rs", 1),
     ("coordinator/src/cli/model/validate/layout.rs", 1),
     ("coordinator/src/cli/proving/inspect.rs", 1),
+    ("coordinator/src/cli/serving/memory.rs", 1),
     ("coordinator/src/cli/serving/prover.rs", 1),
     ("coordinator/src/cli/serving/stores/size.rs", 1),
     ("coordinator/src/cli/tools/bench/mod.rs", 1),

@@ -78,17 +78,17 @@ fn later_turns_and_shared_system_prompts_reuse_rows_and_get_the_same_tokens() {
         ..Int16Toy::default()
     };
     let features = [toy::all_features(&toy), toy::latent_features(&toy)];
-    let sliced = Int16Toy { layers: 4, ..toy };
-    let all = [Greedy, Sampled, Truncated, Masked];
-    let int8 = DecoderToy {
-        positions: 64,
-        ..DecoderToy::default()
+    let sliced = Int16Toy {
+        layers: toy::SLICES,
+        window: 0,
+        ..toy
     };
+    let all = [Greedy, Sampled, Truncated, Masked];
     for (model, decodings) in [
         (toy::int16(&toy), &all[..]),
         (toy::int16_with_features(&toy, &features), &all),
         (toy::int16_with_features(&sliced, &toy::slices(&toy)), &all),
-        (toy::decoder(&int8), &[Greedy]),
+        (toy::decoder(&DecoderToy::default()), &[Greedy]),
     ] {
         for &decoding in decodings {
             let mut cached = with_cache(&model, 1000);
