@@ -26,6 +26,10 @@ const RENAMED_SPELLINGS: [(&str, &str, &str); 11] = [
     ("verify", "--drawn", "--sampled"),
 ];
 
+/// The released defaults of resource limits that have since changed. Explicit values keep their
+/// meaning.
+const CHANGED_DEFAULTS: [&str; 1] = ["obelysk serve --max-tokens defaults to 1024"];
+
 /// Rewrites a snapshot's line in today's spelling.
 fn update_spelling(line: &str) -> String {
     for (context, old, new) in RENAMED_SPELLINGS {
@@ -170,6 +174,7 @@ fn commands_and_flags_are_backward_compatible() {
         let was_released = |line: &str| snapshot.lines().any(|released| released == line);
         let removed = snapshot
             .lines()
+            .filter(|line| !CHANGED_DEFAULTS.contains(line))
             .filter(|line| !line.contains(REQUIRES) && !current_surface.satisfies(line));
         let newly_required = lines.lines().filter(|line| {
             line.split_once(REQUIRES)
