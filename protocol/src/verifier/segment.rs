@@ -273,6 +273,17 @@ pub fn reduce<S: HashSuite, V: Value>(
     proof: &ClaimsProof<V>,
     checks: &mut impl Checks<V>,
 ) -> Result<OpeningClaims<V::Form>, VerifyError> {
+    reduce_with_masks(transcript, input, proof, checks, &StatementMasks::default())
+}
+
+/// Like [`reduce`], for a circuit that may refer to its statement's masks.
+pub(super) fn reduce_with_masks<S: HashSuite, V: Value>(
+    transcript: &mut Transcript<S>,
+    input: &SegmentInput<'_, V::Form>,
+    proof: &ClaimsProof<V>,
+    checks: &mut impl Checks<V>,
+    masks: &StatementMasks,
+) -> Result<OpeningClaims<V::Form>, VerifyError> {
     // Later steps zip lists, so a list that is too short would silently drop an equation.
     check_counts(input.circuit, input.shape.h, proof)?;
     check_boundaries(input)?;
@@ -280,27 +291,20 @@ pub fn reduce<S: HashSuite, V: Value>(
     // a row to one element. They enforce all ranges and non-linear functions.
     let alpha_beta = open_fork(transcript, input);
     let leaf = logup::verify(transcript, &proof.logup, checks)?;
-    let masks = StatementMasks::default();
-    reduce_after_lookups(transcript, input, proof, checks, alpha_beta, &leaf, &masks)
+    reduce_after_lookups(transcript, input, proof, checks, alpha_beta, &leaf, masks)
 }
 
-/// Like [`verify`], for a circuit that may refer to its statement's masks. If the claims are
-/// compact, they were read without their derivable values, which this fills in.
-pub(super) fn verify_with_masks<S: HashSuite>(
+/// Like [`verify`], for claims that were read without their derivable values, which it fills in.
+pub(super) fn verify_compact<S: HashSuite>(
     transcript: &mut Transcript<S>,
     input: &SegmentInput<'_>,
     proof: &mut ClaimsProof,
-    is_compact: bool,
     masks: &StatementMasks,
 ) -> Result<OpeningClaims, VerifyError> {
     check_counts(input.circuit, input.shape.h, proof)?;
     check_boundaries(input)?;
     let alpha_beta = open_fork(transcript, input);
-    let leaf = if is_compact {
-        logup::verify_compact(transcript, &mut proof.logup)?
-    } else {
-        logup::verify(transcript, &proof.logup, &mut Clear)?
-    };
+    let leaf = logup::verify_compact(transcript, &mut proof.logup)?;
     reduce_after_lookups(
         transcript, input, proof, &mut Clear, alpha_beta, &leaf, masks,
     )

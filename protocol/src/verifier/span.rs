@@ -14,6 +14,7 @@ use super::registration::Registration;
 use super::segment::{self, OpeningClaims, TileClaim, registered_rows};
 use super::statement::StatementView;
 use super::stretching;
+use super::value::Clear;
 use crate::PROTOCOL_VERSION;
 use crate::circuit::segment::Circuit;
 use crate::transcript::{Digest, ForkKind, HashSuite, Seed, Transcript, fork};
@@ -52,13 +53,11 @@ pub(super) fn verify_span<S: HashSuite>(
         boundaries,
     );
     let masks = StatementMasks::for_circuit(circuit, statement.input())?;
-    let claims = segment::verify_with_masks(
-        &mut transcript,
-        &input,
-        &mut proof.claims,
-        is_compact,
-        &masks,
-    )?;
+    let claims = if is_compact {
+        segment::verify_compact(&mut transcript, &input, &mut proof.claims, &masks)?
+    } else {
+        segment::reduce_with_masks(&mut transcript, &input, &proof.claims, &mut Clear, &masks)?
+    };
     let oracles = checked_oracles(model, statement, &transcript, instance, claims)?;
     // Each claim becomes <F, K> = v, for one combination F of the oracle's rows and a public K.
     // The group's opening then handles one row per oracle.

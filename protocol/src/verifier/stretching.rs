@@ -5,10 +5,12 @@
 //! grinding before its seed grows with the statement's lookups. Proofs keep their format.
 
 use super::error::VerifyError;
+use super::groups::SpanCircuit;
 use super::opening::{MAX_POW, OpeningParams};
 use super::params::ProofParams;
 use super::registration::Registration;
 use super::statement::LazyStatement;
+use crate::circuit::lists::MaskStorage;
 use crate::circuit::segment::{Circuit, log2_ceil};
 use crate::transcript::{HashSuite, Transcript};
 use std::borrow::Cow;
@@ -56,7 +58,10 @@ impl OpeningParams {
 /// # Errors
 /// As [`LazyStatement::segment_circuit`].
 pub fn seed_bits(model: &Registration<'_>, statement: &LazyStatement) -> Result<u32, VerifyError> {
-    let circuit = |span| statement.span_circuit(model, span).map(Cow::Owned);
+    let circuit = |span| {
+        let built = SpanCircuit::merged(model, statement, span, MaskStorage::Statement)?;
+        Ok(Cow::Owned(built.circuit))
+    };
     seed_bits_with(model, statement.input.tokens(), circuit)
 }
 

@@ -214,6 +214,7 @@ impl PairReader<'_> {
         let is_unscored = all_lists.iter().all(|lists| lists.scores.is_empty());
         require(is_unscored, "a proof has both masks and log-probabilities")?;
         let mut bases = vec![TokenMask::default()];
+        let mut encoder = MaskEncoder::default();
         for _ in 0..self.single()? {
             let [index, runs] = self.pair()?;
             let lists = all_lists
@@ -237,7 +238,12 @@ impl PairReader<'_> {
                     bases.len() <= MAX_MASKED_TOKENS,
                     "too many tokens have masks",
                 )?;
+                let unread = self.0.len();
                 let mask = self.mask(&bases)?;
+                // A short encoding of a long mask must be refused before all are encoded again.
+                let is_shortest =
+                    encoder.encode(&mask).len() == unread.saturating_sub(self.0.len());
+                require(is_shortest, "the masks are not canonical")?;
                 let allows_served = mask.allows(completion[position]);
                 require(allows_served, "a mask omits its served token")?;
                 bases.push(mask.clone());

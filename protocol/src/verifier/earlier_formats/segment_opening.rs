@@ -9,6 +9,7 @@ use crate::verifier::hiding::{
     check_model, check_pad_capacity, input_with_pads, opening_error, reduce_padded_claims, rows,
 };
 use crate::verifier::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
+use crate::verifier::masks::StatementMasks;
 use crate::verifier::opening::{
     Field, MaskedClaims, OpeningError, OpeningParams, OpeningProof, OpeningShape, OracleClaim,
     ReducedOracle, absorb_statement, reduce_rows, verify_combined, verify_masked, verify_row_step,
@@ -18,6 +19,7 @@ use crate::verifier::registration::Registration;
 use crate::verifier::segment::{self, OpeningClaims, SegmentInput};
 use crate::verifier::span::{VerifiedFork, check_no_pads, checked_oracles, segment_fork};
 use crate::verifier::statement::StatementView;
+use crate::verifier::value::Clear;
 use crate::verifier::{line, stretching};
 
 impl OpeningProof {
@@ -221,7 +223,9 @@ pub fn verify_segment<S: HashSuite>(
         circuit,
         boundaries,
     );
-    let claims = segment::verify(&mut transcript, &input, &proof.claims)?;
+    let masks = StatementMasks::for_circuit(circuit, statement.input())?;
+    let claims =
+        segment::reduce_with_masks(&mut transcript, &input, &proof.claims, &mut Clear, &masks)?;
     verify_segment_opening(
         model,
         statement,

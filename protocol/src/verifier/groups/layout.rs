@@ -207,19 +207,13 @@ pub(in crate::verifier) struct SpanCircuit {
 }
 
 impl SpanCircuit {
-    /// Builds the circuit of a span, and checks that the statement's mode can prove it.
+    /// Builds the verifier's circuit of a span, and checks that the statement's mode can prove it.
     pub fn build(
         model: &Registration<'_>,
         statement: &LazyStatement,
         span: &Range<usize>,
     ) -> Result<Self, VerifyError> {
-        // Only `verify_span` reads masks from the statement.
-        let masks = if model.merges_layers() {
-            MaskStorage::Statement
-        } else {
-            MaskStorage::Circuit
-        };
-        let built = Self::merged(model, statement, span.clone(), masks)?;
+        let built = Self::merged(model, statement, span.clone(), MaskStorage::Statement)?;
         earlier_formats::check_sequential(model, statement.mode, &built.circuit)?;
         Ok(built)
     }
