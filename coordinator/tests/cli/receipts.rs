@@ -226,7 +226,8 @@ fn every_route_gives_receipts_that_pass_an_audit_and_fit_no_other_response() {
         saved.push(exchange(&server, "/v1/embeddings", &request));
     }
     save(&home, &saved);
-    client_check(&home).expect(0);
+    // Only `min_p` gives a warning.
+    assert_fails_strictly(&home, "waived_parameter");
     let verdict = operator_audit(&home, &models).expect(0).json();
     assert_eq!(verdict["receipts"], verdict["size"]);
     assert_eq!(verdict["seeds_confirmed"], 12);
@@ -596,6 +597,54 @@ fn a_stream_that_fails_has_a_receipt_for_what_it_delivered() {
     });
     save(&home, &saved);
     assert_eq!(operator_audit(&home, &[]).expect(0).json()["receipts"], 2);
+    assert_fails_strictly(&home, "unfinished_stream");
+}
+
+/// Asserts that the saved responses have a warning with this code, and no other.
+fn assert_fails_strictly(home: &TestHome, code: &str) {
+    let key = log_key(home);
+    let strict = ["log", "receipts", FILE, "--log-key", &key, "--strict"];
+    home.run(&strict).expect(1);
+    home.run(&[&strict[..], &["--allow", code]].concat())
+        .expect(0);
+}
+
+#[test]
+fn a_list_of_numbers_is_no_answer_to_a_request_for_base64() {
+    let home = decoder_home();
+    register_encoder(&home);
+    let server = Server::start(&home, &["--model", "words", "--batch-wait", "1s"]);
+    let plain = json!({ "model": "words", "input": "a b" });
+    let request = with(&plain, json!({ "encoding_format": "base64" }));
+    let mut saved = exchange(&server, "/v1/embeddings", &request);
+    let numbers = exchange(&server, "/v1/embeddings", &plain)["response"]["data"].take();
+    crate::upstream::fetch_proof(
+        &home,
+        &server,
+        &saved["response"]["obelysk"]["proofs"][0]["id"],
+        "p.obk",
+    );
+    let codes = |request: &Value, response: &Value| {
+        home.write("request", request.to_string().as_bytes());
+        home.write("body", response.to_string().as_bytes());
+        let files = ["--prompt-from", "request", "--response", "body"];
+        let command = ["verify", "p.obk", "--model", "words", "--json"];
+        home.run(&[&command[..], &files].concat()).expect(0).json()["warning_codes"].take()
+    };
+    assert_eq!(codes(&request, &saved["response"]), json!([]));
+    saved["response"]["data"] = numbers;
+    assert_eq!(
+        codes(&request, &saved["response"]),
+        json!(["converted_response"])
+    );
+    // A caller whose client decoded the vectors did not ask for base64 itself.
+    assert_eq!(codes(&plain, &saved["response"]), json!([]));
+
+    save(&home, [&saved]);
+    assert_fails_strictly(&home, "converted_response");
+    saved["response"] = json!(saved["response"].to_string());
+    save(&home, [&saved]);
+    client_check(&home).expect(1);
 }
 
 #[test]

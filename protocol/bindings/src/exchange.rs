@@ -31,7 +31,7 @@ struct ReceiptCall {
 }
 
 /// The options that apply without a proof.
-const RECEIPT_OPTIONS: [&str; 4] = ["log_key", "sent_at", "strict", "allow"];
+const RECEIPT_OPTIONS: [&str; 5] = ["log_key", "sent_at", "raw", "strict", "allow"];
 
 /// Verifies an API response against the body of its request.
 ///
@@ -182,6 +182,7 @@ fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseE
                 let key = value.as_str().ok_or_else(|| invalid("a text"))?;
                 options.log_key = Some(key.parse().map_err(unusable)?);
             }
+            "raw" => options.raw = flag()?,
             "unfinished" => options.unfinished = flag()?,
             "weights_checked" => {
                 options.weights_checked = flag()?;

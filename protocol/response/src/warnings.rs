@@ -63,6 +63,10 @@ codes! {
     UNFINISHED_STREAM = "unfinished_stream";
     /// A stream has a character at which some clients split its lines.
     LINE_SEPARATOR = "line_separator";
+    /// A response has a field that `serve` does not send.
+    ADDED_FIELD = "added_field";
+    /// A response does not have the form that the server must have sent.
+    CONVERTED_RESPONSE = "converted_response";
     /// The server read the request as an earlier release does.
     EARLIER_DIALECT = "earlier_dialect";
     /// The answer follows the first grammar, which forbids some valid JSON.

@@ -57,6 +57,7 @@ pub struct ClientReceipts {
     repeated: usize,
     /// Number of answers that a failed stream left without a receipt.
     uncovered: usize,
+    /// The parser's first warning of each kind.
     parser_warnings: Warnings,
 }
 
@@ -92,6 +93,7 @@ impl ClientReceipts {
             .exchanges
             .iter()
             .filter(|exchange| !exchange.receipt.ignored.is_empty());
+        let cut = self.exchanges.iter().map(|exchange| exchange.failed.len());
         let caveats = [
             (
                 WarningCode::REPEATED_RECEIPT,
@@ -102,6 +104,11 @@ impl ClientReceipts {
                 WarningCode::MISSING_ANSWER,
                 self.uncovered,
                 "answers have no receipt, because their stream failed",
+            ),
+            (
+                WarningCode::UNFINISHED_STREAM,
+                cut.sum(),
+                "answers are unfinished, because their stream failed",
             ),
             (
                 WarningCode::WAIVED_PARAMETER,
@@ -130,7 +137,11 @@ impl ClientReceipts {
     fn add_one(&mut self, saved: &SavedExchange<'_>, key: &LogKey) -> Result<(), ReceiptError> {
         let lookup = |id: &str| self.stored_items.get(id).cloned();
         let signed = saved.check(key.public_key(), &lookup)?;
-        self.parser_warnings.append(&signed.warnings);
+        for (&code, text) in signed.warnings.codes().iter().zip(signed.warnings.texts()) {
+            if !self.parser_warnings.codes().contains(&code) {
+                self.parser_warnings.add(code, text);
+            }
+        }
         let receipt = signed.receipt;
         let first = receipt.answers.first().ok_or(ReceiptError::Format)?;
         if self

@@ -3,7 +3,7 @@
 use super::rewrite::Rewriter;
 use super::statement::{FORMAT, digest};
 use super::{Api, End, LogKey, Receipt};
-use crate::received::{Received, VerifiedMessage};
+use crate::received::{Form, Received, VerifiedMessage};
 use crate::reply::{
     Abilities, Fields, Request, RequestError, RequestRules, read_request, to_chat_request,
 };
@@ -121,12 +121,17 @@ impl SignedResponse {
         if receipt.answers.len() + uncovered != count || (uncovered > 0 && !has_failed) {
             return Err(ReceiptError::AnswerCount(count));
         }
-        let rewriter = Rewriter {
-            receipt: &receipt,
-            received,
-            origin,
-        };
+        let mut rewriter = Rewriter::new(&receipt, received, origin);
         let answers = rewriter.read_answers(request.as_ref().ok(), count)?;
+        let mut warnings = received.warnings.clone();
+        warnings.append(&rewriter.comparison.unverified.warnings());
+        let unread = Form {
+            is_streamed: body["stream"] == true,
+            is_base64: false,
+        };
+        received
+            .check_form(request.as_ref().map_or(unread, Form::from), &mut warnings)
+            .map_err(|error| ReceiptError::Unreadable(error.to_string()))?;
         if answers.len() != count {
             return Err(ReceiptError::AnswerCount(count));
         }
@@ -152,7 +157,7 @@ impl SignedResponse {
             failed,
             uncovered,
             stored_items: stored_items.unwrap_or_default(),
-            warnings: received.warnings.clone(),
+            warnings,
         })
     }
 

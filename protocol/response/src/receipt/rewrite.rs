@@ -18,9 +18,9 @@ use serde_json::{Value, json};
 type Answers = Vec<(DeliveredAnswer, VerifiedMessage)>;
 
 pub(super) struct Rewriter<'a> {
-    pub receipt: &'a Receipt,
-    pub received: &'a Received,
-    pub origin: Origin,
+    receipt: &'a Receipt,
+    received: &'a Received,
+    pub comparison: Comparison,
 }
 
 fn items(list: &Value) -> &[Value] {
@@ -31,10 +31,23 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-impl Rewriter<'_> {
+impl<'a> Rewriter<'a> {
+    pub fn new(receipt: &'a Receipt, received: &'a Received, origin: Origin) -> Self {
+        let comparison = Comparison {
+            coverage: Coverage::Receipt,
+            is_raw: origin == Origin::Server,
+            ..Comparison::default()
+        };
+        Self {
+            receipt,
+            received,
+            comparison,
+        }
+    }
+
     /// Returns the answers of a response that should have `count`.
     pub fn read_answers(
-        &self,
+        &mut self,
         request: Option<&Request>,
         count: usize,
     ) -> Result<Answers, ReceiptError> {
@@ -49,16 +62,8 @@ impl Rewriter<'_> {
         }
     }
 
-    fn comparison(&self) -> Comparison {
-        Comparison {
-            coverage: Coverage::Receipt,
-            is_raw: self.origin == Origin::Server,
-            ..Comparison::default()
-        }
-    }
-
-    fn compare(&self, received: &Value, written: &Value) -> Result<(), ReceiptError> {
-        let outcome = self.comparison().compare("", received, written);
+    fn compare(&mut self, received: &Value, written: &Value) -> Result<(), ReceiptError> {
+        let outcome = self.comparison.compare("", received, written);
         outcome.map_err(|_| ReceiptError::Unsigned)
     }
 
@@ -94,7 +99,7 @@ impl Rewriter<'_> {
         (response, answers)
     }
 
-    fn read_choices(&self, joined: &Joined) -> Result<Answers, ReceiptError> {
+    fn read_choices(&mut self, joined: &Joined) -> Result<Answers, ReceiptError> {
         let read = |choice: &Value| {
             let message = VerifiedMessage::of_choice(choice);
             let calls = message.tool_calls.into_iter().map(|call| ToolCall {
@@ -112,7 +117,13 @@ impl Rewriter<'_> {
             )
         };
         let replies = items(&joined.response["choices"]).iter().map(read);
-        let (written, answers) = self.write(replies.collect());
+        let (mut written, answers) = self.write(replies.collect());
+        // Some clients skip the chunks of any other kind.
+        written["object"] = json!(match joined.events {
+            _ if self.receipt.api == Api::Completions => "text_completion",
+            Some(_) => "chat.completion.chunk",
+            None => "chat.completion",
+        });
         match &joined.events {
             // A text completion can fail before its first chunk.
             Some(chunks) if chunks.is_empty() => {}
@@ -125,7 +136,7 @@ impl Rewriter<'_> {
     }
 
     /// Reads the one answer of the Responses API.
-    fn read_output(&self, joined: &Joined) -> Result<Answers, ReceiptError> {
+    fn read_output(&mut self, joined: &Joined) -> Result<Answers, ReceiptError> {
         let response = &joined.response;
         let events = joined.events.as_deref();
         let mut reply = Reply::default();
@@ -164,13 +175,17 @@ impl Rewriter<'_> {
             settings: json!({ "text": response["text"] }),
             items: Vec::new(),
         };
-        self.comparison()
+        self.comparison
             .compare_translated(&context, response, events, chat)
             .map_err(|_| ReceiptError::Unsigned)?;
         Ok(answers)
     }
 
-    fn read_encoder(&self, task: EncoderTask, request: &Request) -> Result<Answers, ReceiptError> {
+    fn read_encoder(
+        &mut self,
+        task: EncoderTask,
+        request: &Request,
+    ) -> Result<Answers, ReceiptError> {
         let response = &self.received.json;
         let read = |item: &Value| match task {
             EncoderTask::Embed => floats(&item["embedding"]).map(EncoderAnswer::from),
@@ -188,7 +203,7 @@ impl Rewriter<'_> {
         let answers: Option<Vec<_>> = items(list).iter().map(read).collect();
         let answers = answers.ok_or(ReceiptError::Response)?;
         let mut request = request.clone();
-        // OpenAI's clients ask for base64 by themselves, and may have decoded it.
+        // A client may have decoded it. `Received::check_form` judges that.
         request.base64 = response["data"][0]["embedding"].is_string();
         let envelope = EncoderResponse {
             id_digits: &self.receipt.id,

@@ -33,7 +33,7 @@ impl SavedExchange<'_> {
     ) -> Result<SignedResponse, ReceiptError> {
         let json = self.response.get();
         let body = serde_json::from_str::<String>(json);
-        let received = Received::parse(body.as_deref().unwrap_or(json).as_bytes())
+        let received = Received::parse(body.as_deref().unwrap_or(json).as_bytes(), body.is_ok())
             .map_err(|error| ReceiptError::Unreadable(error.to_string()))?;
         let signed = SignedResponse::check(&self.request, &received, key, Origin::Server, lookup)?;
         signed.check_time(self.time)?;
@@ -70,7 +70,7 @@ pub struct SignedChoice {
 }
 
 /// Verifies that the server signed `response` as its answer to `request`, and as that of `model` if
-/// one is given. Of the options, it uses `log_key`, `sent_at` and `warnings`.
+/// one is given. Of the options, it uses `log_key`, `sent_at`, `raw` and `warnings`.
 ///
 /// # Errors
 /// [`ResponseError::Rejected`] if the response has no valid receipt.
@@ -83,7 +83,7 @@ pub fn verify_receipt(
     let no_key = || ResponseError::Unusable("a receipt needs the server's log_key".to_owned());
     let key = options.log_key.ok_or_else(no_key)?;
     let request = crate::json::parse(request).map_err(unusable_request)?;
-    let received = Received::parse(response)?;
+    let received = Received::parse(response, options.raw)?;
     let signed = SignedResponse::check(&request, &received, &key, Origin::Server, &|_| None)
         .map_err(Mismatch::Receipt)?;
     let sent_at = options.sent_at.map(|time| time as f64);

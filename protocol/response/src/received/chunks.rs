@@ -37,6 +37,7 @@ pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Misma
         if chunk.contains_key("type") {
             return Err(malformed("a chunk has a `type`"));
         }
+        let is_chat = chunk["object"] == "chat.completion.chunk";
         // Most programs read only the first choice of a chunk.
         match chunk
             .remove("choices")
@@ -45,6 +46,10 @@ pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Misma
             .map(Vec::as_slice)
         {
             Some([]) => {}
+            // Some clients skip such a piece, with its finish reason.
+            Some([piece]) if is_chat && !piece["delta"].is_object() => {
+                return Err(malformed("a chunk's choice has no `delta`"));
+            }
             Some([piece]) => add_piece(&mut choices, piece)?,
             _ => return Err(malformed("a chunk must list at most one choice")),
         }

@@ -1,11 +1,11 @@
 //! Compares the JSON that a client received with the JSON that follows from the proofs, or from
 //! a receipt. Every received field is compared, rejected or reported as unverified.
 
+use super::added::{Unverified, is_parsed_copy, wraps_answer};
 use super::chunks::split_like;
 use crate::reply::{ResponseContext, ResponseWriter};
 use crate::verify::{Mismatch, printable, quoted};
 use serde_json::{Map, Number, Value, json};
-use std::collections::BTreeSet;
 
 /// The fields that contain answers. Programs act on anything in them, such as an added
 /// `function_call`, so nothing may be added.
@@ -31,8 +31,24 @@ const UNSIGNED_FIELDS: [&str; 6] = [
     "token_ids",
     "usage",
 ];
-/// The fields that the helpers of OpenAI's clients add to answers.
-const CLIENT_FIELDS: [&str; 2] = ["parsed", "parsed_arguments"];
+/// The request's parameters that a response of the Responses API repeats. Nor does it cover those.
+const UNSIGNED_SETTINGS: [&str; 13] = [
+    "background",
+    "instructions",
+    "max_output_tokens",
+    "metadata",
+    "parallel_tool_calls",
+    "previous_response_id",
+    "store",
+    "temperature",
+    "tool_choice",
+    "tools",
+    "top_p",
+    "truncation",
+    "user",
+];
+/// The fields in which the helpers of OpenAI's clients add parsed copies of an answer.
+const CLIENT_FIELDS: [&str; 3] = ["output_parsed", "parsed", "parsed_arguments"];
 /// The fields that may be an empty text instead of null.
 const TEXT_FIELDS: [&str; 4] = ["content", "reasoning", "reasoning_content", "output_text"];
 /// The fields that may be an empty list instead of null. JavaScript takes an empty list for true.
@@ -57,8 +73,7 @@ pub struct Comparison {
     pub coverage: Coverage,
     /// The length of the prompts, any part of which the server may have had in its cache.
     pub max_cached_tokens: u64,
-    /// The paths of the received fields about which the proofs say nothing.
-    pub unverified: BTreeSet<String>,
+    pub unverified: Unverified,
     /// Whether the response is as the server sent it, so that no client has added to it.
     pub is_raw: bool,
 }
@@ -76,6 +91,16 @@ fn is_absent(path: &str, value: &Value) -> bool {
         Value::Array(list) => list.is_empty() && LIST_FIELDS.contains(&name),
         _ => value.is_null(),
     }
+}
+
+fn field_path(parent: &str, name: &str) -> String {
+    let separator = if parent.is_empty() { "" } else { "." };
+    format!("{parent}{separator}{name}")
+}
+
+/// Whether a path leads through one of these fields.
+fn is_inside(path: &str, fields: &[&str]) -> bool {
+    path.split(['.', '[']).any(|name| fields.contains(&name))
 }
 
 impl Comparison {
@@ -99,7 +124,19 @@ impl Comparison {
         let mut writer = ResponseWriter::new(context.clone());
         let chunks = split_like(chat, events);
         let proved = chunks.iter().flat_map(|chunk| writer.events(chunk));
-        self.compare("events", &json!(events), &proved.collect())
+        let mut proved: Vec<Value> = proved.collect();
+        // The stream helpers of OpenAI's clients give each delta the text so far.
+        let mut snapshot = String::new();
+        for (proved, received) in proved.iter_mut().zip(events) {
+            match proved["delta"].as_str() {
+                Some(delta) => snapshot.push_str(delta),
+                None => snapshot.clear(),
+            }
+            if received["snapshot"] == snapshot {
+                proved["snapshot"] = json!(snapshot);
+            }
+        }
+        self.compare("events", &json!(events), &proved.into())
     }
 
     /// Compares the values at `path`. The depth of `proved` bounds the recursion.
@@ -120,7 +157,7 @@ impl Comparison {
                 })
             }
             (Value::Number(cached), _) if path.ends_with("tokens_details.cached_tokens") => {
-                self.unverified.insert(printable(path));
+                self.unverified.paths.insert(printable(path));
                 let max = self.max_cached_tokens;
                 if cached.as_u64().is_some_and(|cached| cached <= max) {
                     return Ok(());
@@ -149,11 +186,8 @@ impl Comparison {
         received: &Map<String, Value>,
         proved: &Map<String, Value>,
     ) -> Result<(), Mismatch> {
-        let separator = if path.is_empty() { "" } else { "." };
-        let path_of = |name: &str| format!("{path}{separator}{name}");
-        let is_answer = path
-            .split(['.', '['])
-            .any(|name| ANSWER_FIELDS.contains(&name));
+        let path_of = |name: &str| field_path(path, name);
+        let is_answer = is_inside(path, &ANSWER_FIELDS);
         // Release 7ca264fa sends no `bytes` for a token that is part of a character.
         let token = proved.get("token").and_then(Value::as_str);
         let is_fragment = token.is_some_and(|token| token.contains(char::REPLACEMENT_CHARACTER));
@@ -167,35 +201,64 @@ impl Comparison {
                 self.compare(&path_of(name), received, proved)?;
             }
         }
-        for (name, value) in received.iter().filter(|(name, _)| is_covered(name)) {
-            if proved.contains_key(name) || is_absent(&path_of(name), value) {
-                continue;
+        let is_response = proved.get("object").is_some_and(|kind| kind == "response");
+        let is_setting =
+            |name: &str| is_receipt && is_response && UNSIGNED_SETTINGS.contains(&name);
+        for (name, value) in received {
+            let is_added = is_covered(name) && !is_setting(name) && !proved.contains_key(name);
+            if is_added && !is_absent(&path_of(name), value) {
+                self.compare_added(path, name, value, proved)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Judges a field of the object at `parent` that its `proved` form does not have.
+    fn compare_added(
+        &mut self,
+        parent: &str,
+        name: &str,
+        value: &Value,
+        proved: &Map<String, Value>,
+    ) -> Result<(), Mismatch> {
+        let path = field_path(parent, name);
+        let field = |name| proved.get(name).unwrap_or(&Value::Null);
+        let is_copy = match name {
             // OpenAI's JavaScript client adds this field, and others would pass on the server's.
-            if name == "output_text" {
-                self.compare(&path_of(name), value, &output_text(proved))?;
-                continue;
-            }
-            if name == "prompt_tokens_details" && path == "usage" {
-                let cached = json!({ "cached_tokens": null });
-                self.compare(&path_of(name), value, &cached)?;
-                continue;
+            "output_text" => return self.compare(&path, value, &output_text(proved)),
+            "prompt_tokens_details" if parent == "usage" => {
+                return self.compare(&path, value, &json!({ "cached_tokens": null }));
             }
             // A client that joins a stream keeps the position of each call.
-            if name == "index" && path.ends_with(&format!("tool_calls[{value}]")) {
-                continue;
+            "index" => parent.ends_with(&format!("tool_calls[{value}]")),
+            "parsed" => {
+                is_parsed_copy(value, field("content")) || is_parsed_copy(value, field("text"))
             }
-            // The keys of a text completion's `top_logprobs` are tokens.
-            let is_from_client = CLIENT_FIELDS.contains(&name.as_str())
-                && !self.is_raw
-                && !path.contains("logprobs");
-            let looks_like_answer =
-                ANSWER_FIELDS.contains(&name.as_str()) || CONTENT_FIELDS.contains(&name.as_str());
-            if looks_like_answer || (is_answer && !is_from_client) {
-                self.compare(&path_of(name), value, &Value::Null)?;
-            }
-            self.unverified.insert(printable(&path_of(name)));
+            "parsed_arguments" => is_parsed_copy(value, field("arguments")),
+            "output_parsed" => is_parsed_copy(value, &output_text(proved)),
+            _ => false,
+        };
+        if is_copy {
+            return Ok(());
         }
+        // A client's types may have changed a parsed copy. The keys of `top_logprobs` are tokens.
+        let is_from_client =
+            CLIENT_FIELDS.contains(&name) && !self.is_raw && !is_inside(parent, &["logprobs"]);
+        // No client reads `obelysk`, so later servers can add to it.
+        let is_own = OPTIONAL_FIELDS.contains(&name) || is_inside(parent, &["obelysk"]);
+        let looks_like_answer = ANSWER_FIELDS.contains(&name)
+            || CONTENT_FIELDS.contains(&name)
+            || CLIENT_FIELDS.contains(&name)
+            || is_inside(parent, &ANSWER_FIELDS)
+            || (!is_own && wraps_answer(value));
+        if looks_like_answer && !is_from_client {
+            self.compare(&path, value, &Value::Null)?;
+        }
+        let says_nothing = is_empty(value) || value.as_object().is_some_and(Map::is_empty);
+        if is_from_client || !(is_own || says_nothing) {
+            self.unverified.added.insert(printable(&path));
+        }
+        self.unverified.paths.insert(printable(&path));
         Ok(())
     }
 

@@ -30,6 +30,8 @@ pub(super) struct Stream {
     /// Whether a text has one of the [`LINE_SEPARATORS`] without an escape, as releases up to 0.2.0
     /// send it.
     pub has_line_separator: bool,
+    /// Whether no empty line ends the last event, which has no part of an answer.
+    pub has_open_event: bool,
 }
 
 /// Writes an event as JSON that every client takes for one line.
@@ -65,6 +67,7 @@ pub(super) fn read(body: &str, had_mark: bool) -> Result<Stream, Mismatch> {
     let mut stream = Stream {
         events: Vec::new(),
         has_line_separator: false,
+        has_open_event: false,
     };
     let mut is_done = false;
     for block in lines.split(|line| line.is_empty()) {
@@ -86,11 +89,12 @@ pub(super) fn read(body: &str, had_mark: bool) -> Result<Stream, Mismatch> {
     let is_open = !is_done && !matches!(lines[..], [.., "", ""] | [.., KEEP_ALIVE, ""]);
     let first = stream.events.first().filter(|_| had_mark);
     let last = stream.events.last().filter(|_| is_open);
-    if first.into_iter().chain(last).any(adds_text) {
+    if first.into_iter().chain(last).any(adds_to_answer) {
         return Err(malformed(
-            "an event with text follows a byte order mark, or lacks the empty line that ends it",
+            "a part of the answer follows a byte order mark, or lacks the empty line that ends it",
         ));
     }
+    stream.has_open_event = last.is_some();
     Ok(stream)
 }
 
@@ -127,10 +131,12 @@ fn field<'a>(line: &'a str, prefix: &str) -> Result<&'a str, Mismatch> {
 }
 
 /// Whether a client that drops this event gets another answer.
-fn adds_text(event: &Value) -> bool {
+fn adds_to_answer(event: &Value) -> bool {
     let choice = &event["choices"][0];
     let mut pieces = choice["delta"].as_object().into_iter().flatten();
+    let mut fields = choice.as_object().into_iter().flatten();
+    let is_envelope = |name: &str| ["index", "delta", "prompt_token_ids"].contains(&name);
     !is_empty(&event["delta"])
-        || !is_empty(&choice["text"])
+        || fields.any(|(name, value)| !is_envelope(name) && !is_empty(value))
         || pieces.any(|(name, piece)| name != "role" && !is_empty(piece))
 }

@@ -4,17 +4,20 @@
 //! A body is parsed (`strict`, `events`), a stream is joined (`chunks`), and the result is compared
 //! with the response that the server must have written (`compare`).
 
+mod added;
 mod chunks;
 mod compare;
 mod events;
 mod message;
 mod strict;
 
+pub(crate) use added::Unverified;
 pub(crate) use chunks::{cut_to_received, delta_text};
 pub(crate) use compare::{Comparison, Coverage};
 pub use events::event_data;
 pub use message::{VerifiedCall, VerifiedMessage};
 
+use crate::reply::Request;
 use crate::verify::{Mismatch, ResponseError, malformed};
 use crate::warnings::{WarningCode, Warnings};
 use serde_json::Value;
@@ -29,6 +32,10 @@ pub(crate) struct Received {
     pub json: Value,
     /// The ways in which a client that breaks the standards could still misread it.
     pub warnings: Warnings,
+    /// Whether the caller says that these are the server's bytes.
+    is_raw: bool,
+    /// Whether the body is server-sent events.
+    is_event_stream: bool,
 }
 
 /// A response that is joined from its events, if it was streamed.
@@ -40,9 +47,40 @@ pub(crate) struct Joined {
     pub has_failed: bool,
 }
 
+/// The form of response that a request asks for.
+#[derive(Clone, Copy)]
+pub(crate) struct Form {
+    pub is_streamed: bool,
+    pub is_base64: bool,
+}
+
+impl From<&Request> for Form {
+    fn from(request: &Request) -> Self {
+        Self {
+            is_streamed: request.stream,
+            is_base64: request.base64,
+        }
+    }
+}
+
+/// Handles a change that is harmless if the caller made it, but misleads clients if the server did.
+fn note_conversion(is_raw: bool, problem: &str, warnings: &mut Warnings) -> Result<(), Mismatch> {
+    if is_raw {
+        return Err(malformed(problem));
+    }
+    warnings.add(
+        WarningCode::CONVERTED_RESPONSE,
+        format!(
+            "a client would misread the response if the server sent it like this, because \
+             {problem}: verify the body as you received it"
+        ),
+    );
+    Ok(())
+}
+
 impl Received {
     /// Parses a JSON object, a JSON list of a stream's events, or server-sent events.
-    pub fn parse(body: &[u8]) -> Result<Self, ResponseError> {
+    pub fn parse(body: &[u8], is_raw: bool) -> Result<Self, ResponseError> {
         let unusable = |problem| ResponseError::Unusable(format!("the response {problem}"));
         let no_response = || {
             unusable("must be a JSON object, a list of a stream's chunks, or server-sent events")
@@ -50,8 +88,17 @@ impl Received {
         let body = str::from_utf8(body).map_err(|_| no_response())?;
         let text = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
         let mut warnings = Warnings::default();
-        let json = if events::is_stream(text) {
-            let stream = events::read(text, text.len() < body.len())?;
+        let has_mark = text.len() < body.len();
+        if is_raw && has_mark {
+            return Err(malformed("it begins with a byte order mark").into());
+        }
+        let is_event_stream = events::is_stream(text);
+        let json = if is_event_stream {
+            let stream = events::read(text, has_mark)?;
+            if stream.has_open_event {
+                let problem = "its last event lacks the empty line that ends it";
+                note_conversion(is_raw, problem, &mut warnings)?;
+            }
             if stream.has_line_separator {
                 warnings.add(
                     WarningCode::LINE_SEPARATOR,
@@ -67,9 +114,41 @@ impl Received {
             Value::Array(events) if events.is_empty() => Err(unusable(
                 "has no chunks: a stream can be read only once, so keep its chunks in a list",
             )),
-            Value::Array(_) | Value::Object(_) => Ok(Self { json, warnings }),
+            Value::Array(_) | Value::Object(_) => Ok(Self {
+                json,
+                warnings,
+                is_raw,
+                is_event_stream,
+            }),
             _ => Err(no_response()),
         }
+    }
+
+    /// Whether no client can have added fields to it.
+    pub const fn is_from_server(&self) -> bool {
+        self.is_raw || self.is_event_stream
+    }
+
+    /// Checks that the response has the form that its request asks for. A client that expects
+    /// events finds none in JSON, and one that expects base64 takes a list of numbers for bytes.
+    pub fn check_form(&self, form: Form, warnings: &mut Warnings) -> Result<(), Mismatch> {
+        let embedding = &self.json["data"][0]["embedding"];
+        if form.is_streamed && self.json.is_object() {
+            note_conversion(self.is_raw, "it is not the requested stream", warnings)?;
+        }
+        if form.is_base64 && embedding.is_array() {
+            let problem = "its embeddings are not in the requested base64";
+            note_conversion(self.is_raw, problem, warnings)?;
+        }
+        // Otherwise the caller may have saved a list of events, or left out of the request what a
+        // client's helper adds to it.
+        let has_other_form = form.is_streamed != self.is_event_stream
+            || (self.json.is_array() && !self.is_event_stream)
+            || (embedding.is_string() && !form.is_base64);
+        if self.is_raw && has_other_form {
+            return Err(malformed("it does not have the requested form"));
+        }
+        Ok(())
     }
 
     /// Returns the response, or what the last event has of it.

@@ -45,7 +45,9 @@ fn read_request(body: &[u8], is_classifier: bool) -> Result<Request, ResponseErr
 
 impl Exchange {
     pub(super) fn read_encoder(&mut self, received: &Received) -> Result<(), ResponseError> {
-        self.choice_count = read_request(&self.body, false)?.prompts.len();
+        let request = read_request(&self.body, false)?;
+        received.check_form((&request).into(), &mut self.warnings)?;
+        self.choice_count = request.prompts.len();
         if self.choice_count == 0 {
             return Err(unusable_request(
                 "it has no documents, so nothing was proved",
@@ -81,7 +83,7 @@ impl Exchange {
         let encoder = encoder.ok_or_else(|| malformed("the model is not an encoder"))?;
         let mut request = read_request(&self.body, encoder.is_classifier())?;
         request.truncate_for(&model.registered.descriptor);
-        // OpenAI's clients ask for base64 by themselves, and may have decoded it.
+        // A client may have decoded it. `Received::check_form` has judged that.
         request.base64 = self.response["data"][0]["embedding"].is_string();
         let prompts = request.prompts.iter().enumerate();
         let statements = prompts

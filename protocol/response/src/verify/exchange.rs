@@ -5,7 +5,7 @@ use super::encoders::is_for_encoder;
 use super::error::{Mismatch, ResponseError, malformed, quoted, unusable_request};
 use crate::known::ExpectedModel;
 use crate::receipt::{LogKey, Origin, ReceiptError, SignedResponse};
-use crate::received::Received;
+use crate::received::{Form, Received};
 use crate::reply::{
     Abilities, CHAT_PREFIX, COMPLETION_PREFIX, Fields, Kind, RESPONSE_PREFIX, RequestRules,
     ResponseContext, read_request, to_chat_request,
@@ -32,6 +32,8 @@ pub struct Exchange {
     pub(super) response: Value,
     /// The chunks or events, if the response was streamed.
     pub(super) events: Option<Vec<Value>>,
+    /// Whether no client's helper can have added fields to the response.
+    pub(super) is_from_server: bool,
     /// The number in the response's id, from which the ids of its proofs follow.
     pub(super) id: u128,
     /// The response's time, in Unix seconds.
@@ -67,7 +69,7 @@ impl Exchange {
         registered_id: Option<Digest>,
         options: ResponseOptions,
     ) -> Result<Self, ResponseError> {
-        let received = Received::parse(response)?;
+        let received = Received::parse(response, options.raw)?;
         let model_id = model.select(registered_id.or_else(|| received.claimed_model()));
         let mut warnings = received.warnings.clone();
         warnings.add_all(WarningCode::EARLIER_REGISTRATION, model.warning(&model_id));
@@ -80,6 +82,7 @@ impl Exchange {
             choice_count: 0,
             response: Value::Null,
             events: None,
+            is_from_server: received.is_from_server(),
             id: 0,
             created: 0,
             warnings,
@@ -89,7 +92,8 @@ impl Exchange {
             exchange.read_encoder(&received)?;
         } else {
             exchange.kind = kind_of(&fields)?;
-            exchange.read_request(&fields)?;
+            let form = exchange.read_request(&fields)?;
+            received.check_form(form, &mut exchange.warnings)?;
             exchange.join_stream(&received)?;
             exchange.read_envelope()?;
         }
@@ -99,7 +103,7 @@ impl Exchange {
         Ok(exchange)
     }
 
-    fn read_request(&mut self, fields: &Fields) -> Result<(), ResponseError> {
+    fn read_request(&mut self, fields: &Fields) -> Result<Form, ResponseError> {
         if fields.get("input").is_some() {
             // The Responses API skips no invalid parameter.
             let mut fields = Fields::read(&self.body).map_err(unusable_request)?;
@@ -108,8 +112,9 @@ impl Exchange {
         }
         let rules = RequestRules::default();
         let request = read_request(self.kind, &self.body, rules, |_| Abilities::ALL);
-        self.choice_count = request.map_err(unusable_request)?.answer_prompts().count();
-        Ok(())
+        let request = request.map_err(unusable_request)?;
+        self.choice_count = request.answer_prompts().count();
+        Ok(Form::from(&request))
     }
 
     fn join_stream(&mut self, received: &Received) -> Result<(), Mismatch> {
@@ -119,6 +124,8 @@ impl Exchange {
         };
         self.response = joined.response;
         self.events = joined.events;
+        // The helpers add to the events of the Responses API, but not to chunks.
+        self.is_from_server |= self.events.is_some() && self.context.is_none();
         let is_finished = |index| !self.choice(index)["finish_reason"].is_null();
         let is_complete = match self.context {
             _ if self.events.is_none() => true,
@@ -141,7 +148,7 @@ impl Exchange {
     ) -> Result<(), ResponseError> {
         let request = crate::json::parse(request).map_err(unusable_request)?;
         // What clients' helpers add is reported later, as unverified.
-        let origin = if self.events.is_some() && self.context.is_none() {
+        let origin = if self.is_from_server {
             Origin::Server
         } else {
             Origin::Client

@@ -3,11 +3,10 @@
 use super::answer::Answer;
 use super::error::Mismatch;
 use super::replay::Replay;
-use crate::received::{Comparison, cut_to_received};
+use crate::received::{Comparison, Unverified, cut_to_received};
 use crate::reply::{CHAT_PREFIX, COMPLETION_PREFIX, Kind, LogprobWriter, usage};
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
 
 impl Replay<'_> {
     /// Compares one answer with its received choice.
@@ -26,23 +25,23 @@ impl Replay<'_> {
     }
 
     /// Compares the whole response, and returns the paths of its other fields.
-    pub fn compare_response(&self, answers: &[Answer<'_>]) -> Result<BTreeSet<String>, Mismatch> {
+    pub fn compare_response(&self, answers: &[Answer<'_>]) -> Result<Unverified, Mismatch> {
         let received = &self.exchange.response;
         let mut proved = self.completion(answers);
         let mut comparison = Comparison {
             max_cached_tokens: proved["usage"]["prompt_tokens"]
                 .as_u64()
                 .unwrap_or_default(),
+            is_raw: self.exchange.is_from_server,
             ..Comparison::default()
         };
         let Some(context) = &self.exchange.context else {
-            comparison.is_raw = self.exchange.events.is_some();
             // A stream has token counts only on request. A client's helper may have joined it.
             let may_lack_usage = !self.request.include_usage || self.exchange.options.unfinished;
             if received["usage"].is_null() && may_lack_usage {
                 proved["usage"] = Value::Null;
-                if !comparison.is_raw {
-                    comparison.unverified.insert("usage".to_owned());
+                if self.exchange.events.is_none() {
+                    comparison.unverified.paths.insert("usage".to_owned());
                 }
             }
             comparison.compare("", received, &proved)?;

@@ -58,6 +58,9 @@ pub struct ResponseOptions {
     /// The key of the server's log. With it, the response must have a valid receipt, and the request
     /// must have exactly the fields that were sent.
     pub log_key: Option<LogKey>,
+    /// Declares that the request and the response are the bytes that were sent and received. A
+    /// response that only a client could have joined, decoded or added to is then rejected.
+    pub raw: bool,
 }
 
 impl Default for ResponseOptions {
@@ -71,6 +74,7 @@ impl Default for ResponseOptions {
             max_bytes: DEFAULT_MAX_BYTES,
             warnings: WarningPolicy::default(),
             log_key: None,
+            raw: false,
         }
     }
 }

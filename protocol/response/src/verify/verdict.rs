@@ -2,9 +2,9 @@
 
 use super::error::{Mismatch, ResponseError, printable};
 use super::{Exchange, Progress, VerifiedMessage};
+use crate::received::Unverified;
 use crate::warnings::{WarningCode, Warnings};
 use serde::Serialize;
-use std::collections::BTreeSet;
 
 /// The verdict on an accepted response.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -58,7 +58,7 @@ pub struct VerifiedChoice {
 pub(super) struct Findings {
     pub security_bits: f64,
     pub choices: Vec<VerifiedChoice>,
-    pub unverified: BTreeSet<String>,
+    pub unverified: Unverified,
     pub waived: Vec<String>,
     pub ignored: Vec<String>,
     /// The warnings other than those about parameters.
@@ -82,10 +82,11 @@ impl Exchange {
             }
         }
         warnings.append(&self.warnings);
+        warnings.append(&findings.unverified.warnings());
         let policy = self.options.warnings;
         policy.check(&warnings).map_err(Mismatch::Warnings)?;
         let receipt = self.options.log_key.is_some();
-        let mut unverified = findings.unverified;
+        let mut unverified = findings.unverified.paths;
         unverified.retain(|path| !(receipt && path == "obelysk.receipt"));
         Ok(Progress::Verified(VerifiedResponse {
             model_id: hex::encode(self.model_id),

@@ -3,7 +3,7 @@
 
 use ed25519_dalek::{Signer as _, SigningKey};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_response::receipt::{LogKey, Receipt, VerifiedReceipt, verify_receipt};
+use obelysk_response::receipt::{Api, LogKey, Receipt, VerifiedReceipt, verify_receipt};
 use obelysk_response::reply::{Fields, ResponseWriter, to_chat_request};
 use obelysk_response::verify::{
     Evidence, Exchange, Progress, ResponseError, ResponseOptions, VerifiedResponse, model_files,
@@ -72,6 +72,70 @@ pub fn signed(change: impl FnOnce(&mut Receipt)) -> Value {
     change(&mut receipt);
     *stored = receipt.to_signed_json(|text| signing_key().sign(text.as_bytes()).to_bytes().into());
     response
+}
+
+/// Returns the response with a receipt for another request.
+pub fn signed_for(api: Api, request: &Value) -> Value {
+    signed(|receipt| {
+        let mut other = Receipt::new(api, receipt.model_id, request, &[], receipt.created);
+        other.id.clone_from(&receipt.id);
+        other.answers.clone_from(&receipt.answers);
+        *receipt = other;
+    })
+}
+
+/// Returns the warnings of a proof and of a receipt, each `None` if it rejects the response. Those
+/// about the stored model are left out.
+pub fn warnings(request: &Value, body: &str, raw: bool) -> [Option<Vec<&'static str>>; 2] {
+    let mut options = ResponseOptions::default();
+    options.weights_checked = true;
+    options.raw = raw;
+    let proved = verify_with(request, body, options).map(|verified| verified.warning_codes);
+    options.log_key = with_log_key().log_key;
+    let signed = verify_receipt(
+        request.to_string().as_bytes(),
+        body.as_bytes(),
+        None,
+        &options,
+    );
+    [proved, signed.map(|verified| verified.warning_codes)].map(|codes| {
+        let codes = codes.ok()?.into_iter().map(|code| code.as_str());
+        Some(codes.filter(|&code| code != "server_time").collect())
+    })
+}
+
+/// Asserts that a proof and a receipt both give these warnings, or both reject for `None`.
+#[track_caller]
+pub fn assert_warnings(request: &Value, body: &str, raw: bool, codes: Option<&[&str]>) {
+    for found in warnings(request, body, raw) {
+        assert_eq!(found.as_deref(), codes, "{body}");
+    }
+}
+
+/// Returns a streamed request to the Responses API, and its events with a receipt.
+pub fn responses_stream() -> (Value, Vec<Value>) {
+    let request = with(&in_responses_api().0, json!({ "stream": true }));
+    let response = signed_for(Api::Responses, &request);
+    let mut chunks = chunks(&response);
+    chunks.push(with(&response, json!({ "choices": [] })));
+    let mut fields = Fields::read(request.to_string().as_bytes()).unwrap();
+    let mut writer = ResponseWriter::new(to_chat_request(&mut fields, &|_| None).unwrap());
+    let events = chunks.iter().flat_map(|chunk| writer.events(chunk));
+    (request, events.collect())
+}
+
+pub fn named_stream(events: &[Value]) -> String {
+    let lines = |event: &Value| {
+        [
+            "event: ",
+            event["type"].as_str().unwrap(),
+            "\ndata: ",
+            &event.to_string(),
+            "\n\n",
+        ]
+        .concat()
+    };
+    events.iter().map(lines).collect()
 }
 
 pub fn check_receipt(body: &str) -> Result<VerifiedReceipt, ResponseError> {
