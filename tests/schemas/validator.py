@@ -12,8 +12,8 @@ import regress
 from jsonschema import _keywords, _legacy_keywords, _utils
 from referencing import Registry
 
-# Grammar 2 treats these formats as annotations.
-IGNORED_FORMATS = {"color", "idn-email", "idn-hostname", "regex"}
+# Grammar 2 ignores `color`, and Python's `regex` is another dialect.
+IGNORED_FORMATS = {"color", "regex"}
 FORMATS = jsonschema.FormatChecker([])
 FORMATS.checkers = {
     name: checker

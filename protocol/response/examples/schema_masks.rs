@@ -5,7 +5,9 @@
 //! `{"sample": WORDS}`, and gets a line with a `result` or an `error`.
 
 use obelysk_protocol::circuit::lists::{MaskEncoder, TokenMask};
-use obelysk_response::grammar::{Cursor, Expression, Grammar, GrammarError, TokenTrie};
+use obelysk_response::grammar::{
+    Cursor, Expression, Grammar, GrammarError, TokenTrie, parse_exactly,
+};
 use serde_json::{Value, json};
 use std::error::Error;
 use std::sync::Arc;
@@ -125,7 +127,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         random: 0x9e37_79b9_7f4a_7c15,
     };
     for line in lines {
-        match engine.answer(&serde_json::from_str(&line?)?) {
+        match engine.answer(&parse_exactly(&line?)?) {
             Ok(result) => println!("{}", json!({ "result": result })),
             Err(error) => println!("{}", json!({ "error": error.to_string() })),
         }

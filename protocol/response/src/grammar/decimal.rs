@@ -58,7 +58,17 @@ impl Decimal {
         if double.fract() == 0.0 && double.abs() < u64::MAX as f64 {
             return Some(Self::new(double as i128, 0));
         }
-        let text = format!("{double:e}");
+        let shortest = format!("{double:e}");
+        // Only a fixed precision rounds ties to even, as Python and JavaScript do.
+        let places = shortest
+            .find('e')?
+            .saturating_sub(shortest.find('.').unwrap_or(usize::MAX));
+        let nearest = format!("{double:.*e}", places.saturating_sub(1));
+        let text = if nearest.parse() == Ok(double) {
+            nearest
+        } else {
+            shortest
+        };
         let (mantissa, exponent) = text.split_once('e')?;
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
         Some(Self::new(

@@ -17,6 +17,7 @@ pub enum Expression {
     /// Exactly these bytes.
     Text(String),
     /// A JSON text that is valid under this schema, which is the root of its own references.
+    /// Read a schema's text with [`parse_exactly`](super::parse_exactly).
     Json(serde_json::Value),
     /// Exactly this token, which may be a special one. It matches only between tokens.
     Token(u32),

@@ -6,6 +6,7 @@
 mod budget;
 mod decimal;
 mod error;
+mod exact;
 mod expression;
 mod matcher;
 mod number;
@@ -14,6 +15,7 @@ mod schema;
 mod text;
 
 pub use error::GrammarError;
+pub use exact::parse_exactly;
 pub use expression::{Expression, Grammar};
 pub use matcher::{Cursor, TokenTrie};
 

@@ -1,7 +1,7 @@
 //! Tests each keyword on the examples of `keywords.txt`.
 
 use crate::{accepts, compile, outcome};
-use obelysk_response::grammar::GrammarError;
+use obelysk_response::grammar::{GrammarError, parse_exactly};
 use serde_json::{Value, json};
 
 /// Returns each schema with the lines that follow it.
@@ -9,7 +9,7 @@ fn examples() -> impl Iterator<Item = (Value, &'static str)> {
     let blocks = include_str!("keywords.txt").split("\n\n").skip(1);
     blocks.map(|block| {
         let (schema, lines) = block.split_once('\n').unwrap();
-        (schema.parse().unwrap(), lines)
+        (parse_exactly(schema).unwrap(), lines)
     })
 }
 

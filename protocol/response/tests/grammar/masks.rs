@@ -55,7 +55,7 @@ fn masks_follow_their_definition_and_never_change() {
     let trie = TokenTrie::new(&tokens.0, &[END]);
     let mut random = Random(7);
     let mut hasher = blake3::Hasher::new();
-    let formats = "date-time duration email hostname ipvanynetwork iri-reference uri-template uuid";
+    let formats = "date-time duration email hostname ipvanynetwork iri-reference uri-template uuid regex idn-hostname";
     let formats = formats
         .split(' ')
         .map(|name| json!({ "type": "string", "format": name }));
@@ -114,7 +114,7 @@ fn earlier_schema(random: &mut Random, depth: usize) -> Value {
             ("", "enum"),
             ("array", "items minItems maxItems"),
             ("object", "properties required additionalProperties"),
-            ("", "properties additionalProperties"),
+            ("", "properties additionalProperties items minimum"),
             ("", "anyOf"),
             ("", "$ref"),
         ][..if depth == 0 { 4 } else { 9 }],
@@ -125,6 +125,13 @@ fn earlier_schema(random: &mut Random, depth: usize) -> Value {
     for keyword in keywords.split(' ') {
         schema[keyword] = match keyword {
             _ if random.below(3) == 0 => continue,
+            // Grammar 1 accepts these where it does not read them.
+            "items" | "additionalProperties" | "minimum" if random.below(3) == 0 => random.pick(&[
+                json!({ "uniqueItems": true }),
+                json!({ "pattern": "(" }),
+                json!({ "$ref": "other" }),
+                json!({ "not": 1 }),
+            ]),
             "enum" => (0..3)
                 .map(|_| constants[random.below(10)].clone())
                 .collect(),
@@ -143,14 +150,14 @@ fn earlier_schema(random: &mut Random, depth: usize) -> Value {
 }
 
 #[test]
-fn every_mask_of_grammar_1_is_a_subset() {
+fn every_schema_of_grammar_1_is_accepted_and_its_masks_are_subsets() {
     let tokens = Tokens::new();
     let trie = TokenTrie::new(&tokens.0, &[END]);
     let size = tokens.0.len() as u32;
     let vocabulary = Vocabulary::new(&tokens, size, &[END]).unwrap();
     let mut random = Random(8);
     let mut compared = 0;
-    for _ in 0..600 {
+    for round in 0..3000 {
         let schema = earlier_schema(&mut random, 3);
         let stored = json!({ "grammar": 1, "schema": schema.to_string() });
         let constraint: Constraint = serde_json::from_value(stored).unwrap();
@@ -158,6 +165,9 @@ fn every_mask_of_grammar_1_is_a_subset() {
             continue;
         };
         let grammar = compile(&schema).unwrap_or_else(|error| panic!("{schema}: {error}"));
+        if round >= 600 {
+            continue;
+        }
         let mut cursor = Cursor::new(grammar, trie.clone()).unwrap();
         let mut ids = Vec::new();
         while ids.len() < 40 && ids.last() != Some(&END) {

@@ -1,7 +1,7 @@
 //! Compares numbers, patterns and formats with independent implementations.
 
 use crate::{Random, accepts, compile, cursor, outcome};
-use obelysk_response::grammar::{Grammar, GrammarError};
+use obelysk_response::grammar::{Grammar, GrammarError, parse_exactly};
 use serde_json::{Value, json};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -107,6 +107,21 @@ fn every_allowed_beginning_of_a_number_ends_within_its_bounds() {
 }
 
 #[test]
+fn a_schema_has_the_doubles_that_were_printed() {
+    let mut random = Random(9);
+    for _ in 0..2000 {
+        random.below(1);
+        let double = f64::from_bits(random.0);
+        let schema = json!({ "é\"1.5\\": [double, f64::MAX, 5e-324, u64::MAX, -1, true, "-2e3"] });
+        assert_eq!(parse_exactly(&schema.to_string()).unwrap(), schema);
+    }
+    assert_eq!(parse_exactly("[-0,1.5]").unwrap(), json!([-0.0, 1.5]));
+    for text in ["1e309", "01.5", "1.", "[1.5", "\"1.5", "-"] {
+        assert!(parse_exactly(text).is_err(), "{text}");
+    }
+}
+
+#[test]
 fn patterns_have_the_meaning_of_ecma_262() {
     for (pattern, matches, others) in [
         (r"b\d", "b1|ab1c", "b|b٣"),
@@ -131,6 +146,7 @@ fn patterns_have_the_meaning_of_ecma_262() {
         (r"^(?!^[-.]*$)-?\d*\.?\d*$", "-.5|1", "|-|-."),
         (r"^(a(?!b)|b)*$", "|bbaa", "ab"),
         (r"a[]|b", "b", "a"),
+        (r"^a{1,2,3}b{0}$", "a{1,2,3}", "a|aa"),
     ] {
         let grammar = strings("pattern", pattern);
         for (texts, expected) in [(matches, true), (others, false)] {
@@ -140,7 +156,7 @@ fn patterns_have_the_meaning_of_ecma_262() {
         }
     }
     for pattern in
-        r"\p{L} \bx (?i)a (?<=a)b (a)\1 a++ a{,2} a{2,1} [[:alpha:]] [b-a] \A \ud800 ( ) [ * \"
+        r"\p{L} \bx (?i)a (?<=a)b (a)\1 a++ (b++){0} ^*a a$? a{,2} a{2,1} [[:alpha:]] [b-a] \A \ud800 ( ) [ * \"
             .split(' ')
     {
         let error = compile(&json!({ "pattern": pattern })).unwrap_err();
@@ -230,6 +246,13 @@ fn other_formats_have_the_specified_strings() {
             "email",
             "a.b+c@example.com \"a..b\"@[IPv6:::1]",
             "a..b@example.com a@-b a",
+        ),
+        ("idn-hostname", "a-b.example", "-a xn--a a..b"),
+        ("idn-email", "a@example.com", "a a@"),
+        (
+            "regex",
+            r"^[a-z0-9_-]+(\.\d{1,3}|(?:x*?))?$ a{2,10}",
+            r"( a) [a * a** ^* a{2,1} [z-a] \ \q",
         ),
         ("hostname", "a-b.example 1a", "-a a..b a_b"),
         (

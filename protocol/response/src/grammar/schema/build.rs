@@ -193,7 +193,9 @@ impl<'a> Builder<'a, '_> {
                 wanted = Some(self.value(&(&arrays.rest | &[term].into()))?);
             }
         }
-        if let Some(keyword) = arrays.unique.filter(|_| arrays.length.max > 1) {
+        let has_room = |index| !arrays.item(index).contains(&Term::Never);
+        let may_have_two = arrays.length.max > 1 && has_room(0) && has_room(1);
+        if let Some(keyword) = arrays.unique.filter(|_| may_have_two) {
             if let (None, Some(set)) = (wanted, self.set(arrays)?) {
                 return self.add(Rule::Object(set), gap);
             }

@@ -39,14 +39,24 @@ struct Entry<'a> {
     children: Range<Place>,
 }
 
+/// The schema of each name, or `None` if several have it.
+type Names<K> = BTreeMap<K, Option<Place>>;
+
+fn define<K: Ord>(names: &mut Names<K>, name: K, place: Place) {
+    let known = names.entry(name).or_insert(Some(place));
+    *known = known.filter(|&known| known == place);
+}
+
 /// A schema with all its values.
 pub struct Document<'a> {
     entries: Vec<Entry<'a>>,
     /// The draft that `$schema` names, if it is 7 or earlier.
     pub early_draft: Option<u8>,
+    /// Whether the parts that grammar 1 never reads allow nothing.
+    pub is_narrow: bool,
     addresses: BTreeMap<Place, String>,
-    resources: BTreeMap<String, Place>,
-    anchors: BTreeMap<(Place, &'a str), Place>,
+    resources: Names<String>,
+    anchors: Names<(Place, &'a str)>,
 }
 
 impl<'a> Document<'a> {
@@ -63,6 +73,7 @@ impl<'a> Document<'a> {
                 children: 0..0,
             }],
             early_draft: (3..=7).find(is_named),
+            is_narrow: false,
             addresses: BTreeMap::new(),
             resources: BTreeMap::new(),
             anchors: BTreeMap::new(),
@@ -100,14 +111,14 @@ impl<'a> Document<'a> {
             resource = place;
             self.entries[place as usize].resource = place;
             if role == Role::Schema {
-                self.resources.entry(address.clone()).or_insert(place);
+                define(&mut self.resources, address.clone(), place);
             }
             self.addresses.insert(place, address);
         }
         let anchors = ["$anchor", "$dynamicAnchor"].map(|keyword| value[keyword].as_str());
         for name in anchors.into_iter().flatten().chain([fragment]) {
             if role == Role::Schema && !name.is_empty() {
-                self.anchors.entry((resource, name)).or_insert(place);
+                define(&mut self.anchors, (resource, name), place);
             }
         }
         Ok(())
@@ -206,7 +217,7 @@ impl<'a> Document<'a> {
     /// Returns the schema to which a `$ref` points.
     pub fn resolve(&self, keyword: Place, budget: &mut Budget) -> Result<Place> {
         let missing = || {
-            let problem = "must point into this schema, like `#/$defs/NAME`";
+            let problem = "must point to one place in this schema, like `#/$defs/NAME`";
             self.refusal(keyword, problem)
         };
         let reference = self.value(keyword).as_str().ok_or_else(missing)?;
@@ -215,7 +226,17 @@ impl<'a> Document<'a> {
         let mut resource = self.entry(keyword).resource;
         if !address.is_empty() {
             let address = join(self.address(resource), address, budget)?;
-            resource = *self.resources.get(&address).ok_or_else(missing)?;
+            resource = self
+                .resources
+                .get(&address)
+                .copied()
+                .flatten()
+                .ok_or_else(missing)?;
+        } else if self.is_narrow && self.find(resource, fragment).is_none() {
+            // Grammar 1 does not know `id`.
+            while resource != ROOT && self.get(resource, "$id").is_none() {
+                resource = self.entry(self.entry(resource).parent).resource;
+            }
         }
         self.find(resource, fragment).ok_or_else(missing)
     }
@@ -224,10 +245,13 @@ impl<'a> Document<'a> {
         let fragment = percent_decoded(fragment)?;
         let mut names = fragment.split('/');
         if names.next() != Some("") {
-            return self.anchors.get(&(resource, fragment.as_str())).copied();
+            return *self.anchors.get(&(resource, fragment.as_str()))?;
         }
         names.try_fold(resource, |place, name| match self.value(place) {
-            Value::Array(_) => self.children(place).nth(name.parse::<u32>().ok()? as usize),
+            Value::Array(_) => {
+                let index = name.parse::<u32>().ok().filter(|x| x.to_string() == name)?;
+                self.children(place).nth(index as usize)
+            }
             _ => self.get(place, &name.replace("~1", "/").replace("~0", "~")),
         })
     }

@@ -33,6 +33,13 @@ const LAST_KEYWORDS: [&str; 7] = [
 ];
 /// The keywords that restrict values only in draft 3.
 const DRAFT_3_KEYWORDS: [&str; 3] = ["disallow", "divisibleBy", "extends"];
+/// The keywords of grammar 1. None of them negates a schema, so narrowing one is safe.
+#[rustfmt::skip]
+const NARROW_KEYWORDS: [&str; 18] = [
+    "$ref", "additionalProperties", "allOf", "anyOf", "const", "enum", "exclusiveMaximum",
+    "exclusiveMinimum", "items", "maxItems", "maxLength", "maximum", "minItems", "minLength",
+    "minimum", "properties", "required", "type",
+];
 
 impl<'a> Algebra<'a, '_> {
     /// Returns the term of a subschema.
@@ -73,8 +80,14 @@ impl<'a> Algebra<'a, '_> {
         let names = FIRST_KEYWORDS.iter().map(untyped).chain(typed);
         // `None` stands for all values if they must be valid, and else for none.
         let mut shapes: Option<Shapes<'a>> = None;
+        if document.is_narrow && find(&"type").is_none() && find(&"properties").is_some() {
+            shapes = Some(vec![Objects::default().into()]);
+        }
         for (name, type_name) in names.chain(LAST_KEYWORDS.iter().map(untyped)) {
             if let Some(keyword) = find(&name) {
+                if document.is_narrow && !NARROW_KEYWORDS.contains(&name) {
+                    return Err(document.refusal(keyword, Gap::unsupported(keyword).problem));
+                }
                 shapes = Some(if is_valid {
                     self.restrict(shapes, keyword, type_name)?
                 } else {

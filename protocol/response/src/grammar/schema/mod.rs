@@ -12,10 +12,10 @@ mod prune;
 mod shape;
 mod typed_keywords;
 
-use super::Result;
 use super::budget::Budget;
 use super::rules::{Rules, ValueId};
 use super::text::Languages;
+use super::{GrammarError, Result};
 use serde_json::Value;
 
 /// Adds the rules of a schema. Returns its value, unless nothing satisfies it.
@@ -25,6 +25,19 @@ pub fn compile(
     languages: &mut Languages,
     budget: &mut Budget,
 ) -> Result<Option<ValueId>> {
-    let document = document::Document::new(schema, budget)?;
-    build::build(algebra::Algebra::new(&document, languages, budget), rules)
+    let mut document = document::Document::new(schema, budget)?;
+    match build::build(algebra::Algebra::new(&document, languages, budget), rules) {
+        Err(refusal) if refusal != GrammarError::TooLarge => {
+            // Grammar 1 accepts anything in the parts that it never reads. No value refers to the
+            // rules of the first attempt.
+            document.is_narrow = true;
+            let algebra = algebra::Algebra::new(&document, languages, budget);
+            build::build(algebra, rules)
+                .ok()
+                .flatten()
+                .map(Some)
+                .ok_or(refusal)
+        }
+        result => result,
+    }
 }

@@ -126,11 +126,12 @@ impl Pruner {
                 items.chain(rule.wanted).collect()
             }
             Rule::Object(rule) => {
-                let mut is_possible = rule.members.iter().map(|member| self.is_possible(member));
-                rule.names.retain(|_| is_possible.next() == Some(true));
-                rule.members.retain(|member| self.is_possible(member));
-                (rule.others)
-                    .retain(|(key, member)| self.has_text(*key) && self.is_possible(member));
+                let has_room = rule.required < rule.size.max;
+                let fits = |x: &Member| (has_room || x.is_required) && self.is_possible(x);
+                let mut is_kept = rule.members.iter().map(fits);
+                rule.names.retain(|_| is_kept.next() == Some(true));
+                rule.members.retain(fits);
+                (rule.others).retain(|(key, member)| self.has_text(*key) && fits(member));
                 let members = rule.members.iter().chain(rule.others.iter().map(|x| &x.1));
                 members.filter_map(|member| member.value).collect()
             }

@@ -64,6 +64,12 @@ impl<'a> Algebra<'a, '_> {
             "prefixItems" => self.tuple(keyword, is_valid),
             "items" if document.value(keyword).is_array() => self.tuple(keyword, is_valid),
             "items" | "additionalItems" | "unevaluatedItems" => self.other_items(keyword, is_valid),
+            // This is a flag in draft 3, which `properties` reads.
+            "required"
+                if document.early_draft == Some(3) && document.value(keyword).is_boolean() =>
+            {
+                Ok(unrestricted(Objects::default(), is_valid))
+            }
             "required" => self.required(keyword, keyword, is_valid),
             "properties" => self.properties(keyword, is_valid),
             "patternProperties" => self.pattern_properties(keyword, is_valid),
@@ -148,10 +154,8 @@ impl<'a> Algebra<'a, '_> {
         let document = self.document;
         let known = match (document.key(keyword), document.value(keyword).as_str()) {
             ("pattern", Some(source)) => Some((self.pattern(keyword, source)?, UNLIMITED)),
-            ("pattern", None) => return Err(document.refusal(keyword, "must be a string")),
-            (_, name) => self
-                .languages
-                .format(name.unwrap_or_default(), self.budget)?,
+            (_, None) => return Err(document.refusal(keyword, "must be a string")),
+            (_, Some(name)) => self.languages.format(name, self.budget)?,
         };
         let Some((language, max_length)) = known else {
             return Ok(unrestricted(Strings::default(), is_valid));
@@ -301,6 +305,14 @@ impl<'a> Algebra<'a, '_> {
         let mut valid = Objects::default();
         for member in self.document.members(keyword)? {
             let name = self.document.key(member);
+            if self.document.early_draft == Some(3)
+                && self.document.value(member)["required"] == true
+            {
+                valid.required.insert(name);
+                if !is_valid {
+                    self.push(&mut union, Objects::without_member(name))?;
+                }
+            }
             match self.term(member, is_valid) {
                 term if is_valid => drop(valid.named.insert(name, Terms::from_iter(term))),
                 Some(Term::Never) => {}
@@ -364,11 +376,21 @@ impl<'a> Algebra<'a, '_> {
         let members = sibling("properties").map_or(Ok(0..0), |x| document.members(x))?;
         let names = members.map(|member| document.key(member));
         if is_valid {
-            return Ok(vec![Shape::from(Objects {
+            let mut objects = Objects {
                 named: names.map(|name| (name, Terms::new())).collect(),
                 others: [(keys, term)].into(),
                 ..Objects::default()
-            })]);
+            };
+            if document.is_narrow {
+                let required = sibling("required").map_or(0..0, |list| document.children(list));
+                for name in required.filter_map(|name| document.value(name).as_str()) {
+                    objects.named.entry(name).or_insert_with(|| [term].into());
+                }
+                if !objects.named.is_empty() {
+                    objects.others = [(keys, Term::Never)].into();
+                }
+            }
+            return Ok(vec![objects.into()]);
         }
         let unnamed = self.languages.except(&Vec::from_iter(names), self.budget)?;
         let keys = self.languages.intersection(keys, unnamed, self.budget)?;
@@ -391,8 +413,10 @@ impl<'a> Algebra<'a, '_> {
         let mut shapes = unrestricted(Objects::default(), is_valid);
         for member in self.document.members(keyword)? {
             let name = self.document.key(member);
-            let consequence = match self.document.value(member) {
-                Value::Array(_) => self.required(keyword, member, is_valid)?,
+            let consequence = match (self.document.key(keyword), self.document.value(member)) {
+                ("dependentRequired", _) | ("dependencies", Value::Array(_)) => {
+                    self.required(keyword, member, is_valid)?
+                }
                 _ => self.expand(Term::Valid(member, is_valid))?,
             };
             let mut cases =

@@ -60,6 +60,20 @@ fn uri_template() -> String {
     format!(r"({literal}|\{{[+#./;?&]?{variable}(,{variable})*\}})*")
 }
 
+/// The patterns of ECMA-262 that need no check of an order or of deep nesting.
+fn regex() -> String {
+    let escape = r"\\[dDsSwWfnrtv$()*+./?\[\\\]^{|}]";
+    let class = format!(r"\[\^?([^\[\\\]^-]|{escape}|\\-|a-[fz]|A-[FZ]|[01]-9)+-?\]");
+    let atom = format!(r"[^$()*+?\[\\\]^{{|}}]|{escape}|{class}");
+    let ordered = (0..10).map(|min| format!("|{min},[{min}-9]"));
+    let ordered = ordered.collect::<Vec<_>>().concat();
+    let count = format!(r"([*+?]|\{{(\d{{1,3}},?|\d,[1-9]\d\d?{ordered})\}})\??");
+    let sequence = |group: &str| format!(r"([$^|]|\\[bB]|({atom}{group})({count})?)*");
+    (0..3).fold(sequence(""), |inner, _| {
+        sequence(&format!(r"|\((\?:)?{inner}\)"))
+    })
+}
+
 fn uuid(version: &str, variant: &str) -> String {
     format!("{HEX}{{8}}-{HEX}{{4}}-{version}{HEX}{{3}}-{variant}{HEX}{{3}}-{HEX}{{12}}")
 }
@@ -77,13 +91,16 @@ pub fn pattern(name: &str) -> Option<String> {
         "time" => TIME.to_owned(),
         "date-time" => format!("{DATE}[Tt]{TIME}"),
         "duration" => format!(r"P({DURATION_DATE}({DURATION_TIME})?|{DURATION_TIME}|\d+W)"),
-        "email" => format!(
+        "email" | "idn-email" => format!(
             r"({ATOM}(\.{ATOM})*|{QUOTED})@({}|\[({}|IPv6:{})\])",
             domain("*"),
             ipv4(),
             ipv6()
         ),
         "hostname" => domain("{0,61}"),
+        // RFC 5891 reserves labels with two hyphens.
+        "idn-hostname" => format!("(?!.*--){}", domain("{0,61}")),
+        "regex" => regex(),
         "ipv4" => ipv4(),
         "ipv6" => ipv6(),
         "ipvanyaddress" => format!("{}|{}", ipv4(), ipv6()),
@@ -108,7 +125,7 @@ pub fn pattern(name: &str) -> Option<String> {
 
 /// Returns the most characters that a string of a format may have.
 pub fn max_length(name: &str) -> u32 {
-    if name == "hostname" {
+    if name.ends_with("hostname") {
         MAX_HOSTNAME_LENGTH
     } else {
         crate::grammar::rules::UNLIMITED

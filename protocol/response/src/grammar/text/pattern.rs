@@ -210,8 +210,8 @@ impl Nfa {
         next: u32,
         budget: &mut Budget,
     ) -> Result<u32> {
-        // Other dialects read `a++` as a possessive quantifier.
-        if matches!(ast, Ast::Repetition(_)) {
+        // Other dialects read `a++` as a possessive quantifier, and `^*` is invalid.
+        if matches!(ast, Ast::Repetition(_) | Ast::Assertion(_)) {
             return Err(UNSUPPORTED);
         }
         let (min, max) = match *kind {
@@ -222,6 +222,10 @@ impl Nfa {
             RepetitionKind::Range(RepetitionRange::AtLeast(min)) => (min, None),
             RepetitionKind::Range(RepetitionRange::Bounded(min, max)) => (min, Some(max)),
         };
+        if max == Some(0) {
+            // The part is only checked.
+            self.part(ast, next, budget)?;
+        }
         let mut rest = next;
         let mut copies = min;
         if let Some(max) = max {

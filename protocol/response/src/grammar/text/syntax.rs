@@ -111,7 +111,7 @@ impl<'a> Rewriter<'a> {
     fn brace(&mut self) -> Option<()> {
         let before = self.rest;
         let count = self.take_while(|x| x.is_ascii_digit() || x == ',');
-        if count.is_empty() || !self.skip("}") {
+        if count.is_empty() || count.matches(',').count() > 1 || !self.skip("}") {
             self.rest = before;
             self.write(Atom::Character('{'.into()));
             return Some(());
