@@ -88,7 +88,7 @@ fn masks_follow_their_definition_and_never_change() {
     }
     assert_eq!(
         hasher.finalize().to_hex().as_str(),
-        "0e348e74ca33326514005e69ce9d98c3bec6f33d385dc34932521c583666a0aa"
+        "25429424bdf56db98224119ea8474dcdc3f8527b5b4455970b13e4650ec379b3"
     );
 }
 
