@@ -12,8 +12,8 @@ import regress
 from jsonschema import _keywords, _legacy_keywords, _utils
 from referencing import Registry
 
-# Grammar 2 ignores `color`, and Python's `regex` is another dialect.
-IGNORED_FORMATS = {"color", "regex"}
+# Grammar 2 treats these formats as annotations.
+IGNORED_FORMATS = {"color"}
 FORMATS = jsonschema.FormatChecker([])
 FORMATS.checkers = {
     name: checker
@@ -44,6 +44,11 @@ def regex(pattern: str) -> regress.Regex:
         return regress.Regex(pattern, "u")
     except regress.RegressError:
         return regress.Regex(pattern)
+
+
+@FORMATS.checks("regex", raises=regress.RegressError)
+def is_regex(instance: Any) -> bool:
+    return not isinstance(instance, str) or regex(instance) is not None
 
 
 def multiple_of(validator: Any, step: float, instance: Any, _: Any) -> Iterator[Exception]:

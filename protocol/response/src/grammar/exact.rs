@@ -58,3 +58,27 @@ fn restore(value: &mut Value, doubles: &[Number]) {
         _ => {}
     }
 }
+
+/// Whether two texts have one schema, if serde_json may have read and printed either a few times.
+#[must_use]
+pub fn is_same_schema(a: &str, b: &str) -> bool {
+    a == b || matches!((parse_exactly(a), parse_exactly(b)), (Ok(a), Ok(b)) if is_close(&a, &b))
+}
+
+fn is_close(a: &Value, b: &Value) -> bool {
+    /// Each reading misses by at most two units in the last place.
+    const MAX_DRIFT: f64 = 16.0 * f64::EPSILON;
+    match (a, b) {
+        (Value::Array(a), Value::Array(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_close(a, b))
+        }
+        (Value::Object(a), Value::Object(b)) => {
+            let has = |(key, a)| b.get::<String>(key).is_some_and(|b| is_close(a, b));
+            a.len() == b.len() && a.iter().all(has)
+        }
+        _ => match a.as_f64().zip(b.as_f64()) {
+            Some((a, b)) => (a - b).abs() <= a.abs() * MAX_DRIFT,
+            None => a == b,
+        },
+    }
+}

@@ -15,7 +15,7 @@ mod schema;
 mod text;
 
 pub use error::GrammarError;
-pub use exact::parse_exactly;
+pub use exact::{is_same_schema, parse_exactly};
 pub use expression::{Expression, Grammar};
 pub use matcher::{Cursor, TokenTrie};
 

@@ -1,7 +1,7 @@
 //! Compares numbers, patterns and formats with independent implementations.
 
 use crate::{Random, accepts, compile, cursor, outcome};
-use obelysk_response::grammar::{Grammar, GrammarError, parse_exactly};
+use obelysk_response::grammar::{Grammar, GrammarError, is_same_schema, parse_exactly};
 use serde_json::{Value, json};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -119,6 +119,16 @@ fn a_schema_has_the_doubles_that_were_printed() {
     for text in ["1e309", "01.5", "1.", "[1.5", "\"1.5", "-"] {
         assert!(parse_exactly(text).is_err(), "{text}");
     }
+}
+
+#[test]
+fn a_schema_stays_the_same_when_its_doubles_drift() {
+    let schema = r#"{"enum":[90.15260301538721,1e-23]}"#;
+    let is_same = |list| is_same_schema(schema, &format!(r#"{{"enum":{list}}}"#));
+    assert!(is_same("[90.1526030153872,1.0000000000000001e-23]"));
+    assert!(!is_same("[90.15260301538,1e-23]"));
+    assert!(!is_same("[90.15260301538721]"));
+    assert!(!is_same_schema(schema, "") && is_same_schema("", ""));
 }
 
 #[test]
