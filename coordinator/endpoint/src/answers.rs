@@ -11,11 +11,9 @@ use crate::proofs::Proofs;
 use crate::seed::Derivation;
 use crate::slots::SlotGuard;
 use crate::structured::{self, MaskFailure};
-use obelysk_net::service::masks::{MaskSource, NextMask};
-use obelysk_protocol::circuit::lists::MAX_MASKED_TOKENS;
+use obelysk_net::service::masks::MaskSource;
 use obelysk_response::reply::{EncodedPrompt, Reply, ReplyDecoder, Request, Step};
 use serde_json::Value;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
@@ -228,21 +226,14 @@ impl AnswerRecorder {
     }
 }
 
-/// Ends a source of masks where a proof could state no further one. Free positions do not count.
-fn within_mask_limit(mut next_mask: Box<NextMask<'static>>) -> Box<NextMask<'static>> {
-    let mut masked_positions = BTreeSet::new();
-    Box::new(move |completion| {
-        let mask = next_mask(completion)?;
-        // A position may be requested again after a reconnection.
-        masked_positions.extend((!mask.is_free()).then_some(completion.len()));
-        (masked_positions.len() <= MAX_MASKED_TOKENS).then_some(mask)
-    })
-}
-
 impl Generation {
     async fn run(mut self, answer_index: usize, sender: &Sender<(usize, Chunk)>) {
         let outcome = self.complete(answer_index, sender).await;
-        let finish = self.answer.finish;
+        let mut finish = self.answer.finish;
+        // The log keeps the cause, and the client learns that its JSON is not whole.
+        if finish == Finish::Stop.name() && self.decoder.is_incomplete() {
+            finish = Finish::Length.name();
+        }
         let tokens = self.answer.ids.len() - self.answer.prompt_tokens;
         let (answer, decoding) = (self.answer.clone(), self.decoding.clone());
         let is_complete = outcome.is_ok() && finish != CANCELLED;
@@ -306,7 +297,7 @@ impl Generation {
             let source =
                 structured::masks(self.model.clone(), constraint, mask_failure.clone()).await?;
             let vocab = self.model.about.registered.descriptor.vocab();
-            masks = Some(MaskSource::new(within_mask_limit(source), vocab));
+            masks = Some(MaskSource::new(source, vocab));
         }
         let request = CompletionRequest {
             prompt: self.answer.ids.clone(),
@@ -398,29 +389,5 @@ impl Generation {
                 return Ok(ids);
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use obelysk_protocol::circuit::lists::TokenMask;
-
-    #[test]
-    fn only_positions_that_are_not_free_count_against_the_limit_of_masks() {
-        const FREE_TOKENS: usize = 2000;
-        let mut masks = within_mask_limit(Box::new(|completion| {
-            let is_free = completion.len() < FREE_TOKENS;
-            Some(if is_free {
-                TokenMask::free()
-            } else {
-                TokenMask::from_iter([0])
-            })
-        }));
-        let mut completion = Vec::new();
-        while masks(&completion).is_some() && masks(&completion).is_some() {
-            completion.push(0);
-        }
-        assert_eq!(completion.len(), FREE_TOKENS + MAX_MASKED_TOKENS);
     }
 }

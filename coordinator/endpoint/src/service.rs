@@ -338,7 +338,7 @@ impl Service {
             .into_iter()
             .flat_map(|prompt| vec![prompt; request.choices_per_prompt])
             .collect();
-        crate::structured::prepare(&model, &mut request, &prompts).await?;
+        let (mut request, prompts) = crate::structured::prepare(&model, request, prompts).await?;
         let sent = serde_json::from_slice(sent).map_err(ApiError::internal)?;
         let issuer = ReceiptIssuer::new(&self.recorder, api, model.id, &sent, &request, created);
         if kind == Kind::Embedding {

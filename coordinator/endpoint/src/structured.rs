@@ -1,4 +1,4 @@
-//! Connects a request's schema with the generation of its answers.
+//! Connects a request's schemas with the generation of its answers.
 
 use crate::error::ApiError;
 use crate::model::Model;
@@ -14,29 +14,35 @@ fn refusal(error: SchemaError) -> ApiError {
     RequestError::from(error).into()
 }
 
-/// Constrains a demanded call where that is possible.
+/// Makes a request follow its schema and its strict tools. Grammars are compiled on a blocking
+/// thread.
 ///
 /// # Errors
-/// The request has a schema, and the model's tokens cannot spell JSON.
+/// The request's schema is refused, or the model's tokens cannot spell JSON.
 pub async fn prepare(
     model: &Arc<Model>,
-    request: &mut Request,
-    prompts: &[EncodedPrompt],
-) -> Result<(), ApiError> {
-    if request.decoding.constraint.is_none() && !request.has_strict_call {
-        return Ok(());
+    mut request: Request,
+    mut prompts: Vec<EncodedPrompt>,
+) -> Result<(Request, Vec<EncodedPrompt>), ApiError> {
+    if !request.may_be_constrained() {
+        return Ok((request, prompts));
     }
     let model = model.clone();
-    let vocabulary = tokio::task::spawn_blocking(move || model.vocabulary()).await;
-    match (vocabulary.map_err(ApiError::internal)?, prompts) {
-        (Ok(_), [prompt, ..]) => request.constrain_call(&prompt.format),
-        (Err(error), _) if !request.has_strict_call => return Err(refusal(error)),
-        _ => {}
-    }
-    Ok(())
+    let constrain = move || {
+        match model.vocabulary() {
+            Ok(vocabulary) => request.constrain(&mut prompts, &vocabulary)?,
+            Err(error) if request.decoding.constraint.is_some() => return Err(refusal(error)),
+            // Strict tools then stay ignored.
+            Err(_) => {}
+        }
+        Ok((request, prompts))
+    };
+    let constrained = tokio::task::spawn_blocking(constrain).await;
+    constrained.map_err(ApiError::internal)?
 }
 
-/// Returns the source of one answer's masks.
+/// Returns the source of one answer's masks. It ends without a failure where no proof has room
+/// for another mask.
 ///
 /// # Errors
 /// Not even the first mask can be computed.
@@ -50,7 +56,11 @@ pub async fn masks(
     let mut matcher = matcher.map_err(ApiError::internal)?.map_err(refusal)?;
     Ok(Box::new(move |completion| {
         let mask = matcher.mask_after(completion);
-        mask.map_err(|error| failure.get_or_init(|| refusal(error)))
-            .ok()
+        if let Err(error) = &mask
+            && *error != SchemaError::TooManyMasks
+        {
+            failure.get_or_init(|| refusal(error.clone()));
+        }
+        mask.ok()
     }))
 }

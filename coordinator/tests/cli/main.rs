@@ -2,6 +2,7 @@
 //! keys and the handling of bad input.
 
 mod adapter;
+mod agents;
 mod audits;
 mod autoscale;
 mod batches;
@@ -64,6 +65,7 @@ mod replication;
 mod report_services;
 mod report_stores;
 mod run;
+mod scripted;
 mod sdk;
 mod secrets;
 mod security;

@@ -1,6 +1,6 @@
 //! Tests answers that follow a JSON schema through `serve`, `verify`, receipts and audits.
 
-use crate::endpoint::Server;
+use crate::endpoint::{Server, download};
 use crate::engine_server::Dialect;
 use crate::receipts::{
     CHAT, RESPONSES, assert_fails, auditor_check, exchange, operator_audit, save, sign_envelope,
@@ -8,7 +8,7 @@ use crate::receipts::{
 };
 use crate::seeds::{copy_private_folder, golden_path};
 use crate::toy::{RunOutput, TestHome};
-use crate::upstream::{InexactEngine, audit, decoder_home, fetch_proof};
+use crate::upstream::{InexactEngine, audit, decoder_home};
 use obelysk_endpoint::audit::{self as audits, AnswerError, Finding, Report};
 use obelysk_endpoint::log;
 use obelysk_node::ModelFolder;
@@ -19,7 +19,10 @@ pub fn json_format(schema: &Value) -> Value {
 }
 
 fn schema() -> Value {
-    json!({ "properties": { "n": { "type": "integer", "minimum": 100, "maximum": 999 } }, "required": ["n"] })
+    json!({
+        "type": "object", "properties": { "n": { "type": "integer", "minimum": 100, "maximum": 999 } },
+        "required": ["n"], "additionalProperties": false,
+    })
 }
 
 /// Returns a greedy chat request for an object with a number of three digits.
@@ -36,12 +39,18 @@ pub fn verify(home: &TestHome, request: &Value, response: &Value) -> RunOutput {
     home.run(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn fetch(home: &TestHome, server: &Server, response: &Value) {
-    fetch_proof(
-        home,
+/// Downloads the proof that current verifiers ask for into `p.obk`.
+pub fn fetch(home: &TestHome, server: &Server, response: &Value) {
+    let id = response["obelysk"]["proofs"][0]["id"].as_str().unwrap();
+    let path = format!("/v1/proofs/{id}?scope=conversation&grammar=2&wait=30");
+    let is_pending = |proof: &Value| proof["state"] == "queued" || proof["state"] == "proving";
+    let mut states = (0..20).map(|_| server.get(&path, &[]).json());
+    let proof = states.find(|proof| !is_pending(proof)).unwrap();
+    assert_eq!(proof["state"], "proved", "{proof}");
+    download(
         server,
-        &response["obelysk"]["proofs"][0]["id"],
-        "p.obk",
+        proof["file_url"].as_str().unwrap(),
+        &home.path("p.obk"),
     );
 }
 
@@ -96,7 +105,8 @@ fn a_stored_constrained_answer_and_its_log_stay_valid() {
     copy_private_folder(&golden_path("schema-1"), &home.path("stored"));
     home.write("p.obk", &home.read("stored/p.obk"));
     let saved: Value = serde_json::from_slice(&home.read("stored/receipts.jsonl")).unwrap();
-    verify(&home, &saved["request"], &saved["response"]).expect(0);
+    let verdict = verify(&home, &saved["request"], &saved["response"]).expect(0);
+    assert!(verdict.stdout.contains("grammar_1"));
     let args = [
         "--prove",
         "--proof",

@@ -6,13 +6,15 @@ use super::receipts::PromptDate;
 use super::requests::{CheckedEntry, ClientRequests, Matcher};
 use super::seeds::{AllowSeeds, SeedStatus, logged_derivation};
 use super::texts::{
-    AuditedModel, CompletionMatch, DecodedText, Ending, PromptMatch, logged_request,
+    AuditedModel, CompletionMatch, DecodedText, Ending, PromptMatch, SKIPPED_REASONING,
+    logged_request,
 };
 use super::{CheckedReport, Finding, Gap, GapSummary, Report, ReportEntry};
 use crate::log::{Body, Kind, Line};
 use crate::receipt::ClientReceipts;
 use crate::seed::SeedKey;
 use obelysk_response::reply::Dialect;
+use obelysk_response::schema::Constraint;
 use obelysk_response::warnings::{WarningCode, Warnings};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -93,6 +95,8 @@ pub struct AssessedAnswer {
     dialect_warning: Option<&'static str>,
     prompt_date: PromptDate,
     has_unconfirmed_schema: bool,
+    /// Whether its masks are those of release 0.2.0.
+    has_grammar_1: bool,
     pub(super) completion_match: CompletionMatch,
     /// `None` for an embedding, and without a tokenizer.
     ending: Option<Ending>,
@@ -263,8 +267,7 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Warnings {
     let shortened = count_passing(answers, |answer| {
         answer.completion_match == CompletionMatch::Shortened
     });
-    let in_dialect = |dialect: Dialect| {
-        let warning = dialect.warning();
+    let in_dialect = |warning: Option<&'static str>| {
         let count = count_passing(answers, |answer| answer.dialect_warning == warning);
         (
             WarningCode::EARLIER_DIALECT,
@@ -287,8 +290,15 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Warnings {
             "no receipt confirms the JSON schema, with which the operator could have dictated the \
              answer; they passed only because of --allow-schemas",
         ),
-        in_dialect(Dialect::InlineReasoning),
-        in_dialect(Dialect::ConcatenatedParts),
+        (
+            WarningCode::GRAMMAR_1,
+            count_passing(answers, |answer| answer.has_grammar_1),
+            "the masks are those of grammar 1, which forbids some valid JSON, so a value may \
+             differ from the one that the model meant",
+        ),
+        in_dialect(Some(SKIPPED_REASONING)),
+        in_dialect(Dialect::InlineReasoning.warning()),
+        in_dialect(Dialect::ConcatenatedParts.warning()),
         (
             WarningCode::LOGGED_TEXT,
             count_prompts(PromptMatch::Differs),
@@ -351,6 +361,7 @@ fn assess_answer(
         dialect_warning: None,
         prompt_date: PromptDate::Fixed,
         has_unconfirmed_schema: false,
+        has_grammar_1: false,
         completion_match: CompletionMatch::Same,
         ending: None,
         seed_key: None,
@@ -410,11 +421,16 @@ fn assess_answer(
     {
         answer.prompt_date = PromptDate::Unconfirmed;
     }
-    if checked.constraint.is_none() && body.asked.get("response_format").is_some() {
+    let constraint = checked.constraint.as_ref();
+    answer.has_grammar_1 = constraint.is_some_and(Constraint::is_released);
+    if checked.content_schema().is_empty() && body.asked.get("response_format").is_some() {
         let reason = "its logged request asks for JSON, but no schema constrained it";
         answer.failure.get_or_insert_with(|| reason.to_owned());
     }
-    answer.has_unconfirmed_schema = checked.constraint.is_some() && criteria.receipts().is_none();
+    // Strict tools dictate nothing in an answer whose positions are all free.
+    let has_masks = |constraint| model.masks(constraint, &line, &body) != Ok(Vec::new());
+    answer.has_unconfirmed_schema =
+        criteria.receipts().is_none() && constraint.is_some_and(has_masks);
     if answer.has_unconfirmed_schema && !criteria.allow_schemas {
         let reason = "the operator could have dictated it with its JSON schema: confirm that with \
                       --receipts, or accept it with --allow-schemas";

@@ -324,11 +324,19 @@ fn render_answer(
     } else if let Some((line, body)) = entry.read().filter(|_| !entry.erased) {
         html += &render_texts(answer, &line, &body);
         if let Some(constraint) = entry.decoding().and_then(|decoding| decoding.constraint) {
-            let schema = escape_html(constraint.schema());
-            html += &format!("<p>The answer had to follow this schema: <code>{schema}</code></p>");
+            if !constraint.schema().is_empty() {
+                let schema = escape_html(constraint.schema());
+                html +=
+                    &format!("<p>The answer had to follow this schema: <code>{schema}</code></p>");
+            }
+            for (name, schema) in constraint.tools() {
+                let name = escape_html(name);
+                let schema = escape_html(schema.unwrap_or("any object"));
+                html += &format!("<p>It could call {name} with: <code>{schema}</code></p>");
+            }
             if !constraint.prefix().is_empty() {
                 let prefix = escape_html(constraint.prefix());
-                html += &format!("<p>It continues this JSON: <code>{prefix}</code></p>");
+                html += &format!("<p>It continues this text: <code>{prefix}</code></p>");
             }
         }
     }

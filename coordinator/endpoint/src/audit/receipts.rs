@@ -96,29 +96,81 @@ pub(super) fn compare(
         };
         return require(digest == signed.digest, "answer").map(|()| date);
     }
-    // A stream can also fail after its answer was logged as complete.
-    let end = if exchange.failed.contains(&signed.index) {
-        End::Error
-    } else {
-        End::of(&line.finish)
-    };
+    let mut mismatch = Mismatch::Other("schema");
     for dialect in Dialect::ALL {
-        let encoded = model
-            .encode_in(prompt, exchange.receipt.created, dialect)
-            .ok_or(Mismatch::Other("prompt"))?;
-        require(
-            has_requested_schema(exchange, request, &encoded, entry),
-            "schema",
-        )?;
-        let mut reply = replay(request, encoded, entry, tokenizer, decoded.ending)?;
-        if request.token_options.echo {
-            reply.content.insert_str(0, &prompt.echo(tokenizer));
-        }
-        if DeliveredAnswer::of_reply(api, reply, end).digest() == signed.digest {
-            return Ok(date);
+        for is_released in [false, true] {
+            let reading = Reading {
+                dialect,
+                has_earlier_prompt: earlier.is_some(),
+                is_released,
+            };
+            let Some(encoded) = reading.encode(exchange, request, signed.index, entry) else {
+                continue;
+            };
+            let (mut reply, mut end) = replay(request, encoded, entry, tokenizer, decoded.ending)?;
+            // A stream can also fail after its answer was logged as complete.
+            if exchange.failed.contains(&signed.index) {
+                end = End::Error;
+            }
+            if request.token_options.echo {
+                reply.content.insert_str(0, &prompt.echo(tokenizer));
+            }
+            if DeliveredAnswer::of_reply(api, reply, end).digest() == signed.digest {
+                return Ok(date);
+            }
+            mismatch = Mismatch::Other("answer");
         }
     }
-    Err(Mismatch::Other("answer"))
+    Err(mismatch)
+}
+
+/// One way in which a server may have read a request.
+struct Reading {
+    dialect: Dialect,
+    /// Whether the entry's prompt is the request's only as an earlier release reads it.
+    has_earlier_prompt: bool,
+    /// Whether the answer is constrained as by release 0.2.0.
+    is_released: bool,
+}
+
+impl Reading {
+    /// Returns the prompt of one answer, if the entry has exactly the constraint that follows from
+    /// its request, or like it has none.
+    fn encode(
+        &self,
+        exchange: &Exchange,
+        request: &Request,
+        index: usize,
+        entry: &CheckedEntry<'_>,
+    ) -> Option<EncodedPrompt> {
+        let CheckedEntry {
+            line, body, model, ..
+        } = *entry;
+        let mut prompt = request.answer_prompts().nth(index)?.0.clone();
+        // Every earlier release makes the model skip its reasoning before JSON.
+        if self.has_earlier_prompt {
+            prompt.skip_reasoning();
+        } else if (self.is_released || self.dialect != Dialect::Current)
+            && prompt.skip_reasoning()
+            && !model.gives_tokens(&prompt, line, body)
+        {
+            return None;
+        }
+        let mut encoded = model.encode_in(&prompt, exchange.receipt.created, self.dialect)?;
+        let mut request = request.clone();
+        if self.is_released {
+            request = request.released()?;
+            if !exchange.receipt.ignores(STRICT) {
+                request.constrain_call(&encoded.format);
+            }
+        } else if request.may_be_constrained() {
+            let vocabulary = model.vocabulary()?.ok()?;
+            let prompts = std::slice::from_mut(&mut encoded);
+            request.constrain(prompts, &vocabulary).ok()?;
+        }
+        let hides_waiver = request.ignores(STRICT) && !exchange.receipt.ignores(STRICT);
+        (request.decoding.constraint == entry.constraint && !hides_waiver).then_some(encoded)
+    }
 }
 
 /// Compares the date in an entry's prompt with the signed time.
@@ -152,15 +204,15 @@ fn check_date(
     })
 }
 
-/// Returns the reply that an entry's tokens give, and checks that they obey the request's
-/// `max_tokens` and `stop`.
+/// Returns the reply that an entry's tokens give and its end, and checks that they obey the
+/// request's `max_tokens` and `stop`.
 fn replay(
     request: &Request,
     mut encoded: EncodedPrompt,
     entry: &CheckedEntry<'_>,
     tokenizer: &TextTokenizer,
     ending: Ending,
-) -> Result<Reply, Mismatch> {
+) -> Result<(Reply, End), Mismatch> {
     let CheckedEntry { line, body, .. } = *entry;
     let (prompt, completion) = body
         .ids
@@ -173,17 +225,21 @@ fn replay(
     {
         return Err(Mismatch::Other("max_tokens"));
     }
+    let logged_end = End::of(&line.finish);
     let reply = if [CANCELLED, FAILED].contains(&line.finish.as_str()) {
         let decoder = ReplyDecoder::new(&encoded.format, prompt, &request.stops);
         let sent = decoder.replay_interrupted(tokenizer, completion, body.text.len());
-        (sent.text == body.text).then_some(sent.reply)
+        (sent.text == body.text).then_some((sent.reply, logged_end))
     } else {
         prompt.clone_into(&mut encoded.ids);
         let read = |end_token: Option<u32>| {
             let sent = encoded.read(tokenizer, completion, end_token.as_slice(), &request.stops);
-            let has_cause =
-                End::of(&line.finish) != End::Stop || End::of(sent.finish_reason) == End::Stop;
-            (sent.text == body.text && has_cause).then_some(sent.reply)
+            let end = match logged_end {
+                // The client gets `length` for an answer that ends before its JSON does.
+                End::Stop => sent.has_ended.then(|| End::of(sent.finish_reason))?,
+                end => end,
+            };
+            (sent.text == body.text).then_some((sent.reply, end))
         };
         let last = completion.last().copied();
         match ending {
@@ -210,18 +266,4 @@ fn has_requested_sampling(
         .is_some_and(|requested| requested.temperature == logged.temperature)
         && (entry.truncation == request.decoding.truncation
             || (entry.truncation.is_none() && (ignores("top_k") || ignores("top_p"))))
-}
-
-/// Whether an entry has exactly the schema of its request, or like it has none.
-fn has_requested_schema(
-    exchange: &Exchange,
-    request: &Request,
-    prompt: &EncodedPrompt,
-    entry: &CheckedEntry<'_>,
-) -> bool {
-    let mut request = request.clone();
-    if !exchange.receipt.ignores(STRICT) {
-        request.constrain_call(&prompt.format);
-    }
-    request.decoding.constraint == entry.constraint
 }

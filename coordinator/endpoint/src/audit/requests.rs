@@ -62,6 +62,13 @@ pub(super) struct CheckedEntry<'a> {
     pub model: &'a AuditedModel,
 }
 
+impl CheckedEntry<'_> {
+    /// Returns the schema of the answer's content, or an empty text.
+    pub fn content_schema(&self) -> &str {
+        self.constraint.as_ref().map_or("", Constraint::schema)
+    }
+}
+
 /// The result of comparing an entry with a requested answer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Comparison {
@@ -248,9 +255,12 @@ impl ClientRequests {
         // A server may ignore top-k and top-p, which `Matcher::warnings` reports, but not add them.
         let same_truncation =
             entry.truncation.is_none() || entry.truncation == request.decoding.truncation;
-        // The schema of a call depends on the chat template, and only receipts confirm it.
-        let same_schema =
-            request.has_strict_call || entry.constraint == request.decoding.constraint;
+        // The rules for calls and reasoning depend on the chat template, and only receipts confirm
+        // them. In grammar 1, a demanded call is the content.
+        let requested_schema = request.decoding.constraint.as_ref().map(Constraint::schema);
+        let same_schema = (entry.constraint.is_none() || request.may_be_constrained())
+            && (entry.content_schema() == requested_schema.unwrap_or_default()
+                || (request.has_strict_call && requested_schema.is_none()));
         if !same_seed
             || !same_schema
             || !same_model

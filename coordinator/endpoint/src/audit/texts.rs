@@ -19,6 +19,9 @@ use serde_json::{Value, json};
 use std::sync::{Arc, OnceLock};
 
 const DAY_SECONDS: u64 = 86_400;
+/// The warning about a prompt that is the request's only if no reasoning may precede JSON.
+pub(super) const SKIPPED_REASONING: &str =
+    "the server chose to make the model skip its reasoning before JSON, as release 0.2.0 does";
 
 /// A model's name, and the files that give its token ids a meaning. The model id must cover those
 /// files.
@@ -218,16 +221,21 @@ impl AuditedModel {
         let no_files = || {
             AnswerError::Schema("put the model's public files beside its registration".to_owned())
         };
-        let tokenizer = self.tokenizer.as_ref().ok_or_else(no_files)?;
+        let vocabulary = self.vocabulary().ok_or_else(no_files)?;
         let completion = body
             .ids
             .get(line.prompt_tokens as usize..)
             .ok_or(AnswerError::MissingPrompt)?;
-        self.vocabulary
-            .get_or_init(|| Vocabulary::new(tokenizer, self.vocab, &self.end_tokens))
-            .clone()
+        vocabulary
             .and_then(|vocabulary| constraint.masks(&vocabulary, completion))
             .map_err(|error| AnswerError::Schema(error.to_string()))
+    }
+
+    /// Returns the bytes of the model's tokens, or `None` without its tokenizer.
+    pub(super) fn vocabulary(&self) -> Option<Result<Arc<Vocabulary>, SchemaError>> {
+        let tokenizer = self.tokenizer.as_ref()?;
+        let build = || Vocabulary::new(tokenizer, self.vocab, &self.end_tokens);
+        Some(self.vocabulary.get_or_init(build).clone())
     }
 
     /// Tokenises a prompt as at this Unix time, because a template may insert the date. Returns `None`
@@ -301,12 +309,14 @@ impl AuditedModel {
         body: &Body,
     ) -> Option<EarlierPrompt> {
         let usual = parse_prompt(Kind::Chat, original, Dialect::Current)?;
-        let earlier = Dialect::ALL.into_iter().find_map(|dialect| {
-            let warning = dialect.warning()?;
-            parse_prompt(Kind::Chat, original, dialect)
-                .filter(|prompt| *prompt != usual && self.gives_tokens(prompt, line, body))
-                .map(|prompt| EarlierPrompt { prompt, warning })
-        });
+        let in_dialect = |dialect: Dialect| {
+            let mut prompt = parse_prompt(Kind::Chat, original, dialect)?;
+            prompt.skip_reasoning();
+            let warning = dialect.warning().unwrap_or(SKIPPED_REASONING);
+            (prompt != usual && self.gives_tokens(&prompt, line, body))
+                .then_some(EarlierPrompt { prompt, warning })
+        };
+        let earlier = Dialect::ALL.into_iter().find_map(in_dialect);
         earlier.filter(|_| !self.gives_tokens(&usual, line, body))
     }
 

@@ -13,8 +13,9 @@ use crate::endpoint::Server;
 use crate::engine_server::Dialect;
 use crate::onchain::TestChain;
 use crate::stand_in::stand_in;
-use crate::structured::json_format;
+use crate::structured::{self, json_format};
 use crate::upstream::{InexactEngine, fetch_proof};
+use crate::{agents, scripted};
 use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 
 const PROMPT: &str = "--model tiny --prompt Hi";
@@ -55,6 +56,7 @@ pub fn run(choices: &[Choice]) {
     journey.serve_and_audit(&model);
     if journey.can_follow_schemas() {
         journey.follow_a_schema(&model);
+        journey.call_a_strict_tool();
     }
     let has_short_blocks = [Grouped, Plain, Blake2s]
         .iter()
@@ -413,16 +415,54 @@ impl<'a> Journey<'a> {
         let response = reply.json();
         let text = response["choices"][0]["text"].as_str().unwrap();
         assert!((10..100).contains(&text.trim().parse::<u32>().unwrap()));
-        let proof = &response["obelysk"]["proofs"][0]["id"];
-        fetch_proof(&client.home, &server, proof, "schema.obk");
+        structured::fetch(&client.home, &server, &response);
         client
             .home
             .write("request.json", request.to_string().as_bytes());
         client.home.write("response.json", reply.body.as_bytes());
         let verdict = client.run(&format!(
-            "verify schema.obk {model} --prompt-from request.json --response response.json"
+            "verify p.obk {model} --prompt-from request.json --response response.json"
         ));
         assert_eq!(verdict["accepted"], true);
+    }
+
+    /// Serves a model that reasons in free tokens, and then makes a call in masked ones.
+    fn call_a_strict_tool(&self) {
+        scripted::write_checkpoint(&self.owner.home, "scripted");
+        let flags = registration_flags(self.choices).replace("tiny", "agent");
+        self.owner.run(&format!("model register scripted {flags}"));
+        if let Some(cluster) = &self.cluster {
+            self.owner
+                .run(&format!("model push agent {}", cluster.admin));
+        }
+        let client = self.client();
+        // The stand-in GPU would take long to prove this, and has just proved other masks.
+        let is_proved = quick_or_long(self.has(Cpu), true);
+        let serve = format!(
+            "serve --model agent --port 0 --prove asked {}",
+            self.prover_flags
+        );
+        let server = Server::spawn(&mut client.command(&serve));
+        let mut request = agents::agent_request();
+        request["model"] = json!("agent");
+        request["prove"] = json!(is_proved);
+        let response = server.post("/v1/chat/completions", &[], &request).json();
+        let paid = json!(["Hm.", null, "{\"euros\": 3}", "tool_calls"]);
+        assert_eq!(agents::parts(&response), paid, "{response}");
+        if is_proved {
+            structured::fetch(&client.home, &server, &response);
+            let owner = &self.owner;
+            owner.home.write("p.obk", &client.home.read("p.obk"));
+            owner
+                .home
+                .write("request.json", request.to_string().as_bytes());
+            owner
+                .home
+                .write("response.json", response.to_string().as_bytes());
+            let files = "--prompt-from request.json --response response.json";
+            let verdict = owner.run(&format!("verify p.obk --model agent {files}"));
+            assert_eq!(verdict["accepted"], true);
+        }
     }
 
     fn serve_and_audit(&self, model: &str) {

@@ -16,6 +16,12 @@ impl Request {
         self.decoding.constraint.is_some() || self.has_strict_tools
     }
 
+    /// Whether a parameter is not obeyed.
+    #[must_use]
+    pub fn ignores(&self, parameter: &str) -> bool {
+        self.ignored.iter().any(|name| name == parameter)
+    }
+
     /// Makes the answers follow the request's schema and its strict tools, and makes `prompts` read
     /// them accordingly. `tools.strict` stays ignored unless all strict tools are obeyed. This
     /// compiles grammars, so it can block for a moment.

@@ -144,7 +144,7 @@ const NO_BIAS: &str = "logits cannot be biased: remove it";
 const NO_LOGPROBS: &str = "log-probabilities need an int16 decoder whose weights are public";
 const NO_STRUCTURE: &str = "use `response_format` with a JSON schema";
 const NO_SCHEMA: &str = "structured output needs an int16 decoder with public weights and the \
-                         default suite, which generates on this server's CPU or on a cluster";
+                         default suite, which no upstream serves";
 const NO_FUNCTIONS: &str = "use `tools` and `tool_choice`, which replace it";
 const NO_TOOLS: &str = "use /v1/chat/completions or /v1/responses";
 const NO_SUFFIX: &str = "texts are completed at their end only";

@@ -10,7 +10,7 @@ use crate::grammar::Expression::{self, Json, Space};
 use serde_json::{Map, Value};
 
 /// Maximum number of schemas and types that are visited for one tool. References can form cycles.
-const MAX_VISITED_SCHEMAS: usize = 64;
+const MAX_ARGUMENT_SCHEMAS: usize = 64;
 /// Maximum number of a tool's values that need their own copy of its definitions.
 const MAX_COPIES: usize = 8;
 /// Maximum number of constants in a tool's values. References could multiply them.
@@ -125,7 +125,7 @@ impl ArgumentTags {
 impl Translator<'_> {
     fn visit(&mut self) -> Option<()> {
         self.visited += 1;
-        (self.visited <= MAX_VISITED_SCHEMAS).then_some(())
+        (self.visited <= MAX_ARGUMENT_SCHEMAS).then_some(())
     }
 
     /// Returns the values of a schema, with the closing tag.

@@ -307,9 +307,7 @@ impl<'a> Replay<'a> {
         let ids = &candidate.ids[prompt_tokens..];
         let masks = candidate.score.masks();
         let constrained = self.request.decoding.constraint.is_some();
-        if constrained == masks.is_empty()
-            || self.model.masks(&self.request, ids).as_deref() != Some(masks)
-        {
+        if self.model.masks(&self.request, ids).as_deref() != Some(masks) {
             return Err(Mismatch::Masks(index));
         }
         let scores = candidate.scores;

@@ -131,7 +131,7 @@ impl Exchange {
         if self.kind == Kind::Embedding {
             return self.conclude(self.check_encoder(&files, &model)?);
         }
-        let check = |dialect| Replay::new(self, &model, dialect)?.check();
+        let check = |dialect| Replay::check_in(self, &model, dialect);
         let verified = check(Dialect::Current).or_else(|error| {
             let mut older = Dialect::ALL
                 .into_iter()

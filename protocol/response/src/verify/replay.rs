@@ -1,15 +1,16 @@
 //! Reads a request as its server did, and reaches the verdict on the response.
 
 use super::answer::Answer;
-use super::error::{ResponseError, malformed, unusable_request};
+use super::error::{Mismatch, ResponseError, malformed, unusable_request};
 use super::verdict::Findings;
 use super::{Exchange, MAX_SKEW_SECONDS, VerifiedChoice, VerifiedMessage};
 use crate::reply::{
-    Abilities, Dialect, EncodedPrompt, Kind, Request, RequestRules, STRICT, read_request,
+    Abilities, Dialect, EncodedPrompt, Kind, Request, RequestError, RequestRules, STRICT,
+    read_request,
 };
-use crate::schema::Vocabulary;
+use crate::schema::{Constraint, Vocabulary};
 use crate::warnings::{WarningCode, Warnings};
-use obelysk_protocol::circuit::lists::{MAX_MASKED_TOKENS, TokenMask, check_model};
+use obelysk_protocol::circuit::lists::{TokenMask, check_model};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Verdict, Warning};
 use obelysk_text::chat::Template;
@@ -56,16 +57,18 @@ impl ProvedModel {
         })
     }
 
-    /// Returns the masks from which a request's answer must be chosen, or `None` if it cannot be.
-    pub fn masks(&self, request: &Request, completion: &[u32]) -> Option<Vec<TokenMask>> {
-        let Some(constraint) = &request.decoding.constraint else {
-            return Some(Vec::new());
-        };
+    fn vocabulary(&self) -> Option<&Arc<Vocabulary>> {
         let size = self.registered.descriptor.vocab();
         let build = || Vocabulary::new(&self.tokenizer, size, &self.eos_ids).ok();
-        constraint
-            .masks(self.vocabulary.get_or_init(build).as_ref()?, completion)
-            .ok()
+        self.vocabulary.get_or_init(build).as_ref()
+    }
+
+    /// Returns the masks from which a request's answer must be chosen, or `None` if it cannot be.
+    pub fn masks(&self, request: &Request, completion: &[u32]) -> Option<Vec<TokenMask>> {
+        match &request.decoding.constraint {
+            Some(constraint) => constraint.masks(self.vocabulary()?, completion).ok(),
+            None => Some(Vec::new()),
+        }
     }
 
     fn encode(
@@ -87,6 +90,14 @@ impl ProvedModel {
     }
 }
 
+impl Exchange {
+    /// Whether the response says that the server did not obey a parameter.
+    fn declares_ignored(&self, parameter: &str) -> bool {
+        let names = self.claims()["ignored"].as_array();
+        names.is_some_and(|names| names.iter().any(|name| name == parameter))
+    }
+}
+
 /// A request as a server of one dialect reads it.
 pub(super) struct Replay<'a> {
     pub exchange: &'a Exchange,
@@ -99,8 +110,74 @@ pub(super) struct Replay<'a> {
     unobeyable: Vec<String>,
 }
 
+fn refused(error: RequestError) -> ResponseError {
+    malformed(&format!("it answers a request that is refused: {error}")).into()
+}
+
 impl<'a> Replay<'a> {
-    pub fn new(
+    /// Checks a response under grammar 2, and else as release 0.2.0 would have answered.
+    pub fn check_in(
+        exchange: &'a Exchange,
+        model: &'a ProvedModel,
+        dialect: Dialect,
+    ) -> Result<Findings, ResponseError> {
+        let mut current = Self::new(exchange, model, dialect)?;
+        if !current.request.may_be_constrained() {
+            return current.check();
+        }
+        let unconstrained = current.request.clone();
+        let has_schema = unconstrained.decoding.constraint.is_some();
+        let is_constrained = current.constrain();
+        let is_waived = exchange.declares_ignored(STRICT) && !current.request.ignores(STRICT);
+        let error = match is_constrained {
+            // Only without a schema can a server answer with no masks at all.
+            Ok(()) if is_waived && !has_schema => Mismatch::Masks(0).into(),
+            Ok(()) => match current.check() {
+                Ok(findings) => return Ok(findings),
+                Err(error) => error,
+            },
+            Err(error) => error,
+        };
+        let Some(request) = unconstrained.released() else {
+            return Err(error);
+        };
+        if current.request.decoding.constraint.is_some() {
+            // Some strict tools could have been obeyed, so ignoring all of them is a waiver.
+            current.unobeyable.retain(|name| name != STRICT);
+        }
+        let mut released = Self {
+            prompts: model.encode(&request, dialect, exchange.created)?,
+            request,
+            ..current
+        };
+        if let [prompt] = &released.prompts[..]
+            && !exchange.declares_ignored(STRICT)
+        {
+            released.request.constrain_call(&prompt.format);
+        }
+        // The reading that fits the proof's masks gives the more useful reason.
+        released.check().map_err(|released_error| match error {
+            ResponseError::Rejected(Mismatch::Masks(_)) => released_error,
+            error => error,
+        })
+    }
+
+    /// Applies grammar 2, unless the request has only strict tools and no proof can have masks.
+    fn constrain(&mut self) -> Result<(), ResponseError> {
+        let can_mask = check_model(&self.model.registered).is_ok();
+        if let Some(vocabulary) = can_mask.then(|| self.model.vocabulary()).flatten() {
+            let constrained = self.request.constrain(&mut self.prompts, vocabulary);
+            constrained.map_err(refused)?;
+        }
+        let is_about_strict = |name: &String| name.ends_with(".strict");
+        self.unobeyable.retain(|name| !is_about_strict(name));
+        let ignored = self.request.ignored.iter().cloned();
+        self.unobeyable.extend(ignored.filter(is_about_strict));
+        Ok(())
+    }
+
+    /// Reads a request, which is not constrained yet.
+    fn new(
         exchange: &'a Exchange,
         model: &'a ProvedModel,
         dialect: Dialect,
@@ -110,51 +187,35 @@ impl<'a> Replay<'a> {
             ..RequestRules::default()
         };
         let read = |abilities| {
-            read_request(exchange.kind, &exchange.body, rules, |_| abilities).map_err(|error| {
-                malformed(&format!("it answers a request that is refused: {error}"))
-            })
+            read_request(exchange.kind, &exchange.body, rules, |_| abilities).map_err(refused)
         };
         let mut abilities = Abilities {
             logit_fraction: model.registered.descriptor.logit_fraction(),
             can_truncate: check_model(&model.registered).is_ok(),
             ..Abilities::ALL
         };
-        let mut fully_obeyed = read(abilities)?;
-        let unobeyable = &fully_obeyed.ignored;
+        let unobeyable = read(abilities)?.ignored;
         // A server may declare that it did not sample, or not with top-k and top-p. The request
         // then lists those parameters as ignored, which gives a warning.
-        let declared = exchange.claims()["ignored"]
-            .as_array()
-            .into_iter()
-            .flatten();
-        let declined_strict = declared.clone().any(|name| name == STRICT);
-        for name in declared.filter(|name| !unobeyable.iter().any(|other| *name == other)) {
-            match name.as_str() {
-                Some("temperature") => abilities.logit_fraction = None,
-                Some("top_k" | "top_p") => abilities.can_truncate = false,
-                _ => {}
-            }
+        let is_waived = |name: &str| {
+            exchange.declares_ignored(name) && !unobeyable.iter().any(|other| other == name)
+        };
+        if is_waived("temperature") {
+            abilities.logit_fraction = None;
         }
-        let mut request = read(abilities)?;
-        let declined_sampling = request.ignored != *unobeyable;
-        let prompts = model.encode(&request, dialect, exchange.created)?;
-        if let [prompt] = &prompts[..] {
-            fully_obeyed.constrain_call(&prompt.format);
-            if !declined_strict {
-                request.constrain_call(&prompt.format);
-            }
-        }
+        abilities.can_truncate &= !is_waived("top_k") && !is_waived("top_p");
+        let request = read(abilities)?;
         Ok(Self {
             exchange,
             model,
-            declined_sampling,
-            unobeyable: fully_obeyed.ignored,
+            declined_sampling: request.ignored != unobeyable,
+            unobeyable,
+            prompts: model.encode(&request, dialect, exchange.created)?,
             request,
-            prompts,
         })
     }
 
-    pub fn check(&self) -> Result<Findings, ResponseError> {
+    fn check(&self) -> Result<Findings, ResponseError> {
         let answers = (0..self.exchange.choice_count).map(|index| self.find_answer(index));
         let answers = answers.collect::<Result<Vec<_>, _>>()?;
         let mut unverified = self.compare_response(&answers)?;
@@ -185,7 +246,18 @@ impl<'a> Replay<'a> {
         if self.request.dialect == Dialect::Current {
             return Ok(());
         }
-        let current = Replay::new(self.exchange, self.model, Dialect::Current)?;
+        let mut current = Replay::new(self.exchange, self.model, Dialect::Current)?;
+        if let Some(constraint) = &self.request.decoding.constraint {
+            // An earlier dialect skips reasoning before JSON, so its answer continues that prompt.
+            for (prompt, _) in &mut current.request.prompts {
+                prompt.skip_reasoning();
+            }
+            let created = self.exchange.created;
+            current.prompts = (self.model).encode(&current.request, Dialect::Current, created)?;
+            if !constraint.is_released() {
+                current.constrain()?;
+            }
+        }
         let has_same_calls = |answer: &Answer<'_>| {
             current.read(answer.index, answer.ids).reply.calls == answer.completion.reply.calls
         };
@@ -243,6 +315,13 @@ impl<'a> Replay<'a> {
                 self.exchange.created
             ),
         );
+        let constraint = self.request.decoding.constraint.as_ref();
+        warn(
+            WarningCode::GRAMMAR_1,
+            constraint.is_some_and(Constraint::is_released),
+            "the answer follows grammar 1, which forbids some valid JSON, so a value may differ \
+             from the one that the model meant",
+        );
         warnings.add_all(WarningCode::EARLIER_DIALECT, self.request.dialect.warning());
         warnings
     }
@@ -251,12 +330,17 @@ impl<'a> Replay<'a> {
         let registered = &self.model.registered;
         let descriptor = &registered.descriptor;
         let context = registered.max_tokens().min(descriptor.positions() as usize);
-        answer.completion.finish_reason == "length"
+        let has_no_more_masks = |constraint: &Constraint| {
+            let vocabulary = self.model.vocabulary();
+            vocabulary.is_some_and(|vocabulary| constraint.is_exhausted_by(vocabulary, answer.ids))
+        };
+        let constraint = self.request.decoding.constraint.as_ref();
+        !answer.completion.has_ended
             && !self.exchange.is_unfinished(answer.index)
             && Some(answer.ids.len()) != self.request.max_tokens
-            && !(answer.summary.constrained && answer.ids.len() == MAX_MASKED_TOKENS)
             && answer.ids.len() < descriptor.max_tokens()
             && answer.summary.prompt_tokens + answer.ids.len() < context
+            && !constraint.is_some_and(has_no_more_masks)
     }
 
     /// Whether another acceptable time would have given another prompt.

@@ -207,6 +207,24 @@ fn strict_and_other_tools_are_called_in_parallel_in_every_notation() {
     }
 }
 
+/// Stored proofs have these masks. Other ones need a new grammar number.
+#[test]
+fn the_masks_of_every_notation_never_change() {
+    let mut hash = blake3::Hasher::new();
+    for notation in NOTATIONS {
+        let model = notation.model();
+        for format in [Value::Null, output()] {
+            let fields = json!({ "tools": tools(), "response_format": format });
+            let prepared = Prepared::new(&model, fields);
+            hash.update(json!(prepared.constraint()).to_string().as_bytes());
+            for mask in prepared.masks(&notation.calls("5")).unwrap() {
+                hash.update(json!(mask.words()).to_string().as_bytes());
+            }
+        }
+    }
+    assert_eq!(&hash.finalize().to_hex()[..16], "5fe286534688d21a");
+}
+
 #[test]
 fn a_demanded_call_continues_its_prompt_in_every_notation() {
     let named = json!({ "type": "function", "function": { "name": "pay" } });

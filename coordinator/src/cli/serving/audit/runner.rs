@@ -71,13 +71,15 @@ impl<'a> Runner<'a> {
         let (Ok(measured), Ok(())) = (measured, check_model(&model.registered)) else {
             return Ok(None);
         };
-        let masks = &measured.lists.masks;
         let sampling = given.sequence().sampling;
         let mut prompt = given.ids();
         let logged = prompt.split_off(given.sequence().prompt as usize);
+        // An answer whose positions are all free has no masks.
+        let mut masks = measured.lists.masks.clone();
+        masks.resize(logged.len(), TokenMask::free());
         let completion = match self {
             Self::Cluster(remote) => {
-                remote.complete_masked(model, Prompt::new(prompt, masks.len(), sampling), masks)?
+                remote.complete_masked(model, Prompt::new(prompt, masks.len(), sampling), &masks)?
             }
             Self::Local(weights) => {
                 let mut generator = BatchGenerator::new(descriptor)?;
