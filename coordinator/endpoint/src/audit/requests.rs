@@ -11,6 +11,7 @@ use crate::seed::{Derivation, Nonce, SeedKey, SeedSource};
 use crate::service::MODEL_ID_PREFIX;
 use obelysk_protocol::circuit::lists::Truncation;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
+use obelysk_response::grammar::is_same_schema;
 use obelysk_response::reply::{
     Abilities, Fields, Prompt, Request, RequestRules, read_request, to_chat_request,
 };
@@ -60,6 +61,13 @@ pub(super) struct CheckedEntry<'a> {
     pub truncation: Option<Truncation>,
     pub constraint: Option<Constraint>,
     pub model: &'a AuditedModel,
+}
+
+impl CheckedEntry<'_> {
+    /// Returns the schema of the answer's content, or an empty text.
+    pub fn content_schema(&self) -> &str {
+        self.constraint.as_ref().map_or("", Constraint::schema)
+    }
 }
 
 /// The result of comparing an entry with a requested answer.
@@ -248,9 +256,12 @@ impl ClientRequests {
         // A server may ignore top-k and top-p, which `Matcher::warnings` reports, but not add them.
         let same_truncation =
             entry.truncation.is_none() || entry.truncation == request.decoding.truncation;
-        // The schema of a call depends on the chat template, and only receipts confirm it.
-        let same_schema =
-            request.has_strict_call || entry.constraint == request.decoding.constraint;
+        // The rules for calls and reasoning depend on the chat template, and only receipts confirm
+        // them. In grammar 1, a demanded call is the content.
+        let requested_schema = request.decoding.constraint.as_ref().map(Constraint::schema);
+        let same_schema = (entry.constraint.is_none() || request.may_be_constrained())
+            && (is_same_schema(entry.content_schema(), requested_schema.unwrap_or_default())
+                || (request.has_strict_call && requested_schema.is_none()));
         if !same_seed
             || !same_schema
             || !same_model

@@ -58,6 +58,7 @@ pub struct TokenOptions {
 /// The fields of one request that have not been consumed yet.
 pub struct Fields {
     values: Map<String, Value>,
+    pub(super) schemas: super::exact_schemas::ExactSchemas,
     /// The names of the fields that [`Self::read_leniently`] removed.
     ignored: Vec<String>,
 }
@@ -111,6 +112,7 @@ impl Fields {
                 values.retain(|_, value| !value.is_null());
                 Ok(Self {
                     values,
+                    schemas: super::exact_schemas::ExactSchemas::read(body),
                     ignored: Vec::new(),
                 })
             }

@@ -12,6 +12,7 @@ mod decoder;
 mod dialect;
 mod encoders;
 mod error;
+mod exact_schemas;
 mod fields;
 mod logprobs;
 mod markers;

@@ -19,6 +19,7 @@ pub fn is_structured(fields: &Fields) -> bool {
 /// `Request::constrain`.
 pub fn take(fields: &mut Fields) -> Result<Constraint, RequestError> {
     let format: Value = fields.require(NAME, "an object")?;
+    let format = fields.schemas.field(NAME, format);
     let schema = match format["type"].as_str() {
         // llama.cpp's clients send a schema with this type.
         Some("json_object") if format["schema"].is_null() => json!({ "type": "object" }),

@@ -24,7 +24,7 @@ pub(crate) use strict_tools::StrictTools;
 pub(crate) use validator::Validator;
 pub use vocabulary::Vocabulary;
 
-use crate::grammar::{Expression, Grammar};
+use crate::grammar::{Expression, Grammar, parse_exactly};
 use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -213,7 +213,7 @@ fn parse(schema: &str) -> Result<Value, SchemaError> {
     if schema.len() > MAX_SCHEMA_BYTES {
         return Err(SchemaError::TooManyBytes);
     }
-    crate::json::parse(schema.as_bytes()).map_err(|_| SchemaError::NotSchema)
+    parse_exactly(schema).map_err(|_| SchemaError::NotSchema)
 }
 
 /// Turns `1.0` into `1`, as JavaScript does when a client saves its request.

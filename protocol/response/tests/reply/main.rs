@@ -3,6 +3,7 @@
 mod calls;
 mod constraints;
 mod earlier_formats;
+mod exact_schemas;
 mod fields;
 mod model;
 mod prompts;

@@ -115,7 +115,9 @@ fn translate_options(fields: &mut Fields) -> Result<(), RequestError> {
     }
     if let Some(tools) = fields.take::<Vec<Value>>("tools", "a list")? {
         let nested = |tool: &Value| json!({ "type": tool["type"], "function": tool });
-        fields.set("tools", tools.iter().map(nested).collect());
+        let mut tools: Vec<Value> = tools.iter().map(nested).collect();
+        fields.schemas.attach_parameters(&mut tools);
+        fields.set("tools", tools.into());
     }
     if let Some(choice) = fields
         .get("tool_choice")
@@ -125,6 +127,7 @@ fn translate_options(fields: &mut Fields) -> Result<(), RequestError> {
         fields.set("tool_choice", nested);
     }
     let text: Value = fields.take("text", "an object")?.unwrap_or_default();
+    let text = fields.schemas.field("text", text);
     let format = &text["format"];
     if !format.is_null() && format["type"] != "text" {
         fields.set(

@@ -79,6 +79,7 @@ pub fn take_offer(fields: &mut Fields) -> Result<ToolOffer, RequestError> {
     offer.has_strict_call =
         demands_call && sent.iter().filter(|tool| is_allowed(tool)).all(is_strict);
     let mut allowed = offer.tools.clone();
+    fields.schemas.restore_parameters(&sent, &mut allowed);
     allowed.retain(is_allowed);
     if allowed.is_empty() {
         let text = "`tool_choice` demands a tool that is not in `tools`";

@@ -11,7 +11,7 @@ pub use compile::{MAX_DEPTH, MAX_SIZE};
 pub use matcher::Matcher;
 
 use super::calls::{CallFormat, Calls};
-use super::{Constraint, SchemaError, canonical, parse};
+use super::{Constraint, SchemaError, canonical};
 use serde_json::{Value, json};
 
 /// The number of this grammar.
@@ -21,7 +21,7 @@ pub const GRAMMAR: u32 = 1;
 /// `current`. The result has not been compiled.
 pub fn translate(current: &Constraint) -> Option<Constraint> {
     let (schema, prefix) = match &current.calls {
-        None => (current.schema.clone(), ""),
+        None => (canonical(parse(&current.schema).ok()?).ok()?, ""),
         Some(calls) => {
             let prefix = current.prefix.trim_start_matches(calls.format.opening());
             (canonical(call_schema(calls)?).ok()?, prefix.trim_start())
@@ -32,6 +32,12 @@ pub fn translate(current: &Constraint) -> Option<Constraint> {
         prefix: prefix.to_owned(),
         ..Constraint::of_text(schema)
     })
+}
+
+/// Reads numbers as release 0.2.0 does, which may miss the nearest double of a long one.
+fn parse(schema: &str) -> Result<Value, SchemaError> {
+    super::parse(schema)?;
+    crate::json::parse(schema.as_bytes()).map_err(|_| SchemaError::NotSchema)
 }
 
 /// Returns the schema of one call in JSON.

@@ -1,0 +1,54 @@
+//! Keeps a request's schemas with correctly rounded numbers, for its masks.
+//!
+//! Prompts and receipts keep the doubles that serde_json reads, because stored proofs have those.
+
+use crate::grammar::parse_exactly;
+use serde_json::Value;
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
+
+/// The member in which a tool's schema passes, as text, from the Responses API to a chat request.
+const ATTACHED: &str = "exact_parameters";
+
+/// The fields of a request that may have schemas.
+pub struct ExactSchemas(BTreeMap<String, Value>);
+
+impl ExactSchemas {
+    pub fn read(body: &[u8]) -> Self {
+        let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).unwrap_or_default();
+        let read = |name: &str| Some((name.into(), parse_exactly(fields.get(name)?.get()).ok()?));
+        let names = ["response_format", "text", "tools"];
+        Self(names.into_iter().filter_map(read).collect())
+    }
+
+    /// Takes the exact form of a field that was read as `value`.
+    pub fn field(&mut self, name: &str, value: Value) -> Value {
+        self.0.remove(name).unwrap_or(value)
+    }
+
+    /// Attaches the exact schemas to tools that were translated from the Responses API.
+    pub fn attach_parameters(&mut self, tools: &mut [Value]) {
+        let exact = self.field("tools", Value::Null);
+        for (index, tool) in tools.iter_mut().enumerate() {
+            let schema = &exact[index]["parameters"];
+            if *schema != tool["function"]["parameters"] {
+                tool[ATTACHED] = schema.to_string().into();
+            }
+        }
+    }
+
+    /// Gives the definitions of the tools that were `sent` their exact schemas.
+    pub fn restore_parameters(&mut self, sent: &[Value], definitions: &mut [Value]) {
+        let exact = self.field("tools", Value::Null);
+        for (index, (tool, definition)) in sent.iter().zip(definitions).enumerate() {
+            let schema = &exact[index]["function"]["parameters"];
+            // A client could attach another schema than the prompt shows.
+            let is_same = |text: &&str| text.parse().is_ok_and(|read: Value| read == *schema);
+            let attached = tool[ATTACHED].as_str().filter(is_same);
+            let attached = attached.and_then(|text| parse_exactly(text).ok());
+            if schema.is_object() {
+                definition["function"]["parameters"] = attached.unwrap_or_else(|| schema.clone());
+            }
+        }
+    }
+}
