@@ -236,3 +236,21 @@ async fn an_excerpt_verifies_standalone_and_only_unmodified() {
     }
     assert!(excerpt::check(&log).unwrap().is_none());
 }
+
+#[tokio::test]
+async fn erasing_deletes_the_proofs_that_a_crash_left_unrecorded() {
+    let folder = state_folder(3).await;
+    let dir = folder.path();
+    std::fs::create_dir_all(dir.join("proofs-2/subfolder")).unwrap();
+    let name = "cd".repeat(32);
+    for file in [
+        format!("proofs/{name}.obk"),
+        format!("proofs-2/{name}.obk"),
+        format!("proofs-2/{name}.tmp"),
+    ] {
+        std::fs::write(dir.join(file), SECRET).unwrap();
+    }
+    assert_eq!(erase(dir, &[2].into()).unwrap(), 0);
+    // The two other answers and their proof remain.
+    assert_eq!(count_secret(dir), 3);
+}

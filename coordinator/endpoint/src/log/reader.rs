@@ -11,7 +11,7 @@ use obelysk_protocol::transcript::Digest;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, ErrorKind};
+use std::io::{BufRead as _, BufReader, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
 /// The verified lines of a log.
@@ -88,25 +88,41 @@ pub fn read(folder: &Path, first_number: u64) -> Result<Chain, LogError> {
     Ok(chain)
 }
 
-/// Reads the line of one entry, without holding the others in memory.
+/// Reads the line of one entry, and only a few of the others.
 ///
 /// # Errors
 /// The line is missing or changed.
 pub fn line_of(folder: &Path, entry: Entry) -> Result<Line, LogError> {
     let path = folder.join(CHAIN_FILE);
-    let read = || {
-        let mut reader = BufReader::new(File::open(&path)?);
-        for _ in 0..entry.number {
-            reader.skip_until(b'\n')?;
-        }
-        reader.lines().next().transpose()
-    };
-    let text = read().map_err(|source| LogError::File { path, source })?;
+    let text = File::open(&path).and_then(|file| find_line(file, entry.number));
+    let text = text.map_err(|source| LogError::File { path, source })?;
     text.filter(|text| leaf(text) == entry.hash)
         .and_then(|text| serde_json::from_str(&text).ok())
         .ok_or(LogError::Changed {
             number: entry.number,
         })
+}
+
+/// Returns the last line whose entry number is at most `number`, by binary search.
+fn find_line(file: impl Read + Seek, number: u64) -> std::io::Result<Option<String>> {
+    let mut reader = BufReader::new(file);
+    // That line starts in `low..high`, and some line starts at `low`.
+    let mut low = 0;
+    let mut high = reader.seek(SeekFrom::End(0))?;
+    while low + 1 < high {
+        let middle = low.midpoint(high);
+        let start = reader.seek(SeekFrom::Start(middle - 1))? + reader.skip_until(b'\n')? as u64;
+        let mut text = Vec::new();
+        reader.read_until(b'\n', &mut text)?;
+        // The last line may be incomplete, and then counts as a later one.
+        if serde_json::from_slice(&text).is_ok_and(|line: Line| line.n <= number) {
+            low = start;
+        } else {
+            high = middle;
+        }
+    }
+    reader.seek(SeekFrom::Start(low))?;
+    reader.lines().next().transpose()
 }
 
 /// Returns the length in bytes of the committed bodies in the newest body file, for a log of
@@ -246,4 +262,58 @@ pub fn texts_with_key(
         out.insert(number, (line.clone(), body));
     }
     Ok(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::{Answer, Log};
+    use std::io::Cursor;
+
+    /// A file in memory that counts the bytes that are read from it.
+    struct CountingFile<'a> {
+        content: Cursor<&'a str>,
+        bytes_read: usize,
+    }
+
+    impl Read for CountingFile<'_> {
+        fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+            self.content
+                .read(buffer)
+                .inspect(|count| self.bytes_read += count)
+        }
+    }
+
+    impl Seek for CountingFile<'_> {
+        fn seek(&mut self, position: SeekFrom) -> std::io::Result<u64> {
+            self.content.seek(position)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_line_is_found_without_reading_those_before_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let (log, _) = Log::open(folder.path()).unwrap();
+        log.append(Answer::numbered(0)).await.unwrap();
+        let (mut line, _) = read(folder.path(), 0).unwrap().lines.remove(0);
+        let numbered = |number| {
+            line.n = number;
+            line.key = "k".repeat(number as usize % 97);
+            serde_json::to_string(&line).unwrap()
+        };
+        let lines: Vec<String> = (0..10_000).map(numbered).collect();
+        for (count, unfinished) in [(1, ""), (2, "{\"v\""), (3, ""), (10_000, "{\"v\"")] {
+            let text = lines[..count].join("\n") + "\n" + unfinished;
+            for number in (0..count).step_by(331).chain([count / 2, count - 1]) {
+                let mut file = CountingFile {
+                    content: Cursor::new(&text),
+                    bytes_read: 0,
+                };
+                let found = find_line(&mut file, number as u64).unwrap();
+                assert_eq!(found.as_ref(), Some(&lines[number]));
+                assert!(file.bytes_read < 300_000, "{}", file.bytes_read);
+            }
+        }
+        assert_eq!(find_line(Cursor::new(""), 0).unwrap(), None);
+    }
 }

@@ -123,18 +123,22 @@ impl QueuedAnswer {
     }
 }
 
-/// Removes the entries of the queue that form one conversation with `answer`, and returns that
-/// conversation. `max_span` is the model's limit on the tokens after its first prompt.
+/// Removes the entries of the queue that form one conversation with `answer`. Returns that
+/// conversation with its index in the queue, which is that of its foremost entry, so that a new turn
+/// does not delay the earlier ones. `max_span` is the model's limit on the tokens after its first
+/// prompt.
 pub fn join(
     queue: &mut Vec<QueuedAnswer>,
     mut answer: QueuedAnswer,
     max_span: usize,
-) -> QueuedAnswer {
+) -> (usize, QueuedAnswer) {
+    let mut position = queue.len();
     while let Some(index) = queue
         .iter()
         .position(|other| are_one_conversation(other, &answer, max_span))
     {
         let other = queue.remove(index);
+        position = position.min(index);
         let is_awaited = other.is_awaited || answer.is_awaited;
         let mut earlier = other.into_turns();
         earlier.extend(answer.into_turns());
@@ -144,7 +148,7 @@ pub fn join(
         answer.turn.successors.clear();
         answer.is_awaited = is_awaited;
     }
-    answer
+    (position, answer)
 }
 
 fn are_one_conversation(a: &QueuedAnswer, b: &QueuedAnswer, max_span: usize) -> bool {

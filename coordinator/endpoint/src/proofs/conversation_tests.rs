@@ -7,6 +7,7 @@ use super::*;
 use crate::log::{Answer, Log};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::lists::Truncation;
+use std::collections::BTreeSet;
 
 const MODEL: Digest = [1; 32];
 const DELAY: Duration = Duration::from_secs(3600);
@@ -45,6 +46,13 @@ impl Server {
         let proofs = proofs.unwrap();
         proofs.inner().max_spans = Some([(MODEL, max_span)].into());
         proofs
+    }
+
+    /// Restarts without the model.
+    fn without_model(&self) -> Arc<Proofs> {
+        let log = self.folder.path().join("log");
+        let lines = crate::log::chain(&log).unwrap();
+        Proofs::restore_with_key(self.folder.path(), &log, None, &lines, &[], BATCHING).unwrap()
     }
 
     /// Logs an answer whose tokens count up from 0, so that longer ones extend it.
@@ -149,7 +157,7 @@ async fn a_conversation_stays_within_one_key_and_the_limits_of_a_proof() {
     ] {
         server.answer(number, key, reply, None).await;
     }
-    assert_eq!(server.queue(), [vec![2], vec![1, 3], vec![4, 5], vec![6]]);
+    assert_eq!(server.queue(), [vec![1, 3], vec![2], vec![4, 5], vec![6]]);
     let batch = server.start(1);
     assert_eq!(batch.sequences, [Sequence::greedy(2, 10)]);
     assert_eq!(batch.ids, (0..12).collect::<Vec<_>>());
@@ -171,10 +179,8 @@ async fn a_failing_conversation_and_a_released_client_get_own_proofs() {
     server.answer(1, "a", 2..4, None).await;
     server.answer(2, "a", 6..8, None).await;
     let failure = || ProveError::Failed("no".to_owned());
-    for error in [ProveError::Away(String::new()), failure()] {
-        server.proofs.retry(server.start(1), error);
-        assert_eq!(server.queue(), [[1, 2]]);
-    }
+    server.proofs.retry(server.start(1), failure());
+    assert_eq!(server.queue(), [[1, 2]]);
     server.proofs.retry(server.start(1), failure());
     assert_eq!(
         (server.queue(), server.proofs.unproved()),
@@ -253,4 +259,110 @@ async fn erasing_deletes_a_file_that_outlived_the_answers_own_proof() {
     );
     // A file that was made anew is from later requests alone.
     assert_eq!(erase(&[batch, expiry, identical]), (0, true));
+}
+
+#[tokio::test]
+async fn a_conversation_that_no_prover_takes_is_proved_turn_by_turn() {
+    let server = Server::new(4096);
+    server.answer(1, "a", 2..4, None).await;
+    server.answer(2, "a", 6..8, None).await;
+    let refuse = || {
+        server
+            .proofs
+            .retry(server.start(1), ProveError::Away(String::new()))
+    };
+    refuse();
+    assert_eq!(server.queue(), [[1, 2]]);
+    refuse();
+    assert_eq!(server.queue(), [[1], [2]]);
+    // The turns themselves never give up, and take turns at the front of the queue.
+    for round in 0..10 {
+        refuse();
+        assert_eq!(server.queue()[1], [1 + round % 2]);
+    }
+    server.prove(1);
+    assert_eq!(states(&server.proofs, 1), ["proved", "proved"]);
+}
+
+#[tokio::test]
+async fn new_and_repeated_turns_keep_a_conversation_at_the_front() {
+    let server = Server::new(4096);
+    server.answer(1, "a", 2..4, None).await;
+    server.answer(2, "b", 2..4, None).await;
+    server.answer(3, "a", 6..8, None).await;
+    server.answer(4, "a", 6..8, None).await;
+    server.proofs.hurry(id(2), Variant::Preferred);
+    let batch = server.start(1);
+    assert_eq!(batch.answers().count(), 3);
+    assert_eq!(server.queue(), [[2]]);
+}
+
+#[tokio::test]
+async fn a_requeued_turn_waits_only_for_generations_that_still_run() {
+    for (has_ended, wait) in [(true, 1), (false, 360)] {
+        let server = Server::new(4096);
+        server.answer(1, "a", 2..4, None).await;
+        server.proofs.announce(id(2), "a", MODEL);
+        // Another answer's batch takes the turn along.
+        let taken = std::mem::take(&mut server.proofs.inner().waiting);
+        if has_ended {
+            server.proofs.withdraw(id(2));
+        }
+        server.proofs.requeue(taken.into_iter());
+        assert_eq!(server.wait(), wait);
+    }
+}
+
+/// Returns a server with three turns that share a proof.
+async fn proved_conversation() -> Server {
+    let server = Server::new(4096);
+    for (number, reply) in [(1, 2..4), (2, 6..8), (3, 10..12)] {
+        server.answer(number, "a", reply, None).await;
+    }
+    server.prove(1);
+    server
+}
+
+#[tokio::test]
+async fn a_deferred_proof_fails_while_its_model_is_not_served() {
+    let server = proved_conversation().await;
+    server.answer(4, "a", 1..3, Some(5)).await;
+    server.prove(4);
+    let proofs = server.without_model();
+    proofs.demand(&[id(1)], Variant::Released, 0).unwrap();
+    assert_eq!(states(&proofs, 1), ["failed", "proved"]);
+    let reason = proofs.state(id(1), "a").unwrap()["reason"].to_string();
+    assert!(reason.contains("with `scope=conversation"), "{reason}");
+    // One file is both proofs of this answer, which needs neither the model nor room in the queue.
+    proofs.demand(&[id(4)], Variant::Preferred, 0).unwrap();
+    assert_eq!(states(&proofs, 4), ["proved", "proved"]);
+
+    let proofs = Server::open(server.folder.path(), 4096);
+    proofs.demand(&[id(1)], Variant::Released, 1).unwrap();
+    assert_eq!(states(&proofs, 1), ["queued", "proved"]);
+    assert_eq!(proofs.unproved(), 1);
+}
+
+#[tokio::test]
+async fn the_log_is_read_only_for_proofs_that_can_be_queued() {
+    let server = proved_conversation().await;
+    let unserved = server.without_model();
+    let bodies = server.folder.path().join("log/bodies/000000.jsonl");
+    let text = std::fs::read_to_string(&bodies).unwrap();
+    let mut lines: Vec<&str> = text.lines().collect();
+    // Reading the second answer now gives an error.
+    lines[1] = "{}";
+    std::fs::write(bodies, lines.join("\n") + "\n").unwrap();
+    let ids = [id(1), id(2), id(3)];
+    unserved.demand(&ids, Variant::Released, 9).unwrap();
+    let demand = |max_unproved| server.proofs.demand(&ids, Variant::Released, max_unproved);
+    for max_unproved in [0, 1, 1] {
+        demand(max_unproved).unwrap();
+        assert_eq!(server.proofs.unproved(), max_unproved);
+    }
+    // The damaged answer fails once, and does not keep the others waiting.
+    demand(9).unwrap_err();
+    demand(9).unwrap();
+    assert_eq!(states(&server.proofs, 2), ["failed", "proved"]);
+    assert_eq!(server.queue(), [[1], [3]]);
 }

@@ -1,10 +1,34 @@
 //! Queues proofs of logged answers when a client asks for them.
 
 use super::batch::QueuedAnswer;
-use super::record::ERASED;
+use super::record::{ERASED, Record};
 use super::{Proofs, State, Variant};
 use crate::id::ProofId;
 use crate::log::{self, Entry, LogError};
+
+/// The reason why a deferred proof of an answer that cannot be read is not made.
+const UNREADABLE: &str = "its entry in the log is damaged: tell the operator";
+
+/// Returns the reason why a deferred proof is not made without its model.
+fn unserved_reason(wanted: Variant) -> String {
+    let other = match wanted {
+        Variant::Released => "with",
+        Variant::Preferred => "without",
+    };
+    format!(
+        "its model is no longer served: ask for its other proof, {other} \
+         `scope=conversation&grammar=2`"
+    )
+}
+
+impl Record {
+    /// Ends the wait for a deferred proof. This is not stored, so that the next process tries again.
+    fn fail_deferred(&mut self, wanted: Variant, reason: String) {
+        if *self.state(wanted) == State::Deferred {
+            self.set(self.resolve(wanted), State::Failed(reason));
+        }
+    }
+}
 
 impl Proofs {
     /// Returns an answer's place in the log, once it is logged.
@@ -62,10 +86,60 @@ impl Proofs {
         wanted: Variant,
         max_unproved: usize,
     ) -> Result<(), LogError> {
+        let entries = self.entries_to_read(ids, wanted, max_unproved);
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let outcome = self.enqueue_entries(&entries, wanted, max_unproved);
+        // Otherwise every later request would fail on this entry, and never get to the others.
+        if let Err(LogError::Changed { number } | LogError::Body { number }) = &outcome
+            && let Some((id, _)) = entries.iter().find(|(_, entry)| entry.number == *number)
+            && let Some(record) = self.inner().records.get_mut(id)
+        {
+            record.fail_deferred(wanted, UNREADABLE.to_owned());
+        }
+        self.notify();
+        outcome
+    }
+
+    /// Selects the answers whose state can change by reading them, so that a client that polls does
+    /// not make the server repeat that work. Fails the deferred proofs that cannot be made.
+    fn entries_to_read(
+        &self,
+        ids: &[ProofId],
+        wanted: Variant,
+        max_unproved: usize,
+    ) -> Vec<(ProofId, Entry)> {
+        let mut inner = self.inner();
+        let mut room = max_unproved.saturating_sub(inner.unproved());
+        let mut entries = Vec::new();
+        for &id in ids {
+            let record = inner.records.get_mut(&id);
+            let Some(record) = record.filter(|record| record.state(wanted).is_missing()) else {
+                continue;
+            };
+            if wanted == Variant::Preferred && record.is_unread {
+                entries.extend(record.entry.map(|entry| (id, entry)));
+            } else if !self.models.contains(&record.model) {
+                record.fail_deferred(wanted, unserved_reason(wanted));
+            } else if room > 0 {
+                room -= 1;
+                entries.extend(record.entry.map(|entry| (id, entry)));
+            }
+        }
+        entries
+    }
+
+    fn enqueue_entries(
+        &self,
+        entries: &[(ProofId, Entry)],
+        wanted: Variant,
+        max_unproved: usize,
+    ) -> Result<(), LogError> {
         let folder = &self.log_folder;
         let erased = log::erased(folder)?;
         let mut lines = Vec::new();
-        for (id, entry) in ids.iter().filter_map(|&id| Some((id, self.entry(id)?))) {
+        for &(id, entry) in entries {
             if !erased.contains(&entry.number) {
                 lines.push((id, log::line_of(folder, entry)?));
             } else if let Some(record) = self.inner().records.get_mut(&id) {
@@ -78,23 +152,24 @@ impl Proofs {
         let mut inner = self.inner();
         for (id, line) in &lines {
             let has_room = inner.unproved() < max_unproved;
-            let record = inner.records.get(id);
+            let record = inner.records.get_mut(id);
             // Another demand may have been faster.
             let record = record.filter(|record| record.state(wanted).is_missing());
             let Some((record, (body, decoding))) = record.zip(bodies.remove(&line.n)) else {
                 continue;
             };
+            record.is_unread &= wanted == Variant::Released;
             let answer = QueuedAnswer::logged(*id, record.model, line, body, decoding);
             // A released proof that turns out to be the preferred one needs no prover.
             let is_settled = wanted == Variant::Preferred
                 && !record.released.is_missing()
                 && answer.released().is_none();
-            if is_settled || (has_room && self.models.contains(&answer.model)) {
+            if !is_settled && !self.models.contains(&answer.model) {
+                record.fail_deferred(wanted, unserved_reason(wanted));
+            } else if is_settled || has_room {
                 inner.enqueue(answer, wanted);
             }
         }
-        drop(inner);
-        self.notify();
         Ok(())
     }
 }

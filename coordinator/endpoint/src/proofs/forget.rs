@@ -7,6 +7,7 @@ use super::{State, Variant, file_name};
 use crate::log::LogError;
 use obelysk_protocol::transcript::Digest;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::path::Path;
 
 /// Deletes every proof that contains one of the answers with these log entry numbers, and cancels
@@ -20,14 +21,11 @@ pub fn forget_texts(
     numbers: &BTreeSet<u64>,
     to_be_proved: &BTreeSet<u64>,
 ) -> Result<usize, LogError> {
-    let file_error = |path: &Path| {
-        let path = path.to_owned();
-        move |source| LogError::File { path, source }
-    };
     let mut other_answers = BTreeSet::new();
     for variant in Variant::ALL {
         let (mut outcomes, recorded) = OutcomeLog::open(folder, variant)?;
         let History { states, files } = History::replay(recorded, numbers);
+        delete_unreferenced(&folder.join(variant.folder()), &states)?;
         // An outcome lists each answer's entry number with the index of its sequence in the proof.
         let expired: Vec<(u64, u32)> = states
             .iter()
@@ -45,13 +43,7 @@ pub fn forget_texts(
         // Delete the files first: after a crash here they are still recorded, so the next run
         // finishes the job.
         for file in files {
-            let path = folder.join(variant.folder()).join(file_name(&file));
-            match std::fs::remove_file(&path) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(file_error(&path)(error));
-                }
-                _ => {}
-            }
+            delete(&folder.join(variant.folder()).join(file_name(&file)))?;
         }
         let reason = ERASED.to_owned();
         for (entries, event) in [
@@ -66,6 +58,41 @@ pub fn forget_texts(
         }
     }
     Ok(other_answers.difference(numbers).count())
+}
+
+/// Deletes the files in a variant's folder that no answer's state refers to. A crash or a full disk
+/// leaves them behind, and nothing records whose texts they contain.
+pub(super) fn delete_unreferenced(
+    folder: &Path,
+    states: &BTreeMap<u64, State>,
+) -> Result<(), LogError> {
+    let files = states.values().filter_map(State::file);
+    let referenced: BTreeSet<String> = files.map(|file| file_name(&file)).collect();
+    let entries = match std::fs::read_dir(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        entries => entries.map_err(file_error(folder))?,
+    };
+    for entry in entries {
+        let entry = entry.map_err(file_error(folder))?;
+        if !referenced.contains(&*entry.file_name().to_string_lossy()) && !entry.path().is_dir() {
+            delete(&entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+fn delete(path: &Path) -> Result<(), LogError> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        outcome => outcome.map_err(file_error(path)),
+    }
+}
+
+fn file_error(path: &Path) -> impl FnOnce(std::io::Error) -> LogError {
+    move |source| LogError::File {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 /// The result of all outcomes of one variant.

@@ -28,7 +28,7 @@ use obelysk_protocol::transcript::Digest;
 use outcome::{Outcome, OutcomeLog};
 use record::{Progress, Record, State, StoredProof};
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -202,9 +202,9 @@ impl Proofs {
             match released.remove(&line.n) {
                 Some(state) => {
                     record.released = state;
-                    // Only the body shows whether such an answer's two proofs differ.
                     if line.v == VERSION_DECODING && record.preferred.is_none() {
                         record.preferred = Some(State::Deferred);
+                        record.is_unread = true;
                     }
                 }
                 None if record.preferred.is_some() => record.defer_released(),
@@ -461,13 +461,8 @@ fn open_variant(
     }
     let (outcomes, recorded) = OutcomeLog::open(folder, variant)?;
     let states: BTreeMap<u64, State> = recorded.into_iter().flat_map(Outcome::states).collect();
-    // A crash between writing a file and recording it leaves one that no outcome refers to.
-    let files = states.values().filter_map(State::file);
-    let referenced: BTreeSet<String> = files.map(|file| file_name(&file)).collect();
-    for entry in std::fs::read_dir(path).into_iter().flatten().flatten() {
-        if !referenced.contains(&*entry.file_name().to_string_lossy()) {
-            let _ = std::fs::remove_file(entry.path());
-        }
+    if let Err(error) = forget::delete_unreferenced(&path, &states) {
+        tracing::warn!(%error, "cannot delete an unused proof file");
     }
     Ok((outcomes, states))
 }

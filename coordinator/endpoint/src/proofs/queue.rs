@@ -63,10 +63,20 @@ impl Inner {
     /// Puts an answer or a conversation into the queue, and joins it with its waiting turns.
     pub(super) fn push(&mut self, mut answer: QueuedAnswer) {
         answer.turn.can_join &= !self.wants_released(answer.key());
+        // Generations may have ended while the answer was out of the queue.
+        let is_generating = |id: &ProofId| {
+            self.records
+                .get(id)
+                .is_some_and(|record| record.entry.is_none())
+        };
+        answer.turn.successors.retain(is_generating);
+        let mut position = self.waiting.len();
         // Before the first prover starts, the limits are unknown and the turns wait as they are.
         if let Some(max_spans) = &self.max_spans {
             match max_spans.get(&answer.model) {
-                Some(&max_span) => answer = conversation::join(&mut self.waiting, answer, max_span),
+                Some(&max_span) => {
+                    (position, answer) = conversation::join(&mut self.waiting, answer, max_span)
+                }
                 None => answer.turn.can_join = false,
             }
         }
@@ -86,7 +96,7 @@ impl Inner {
             is_awaited |= record.is_awaited;
         }
         answer.is_awaited |= is_awaited;
-        self.waiting.push(answer);
+        self.waiting.insert(position, answer);
     }
 
     /// Gives turns of a conversation their own proofs instead.

@@ -154,6 +154,8 @@ pub struct Record {
     pub is_awaited: bool,
     /// Whether its released proof comes later than the batching delay would make a client expect.
     pub is_late: bool,
+    /// Whether only its body in the log shows if its two proofs differ.
+    pub is_unread: bool,
 }
 
 impl Record {
@@ -166,6 +168,7 @@ impl Record {
             preferred: None,
             is_awaited: false,
             is_late: false,
+            is_unread: false,
         }
     }
 

@@ -31,7 +31,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 /// The reason why a prover returned no proof.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProveError {
-    /// The prover is unavailable. The batch is retried without limit.
+    /// The prover is unavailable. The batch's answers are retried without limit.
     Away(String),
     /// Proving was attempted and failed.
     Failed(String),
@@ -260,6 +260,9 @@ impl Proofs {
         // The failure may be transient. Start the backoff before the answers are queued again.
         self.start_backoff();
         let reason = match error {
+            // A conversation needs more memory than its turns do, and a scoring pass. So a cluster
+            // that never takes it may still prove them.
+            ProveError::Away(reason) if batch.is_conversation() => reason,
             ProveError::Away(reason) => {
                 tracing::warn!(
                     reason,
