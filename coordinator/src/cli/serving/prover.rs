@@ -240,13 +240,21 @@ fn prove_remotely(
     ));
     outcome
         .map(|result| result.proof)
-        .map_err(|error| match error {
-            // A job that failed only for lack of nodes is retryable, because a node may still join.
-            CoordinatorError::Job(reason) if !reason.contains("no node could work") => {
-                ProveError::Failed(reason)
-            }
-            error => ProveError::Away(error.to_string()),
-        })
+        .map_err(|error| prove_error(error, spec.sequences.len()))
+}
+
+/// Decides whether a cluster's error counts as a failed attempt at a proof of this many sequences.
+fn prove_error(error: CoordinatorError, sequences: usize) -> ProveError {
+    // A job that failed only for lack of nodes is retryable, because a node may still join.
+    let lacks_nodes = |reason: &str| reason.contains("no node could work");
+    // After a failed attempt, a batch's answers are proved singly, and may then fit.
+    let can_shrink = |reason: &str| sequences > 1 && reason.contains("the largest node has");
+    match error {
+        CoordinatorError::Job(reason) if !lacks_nodes(&reason) || can_shrink(&reason) => {
+            ProveError::Failed(reason)
+        }
+        error => ProveError::Away(error.to_string()),
+    }
 }
 
 /// Returns the proving location that the arguments select.
@@ -266,4 +274,32 @@ pub fn proving_location(
         });
     }
     Ok(ProvingLocation::Remote(address, client))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use obelysk_coordinator_core::{JobFailure, Work};
+    use obelysk_node::engine::WorkKind;
+
+    #[test]
+    fn a_batch_that_fits_no_node_is_split_and_a_single_answer_waits() {
+        let counts = |failure: &JobFailure, sequences| {
+            let error = prove_error(CoordinatorError::Job(failure.to_string()), sequences);
+            matches!(error, ProveError::Failed(_))
+        };
+        let too_large = JobFailure::TooLarge {
+            waited_ms: 1,
+            work: Work {
+                kind: WorkKind::Forward,
+                segment: 0,
+            },
+            needed: 2 << 30,
+            most: 1 << 30,
+        };
+        assert!(counts(&too_large, 2));
+        assert!(!counts(&too_large, 1));
+        assert!(!counts(&JobFailure::NoNodes { waited_ms: 1 }, 2));
+        assert!(counts(&JobFailure::Cancelled, 1));
+    }
 }
