@@ -66,9 +66,11 @@ pub struct EndpointConfig {
     pub max_waiting: usize,
     /// Maximum number of answers waiting for their proofs.
     pub max_unproved: usize,
-    /// Seconds that an answer waits for others to join its proof batch.
+    /// Seconds that an answer waits for others to join its proof batch. A conversation waits six
+    /// times as long for its next turn.
     pub batch_wait_s: u64,
-    /// Token budget of a batch of answers that share one proof, or 0 to follow `max_tokens`.
+    /// Token budget of a batch of answers that share one proof, or 0 to follow `max_tokens`. A
+    /// conversation may exceed it; 1 turns all sharing off.
     pub batch_tokens: usize,
     /// Days after which proofs are deleted; 0 keeps them forever.
     pub keep_proofs_days: u64,
