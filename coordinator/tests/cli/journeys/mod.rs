@@ -39,6 +39,9 @@ enum Choice {
     Grouped,
     /// The trees of earlier releases: joint, or separate for hidden weights.
     Ungrouped,
+    OneTurn,
+    /// Two turns, which share a conversation's proof if the model can have one.
+    Conversation,
 }
 
 /// A journey takes one choice from each row.
@@ -53,6 +56,7 @@ const CHOICES: &[&[Choice]] = &[
     &[Dense, Experts],
     &[Blake2s, Poseidon],
     &[Grouped, Ungrouped],
+    &[OneTurn, Conversation],
 ];
 
 /// Choices that do not arise in one process.
@@ -83,24 +87,24 @@ macro_rules! journeys {
 }
 
 journeys! {
-    local_poseidon:      OneProcess                                      Cpu Greedy   Plain  Experts Poseidon Ungrouped;
-    local_sampled:       OneProcess                                      Cpu Sampled  Plain  Experts Blake2s  Ungrouped;
-    local_upstream:      OneProcess                                      Cpu Upstream Plain  Dense   Blake2s  Grouped;
-    local_gpu:           OneProcess                                      Gpu Greedy   Hidden Experts Blake2s  Grouped;
-    registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Poseidon Ungrouped;
-    registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder Gpu Sampled  Plain  Dense   Blake2s  Grouped;
-    registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket Cpu Upstream Plain  Experts Blake2s  Grouped;
-    pushed_upstream:     OneCoordinator    Pushed            Quic Folder Cpu Upstream Plain  Dense   Blake2s  Ungrouped;
-    pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket Cpu Greedy   Hidden Dense   Blake2s  Grouped;
-    replicated:          ThreeCoordinators ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Blake2s  Grouped;
-    pushed_experts:      OneCoordinator    Pushed            Tcp  Folder Cpu Sampled  Hidden Experts Blake2s  Ungrouped;
-    replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket Cpu Sampled  Hidden Experts Blake2s  Grouped;
-    replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket Gpu Upstream Plain  Dense   Blake2s  Grouped;
-    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket Cpu Sampled  Plain  Dense   Poseidon Ungrouped;
+    local_poseidon:      OneProcess                                      Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
+    local_sampled:       OneProcess                                      Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
+    local_upstream:      OneProcess                                      Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
+    local_gpu:           OneProcess                                      Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
+    registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn;
+    registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn;
+    registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation;
+    pushed_upstream:     OneCoordinator    Pushed            Quic Folder Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation;
+    pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn;
+    replicated:          ThreeCoordinators ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Blake2s  Grouped   Conversation;
+    pushed_experts:      OneCoordinator    Pushed            Tcp  Folder Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn;
+    replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket Cpu Sampled  Hidden Experts Blake2s  Grouped   OneTurn;
+    replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket Gpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
+    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket Cpu Sampled  Plain  Dense   Poseidon Ungrouped OneTurn;
     #[ignore = "long: Poseidon hashes slowly"]
-    poseidon_groups:     OneCoordinator    Pushed            Quic Folder Cpu Greedy   Plain  Dense   Poseidon Grouped;
+    poseidon_groups:     OneCoordinator    Pushed            Quic Folder Cpu Greedy   Plain  Dense   Poseidon Grouped   OneTurn;
     #[ignore = "long: the stand-in GPU interprets every Poseidon hash"]
-    local_gpu_poseidon:  OneProcess                                      Gpu Greedy   Plain  Dense   Poseidon Ungrouped;
+    local_gpu_poseidon:  OneProcess                                      Gpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn;
 }
 
 #[test]

@@ -9,11 +9,13 @@ use serde_json::{Value, json};
 use super::Choice::{self, *};
 use super::cluster::{Cluster, Machine, wait_until};
 use crate::checkpoint_server::CheckpointServer;
-use crate::endpoint::Server;
+use crate::endpoint::{Server, download};
 use crate::engine_server::Dialect;
 use crate::onchain::TestChain;
+use crate::receipts::{exchange, with};
 use crate::stand_in::stand_in;
 use crate::structured::json_format;
+use crate::toy::folder_contents;
 use crate::upstream::{InexactEngine, fetch_proof};
 use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
 
@@ -53,6 +55,9 @@ pub fn run(choices: &[Choice]) {
     let model = journey.prove(&model_id);
     journey.submit();
     journey.serve_and_audit(&model);
+    if journey.has(Conversation) {
+        journey.converse(&model);
+    }
     if journey.can_follow_schemas() {
         journey.follow_a_schema(&model);
     }
@@ -402,11 +407,7 @@ impl<'a> Journey<'a> {
 
     fn follow_a_schema(&self, model: &str) {
         let client = self.client();
-        let serve = format!(
-            "serve --model tiny --port 0 --batch-wait 1s {}",
-            self.prover_flags
-        );
-        let server = Server::spawn(&mut client.command(&serve));
+        let (server, _) = self.serve("--batch-wait 1s");
         let request = self.schema_request();
         let reply = server.post("/v1/completions", &[], &request);
         assert_eq!(reply.status, 200, "{}", reply.body);
@@ -425,19 +426,66 @@ impl<'a> Journey<'a> {
         assert_eq!(verdict["accepted"], true);
     }
 
-    fn serve_and_audit(&self, model: &str) {
-        let client = self.client();
-        let mut serve = format!(
-            "serve --model tiny --port 0 --batch-wait 1s {}",
-            self.prover_flags
-        );
+    /// Starts a server, and the upstream engine if the journey has one.
+    fn serve(&self, flags: &str) -> (Server, Option<InexactEngine>) {
+        let mut serve = format!("serve --model tiny --port 0 {flags} {}", self.prover_flags);
         let upstream = self
             .has(Upstream)
             .then(|| InexactEngine::start(&self.owner.home, Dialect::Vllm));
         if let Some(upstream) = &upstream {
             serve += &format!(" --upstream {}", upstream.engine.url());
         }
-        let server = Server::spawn(&mut client.command(&serve));
+        (Server::spawn(&mut self.client().command(&serve)), upstream)
+    }
+
+    /// Holds a conversation of two turns, and verifies both with the proof of the first.
+    fn converse(&self, model: &str) {
+        let home = &self.client().home;
+        let (server, _upstream) = self.serve("--batch-wait 1h --state chat");
+        let mut prompt = vec![json!(50)];
+        let turns = [1, 2].map(|seed| {
+            let mut request = json!({
+                "model": "tiny", "prompt": prompt, "max_tokens": 2, "return_token_ids": true,
+            });
+            if self.has(Sampled) {
+                request = with(
+                    &request,
+                    json!({ "temperature": 0.8, "top_k": 5, "seed": seed }),
+                );
+            }
+            let turn = exchange(&server, "/v1/completions", &request);
+            let reply = turn["response"]["choices"][0]["token_ids"]
+                .as_array()
+                .unwrap();
+            prompt.extend(reply.iter().cloned().chain([json!(70)]));
+            turn
+        });
+        let id = turns[0]["response"]["id"].as_str().unwrap();
+        let route = format!("/v1/proofs/{id}?wait=5&scope=conversation&grammar=2");
+        let url = wait_until("the turns are proved", || {
+            let proof = server.get(&route, &[]).json();
+            assert_ne!(proof["state"], "failed", "{proof}");
+            proof["file_url"].as_str().map(str::to_owned)
+        });
+        download(&server, &url, &home.path("chat.obk"));
+        // Where a proof cannot have token lists, the turns are two sequences of a batch.
+        let is_joined = self.has(Plain) && self.has(Blake2s);
+        let joined_proofs = folder_contents(&home.path("chat/proofs-2"));
+        assert_eq!(joined_proofs.len(), usize::from(is_joined));
+        for turn in turns {
+            home.write("request.json", turn["request"].to_string().as_bytes());
+            home.write("response.json", turn["response"].to_string().as_bytes());
+            let verdict = self.client().run(&format!(
+                "verify chat.obk {model} --prompt-from request.json --response response.json {}",
+                self.tolerance_flags()
+            ));
+            assert_eq!(verdict["accepted"], true);
+        }
+    }
+
+    fn serve_and_audit(&self, model: &str) {
+        let client = self.client();
+        let (server, upstream) = self.serve("--batch-wait 1s");
         if let Some(upstream) = &upstream {
             upstream.set_error(300);
         }
