@@ -78,6 +78,8 @@ pub struct EndpointOptions {
     /// The size of the prefix cache of each model that generates in this process. With 0, a cluster
     /// reuses no prefixes either.
     pub prefix_cache_bytes: usize,
+    /// Whether every answer gets the proof that release 0.2.0 makes, even if no client asks for it.
+    pub released_proofs: bool,
 }
 
 /// A running API server.
@@ -153,6 +155,7 @@ impl Endpoint {
             classifiers,
             memory_tokens,
             prefix_cache_bytes,
+            released_proofs,
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
@@ -202,6 +205,7 @@ impl Endpoint {
             &lines,
             &model_ids,
             batching,
+            released_proofs,
         )?;
         let start = |(served, limit): (ServedModel, TokenLimit)| {
             let placement = Placement {

@@ -16,6 +16,7 @@ use obelysk_sdk::{
     Mismatch, Model, ResponseError, ResponseOptions, ResponseVerifier, VerifiedResponse,
 };
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 const COMPLETIONS: &str = "/v1/completions";
 const PREFERRED: &str = "scope=conversation&grammar=2";
@@ -57,6 +58,23 @@ fn warnings(verified: &VerifiedResponse) -> String {
 
 fn file_count(home: &TestHome, folder: &str) -> usize {
     folder_contents(&home.path(&format!("home/serve/{folder}"))).len()
+}
+
+/// Returns the file of each entry's released proof, as a program that reads the folder finds it.
+fn released_files(home: &TestHome) -> BTreeMap<u64, String> {
+    let outcomes = String::from_utf8(home.read("home/serve/proofs.jsonl")).unwrap();
+    let mut files = BTreeMap::new();
+    for line in outcomes.lines() {
+        let outcome: Value = serde_json::from_str(line).unwrap_or_default();
+        for entry in outcome["entries"].as_array().into_iter().flatten() {
+            let file = format!(
+                "home/serve/proofs/{}.obk",
+                outcome["file"].as_str().unwrap()
+            );
+            files.insert(entry[0].as_u64().unwrap(), file);
+        }
+    }
+    files
 }
 
 fn route(turn: &Value) -> String {
@@ -503,16 +521,36 @@ fn a_released_client_gets_a_proof_of_each_turn() {
     assert_eq!(file_count(&home, "proofs-2"), shared_files);
     server.get("/v1/proofs", &[]);
     wait_until("each turn has a released proof", || {
-        let outcomes = String::from_utf8(home.read("home/serve/proofs.jsonl")).unwrap();
-        let entries = |line: &str| {
-            let outcome: Value = serde_json::from_str(line).unwrap_or_default();
-            outcome["entries"].as_array().map_or(0, Vec::len)
-        };
-        outcomes.lines().map(entries).sum::<usize>() == 4
+        released_files(&home).len() == 4
     });
     for turn in [&second, &fourth] {
         fetch_proof(&home, &server, &turn["response"]["id"], "p.obk");
         accepts_own_proof(turn);
+    }
+}
+
+#[test]
+fn a_program_that_only_reads_the_folder_can_get_a_proof_of_each_turn() {
+    let home = decoder_home();
+    // These turns still wait as one conversation when the server is restarted with the flag.
+    let server = Server::start(&home, &PATIENT);
+    let [first, second] = converse(&server, [greedy(), greedy()]);
+    drop(server);
+    let server = Server::start(&home, &["--batch-wait", "1s", "--released-proofs"]);
+    let third = follow(&server, &second, 70, greedy());
+    let fourth = follow(&server, &third, 70, greedy());
+    wait_until("each turn has a released proof", || {
+        released_files(&home).len() == 4
+    });
+    assert_eq!(file_count(&home, "proofs-2"), 0);
+    for (turn, file) in [first, second, third, fourth]
+        .iter()
+        .zip(released_files(&home).values())
+    {
+        let verify = ["verify", file, "--model", "tiny", "--json"];
+        let proved = ids(&home.run(&verify).expect(0).json()["ids"]);
+        let whole = [prompt(turn), reply(turn)].concat();
+        assert!(proved.windows(whole.len()).any(|ids| ids == whole));
     }
 }
 

@@ -42,7 +42,8 @@ impl Server {
     fn open(folder: &Path, max_span: usize) -> Arc<Proofs> {
         let log = folder.join("log");
         let lines = crate::log::chain(&log).unwrap();
-        let proofs = Proofs::restore_with_key(folder, &log, None, &lines, &[MODEL], BATCHING);
+        let proofs =
+            Proofs::restore_with_key(folder, &log, None, &lines, &[MODEL], BATCHING, false);
         let proofs = proofs.unwrap();
         proofs.inner().max_spans = Some([(MODEL, max_span)].into());
         proofs
@@ -52,7 +53,8 @@ impl Server {
     fn without_model(&self) -> Arc<Proofs> {
         let log = self.folder.path().join("log");
         let lines = crate::log::chain(&log).unwrap();
-        Proofs::restore_with_key(self.folder.path(), &log, None, &lines, &[], BATCHING).unwrap()
+        Proofs::restore_with_key(self.folder.path(), &log, None, &lines, &[], BATCHING, false)
+            .unwrap()
     }
 
     /// Logs an answer whose tokens count up from 0, so that longer ones extend it.

@@ -152,14 +152,11 @@ impl Proofs {
         models: &[Digest],
         batching: Batching,
     ) -> Result<Arc<Self>, LogError> {
-        let inner = Inner {
-            is_released_only: true,
-            ..Inner::default()
-        };
-        Self::restore_into(inner, folder, log, None, lines, models, batching)
+        Self::restore_with_key(folder, log, None, lines, models, batching, true)
     }
 
-    /// As [`Self::restore`], with both variants, and with the key if the log is encrypted.
+    /// As [`Self::restore`], with the key if the log is encrypted. With `is_released_only`, every
+    /// answer gets its released proof unasked.
     pub(crate) fn restore_with_key(
         folder: &Path,
         log: &Path,
@@ -167,27 +164,12 @@ impl Proofs {
         lines: &[(Line, Digest)],
         models: &[Digest],
         batching: Batching,
+        is_released_only: bool,
     ) -> Result<Arc<Self>, LogError> {
-        Self::restore_into(
-            Inner::default(),
-            folder,
-            log,
-            data_key,
-            lines,
-            models,
-            batching,
-        )
-    }
-
-    fn restore_into(
-        mut inner: Inner,
-        folder: &Path,
-        log: &Path,
-        data_key: Option<&DataKey>,
-        lines: &[(Line, Digest)],
-        models: &[Digest],
-        batching: Batching,
-    ) -> Result<Arc<Self>, LogError> {
+        let mut inner = Inner {
+            is_released_only,
+            ..Inner::default()
+        };
         let data_key = crate::log::require_key(log, data_key)?;
         let (released_outcomes, mut released) = open_variant(folder, Variant::Released)?;
         let (preferred_outcomes, mut preferred) = open_variant(folder, Variant::Preferred)?;

@@ -79,6 +79,10 @@ pub struct EndpointArgs {
     /// m, h or d [default: 10s].
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub batch_wait: Option<u64>,
+    /// Prove every turn of a chat as release 0.2.0 does, instead of the whole conversation once. For
+    /// programs that read the state folder's `proofs` directly.
+    #[arg(long)]
+    pub released_proofs: bool,
     /// Maximum number of proofs in flight when using `--coordinator`. Always 1 with hidden weights.
     #[arg(long, value_name = "PROOFS", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=32))]
     pub max_proving: u32,

@@ -144,6 +144,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     });
     options.hidden_sampling = args.hidden_sampling.into();
     options.strict_parameters = args.strict_parameters;
+    options.released_proofs = args.released_proofs;
     if !home.defaults().separates_text_parts {
         options.dialect = Dialect::ConcatenatedParts;
     } else if !home.defaults().separates_reasoning {
