@@ -280,7 +280,7 @@ pub fn proving_location(
 mod tests {
     use super::*;
     use obelysk_coordinator_core::{JobFailure, Work};
-    use obelysk_protocol::wire::WorkKind;
+    use obelysk_node::engine::WorkKind;
 
     #[test]
     fn a_batch_that_fits_no_node_is_split_and_a_single_answer_waits() {

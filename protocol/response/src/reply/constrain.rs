@@ -22,9 +22,24 @@ impl Request {
         self.ignored.iter().any(|name| name == parameter)
     }
 
+    /// Replaces each schema, here and in a prompt's `format`, by its counterpart in `logged` if only
+    /// the drift of doubles separates them. A request that was saved as parsed JSON then gives the
+    /// server's constraint and reply. This comes before [`Self::constrain`], or after
+    /// [`Self::constrain_call`].
+    pub fn restore_numbers(&mut self, format: &mut ReplyFormat, logged: &Constraint) {
+        if let Some(constraint) = &mut self.decoding.constraint {
+            constraint.restore_numbers(logged);
+        }
+        for (name, schema) in logged.calls.iter().flat_map(|calls| &calls.tools) {
+            if let Some(schema) = schema {
+                format.rules.restore_numbers(name, schema);
+            }
+        }
+    }
+
     /// Makes the answers follow the request's schema and its strict tools, and makes `prompts` read
-    /// them accordingly. `tools.strict` stays ignored unless all strict tools are obeyed. This
-    /// compiles grammars, so it can block for a moment.
+    /// them accordingly. `tools.strict` stays ignored unless all strict tools are obeyed, and a call
+    /// that is cut off gives `length`. This compiles grammars, so it can block for a moment.
     ///
     /// # Errors
     /// The schema of `response_format` is refused, or the model cannot combine it with tools.
@@ -98,7 +113,11 @@ impl Request {
         if validator.is_none() {
             self.report_refused(&strict.refused);
         } else if constraint.compile(Some(vocabulary)).is_ok() {
-            self.report_refused(&strict.refused);
+            // A stop sequence can cut a call off, and released verifiers require the finish reason
+            // `stop` then. So only `ignored` can tell the client that calls may not be whole.
+            if self.stops.is_empty() || !strict.refused.is_empty() {
+                self.report_refused(&strict.refused);
+            }
             format.rules.validate_with(validator);
             self.decoding.constraint = Some(constraint);
         }

@@ -152,6 +152,13 @@ impl Constraint {
         earlier_formats::compile(&earlier).map(|_| earlier)
     }
 
+    /// Takes the schema of `logged`, if it is the same apart from the drift of doubles.
+    pub(crate) fn restore_numbers(&mut self, logged: &Self) {
+        if crate::grammar::is_same_schema(&self.schema, &logged.schema) {
+            self.schema.clone_from(&logged.schema);
+        }
+    }
+
     const fn has_free_content(&self) -> bool {
         self.schema.is_empty() && self.prefix.is_empty()
     }

@@ -129,6 +129,10 @@ fn a_schema_stays_the_same_when_its_doubles_drift() {
     assert!(!is_same("[90.15260301538,1e-23]"));
     assert!(!is_same("[90.15260301538721]"));
     assert!(!is_same_schema(schema, "") && is_same_schema("", ""));
+    assert!(is_same_schema("[5]", "[5.0]"));
+    for neighbour in ["9007199254740992", "9007199254740992.0"] {
+        assert!(!is_same_schema("9007199254740993", neighbour));
+    }
 }
 
 #[test]

@@ -422,6 +422,65 @@ fn arguments_between_tags_follow_all_that_their_notation_can_express() {
 }
 
 #[test]
+fn a_call_that_a_stop_sequence_cuts_off_is_never_passed_off_as_complete() {
+    for notation in NOTATIONS {
+        let model = notation.model();
+        for format in [Value::Null, output()] {
+            let fields = json!({ "tools": tools(), "response_format": format, "stop": "5" });
+            let prepared = Prepared::new(&model, fields);
+            assert!(prepared.forbids(&notation.calls("9")));
+            let completion = prepared.read(&prepared.ids(&notation.calls("5")));
+            assert_eq!(completion.reply.calls, []);
+            let ignored = &prepared.request.ignored;
+            if format.is_null() {
+                // Release 0.2.0 gives the same.
+                assert_eq!(completion.finish_reason, "stop");
+                assert_eq!(*ignored, ["tools.strict"]);
+            } else {
+                assert_eq!(completion.finish_reason, "length");
+                assert!(ignored.is_empty());
+            }
+        }
+    }
+}
+
+#[test]
+fn a_call_without_masks_counts_if_it_is_valid_in_any_layout() {
+    let model = NOTATIONS[0].model();
+    let schema = record(&json!({ "a": { "const": "\" \\" } }));
+    let prepared = Prepared::new(&model, json!({ "tools": [strict_tool("f", &schema)] }));
+    for (value, calls) in [("\" \\", 1), ("\"\\", 0), ("\"  \\", 0)] {
+        let arguments = format!("{{\n  \"a\" :\t{}\r\n}}", json!(value));
+        let answer = format!(r#"{{"name": "f", "arguments": {arguments}}}"#);
+        assert_eq!(prepared.free_text(&answer), format!("{answer}<end>"));
+        let completion = prepared.read(&prepared.ids(&answer));
+        assert_eq!(completion.reply.calls.len(), calls, "{answer}");
+    }
+}
+
+#[test]
+fn a_saved_request_gives_the_logged_constraint_although_its_doubles_drifted() {
+    let model = NOTATIONS[0].model();
+    let fields = |number: f64| {
+        let schema = record(&json!({ "a": { "const": number } }));
+        json!({ "tools": [strict_tool("f", &schema)], "response_format": json_format(&schema) })
+    };
+    let exact = 90.152_603_015_387_21_f64;
+    let server = Prepared::new(&model, fields(exact));
+    for (saved, is_same) in [(exact.next_down(), true), (90.1526, false)] {
+        let body = chat(fields(saved));
+        let mut request = model.request(&body).unwrap();
+        let mut prompts = [model.encode(&body).unwrap()];
+        request.restore_numbers(&mut prompts[0].format, server.constraint());
+        request.constrain(&mut prompts, &server.vocabulary).unwrap();
+        assert_eq!(request.decoding == server.request.decoding, is_same);
+        let ids = server.ids(&json!({ "a": exact }).to_string());
+        let completion = prompts[0].read(&model.tokenizer, &ids, &[END], &[]);
+        assert_eq!(completion.finish_reason == "stop", is_same);
+    }
+}
+
+#[test]
 fn ignored_names_each_strict_tool_that_is_not_obeyed() {
     let pay = &tools()[0];
     let date = record(&json!({ "on": { "type": "string", "format": "date" } }));
