@@ -12,7 +12,8 @@ use crate::seed::Derivation;
 use crate::slots::SlotGuard;
 use crate::structured::{self, MaskFailure};
 use obelysk_net::service::masks::MaskSource;
-use obelysk_response::reply::{EncodedPrompt, Reply, ReplyDecoder, Request, Step};
+use obelysk_response::reply::{EncodedPrompt, Reply, ReplyDecoder, ReplyFormat, Request, Step};
+use obelysk_text::tokenizer::Tokenize;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
@@ -231,7 +232,12 @@ impl Generation {
         let outcome = self.complete(answer_index, sender).await;
         let mut finish = self.answer.finish;
         // The log keeps the cause, and the client learns that its JSON is not whole.
-        if finish == Finish::Stop.name() && self.decoder.is_incomplete() {
+        if finish == Finish::Stop.name()
+            && self
+                .decode(|decoder, _| decoder.is_incomplete())
+                .await
+                .unwrap_or(true)
+        {
             finish = Finish::Length.name();
         }
         let tokens = self.answer.ids.len() - self.answer.prompt_tokens;
@@ -273,6 +279,26 @@ impl Generation {
         let _ = tokio::time::timeout(STALL_TIMEOUT, sender.send((answer_index, chunk))).await;
     }
 
+    /// Runs one step of the decoder. That of a constrained answer matches text against the client's
+    /// schemas, which can take long, so it gets a blocking thread.
+    async fn decode<T: Send + 'static>(
+        &mut self,
+        step: impl FnOnce(&mut ReplyDecoder, &dyn Tokenize) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        if self.decoding.constraint.is_none() {
+            return Ok(step(&mut self.decoder, &self.model.about.tokenizer));
+        }
+        let placeholder = ReplyDecoder::new(&ReplyFormat::default(), &[], &[]);
+        let mut decoder = std::mem::replace(&mut self.decoder, placeholder);
+        let model = self.model.clone();
+        let work = move || (step(&mut decoder, &model.about.tokenizer), decoder);
+        let (result, decoder) = tokio::task::spawn_blocking(work)
+            .await
+            .map_err(ApiError::internal)?;
+        self.decoder = decoder;
+        Ok(result)
+    }
+
     /// Generates the completion and sends its text as it arrives. Returns the trailing tokens that
     /// produced no text.
     async fn complete(
@@ -283,12 +309,8 @@ impl Generation {
         let prompt_tokens = self.answer.prompt_tokens;
         let thread_stopped_error =
             || ApiError::internal("the model's inference thread has stopped: restart the server");
-        let completer = self
-            .model
-            .completer
-            .as_ref()
-            .ok_or_else(thread_stopped_error)?;
-        let tokenizer = &self.model.about.tokenizer;
+        let model = self.model.clone();
+        let completer = model.completer.as_ref().ok_or_else(thread_stopped_error)?;
         // A source of masks that returns none has failed if it sets this. Otherwise it has reached
         // a limit, and the answer finishes with `length`.
         let mask_failure = MaskFailure::default();
@@ -339,7 +361,8 @@ impl Generation {
             }
             // Text that was held back as a possible stop sequence belongs to delivered tokens.
             if token.is_err()
-                && let Step { text, reply, .. } = self.decoder.interrupt()
+                && let Ok(Step { text, reply, .. }) =
+                    self.decode(|decoder, _| decoder.interrupt()).await
                 && !text.is_empty()
             {
                 self.answer.text += &text;
@@ -359,12 +382,14 @@ impl Generation {
                 ids.push(id);
                 // The end-of-sequence token contributes no text.
                 if end != Some(Finish::Stop) {
-                    step = self.decoder.push(tokenizer, id);
+                    step = self
+                        .decode(move |decoder, tokenizer| decoder.push(tokenizer, id))
+                        .await?;
                 }
             }
             let is_last = end.is_some() || self.decoder.has_stopped();
             if is_last {
-                step.append(&self.decoder.finish(tokenizer));
+                step.append(&self.decode(ReplyDecoder::finish).await?);
                 let end = end.filter(|_| !self.decoder.has_stopped());
                 self.answer.finish = end.unwrap_or(Finish::Stop).name();
             }

@@ -17,7 +17,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 /// Returns a home in which the scripted model is `tiny`.
-fn scripted_home() -> TestHome {
+pub fn scripted_home() -> TestHome {
     static REGISTERED: LazyLock<Snapshot> = LazyLock::new(|| {
         let home = TestHome::empty();
         scripted::write_checkpoint(&home, "checkpoint");
@@ -28,7 +28,7 @@ fn scripted_home() -> TestHome {
     REGISTERED.restore()
 }
 
-fn record(name: &str, schema: &Value) -> Value {
+pub fn record(name: &str, schema: &Value) -> Value {
     json!({ "type": "object", "properties": { name: schema }, "required": [name], "additionalProperties": false })
 }
 
@@ -41,22 +41,22 @@ fn pay(most_euros: u32) -> Value {
     json!({ "type": "function", "name": "pay", "strict": true, "parameters": euros })
 }
 
-fn tools(most_euros: u32) -> Value {
+pub fn tools(most_euros: u32) -> Value {
     json!([{ "type": "function", "function": pay(most_euros) }])
 }
 
-fn lax_tools() -> Value {
+pub fn lax_tools() -> Value {
     let mut tools = tools(4);
     tools[0]["function"]["strict"] = json!(false);
     tools
 }
 
-fn rate() -> Value {
+pub fn rate() -> Value {
     json_format(&record("rate", &json!({ "type": "number" })))
 }
 
 /// Returns a greedy request for the script that begins with `letter`.
-fn ask(letter: &str, fields: Value) -> Value {
+pub fn ask(letter: &str, fields: Value) -> Value {
     let messages = json!([{ "role": "user", "content": letter }]);
     with(&json!({ "model": "tiny", "messages": messages }), fields)
 }
@@ -82,7 +82,7 @@ pub fn parts(response: &Value) -> Value {
 /// Returns the codes of the warnings with which a response is accepted, apart from those about the
 /// registration.
 #[track_caller]
-fn warnings(home: &TestHome, saved: &Value) -> Vec<String> {
+pub fn warnings(home: &TestHome, saved: &Value) -> Vec<String> {
     let verdict = verify(home, &saved["request"], &saved["response"]).expect(0);
     let mut codes: Vec<String> =
         serde_json::from_value(verdict.json()["warning_codes"].take()).unwrap();

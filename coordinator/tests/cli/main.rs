@@ -2,6 +2,7 @@
 //! keys and the handling of bad input.
 
 mod adapter;
+mod agent_audits;
 mod agents;
 mod audits;
 mod autoscale;

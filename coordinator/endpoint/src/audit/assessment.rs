@@ -411,7 +411,10 @@ fn assess_answer(
     answer.seed = matcher.match_entry(&checked);
     if let Some(receipts) = criteria.receipts() {
         match super::receipts::compare(receipts, criteria, &checked, decoded.as_ref()) {
-            Ok(date) => answer.prompt_date = date,
+            Ok(choices) => {
+                answer.prompt_date = choices.date;
+                answer.dialect_warning = choices.dialect_warning.or(answer.dialect_warning);
+            }
             Err(mismatch) => {
                 answer.failure.get_or_insert_with(|| mismatch.to_string());
             }

@@ -37,6 +37,13 @@ pub(super) enum PromptDate {
     Unconfirmed,
 }
 
+/// The choices that the operator had in an entry that matches its receipt.
+pub(super) struct Choices {
+    pub date: PromptDate,
+    /// The warning for an entry that fits the client's request only as an earlier release reads it.
+    pub dialect_warning: Option<&'static str>,
+}
+
 /// Checks an entry against its receipt. The caller compares the entry's text with its tokens, and
 /// checks its seed.
 pub(super) fn compare(
@@ -44,7 +51,7 @@ pub(super) fn compare(
     criteria: &Criteria,
     entry: &CheckedEntry<'_>,
     decoded: Option<&DecodedText>,
-) -> Result<PromptDate, Mismatch> {
+) -> Result<Choices, Mismatch> {
     let CheckedEntry {
         line, body, model, ..
     } = *entry;
@@ -79,6 +86,11 @@ pub(super) fn compare(
     let served = earlier.as_ref().map_or(prompt, |earlier| &earlier.prompt);
     require(model.gives_tokens(served, line, body), "prompt")?;
     let date = check_date(exchange, served, entry)?;
+    let prompt_warning = earlier.as_ref().map(|earlier| earlier.warning);
+    let choices = |dialect: Dialect| Choices {
+        date,
+        dialect_warning: prompt_warning.or(dialect.warning()),
+    };
     require(
         has_requested_sampling(exchange, request, entry),
         "temperature, top_k or top_p",
@@ -94,7 +106,7 @@ pub(super) fn compare(
             Some(result) => DeliveredAnswer::of_encoder(&request.encoder.answer(result)).digest(),
             None => decoded.embedding_digest.ok_or(Mismatch::NoFiles)?,
         };
-        return require(digest == signed.digest, "answer").map(|()| date);
+        return require(digest == signed.digest, "answer").map(|()| choices(Dialect::Current));
     }
     let mut mismatch = Mismatch::Other("schema");
     for dialect in Dialect::ALL {
@@ -116,7 +128,7 @@ pub(super) fn compare(
                 reply.content.insert_str(0, &prompt.echo(tokenizer));
             }
             if DeliveredAnswer::of_reply(api, reply, end).digest() == signed.digest {
-                return Ok(date);
+                return Ok(choices(dialect));
             }
             mismatch = Mismatch::Other("answer");
         }
@@ -163,10 +175,9 @@ impl Reading {
             if !exchange.receipt.ignores(STRICT) {
                 request.constrain_call(&encoded.format);
             }
+            entry.restore_numbers(&mut request, &mut encoded);
         } else if request.may_be_constrained() {
-            let vocabulary = model.vocabulary()?.ok()?;
-            let prompts = std::slice::from_mut(&mut encoded);
-            request.constrain(prompts, &vocabulary).ok()?;
+            entry.constrain(&mut request, &mut encoded)?;
         }
         let hides_waiver = request.ignores(STRICT) && !exchange.receipt.ignores(STRICT);
         (request.decoding.constraint == entry.constraint && !hides_waiver).then_some(encoded)

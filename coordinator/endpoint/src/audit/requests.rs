@@ -13,11 +13,13 @@ use obelysk_protocol::circuit::lists::Truncation;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_response::grammar::is_same_schema;
 use obelysk_response::reply::{
-    Abilities, Fields, Prompt, Request, RequestRules, read_request, to_chat_request,
+    Abilities, Dialect, EncodedPrompt, Fields, Prompt, Request, RequestRules, read_request,
+    to_chat_request,
 };
 use obelysk_response::schema::Constraint;
 use obelysk_response::warnings::{WarningCode, Warnings};
 use serde_json::Value;
+use serde_json::value::RawValue;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// JSON key that a client adds to its copy of a request. It lists the log entry number of each
@@ -68,6 +70,40 @@ impl CheckedEntry<'_> {
     pub fn content_schema(&self) -> &str {
         self.constraint.as_ref().map_or("", Constraint::schema)
     }
+
+    /// Gives a request's schemas the logged doubles, where the client's copies have drifted.
+    pub fn restore_numbers(&self, request: &mut Request, prompt: &mut EncodedPrompt) {
+        if let Some(logged) = &self.constraint {
+            request.restore_numbers(&mut prompt.format, logged);
+        }
+    }
+
+    /// Constrains a request as a server of this entry's model does, unless that would refuse it.
+    pub fn constrain(&self, request: &mut Request, prompt: &mut EncodedPrompt) -> Option<()> {
+        self.restore_numbers(request, prompt);
+        let vocabulary = self.model.vocabulary()?.ok()?;
+        request
+            .constrain(std::slice::from_mut(prompt), &vocabulary)
+            .ok()
+    }
+
+    /// Whether the entry has the constraint that a request's strict tools give. Another one may
+    /// leave every position free, and is then as good as none.
+    fn obeys_strict_tools(&self, request: &Request) -> bool {
+        let derive = || {
+            let (prompt, _) = request.prompts.first()?;
+            let mut prompt = self
+                .model
+                .encode_in(prompt, self.line.t / 1000, Dialect::Current)?;
+            let mut request = request.clone();
+            self.constrain(&mut request, &mut prompt)?;
+            request.decoding.constraint
+        };
+        // Grammar 1 has a warning of its own.
+        let is_requested =
+            |logged: &Constraint| logged.is_released() || derive().as_ref() == Some(logged);
+        self.constraint.as_ref().is_some_and(is_requested)
+    }
 }
 
 /// The result of comparing an entry with a requested answer.
@@ -93,13 +129,12 @@ impl ClientRequests {
         for value in
             serde_json::Deserializer::from_str(text.trim_start_matches('\u{feff}')).into_iter()
         {
-            let bodies = match value.map_err(RequestsError::NotJson)? {
-                Value::Array(bodies) => bodies,
-                body => vec![body],
-            };
-            for body in bodies {
+            let value: &RawValue = value.map_err(RequestsError::NotJson)?;
+            // Each request is read from its text, because doubles can drift when they are parsed.
+            for text in serde_json::from_str(value.get()).unwrap_or_else(|_| vec![value]) {
                 number += 1;
-                self.add_one(&body)
+                let body = serde_json::from_str(text.get()).map_err(RequestsError::NotJson)?;
+                self.add_one(text.get().as_bytes(), &body)
                     .map_err(|reason| RequestsError::Request { number, reason })?;
             }
         }
@@ -135,8 +170,8 @@ impl ClientRequests {
         clients
     }
 
-    fn add_one(&mut self, body: &Value) -> Result<(), InvalidRequest> {
-        let Some(request) = parse_request(body)? else {
+    fn add_one(&mut self, text: &[u8], body: &Value) -> Result<(), InvalidRequest> {
+        let Some(request) = parse_request(text, body)? else {
             return Ok(());
         };
         let count = answer_count(&request);
@@ -149,7 +184,7 @@ impl ClientRequests {
         {
             return Err(malformed());
         }
-        let skipped = crate::skipped_parameters(body.to_string().as_bytes());
+        let skipped = crate::skipped_parameters(text);
         self.partly_read += usize::from(skipped.is_ok_and(|names| !names.is_empty()));
         let position = self.requests.len();
         self.requests.push(RecordedRequest {
@@ -314,6 +349,8 @@ pub(super) struct Matcher<'a> {
     used_answers: BTreeSet<RequestedAnswer>,
     /// Number of confirmed entries that lack the top-k or top-p of their request.
     ignored_truncations: usize,
+    /// Number of confirmed entries that lack the constraint of their request's strict tools.
+    ignored_strict_tools: usize,
     /// Number of confirmed entries in each earlier dialect, by its warning.
     dialect_warnings: BTreeMap<&'static str, usize>,
     /// Number of entries whose requested seed was replaced because the weights are hidden.
@@ -328,6 +365,7 @@ impl<'a> Matcher<'a> {
             clients,
             used_answers: BTreeSet::new(),
             ignored_truncations: 0,
+            ignored_strict_tools: 0,
             dialect_warnings: BTreeMap::new(),
             replaced_seeds: 0,
             dated_entries: BTreeSet::new(),
@@ -395,6 +433,10 @@ impl<'a> Matcher<'a> {
     fn confirm(&mut self, requested: RequestedAnswer, entry: &CheckedEntry<'_>) -> SeedStatus {
         let request = &self.clients.requests[requested.request_index].request;
         self.ignored_truncations += usize::from(request.decoding.truncation != entry.truncation);
+        // The comparison with a receipt covers this.
+        if request.has_strict_tools && !self.clients.has_receipts {
+            self.ignored_strict_tools += usize::from(!entry.obeys_strict_tools(request));
+        }
         if let Some(warning) = self.clients.dialect_warning(requested, entry) {
             *self.dialect_warnings.entry(warning).or_default() += 1;
         }
@@ -426,14 +468,16 @@ impl<'a> Matcher<'a> {
     /// log with `size` entries.
     pub fn warnings(&self, selected: u64, size: u64) -> Warnings {
         let mut warnings = Warnings::default();
-        if self.ignored_truncations > 0 {
-            warnings.add(
-                WarningCode::WAIVED_PARAMETER,
-                format!(
-                    "{} of the answers were sampled without the top_k or top_p of their requests",
-                    self.ignored_truncations
-                ),
-            );
+        for (count, parameter) in [
+            (self.ignored_truncations, "top_k or top_p"),
+            (self.ignored_strict_tools, "strict tools"),
+        ] {
+            if count > 0 {
+                warnings.add(
+                    WarningCode::WAIVED_PARAMETER,
+                    format!("{count} of the answers were sampled without the {parameter} of their requests"),
+                );
+            }
         }
         if self.clients.partly_read > 0 {
             warnings.add(WarningCode::IGNORED_PARAMETER, format!(
@@ -488,7 +532,7 @@ const fn answer_count(request: &Request) -> usize {
 }
 
 /// Parses a request body as the server does. Returns `None` if the request fixes no seed.
-fn parse_request(body: &Value) -> Result<Option<Request>, InvalidRequest> {
+fn parse_request(text: &[u8], body: &Value) -> Result<Option<Request>, InvalidRequest> {
     if !body.is_object() {
         return Err(InvalidRequest::NotAnObject);
     }
@@ -500,14 +544,15 @@ fn parse_request(body: &Value) -> Result<Option<Request>, InvalidRequest> {
     } else {
         Kind::Chat
     };
-    let request =
-        Fields::read_leniently(body.to_string().as_bytes(), false).and_then(|mut fields| {
-            if body["messages"].is_null() && kind == Kind::Chat {
-                to_chat_request(&mut fields, &|_| None)?;
-            }
-            let rules = RequestRules::default();
-            read_request(kind, &fields.into_body(), rules, |_| Abilities::ALL)
-        });
+    let read = |text: &[u8]| read_request(kind, text, RequestRules::default(), |_| Abilities::ALL);
+    let request = if body["messages"].is_null() && kind == Kind::Chat {
+        Fields::read_leniently(text, false).and_then(|mut fields| {
+            to_chat_request(&mut fields, &|_| None)?;
+            read(&fields.into_body())
+        })
+    } else {
+        read(text)
+    };
     Ok(
         Some(request.map_err(|error| InvalidRequest::Refused(error.message))?)
             .filter(|request| request.seed_source != SeedSource::Server),
