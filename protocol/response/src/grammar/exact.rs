@@ -76,9 +76,19 @@ fn is_close(a: &Value, b: &Value) -> bool {
             let has = |(key, a)| b.get::<String>(key).is_some_and(|b| is_close(a, b));
             a.len() == b.len() && a.iter().all(has)
         }
+        // Integers are read exactly, so they do not drift.
+        (Value::Number(a), Value::Number(b)) if !(a.is_f64() && b.is_f64()) => {
+            integer(a) == integer(b)
+        }
         _ => match a.as_f64().zip(b.as_f64()) {
             Some((a, b)) => (a - b).abs() <= a.abs() * MAX_DRIFT,
             None => a == b,
         },
     }
+}
+
+/// Returns the value of a number without a fraction, however it is written.
+fn integer(number: &Number) -> Option<i128> {
+    let whole = number.as_f64().filter(|double| double.fract() == 0.0);
+    number.as_i128().or(whole.map(|double| double as i128))
 }

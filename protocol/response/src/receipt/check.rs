@@ -91,9 +91,10 @@ pub struct SignedResponse {
 }
 
 impl SignedResponse {
-    /// Checks a response. `lookup` returns the [`Self::stored_items`] of earlier ones.
+    /// Checks the response to the request `text`, whose value is `body`. `lookup` returns the
+    /// [`Self::stored_items`] of earlier ones.
     pub(crate) fn check(
-        body: &Value,
+        (text, body): (&[u8], &Value),
         received: &Received,
         key: &LogKey,
         origin: Origin,
@@ -103,7 +104,7 @@ impl SignedResponse {
         let receipt = Receipt::verify(&extension["receipt"], key)?;
         check_request(&receipt, body, extension)?;
         let mut items = Vec::new();
-        let request = read(receipt.api, body, lookup, &mut items);
+        let request = read(receipt.api, text, lookup, &mut items);
         let has_failed = received.json.is_array() && received.last()["error"].is_object();
         let count = match &request {
             Ok(request) => request.answer_prompts().count(),
@@ -201,21 +202,22 @@ fn check_request(
 }
 
 /// Parses a request as the server does. One of the Responses API also gives its `items`.
+/// This needs the request's text, because doubles can drift each time that they are parsed.
 fn read(
     api: Api,
-    body: &Value,
+    body: &[u8],
     lookup: &dyn Fn(&str) -> Option<String>,
     items: &mut Vec<Value>,
 ) -> Result<Request, RequestError> {
-    let body = body.to_string();
     let rules = RequestRules::default();
     if let Some(task) = api.encoder_task() {
-        return task.read(body.as_bytes(), rules);
+        return task.read(body, rules);
     }
-    let mut fields = Fields::read_leniently(body.as_bytes(), false)?;
-    if api == Api::Responses {
-        *items = to_chat_request(&mut fields, lookup)?.items;
+    if api != Api::Responses {
+        return read_request(api.kind(), body, rules, |_| Abilities::ALL);
     }
+    let mut fields = Fields::read_leniently(body, false)?;
+    *items = to_chat_request(&mut fields, lookup)?.items;
     read_request(api.kind(), &fields.into_body(), rules, |_| Abilities::ALL)
 }
 

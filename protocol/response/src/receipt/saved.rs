@@ -7,13 +7,13 @@ use crate::received::{Received, VerifiedMessage};
 use crate::verify::{Mismatch, ResponseError, ResponseOptions, printable, unusable_request};
 use crate::warnings::WarningCode;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use serde_json::value::RawValue;
 
 /// One line of a client's file.
 #[derive(Deserialize)]
 pub struct SavedExchange<'a> {
-    request: Value,
+    #[serde(borrow)]
+    request: &'a RawValue,
     /// The response, the list of a stream's events, or a text with the body that was received.
     #[serde(borrow)]
     response: &'a RawValue,
@@ -35,7 +35,10 @@ impl SavedExchange<'_> {
         let body = serde_json::from_str::<String>(json);
         let received = Received::parse(body.as_deref().unwrap_or(json).as_bytes(), body.is_ok())
             .map_err(|error| ReceiptError::Unreadable(error.to_string()))?;
-        let signed = SignedResponse::check(&self.request, &received, key, Origin::Server, lookup)?;
+        let text = self.request.get().as_bytes();
+        let request = crate::json::parse(text).map_err(|_| ReceiptError::Request)?;
+        let signed =
+            SignedResponse::check((text, &request), &received, key, Origin::Server, lookup)?;
         signed.check_time(self.time)?;
         Ok(signed)
     }
@@ -82,10 +85,11 @@ pub fn verify_receipt(
 ) -> Result<VerifiedReceipt, ResponseError> {
     let no_key = || ResponseError::Unusable("a receipt needs the server's log_key".to_owned());
     let key = options.log_key.ok_or_else(no_key)?;
-    let request = crate::json::parse(request).map_err(unusable_request)?;
+    let body = crate::json::parse(request).map_err(unusable_request)?;
     let received = Received::parse(response, options.raw)?;
-    let signed = SignedResponse::check(&request, &received, &key, Origin::Server, &|_| None)
-        .map_err(Mismatch::Receipt)?;
+    let signed =
+        SignedResponse::check((request, &body), &received, &key, Origin::Server, &|_| None)
+            .map_err(Mismatch::Receipt)?;
     let sent_at = options.sent_at.map(|time| time as f64);
     signed.check_time(sent_at).map_err(Mismatch::Receipt)?;
     let receipt = signed.receipt;

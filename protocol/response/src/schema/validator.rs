@@ -7,6 +7,7 @@ use super::calls::object_schema;
 use super::syntax::{choice, sequence, text};
 use super::{SchemaError, parse};
 use crate::grammar::{Cursor, Expression, Grammar, TokenTrie};
+use serde::de::IgnoredAny;
 use std::sync::Arc;
 
 /// The bytes that get as much work as one token does.
@@ -64,6 +65,20 @@ impl Validator {
 
     /// Whether a call has valid arguments, or is of none of the tools. They must begin with `{`.
     pub fn accepts_call(&self, name: &str, arguments: &str) -> bool {
-        !self.tools.iter().any(|tool| tool == name) || self.accepts(&[name, arguments].concat())
+        !self.tools.iter().any(|tool| tool == name)
+            || compact(arguments).is_some_and(|json| self.accepts(&[name, &json].concat()))
     }
+}
+
+/// Removes the white space between the tokens of valid JSON. A call that no mask has guided may
+/// have more of it than the grammar allows.
+fn compact(json: &str) -> Option<String> {
+    serde_json::from_str::<IgnoredAny>(json).ok()?;
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    let is_kept = |letter: &char| {
+        is_quoted ^= *letter == '"' && !is_escaped;
+        is_escaped = *letter == '\\' && !is_escaped;
+        is_quoted || !letter.is_ascii_whitespace()
+    };
+    Some(json.chars().filter(is_kept).collect())
 }

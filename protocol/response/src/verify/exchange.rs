@@ -146,14 +146,14 @@ impl Exchange {
         received: &Received,
         key: &LogKey,
     ) -> Result<(), ResponseError> {
-        let request = crate::json::parse(request).map_err(unusable_request)?;
+        let body = crate::json::parse(request).map_err(unusable_request)?;
         // What clients' helpers add is reported later, as unverified.
         let origin = if self.is_from_server {
             Origin::Server
         } else {
             Origin::Client
         };
-        let signed = SignedResponse::check(&request, received, key, origin, &|_| None);
+        let signed = SignedResponse::check((request, &body), received, key, origin, &|_| None);
         if signed.map_err(Mismatch::Receipt)?.receipt.model_id != self.model_id {
             return Err(Mismatch::Receipt(ReceiptError::Model).into());
         }

@@ -1,5 +1,6 @@
 //! Decides which calls an answer may make, and what types their arguments have.
 
+use crate::grammar::{is_same_schema, parse_exactly};
 use crate::reply::output::ToolCall;
 use crate::schema::Validator;
 use serde_json::Value;
@@ -71,6 +72,16 @@ impl CallRules {
         self.strict
             .iter()
             .filter_map(|(position, name)| Some((*position, &**name, self.schemas.get(name)?)))
+    }
+
+    /// Replaces a tool's schema by `exact`, if they are the same apart from the drift of doubles.
+    pub fn restore_numbers(&mut self, name: &str, exact: &str) {
+        if let Some(schema) = Arc::make_mut(&mut self.schemas).get_mut(name)
+            && is_same_schema(&schema.to_string(), exact)
+            && let Ok(exact) = parse_exactly(exact)
+        {
+            *schema = exact;
+        }
     }
 
     /// Admits calls of a validator's tools only with valid arguments.
