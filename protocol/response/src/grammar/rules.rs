@@ -84,6 +84,9 @@ pub struct ObjectRule {
     pub members: Vec<Member>,
     /// The other keys, as sets of strings.
     pub others: Vec<(ValueId, Member)>,
+    /// Whether other keys must follow the required ones, because the schema does not describe them.
+    /// A model does not see the schema, so nothing else would lead it to those.
+    pub has_others_last: bool,
     pub required: u32,
     pub size: Count,
     /// One bit for each set of keys of which one must appear. The size then has no maximum.

@@ -191,7 +191,7 @@ impl Constraint {
     ) -> Result<Expression, SchemaError> {
         let block = self.reasoning.map(|start| start.block);
         let format = self.calls.as_ref().map(|calls| calls.format);
-        let mut content = Expression::Json(parse(&self.schema)?);
+        let mut content = Expression::Json(with_implied_type(parse(&self.schema)?));
         let has_channels = block == Some(Block::Analysis) || format == Some(CallFormat::Harmony);
         if has_channels {
             let channel = [markers.of("<|channel|>"), text("final")];
@@ -203,6 +203,17 @@ impl Constraint {
         let answer = choice(calls.into_iter().chain([content]));
         Ok(sequence(space.into_iter().chain(reasoning).chain([answer])))
     }
+}
+
+/// Makes a root that names properties, and has no `type`, describe only objects. JSON Schema also
+/// allows every other value there, but no client expects one.
+fn with_implied_type(mut schema: Value) -> Value {
+    if let Some(root) = schema.as_object_mut()
+        && root.contains_key("properties")
+    {
+        root.entry("type").or_insert_with(|| "object".into());
+    }
+    schema
 }
 
 /// Returns a schema as compact JSON that does not depend on how a client wrote it.

@@ -42,6 +42,24 @@ fn each_keyword_has_the_specified_texts_or_is_refused_at_its_place() {
     }
 }
 
+/// Returns a value's texts with each order of up to three members, because keys that a schema does
+/// not describe must follow the required ones.
+fn key_orders(value: &Value) -> Vec<String> {
+    let mut texts = vec![value.to_string()];
+    let members = value.as_object().into_iter().flatten();
+    let mut members: Vec<_> = members
+        .map(|(key, item)| format!("{key:?}:{item}"))
+        .collect();
+    for _ in 0..2 {
+        for _ in 0..members.len() {
+            members.rotate_left(1);
+            texts.push(format!("{{{}}}", members.join(",")));
+        }
+        members.reverse();
+    }
+    texts
+}
+
 #[test]
 fn a_schema_and_its_negation_share_no_instance_and_miss_none() {
     let instances = json!([
@@ -56,9 +74,13 @@ fn a_schema_and_its_negation_share_no_instance_and_miss_none() {
         };
         let grammar = compile(&schema).unwrap();
         compared += 1;
-        for text in instances.as_array().unwrap().iter().map(Value::to_string) {
-            let is_valid = accepts(&grammar, &text);
-            assert_ne!(is_valid, accepts(&negation, &text), "{schema}: {text}");
+        for instance in instances.as_array().unwrap() {
+            let [is_valid, is_negated] = [&grammar, &negation].map(|grammar| {
+                key_orders(instance)
+                    .iter()
+                    .any(|text| accepts(grammar, text))
+            });
+            assert_ne!(is_valid, is_negated, "{schema}: {instance}");
         }
     }
     assert!(compared >= 10, "{compared}");

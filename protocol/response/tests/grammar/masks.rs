@@ -88,7 +88,7 @@ fn masks_follow_their_definition_and_never_change() {
     }
     assert_eq!(
         hasher.finalize().to_hex().as_str(),
-        "25429424bdf56db98224119ea8474dcdc3f8527b5b4455970b13e4650ec379b3"
+        "98c13bcaf86bb51f7bc5d28eae2f0c53f62f7dbfa149c99ddc1add80eff369b0"
     );
 }
 

@@ -453,7 +453,7 @@ impl Parser {
         if self.allows_any(rule, members, names)? {
             self.add(callers, Frame::Name(members, names, after_mark));
         }
-        if members.has_room(rule) {
+        if members.has_room(rule) && !(rule.has_others_last && members.missing > 0) {
             self.budget.spend_each(rule.others.len(), 8)?;
             for &(key, member) in &rule.others {
                 self.call(key, after_mark, callers, after_key(rule, members, member));
