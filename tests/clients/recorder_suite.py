@@ -5,6 +5,7 @@ Usage: recorder_suite.py BASE_URL MODEL_ID [TEST...]   (the id of `planner`; see
 
 import asyncio
 import gzip
+import json
 import sys
 import threading
 import time
@@ -48,6 +49,8 @@ class Proxy(BaseHTTPRequestHandler):
                 self.send(200, body.replace(b"Ok.", b"No.").replace(b'"O"', b'"N"'))
             case "broken":
                 self.send(200, body[: len(body) // 2], {"content-length": str(len(body))})
+            case "whole":
+                self.send(200, self.forward(json.dumps(CHAT).encode()))
             case "empty":
                 self.send(200, b"")
             case "busy":
@@ -147,13 +150,14 @@ class Failures(unittest.TestCase):
                 self.assertRaisesRegex(obelysk.Rejected, "^exchange 2 of 3: .*content", recorder.verify)
 
     def test_a_part_of_a_stream_counts(self) -> None:
-        """A broken stream, and one without any event, are not left out."""
+        """A broken stream fails, and so does one without any event, even if its body is the true answer."""
         recorder, client = recorded_client("broken")
         self.assertRaises(openai.APIConnectionError, list, client.chat.completions.create(**CHAT, stream=True))
         self.assertRaisesRegex((obelysk.Rejected, ValueError), "^exchange 1 of 1", recorder.verify)
-        recorder, client = recorded_client("empty")
-        self.assertEqual(list(client.chat.completions.create(**CHAT, stream=True)), [])
-        self.assertRaisesRegex((obelysk.Rejected, ValueError), "^exchange 1 of 1", recorder.verify)
+        for fault in ("empty", "whole"):
+            recorder, client = recorded_client(fault)
+            self.assertEqual(list(client.chat.completions.create(**CHAT, stream=True)), [])
+            self.assertRaisesRegex((obelysk.Rejected, ValueError), "^exchange 1 of 1", recorder.verify)
 
     def test_a_redirect_hides_no_answer(self) -> None:
         """The redirect's own body is the true answer, but the client reads the target's."""

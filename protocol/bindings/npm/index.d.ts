@@ -212,6 +212,8 @@ export interface ResponseOptions {
   allow?: string[];
   /** Require a receipt that this key of the server has signed. */
   logKey?: string;
+  /** Both are the HTTP bodies, so reject a response in another form than the request asks for. */
+  raw?: boolean;
   /** Your OpenAI client, or its base URL. Default: OPENAI_BASE_URL, with OPENAI_API_KEY. */
   server?: string | URL | { baseURL: string; apiKey?: string | null };
   /** The API key with which the request was sent, if `server` does not have it. */
@@ -301,7 +303,7 @@ export interface VerifiedResponse {
  */
 export function verifyResponse(request: object | string, response: object | string, modelId: string, options?: ResponseOptions): Promise<VerifiedResponse>;
 
-export interface ReceiptOptions extends Pick<ResponseOptions, "sentAt" | "strict" | "allow" | "module"> {
+export interface ReceiptOptions extends Pick<ResponseOptions, "sentAt" | "raw" | "strict" | "allow" | "module"> {
   /** Require that the receipt names this model: an id, or the name of a known model. */
   modelId?: string;
 }
@@ -345,7 +347,7 @@ export interface RecordedExchange {
 }
 
 /** `strict` is on by default. Without `server`, proofs come from where each request went, with its API key. */
-export interface RecorderOptions extends Omit<ResponseOptions, "sentAt"> {
+export interface RecorderOptions extends Omit<ResponseOptions, "sentAt" | "raw"> {
   /** The function that sends the recorded requests. Default: the global one. */
   fetch?: typeof fetch;
 }

@@ -37,9 +37,9 @@ const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", "topK", 
 const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended"];
 const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "modelId", "allow"];
 const SHARED_OPTIONS = ["module", "strict", "allow"];
-const RECEIPT_OPTIONS = [...SHARED_OPTIONS, "sentAt", "modelId"];
+const RECEIPT_OPTIONS = [...SHARED_OPTIONS, "sentAt", "raw", "modelId"];
 const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey"];
-const RESPONSE_OPTIONS = [...RECORDER_OPTIONS, "sentAt"];
+const RESPONSE_OPTIONS = [...RECORDER_OPTIONS, "sentAt", "raw"];
 /** The default time for proving and all downloads. */
 const TIMEOUT_S = 600;
 const MAX_ERROR_BYTES = 64 << 10;
@@ -201,7 +201,7 @@ export class Recorder {
     // A request's API key goes only to the server that has already received it.
     const { server, apiKey } = this.#options;
     const source = server ? {} : { server: url.replace(/(\/chat)?\/[^/]*$/, ""), apiKey: apiKey ?? key };
-    const options = { ...this.#options, ...source, sentAt };
+    const options = { ...this.#options, ...source, sentAt, raw: true };
     const verdict = await verifyExchange(request, join(chunks), this.#modelId, options, { retained: this.#retained, mayWait });
     if (verdict) Object.assign(recording, { verdict, verifiedChunks: length });
   }

@@ -127,12 +127,12 @@ class Recorder:
     """
 
     def __init__(self, model_id: str, *, strict: bool = True, **options: Any) -> None:
-        """Take the options of `verify_response`, except `sent_at`. Proofs come from where each request went, with its key."""
-        inspect.signature(verify_response).bind(b"", b"", model_id, sent_at=0, strict=strict, **options)
+        """Take the options of `verify_response`, except `sent_at` and `raw`. Proofs come from where each request went."""
+        inspect.signature(verify_response).bind(b"", b"", model_id, sent_at=0, raw=True, strict=strict, **options)
         self._model_id = model_id
         self._server = options.pop("server", None)
         self._api_key = options.pop("api_key", None)
-        self._options: dict[str, Any] = {"strict": strict, **options}
+        self._options: dict[str, Any] = {"strict": strict, "raw": True, **options}
         self._recordings: list[_Recording] = []
         self._downloaders: dict[tuple[object, str | None], Downloader] = {}
         self._verifying = threading.Lock()

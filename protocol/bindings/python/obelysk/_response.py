@@ -129,6 +129,7 @@ def verify_response(
     strict: bool = False,
     allow: Iterable[str] = (),
     log_key: str | EllipsisType = ...,
+    raw: bool = False,
 ) -> VerifiedResponse:
     """Verify that the model with this id gives `response` to `request`. Never take the id from the server.
 
@@ -136,7 +137,8 @@ def verify_response(
     in `allow`. `log_key` requires a receipt that this key of the server has signed.
 
     `request` has the arguments that you gave to OpenAI's client, and `response` is its result, or the list of a stream's
-    chunks. Both can also be the HTTP bodies.
+    chunks. Both can also be the HTTP bodies. `raw` states that they are, and rejects a response in another form than the
+    request asks for.
 
     Proofs and the model's files come from `server`: that client, or a base URL with its `api_key`. The default is
     OPENAI_BASE_URL with OPENAI_API_KEY. `files`, a model's folder or its contents by name, and `proofs` replace downloads.
@@ -156,6 +158,7 @@ def verify_response(
         "weights_checked": weights_checked,
         "max_bytes": max_bytes,
         "log_key": log_key,
+        "raw": raw,
     }
     given_proofs = [to_bytes(proof) for proof in proofs]
     arguments = {
@@ -194,13 +197,14 @@ def verify_receipt(
     sent_at: float | EllipsisType = ...,
     strict: bool = False,
     allow: Iterable[str] = (),
+    raw: bool = False,
 ) -> VerifiedReceipt:
     """Verify that the server with this `log_key` has signed `response` as its answer to `request`.
 
     This is immediate and downloads nothing, but it does not show that the model gave the answer. The arguments and exceptions
     are those of `verify_response`.
     """
-    options = _given({"log_key": log_key, "sent_at": sent_at}) | strictness(strict, allow)
+    options = _given({"log_key": log_key, "sent_at": sent_at, "raw": raw}) | strictness(strict, allow)
     arguments = {"options": options} | ({} if model_id is ... else {"model_id": word("model_id", model_id)})
     verified = call(TEXT_MODULE, "obelysk_verify_receipt", to_json(arguments), *_bodies(request, response))["verified"]
     return VerifiedReceipt(**verified | {"choices": [SignedChoice(**_with_message(choice)) for choice in verified["choices"]]})
