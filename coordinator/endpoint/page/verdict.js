@@ -82,6 +82,11 @@ export async function judgeFile(verify, tolerance) {
   // The verifier refuses such a file without judging it, and names the function that can.
   if (!accepted && result.reason.includes("`verify_response`")) return { ...unverified(result.reason), label: "Not verified: needs its request" };
   if (!accepted && result.reason.includes("another top-k or top-p")) return unverified(`${result.reason}: check it with obelysk verify`);
+  if (!accepted && result.inexact) {
+    // A file does not say whether it covers a conversation, in which the model did not write the messages between its answers.
+    const summary = "The proof is valid, but has text that is not the model's own choice. It is a false answer, or a whole conversation, which needs its requests.";
+    return { tone: "caution", label: "Not verified: outside your tolerance", summary, facts: [{ name: "Reason", value: result.reason }] };
+  }
   if (!accepted) return refusal(result);
   if (accepted.sequences.length === 0) {
     const summary = "The proof states the encoder's output for the text below.";

@@ -174,7 +174,6 @@ def changed_responses(honest: dict[str, Case]) -> Iterator[Case]:
         ("plain", "added call", lambda r: message(r).update(function_call={"name": "pay"}), "function_call"),
         ("plain", "list as refusal", lambda r: message(r).update(refusal=[]), "refusal"),
         ("cut", "almost 5 tokens", lambda r: r["usage"].update(completion_tokens=5 - 1e-10), "usage"),
-        ("plain", "escape sequence", lambda r: message(r).update({"\x1b[2K\u202e": 1}), r"^[ -~]+$"),
         ("plain", "other model", lambda r: r["obelysk"].update(model_id="0" * 64), "from the model"),
         ("call", "no calls", lambda r: message(r).pop("tool_calls"), "tool_calls is null"),
         ("nonce", "no signature", lambda r: r.pop("obelysk"), "seed signature"),
@@ -193,6 +192,9 @@ def changed_responses(honest: dict[str, Case]) -> Iterator[Case]:
         change(response)
         yield replace(honest[name], name=f"{name}, {what}", response=response, code=1, says=says)
     plain, stream, dated = honest["plain"], honest["streamed call"], honest["dated"]
+    # The reason quotes a key as it is spelt, so all verifiers must get the same bytes.
+    escaped = json.dumps(plain.response).replace('"role"', '"\\u001b[2K\u202e": 1, "role"')
+    yield replace(plain, name="escape sequence", response=escaped, code=1, says=r"^[ -~]+$")
     declined = plain.response | {"obelysk": plain.response["obelysk"] | {"ignored": ["temperature"]}}
     yield Case("sampling declined", plain.request | {"temperature": 1}, declined, plain.proofs, says="not obey.*temperature")
     chat = honest["streamed chat"]

@@ -75,7 +75,7 @@ class Verdicts(unittest.TestCase):
                     accepted = obelysk.verify(proof, registration, **options)
                     found = [{"prompt": t.prompt, "completion": t.completion, "end": t.end} for t in accepted.texts]
                     self.assertEqual(found, row["texts"])
-                    self.assertEqual(accepted.warning_codes, row["warning_codes"])
+                    self.assertEqual(sorted(accepted.warning_codes), row["warning_codes"])
                     if accepted.warning_codes:
                         self.check_strictness(proof, registration, options, accepted.warning_codes)
                     self.assertEqual(sum(s.gap_sum for s in accepted.scores), sum(s["gap_sum"] for s in row["scores"] or []))

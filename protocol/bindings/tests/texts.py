@@ -174,7 +174,7 @@ def row(program: Program, case: Case) -> dict[str, Any]:
         {"prompt": text["prompt"], "completion": text["completion"].removesuffix(END_TOKEN), "end": end if is_covered else None}
         for text, end in zip(found["texts"], found["ends"], strict=True)
     ]
-    return given | {"texts": texts, "warning_codes": found["warning_codes"], "scores": found["scores"]}
+    return given | {"texts": texts, "warning_codes": sorted(found["warning_codes"]), "scores": found["scores"]}
 
 
 def main(path: str, folder: Path) -> None:

@@ -29,7 +29,7 @@ for (const row of table) {
     else assert.ok(scores.every((score) => score.exact));
     assert.deepEqual(texts.map(({ prompt, completion, end }) => ({ prompt, completion, end })), row.texts);
     assert.deepEqual(texts.map(({ pieces }) => pieces.length), sequences.map(([, completion]) => completion));
-    assert.deepEqual(warningCodes, row.warning_codes);
+    assert.deepEqual(warningCodes.toSorted(), row.warning_codes);
   });
 }
 
@@ -122,7 +122,7 @@ test("the page gives no verdict with a tokenizer that the model id does not cove
 test("the page needs the user's tolerance for a served answer, and marks its tokens", async () => {
   const { verify, turn } = await pageOf("within the tolerance");
   assert.equal((await page.judgeTurn(verify, turn, 0)).label, "✗ Outside your tolerance");
-  assert.equal((await page.judgeFile(verify, 0)).label, "✗ Outside your tolerance");
+  assert.equal((await page.judgeFile(verify, 0)).label, "Not verified: outside your tolerance");
   const verdict = await page.judgeTurn(verify, turn, 10);
   assert.match(verdict.label, /^✓ Verified within tolerance 10/);
   assert.equal(shownText(verdict), "é");
