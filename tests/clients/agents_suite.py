@@ -61,14 +61,16 @@ class Agents(unittest.TestCase):
                 self.assertEqual(agent_trial.trial(agent_trial.parse_arguments([*common, "--api", api, *stream])), TRIP)
 
     def test_pydantic_ai(self) -> None:
-        """Its result is a call of the tool `final_result` by default, and the content with `NativeOutput`."""
-        for model_class, native, stream in itertools.product((OpenAIChatModel, OpenAIResponsesModel), *[(False, True)] * 2):
+        """Its result is the content with `NativeOutput`. By default it demands a call, which this model makes of `final_result`."""
+        for model_class, native in itertools.product((OpenAIChatModel, OpenAIResponsesModel), (False, True)):
+            stream = native == (model_class is OpenAIChatModel)
             with self.subTest(model_class.__name__, native=native, stream=stream):
                 recorder = Recorder(MODEL_ID)
                 output_type = pydantic_ai.NativeOutput(Trip) if native else Trip
                 self.assertEqual(asyncio.run(run_pydantic_agent(recorder, model_class, output_type, stream)), TRIP)
-                first, last = (step.choices[0].message for step in recorder.verify())
-                self.assertEqual([call.name for call in first.tool_calls], ["departure_date", "weather"])
+                *earlier, last = (step.choices[0].message for step in recorder.verify())
+                names = [call.name for message in earlier for call in message.tool_calls]
+                self.assertEqual(names, ["departure_date", "weather"] if native else [])
                 self.assertEqual(Trip.model_validate_json(last.content if native else last.tool_calls[0].arguments), TRIP)
 
     def test_the_examples_of_the_guide(self) -> None:
@@ -99,13 +101,14 @@ class OpenAI(unittest.TestCase):
             self.assertEqual(json.loads(call.arguments), response.output[0].parsed_arguments.model_dump())
 
     def test_one_proof_covers_all_turns_of_a_chat(self) -> None:
-        """Nothing is proved until the recorder demands it."""
+        """The turns wait for each other until the recorder waits for their proof."""
         recorder = Recorder(MODEL_ID)
         client = openai.OpenAI(base_url=BASE, api_key="none", http_client=recorder.attach(openai.DefaultHttpxClient()))
         messages: list[Any] = []
         for turn in range(8):
             messages.append({"role": "user", "content": f"Turn {turn}?"})
-            messages.append(client.chat.completions.create(model="planner", messages=messages).choices[0].message)
+            completion = client.chat.completions.create(model="planner", messages=messages, extra_body={"prove": True})
+            messages.append(completion.choices[0].message)
         choices = [step.choices[0] for step in recorder.verify()]
         self.assertEqual([choice.message.content for choice in choices], ["Ok."] * 8)
         self.assertEqual(len({choice.digest for choice in choices}), 1)

@@ -12,7 +12,7 @@ from pathlib import Path
 from scripted_model import END, TURN, Model, write
 
 TRIP = {"city": "Oslo", "departure": "2031-05-17", "umbrella": True}
-REPLY, ONE, BOTH, REPORT, FINISH = STARTS = (b"<|reply|>", b"<|one|>", b"<|both|>", b"<|report|>", b"<|finish|>")
+REPLY, ONE, BOTH, REPORT = STARTS = (b"<|reply|>", b"<|one|>", b"<|both|>", b"<|report|>")
 TEMPLATE = """\
 {%- set names = tools | map(attribute='function.name') | list if tools else [] %}
 {%- if tools %}{{ strftime_now('%Y') }} {{ names | join(' ') }}{% endif %}
@@ -22,7 +22,7 @@ TEMPLATE = """\
 {%- endfor %}
 {%- if add_generation_prompt %}
     {%- if not tools %}<|reply|>
-    {%- elif messages[-1].role == 'tool' %}{{ '<|finish|>' if 'final_result' in names else '<|report|>' }}
+    {%- elif messages[-1].role == 'tool' %}<|report|>
     {%- else %}{{ '<|both|>' if 'departure_date' in names else '<|one|>' }}
     {%- endif %}
 {%- endif %}"""
@@ -41,8 +41,9 @@ SCRIPTS = (
     (ONE, b"<tool_call>\n", *LAST_CALL),
     (BOTH, b"<think>", b"I need both tools.", b"</think>", *FIRST_CALL, b"\n<tool_call>\n", *LAST_CALL),
     (REPORT, b"<think>\n", b"Now I know.", b"\n</think>", json.dumps(TRIP).encode(), END),
-    (FINISH, b"<tool_call>\n{", call("final_result", TRIP)[1:], b"\n</tool_call>", END),
+    # For a demanded call, the server ends the prompt with the quote before the tool's name.
+    (b'"', call("final_result", TRIP).removeprefix(b'{"name": "'), b"\n</tool_call>", END),
 )
 
 if __name__ == "__main__":
-    write(Path(sys.argv[1]), Model(SCRIPTS, TEMPLATE, (END, TURN, *STARTS), positions=1024))
+    write(Path(sys.argv[1]), Model(SCRIPTS, TEMPLATE, (END, TURN, *STARTS), added=(b"<think>", b"</think>"), positions=1024))

@@ -57,7 +57,7 @@ test("one proof covers all turns of a chat", async () => {
   const messages = [];
   for (let turn = 0; turn < 4; turn++) {
     messages.push({ role: "user", content: `Node ${turn}?` });
-    messages.push((await client.chat.completions.create({ ...chat, messages })).choices[0].message);
+    messages.push((await client.chat.completions.create({ ...chat, messages, prove: true })).choices[0].message);
   }
   const proved = (await recorder.verify()).map(({ choices: [{ digest, sequence }] }) => ({ digest, sequence }));
   assert.deepEqual(proved, Array(4).fill({ digest: proved[0].digest, sequence: 0 }));

@@ -29,6 +29,8 @@ class Model:
     scripts: tuple[tuple[bytes, ...], ...] = (SCRIPT,)
     template: str = TEMPLATE
     special: tuple[bytes, ...] = SPECIAL
+    added: tuple[bytes, ...] = (b"<think>",)
+    """The other tokens that the tokenizer finds in a text."""
     positions: int = 128
 
     @property
@@ -38,7 +40,7 @@ class Model:
         return list(dict.fromkeys([*(bytes([byte]) for byte in range(256)), *self.special, *scripted]))
 
 
-def tokenizer(tokens: list[bytes], special: tuple[bytes, ...]) -> dict[str, object]:
+def tokenizer(tokens: list[bytes], special: tuple[bytes, ...], other: tuple[bytes, ...]) -> dict[str, object]:
     """Return a byte-level tokenizer without merges."""
     visible = [*range(33, 127), *range(161, 173), *range(174, 256)]
     letters = {byte: chr(256 + index) for index, byte in enumerate(byte for byte in range(256) if byte not in visible)}
@@ -46,7 +48,7 @@ def tokenizer(tokens: list[bytes], special: tuple[bytes, ...]) -> dict[str, obje
     flags = dict.fromkeys(("normalized", "single_word", "lstrip", "rstrip"), False)
     added = [
         {"id": tokens.index(token), "content": token.decode(), "special": token in special, **flags}
-        for token in (*special, b"<think>")
+        for token in (*special, *other)
     ]
     byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
     model = {"type": "BPE", "vocab": vocabulary, "merges": []}
@@ -99,6 +101,6 @@ def write(folder: Path, model: Model) -> None:
     }
     folder.mkdir(parents=True)
     (folder / "model.safetensors").write_bytes(weights(tokens, model.scripts))
-    files = {"tokenizer": tokenizer(tokens, model.special), "tokenizer_config": {"chat_template": model.template}}
+    files = {"tokenizer": tokenizer(tokens, model.special, model.added), "tokenizer_config": {"chat_template": model.template}}
     for name, content in {"config": config, **files}.items():
         (folder / f"{name}.json").write_text(json.dumps(content))
