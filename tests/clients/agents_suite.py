@@ -117,4 +117,4 @@ class OpenAI(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    unittest.main(argv=sys.argv[:1], buffer=True)
+    unittest.main(argv=sys.argv[:1], buffer=True, warnings="ignore")
