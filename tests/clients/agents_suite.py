@@ -61,7 +61,7 @@ class Agents(unittest.TestCase):
                 self.assertEqual(agent_trial.trial(agent_trial.parse_arguments([*common, "--api", api, *stream])), TRIP)
 
     def test_pydantic_ai(self) -> None:
-        """Its result is the content with `NativeOutput`. By default it demands a call, which this model makes of `final_result`."""
+        """With `NativeOutput`, the result is the content. By default it demands a call, here of `final_result`."""
         for model_class, native in itertools.product((OpenAIChatModel, OpenAIResponsesModel), (False, True)):
             stream = native == (model_class is OpenAIChatModel)
             with self.subTest(model_class.__name__, native=native, stream=stream):
