@@ -134,7 +134,7 @@ impl fmt::Display for TokenLimit {
             Cause::ScoredPrompt => "the most for which a proof has log-probabilities, with `echo`",
             Cause::Upstream => "the context length that the upstream engine was started with",
             Cause::Setting => "the server's --max-tokens, or `max_tokens` in its settings file",
-            Cause::Memory => "what the server's memory allows, which its --max-tokens overrides",
+            Cause::Memory => "the most that fits the server's memory (--max-tokens overrides it)",
         })
     }
 }

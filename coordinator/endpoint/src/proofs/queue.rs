@@ -140,7 +140,8 @@ impl Inner {
         let Some(record) = self.records.get_mut(&id) else {
             return;
         };
-        record.is_awaited = true;
+        // A verifier polls before it demands a proof, and may go on to demand those of later turns.
+        record.is_awaited |= record.state(wanted).is_pending();
         let variant = record.resolve(wanted);
         for answer in &mut self.waiting {
             answer.is_awaited |=
