@@ -97,6 +97,8 @@ pub struct ReplyDecoder {
     /// The schema of the content, if it has one, with the content so far.
     structured: Option<(Validator, String)>,
     has_calls: bool,
+    /// The notation of calls, if the masks let a token of other text follow them.
+    tagged_calls: Option<CallFormat>,
 }
 
 impl ReplyDecoder {
@@ -122,6 +124,7 @@ impl ReplyDecoder {
             reasoning_tokens: 0,
             structured: format.content.clone().map(|schema| (schema, String::new())),
             has_calls: false,
+            tagged_calls: format.notation().filter(|calls| calls.closing().is_some()),
         }
     }
 
@@ -167,9 +170,13 @@ impl ReplyDecoder {
     /// then `length`, so that `stop` always means valid.
     #[must_use]
     pub fn is_incomplete(&self) -> bool {
-        self.structured.as_ref().is_some_and(|(schema, content)| {
-            !((self.has_calls && content.is_empty()) || schema.accepts(content))
-        })
+        self.structured
+            .as_ref()
+            .is_some_and(|(schema, content)| match self.tagged_calls {
+                _ if !self.has_calls => !schema.accepts(content),
+                Some(calls) => content.contains(calls.opening()),
+                None => !content.is_empty(),
+            })
     }
 
     /// Returns the number of tokens up to the last one that gave reasoning.
@@ -228,6 +235,10 @@ impl ReplyDecoder {
         self.has_calls |= !step.reply.calls.is_empty();
         if let Some((_, content)) = &mut self.structured {
             *content += &step.reply.content;
+            // The text that ended the calls is no valid content, so the client does not get it.
+            if self.has_calls && self.tagged_calls.is_some() {
+                step.reply.content.clear();
+            }
         }
         step
     }

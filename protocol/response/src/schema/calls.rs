@@ -67,6 +67,14 @@ impl CallFormat {
         }
     }
 
+    /// Returns the tag that ends each call, if there is one.
+    pub const fn closing(self) -> Option<&'static str> {
+        match self {
+            Self::TaggedJson | Self::Xml | Self::Pairs => Some("</tool_call>"),
+            _ => None,
+        }
+    }
+
     /// Returns the usual key of the arguments, if a call is a JSON object.
     pub const fn arguments_key(self) -> Option<&'static str> {
         match self {

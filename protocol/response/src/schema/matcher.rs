@@ -3,11 +3,14 @@
 use super::budget::Budget;
 use super::reasoning::Block;
 use super::scanner::{Recent, Scanner};
-use super::{Constraint, SchemaError, Vocabulary, earlier_formats};
+use super::{CallCount, Calls, Constraint, SchemaError, Vocabulary, earlier_formats};
 use crate::grammar::{Cursor, Grammar};
 use obelysk_protocol::circuit::lists::TokenMask;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// The most white space that may follow a call of a reply with a schema.
+const MAX_SPACE_BYTES: usize = 32;
 
 /// Computes the masks of one answer.
 pub struct Matcher(Version);
@@ -53,6 +56,10 @@ enum Stage {
     Reasoning(Block, Recent),
     /// Text that the grammar decides.
     Masked(Box<Cursor>),
+    /// The free text after a call of a reply with a schema, while it may still begin another call.
+    AfterCall(Vec<u8>),
+    /// The model wrote something other than a call there, so only an end token follows.
+    End,
 }
 
 /// Computes the masks of grammar 2. No cursor reads free text, so its length costs nothing.
@@ -62,6 +69,11 @@ struct ReplyMatcher {
     stage: Stage,
     /// The block that the first masked tokens may still open, with their text.
     opening: Option<(Block, Vec<u8>)>,
+    /// The calls, if several may follow each other.
+    repeated_calls: Option<Calls>,
+    has_schema: bool,
+    /// The last bytes that are not white space.
+    visible: Recent,
     /// The masks in reasoning, by the number of bytes of its closing tag that precede them.
     reasoning_masks: BTreeMap<usize, TokenMask>,
     /// The number of tokens that led to `stage`.
@@ -94,6 +106,10 @@ impl ReplyMatcher {
             opening: reasoning
                 .filter(|_| may_open)
                 .map(|start| (start.block, Vec::new())),
+            repeated_calls: (constraint.calls.clone())
+                .filter(|calls| calls.count == CallCount::Any),
+            has_schema: !constraint.schema.is_empty(),
+            visible: Recent::default(),
             reasoning_masks: BTreeMap::new(),
             tokens: 0,
             mask: TokenMask::default(),
@@ -109,6 +125,7 @@ impl ReplyMatcher {
                 return Err(SchemaError::Violated);
             }
             self.push(id)?;
+            self.release_after_call(id);
             self.tokens += 1;
             self.update_mask()?;
         }
@@ -132,6 +149,24 @@ impl ReplyMatcher {
                 Ok(())
             }
             Stage::Reasoning(..) => self.reason(bytes),
+            Stage::AfterCall(text) => {
+                text.extend_from_slice(bytes);
+                let tag = self
+                    .repeated_calls
+                    .as_ref()
+                    .map_or("", |calls| calls.format.opening());
+                let visible = text.trim_ascii_start();
+                if visible.starts_with(tag.as_bytes()) {
+                    let cursor = start(&self.grammar, &vocabulary, &[visible]);
+                    self.stage = cursor.map_or(Stage::End, Stage::Masked);
+                } else if !tag.as_bytes().starts_with(visible)
+                    || text.len() - visible.len() > MAX_SPACE_BYTES
+                {
+                    self.stage = Stage::End;
+                }
+                Ok(())
+            }
+            Stage::End => Err(SchemaError::Violated),
             Stage::Masked(cursor) => {
                 cursor.push(id)?;
                 let Some((block, mut text)) = self.opening.take() else {
@@ -146,6 +181,28 @@ impl ReplyMatcher {
                 self.opening = tag.starts_with(visible).then_some((block, text));
                 Ok(())
             }
+        }
+    }
+
+    /// Lifts the masks once a token has closed a call. A model that wants to go on with text would
+    /// otherwise be forced into another call, again and again.
+    fn release_after_call(&mut self, id: u32) {
+        let bytes = self.vocabulary.spelling(id).iter();
+        for &byte in bytes.filter(|byte| !byte.is_ascii_whitespace()) {
+            self.visible.push(byte);
+        }
+        if let (Stage::Masked(cursor), Some(calls)) = (&self.stage, &self.repeated_calls)
+            && calls
+                .format
+                .closing()
+                .is_some_and(|tag| self.visible.ends_with(tag))
+            && cursor.is_complete()
+        {
+            self.stage = if self.has_schema {
+                Stage::AfterCall(Vec::new())
+            } else {
+                Stage::Text(Scanner::new(calls, None))
+            };
         }
     }
 
@@ -168,7 +225,8 @@ impl ReplyMatcher {
 
     fn update_mask(&mut self) -> Result<(), SchemaError> {
         self.mask = match &mut self.stage {
-            Stage::Text(_) => TokenMask::free(),
+            Stage::Text(_) | Stage::AfterCall(_) => TokenMask::free(),
+            Stage::End => self.vocabulary.end_tokens.iter().copied().collect(),
             Stage::Masked(cursor) => cursor.mask()?,
             Stage::Reasoning(block, recent) => {
                 let (block, matched) = (*block, recent.matched(block.closing()));

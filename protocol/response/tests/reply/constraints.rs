@@ -222,7 +222,7 @@ fn the_masks_of_every_notation_never_change() {
             }
         }
     }
-    assert_eq!(&hash.finalize().to_hex()[..16], "5fe286534688d21a");
+    assert_eq!(&hash.finalize().to_hex()[..16], "5fe4cfff67e53738");
 }
 
 #[test]
@@ -265,15 +265,35 @@ fn reasoning_and_text_before_a_call_are_free() {
     let answer = format!("{thought}I pay. {valid}");
     assert_eq!(
         auto.free_text(&answer),
-        format!("{thought}I pay. <tool_call>")
+        format!("{thought}I pay. <tool_call>\n<tool_call><end>")
     );
     assert_eq!(auto.reply(&answer)[1], "I pay.");
-    assert!(auto.forbids(&format!("{valid} Done.")));
+    assert_eq!(auto.reply(&format!("{valid} Done."))[1], "Done.");
+    assert!(auto.forbids(&format!("{valid} And {invalid}")));
 
     // A call without its tag is free text, so it counts only if it is valid.
     let bare = |euros| format!(r#"{{"name": "pay", "arguments": {{"euros": {euros}}}}}"#);
     assert_eq!(auto.reply(&bare(5))[2][0], "pay");
     assert_eq!(auto.reply(&bare(9)), json!(["", bare(9)]));
+}
+
+/// SmolLM3 wants to write its answer after its calls. If only a call or the end could follow, it
+/// would repeat the calls up to the token limit.
+#[test]
+fn with_a_schema_other_text_after_a_call_ends_the_reply() {
+    let model = NOTATIONS[0].model();
+    let fields = json!({ "tools": tools(), "response_format": output() });
+    let both = Prepared::new(&model, fields);
+    let calls = NOTATIONS[0].calls("5");
+    for text in ["\n\n{", "N", " <b", &" ".repeat(33)] {
+        let answer = format!("{calls}{text}");
+        assert_eq!(both.reply(&answer), both.reply(&calls));
+        assert_eq!(both.read(&both.ids(&answer)).finish_reason, "tool_calls");
+        assert!(both.forbids(&format!("{answer}{calls}")), "{text}");
+    }
+    assert!(both.forbids(&format!("{calls}\n\n{}", NOTATIONS[0].calls("9"))));
+    let cut = both.read(&both.ids(&format!("{calls}<tool_call>{{")));
+    assert_eq!(cut.finish_reason, "length");
 }
 
 #[test]
