@@ -17,7 +17,10 @@ import openai
 import pydantic
 
 MODELS = {"chat": agents.OpenAIChatCompletionsModel, "responses": agents.OpenAIResponsesModel}
-INSTRUCTIONS = "Call both tools first. Then answer in JSON with city, departure and umbrella. Think briefly."
+INSTRUCTIONS = (
+    "Use the tools to find what you do not know. Once you have their results, answer in JSON with city, departure and umbrella. "
+    "Think briefly."
+)
 QUESTION = "When do I leave for Oslo, and do I need an umbrella?"
 
 
@@ -32,13 +35,14 @@ class Trip(pydantic.BaseModel):
 @agents.function_tool
 def departure_date(city: str) -> str:
     """Returns the date of the user's trip to a city."""
-    return f"{city}: 2031-05-17"
+    # SmolLM3's template shows a result as a message of the user, so it must say what it is.
+    return f"Result of departure_date: the user leaves for {city} on 2031-05-17."
 
 
 @agents.function_tool
 def weather(city: str) -> str:
     """Returns the forecast for a city."""
-    return f"{city}: rain"
+    return f"Result of weather: it will rain in {city}."
 
 
 def parse_arguments(words: list[str]) -> argparse.Namespace:
