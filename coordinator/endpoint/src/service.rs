@@ -25,7 +25,7 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use obelysk_net::identity::unix_now;
 use obelysk_response::reply::{
     Abilities, EncodedPrompt, Fields, MAX_BODY_BYTES, Prompt, Request, RequestRules,
-    ResponseWriter, read_request, to_chat_request,
+    ResponseWriter, max_pair_tokens, read_request, to_chat_request,
 };
 use obelysk_text::classifier::Classifier;
 use serde_json::{Value, json};
@@ -299,7 +299,7 @@ impl Service {
         };
         let model = self.model(&request.model, caller)?.clone();
         model.check_task(api.encoder_task(), self.classifiers.get(&model.about.name))?;
-        request.truncate_for(&model.about.registered.descriptor);
+        request.limit_truncation(Some(max_pair_tokens(&model.about.registered.descriptor)));
         if request.prove == Some(true) && !self.should_prove(&request) {
             request.ignored.push("prove".to_owned());
         }

@@ -30,6 +30,7 @@ use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::Accepted;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Tolerance, Verdict, VerifierCache, VerifyOptions, verify};
+pub use obelysk_response::reply::max_pair_tokens;
 pub use page::{page, render, render_rejection};
 pub use requests::ClientRequests;
 pub use sample::{detectable_fraction, sample};

@@ -8,7 +8,7 @@ use crate::answers::{CANCELLED, FAILED};
 use crate::receipt::{Api, ClientReceipts, DeliveredAnswer, End, Exchange, MAX_SKEW_SECONDS};
 use obelysk_model::import::TextTokenizer;
 use obelysk_response::reply::{
-    Dialect, EncodedPrompt, Prompt, Reply, ReplyDecoder, Request, STRICT,
+    Dialect, EncodedPrompt, Prompt, Reply, ReplyDecoder, Request, STRICT, is_truncation,
 };
 
 /// The reason why an entry is not shown to be what the client received.
@@ -77,6 +77,14 @@ pub(super) fn compare(
         .answer_prompts()
         .nth(signed.index)
         .ok_or(Mismatch::Other("number of answers"))?;
+    let is_whole = exchange
+        .receipt
+        .ignored
+        .iter()
+        .any(|name| is_truncation(name));
+    let mut prompt = prompt.clone();
+    prompt.limit_truncation((!is_whole).then_some(model.max_pair_tokens));
+    let prompt = &prompt;
     let (Some(tokenizer), Some(decoded), true) =
         (&model.tokenizer, decoded, model.has_files_for(prompt))
     else {

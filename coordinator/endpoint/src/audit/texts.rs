@@ -42,6 +42,8 @@ pub struct AuditedModel {
     pub end_tokens: Vec<u32>,
     /// The size of its registered vocabulary.
     pub vocab: u32,
+    /// The most tokens of a reranker's pair that it can prove.
+    pub max_pair_tokens: u32,
     pub(super) vocabulary: OnceLock<Result<Arc<Vocabulary>, SchemaError>>,
 }
 

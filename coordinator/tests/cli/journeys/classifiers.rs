@@ -225,6 +225,26 @@ fn responses_verify_and_pass_an_audit_unless_they_are_changed() {
     for honest in &saved {
         assert_only_this_response_verifies(&home, &server, &honest["request"], &honest["response"]);
     }
+    // Release 0.2.0 scores the whole documents, and lists the parameter as ignored.
+    let request = with(&search, json!({ "truncate_prompt_tokens": 4 }));
+    let mut response = saved[0]["response"].clone();
+    let id = Model::open(home.path("home/models/tiny")).unwrap().id();
+    let verifier = ResponseVerifier::new(id).server(&format!("http://{}/v1", server.address));
+    assert!(
+        verifier
+            .verify(request.to_string(), response.to_string())
+            .is_err()
+    );
+    response["obelysk"]["ignored"] = json!(["truncate_prompt_tokens"]);
+    let verdict = verifier.verify(request.to_string(), response.to_string());
+    assert!(
+        verdict
+            .unwrap()
+            .warnings
+            .concat()
+            .contains("truncate_prompt_tokens")
+    );
+
     save(&home, &saved);
     assert_eq!(
         operator_audit(&home, &models).expect(0).json()["receipts"],

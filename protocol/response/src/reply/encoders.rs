@@ -13,6 +13,9 @@ use serde_json::{Value, json};
 
 /// The query is tokenised and logged once for each document, so its copies have a limit too.
 const MAX_REPEATED_QUERY_BYTES: usize = 4 * MAX_BODY_BYTES;
+/// The parameters that truncate a pair, and its document.
+const MAX_TOKENS: &str = "truncate_prompt_tokens";
+const MAX_DOCUMENT_TOKENS: &str = "max_tokens_per_doc";
 
 /// The work that a request asks of an encoder.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -145,10 +148,9 @@ fn take_pairs(fields: &mut Fields) -> Result<Vec<(Prompt, Value)>, RequestError>
     let query: String = fields.require("query", "a text")?;
     let not_texts = || RequestError::invalid_value("documents", "must be a list of texts");
     let documents = take_documents(fields)?;
-    let max_document_tokens = take_limit(fields, "max_tokens_per_doc")?;
+    let max_document_tokens = take_limit(fields, MAX_DOCUMENT_TOKENS)?;
     // A client that allows any truncation also allows it to the model's limit.
-    let max_tokens =
-        take_limit(fields, "truncate_prompt_tokens")?.or(max_document_tokens.and(Some(u32::MAX)));
+    let max_tokens = take_limit(fields, MAX_TOKENS)?.or(max_document_tokens.and(Some(u32::MAX)));
     if query.len().saturating_mul(documents.len()) > MAX_REPEATED_QUERY_BYTES {
         return Err(RequestError::invalid_value(
             "query",
@@ -170,13 +172,24 @@ fn take_pairs(fields: &mut Fields) -> Result<Vec<(Prompt, Value)>, RequestError>
     documents.into_iter().map(pair).collect()
 }
 
+/// Returns the most tokens of a pair that a model can prove.
+#[must_use]
+pub fn max_pair_tokens(model: &Descriptor) -> u32 {
+    model.positions().min(model.max_tokens() as u32)
+}
+
+/// Whether a parameter asks for truncation. Release 0.2.0 lists those as ignored.
+#[must_use]
+pub fn is_truncation(parameter: &str) -> bool {
+    [MAX_TOKENS, MAX_DOCUMENT_TOKENS].contains(&parameter)
+}
+
 impl Request {
-    /// Lowers the length to which pairs are truncated to the most that this model can prove.
-    pub fn truncate_for(&mut self, model: &Descriptor) {
-        let limit = model.positions().min(model.max_tokens() as u32);
+    /// Applies [`Prompt::limit_truncation`] to every input.
+    pub fn limit_truncation(&mut self, model_tokens: Option<u32>) {
         for (prompt, original) in &mut self.prompts {
+            prompt.limit_truncation(model_tokens);
             if let Prompt::Pair(pair) = prompt {
-                pair.max_tokens = pair.max_tokens.map(|tokens| tokens.min(limit));
                 *original = json!(pair);
             }
         }

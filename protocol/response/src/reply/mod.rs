@@ -34,7 +34,8 @@ pub use abilities::{Abilities, RequestedDecoding};
 pub use decoder::{ReplyDecoder, ReplyFormat, Step};
 pub use dialect::Dialect;
 pub use encoders::{
-    EncoderAnswer, EncoderOptions, EncoderResponse, EncoderTask, RankedDocument, rank_documents,
+    EncoderAnswer, EncoderOptions, EncoderResponse, EncoderTask, RankedDocument, is_truncation,
+    max_pair_tokens, rank_documents,
 };
 pub use error::RequestError;
 pub use fields::{Fields, Kind, MAX_BODY_BYTES, SeedSource, TokenOptions};

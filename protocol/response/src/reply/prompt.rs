@@ -171,6 +171,14 @@ impl Prompt {
         std::mem::replace(preamble, Preamble::Skipped) != Preamble::Skipped
     }
 
+    /// Lowers the length to which a pair is truncated to the model's limit. With `None`, for a
+    /// server that declined to truncate, the pair stays whole.
+    pub fn limit_truncation(&mut self, model_tokens: Option<u32>) {
+        if let Self::Pair(pair) = self {
+            pair.max_tokens = pair.max_tokens.zip(model_tokens).map(|(a, b)| a.min(b));
+        }
+    }
+
     /// Returns the text with which `echo` repeats the prompt.
     pub fn echo(&self, tokenizer: &dyn Tokenize) -> String {
         match self {

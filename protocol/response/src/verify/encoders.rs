@@ -8,7 +8,7 @@ use super::{Exchange, VerifiedChoice, VerifiedMessage};
 use crate::received::{Comparison, Received};
 use crate::reply::{
     Dialect, EncoderAnswer, EncoderResponse, EncoderTask, Fields, Kind, Prompt, Request,
-    RequestRules,
+    RequestRules, is_truncation, max_pair_tokens,
 };
 use crate::warnings::Warnings;
 use obelysk_protocol::circuit::descriptor::Encoder;
@@ -82,7 +82,14 @@ impl Exchange {
         let encoder = model.registered.descriptor.encoder();
         let encoder = encoder.ok_or_else(|| malformed("the model is not an encoder"))?;
         let mut request = read_request(&self.body, encoder.is_classifier())?;
-        request.truncate_for(&model.registered.descriptor);
+        let declared = self.claims()["ignored"].as_array().into_iter().flatten();
+        let waived: Vec<String> = declared
+            .filter_map(Value::as_str)
+            .filter(|name| is_truncation(name) && request.encoder.task == EncoderTask::Rerank)
+            .map(str::to_owned)
+            .collect();
+        let model_tokens = max_pair_tokens(&model.registered.descriptor);
+        request.limit_truncation(waived.is_empty().then_some(model_tokens));
         // A client may have decoded it. `Received::check_form` has judged that.
         request.base64 = self.response["data"][0]["embedding"].is_string();
         let prompts = request.prompts.iter().enumerate();
@@ -122,7 +129,7 @@ impl Exchange {
             security_bits: bits.fold(f64::INFINITY, f64::min),
             choices: statements.iter().zip(&answers).map(choice).collect(),
             unverified: comparison.unverified,
-            waived: Vec::new(),
+            waived,
             ignored: request.ignored,
             warnings,
         })

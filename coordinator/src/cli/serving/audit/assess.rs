@@ -10,6 +10,7 @@ use crate::cli::serving::args::{HistoryArgs, SeedPolicyArgs};
 use crate::cli::serving::receipts;
 use obelysk_endpoint::audit::{
     Assessment, AuditedModel, CheckedReport, Criteria, DecodedText, KnownHistory, Report, Scope,
+    max_pair_tokens,
 };
 use obelysk_endpoint::checkpoint::LogKey;
 use obelysk_endpoint::log::{Body, Kind, Line};
@@ -86,6 +87,7 @@ impl<'a> Assessor<'a> {
             audited.is_decoder = model.registered.descriptor.generates();
             audited.has_hidden_weights = model.registered.epoch.is_some();
             audited.vocab = model.registered.descriptor.vocab();
+            audited.max_pair_tokens = max_pair_tokens(&model.registered.descriptor);
             let end_tokens = files
                 .eos_tokens()
                 .ok()
