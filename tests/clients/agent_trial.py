@@ -45,6 +45,15 @@ def weather(city: str) -> str:
     return f"Result of weather: it will rain in {city}."
 
 
+class WithdrawTools(agents.RunHooks[None]):
+    """Leaves the agent only its output type once its tools have run."""
+
+    async def on_tool_end(self, context: object, agent: agents.Agent[None], tool: object, result: object) -> None:
+        """Removes the tools from the next steps."""
+        del context, tool, result
+        agent.tools = []
+
+
 def parse_arguments(words: list[str]) -> argparse.Namespace:
     """Reads a command line."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -55,6 +64,7 @@ def parse_arguments(words: list[str]) -> argparse.Namespace:
     parser.add_argument("--log-key", default=..., help="also require receipts with this key")
     parser.add_argument("--api", choices=MODELS, default="responses")
     parser.add_argument("--stream", action="store_true")
+    parser.add_argument("--once", action="store_true", help="withdraw the tools after a call; SmolLM3 otherwise repeats its calls")
     parser.add_argument("--timeout", type=float, default=7200, help="the seconds for each answer, and for each proof")
     return parser.parse_args(words)
 
@@ -71,9 +81,10 @@ async def run_agent(arguments: argparse.Namespace, recorder: obelysk.Recorder) -
     ) as client:
         model = MODELS[arguments.api](arguments.model, client)
         agent = agents.Agent("planner", instructions=INSTRUCTIONS, model=model, tools=[departure_date, weather], output_type=Trip)
+        hooks = WithdrawTools() if arguments.once else None
         if not arguments.stream:
-            return await agents.Runner.run(agent, QUESTION, max_turns=5)
-        result = agents.Runner.run_streamed(agent, QUESTION, max_turns=5)
+            return await agents.Runner.run(agent, QUESTION, max_turns=5, hooks=hooks)
+        result = agents.Runner.run_streamed(agent, QUESTION, max_turns=5, hooks=hooks)
         async for _ in result.stream_events():
             pass
         return result
