@@ -290,9 +290,13 @@ async fn a_conversation_that_no_prover_takes_is_proved_turn_by_turn() {
 async fn a_poll_before_the_demand_does_not_end_the_wait_for_further_turns() {
     let server = Server::new(4096);
     server.proofs.announce(id(1), "a", MODEL);
-    let mut inner = server.proofs.inner();
-    inner.records.get_mut(&id(1)).unwrap().released = State::NotRequested;
-    drop(inner);
+    server
+        .proofs
+        .inner()
+        .records
+        .get_mut(&id(1))
+        .unwrap()
+        .released = State::NotRequested;
     server.proofs.hurry(id(1), Variant::Preferred);
     server.finish(1, "a", 2..4, None).await;
     assert_eq!(server.wait(), 1);
