@@ -64,7 +64,7 @@ def parse_arguments(words: list[str]) -> argparse.Namespace:
     parser.add_argument("--log-key", default=..., help="also require receipts with this key")
     parser.add_argument("--api", choices=MODELS, default="responses")
     parser.add_argument("--stream", action="store_true")
-    parser.add_argument("--once", action="store_true", help="withdraw the tools after a call; SmolLM3 otherwise repeats its calls")
+    parser.add_argument("--once", action="store_true", help="withdraw the tools after a call, which SmolLM3 would repeat")
     parser.add_argument("--timeout", type=float, default=7200, help="the seconds for each answer, and for each proof")
     return parser.parse_args(words)
 
