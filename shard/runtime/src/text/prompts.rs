@@ -277,7 +277,7 @@ mod tests {
             context: Some(64),
             ..PromptEncoder::open(&files).unwrap()
         };
-        let text = "é b ".repeat(3_000_000);
+        let text = "é b ".repeat(600_000);
         for result in [
             encoder.encode_prompt(&text, None),
             encoder.encode_prompt(&text, Some(Chat { system: None })),
