@@ -133,12 +133,13 @@ def main() -> int:
         if args.avx2:
             hide_avx512(Path(folder))
         presets = {entry.preset for entry in shipped.entries}
+        addable: set[str] = set()
         if args.add:
             listed = run(args.program, Path(folder), ["list"])["presets"]
-            presets |= {preset["name"] for preset in listed if preset["parameters"] <= MAX_ADDED_PARAMETERS}
-        for preset in args.presets or sorted(presets):
+            addable = {*args.presets, *(preset["name"] for preset in listed if preset["parameters"] <= MAX_ADDED_PARAMETERS)}
+        for preset in args.presets or sorted(presets | addable):
             known = [entry.release for entry in shipped.entries if entry.preset == preset]
-            releases = [release for release in args.release or RELEASES if args.add or release in known]
+            releases = [release for release in args.release or RELEASES if preset in addable or release in known]
             if releases:
                 with tempfile.TemporaryDirectory(dir=folder) as home:
                     passed &= reproduce(args.program, Path(home), shipped, preset, releases)
