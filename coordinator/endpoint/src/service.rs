@@ -316,7 +316,8 @@ impl Service {
                     outcome.map_err(|error| match prompt {
                         Prompt::Pair(_) => error.with_note(&format!(
                             "This is about document {index}, counted from 0. Send \
-                             `truncate_prompt_tokens: -1` to have long documents cut off."
+                             `truncate_prompt_tokens: {}` to have long documents cut off.",
+                            model.longest
                         )),
                         _ if inputs.len() > 1 => error
                             .with_note(&format!("This is about input {index}, counted from 0.")),

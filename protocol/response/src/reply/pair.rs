@@ -21,7 +21,8 @@ pub struct TextPair {
 }
 
 impl TextPair {
-    /// Returns the ids with their special tokens and token types, or `None` if the tokenizer fails.
+    /// Returns the ids with their special tokens and token types, or `None` if the tokenizer fails
+    /// or the limit leaves no room for text.
     pub(super) fn encode(&self, tokenizer: &dyn Tokenize) -> Option<Vec<u32>> {
         let [query, document] = &self.texts;
         let mut ids = tokenizer.pair_to_ids(query, document)?;
@@ -33,22 +34,21 @@ impl TextPair {
         let special = tokenizer.pair_to_ids("", "")?;
         let start = |query, document| {
             let probe = tokenizer.pair_to_ids(query, document)?;
-            Some(
-                probe
-                    .iter()
-                    .zip(&special)
-                    .take_while(|(a, b)| a == b)
-                    .count(),
-            )
+            let shared = probe.iter().zip(&special).take_while(|(a, b)| a == b);
+            (probe.len() > special.len()).then(|| shared.count())
         };
         let query_tokens = tokenizer.to_ids(query, false)?.len();
         let document_tokens = ids.len().checked_sub(special.len() + query_tokens)?;
         let wanted = document_tokens.min(self.max_document_tokens.unwrap_or(u32::MAX) as usize);
         let room = (max_tokens as usize).saturating_sub(special.len());
         let [query_kept, document_kept] = share([query_tokens, wanted], room);
-        let document_start = start("", "a")? + query_tokens;
-        ids.drain(document_start + document_kept..document_start + document_tokens);
         let query_start = start("a", "")?;
+        let document_start = start("", "a")?;
+        if room == 0 || document_start < query_start {
+            return None;
+        }
+        let document_start = document_start + query_tokens;
+        ids.drain(document_start + document_kept..document_start + document_tokens);
         ids.drain(query_start + query_kept..query_start + query_tokens);
         Some(ids)
     }
@@ -99,5 +99,7 @@ mod tests {
         };
         let expected = tokenizer.pair_to_ids(&text(5), &text(2));
         assert_eq!(pair.encode(&tokenizer), expected);
+        let max_tokens = Some(3);
+        assert_eq!(TextPair { max_tokens, ..pair }.encode(&tokenizer), None);
     }
 }

@@ -113,7 +113,9 @@ impl Prompt {
             Self::Text(text) => return Ok(tokenise("prompt", text, true)?.into()),
             Self::Pair(pair) => {
                 let refused = || {
-                    RequestError::invalid_value("documents", "is refused by the model's tokenizer")
+                    let problem =
+                        "is refused by the model's tokenizer, or its limit leaves no room for text";
+                    RequestError::invalid_value("documents", problem)
                 };
                 return Ok(pair.encode(tokenizer).ok_or_else(refused)?.into());
             }

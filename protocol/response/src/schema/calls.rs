@@ -3,7 +3,7 @@
 
 use super::syntax::{Markers, choice, optional, repeat, sequence, spaced, text, text_through};
 use super::tagged_arguments::ArgumentTags;
-use super::{MAX_SCHEMA_BYTES, SchemaError, Vocabulary, parse};
+use super::{MAX_SCHEMA_BYTES, SchemaError, Vocabulary, can_narrow_root, parse};
 use crate::grammar::Expression::{self, Json, Space};
 use crate::reply::{MAX_NAME_BYTES, MAX_TOOLS};
 use serde::{Deserialize, Serialize};
@@ -184,6 +184,9 @@ impl CallFormat {
 
 /// Returns a tool's schema as one that only objects satisfy.
 pub fn object_schema(mut schema: Value) -> Option<Value> {
+    if schema.get("type").is_none() && !can_narrow_root(&schema) {
+        return None;
+    }
     let kind = schema.as_object_mut()?.entry("type");
     (*kind.or_insert(json!("object")) == "object").then_some(schema)
 }

@@ -205,10 +205,18 @@ impl Constraint {
     }
 }
 
+/// Whether a stricter root allows only fewer values. It may allow more if a negated part refers to it.
+fn can_narrow_root(schema: &Value) -> bool {
+    let text = schema.to_string();
+    let has_key = |key: &str| text.contains(&format!("\"{key}\":"));
+    !(has_key("$ref") && ["not", "oneOf", "if"].into_iter().any(has_key))
+}
+
 /// Makes a root that names properties, and has no `type`, describe only objects. JSON Schema also
 /// allows every other value there, but no client expects one.
 fn with_implied_type(mut schema: Value) -> Value {
-    if let Some(root) = schema.as_object_mut()
+    if can_narrow_root(&schema)
+        && let Some(root) = schema.as_object_mut()
         && root.contains_key("properties")
     {
         root.entry("type").or_insert_with(|| "object".into());

@@ -297,6 +297,24 @@ fn with_a_schema_other_text_after_a_call_ends_the_reply() {
 }
 
 #[test]
+fn a_root_without_a_type_is_an_object_unless_that_would_allow_more() {
+    let model = NOTATIONS[0].model();
+    let content =
+        |schema: &Value| Prepared::new(&model, json!({ "response_format": json_format(schema) }));
+    assert!(content(&json!({ "properties": { "a": true } })).forbids("5"));
+    let negated = json!({ "properties": { "a": { "not": { "$ref": "#" } } } });
+    let fields = json!({ "response_format": json_format(&negated) });
+    let outcome = Prepared::with_tokens(&model, &model, fields);
+    assert!(
+        outcome
+            .ok()
+            .is_none_or(|prepared| prepared.forbids(r#"{"a":5}"#))
+    );
+    let tool = Prepared::new(&model, json!({ "tools": [strict_tool("f", &negated)] }));
+    assert_eq!(tool.request.ignored, ["tools.strict", "tools[0].strict"]);
+}
+
+#[test]
 fn with_tools_and_a_schema_the_content_is_valid_whatever_its_strings_say() {
     for notation in NOTATIONS {
         let model = notation.model();
