@@ -53,7 +53,7 @@ pub struct Token {
     pub end: Option<Finish>,
 }
 
-/// What a generator reports about a completion.
+/// One event in the generation of a completion.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Event {
     /// This many tokens come from the prefix cache.

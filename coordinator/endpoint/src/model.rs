@@ -56,8 +56,8 @@ pub struct Model {
     pub longest: usize,
 }
 
-/// Where a model generates: at the first of `upstream`, `cluster` if that serves the model, and the
-/// accelerator of `offload` that there is, or else on the CPU.
+/// The backends that can generate for a model. The first available one is used: `upstream`, then
+/// `cluster` if it serves the model, then the accelerator of `offload`, then the CPU.
 #[derive(Default)]
 pub(crate) struct Placement<'a> {
     pub upstream: Option<Upstream>,

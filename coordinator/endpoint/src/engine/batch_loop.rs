@@ -19,7 +19,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 /// then, and would otherwise miss every second pass.
 const MASK_WAIT_DIVISOR: u32 = 16;
 
-/// What a model's thread generates with.
+/// The weights, device and settings of a model's generation thread.
 pub(crate) struct LocalGeneration {
     pub weights: Arc<StoredModel>,
     /// The accelerator, unless the CPU generates.

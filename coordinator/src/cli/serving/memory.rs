@@ -14,7 +14,7 @@ use obelysk_runtime::machine::MemoryBudget;
 /// By default, the prefix caches take the memory divided by this number.
 const PREFIX_CACHE_DIVISOR: usize = 8;
 
-/// What `serve` does on this machine.
+/// The work that `serve` runs locally, and so needs memory for.
 pub(super) struct Workload<'a> {
     /// The decoders that generate here.
     pub generating: Vec<&'a ServedModel>,

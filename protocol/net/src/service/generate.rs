@@ -56,7 +56,7 @@ pub struct Prompt {
     #[serde(skip)]
     pub next_mask: Option<TokenMask>,
     /// Lets the prompt start from the rows of other prompts with the same scope, and they from its
-    /// rows. Whoever knows a scope can learn its prompts from response times, so it is a secret.
+    /// rows. A scope is secret: a client with it could infer its prompts from response times.
     /// Coordinators of earlier releases ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache_scope: Option<Id<32>>,

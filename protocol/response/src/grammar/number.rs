@@ -108,7 +108,7 @@ enum Phase {
     Fraction,
 }
 
-/// What has been read before an exponent.
+/// The part of a number's mantissa that has been read.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mantissa {
     phase: Phase,
@@ -119,7 +119,7 @@ pub struct Mantissa {
     fraction_count: u8,
 }
 
-/// What has been read of an exponent, and the values that it may have.
+/// The part of an exponent that has been read, and the values that it may have.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Exponent {
     min: i16,

@@ -65,7 +65,7 @@ pub struct ArrayRule {
     pub wanted: Option<ValueId>,
 }
 
-/// What follows a key.
+/// The rule for an object's member, after its key.
 #[derive(Clone, Copy)]
 pub struct Member {
     /// The items of a set have no value.

@@ -73,7 +73,7 @@ impl Members {
     }
 }
 
-/// What is being read. A `bool` tells whether a space may come first.
+/// One frame of the parser. A `bool` tells whether a space may come first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Frame {
     Ended,

@@ -100,7 +100,7 @@ pub struct StringState {
     partial: Partial,
 }
 
-/// What an allowed byte leads to.
+/// A string's state after an allowed byte.
 pub enum StringStep {
     Inside(StringState),
     Closed,
