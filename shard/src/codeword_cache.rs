@@ -16,6 +16,7 @@ use crate::registration::{code_shape, weight_stack};
 use bytemuck::{cast_slice, cast_slice_mut};
 use obelysk_files::{Access, FileLock};
 use obelysk_model::WeightSource;
+use obelysk_model::machine::{CODEWORD_FOLDER, CODEWORD_PREFIX, DiskBudget};
 use obelysk_protocol::field::{M31, P, signed};
 use obelysk_protocol::transcript::{Blake2s, HashSuite};
 use obelysk_protocol::verifier::Registration;
@@ -27,9 +28,8 @@ use std::io::{self, BufWriter, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-/// The cache's folder within a model's folder. Only a model's own files are sent to other machines.
-const FOLDER: &str = "codewords";
 /// The number of the files' format. It ends their names, so a release never reads another format.
 const FORMAT: u32 = 1;
 /// Rows in a stripe. More rows mean fewer reads, but more memory while the file is written.
@@ -74,7 +74,7 @@ impl<'a> CodewordCache<'a> {
         (registered.is_grouped() && is_public && registered.suite() == Blake2s::ID).then(|| Self {
             registration: registered.into(),
             code: code_shape(&registered.descriptor),
-            folder: dir.join(FOLDER),
+            folder: dir.join(CODEWORD_FOLDER),
         })
     }
 
@@ -99,11 +99,39 @@ impl<'a> CodewordCache<'a> {
             .sum()
     }
 
+    /// Returns the groups that have no complete file.
+    pub fn missing_groups(&self) -> impl Iterator<Item = usize> {
+        (0..self.registration.groups().len()).filter(|&group| self.is_missing(group))
+    }
+
+    /// Makes room for as many of these groups as the budget allows, and returns those.
+    pub fn make_room(
+        &self,
+        groups: impl Iterator<Item = usize>,
+        budget: &DiskBudget,
+    ) -> Vec<usize> {
+        let mut bytes = 0;
+        let fits = |group: &usize| {
+            let fits = budget.make_room_for_codewords(bytes + self.file_bytes(*group));
+            bytes += u64::from(fits) * self.file_bytes(*group);
+            fits
+        };
+        groups.filter(fits).collect()
+    }
+
     /// Writes the missing files, unless another process is writing them.
     ///
     /// # Errors
     /// Fails if the weights cannot be read or a file cannot be written.
     pub fn fill(&self, model: &dyn WeightSource) -> io::Result<()> {
+        self.fill_groups(model, &self.missing_groups().collect::<Vec<_>>())
+    }
+
+    /// Like [`Self::fill`], for some of the model's groups. It reads only their weights.
+    ///
+    /// # Errors
+    /// As [`Self::fill`].
+    pub fn fill_groups(&self, model: &dyn WeightSource, groups: &[usize]) -> io::Result<()> {
         fs::create_dir_all(&self.folder)?;
         let Some(_lock) = FileLock::try_acquire(&self.folder.join("lock"), Access::Umask)? else {
             return Ok(());
@@ -111,7 +139,7 @@ impl<'a> CodewordCache<'a> {
         // With a fixed name, the next writer replaces what an interrupted one has left.
         let partial = self.folder.join("partial");
         let cpu = Simd::default();
-        for group in self.missing_groups() {
+        for &group in groups.iter().filter(|&&group| self.is_missing(group)) {
             self.write_group(&cpu, model, group, &partial)
                 .and_then(|()| fs::rename(&partial, self.path(group)))
                 .inspect_err(|_| drop(fs::remove_file(&partial)))?;
@@ -135,11 +163,16 @@ impl<'a> CodewordCache<'a> {
             tracing::warn!(path = %path.display(), "removing damaged cached codewords");
             let _ = fs::remove_file(&path);
         }
+        // The disk budget evicts by this time.
+        let _ = file.set_modified(SystemTime::now());
         symbols
     }
 
-    fn path(&self, group: usize) -> PathBuf {
-        self.folder.join(format!("group-{group:03}.v{FORMAT}"))
+    /// Returns the path of a group's file.
+    #[must_use]
+    pub fn path(&self, group: usize) -> PathBuf {
+        self.folder
+            .join(format!("{CODEWORD_PREFIX}{group:03}.v{FORMAT}"))
     }
 
     fn segments(&self, group: usize) -> Range<usize> {
@@ -156,14 +189,17 @@ impl<'a> CodewordCache<'a> {
         1 << pruned_levels(self.code.log_n())
     }
 
-    fn file_bytes(&self, group: usize) -> u64 {
+    /// Returns the size of a group's file.
+    ///
+    /// # Panics
+    /// If the model has no such group.
+    #[must_use]
+    pub fn file_bytes(&self, group: usize) -> u64 {
         ((size_of::<M31>() * self.rows(self.segments(group))) as u64) << self.code.log_n()
     }
 
-    fn missing_groups(&self) -> impl Iterator<Item = usize> {
-        (0..self.registration.groups().len()).filter(|&group| {
-            !fs::metadata(self.path(group)).is_ok_and(|file| file.len() == self.file_bytes(group))
-        })
+    fn is_missing(&self, group: usize) -> bool {
+        !fs::metadata(self.path(group)).is_ok_and(|file| file.len() == self.file_bytes(group))
     }
 
     fn write_group(

@@ -268,6 +268,12 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         limit
     }
 
+    /// Evicts weights and tiles until each take at most half of `bytes`. Their limits stay.
+    pub(crate) fn shrink_weights(&self, bytes: usize) {
+        self.model.shrink_cache(bytes / 2);
+        self.oracles.shrink_to(bytes / 2);
+    }
+
     /// Returns the size of the cached weight tiles, in bytes.
     pub fn cached_tile_bytes(&self) -> usize {
         let cached = self.oracles.values();

@@ -9,6 +9,7 @@ use crate::group::{
     in_segment_order, run_in_parallel, segment_channels,
 };
 use crate::job::{Backend, JobError, LoadedModel};
+use obelysk_model::machine::CacheMemory;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::Registration;
@@ -178,6 +179,8 @@ fn counting(
 
 /// Some devices, and the groups that they prove together.
 struct Worker<'a, S: HashSuite, B: Backend> {
+    /// The backend of the first device, or of the masking.
+    backend: &'a B,
     devices: &'a [ProverDevice<'a, S, B>],
     masking: Option<&'a dyn MaskedSteps<S, B>>,
     registration: &'a Registration<'a>,
@@ -197,6 +200,8 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
         let count = devices.len().clamp(1, groups.len());
         let first_device = |worker: usize| worker * devices.len() / count;
         let worker = |index: usize| Self {
+            backend: (devices.get(first_device(index)))
+                .map_or(provers.backend, |first| first.backend),
             devices: &devices[first_device(index)..first_device(index + 1)],
             masking: provers.masking,
             registration,
@@ -228,6 +233,11 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
             .with_progress(progress)
     }
 
+    fn fit_waiting(&mut self, will_commit: bool) {
+        let memory = CacheMemory::of_process();
+        CommittedGroup::fit_waiting(&mut self.committed, self.backend, &memory, will_commit);
+    }
+
     /// Commits the groups and returns their roots. It stops early if another worker has failed.
     fn commit(
         &mut self,
@@ -236,7 +246,8 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
         progress: &(dyn Fn(usize) + Sync),
     ) -> Result<Vec<Vec<Digest>>, JobError> {
         let mut roots = Vec::new();
-        for (group, (previous, next)) in self.groups.iter().zip(states) {
+        for (group, (previous, next)) in self.groups.clone().into_iter().zip(states) {
+            self.fit_waiting(true);
             let state = match self
                 .prover(group, progress)
                 .wait_for_input(input, &previous)
@@ -261,11 +272,13 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
         progress: &(dyn Fn(usize) + Sync),
     ) -> Result<Vec<GroupProof>, JobError> {
         let mut proofs = Vec::new();
+        self.fit_waiting(false);
         while let Some(committed) = self.committed.pop_front() {
             let prover = self.prover(self.groups[proofs.len()], progress);
             let (proof, phases) = prover.prove(statement, seed, committed)?;
             self.phases.extend(&phases);
             proofs.push(proof);
+            self.fit_waiting(false);
         }
         Ok(proofs)
     }

@@ -1,6 +1,7 @@
 //! Integration tests that run models through witness generation, the prover and the verifier. They
 //! share one test binary, because each separate binary would compile the prover again.
 
+mod budgets;
 mod caches;
 mod common;
 mod decoder;

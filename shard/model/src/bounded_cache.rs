@@ -142,6 +142,23 @@ impl<V, K: PartialEq> BoundedCache<V, K> {
         drop(evicted);
     }
 
+    /// Evicts values until at most `weight` remains, without changing the limit. The newest stays,
+    /// and then the oldest, which the next pass of a cycle needs first.
+    pub fn shrink_to(&self, weight: usize) {
+        let mut table = self.table();
+        let mut total: usize = table.entries.iter().map(|entry| entry.weight).sum();
+        let mut evicted = Vec::new();
+        while total > weight
+            && let Some(index) = table.entries.len().checked_sub(2)
+            && let Some(entry) = table.entries.remove(index)
+        {
+            total -= entry.weight;
+            evicted.push(entry.value);
+        }
+        drop(table);
+        drop(evicted);
+    }
+
     pub(crate) fn limit(&self) -> usize {
         self.limit.load(Ordering::Relaxed)
     }

@@ -26,6 +26,7 @@ pub mod gains;
 pub mod graph;
 pub mod import;
 pub mod infer;
+pub mod machine;
 pub mod manifest;
 pub mod packed;
 pub mod quantise;

@@ -53,6 +53,9 @@ pub trait WeightSource: Send + Sync {
     /// Changes how many bytes of weights stay in memory, if the source caches any.
     fn set_cache_limit(&self, _bytes: usize) {}
 
+    /// Evicts unpacked weights until at most `bytes` or one segment remain. The limit stays.
+    fn shrink_cache(&self, _bytes: usize) {}
+
     /// Counts the model's weights by reading every segment.
     ///
     /// # Errors
@@ -384,6 +387,10 @@ impl WeightSource for StoredModel {
     fn set_cache_limit(&self, bytes: usize) {
         self.cache.set_limit(bytes);
         self.packed_cache.set_limit(bytes);
+    }
+
+    fn shrink_cache(&self, bytes: usize) {
+        self.cache.shrink_to(bytes);
     }
 
     fn packed(&self, index: usize) -> Result<Arc<PackedWeights>, StoreError> {

@@ -18,8 +18,6 @@ pub mod extension;
 pub mod host;
 #[cfg(feature = "prover")]
 pub mod inference;
-#[cfg(feature = "prover")]
-pub mod machine;
 pub mod models;
 #[cfg(feature = "prover")]
 pub mod proving;
@@ -28,6 +26,8 @@ pub mod register;
 pub mod text;
 
 pub use error::Error;
+#[cfg(feature = "prover")]
+pub use obelysk_model::machine;
 
 /// The CPU kernels that nodes of this release use.
 #[cfg(feature = "prover")]

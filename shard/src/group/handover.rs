@@ -35,7 +35,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         input: &PublicInput,
         state: HiddenState<B>,
     ) -> Result<HiddenState<B>, JobError> {
-        create_pipelines(self, input, assign(self.group.spans(), 1))
+        create_pipelines(self, input, assign(self.group.spans(), 1, &self.memory))
             .first_mut()
             .ok_or(JobError::Place)?
             .forward(input, state)
@@ -49,7 +49,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         previous: &Receiver<HiddenState<B>>,
     ) -> Result<HiddenState<B>, RecvError> {
         let mut received = Err(TryRecvError::Empty);
-        let assigned = assign(self.group.spans(), self.devices.len());
+        let assigned = assign(self.group.spans(), self.devices.len(), &self.memory);
         for mut pipeline in create_pipelines(self, input, assigned) {
             pipeline.preload(input, &mut || {
                 if received.is_err() {

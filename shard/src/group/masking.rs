@@ -4,22 +4,21 @@
 //! A fork leaves a few vectors of one row each to the opening. The weights are read again for the
 //! queries, so only one segment's weights are in memory at a time.
 
+use super::device_memory::DEVICE_MEMORY_DIVISOR;
 use super::pipeline::RECOMMIT_PHASE;
 use super::value_tree::{SpanParts, ValueTreeBuilder};
-use super::{
-    CommittedGroup, GroupProver, GroupTrees, HiddenState, Phases, ProofSeed, SharedTrees,
-    witness_cache_bytes,
-};
+use super::{CommittedGroup, GroupProver, GroupTrees, HiddenState, Phases, ProofSeed, SharedTrees};
 use crate::earlier_formats;
 use crate::hiding::{
     Fork, HidingProver, MaskedSegment, OpenedOracles, SegmentKeys, SegmentSecret, missing_key,
 };
-use crate::job::{Backend, JobError};
+use crate::job::{Backend, JobError, weight_rows};
 use crate::prover::group_tree::QueryPositions;
 use crate::prover::masked::prove_masked_all;
 use crate::prover::opening::open_oracle;
 use crate::registration::{code_shape, open_group_tree};
 use obelysk_model::WeightSource;
+use obelysk_model::machine::{MemoryClaim, MemoryUse};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed, Transcript};
@@ -54,6 +53,8 @@ pub(crate) struct MaskedSpan<B: Backend> {
     pub(crate) segment: usize,
     input_state: Vec<i32>,
     cached: Option<MaskedSegment<B>>,
+    /// The host memory of `cached`.
+    claim: Option<MemoryClaim>,
     witness_bytes: usize,
 }
 
@@ -64,6 +65,7 @@ impl<B: Backend> MaskedSpan<B> {
 
     pub fn evict_witness(&mut self) {
         self.cached = None;
+        self.claim = None;
     }
 }
 
@@ -213,6 +215,24 @@ impl<'a, B: Backend> Masking<'a, B> {
         }
     }
 
+    /// Estimates the host memory for proving a segment, whose masked weights are field elements.
+    fn working_bytes<S: HashSuite>(
+        &self,
+        prover: &GroupProver<'_, S, B>,
+        segment: usize,
+        witness_bytes: usize,
+    ) -> usize {
+        if self.backend.own_memory().is_some() {
+            return 0;
+        }
+        let descriptor = &self.registered.descriptor;
+        let rows: usize = weight_rows(descriptor, segment..segment + 1).iter().sum();
+        prover.working_bytes(
+            witness_bytes,
+            (size_of::<M31>() * rows) << descriptor.row_log(),
+        )
+    }
+
     /// Commits to the witness of each segment of the group, and passes it to `add_to_tree`.
     pub(crate) fn commit_segments<S: HashSuite>(
         &self,
@@ -225,10 +245,11 @@ impl<'a, B: Backend> Masking<'a, B> {
     ) -> Result<Vec<MaskedSpan<B>>, JobError> {
         let segments = prover.group.segments();
         let code = code_shape(prover.registration.descriptor());
+        let device_bytes = self.backend.own_memory();
         let cache_bytes = prover
-            .cache_bytes
-            .unwrap_or_else(|| witness_cache_bytes(self.backend));
-        let mut needed_bytes = prover.reserved_bytes;
+            .witness_limit(device_bytes.map_or(usize::MAX, |bytes| bytes / DEVICE_MEMORY_DIVISOR));
+        let mut needed_bytes = 0usize;
+        let mut work = prover.memory.claim(MemoryUse::Work, 0);
         let mut masked = Vec::new();
         let mut state = input_state.to_vec();
         for segment in segments.clone() {
@@ -245,10 +266,18 @@ impl<'a, B: Backend> Masking<'a, B> {
             phases.time("commit", || add_to_tree(&witness));
             let witness_bytes = witness.bytes(code);
             needed_bytes = needed_bytes.saturating_add(witness_bytes);
+            work.resize((work.bytes()).max(self.working_bytes(prover, segment, witness_bytes)));
+            let host_bytes = device_bytes.map_or(witness_bytes, |_| 0);
+            let claim = (prover.memory.try_claim(MemoryUse::Witnesses, host_bytes))
+                .filter(|_| needed_bytes <= cache_bytes);
+            if device_bytes.is_none() {
+                (self.model).shrink_cache(prover.memory.free_bytes(MemoryUse::Weights));
+            }
             masked.push(MaskedSpan {
                 segment,
                 input_state,
-                cached: (needed_bytes <= cache_bytes).then_some(witness),
+                cached: claim.is_some().then_some(witness),
+                claim,
                 witness_bytes,
             });
             (prover.progress)(1);
@@ -436,7 +465,10 @@ impl<S: HashSuite, B: Backend> MaskedSteps<S, B> for Masking<'_, B> {
                 &mut phases,
             )?,
         };
+        let needs =
+            |span: &MaskedSpan<B>| self.working_bytes(prover, span.segment, span.witness_bytes);
         Ok(CommittedGroup {
+            work_bytes: masked.iter().map(needs).max().unwrap_or(0),
             masked,
             ..CommittedGroup::new(trees, phases)
         })
@@ -454,8 +486,10 @@ impl<S: HashSuite, B: Backend> MaskedSteps<S, B> for Masking<'_, B> {
             roots,
             trees,
             mut phases,
+            work_bytes,
             ..
         } = committed;
+        let _work = prover.memory.claim(MemoryUse::Work, work_bytes);
         // Through the roots, one seed admits only one witness, so the pads mask nothing else.
         let seed_roots = seed.roots.get(prover.group.index()..).unwrap_or_default();
         if masked.len() != prover.group.spans().len() || !seed_roots.starts_with(&roots) {

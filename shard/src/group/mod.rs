@@ -10,6 +10,7 @@
 
 pub(crate) mod device_memory;
 mod handover;
+mod host_memory;
 pub(crate) mod masking;
 pub(crate) mod opening;
 mod phases;
@@ -23,9 +24,7 @@ pub use device_memory::weight_cache_bytes;
 pub(crate) use masking::MaskedSteps;
 pub use masking::Masking;
 pub use phases::Phases;
-pub(crate) use pipeline::{
-    SegmentChannels, in_segment_order, run_in_parallel, segment_channels, witness_cache_bytes,
-};
+pub(crate) use pipeline::{SegmentChannels, in_segment_order, run_in_parallel, segment_channels};
 pub use seed::ProofSeed;
 
 use crate::earlier_formats;
@@ -33,6 +32,7 @@ use crate::hidden_state;
 use crate::job::{Backend, DeviceState, JobError, LoadedModel};
 use crate::prover::group_tree::GroupTree;
 use masking::MaskedSpan;
+use obelysk_model::machine::CacheMemory;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::Registration;
@@ -98,6 +98,7 @@ pub struct CommittedGroup<B: Backend> {
     trees: SharedTrees,
     output: Option<Vec<i64>>,
     phases: Phases,
+    work_bytes: usize,
 }
 
 impl<B: Backend> CommittedGroup<B> {
@@ -114,6 +115,7 @@ impl<B: Backend> CommittedGroup<B> {
             trees,
             output: None,
             phases,
+            work_bytes: 0,
         }
     }
 
@@ -160,6 +162,7 @@ pub struct GroupProver<'a, S: HashSuite, B: Backend> {
     next_group: Option<&'a Group>,
     cache_bytes: Option<usize>,
     reserved_bytes: usize,
+    memory: CacheMemory,
     pub(crate) progress: &'a (dyn Fn(usize) + Sync),
 }
 
@@ -195,6 +198,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
             next_group: None,
             cache_bytes: None,
             reserved_bytes: 0,
+            memory: CacheMemory::of_process(),
             progress: &|_| (),
         }
     }
@@ -204,7 +208,8 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         self.devices[0].model
     }
 
-    /// Sets the size of each device's witness cache, which otherwise follows from its memory.
+    /// Sets the size of each device's witness cache, which otherwise follows from its memory. A CPU
+    /// takes less while memory is short.
     #[must_use]
     pub fn with_cache_bytes(self, bytes: usize) -> Self {
         Self {
@@ -220,6 +225,11 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
             reserved_bytes,
             ..self
         }
+    }
+
+    /// Returns the part of a device's witness cache that other groups leave.
+    fn witness_limit(&self, default_bytes: usize) -> usize {
+        (self.cache_bytes.unwrap_or(default_bytes)).saturating_sub(self.reserved_bytes)
     }
 
     /// Calls `progress` after each span, with the number of its segments.
@@ -249,7 +259,8 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         let (to_first, first) = channel();
         let _ = to_first.send(input_state);
         states[0][0].0 = first;
-        let mut pipelines = create_pipelines(self, input, pipeline::assign(spans, devices));
+        let assigned = pipeline::assign(spans, devices, &self.memory);
+        let mut pipelines = create_pipelines(self, input, assigned);
 
         let (trees, phases) = match self.registration.earlier_format() {
             None => self.commit_spans(&mut pipelines, input, states, on_output)?,
@@ -263,6 +274,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
             )?,
         };
 
+        let work_bytes = pipelines.iter().map(|pipeline| pipeline.work.bytes()).sum();
         let assigned: Vec<_> = pipelines
             .into_iter()
             .map(|pipeline| pipeline.segments)
@@ -277,6 +289,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         Ok(CommittedGroup {
             assigned,
             output,
+            work_bytes,
             ..CommittedGroup::new(trees, phases)
         })
     }

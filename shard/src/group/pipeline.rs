@@ -16,6 +16,7 @@ use crate::prover::aggregate::Segment;
 use crate::prover::commitment::{CommittedTree, RegisteredWords};
 use crate::prover::group_tree::QueryPositions;
 use crate::registration::code_shape;
+use obelysk_model::machine::{CacheMemory, MemoryClaim, MemoryUse};
 use obelysk_model::weights::segment_shapes;
 use obelysk_protocol::circuit::{PublicInput, Segments};
 use obelysk_protocol::field::M31;
@@ -28,21 +29,8 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-/// Memory budget for cached witnesses on a backend that uses host memory.
-const HOST_CACHE_BYTES: usize = 2 << 30;
 /// Name of the phase that recomputes evicted witnesses.
 pub(crate) const RECOMMIT_PHASE: &str = "commit again";
-
-/// Returns the base memory budget for witnesses that a device caches until they are no longer
-/// needed. A witness that does not fit is recomputed from its input hidden state, so memory use
-/// grows with the segment size, not the model size.
-pub(crate) fn witness_cache_bytes<B: Backend>(backend: &B) -> usize {
-    backend
-        .own_memory()
-        .map_or(HOST_CACHE_BYTES, |device_bytes| {
-            device_bytes / DEVICE_MEMORY_DIVISOR
-        })
-}
 
 /// One device and its assigned spans, which it processes in order.
 pub(crate) struct Pipeline<'a, S: HashSuite, B: Backend> {
@@ -52,17 +40,21 @@ pub(crate) struct Pipeline<'a, S: HashSuite, B: Backend> {
     pub prover: &'a GroupProver<'a, S, B>,
     pub settings: PipelineSettings,
     /// The segments of the whole proof.
-    layout: Segments,
+    pub(super) layout: Segments,
     pub segments: Vec<AssignedSegment<B>>,
     /// Number of spans from the end that were proved before the others.
     pub moved_spans: usize,
+    /// The host memory that a span needs while it runs.
+    pub(super) work: MemoryClaim,
 }
 
 /// The state of one span that is assigned to a device.
 pub(crate) struct AssignedSegment<B: Backend> {
     pub span: Range<usize>,
     /// Size in bytes of the witness, without its codewords.
-    witness_bytes: usize,
+    pub(super) witness_bytes: usize,
+    /// The host memory that is retained for the span.
+    pub(super) claim: MemoryClaim,
     /// The segment's input hidden state.
     input_state: StoredState,
     /// A handle to the device's backend that has the input state in device memory.
@@ -94,10 +86,12 @@ pub(crate) struct ReducedSegment<B: Backend> {
 pub(crate) fn assign<B: Backend>(
     spans: &[Range<usize>],
     devices: usize,
+    memory: &CacheMemory,
 ) -> Vec<Vec<AssignedSegment<B>>> {
     let assign = |span: &Range<usize>| AssignedSegment {
         span: span.clone(),
         witness_bytes: 0,
+        claim: memory.claim(MemoryUse::Witnesses, 0),
         input_state: StoredState::Whole(Arc::default()),
         backend_with_input: None,
         retaining_backend: None,
@@ -136,6 +130,7 @@ pub(crate) fn create_pipelines<'a, S: HashSuite, B: Backend>(
             segments,
             settings: PipelineSettings::of(&prover.registration),
             moved_spans: 0,
+            work: prover.memory.claim(MemoryUse::Work, 0),
         })
         .collect()
 }
@@ -253,9 +248,10 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         self.available_bytes().is_none_or(|bytes| needs.fit(bytes))
     }
 
-    /// Evicts other witnesses, then weights, and last what is retained of witnesses, until the span
-    /// at `index` fits. Returns the bytes that weights may now take.
+    /// Makes room for the span at `index`. A GPU evicts other witnesses, then weights, and last what
+    /// is retained of witnesses, and returns the bytes that weights may now take.
     pub fn make_room(&mut self, index: usize, input: &PublicInput) -> Option<usize> {
+        self.fit_host_memory();
         let needs = self.needs(index, input)?;
         // Earlier spans have one step less to go than later ones.
         let others = (0..index)
@@ -340,6 +336,8 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 self.make_room(index, input);
             } else if let Some(needs) = self.needs(index, input) {
                 self.restrict_weights(&needs);
+            } else {
+                self.fit_host_memory();
             }
             self.compute_witness(index, input, state, TreeSource::Shared, &next, on_output)?;
             let ends_group = self.ends_group(index);
@@ -351,6 +349,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                     .needs(index + 1, input)
                     .is_none_or(|needs| self.has_room(&needs))
             {
+                self.claim_witnesses();
                 continue;
             }
             let are_all_waiting = may_defer && ends_group && encoded == 0;
@@ -451,42 +450,29 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 newest.input_state.share_with(&earlier.input_state);
             }
         }
-        self.release_products(index);
+        self.claim_working_memory();
         Ok(())
-    }
-
-    /// Frees generation's products for the span at `index`, unless a later pass needs them or its
-    /// witness may have to be computed again.
-    fn release_products(&self, index: usize) {
-        if let Some(products) = self.model.model.products()
-            && self.cached_bytes() <= self.cache_budget()
-        {
-            let span = &self.segments[index].span;
-            products.release(self.layout.registered(span.start)..self.layout.registered(span.end));
-        }
     }
 
     fn cached_bytes(&self) -> usize {
         self.segments.iter().map(AssignedSegment::bytes).sum()
     }
 
-    /// Returns the memory that this group's witnesses may take.
+    /// Returns the memory that this group's witnesses may take. One that does not fit is recomputed
+    /// from its input, so the memory that a proof needs grows with a span, not with the model.
     fn cache_budget(&self) -> usize {
-        let limit = self
-            .prover
-            .cache_bytes
-            .unwrap_or_else(|| self.device_budget());
-        limit.saturating_sub(self.prover.reserved_bytes)
+        match self.backend.own_memory() {
+            Some(device_bytes) => self.prover.witness_limit(self.device_budget(device_bytes)),
+            None => self
+                .prover
+                .witness_limit(usize::MAX)
+                .min(self.host_budget()),
+        }
     }
 
-    /// Returns the memory budget for cached witnesses. On a device with dedicated memory, this is
-    /// whatever remains after the weights and the working memory for one segment.
-    fn device_budget(&self) -> usize {
-        let base_budget = witness_cache_bytes(self.backend);
-        let Some(device_bytes) = self.backend.own_memory() else {
-            // Few of a long text's witnesses would fit, and each pass needs the memory itself.
-            return base_budget / self.layout.passes();
-        };
+    /// Returns what remains of a device's memory after the weights and one span's working memory.
+    fn device_budget(&self, device_bytes: usize) -> usize {
+        let base_budget = device_bytes / DEVICE_MEMORY_DIVISOR;
         let descriptor = self.prover.registration.descriptor();
         let segments = self
             .segments
@@ -514,10 +500,14 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     /// Frees memory until the cache fits its budget, after the segment at index `newest` was added.
     ///
     /// It first drops codewords, which take most of the memory and are quick to re-encode, then
-    /// compacts witnesses, and then evicts that segment. A device with dedicated memory evicts all
-    /// witnesses before what is retained of them, and that before any Merkle tree.
+    /// compacts witnesses, and then evicts that segment first. A device with dedicated memory evicts
+    /// all witnesses before what is retained of them, and that before any Merkle tree.
     pub fn evict_to_budget(&mut self, newest: usize) {
-        let budget = self.cache_budget();
+        self.shrink_to(self.cache_budget(), newest);
+        self.claim_witnesses();
+    }
+
+    fn shrink_to(&mut self, budget: usize, newest: usize) {
         let mut bytes = self.cached_bytes();
         for compact in [false, true] {
             for assigned in &mut self.segments {
@@ -537,15 +527,15 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 assigned.cached = Some(shrunk);
             }
         }
-        if self.backend.own_memory().is_none() {
-            self.segments[newest].cached.take_if(|_| bytes > budget);
-            return;
-        }
-        for evict in [
-            AssignedSegment::evict_witness,
-            AssignedSegment::evict_retained,
-            AssignedSegment::evict_tree,
-        ] {
+        let steps: &[fn(&mut AssignedSegment<B>)] = match self.backend.own_memory() {
+            None => &[|assigned| assigned.cached = None],
+            Some(_) => &[
+                AssignedSegment::evict_witness,
+                AssignedSegment::evict_retained,
+                AssignedSegment::evict_tree,
+            ],
+        };
+        for evict in steps {
             for index in [newest].into_iter().chain((0..self.segments.len()).rev()) {
                 if bytes <= budget {
                     return;
@@ -709,6 +699,8 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         for (step, &index) in order.iter().enumerate() {
             if self.segments[index].cached.is_none() {
                 self.make_room(index, input);
+            } else {
+                self.fit_host_memory();
             }
             let next_span = match order.get(step + 1).copied() {
                 Some(next) => self
@@ -786,7 +778,13 @@ impl<B: Backend> AssignedSegment<B> {
     pub fn evict_witness(&mut self) {
         if let Some(cached) = self.cached.take() {
             self.tree = Some(cached.into_tree());
+            self.claim.resize(self.claim.bytes().min(self.bytes()));
         }
+    }
+
+    /// Enters the span's present size in the account of host memory.
+    pub(super) fn claim(&mut self) {
+        self.claim.resize(self.bytes());
     }
 
     fn evict_retained(&mut self) {

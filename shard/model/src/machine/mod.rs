@@ -1,10 +1,14 @@
 //! Determines how much memory this process may use: the minimum of the machine's RAM, its cgroup
-//! limits and its resource limits.
+//! limits and its resource limits. Divides that memory, and the disk, among the caches.
 
 mod budget;
+mod cache_memory;
 mod cgroup;
+mod disk_budget;
 
 pub use budget::{MemoryBudget, ResidentBytes, share_among_processes};
+pub use cache_memory::{CacheMemory, MemoryClaim, MemoryUse};
+pub use disk_budget::{CODEWORD_FOLDER, CODEWORD_PREFIX, DiskBudget, DiskClaim};
 
 use std::fs::read_to_string;
 use std::path::Path;

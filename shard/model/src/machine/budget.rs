@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 /// The memory that is assumed where the system does not report any.
-const ASSUMED_BYTES: u64 = 16 << 30;
+pub(super) const ASSUMED_BYTES: u64 = 16 << 30;
 
 /// Number of node processes that share this machine's memory.
 static PROCESSES: AtomicU32 = AtomicU32::new(1);
@@ -41,8 +41,8 @@ impl PartialEq for ResidentBytes {
 
 impl Eq for ResidentBytes {}
 
-/// The memory budget of one node. The cache budgets are upper limits: the prover's caches shrink
-/// when a work item needs the memory.
+/// The memory budget of one node. The budgets of single caches are upper limits: together they take
+/// only what [`CacheMemory`](super::CacheMemory) has free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryBudget {
     bytes: usize,
@@ -84,7 +84,16 @@ impl MemoryBudget {
         self.bytes / 2
     }
 
-    /// Returns the budget for generation's matrix products, in a process that proves them itself.
+    /// Returns the budget for all caches, while generation and a work item need `used_bytes`: two
+    /// thirds of the rest, so that other processes can grow too.
+    #[must_use]
+    pub const fn cache_bytes(self, used_bytes: usize) -> usize {
+        (self.bytes - self.reserve_bytes()).saturating_sub(used_bytes) / 3 * 2
+    }
+
+    /// Returns the budget that matrix products had in release 0.2.0. They now share
+    /// [`Self::cache_bytes`].
+    #[doc(hidden)]
     #[must_use]
     pub const fn product_bytes(self) -> usize {
         self.bytes / 12
@@ -96,7 +105,8 @@ impl MemoryBudget {
         self.bytes / 6
     }
 
-    /// Returns the budget for committed values that are waiting to be proved and opened.
+    /// Returns the budget for the trees of waiting layer groups, or for the committed segments of an
+    /// earlier format.
     #[must_use]
     pub const fn committed_bytes(self) -> usize {
         self.bytes / 6
