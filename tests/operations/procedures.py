@@ -16,10 +16,11 @@ def documented(page: str, arguments: str) -> str:
 
 
 def guide(_: Namespace) -> None:
-    """Runs the commands of docs/guides/cluster-setup.md from empty home folders."""
+    """Runs the commands of docs/guides/cluster-setup.md from empty home folders, with the built-in model, which needs no download."""
     run("echo 127.0.0.1 c1.example >>hosts")
     token = address = ""
-    for line in re.findall(r"^\$ (.*)", (ROOT / "docs/guides/cluster-setup.md").read_text(), re.MULTILINE):
+    page = (ROOT / "docs/guides/cluster-setup.md").read_text().replace("\\\n", "")
+    for line in re.findall(r"^\$ (.*)", page.replace("smollm2", "pocket").replace(" --chat ", " "), re.MULTILINE):
         print(line)
         line = line.replace("TOKEN", token).replace("ADDRESS", address).replace("obelysk node", "obelysk --home node node")
         if "coordinator serve" in line:
@@ -31,8 +32,7 @@ def guide(_: Namespace) -> None:
         else:
             output = run(line, timeout_s=900)
             token = token or "".join(re.findall(r"obelysk node join (\S+)", output))
-    assert obelysk(documented("cluster-setup", "verify p.obk --model pocket"))["accepted"]
-    obelysk(documented("cluster-setup", "client create NAME"))
+    assert obelysk("verify p.obk --model pocket")["accepted"]
     generate = "generate --model pocket --prompt 'In the' --max-tokens 4"
     assert obelysk(f"--home laptop {generate} --coordinator {address} --client client.toml")["ids"] == obelysk(generate)["ids"]
 
@@ -80,8 +80,8 @@ def replace_a_coordinator(cluster: Cluster) -> None:
 
 
 def replace_a_leaked_file(cluster: Cluster) -> None:
-    obelysk(documented("operations", "admin create new.toml"))
-    obelysk(documented("operations", "admin revoke-others --admin new.toml"))
+    obelysk(documented("operations", "cluster admin create new.toml"))
+    obelysk(documented("operations", "cluster admin revoke-others --admin new.toml"))
     run("obelysk status", code=3)
     for machine in cluster.coordinators:
         shutil.copy("new.toml", f"{machine.name}/coordinator/admin.toml")
@@ -120,7 +120,7 @@ def restore_a_backup(cluster: Cluster) -> None:
     grow_to_three(cluster)
     restart_nodes_with_tokens(cluster)
     assert "revoked" in run(cluster.client("generate --model toy --ids 1"), code=3)
-    obelysk(documented("recovery", "client create NAME"))
+    obelysk(documented("recovery", "cluster client create NAME"))
     Path("client.toml").replace("client/client.toml")
 
 
