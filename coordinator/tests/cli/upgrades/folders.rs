@@ -28,13 +28,13 @@ fn receive_proof(verifier: &TestHome, release: &str, options: &str) -> String {
 fn a_registered_folder_verifies_the_pinned_id_of_each_release() {
     let (home, own_id) = home_with_model(UNSET, "");
     let verify = |options: &str| run(&home, UNSET, &format!("verify p.obk --model {options}"));
-    for release in [OLD, NEW] {
+    for (release, version) in [(OLD, "0.1.1"), (NEW, "0.1.2")] {
         let id = receive_proof(&home, release, "");
         assert_eq!(released()["toy Gpt2"][release]["model_id"], id);
         let first = verify(&format!("m --model-id {id}")).expect(0);
         assert_eq!(model_id(&first), id);
         assert_eq!(first.json()["warnings"], serde_json::json!([]));
-        assert!(first.stderr.contains(release), "{}", first.stderr);
+        assert!(first.stderr.contains(version), "{}", first.stderr);
         let second = verify(&format!("m --model-id {id}")).expect(0);
         assert!(!second.stderr.contains("registering"), "{}", second.stderr);
 

@@ -195,14 +195,36 @@ fn a_home_folder_keeps_the_defaults_that_it_began_with() {
     assert_eq!(register(UNSET, "unrecorded"), new_id);
 
     home.write(record, br#"{"format":2,"release":"4107a5c"}"#);
-    for defaults in [UNSET, "yesterday"] {
+    for defaults in [UNSET, "yesterday", "0.1.0"] {
         let refused = run(&home, defaults, "model list").expect(2);
         assert!(
             refused
                 .stderr
-                .contains("set OBELYSK_DEFAULTS to 4107a5c or")
+                .contains("set OBELYSK_DEFAULTS to 0.1.1 or 0.1.2 or 0.2.0")
         );
     }
+}
+
+#[test]
+fn a_version_number_selects_the_defaults_of_its_release() {
+    let this_release = env!("CARGO_PKG_VERSION");
+    for (version, name) in [("0.1.1", OLD), ("0.1.2", NEW), (this_release, "0.2.0")] {
+        let home = TestHome::empty();
+        home.save_integer_toy("integer", 5);
+        let register = |defaults: &str, model: &str| {
+            let line = format!("model register integer --name {model}");
+            model_id(&run(&home, defaults, &line).expect(0))
+        };
+        assert_eq!(register(version, "first"), register(name, "second"));
+        // Release 0.2.0 may read the record, and knows only these names.
+        let record = format!(r#"{{"format":1,"release":"{name}"}}"#);
+        assert_eq!(home.read("home/defaults.json"), record.as_bytes());
+    }
+    let listed = TestHome::empty().run(&["model", "list"]).expect(0).stdout;
+    assert!(
+        listed.contains(" 0.1.2 ") && !listed.contains(NEW),
+        "{listed}"
+    );
 }
 
 #[test]
@@ -230,7 +252,7 @@ fn low_fidelity_stops_only_the_newer_release() {
     std::fs::rename(home.path("float"), verifier.home.path("home/cache/hf-a--b")).unwrap();
     let refused = verifier.verify(&home.read("p.obk"), "hf:a/b").expect(2);
     assert!(
-        refused.stderr.contains("release 4107a5c is not used"),
+        refused.stderr.contains("release 0.1.1 is not used"),
         "{}",
         refused.stderr
     );
@@ -260,7 +282,7 @@ fn another_recipe_is_a_warning_in_the_verdict_or_a_rejection_if_it_cannot_run() 
     verifier.home.write(recipes, b"");
     let rejected = verifier.verify(&old_proof, "smollm2").expect(1);
     assert_eq!(rejected.json()["accepted"], false);
-    assert!(rejected.stderr.contains("release 4107a5c is not used"));
+    assert!(rejected.stderr.contains("release 0.1.1 is not used"));
 
     std::fs::remove_file(verifier.home.path(recipes)).unwrap();
     let mut verify = verifier

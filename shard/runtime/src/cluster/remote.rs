@@ -305,7 +305,7 @@ fn reproduce_pocket(
         ));
         return Ok(None);
     };
-    if let Some(release) = found.release {
+    if let Some(release) = found.release.map(crate::models::defaults::version_of) {
         host.note(&format!(
             "using `{POCKET}` as release {release} registers it, because the coordinator does"
         ));

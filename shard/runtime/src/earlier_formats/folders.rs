@@ -5,7 +5,7 @@
 use crate::Error;
 use crate::cluster::remote::has_weights;
 use crate::host::Host;
-use crate::models::defaults::{Defaults, RELEASES};
+use crate::models::defaults::{Defaults, RELEASES, version_of};
 use crate::models::home::HomeFolder;
 use crate::models::local_source::LocalSource;
 use crate::models::model_folder::ModelFolder;
@@ -76,7 +76,7 @@ pub(crate) fn note_earlier_id(host: &dyn Host, home: &HomeFolder, model: &str, p
     if proved.trees == Some(Trees::Groups) && is_own() {
         host.note(&format!(
             "the proof is for `{model}` with layer groups; if the pinned id is from before release \
-             0.2.0, register the model and prove again with OBELYSK_DEFAULTS=7ca264fa"
+             0.2.0, register the model and prove again with OBELYSK_DEFAULTS=0.1.2"
         ));
     }
 }
@@ -107,7 +107,7 @@ impl Search<'_> {
 
     /// Tries the weights and then the source, as far as they could give another id than `base` has.
     fn compute(&self, label: &str, defaults: &Defaults) -> Option<ModelFolder> {
-        let release = defaults.release;
+        let release = version_of(defaults.release);
         let descriptor = &self.base.registered.descriptor;
         let has_other_trees = self.trees(defaults) != Trees::of(&self.base.registered);
         let has_later_format = defaults.recipe.format == Format::V2

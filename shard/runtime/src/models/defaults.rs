@@ -20,7 +20,7 @@ const RECORD_FORMAT: u32 = 1;
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Defaults {
-    /// The first release that had them.
+    /// The first release that had them, as files and JSON name it. Messages use [`version_of`].
     pub release: &'static str,
     /// The defaults that determine a model's id.
     #[cfg(feature = "prover")]
@@ -74,6 +74,23 @@ pub const RELEASES: &[Defaults] = &[
     },
 ];
 
+/// Version numbers that are not in [`RELEASES`], each with the entry whose defaults it has. The
+/// releases before 0.2.0 all called themselves 0.1.0, so files name them by their commits.
+const VERSIONS: [(&str, &str); 3] = [
+    ("0.1.1", "4107a5c"),
+    ("0.1.2", "7ca264fa"),
+    ("0.2.1", "0.2.0"),
+];
+
+/// Returns the version number of a [`Defaults::release`], which may be a commit.
+pub fn version_of(release: &str) -> &str {
+    let is_commit = !release.contains('.');
+    VERSIONS
+        .iter()
+        .find(|(_, entry)| is_commit && *entry == release)
+        .map_or(release, |(version, _)| version)
+}
+
 /// The defaults of a new home folder.
 pub const LATEST: Defaults = RELEASES[RELEASES.len() - 1];
 /// The defaults of the last release that wrote no record.
@@ -111,6 +128,10 @@ impl Defaults {
     }
 
     fn named(release: &str) -> Option<Self> {
+        let release = VERSIONS
+            .iter()
+            .find(|(version, _)| *version == release)
+            .map_or(release, |(_, entry)| entry);
         RELEASES
             .iter()
             .copied()
@@ -136,6 +157,9 @@ impl Defaults {
 
 /// Lists the values of [`VARIABLE`], for messages.
 pub(crate) fn release_names() -> String {
-    let names: Vec<_> = RELEASES.iter().map(|known| known.release).collect();
+    let names: Vec<_> = RELEASES
+        .iter()
+        .map(|known| version_of(known.release))
+        .collect();
     names.join(" or ")
 }

@@ -4,7 +4,7 @@
 //! The wanted id may come from a proof or a coordinator. It only selects among registrations that
 //! are shipped or computed here, and never changes what a name stands for in the home folder.
 
-use super::defaults::{Defaults, RELEASES};
+use super::defaults::{Defaults, RELEASES, version_of};
 use super::home::HomeFolder;
 use super::local_source::LocalSource;
 use super::model_folder::ModelFolder;
@@ -123,7 +123,7 @@ pub fn for_proof(
             Err(error) => {
                 host.note(&format!(
                     "the registration of release {} is not used: {error}",
-                    known.release
+                    version_of(known.release)
                 ));
                 None
             }
@@ -188,7 +188,8 @@ pub fn find(
             Ok(_) => {}
             Err(error) if on_failure == OnFailure::Skip || is_unsuitable(&error) => {
                 host.note(&format!(
-                    "the recipe of release {release} is not used: {error}"
+                    "the recipe of release {} is not used: {error}",
+                    version_of(release)
                 ));
             }
             Err(error) => return Err(error),
@@ -234,7 +235,7 @@ fn register_cached(
     }
     host.note(&format!(
         "registering {name} with the recipe of release {} (first use only)",
-        defaults.release
+        version_of(defaults.release)
     ));
     let options = resolve::first_use_options(model, options);
     let encoder = open_encoder(host, home, &options)?;

@@ -384,7 +384,7 @@ fn apply_fidelity_gate(
         )),
         Err(low_fidelity) if !request.defaults.refuses_low_fidelity => host.note(&format!(
             "accepted by the defaults of release {}: {low_fidelity}",
-            request.defaults.release
+            crate::models::defaults::version_of(request.defaults.release)
         )),
         Err(low_fidelity) => return Err(RegistrationError::LowFidelity(low_fidelity).into()),
         Ok(()) => {}

@@ -27,7 +27,7 @@ impl Trees {
     }
 }
 
-/// Joint trees, as in release 7ca264fa. To get the home folder's default, set no trees.
+/// Joint trees, as in release 0.1.2. To get the home folder's default, set no trees.
 impl Default for Trees {
     fn default() -> Self {
         Self::Joint

@@ -79,6 +79,7 @@ impl Home {
             };
         };
         let warning = found.release.filter(|_| id.is_none()).map(|release| {
+            let release = obelysk_runtime::models::defaults::version_of(release);
             format!(
                 "the proof is for `{model}` as release {release} registers it, whose answers may \
                  differ from those of this home folder's default, and the prover chose between \
