@@ -1,5 +1,5 @@
 # A node on a machine rented by dstack (https://dstack.ai). The coordinator must be reachable from there by UDP or TCP.
-#   export OBELYSK_TOKEN=$(obelysk token create --ttl 12h --json | jq -r .token)
+#   export OBELYSK_TOKEN=$(obelysk cluster token create --ttl 12h --json | jq -r .token)
 #   dstack apply -f deploy/dstack/node.dstack.yml
 # Nodes download model segments from the coordinator on demand: run `obelysk model push NAME` there once.
 type: task

@@ -20,7 +20,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The loss of one more coordinator stops the cluster. `obelysk status` names the one to repair.
+          summary: The loss of one more coordinator stops the cluster. `obelysk cluster status` names the one to repair.
       - alert: ObelyskTwoLeaders
         expr: sum(obelysk_leader) > 1
         for: 2m
@@ -68,7 +68,7 @@ groups:
         expr: sum(increase(obelysk_jobs_ended_total{outcome="failed"}[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: A job failed. `obelysk job list` has the reason.
+          summary: A job failed. `obelysk cluster job list` has the reason.
       - alert: ObelyskNodeQuarantined
         expr: sum(increase(obelysk_quarantines_total[1h])) > 0
         labels: {severity: warning}
@@ -83,25 +83,25 @@ groups:
         expr: sum(increase(obelysk_submissions_total{event="unverified"}[1h])) > 0
         labels: {severity: warning}
         annotations:
-          summary: The contract did not verify a proof. `obelysk job show` has the reason.
+          summary: The contract did not verify a proof. `obelysk cluster job show` has the reason.
       - alert: ObelyskSubmissionsDelayed
         expr: sum(obelysk_submission_jobs{state="delayed"}) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: Proofs do not reach the contract. Check the account's balance; `obelysk job show` has the reason.
+          summary: Proofs do not reach the contract. Check the account's balance; `obelysk cluster job show` has the reason.
       - alert: ObelyskQuotaNearlyUsed
         expr: max by (credential) (obelysk_credential_quota_used_ratio) >= 0.9
         labels: {severity: info}
         annotations:
-          summary: "Client {{ $labels.credential }} has used {{ $value | humanizePercentage }} of a monthly quota. See `obelysk client list`."
+          summary: "Client {{ $labels.credential }} has used {{ $value | humanizePercentage }} of a monthly quota. See `obelysk cluster client list`."
       # These two alerts concern only join tokens that were made to last more than a week.
       - alert: ObelyskJoinTokenExpiring
         expr: max(obelysk_join_token_expiry_seconds) - time() < 3 * 86400
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: New nodes will soon be unable to join. Give them a new token from `obelysk token create`, and revoke the old one.
+          summary: New nodes will soon be unable to join. Give them a new token from `obelysk cluster token create`, and revoke the old one.
       - alert: ObelyskJoinTokenRunningOut
         expr: max(obelysk_join_token_uses_left) < max(obelysk_join_token_uses) / 10
         for: 15m

@@ -1,5 +1,5 @@
 # A node on a machine rented by SkyPilot (https://docs.skypilot.co). The coordinator must be reachable from there by UDP or TCP.
-#   sky launch --use-spot -c obelysk-node --secret OBELYSK_TOKEN=$(obelysk token create --json | jq -r .token) deploy/skypilot/node.yaml
+#   sky launch --use-spot -c obelysk-node --secret OBELYSK_TOKEN=$(obelysk cluster token create --json | jq -r .token) deploy/skypilot/node.yaml
 # For more nodes, raise `num_nodes` and give the token one use per node. Nodes download model segments from the
 # coordinator on demand: run `obelysk model push NAME` there once.
 name: obelysk-node

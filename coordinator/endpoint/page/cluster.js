@@ -1,4 +1,4 @@
-// The dashboard of `obelysk top --web`. The access token is in the URL fragment, which browsers never send in requests.
+// The dashboard of `obelysk cluster top --web`. The access token is in the URL fragment, which browsers never send in requests.
 // Names and reasons come from other machines, so they are inserted as text, never as HTML.
 import { element, find } from "./dom.js";
 import { duration, lanes } from "./timeline.js";
@@ -160,12 +160,12 @@ for (;;) {
   try {
     const response = await fetch(`/web/top?after=${seen}`, { headers: { authorization: `Bearer ${secret}` } });
     if (response.status === 401) {
-      showError("The access token in this URL is missing or wrong. Open the URL that `obelysk top --web` printed.");
+      showError("The access token in this URL is missing or wrong. Open the URL that `obelysk cluster top --web` printed.");
       break;
     }
     snapshot = await response.json();
   } catch {
-    showError(`No response since ${new Date(since).toLocaleTimeString()}: is \`obelysk top --web\` still running?`);
+    showError(`No response since ${new Date(since).toLocaleTimeString()}: is \`obelysk cluster top --web\` still running?`);
     await new Promise((resolve) => setTimeout(resolve, 2000));
     continue;
   }

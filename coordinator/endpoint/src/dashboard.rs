@@ -1,5 +1,5 @@
 //! Serves a read-only cluster dashboard. A browser that has the secret URL sees the same data as an
-//! administrator's `obelysk top`.
+//! administrator's `obelysk cluster top`.
 
 use crate::admission::{bearer, is_loopback};
 use crate::config::EndpointError;
@@ -41,8 +41,8 @@ pub async fn serve(
     latest: watch::Receiver<(u64, Value)>,
 ) -> Result<String, EndpointError> {
     if !listen.ip().is_loopback() {
-        let cause = "must be a loopback address: run `obelysk top --web` on the machine with the \
-                     browser"
+        let cause = "must be a loopback address: run `obelysk cluster top --web` on the \
+                     machine with the browser"
             .to_owned();
         return Err(EndpointError::Config {
             field: "web",
@@ -89,7 +89,7 @@ async fn poll_snapshot(
         return Err(ApiError::new(
             StatusCode::UNAUTHORIZED,
             "no_secret",
-            "open the address that `obelysk top --web` printed",
+            "open the address that `obelysk cluster top --web` printed",
         ));
     }
     let mut latest = state.latest.clone();

@@ -49,9 +49,7 @@ const FEATURES: [Feature; 3] = [
     Feature {
         name: "starknet",
         is_built: cfg!(feature = "starknet"),
-        commands: &[
-            "chain", "submit", "wallet", "deposit", "transfer", "withdraw", "batch", "scan", "pool",
-        ],
+        commands: &["chain", "submit", "pool"],
         flags: &[
             Flags {
                 commands: &["prove", "model register", "model validate"],
@@ -74,7 +72,7 @@ const FEATURES: [Feature; 3] = [
     Feature {
         name: "tools",
         is_built: cfg!(feature = "tools"),
-        commands: &["bench", "top", "completions", "manual"],
+        commands: &["bench", "cluster top", "completions", "manual"],
         flags: &[],
     },
 ];
@@ -225,8 +223,7 @@ mod tests {
         let names = root.get_subcommands().map(Command::get_name);
         assert_eq!(
             Vec::from_iter(names.filter(|name| !has_feature(name))).join(" "),
-            "demo model prove score generate tokenize verify inspect coordinator token client \
-             admin node autoscale status job"
+            "demo model prove score generate tokenize verify inspect coordinator node cluster"
         );
     }
 
@@ -259,6 +256,7 @@ mod tests {
     fn placeholders_accept_any_arguments_and_name_the_feature() {
         let bare = Command::new("obelysk")
             .subcommand(Command::new("model").subcommand(Command::new("list")))
+            .subcommand(Command::new("cluster"))
             .subcommand(Command::new("coordinator").subcommand(Command::new("serve")));
         let root = FEATURES
             .iter()
@@ -267,7 +265,7 @@ mod tests {
             assert_eq!(refusal_of(&root, line), None, "{line}");
         }
         for (line, what, feature) in [
-            ("top", "`obelysk top`", "tools"),
+            ("cluster top", "`obelysk cluster top`", "tools"),
             ("serve --help", "`obelysk serve`", "serve"),
             ("pool status --network devnet", "`obelysk pool`", "starknet"),
             ("model calibrate m", "`obelysk model calibrate`", "serve"),

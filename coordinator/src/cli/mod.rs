@@ -15,6 +15,7 @@ mod earlier_formats;
 mod features;
 mod help;
 mod model;
+mod old_spellings;
 mod proving;
 #[cfg(feature = "serve")]
 mod serving;
@@ -22,7 +23,8 @@ mod starknet;
 mod start;
 mod tools;
 
-use args::{Cli, Command, CoordinatorCommand, JobCommand, LogFormat, NodeCommand};
+use args::{Cli, Command, CoordinatorCommand, LogFormat, NodeCommand};
+use cluster::command::ClusterCommand;
 use common::exit::{Code, Failure};
 use common::home::Home;
 use common::output::{Out, heartbeat};
@@ -54,7 +56,7 @@ pub fn main() -> ExitCode {
         #[cfg(feature = "serve")]
         Command::Serve(_) => "info,obelysk_coordinator_server=warn",
         Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
-        | Command::Autoscale(_)
+        | Command::Cluster(ClusterCommand::Autoscale(_))
         | Command::Node(NodeCommand::Join(_)) => "info",
         #[cfg(feature = "serve")]
         Command::Relay(RelayCommand::Serve { .. }) => "info",
@@ -80,16 +82,13 @@ pub fn main() -> ExitCode {
 fn reports_progress(command: &Command) -> bool {
     match command {
         Command::Coordinator(CoordinatorCommand::Serve(_) | CoordinatorCommand::Join(_))
-        | Command::Node(NodeCommand::Join(_))
-        | Command::Autoscale(_)
-        | Command::Job(JobCommand::Logs { follow: true, .. }) => false,
+        | Command::Node(NodeCommand::Join(_)) => false,
+        Command::Cluster(command) => !command.waits_for_events(),
         #[cfg(feature = "serve")]
         Command::Relay(RelayCommand::Serve { .. }) | Command::Secrets(_) => false,
-        #[cfg(feature = "tools")]
-        Command::Top(_) => false,
         #[cfg(feature = "starknet")]
-        Command::Shielded(invocation) => !matches!(
-            invocation.command(),
+        Command::Pool(invocation) => !matches!(
+            invocation.0.command(),
             ShieldedCommand::Pool(PoolCommand::Relay(_))
         ),
         // The parent process reports for the child processes of this benchmark.
@@ -189,9 +188,6 @@ fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> 
         Command::Coordinator(CoordinatorCommand::Recover(args)) => {
             cluster::coordinator::recovery::recover(out, home, &args)
         }
-        Command::Token(command) => cluster::admin_client::run_token(out, home, command),
-        Command::Client(command) => cluster::client_credentials::run(out, home, command),
-        Command::Admin(command) => cluster::admin_credentials::run(out, home, &command),
         Command::Node(NodeCommand::Join(args)) => cluster::node::join::run(out, home, args),
         Command::Node(NodeCommand::List { admin }) => cluster::node::list::run(out, home, &admin),
         Command::Node(NodeCommand::Drain { id, admin }) => {
@@ -201,17 +197,13 @@ fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> 
             cluster::admin_client::drain_or_evict(out, home, &id, Some(reason), &admin)
         }
         Command::Node(NodeCommand::Doctor(args)) => cluster::node::doctor::run(out, home, &args),
-        Command::Autoscale(args) => cluster::autoscale::run(out, home, &args),
-        Command::Status(args) => cluster::monitor::status::run(out, home, &args),
-        #[cfg(feature = "tools")]
-        Command::Top(args) => cluster::monitor::top::run(out, home, &args),
-        Command::Job(command) => cluster::jobs::run(out, home, command),
+        Command::Cluster(command) => cluster::command::run(out, home, command),
         #[cfg(feature = "starknet")]
         Command::Chain(command) => starknet::chain::run(out, home, &command),
         #[cfg(feature = "starknet")]
         Command::Submit(args) => starknet::chain::submit(out, home, &args),
         #[cfg(feature = "starknet")]
-        Command::Shielded(command) => starknet::chain::run_pool_command(out, home, &command),
+        Command::Pool(invocation) => starknet::chain::run_pool_command(out, home, &invocation.0),
         #[cfg(feature = "serve")]
         Command::Run(args) => start::run::run(out, home, &args),
         #[cfg(feature = "serve")]

@@ -404,7 +404,7 @@ fn admin_commands_and_doctor_give_hints_without_a_coordinator() {
     let diagnosis = sandbox.run(&["node", "doctor", "--json"]);
     assert_eq!(diagnosis.code, Some(1));
     assert!(
-        diagnosis.stdout.contains("obelysk token create"),
+        diagnosis.stdout.contains("obelysk cluster token create"),
         "{}",
         diagnosis.stdout
     );

@@ -45,6 +45,10 @@ fn a_wallet_is_made_and_opened_and_the_main_network_is_refused() {
         run("correct horse", "wallet info").1["address"],
         wallet["address"]
     );
+    assert_eq!(
+        run("correct horse", "pool wallet info"),
+        run("correct horse", "wallet info")
+    );
     let mainnet = "deposit --asset STRK --amount 1 --network mainnet --rpc none";
     for (line, expected) in [
         ("wallet info", "the password is wrong"),

@@ -40,6 +40,18 @@ fn a_registration_keeps_its_trees_and_they_set_the_default_mode() {
             json(&format!("verify p.obk --model {trees}"))["accepted"],
             true
         );
+        let format = match trees {
+            "groups" => "layer groups".to_owned(),
+            _ => format!("{trees} trees"),
+        };
+        let lines = format!("\nformat           {format}\nhash suite       blake2s\n");
+        for command in [
+            &["inspect", "p.obk", "--model", trees][..],
+            &["model", "show", trees, "--tokens", "4"],
+        ] {
+            let text = sandbox.run(command).expect(0).stdout;
+            assert!(text.contains(&lines), "{text}");
+        }
         let sizes = json(&format!("inspect p.obk --model {trees}"));
         assert_eq!(sizes["joint_opening_bytes"].is_u64(), trees != "separate");
         assert_eq!(sizes["groups"].is_array(), trees == "groups");

@@ -22,7 +22,7 @@ spec:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: obelysk-node
-        # Add this label to the clients' namespaces. Each client also needs credentials from `obelysk client create`.
+        # Add this label to the clients' namespaces. Each client also needs credentials from `obelysk cluster client create`.
         - namespaceSelector:
             matchLabels:
               obelysk/client: "true"

@@ -49,6 +49,8 @@ pub struct Overview {
     pub join_tokens: Option<JoinTokens>,
     /// Those of the requested jobs that are retained.
     pub jobs: Vec<JobStatus>,
+    /// Those of [`Self::jobs`] whose model is known to have layer groups.
+    pub jobs_with_groups: Vec<Id<32>>,
     /// The requested jobs' leases that this leader remembers, oldest first.
     pub leases: Vec<LeaseSpan>,
 }

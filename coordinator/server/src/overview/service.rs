@@ -10,6 +10,7 @@ use super::collect;
 use super::report::{Overview, Request};
 use crate::accounts::Owner;
 use crate::admin_queries::scheduler_snapshot;
+use crate::model_format::layer_groups;
 use crate::shared::Shared;
 use crate::{admin, client_jobs};
 
@@ -48,6 +49,12 @@ async fn answer(shared: &Shared, request: Request) -> Option<Overview> {
     if !jobs.is_empty() {
         overview.jobs = client_jobs::statuses(shared).await.ok()?;
         overview.jobs.retain(|job| jobs.contains(&job.id));
+    }
+    for job in &overview.jobs {
+        let model = shared.checker.registration(&job.model.0);
+        if model.is_some_and(|model| layer_groups(&model).is_some()) {
+            overview.jobs_with_groups.push(job.id);
+        }
     }
     if request.with_leases {
         let leases = snapshot.view.nodes.iter().filter_map(|node| node.running);

@@ -263,7 +263,8 @@ pub fn find_by_prefix<T: Copy>(
 /// Returns a hint that names the command for listing items of this kind.
 fn list_hint(kind: &str) -> String {
     match kind {
-        "token" | "client" | "node" | "job" => format!("; see `obelysk {kind} list`"),
+        "token" | "client" | "job" => format!("; see `obelysk cluster {kind} list`"),
+        "node" => "; see `obelysk node list`".to_owned(),
         "coordinator" => "; see `obelysk coordinator members`".to_owned(),
         _ => String::new(),
     }

@@ -47,7 +47,8 @@ pub enum CoordinatorCommand {
     Backup(BackupArgs),
     /// Create a coordinator's state folder from a backup.
     Restore(RestoreArgs),
-    /// Make a stopped survivor the only coordinator, after a majority is lost for good.
+    /// Make this stopped coordinator the cluster's only one, after a majority of the coordinators
+    /// is lost for good.
     Recover(RecoverArgs),
     /// Transfer leadership to another coordinator.
     Transfer {
@@ -95,21 +96,24 @@ pub struct ServeArgs {
     /// Settings file; see configs/coordinator.toml for an example.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Address to listen on, for UDP and TCP.
+    /// Address to listen on, for UDP and TCP. Use 0.0.0.0:7450 if nodes run on other machines
+    /// [default: 127.0.0.1:7450].
     #[arg(long)]
     pub listen: Option<std::net::SocketAddr>,
     /// Second address to listen on, such as 0.0.0.0:443, for machines that cannot reach the first.
     /// New tokens include both.
     #[arg(long, value_name = "ADDRESS")]
     pub fallback_listen: Option<std::net::SocketAddr>,
-    /// Public host name or address, which is written into tokens and printed for clients.
+    /// Public host name or address, which is written into tokens and printed for clients [default:
+    /// the address of `--listen`].
     #[arg(long)]
     pub advertise: Option<String>,
     /// UDP address for traffic between coordinators. Without it, this coordinator runs standalone.
     #[arg(long, value_name = "ADDRESS")]
     pub peer_listen: Option<std::net::SocketAddr>,
-    /// Another coordinator's address for nodes. While it answers, an empty state folder does not
-    /// become a new cluster. Can be repeated.
+    /// Address at which nodes reach another coordinator of this cluster. If this one loses its
+    /// state folder, it then refuses to create a second cluster while the other still answers. Can
+    /// be repeated.
     #[arg(long, value_name = "HOST:PORT")]
     pub other_coordinator: Vec<String>,
     /// State folder for blobs and the ledger of jobs, tokens and members [default: `coordinator` in
@@ -156,7 +160,8 @@ pub struct AdminArgs {
 pub enum TokenCommand {
     /// Create a join token and print the command to run on the new machine.
     Create(TokenArgs),
-    /// Check that a token would admit a node now, and that no coordinator has an older release.
+    /// Check that a token would admit a node now, and that no coordinator runs an older release
+    /// than this program.
     Check(super::node::doctor::token::CheckArgs),
     /// List all join tokens; their secrets are not stored and cannot be shown.
     List {
@@ -258,14 +263,14 @@ pub struct JoinArgs {
     /// Settings file; see configs/node.toml for an example.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Node name, shown in logs and progress output. Nodes on the same machine need different
-    /// names.
+    /// Node name, shown in logs and progress output. Nodes on the same machine need different names
+    /// [default: node].
     #[arg(long)]
     pub name: Option<String>,
     /// Folder for this node's identity [default: `nodes/NAME` in the home folder].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
-    /// Number of threads; 0 uses all cores.
+    /// Number of CPU threads; 0 uses all cores [default: 0].
     #[arg(long)]
     pub threads: Option<u32>,
     /// The device to prove on.
@@ -283,7 +288,8 @@ pub struct JoinArgs {
     /// coordinator; 0 disables downloads, as does `--model` [default: the free disk, less 16 GiB].
     #[arg(long, value_name = "BYTES")]
     pub fetch_models: Option<u64>,
-    /// Exit after this many seconds without reaching a coordinator; 0 retries indefinitely.
+    /// Exit after this many seconds without reaching a coordinator; 0 retries indefinitely
+    /// [default: 0].
     #[arg(long, value_name = "SECONDS")]
     pub give_up_after: Option<u64>,
     /// TCP address for Prometheus metrics [default: none].
@@ -304,8 +310,9 @@ pub struct JoinArgs {
     /// equal share.
     #[arg(long, value_name = "PROCESSES", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub share_memory: u32,
-    /// Most bytes of weights in this node's generation stages, unless the cluster cannot hold the
-    /// model otherwise. The nodes of one process add up their limits [default: as many as fit].
+    /// Maximum bytes of weights that this node holds for generation. It is exceeded if the cluster
+    /// cannot hold the model otherwise. The nodes of one process add up their limits [default: as
+    /// many as fit].
     #[arg(long, value_name = "BYTES")]
     pub stage_bytes: Option<usize>,
     /// For nodes started by a parent process: exit when standard input closes, and do not store an

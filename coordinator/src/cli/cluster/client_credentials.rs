@@ -134,10 +134,10 @@ fn find_by_name_or_id<'a>(
         [entry] => Ok(entry),
         [] if text.bytes().all(|byte| byte.is_ascii_hexdigit()) => find_by_id(clients, text),
         [] => Err(Failure::input(format!(
-            "no valid client is named `{text}`; see `obelysk client list`"
+            "no valid client is named `{text}`; see `obelysk cluster client list`"
         ))),
         _ => Err(Failure::input(format!(
-            "several clients are named `{text}`; give an id from `obelysk client list`"
+            "several clients are named `{text}`; give an id from `obelysk cluster client list`"
         ))),
     }
 }

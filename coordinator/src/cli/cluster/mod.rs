@@ -8,6 +8,7 @@ pub mod autoscale;
 pub mod client_args;
 pub mod client_credentials;
 pub mod client_usage;
+pub mod command;
 pub mod coordinator;
 pub mod jobs;
 pub mod local_cluster;

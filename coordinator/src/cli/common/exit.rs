@@ -21,10 +21,9 @@ pub enum Code {
 }
 
 /// Text shown at the end of every command's help.
-pub const EXIT_CODES: &str = "Exit codes: 0 done (verify: accepted), 1 proof rejected (model \
-                              validate, model check: a check failed), 2 bad usage, input or \
-                              files, 3 cluster or network failed, 4 internal error, 5 job still \
-                              in progress (job wait, job fetch).";
+pub const EXIT_CODES: &str = "Exit codes: 0 done or accepted, 1 proof rejected or check failed, 2 \
+                              bad usage, input or files, 3 cluster or network failed, 4 internal \
+                              error, 5 job still in progress.";
 
 /// An error together with its exit code. Errors of the SDK get the code that suits them. Other
 /// errors get [`Code::Input`] unless [`ExitCodeExt::code`] sets another code.

@@ -8,10 +8,17 @@ use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::groups::Group;
 use obelysk_protocol::verifier::proof::{Header, read_segment};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_sdk::Trees;
 
 /// Returns the parts of a proof, unless it has layer groups.
 pub fn parts(header: &Header) -> Option<Parts> {
+    let trees = if header.is_joint() {
+        Trees::Joint
+    } else {
+        Trees::Separate
+    };
     (!header.is_grouped()).then(|| Parts {
+        format: super::format_name(trees.name()),
         groups: None,
         // A joint root commits to many segments, so only the model tells their number.
         segments: (!header.is_joint()).then_some(header.roots.len()),

@@ -7,8 +7,18 @@ pub mod model;
 use crate::cli::args::DemoArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
-use obelysk_sdk::Mode;
+use crate::cli::proving::inspect::LAYER_GROUPS;
 use obelysk_sdk::error::RequestError;
+use obelysk_sdk::{Mode, Trees};
+
+/// Names a format, for both `model show` and `inspect`. `trees` is a value of `--trees`.
+pub fn format_name(trees: &str) -> String {
+    if trees == Trees::Groups.name() {
+        LAYER_GROUPS.to_owned()
+    } else {
+        format!("{trees} trees")
+    }
+}
 
 /// Returns the mode with this number, if the user gave one.
 pub fn mode(number: Option<u8>) -> Result<Option<Mode>, Failure> {

@@ -129,8 +129,8 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             DEVICE,
             (
                 "Advanced",
-                "weights basis precision slice-weights accept-low-fidelity test-text codewords \
-                 suite hidden format security trees groups row-log",
+                "weights basis precision slice-weights accept-low-fidelity suite hidden \
+                 security groups",
             ),
         ],
     ),
@@ -150,7 +150,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         ],
     ),
     (
-        &["client create", "client update"],
+        &["cluster client create", "cluster client update"],
         &[(
             "Limits",
             "weight max-priority max-jobs monthly-tokens monthly-cpu-seconds monthly-gpu-seconds",
@@ -176,7 +176,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
     ),
     (
         &["bench scale"],
-        &[("Model", "shape layers model trees groups cache")],
+        &[("Model", "shape layers model groups cache")],
     ),
     (
         &["bench fleet"],
@@ -191,7 +191,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             ),
             (
                 "Job",
-                "shape layers trees groups prompt-tokens max-tokens jobs in-flight",
+                "shape layers groups prompt-tokens max-tokens jobs in-flight",
             ),
         ],
     ),
@@ -204,16 +204,20 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         ],
     ),
     (
-        &["deposit", "transfer", "withdraw", "batch", "scan"],
+        &[
+            "pool deposit",
+            "pool transfer",
+            "pool withdraw",
+            "pool batch",
+            "pool scan",
+        ],
         &[
             ("Spending", "relayer direct confirmations abandon exact"),
             ("Wallet", "wallet wallet-password-file"),
         ],
     ),
     (
-        &[
-            "chain", "submit", "deposit", "transfer", "withdraw", "batch", "scan", "pool",
-        ],
+        &["chain", "submit", "pool"],
         &[
             ("Network", "pool proxy rpc network secrets"),
             STARKNET_ACCOUNT,

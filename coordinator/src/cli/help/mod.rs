@@ -11,7 +11,7 @@ mod tests;
 
 use crate::cli::args::Cli;
 use crate::cli::common::exit::EXIT_CODES;
-use crate::cli::features;
+use crate::cli::{features, old_spellings};
 use clap::builder::{StyledStr, Styles};
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory as _, FromArgMatches as _};
@@ -19,8 +19,8 @@ pub use examples::examples;
 use std::fmt::Write as _;
 
 /// The top-level commands by heading, in the order in which `obelysk --help` lists them.
-const GROUPS: [(&str, &[&str]); 7] = [
-    ("Get started", &["demo", "run", "model"]),
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Get started", &["demo", "model"]),
     (
         "Prove and verify",
         &[
@@ -29,37 +29,17 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Serve and audit",
-        &["serve", "key", "log", "audit", "relay"],
+        &["serve", "key", "log", "audit", "relay", "run"],
     ),
-    (
-        "Run a cluster",
-        &[
-            "coordinator",
-            "node",
-            "autoscale",
-            "token",
-            "client",
-            "admin",
-            "status",
-            "top",
-            "job",
-        ],
-    ),
-    ("Verify on Starknet", &["chain", "submit"]),
-    (
-        "Private payments",
-        &[
-            "wallet", "deposit", "transfer", "withdraw", "batch", "scan", "pool",
-        ],
-    ),
+    ("Run a cluster", &["coordinator", "node", "cluster"]),
+    ("Starknet", &["chain", "submit", "pool"]),
     ("Tools", &["bench", "secrets", "completions", "manual"]),
 ];
 
 /// Parses the process's arguments. Exits with 0 after printing help, and with 2 for bad usage.
 pub fn parse() -> Cli {
     let mut command = command();
-    let words =
-        crate::cli::starknet::old_spellings::translate(&command, std::env::args_os().collect());
+    let words = old_spellings::translate(&command, std::env::args_os().collect());
     let mut matches = command
         .try_get_matches_from_mut(words)
         .unwrap_or_else(|error| error.exit());

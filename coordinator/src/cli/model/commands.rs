@@ -10,6 +10,7 @@ use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::earlier_formats;
+use crate::cli::proving::inspect::suite_name;
 use crate::cli::proving::verify::MAX_PROOF_BYTES;
 use obelysk_model::preset;
 use obelysk_node::ModelFolder;
@@ -20,6 +21,7 @@ use obelysk_protocol::verifier::aggregate::Statement;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{soundness, stretching};
 use obelysk_runtime::earlier_formats::trees::trees_name;
+use obelysk_runtime::models::defaults::version_of;
 use obelysk_runtime::models::known;
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::models::pocket::POCKET;
@@ -318,7 +320,9 @@ fn list(out: &Out, home: &Home) -> Result<(), Failure> {
     for known in known::all() {
         out.row(format_args!(
             "{:<14} {:<9} {}",
-            known.preset, known.release, known.model_id
+            known.preset,
+            version_of(known.release),
+            known.model_id
         ));
     }
     Ok(())
@@ -446,18 +450,14 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     out.heading(&format!("{name} ({})", model.path.display()));
     out.field("model id", hex(&model.id));
     out.field("manifest", hex(&registered.manifest));
+    out.field("format", earlier_formats::format_name(trees));
+    out.field("hash suite", suite_name(registered.suite()));
     let condition = if registered.fixes_one_answer() {
-        "regardless of who registered it"
+        "regardless of who registered the model"
     } else {
-        "only if it passes `obelysk model check`"
+        "if the model passes `obelysk model check`"
     };
-    out.field(
-        "format",
-        format_args!(
-            "{}: one answer per input, {condition}",
-            encode::version(descriptor)
-        ),
-    );
+    out.field("answers", format_args!("one per input, {condition}"));
     out.field(
         "dimensions",
         format_args!(
@@ -497,12 +497,11 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
             registered.security.queries
         ),
     );
-    out.field("trees", trees);
     if let Some(sizes) = &group_sizes {
         let count = sizes.len();
         out.field(
             "groups",
-            format_args!("{sizes:?} segments; one proof uses at most {count} nodes"),
+            format_args!("{count}, with {sizes:?} segments; one node proves each group"),
         );
     }
     if let Some(max_proofs) = registered.max_proofs() {
@@ -512,6 +511,8 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
         out.field("weights", format_args!("hidden{left}"));
     }
     if out.verbose() {
+        let version = encode::version(descriptor);
+        out.field("encoding", format_args!("registration version {version}"));
         out.heading("Weight roots");
         for (circuit, root) in statement.circuits.iter().zip(&roots) {
             out.field(&circuit.name, root.as_deref().unwrap_or("no weights"));

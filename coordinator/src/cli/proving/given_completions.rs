@@ -13,11 +13,11 @@ use std::path::PathBuf;
 /// Top-k and top-p.
 #[derive(Debug, Args)]
 pub struct TruncationArgs {
-    /// Sampling draws only from the K likeliest tokens, at most 100; 0 sets no limit.
+    /// Sample only from the K most probable tokens, at most 100; 0 sets no limit.
     #[arg(long, value_name = "K", requires = "temperature")]
     pub top_k: Option<u32>,
-    /// Sampling draws only from the likeliest tokens that have this share of the probability, among
-    /// the 64 likeliest or those of `--top-k`.
+    /// Sample only from the most probable tokens whose probabilities add up to P. Only the top 64
+    /// tokens count, or the top K with `--top-k`.
     #[arg(
         long,
         value_name = "P",
@@ -41,10 +41,11 @@ pub struct ServedArgs {
     /// that another engine served. The proof states how far each token is from the model's choice.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["text", "batch", "max_tokens", "ignore_eos"])]
     pub completion_ids: Option<PathBuf>,
-    /// Like `--completion-ids`, with a text. Its tokens may differ from those that were served.
+    /// Prove this text as the completion. Prefer `--completion-ids`, because the text may be
+    /// tokenised otherwise than it was served.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, conflicts_with_all = ["text", "batch", "max_tokens", "ignore_eos", "completion_ids"])]
     pub completion: Option<String>,
-    /// Also prove the log-probability of each token, and those of the N likeliest tokens at its
+    /// Also prove the log-probability of each token, and of the N most probable tokens at its
     /// position.
     #[arg(long, value_name = "N", conflicts_with = "text", value_parser = clap::value_parser!(u32).range(0..=i64::from(MAX_TOP_LOGPROBS)))]
     pub logprobs: Option<u32>,

@@ -12,7 +12,7 @@ use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::earlier_formats;
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::lists::{self, SequenceLists};
-use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::bytes::{BytesError, Reader};
 use obelysk_protocol::verifier::groups::{Group, ProofLayout, span_circuit};
@@ -24,6 +24,18 @@ use obelysk_protocol::verifier::proof::{
 use obelysk_protocol::verifier::registered::Registered;
 use serde::Serialize;
 use serde_json::json;
+
+/// The name of the format that new models have.
+pub const LAYER_GROUPS: &str = "layer groups";
+
+/// Names the hash suite with this id, as `--suite` does.
+pub fn suite_name(id: u8) -> String {
+    match id {
+        Blake2s::ID => "blake2s".to_owned(),
+        Poseidon252::ID => "poseidon252".to_owned(),
+        _ => format!("unknown ({id})"),
+    }
+}
 
 /// The sizes of one segment's claims and opening in bytes, and the segment's number of columns.
 #[derive(Debug, Serialize)]
@@ -58,6 +70,8 @@ impl GroupSizes {
 
 /// The parts of a proof, as its header describes them.
 pub struct Parts {
+    /// The name of the proof's format, which is also its model's.
+    pub format: String,
     /// The number of layer groups, if the proof has any.
     pub groups: Option<usize>,
     /// The number of segments, if it is known without the model.
@@ -74,6 +88,7 @@ impl Parts {
             // The commitment to hidden tokens follows the groups' roots.
             let text_roots = header.input().text_values();
             Self {
+                format: LAYER_GROUPS.to_owned(),
                 groups: Some(header.roots.len().saturating_sub(text_roots)),
                 segments: None,
                 root: |header, group, _| header.roots.get(group).copied(),
@@ -194,10 +209,9 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
         args.proof.display(),
         format_size(bytes.len() as u64)
     ));
-    out.field("version", header.version);
-    out.field("hash suite", header.suite);
-    out.field("mode", header.mode);
     out.field("model id", hex(&header.model_id));
+    out.field("format", &parts.format);
+    out.field("hash suite", suite_name(header.suite));
     if out.verbose() {
         out.field("tokens", hidden_text::display_ids(&header.ids));
     } else {
@@ -229,6 +243,10 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
         out.line("Use --verbose to see the token ids and the size of each part.");
         return Ok(());
     }
+    out.field(
+        "encoding",
+        format_args!("proof version {}, mode {}", header.version, header.mode),
+    );
     // This is the grinding nonce before the proof's Fiat-Shamir seed, not a sampling seed.
     out.field("seed nonce", header.seed_nonce);
     out.field("header", format_args!("{header_bytes} bytes"));

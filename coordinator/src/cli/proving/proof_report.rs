@@ -89,12 +89,18 @@ impl ProofReport<'_> {
             target += &format!(" --client {}", file.display());
         }
         let model = name_for_verify(home, self.model, &self.args.model);
-        out.field("wait for it", format_args!("obelysk job wait {target}"));
+        out.field(
+            "wait for it",
+            format_args!("obelysk cluster job wait {target}"),
+        );
         out.field(
             "fetch it",
-            format_args!("obelysk job fetch {target} --model {model} --out proof.obk"),
+            format_args!("obelysk cluster job fetch {target} --model {model} --out proof.obk"),
         );
-        out.field("cancel it", format_args!("obelysk job cancel {target}"));
+        out.field(
+            "cancel it",
+            format_args!("obelysk cluster job cancel {target}"),
+        );
     }
 
     /// Adds the keys that describe the job's statement to a JSON object.

@@ -68,7 +68,8 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
 fn check_detach(args: &ProveArgs) -> Result<(), Failure> {
     if args.detach && args.out.is_some() {
         return Err(Failure::input(
-            "--detach returns before the proof exists: remove --out, and give it to `job fetch`",
+            "--detach returns before the proof exists: remove --out, and give it to \
+             `cluster job fetch`",
         ));
     }
     if args.detach && !args.hide.is_empty() {
@@ -85,8 +86,8 @@ fn note_if_unrepeatable(out: &Out, model: &Model, inference: &Inference, args: &
     let sampling = inference.sequences().iter().find_map(|s| s.sampling);
     if model.registration().epoch.is_some() {
         out.note(
-            "if this command is killed, use `obelysk job fetch`: repeating it uses up another \
-             proof of the hidden weights",
+            "if this command is killed, use `obelysk cluster job fetch`: repeating it uses up \
+             another proof of the hidden weights",
         );
     } else if let Some(sampling) = sampling.filter(|_| args.completions.sampling.seed.is_none()) {
         out.note(&format!(

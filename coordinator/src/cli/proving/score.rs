@@ -51,12 +51,12 @@ pub struct ScoreArgs {
     /// Chat template options.
     #[command(flatten)]
     pub chat: ChatArgs,
-    /// Number of likeliest tokens to report at each position.
+    /// Number of most probable tokens to report at each position.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=i64::from(MAX_TOP_LOGPROBS)))]
     pub logprobs: u32,
-    /// Proof file to write. Without it, the texts are scored but nothing is proved. For `--batch`,
-    /// a folder of proofs if the name ends in `/` or one proof is too small; repeat the command to
-    /// resume.
+    /// Proof file to write. Without it, the texts are scored but nothing is proved. With `--batch`,
+    /// this is a folder of proofs if the name ends in `/` or the texts do not fit one proof; repeat
+    /// the command to resume.
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
     /// Write a folder of proofs with at most this many tokens each. Memory grows with it [default:
@@ -64,7 +64,7 @@ pub struct ScoreArgs {
     #[arg(long, value_name = "N", requires = "out", conflicts_with_all = ["text", "text_file", "prompt"], value_parser = clap::value_parser!(u32).range(1..))]
     pub proof_tokens: Option<u32>,
     /// Proof mode, as for `prove`.
-    #[arg(long, requires = "out", value_parser = clap::value_parser!(u8).range(0..=2))]
+    #[arg(long, hide = true, requires = "out", value_parser = clap::value_parser!(u8).range(0..=2))]
     pub mode: Option<u8>,
     /// The device that proves.
     #[command(flatten)]

@@ -33,7 +33,7 @@ pub struct EndpointArgs {
     /// Prove on the cluster of the coordinator at this address instead of locally.
     #[arg(long, value_name = "ADDRESS", conflicts_with = "nodes")]
     pub coordinator: Option<String>,
-    /// Credential file for that cluster, from `client create`.
+    /// Credential file for that cluster, from `cluster client create`.
     #[arg(long, value_name = "FILE", requires = "coordinator")]
     pub client: Option<PathBuf>,
     /// Where to generate completions when using `--coordinator`.
@@ -71,16 +71,18 @@ pub struct EndpointArgs {
     /// limit [default: what the model, its proofs and the memory allow, up to 16384].
     #[arg(long, value_name = "TOKENS")]
     pub max_tokens: Option<usize>,
-    /// Memory for the KV caches of finished answers, from which later prompts of the same API key
-    /// and user start. 0 turns this off, on a cluster too [default: an eighth of the memory].
+    /// Memory for the prefix cache, which keeps the KV caches of finished answers, so that a later
+    /// prompt with the same beginning, API key and user starts faster. 0 turns it off, on a cluster
+    /// too [default: an eighth of the memory].
     #[arg(long, value_name = "MB")]
     pub prefix_cache_mb: Option<usize>,
     /// How long an answer waits to be batched with others into one proof: a number followed by s,
     /// m, h or d [default: 10s].
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub batch_wait: Option<u64>,
-    /// Prove every turn of a chat as release 0.2.0 does, instead of the whole conversation once. For
-    /// programs that read the state folder's `proofs` directly.
+    /// Prove each turn of a chat separately, as release 0.2.0 does, instead of the whole
+    /// conversation once. Use it if a program reads the folder `proofs` in the state folder
+    /// directly.
     #[arg(long)]
     pub released_proofs: bool,
     /// Maximum number of proofs in flight when using `--coordinator`. Always 1 with hidden weights.
@@ -444,7 +446,7 @@ pub struct AuditArgs {
     /// folder belongs to].
     #[arg(long, value_name = "ADDRESS")]
     pub coordinator: Option<String>,
-    /// Credential file for that cluster, from `client create`.
+    /// Credential file for that cluster, from `cluster client create`.
     #[arg(long, value_name = "FILE", requires = "cluster_use")]
     pub client: Option<PathBuf>,
     /// File from `secrets encrypt` with credentials for the stores, used for environment variables

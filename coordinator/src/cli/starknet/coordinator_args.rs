@@ -8,12 +8,12 @@ use std::path::PathBuf;
 /// Options of `coordinator serve` for submitting proofs on chain.
 #[derive(Args, Clone, Debug, Default)]
 pub struct OnChainArgs {
-    /// Submit each finished proof to a verifier contract, if its model was registered with
-    /// `--suite poseidon252`.
+    /// Submit each finished proof to a verifier contract, if its model was registered with `--for
+    /// starknet` or `--suite poseidon252`.
     #[arg(long)]
     pub submit: bool,
-    /// Let a cluster from before version 0.2.0 also pay for pushed models, as a new one does.
-    /// Needed only once.
+    /// With `--submit`, also pay for the proofs of pushed models. Only a cluster that was created
+    /// before release 0.2.0 needs this, and only once.
     #[arg(long)]
     pub submit_published: bool,
     /// Address of the verifier contract.

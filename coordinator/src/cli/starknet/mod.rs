@@ -6,7 +6,8 @@ pub mod chain;
 pub mod coordinator_args;
 #[cfg(not(feature = "starknet"))]
 pub mod model_cost;
-pub mod old_spellings;
+#[cfg(feature = "starknet")]
+pub mod pool_command;
 
 #[cfg(feature = "starknet")]
 pub use obelysk_starknet::model_cost;

@@ -1,9 +1,11 @@
 //! Checks backward compatibility of the commands, flags, positional arguments, enumerated values
 //! and defaults that `--help` lists. A renamed one must be listed under its new name, and still be
-//! accepted under its old name.
+//! accepted under its old name. A hidden one must still be accepted.
 
 use super::session::Surface;
-use crate::toy::TestHome;
+use crate::manual::COMMANDS;
+use crate::toy::{RunOutput, TestHome};
+use std::collections::BTreeSet;
 
 /// Name of the snapshot file in which each release lists its commands and flags.
 const SNAPSHOT: &str = "commands.txt";
@@ -26,12 +28,31 @@ const RENAMED_SPELLINGS: [(&str, &str, &str); 11] = [
     ("verify", "--drawn", "--sampled"),
 ];
 
+/// The released top-level commands that are now listed in a group.
+const MOVED_COMMANDS: [(&str, &str); 2] = [
+    ("cluster", "admin autoscale client job status token top"),
+    ("pool", "batch deposit scan transfer wallet withdraw"),
+];
+
+/// The released flags that help no longer lists.
+const HIDDEN_FLAGS: [&str; 6] = [
+    "--codewords",
+    "--format",
+    "--mode",
+    "--row-log",
+    "--test-text",
+    "--trees",
+];
+
 /// The released defaults of resource limits that have since changed. Explicit values keep their
 /// meaning.
 const CHANGED_DEFAULTS: [&str; 1] = ["obelysk serve --max-tokens defaults to 1024"];
 
 /// Rewrites a snapshot's line in today's spelling.
 fn update_spelling(line: &str) -> String {
+    if let Some(moved) = move_into_group(line) {
+        return moved;
+    }
     for (context, old, new) in RENAMED_SPELLINGS {
         for separator in [" ", " = ", REQUIRES] {
             let start = format!("obelysk {context}{separator}");
@@ -44,6 +65,35 @@ fn update_spelling(line: &str) -> String {
         }
     }
     line.to_owned()
+}
+
+/// Rewrites a line that begins with `obelysk` and a moved command.
+fn move_into_group(line: &str) -> Option<String> {
+    let rest = line.strip_prefix("obelysk ")?;
+    let name = rest.split(' ').next()?;
+    let (group, _) = MOVED_COMMANDS
+        .iter()
+        .find(|(_, names)| names.split(' ').any(|moved| moved == name))?;
+    Some(format!("obelysk {group} {rest}"))
+}
+
+fn has_hidden_flag(line: &str) -> bool {
+    line.split(' ').any(|word| HIDDEN_FLAGS.contains(&word))
+}
+
+/// Returns the lines of every release's snapshot.
+fn released_lines() -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    for release in super::releases_with(SNAPSHOT) {
+        let snapshot = std::fs::read_to_string(release.join(SNAPSHOT)).expect("a snapshot");
+        lines.extend(snapshot.lines().map(str::to_owned));
+    }
+    lines
+}
+
+/// Runs a line that begins with `obelysk`.
+fn run(sandbox: &TestHome, line: &str) -> RunOutput {
+    sandbox.run(&line.split(' ').skip(1).collect::<Vec<_>>())
 }
 
 /// Adds the flags that the usage line marks as required. Alternatives, such as
@@ -154,9 +204,60 @@ fn old_spellings_are_accepted_but_not_listed() {
 }
 
 #[test]
+fn moved_commands_behave_the_same_under_their_released_names() {
+    let sandbox = TestHome::empty();
+    let mut count = 0;
+    for line in released_lines() {
+        let Some(old) = line.strip_suffix(" --help") else {
+            continue;
+        };
+        let Some(new) = move_into_group(old) else {
+            continue;
+        };
+        let help = run(&sandbox, &line).expect(0).stdout;
+        assert_eq!(help, COMMANDS[new.trim_start_matches("obelysk ")], "{old}");
+        // Without credentials, a wallet or a network, each stops with a message of its own.
+        let [before, after] = [old, &new].map(|command| {
+            let output = run(&sandbox, &format!("{command} --json"));
+            (output.code, output.stdout, output.stderr)
+        });
+        assert_eq!(before, after, "{old}");
+        assert!(!COMMANDS.contains_key(old.trim_start_matches("obelysk ")));
+        count += 1;
+    }
+    assert!(count >= 30, "{count}");
+    let help = run(&sandbox, "obelysk help job show").expect(0).stdout;
+    assert_eq!(help, COMMANDS["cluster job show"]);
+}
+
+#[test]
+fn hidden_flags_accept_their_released_values_but_are_not_listed() {
+    let sandbox = TestHome::empty();
+    let released = released_lines();
+    let mut count = 0;
+    for line in released.iter().filter(|line| has_hidden_flag(line)) {
+        // A flag without enumerated values takes a number.
+        let numeric = line.strip_suffix(" VALUE").filter(|flag| {
+            let start = format!("{flag} = ");
+            !released.iter().any(|other| other.starts_with(&start))
+        });
+        if let Some((flag, value)) = line.split_once(" = ").or(numeric.zip(Some("2"))) {
+            run(&sandbox, &format!("{flag} {value} --help")).expect(0);
+            run(&sandbox, &format!("{flag} {value}x --help")).expect(2);
+            count += 1;
+        }
+    }
+    assert!(count >= 30, "{count}");
+    for (name, help) in &*COMMANDS {
+        let words = help.replace(['`', '\n'], " ");
+        assert!(!has_hidden_flag(&words), "`{name}` names a hidden flag");
+    }
+}
+
+#[test]
 fn commands_and_flags_are_backward_compatible() {
     let mut current_surface = Surface::default();
-    for (name, help) in &*crate::manual::COMMANDS {
+    for (name, help) in &*COMMANDS {
         let command = format!("obelysk {name}").trim().to_owned();
         add_requirements(&mut current_surface, &command, help);
         add_arguments(&mut current_surface, &command, help);
@@ -174,7 +275,7 @@ fn commands_and_flags_are_backward_compatible() {
         let was_released = |line: &str| snapshot.lines().any(|released| released == line);
         let removed = snapshot
             .lines()
-            .filter(|line| !CHANGED_DEFAULTS.contains(line))
+            .filter(|line| !CHANGED_DEFAULTS.contains(line) && !has_hidden_flag(line))
             .filter(|line| !line.contains(REQUIRES) && !current_surface.satisfies(line));
         let newly_required = lines.lines().filter(|line| {
             line.split_once(REQUIRES)

@@ -33,7 +33,8 @@ fn administrative_commands(machine: &Machine, command: &[&str]) -> Vec<String> {
 fn every_administrative_command_works_with_three_voters() {
     let mut cluster = Cluster::start(3, "auto", "");
     let mut operator = Machine::new("auto", None);
-    operator.home.register_toy("toy", 5);
+    operator.home.save_integer_toy("integer", 5);
+    operator.run("model register integer --name toy");
     let admin = operator.path("admin.toml");
     cluster.run(&format!("admin create {admin}"));
     cluster.admin = format!("--admin {admin}");
@@ -64,6 +65,12 @@ fn every_administrative_command_works_with_three_voters() {
     let prove = format!("prove --model toy --ids 3,1,4 --out p.obk {client_flags}");
     operator.start(&prove);
     let job = wait_until("a job", || run("job list").get(0).cloned());
+    // No result has arrived, so only the coordinator can tell what the job's items cover.
+    let shown = shell
+        .home
+        .run(&["cluster", "job", "show", id(&job), "--admin", &admin])
+        .expect(0);
+    assert!(shown.stdout.contains(" layer groups"), "{}", shown.stdout);
     run(&format!("job cancel {}", id(&job)));
     assert_eq!(operator.process.as_mut().unwrap().exit_code(), Some(3));
     assert_eq!(run(&format!("job show {}", id(&job)))["state"], "failed");
@@ -105,6 +112,14 @@ fn every_administrative_command_works_with_three_voters() {
     assert_eq!(run("client update buyer --weight 2")["limits"]["weight"], 2);
     assert_eq!(run("client usage")[0]["proved_jobs"], 1);
     assert_eq!(run("status")["nodes"]["here"], 2);
+    for line in [
+        "token list",
+        "client list",
+        "client usage",
+        &format!("job show {job}"),
+    ] {
+        assert_eq!(run(&format!("cluster {line}")), run(line), "{line}");
+    }
     operator.start(&format!("top {}", cluster.admin));
     assert_eq!(operator.started()["nodes"].as_array().unwrap().len(), 2);
     operator.process = None;

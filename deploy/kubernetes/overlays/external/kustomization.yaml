@@ -1,5 +1,5 @@
 # Exposes the coordinator to nodes and clients outside Kubernetes. Their tokens must contain the external address:
-# `obelysk token create --address HOST:7450`, or `--address TCP_HOST:443` for machines without UDP.
+# `obelysk cluster token create --address HOST:7450`, or `--address TCP_HOST:443` for machines without UDP.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: obelysk

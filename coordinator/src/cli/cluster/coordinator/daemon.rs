@@ -455,7 +455,10 @@ async fn serve(
             format_args!("{url}/storage, sign in with: obelysk relay link"),
         );
     }
-    out.field("to add nodes", "create a token: obelysk token create");
+    out.field(
+        "to add nodes",
+        "create a token: obelysk cluster token create",
+    );
     out.field(
         "to prove",
         format_args!("obelysk prove --coordinator {} …", handle.address()),

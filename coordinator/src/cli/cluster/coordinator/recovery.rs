@@ -80,10 +80,13 @@ impl RecoverArgs {
             "obelysk coordinator serve, which writes the only valid admin.toml",
         );
         if !self.keep_clients {
-            out.field("clients", "need new files: obelysk client create NAME");
+            out.field(
+                "clients",
+                "need new files: obelysk cluster client create NAME",
+            );
         }
         if !self.keep_nodes {
-            out.field("nodes", "need new tokens: obelysk token create");
+            out.field("nodes", "need new tokens: obelysk cluster token create");
         }
     }
 }

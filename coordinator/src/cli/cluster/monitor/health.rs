@@ -166,7 +166,7 @@ fn submission_problems(overview: &Overview) -> impl Iterator<Item = String> {
             .filter(|count| **count > 0)?;
         let submissions = plural(count as usize, &format!("{state} submission"));
         Some(format!(
-            "{submissions} to the contract; `obelysk job show` says why"
+            "{submissions} to the contract; `obelysk cluster job show` says why"
         ))
     })
 }
@@ -231,7 +231,7 @@ fn job_problems(status: &Status, jobs: &[JobEntry]) -> Vec<String> {
     if waiting > 0 {
         let jobs = plural(waiting, "job");
         problems.push(format!(
-            "no node can work on {jobs}; `obelysk job logs` says why"
+            "no node can work on {jobs}; `obelysk cluster job logs` says why"
         ));
     } else if status.desired_nodes > 0 && status.nodes[NodeState::Here as usize] == 0 {
         // Generation and registration need nodes too.

@@ -18,7 +18,6 @@ use obelysk_coordinator_server::{
 };
 use obelysk_node::WorkKind;
 use obelysk_node::identity::Id;
-use obelysk_node::service::placement::{self, Share};
 use obelysk_protocol::wire::{ItemEntry, ItemPhase, JobEntry, LogEntry, MAX_PAGE};
 use serde_json::json;
 use std::time::Duration;
@@ -67,18 +66,6 @@ pub async fn find_job(client: &AdminClient, id: &str) -> Result<JobEntry, Failur
     jobs.into_iter()
         .find(|entry| entry.job == job)
         .ok_or_else(|| Failure::input("the job no longer exists"))
-}
-
-/// Fetches the placement. Only the text needs it, to tell what a running job's items cover.
-async fn fetch_shares(out: &Out, client: &AdminClient, jobs: &[JobEntry]) -> Vec<Share> {
-    let has_piece = |job: &JobEntry| !matches!(job.accepted, [_, _, _, 0]);
-    if out.json || jobs.iter().all(has_piece) {
-        return Vec::new();
-    }
-    let mut watch = ServiceWatch::new(placement::SERVICE);
-    let shares = watch.fetch(client).await;
-    watch.close().await;
-    shares.unwrap_or_default()
 }
 
 /// Describes a job in one line: its progress, the reason why it failed, or its duration and proof
@@ -169,10 +156,7 @@ async fn print_job(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<()
     value["not_submitted"] = json!(skipped.map(|(_, text)| text));
     value["submission"] = json!(submission);
     out.json(&value);
-    let unit = JobUnit::of(
-        job,
-        &fetch_shares(out, client, std::slice::from_ref(job)).await,
-    );
+    let unit = JobUnit::of(job, overview.as_ref());
     out.field("job", hex(&job.job));
     out.field("model", hex(&job.model));
     if let Some(name) = value["owner_name"].as_str() {
@@ -353,7 +337,7 @@ mod tests {
             tries: 0,
         });
         let text = |job: &JobEntry| {
-            let unit = JobUnit::of(job, &[]);
+            let unit = JobUnit::of(job, None);
             summary(job, unit) + &item_rows(unit, &items, &[]).concat()
         };
         let grouped = text(&job);

@@ -8,7 +8,6 @@ use obelysk_coordinator_server::is_cancellation;
 use obelysk_coordinator_server::overview::Overview;
 use obelysk_node::WorkKind;
 use obelysk_node::identity::Id;
-use obelysk_node::service::placement::Share;
 use obelysk_protocol::wire::{
     ItemEntry, ItemPhase, JobEntry, JobItemsGet, JobLog, JobLogAfter, JobState, JobsAfter,
     LogEntry, Message, NodeState, Status, StatusGet, WorkerEntry, WorkersAfter,
@@ -106,15 +105,15 @@ pub enum JobUnit {
 }
 
 impl JobUnit {
-    /// Infers the unit, which the wire does not carry. A job has layer groups if it has fewer items
-    /// of a kind than its placed model has segments, or if its open results took no node's time.
-    pub fn of(job: &JobEntry, shares: &[Share]) -> Self {
-        let has_more_segments = |share: &Share| {
-            share.model.is_some_and(|id| id.0 == job.model) && share.model_segments > job.segments
-        };
+    /// Returns the unit that the leader's overview reports. A leader of release 0.2.0 sends none,
+    /// and the overview does not know a withdrawn model. Such a job has layer groups if its open
+    /// results took no node's time.
+    pub fn of(job: &JobEntry, overview: Option<&Overview>) -> Self {
+        let is_reported =
+            overview.is_some_and(|overview| overview.jobs_with_groups.contains(&Id(job.job)));
         let [_, _, _, opens] = job.accepted;
         let [_, _, prove_us, open_us] = job.core_us;
-        if shares.iter().any(has_more_segments) || (opens > 0 && prove_us > 0 && open_us == 0) {
+        if is_reported || (opens > 0 && prove_us > 0 && open_us == 0) {
             Self::LayerGroup
         } else {
             Self::Segment

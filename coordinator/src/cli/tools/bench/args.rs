@@ -212,10 +212,10 @@ pub struct LayerArgs {
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(2..=1 << 20))]
     pub vocab: u32,
     /// Whether to store the encoded weights on disk or recompute them during proving.
-    #[arg(long, value_enum, default_value_t = CodewordStorage::Auto)]
+    #[arg(long, hide = true, value_enum, default_value_t = CodewordStorage::Auto)]
     pub codewords: CodewordStorage,
     /// Merkle trees of the registration, as for `model register`. A peer uses its own default.
-    #[arg(long, value_enum, conflicts_with = "estimate")]
+    #[arg(long, hide = true, value_enum, conflicts_with = "estimate")]
     pub trees: Option<crate::cli::model::register::Trees>,
     /// Number of layer groups, as for `model register`. A peer uses its own default.
     #[arg(long, value_name = "N", conflicts_with = "estimate")]

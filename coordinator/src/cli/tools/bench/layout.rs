@@ -19,7 +19,7 @@ use std::path::Path;
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub struct LayoutArgs {
     /// Merkle trees of the registration, as for `model register`.
-    #[arg(long, value_enum)]
+    #[arg(long, hide = true, value_enum)]
     pub trees: Option<Trees>,
     /// Number of layer groups, as for `model register`.
     #[arg(long, value_name = "N")]

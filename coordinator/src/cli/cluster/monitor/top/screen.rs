@@ -148,7 +148,7 @@ fn summary_lines(state: &TopState, snapshot: &Snapshot, width: u16) -> Vec<Line<
 /// Renders the most urgent problems, wrapped so that their remedies are not cut off.
 fn problem_lines(problems: &[String], width: u16) -> Vec<Line<'static>> {
     let more = problems.len().saturating_sub(MAX_PROBLEMS);
-    let more = (more > 0).then(|| format!("and {more} more; see `obelysk status`"));
+    let more = (more > 0).then(|| format!("and {more} more; see `obelysk cluster status`"));
     let mut lines = Vec::new();
     for problem in problems.iter().take(MAX_PROBLEMS).chain(&more) {
         let mut line = "!".to_owned();
@@ -229,7 +229,7 @@ fn progress_bar(permille: u32) -> String {
 fn job_lines(snapshot: &Snapshot, width: u16) -> Vec<Line<'static>> {
     let mut lines = Vec::new();
     for (job, items) in &snapshot.jobs {
-        let unit = JobUnit::of(job, &snapshot.shares);
+        let unit = JobUnit::of(job, snapshot.health.overview.as_ref());
         let owner = snapshot.job_status(job).map(|status| &status.owner_name);
         lines.push(Line::from(vec![
             bold(format!("job {}", short_id(&job.job))),
@@ -482,10 +482,9 @@ mod tests {
         let mut state = sample_state(5);
         assert!(render_text(&state).contains(", 5 segments"));
         let snapshot = state.latest.as_mut().expect("a snapshot");
-        let mut share = obelysk_node::service::placement::Share::default();
-        share.model = Some(obelysk_node::identity::Id(snapshot.jobs[0].0.model));
-        share.model_segments = 12;
-        snapshot.shares.push(share);
+        let id = obelysk_node::identity::Id(snapshot.jobs[0].0.job);
+        let overview = snapshot.health.overview.as_mut().expect("an overview");
+        overview.jobs_with_groups.push(id);
         let text = render_text(&state);
         assert!(
             text.contains(", 5 layer groups") && text.contains("prove    █4?!o"),

@@ -88,7 +88,7 @@ pub fn token(token: &Token) -> Check {
             ),
         )
     } else {
-        let remedy = "make a new one with `obelysk token create`, or set the clock";
+        let remedy = "make a new one with `obelysk cluster token create`, or set the clock";
         Check::failed("token", "it has expired by this machine's clock", remedy)
     }
 }

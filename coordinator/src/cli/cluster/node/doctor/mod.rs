@@ -122,7 +122,7 @@ pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
             checks.push(Check::failed(
                 "token",
                 &failure.error,
-                "give the whole line that `obelysk token create` printed",
+                "give the whole line that `obelysk cluster token create` printed",
             ));
             None
         }
@@ -159,8 +159,8 @@ pub fn run(out: &Out, home: &Home, args: &DoctorArgs) -> Result<(), Failure> {
             Check::failed(
                 "membership",
                 detail,
-                "run `obelysk token create` on the coordinator's machine, and pass the token that \
-                 it prints",
+                "run `obelysk cluster token create` on the coordinator's machine, and pass the \
+                 token that it prints",
             )
         });
     }

@@ -75,7 +75,7 @@ pub struct ScaleArgs {
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=4095))]
     max_tokens: u32,
     /// Proof mode, as for `prove`.
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=2))]
+    #[arg(long, hide = true, value_parser = clap::value_parser!(u8).range(1..=2))]
     mode: Option<u8>,
     /// Kill the second pipeline stage, or the only one, during generation, to test recovery.
     #[arg(long)]
