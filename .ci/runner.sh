@@ -1,6 +1,7 @@
 # Usage: runner.sh TIER PROGRAM ARGUMENT…
 # Cargo's test runner in `.ci/run` and `.ci/long`, which reports skipped tests. The tier `default` runs what
 # `cargo test` runs. The tiers `ci` and `long` run the tests that are marked `#[ignore = "TIER: reason"]`.
+# With CI_SHARE=I/N, only every Nth of those tests runs, so that the shares 1/N to N/N together run each test once.
 # shellcheck shell=bash
 set -euo pipefail
 tier=$1 name=${2##*/}
@@ -18,6 +19,17 @@ if [[ $tier != default ]]; then
     [[ -n $names ]] || exit 0
     mapfile -t selected <<<"$names"
     set -- "$1" --ignored --exact "${selected[@]}"
+fi
+
+if [[ -n ${CI_SHARE:-} ]]; then
+    # The offset depends on the program, so that the first share does not get the first test of every small one.
+    read -r offset _ < <(cksum <<<"${name%-*}")
+    names=$("$@" --list | sed -n 's/: test$//p' |
+        awk -v share="${CI_SHARE%/*}" -v count="${CI_SHARE#*/}" -v offset="$offset" '(NR + offset) % count == share - 1')
+    [[ -n $names ]] || exit 0
+    mapfile -t selected <<<"$names"
+    [[ $tier == default ]] || selected+=(--ignored)
+    set -- "$1" --exact "${selected[@]}"
 fi
 
 # The harness hides the output of passing tests, including skip notices. So pass --show-output and filter out all but

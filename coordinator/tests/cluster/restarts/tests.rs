@@ -139,18 +139,19 @@ fn runs_with_restarts_produce_the_same_proof() {
 #[ignore = "long: a million runs take an hour or more on two cores"]
 fn a_million_lives_with_restarts() {
     // Seeds are claimed in order, so that an interrupted test can be resumed with
-    // `OBELYSK_SIM_FROM`.
+    // `OBELYSK_SIM_FROM`. With `OBELYSK_SIM_UNTIL`, `.ci/long` divides them among its parts.
+    let end = env_number("OBELYSK_SIM_UNTIL").unwrap_or(MILLION);
     let next_seed = AtomicU64::new(env_number("OBELYSK_SIM_FROM").unwrap_or(0));
     std::thread::scope(|threads| {
         for _ in 0..std::thread::available_parallelism().map_or(1, std::num::NonZero::get) {
             threads.spawn(|| {
                 loop {
                     let first_seed = next_seed.fetch_add(SEEDS_PER_BLOCK, Ordering::Relaxed);
-                    if first_seed >= MILLION {
+                    if first_seed >= end {
                         break;
                     }
                     println!("starting at run {first_seed}");
-                    run_seeds(first_seed..MILLION.min(first_seed + SEEDS_PER_BLOCK));
+                    run_seeds(first_seed..end.min(first_seed + SEEDS_PER_BLOCK));
                 }
             });
         }
