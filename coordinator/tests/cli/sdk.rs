@@ -1,5 +1,16 @@
 //! Tests that the SDK and the command line agree, on one machine and on a cluster, and how commands
-//! resolve model names.
+//! resolve model names. Also runs the SDK's examples, which are included as modules because cargo
+//! builds no other package's examples for a test.
+
+#[expect(dead_code, reason = "the test replaces `main`")]
+#[path = "../../../shard/sdk/examples/cluster.rs"]
+mod cluster_example;
+#[expect(dead_code, reason = "the test replaces `main`")]
+#[path = "../../../shard/sdk/examples/hidden_weights.rs"]
+mod hidden_weights_example;
+#[expect(dead_code, reason = "the test replaces `main`")]
+#[path = "../../../shard/sdk/examples/prove_and_verify.rs"]
+mod prove_and_verify_example;
 
 use crate::nodes::{coordinator, node, token};
 use crate::toy::TestHome;
@@ -10,8 +21,8 @@ use obelysk_sdk::{
 };
 use serde_json::json;
 
-/// Registers a tiny decoder as `tiny` through the SDK.
-pub fn register_tiny(sandbox: &TestHome) -> (Home, Model) {
+/// Writes the checkpoint of a tiny decoder, and returns its path.
+fn write_tiny(sandbox: &TestHome) -> String {
     let source = sandbox.path("source");
     std::fs::create_dir(&source).unwrap();
     let shape = Options {
@@ -29,13 +40,14 @@ pub fn register_tiny(sandbox: &TestHome) -> (Home, Model) {
         "source/eval.txt",
         b"The story was short, and it was about a small model.",
     );
+    source.to_str().unwrap().to_owned()
+}
+
+/// Registers a tiny decoder as `tiny` through the SDK.
+pub fn register_tiny(sandbox: &TestHome) -> (Home, Model) {
     let home = Home::at(sandbox.path("home")).unwrap();
     let model = home
-        .register(
-            source.to_str().unwrap(),
-            "tiny",
-            &RegisterOptions::default(),
-        )
+        .register(&write_tiny(sandbox), "tiny", &RegisterOptions::default())
         .unwrap();
     (home, model)
 }
@@ -147,6 +159,26 @@ fn a_program_without_the_model_fetches_its_registration_and_proves_on_a_cluster(
     assert_eq!(json!(verified.texts()), json!(answers.texts()));
     let lengths: Vec<_> = verified.texts().iter().map(|text| text.tokens[1]).collect();
     assert_eq!(lengths, [2, 1]);
+
+    let on_cluster = cluster_example::run(&cluster, "tiny", &hex::encode(original.id())).unwrap();
+    let prompt = &on_cluster.texts()[0].prompt;
+    let in_process = prove_and_verify_example::run(&owner_home, "tiny", prompt).unwrap();
+    assert_eq!(json!(on_cluster.texts()), json!(in_process.texts()));
+    let error = cluster_example::run(&cluster, "tiny", &"0".repeat(64)).unwrap_err();
+    assert!(error.to_string().contains("has the id"), "{error}");
+}
+
+#[test]
+fn the_example_of_hidden_weights_registers_once_and_reveals_its_prompt() {
+    let sandbox = TestHome::empty();
+    let source = write_tiny(&sandbox);
+    let home = Home::at(sandbox.path("home")).unwrap();
+    let run = || {
+        let verified = hidden_weights_example::run(&home, &source).unwrap();
+        assert_eq!(verified.texts()[0].prompt, "And it came to pass");
+        home.open("hidden-example").unwrap().proofs_left().unwrap()
+    };
+    assert_eq!(run(), run() + 1);
 }
 
 #[test]

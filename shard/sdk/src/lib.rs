@@ -23,6 +23,7 @@
 //! - [`Verifier`] checks a proof, its texts and its security.
 //! - [`verify_response`] checks a whole response of `obelysk serve`.
 //!
+//! `shard/sdk/examples` has complete programs: in one process, on a cluster and with hidden weights.
 //! A program that only verifies can depend on `obelysk-sdk-core`, which has no prover.
 //!
 //! All calls block, and none prints: progress goes to [`Home::on_event`]. An unoptimised build is

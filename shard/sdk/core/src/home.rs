@@ -10,6 +10,16 @@ use std::path::PathBuf;
 /// The folder that stores registered models and downloads. The command line uses the same layout,
 /// so either can use the other's models. Registration uses the defaults of the release that
 /// `$OBELYSK_DEFAULTS` names, or else those that the folder began with.
+///
+/// ```no_run
+/// use obelysk_sdk::Home;
+///
+/// let home = Home::find()?;
+/// // The first use downloads and registers the model; later ones only open its folder.
+/// let model = home.open("smollm2")?;
+/// assert!(home.names().contains(&"smollm2".to_owned()));
+/// # Ok::<(), obelysk_sdk::Error>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct Home {
     pub(crate) folder: HomeFolder,

@@ -11,6 +11,16 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 /// A registered model. Opening one is cheap; each call that needs the weights reads them.
+///
+/// ```no_run
+/// use obelysk_sdk::{Home, Prompt, Request};
+///
+/// let model = Home::find()?.open("smollm2")?;
+/// let answer = model.generate(&Request::new(Prompt::chat(None, "Name a planet.")))?;
+/// println!("{}", answer.completion());
+/// model.prove(&answer)?.save("proof.obk")?;
+/// # Ok::<(), obelysk_sdk::Error>(())
+/// ```
 #[derive(Clone)]
 pub struct Model {
     pub(crate) folder: ModelFolder,

@@ -40,6 +40,19 @@ pub fn verify_response(
 
 /// Verifies the responses of one model: content, reasoning, tool calls, finish reason,
 /// log-probabilities and token counts. It trusts nothing but the model id.
+///
+/// ```no_run
+/// use obelysk_sdk::{Home, ResponseVerifier};
+///
+/// // The id of a preset ships with this crate, so it does not come from the server.
+/// let model_id = Home::find()?.open_for_verifying("smollm2")?.id();
+/// let verifier = ResponseVerifier::new(model_id).server("http://127.0.0.1:8000/v1").strict(&[]);
+/// // These are the HTTP bodies, as they were sent and received.
+/// let request = std::fs::read("request.json")?;
+/// let response = std::fs::read("response.json")?;
+/// println!("{:?}", verifier.verify(request, response)?.choices[0].message.content);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 #[must_use]
 pub struct ResponseVerifier {

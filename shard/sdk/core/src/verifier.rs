@@ -244,6 +244,18 @@ fn warn_of_hidden_text(verdict: &Verdict, warnings: &mut Warnings) {
 }
 
 /// An accepted proof. Show its warnings wherever you show its texts.
+///
+/// ```no_run
+/// use obelysk_sdk::{Model, Verifier, WarningCode};
+///
+/// let model = Model::open("their-model")?;
+/// let verified = Verifier::new(&model).verify(std::fs::read("proof.obk")?)?;
+/// // Accept that nobody has checked the registration, but fail on any other warning.
+/// for text in verified.strict(&[WarningCode::UNCHECKED_WEIGHTS])?.texts() {
+///     println!("{:?} gives {:?}", text.prompt, text.completion);
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct Verified {
     verdict: Verdict,

@@ -11,6 +11,20 @@ use std::sync::Arc;
 /// Of several completions, the methods for a single one return the first.
 ///
 /// Until it is proved or dropped, it may [retain memory](crate::Prover::retain_products).
+///
+/// ```no_run
+/// use obelysk_sdk::{Home, Request};
+///
+/// let model = Home::find()?.open("smollm2")?;
+/// let request = Request::batch([("Once upon".into(), 8), ("In the".into(), 16)]);
+/// let answers = model.generate(&request)?;
+/// for text in answers.texts() {
+///     println!("{}{}", text.prompt, text.completion);
+/// }
+/// // One proof covers both answers.
+/// let proof = model.prove(&answers)?;
+/// # Ok::<(), obelysk_sdk::Error>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct Inference {
     /// The id of the model that this inference belongs to.

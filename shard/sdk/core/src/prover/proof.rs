@@ -17,6 +17,16 @@ const DEFAULT_PRIORITY: u8 = 5;
 const MAX_PRIORITY: u8 = 9;
 
 /// Options for proving. The defaults are those of `obelysk prove`.
+///
+/// ```no_run
+/// use obelysk_sdk::{DeviceChoice, Home, ProveOptions, Request};
+///
+/// let model = Home::find()?.open("smollm2")?;
+/// let answer = model.generate(&Request::new("Once upon a time"))?;
+/// let on_first_gpu = ProveOptions::default().device(DeviceChoice::Cuda(vec![0]));
+/// let proof = model.prove_with(&answer, &on_first_gpu)?;
+/// # Ok::<(), obelysk_sdk::Error>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct ProveOptions {
     /// The proof mode, or `None` for the default of the registration.
@@ -65,6 +75,17 @@ impl ProveOptions {
 }
 
 /// A proof that has passed verification.
+///
+/// ```no_run
+/// use obelysk_sdk::{Home, Request};
+///
+/// let model = Home::find()?.open("smollm2")?;
+/// let proof = model.prove(&model.generate(&Request::new("Once upon a time"))?)?;
+/// println!("{} bytes in {:?}", proof.bytes().len(), proof.proving_time());
+/// // `obelysk verify proof.obk --model smollm2` accepts this file.
+/// proof.save("proof.obk")?;
+/// # Ok::<(), obelysk_sdk::Error>(())
+/// ```
 #[derive(Clone)]
 pub struct Proof {
     /// The proof's bytes and the cost of making it.
