@@ -1,8 +1,9 @@
 //! Runs the commands of the guides, and parses those of the whole manual.
 //!
 //! The shell blocks of a guide run in order, in a home folder of their own. Every command must
-//! succeed, and print the lines shown below it, where `...` matches anything. A toy checkpoint
-//! stands in for `smollm2` and `./checkpoint`, and servers listen on free loopback ports.
+//! print the lines shown below it, where `...` matches anything, and must succeed unless those show
+//! a rejection. A toy checkpoint stands in for `smollm2` and `./checkpoint`, so the values in
+//! [`VARYING_VALUES`] are not compared. Servers listen on free loopback ports.
 //!
 //! A block that cannot run has `<!-- needs: WHAT -->` on the line before it. Its subcommands,
 //! options and values are still parsed, but a missing required option goes unnoticed.
@@ -29,11 +30,30 @@ const SERVICES: [&str; 3] = [
 const PLACEHOLDERS: [(&str, &str); 7] = [
     ("ADDRESS", "\naddress "),
     ("TOKEN", "\nobelysk node join "),
-    ("JOB", "obelysk job wait "),
+    ("JOB", "obelysk cluster job wait "),
     ("FOLDER", ".obk --model "),
     ("ROOT", "\nroot "),
     ("ID", "\"id\":\""),
     ("http://127.0.0.1:8000/v1", "\nAPI base URL "),
+];
+/// The beginnings of lines whose rest depends on the model or the port. The guides show what a
+/// reader gets with the published model, which the toy cannot print.
+const VARYING_VALUES: [&str; 15] = [
+    "completion       \"",
+    "divergence ",
+    "end  ",
+    "likeliest ",
+    "logprob ",
+    "model  ",
+    "model id ",
+    "next token ",
+    "nodes can now download ",
+    "passed   config and headers ",
+    "perplexity ",
+    "prompt           \"<",
+    "security ",
+    "web page ",
+    "{\"choices\":[",
 ];
 /// The guide whose commands need GPUs or a long simulation. [`gpu_machine`] follows it.
 const LARGE_MODELS: &str = "large-models.md";
@@ -62,6 +82,19 @@ struct Step {
     command: String,
     expected_lines: Vec<String>,
     can_run: bool,
+}
+
+impl Step {
+    fn expected_exit_code(&self) -> i32 {
+        let mut lines = self.expected_lines.iter();
+        lines.any(|line| line.starts_with("rejected")).into()
+    }
+}
+
+/// Returns the pattern for a line of output that a guide shows.
+fn pattern_for(line: &str) -> String {
+    let start = VARYING_VALUES.iter().find(|start| line.starts_with(*start));
+    start.map_or_else(|| line.to_owned(), |start| format!("{start}..."))
 }
 
 fn pages(folder: &str) -> Vec<PathBuf> {
@@ -96,7 +129,7 @@ fn steps(page: &Path) -> Vec<Step> {
                     can_run: !line_before.contains("<!-- needs: ") && !page.ends_with(LARGE_MODELS),
                 });
             } else if let Some(step) = steps.last_mut() {
-                step.expected_lines.push(line.to_owned());
+                step.expected_lines.push(pattern_for(line));
             }
         }
     }
@@ -203,7 +236,8 @@ impl Session {
                 pattern != "..." && !lines.any(|line| matches(&pattern, line.trim()))
             });
             if !is_running {
-                assert_eq!(process.exit_code(), Some(0), "{}{output}", step.command);
+                let code = Some(step.expected_exit_code());
+                assert_eq!(process.exit_code(), code, "{}{output}", step.command);
                 assert_eq!(missing, None, "{}{output}", step.command);
                 return;
             }
@@ -235,7 +269,8 @@ fn follow_guides(with_pocket: bool) {
             count += steps.len();
         }
     }
-    assert!(count >= 10, "only {count} commands ran");
+    let minimum = if with_pocket { 1 } else { 50 };
+    assert!(count >= minimum, "only {count} commands ran");
 }
 
 #[test]
@@ -264,6 +299,7 @@ fn arguments(line: &str) -> Vec<String> {
         words.push(match word {
             "ROOT" => format!("1:{RANDOMNESS}{RANDOMNESS}"),
             "HEX" => RANDOMNESS.to_owned(),
+            "MODEL_ID" => RANDOMNESS.repeat(2),
             "N" => "2".to_owned(),
             _ => word.to_owned(),
         });
@@ -291,7 +327,8 @@ fn the_commands_of_the_manual_parse() {
         assert!(!parse(wrong).status.success(), "{wrong}");
     }
     let mut errors = Vec::new();
-    for page in ["", "docs/guides", "docs/reference"].map(pages).concat() {
+    let folders = ["", "docs/guides", "docs/reference", "deploy/starknet"];
+    for page in folders.map(pages).concat() {
         for step in steps(&page) {
             if let Some(output) = step.command.strip_prefix("obelysk ").map(parse)
                 && !output.status.success()

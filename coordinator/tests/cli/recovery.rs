@@ -102,7 +102,7 @@ fn a_backup_restores_models_and_proofs_but_no_revoked_credential() {
     let folder = home.path("home/nodes/node");
     let worker = node(&bare, &token(&home), &["--state", folder.to_str().unwrap()]);
     assert_ne!(connected_node(&home), old_node);
-    follow(&home, "client create NAME");
+    follow(&home, "cluster client create NAME");
     run(&home, &format!("{PROVE} {address} --client client.toml")).expect(0);
     assert!(home.read("p.obk") == proof);
     drop((worker, running));
