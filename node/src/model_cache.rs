@@ -47,6 +47,7 @@ pub use merge::merge_cache;
 use obstacles::Setback;
 pub use pins::PinnedSegment;
 use space::Reservations;
+pub(crate) use space::space_for_codewords;
 
 #[doc(hidden)]
 pub use crate::compat::model_cache::*;

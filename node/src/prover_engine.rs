@@ -10,6 +10,7 @@ pub(crate) mod errors;
 mod gpu_memory;
 mod group_cache;
 mod groups;
+mod host_caches;
 mod limits;
 
 pub use limits::{CacheLimits, largest_item_of};
@@ -31,7 +32,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Once, PoisonError, RwLock, RwLockReadGuard};
 
 /// Maximum number of models in memory. A node serves one, and a second while the cluster switches
 /// models.
@@ -55,6 +56,8 @@ pub(crate) struct Caches<B: Backend> {
     /// The groups that have run on a GPU, by model and index.
     recent_groups: BoundedCache<GroupWeights, (Digest, usize)>,
     groups: GroupCache<B>,
+    /// Starts the thread that watches the memory for `groups`.
+    watcher: Once,
     /// The latest results of prove items of layer groups.
     pieces: BoundedCache<Vec<u8>>,
     pub(crate) segments: SegmentCaches<B>,
@@ -69,6 +72,7 @@ impl<B: Backend> Caches<B> {
             group_memory: BoundedCache::new(MAX_ESTIMATES),
             recent_groups: BoundedCache::new(MAX_RECENT_GROUPS),
             groups: GroupCache::new(),
+            watcher: Once::new(),
             pieces: BoundedCache::new(PIECE_CACHE_BYTES),
             segments: SegmentCaches::new(limits),
             commit_count: AtomicU64::new(0),
@@ -392,6 +396,7 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
         progress(100);
         let outcome = crate::out_of_memory::catch(|| {
             if model.registered.is_grouped() {
+                self.watch_memory();
                 self.run_group(&model, request, inputs, progress)
             } else {
                 self.run_segment(&model, request, inputs, progress)

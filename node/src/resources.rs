@@ -2,6 +2,7 @@
 //! pure, so `bench fleet` can ask them about a machine that does not exist yet.
 
 use std::ops::Range;
+use std::path::Path;
 
 use obelysk_model::fetch::space::RESERVE_BYTES;
 use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
@@ -10,6 +11,7 @@ use obelysk_net::service::stages::{WORKING_MEMORY_FACTOR, resident_limit};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{BuildError, segment_count};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_shard::codeword_cache::CodewordCache;
 use obelysk_shard::prover::group_tree::GroupTree;
 use obelysk_shard::registration::Codewords;
 
@@ -134,6 +136,20 @@ pub fn model_disk_bytes(model: &Registered, segments: Range<usize>) -> u64 {
         segments.map(committed).sum()
     };
     computed_bytes + weights.sum::<u64>()
+}
+
+/// Returns the space that the cached codewords of the layer groups within these segments take. Only
+/// a CPU caches them, and it proves without those that do not fit.
+#[must_use]
+pub fn codeword_disk_bytes(model: &Registered, segments: Range<usize>) -> u64 {
+    let Some(cache) = CodewordCache::new(model, Path::new("")) else {
+        return 0;
+    };
+    let groups = model.groups();
+    (groups.ranges().iter().enumerate())
+        .filter(|(_, group)| segments.contains(&group.start))
+        .map(|(index, _)| cache.file_bytes(index))
+        .sum()
 }
 
 /// Returns the space that a process's model cache may take. `disk_bytes` is the disk's free space

@@ -262,6 +262,10 @@ fn a_fleet_that_is_too_small_is_told_what_would_do() {
     assert_eq!(shortages(1, "resource"), ["host_memory", "disk", "cores"]);
     assert_eq!(shortages(2, "resource"), ["host_memory"]);
 
+    // Only a CPU caches codewords.
+    let cache_gib = |index: usize| results[index]["needs"]["cache_disk_gib"].as_u64().unwrap();
+    assert!(cache_gib(1) == 0 && cache_gib(2) > 0);
+
     // Each remedy suffices, and nothing less does.
     let gpus = remedy.number("1 machine with");
     let machines = Text(shortages(2, "remedy").remove(0)).number(", or");

@@ -9,6 +9,7 @@ mod autoscale;
 mod batches;
 mod benchmarks;
 mod bucket;
+mod budgets;
 mod caches;
 mod chain;
 mod chat;

@@ -1,6 +1,9 @@
 //! Keeps the cache within its limit while several nodes write to it. Writes go ahead side by side if
 //! all of them fit. Otherwise a write waits for the others to end, and then evicts segments.
+//!
+//! Cached codewords take only the space that models leave, and are evicted before any segment.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
@@ -10,6 +13,7 @@ use tokio::sync::{RwLock, RwLockReadGuard};
 use super::files::{folder_bytes, model_folders};
 use super::{ModelCache, PARTS_FOLDER, SegmentId};
 use crate::error::TransportError;
+use crate::machine::DiskBudget;
 use crate::resources::model_cache_limit;
 use crate::trace::hex;
 
@@ -50,6 +54,19 @@ impl Reservations {
     }
 }
 
+fn model_bytes(cache: &Path) -> u64 {
+    model_folders(cache).map(|model| folder_bytes(&model)).sum()
+}
+
+fn used_bytes(cache: &Path) -> u64 {
+    model_bytes(cache) + folder_bytes(&cache.join(PARTS_FOLDER))
+}
+
+/// Returns the bytes of further codewords that the cache in this folder can hold within `limit`.
+pub(crate) fn space_for_codewords(cache: &Path, limit: u64) -> u64 {
+    limit.saturating_sub(used_bytes(cache) + DiskBudget::new(cache).codeword_bytes())
+}
+
 impl ModelCache {
     /// Sets aside `bytes` for `blob` or for the files computed from it.
     pub(super) async fn reserve(
@@ -63,7 +80,9 @@ impl ModelCache {
             let reservation = reservations.add(bytes, reservations.lock.read().await);
             // Reservations are read first, so that a write that ends meanwhile is not missed.
             let reserved_bytes = reservations.bytes();
-            if reserved_bytes.saturating_add(self.used_bytes()) <= limit {
+            if let Some(rest) = limit.checked_sub(reserved_bytes.saturating_add(self.used_bytes()))
+            {
+                self.disk_budget().shrink_codewords_to(rest);
                 return Ok(reservation);
             }
         }
@@ -74,12 +93,15 @@ impl ModelCache {
 
     /// Returns the size of all models' files.
     pub(super) fn model_bytes(&self) -> u64 {
-        let folders = model_folders(self.storage.folder());
-        folders.map(|folder| folder_bytes(&folder)).sum()
+        model_bytes(self.storage.folder())
     }
 
     fn used_bytes(&self) -> u64 {
-        self.model_bytes() + folder_bytes(&self.storage.folder().join(PARTS_FOLDER))
+        used_bytes(self.storage.folder())
+    }
+
+    fn disk_budget(&self) -> DiskBudget {
+        DiskBudget::new(self.storage.folder())
     }
 
     /// Returns the bytes currently available for all models: the configured limit, or less if the
@@ -90,6 +112,7 @@ impl ModelCache {
             return configured;
         };
         let used_bytes = self.used_bytes();
+        let free_bytes = free_bytes.saturating_add(self.disk_budget().codeword_bytes());
         model_cache_limit(configured, used_bytes.saturating_add(free_bytes))
             .max(used_bytes.min(configured))
     }
@@ -106,6 +129,7 @@ impl ModelCache {
             partial_downloads.discard_except(blob);
         }
         let mut total = total_bytes();
+        (self.disk_budget()).shrink_codewords_to(limit.saturating_sub(total));
         for (key, bytes) in self.segments_by_last_use() {
             if total <= limit {
                 break;

@@ -208,6 +208,9 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
     fn fit_caches(&self) -> WitnessBudget {
         let Self { engine, model, .. } = *self;
         let tokens = self.input.tokens();
+        if engine.backend().own_memory().is_none() {
+            return engine.fit_host_caches(model, tokens, self.request);
+        }
         // Hidden weights use only the first GPU, and are never kept there.
         let on_gpus = match self.permit {
             None => engine.fit_gpu_caches(model, tokens, &self.group),
@@ -283,6 +286,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             size_of::<i32>() * hidden_state::hidden_len(&registered.descriptor, &self.input);
         Ok(WaitingGroup {
             key: self.cache_key,
+            job: self.request.job,
             commit: CommitBlob {
                 root,
                 after: after.into(),
@@ -348,6 +352,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         if let Some(permit) = &self.permit {
             permit.bind_seed(seed.seed()).map_err(engine_error)?;
         }
+        self.engine.cache_codewords(self.model, &self.group);
         match self.with_prover(on_span, |prover| prover.prove(&statement, &seed, committed)) {
             Ok((proof, _)) => Ok(proof.write()),
             // The opening is the first step to compare the weights with their tree. A GPU's

@@ -55,6 +55,10 @@ pub(super) struct EffectiveLimits {
 pub struct CacheLimits {
     pub(super) weight_bytes: usize,
     pub(crate) committed_bytes: usize,
+    /// The limit for the witnesses of layer groups on a CPU, which otherwise follow the memory.
+    witness_bytes: usize,
+    /// The limit of the model cache, if the engine caches codewords.
+    pub(super) model_cache_bytes: Option<u64>,
     pub(crate) aggregated_bytes: usize,
     pub(crate) spill_folder: PathBuf,
     budget: MemoryBudget,
@@ -76,6 +80,8 @@ impl CacheLimits {
         Self {
             weight_bytes: budget.weight_bytes(),
             committed_bytes: budget.committed_bytes(),
+            witness_bytes: usize::MAX,
+            model_cache_bytes: None,
             aggregated_bytes: budget.aggregated_bytes(),
             spill_folder: std::env::temp_dir(),
             budget,
@@ -111,6 +117,13 @@ impl CacheLimits {
             weight_bytes: self.weight_bytes.min(free_bytes - committed_bytes),
             committed_bytes,
         }
+    }
+
+    /// Returns the most that the witnesses of layer groups may take while an item that needs
+    /// `item_bytes` runs on the CPU. The process's account of memory may allow less.
+    pub(super) fn witness_limit(&self, item_bytes: usize) -> usize {
+        let used_bytes = item_bytes.saturating_add(self.resident_weight_bytes.get());
+        self.budget.cache_bytes(used_bytes).min(self.witness_bytes)
     }
 
     /// Like [`Self::limits_during_item`], for a GPU's caches. Its weights are tiles, of which it
@@ -151,6 +164,17 @@ impl CacheLimits {
     pub fn with_committed_bytes(self, committed_bytes: usize) -> Self {
         Self {
             committed_bytes,
+            witness_bytes: committed_bytes,
+            ..self
+        }
+    }
+
+    /// Makes a CPU cache the codewords of the layer groups that it proves repeatedly. Those of
+    /// downloaded models take only what the models leave of `model_cache_bytes`.
+    #[must_use]
+    pub fn with_cached_codewords(self, model_cache_bytes: u64) -> Self {
+        Self {
+            model_cache_bytes: Some(model_cache_bytes),
             ..self
         }
     }
@@ -216,5 +240,10 @@ mod tests {
         );
         resident.set(900);
         assert_eq!([0, 100, 500].map(fit), [(400, 400), (300, 400), (0, 300)]);
+        assert_eq!(
+            [0, 300, 900].map(|item| limits.witness_limit(item)),
+            [600, 400, 0]
+        );
+        assert_eq!(limits.with_committed_bytes(7).witness_limit(0), 7);
     }
 }

@@ -6,7 +6,9 @@ use super::session::{Session, copy_private};
 use obelysk_coordinator::{CoordinatorConfig, LocalConfig};
 use obelysk_endpoint::EndpointConfig;
 use obelysk_node::NodeConfig;
+use obelysk_node::machine::{DiskBudget, MemoryBudget};
 use obelysk_relay::RelayConfig;
+use obelysk_runtime::register::needs::tensor_cache_bytes;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
 
@@ -44,6 +46,20 @@ fn settings_of_every_release_are_the_defaults() {
         ..EndpointConfig::default()
     };
     assert_is_default("serve", &released_serve);
+}
+
+/// Lists the limits of caches that release 0.2.0 fixed, and that now follow the machine.
+#[test]
+fn caches_have_these_new_default_limits() {
+    const GIB: u64 = 1 << 30;
+    // Witnesses had 2 GiB, or a sixth of a node's memory, and products a twelfth.
+    let memory_bytes = MemoryBudget::new(24 * GIB).cache_bytes(0);
+    assert_eq!(memory_bytes as u64, 12 * GIB);
+    // Codewords had 8 GB a model, and nodes wrote none.
+    assert_eq!(DiskBudget::default_codeword_limit(401 * GIB) / GIB, 100);
+    // A registration's tensors had 32 GiB, however many nodes a process ran.
+    let tensor_bytes = [1, 8].map(|nodes| tensor_cache_bytes(400 * GIB, nodes));
+    assert_eq!(tensor_bytes, [32 * GIB, 200 * GIB]);
 }
 
 /// One release suffices, because the files of all releases decode to the same values.

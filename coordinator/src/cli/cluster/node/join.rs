@@ -212,7 +212,8 @@ impl Process<'_> {
         let mut engines = Vec::new();
         for (config, store) in configs.iter().zip(&stores) {
             let mut limits = CacheLimits::from_budget(resources.node_budget())
-                .with_resident(stages.resident_bytes());
+                .with_resident(stages.resident_bytes())
+                .with_cached_codewords(self.config.fetch_models_bytes);
             if let Some(bytes) = config.weight_bytes {
                 limits = limits.with_weight_bytes(usize::try_from(bytes).unwrap_or(usize::MAX));
             }

@@ -6,6 +6,7 @@ use super::plan::{Plan, place};
 use crate::cli::common::output::format_size;
 use obelysk_cuda::budget::ProvingWeights;
 use obelysk_cuda::estimate::GpuSpec;
+use obelysk_node::machine::DiskBudget;
 use obelysk_node::resources::{UNLIMITED, model_cache_limit};
 use serde::Serialize;
 
@@ -30,6 +31,8 @@ pub struct Needs {
     pub fetch_models_bytes: u64,
     /// The coordinator's disk space, which `disk_gib` includes if it runs on the same machine.
     pub coordinator_disk_gib: u64,
+    /// The further disk space with which a CPU caches all its codewords. Less only costs time.
+    pub cache_disk_gib: u64,
 }
 
 /// A resource of which a fleet can have too little.
@@ -97,6 +100,11 @@ impl Needs {
             least_gib(|bytes| job.registration.shortage(u64::MAX, bytes).is_none());
         let coordinator_disk_gib = job.registration.store_bytes.div_ceil(GIB);
         let shared_gib = u64::from(fleet.has_coordinator()) * coordinator_disk_gib;
+        let machines = plan.machines.iter();
+        let cache_disk_gib = match machines.map(|work| work.codeword_bytes).max() {
+            None | Some(0) => 0,
+            Some(needed) => least_gib(|bytes| DiskBudget::default_codeword_limit(bytes) >= needed),
+        };
         Self {
             memory_gib,
             // The files of a registration are deleted before the model cache fills.
@@ -104,6 +112,7 @@ impl Needs {
             cores: (fleet.gpu.as_ref()).map_or(1, |_| CORES_PER_GPU * fleet.nodes_per_machine),
             fetch_models_bytes: stored_bytes,
             coordinator_disk_gib,
+            cache_disk_gib,
         }
     }
 }

@@ -10,7 +10,7 @@ use obelysk_coordinator_server::placement_plan::{
 };
 use obelysk_cuda::budget::{GenerationPlace, GpuPlan, Machine, MemoryPlan};
 use obelysk_cuda::estimate::GenerationMode;
-use obelysk_node::resources::{ProcessResources, model_disk_bytes};
+use obelysk_node::resources::{ProcessResources, codeword_disk_bytes, model_disk_bytes};
 use std::ops::Range;
 
 /// The work of one machine.
@@ -23,6 +23,8 @@ pub struct MachineWork {
     pub gpu_memory: Option<MemoryPlan>,
     /// The size of its model cache.
     pub stored_bytes: u64,
+    /// The codewords that a CPU caches if its disk allows.
+    pub codeword_bytes: u64,
 }
 
 /// A job's place on a fleet.
@@ -167,11 +169,16 @@ impl MachineWork {
         let stored_bytes = (units.iter().enumerate().filter(is_stored))
             .map(|(_, unit)| model_disk_bytes(&job.model, unit.segments.clone()))
             .sum();
+        let codeword_bytes = (shares.iter().flat_map(|share| &units[share.clone()]))
+            .filter(|_| fleet.gpu.is_none())
+            .map(|unit| codeword_disk_bytes(&job.model, unit.segments.clone()))
+            .sum();
         Self {
             stage,
             shares,
             gpu_memory,
             stored_bytes,
+            codeword_bytes,
         }
     }
 }

@@ -191,6 +191,15 @@ impl Report {
                 needs.disk_gib
             ),
         );
+        if needs.cache_disk_gib > 0 {
+            out.field(
+                "optional",
+                format_args!(
+                    "{} GiB more disk to cache all codewords",
+                    needs.cache_disk_gib
+                ),
+            );
+        }
         out.field("generation", self.generation.describe(plan));
         out.field("proving", self.proving.describe(plan));
         if let Some(gpu) = &self.fullest_gpu {
