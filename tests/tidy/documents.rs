@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 // The source files that define the CLI's arguments.
 const ARGUMENTS: &str = "coordinator/src/cli/args.rs";
 const CLUSTER_ARGUMENTS: &str = "coordinator/src/cli/cluster/args.rs";
+const CLUSTER_COMMAND: &str = "coordinator/src/cli/cluster/command.rs";
 const ACCESS_ARGUMENTS: &str = "coordinator/src/cli/cluster/access.rs";
 const CLIENT_ARGUMENTS: &str = "coordinator/src/cli/cluster/client_args.rs";
 const JOB_ARGUMENTS: &str = "coordinator/src/cli/cluster/jobs/args.rs";
@@ -81,6 +82,7 @@ fn to_kebab_case(name: &str) -> String {
 fn argument_sources() -> String {
     read(ARGUMENTS)
         + &read(CLUSTER_ARGUMENTS)
+        + &read(CLUSTER_COMMAND)
         + &read(ACCESS_ARGUMENTS)
         + &read(CLIENT_ARGUMENTS)
         + &read(JOB_ARGUMENTS)
@@ -103,28 +105,35 @@ fn argument_sources() -> String {
         + &read(POOL_ARGUMENTS)
 }
 
-/// Returns every CLI command, such as `prove` or `model show`.
+/// Returns every CLI command, such as `prove`, `model show` or `cluster job list`.
 pub fn commands() -> BTreeSet<String> {
     let source = argument_sources();
+    // The pool's crate defines the payments, and `pool` itself beside them.
+    let groups = [
+        ("", "Command"),
+        ("cluster ", "ClusterCommand"),
+        ("pool ", "ShieldedCommand"),
+    ];
     let mut out = BTreeSet::new();
-    // The pool's commands are flattened into the top level.
-    let top_level = variants(&source, "Command")
-        .into_iter()
-        .filter(|command| command != "shielded");
-    for command in top_level.chain(variants(&source, "ShieldedCommand")) {
-        let title = command[..1].to_uppercase() + &command[1..];
-        let nested = format!("{title}Command");
-        let is_group = source.contains(&format!("pub enum {nested} {{"));
-        if is_group {
-            out.extend(
-                variants(&source, &nested)
-                    .into_iter()
-                    .map(|inner| format!("{command} {inner}")),
-            );
-        }
-        // A command whose subcommand is optional is also a complete command.
-        if !is_group || source.contains(&format!("Option<{nested}>")) {
-            out.insert(command);
+    for (prefix, name) in groups {
+        for command in variants(&source, name) {
+            if command == "cluster" || (command == "pool" && !prefix.is_empty()) {
+                continue;
+            }
+            let title = command[..1].to_uppercase() + &command[1..];
+            let nested = format!("{title}Command");
+            let is_group = source.contains(&format!("pub enum {nested} {{"));
+            if is_group {
+                out.extend(
+                    variants(&source, &nested)
+                        .into_iter()
+                        .map(|inner| format!("{prefix}{command} {inner}")),
+                );
+            }
+            // A command whose subcommand is optional is also a complete command.
+            if !is_group || source.contains(&format!("Option<{nested}>")) {
+                out.insert(format!("{prefix}{command}"));
+            }
         }
     }
     out
@@ -178,11 +187,9 @@ fn commands_in_documents_exist() {
                     .is_some_and(|w| known_commands.contains(&w.join(" ")))
             };
             // A command group such as `model` may be named without a subcommand.
-            let is_group = words.len() == 1
-                && known_commands
-                    .iter()
-                    .any(|k| k.starts_with(&format!("{} ", words[0])));
-            if !(is_command(1) || is_command(2) || is_group || words[0].starts_with('-')) {
+            let group = format!("{} ", words.join(" "));
+            let is_group = known_commands.iter().any(|k| k.starts_with(&group));
+            if !((1..=3).any(is_command) || is_group || words[0].starts_with('-')) {
                 violations.push(format!("{file}: `{command_line}` is not a command"));
             }
             for flag in words
@@ -218,12 +225,11 @@ fn cli_reference_lists_every_command_and_exit_code() {
     let page = read("docs/reference/cli.md");
     // A table row has the command in its first cell and the subcommands in its second.
     let in_row = |row: &str, command: &str| {
-        let mut cells = row.split('|').skip(1);
-        command.split(' ').all(|word| {
-            cells
-                .next()
-                .is_some_and(|cell| cell.contains(&format!("`{word}`")))
-        })
+        let (group, name) = command.rsplit_once(' ').unwrap_or((command, ""));
+        let cells: Vec<&str> = row.split('|').skip(1).collect();
+        cells.len() > 1
+            && cells[0].contains(&format!("`{group}`"))
+            && (name.is_empty() || cells[1].contains(&format!("`{name}`")))
     };
     let missing = commands()
         .into_iter()
@@ -248,13 +254,14 @@ fn cli_reference_lists_every_command_and_exit_code() {
 }
 
 #[test]
-fn readme_links_to_every_page() {
-    let readme = read("README.md");
-    let missing = files("docs", ".md")
-        .into_iter()
-        .filter(|page| !readme.contains(&format!("]({page})")));
+fn the_index_links_to_every_page() {
+    let index = read("docs/README.md");
+    let missing = files("docs", ".md").into_iter().filter(|page| {
+        let link = page.trim_start_matches("docs/");
+        link != "README.md" && !index.contains(&format!("]({link})"))
+    });
     assert_no_violations(
-        "pages that README.md does not link",
+        "pages that docs/README.md does not link",
         &missing.collect::<Vec<_>>(),
     );
 }

@@ -4,6 +4,7 @@
 
 mod cycles;
 mod documents;
+mod environment;
 mod formats;
 mod layering;
 mod limits;
