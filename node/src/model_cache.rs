@@ -33,6 +33,7 @@ use quinn::Connection;
 use crate::Encoder;
 use crate::error::TransportError;
 use crate::heartbeat::{DEFAULT_INTERVAL, Heartbeat};
+use crate::machine::DiskBudget;
 use crate::model_folder::ModelFolder;
 use crate::models::{MAX_MANIFEST_BYTES, ModelFile, ModelManifest, published_models};
 use crate::trace::hex;
@@ -130,6 +131,8 @@ struct Shared {
     bucket_client: BucketClient,
     state: Mutex<State>,
     reservations: Reservations,
+    /// The codewords in the models' folders.
+    disk_budget: DiskBudget,
     /// Ticks while any segment is downloaded or committed to. Requests that wait for another's
     /// files report progress from it too.
     work_meter: WorkMeter,
@@ -176,6 +179,7 @@ impl ModelCache {
         let parts_folder = first.folder().join(PARTS_FOLDER);
         let shared = Arc::new(Shared {
             partial_downloads: Arc::new(PartialBlobs::open(&parts_folder, first.limit())?),
+            disk_budget: DiskBudget::new(first.folder()),
             storages,
             bucket_client: BucketClient::default(),
             state: Mutex::default(),

@@ -82,7 +82,7 @@ impl ModelCache {
             let reserved_bytes = reservations.bytes();
             if let Some(rest) = limit.checked_sub(reserved_bytes.saturating_add(self.used_bytes()))
             {
-                self.disk_budget().shrink_codewords_to(rest);
+                self.shared.disk_budget.shrink_codewords_to(rest);
                 return Ok(reservation);
             }
         }
@@ -100,10 +100,6 @@ impl ModelCache {
         used_bytes(self.storage.folder())
     }
 
-    fn disk_budget(&self) -> DiskBudget {
-        DiskBudget::new(self.storage.folder())
-    }
-
     /// Returns the bytes currently available for all models: the configured limit, or less if the
     /// disk is too full. The files that are already here always count as available.
     pub(super) fn effective_limit(&self) -> u64 {
@@ -112,7 +108,7 @@ impl ModelCache {
             return configured;
         };
         let used_bytes = self.used_bytes();
-        let free_bytes = free_bytes.saturating_add(self.disk_budget().codeword_bytes());
+        let free_bytes = free_bytes.saturating_add(self.shared.disk_budget.codeword_bytes());
         model_cache_limit(configured, used_bytes.saturating_add(free_bytes))
             .max(used_bytes.min(configured))
     }
@@ -129,7 +125,7 @@ impl ModelCache {
             partial_downloads.discard_except(blob);
         }
         let mut total = total_bytes();
-        (self.disk_budget()).shrink_codewords_to(limit.saturating_sub(total));
+        (self.shared.disk_budget).shrink_codewords_to(limit.saturating_sub(total));
         for (key, bytes) in self.segments_by_last_use() {
             if total <= limit {
                 break;
