@@ -51,26 +51,24 @@ fn assert_within_factor_of_two(cost: Cost, core_seconds: f64, gigabytes: Option<
 #[test]
 fn estimates_are_within_a_factor_of_two_of_measurements() {
     let named = |name: &str| preset::named(name).unwrap();
-    assert_within_factor_of_two(costs(&named("gpt2"), 64).prove, 7.3, None);
-    assert_within_factor_of_two(costs(&named("gpt2"), 1023).prove, 109.0, None);
-    assert_within_factor_of_two(costs(&named("smollm2"), 64).prove, 17.0, None);
-    assert_within_factor_of_two(costs(&named("smollm2-1.7b"), 64).prove, 102.0, None);
+    assert_within_factor_of_two(costs(&named("smollm2"), 64).prove, 4.7, None);
+    assert_within_factor_of_two(costs(&named("smollm2"), 256).prove, 19.6, None);
+    assert_within_factor_of_two(costs(&named("smollm3"), 271).prove, 92.0, None);
     assert_within_factor_of_two(
         costs(&resized_preset("smollm2", 4, 1024), 1024).prove,
-        22.9,
+        10.1,
         Some(2.8),
     );
     assert_within_factor_of_two(
-        costs(&resized_preset("smollm2", 1, 1024), 4096).prove,
-        62.0,
-        Some(6.0),
+        costs(&resized_preset("smollm2", 1, 1024), 2048).prove,
+        7.6,
+        None,
     );
     assert_within_factor_of_two(
         costs(&resized_preset("llama3-8b", 1, 1024), 256).prove,
-        11.8,
+        4.8,
         Some(3.7),
     );
-    assert_within_factor_of_two(costs(&quarter_width_preset(1), 1024).prove, 33.4, Some(3.6));
     assert_within_factor_of_two(
         costs(&named("smollm2"), 64).generate.unwrap(),
         1.7 + 64.0 * 0.020,
@@ -81,5 +79,7 @@ fn estimates_are_within_a_factor_of_two_of_measurements() {
         2.2 + 100.0 * 0.038,
         Some(0.67),
     );
-    assert_within_factor_of_two(costs(&named("smollm2"), 1).register, 132.0, Some(0.43));
+    // This time is from a slower CPU than the others.
+    assert_within_factor_of_two(costs(&named("smollm2"), 1).register, 90.0, Some(0.43));
+    assert_within_factor_of_two(costs(&named("smollm3"), 1).register, 840.0, None);
 }

@@ -32,7 +32,7 @@ const MIN_EXTENDED_WIDTH: usize = 1024;
 const MIN_PLAIN_EXTENDED_WIDTH: usize = 4096;
 /// Number of chunks in a sample of the test text: 1,024 tokens, which cost about as much as the
 /// calibration.
-const SAMPLE_CHUNKS: usize = 4;
+pub(crate) const SAMPLE_CHUNKS: usize = 4;
 
 /// Returns the largest number of 256-token chunks of test text used to measure an int16 decoder of
 /// this shape. The model id depends on this number.

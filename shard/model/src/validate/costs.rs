@@ -2,14 +2,17 @@
 //! prove the result.
 //!
 //! The estimates are linear in the sizes in [`ResourceEstimate`]. The coefficients were fitted to
-//! measurements on CPUs with AVX2 and AVX-512, and are meant to be accurate within a factor of two.
+//! measurements on an EPYC with AVX2, and other CPUs take up to twice as long. For proving,
+//! `obelysk model validate` has a finer estimate, which needs the registration's layout.
 
 use super::resources::active_share;
 use super::{ResourceEstimate, SegmentEstimate, default_outline};
 use crate::import::{DecoderSpec, ModelConfig};
 use crate::manifest::Texts;
 use crate::quantise::int16::{CALIBRATION_SEQUENCE_TOKENS, MAX_CALIBRATION_SEQUENCES};
-use crate::steps::{MAX_TEST_CHUNKS, step_memory_bytes, test_pieces};
+use crate::steps::{
+    MAX_TEST_CHUNKS, SAMPLE_CHUNKS, is_sampled_by_default, step_memory_bytes, test_pieces,
+};
 use serde::Serialize;
 use std::path::Path;
 
@@ -46,13 +49,11 @@ const LOAD_WEIGHT_SECONDS: f64 = 1e-8;
 /// Cost per weight of generating one token.
 const DECODE_PRODUCT_SECONDS: f64 = 1.6e-10;
 /// Cost of committing to, proving and opening one value of a circuit.
-const PROVE_VALUE_SECONDS: f64 = 1.4e-7;
+const PROVE_VALUE_SECONDS: f64 = 6e-8;
 /// Cost per byte of reading the weights for all phases of a proof.
-const PROVE_WEIGHT_BYTE_SECONDS: f64 = 1e-8;
-/// Cost per weight and token of the forward passes in a proof.
-const PROVE_PRODUCT_SECONDS: f64 = 8e-11;
+const PROVE_WEIGHT_BYTE_SECONDS: f64 = 2.5e-9;
 /// Fixed cost of proving one segment: its lookup tables and grinding (proof of work).
-const PROVE_SEGMENT_SECONDS: f64 = 0.1;
+const PROVE_SEGMENT_SECONDS: f64 = 0.01;
 
 /// Estimated resources for one task.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -195,7 +196,7 @@ impl Costs {
         Self {
             register,
             generate: is_decoder.then(|| generation_cost(estimate, active_share)),
-            prove: proving_cost(estimate, active_share),
+            prove: proving_cost(estimate),
         }
     }
 }
@@ -276,6 +277,12 @@ fn streaming_registration_cost(
             .min(test_pieces(config) * CALIBRATION_SEQUENCE_TOKENS),
         ..workload
     };
+    // Only the time assumes the default sample, because the memory must suffice for every option.
+    let mut measured = workload;
+    if is_sampled_by_default(config, true) {
+        let sample_tokens = SAMPLE_CHUNKS * CALIBRATION_SEQUENCE_TOKENS;
+        measured.test_tokens = workload.test_tokens.min(sample_tokens);
+    }
     let commit = commit_cost(estimate);
     // The calibration text's residual stream is stored for every segment, at four bytes per value.
     let channels: usize = (0..config.layers + 2).map(|l| config.state_width(l)).sum();
@@ -283,7 +290,7 @@ fn streaming_registration_cost(
     Cost {
         core_seconds: commit.core_seconds
             + ROUND_WEIGHT_SECONDS * estimate.parameters as f64
-            + forward_pass_seconds(estimate, workload),
+            + forward_pass_seconds(estimate, measured),
         memory_bytes: step_memory_bytes(config, workload.calibration_tokens, workload.test_tokens)
             .max(commit.memory_bytes),
         disk_bytes: commit.disk_bytes.saturating_add(stream_bytes),
@@ -340,7 +347,8 @@ fn generation_cost(estimate: &ResourceEstimate, active_share: f64) -> Cost {
     }
 }
 
-fn proving_cost(estimate: &ResourceEstimate, active_share: f64) -> Cost {
+/// Returns the cost of a proof that reuses the matrix products of generation.
+fn proving_cost(estimate: &ResourceEstimate) -> Cost {
     let segment_seconds = |segment: &SegmentEstimate| {
         segment.count as f64
             * (PROVE_SEGMENT_SECONDS
@@ -348,10 +356,7 @@ fn proving_cost(estimate: &ResourceEstimate, active_share: f64) -> Cost {
                 + PROVE_WEIGHT_BYTE_SECONDS * segment.weight_bytes as f64)
     };
     Cost {
-        core_seconds: estimate.segments.iter().map(segment_seconds).sum::<f64>()
-            + PROVE_PRODUCT_SECONDS
-                * matmul_weight_count(estimate, active_share)
-                * estimate.tokens as f64,
+        core_seconds: estimate.segments.iter().map(segment_seconds).sum(),
         memory_bytes: estimate.memory_bytes,
         disk_bytes: estimate
             .weight_bytes
