@@ -210,13 +210,6 @@ fn parse_temperature(text: &str) -> Result<u32, String> {
     })
 }
 
-fn parse_rate(text: &str) -> Result<f64, String> {
-    text.parse()
-        .ok()
-        .filter(|r: &f64| r.is_finite() && *r > 0.0)
-        .ok_or_else(|| "give a positive number".to_owned())
-}
-
 /// The source of a model that is not registered yet.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
@@ -283,21 +276,7 @@ pub enum ModelCommand {
         out: Option<PathBuf>,
     },
     /// Check a model's files, shapes and digests, and estimate the cost of proving it.
-    Validate {
-        /// The model to check.
-        #[command(flatten)]
-        from: SourceArgs,
-        /// Number of tokens per proof to assume in the estimate.
-        #[arg(long, default_value_t = 128, value_parser = parse_token_count)]
-        tokens: usize,
-        /// Proving speed to assume, as reported by `bench`: millions of (weights × tokens) per
-        /// second on one core.
-        #[arg(long, value_parser = parse_rate)]
-        rate: Option<f64>,
-        /// Also check that a contract could verify this float model, and estimate the fees.
-        #[arg(long = "for", value_name = "PURPOSE", value_parser = ["starknet"])]
-        purpose: Option<String>,
-    },
+    Validate(crate::cli::model::validate::ValidateArgs),
     /// Convert a float model to the integer model that is proved, and measure its fidelity to the
     /// original.
     #[command(alias = "quantize")]

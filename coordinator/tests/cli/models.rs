@@ -163,6 +163,68 @@ fn presets_are_known_by_name() {
     }
 }
 
+/// Returns the report on a preset, whatever the check of the free disk says.
+fn validate_preset(options: &str) -> serde_json::Value {
+    let line = format!("model validate --json --preset {options}");
+    run_offline(&TestHome::empty(), &line.split(' ').collect::<Vec<_>>()).json()
+}
+
+fn core_seconds(report: &serde_json::Value, task: &str) -> f64 {
+    report["costs"][task]["core_seconds"].as_f64().unwrap()
+}
+
+fn assert_near(actual: f64, expected: f64) {
+    assert!(
+        (actual / expected - 1.0).abs() < 1e-9,
+        "{actual}, not {expected}"
+    );
+}
+
+#[test]
+fn the_estimate_prices_every_operation_of_the_real_circuits() {
+    let prices = include_str!("../../../configs/cpu-prices.toml");
+    let prices: serde_json::Value = toml::from_str(prices).unwrap();
+    let report = validate_preset("smollm2 --tokens 64");
+    assert_eq!(report["timing"]["cpu"], prices["cpu"]);
+    let operations = report["timing"]["operations"].as_object().unwrap();
+    let count = |name: &str| operations[name].as_f64().unwrap();
+    let price = |name: &String| prices["nanoseconds"][name].as_f64().expect(name) * count(name);
+    let nanoseconds: f64 = operations.keys().map(price).sum();
+    assert_near(core_seconds(&report, "prove"), 1e-9 * nanoseconds);
+    // The model has 30 layers of 9 heads, and generation has done all multiplications.
+    assert_near(count("score"), f64::from(30 * 9 * 64 * 65 / 2));
+    assert_near(
+        count("weight"),
+        report["estimates"]["parameters"].as_f64().unwrap(),
+    );
+    assert_eq!(count("multiplication"), 0.0);
+
+    // A prompt has no rows in the head, and each row has two cells for each token id.
+    let prompted = validate_preset("smollm2 --tokens 64 --prompt-tokens 33");
+    let saved_cells = count("cell") - prompted["timing"]["operations"]["cell"].as_f64().unwrap();
+    let cells_per_logit = saved_cells / (32.0 * 49_152.0);
+    assert!((1.9..2.2).contains(&cells_per_logit), "{cells_per_logit}");
+}
+
+#[test]
+fn a_rate_or_a_measurement_replaces_the_default_speed() {
+    let default = validate_preset("gpt2 --tokens 8");
+    let weights = default["estimates"]["parameters"].as_f64().unwrap();
+    let rated = validate_preset("gpt2 --tokens 8 --rate 2");
+    assert_near(core_seconds(&rated, "prove"), weights * 8.0 / 2e6);
+
+    let measured = validate_preset("gpt2 --tokens 8 --measure");
+    assert_eq!(measured["timing"]["cpu"], "this machine");
+    let prices = include_str!("../../../configs/cpu-prices.toml");
+    let prices: serde_json::Value = toml::from_str(prices).unwrap();
+    let [sample, reference] =
+        [&measured["timing"], &prices].map(|cpu| cpu["sample_core_seconds"].as_f64().unwrap());
+    for task in ["register", "generate", "prove"] {
+        let expected = core_seconds(&default, task) * sample / reference;
+        assert_near(core_seconds(&measured, task), expected);
+    }
+}
+
 /// Encodes a certificate as PEM (RFC 7468).
 fn pem(der: &[u8]) -> String {
     const BASE64_ALPHABET: &[u8; 64] =

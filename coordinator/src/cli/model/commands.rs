@@ -39,12 +39,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
         ModelCommand::Fetch { from, out: dest } => {
             fetch(out, home, &from.with_preset_name(), dest.as_deref())
         }
-        ModelCommand::Validate {
-            from,
-            tokens,
-            rate,
-            purpose,
-        } => validate::run(out, home, from, tokens, rate, purpose.is_some()),
+        ModelCommand::Validate(args) => validate::run(out, home, args),
         ModelCommand::Quantise {
             source,
             out: dest,

@@ -2,13 +2,18 @@
 //! resources that this needs. It never downloads a preset or an `hf:` model.
 
 pub mod layout;
+pub mod operations;
+pub mod prices;
+mod sample;
+mod timing;
 
 use super::register::{self, LocalSource};
-use crate::cli::args::SourceArgs;
+use crate::cli::args::{SourceArgs, parse_token_count};
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
 use crate::cli::starknet::model_cost::ModelCost;
+use clap::Args;
 use layout::LayoutSummary;
 use obelysk_coordinator::SdkExtension;
 use obelysk_model::fetch::{Source, space};
@@ -23,21 +28,52 @@ use obelysk_runtime::register::contract;
 use obelysk_sdk::RegisterOptions;
 use serde_json::json;
 use std::path::Path;
+use timing::Timing;
 
 /// Bytes per parameter of the published float models.
 const BYTES_PER_FLOAT_PARAMETER: u64 = 2;
 
-/// Validates a model source, and estimates the resources for proving `tokens` tokens. `rate` is the
-/// measured proving rate, in millions of weights × tokens per core-second. A failed check gives the
-/// exit code for a rejection.
-pub fn run(
-    out: &Out,
-    home: &Home,
-    source_args: SourceArgs,
+/// Arguments of `model validate`.
+#[derive(Debug, Args)]
+pub struct ValidateArgs {
+    /// The model to check.
+    #[command(flatten)]
+    from: SourceArgs,
+    /// Number of tokens per proof to assume in the estimate.
+    #[arg(long, default_value_t = 128, value_parser = parse_token_count)]
     tokens: usize,
+    /// Number of those tokens that are prompts, which cost a little less than generated ones.
+    #[arg(long, value_name = "TOKENS", default_value_t = 0)]
+    prompt_tokens: u32,
+    /// Proving speed to assume, as reported by `bench`: millions of (weights × tokens) per
+    /// second on one core.
+    #[arg(long, value_parser = parse_rate)]
     rate: Option<f64>,
-    for_starknet: bool,
-) -> Result<(), Failure> {
+    /// Time a small proof, which takes a few seconds, and scale the estimates to this machine.
+    #[arg(long, conflicts_with = "rate")]
+    measure: bool,
+    /// Also check that a contract could verify this float model, and estimate the fees.
+    #[arg(long = "for", value_name = "PURPOSE", value_parser = ["starknet"])]
+    purpose: Option<String>,
+}
+
+fn parse_rate(text: &str) -> Result<f64, String> {
+    text.parse()
+        .ok()
+        .filter(|r: &f64| r.is_finite() && *r > 0.0)
+        .ok_or_else(|| "give a positive number".to_owned())
+}
+
+/// Runs `model validate`. A failed check gives the exit code for a rejection.
+pub fn run(out: &Out, home: &Home, args: ValidateArgs) -> Result<(), Failure> {
+    let ValidateArgs {
+        from: source_args,
+        tokens,
+        prompt_tokens,
+        rate,
+        measure,
+        purpose,
+    } = args;
     let file = open_model_file(out, &source_args)?;
     let (source, preset) = match &file {
         Some(file) => (Source::Folder(file.folder().to_owned()), None),
@@ -79,13 +115,18 @@ pub fn run(
             }
             _ => Costs::for_folder(&folder, estimate),
         });
+    let sample = measure.then(|| sample::measure_core_seconds(out));
+    let mut timing = Timing::new(sample.transpose()?);
     let mut layout = None;
     if let Some((estimate, costs)) = validation.needs.as_mut().zip(costs.as_mut()) {
-        reconcile_proving_time(estimate, costs, rate.is_some());
         let recipe = home.defaults().recipe;
-        match layout::registration(&folder, preset.as_ref(), estimate.tokens as usize, recipe)
-            .and_then(|model| layout::apply(&model, estimate, costs))
-        {
+        let tokens = estimate.tokens as usize;
+        let model = layout::registration(&folder, preset.as_ref(), tokens, recipe);
+        if let Ok(model) = &model {
+            timing.count(model, &folder, tokens, prompt_tokens);
+        }
+        timing.apply(estimate, costs, rate.is_some());
+        match model.and_then(|model| layout::apply(&model, estimate, costs)) {
             Ok(summary) => {
                 layout = Some(summary);
                 // That check sized the largest segment before the layout was known.
@@ -100,7 +141,7 @@ pub fn run(
             Err(failure) => validation.add("layout", Err(failure.error)),
         }
     }
-    if for_starknet {
+    if purpose.is_some() {
         let cost = starknet_cost(home, &folder, preset.as_ref());
         validation.add("on Starknet", cost.map_err(|failure| failure.error));
     }
@@ -135,6 +176,7 @@ pub fn run(
         &validation,
         costs.as_ref(),
         layout.as_ref(),
+        &timing,
     );
     if validation.passed() {
         return Ok(());
@@ -181,17 +223,6 @@ fn resolve(out: &Out, home: &Home, args: SourceArgs) -> Result<(Source, Option<P
     match args.source.as_deref().filter(is_model_name) {
         Some(name) => Ok((Source::Folder(register::open(out, home, name)?.path), None)),
         None => register::parse_source(&args.with_preset_name()),
-    }
-}
-
-/// Makes both estimates use the same proving time: the time from the user's measured rate if one
-/// was given, otherwise the time derived from the circuit sizes.
-fn reconcile_proving_time(estimate: &mut ResourceEstimate, costs: &mut Costs, is_rate_given: bool) {
-    if is_rate_given {
-        costs.prove.core_seconds = estimate.core_seconds;
-    } else {
-        estimate.core_seconds = costs.prove.core_seconds;
-        estimate.rate = estimate.parameters as f64 * estimate.tokens as f64 / estimate.core_seconds;
     }
 }
 
@@ -258,10 +289,11 @@ fn print_report(
     validation: &Validation,
     costs: Option<&Costs>,
     layout: Option<&LayoutSummary>,
+    timing: &Timing,
 ) {
     out.json(&json!({
         "source": label, "folder": folder, "passed": validation.passed(), "checks": validation.checks, "estimates": validation.needs,
-        "costs": costs, "layout": layout,
+        "costs": costs, "layout": layout, "timing": timing,
     }));
     out.heading(&format!(
         "{label}: {}",
@@ -285,7 +317,7 @@ fn print_report(
         );
     }
     if let Some(estimate) = &validation.needs {
-        print_estimates(out, estimate, costs);
+        print_estimates(out, estimate, costs, timing);
     }
     if let Some(layout) = layout {
         let trees = layout.groups.map_or_else(
@@ -319,7 +351,7 @@ fn print_cost(out: &Out, task: &str, cost: &Cost, memory_scope: &str) {
     );
 }
 
-fn print_estimates(out: &Out, estimate: &ResourceEstimate, costs: Option<&Costs>) {
+fn print_estimates(out: &Out, estimate: &ResourceEstimate, costs: Option<&Costs>, timing: &Timing) {
     out.heading(&format!(
         "Estimated, not measured, for {} tokens",
         estimate.tokens
@@ -339,6 +371,12 @@ fn print_estimates(out: &Out, estimate: &ResourceEstimate, costs: Option<&Costs>
             .iter()
             .for_each(|cost| print_cost(out, "generate", cost, " over all machines"));
         print_cost(out, "prove", &costs.prove, " per node");
+        let hint = if timing.is_measured() {
+            ""
+        } else {
+            "; --measure scales them to this machine"
+        };
+        out.field("times for", format_args!("{}{hint}", timing.cpu));
     }
     out.field(
         "largest segment",

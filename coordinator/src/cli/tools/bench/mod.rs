@@ -30,10 +30,13 @@ mod transfer;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
+use crate::cli::model::validate::operations::{Caches, OperationCounts};
+use crate::cli::model::validate::prices::PRICES;
 use args::{BenchArgs, BenchCommand};
 use fit::{evaluate_fit, fit_quadratic};
 use obelysk_model::infer::generate_batch;
 use obelysk_model::infer::products::ProductCache;
+use obelysk_node::machine::MemoryBudget;
 use obelysk_node::{DeviceChoice, NodeBackend, NodeSuite, local_prover, usage};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
@@ -70,6 +73,13 @@ struct PhaseRow {
     fraction: Option<f64>,
 }
 
+/// The estimate of `model validate` for one run, on the CPU of the prices.
+#[derive(Debug, Serialize)]
+struct Estimate {
+    core_seconds: f64,
+    operations: OperationCounts,
+}
+
 /// Results for one token count.
 #[derive(Debug, Serialize)]
 struct Row {
@@ -78,6 +88,7 @@ struct Row {
     /// Wall time of the whole proof.
     seconds: f64,
     core_seconds: f64,
+    estimate: Estimate,
     /// CPU time of generating the text, which `core_seconds` excludes.
     generation_core_seconds: f64,
     /// Whether the proof took matrix products from generation.
@@ -239,15 +250,26 @@ fn measure(
         .sum::<f64>();
     let proving_seconds: f64 =
         PHASES.iter().map(|p| phase_core_seconds(p)).sum::<f64>() + phase_core_seconds("witness");
+    let reused_products = hits() > hits_before;
+    let cached_groups = spans.time_of("open.cached").count;
+    let caches = Caches {
+        has_products: reused_products,
+        codeword_share: cached_groups as f64 / model.registered.groups().count() as f64,
+        memory_bytes: MemoryBudget::of_node(1).total_bytes(),
+    };
+    let operations = OperationCounts::of_proof(&model.registered, &input, caches)?;
     Ok(Row {
+        estimate: Estimate {
+            core_seconds: PRICES.core_seconds(&operations),
+            operations,
+        },
         tokens,
         threads,
         seconds,
         core_seconds,
         generation_core_seconds,
-        reused_products: hits() > hits_before,
-        cached_codewords: spans.time_of("open.cached").count > 0
-            && spans.time_of("open.leaves").count == 0,
+        reused_products,
+        cached_codewords: cached_groups > 0 && spans.time_of("open.leaves").count == 0,
         work_seconds,
         fraction: work_seconds / proving_seconds,
         verify_seconds,
@@ -411,6 +433,10 @@ fn print_row(out: &Out, row: &Row) {
     out.field(
         "whole proof",
         format_args!("{:.2} s wall, {:.2} core-s", row.seconds, row.core_seconds),
+    );
+    out.field(
+        "estimate",
+        format_args!("{:.2} core-s on {}", row.estimate.core_seconds, PRICES.cpu),
     );
     if row.reused_products {
         out.field(

@@ -3,6 +3,8 @@
 use super::layer_times::GpuLayer;
 use super::plan::Plan;
 use super::workload::{Size, Unit, Workload};
+use crate::cli::model::validate::operations::{Operation, OperationCounts, WITNESS_OPERATIONS};
+use crate::cli::model::validate::prices::PRICES;
 use obelysk_coordinator::core::Work;
 use obelysk_cuda::estimate::TimeRange;
 use obelysk_node::engine::WorkKind;
@@ -10,10 +12,10 @@ use serde::Deserialize;
 
 /// Times that were measured on one CPU may be this many times as long on another.
 const CPU_SLOWDOWN: f64 = 2.0;
-/// The core-seconds of committing to a layer's weights after downloading them.
-const CPU_LOAD_S: f64 = 35.0;
-/// The same on a GPU, which is an assumption.
-const GPU_LOAD_S: f64 = 3.0;
+/// The core-seconds of committing to a byte of weights after downloading it, as in `model validate`.
+const CPU_LOAD_S_PER_BYTE: f64 = 1e-8;
+/// The same on a GPU, which is an assumption: three seconds for a layer of Llama 3 70B.
+const GPU_LOAD_S_PER_BYTE: f64 = 1.75e-9;
 
 /// One end of a range of times.
 #[derive(Clone, Copy)]
@@ -77,53 +79,38 @@ impl Steps {
     }
 }
 
-/// A segment whose steps were timed on one core.
-struct Measured {
-    size: Size,
+/// The seconds of a segment on one device.
+#[derive(Clone, Copy)]
+struct SegmentTimes {
     steps: Steps,
+    /// Computing its witness after a forward pass. A CPU reuses that pass's matrix products, and a
+    /// GPU repeats them.
+    witness: f64,
 }
 
-// The segments of Llama 3 70B with 1,024 tokens, of which 512 are generated. They were measured
-// with separate trees by the example `segment` of `obelysk-shard`.
-const EMBEDDING: Measured = Measured {
-    size: Size {
-        weight_bytes: 2_113_929_216,
-        rows: 1024,
-        values: 41_943_040,
-    },
-    steps: Steps {
-        forward: 5.7,
-        encode: 2.8,
-        prove: 6.9,
-        open: 10.9,
-    },
-};
-const LAYER: Measured = Measured {
-    size: Size {
-        weight_bytes: 1_711_276_032,
-        rows: 1024,
-        values: 452_984_832,
-    },
-    steps: Steps {
-        forward: 31.3,
-        encode: 17.9,
-        prove: 53.9,
-        open: 9.2,
-    },
-};
-const HEAD: Measured = Measured {
-    size: Size {
-        weight_bytes: 2_147_483_648,
-        rows: 512,
-        values: 150_994_944,
-    },
-    steps: Steps {
-        forward: 15.8,
-        encode: 10.3,
-        prove: 13.1,
-        open: 12.0,
-    },
-};
+impl SegmentTimes {
+    /// Prices a segment as `model validate` does.
+    fn on_cpu(counts: &OperationCounts, bound: Bound) -> Self {
+        use Operation::*;
+        let seconds = |operations: &[Operation]| {
+            let on_fast_cpu = PRICES.core_seconds_of(counts, operations) / PRICES.slowdown;
+            bound.of(Bound::cpu_range(on_fast_cpu))
+        };
+        let steps = Steps {
+            forward: seconds(&[Multiplication, Score]),
+            encode: seconds(&[Symbol, SpanLeaf]),
+            prove: seconds(&[Cell, RangeCheck, TupleLookup, Column]),
+            open: seconds(&[Weight, EncodedWeight, GroupLeaf]),
+        };
+        let witness = seconds(&WITNESS_OPERATIONS);
+        Self { steps, witness }
+    }
+
+    const fn on_gpu(steps: Steps) -> Self {
+        let witness = steps.forward;
+        Self { steps, witness }
+    }
+}
 
 /// The core-seconds of one job's items on the nodes of one fleet. A GPU counts as one core.
 #[derive(Clone, Copy)]
@@ -134,10 +121,10 @@ pub struct Costs<'a> {
     pub cores: u32,
     /// `None` if the CPU proves.
     pub gpu: Option<GpuLayer>,
-    embedding: Steps,
-    layer: Steps,
-    head: Steps,
-    load_s: f64,
+    embedding: SegmentTimes,
+    layer: SegmentTimes,
+    head: SegmentTimes,
+    load_s_per_byte: f64,
 }
 
 impl<'a> Costs<'a> {
@@ -149,15 +136,17 @@ impl<'a> Costs<'a> {
         };
         let layer = gpu.steps(bound);
         // The embedding and the head relate to a layer as they do on a CPU.
-        let ratios = layer.zip(on_cpus.layer, |gpu, cpu| gpu / cpu);
-        let on_gpu = |steps: Steps| steps.zip(ratios, |seconds, ratio| seconds * ratio);
+        let ratios = layer.zip(on_cpus.layer.steps, |gpu, cpu| gpu / cpu);
+        let on_gpu = |cpu: SegmentTimes| {
+            SegmentTimes::on_gpu(cpu.steps.zip(ratios, |seconds, ratio| seconds * ratio))
+        };
         Self {
             cores: 1,
             gpu: Some(gpu),
             embedding: on_gpu(on_cpus.embedding),
-            layer,
+            layer: SegmentTimes::on_gpu(layer),
             head: on_gpu(on_cpus.head),
-            load_s: bound.of(Bound::cpu_range(GPU_LOAD_S)),
+            load_s_per_byte: bound.of(Bound::cpu_range(GPU_LOAD_S_PER_BYTE)),
             ..on_cpus
         }
     }
@@ -165,55 +154,55 @@ impl<'a> Costs<'a> {
     /// Returns the costs on CPUs whose memory holds all weights and witnesses.
     pub fn on_cpus(plan: &Plan<'a>, bound: Bound) -> Self {
         let workload = &plan.job.workload;
-        let scaled = |measured: Measured, size| {
-            let steps = measured.steps.scaled(measured.size, size);
-            steps.zip(steps, |seconds, _| bound.of(Bound::cpu_range(seconds)))
-        };
         Self {
             workload,
             bound,
             cores: (plan.fleet.cores / plan.fleet.nodes_per_machine).max(1),
             gpu: None,
-            embedding: scaled(EMBEDDING, workload.embedding),
-            layer: scaled(LAYER, workload.layer),
-            head: scaled(HEAD, workload.head),
-            load_s: bound.of(Bound::cpu_range(CPU_LOAD_S)),
+            embedding: SegmentTimes::on_cpu(&workload.embedding.operations, bound),
+            layer: SegmentTimes::on_cpu(&workload.layer.operations, bound),
+            head: SegmentTimes::on_cpu(&workload.head.operations, bound),
+            load_s_per_byte: bound.of(Bound::cpu_range(CPU_LOAD_S_PER_BYTE)),
         }
     }
 
     /// Sums a step over a unit.
-    fn sum(&self, unit: &Unit, step: fn(Steps) -> f64) -> f64 {
-        let steps = |segment| match segment {
+    fn sum(&self, unit: &Unit, step: fn(SegmentTimes) -> f64) -> f64 {
+        let times = |segment| match segment {
             0 => self.embedding,
             _ if segment + 1 == self.workload.segments => self.head,
             _ => self.layer,
         };
-        unit.segments.clone().map(steps).map(step).sum()
+        unit.segments.clone().map(times).map(step).sum()
     }
 
     pub fn forward(&self, unit: &Unit) -> f64 {
-        self.sum(unit, |steps| steps.forward)
+        self.sum(unit, |times| times.steps.forward)
+    }
+
+    pub fn witness(&self, unit: &Unit) -> f64 {
+        self.sum(unit, |times| times.witness)
     }
 
     pub fn commit(&self, unit: &Unit) -> f64 {
-        self.sum(unit, |steps| steps.forward + steps.encode)
+        self.sum(unit, |times| times.witness + times.steps.encode)
     }
 
     pub fn prove(&self, unit: &Unit) -> f64 {
-        self.sum(unit, |steps| steps.prove)
+        self.sum(unit, |times| times.steps.prove)
     }
 
     pub fn open(&self, unit: &Unit) -> f64 {
-        self.sum(unit, |steps| steps.open)
+        self.sum(unit, |times| times.steps.open)
     }
 
     /// Returns the time of everything that follows a unit's forward item.
     pub fn total(&self, unit: &Unit) -> f64 {
-        self.sum(unit, Steps::total)
+        self.commit(unit) + self.prove(unit) + self.open(unit)
     }
 
     pub fn load(&self, unit: &Unit) -> f64 {
-        self.load_s * unit.weight_bytes as f64 / LAYER.size.weight_bytes as f64
+        self.load_s_per_byte * unit.weight_bytes as f64
     }
 
     /// Returns the time of an item. `step` is the number of the job's aggregated step.

@@ -116,7 +116,7 @@ impl GpuLayer {
     /// Interpolates between the two nearest lengths. Returns `None` if the CPU proves.
     pub fn new(plan: &Plan<'_>) -> Option<Self> {
         let spec = plan.fleet.gpu.as_ref().filter(|_| plan.proves_on_gpus())?;
-        let layer = plan.job.workload.layer;
+        let layer = plan.job.workload.layer.size;
         let provers = plan.gpus().filter(|gpu| gpu.proving.weight_bytes > 0);
         let available_bytes = provers.map(|gpu| gpu.proving.available_bytes).min()? as u64;
         let lengths = || RUNS.iter().map(|run| run.layer.rows);
@@ -166,7 +166,9 @@ pub fn write(out: &Out, home: &Home, file: &Path) -> Result<(), Failure> {
     let kernel_cache = home.cache().join("shim");
     let mut text = HEADER.to_owned();
     for tokens in LENGTHS {
-        let layer = Workload::new(&model, Sequence::greedy(tokens, 1), 1)?.layer;
+        let layer = Workload::new(&model, Sequence::greedy(tokens, 1), 1)?
+            .layer
+            .size;
         let mut peak_bytes = usize::MAX;
         for budget_gib in BUDGETS_GIB {
             let budget_bytes = (budget_gib * GIB) as usize;

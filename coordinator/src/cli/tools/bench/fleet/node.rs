@@ -2,6 +2,7 @@
 
 use super::costs::Costs;
 use super::plan::Plan;
+use crate::cli::model::validate::operations::{WITNESS_MEMORY_SHARE, WITNESS_REPEATS};
 use obelysk_coordinator::core::{JobId, Work};
 use obelysk_cuda::budget::{GpuPlan, ProvingWeights, waiting_witness_limit};
 use obelysk_cuda::estimate::{gather_time, upload_time};
@@ -23,6 +24,8 @@ pub struct Node {
     witnesses: BTreeMap<(JobId, u32), f64>,
     /// The memory for witnesses beside those of one unit, or `None` if none is ever evicted.
     waiting_witness_bytes: Option<f64>,
+    /// The memory for all witnesses, if the CPU proves.
+    host_witness_bytes: Option<f64>,
     /// The time to gather or upload a byte of weights for one pass.
     move_s_per_byte: f64,
 }
@@ -31,7 +34,11 @@ impl Node {
     /// Creates a node that proves with the memory of `gpu`, unless the CPU proves.
     pub fn new(plan: &Plan<'_>, costs: &Costs<'_>, gpu: Option<&GpuPlan>) -> Self {
         let (Some(spec), Some(layer), Some(gpu)) = (&plan.fleet.gpu, costs.gpu, gpu) else {
-            return Self::default();
+            let memory_bytes = plan.fleet.memory_bytes / u64::from(plan.fleet.nodes_per_machine);
+            return Self {
+                host_witness_bytes: Some(WITNESS_MEMORY_SHARE * memory_bytes as f64),
+                ..Self::default()
+            };
         };
         let proving = gpu.proving;
         let moving = match proving.weights {
@@ -74,9 +81,10 @@ impl Node {
             return seconds;
         }
         let witness_bytes = unit.witness_bytes as f64;
-        // The times of a layer include whatever a single group must compute again.
-        let free_bytes = witness_bytes + self.waiting_witness_bytes.unwrap_or(f64::INFINITY)
-            - self.witnesses.values().sum::<f64>();
+        // On a GPU, the times of a layer include whatever a single group must compute again.
+        let gpu_bytes = witness_bytes + self.waiting_witness_bytes.unwrap_or(f64::INFINITY);
+        let free_bytes =
+            self.host_witness_bytes.unwrap_or(gpu_bytes) - self.witnesses.values().sum::<f64>();
         let cached_bytes = self
             .witnesses
             .entry((job, work.segment))
@@ -88,9 +96,8 @@ impl Node {
                 free_bytes.clamp(0.0, witness_bytes)
             });
         if work.kind == WorkKind::Prove {
-            // An uncached witness is recomputed for the proof, and again for the queries.
             let evicted = 1.0 - std::mem::take(cached_bytes) / witness_bytes;
-            seconds += 2.0 * evicted * costs.forward(unit);
+            seconds += WITNESS_REPEATS * evicted * costs.witness(unit);
         }
         seconds
     }

@@ -3,6 +3,7 @@
 
 use super::earlier_formats::{self, SegmentJob};
 use crate::cli::common::exit::Failure;
+use crate::cli::model::validate::operations::OperationCounts;
 use obelysk_coordinator::core::Work;
 use obelysk_model::weights::segment_shapes;
 use obelysk_node::engine::WorkKind;
@@ -59,6 +60,13 @@ pub struct Size {
     pub values: u64,
 }
 
+/// The embedding, an average layer, or the head.
+pub struct Segment {
+    pub size: Size,
+    /// The operations of its proof on a CPU.
+    pub operations: OperationCounts,
+}
+
 /// One job of an int16 decoder.
 pub struct Workload {
     /// Set if the model has no layer groups.
@@ -66,9 +74,9 @@ pub struct Workload {
     pub units: Vec<Unit>,
     pub segments: usize,
     pub input: PublicInput,
-    pub embedding: Size,
-    pub layer: Size,
-    pub head: Size,
+    pub embedding: Segment,
+    pub layer: Segment,
+    pub head: Segment,
     pub spec_bytes: u64,
     pub challenge_bytes: u64,
     pub proof_bytes: u64,
@@ -103,20 +111,26 @@ impl Workload {
             (units.collect(), challenge_bytes(groups.count(), 0))
         };
         let spec_bytes = spec.encode().len() as u64;
-        let size = |segment: &Unit, rows: usize| Size {
-            weight_bytes: segment.weight_bytes,
-            rows: rows as u64,
-            values: segment.witness_bytes / size_of::<M31>() as u64,
+        let operations = OperationCounts::of_segments(model, &statement.input)?;
+        let average = |range: Range<usize>, rows: usize| Segment {
+            size: Size {
+                weight_bytes: segments[range.start].weight_bytes,
+                rows: rows as u64,
+                values: segments[range.start].witness_bytes / size_of::<M31>() as u64,
+            },
+            operations: OperationCounts::sum(&operations[range.clone()])
+                .scaled(1.0 / range.len() as f64),
         };
+        let head = segments.len() - 1;
         let rows = statement.input.tokens();
         Ok(Self {
             earlier,
             units,
             segments: segments.len(),
             input: spec.input(),
-            embedding: size(&segments[0], rows),
-            layer: size(&segments[1], rows),
-            head: size(&segments[segments.len() - 1], sequence.completion as usize),
+            embedding: average(0..1, rows),
+            layer: average(1..head, rows),
+            head: average(head..head + 1, sequence.completion as usize),
             spec_bytes,
             challenge_bytes,
             // The header repeats the specification and the roots.
@@ -127,9 +141,9 @@ impl Workload {
     /// Returns the size of the weights of these segments.
     pub fn weight_bytes(&self, segments: Range<usize>) -> u64 {
         let size = |segment| match segment {
-            0 => self.embedding,
-            _ if segment + 1 == self.segments => self.head,
-            _ => self.layer,
+            0 => self.embedding.size,
+            _ if segment + 1 == self.segments => self.head.size,
+            _ => self.layer.size,
         };
         segments.map(|segment| size(segment).weight_bytes).sum()
     }

@@ -1,0 +1,213 @@
+//! Counts the operations of a proof on a CPU, from the circuits that the prover would build.
+
+use obelysk_model::weights::segment_shapes;
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, Slice};
+use obelysk_protocol::circuit::{Circuit, Pass, PublicInput};
+use obelysk_protocol::field::M31;
+use obelysk_protocol::verifier::aggregate::LazyStatement;
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::{Registration, VerifyError};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// A witness that does not fit in memory is computed again to prove it, and again for the queries.
+pub const WITNESS_REPEATS: f64 = 2.0;
+/// The estimates assume that witnesses get this share of a machine's memory.
+pub const WITNESS_MEMORY_SHARE: f64 = 0.5;
+
+/// An operation with a price in `configs/cpu-prices.toml`, which describes each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Operation {
+    Multiplication,
+    Score,
+    WitnessCell,
+    Cell,
+    Symbol,
+    RangeCheck,
+    TupleLookup,
+    Weight,
+    EncodedWeight,
+    Column,
+    SpanLeaf,
+    GroupLeaf,
+}
+
+/// The operations that compute a witness from the matrix products.
+pub const WITNESS_OPERATIONS: [Operation; 2] = [Operation::Score, Operation::WitnessCell];
+
+/// The number of times that each operation runs.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct OperationCounts(BTreeMap<Operation, f64>);
+
+/// The caches that a proof finds.
+#[derive(Clone, Copy)]
+pub struct Caches {
+    /// Whether generation has left its matrix products.
+    pub has_products: bool,
+    /// The share of the weights whose codewords are on disk.
+    pub codeword_share: f64,
+    /// The memory of the machine.
+    pub memory_bytes: usize,
+}
+
+impl OperationCounts {
+    /// Counts a whole proof.
+    pub fn of_proof(
+        model: &Registered,
+        input: &PublicInput,
+        caches: Caches,
+    ) -> Result<Self, VerifyError> {
+        let mut counts = Self::sum(&Self::of_segments(model, input)?);
+        let witness_bytes = counts.count(Operation::Cell) * size_of::<M31>() as f64;
+        let retained_share = WITNESS_MEMORY_SHARE * caches.memory_bytes as f64 / witness_bytes;
+        let witnesses = 1.0 + WITNESS_REPEATS * (1.0 - retained_share).max(0.0);
+        for (operation, count) in &mut counts.0 {
+            *count *= match operation {
+                Operation::Multiplication if caches.has_products => 0.0,
+                Operation::EncodedWeight => 1.0 - caches.codeword_share,
+                _ if WITNESS_OPERATIONS.contains(operation) => witnesses,
+                _ => 1.0,
+            };
+        }
+        Ok(counts)
+    }
+
+    /// Counts each segment, with one forward pass and no caches. The segments of a span or a group
+    /// share its operations equally.
+    pub fn of_segments(model: &Registered, input: &PublicInput) -> Result<Vec<Self>, VerifyError> {
+        let mode = model.default_mode() as u8;
+        let statement = LazyStatement::for_registered_suite(model, input.clone(), mode)?;
+        let model = Registration::from(model);
+        let leaves = 2f64.powi(model.opening().log_n() as i32);
+        // Building all circuits of a large model takes many seconds, and most spans are alike.
+        let mut known: Vec<(Vec<SegmentKind>, Self)> = Vec::new();
+        let mut segments = Vec::new();
+        for group in model.layout(input.tokens()).groups() {
+            for span in group.spans() {
+                let kind = |segment| SegmentKind::new(&model, input, segment);
+                let kinds: Vec<SegmentKind> = span.clone().map(kind).collect();
+                let mut counts = match known.iter().find(|(other, _)| *other == kinds) {
+                    Some((_, counts)) => counts.clone(),
+                    None => {
+                        let circuit = statement.span_circuit(&model, span.clone())?;
+                        let counts = Self::of_span(model.descriptor(), &circuit, &kinds);
+                        known.push((kinds, counts.clone()));
+                        counts
+                    }
+                };
+                let group_share = span.len() as f64 / group.segments().len() as f64;
+                counts.add(Operation::SpanLeaf, leaves);
+                counts.add(Operation::GroupLeaf, leaves * group_share);
+                let share = counts.scaled(1.0 / span.len() as f64);
+                segments.resize(span.end, share);
+            }
+        }
+        Ok(segments)
+    }
+
+    fn of_span(descriptor: &Descriptor, circuit: &Circuit, segments: &[SegmentKind]) -> Self {
+        let mut counts = Self::default();
+        let cells = circuit.placement().1 as f64;
+        let blowup = 2f64.powi(descriptor.blowup_log().into());
+        counts.add(Operation::WitnessCell, cells);
+        counts.add(Operation::Cell, cells);
+        counts.add(Operation::Symbol, cells * blowup);
+        counts.add(Operation::Column, circuit.columns.len() as f64);
+        // LogUp has one fraction for each row of a lookup, and one for each row of a table.
+        let lookups = circuit.lookups.iter();
+        let lookups = lookups.map(|lookup| (lookup.inputs.len(), lookup.log_size));
+        let tables = circuit.tables.iter();
+        let tables = tables.map(|table| (table.columns.len(), table.log_size));
+        for (width, log_size) in lookups.chain(tables) {
+            let operation = match width {
+                1 => Operation::RangeCheck,
+                _ => Operation::TupleLookup,
+            };
+            counts.add(operation, 2f64.powi(log_size as i32));
+        }
+        for segment in segments {
+            let weights = segment.weights as f64;
+            counts.add(Operation::Weight, weights);
+            counts.add(Operation::EncodedWeight, weights);
+            counts.add(
+                Operation::Multiplication,
+                weights * segment.rows.len() as f64,
+            );
+            counts.add(Operation::Score, segment.scores as f64);
+        }
+        counts
+    }
+
+    /// Adds up several counts.
+    pub fn sum(parts: &[Self]) -> Self {
+        let mut sum = Self::default();
+        for (&operation, &count) in parts.iter().flat_map(|part| &part.0) {
+            sum.add(operation, count);
+        }
+        sum
+    }
+
+    /// Multiplies all counts by `factor`.
+    pub fn scaled(mut self, factor: f64) -> Self {
+        self.0.values_mut().for_each(|count| *count *= factor);
+        self
+    }
+
+    pub fn count(&self, operation: Operation) -> f64 {
+        self.0.get(&operation).copied().unwrap_or(0.0)
+    }
+
+    fn add(&mut self, operation: Operation, count: f64) {
+        *self.0.entry(operation).or_default() += count;
+    }
+}
+
+/// The sizes of a segment. Segments with equal sizes have circuits of about equal size.
+#[derive(PartialEq)]
+struct SegmentKind {
+    is_layer: bool,
+    weights: usize,
+    /// The tokens that are multiplied by the weights.
+    rows: Range<usize>,
+    scores: usize,
+}
+
+impl SegmentKind {
+    fn new(model: &Registration<'_>, input: &PublicInput, segment: usize) -> Self {
+        let descriptor = model.descriptor();
+        let segments = model.segments(input);
+        let pass = segments.pass(segment);
+        let tokens = input.tokens();
+        let rows = match (&pass, descriptor.int16()) {
+            (Some(pass), Some(_)) => pass.rows().start..pass.rows().end.min(tokens),
+            (Some(_), None) => 0..tokens,
+            // The embedding is only looked up, and the head has no rows for a prompt.
+            (None, _) if segment == 0 => 0..0,
+            (None, _) => 0..input.sequences.iter().map(|s| s.completion as usize).sum(),
+        };
+        let shapes = segment_shapes(descriptor, segments.registered(segment));
+        let layer = descriptor.int16().zip(pass.as_ref());
+        Self {
+            is_layer: pass.is_some(),
+            weights: shapes.iter().map(|(_, k, n)| k * n).sum(),
+            scores: layer.map_or(0, |(model, pass)| score_count(model, pass, rows.clone())),
+            rows,
+        }
+    }
+}
+
+/// Returns the number of pairs of a query in these rows and a key that it attends to, in all heads.
+fn score_count(model: &Int16Model, pass: &Pass, rows: Range<usize>) -> usize {
+    let layer = &model.layers[pass.layer];
+    if matches!(layer.features().slice, Some(Slice::FeedForward { .. })) {
+        return 0;
+    }
+    let max_keys = match layer.window {
+        0 => model.positions,
+        window => window,
+    };
+    let keys: usize = rows.map(|row| (row + 1).min(max_keys as usize)).sum();
+    keys * model.heads as usize
+}

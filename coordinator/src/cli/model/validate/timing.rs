@@ -1,0 +1,84 @@
+//! Sets the times of `model validate` for one CPU: that of the prices, or this machine's.
+
+use super::operations::{Caches, OperationCounts};
+use super::prices::PRICES;
+use obelysk_model::validate::{Costs, ResourceEstimate};
+use obelysk_node::machine::MemoryBudget;
+use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::verifier::registered::Registered;
+use obelysk_shard::codeword_cache::CodewordCache;
+use serde::Serialize;
+use std::path::Path;
+
+/// The basis of the estimated times.
+#[derive(Serialize)]
+pub struct Timing {
+    pub cpu: &'static str,
+    /// The factor by which the library's times were multiplied.
+    slowdown: f64,
+    /// This machine's time for the sample proof, if it was measured.
+    sample_core_seconds: Option<f64>,
+    /// The operations of the proof, if they could be counted.
+    operations: Option<OperationCounts>,
+}
+
+impl Timing {
+    pub fn new(sample_core_seconds: Option<f64>) -> Self {
+        Self {
+            cpu: sample_core_seconds.map_or(PRICES.cpu.as_str(), |_| "this machine"),
+            slowdown: PRICES.slowdown * scale(sample_core_seconds),
+            sample_core_seconds,
+            operations: None,
+        }
+    }
+
+    pub const fn is_measured(&self) -> bool {
+        self.sample_core_seconds.is_some()
+    }
+
+    /// Counts the next proof of the model in `folder`. Nothing is counted if the registration
+    /// allows no proof of this length.
+    pub fn count(&mut self, model: &Registered, folder: &Path, tokens: usize, prompt_tokens: u32) {
+        let cached_share = |cache: CodewordCache<'_>| {
+            1.0 - cache.missing_bytes() as f64 / cache.bytes().max(1) as f64
+        };
+        let caches = Caches {
+            has_products: model.descriptor.int16().is_some(),
+            codeword_share: CodewordCache::new(model, folder).map_or(0.0, cached_share),
+            memory_bytes: MemoryBudget::of_node(1).total_bytes(),
+        };
+        let mut input = PublicInput::blank(&model.descriptor, tokens);
+        let prompted: u32 = input.sequences.iter().map(|s| s.prompt).sum();
+        let mut missing = prompt_tokens.saturating_sub(prompted);
+        for sequence in &mut input.sequences {
+            let moved = missing.min(sequence.completion.saturating_sub(1));
+            sequence.prompt += moved;
+            sequence.completion -= moved;
+            missing -= moved;
+        }
+        self.operations = OperationCounts::of_proof(model, &input, caches).ok();
+    }
+
+    /// Replaces the library's times. If the user gave a rate, it alone sets the time of proving.
+    pub fn apply(&self, estimate: &mut ResourceEstimate, costs: &mut Costs, is_rate_given: bool) {
+        let tasks = [&mut costs.register, &mut costs.prove];
+        for cost in tasks.into_iter().chain(&mut costs.generate) {
+            cost.core_seconds *= self.slowdown;
+        }
+        if is_rate_given {
+            costs.prove.core_seconds = estimate.core_seconds;
+            return;
+        }
+        if let Some(counts) = &self.operations {
+            costs.prove.core_seconds =
+                PRICES.core_seconds(counts) * scale(self.sample_core_seconds);
+        }
+        estimate.core_seconds = costs.prove.core_seconds;
+        estimate.rate = estimate.parameters as f64 * estimate.tokens as f64 / estimate.core_seconds;
+    }
+}
+
+/// Returns this machine's time over that of the prices' CPU, or 1 if it was not measured.
+fn scale(sample_core_seconds: Option<f64>) -> f64 {
+    sample_core_seconds.map_or(1.0, |seconds| seconds / PRICES.sample_core_seconds)
+}
