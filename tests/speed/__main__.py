@@ -1,112 +1,105 @@
-"""Measures the proofs of docs/reference/performance.md with default settings, prints their table and draws their chart.
+"""Measures the rows of docs/reference/performance.md with default settings, and prints their table.
 
-Several programs take turns on each row, so that a change in the machine's load affects them all.
+Several programs take turns on each row, so that a change in the machine's load affects them all. The rows with turns need the
+packages `openai` and `obelysk`, which tests/clients/run installs.
 """
 
 import argparse
-import json
-import shutil
-import subprocess
-from dataclasses import astuple, dataclass
-from html import escape
+import hashlib
+import signal
+import sys
 from pathlib import Path
-from statistics import median
-from typing import Any
+
+import prices
+import report
+from processes import MeasurementError
+from program import Program
+from results import Results
+from rows import ROWS, as_toy, model_of
 
 ROOT = Path(__file__).resolve().parents[2]
-GENERATED_TOKENS = 25
-# The options of `obelysk bench layer` for each row with random weights.
-LAYERS = {
-    "four of its layers, 1,024 tokens": "--shape smollm2 --layers 4 --tokens 1024",
-    "one layer of Llama 3 8B, 256 tokens": "--shape llama3-8b --tokens 256",
-}
-# A model's first proof has no cached codewords.
-FIRST_PROOF = "SmolLM2-135M, 64 tokens, first proof"
-ANSWERS = {FIRST_PROOF: 64} | {f"SmolLM2-135M, {tokens} tokens": tokens for tokens in (64, 66, 256)}
+# A fit without one row still needs several.
+MIN_FITTED_ROWS = 3
 
 
-@dataclass(frozen=True)
-class Cost:
-    core_seconds: float
-    seconds: float
-    peak_memory_bytes: float
-    proof_bytes: float
-    verify_seconds: float
-
-    def cells(self) -> str:
-        sizes = f"{self.peak_memory_bytes / 1e9:.1f} | {self.proof_bytes / 1e6:.2f}"
-        return f"{self.core_seconds:.1f} | {self.seconds:.1f} | {sizes} | {self.verify_seconds:.2f}"
+def row_names(text: str) -> list[str]:
+    sets = {"all": list(ROWS), "quick": [name for name, row in ROWS.items() if row.is_quick], "none": []}
+    names = [name for word in text.split(",") for name in sets.get(word, [word])]
+    if unknown := [name for name in names if name not in ROWS]:
+        raise argparse.ArgumentTypeError(f"there is no row {unknown[0]}; choose from {', '.join([*sets, *ROWS])}")
+    return list(dict.fromkeys(names))
 
 
-@dataclass(frozen=True)
-class Program:
-    binary: Path
-    home: Path
-
-    def run(self, line: str) -> Any:
-        self.home.mkdir(parents=True, exist_ok=True)
-        command = [str(self.binary), "--home", str(self.home), "--json", *line.split()]
-        return json.loads(subprocess.run(command, cwd=self.home, stdout=subprocess.PIPE, check=True, timeout=3600).stdout)
-
-    def measure(self, row: str) -> Cost:
-        if row in LAYERS:
-            result = self.run(f"bench layer --weights int16 {LAYERS[row]}")["models"][0]["rows"][0]
-        else:
-            # Registering in the same process would count towards the peak of memory.
-            if not (self.home / "models/smollm2").exists():
-                self.run("model register smollm2")
-            codewords = self.home / "models/smollm2/codewords"
-            if row == FIRST_PROOF:
-                shutil.rmtree(codewords, ignore_errors=True)
-            elif codewords.exists() and not any(codewords.iterdir()):
-                # A model's second proof writes its codewords, which all later ones read.
-                self.run("prove --model smollm2 --ids 1001 --max-tokens 1 --out p.obk")
-            prompt = ",".join(str(1001 + position) for position in range(ANSWERS[row] - GENERATED_TOKENS))
-            result = self.run(f"prove --model smollm2 --ids {prompt} --max-tokens {GENERATED_TOKENS} --ignore-eos --out p.obk")
-            result["verify_seconds"] = self.run("verify p.obk --model smollm2")["seconds"]
-        return Cost(*(result[name] for name in Cost.__annotations__))
+def parse_options() -> argparse.Namespace:
+    listing = "\n".join(f"  {name:<20}{row.title}" for name, row in ROWS.items())
+    parser = argparse.ArgumentParser(
+        description=__doc__, epilog=f"rows:\n{listing}", formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("binaries", nargs="+", type=Path, help="the program, and any others to compare with it")
+    add("--rows", type=row_names, default="quick", help="names separated by commas, or all, quick (the default) or none")
+    add("--runs", type=int, default=3, choices=range(1, 100), metavar="N", help="take the median of this many runs")
+    add("--results", type=Path, metavar="FILE", help="save each run in this file, and do not repeat those that it has")
+    add("--again", action="store_true", help="replace the saved runs of these rows and programs")
+    add("--work", type=Path, default=ROOT / "target/speed", help="folder for each program's models and logs")
+    add("--models", type=Path, metavar="HOME", help="link registered models from this home folder, on the same disk")
+    add("--rehearse", action="store_true", help="take the same steps with toy models and short texts")
+    add("--chart", type=Path, help="draw the first program's quick rows in this SVG file")
+    add("--fit", action="store_true", help="fit configs/cpu-prices.toml to the first program's rows")
+    add("--check", action="store_true", help=f"fail unless those prices estimate each row within {100 * prices.TOLERANCE:.0f} %%")
+    options = parser.parse_args()
+    if options.rehearse and (options.results or options.fit or options.check or options.chart):
+        parser.error("a rehearsal has no results to save, fit, check or draw")
+    return options
 
 
-def chart(costs: dict[str, Cost]) -> str:
-    """Draws one bar of CPU time for each row."""
-    scale = 330 / max(cost.core_seconds for cost in costs.values())
-    height = 54 + 30 * len(costs)
-    lines = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="660" height="{height}" font-family="sans-serif" font-size="13">',
-        '<rect width="100%" height="100%" fill="white"/>',
-        '<text x="16" y="26" font-weight="bold">CPU time of one proof, in core-seconds</text>',
-    ]
-    for index, (row, cost) in enumerate(costs.items()):
-        top, width = 44 + 30 * index, round(cost.core_seconds * scale)
-        lines += [
-            f'<text x="265" y="{top + 15}" text-anchor="end">{escape(row)}</text>',
-            f'<rect x="275" y="{top}" width="{width}" height="20" fill="#2563eb"/>',
-            f'<text x="{283 + width}" y="{top + 15}">{cost.core_seconds:.1f}</text>',
-        ]
-    return "\n".join([*lines, "</svg>\n"])
+def measure(options: argparse.Namespace, programs: list[Program], results: Results) -> None:
+    """Makes the missing runs. Rows alternate too, because some are compared with each other."""
+    homes = [*([options.models.resolve()] if options.models else []), *sorted(options.work.resolve().glob("home-*"))]
+    homes += [program.home for program in programs]
+    for run in range(options.runs):
+        for name in options.rows:
+            row = ROWS[name]
+            work = as_toy(row.work) if options.rehearse else row.work
+            for program in programs[:1] if row.needs_this_release else programs:
+                if options.again and run == 0:
+                    results.forget(program.binary, name)
+                if len(results.runs(program.binary, name)) > run:
+                    continue
+                if (model := model_of(work)) and not program.link(model, homes):
+                    print(f"registering {model}", flush=True)
+                    results.add(program.binary, f"registering {model}", program.register(model))
+                cost = work.measure(program)
+                results.add(program.binary, name, cost)
+                print(report.table_row(f"{name}, run {run + 1}, {program.binary}", cost), flush=True)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("binaries", nargs="+", type=Path, help="the program, and any others to compare with it")
-    parser.add_argument(
-        "--runs", type=int, default=3, choices=range(1, 100), metavar="N", help="take the median of this many runs"
-    )
-    parser.add_argument("--work", type=Path, default=ROOT / "target/speed", help="folder for each program's models")
-    parser.add_argument("--chart", type=Path, help="draw the first program's times in this SVG file")
-    options = parser.parse_args()
-    programs = [Program(binary.resolve(), options.work.resolve() / str(index)) for index, binary in enumerate(options.binaries)]
-    costs = {}
-    print("| Work | Core-s | Wall s | Peak GB | Proof MB | Verify s |\n|---|---|---|---|---|---|")
-    for row in [*ANSWERS, *LAYERS]:
-        runs = [[astuple(program.measure(row)) for program in programs] for _ in range(options.runs)]
-        costs[row], *others = (Cost(*map(median, zip(*samples, strict=True))) for samples in zip(*runs, strict=True))
-        print(f"| {row} | {costs[row].cells()} |", flush=True)
-        for program, cost in zip(programs[1:], others, strict=True):
-            print(f"| the same by {program.binary.name} | {cost.cells()} |", flush=True)
+    options = parse_options()
+    # Unlike the default handler, this one stops the servers.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    binaries = [binary.resolve() for binary in options.binaries]
+    homes = [options.work.resolve() / f"home-{hashlib.sha256(bytes(binary)).hexdigest()[:8]}" for binary in binaries]
+    results = Results(options.results)
+    print(report.HEADER, flush=True)
+    measure(options, list(map(Program, binaries, homes)), results)
+    costs = results.medians(binaries[0])
+    print("\nMedians\n", *report.summary({str(binary): results.medians(binary) for binary in binaries}), sep="\n")
+    if (options.fit or options.check or options.chart) and len(prices.proofs_in(costs)) < MIN_FITTED_ROWS:
+        raise MeasurementError(f"measure at least {MIN_FITTED_ROWS} proofs of this release first, such as the quick rows")
     if options.chart:
-        options.chart.write_text(chart(costs))
+        options.chart.write_text(report.chart(costs))
+    if options.fit:
+        print(*prices.refit(costs), sep="\n")
+    if options.fit or options.check:
+        ratios = prices.ratios(costs)
+        print(*(f"{row}: estimate over measurement {ratio:.2f}" for row, ratio in ratios.items()), sep="\n")
+        if options.check and (missed := [row for row, ratio in ratios.items() if abs(ratio - 1) > prices.TOLERANCE]):
+            raise MeasurementError(f"the estimates of these rows are not within the tolerance: {', '.join(missed)}")
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except MeasurementError as error:
+        sys.exit(f"error: {error}")

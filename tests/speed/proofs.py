@@ -1,0 +1,94 @@
+"""Measures single proofs: of published models with `prove`, and of random layers with `bench`."""
+
+from dataclasses import dataclass
+
+from program import Program
+from results import Cost, Estimate
+
+# Both the published models and the toy have these ids.
+TOKEN_IDS = range(1001, 2001)
+
+
+@dataclass(frozen=True)
+class Answer:
+    """The proof of one generated answer."""
+
+    model: str
+    tokens: int
+    """The prompt and the answer together."""
+    generated_tokens: int = 25
+    nodes: int = 0
+    is_first: bool = False
+    """Whether it is the model's first proof, which has no cached codewords."""
+
+    def measure(self, program: Program) -> Cost:
+        if self.is_first:
+            program.forget_codewords(self.model)
+        else:
+            program.warm_up(self.model)
+        generated_tokens = min(self.generated_tokens, self.tokens - 1)
+        prompt_tokens = self.tokens - generated_tokens
+        # The estimate is for one process, and depends on the caches that the proof will find.
+        estimate = None if self.nodes else program.estimate(self.model, prompt_tokens, self.tokens)
+        prompt = ",".join(str(TOKEN_IDS[position % len(TOKEN_IDS)]) for position in range(prompt_tokens))
+        options = f"--max-tokens {generated_tokens} --ignore-eos --nodes {self.nodes} --out p.obk"
+        finished = program.run(f"prove --model {self.model} {options} --ids {prompt}")
+        proof = finished.output
+        return Cost(
+            core_seconds=proof["core_seconds"],
+            seconds=proof["seconds"],
+            total_core_seconds=finished.core_seconds,
+            peak_memory_bytes=proof["peak_memory_bytes"],
+            proof_bytes=proof["proof_bytes"],
+            verify_seconds=program.run(f"verify p.obk --model {self.model}").output["seconds"],
+            estimate=estimate,
+        )
+
+
+@dataclass(frozen=True)
+class Layers:
+    """The proof of layers with random weights."""
+
+    shape: str
+    layers: int
+    tokens: int
+
+    def measure(self, program: Program) -> Cost:
+        line = f"bench layer --weights int16 --shape {self.shape} --layers {self.layers} --tokens {self.tokens}"
+        row = program.run(line).output["models"][0]["rows"][0]
+        estimate = row.get("estimate")
+        return Cost(
+            core_seconds=row["core_seconds"],
+            seconds=row["seconds"],
+            total_core_seconds=row["core_seconds"] + row["generation_core_seconds"],
+            peak_memory_bytes=row["peak_memory_bytes"],
+            proof_bytes=row["proof_bytes"],
+            verify_seconds=row["verify_seconds"],
+            estimate=estimate and Estimate(estimate["core_seconds"], estimate["operations"]),
+        )
+
+
+@dataclass(frozen=True)
+class RunningNodes:
+    """A further proof on local nodes that have their weights, in turns with one process."""
+
+    model: str
+    tokens: int
+    nodes: int
+
+    def measure(self, program: Program) -> Cost:
+        program.warm_up(self.model)
+        finished = program.run(f"bench cluster --model {self.model} --tokens {self.tokens} --nodes {self.nodes} --runs 1")
+        row = finished.output["rows"][0]
+        core_seconds = row["cluster"]["core_seconds"]
+        details = {"CPU time over one process": core_seconds / row["alone"]["core_seconds"]}
+        return Cost(core_seconds, row["cluster"]["seconds"], core_seconds, finished.peak_memory_bytes, details=details)
+
+
+@dataclass(frozen=True)
+class Sample:
+    """The small proof by which `model validate --measure` compares machines."""
+
+    def measure(self, program: Program) -> Cost:
+        core_seconds = program.validate("--preset gpt2 --tokens 1 --measure")["timing"]["sample_core_seconds"]
+        return Cost(core_seconds, seconds=0, total_core_seconds=core_seconds, peak_memory_bytes=0)

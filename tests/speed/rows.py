@@ -1,0 +1,72 @@
+"""Names everything that can be measured."""
+
+from dataclasses import dataclass, replace
+
+from chats import Chat
+from proofs import Answer, Layers, RunningNodes, Sample
+
+Work = Answer | Layers | RunningNodes | Sample | Chat
+
+SMALL = "smollm2"
+LARGE = "smollm3"
+TEN_TURNS = Chat(SMALL, system_tokens=2000, turn_tokens=150, answer_tokens=[16, 16] + [100] * 8)
+
+TOY_MODEL = "pocket"
+TOY_SHAPE = "128,4,2,32,320"
+# A rehearsal divides all lengths by this.
+TOY_DIVISOR = 32
+
+
+@dataclass(frozen=True)
+class Row:
+    title: str
+    work: Work
+    is_quick: bool = False
+    """Whether it takes less than a core-minute. These rows are the default, and are in the chart."""
+    baseline: str | None = None
+    """The row that it is compared with."""
+    needs_this_release: bool = False
+    """Whether only the first program runs it, because release 0.2.0 cannot."""
+
+
+ROWS = {
+    "first": Row("SmolLM2-135M, 64 tokens, first proof", Answer(SMALL, 64, is_first=True), is_quick=True),
+    "64": Row("SmolLM2-135M, 64 tokens", Answer(SMALL, 64), is_quick=True),
+    "66": Row("SmolLM2-135M, 66 tokens", Answer(SMALL, 66), is_quick=True),
+    "256": Row("SmolLM2-135M, 256 tokens", Answer(SMALL, 256), is_quick=True),
+    "1024": Row("four of its layers, 1,024 tokens", Layers(SMALL, 4, 1024), is_quick=True),
+    "4096": Row("one of its layers, 4,096 tokens", Layers(SMALL, 1, 4096)),
+    "8192": Row("one of its layers, 8,192 tokens", Layers(SMALL, 1, 8192)),
+    "3500": Row("SmolLM2-135M, 3,500 tokens", Answer(SMALL, 3500, generated_tokens=1)),
+    "3b-64": Row("SmolLM3-3B, 64 tokens, first proof", Answer(LARGE, 64, is_first=True)),
+    "3b-271": Row("SmolLM3-3B, 271 tokens, first proof", Answer(LARGE, 271, is_first=True)),
+    "8b-layer": Row("one layer of Llama 3 8B, 256 tokens", Layers("llama3-8b", 1, 256), is_quick=True),
+    "8b-16-layers": Row("16 layers of Llama 3 8B, 1,024 tokens", Layers("llama3-8b", 16, 1024)),
+    "nodes": Row("SmolLM2-135M, 64 tokens, two new nodes", Answer(SMALL, 64, nodes=2), baseline="64"),
+    "running-nodes": Row("SmolLM2-135M, 64 tokens, two running nodes", RunningNodes(SMALL, 64, nodes=2)),
+    "five-turns": Row("five turns, 254 tokens", Chat(SMALL, system_tokens=29, turn_tokens=45, answer_tokens=[30] * 4 + [27])),
+    "ten-turns": Row("ten turns, 3,500 tokens", TEN_TURNS, baseline="3500", needs_this_release=True),
+    "ten-turns-cluster": Row(
+        "ten turns on two nodes, one of them killed", replace(TEN_TURNS, nodes=2), baseline="3500", needs_this_release=True
+    ),
+    "sample": Row("the proof of `model validate --measure`", Sample(), needs_this_release=True),
+}
+
+
+def model_of(work: Work) -> str | None:
+    """Returns the registered model that this work needs."""
+    return None if isinstance(work, Layers | Sample) else work.model
+
+
+def as_toy(work: Work) -> Work:
+    """Returns the same steps with a tiny model and short texts."""
+    match work:
+        case Answer() | RunningNodes():
+            return replace(work, model=TOY_MODEL, tokens=work.tokens // TOY_DIVISOR)
+        case Layers():
+            return Layers(TOY_SHAPE, min(work.layers, 2), work.tokens // TOY_DIVISOR)
+        case Chat():
+            answer_tokens = [1 + tokens // TOY_DIVISOR for tokens in work.answer_tokens[:4]]
+            return Chat(TOY_MODEL, work.system_tokens // TOY_DIVISOR, work.turn_tokens // TOY_DIVISOR, answer_tokens, work.nodes)
+        case Sample():
+            return work
