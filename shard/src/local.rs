@@ -274,8 +274,17 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
         let mut proofs = Vec::new();
         self.fit_waiting(false);
         while let Some(committed) = self.committed.pop_front() {
-            let prover = self.prover(self.groups[proofs.len()], progress);
-            let (proof, phases) = prover.prove(statement, seed, committed)?;
+            let group = self.groups[proofs.len()];
+            let (proof, phases) = self
+                .prover(group, progress)
+                .prove(statement, seed, committed)?;
+            if let Some(products) = self
+                .devices
+                .first()
+                .and_then(|it| it.model.model.products())
+            {
+                products.release_proved(&statement.input.ids, group.registered());
+            }
             self.phases.extend(&phases);
             proofs.push(proof);
             self.fit_waiting(false);

@@ -13,6 +13,7 @@ mod golden;
 mod groups;
 mod int16;
 mod joint;
+mod products;
 mod segment;
 mod short_block;
 mod test_vectors;

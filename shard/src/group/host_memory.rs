@@ -56,8 +56,22 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     pub(super) fn fit_host_memory(&mut self) {
         if self.backend.own_memory().is_none() {
             self.claim_working_memory();
+            if let Some(products) = self.model.model.products() {
+                products.trim();
+            }
             let free_bytes = self.prover.memory.free_bytes(MemoryUse::Weights);
             self.model.shrink_weights(free_bytes);
+        }
+    }
+
+    /// Spills the products up to the span at `newest` if a CPU's witnesses need their memory. They are
+    /// read again only if a witness is evicted.
+    pub(super) fn spill_products(&self, newest: usize) {
+        if let Some(products) = self.model.model.products()
+            && self.backend.own_memory().is_none()
+            && self.cached_bytes() > self.host_budget()
+        {
+            products.spill(0..self.layout.registered(self.segments[newest].span.end));
         }
     }
 

@@ -454,7 +454,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         Ok(())
     }
 
-    fn cached_bytes(&self) -> usize {
+    pub(super) fn cached_bytes(&self) -> usize {
         self.segments.iter().map(AssignedSegment::bytes).sum()
     }
 
@@ -503,6 +503,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     /// compacts witnesses, and then evicts that segment first. A device with dedicated memory evicts
     /// all witnesses before what is retained of them, and that before any Merkle tree.
     pub fn evict_to_budget(&mut self, newest: usize) {
+        self.spill_products(newest);
         self.shrink_to(self.cache_budget(), newest);
         self.claim_witnesses();
     }

@@ -1,108 +1,113 @@
-//! Retains the matrix products of generation, so that a proof's forward pass need not repeat them.
+//! Retains the matrix products of every forward pass on a CPU, so that later passes over the same
+//! text need not repeat them.
 //!
 //! A product is found by its matrix and its whole input column, never by a token's position. The
-//! cache therefore needs to know nothing about sequences, batches or padding, and a miss only costs
-//! time.
+//! cache therefore needs to know nothing about sequences, batches, prefix caches or padding, and a
+//! miss only costs time.
+//!
+//! A hit shows in the time, and would reveal that somebody has run the same prefix. Three rules
+//! prevent that. Generation never reads, and scoring only if it [repeats](Repeated) its
+//! user's own text. A proof's own products serve only proofs of the same text. Where anybody can have
+//! any text proved, the cache is [restricted](ProductCache::restricted).
 
-use super::kernel::{accumulate, accumulate_inputs, transpose};
-use crate::packed::{PackedMatrix, multiply_all, rows_per_task};
-use crate::weights::Matrix;
-use obelysk_parallel::prelude::*;
-use std::collections::BTreeMap;
+mod columns;
+mod keys;
+mod multiply;
+mod remote;
+mod spill;
+mod store;
+mod table;
+
+pub use super::source::Repeated;
+pub use keys::text_digest;
+pub(super) use multiply::{CacheAccess, GenerationProducts, ProofProducts, StackedProducts};
+pub use spill::{SpillDisk, SpillFile, TAG_BYTES};
+pub use store::ProductStore;
+pub use table::{ColumnCounts, StoreUsage};
+
+use crate::machine::CacheMemory;
+use keys::{Key, KeyMaker, Seed, random_seed};
+use remote::RemoteCache;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::ops::Range;
+use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use table::{Owner, Use};
 
-/// Outputs that one task copies from the cache. A decoded token's values then fill whole cache lines.
-const OUTPUTS_PER_TASK: usize = 64;
-/// A generous size for the allocations that index a batch.
-const BATCH_OVERHEAD_BYTES: usize = 512;
+/// The product of a matrix and one column: a little-endian sum for each output.
+type Sums = Arc<Vec<[u8; 4]>>;
+
+/// A column's product, with the key under which it is found.
+struct Product {
+    key: Key,
+    sums: Sums,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// A memory limit that all its clones share.
 #[derive(Clone, Debug)]
-pub struct ProductBudget(Arc<AtomicUsize>);
+pub struct ProductBudget(Arc<ProductStore>);
 
 impl ProductBudget {
     /// Creates a budget of `bytes`.
     #[must_use]
     pub fn new(bytes: usize) -> Self {
-        Self(Arc::new(AtomicUsize::new(bytes)))
+        Self(Arc::new(ProductStore::new(CacheMemory::new(bytes))))
     }
 
     /// Returns the bytes that no cache uses.
     #[must_use]
     pub fn free_bytes(&self) -> usize {
-        self.0.load(Relaxed)
-    }
-
-    fn reserve(&self, bytes: usize) -> Option<Reservation> {
-        let subtract = |free: usize| free.checked_sub(bytes);
-        self.0.fetch_update(Relaxed, Relaxed, subtract).ok()?;
-        Some(Reservation {
-            budget: self.clone(),
-            bytes,
-        })
+        self.0.free_bytes()
     }
 }
 
-/// Returns its bytes to the budget when it is dropped.
-struct Reservation {
-    budget: ProductBudget,
-    bytes: usize,
+/// The media that a cache's products may reach.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Storage {
+    /// They are dropped when memory is short.
+    Memory,
+    /// They are spilled when memory is short.
+    MemoryAndDisk,
 }
 
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.budget.0.fetch_add(self.bytes, Relaxed);
-    }
-}
-
-/// The products of one int16 decoder's weights. It takes no more once its budget is used up. Attach
-/// it with [`StoredModel::with_products`](crate::StoredModel::with_products).
+/// The products of one int16 decoder's weights. Attach it with
+/// [`StoredModel::with_products`](crate::StoredModel::with_products).
 pub struct ProductCache {
-    budget: ProductBudget,
-    entries: Mutex<BTreeMap<MatrixKey, Vec<Entry>>>,
+    keys: KeyMaker,
+    location: Location,
+    is_restricted: bool,
     hits: AtomicUsize,
     misses: AtomicUsize,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct MatrixKey {
-    segment: usize,
-    slot: usize,
-    /// Selects an expert of a stacked matrix.
-    first_input: usize,
+enum Location {
+    /// The products of one inference, which end with the cache.
+    Private(LocalCache, Mutex<BTreeMap<usize, SegmentTally>>),
+    /// The products of many texts, which outlive the cache.
+    Shared(LocalCache),
+    /// A cache of the parent process.
+    Remote(RemoteCache),
 }
 
-/// Input columns, and their products with one or more matrices.
-struct Batch {
-    /// Consecutive columns, which may be padded.
-    columns: Vec<i16>,
-    count: usize,
-    /// Indexed by `[matrix][output][column]`.
-    sums: Arc<Vec<i32>>,
-    _reservation: Reservation,
+/// A cache's part of a store.
+struct LocalCache {
+    store: Arc<ProductStore>,
+    owner: Owner,
 }
 
-/// One matrix's part of a batch.
-#[derive(Clone)]
-struct Entry {
-    batch: Arc<Batch>,
-    sums: Range<usize>,
-}
-
-/// The product of one column: output `n` is at `n * stride`.
-#[derive(Clone, Copy)]
-struct ColumnSums<'a> {
-    values: &'a [i32],
-    stride: usize,
-}
-
-impl ColumnSums<'_> {
-    const ZERO: Self = Self {
-        values: &[0],
-        stride: 0,
-    };
+/// The columns that were multiplied by one segment's matrices.
+#[derive(Default)]
+struct SegmentTally {
+    distinct: BTreeSet<Key>,
+    /// Number of times that one of them was missing and multiplied again.
+    repeated: usize,
 }
 
 /// Omits the values, which may belong to a hidden text.
@@ -112,19 +117,101 @@ impl std::fmt::Debug for ProductCache {
     }
 }
 
+impl Drop for ProductCache {
+    fn drop(&mut self) {
+        if matches!(self.location, Location::Private(..)) {
+            self.clear();
+        }
+    }
+}
+
+impl LocalCache {
+    fn new(store: &Arc<ProductStore>, keys: &KeyMaker, storage: Storage) -> Self {
+        Self {
+            store: store.clone(),
+            owner: Owner {
+                id: keys.owner_id(),
+                may_spill: storage == Storage::MemoryAndDisk,
+            },
+        }
+    }
+}
+
 impl ProductCache {
-    /// Creates an empty cache.
+    /// Creates an empty, [private](Self::private) cache in memory.
     #[must_use]
     pub fn new(budget: &ProductBudget) -> Self {
+        Self::private(&budget.0, Storage::Memory)
+    }
+
+    /// Creates an empty cache for one inference. Its products are freed when they are proved, or when
+    /// it is dropped.
+    #[must_use]
+    pub fn private(store: &Arc<ProductStore>, storage: Storage) -> Self {
+        let keys = KeyMaker::new(random_seed());
+        let local = LocalCache::new(store, &keys, storage);
+        Self::at(keys, Location::Private(local, Mutex::default()))
+    }
+
+    /// Opens a server's cache for the weights that `name` identifies. All caches of that name in a
+    /// store have the same products.
+    #[must_use]
+    pub fn shared(store: &Arc<ProductStore>, name: &[u8], storage: Storage) -> Self {
+        let keys = KeyMaker::new(store.seed_for(name));
+        let local = LocalCache::new(store, &keys, storage);
+        Self::at(keys, Location::Shared(local))
+    }
+
+    /// Opens the cache that another process [serves](Self::serve) on `socket`. A thread calls
+    /// `on_close` when that process closes it.
+    ///
+    /// # Errors
+    /// Fails if the socket is closed already.
+    pub fn connect(
+        socket: UnixStream,
+        on_close: impl FnOnce() + Send + 'static,
+    ) -> io::Result<Self> {
+        let remote = RemoteCache::connect(socket, on_close)?;
+        Ok(Self::at(
+            KeyMaker::new(remote.seed),
+            Location::Remote(remote),
+        ))
+    }
+
+    /// Lets a process that has the same weights use this cache, until `socket` closes. Blocking.
+    ///
+    /// # Errors
+    /// Fails if the socket does, or if a request is malformed.
+    pub fn serve(&self, socket: &UnixStream) -> io::Result<()> {
+        remote::serve(self, socket)
+    }
+
+    const fn at(keys: KeyMaker, location: Location) -> Self {
         Self {
-            budget: budget.clone(),
-            entries: Mutex::default(),
+            keys,
+            location,
+            is_restricted: false,
             hits: AtomicUsize::new(0),
             misses: AtomicUsize::new(0),
         }
     }
 
-    /// Returns the number of columns that forward passes did not have to multiply.
+    /// Lets only proofs of [admitted](Self::admit) texts read generation's products.
+    #[must_use]
+    pub const fn restricted(mut self) -> Self {
+        self.is_restricted = true;
+        self
+    }
+
+    /// Declares that whoever proves the text with this [digest](text_digest) has generated it, and so
+    /// learns nothing from a hit.
+    pub fn admit(&self, digest: &[u8; 32]) {
+        if let Some(local) = self.local() {
+            local.store.admit(self.keys.text_key(digest));
+        }
+    }
+
+    /// Returns the number of columns that the passes which read the cache did not have to multiply.
     pub fn hits(&self) -> usize {
         self.hits.load(Relaxed)
     }
@@ -134,227 +221,98 @@ impl ProductCache {
         self.misses.load(Relaxed)
     }
 
-    /// Frees the products of these segments.
+    /// Returns how often a private cache's columns were multiplied on average, for each layer and
+    /// then the head. It is 1 if a proof repeated nothing, and 0 if no CPU ran the layer.
+    /// Counting then starts again.
+    pub fn take_times_multiplied(&self, layers: usize) -> Vec<f64> {
+        let Location::Private(_, tallies) = &self.location else {
+            return Vec::new();
+        };
+        let tallies = std::mem::take(&mut *lock(tallies));
+        let times =
+            |tally: &SegmentTally| 1.0 + tally.repeated as f64 / tally.distinct.len() as f64;
+        (1..layers + 2)
+            .map(|segment| tallies.get(&segment).map_or(0.0, times))
+            .collect()
+    }
+
+    /// Releases the products of these segments for a text that is proved. A shared cache retains
+    /// generation's for a short while if it has room, because the text's next turn repeats them.
+    pub fn release_proved(&self, ids: &[u32], segments: Range<usize>) {
+        self.release_text(self.keys.text_key(&text_digest(ids)), segments);
+    }
+
+    fn release_text(&self, text: Key, segments: Range<usize>) {
+        match &self.location {
+            Location::Private(..) => self.release(segments),
+            Location::Shared(local) => local.store.release_text(text, &segments),
+            Location::Remote(remote) => remote.release_text(text, &segments),
+        }
+    }
+
+    /// Frees the products of these segments, for all texts.
     pub fn release(&self, segments: Range<usize>) {
-        self.entries()
-            .retain(|key, _| !segments.contains(&key.segment));
+        if let Some(local) = self.local() {
+            local.store.remove(local.owner, &segments);
+        }
     }
 
     /// Frees all products.
     pub fn clear(&self) {
-        self.entries().clear();
+        self.release(0..usize::MAX);
     }
 
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<MatrixKey, Vec<Entry>>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Multiplies by the matrices of one segment. Products with packed matrices enter the cache, if
-/// there is one, and products with plain matrices are looked up in it.
-pub(super) struct SegmentProducts<'a, M> {
-    pub cache: Option<&'a ProductCache>,
-    pub segment: usize,
-    pub matrices: &'a [M],
-}
-
-impl<M> SegmentProducts<'_, M> {
-    fn key(&self, matrix: &M, first_input: usize) -> Option<MatrixKey> {
-        let is_same = |other: &M| std::ptr::eq(other, matrix);
-        Some(MatrixKey {
-            segment: self.segment,
-            slot: self.matrices.iter().position(is_same)?,
-            first_input,
-        })
-    }
-}
-
-impl SegmentProducts<'_, PackedMatrix> {
-    /// Computes [`multiply_all`] for at least one matrix.
-    pub fn multiply_all(&self, matrices: &[&PackedMatrix], columns: &[i16]) -> Arc<Vec<i32>> {
-        let sums = Arc::new(multiply_all(matrices.iter().copied(), columns));
-        let count = columns.len() / matrices[0].stride();
-        self.retain(matrices, 0, columns, count, &sums);
-        sums
-    }
-
-    /// Computes [`PackedMatrix::map_products`] for the segment's first matrix.
-    pub fn map_products<T: Send>(
-        &self,
-        outputs: usize,
-        columns: &[i16],
-        map: impl Fn(Range<usize>, &[i32]) -> T + Sync,
-    ) -> Vec<T> {
-        let matrix = &self.matrices[0];
-        let count = columns.len() / matrix.stride();
-        let bytes = size_of::<i32>() * matrix.outputs * count;
-        let has_space = |cache: &ProductCache| cache.budget.free_bytes() > bytes;
-        if !self.cache.is_some_and(has_space) {
-            return matrix.map_products(outputs, columns, map);
+    /// Moves the products of these segments to disk, if they may go there and it has room.
+    pub fn spill(&self, segments: Range<usize>) {
+        if let Some(local) = self.local() {
+            local.store.spill(local.owner, &segments);
         }
-        let rows = rows_per_task(matrix.stride());
-        self.multiply_all(&[matrix], columns)[..outputs.min(matrix.outputs) * count]
-            .par_chunks(rows * count)
-            .enumerate()
-            .map(|(task, sums)| map(task * rows..task * rows + sums.len() / count, sums))
-            .collect()
     }
 
-    fn retain(
-        &self,
-        matrices: &[&PackedMatrix],
-        first_input: usize,
-        columns: &[i16],
-        count: usize,
-        sums: &Arc<Vec<i32>>,
-    ) {
-        let Some(cache) = self.cache else { return };
-        let bytes = size_of_val(columns) + size_of_val(&sums[..]) + BATCH_OVERHEAD_BYTES;
-        let Some(reservation) = cache.budget.reserve(bytes) else {
-            return;
-        };
-        let batch = Arc::new(Batch {
-            columns: columns.to_vec(),
-            count,
-            sums: sums.clone(),
-            _reservation: reservation,
-        });
-        let mut entries = cache.entries();
-        let mut range = 0..0;
-        for matrix in matrices {
-            range = range.end..range.end + matrix.outputs * count;
-            if let Some(key) = self.key(matrix, first_input) {
-                entries.entry(key).or_default().push(Entry {
-                    batch: batch.clone(),
-                    sums: range.clone(),
-                });
+    /// Calls [`ProductStore::trim`].
+    pub fn trim(&self) {
+        if let Some(local) = self.local() {
+            local.store.trim();
+        }
+    }
+
+    const fn local(&self) -> Option<&LocalCache> {
+        match &self.location {
+            Location::Private(local, _) | Location::Shared(local) => Some(local),
+            Location::Remote(_) => None,
+        }
+    }
+
+    const fn seed(&self) -> &Seed {
+        self.keys.seed()
+    }
+
+    /// Returns the products that a proof may read.
+    fn get(&self, used_by: Use, keys: &[Key]) -> Vec<Option<Sums>> {
+        match &self.location {
+            Location::Private(local, _) | Location::Shared(local) => {
+                local.store.get(used_by, keys, self.is_restricted)
             }
+            Location::Remote(remote) => remote.get(used_by, keys),
         }
     }
-}
 
-impl SegmentProducts<'_, Matrix> {
-    /// Computes [`accumulate`].
-    pub fn accumulate(&self, matrix: &Matrix, x: &[i16], count: usize) -> Vec<i32> {
-        self.look_up(matrix, 0, x, count)
-            .unwrap_or_else(|| accumulate(matrix, x, count))
-    }
-
-    /// Like [`StackedProducts::product_from`], but returns `None` if the matrix has no entries.
-    fn look_up(&self, matrix: &Matrix, first: usize, x: &[i16], count: usize) -> Option<Vec<i32>> {
-        let cache = self.cache?;
-        let Some(entries) = cache.entries().get(&self.key(matrix, first)?).cloned() else {
-            cache.misses.fetch_add(count, Relaxed);
-            return None;
-        };
-        let inputs = x.len() / count;
-        // The head's padding rows are zero.
-        let zeros = vec![0; inputs];
-        let mut index = BTreeMap::from([(Column(&zeros), ColumnSums::ZERO)]);
-        for Entry { batch, sums } in &entries {
-            let columns = batch
-                .columns
-                .chunks_exact(batch.columns.len() / batch.count);
-            for (t, column) in columns.enumerate() {
-                let sums = ColumnSums {
-                    values: &batch.sums[sums.start + t..sums.end],
-                    stride: batch.count,
-                };
-                index.insert(Column(column.get(..inputs)?), sums);
-            }
-        }
-        let mut sources = vec![ColumnSums::ZERO; count];
-        let mut missing = Vec::new();
-        for (t, column) in transpose(x, count, inputs).chunks_exact(inputs).enumerate() {
-            match index.get(&Column(column)) {
-                Some(&sums) => sources[t] = sums,
-                None => missing.push(t),
-            }
-        }
-        cache.hits.fetch_add(count - missing.len(), Relaxed);
-        cache.misses.fetch_add(missing.len(), Relaxed);
-
-        // The missing columns form one narrower product.
-        let computed;
-        if !missing.is_empty() {
-            let mut narrow = Vec::with_capacity(inputs * missing.len());
-            for line in x.chunks_exact(count) {
-                narrow.extend(missing.iter().map(|&t| line[t]));
-            }
-            computed = accumulate_inputs(matrix, first..first + inputs, &narrow, missing.len());
-            for (at, &t) in missing.iter().enumerate() {
-                sources[t] = ColumnSums {
-                    values: &computed[at..],
-                    stride: missing.len(),
-                };
-            }
-        }
-        Some(gather(&sources, matrix.outputs))
-    }
-}
-
-/// An input column as a key.
-#[derive(PartialEq, Eq)]
-struct Column<'a>(&'a [i16]);
-
-impl Ord for Column<'_> {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        // Slices are tested for equality with vector instructions, but ordered value by value.
-        if self == other {
-            std::cmp::Ordering::Equal
-        } else {
-            self.0.cmp(other.0)
-        }
-    }
-}
-
-impl PartialOrd for Column<'_> {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-/// Returns the columns' sums, indexed by `[output][column]`.
-fn gather(columns: &[ColumnSums<'_>], outputs: usize) -> Vec<i32> {
-    let mut out = vec![0; outputs * columns.len()];
-    out.par_chunks_mut(OUTPUTS_PER_TASK * columns.len())
-        .enumerate()
-        .for_each(|(task, out)| {
-            for (n, line) in (task * OUTPUTS_PER_TASK..).zip(out.chunks_exact_mut(columns.len())) {
-                for (out, column) in line.iter_mut().zip(columns) {
-                    *out = column.values[n * column.stride];
+    /// Retains products that were just computed.
+    fn put(&self, used_by: Use, products: Vec<Product>) {
+        match &self.location {
+            Location::Private(local, tallies) => {
+                let mut tallies = lock(tallies);
+                for product in &products {
+                    let tally = tallies.entry(used_by.segment).or_default();
+                    // Generation has equal columns where a token recurs, but passes each row once.
+                    let is_new = tally.distinct.insert(product.key);
+                    tally.repeated += usize::from(!is_new && used_by.reads);
                 }
+                drop(tallies);
+                local.store.put(local.owner, used_by, products);
             }
-        });
-    out
-}
-
-/// Multiplies by matrices in which experts are stacked along the inputs.
-pub(super) trait StackedProducts<M>: Sync {
-    /// Computes `out[n][t] = sum_k matrix[n][first + k] x[k][t]` for `count` values of `t`.
-    fn product_from(&self, matrix: &M, first: usize, x: &[i16], count: usize) -> Vec<i32>;
-}
-
-impl StackedProducts<Matrix> for SegmentProducts<'_, Matrix> {
-    fn product_from(&self, matrix: &Matrix, first: usize, x: &[i16], count: usize) -> Vec<i32> {
-        self.look_up(matrix, first, x, count)
-            .unwrap_or_else(|| accumulate_inputs(matrix, first..first + x.len() / count, x, count))
-    }
-}
-
-impl StackedProducts<PackedMatrix> for SegmentProducts<'_, PackedMatrix> {
-    fn product_from(
-        &self,
-        matrix: &PackedMatrix,
-        first: usize,
-        x: &[i16],
-        count: usize,
-    ) -> Vec<i32> {
-        let sums = Arc::new(matrix.multiply_inputs(first, x, count));
-        if self.cache.is_some() {
-            let columns = transpose(x, count, x.len() / count);
-            self.retain(&[matrix], first, &columns, count, &sums);
+            Location::Shared(local) => local.store.put(local.owner, used_by, products),
+            Location::Remote(remote) => remote.put(used_by, &products),
         }
-        Arc::unwrap_or_clone(sums)
     }
 }

@@ -27,9 +27,44 @@ pub trait Source: Sync {
             .ok_or(InferError::Segment(index))
     }
 
-    /// Returns the cache that retains generation's matrix products for a proof, if there is one.
+    /// Returns the cache that retains matrix products for a proof, if there is one.
     fn product_cache(&self) -> Option<&ProductCache> {
         None
+    }
+
+    /// Returns whether passes may take products from that cache; see [`Repeated`].
+    fn repeats_text(&self) -> bool {
+        false
+    }
+}
+
+/// A source for running a text again, which reuses its cached products. Use it only for whoever has
+/// run that text, because the time shows which of its prefixes anybody has run.
+pub struct Repeated<'a>(&'a dyn Source);
+
+impl<'a> Repeated<'a> {
+    /// Wraps a source.
+    #[must_use]
+    pub const fn new(source: &'a dyn Source) -> Self {
+        Self(source)
+    }
+}
+
+impl Source for Repeated<'_> {
+    fn segment(&self, index: usize) -> Result<Segment<'_>, InferError> {
+        self.0.segment(index)
+    }
+
+    fn packed(&self, index: usize) -> Result<Arc<PackedWeights>, InferError> {
+        self.0.packed(index)
+    }
+
+    fn product_cache(&self) -> Option<&ProductCache> {
+        self.0.product_cache()
+    }
+
+    fn repeats_text(&self) -> bool {
+        true
     }
 }
 
@@ -53,6 +88,10 @@ impl<S: Source + ?Sized> Source for &S {
 
     fn product_cache(&self) -> Option<&ProductCache> {
         (**self).product_cache()
+    }
+
+    fn repeats_text(&self) -> bool {
+        (**self).repeats_text()
     }
 }
 

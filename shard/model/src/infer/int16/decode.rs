@@ -6,7 +6,7 @@
 //! vocabulary and positions beyond the context length are rejected.
 
 use super::super::batching;
-use super::super::products::{ProductCache, SegmentProducts};
+use super::super::products::{CacheAccess, GenerationProducts};
 use super::super::sequences::{DecoderLimits, InputToken, KvHeadCache, Sequences};
 use super::super::source::Source;
 use super::super::{InferError, check_head_rows, check_size};
@@ -33,7 +33,6 @@ use obelysk_protocol::circuit::descriptor::{
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
 use obelysk_protocol::circuit::sampling::Noise;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 /// Smallest number of multiplications worth a separate task. Less work than this is faster than
 /// handing it to another thread.
@@ -98,8 +97,7 @@ impl<'d> Session<'d> {
             .map(|i| by_channel[i % width * token_count + i / width])
             .collect();
         drop(weights);
-        let mut pass = ForwardPass::new(descriptor, tokens, &positions, &positions);
-        pass.product_cache = source.product_cache();
+        let mut pass = ForwardPass::new(descriptor, tokens, &positions, &positions, source);
         for layer in 0..descriptor.layers.len() {
             let spec = shape::checked_layer_spec(descriptor, layer)?;
             check_size(
@@ -176,7 +174,8 @@ pub(super) fn next_tokens(
     let u = normalise_rows(&descriptor.head.norm, &x, width);
     let biases = weights.biases.hidden_or(Bias::Head, &descriptor.head.bias);
     let cap = LogitCap::new(descriptor);
-    let best_per_chunk = head_products(descriptor, &weights, source.product_cache()).map_products(
+    let best_per_chunk = head_products(descriptor, &weights, source).map_products(
+        &weights.matrices[0],
         descriptor.vocab as usize,
         &u,
         |ids, logits| {
@@ -227,13 +226,9 @@ pub(super) fn next_tokens(
 pub(super) fn head_products<'a>(
     descriptor: &Int16Model,
     weights: &'a PackedWeights,
-    cache: Option<&'a ProductCache>,
-) -> SegmentProducts<'a, PackedMatrix> {
-    SegmentProducts {
-        cache,
-        segment: descriptor.layers.len() + 1,
-        matrices: &weights.matrices,
-    }
+    source: &'a (impl Source + ?Sized),
+) -> GenerationProducts<'a> {
+    CacheAccess::of(source).segment(descriptor.layers.len() + 1, &weights.matrices)
 }
 
 /// Returns the index in proof order (the circuits' channel layout) of each channel of the queries,
@@ -301,14 +296,14 @@ pub(super) struct ForwardPass<'a> {
     /// row. They are computed when a layer first needs them.
     rotations: BTreeMap<Vec<u64>, Vec<[i32; 2]>>,
     rotary_positions: &'a [u32],
-    product_cache: Option<&'a ProductCache>,
+    product_cache: CacheAccess<'a>,
 }
 
 /// The description and weights of the layer that a pass is running.
 struct Layer<'a> {
     spec: &'a LayerParams<'a>,
     matrices: LayerMatrices<'a, PackedMatrix>,
-    products: SegmentProducts<'a, PackedMatrix>,
+    products: GenerationProducts<'a>,
     hidden_biases: &'a Biases,
     rotations: &'a [[i32; 2]],
     monitor: RangeMonitor<'a>,
@@ -322,6 +317,7 @@ impl<'a> ForwardPass<'a> {
         tokens: &'a [InputToken],
         positions: &'a [u32],
         rotary_positions: &'a [u32],
+        source: &'a (impl Source + ?Sized),
     ) -> Self {
         Self {
             descriptor,
@@ -330,7 +326,7 @@ impl<'a> ForwardPass<'a> {
             channel_orders: channel_orders(descriptor),
             rotations: BTreeMap::new(),
             rotary_positions,
-            product_cache: None,
+            product_cache: CacheAccess::of(source),
         }
     }
 
@@ -353,11 +349,7 @@ impl<'a> ForwardPass<'a> {
             spec,
             rotations: &self.rotations[frequencies],
             matrices: LayerMatrices::new(descriptor, &descriptor.layers[index], &weights.matrices),
-            products: SegmentProducts {
-                cache: self.product_cache,
-                segment: index + 1,
-                matrices: &weights.matrices,
-            },
+            products: self.product_cache.segment(index + 1, &weights.matrices),
             hidden_biases: &weights.biases,
             monitor: RangeMonitor::new(descriptor, index, spec),
         };
@@ -377,7 +369,7 @@ impl<'a> ForwardPass<'a> {
             u = normalise_rows(spec.ffn_norm, x, width);
         }
         let acc = match spec.features.experts {
-            Some(experts) => Arc::new(self.experts(&layer, experts, &u)),
+            Some(experts) => self.experts(&layer, experts, &u),
             None => self.feed_forward(&layer, &u),
         };
         self.add_branch(&layer, 1, x, &acc);
@@ -392,12 +384,7 @@ impl<'a> ForwardPass<'a> {
     }
 
     /// Runs attention and returns the accumulators of its output projection.
-    fn attention(
-        &self,
-        layer: &Layer<'_>,
-        cache: &mut [Vec<KvHeadCache>],
-        u: &[i16],
-    ) -> Arc<Vec<i32>> {
+    fn attention(&self, layer: &Layer<'_>, cache: &mut [Vec<KvHeadCache>], u: &[i16]) -> Vec<i32> {
         let Layer {
             spec,
             hidden_biases,
@@ -568,7 +555,7 @@ impl<'a> ForwardPass<'a> {
 
     /// Runs a dense feed-forward block on the normalised stream `u`, and returns the accumulators
     /// of its down projection.
-    fn feed_forward(&self, layer: &Layer<'_>, u: &[i16]) -> Arc<Vec<i32>> {
+    fn feed_forward(&self, layer: &Layer<'_>, u: &[i16]) -> Vec<i32> {
         let spec = layer.spec;
         let token_count = self.tokens.len();
         let down = layer.matrices.down();

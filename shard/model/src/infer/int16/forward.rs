@@ -9,7 +9,7 @@
 
 use super::super::InferError;
 use super::super::kernel::accumulate;
-use super::super::products::{ProductCache, SegmentProducts};
+use super::super::products::{ProductCache, ProofProducts};
 use super::decode::min_rows_per_task;
 use super::trace::{Int16EmbedTrace, Int16HeadTrace, NormTrace};
 use super::{LogitCap, padded_rows, shape};
@@ -60,7 +60,7 @@ pub fn head(
     head_cached(descriptor, weights, x, input, None)
 }
 
-/// Like [`head`], but takes the products that `cache` has from there.
+/// Like [`head`], but takes products from `cache`, and adds those that it lacks.
 ///
 /// # Errors
 /// Same as [`head`].
@@ -85,7 +85,8 @@ pub fn head_cached(
         &checked,
         TokenBlocks::of_head(checked.len()).rows(),
     );
-    let (acc, tokens) = logits_and_tokens(descriptor, weights, &u, &noise, cache)?;
+    let products = ProofProducts::new(cache, input, descriptor.layers.len() + 1, &weights.matrices);
+    let (acc, tokens) = logits_and_tokens(descriptor, weights, &u, &noise, &products)?;
     Ok(Int16HeadTrace { u, acc, tokens })
 }
 
@@ -130,14 +131,9 @@ fn logits_and_tokens(
     weights: &SegmentWeights,
     u: &[i16],
     noise: &[Option<Noise>],
-    cache: Option<&ProductCache>,
+    products: &ProofProducts<'_>,
 ) -> Result<(Vec<i32>, Vec<u32>), InferError> {
     let head_rows = u.len() / descriptor.width as usize;
-    let products = SegmentProducts {
-        cache,
-        segment: descriptor.layers.len() + 1,
-        matrices: &weights.matrices,
-    };
     let mut acc = products.accumulate(&weights.matrices[0], u, head_rows);
     add_biases(
         &mut acc,

@@ -2,7 +2,7 @@
 
 use super::super::InferError;
 use super::super::forward::AttentionOutput;
-use super::super::products::{ProductCache, SegmentProducts};
+use super::super::products::{ProductCache, ProofProducts};
 use super::attention::attention;
 use super::experts::Mixture;
 use super::feature_trace::{FeatureTrace, LatentsTrace, PostNormTrace};
@@ -74,7 +74,7 @@ pub fn layer_pass(
     layer_pass_cached(descriptor, pass, weights, state, input, None)
 }
 
-/// Like [`layer_pass`], but takes the products that `cache` has from there.
+/// Like [`layer_pass`], but takes products from `cache`, and adds those that it lacks.
 ///
 /// # Errors
 /// Same as [`layer`].
@@ -128,11 +128,7 @@ fn run_pass(
             &descriptor.layers[pass.layer],
             &weights.matrices,
         ),
-        products: SegmentProducts {
-            cache,
-            segment: pass.layer + 1,
-            matrices: &weights.matrices,
-        },
+        products: ProofProducts::new(cache, input, pass.layer + 1, &weights.matrices),
         hidden_biases: Biases::from_weights(weights),
         state_rows,
         rows: rows.len(),
@@ -152,7 +148,7 @@ fn run_pass(
 
 /// Projects a norm's output, and adds the public and hidden biases.
 fn project(
-    products: &SegmentProducts<'_, Matrix>,
+    products: &ProofProducts<'_>,
     matrix: &Matrix,
     [bias, hidden_bias]: [&[i32]; 2],
     u: &[i16],
@@ -174,7 +170,7 @@ struct LayerPass<'a> {
     spec: &'a LayerParams<'a>,
     pass: &'a Pass,
     matrices: LayerMatrices<'a, Matrix>,
-    products: SegmentProducts<'a, Matrix>,
+    products: ProofProducts<'a>,
     hidden_biases: Biases,
     /// Number of rows in all token blocks, without dropped ones.
     state_rows: usize,

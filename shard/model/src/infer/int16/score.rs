@@ -8,7 +8,6 @@ use super::super::source::Source;
 use super::accelerator::{Accelerator, GenerationError, Pass, PassOutput, TokenRequest};
 use super::decode::{Session, head_products, normalise_rows};
 use super::shape;
-use crate::infer::products::ProductCache;
 use crate::packed::PackedWeights;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Bias, Descriptor, Int16Model};
@@ -260,7 +259,7 @@ pub(super) fn list_tokens(
             RowLists::new(model, given, index, logits, noise, table.as_ref())
                 .ok_or(ScoreError::TooFar(index))
         };
-        let logits = head_logits(model, &weights, source.product_cache(), states);
+        let logits = head_logits(model, &weights, source, states);
         let rows: Vec<_> = logits
             .into_par_iter()
             .enumerate()
@@ -334,15 +333,18 @@ fn head_weights(model: &Int16Model, source: &dyn Source) -> Result<Arc<PackedWei
 fn head_logits(
     model: &Int16Model,
     weights: &PackedWeights,
-    cache: Option<&ProductCache>,
+    source: &dyn Source,
     x: &[i32],
 ) -> Vec<Vec<i32>> {
     let rows = x.len() / model.width as usize;
     let u = normalise_rows(&model.head.norm, x, model.width as usize);
     let biases = weights.biases.hidden_or(Bias::Head, &model.head.bias);
-    let chunks =
-        head_products(model, weights, cache)
-            .map_products(model.vocab as usize, &u, |_, sums| sums.to_vec());
+    let chunks = head_products(model, weights, source).map_products(
+        &weights.matrices[0],
+        model.vocab as usize,
+        &u,
+        |_, sums| sums.to_vec(),
+    );
     let cap = super::LogitCap::new(model);
     let row_logits = |row: usize| {
         let mut logits = Vec::with_capacity(model.head_outputs());
@@ -401,7 +403,7 @@ pub(in crate::infer) fn next_tokens<'r>(
         let row = |request: &TokenRequest| &x[request.row as usize * width..][..width];
         let states: Vec<i32> = requests.iter().flat_map(row).copied().collect();
         let weights = head_weights(model, source)?;
-        let logits = head_logits(model, &weights, source.product_cache(), &states);
+        let logits = head_logits(model, &weights, source, &states);
         let chosen: Option<Vec<u32>> = logits.into_par_iter().zip(requests).map(choose).collect();
         ids.extend(chosen.ok_or(InferError::Drawn)?);
     }

@@ -10,7 +10,7 @@
 
 use super::super::batching::MAX_ROWS_PER_STEP;
 use super::super::sequences::{InputToken, KvHeadCache};
-use super::super::source::Source;
+use super::super::source::{Repeated, Source};
 use super::super::{InferError, check_size, check_vocabulary};
 use super::accelerator::{
     Accelerator, AcceleratorCache, GenerationError, Offload, Pass, PassOutput, Row, TokenRequest,
@@ -51,6 +51,7 @@ pub struct Chunk<'a> {
     /// Number of rows, counted from the last, whose next token is requested.
     token_rows: usize,
     noise_source: Option<NoiseSource>,
+    is_repeat: bool,
 }
 
 impl<'a> Chunk<'a> {
@@ -65,6 +66,7 @@ impl<'a> Chunk<'a> {
             padding_after: None,
             token_rows: 0,
             noise_source: None,
+            is_repeat: false,
         }
     }
 
@@ -76,6 +78,12 @@ impl<'a> Chunk<'a> {
             padding_after: Some(after),
             ..self
         }
+    }
+
+    /// Sets whether the rows may reuse cached products; see [`Repeated`].
+    #[must_use]
+    pub const fn repeated(self, is_repeat: bool) -> Self {
+        Self { is_repeat, ..self }
     }
 
     /// Requests the token that follows the last row from the last stage. The token is sampled with
@@ -387,8 +395,12 @@ impl Stage {
             .iter()
             .filter_map(|chunk| self.sequences.remove(&chunk.sequence))
             .collect();
-        let output = self
-            .compute_new_rows(descriptor, source, chunks, &mut states, progress)
+        // Repeated rows form a batch of their own, so that no others read the cache.
+        let output = [false, true]
+            .into_iter()
+            .try_for_each(|repeats| {
+                self.compute_new_rows(descriptor, source, chunks, repeats, &mut states, progress)
+            })
             .and_then(|()| self.output(descriptor, source, chunks, &states));
         if !matches!(output, Err(GenerationError::Inference(_))) {
             self.sequences
@@ -494,21 +506,30 @@ impl Stage {
         Ok(rows - matching_rows)
     }
 
-    /// Computes and saves the rows that the sequences do not have yet.
+    /// Computes and saves the rows that the sequences do not have yet: those of the repeated chunks, or
+    /// those of the others.
     fn compute_new_rows(
         &self,
         descriptor: &Int16Model,
         source: &dyn Source,
         chunks: &[Chunk<'_>],
+        repeats: bool,
         states: &mut [SequenceState],
         progress: &dyn Fn(),
     ) -> Result<(), GenerationError> {
+        let repeated = Repeated::new(source);
+        let source = if repeats { &repeated } else { source };
         let mut batch = Batch {
             unsaved_boundaries: self.unsaved_boundaries.clone(),
             ..Batch::default()
         };
         for (chunk, state) in chunks.iter().zip(states.iter_mut()) {
-            let new_rows = self.save_input(descriptor, chunk, state)?;
+            let is_repeat = chunk.is_repeat && self.active_offload().is_none();
+            let new_rows = if is_repeat == repeats {
+                self.save_input(descriptor, chunk, state)?
+            } else {
+                0
+            };
             batch.push(state, new_rows, self.input_width(descriptor));
             state.rows += new_rows;
         }
@@ -540,6 +561,7 @@ impl Stage {
             &batch.tokens,
             &batch.positions,
             &batch.rotary_positions,
+            source,
         );
         for (layer, segment) in self.layers(descriptor).enumerate() {
             let spec = shape::checked_layer_spec(descriptor, segment - 1)?;
