@@ -2,9 +2,11 @@
 //! QUIC on loopback.
 //!
 //! Each child's standard input is a pipe from this process. The child exits when the pipe closes,
-//! however this process ends.
+//! however this process ends. If the model has a cache of matrix products, it is a socket instead,
+//! on which the child uses that cache.
 
 use crate::{Admissions, Coordinator, Handle, JobResult, LocalConfig, Progress, SuiteChecker};
+use obelysk_model::infer::products::ProductCache;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::{ModelFolder, Token, usage};
 use obelysk_protocol::wire::Event;
@@ -13,6 +15,10 @@ use obelysk_runtime::error::{ClusterError, Error, RequestError};
 use obelysk_runtime::host::Host;
 use obelysk_runtime::models::home::HomeFolder;
 use std::cell::RefCell;
+use std::io;
+use std::net::Shutdown;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -37,6 +43,8 @@ pub const TOKEN_VARIABLE: &str = "OBELYSK_TOKEN";
 pub const LOG_VARIABLE: &str = "OBELYSK_LOG";
 /// Environment variable with the API key of a server's upstream, which nodes must not inherit.
 pub const UPSTREAM_KEY_VARIABLE: &str = "OBELYSK_UPSTREAM_KEY";
+/// Environment variable that tells a node that its standard input serves its parent's matrix products.
+pub const PRODUCTS_VARIABLE: &str = "OBELYSK_PARENT_PRODUCTS";
 
 fn failure(cause: impl std::fmt::Display) -> Error {
     ClusterError::LocalNodes(cause.to_string()).into()
@@ -47,6 +55,35 @@ pub struct LocalCluster {
     runtime: Runtime,
     handle: Handle,
     children: RefCell<Vec<Child>>,
+    product_servers: Vec<ProductServer>,
+}
+
+/// A thread that serves the cache of products to one child. Dropping it ends both.
+struct ProductServer(Arc<UnixStream>);
+
+impl ProductServer {
+    /// Starts the thread, and makes its socket the standard input of `command`.
+    fn start(cache: Arc<ProductCache>, command: &mut Command) -> io::Result<Self> {
+        let (ours, theirs) = UnixStream::pair()?;
+        let server = Self(Arc::new(ours));
+        let own = Self(server.0.clone());
+        std::thread::Builder::new().spawn(move || {
+            if let Err(error) = cache.serve(&own.0) {
+                tracing::debug!(%error, "a local node stopped using the cached products");
+            }
+            drop(own);
+        })?;
+        command
+            .stdin(OwnedFd::from(theirs))
+            .env(PRODUCTS_VARIABLE, "1");
+        Ok(server)
+    }
+}
+
+impl Drop for ProductServer {
+    fn drop(&mut self) {
+        let _ = self.0.shutdown(Shutdown::Both);
+    }
 }
 
 impl LocalCluster {
@@ -79,6 +116,7 @@ impl LocalCluster {
             runtime,
             handle: handle.map_err(failure)?,
             children: RefCell::default(),
+            product_servers: Vec::new(),
         };
         let spinner = host.spinner("starting nodes");
         spinner.set_message(&format!("starting {nodes} nodes"));
@@ -108,7 +146,7 @@ impl LocalCluster {
             .invite(JOIN_TIMEOUT * 2, config.nodes)
             .map_err(failure)?;
         for node_number in 1..=config.nodes {
-            self.children.get_mut().push(spawn_node(
+            let mut command = node_command(
                 program,
                 home,
                 model,
@@ -116,7 +154,19 @@ impl LocalCluster {
                 config,
                 low_priority,
                 node_number,
-            )?);
+            );
+            let cannot_start = |error: io::Error| {
+                failure(format!(
+                    "cannot start a node process: {error}; check the process limits and {}",
+                    program.display()
+                ))
+            };
+            let server = (model.products()).map(|cache| ProductServer::start(cache, &mut command));
+            self.product_servers
+                .extend(server.transpose().map_err(cannot_start)?);
+            self.children
+                .get_mut()
+                .push(command.spawn().map_err(cannot_start)?);
         }
         self.runtime
             .block_on(wait_until_joined(&self.handle, self.children.get_mut()))
@@ -153,6 +203,7 @@ impl LocalCluster {
             runtime,
             handle,
             children,
+            ..
         } = self;
         runtime.block_on(async {
             let mut job = handle.submit(spec.encode(), spec.model).await.map_err(|refusal| RequestError::RefusedByNodes(refusal.to_string()))?;
@@ -186,6 +237,7 @@ impl LocalCluster {
     pub fn stop(mut self) {
         self.runtime.block_on(async {
             self.handle.shutdown().await;
+            self.product_servers.clear();
             for child in self.children.get_mut() {
                 // A child that outlives the timeout is killed on drop.
                 let _ = tokio::time::timeout(LEAVE_TIMEOUT, child.wait()).await;
@@ -194,7 +246,7 @@ impl LocalCluster {
     }
 }
 
-fn spawn_node(
+fn node_command(
     program: &Path,
     home: &HomeFolder,
     model: &ModelFolder,
@@ -202,7 +254,7 @@ fn spawn_node(
     config: &LocalConfig,
     low_priority: bool,
     node_number: u32,
-) -> Result<Child, Error> {
+) -> Command {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let cores_per_node = u32::try_from(cores)
         .unwrap_or(u32::MAX)
@@ -240,12 +292,7 @@ fn spawn_node(
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .kill_on_drop(true);
-    command.spawn().map_err(|e| {
-        failure(format!(
-            "cannot start a node process: {e}; check the process limits and {}",
-            program.display()
-        ))
-    })
+    command
 }
 
 async fn wait_until_joined(handle: &Handle, children: &mut [Child]) -> Result<(), Error> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 pub use obelysk_net::metrics::{advance_to, work_seconds};
 use obelysk_net::service::stages::PassTime;
 use obelysk_protocol::wire::WorkKind;
+use obelysk_runtime::inference::products;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -57,6 +58,9 @@ pub struct NodeMetrics {
     cpu_seconds: Seconds,
     generation_cpu: Seconds,
     generation_gpu: Seconds,
+    /// Columns of matrix products, by segment and by where their product came from.
+    product_columns: Family<[(&'static str, String); 2], Counter>,
+    product_bytes: Family<Label, Gauge>,
     /// Bytes sent and received over this process's connections.
     pub traffic: Traffic,
 }
@@ -144,6 +148,19 @@ impl Default for NodeMetrics {
             Unit::Seconds,
             generation_gpu.clone(),
         );
+        let product_columns = Family::default();
+        registry_mut.register(
+            "product_columns",
+            "Columns that generation or a proof multiplied, or that a proof took from the cache",
+            product_columns.clone(),
+        );
+        let product_bytes = Family::default();
+        registry_mut.register_with_unit(
+            "product_cache",
+            "Cached matrix products, in memory and on disk",
+            Unit::Bytes,
+            product_bytes.clone(),
+        );
         let traffic = Traffic::default();
         let metrics = Self {
             registry,
@@ -160,6 +177,8 @@ impl Default for NodeMetrics {
             cpu_seconds,
             generation_cpu,
             generation_gpu,
+            product_columns,
+            product_bytes,
             traffic,
         };
         // Create these series up front. Otherwise each would first appear with a non-zero value,
@@ -240,6 +259,24 @@ impl NodeMetrics {
             .set(i64::try_from(unix_s).unwrap_or(i64::MAX));
     }
 
+    fn record_products(&self) {
+        let usage = products::usage();
+        for (medium, bytes) in [("memory", usage.memory_bytes), ("disk", usage.disk_bytes)] {
+            let gauge = self.product_bytes.get_or_create(&[("medium", medium)]);
+            gauge.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        }
+        for (segment, counts) in usage.columns {
+            for (source, columns) in [
+                ("generation", counts.generated),
+                ("proof", counts.multiplied),
+                ("cache", counts.reused),
+            ] {
+                let labels = [("segment", segment.to_string()), ("source", source.into())];
+                advance_to(&self.product_columns.get_or_create(&labels), columns);
+            }
+        }
+    }
+
     /// Renders all metrics in the OpenMetrics text format.
     #[must_use]
     pub fn text(&self) -> String {
@@ -260,6 +297,7 @@ impl NodeMetrics {
                 bytes,
             );
         }
+        self.record_products();
         self.peak_memory
             .set(i64::try_from(usage::peak_memory_bytes()).unwrap_or(i64::MAX));
         let micros = |total: &AtomicU64| Duration::from_micros(total.load(Ordering::Relaxed));

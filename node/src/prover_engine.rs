@@ -27,6 +27,7 @@ use obelysk_cuda::SharedGpus;
 use obelysk_cuda::budget::GroupMemory;
 use obelysk_model::bounded_cache::BoundedCache;
 use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_runtime::inference::products::attach_for_node;
 use obelysk_shard::job::{Backend, LoadedModel};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -211,6 +212,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// Drops all cached data, including loaded models.
     pub fn forget_all(&self) {
         self.forget_values();
+        self.folders().values().for_each(forget_products);
         self.loaded_models.clear();
     }
 
@@ -242,7 +244,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         self.folders
             .write()
             .unwrap_or_else(PoisonError::into_inner)
-            .insert(folder.id, folder);
+            .insert(folder.id, attach_for_node(folder));
     }
 
     /// Returns a loaded model, reading and checking it on first use.
@@ -367,6 +369,12 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     }
 }
 
+fn forget_products(folder: &ModelFolder) {
+    if let Some(products) = folder.product_cache() {
+        products.clear();
+    }
+}
+
 fn warn_if_short(tokens: usize, needed_bytes: usize, available_bytes: usize) {
     if needed_bytes > available_bytes {
         let remedy = "use nodes with more memory, more nodes, or fewer tokens";
@@ -409,6 +417,10 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
             for loaded in self.loaded_models.values() {
                 loaded.model.set_cache_limit(0);
             }
+        }
+        if matches!(outcome, Err(EngineError::Model(_))) {
+            // The products of damaged weights would fail the repaired model too.
+            (self.folders().get(&request.model).into_iter()).for_each(forget_products);
         }
         let blob = outcome?;
         let core_us = u64::try_from(cpu_timer.spent().as_micros()).unwrap_or(u64::MAX);

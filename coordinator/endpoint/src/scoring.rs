@@ -8,6 +8,7 @@ use crate::model::Model;
 use crate::proofs::ProveError;
 use obelysk_model::WeightSource;
 use obelysk_model::infer::int16::score::{self, GivenCompletion, Measured, ScoreError};
+use obelysk_model::infer::products::Repeated;
 use obelysk_net::error::TransportError;
 use obelysk_net::service::ServiceError;
 use obelysk_net::service::generate::Prompt;
@@ -35,7 +36,7 @@ enum MeasureError {
 /// Measures an answer for a waiting client.
 pub async fn for_client(model: &Arc<Model>, given: GivenCompletion) -> Result<Measured, ApiError> {
     if let Some(cluster) = cluster_of(model) {
-        return match on_cluster(model, cluster, &[given]).await {
+        return match on_cluster(model, cluster, &[given], false).await {
             Ok(mut measured) => measured.pop().ok_or_else(|| ApiError::internal("no score")),
             Err(MeasureError::Cluster(error)) => Err(unavailable(&error)),
             Err(error) => Err(ApiError::internal(error)),
@@ -43,7 +44,7 @@ pub async fn for_client(model: &Arc<Model>, given: GivenCompletion) -> Result<Me
     }
     let model = model.clone();
     let _pass = CLIENT_PASSES.acquire().await.map_err(ApiError::internal)?;
-    tokio::task::spawn_blocking(move || locally(&model, &given))
+    tokio::task::spawn_blocking(move || locally(&model, &given, false))
         .await
         .map_err(ApiError::internal)?
         .map_err(ApiError::internal)
@@ -51,16 +52,18 @@ pub async fn for_client(model: &Arc<Model>, given: GivenCompletion) -> Result<Me
 
 /// Measures the answers of one proof. This blocks, and must be called outside a runtime.
 pub fn for_proof(model: &Model, given: &[GivenCompletion]) -> Result<Vec<Measured>, ProveError> {
+    // An upstream's answer has not run here, so a cached product would be another user's.
+    let is_repeat = model.upstream().is_none();
     let outcome = match cluster_of(model) {
         // A proving thread can outlive the server's runtime, so it uses its own.
         Some(cluster) => tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|error| ProveError::Away(error.to_string()))?
-            .block_on(on_cluster(model, cluster, given)),
+            .block_on(on_cluster(model, cluster, given, is_repeat)),
         None => given
             .iter()
-            .map(|given| Ok(locally(model, given)?))
+            .map(|given| Ok(locally(model, given, is_repeat)?))
             .collect(),
     };
     outcome.map_err(|error| prove_error(&error))
@@ -103,21 +106,33 @@ fn cluster_of(model: &Model) -> Option<&ClusterCompleter> {
     model.completer.as_ref().and_then(Completer::cluster)
 }
 
-fn locally(model: &Model, given: &GivenCompletion) -> Result<Measured, ScoreError> {
+/// Measures an answer here. With `is_repeat`, it reuses the matrix products of its generation.
+fn locally(
+    model: &Model,
+    given: &GivenCompletion,
+    is_repeat: bool,
+) -> Result<Measured, ScoreError> {
     let weights: &dyn WeightSource = &*model.about.weights;
-    score::measure(&model.about.registered.descriptor, weights, given)
+    let descriptor = &model.about.registered.descriptor;
+    if is_repeat {
+        score::measure(descriptor, &Repeated::new(&weights), given)
+    } else {
+        score::measure(descriptor, weights, given)
+    }
 }
 
 async fn on_cluster(
     model: &Model,
     cluster: &ClusterCompleter,
     given: &[GivenCompletion],
+    is_repeat: bool,
 ) -> Result<Vec<Measured>, MeasureError> {
     let descriptor = &model.about.registered.descriptor;
     let mut texts = Vec::new();
     for given in given {
         given.check(descriptor)?;
-        let scoring = Scoring::new(given.truncation(), given.top_logprobs());
+        let mut scoring = Scoring::new(given.truncation(), given.top_logprobs());
+        scoring.is_repeat = is_repeat;
         texts.push(Prompt::given(&given.ids(), given.sequence(), scoring));
     }
     let results = cluster.score(&texts).await?;

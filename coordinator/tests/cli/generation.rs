@@ -10,6 +10,7 @@ mod gpu_machine;
 mod long_texts;
 mod on_gpu;
 mod prefix_cache;
+mod products;
 mod replicas;
 
 use crate::endpoint::{Server, chat_request};

@@ -353,7 +353,11 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             permit.bind_seed(seed.seed()).map_err(engine_error)?;
         }
         self.engine.cache_codewords(self.model, &self.group);
-        match self.with_prover(on_span, |prover| prover.prove(&statement, &seed, committed)) {
+        let proved = self.with_prover(on_span, |prover| prover.prove(&statement, &seed, committed));
+        if let Some(products) = self.model.model.products() {
+            products.release_proved(&self.input.ids, self.group.registered());
+        }
+        match proved {
             Ok((proof, _)) => Ok(proof.write()),
             // The opening is the first step to compare the weights with their tree. A GPU's
             // failure is repeated on the CPU before the files are blamed.

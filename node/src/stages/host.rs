@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use obelysk_cuda::ResidentModels;
 use obelysk_net::service::devices::DeviceReport;
+use obelysk_runtime::inference::products::attach_for_node;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::ModelId;
@@ -70,7 +71,7 @@ impl StageHost {
     pub fn for_process(models: &[ModelFolder], resources: ProcessResources) -> Self {
         let mut id = [0; 16];
         let has_id = resources.nodes() > 1 && SystemRandom::new().fill(&mut id).is_ok();
-        let entry = |folder: &ModelFolder| (folder.id, Arc::new(folder.clone()));
+        let entry = |folder: &ModelFolder| (folder.id, Arc::new(attach_for_node(folder.clone())));
         Self {
             folders: Mutex::new(models.iter().map(entry).collect()),
             weights: Arc::new(WeightCache::new(resources)),

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use obelysk_net::service::stages::{FromNode, UPLOAD_SERVICE, Upload};
 use obelysk_net::service::{self, ServiceError};
+use obelysk_runtime::inference::products::attach_for_node;
 use quinn::Connection;
 use tokio::sync::mpsc;
 
@@ -119,7 +120,7 @@ impl StageContext {
                     .model_cache
                     .iter()
                     .filter_map(|model_cache| model_cache.folder(&model.0))
-                    .map(|folder| (model.0, Arc::new(folder))),
+                    .map(|folder| (model.0, Arc::new(attach_for_node(folder)))),
             );
         }
         folders

@@ -9,6 +9,7 @@ use obelysk_model::infer::InferError;
 use obelysk_model::infer::decoder::decode::Source;
 use obelysk_model::infer::int16::score::{GivenCompletion, ScoreError};
 use obelysk_model::infer::int16::stage::{self, Stage};
+use obelysk_model::infer::products::{ProductCache, Repeated};
 use obelysk_model::packed::PackedWeights;
 use obelysk_model::source::Segment;
 use obelysk_model::store::StoreError;
@@ -39,6 +40,7 @@ struct ScoreRequest {
     sequence: u64,
     given: GivenCompletion,
     tokens: Range<usize>,
+    is_repeat: bool,
 }
 
 /// A token that a pass requests from a mask.
@@ -67,7 +69,8 @@ pub(super) fn run_pass(
         let rows_input = input
             .split_off(..value_count)
             .ok_or(StageError::MissingInput)?;
-        let stage_chunk = stage::Chunk::new(chunk.sequence, chunk.rows.start, rows_input);
+        let stage_chunk = stage::Chunk::new(chunk.sequence, chunk.rows.start, rows_input)
+            .repeated(chunk.is_repeat);
         stage_chunks.push(match &chunk.kind {
             ChunkKind::Greedy => stage_chunk.with_next_token(None),
             ChunkKind::Sampled(params, prompt_tokens) => {
@@ -112,6 +115,7 @@ pub(super) fn run_pass(
                     sequence: chunk.sequence,
                     given,
                     tokens: scoring.done..*end,
+                    is_repeat: chunk.is_repeat,
                 });
                 stage_chunk
             }
@@ -132,8 +136,11 @@ pub(super) fn run_pass(
         sequence,
         given,
         tokens,
+        is_repeat,
     } in score_requests
     {
+        let repeated = Repeated::new(source);
+        let source: &dyn Source = if is_repeat { &repeated } else { source };
         let lists = stage.score(
             descriptor,
             source,
@@ -233,5 +240,10 @@ impl Source for StageWeights<'_> {
             Weights::Packed(weights) => Ok(weights),
             Weights::Embedding(_) => Err(InferError::Segment(index)),
         }
+    }
+
+    /// No proof follows a rerun.
+    fn product_cache(&self) -> Option<&ProductCache> {
+        self.cached_stage.as_ref().and(self.folder.product_cache())
     }
 }

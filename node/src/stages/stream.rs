@@ -185,6 +185,7 @@ impl StageService {
             can_fork: true,
             can_keep_stages: true,
             can_rerun: true,
+            can_admit: true,
             gpus: u16::try_from(own_gpus.len())
                 .ok()
                 .filter(|count| *count > 0),
@@ -228,6 +229,13 @@ impl StageService {
                         length,
                     };
                     tokio::spawn(context.clone().upload_cached(model, export, blob));
+                }
+                // The runner may be busy until after the job's first item has started.
+                ToNode::Admit { model, text } => {
+                    let folder = context.folder(&model).ok();
+                    if let Some(products) = folder.and_then(|folder| folder.products()) {
+                        products.admit(&text.0);
+                    }
                 }
                 ToNode::Drained => return Ok(StreamEnd::Dismissed),
                 frame @ (ToNode::Rerun { .. } | ToNode::EndRerun) => {

@@ -46,6 +46,8 @@ pub(super) struct Host {
     pub(super) can_fork: bool,
     /// Whether it can be a stage of two routes, with different segments.
     pub(super) can_keep_stages: bool,
+    /// Whether the node understands [`ToNode::Admit`].
+    pub(super) can_admit: bool,
     pub(super) can_rerun: bool,
     pub(super) latency: Latency,
     /// Whether the node is shutting down, and waits for its requests to move.

@@ -122,6 +122,8 @@ struct Sequence {
     is_own_text: bool,
     /// Whether it drafts for another model, and so is never proved.
     is_draft: bool,
+    /// Whether it is scored after the stages generated it, and may reuse their matrix products.
+    is_repeat: bool,
     outputs: Outputs,
 }
 
@@ -297,6 +299,13 @@ impl Pipeline {
     ) -> u64 {
         let number = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed);
         let is_own_text = matches!(&role, SequenceRole::Generating { prompt, .. } if prompt.completion.is_empty() && !prompt.is_masked);
+        let is_repeat = match &role {
+            SequenceRole::Generating { prompt, .. } => {
+                prompt.scoring.is_some_and(|scoring| scoring.is_repeat)
+                    && self.has_run(account.owner, prompt)
+            }
+            _ => false,
+        };
         self.sequences.insert(
             number,
             Sequence {
@@ -310,6 +319,7 @@ impl Pipeline {
                 reserved_rows,
                 is_own_text,
                 is_draft: false,
+                is_repeat,
                 outputs: Outputs::default(),
             },
         );
@@ -501,6 +511,17 @@ impl Pipeline {
             .map(|(number, _)| *number)
     }
 
+    /// Returns whether the stages have run a text's rows for this credential, in however many turns.
+    pub(super) fn has_run(&self, owner: Owner, text: &Prompt) -> bool {
+        let rows = fed_rows(text);
+        let ids = || text.ids.iter().chain(&text.completion).take(rows);
+        self.sequences.values().any(|sequence| {
+            sequence.account.owner == owner
+                && sequence.done_rows >= rows
+                && sequence.tokens.iter().take(rows).eq(ids())
+        })
+    }
+
     /// Returns the passes that can start now, and marks them as in flight.
     pub(super) fn next_passes(&mut self) -> Vec<Pass> {
         let mut passes = Vec::new();
@@ -515,6 +536,10 @@ impl Pipeline {
             };
             if parts.is_empty() {
                 continue;
+            }
+            for (chunk, _) in &mut parts {
+                chunk.is_repeat =
+                    (self.sequences.get(&chunk.sequence)).is_some_and(|it| it.is_repeat);
             }
             if index + 1 == self.stages.len() {
                 parts

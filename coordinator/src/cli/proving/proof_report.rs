@@ -42,6 +42,7 @@ impl ProofReport<'_> {
             "phases": proof.phases(), "seconds": proof.proving_time().as_secs_f64(),
             "core_seconds": proof.cpu_time().as_secs_f64(),
             "peak_memory_bytes": proof.peak_memory_bytes(),
+            "times_multiplied": proof.times_multiplied(),
             "classification": proof.classification(), "warnings": warnings,
         })));
         scored.print(out, model.text_decoder());

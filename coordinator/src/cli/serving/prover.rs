@@ -20,6 +20,7 @@ use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::mode::MODE_FORKED;
 use obelysk_protocol::wire::Event;
 use obelysk_runtime::cluster::credentials::{Client, find_credential};
+use obelysk_runtime::inference::products;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -88,7 +89,8 @@ impl BatchProver {
         let cluster = match self.cluster.take() {
             Some(cluster) => cluster,
             None => {
-                let folder = ModelFolder::open_any(&model.about.folder)?;
+                let folder =
+                    products::attach_for_server(ModelFolder::open_any(&model.about.folder)?);
                 (
                     model.id,
                     start_nodes(&Out::silent(), &self.home, &folder, nodes, true)?,
@@ -163,8 +165,9 @@ impl BatchProver {
         let on_event = |segments, event: &Progress| {
             on_progress(steps.percent(segments, event.phase, event.done, event.total))
         };
-        cluster
-            .prove_with_progress(spec, on_event)
+        let result = cluster.prove_with_progress(spec, on_event);
+        log_products();
+        result
             .map_err(Failure::from)
             .map(|result| result.proof)
             .map_err(|failure| {
@@ -173,6 +176,13 @@ impl BatchProver {
                     .take()
                     .into_iter()
                     .for_each(|(_, cluster)| cluster.stop());
+                // A product that was damaged in memory would fail every attempt.
+                let folder = ModelFolder::open_any(&model.about.folder).ok();
+                if let Some(cache) =
+                    folder.and_then(|it| products::attach_for_server(it).products())
+                {
+                    cache.clear();
+                }
                 ProveError::Failed(failure.error.to_string())
             })
     }
@@ -216,6 +226,19 @@ impl Prover for BatchProver {
         };
         (1..self.max_proving).map(new_prover).collect()
     }
+}
+
+/// Logs how many columns of matrix products were multiplied and reused since the start.
+fn log_products() {
+    let usage = products::usage();
+    let counts = || usage.columns.values();
+    tracing::debug!(
+        generated = counts().map(|it| it.generated).sum::<u64>(),
+        multiplied = counts().map(|it| it.multiplied).sum::<u64>(),
+        reused = counts().map(|it| it.reused).sum::<u64>(),
+        spilled_bytes = usage.disk_bytes,
+        "columns of matrix products"
+    );
 }
 
 fn prove_remotely(

@@ -19,6 +19,7 @@ use obelysk_node::ModelFolder;
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::inference::generate::open_weights;
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
+use obelysk_runtime::inference::products;
 use obelysk_runtime::models::model_files::ModelFiles;
 use serde_json::json;
 use std::path::PathBuf;
@@ -78,8 +79,12 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let first_use = args.device.register_options()?;
     let mut cluster_model_ids = Vec::new();
     let mut options = EndpointOptions::default();
+    let proves_here = args.coordinator.is_none() && config.prove != Prove::None;
     for name in &config.models {
-        let model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
+        let mut model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
+        if proves_here {
+            model = products::attach_for_server(model);
+        }
         obelysk_runtime::proving::prove::check_provable_on_nodes(&model.registered)?;
         if upstream_options.is_some() && model.registered.descriptor.generates() {
             super::upstream::check_supported(&model)?;
@@ -126,7 +131,6 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
             && upstream_options.is_none()
             && !cluster_model_ids.contains(&registered.id())
     };
-    let proves_here = args.coordinator.is_none() && config.prove != Prove::None;
     let workload = Workload {
         generating: models.iter().filter(generates_here).collect(),
         max_running: config.max_running,

@@ -35,6 +35,10 @@ pub struct Scoring {
     pub top_logprobs: Option<u32>,
     /// The number of the completion's tokens that have their lists.
     pub done: usize,
+    /// Whether the text was generated for the user who learns how long it takes. Stages may then
+    /// reuse its matrix products, if they have run it for this credential.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_repeat: bool,
 }
 
 impl Scoring {
@@ -48,6 +52,7 @@ impl Scoring {
             top_p: truncation.map(|limits| (limits.top_p() * Self::TOP_P_PARTS).round() as u32),
             top_logprobs,
             done: 0,
+            is_repeat: false,
         }
     }
 

@@ -141,6 +141,9 @@ pub struct Chunk {
     pub rows: Range<usize>,
     /// The role of the rows.
     pub kind: ChunkKind,
+    /// Whether the rows may reuse cached matrix products, because their owner has run them before.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_repeat: bool,
 }
 
 impl Chunk {
@@ -151,6 +154,7 @@ impl Chunk {
             sequence,
             rows,
             kind,
+            is_repeat: false,
         }
     }
 }
@@ -298,6 +302,13 @@ pub enum ToNode {
         /// The new sequence's number.
         sequence: u64,
     },
+    /// Let the proof of a text read generation's matrix products, because its owner generated it.
+    Admit {
+        /// The model's id.
+        model: Id<32>,
+        /// BLAKE3 of the job's token ids, in little-endian words.
+        text: Id<32>,
+    },
     /// No request needs this node any more. Answers [`FromNode::Draining`].
     Drained,
     /// Drop the state of these sequences.
@@ -361,6 +372,9 @@ pub enum FromNode {
         /// Whether the node understands [`ToNode::Rerun`], which earlier releases do not.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         can_rerun: bool,
+        /// Whether the node understands [`ToNode::Admit`], which earlier releases do not.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        can_admit: bool,
         /// The number of GPUs that prove each item together, if the node has any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gpus: Option<u16>,

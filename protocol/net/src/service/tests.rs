@@ -96,6 +96,7 @@ fn headers_match_golden_bytes() {
             has_gpu: false,
             can_fork: false,
             can_keep_stages: false,
+            can_admit: false,
             can_rerun: false,
             gpus: None,
             process: None,

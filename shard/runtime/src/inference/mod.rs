@@ -2,4 +2,6 @@
 
 pub mod generate;
 pub mod generation_devices;
+pub mod products;
 pub mod score;
+mod spill_file;

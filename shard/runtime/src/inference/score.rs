@@ -11,6 +11,7 @@ use crate::models::model_folder::ModelFolder;
 use crate::text::prompts::Prompt;
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError, measure};
+use obelysk_model::infer::products::Repeated;
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::lists::{self, SequenceLists, Truncation};
@@ -73,7 +74,9 @@ pub fn measure_all(
         None => {
             let weights: &dyn WeightSource = &open(host, model)?;
             let bar = host.bar(given.len(), "scoring");
-            let measure = |given| measure(descriptor, weights, given).inspect(|_| bar.inc(1));
+            // Only this inference's products are in the cache.
+            let source = Repeated::new(&weights);
+            let measure = |given| measure(descriptor, &source, given).inspect(|_| bar.inc(1));
             let results = given.iter().map(measure).collect();
             bar.finish();
             results

@@ -142,8 +142,8 @@ impl ModelFolder {
         }
     }
 
-    /// Attaches a cache to the weights that are opened through this value. Generation fills it, and
-    /// proofs read it.
+    /// Attaches a cache to the weights that are opened through this value. Every forward pass fills
+    /// it, and those of proofs read it.
     #[must_use]
     pub fn with_products(self, products: Option<Arc<ProductCache>>) -> Self {
         Self { products, ..self }
@@ -153,6 +153,12 @@ impl ModelFolder {
     #[must_use]
     pub fn products(&self) -> Option<Arc<ProductCache>> {
         self.products.clone()
+    }
+
+    /// Like [`Self::products`], but borrows the cache.
+    #[must_use]
+    pub fn product_cache(&self) -> Option<&ProductCache> {
+        self.products.as_deref()
     }
 
     /// Returns the record with which generation and proofs check the weights only once.

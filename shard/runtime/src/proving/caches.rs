@@ -1,13 +1,13 @@
-//! Decides what proofs on this machine's CPU may cache: generation's matrix products in memory, and
-//! the weights' codewords on disk. Neither changes a proof's bytes.
+//! Decides when proofs on this machine's CPU cache the weights' codewords on disk. That never changes a
+//! proof's bytes.
+
+pub use crate::inference::products::product_cache;
 
 use crate::host::{Host, format_bytes};
-use crate::machine::{DiskBudget, MemoryBudget};
+use crate::machine::DiskBudget;
 use crate::models::model_folder::ModelFolder;
 use obelysk_model::StoredModel;
-use obelysk_model::infer::products::{ProductBudget, ProductCache};
 use obelysk_shard::codeword_cache::CodewordCache;
-use std::sync::{Arc, LazyLock};
 
 /// The environment variable with the size of the largest model's codewords that are cached, in
 /// megabytes.
@@ -16,14 +16,6 @@ const LIMIT_VARIABLE: &str = "OBELYSK_CODEWORD_CACHE_MB";
 const MIN_CODEWORD_BYTES: u64 = 250_000_000;
 /// A file in the cache's folder that holds the error of a failed write, and prevents further attempts.
 const FAILURE_FILE: &str = "failed";
-
-/// Returns an empty cache of products. All those of a process share one memory limit.
-#[must_use]
-pub fn product_cache() -> Arc<ProductCache> {
-    static BUDGET: LazyLock<ProductBudget> =
-        LazyLock::new(|| ProductBudget::new(MemoryBudget::of_node(1).product_bytes()));
-    Arc::new(ProductCache::new(&BUDGET))
-}
 
 /// Prepares a model's codewords for a proof. Writing them takes about as long as a short proof, so
 /// a model's first proof only creates their folder, and the second fills it.

@@ -13,6 +13,7 @@ use obelysk_net::service::generate::Prompt;
 use obelysk_net::service::stages::{Prefix, ToNode};
 
 use super::Deployment;
+use crate::accounts::Owner;
 use crate::generation::export::{CachedState, Export, ExportRequest};
 use crate::generation::fairness::Account;
 use crate::generation::host::Hosts;
@@ -80,6 +81,28 @@ impl Deployment {
         }
     }
 
+    /// Lets a job read the stages' matrix products if its credential has generated all its texts.
+    /// Otherwise the proof's time would show whether another credential has run their prefixes.
+    fn admit(&self, owner: Owner, texts: &[Prompt], hosts: &Hosts) {
+        let is_own = |text| self.replicas.iter().any(|it| it.has_run(owner, text));
+        if !texts.iter().all(is_own) {
+            return;
+        }
+        let ids = texts
+            .iter()
+            .flat_map(|it| it.ids.iter().chain(&it.completion));
+        let bytes: Vec<u8> = ids.flat_map(|id| id.to_le_bytes()).collect();
+        let frame = ToNode::Admit {
+            model: Id(self.model),
+            text: Id(blake3::hash(&bytes).into()),
+        };
+        for hop in self.replicas.iter().flat_map(Pipeline::route) {
+            if let Some(host) = hosts.get(&hop.host).filter(|host| host.can_admit) {
+                host.send(frame.clone(), Vec::new());
+            }
+        }
+    }
+
     /// Starts collecting a job's forward results if the stages have the rows of all its texts from
     /// requests of its credential. Otherwise drops the request. The replica with most of the rows
     /// recomputes the others.
@@ -89,6 +112,7 @@ impl Deployment {
         request: ExportRequest,
         hosts: &Hosts,
     ) {
+        self.admit(account.owner, &request.texts, hosts);
         let find = |replica: &Pipeline, text: &Prompt| {
             replica
                 .find_retained(account.owner, text)

@@ -11,9 +11,11 @@ use crate::cli::common::device;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, hex};
+use obelysk_coordinator::local_cluster::PRODUCTS_VARIABLE;
 use obelysk_cuda::CudaBackend;
 use obelysk_cuda::gpu::Gpu;
 use obelysk_cuda::groups::{form_group, partition};
+use obelysk_model::infer::products::ProductCache;
 use obelysk_node::error::NodeError;
 use obelysk_node::model_cache::{ModelStorage, merge_cache};
 use obelysk_node::resources::ProcessResources;
@@ -26,6 +28,7 @@ use obelysk_node::{
 };
 use obelysk_sdk::error::RequestError;
 use std::io::Read as _;
+use std::os::fd::AsFd as _;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -113,7 +116,10 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
         .code(Code::Internal)?;
     obelysk_node::registration::release_memory_with(crate::release_freed_memory);
     if args.tied {
-        exit_with_parent();
+        if let Some(products) = tie_to_parent()? {
+            let attach = |model: ModelFolder| model.with_products(Some(products.clone()));
+            models = models.into_iter().map(attach).collect();
+        }
     }
     let gpus = device::open(home, &config.device()?)?;
     let count = gpus.len();
@@ -431,11 +437,17 @@ pub fn state_folder(home: &Home, configured: &Path, name: &str) -> PathBuf {
 }
 
 /// Exits the process when standard input is closed, which happens both when the parent finishes and
-/// when it is killed.
-fn exit_with_parent() {
+/// when it is killed. Returns the parent's cache of products, if it serves one there.
+fn tie_to_parent() -> std::io::Result<Option<Arc<ProductCache>>> {
+    if std::env::var_os(PRODUCTS_VARIABLE).is_some() {
+        let socket = std::io::stdin().as_fd().try_clone_to_owned()?;
+        let cache = ProductCache::connect(socket.into(), || std::process::exit(0))?;
+        return Ok(Some(Arc::new(cache)));
+    }
     std::thread::spawn(|| {
         let mut sink = [0u8; 64];
         while std::io::stdin().read(&mut sink).is_ok_and(|n| n > 0) {}
         std::process::exit(0);
     });
+    Ok(None)
 }

@@ -18,6 +18,7 @@ use obelysk_model::{StoredModel, WeightSource as _, store};
 use obelysk_node::usage;
 use obelysk_protocol::verifier::groups::ProofLayout;
 use obelysk_runtime::earlier_formats::trees::trees_name;
+use obelysk_runtime::inference::products;
 use obelysk_runtime::proving::caches;
 use obelysk_shard::ceilings;
 use obelysk_shard::peak::Operations;
@@ -152,7 +153,8 @@ fn measure_model(
     let register_seconds = start.elapsed().as_secs_f64();
     caches::cache_codewords(out, &folder);
     // Load one segment at a time, as a node with little memory does.
-    let stored = StoredModel::open(dir.path(), 0)?.with_products(Some(caches::product_cache()));
+    let products = products::for_inference(&folder.registered, dir.path());
+    let stored = StoredModel::open(dir.path(), 0)?.with_products(products);
     let weights = stored.cells()?;
     let weight_bytes = weights * bytes_per_weight(stored.descriptor());
     let model = Model::with_tile_limit(folder.registered, stored, dir.path().to_path_buf(), 0);

@@ -44,6 +44,7 @@ use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::groups::{ProofLayout, span_circuit};
 use obelysk_protocol::verifier::{VerifierCache, VerifyOptions, verify};
 use obelysk_runtime::earlier_formats::trees::trees_name;
+use obelysk_runtime::inference::products;
 use obelysk_runtime::proving::caches;
 use obelysk_shard::ceilings::{self, Ceilings};
 use obelysk_shard::job::LoadedModel;
@@ -93,6 +94,8 @@ struct Row {
     generation_core_seconds: f64,
     /// Whether the proof took matrix products from generation.
     reused_products: bool,
+    /// How often generation and the proof together multiplied each layer, and then the head.
+    times_multiplied: Option<Vec<f64>>,
     /// Whether the proof read the weights' codewords from the disk cache, whose writing is excluded.
     cached_codewords: bool,
     /// Core-seconds that the proving phases would take at the ceilings.
@@ -143,8 +146,9 @@ pub fn run(out: &Out, home: &Home, args: &BenchArgs) -> Result<(), Failure> {
     let kernels = on_threads(1, || ceilings::measure(&usage::cpu_time))?;
     print_kernel_rates(out, &kernels);
     caches::cache_codewords(out, &folder);
+    let products = products::for_inference(&folder.registered, &folder.path);
     let model = folder
-        .with_products(Some(caches::product_cache()))
+        .with_products(products)
         .load::<NodeSuite, NodeBackend>()?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut rows = Vec::new();
@@ -203,6 +207,7 @@ fn measure(
     let products = model.model.products();
     let hits = || products.map_or(0, ProductCache::hits);
     let hits_before = hits();
+    let layers = model.registered.descriptor.layer_count();
     let cpu_before = usage::cpu_time();
     let input = bench_input(model, tokens)?;
     let generation_core_seconds = (usage::cpu_time() - cpu_before).as_secs_f64();
@@ -269,6 +274,7 @@ fn measure(
         core_seconds,
         generation_core_seconds,
         reused_products,
+        times_multiplied: products.map(|cache| cache.take_times_multiplied(layers)),
         cached_codewords: cached_groups > 0 && spans.time_of("open.leaves").count == 0,
         work_seconds,
         fraction: work_seconds / proving_seconds,

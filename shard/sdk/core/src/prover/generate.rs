@@ -9,9 +9,8 @@ use obelysk_runtime::inference::generate::{
     Tokens, complete_all, require_decoder, require_one_proof,
 };
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
-use obelysk_runtime::inference::score;
+use obelysk_runtime::inference::{products, score};
 use obelysk_runtime::models::model_files::ModelFiles;
-use obelysk_runtime::proving::caches;
 use obelysk_runtime::text::prompts::{Prompt, PromptEncoder, validate_prompt};
 use obelysk_runtime::text::texts::split_sequences;
 
@@ -23,8 +22,8 @@ impl Prover {
     /// [`Error::Cluster`], [`Error::GpuFailed`], or an error of [`Model::generate`].
     pub fn generate(&mut self, model: &Model, request: &Request) -> Result<Inference, Error> {
         let prompts = self.tokenise(model, request)?;
+        let model = &self.with_product_cache(model);
         if request.truncation.is_none() && request.top_logprobs.is_none() {
-            let model = &self.with_product_cache(model);
             return Ok(Inference::exact(
                 model,
                 self.complete(model, &prompts, request)?,
@@ -53,7 +52,7 @@ impl Prover {
             .into_iter()
             .map(|given| given.logprobs(request.top_logprobs))
             .collect();
-        self.score(model, &completions)
+        self.measure(model, &completions)
     }
 
     /// Measures completions from any source: on the CPU, or on the cluster if this machine lacks
@@ -67,7 +66,10 @@ impl Prover {
         completions: &[GivenCompletion],
     ) -> Result<Inference, Error> {
         self.check_scoring(model, false)?;
-        let model = &self.with_product_cache(model);
+        self.measure(&self.with_product_cache(model), completions)
+    }
+
+    fn measure(&self, model: &Model, completions: &[GivenCompletion]) -> Result<Inference, Error> {
         let measured = score::measure_all(
             self.reporter.host(),
             &model.folder,
@@ -95,8 +97,11 @@ impl Prover {
 
     /// Returns the model for one inference, with a cache if its proof would read one.
     fn with_product_cache(&self, model: &Model) -> Model {
-        let proves_here = self.device == DeviceChoice::Cpu && !self.proves_on_nodes();
-        let products = (self.retains_products && proves_here).then(caches::product_cache);
+        let proves_here =
+            self.cluster.is_none() && (self.device == DeviceChoice::Cpu || self.nodes > 0);
+        let products = (self.retains_products && proves_here)
+            .then(|| products::for_inference(&model.folder.registered, &model.folder.path))
+            .flatten();
         let mut model = model.clone();
         model.folder = model.folder.with_products(products);
         model

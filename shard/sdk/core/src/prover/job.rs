@@ -5,6 +5,7 @@ use crate::{DetachedJob, Error, Inference, Model, Proof, ProveOptions, Prover, P
 use obelysk_model::infer::products::ProductCache;
 use obelysk_runtime::cluster::remote;
 use obelysk_runtime::earlier_formats::modes::JobMode;
+use obelysk_runtime::inference::products;
 use obelysk_runtime::proving::device::min_gpus_per_segment;
 use obelysk_runtime::proving::prove::{self, DevicePlan, PendingJob};
 use std::sync::Arc;
@@ -149,6 +150,10 @@ impl Job<'_> {
             let done = cluster.jobs.run(host, folder, &spec, name, self.priority)?;
             return Ok(Proof::new(model, done.proved, &spec, self.mode).of_job(done.job));
         }
+        let new_cache = || products::for_inference(&folder.registered, &folder.path);
+        let folder = &folder
+            .clone()
+            .with_products(self.products.or_else(new_cache));
         let proved = if let Some((extension, home)) = prover.local_nodes()? {
             extension.prove_on_nodes(host, &home.folder, folder, &spec, prover.nodes)
         } else {
@@ -157,10 +162,13 @@ impl Job<'_> {
                 gpus_per_segment: self.gpus_per_segment,
                 gpu_only: prover.gpu_only,
             };
-            let folder = folder.clone().with_products(self.products);
-            prove::prove_in_process(host, &folder, &spec, devices)
+            prove::prove_in_process(host, folder, &spec, devices)
         };
-        Ok(Proof::new(model, proved?, &spec, self.mode))
+        let layers = folder.registered.descriptor.layer_count();
+        let times = (folder.product_cache()).map(|cache| cache.take_times_multiplied(layers));
+        let mut proof = Proof::new(model, proved?, &spec, self.mode);
+        proof.times_multiplied = times;
+        Ok(proof)
     }
 
     /// Like [`Self::run`], but returns as soon as the cluster has stored the job, which continues

@@ -104,7 +104,7 @@ impl Prover {
 
     /// Sets whether an [`Inference`] retains its matrix products, so that a proof on this CPU need not
     /// repeat them. This is on by default; turn it off for answers that will not be proved. All
-    /// inferences together retain at most a twelfth of the process's memory.
+    /// inferences share the process's budgets of memory and disk.
     #[must_use]
     pub fn retain_products(mut self, retain: bool) -> Self {
         self.retains_products = retain;

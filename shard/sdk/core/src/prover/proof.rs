@@ -95,6 +95,7 @@ pub struct Proof {
     token_ids: Vec<u32>,
     classification: Option<Classification>,
     job: Option<JobId>,
+    pub(super) times_multiplied: Option<Vec<f64>>,
 }
 
 impl std::fmt::Debug for Proof {
@@ -116,6 +117,7 @@ impl Proof {
             token_ids: spec.token_ids().to_vec(),
             opening: spec.text().cloned(),
             job: None,
+            times_multiplied: None,
         }
     }
 
@@ -160,6 +162,13 @@ impl Proof {
     #[must_use]
     pub fn peak_memory_bytes(&self) -> u64 {
         self.proved.peak_memory_bytes
+    }
+
+    /// Returns how often this machine's CPU multiplied each layer, and then the head. It is 1 unless
+    /// cached products were lost, and 0 on a GPU. Only an int16 decoder has it, and not on a cluster.
+    #[must_use]
+    pub fn times_multiplied(&self) -> Option<&[f64]> {
+        self.times_multiplied.as_deref()
     }
 
     /// Returns the number of nodes that contributed, or 0 for a proof made in this process.
