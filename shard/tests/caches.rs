@@ -87,7 +87,7 @@ impl WatchedWeights {
 }
 
 /// Returns a model with a layer that has experts and other features, and a plain layer.
-pub fn featured_toy() -> IntegerModel {
+fn featured_toy() -> IntegerModel {
     let toy = Int16Toy {
         layers: 2,
         ..Int16Toy::default()

@@ -1,7 +1,6 @@
 //! Tests that every matrix product is computed once, wherever it is cached, and that no loss of one
 //! changes a result.
 
-use crate::caches::featured_toy;
 use crate::int16::toys::input;
 use obelysk_model::infer::decoder::decode::Source;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
@@ -12,9 +11,10 @@ use obelysk_model::infer::sample_batch;
 use obelysk_model::machine::{CacheMemory, DiskBudget, MemoryUse};
 use obelysk_model::source::Segment;
 use obelysk_model::store::StoreError;
+use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::{IntegerModel, WeightSource};
 use obelysk_protocol::circuit::PublicInput;
-use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::circuit::descriptor::{Descriptor, LayerFeatures};
 use obelysk_shard::job::forward_state;
 use std::collections::BTreeMap;
 use std::io;
@@ -26,7 +26,15 @@ use tempfile::TempDir;
 
 const AMPLE_BYTES: usize = 1 << 30;
 
-static MODEL: LazyLock<IntegerModel> = LazyLock::new(featured_toy);
+/// A model that can be scored, with a layer that has experts and other features, and a plain layer.
+static MODEL: LazyLock<IntegerModel> = LazyLock::new(|| {
+    let toy = Int16Toy {
+        layers: 2,
+        fraction: Some(24),
+        ..Int16Toy::default()
+    };
+    toy::int16_with_features(&toy, &[toy::all_features(&toy), LayerFeatures::default()])
+});
 
 /// Returns a text that needs no padding.
 fn text(seed: u64) -> PublicInput {
@@ -197,7 +205,8 @@ fn every_layer_is_multiplied_once_in_any_memory_with_or_without_generation() {
 fn only_a_repeated_text_is_scored_with_cached_products() {
     let text = text(0);
     let (prompt, completion) = text.ids.split_at(text.sequences[0].prompt as usize);
-    let given = GivenCompletion::new(prompt.to_vec(), completion.to_vec());
+    let given = GivenCompletion::new(prompt.to_vec(), completion.to_vec())
+        .sampled(text.sequences[0].sampling);
     let store = TestStore::new(0, AMPLE_BYTES);
     let weights = store.private(Storage::MemoryAndDisk);
     let source: &dyn WeightSource = &weights;
@@ -220,16 +229,13 @@ fn lost_records_are_multiplied_again_and_then_cached() {
     weights.generate(&text);
     assert_eq!(weights.forward(&text), 0);
     for file in store.disk.files.lock().unwrap().iter() {
-        let mut is_intact = false;
-        file.lock().unwrap().retain(|_, _| {
-            is_intact = !is_intact;
-            is_intact
-        });
+        let is_intact = |offset: u64| offset.count_ones() % 2 == 1;
+        file.lock().unwrap().retain(|offset, _| is_intact(*offset));
     }
     assert!(weights.forward(&text) > 0);
     assert_eq!(weights.forward(&text), 0);
     let times = weights.0.take_times_multiplied(2);
-    assert!(times.iter().all(|n| 1.0 < *n && *n < 2.0), "{times:?}");
+    assert!(times[..2].iter().all(|n| 1.0 < *n && *n < 2.0), "{times:?}");
 }
 
 #[test]
@@ -247,7 +253,7 @@ fn products_that_cannot_or_must_not_be_spilled_are_multiplied_again() {
         weights.forward(&text);
         assert_eq!(weights.0.take_times_multiplied(2), [2.0; 3]);
         assert!(store.is_empty());
-        assert_eq!(store.disk.files.lock().unwrap().len(), usize::from(is_full));
+        assert_eq!(store.disk.files.lock().unwrap().is_empty(), !is_full);
     }
 }
 

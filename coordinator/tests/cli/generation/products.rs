@@ -175,7 +175,8 @@ fn a_node_multiplies_once_and_shows_nobody_what_another_credential_has_generated
     };
 
     let args = ["--coordinator", &cluster.address, "--batch-wait", "1h"];
-    let server = Server::start(&cluster.client, &args);
+    // The rows of rejected drafts would be counted too.
+    let server = Server::start(&cluster.client, &[&args[..], &["--draft", "none"]].concat());
     wait_until_proved(&server, &converse(&server, 10));
     assert_eq!(layer_columns(metrics, "proof"), [0; 4]);
     assert!(is_one_pass(layer_columns(metrics, "generation")));

@@ -115,11 +115,11 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
         .build_global()
         .code(Code::Internal)?;
     obelysk_node::registration::release_memory_with(crate::release_freed_memory);
-    if args.tied {
-        if let Some(products) = tie_to_parent()? {
-            let attach = |model: ModelFolder| model.with_products(Some(products.clone()));
-            models = models.into_iter().map(attach).collect();
-        }
+    if args.tied
+        && let Some(products) = tie_to_parent()?
+    {
+        let attach = |model: ModelFolder| model.with_products(Some(products.clone()));
+        models = models.into_iter().map(attach).collect();
     }
     let gpus = device::open(home, &config.device()?)?;
     let count = gpus.len();
