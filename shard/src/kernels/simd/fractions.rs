@@ -1,8 +1,8 @@
 //! Stores and computes the layers of the LogUp tree, in chunks that fit in the cache.
 //!
-//! The constant 0/1 chunks after the last table are never stored. Layers above a size limit are not
-//! stored either: each read recomputes them from the columns, so the tree's memory use does not
-//! limit the input length.
+//! The constant 0/1 chunks after the last table are never stored. The layers nearest the root are
+//! stored until a memory limit is reached, the last of them in part. Each read of another chunk
+//! recomputes it from the columns, so the tree's memory use does not limit the input length.
 
 use super::SimdExt;
 use super::lazy_layer::{LEAF_PACKS_PER_LINE, LazyLayer};
@@ -22,20 +22,21 @@ use std::ops::Range;
 const MIN_PACKED_LOG: usize = 7;
 /// Size in bytes of a pack of numerators and a pack of denominators.
 const PACK_BYTES: usize = 2 * size_of::<PackedQM31>();
-/// Maximum size of a stored layer, in packs. The layers above it need the same amount of memory
-/// again, and so may a sumcheck once they are freed.
-const MAX_STORED_PACKS: usize = LOGUP_BYTES / 2 / PACK_BYTES;
 /// Size in packs up to which a layer is always stored (4 MiB), because it stays in the cache.
 const ALWAYS_STORED_PACKS: usize = (4 << 20) / PACK_BYTES;
 /// The most bytes per leaf that stored entries take.
 const ENTRY_BYTES_PER_LEAF: usize = 2;
+/// The most bytes that they take in all.
+const MAX_ENTRY_BYTES: usize = LOGUP_BYTES / 4;
+/// The lowest layer that may be stored in part. Those below it need the chunks of [`LazyLayer`].
+const MIN_PARTIAL_LEVEL: usize = 2;
 
-/// Returns the size in packs of the largest layer to store. The leaves' parents would take half of
-/// a tree's memory and are the cheapest nodes to recompute, so large trees leave them out.
-fn storage_limit(leaf_packs: usize) -> usize {
-    leaf_packs
-        .div_ceil(4)
-        .clamp(ALWAYS_STORED_PACKS, MAX_STORED_PACKS)
+/// Returns the size in packs of the largest layer to store whole. The layers above it need the same
+/// amount of memory again. The leaves' parents would take half of a tree's memory and are the
+/// cheapest nodes to recompute, so large trees leave them out.
+fn storage_limit(leaf_packs: usize, entry_bytes: usize) -> usize {
+    let max_packs = (LOGUP_BYTES - entry_bytes) / 2 / PACK_BYTES;
+    leaf_packs.div_ceil(4).clamp(ALWAYS_STORED_PACKS, max_packs)
 }
 
 /// The fractions of a layer.
@@ -49,7 +50,8 @@ pub(super) enum Nodes {
 /// A layer in chunks of equal length.
 pub(super) struct StoredLayer {
     pub chunk_lines: usize,
-    /// Affine chunks are left out, because computing them takes no longer than storing them.
+    /// Affine chunks are left out, because computing them takes no longer than storing them. So are
+    /// the chunks that exceed the memory limit.
     pub chunks: Vec<Option<Lines>>,
     /// The source of those chunks.
     pub lazy: Option<LazyLayer>,
@@ -81,7 +83,8 @@ pub struct Fractions {
     pub(super) nodes: Nodes,
     /// log2 of the layer's length.
     log_len: usize,
-    /// Maximum number of lines in a stored layer of this tree. It is at least 1.
+    /// Maximum number of lines in a layer that is stored whole. It is at least 1, and the whole tree
+    /// or a sumcheck may store twice as many.
     pub(super) max_stored_lines: usize,
 }
 
@@ -89,8 +92,11 @@ impl Fractions {
     /// Creates the lowest layer. `max_stored_packs` overrides the size limit of stored layers.
     pub(super) fn from_leaves(mut leaves: Leaves, max_stored_packs: Option<usize>) -> Self {
         let log_len = leaves.log_len();
+        let leaf_packs = leaves.pack_count();
+        let entry_bytes =
+            leaves.store_entries(MAX_ENTRY_BYTES.min(ENTRY_BYTES_PER_LEAF * N_LANES * leaf_packs));
         let max_stored_packs =
-            max_stored_packs.unwrap_or_else(|| storage_limit(leaves.pack_count()));
+            max_stored_packs.unwrap_or_else(|| storage_limit(leaf_packs, entry_bytes));
         let nodes = if log_len < MIN_PACKED_LOG {
             let chunk = leaves.chunk(0..LEAF_PACKS_PER_LINE);
             let num = chunk.numerators();
@@ -100,10 +106,6 @@ impl Fractions {
                 .collect();
             Nodes::Host([num.take(1 << log_len).collect(), den])
         } else {
-            let spare_bytes = LOGUP_BYTES.saturating_sub(2 * max_stored_packs * PACK_BYTES);
-            leaves.store_entries(
-                spare_bytes.min(ENTRY_BYTES_PER_LEAF * N_LANES * leaves.pack_count()),
-            );
             Nodes::Lazy(LazyLayer {
                 leaves: leaves.into(),
                 level: 0,
@@ -143,7 +145,7 @@ impl Fractions {
                 lazy: None,
             }),
             log_len: (den.len() * N_LANES).ilog2() as usize,
-            max_stored_lines: MAX_STORED_PACKS / LEAF_PACKS_PER_LINE,
+            max_stored_lines: LOGUP_BYTES / 2 / PACK_BYTES / LEAF_PACKS_PER_LINE,
         }
     }
 
@@ -171,6 +173,9 @@ impl Fractions {
     /// Computes the parent layer.
     pub(super) fn parents(&self, registers: Registers) -> Self {
         let log_len = self.log_len - 1;
+        // The layers above a layer are together as long as it is.
+        let spare_lines =
+            |line_count: usize| (2 * self.max_stored_lines).saturating_sub(line_count);
         let store = |line_count: usize,
                      lazy: Option<LazyLayer>,
                      chunk: &(dyn Fn(Range<usize>) -> Lines + Sync)| {
@@ -178,12 +183,17 @@ impl Fractions {
                 return Nodes::Host(to_host(&chunk(0..1)));
             }
             let len = CHUNK_LINES.min(1 << (log_len - LINE_LOG));
-            let indices = (0..line_count.div_ceil(len)).into_par_iter();
-            let chunks = indices.map(|i| {
-                let lines = i * len..(i + 1) * len;
-                let is_affine = lazy.as_ref().is_some_and(|lazy| lazy.are_affine(&lines));
-                (!is_affine).then(|| chunk(lines))
-            });
+            let lines = |i: usize| i * len..(i + 1) * len;
+            let mut is_stored = vec![true; line_count.div_ceil(len)];
+            if let Some(lazy) = &lazy {
+                let mut spare_chunks = spare_lines(line_count).div_ceil(len);
+                for (i, is_stored) in is_stored.iter_mut().enumerate() {
+                    *is_stored = spare_chunks > 0 && !lazy.are_affine(&lines(i));
+                    spare_chunks -= usize::from(*is_stored);
+                }
+            }
+            let chunks = is_stored.par_iter().enumerate();
+            let chunks = chunks.map(|(i, is_stored)| is_stored.then(|| chunk(lines(i))));
             Nodes::Stored(StoredLayer {
                 chunk_lines: len,
                 chunks: chunks.into_vec(),
@@ -206,7 +216,9 @@ impl Fractions {
                     level: below.level + 1,
                     ..below.clone()
                 };
-                if layer.line_count() > self.max_stored_lines {
+                let fits_in_part =
+                    layer.level >= MIN_PARTIAL_LEVEL && spare_lines(layer.line_count()) > 0;
+                if layer.line_count() > self.max_stored_lines && !fits_in_part {
                     Nodes::Lazy(layer)
                 } else {
                     store(layer.line_count(), Some(layer.clone()), &|lines| {

@@ -14,13 +14,13 @@
 //! - The two lowest layers start in the base field; see [`two_rounds`].
 //! - The constant 0/1 chunks after the last table need only their total weight.
 //!
-//! If a layer is too large to store, every round recomputes all its chunks and binds them again,
-//! until the bound layer is small enough.
+//! If a layer is too large to store, every round recomputes the chunks that are not stored and binds
+//! them again, until they are small enough.
 
 use super::ext::{eq, sum_tasks};
 use super::fractions::{Fractions, Nodes};
 use super::lazy_layer::LazyLayer;
-use super::lines::{At, Batching, CHUNK_LINES, Form, Lines, Quadratic};
+use super::lines::{At, Batching, CHUNK_LINES, Form, LINE_PACKS, Lines, Quadratic};
 use super::two_rounds::{self, Grid};
 use crate::packed::{N_LANES, PackedQM31, Registers};
 use obelysk_parallel::prelude::*;
@@ -45,6 +45,8 @@ struct Chunk {
     lines: Option<Lines>,
     /// Whether [`Layer::grid`] covers its first two rounds.
     is_in_grid: bool,
+    /// Whether this round stores the lines, if it has to compute them.
+    should_store: bool,
 }
 
 impl Chunk {
@@ -53,6 +55,7 @@ impl Chunk {
             range,
             lines,
             is_in_grid: false,
+            should_store: false,
         }
     }
 }
@@ -66,8 +69,8 @@ pub struct Layer {
     /// The source of the chunks that are not stored.
     lazy: Option<LazyLayer>,
     grid: Grid,
-    /// Maximum number of lines that the sumcheck stores.
-    max_stored_lines: usize,
+    /// Maximum number of packs that the sumcheck stores.
+    max_stored_packs: usize,
     /// The point of the claim on this layer.
     point: Vec<QM31>,
     /// The values to which the first variables have been bound.
@@ -145,7 +148,7 @@ impl Layer {
             lazy: None,
             grid: Grid::default(),
             // The layers above this one have been freed.
-            max_stored_lines: 2 * source.max_stored_lines,
+            max_stored_packs: 2 * source.max_stored_lines * LINE_PACKS,
             point: point.to_vec(),
             challenges: Vec::new(),
             batching: Batching::new(mu),
@@ -164,8 +167,7 @@ impl Layer {
                 let may_use_grid = first_values.is_some() && point[1] != ZERO;
                 let chunk = |range| Chunk {
                     is_in_grid: may_use_grid && lazy.has_grid(&range),
-                    range,
-                    lines: None,
+                    ..Chunk::new(range, None)
                 };
                 layer.chunks = lazy.chunks().into_iter().map(chunk).collect();
                 layer.lazy = Some(lazy);
@@ -230,6 +232,7 @@ impl Layer {
                 .iter_mut()
                 .for_each(|chunk| chunk.range = halved(&chunk.range));
         }
+        self.plan_storage();
         let weights = Weights::new(registers, &self.point[round + 1..]);
         let end = self.chunks.last().map_or(0, |chunk| chunk.range.end);
         let mut chunks = std::mem::take(&mut self.chunks);
@@ -248,7 +251,38 @@ impl Layer {
         ]
     }
 
-    /// Returns one chunk's share of the round polynomial, and stores the chunk if the layer fits.
+    /// Chooses the chunks that this round stores. Binding in place frees no memory, so they leave
+    /// room for all others, which are shorter by the time that they are stored.
+    fn plan_storage(&mut self) {
+        let Some(lazy) = &self.lazy else { return };
+        let round = self.challenges.len();
+        let packs = |chunk: &Chunk| lazy.bound_packs(&chunk.range, round);
+        // Binding leaves in the base field costs less than storing them.
+        let rounds_to_wait = |chunk: &Chunk| {
+            let first_round = if chunk.is_in_grid {
+                2
+            } else {
+                usize::from(lazy.level == 0)
+            };
+            first_round.saturating_sub(round)
+        };
+        let reserved = |chunk: &Chunk| match &chunk.lines {
+            Some(lines) => lines.packs.capacity(),
+            None => packs(chunk) >> rounds_to_wait(chunk).max(1),
+        };
+        let mut spare = self
+            .max_stored_packs
+            .saturating_sub(self.chunks.iter().map(reserved).sum());
+        for chunk in self.chunks.iter_mut().filter(|chunk| chunk.lines.is_none()) {
+            let extra = packs(chunk) / 2;
+            chunk.should_store = rounds_to_wait(chunk) == 0 && extra <= spare;
+            if chunk.should_store {
+                spare -= extra;
+            }
+        }
+    }
+
+    /// Returns one chunk's share of the round polynomial, and stores the chunk if that is planned.
     fn chunk_round(
         &self,
         registers: Registers,
@@ -272,10 +306,7 @@ impl Layer {
         match (&mut chunk.lines, &self.lazy) {
             (Some(lines), _) => sums(lines, self.challenges.last().copied()),
             (None, Some(lazy)) if round >= 2 || !chunk.is_in_grid => {
-                // Binding leaves in the base field costs less than storing them.
-                let stores = lazy.level + round > 0
-                    && lazy.line_count().div_ceil(1 << round) <= self.max_stored_lines;
-                let needed = if stores { &At::ALL } else { points };
+                let needed = if chunk.should_store { &At::ALL } else { points };
                 let mut lines = lazy.bound(
                     registers,
                     chunk.range.clone(),
@@ -284,7 +315,7 @@ impl Layer {
                     needed,
                 );
                 let sums = sums(&mut lines, None);
-                chunk.lines = stores.then_some(lines);
+                chunk.lines = chunk.should_store.then_some(lines);
                 sums
             }
             (None, _) => [ZERO; 3],
@@ -318,8 +349,8 @@ impl Layer {
         }
     }
 
-    /// Joins the chunks of the previous round if they have become short. By then, either all or none
-    /// of them are stored.
+    /// Joins the chunks of the previous round if they have become short. The result is stored only if
+    /// all its parts are.
     fn join_short_chunks(&mut self, registers: Registers) {
         let len = CHUNK_LINES.min(1 << (self.point.len() - self.challenges.len() - LANE_VARS));
         let is_short = |chunk: &Chunk| chunk.range.len() <= MIN_CHUNK_LINES.min(len - 1);

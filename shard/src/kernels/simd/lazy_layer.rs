@@ -90,6 +90,13 @@ impl LazyLayer {
             .at_level(self.level)
     }
 
+    /// Returns the number of packs that [`Self::bound`] gives for these lines after `rounds` bindings.
+    pub fn bound_packs(&self, lines: &Range<usize>, rounds: usize) -> usize {
+        let is_one_product =
+            self.level == 0 && self.leaves.are_unmasked(&leaf_packs(lines, rounds));
+        (lines.len() * LINE_PACKS) >> usize::from(is_one_product)
+    }
+
     pub fn are_affine(&self, lines: &Range<usize>) -> bool {
         self.is_affine(self.level, &leaf_packs(lines, self.level))
     }
@@ -165,9 +172,7 @@ impl LazyLayer {
                 .bound(challenges, batching, points);
         }
         let Some((&r, before)) = challenges.split_last() else {
-            let mut out = self.fractions(registers, lines);
-            out.round(registers, None, batching.mu, &[], &[]);
-            return out;
+            return self.fractions(registers, lines);
         };
         if 2 * lines.len() > CHUNK_LINES {
             let halves = halves(&lines)

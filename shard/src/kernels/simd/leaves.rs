@@ -292,7 +292,8 @@ impl Leaves {
     }
 
     /// Evaluates the entries that read the most columns, and stores up to `max_bytes` of them.
-    pub(super) fn store_entries(&mut self, max_bytes: usize) {
+    /// Returns their size in bytes.
+    pub(super) fn store_entries(&mut self, max_bytes: usize) -> usize {
         let mut entries = Vec::new();
         for block in &mut self.blocks {
             entries.extend(
@@ -306,14 +307,18 @@ impl Leaves {
         entries.sort_by_key(|(entry, _)| std::cmp::Reverse(entry.factor_count()));
         let mut bytes = 0;
         entries.retain(|(_, packs)| {
-            bytes += packs * size_of::<PackedM31>();
-            bytes <= max_bytes
+            let total = bytes + packs * size_of::<PackedM31>();
+            if total <= max_bytes {
+                bytes = total;
+            }
+            total <= max_bytes
         });
         entries.into_par_iter().for_each(|(entry, packs)| {
             *entry = Entry::Rows(Rows(
                 entry.read(self.registers, 0, packs).into_owned().into(),
             ));
         });
+        bytes
     }
 
     /// Returns the block that has all these packs. Like every range here, they must start at a
@@ -335,10 +340,15 @@ impl Leaves {
             .map(|block| block.tuple.len() + usize::from(block.numerators.is_some()))
     }
 
+    /// Returns whether these packs lie within an unmasked lookup, whose numerators are all 1.
+    pub(super) fn are_unmasked(&self, packs: &Range<usize>) -> bool {
+        self.block(packs)
+            .is_some_and(|block| block.numerators.is_none())
+    }
+
     /// Returns whether these packs lie within an unmasked lookup of one entry.
     pub(super) fn are_range_checks(&self, packs: &Range<usize>) -> bool {
-        self.block(packs)
-            .is_some_and(|block| block.numerators.is_none() && block.tuple.len() == 1)
+        self.are_unmasked(packs) && self.input_count(packs) == Some(1)
     }
 
     /// Reads packs that [are uniform](Self::is_uniform). They may be padding.

@@ -55,7 +55,7 @@ pub(super) type Quadratic = [QM31; 3];
 /// The factors that a line holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
-    /// `d0`, `n1`, `n0` and `d1`, before the first round.
+    /// `d0`, `n1`, `n0` and `d1`, until the first variable is bound.
     Fractions,
     /// `d0`, `n1 + mu d1`, `n0` and `d1`.
     TwoProducts,
@@ -86,7 +86,7 @@ impl Lines {
         self.packs.len() / (2 * self.form.factors())
     }
 
-    /// Joins chunks that have been through a round, and pads them to `len` lines.
+    /// Joins chunks that have a bound variable, and pads them to `len` lines.
     pub fn concat(registers: Registers, chunks: Vec<Self>, len: usize, batching: Batching) -> Self {
         let single = chunks.iter().filter(|chunk| chunk.form == Form::OneProduct);
         let form = if single.map(Self::len).sum::<usize>() == len {
@@ -109,8 +109,11 @@ impl Lines {
         out
     }
 
-    /// Binds the previous variable to `r` in place, or batches the fractions if there is none.
-    /// Returns the sums of the products at `points`, with one pack of weights for each new line.
+    /// Binds the previous variable to `r` in place, if there is one. Returns the sums of the
+    /// products at `points`, with one pack of weights for each new line.
+    ///
+    /// Binding is linear, so `n1 + mu d1` is stored only afterwards, for half as many lines. The
+    /// first round therefore writes nothing, and normally reads only the slopes.
     pub fn round(
         &mut self,
         registers: Registers,
@@ -126,9 +129,11 @@ impl Lines {
         let mut totals = [ZERO; 3];
         vectorised!(registers, U => {
             let packs = cast_packs_mut::<_, U>(&mut self.packs);
-            let multiplier = Multiplier::<U>::new(r.unwrap_or(mu));
+            let multiplier = Multiplier::<U>::new(r.unwrap_or_default());
+            let mu = Multiplier::<U>::new(mu);
             let mut sums = [WideSum::<U>::zero(); 3];
             let mut bound = [PackedQM31::<U>::broadcast(ZERO); LINE_PACKS];
+            let mut batched = bound[0];
             let mut products = bound[0];
             for i in 0..len {
                 let start = i * width;
@@ -140,12 +145,14 @@ impl Lines {
                         let at = 2 * start + k + (k & factors);
                         bound.set_plus_scaled(&packs[at], &packs[at + factors], &multiplier);
                     }
-                    write_line(&bound[..width], &mut packs[start..][..width]);
-                } else if needs_batching {
-                    for side in [start, start + factors] {
-                        prefetch(packs, &mut ahead, 2);
-                        packs[side + 1] = packs[side + 1].plus_scaled(&packs[side + 3], &multiplier);
+                    if needs_batching {
+                        for [_, n1, _, d1] in bound.as_chunks_mut().0 {
+                            *n1 = n1.plus_scaled(d1, &mu);
+                        }
                     }
+                    write_line(&bound[..width], &mut packs[start..][..width]);
+                } else if points == [At::Infinity] {
+                    ahead += factors;
                 }
                 let line = &packs[start..][..width];
                 for &point in points {
@@ -161,6 +168,12 @@ impl Lines {
                     prefetch(packs, &mut ahead, 1);
                     if let [a, b, c, d] = values {
                         prefetch(packs, &mut ahead, 2);
+                        let b = if needs_batching && r.is_none() {
+                            batched.set_plus_scaled(b, d, &mu);
+                            &batched
+                        } else {
+                            b
+                        };
                         products.set_sum_of_products([a, b], [c, d]);
                     } else {
                         products.set_product(&values[0], &values[1]);
@@ -174,7 +187,7 @@ impl Lines {
             }
         });
         self.packs.truncate(len * width);
-        if needs_batching {
+        if needs_batching && r.is_some() {
             self.form = Form::TwoProducts;
         }
         totals
