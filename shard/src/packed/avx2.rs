@@ -70,8 +70,8 @@ impl Unit for Avx2 {
     }
 
     #[inline(always)]
-    fn prefetch<T>(value: &T) {
-        unsafe { _mm_prefetch::<_MM_HINT_T1>(std::ptr::from_ref(value).cast()) }
+    fn prefetch<T>(address: *const T) {
+        unsafe { _mm_prefetch::<_MM_HINT_T1>(address.cast()) }
     }
 
     #[inline(always)]

@@ -12,6 +12,18 @@ pub struct Avx512(__m512i);
 /// Blend mask that selects the odd lanes.
 const ODD: u16 = 0b1010_1010_1010_1010;
 
+/// Loads the odd words without a vector unit. The compiler would choose a load and a shuffle.
+#[inline]
+#[target_feature(enable = "avx512f")]
+fn load_odd(from: &__m512i) -> __m512i {
+    let odd;
+    // SAFETY: the instruction only reads the referenced register.
+    unsafe {
+        std::arch::asm!("vmovshdup {}, [{}]", lateout(zmm_reg) odd, in(reg) from, options(pure, readonly, nostack, preserves_flags));
+    }
+    odd
+}
+
 // SAFETY: every function here runs only after [`super::Registers`] has detected the instructions on
 // this CPU.
 impl Unit for Avx512 {
@@ -44,8 +56,8 @@ impl Unit for Avx512 {
     }
 
     #[inline(always)]
-    fn prefetch<T>(value: &T) {
-        unsafe { _mm_prefetch::<_MM_HINT_T1>(std::ptr::from_ref(value).cast()) }
+    fn prefetch<T>(address: *const T) {
+        unsafe { _mm_prefetch::<_MM_HINT_T1>(address.cast()) }
     }
 
     #[inline(always)]
@@ -101,6 +113,17 @@ impl Unit for Avx512 {
                 _mm512_castsi512_ps(self.0),
             )))
         }
+    }
+
+    #[inline(always)]
+    fn load_odd(&self) -> Self {
+        unsafe { Self(load_odd(&self.0)) }
+    }
+
+    #[inline(always)]
+    fn load_times(&self, [even, odd]: [Self; 2]) -> Self {
+        let (high, low) = self.products(even).split(self.load_odd().products(odd));
+        super::sum(high, low.halved())
     }
 
     #[inline(always)]

@@ -39,16 +39,23 @@ pub fn compress<U: Unit>(state: &mut [Word; 8], block: &[Word; 16], bytes: u64, 
         state,
         #[inline(always)]
         |i| &block[i],
+        no_prefetch,
         bytes,
         is_last,
     );
 }
 
-/// Like [`compress`], for a block whose words are not adjacent in memory.
+/// The `prefetch` of a caller whose blocks are in the cache.
+#[inline(always)]
+pub fn no_prefetch(_round: usize) {}
+
+/// Like [`compress`], for a block whose words are not adjacent in memory. Each of the ten rounds
+/// calls `prefetch` with its number: a CPU has too few requests in flight to fetch a block at once.
 #[inline(always)]
 pub fn compress_words<'a, U: Unit>(
     state: &mut [Word; 8],
     word: impl Fn(usize) -> &'a Word,
+    prefetch: impl Fn(usize),
     bytes: u64,
     is_last: bool,
 ) {
@@ -62,7 +69,7 @@ pub fn compress_words<'a, U: Unit>(
     if U::HAS_FEW_REGISTERS {
         let message =
             lockstep!(i => bytemuck::cast(*word(i % 16)); 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16);
-        return compress_in_memory::<U>(state, &message, counter_and_flag);
+        return compress_in_memory::<U>(state, &message, counter_and_flag, prefetch);
     }
     // Process one register's worth of instances at a time, so that all sixteen state words stay in
     // registers.
@@ -71,6 +78,7 @@ pub fn compress_words<'a, U: Unit>(
             &load_words::<U, 8>(state, first),
             &lockstep!(i => U::load(&word(i)[first..]); 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15),
             counter_and_flag,
+            &prefetch,
         );
         for (word, end) in state.iter_mut().zip(end) {
             end.store(&mut word[first..]);
@@ -91,7 +99,12 @@ fn load_words<U: Unit, const N: usize>(words: &[Word; N], first: usize) -> [U; N
 /// Runs the ten rounds on the state `start` and returns the new state. The array holds the two
 /// words of the byte counter and the final-block flag.
 #[inline(always)]
-fn run_rounds<U: Unit>(start: &[U; 8], message: &[U; 16], [low, high, last]: [u32; 3]) -> [U; 8] {
+fn run_rounds<U: Unit>(
+    start: &[U; 8],
+    message: &[U; 16],
+    [low, high, last]: [u32; 3],
+    prefetch: &impl Fn(usize),
+) -> [U; 8] {
     let [a, b, c, d, e, f, g, h] = *start;
     let [i, j, k, l] = [
         U::splat(IV[0]),
@@ -106,16 +119,16 @@ fn run_rounds<U: Unit>(start: &[U; 8], message: &[U; 16], [low, high, last]: [u3
         U::splat(IV[7]),
     ];
     let mut v = [[a, b, c, d], [e, f, g, h], [i, j, k, l], [m, n, o, p]];
-    round::<U, 0>(&mut v, message);
-    round::<U, 1>(&mut v, message);
-    round::<U, 2>(&mut v, message);
-    round::<U, 3>(&mut v, message);
-    round::<U, 4>(&mut v, message);
-    round::<U, 5>(&mut v, message);
-    round::<U, 6>(&mut v, message);
-    round::<U, 7>(&mut v, message);
-    round::<U, 8>(&mut v, message);
-    round::<U, 9>(&mut v, message);
+    round::<U, 0>(&mut v, message, prefetch);
+    round::<U, 1>(&mut v, message, prefetch);
+    round::<U, 2>(&mut v, message, prefetch);
+    round::<U, 3>(&mut v, message, prefetch);
+    round::<U, 4>(&mut v, message, prefetch);
+    round::<U, 5>(&mut v, message, prefetch);
+    round::<U, 6>(&mut v, message, prefetch);
+    round::<U, 7>(&mut v, message, prefetch);
+    round::<U, 8>(&mut v, message, prefetch);
+    round::<U, 9>(&mut v, message, prefetch);
     let v = v.as_flattened();
     let mut end = *start;
     for (i, end) in end.iter_mut().enumerate() {
@@ -125,7 +138,8 @@ fn run_rounds<U: Unit>(start: &[U; 8], message: &[U; 16], [low, high, last]: [u3
 }
 
 #[inline(always)]
-fn round<U: Unit, const R: usize>(v: &mut [[U; 4]; 4], m: &[U; 16]) {
+fn round<U: Unit, const R: usize>(v: &mut [[U; 4]; 4], m: &[U; 16], prefetch: &impl Fn(usize)) {
+    prefetch(R);
     let s = SIGMA[R];
     // The state is a matrix, whose columns are mixed first, and then its diagonals.
     let columns = mix(
@@ -177,6 +191,7 @@ fn compress_in_memory<U: Unit>(
     state: &mut [Word; 8],
     message: &Message<U>,
     [low, high, last]: [u32; 3],
+    prefetch: impl Fn(usize),
 ) {
     enabled!(U => {
         let tweaks = [0, 0, 0, 0, low, high, last, 0];
@@ -184,7 +199,8 @@ fn compress_in_memory<U: Unit>(
             None => bytemuck::cast(state[i % 8]),
             Some(i) => bytemuck::cast([IV[i] ^ tweaks[i]; N_LANES]),
         }; 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15);
-        for offsets in &OFFSETS {
+        for (round, offsets) in OFFSETS.iter().enumerate() {
+            prefetch(round);
             // Columns come before diagonals. Each has two pairs for each half of the instances.
             lockstep!(step => mix_pair(&mut v, message, offsets, step / 4, step / 2 % 2, step % 2); 0 1 2 3 4 5 6 7);
         }

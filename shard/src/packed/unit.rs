@@ -37,9 +37,9 @@ pub trait Unit: Copy + Debug + Send + Sync + 'static {
     /// Returns register `i` of a pack.
     fn at(pack: &Self::Pack, i: usize) -> Self;
 
-    /// Hints that the cache line of `value` will be read soon.
+    /// Hints that the cache line at `address` will be read soon. Any address is allowed.
     #[inline(always)]
-    fn prefetch<T>(_value: &T) {}
+    fn prefetch<T>(_address: *const T) {}
 
     /// Fills every lane with `v`.
     fn splat(v: u32) -> Self;

@@ -11,11 +11,13 @@ use obelysk_protocol::field::{M31, P, QM31};
 
 /// Number of products that fit in a 64-bit lane.
 pub(super) const PRODUCTS_PER_LANE: usize = 4;
-/// Number of vectors that a combination reads at the same time. Hardware prefetchers follow about
-/// this many streams.
-const TERMS_PER_PASS: usize = 16;
-/// Number of packs by which prefetching runs ahead in each of them.
-const PREFETCH_PACKS: usize = 4;
+/// Number of vectors that a combination reads at the same time. They are often a power of two apart
+/// and so share their cache sets, also with the vectors that are prefetched meanwhile.
+const TERMS_PER_PASS: usize = 8;
+/// The most packs in a pass for which the whole next pass is prefetched.
+const MAX_PREFETCHED_PASS_PACKS: usize = 64;
+/// Number of packs by which prefetching runs ahead within a vector.
+const PREFETCH_PACKS: usize = 16;
 
 /// A base-field vector with its weight in a linear combination.
 #[derive(Clone, Copy)]
@@ -46,7 +48,15 @@ pub fn combine<U: Unit>(out: &mut [PackedQM31<U>], constant: Option<QM31>, terms
     if overwrites && terms.is_empty() {
         out.fill(constant);
     }
-    for terms in terms.chunks(TERMS_PER_PASS) {
+    let passes = terms.chunks(TERMS_PER_PASS);
+    for (pass, terms) in passes.clone().enumerate() {
+        // A short pass ends before the hardware prefetcher has found its vectors. After the last
+        // pass, callers go on to the next packs of the first terms.
+        let (upcoming, distance) = match passes.clone().nth(pass + 1) {
+            _ if len > MAX_PREFETCHED_PASS_PACKS => (terms, PREFETCH_PACKS),
+            Some(next) => (next, 0),
+            None => (passes.clone().next().unwrap_or(terms), len),
+        };
         match terms {
             [a] => {
                 let weight = a.weight.map(M31::from_u32_unchecked);
@@ -69,6 +79,9 @@ pub fn combine<U: Unit>(out: &mut [PackedQM31<U>], constant: Option<QM31>, terms
             }
             _ => {
                 for (i, out) in out.iter_mut().enumerate() {
+                    for term in upcoming {
+                        U::prefetch(term.values.as_ptr().wrapping_add(i + distance));
+                    }
                     let sum = PackedQM31::from_registers(
                         #[inline(always)]
                         |k| combine_many(terms, i, k),
@@ -152,11 +165,6 @@ fn combine_many<U: Unit>(terms: &[Term<'_>], i: usize, k: usize) -> Coordinates<
             }
         }
         for term in terms {
-            if k == 0
-                && let Some(later) = term.values.get(i + PREFETCH_PACKS)
-            {
-                U::prefetch(later);
-            }
             let v = cast_packs::<_, U>(term.values)[i].at(k);
             for ((even, odd), &weight) in even.iter_mut().zip(&mut odd).zip(&term.weight) {
                 *even = even.add_wide(v.products(U::splat(weight)));
@@ -219,6 +227,7 @@ impl<U: Unit> WideSum<U> {
         let (a_pairs, a_rest) = a[..len].as_chunks::<2>();
         let (b_pairs, b_rest) = b[..len].as_chunks::<2>();
         for (a, b) in a_pairs.iter().zip(b_pairs) {
+            lockstep!(k => U::prefetch(b.as_ptr().wrapping_add(PREFETCH_PACKS + k)); 0 1);
             self.add_base_products(a, b);
         }
         self.add_base_products(a_rest, b_rest);

@@ -19,7 +19,7 @@ use std::borrow::Cow;
 
 /// The highest layer that is affine above range checks.
 pub(super) const MAX_AFFINE_LEVEL: usize = 2;
-/// Number of packs by which prefetching runs ahead in a column.
+/// Number of packs by which prefetching runs ahead in a column, also into the next chunk.
 const PREFETCH_PACKS: usize = 32;
 
 /// Consecutive fractions with the same affine functions.
@@ -137,11 +137,8 @@ impl<'a> AffineChunk<'a> {
         let leaves = width << self.level;
         for (i, column) in self.columns.iter().enumerate() {
             let column = &cast_packs::<_, U>(column)[step * leaves..];
-            for pack in column
-                .get(PREFETCH_PACKS..PREFETCH_PACKS + leaves)
-                .unwrap_or_default()
-            {
-                U::prefetch(pack);
+            for pack in 0..leaves {
+                U::prefetch(column.as_ptr().wrapping_add(PREFETCH_PACKS + pack));
             }
             U::transpose(&column[..leaves], &mut buffer[i * leaves..][..leaves]);
         }

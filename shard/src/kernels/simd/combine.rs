@@ -2,7 +2,7 @@
 //! consecutive parts of a row).
 
 use super::SimdExt;
-use super::ext::eq;
+use super::ext::{eq, sum_tasks};
 use crate::packed::wide::{self, Term, WideSum};
 use crate::packed::{
     Multiplier, N_LANES, PackedM31, PackedQM31, Registers, cast_packs, cast_packs_mut, vectorised,
@@ -12,6 +12,10 @@ use obelysk_protocol::field::{M31, QM31, ZERO};
 
 /// Number of output packs per parallel task, chosen so that their sums stay in the L1 cache.
 const PACKS_PER_TASK: usize = 64;
+/// Number of packs of an extension-field vector that stay in the L2 cache while columns pass.
+const VECTOR_PART_PACKS: usize = 512;
+/// Number of columns that share one read of such a vector.
+const COLUMNS_PER_BATCH: usize = 16;
 
 /// Adds a linear combination of base-field vectors to `out`.
 pub(super) fn add_combination(registers: Registers, out: &mut [PackedQM31], terms: &[Term<'_>]) {
@@ -49,6 +53,30 @@ pub(super) fn inner_product(
         sum.add_inner_product(cast_packs(vector), cast_packs(column));
         sum.total()
     })
+}
+
+/// Returns the inner product of each column with `vector`. The vector has four times the bytes of a
+/// column, so each part of it serves several columns while it is in the cache.
+pub(super) fn inner_products(
+    registers: Registers,
+    columns: &[&[PackedM31]],
+    vector: &[PackedQM31],
+) -> Vec<QM31> {
+    let batch_sums = |columns: &[&[PackedM31]]| {
+        let parts = vector.par_chunks(VECTOR_PART_PACKS).enumerate();
+        sum_tasks(parts.map(|(i, part)| {
+            let mut sums = [ZERO; COLUMNS_PER_BATCH];
+            for (sum, column) in sums.iter_mut().zip(columns) {
+                let rest = column.get(i * VECTOR_PART_PACKS..).unwrap_or_default();
+                *sum = inner_product(registers, rest, part);
+            }
+            sums
+        }))
+    };
+    let batches = columns.par_chunks(COLUMNS_PER_BATCH).map(batch_sums);
+    let mut sums = batches.into_vec().into_flattened();
+    sums.truncate(columns.len());
+    sums
 }
 
 /// Returns the weighted sum of base-field vectors of length `len`.

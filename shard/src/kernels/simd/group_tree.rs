@@ -100,7 +100,7 @@ impl Simd {
                         *state = start;
                     }
                     let halves = [&parts[0][group], parts.get(1).map_or(&[hash::ZERO; 8], |parts| &parts[group])];
-                    blake2s::compress_words::<U>(state, |i| &halves[i / 8][i % 8], bytes, absorbed == oracles.len());
+                    blake2s::compress_words::<U>(state, |i| &halves[i / 8][i % 8], blake2s::no_prefetch, bytes, absorbed == oracles.len());
                 });
             });
         }

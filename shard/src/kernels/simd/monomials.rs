@@ -6,6 +6,9 @@ use obelysk_protocol::field::{M31, P};
 
 /// Number of packs whose sums stay in registers while all monomials are added.
 const PACKS_PER_STEP: usize = 4;
+/// Number of packs by which prefetching runs ahead. A factor is often a part of a column whose next
+/// part is read soon, so prefetching does not stop at its end.
+const PREFETCH_PACKS: usize = 32;
 
 /// Monomials whose factors have the same number of rows.
 #[derive(Default)]
@@ -77,5 +80,6 @@ impl<'a> Monomials<'a> {
 #[inline(always)]
 fn load<U: Unit>(values: &[M31], row: usize) -> [PackedM31<U>; PACKS_PER_STEP] {
     let values = &values[row..][..PACKS_PER_STEP * N_LANES];
+    lockstep!(k => U::prefetch(values.as_ptr().wrapping_add((PREFETCH_PACKS + k) * N_LANES)));
     lockstep!(k => PackedM31::load(&values[k * N_LANES..]))
 }

@@ -2,7 +2,7 @@
 //! backend. Vectors shorter than two packs (a pack has 16 SIMD lanes) are padded with zeros.
 
 use super::chip::Chip;
-use super::combine::{add_combination, add_scaled, combination, inner_product};
+use super::combine::{add_combination, add_scaled, combination, inner_product, inner_products};
 use super::ext::{drop_low, eq, in_pairs, sum_tasks};
 use super::fractions::Fractions;
 use super::gkr::Layer;
@@ -116,7 +116,27 @@ impl ProofKernels for Simd {
     }
 
     fn round_sums(&self, sums: &[Sum<'_, Self>]) -> Vec<Evals> {
-        sums.par_iter().map(|sum| sum.evaluate(self)).into_vec()
+        let share_weights = |a: &Sum<'_, Self>, b: &Sum<'_, Self>| match (a, b) {
+            (Sum::Column(_, a), Sum::Column(_, b)) => std::ptr::eq(*a, *b),
+            _ => false,
+        };
+        let batches: Vec<_> = sums.chunk_by(share_weights).collect();
+        let evaluate = |batch: &&[Sum<'_, Self>]| match batch[0] {
+            Sum::Column(_, weights) => {
+                let columns = batch.iter().filter_map(|sum| match sum {
+                    Sum::Column(column, _) => Some(&*column.packs),
+                    _ => None,
+                });
+                let values =
+                    inner_products(self.registers, &columns.collect::<Vec<_>>(), &weights.packs);
+                values
+                    .into_iter()
+                    .map(|value| [value, ZERO, ZERO, ZERO])
+                    .collect()
+            }
+            ref sum => vec![sum.evaluate(self)],
+        };
+        batches.par_iter().map(evaluate).into_vec().concat()
     }
 
     fn join_digits(&self, low: &SimdExt, high: &SimdExt) -> SimdExt {
@@ -124,13 +144,7 @@ impl ProofKernels for Simd {
     }
 
     fn evaluate(&self, column: &Column, eq: &SimdExt) -> QM31 {
-        let chunks = column
-            .packs
-            .par_chunks(PACKS_PER_TASK)
-            .zip(eq.packs.par_chunks(PACKS_PER_TASK));
-        chunks
-            .map(|(c, e)| inner_product(self.registers, c, e))
-            .reduce(|| ZERO, |a, b| a + b)
+        inner_products(self.registers, &[&column.packs], &eq.packs)[0]
     }
 
     fn combine(&self, n: usize, terms: &[(&Column, QM31)]) -> SimdExt {

@@ -1,22 +1,24 @@
 //! Tests the kernels that delay reductions or skip work, on the inputs where that could go wrong.
 
 use super::combine::{add_combination, inner_product};
+use super::fractions::Nodes;
 use super::leaves::tests::test_circuit;
 use super::lines::{At, Form, Lines};
 use super::{Column, Simd};
-use crate::kernels::proof::ProofKernels;
+use crate::kernels::proof::{ProofKernels, Sum};
 use crate::kernels::reference::Reference;
 use crate::kernels::rows::table_column;
 use crate::kernels::{CodeShape, CommitKernels};
 use crate::packed::wide::Term;
 use crate::packed::{N_LANES, PackedM31, PackedQM31, Registers};
 use crate::prover::commitment::{CommittedValues, Oracle as _};
+use crate::prover::logup;
 use crate::prover::tests::Rng;
 use obelysk_protocol::circuit::expr::{Expr, Source};
 use obelysk_protocol::circuit::segment::{Circuit, Lookup};
 use obelysk_protocol::circuit::table::{Field, TableColumn};
 use obelysk_protocol::field::{M31, ONE, P, QM31, ZERO, signed, signed_ext};
-use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::transcript::{Blake2s, Transcript};
 use obelysk_protocol::verifier::merkle::proof_nodes;
 use std::sync::Arc;
 
@@ -81,6 +83,30 @@ fn combinations_of_random_values_match_scalar_arithmetic() {
             assert!(
                 simd.combine(11, &terms).to_host() == expected,
                 "{simd:?} {count}"
+            );
+        }
+    }
+}
+
+/// Evaluates many columns with one vector, between sums of other kinds.
+fn column_sums<K: ProofKernels>(backend: &K, log_size: u32) -> Vec<[QM31; 4]> {
+    let mut rng = Rng::new(5);
+    let columns = [(); 19].map(|()| backend.column(&rng.rows(1, log_size)));
+    let [first, second] = [(); 2].map(|()| backend.eq(&rng.felts(log_size as usize)));
+    let mut sums = vec![Sum::First(&first)];
+    sums.extend(columns.iter().map(|column| Sum::Column(column, &first)));
+    sums.extend([Sum::Column(&columns[0], &second), Sum::First(&second)]);
+    backend.round_sums(&sums)
+}
+
+#[test]
+fn columns_that_share_a_vector_match_the_reference() {
+    for log_size in [0, 3, 4, 14] {
+        let expected = column_sums(&Reference, log_size);
+        for simd in Simd::all() {
+            assert!(
+                column_sums(&simd, log_size) == expected,
+                "{simd:?} {log_size}"
             );
         }
     }
@@ -222,6 +248,44 @@ fn layers_with_every_kind_of_chunk_match_the_reference() {
     case.0.lookups[0].log_size = 15;
     assert_layer_matches_reference(&case, 2);
     assert_layer_matches_reference(&case, 3);
+}
+
+#[test]
+fn a_layer_beyond_the_limit_is_stored_in_part() {
+    let mut rng = Rng::new(37);
+    let (mut circuit, columns) = test_circuit(&mut rng);
+    // The third layer has seven chunks of 512 packs, of which the first two are affine.
+    circuit.lookups[0].log_size = 16;
+    circuit.lookups[1].log_size = 16;
+    let range_check = Lookup {
+        table: 1,
+        inputs: vec![Expr::col(0)],
+        log_size: 16,
+        masked: None,
+    };
+    circuit.lookups.insert(0, range_check);
+    let (alpha, beta) = (rng.felt(), rng.felt());
+    let run = |max_stored_packs| {
+        let simd = Simd {
+            max_stored_packs: Some(max_stored_packs),
+            ..Simd::default()
+        };
+        let columns: Vec<Column> = columns.iter().map(|c| simd.column(c)).collect();
+        let leaves = simd.leaves(&circuit, &columns, alpha, beta);
+        let stored_chunks = match simd.next_layer(&simd.next_layer(&leaves)).nodes {
+            Nodes::Stored(layer) => layer.chunks.iter().flatten().count(),
+            _ => 0,
+        };
+        let mut transcript = Transcript::<Blake2s>::new("test");
+        let proof = logup::prove(&mut transcript, &simd, &circuit, &columns, (alpha, beta));
+        (stored_chunks, proof)
+    };
+    let (_, expected) = run(1 << 20);
+    for (max_stored_packs, expected_chunks) in [(1500, 0), (1700, 1), (2200, 3), (4000, 5)] {
+        let (stored_chunks, proof) = run(max_stored_packs);
+        assert_eq!(stored_chunks, expected_chunks, "{max_stored_packs}");
+        assert!(proof == expected, "{max_stored_packs}");
+    }
 }
 
 #[test]

@@ -127,17 +127,15 @@ impl Batch<'_> {
         let words: &[Lane] = cast_slice(&self.codewords[task * GROUPS_PER_BATCH_TASK..]);
         let start = hash::leaf_state();
         vectorised!(registers, U => for group in 0..states.len() {
-            // A compression takes long enough to fetch everything for the next one.
-            for row in 0..BLOCK {
-                if let Some(word) = words.get(row * stride + group + 1) {
-                    U::prefetch(word);
-                }
-            }
-            if let Some(next) = states.get(group + 1) {
-                for word in next {
-                    U::prefetch(word);
-                }
-            }
+            // A compression takes long enough to fetch everything for the next one. Each of its
+            // first eight rounds fetches two rows and one word of the state.
+            let next_words = words.as_ptr().wrapping_add(group + 1);
+            let next_state = states.as_ptr().wrapping_add(group + 1).cast::<Lane>();
+            let prefetch = |round: usize| if round < BLOCK / 2 {
+                U::prefetch(next_words.wrapping_add(2 * round * stride));
+                U::prefetch(next_words.wrapping_add((2 * round + 1) * stride));
+                U::prefetch(next_state.wrapping_add(round));
+            };
             if let Some(digests) = digests.get(group) {
                 for pair in digests.as_chunks::<2>().0 {
                     U::prefetch(pair);
@@ -148,7 +146,7 @@ impl Batch<'_> {
                 *state = start;
             }
             let word = |row: usize| words.get(row * stride + group).unwrap_or(&hash::ZERO);
-            blake2s::compress_words::<U>(state, word, 4 * end as u64, end == self.total_rows);
+            blake2s::compress_words::<U>(state, word, prefetch, 4 * end as u64, end == self.total_rows);
             if let Some(digests) = digests.get_mut(group) {
                 *digests = hash::digests::<U>(state);
             }
