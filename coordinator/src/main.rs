@@ -3,6 +3,7 @@
 
 mod allocator;
 mod cli;
+mod freed_memory;
 
 use obelysk_cuda::gpu::nccl;
 
@@ -15,11 +16,11 @@ static ALLOCATOR: allocator::ReportingAllocator = allocator::ReportingAllocator;
 /// `mi_option_purge_delay` of mimalloc.h: milliseconds before freed memory goes back to the kernel;
 /// 10 by default.
 const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
-/// The purge delay. When it expires, mimalloc returns all free memory to the kernel, including
-/// memory that was in use a moment earlier. The delay is therefore longer than the proof of a short
-/// text, so that a busy node requests memory from the kernel once rather than every few seconds
-/// (docs/reference/performance.md).
-const PURGE_DELAY_MS: core::ffi::c_long = 30_000;
+/// The purge delay while [`freed_memory`] decides instead: a day. A negative delay would also
+/// disable [`release_freed_memory`].
+const WATCHED_PURGE_DELAY_MS: core::ffi::c_long = 86_400_000;
+/// The purge delay without that thread.
+const PURGE_DELAY_MS: core::ffi::c_long = freed_memory::INTERVAL.as_millis() as _;
 /// `mi_option_arena_max_object_size` of mimalloc.h, in KiB, and its default. Larger allocations are
 /// mapped individually.
 const ARENA_MAX_OBJECT_SIZE_OPTION: libmimalloc_sys::mi_option_t = 45;
@@ -41,8 +42,12 @@ const LARGE_ALLOCATION_DIVISOR: usize = 64;
 const LARGE_BYTES_UNDER_LIMIT: usize = 16 << 20;
 
 fn main() -> std::process::ExitCode {
-    set_purge_delay(PURGE_DELAY_MS);
     keep_nccl_on_loopback();
+    set_purge_delay(if freed_memory::watch(release_freed_memory) {
+        WATCHED_PURGE_DELAY_MS
+    } else {
+        PURGE_DELAY_MS
+    });
     cli::main()
 }
 
@@ -87,8 +92,8 @@ fn disable_huge_pages() {
 #[expect(unsafe_code, reason = "the allocator's options have no safe interface")]
 fn set_purge_delay(milliseconds: core::ffi::c_long) {
     // SAFETY: the call stores one integer in the allocator's table of options; the index is that of
-    // an option in both versions of mimalloc that the crate builds, and callers have started no
-    // other thread yet.
+    // an option in both versions of mimalloc that the crate builds. The only other thread so far
+    // is that of `freed_memory`, which reads the option after its first sleep.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY_OPTION, milliseconds) }
 }
 
@@ -108,8 +113,8 @@ fn fit_allocator_to(memory_bytes: usize) {
     for (option, default_kib) in MEMORY_SCALED_OPTIONS {
         // SAFETY: the calls read and store one integer in the allocator's table of options, and
         // ignore an out-of-range index. Finding the default value shows that this version of
-        // mimalloc has the option at this index and that the user has not set it. The caller has
-        // not started any other thread yet.
+        // mimalloc has the option at this index and that the user has not set it. The only other
+        // thread so far is that of `freed_memory`, which sleeps.
         unsafe {
             if libmimalloc_sys::mi_option_get(option) == default_kib {
                 libmimalloc_sys::mi_option_set(option, limit_kib.min(default_kib));
