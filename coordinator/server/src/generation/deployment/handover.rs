@@ -83,7 +83,7 @@ impl Deployment {
 
     /// Lets a job read the stages' matrix products if its credential has generated all its texts.
     /// Otherwise the proof's time would show whether another credential has run their prefixes.
-    fn admit(&self, owner: Owner, texts: &[Prompt], hosts: &Hosts) {
+    fn admit_to_products(&self, owner: Owner, texts: &[Prompt], hosts: &Hosts) {
         let is_own = |text| self.replicas.iter().any(|it| it.has_run(owner, text));
         if !texts.iter().all(is_own) {
             return;
@@ -112,7 +112,7 @@ impl Deployment {
         request: ExportRequest,
         hosts: &Hosts,
     ) {
-        self.admit(account.owner, &request.texts, hosts);
+        self.admit_to_products(account.owner, &request.texts, hosts);
         let find = |replica: &Pipeline, text: &Prompt| {
             replica
                 .find_retained(account.owner, text)
