@@ -133,20 +133,17 @@ fn row_lengths(matrix: &[f32], bias: Option<&[f32]>, width: usize) -> Vec<f64> {
 
 /// Multiplies each row of a matrix, or each of equal groups of rows, by its factor.
 pub(super) fn scale_outputs(matrix: &mut [f32], bias: Option<&mut [f32]>, factors: &[f32]) {
-    for (row, factor) in matrix
-        .chunks_exact_mut(matrix.len() / factors.len())
-        .zip(factors)
-    {
-        row.iter_mut().for_each(|w| *w *= factor);
-    }
+    let rows = matrix.par_chunks_exact_mut(matrix.len() / factors.len());
+    rows.zip(factors)
+        .for_each(|(row, factor)| row.iter_mut().for_each(|w| *w *= factor));
     scale_inputs(bias.unwrap_or_default(), factors);
 }
 
 /// Multiplies each column of a matrix by its factor.
 pub(super) fn scale_inputs(matrix: &mut [f32], factors: &[f32]) {
-    for row in matrix.chunks_exact_mut(factors.len()) {
+    matrix.par_chunks_exact_mut(factors.len()).for_each(|row| {
         row.iter_mut()
             .zip(factors)
             .for_each(|(w, factor)| *w *= factor);
-    }
+    });
 }

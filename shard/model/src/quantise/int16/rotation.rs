@@ -47,19 +47,26 @@ impl Rotation {
         const STRIP: usize = 64;
         let width = self.factors.len();
         let columns = matrix.len() / width;
-        for first in (0..columns).step_by(STRIP) {
-            let mut strip = vec![0f32; STRIP.min(columns - first) * width];
-            let mut exchange = |strip: &mut [f32]| {
-                for (channel, row) in matrix.chunks_exact_mut(columns).enumerate() {
-                    for (column, value) in strip.chunks_exact_mut(width).zip(&mut row[first..]) {
+        let mut strips: Vec<Vec<&mut [f32]>> = Vec::new();
+        strips.resize_with(columns.div_ceil(STRIP), Vec::new);
+        for row in matrix.chunks_exact_mut(columns.max(1)) {
+            for (strip, part) in strips.iter_mut().zip(row.chunks_mut(STRIP)) {
+                strip.push(part);
+            }
+        }
+        strips.par_iter_mut().for_each(|rows| {
+            let mut transposed = vec![0f32; rows[0].len() * width];
+            let mut exchange = |transposed: &mut [f32]| {
+                for (channel, row) in rows.iter_mut().enumerate() {
+                    for (column, value) in transposed.chunks_exact_mut(width).zip(row.iter_mut()) {
                         std::mem::swap(&mut column[channel], value);
                     }
                 }
             };
-            exchange(&mut strip);
-            self.rotate_rows(&mut strip);
-            exchange(&mut strip);
-        }
+            exchange(&mut transposed);
+            self.rotate_rows(&mut transposed);
+            exchange(&mut transposed);
+        });
     }
 
     fn rotate(&self, vector: &mut [f32]) {
