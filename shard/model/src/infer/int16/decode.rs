@@ -10,9 +10,9 @@ use super::super::products::{CacheAccess, GenerationProducts};
 use super::super::sequences::{DecoderLimits, InputToken, KvHeadCache, Sequences};
 use super::super::source::Source;
 use super::super::{InferError, check_head_rows, check_size};
-use super::attention::{exp_weight, exponentials, normaliser};
+use super::attention_cached::CachedAttention;
 use super::experts::Mixture;
-use super::features::{LogitCap, ScoreScale, apply_qk_gain, coarsen, post_norm, qk_norm_input};
+use super::features::{LogitCap, apply_qk_gain, coarsen, post_norm, qk_norm_input};
 use super::forward::{
     activate, add_to_stream, embed_tokens, gated_product, limbs, norm_scale, normalise_element,
     rotate_pair, round_accumulator,
@@ -23,7 +23,7 @@ use super::trace::ResidualAddTrace;
 use crate::biases::Biases;
 use crate::gains;
 use crate::packed::{PackedMatrix, PackedWeights, stride};
-use crate::vector::{dot_products, prefetch};
+use crate::vector::prefetch;
 use crate::weights::LayerMatrices;
 use crate::wide;
 use obelysk_parallel::prelude::*;
@@ -417,7 +417,14 @@ impl<'a> ForwardPass<'a> {
                 cache.values.extend_from_slice(values);
             }
         }
-        let sums = self.attend(spec, cache, &queries);
+        let attention = CachedAttention {
+            descriptor: self.descriptor,
+            spec,
+            tokens: self.tokens,
+            positions: self.positions,
+            cache,
+        };
+        let sums = attention.attend(&queries);
         let o = layer.matrices.o();
         let inputs = self.limb_columns(o.inputs, |row, low, high| {
             for (&at, &sum) in self.channel_orders[3].iter().zip(&sums[row * o.inputs..]) {
@@ -484,70 +491,6 @@ impl<'a> ForwardPass<'a> {
                             [*a, *b] = rotate_pair([*a, *b], rotation);
                         }
                     }
-                }
-            });
-        out
-    }
-
-    /// Returns the weighted sums of values of every row, with 15 fractional bits.
-    fn attend(
-        &self,
-        spec: &LayerParams<'_>,
-        cache: &[Vec<KvHeadCache>],
-        queries: &[i16],
-    ) -> Vec<i32> {
-        let dim = self.descriptor.head_dim as usize;
-        let kv_heads = self.descriptor.kv_heads as usize;
-        let exp = exponentials();
-        let scale = ScoreScale::new(spec);
-        let values_per_group = queries.len() / (self.tokens.len() * kv_heads);
-        let longest_context = self
-            .positions
-            .iter()
-            .max()
-            .map_or(1, |&last| last as usize + 1);
-        let mut out = vec![0i32; queries.len()];
-        // A group is the query heads of one row that share a KV head.
-        let groups = out
-            .par_chunks_exact_mut(values_per_group)
-            .zip(queries.par_chunks_exact(values_per_group))
-            .enumerate();
-        groups
-            .with_min_len(min_rows_per_task(longest_context * values_per_group))
-            .for_each(|(i, (out, queries))| {
-                let cache = &cache[self.tokens[i / kv_heads].sequence][i % kv_heads];
-                let last_position = self.positions[i / kv_heads] as usize;
-                let first_position = if spec.window == 0 {
-                    0
-                } else {
-                    (last_position + 1).saturating_sub(spec.window as usize)
-                };
-                let [keys, values] = [&cache.keys, &cache.values]
-                    .map(|cache| &cache[first_position * dim..(last_position + 1) * dim]);
-                let heads = values_per_group / dim;
-                let mut scores = vec![0i32; (last_position + 1 - first_position) * heads];
-                dot_products(keys, queries, dim, &mut scores, heads);
-                for (head, acc) in out.chunks_exact_mut(dim).enumerate() {
-                    let logits: Vec<i32> = scores
-                        .iter()
-                        .skip(head)
-                        .step_by(heads)
-                        .map(|&score| scale.logit(score))
-                        .chain(scale.sink(head * kv_heads + i % kv_heads))
-                        .collect();
-                    // `lambda` is an integer log-sum-exp, so the table's entries at
-                    // `lambda - logit` are the softmax weights.
-                    let lambda = i64::from(normaliser(&logits, exp));
-                    wide!(
-                        for (&logit, values) in logits.iter().zip(values.chunks_exact(dim)) {
-                            let weight = exp_weight(exp, lambda - i64::from(logit));
-                            if weight != 0 {
-                                for (acc, &v) in acc.iter_mut().zip(values) {
-                                    *acc = acc.wrapping_add(weight.wrapping_mul(v.into()));
-                                }
-                            }
-                        }
-                    );
                 }
             });
         out

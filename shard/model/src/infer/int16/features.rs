@@ -46,9 +46,17 @@ impl ScoreScale {
         self.sinks.get(head).copied()
     }
 
-    #[inline(always)]
-    pub fn logit(&self, score: i32) -> i32 {
-        self.cap.as_ref().map_or(score, |cap| cap.apply(score)) >> self.shift
+    /// Replaces each score with its logit.
+    pub fn convert_to_logits(&self, scores: &mut [i32]) {
+        if let Some(cap) = &self.cap {
+            scores
+                .iter_mut()
+                .for_each(|score| *score = cap.apply(*score));
+        }
+        crate::wide!({
+            let shift = self.shift;
+            scores.iter_mut().for_each(|score| *score >>= shift);
+        });
     }
 }
 

@@ -1,9 +1,9 @@
 //! Runs one layer of the fast forward pass, on all token blocks or on those of one pass.
 
 use super::super::InferError;
-use super::super::forward::AttentionOutput;
 use super::super::products::{ProductCache, ProofProducts};
-use super::attention::attention;
+use super::attention::{Attended, attention};
+use super::decode::min_rows_per_task;
 use super::experts::Mixture;
 use super::feature_trace::{FeatureTrace, LatentsTrace, PostNormTrace};
 use super::features::{ScoreScale, coarsen, post_norm, qk_norm, value_norm};
@@ -12,12 +12,15 @@ use super::forward::{
 };
 use super::range::{Overflow, RangeMonitor};
 use super::rope::{rotate_heads, rotations};
+use super::scores::{AttentionScores, queries_and_keys, unrotated_queries_and_keys};
 use super::state::{input_norm_of_rows, row_range};
 use super::trace::{Int16LayerTrace, ProjectionTrace, ResidualAddTrace};
 use super::{positions_of, shape};
 use crate::biases::Biases;
 use crate::gains;
 use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
+use crate::wide;
+use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{
     Bias, FeatureMatrix, Int16Model, LayerParams, ResidualProjection,
 };
@@ -107,7 +110,33 @@ pub fn shortened_layer(
     run_pass(descriptor, &pass, weights, state, input, cache, short_block)
 }
 
+/// Runs a pass, and adds the scores to its trace.
 fn run_pass(
+    descriptor: &Int16Model,
+    pass: &Pass,
+    weights: &SegmentWeights,
+    state: &[i32],
+    input: &PublicInput,
+    cache: Option<&ProductCache>,
+    short_block: Option<ShortBlock>,
+) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
+    let (mut trace, features) =
+        layer_without_scores(descriptor, pass, weights, state, input, cache, short_block)?;
+    let spec = descriptor.layers[pass.layer].unpack();
+    if spec.has_attention() {
+        let scores = AttentionScores::new(descriptor, pass.tokens.log, &trace, &features);
+        trace.scores = scores.all(&pass.keys(input, spec.window).ranges);
+    }
+    Ok((trace, features))
+}
+
+/// Like [`layer_pass_cached`], but leaves the trace's scores empty, which for a long text are most
+/// of it. [`AttentionScores`] computes them on demand. If `short_block` is given, it must be the
+/// text's, and its dropped rows are skipped as in [`shortened_layer`].
+///
+/// # Errors
+/// Same as [`layer`].
+pub fn layer_without_scores(
     descriptor: &Int16Model,
     pass: &Pass,
     weights: &SegmentWeights,
@@ -156,12 +185,28 @@ fn project(
 ) -> ProjectionTrace {
     let mut acc = products.accumulate(matrix, u, rows);
     add_biases(&mut acc, hidden_bias, rows, rows);
-    let mut y = Vec::with_capacity(acc.len());
-    for (n, acc) in acc.chunks_exact(rows).enumerate() {
+    let y = map_channels(acc.len(), rows, |n, y| {
         let bias = bias.get(n).copied().unwrap_or(0);
-        y.extend(acc.iter().map(|&acc| round_accumulator(acc, bias)));
-    }
+        wide!(for (y, &acc) in y.iter_mut().zip(&acc[n * rows..]) {
+            *y = round_accumulator(acc, bias);
+        });
+    });
     ProjectionTrace { acc, y }
+}
+
+/// Returns `len` values, of which `write` sets the `rows` of each channel, in parallel.
+fn map_channels<T: Copy + Default + Send + Sync>(
+    len: usize,
+    rows: usize,
+    write: impl Fn(usize, &mut [T]) + Sync,
+) -> Vec<T> {
+    let mut values = vec![T::default(); len];
+    values
+        .par_chunks_exact_mut(rows)
+        .enumerate()
+        .with_min_len(min_rows_per_task(rows))
+        .for_each(|(channel, values)| write(channel, values));
+    values
 }
 
 /// A layer's forward pass, whose steps fill in the traces.
@@ -295,11 +340,8 @@ impl LayerPass<'_> {
         let descriptor = self.descriptor;
         let key_rows = self.rows_of(&keys.blocks);
         let trace = &mut self.trace;
-        let [mut q, mut k] = match &self.feature_trace.qk_norm {
-            Some([q, k]) => [&q.scaled, &k.scaled],
-            None => [&trace.qkv[0].y, &trace.qkv[1].y],
-        };
         if descriptor.rotates() {
+            let [q, k] = unrotated_queries_and_keys(trace, &self.feature_trace);
             let tables = rotations(
                 self.spec.frequencies(descriptor),
                 &positions_of(input)[key_rows],
@@ -307,23 +349,17 @@ impl LayerPass<'_> {
             );
             trace.turned = [(descriptor.heads, q), (descriptor.kv_heads, k)]
                 .map(|(heads, y)| rotate_heads(descriptor, heads, y, &tables));
-            [q, k] = trace.turned.each_ref();
         }
+        let [q, k] = queries_and_keys(descriptor, trace, &self.feature_trace);
         let value_norm = self.feature_trace.value_norm.as_ref();
-        let AttentionOutput {
-            scores,
-            lambda,
-            mix_acc,
-        } = attention(
+        let Attended { lambda, mix_acc } = attention(
             descriptor,
             &ScoreScale::new(self.spec),
             [q, k, value_norm.map_or(&trace.qkv[2].y, |norm| &norm.u)],
             &keys.ranges[..self.rows],
-            self.pass.tokens.log,
         );
         // Drop the attention weights' 15 fractional bits, with rounding.
         trace.mix = mix_acc.iter().map(|&acc| coarsen(acc, 15) as i16).collect();
-        trace.scores = scores;
         trace.lambda = lambda;
         trace.mix_acc = mix_acc;
         let mix = trace.rounded_mix(&self.spec.features);
@@ -345,19 +381,27 @@ impl LayerPass<'_> {
         }
         let biases = [spec.gate_bias, self.hidden_biases.hidden(Bias::Gate)];
         trace.gate = project(&self.products, self.matrices.gate(), biases, u, self.rows);
-        let activation: Vec<i32> = trace.gate.y.iter().map(|&y| activate(spec, y)).collect();
+        let rows = self.rows;
+        let gate = &trace.gate.y;
+        let activation = map_channels(gate.len(), rows, |n, out| {
+            for (out, &y) in out.iter_mut().zip(&gate[n * rows..]) {
+                *out = activate(spec, y);
+            }
+        });
         let lines = activation.chunks_exact(self.rows);
         self.monitor
             .watch_activations(lines.flat_map(|line| &line[..self.tokens]).copied());
         if let Some(shift) = spec.gated {
             trace.act = activation;
             trace.up = project(&self.products, self.matrices.up(), [&[]; 2], u, self.rows);
-            trace.inner = trace
-                .act
-                .iter()
-                .zip(&trace.up.y)
-                .map(|(&activation, &up)| gated_product(activation, up, shift))
-                .collect();
+            trace.inner = map_channels(gate.len(), rows, |n, out| {
+                let factors = trace.act[n * rows..].iter().zip(&trace.up.y[n * rows..]);
+                wide!(
+                    for (out, (&activation, &up)) in out.iter_mut().zip(factors) {
+                        *out = gated_product(activation, up, shift);
+                    }
+                );
+            });
         } else {
             trace.inner = activation;
         }
@@ -414,27 +458,20 @@ impl LayerPass<'_> {
         acc: &[i32],
     ) -> ResidualAddTrace {
         let rows = self.rows;
-        let mut out = ResidualAddTrace {
-            low: Vec::with_capacity(x.len()),
-            high: Vec::with_capacity(x.len()),
-            x: Vec::with_capacity(x.len()),
-        };
-        for (n, (acc, x)) in acc
-            .chunks_exact(2 * rows)
-            .zip(x.chunks_exact(rows))
-            .enumerate()
-        {
-            let (low, high) = acc.split_at(rows);
-            out.x.extend(
-                x.iter()
-                    .zip(low.iter().zip(high))
-                    .map(|(&x, (&low, &high))| add_to_stream(spec, n, x, [low, high])),
-            );
-            self.monitor
-                .wrap(overflow, &mut out.x[n * rows..], self.tokens);
-            out.low.extend_from_slice(low);
-            out.high.extend_from_slice(high);
-        }
-        out
+        let limb = |n: usize, limb: usize| &acc[(2 * n + limb) * rows..][..rows];
+        let [low, high] = [0, 1].map(|index| {
+            let channels = (0..x.len() / rows).map(|n| limb(n, index));
+            channels.collect::<Vec<_>>().concat()
+        });
+        let monitor = self.monitor;
+        let tokens = self.tokens;
+        let x = map_channels(x.len(), rows, |n, out| {
+            let inputs = x[n * rows..].iter().zip(limb(n, 0).iter().zip(limb(n, 1)));
+            for (out, (&x, (&low, &high))) in out.iter_mut().zip(inputs) {
+                *out = add_to_stream(spec, n, x, [low, high]);
+            }
+            monitor.wrap(overflow, out, tokens);
+        });
+        ResidualAddTrace { low, high, x }
     }
 }

@@ -10,6 +10,8 @@
 
 pub mod accelerator;
 mod attention;
+mod attention_cached;
+mod attention_tiles;
 pub mod decode;
 mod experts;
 mod feature_trace;
@@ -21,7 +23,9 @@ pub mod reference;
 mod rope;
 mod routing;
 pub mod score;
+mod scores;
 mod shape;
+mod softmax;
 pub mod stage;
 mod state;
 mod trace;
@@ -37,7 +41,11 @@ pub use feature_trace::{
 pub use features::LogitCap;
 pub(crate) use forward::head_accumulators;
 pub use forward::{embed, head, head_cached, normalised_stream};
-pub use layer::{layer, layer_pass, layer_pass_cached, layer_with_features, shortened_layer};
+pub use layer::{
+    layer, layer_pass, layer_pass_cached, layer_with_features, layer_without_scores,
+    shortened_layer,
+};
+pub use scores::AttentionScores;
 pub use state::{input_norm, pad_to_blocks, row_range, state_after};
 pub use trace::{
     Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, NormTrace, ProjectionTrace, ResidualAddTrace,

@@ -61,10 +61,17 @@ pub(super) fn rotate_heads(
             let at = ((j & ((1 << part_log) - 1)) + 1) * (cos.len() >> part_log) - rows;
             let a = layout.channel(head, j) * rows;
             let b = layout.channel(head, j + half) * rows;
-            for t in 0..rows {
-                [out[a + t], out[b + t]] =
-                    rotate_pair([y[a + t], y[b + t]], [cos[at + t], sin[at + t]]);
-            }
+            let [first, second] = out
+                .get_disjoint_mut([a..a + rows, b..b + rows])
+                .expect("the halves of a head have different channels");
+            let pairs = y[a..].iter().zip(&y[b..]);
+            let angles = cos[at..].iter().zip(&sin[at..]);
+            let outputs = first.iter_mut().zip(second);
+            crate::wide!(for ((first, second), ((&a, &b), (&cos, &sin))) in
+                outputs.zip(pairs.zip(angles))
+            {
+                [*first, *second] = rotate_pair([a, b], [cos, sin]);
+            });
         }
     }
     out

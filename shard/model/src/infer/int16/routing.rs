@@ -1,7 +1,7 @@
 //! Chooses one token's experts and their weights from the router's logits.
 
-use super::attention::{exp_weight, exponentials, normaliser};
 use super::feature_trace::GroupsTrace;
+use super::softmax::Softmax;
 use obelysk_protocol::circuit::descriptor::{Experts, SigmoidRouting};
 use obelysk_protocol::circuit::int16::SigmoidTable;
 use std::cmp::Reverse;
@@ -47,12 +47,12 @@ pub(super) fn route(
         // A sigmoid is the softmax of its argument against zero.
         .chain(experts.scales_input.then_some(0))
         .collect();
-    let lambda = normaliser(&scores, exponentials());
-    let weight = |&score: &i32| exp_weight(exponentials(), (lambda - score).into());
+    let mut softmax = Softmax::default();
+    let lambda = softmax.normalise(&scores);
     ranking.truncate(active);
     TokenRoutes {
         experts: ranking,
-        weights: scores[..active].iter().map(weight).collect(),
+        weights: softmax.weights(0..active).map(i32::from).collect(),
         lambda,
         groups,
     }

@@ -66,7 +66,8 @@ pub struct Int16LayerTrace {
     /// Queries and keys after the rotary embedding (RoPE). Empty if the model does not use RoPE.
     pub turned: [Vec<i16>; 2],
     /// Attention scores `sum_c q k`, indexed by `[head][key][query]` with the query fastest. They
-    /// are 0 where the query's whole token block is masked from the key's block.
+    /// are 0 where the query's whole token block is masked from the key's block. The trace of
+    /// [`layer_without_scores`](super::layer_without_scores) has none.
     pub scores: Vec<i32>,
     /// Softmax normaliser, indexed by `[head][query]`: the smallest Lambda with
     /// `sum_j E(Lambda - z_j) <= 2^15`, where `E` is the exponential table and `z_j` are the
