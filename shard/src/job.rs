@@ -13,6 +13,7 @@ mod circuits;
 mod committed;
 mod early_start;
 mod lists;
+mod memo;
 mod opening;
 mod prefetch;
 mod run;
@@ -26,6 +27,7 @@ pub use crate::earlier_formats::segment::{
 };
 pub use committed::{CachedSegment, Committed};
 pub(crate) use early_start::{EarlyStart, start_early};
+pub(crate) use memo::WitnessMemo;
 pub use opening::Reduction;
 pub(crate) use opening::{answer_at, opening_error, reduce_in_fork, with_opening_inputs};
 pub(crate) use prefetch::NextSpan;
@@ -536,6 +538,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     span: Range<usize>,
     input_state: &[i32],
     tree_source: TreeSource<B>,
+    memo: &mut WitnessMemo,
     on_output: impl FnOnce(Arc<Vec<i32>>, Option<DeviceState<B>>),
 ) -> Result<Committed<B>, JobError> {
     if model.registered.epoch.is_some() {
@@ -548,7 +551,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
         extra_column_bytes,
         output_state,
         device_state: state,
-    } = span::compute_witness(backend, model, input, span.clone(), input_state)?;
+    } = span::compute_witness(backend, model, input, span.clone(), input_state, memo)?;
     let output_state = output_state.map(Arc::new);
     on_output(output_state.clone().unwrap_or_default(), state);
     let _span = tracing::info_span!("encode").entered();

@@ -5,7 +5,8 @@
 use super::segment_opening;
 use crate::job::{
     Backend, Committed, Fork, JobError, LoadedModel, Reduction, SegmentClaims, TreeSource,
-    answer_at, commit_with_tree, opening_error, prove_forked, reduce_in_fork, with_opening_inputs,
+    WitnessMemo, answer_at, commit_with_tree, opening_error, prove_forked, reduce_in_fork,
+    with_opening_inputs,
 };
 use crate::kernels::{CodeShape, CommitKernels};
 use crate::prover::commitment::{CommittedValues, RegisteredWords};
@@ -98,6 +99,7 @@ pub fn commit_with_callback<S: HashSuite, B: Backend>(
         segment..segment + 1,
         input_state,
         tree_source,
+        &mut WitnessMemo::default(),
         |hidden, _| on_output(&hidden),
     )
 }

@@ -10,7 +10,7 @@ use super::value_tree::ValueTreeRelay;
 use super::{GroupProver, HiddenState};
 use crate::job::{
     self, Backend, CachedSegment, Committed, Fork, JobError, LoadedModel, NextSpan, Reduction,
-    SegmentClaims, TreeSource,
+    SegmentClaims, TreeSource, WitnessMemo,
 };
 use crate::prover::aggregate::Segment;
 use crate::prover::commitment::{CommittedTree, RegisteredWords};
@@ -64,6 +64,8 @@ pub(crate) struct AssignedSegment<B: Backend> {
     retaining_backend: Option<B>,
     /// The committed witness, unless it was evicted.
     pub cached: Option<CachedSegment<B>>,
+    /// The counterpart of `retaining_backend` for a witness that the CPU computes.
+    memo: WitnessMemo,
     /// The Merkle tree, which is retained when the witness is evicted.
     tree: Option<CommittedTree<B>>,
     /// The file of the segment's committed weights, retained for the queries.
@@ -96,6 +98,7 @@ pub(crate) fn assign<B: Backend>(
         backend_with_input: None,
         retaining_backend: None,
         cached: None,
+        memo: WitnessMemo::default(),
         tree: None,
         weight_codewords: None,
     };
@@ -425,6 +428,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         assigned.backend_with_input = state
             .on_device
             .and_then(|state| assigned.backend(self.backend).receiving(&state));
+        let mut memo = WitnessMemo::default();
         let backend = assigned.backend(self.backend);
         let model = self.model;
         let run_commit = || {
@@ -435,12 +439,14 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 assigned.span.clone(),
                 &assigned.input_state.values(),
                 tree_source,
+                &mut memo,
                 hand_on,
             )
         };
         let committed = self.phases.time("commit", || {
             model.preparing(self.backend, input, &assigned.span, next_span, run_commit)
         })?;
+        assigned.memo = memo;
         assigned.witness_bytes = committed.bytes_without_codewords();
         assigned.cached = Some(CachedSegment::Ready(committed));
         if self.layout.passes() > 1 {
@@ -529,7 +535,10 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             }
         }
         let steps: &[fn(&mut AssignedSegment<B>)] = match self.backend.own_memory() {
-            None => &[|assigned| assigned.cached = None],
+            None => &[
+                |assigned| assigned.cached = None,
+                |assigned| assigned.memo.evict(),
+            ],
             Some(_) => &[
                 AssignedSegment::evict_witness,
                 AssignedSegment::evict_retained,
@@ -710,6 +719,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 None => self.next_group_span(false),
             };
             let assigned = &mut self.segments[index];
+            assigned.memo.mark_proved();
             let span = assigned.span.clone();
             let answer = || {
                 let committed = assigned.take_or_recompute(
@@ -764,6 +774,7 @@ impl<B: Backend> AssignedSegment<B> {
             0
         };
         state_bytes
+            + self.memo.bytes()
             + self.retaining_backend.as_ref().map_or(0, B::retained_bytes)
             + self.cached.as_ref().map_or(0, CachedSegment::bytes)
             + self.tree.as_ref().map_or(0, CommittedTree::bytes)
@@ -789,6 +800,7 @@ impl<B: Backend> AssignedSegment<B> {
     }
 
     fn evict_retained(&mut self) {
+        self.memo.evict();
         if self.retaining_backend.take().is_some() {
             self.backend_with_input = None;
         }
@@ -817,8 +829,9 @@ impl<B: Backend> AssignedSegment<B> {
                 .own_tree
                 .map_or(TreeSource::Shared, TreeSource::Own),
         };
+        let mut memo = std::mem::take(&mut self.memo);
         let backend = self.backend(backend);
-        phases.time(RECOMMIT_PHASE, || {
+        let committed = phases.time(RECOMMIT_PHASE, || {
             job::commit_with_tree(
                 backend,
                 model,
@@ -826,9 +839,12 @@ impl<B: Backend> AssignedSegment<B> {
                 self.span.clone(),
                 &self.input_state.values(),
                 tree_source,
+                &mut memo,
                 |_, _| (),
             )
-        })
+        });
+        self.memo = memo;
+        committed
     }
 }
 

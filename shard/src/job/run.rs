@@ -12,7 +12,7 @@ use crate::kernels::layer::{
     EncoderInput, HeadInput, Int16Input, LayerInput, LayerValues, NoWitness, RandomRows,
     WitnessInput,
 };
-use crate::witness::{add_multiplicities, shorten_columns};
+use crate::witness::{WitnessParts, add_multiplicities, shorten_columns};
 use obelysk_model::WeightSource;
 use obelysk_model::infer::decoder::{check_rows, positions_of};
 use obelysk_model::infer::int16::FeatureTrace;
@@ -91,9 +91,9 @@ pub(crate) struct CpuWitness {
 }
 
 /// The intermediate values of a segment that ran on the CPU.
-struct CpuTrace {
-    segment: SegmentTrace,
-    features: FeatureTrace,
+pub(super) struct CpuTrace {
+    pub segment: SegmentTrace,
+    pub features: FeatureTrace,
     output_state: Option<Vec<i32>>,
 }
 
@@ -239,8 +239,18 @@ impl SegmentRun<'_> {
         backend: &B,
         missed: Option<NoWitness>,
     ) -> Result<CpuWitness, JobError> {
+        self.parts_on_cpu(backend, missed, WitnessParts::ALL)
+    }
+
+    /// Like [`Self::on_cpu`], but may leave out what `parts` does not ask for.
+    pub fn parts_on_cpu<B: Backend>(
+        &self,
+        backend: &B,
+        missed: Option<NoWitness>,
+        parts: WitnessParts,
+    ) -> Result<CpuWitness, JobError> {
         let trace = tracing::info_span!("forward").in_scope(|| self.trace())?;
-        let witness = self.witness_of(&trace)?;
+        let witness = self.witness_of(&trace, parts)?;
         if let Some(reason) = missed {
             backend.report_missed_witness(reason);
         }
@@ -255,8 +265,9 @@ impl SegmentRun<'_> {
         missed: Option<NoWitness>,
     ) -> Result<Option<Vec<i32>>, JobError> {
         let trace = self.trace()?;
-        let was_backend_right =
-            |reason| reason == NoWitness::Impossible && self.witness_of(&trace).is_err();
+        let was_backend_right = |reason| {
+            reason == NoWitness::Impossible && self.witness_of(&trace, WitnessParts::ALL).is_err()
+        };
         if let Some(reason) = missed.filter(|&reason| !was_backend_right(reason)) {
             backend.report_missed_witness(reason);
         }
@@ -281,12 +292,15 @@ impl SegmentRun<'_> {
         let weights = self.model.segment(pass.layer + 1)?;
         let state = self.input_state;
         let cache = self.model.products();
-        let (trace, features) = match self.short_block {
-            Some(_) => {
-                int16::shortened_layer(model, pass.layer, &weights, state, self.input, cache)?
-            }
-            None => int16::layer_pass_cached(model, &pass, &weights, state, self.input, cache)?,
-        };
+        let (trace, features) = int16::layer_without_scores(
+            model,
+            &pass,
+            &weights,
+            state,
+            self.input,
+            cache,
+            self.short_block,
+        )?;
         let output_state = match self.short_block {
             Some(block) => int16::pad_to_blocks(trace.output_state(), block.proved_rows()),
             None => int16::state_after(model, &pass, state, &trace),
@@ -315,29 +329,28 @@ impl SegmentRun<'_> {
             .zip(self.segments().pass(self.segment))
     }
 
-    fn witness_of(&self, trace: &CpuTrace) -> Result<CpuWitness, JobError> {
+    fn witness_of(&self, trace: &CpuTrace, parts: WitnessParts) -> Result<CpuWitness, JobError> {
         let mut circuit = ShortBlock::apply(trace.features.short_block, self.circuit()?)?;
         let _span = tracing::info_span!("witness").entered();
         let descriptor = self.model.descriptor();
+        // The embedding and the head spend little on padding rows, so they are shortened afterwards.
+        let late_block = (self.short_block).filter(|_| trace.features.short_block.is_none());
         let mut columns = witness_columns(
             descriptor,
             &circuit,
             self.input,
             self.segments().registered(self.segment),
             self.input_state,
-            &trace.segment,
-            &trace.features,
+            trace,
+            late_block.map_or(parts, |_| WitnessParts::UNCOUNTED),
         )?;
-        // The embedding and the head spend little on padding rows, so they are shortened afterwards.
-        if let Some(block) = self.short_block
-            && trace.features.short_block.is_none()
-        {
+        if let Some(block) = late_block {
             let short = block.shorten(circuit)?;
             columns = shorten_columns(&short, columns);
             circuit = short.circuit;
-        }
-        if descriptor.int16().is_some() {
-            columns = add_multiplicities(&circuit, columns)?;
+            if parts.has_multiplicities {
+                columns = add_multiplicities(&circuit, columns)?;
+            }
         }
         Ok(CpuWitness {
             circuit,

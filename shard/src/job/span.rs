@@ -3,7 +3,7 @@
 use super::circuits::SegmentCircuit;
 use super::run::{CpuWitness, SegmentRun};
 use super::values::{self, SegmentWitness};
-use super::{Backend, DeviceState, JobError, LoadedModel};
+use super::{Backend, DeviceState, JobError, LoadedModel, WitnessMemo};
 use crate::kernels::groups::SpanKernels;
 use crate::kernels::layer::NoWitness;
 use crate::prover::commitment::{ByteRows, RegisteredOracle};
@@ -46,9 +46,10 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     input: &PublicInput,
     span: Range<usize>,
     input_state: &[i32],
+    memo: &mut WitnessMemo,
 ) -> Result<SegmentWitness<B>, JobError> {
     if span.len() == 1 {
-        return values::compute_witness(backend, model, input, span.start, input_state);
+        return values::compute_witness(backend, model, input, span.start, input_state, memo);
     }
     let registration = model.registration();
     let first = SegmentRun {
@@ -79,7 +80,7 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
             input_state: previous_output.unwrap_or(input_state),
             ..first
         };
-        layers.push(run.on_cpu(backend, None)?);
+        layers.push(run.parts_on_cpu(backend, None, memo.missing_parts())?);
     }
     // The backend is at fault only if every layer has a witness.
     if let Some(reason) = missed {
@@ -90,6 +91,7 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
         backend,
         descriptor,
         merge_layers(descriptor, layers)?,
+        memo,
     ))
 }
 
@@ -164,7 +166,8 @@ pub(crate) fn span_output<S: HashSuite, B: Backend>(
 ) -> Result<SpanOutput<B>, JobError> {
     if backend.span_kernels().is_some() {
         // These kernels write the witness in any case.
-        let witness = compute_witness(backend, model, input, span, input_state)?;
+        let memo = &mut WitnessMemo::default();
+        let witness = compute_witness(backend, model, input, span, input_state, memo)?;
         return Ok(SpanOutput {
             values: witness.output_state.unwrap_or_default(),
             on_device: witness.device_state,

@@ -1,16 +1,18 @@
 //! Computes a segment's witness values, either from a trace of the forward pass or directly on a
 //! backend that supports it.
 
-use super::run::{CpuWitness, SegmentRun};
-use super::{Backend, DeviceState, JobError, LoadedModel, SegmentTrace, narrow_to_i16};
+use super::run::{CpuTrace, CpuWitness, SegmentRun};
+use super::{
+    Backend, DeviceState, JobError, LoadedModel, SegmentTrace, WitnessMemo, narrow_to_i16,
+};
 use crate::earlier_formats::int8_decoder;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::{LayerValues, NoWitness, WitnessBuffers};
 use crate::kernels::proof::ProofKernels;
 use crate::prover::commitment::RegisteredOracle;
-use crate::witness::{self, encoder};
+use crate::witness::{self, WitnessParts, encoder};
 use obelysk_model::infer::InferError;
-use obelysk_model::infer::int16::{self, FeatureTrace, padded_rows};
+use obelysk_model::infer::int16::{self, padded_rows};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::short_block::ShortCircuit;
 use obelysk_protocol::circuit::{Circuit, LayerForm, PublicInput};
@@ -41,6 +43,7 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     input: &PublicInput,
     segment: usize,
     input_state: &[i32],
+    memo: &mut WitnessMemo,
 ) -> Result<SegmentWitness<B>, JobError> {
     let registration = model.registration();
     let run = SegmentRun {
@@ -74,16 +77,19 @@ pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     Ok(load_witness(
         backend,
         &model.registered.descriptor,
-        run.on_cpu(backend, missed)?,
+        run.parts_on_cpu(backend, missed, memo.missing_parts())?,
+        memo,
     ))
 }
 
-/// Moves a witness into the backend's memory, and stacks its columns.
+/// Completes a witness from `memo`, moves it into the backend's memory, and stacks its columns.
 pub(super) fn load_witness<B: Backend>(
     backend: &B,
     descriptor: &Descriptor,
-    witness: CpuWitness,
+    mut witness: CpuWitness,
+    memo: &mut WitnessMemo,
 ) -> SegmentWitness<B> {
+    memo.complete(&mut witness);
     let CpuWitness {
         circuit,
         columns,
@@ -165,16 +171,18 @@ fn compute_on_backend<S: HashSuite, B: Backend>(
 }
 
 /// Builds the circuit's witness columns from a trace. `segment` is an index in the registration.
-/// An int16 decoder's multiplicities stay empty, because its columns may yet be shortened.
+/// `parts` applies only to an int16 decoder; other models get their whole witness.
 pub(super) fn witness_columns(
     descriptor: &Descriptor,
     circuit: &Circuit,
     input: &PublicInput,
     segment: usize,
     input_state: &[i32],
-    trace: &SegmentTrace,
-    features: &FeatureTrace,
+    trace: &CpuTrace,
+    parts: WitnessParts,
 ) -> Result<Vec<Vec<M31>>, JobError> {
+    let features = &trace.features;
+    let trace = &trace.segment;
     let wrong_kind =
         |expected| JobError::from(InferError::Kind(descriptor.name().to_owned(), expected));
     match descriptor {
@@ -217,12 +225,13 @@ pub(super) fn witness_columns(
                 },
                 _ => return Err(wrong_kind("an int16 decoder")),
             };
-            Ok(witness::int16::columns_with_features(
+            Ok(witness::int16::witness_parts(
                 d,
                 circuit,
                 input,
                 witness_trace,
                 features,
+                parts,
             )?)
         }
     }

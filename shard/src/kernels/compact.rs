@@ -1,8 +1,11 @@
 //! Stores a segment's witness in as few bytes as possible, to save memory while other segments are
 //! processed.
 
+use crate::witness::centred_word;
+use bytemuck::Pod;
+use obelysk_model::wide;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::field::{M31, P, signed};
+use obelysk_protocol::field::{M31, P};
 
 #[doc(hidden)]
 pub use crate::compat::kernels_compact::*;
@@ -20,16 +23,15 @@ enum Chunk {
 
 impl Chunk {
     fn new(values: &[M31]) -> Self {
-        let centred = |v: &M31| v.0.cast_signed() - if v.0 > P / 2 { P.cast_signed() } else { 0 };
-        let (low, high) = values
-            .iter()
-            .map(centred)
-            .fold((0, 0), |(low, high), v| (v.min(low), v.max(high)));
+        let (low, high) = wide!({
+            let centred = values.iter().map(|&v| centred_word(v));
+            centred.fold((0, 0), |(low, high), v| (v.min(low), v.max(high)))
+        });
         let fits = |min: i32, max: i32| min <= low && high <= max;
         if fits(i8::MIN.into(), i8::MAX.into()) {
-            Self::I8(values.iter().map(|v| centred(v) as i8).collect())
+            Self::I8(narrow(values, |v| v as i8))
         } else if fits(i16::MIN.into(), i16::MAX.into()) {
-            Self::I16(values.iter().map(|v| centred(v) as i16).collect())
+            Self::I16(narrow(values, |v| v as i16))
         } else {
             Self::Full(values.to_vec())
         }
@@ -45,17 +47,27 @@ impl Chunk {
 
     fn write(&self, out: &mut [M31]) {
         match self {
-            Self::I8(v) => out
-                .iter_mut()
-                .zip(v)
-                .for_each(|(out, &v)| *out = signed(v.into())),
-            Self::I16(v) => out
-                .iter_mut()
-                .zip(v)
-                .for_each(|(out, &v)| *out = signed(v.into())),
+            Self::I8(v) => widen(v, out),
+            Self::I16(v) => widen(v, out),
             Self::Full(v) => out.copy_from_slice(v),
         }
     }
+}
+
+fn narrow<T: Pod>(values: &[M31], truncate: impl Fn(i32) -> T) -> Vec<T> {
+    let mut narrow = crate::unfilled::vec(values.len());
+    wide!(for (out, &v) in narrow.iter_mut().zip(values) {
+        *out = truncate(centred_word(v));
+    });
+    narrow
+}
+
+fn widen<T: Copy + Into<i32>>(values: &[T], out: &mut [M31]) {
+    wide!(for (out, &v) in out.iter_mut().zip(values) {
+        // A negative value wraps around, so adding p makes it the smaller of the two.
+        let word = v.into().cast_unsigned();
+        out.0 = word.min(word.wrapping_add(P));
+    });
 }
 
 /// A vector of field elements in which each chunk uses the narrowest integer type that fits.
@@ -118,6 +130,7 @@ impl CompactWitness {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use obelysk_protocol::field::signed;
 
     #[test]
     fn compaction_round_trips_values() {

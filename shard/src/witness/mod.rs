@@ -13,15 +13,18 @@ pub(crate) mod rounding;
 mod short_block;
 mod table_rows;
 
+use multiplicity::{CountedLookups, count_remaining};
 use obelysk_model::wide;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::segment::Circuit;
+use obelysk_protocol::circuit::expr::Source;
+use obelysk_protocol::circuit::segment::{Circuit, Lookup};
 use obelysk_protocol::field::{M31, P, signed};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use crate::earlier_formats::int8_decoder::witness as decoder;
 pub use multiplicity::{centred, count};
 pub use short_block::shorten_columns;
+pub(crate) use table_rows::centred_word;
 
 #[doc(hidden)]
 pub use crate::compat::witness::*;
@@ -53,6 +56,24 @@ pub enum WitnessError {
     },
 }
 
+/// The optional parts of a witness. The columns of a part that is left out may be empty.
+#[derive(Clone, Copy)]
+pub(crate) struct WitnessParts {
+    pub has_multiplicities: bool,
+    pub has_sums: bool,
+}
+
+impl WitnessParts {
+    pub const ALL: Self = Self {
+        has_multiplicities: true,
+        has_sums: true,
+    };
+    pub const UNCOUNTED: Self = Self {
+        has_multiplicities: false,
+        has_sums: true,
+    };
+}
+
 /// Collects a segment's committed columns by name, followed by the rows of its sums (values such as
 /// matrix products, which are proved by sumcheck instead of being committed).
 pub(crate) struct ColumnBuilder<'a> {
@@ -62,10 +83,17 @@ pub(crate) struct ColumnBuilder<'a> {
     columns: Vec<Vec<M31>>,
     /// Name of the first array whose values did not exactly fill the circuit's blocks.
     mismatch: Option<String>,
+    parts: WitnessParts,
+    counted: CountedLookups,
 }
 
 impl<'a> ColumnBuilder<'a> {
+    /// Creates a builder that leaves the multiplicities empty.
     pub(crate) fn new(circuit: &'a Circuit) -> Self {
+        Self::with_parts(circuit, WitnessParts::UNCOUNTED)
+    }
+
+    fn with_parts(circuit: &'a Circuit, parts: WitnessParts) -> Self {
         let names = circuit
             .columns
             .iter()
@@ -77,6 +105,8 @@ impl<'a> ColumnBuilder<'a> {
             column_indices: ids,
             columns: vec![Vec::new(); circuit.columns.len() + circuit.sums.len()],
             mismatch: None,
+            parts,
+            counted: CountedLookups::default(),
         }
     }
 
@@ -148,8 +178,32 @@ impl<'a> ColumnBuilder<'a> {
         self.column_indices.contains_key(name)
     }
 
-    /// Returns the columns, or an error if one other than a multiplicity column has the wrong
-    /// length.
+    /// Returns whether the column or sum with this index must be filled.
+    fn needs(&self, index: usize) -> bool {
+        self.parts.has_sums || index < self.circuit.columns.len()
+    }
+
+    /// Returns the indices of the lookups whose first entry reads one of these committed columns,
+    /// or none if no multiplicities are wanted.
+    fn lookups_to_count(&self, names: impl Iterator<Item = String>) -> Vec<usize> {
+        if !self.parts.has_multiplicities {
+            return Vec::new();
+        }
+        let columns: BTreeSet<Source> = names
+            .filter_map(|name| self.column_indices.get(name.as_str()))
+            .map(|&index| Source::Col(index as u32))
+            .collect();
+        let reads_column = |lookup: &Lookup| {
+            let mut factors = lookup.inputs[0].terms().flat_map(|term| term.factors);
+            factors.any(|factor| columns.contains(factor))
+        };
+        let lookups = &self.circuit.lookups;
+        (0..lookups.len())
+            .filter(|&i| reads_column(&lookups[i]))
+            .collect()
+    }
+
+    /// Returns the columns, or an error if one has the wrong length or a lookup is false.
     pub(crate) fn finish(self) -> Result<Vec<Vec<M31>>, WitnessError> {
         if let Some(name) = self.mismatch {
             return Err(WitnessError::Column(name));
@@ -173,9 +227,13 @@ impl<'a> ColumnBuilder<'a> {
                 .tables
                 .iter()
                 .any(|table| table.multiplicity as usize == i);
-            if !is_multiplicity && self.columns[i].len() != 1 << log_size {
+            if !is_multiplicity && self.needs(i) && self.columns[i].len() != 1 << log_size {
                 return Err(WitnessError::Column(name.clone()));
             }
+        }
+        if self.parts.has_multiplicities {
+            let counts = count_remaining(self.circuit, &self.columns, &self.counted)?;
+            return Ok(with_multiplicities(self.circuit, self.columns, counts));
         }
         Ok(self.columns)
     }
@@ -220,10 +278,20 @@ fn write_in_parallel(len: usize, write: &(dyn Fn(usize, &mut [M31]) + Sync)) -> 
 /// Adds the multiplicity columns.
 pub(crate) fn add_multiplicities(
     circuit: &Circuit,
-    mut columns: Vec<Vec<M31>>,
+    columns: Vec<Vec<M31>>,
 ) -> Result<Vec<Vec<M31>>, WitnessError> {
-    for (table, multiplicities) in circuit.tables.iter().zip(count(circuit, &columns)?) {
-        columns[table.multiplicity as usize] = multiplicities;
+    let counts = count(circuit, &columns)?;
+    Ok(with_multiplicities(circuit, columns, counts))
+}
+
+/// Sets the multiplicity column of each table.
+fn with_multiplicities(
+    circuit: &Circuit,
+    mut columns: Vec<Vec<M31>>,
+    multiplicities: Vec<Vec<M31>>,
+) -> Vec<Vec<M31>> {
+    for (table, column) in circuit.tables.iter().zip(multiplicities) {
+        columns[table.multiplicity as usize] = column;
     }
-    Ok(columns)
+    columns
 }

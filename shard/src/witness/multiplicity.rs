@@ -11,7 +11,7 @@ use obelysk_protocol::circuit::segment::{Circuit, Lookup};
 use obelysk_protocol::circuit::table::{RowIndex, Table, TableColumn};
 use obelysk_protocol::field::{M31, P, signed};
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the representative of a field element in `(-p/2, p/2]`.
 #[inline]
@@ -30,15 +30,53 @@ pub fn centred(v: M31) -> i64 {
 /// # Errors
 /// [`WitnessError::Lookup`] with a tuple that is not in its table.
 pub fn count(circuit: &Circuit, columns: &[Vec<M31>]) -> Result<Vec<Vec<M31>>, WitnessError> {
-    let derived = DerivedRows::new(circuit);
+    count_remaining(circuit, columns, &CountedLookups::default())
+}
+
+/// The lookups that were counted while their columns were filled.
+#[derive(Default)]
+pub(super) struct CountedLookups {
+    /// Their indices in the circuit.
+    pub lookups: BTreeSet<usize>,
+    /// Their multiplicities, by table.
+    pub hits: BTreeMap<usize, Vec<u32>>,
+}
+
+/// Like [`count`], but takes the multiplicities of some lookups from `counted`.
+pub(super) fn count_remaining(
+    circuit: &Circuit,
+    columns: &[Vec<M31>],
+    counted: &CountedLookups,
+) -> Result<Vec<Vec<M31>>, WitnessError> {
+    let lookups = circuit.lookups.iter().enumerate();
+    let remaining: Vec<&Lookup> = lookups
+        .filter_map(|(i, lookup)| (!counted.lookups.contains(&i)).then_some(lookup))
+        .collect();
+    let derived = DerivedRows::new(circuit, &remaining);
     let sources = LookupSources {
         columns,
         derived: &derived,
     };
-    (0..circuit.tables.len())
-        .into_par_iter()
-        .map(|table| count_table(circuit, sources, table))
-        .collect()
+    let multiplicities = |table: usize| {
+        let mut lookups = remaining.clone();
+        lookups.retain(|lookup| lookup.table == table);
+        let mut counts = count_table(circuit, sources, table, &lookups)?;
+        if let Some(hits) = counted.hits.get(&table) {
+            add_values(&mut counts, hits);
+        }
+        // A circuit has fewer than p lookups into one table.
+        Ok(bytemuck::cast_vec(counts))
+    };
+    let tables = (0..circuit.tables.len()).into_par_iter();
+    tables.map(multiplicities).collect()
+}
+
+/// Adds `values` to `sums`, element by element.
+#[inline(always)]
+pub(super) fn add_values(sums: &mut [u32], values: &[u32]) {
+    for (sum, value) in sums.iter_mut().zip(values) {
+        *sum += value;
+    }
 }
 
 /// The rows that are derived from the circuit alone, for every source and length that a lookup
@@ -46,8 +84,8 @@ pub fn count(circuit: &Circuit, columns: &[Vec<M31>]) -> Result<Vec<Vec<M31>>, W
 struct DerivedRows(BTreeMap<(Source, usize), Vec<M31>>);
 
 impl DerivedRows {
-    fn new(circuit: &Circuit) -> Self {
-        let sources = |lookup: &Lookup| {
+    fn new(circuit: &Circuit, lookups: &[&Lookup]) -> Self {
+        let sources = |lookup: &&Lookup| {
             let factors = lookup
                 .inputs
                 .iter()
@@ -59,8 +97,7 @@ impl DerivedRows {
                 .map(|source| (source, lookup.log_size))
                 .collect::<Vec<_>>()
         };
-        let mut needed: Vec<(Source, usize)> = circuit
-            .lookups
+        let mut needed: Vec<(Source, usize)> = lookups
             .iter()
             .flat_map(sources)
             .filter(|(s, _)| circuit.witness_index(*s).is_none())
@@ -96,18 +133,17 @@ fn count_table(
     circuit: &Circuit,
     sources: LookupSources<'_>,
     table: usize,
-) -> Result<Vec<M31>, WitnessError> {
-    let rows = columns_to_compare(&circuit.tables[table]);
+    lookups: &[&Lookup],
+) -> Result<Vec<u32>, WitnessError> {
     let zero_counts = || vec![0u32; 1 << circuit.tables[table].log_size];
+    if lookups.is_empty() {
+        return Ok(zero_counts());
+    }
+    let rows = columns_to_compare(&circuit.tables[table]);
     let add = |mut a: Vec<u32>, b: Vec<u32>| {
-        a.iter_mut().zip(b).for_each(|(x, y)| *x += y);
+        add_values(&mut a, &b);
         Ok(a)
     };
-    let lookups: Vec<&Lookup> = circuit
-        .lookups
-        .iter()
-        .filter(|lookup| lookup.table == table)
-        .collect();
     let add_lookup = |counts: Result<Vec<u32>, WitnessError>, lookup: &&Lookup| {
         counts.and_then(|mut counts| {
             count_lookup(circuit, sources, lookup, &rows, &mut counts).map(|()| counts)
@@ -119,12 +155,10 @@ fn count_table(
     let tasks = lookups
         .par_iter()
         .with_min_len(lookups.len() / max_tasks.clamp(1, 4 * rayon::current_num_threads()));
-    let counts = tasks
+    tasks
         .fold(|| Ok(zero_counts()), add_lookup)
         .reduce(|a, b| add(a?, b?))
-        .unwrap_or_else(|| Ok(zero_counts()))?;
-    // A circuit has fewer than p lookups into one table.
-    Ok(bytemuck::cast_vec(counts))
+        .unwrap_or_else(|| Ok(zero_counts()))
 }
 
 /// Returns the contents of a table's columns, with an empty vector for a column that a tuple cannot

@@ -61,7 +61,7 @@ pub(super) fn find_rows(index: &RowIndex, entries: &[&[M31]], rows: &mut [i32]) 
 
 /// Like [`centred`], in 32 bits.
 #[inline(always)]
-fn centred_word(v: M31) -> i32 {
+pub(crate) fn centred_word(v: M31) -> i32 {
     v.0.cast_signed() - if v.0 > P / 2 { P.cast_signed() } else { 0 }
 }
 

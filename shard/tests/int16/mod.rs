@@ -21,3 +21,4 @@ mod opening_budget;
 mod padded_prover;
 mod segments;
 pub mod toys;
+mod witnesses;

@@ -13,9 +13,10 @@ mod hidden_text;
 mod layer;
 mod norm;
 mod row_blocks;
+mod scores;
 mod softmax;
 
-use super::{ColumnBuilder, WitnessError, add_multiplicities};
+use super::{ColumnBuilder, WitnessError, WitnessParts};
 use obelysk_model::infer::int16::{
     FeatureTrace, Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, ProjectionTrace,
     ResidualAddTrace,
@@ -40,7 +41,7 @@ pub enum Trace<'a> {
         spec: &'a Int16Layer,
         /// The incoming hidden state.
         input: &'a [i32],
-        /// The layer's intermediate values.
+        /// The layer's intermediate values. If it has no scores, they are computed.
         trace: &'a Int16LayerTrace,
     },
     /// The output head.
@@ -66,10 +67,8 @@ pub fn columns(
     input: &PublicInput,
     trace: Trace<'_>,
 ) -> Result<Vec<Vec<M31>>, WitnessError> {
-    add_multiplicities(
-        circuit,
-        columns_without_multiplicities(model, circuit, input, trace)?,
-    )
+    let features = &FeatureTrace::default();
+    witness_parts(model, circuit, input, trace, features, WitnessParts::ALL)
 }
 
 /// Like [`columns`], but leaves the multiplicity columns empty. It therefore also accepts a false
@@ -98,7 +97,32 @@ pub fn columns_with_features(
     trace: Trace<'_>,
     features: &FeatureTrace,
 ) -> Result<Vec<Vec<M31>>, WitnessError> {
-    let mut builder = ColumnBuilder::new(circuit);
+    witness_parts(
+        model,
+        circuit,
+        input,
+        trace,
+        features,
+        WitnessParts::UNCOUNTED,
+    )
+}
+
+/// Like [`columns_with_features`], with a choice of what is computed.
+pub(crate) fn witness_parts(
+    model: &Int16Model,
+    circuit: &Circuit,
+    input: &PublicInput,
+    trace: Trace<'_>,
+    features: &FeatureTrace,
+    mut parts: WitnessParts,
+) -> Result<Vec<Vec<M31>>, WitnessError> {
+    // The columns of a soft cap are filled from a sum.
+    parts.has_sums |= match trace {
+        Trace::Embed(_) => false,
+        Trace::Layer { spec, .. } => spec.unpack().features.score_cap.is_some(),
+        Trace::Head { .. } => model.logit_cap().is_some(),
+    };
+    let mut builder = ColumnBuilder::with_parts(circuit, parts);
     let rows = TraceRows::whole(TokenBlocks::blocks(input.tokens()));
     hidden_text::fill_token_list(&mut builder, input);
     match trace {

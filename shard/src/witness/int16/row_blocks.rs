@@ -104,7 +104,7 @@ pub(super) fn mapped<T: Copy + Into<i32> + Sync>(
 
 /// Reduces a value without a branch, so that loops vectorise in 32-bit lanes.
 #[inline(always)]
-fn element(value: i32) -> M31 {
+pub(super) fn element(value: i32) -> M31 {
     // The sign bit weighs -2^31, which is -1 mod p. That leaves a value from -1 to p.
     let folded = ((value & i32::MAX) + (value >> 31)).cast_unsigned();
     let positive = folded.min(folded.wrapping_add(P));
@@ -196,16 +196,18 @@ impl ColumnBuilder<'_> {
                 self.mismatch.get_or_insert(name);
                 break;
             };
-            // A task has either several whole channels of the block, or a part of one.
-            self.columns[i] = write_in_parallel(1 << log, &|first, cells| {
-                let run = Run {
-                    channel: channel + (first >> row_log),
-                    first_row: rows.rows_of(block).start + first % (1 << row_log),
-                    len: CELLS_PER_TASK.min(1 << row_log),
-                    stride: rows.rows(),
-                };
-                write(run, cells);
-            });
+            if self.needs(i) {
+                // A task has either several whole channels of the block, or a part of one.
+                self.columns[i] = write_in_parallel(1 << log, &|first, cells| {
+                    let run = Run {
+                        channel: channel + (first >> row_log),
+                        first_row: rows.rows_of(block).start + first % (1 << row_log),
+                        len: CELLS_PER_TASK.min(1 << row_log),
+                        stride: rows.rows(),
+                    };
+                    write(run, cells);
+                });
+            }
             channel += size;
             next += 1;
         }

@@ -1,23 +1,40 @@
 //! Computes the cells of a softmax, for attention and for the router of a mixture of experts.
+//!
+//! A key's *distance* is `lambda - (score >> shift)`, where `lambda` is the row's normaliser. Its
+//! weight `p` is the entry of a decreasing exponential table at that distance, and `before` is the
+//! previous entry. A key is *far* if its distance is beyond the table.
 
+use super::super::multiplicity::add_values;
 use super::ColumnBuilder;
+use obelysk_model::wide;
 use obelysk_protocol::circuit::exp_tables;
-use obelysk_protocol::circuit::int16::{EXP_LOG, FAR_MARK_LOG, MASS_LOG};
-use std::sync::Arc;
+use obelysk_protocol::circuit::int16::{EXP_LOG, FAR_MARK_LOG, MASS_LOG, OVER_LOG};
+use std::sync::LazyLock;
+
+/// The last row of the exponential table, whose entries are zero.
+const LAST_ROW: u32 = (1 << EXP_LOG) - 1;
+/// Number of rows of the lookup table, whose second half is for far keys.
+const LOOKUP_ROWS: usize = 2 << EXP_LOG;
+
+/// The exponential table, with `p` in the low half of an entry and `before` in the high half.
+static ENTRIES: LazyLock<[u32; 1 << EXP_LOG]> = LazyLock::new(|| {
+    let [at, before] = exp_tables().language;
+    std::array::from_fn(|row| (at[row] | before[row] << 16).cast_unsigned())
+});
 
 /// The exponential tables for the columns `p` and `before`.
+#[derive(Clone, Copy)]
 pub(super) struct SoftmaxTables {
-    at: Arc<Vec<i32>>,
-    before: Arc<Vec<i32>>,
-    /// Whether a key beyond the tables is marked in `index` and `before`, and has no flag.
-    pub is_lean: bool,
+    entries: &'static [u32; 1 << EXP_LOG],
+    /// Whether a far key is marked in `index` and `before`, and has no flag.
+    is_lean: bool,
 }
 
 /// The committed values of one key.
 pub(super) struct SoftmaxCell {
-    /// The low bits of the index into the exponential table.
+    /// The low bits of the distance.
     pub index: i64,
-    /// 1 if the index lies beyond the table.
+    /// 1 if the key is far.
     pub beyond: i64,
     /// The key's weight.
     pub p: i64,
@@ -25,36 +42,183 @@ pub(super) struct SoftmaxCell {
     pub before: i64,
 }
 
-impl SoftmaxTables {
-    pub fn new(is_lean: bool) -> Self {
-        let [at, before] = exp_tables().language;
+/// The scores of one key for consecutive queries, and the cells that follow from them.
+pub(super) struct ScoreRun<'a> {
+    pub scores: &'a [i32],
+    pub lambda: &'a [i32],
+    pub shift: u8,
+    /// The run's part of each of [`SoftmaxTables::COLUMNS`]. A lean layer's `beyond` is empty.
+    pub cells: [&'a mut [u32]; 4],
+    /// Each query's sums of `p` and of `before`.
+    pub sums: [&'a mut [u32]; 2],
+}
+
+/// The number of times that scores look up each row of their two tables.
+pub(super) struct SoftmaxCounts {
+    pub exp: Vec<u32>,
+    pub overflow: Vec<u32>,
+    /// The bitwise OR of all distances.
+    distance_bits: u32,
+}
+
+impl SoftmaxCounts {
+    pub fn new(overflow_log: usize) -> Self {
         Self {
-            at,
-            before,
+            exp: vec![0; LOOKUP_ROWS],
+            overflow: vec![0; 1 << overflow_log],
+            distance_bits: 0,
+        }
+    }
+
+    pub fn add(mut self, other: Self) -> Self {
+        add_values(&mut self.exp, &other.exp);
+        add_values(&mut self.overflow, &other.overflow);
+        self.distance_bits |= other.distance_bits;
+        self
+    }
+
+    /// Returns whether the overflow table has a row for every distance. A negative one has none.
+    pub fn are_valid(&self, shift: u8) -> bool {
+        self.distance_bits >> (EXP_LOG + OVER_LOG - usize::from(shift)) == 0
+    }
+}
+
+impl SoftmaxTables {
+    /// The names of a key's committed columns.
+    pub const COLUMNS: [&str; 4] = ["index", "beyond", "p", "before"];
+
+    pub fn new(is_lean: bool) -> Self {
+        Self {
+            entries: &ENTRIES,
             is_lean,
         }
     }
 
-    /// Returns the cell of a key whose shifted score is `distance` below the normaliser.
+    pub fn has_column(self, name: &str) -> bool {
+        !(self.is_lean && name == "beyond")
+    }
+
+    /// Returns the cell of a key at this distance.
     #[inline(always)]
-    pub fn cell(&self, distance: i64) -> SoftmaxCell {
-        const LAST_ROW: i64 = (1 << EXP_LOG) - 1;
-        let beyond = i64::from(distance >> EXP_LOG != 0);
-        let mark = beyond & i64::from(self.is_lean);
-        // Both tables end in 0. A branch would often be mispredicted here.
-        let row = ((distance | -beyond) & LAST_ROW) as usize;
+    pub fn cell(self, distance: i64) -> SoftmaxCell {
+        let row = distance as u32 & LAST_ROW | u32::from(distance >> EXP_LOG != 0) << EXP_LOG;
+        let [index, beyond, p, before] = self.cells(row, self.entry(row)).map(i64::from);
         SoftmaxCell {
-            index: distance & LAST_ROW | mark << EXP_LOG,
+            index,
             beyond,
-            p: self.at[row].into(),
-            before: i64::from(self.before[row]) | mark << FAR_MARK_LOG,
+            p,
+            before,
         }
+    }
+
+    #[inline(always)]
+    fn entry(self, row: u32) -> u32 {
+        self.entries[row.min(LAST_ROW) as usize]
+    }
+
+    /// Returns the values of [`Self::COLUMNS`] for a row of the lookup table and its entry.
+    #[inline(always)]
+    fn cells(self, row: u32, entry: u32) -> [u32; 4] {
+        let beyond = row >> EXP_LOG;
+        let mark = beyond & u32::from(self.is_lean);
+        [
+            row & LAST_ROW | mark << EXP_LOG,
+            beyond,
+            entry & 0xffff,
+            entry >> 16 | mark << FAR_MARK_LOG,
+        ]
+    }
+
+    /// Fills a run's cells, and counts their lookups. `scratch` must be twice as long as the run.
+    ///
+    /// Arithmetic and table accesses have separate loops, so that the arithmetic vectorises.
+    #[inline(never)]
+    pub fn fill_run(
+        self,
+        run: ScoreRun<'_>,
+        scratch: &mut [u32],
+        counts: Option<&mut SoftmaxCounts>,
+    ) {
+        let ScoreRun {
+            scores,
+            lambda,
+            shift,
+            cells: [index, beyond, p, before],
+            sums: [p_sums, before_sums],
+        } = run;
+        let (rows, entries) = scratch[..2 * scores.len()].split_at_mut(scores.len());
+        wide!({
+            write_exp_rows(scores, lambda, shift, rows);
+            self.write_entries(rows, entries);
+            self.write_cells(0, rows, entries, index);
+            self.write_cells(1, rows, entries, beyond);
+            self.write_cells(2, rows, entries, p);
+            self.write_cells(3, rows, entries, before);
+            add_values(p_sums, p);
+            add_values(before_sums, before);
+            if let Some(counts) = counts {
+                add_hits(&mut counts.exp, rows);
+                let far_half = counts.overflow.len() as u32 / 2;
+                counts.distance_bits |=
+                    self.write_overflow_rows(scores, lambda, shift, far_half, entries, rows);
+                add_hits(&mut counts.overflow, rows);
+            }
+        });
+    }
+
+    #[inline(always)]
+    fn write_entries(self, rows: &[u32], entries: &mut [u32]) {
+        for (entry, &row) in entries.iter_mut().zip(rows) {
+            *entry = self.entry(row);
+        }
+    }
+
+    #[inline(always)]
+    fn write_cells(self, column: usize, rows: &[u32], entries: &[u32], cells: &mut [u32]) {
+        for (cell, (&row, &entry)) in cells.iter_mut().zip(rows.iter().zip(entries)) {
+            *cell = self.cells(row, entry)[column];
+        }
+    }
+
+    /// Writes the rows of the overflow table, and returns the bitwise OR of the distances.
+    ///
+    /// With a score's dropped bits r and `units = distance >> 14`, the plain table's row is
+    /// `r + (units << shift)`. The lean table counts r downwards. In place of the units it has
+    /// `before - p` in its first half, and `units - 1` in the half for far keys.
+    #[inline(always)]
+    fn write_overflow_rows(
+        self,
+        scores: &[i32],
+        lambda: &[i32],
+        shift: u8,
+        far_half: u32,
+        entries: &[u32],
+        rows: &mut [u32],
+    ) -> u32 {
+        let dropped = (1 << shift) - 1;
+        let mut distance_bits = 0;
+        let inputs = scores.iter().zip(lambda).zip(entries);
+        for (row, ((&score, &lambda), &entry)) in rows.iter_mut().zip(inputs) {
+            let distance = distance(score, lambda, shift);
+            distance_bits |= distance;
+            let units = distance >> EXP_LOG;
+            let score = score.cast_unsigned();
+            let step = (entry >> 16).wrapping_sub(entry & 0xffff);
+            *row = if !self.is_lean {
+                score & dropped | units << shift
+            } else if units == 0 {
+                !score & dropped | step << shift
+            } else {
+                !score & dropped | (units - 1) << shift | far_half
+            };
+        }
+        distance_bits
     }
 
     /// Fills the columns of a sink that is `distance(row)` below each row's normaliser, and adds
     /// its weights to the rows' `sums`.
     pub fn fill_sink(
-        &self,
+        self,
         builder: &mut ColumnBuilder<'_>,
         name: &str,
         distance: &dyn Fn(usize) -> i32,
@@ -63,9 +227,9 @@ impl SoftmaxTables {
         let cells: Vec<SoftmaxCell> = (0..sums.len())
             .map(|row| self.cell(distance(row).into()))
             .collect();
-        for (i, column) in ["index", "beyond", "p", "before"].into_iter().enumerate() {
+        for (i, column) in Self::COLUMNS.into_iter().enumerate() {
             let value = |cell: &SoftmaxCell| [cell.index, cell.beyond, cell.p, cell.before][i];
-            if !(self.is_lean && column == "beyond") {
+            if self.has_column(column) {
                 builder.set(&format!("{name}.{column}"), cells.iter().map(value));
             }
         }
@@ -73,6 +237,30 @@ impl SoftmaxTables {
             *p += cell.p;
             *before += cell.before;
         }
+    }
+}
+
+#[inline(always)]
+const fn distance(score: i32, lambda: i32, shift: u8) -> u32 {
+    lambda.wrapping_sub(score >> shift).cast_unsigned()
+}
+
+/// Writes the rows of the exponential lookup table.
+#[inline(always)]
+fn write_exp_rows(scores: &[i32], lambda: &[i32], shift: u8, rows: &mut [u32]) {
+    for (row, (&score, &lambda)) in rows.iter_mut().zip(scores.iter().zip(lambda)) {
+        let distance = distance(score, lambda, shift);
+        *row = distance & LAST_ROW | u32::from(distance > LAST_ROW) << EXP_LOG;
+    }
+}
+
+/// Counts the rows of a table whose size is a power of two. Rows outside it wrap around.
+#[inline(always)]
+fn add_hits(counts: &mut [u32], rows: &[u32]) {
+    let last_row = counts.len() - 1;
+    let counts = &mut counts[..=last_row];
+    for &row in rows {
+        counts[row as usize & last_row] += 1;
     }
 }
 
