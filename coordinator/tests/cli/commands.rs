@@ -452,10 +452,11 @@ fn control_traffic_is_small_compared_with_bulk_data() {
 #[test]
 #[ignore = "long: runs a benchmark"]
 fn the_scheduler_keeps_a_simulated_fleet_busy() {
+    // A layer takes about a minute on these nodes.
+    let line = "bench fleet --trees separate --nodes 81 --cores 1 --prompt-tokens 1536 --jobs 4 \
+                --json";
     let result = TestHome::empty()
-        .run(&[
-            "bench", "fleet", "--trees", "separate", "--nodes", "81", "--jobs", "4", "--json",
-        ])
+        .run(&line.split_whitespace().collect::<Vec<_>>())
         .expect(0)
         .json();
     // Each row is one simulated scenario, and `busy` is its utilisation of the nodes. "Saved rows"
