@@ -283,7 +283,7 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
                 .first()
                 .and_then(|it| it.model.model.products())
             {
-                products.release_proved(&statement.input.ids, group.registered());
+                products.release_proved(&statement.input, group.registered());
             }
             self.phases.extend(&phases);
             proofs.push(proof);

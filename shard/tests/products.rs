@@ -13,8 +13,8 @@ use obelysk_model::source::Segment;
 use obelysk_model::store::StoreError;
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::{IntegerModel, WeightSource};
-use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::{Descriptor, LayerFeatures};
+use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_shard::job::forward_state;
 use std::collections::BTreeMap;
 use std::io;
@@ -176,7 +176,7 @@ impl Weights {
     }
 
     fn release(&self, text: &PublicInput) {
-        self.0.release_proved(&text.ids, 0..self.segments());
+        self.0.release_proved(text, 0..self.segments());
     }
 }
 
@@ -294,6 +294,18 @@ fn a_full_disk_budget_drops_old_files_for_new_answers() {
 }
 
 #[test]
+fn spill_files_give_way_to_other_data() {
+    let text = text(0);
+    let store = TestStore::new(0, AMPLE_BYTES);
+    let weights = store.shared();
+    weights.generate(&text);
+    store.store.drop_spilled(0);
+    assert_eq!(weights.forward(&text), 0);
+    store.store.drop_spilled(1);
+    assert!(store.is_empty());
+}
+
+#[test]
 fn products_move_to_disk_when_others_need_their_memory() {
     let text = text(0);
     let store = TestStore::new(AMPLE_BYTES, AMPLE_BYTES);
@@ -322,7 +334,11 @@ fn a_proofs_time_does_not_show_what_others_have_run() {
     let store = TestStore::new(AMPLE_BYTES, 0);
     let node = Weights(store.shared().0.restricted());
     node.generate(&text);
-    node.0.admit(&text_digest(&text.ids));
+    node.0.admit(&text_digest(&text));
+    // The same ids, generated as two texts, do not admit their concatenation.
+    let mut halves = similar.clone();
+    halves.sequences = vec![Sequence::greedy(30, 2); 2];
+    node.0.admit(&text_digest(&halves));
     assert_eq!(node.forward(&similar), alone);
     assert_eq!(node.forward(&text), 0);
 }

@@ -355,7 +355,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         self.engine.cache_codewords(self.model, &self.group);
         let proved = self.with_prover(on_span, |prover| prover.prove(&statement, &seed, committed));
         if let Some(products) = self.model.model.products() {
-            products.release_proved(&self.input.ids, self.group.registered());
+            products.release_proved(&self.input, self.group.registered());
         }
         match proved {
             Ok((proof, _)) => Ok(proof.write()),

@@ -242,8 +242,9 @@ impl Source for StageWeights<'_> {
         }
     }
 
-    /// No proof follows a rerun.
+    /// No proof follows a rerun, and a node with GPUs does not prove on its CPU.
     fn product_cache(&self) -> Option<&ProductCache> {
-        self.cached_stage.as_ref().and(self.folder.product_cache())
+        let has_gpu = !self.context.session.node.gpu_budgets().is_empty();
+        (self.folder.product_cache()).filter(|_| self.cached_stage.is_some() && !has_gpu)
     }
 }

@@ -82,7 +82,8 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let proves_here = args.coordinator.is_none() && config.prove != Prove::None;
     for name in &config.models {
         let mut model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
-        if proves_here {
+        // With `--prove requested`, most of generation's products would never be read.
+        if proves_here && config.prove == Prove::All {
             model = products::attach_for_server(model);
         }
         obelysk_runtime::proving::prove::check_provable_on_nodes(&model.registered)?;

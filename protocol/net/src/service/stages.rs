@@ -306,7 +306,8 @@ pub enum ToNode {
     Admit {
         /// The model's id.
         model: Id<32>,
-        /// BLAKE3 of the job's token ids, in little-endian words.
+        /// BLAKE3 of these little-endian words: the number of the job's sequences, the length of each,
+        /// and all token ids.
         text: Id<32>,
     },
     /// No request needs this node any more. Answers [`FromNode::Draining`].

@@ -27,6 +27,7 @@ pub use table::{ColumnCounts, StoreUsage};
 
 use crate::machine::CacheMemory;
 use keys::{Key, KeyMaker, Seed, random_seed};
+use obelysk_protocol::circuit::PublicInput;
 use remote::RemoteCache;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -238,8 +239,8 @@ impl ProductCache {
 
     /// Releases the products of these segments for a text that is proved. A shared cache retains
     /// generation's for a short while if it has room, because the text's next turn repeats them.
-    pub fn release_proved(&self, ids: &[u32], segments: Range<usize>) {
-        self.release_text(self.keys.text_key(&text_digest(ids)), segments);
+    pub fn release_proved(&self, input: &PublicInput, segments: Range<usize>) {
+        self.release_text(self.keys.text_key(&text_digest(input)), segments);
     }
 
     fn release_text(&self, text: Key, segments: Range<usize>) {

@@ -105,12 +105,26 @@ impl DiskBudget {
     /// if they do not fit.
     #[must_use]
     pub fn claim(&self, bytes: u64) -> Option<DiskClaim> {
+        self.claim_evicting(bytes, |_| true)
+    }
+
+    /// Like [`Self::claim`], but evicts no codewords.
+    #[must_use]
+    pub fn claim_unused(&self, bytes: u64) -> Option<DiskClaim> {
+        self.claim_evicting(bytes, |_| false)
+    }
+
+    fn claim_evicting(
+        &self,
+        bytes: u64,
+        is_evictable: fn(&CodewordFile) -> bool,
+    ) -> Option<DiskClaim> {
         let mut claimed = claimed();
         let files = self.codeword_files();
         let spilled = claimed.get(&self.folder).copied().unwrap_or(0);
         let limit = self.limit(spilled + total_bytes(&files));
         let rest = limit.checked_sub(spilled.saturating_add(bytes))?;
-        evict(&files, rest, |_| true).then(|| {
+        evict(&files, rest, is_evictable).then(|| {
             claimed.insert(self.folder.clone(), spilled + bytes);
             DiskClaim {
                 folder: self.folder.clone(),

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// The environment variable that gives products a fixed memory limit, in megabytes.
 const LIMIT_VARIABLE: &str = "OBELYSK_PRODUCT_CACHE_MB";
 /// The interval at which an idle store drops old products, and gives way to other processes.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 static STORE: OnceLock<Arc<ProductStore>> = OnceLock::new();
 
@@ -95,4 +95,11 @@ pub fn attach_for_node(model: ModelFolder) -> ModelFolder {
 #[must_use]
 pub fn usage() -> StoreUsage {
     STORE.get().map(|store| store.usage()).unwrap_or_default()
+}
+
+/// Drops the least recently used spill files, until `bytes` of the disk are freed.
+pub fn drop_spilled(bytes: u64) {
+    if let Some(store) = STORE.get() {
+        store.drop_spilled(bytes);
+    }
 }

@@ -91,7 +91,11 @@ impl Deployment {
         let ids = texts
             .iter()
             .flat_map(|it| it.ids.iter().chain(&it.completion));
-        let bytes: Vec<u8> = ids.flat_map(|id| id.to_le_bytes()).collect();
+        // With the lengths, a batch of texts does not admit their concatenation.
+        let lengths = texts.iter().map(|it| it.ids.len() + it.completion.len());
+        let counts = std::iter::once(texts.len()).chain(lengths);
+        let words = counts.map(|count| count as u32).chain(ids.copied());
+        let bytes: Vec<u8> = words.flat_map(u32::to_le_bytes).collect();
         let frame = ToNode::Admit {
             model: Id(self.model),
             text: Id(blake3::hash(&bytes).into()),

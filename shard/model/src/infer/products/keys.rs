@@ -14,6 +14,7 @@
 //! Authentication", 1999).
 
 use crate::wide;
+use obelysk_protocol::circuit::PublicInput;
 use std::hash::{BuildHasher as _, RandomState};
 
 /// The inputs in a pair of NH's words.
@@ -43,11 +44,15 @@ pub(super) fn random_seed() -> Seed {
     blake3::hash(words.as_flattened()).into()
 }
 
-/// Returns the digest that identifies the token ids of a proof: BLAKE3 of their little-endian bytes.
+/// Returns the digest that identifies a proof's text. It is BLAKE3 of these little-endian words: the
+/// number of sequences, the length of each, and all token ids.
 #[must_use]
-pub fn text_digest(ids: &[u32]) -> [u8; 32] {
-    let bytes: Vec<[u8; 4]> = ids.iter().map(|id| id.to_le_bytes()).collect();
-    blake3::hash(bytes.as_flattened()).into()
+pub fn text_digest(input: &PublicInput) -> [u8; 32] {
+    let lengths = (input.sequences.iter()).map(|it| it.prompt.wrapping_add(it.completion));
+    let words = std::iter::once(input.sequences.len() as u32)
+        .chain(lengths)
+        .chain(input.ids.iter().copied());
+    blake3::hash(Vec::from_iter(words.map(u32::to_le_bytes)).as_flattened()).into()
 }
 
 /// The hash functions of one cache.

@@ -261,7 +261,7 @@ impl<'a> ProofProducts<'a> {
             cache,
             used_by: Use {
                 segment,
-                text: Some(cache.keys.text_key(&text_digest(&input.ids))),
+                text: Some(cache.keys.text_key(&text_digest(input))),
                 reads: true,
             },
             matrices,

@@ -100,6 +100,8 @@ pub(super) struct Spill {
     is_last_sealed: bool,
     file_count: u64,
     paused_at: Option<Instant>,
+    is_pause_total: bool,
+    has_warned: bool,
 }
 
 impl Spill {
@@ -111,6 +113,8 @@ impl Spill {
             is_last_sealed: false,
             file_count: 0,
             paused_at: None,
+            is_pause_total: false,
+            has_warned: false,
         }
     }
 
@@ -125,16 +129,23 @@ impl Spill {
         files.map(|file| file.bytes()).sum()
     }
 
-    pub fn pause(&mut self) {
+    /// Stops writes for a while: all, or only those that evict no codewords.
+    pub fn pause(&mut self, is_total: bool) {
         self.paused_at = Some(Instant::now());
+        self.is_pause_total = is_total;
     }
 
-    pub fn is_paused(&self) -> bool {
-        self.paused_at.is_some_and(|at| at.elapsed() < RETRY_PAUSE)
+    pub fn is_paused(&self, evicts_codewords: bool) -> bool {
+        (self.is_pause_total || !evicts_codewords)
+            && self.paused_at.is_some_and(|at| at.elapsed() < RETRY_PAUSE)
     }
 
     /// Writes products, and returns their locations.
-    pub fn append(&mut self, products: &[Product]) -> Result<Vec<Spilled>, SpillError> {
+    pub fn append(
+        &mut self,
+        products: &[Product],
+        evicts_codewords: bool,
+    ) -> Result<Vec<Spilled>, SpillError> {
         let record_bytes = |product: &Product| (size_of_val(&product.sums[..]) + TAG_BYTES) as u64;
         let bytes: u64 = products.iter().map(record_bytes).sum();
         let current = self.current_file();
@@ -144,8 +155,13 @@ impl Spill {
         });
         let missing_bytes = bytes.saturating_sub(spare_bytes);
         let step_bytes = missing_bytes.next_multiple_of(CLAIM_BYTES);
+        let claim = if evicts_codewords {
+            DiskBudget::claim
+        } else {
+            DiskBudget::claim_unused
+        };
         let claim = (missing_bytes > 0)
-            .then(|| self.budget.claim(step_bytes).ok_or(SpillError::Full))
+            .then(|| claim(&self.budget, step_bytes).ok_or(SpillError::Full))
             .transpose()?;
         let file = current.map_or_else(|| self.create_file(), Ok)?;
         let mut space = super::lock(&file.space);
@@ -175,11 +191,11 @@ impl Spill {
 
     fn fail(&mut self, error: &io::Error) -> SpillError {
         // A read-only folder fails again after every pause.
-        if self.paused_at.is_none() {
+        if !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!(%error, "matrix products cannot be spilled, so proofs may take longer");
         }
         self.is_last_sealed = true;
-        self.pause();
+        self.pause(true);
         SpillError::Failed
     }
 

@@ -1,7 +1,7 @@
 //! Holds the products of all caches of a process within the budgets: in memory, and then on disk.
 //!
-//! No lock on the table is held while a file is read or written. One thread spills at a time, and
-//! others that need memory wait for it.
+//! No lock on the table is held while a file is read or written. One thread writes at a time, and
+//! others that need memory take turns with it.
 
 use super::keys::{Key, Seed, random_seed};
 use super::spill::{Spill, SpillDisk, SpillError};
@@ -16,9 +16,11 @@ use std::time::Instant;
 
 /// The sizes of one write. Smaller ones would be mostly system calls, and larger ones need a buffer.
 const WRITE_BYTES: RangeInclusive<usize> = 256 << 10..=2 << 20;
-/// The limits on the number of spilled products. The lower one is indexed in 25 MB, even without
+/// The limits on the number of spilled products. The lower one is indexed in 30 MB, even without
 /// memory in the budget. The upper one is 14,000 tokens of a model with 32 layers.
 const SPILLED: RangeInclusive<usize> = 1 << 16..=1 << 22;
+/// A release lets generation in after this many products, which take a few milliseconds.
+const RELEASED_PER_LOCK: usize = 4096;
 /// Maximum number of admitted texts. A text is admitted when its job starts.
 const MAX_ADMITTED: usize = 4096;
 
@@ -96,6 +98,13 @@ impl ProductStore {
             let limit = self.memory_bytes().saturating_sub(excess_bytes);
             self.shrink(limit, Victims::LeastRecentlyUsed);
         }
+    }
+
+    /// Drops the least recently used spill files, until `bytes` of the disk are freed.
+    pub fn drop_spilled(&self, bytes: u64) {
+        let disk_bytes = || lock(&self.spill).as_ref().map_or(0, Spill::bytes);
+        let limit = disk_bytes().saturating_sub(bytes);
+        while disk_bytes() > limit && self.drop_file(Victims::LeastRecentlyUsed) {}
     }
 
     /// Drops the products that are unused for an hour at this time, or for ten minutes once proved.
@@ -214,8 +223,8 @@ impl ProductStore {
             .collect();
         let mut products = products.into_iter();
         // The lock is taken for each write, so that generation waits for only one.
-        while let Some(spill) = lock(&self.spill).as_mut().filter(|it| !it.is_paused())
-            && let Ok(true) = self.write(spill, take_bytes(&mut products, *WRITE_BYTES.end()))
+        while let Some(spill) = lock(&self.spill).as_mut().filter(|it| !it.is_paused(true))
+            && let Ok(true) = self.write(spill, take_bytes(&mut products, *WRITE_BYTES.end()), true)
         {
         }
     }
@@ -227,16 +236,17 @@ impl ProductStore {
     /// Drops the products that a text's proof computed. Those of generation that it was the last to
     /// read become the first to be evicted.
     pub(super) fn release_text(&self, text: Key, segments: &Range<usize>) {
-        self.update(|State { table, .. }| {
-            let mut records = table.extract(|_, Record { last_use, .. }| {
-                last_use.text == Some(text) && segments.contains(&last_use.segment)
-            });
+        let release_some = |State { table, .. }: &mut State| {
+            let mut records = table.extract_text(text, segments, RELEASED_PER_LOCK);
             let used_at = Instant::now();
-            for record in records.extract_if(.., |record| record.is_generated) {
+            let is_done = records.len() < RELEASED_PER_LOCK;
+            for mut record in records.extract_if(.., |record| record.is_generated) {
+                record.last_use.text = None;
                 table.push(Record { used_at, ..record }, false);
             }
-            records
-        });
+            (is_done, records)
+        };
+        while !self.update(release_some).0 {}
     }
 
     fn memory_bytes(&self) -> usize {
@@ -245,24 +255,23 @@ impl ProductStore {
 
     /// Frees memory until the store takes at most `limit` bytes.
     fn shrink(&self, limit: usize, victims: Victims) {
-        if self.memory_bytes() <= limit {
-            return;
-        }
-        let mut spill = lock(&self.spill);
+        // Generation's products may never be read, so only a proof evicts codewords.
+        let evicts_codewords = victims == Victims::Stale;
         let mut may_spill = true;
         while let excess_bytes @ 1.. = self.memory_bytes().saturating_sub(limit) {
             if self.drop_proved(excess_bytes) {
                 continue;
             }
-            if let Some(spill) = spill
-                .as_mut()
-                .filter(|spill| may_spill && !spill.is_paused())
+            if may_spill
+                && let Some(spill) = lock(&self.spill)
+                    .as_mut()
+                    .filter(|it| !it.is_paused(evicts_codewords))
             {
-                match self.spill_oldest(spill, excess_bytes) {
+                match self.spill_oldest(spill, limit, evicts_codewords) {
                     Ok(true) => continue,
                     Ok(false) => {}
                     Err(SpillError::Full) if self.drop_file(victims) => continue,
-                    Err(SpillError::Full) if spill.bytes() == 0 => spill.pause(),
+                    Err(SpillError::Full) if spill.bytes() == 0 => spill.pause(evicts_codewords),
                     Err(_) => may_spill = false,
                 }
             }
@@ -296,9 +305,18 @@ impl ProductStore {
         })
     }
 
-    /// Moves about `bytes` of the least recently used products to disk, up to the first that must
-    /// stay in memory. Returns whether there were any. They can be read meanwhile.
-    fn spill_oldest(&self, spill: &mut Spill, bytes: usize) -> Result<bool, SpillError> {
+    /// Moves some of the least recently used products to disk if the store exceeds `limit`, up to the
+    /// first that must stay in memory. Returns whether that has helped. They can be read meanwhile.
+    fn spill_oldest(
+        &self,
+        spill: &mut Spill,
+        limit: usize,
+        evicts_codewords: bool,
+    ) -> Result<bool, SpillError> {
+        // Another thread may have made room while this one waited.
+        let bytes @ 1.. = self.memory_bytes().saturating_sub(limit) else {
+            return Ok(true);
+        };
         let bytes = bytes.clamp(*WRITE_BYTES.start(), *WRITE_BYTES.end());
         let products = self.update(|state| {
             let mut oldest = (state.table.in_memory().values())
@@ -306,15 +324,20 @@ impl ProductStore {
                 .filter_map(Record::product);
             take_bytes(&mut oldest, bytes)
         });
-        self.write(spill, products)
+        self.write(spill, products, evicts_codewords)
     }
 
     /// Moves these products to disk. Returns whether there were any.
-    fn write(&self, spill: &mut Spill, products: Vec<Product>) -> Result<bool, SpillError> {
+    fn write(
+        &self,
+        spill: &mut Spill,
+        products: Vec<Product>,
+        evicts_codewords: bool,
+    ) -> Result<bool, SpillError> {
         if products.is_empty() {
             return Ok(false);
         }
-        let locations = spill.append(&products)?;
+        let locations = spill.append(&products, evicts_codewords)?;
         self.update(|State { table, .. }| {
             for (product, location) in products.iter().zip(&locations) {
                 if let Some(rank) = table.rank_of(product.key)
@@ -347,6 +370,10 @@ impl ProductStore {
             Value::InMemory(_) => None,
         };
         self.update(|State { table, .. }| {
+            let (&oldest, record) = table.on_disk().first_key_value()?;
+            if victims == Victims::Stale && !record.is_stale(oldest, Instant::now()) {
+                return None;
+            }
             // The ranks ascend, so each file ends with that of its most recently used product.
             let mut newest: BTreeMap<Option<u64>, Rank> = BTreeMap::new();
             for (rank, record) in table.on_disk() {

@@ -3,12 +3,12 @@
 use super::keys::Key;
 use super::spill::Spilled;
 use super::{Product, Sums};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// A generous size for a product's entries in the table, and for its allocation's overhead.
-const ENTRY_BYTES: usize = 384;
+const ENTRY_BYTES: usize = 448;
 /// A product is dropped after this time without use.
 const RETENTION: Duration = Duration::from_secs(3600);
 /// The same once it is proved. This covers a pause in a conversation.
@@ -109,8 +109,27 @@ pub struct StoreUsage {
     pub columns: BTreeMap<usize, ColumnCounts>,
 }
 
+/// An entry in the index of the products that a proof was the last to use.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TextEntry {
+    text: Key,
+    segment: usize,
+    rank: Rank,
+}
+
+impl TextEntry {
+    fn new(rank: Rank, last_use: Use) -> Option<Self> {
+        Some(Self {
+            text: last_use.text?,
+            segment: last_use.segment,
+            rank,
+        })
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Table {
+    by_text: BTreeSet<TextEntry>,
     ranks: BTreeMap<Key, Rank>,
     in_memory: BTreeMap<Rank, Record>,
     on_disk: BTreeMap<Rank, Record>,
@@ -147,6 +166,7 @@ impl Table {
 
     fn list(&mut self, rank: Rank, record: Record) {
         self.memory_bytes += record.memory_bytes();
+        self.by_text.extend(TextEntry::new(rank, record.last_use));
         match record.value {
             Value::InMemory(_) => self.in_memory.insert(rank, record),
             Value::OnDisk(_) => self.on_disk.insert(rank, record),
@@ -156,6 +176,9 @@ impl Table {
     fn unlist(&mut self, rank: Rank) -> Option<Record> {
         let record = (self.in_memory.remove(&rank)).or_else(|| self.on_disk.remove(&rank))?;
         self.memory_bytes -= record.memory_bytes();
+        if let Some(entry) = TextEntry::new(rank, record.last_use) {
+            self.by_text.remove(&entry);
+        }
         Some(record)
     }
 
@@ -191,10 +214,35 @@ impl Table {
             .filter(|(rank, record)| is_selected(**rank, record))
             .map(|(rank, _)| *rank)
             .collect();
-        ranks
-            .into_iter()
-            .filter_map(|rank| self.remove(rank))
-            .collect()
+        self.remove_all(ranks)
+    }
+
+    /// Removes and returns up to `limit` records of these segments that a text was the last to use.
+    pub fn extract_text(
+        &mut self,
+        text: Key,
+        segments: &Range<usize>,
+        limit: usize,
+    ) -> Vec<Record> {
+        let first = TextEntry {
+            text,
+            segment: segments.start,
+            rank: Rank {
+                is_needed: false,
+                tick: 0,
+            },
+        };
+        let ranks = (self.by_text.range(first..))
+            .take_while(|entry| entry.text == text && entry.segment < segments.end)
+            .take(limit)
+            .map(|entry| entry.rank)
+            .collect();
+        self.remove_all(ranks)
+    }
+
+    fn remove_all(&mut self, ranks: Vec<Rank>) -> Vec<Record> {
+        let remove = |rank| self.remove(rank);
+        ranks.into_iter().filter_map(remove).collect()
     }
 
     /// Removes and returns the records whose retention has ended.
@@ -208,9 +256,6 @@ impl Table {
                 ranks.extend(expired.map(|(rank, _)| *rank));
             }
         }
-        ranks
-            .into_iter()
-            .filter_map(|rank| self.remove(rank))
-            .collect()
+        self.remove_all(ranks)
     }
 }

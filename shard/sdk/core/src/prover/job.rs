@@ -150,7 +150,10 @@ impl Job<'_> {
             let done = cluster.jobs.run(host, folder, &spec, name, self.priority)?;
             return Ok(Proof::new(model, done.proved, &spec, self.mode).of_job(done.job));
         }
-        let new_cache = || products::for_inference(&folder.registered, &folder.path);
+        let new_cache = || {
+            let open = || products::for_inference(&folder.registered, &folder.path);
+            prover.retains_products.then(open).flatten()
+        };
         let folder = &folder
             .clone()
             .with_products(self.products.or_else(new_cache));
