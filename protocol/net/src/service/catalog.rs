@@ -115,9 +115,22 @@ pub async fn find(
     dialer: &mut Dialer,
     name: &str,
 ) -> Result<Result<[u8; 32], Vec<String>>, ServiceError> {
-    match call(dialer, &Request::Find(name.to_owned())).await?.pop() {
-        Some((Response::Found(model), _)) => Ok(Ok(model.0)),
-        Some((Response::NotFound(names), _)) => Ok(Err(names
+    let frame = call(dialer, &Request::Find(name.to_owned())).await?.pop();
+    read_found(name, frame.map(|(response, _)| response))
+}
+
+/// Reads the response to [`Request::Find`]. Only the coordinator vouches for a name, but a caller
+/// who gives an id must get that model, even if another one has the id as its name.
+fn read_found(
+    name: &str,
+    response: Option<Response>,
+) -> Result<Result<[u8; 32], Vec<String>>, ServiceError> {
+    match response {
+        Some(Response::Found(model)) if name.parse::<Id<32>>().is_ok_and(|id| id != model) => Err(
+            ServiceError::Invalid(format!("the model {name} was requested, not {model}")),
+        ),
+        Some(Response::Found(model)) => Ok(Ok(model.0)),
+        Some(Response::NotFound(names)) => Ok(Err(names
             .into_iter()
             .filter(|name| is_valid_name(name))
             .collect())),
@@ -162,4 +175,18 @@ pub async fn set_name(
     call(dialer, &Request::SetName(Id(model), name.to_owned()))
         .await
         .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_coordinator_cannot_answer_an_id_with_another_model() {
+        let (wanted, other) = (Id([0xab; 32]), Id([2; 32]));
+        let read = |name: &str, model| read_found(name, Some(Response::Found(model)));
+        assert_eq!(read("tiny", other).unwrap(), Ok(other.0));
+        assert_eq!(read(&wanted.to_string(), wanted).unwrap(), Ok(wanted.0));
+        assert!(read(&wanted.to_string(), other).is_err());
+    }
 }
