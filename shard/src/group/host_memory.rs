@@ -142,5 +142,11 @@ impl<B: Backend> CommittedGroup<B> {
                 }
             }
         }
+        let spans = groups.iter_mut().flat_map(|group| &mut group.assigned);
+        for span in spans.flatten() {
+            if is_short() {
+                span.evict_memo();
+            }
+        }
     }
 }

@@ -144,10 +144,10 @@ impl<B: Backend> CommittedGroup<B> {
     /// Frees all witnesses. The trees and each span's input remain.
     pub fn evict_witnesses(&mut self) {
         self.masked.iter_mut().for_each(MaskedSpan::evict_witness);
-        self.assigned
-            .iter_mut()
-            .flatten()
-            .for_each(AssignedSegment::evict_witness);
+        for span in self.assigned.iter_mut().flatten() {
+            span.evict_witness();
+            span.evict_memo();
+        }
     }
 }
 

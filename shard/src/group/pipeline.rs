@@ -537,7 +537,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let steps: &[fn(&mut AssignedSegment<B>)] = match self.backend.own_memory() {
             None => &[
                 |assigned| assigned.cached = None,
-                |assigned| assigned.memo.evict(),
+                AssignedSegment::evict_memo,
             ],
             Some(_) => &[
                 AssignedSegment::evict_witness,
@@ -799,8 +799,13 @@ impl<B: Backend> AssignedSegment<B> {
         self.claim.resize(self.bytes());
     }
 
-    fn evict_retained(&mut self) {
+    pub(super) fn evict_memo(&mut self) {
         self.memo.evict();
+        self.claim.resize(self.claim.bytes().min(self.bytes()));
+    }
+
+    fn evict_retained(&mut self) {
+        self.evict_memo();
         if self.retaining_backend.take().is_some() {
             self.backend_with_input = None;
         }

@@ -91,9 +91,7 @@ impl MemoryBudget {
         (self.bytes - self.reserve_bytes()).saturating_sub(used_bytes) / 3 * 2
     }
 
-    /// Returns the budget that matrix products had in release 0.2.0. They now share
-    /// [`Self::cache_bytes`].
-    #[doc(hidden)]
+    /// Returns the memory that matrix products may retain even if the reserve is not free.
     #[must_use]
     pub const fn product_bytes(self) -> usize {
         self.bytes / 12

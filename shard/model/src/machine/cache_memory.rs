@@ -9,14 +9,34 @@
 //! measured, so it leaves out what generation and other processes use. Caches grow up to `limit`, and
 //! must shrink once they exceed `available - work`. The gap lets several processes grow at once, and
 //! keeps a fluctuating measurement from evicting anything.
+//!
+//! The allocator retains freed memory, which the system counts as used. It is therefore released
+//! before anything is evicted, and after the caches have shrunk a lot.
 
 use super::budget::{ASSUMED_BYTES, MemoryBudget};
 use super::memory;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The time for which a measurement of the free memory is used.
 const MEASUREMENT_LIFETIME: Duration = Duration::from_millis(250);
+
+/// Freed memory is released once the caches have shrunk by the budget divided by this number.
+const RELEASE_DIVISOR: usize = 8;
+
+static RELEASE: OnceLock<fn()> = OnceLock::new();
+
+/// Registers the function that returns the allocator's freed memory to the system.
+pub fn release_memory_with(release: fn()) {
+    let _ = RELEASE.set(release);
+}
+
+/// Calls the function registered with [`release_memory_with`], if any.
+pub fn release_memory() {
+    if let Some(release) = RELEASE.get() {
+        release();
+    }
+}
 
 /// A purpose of memory. When memory is short, the last gives way first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,10 +60,20 @@ pub struct CacheMemory(Arc<Mutex<Account>>);
 struct Account {
     /// The memory for work and caches together.
     bytes: usize,
-    /// The time at which `bytes` was measured, or `None` if it is fixed.
-    measured_at: Option<Instant>,
+    /// The origin of `bytes`, or `None` if it is fixed.
+    measurement: Option<Measurement>,
+    /// The most that the caches have held since freed memory was released.
+    peak_bytes: usize,
     /// Indexed by [`MemoryUse`].
     claimed: [usize; 4],
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Measurement {
+    time: Instant,
+    budget: MemoryBudget,
+    /// Whether freed memory was released first.
+    follows_release: bool,
 }
 
 impl Account {
@@ -59,7 +89,7 @@ impl Account {
 
     fn free_bytes(&self, purpose: MemoryUse) -> usize {
         let cached = self.cached_bytes(MemoryUse::Weights);
-        if self.measured_at.is_none() {
+        if self.measurement.is_none() {
             return self.spare_bytes().saturating_sub(cached);
         }
         let work_bytes = self.claimed[MemoryUse::Work as usize];
@@ -72,17 +102,44 @@ impl Account {
         }
     }
 
-    fn measure(&mut self) {
+    fn excess_bytes(&self, purpose: MemoryUse) -> usize {
+        let cached = self.cached_bytes(purpose);
+        let excess = cached.saturating_sub(self.spare_bytes());
+        match self.measurement {
+            // Their prover may be another process, whose work this account does not see. So
+            // products beyond a small share leave the reserve free.
+            Some(Measurement { budget, .. }) if purpose == MemoryUse::Products => {
+                let allowed = self.bytes.saturating_sub(budget.reserve_bytes());
+                excess.max(cached.saturating_sub(allowed.max(budget.product_bytes())))
+            }
+            _ => excess,
+        }
+    }
+
+    fn measure(&mut self, must_release: bool) {
+        let budget = MemoryBudget::of_node(1);
+        let cached = self.cached_bytes(MemoryUse::Weights);
+        let freed = self.peak_bytes.saturating_sub(cached);
+        let follows_release = must_release || freed > budget.total_bytes() / RELEASE_DIVISOR;
+        if follows_release {
+            release_memory();
+            self.peak_bytes = 0;
+        }
+        self.peak_bytes = self.peak_bytes.max(cached);
         let memory = memory();
         let available = if memory.total == 0 {
             ASSUMED_BYTES / 2
         } else {
-            memory.free + self.cached_bytes(MemoryUse::Weights) as u64
+            memory.free + cached as u64
         };
         self.bytes = usize::try_from(available)
             .unwrap_or(usize::MAX)
-            .min(MemoryBudget::of_node(1).total_bytes());
-        self.measured_at = Some(Instant::now());
+            .min(budget.total_bytes());
+        self.measurement = Some(Measurement {
+            time: Instant::now(),
+            budget,
+            follows_release,
+        });
     }
 }
 
@@ -92,7 +149,7 @@ impl CacheMemory {
     pub fn of_process() -> Self {
         static MEMORY: LazyLock<CacheMemory> = LazyLock::new(|| {
             let memory = CacheMemory::new(0);
-            memory.lock().measure();
+            memory.lock().measure(false);
             memory
         });
         MEMORY.clone()
@@ -103,7 +160,8 @@ impl CacheMemory {
     pub fn new(bytes: usize) -> Self {
         Self(Arc::new(Mutex::new(Account {
             bytes,
-            measured_at: None,
+            measurement: None,
+            peak_bytes: 0,
             claimed: [0; 4],
         })))
     }
@@ -117,8 +175,14 @@ impl CacheMemory {
     /// Returns the bytes that a cache must give up, even after all less valuable ones are empty.
     #[must_use]
     pub fn excess_bytes(&self, purpose: MemoryUse) -> usize {
-        let account = self.current();
-        (account.cached_bytes(purpose)).saturating_sub(account.spare_bytes())
+        let mut account = self.current();
+        let is_rough = account
+            .measurement
+            .is_some_and(|last| !last.follows_release);
+        if is_rough && account.excess_bytes(purpose) > 0 {
+            account.measure(true);
+        }
+        account.excess_bytes(purpose)
     }
 
     /// Claims `bytes` if they are free.
@@ -152,8 +216,8 @@ impl CacheMemory {
     /// Locks the account, and renews its measurement if that is old.
     fn current(&self) -> MutexGuard<'_, Account> {
         let mut account = self.lock();
-        if (account.measured_at).is_some_and(|time| time.elapsed() > MEASUREMENT_LIFETIME) {
-            account.measure();
+        if (account.measurement).is_some_and(|last| last.time.elapsed() > MEASUREMENT_LIFETIME) {
+            account.measure(false);
         }
         account
     }

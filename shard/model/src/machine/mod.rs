@@ -7,7 +7,7 @@ mod cgroup;
 mod disk_budget;
 
 pub use budget::{MemoryBudget, ResidentBytes, share_among_processes};
-pub use cache_memory::{CacheMemory, MemoryClaim, MemoryUse};
+pub use cache_memory::{CacheMemory, MemoryClaim, MemoryUse, release_memory, release_memory_with};
 pub use disk_budget::{CODEWORD_FOLDER, CODEWORD_PREFIX, DiskBudget, DiskClaim};
 
 use std::fs::read_to_string;
