@@ -48,6 +48,7 @@ fn main() -> std::process::ExitCode {
     } else {
         PURGE_DELAY_MS
     });
+    obelysk_node::machine::release_memory_with(release_freed_memory);
     cli::main()
 }
 

@@ -11,7 +11,7 @@ pub(crate) mod source_cache;
 pub use obelysk_runtime::register::tasks::{Checkpoint, RANGES, Step, TaskSpec, TreeStep};
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use obelysk_model::check::check_segment_weights;
 use obelysk_model::fetch::remote::{Links, RemoteError, WeightsFile};
@@ -31,20 +31,9 @@ use serde::de::DeserializeOwned;
 use crate::Encoder;
 use source_cache::SourceCache;
 
-static RELEASE_MEMORY: OnceLock<fn()> = OnceLock::new();
-
-/// Registers `release` to be called after every step in this process. Otherwise an allocator that
-/// keeps freed memory would accumulate the steps' peaks.
-pub fn release_memory_with(release: fn()) {
-    let _ = RELEASE_MEMORY.set(release);
-}
-
-/// Calls the function registered with [`release_memory_with`], if any.
-pub(crate) fn release_memory() {
-    if let Some(release) = RELEASE_MEMORY.get() {
-        release();
-    }
-}
+// Every step releases freed memory, or the allocator would accumulate the steps' peaks.
+pub(crate) use crate::machine::release_memory;
+pub use crate::machine::release_memory_with;
 
 /// Computes tasks, and caches the data that consecutive tasks share.
 pub(crate) struct Executor {

@@ -1,13 +1,15 @@
 //! Keeps the cache within its limit while several nodes write to it. Writes go ahead side by side if
 //! all of them fit. Otherwise a write waits for the others to end, and then evicts segments.
 //!
-//! Cached codewords take only the space that models leave, and are evicted before any segment.
+//! Codewords and spilled products take only the space that models leave, and go before any segment.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
+use obelysk_model::fetch::space::RESERVE_BYTES;
 use obelysk_protocol::wire::BlobRef;
+use obelysk_runtime::inference::products;
 use tokio::sync::{RwLock, RwLockReadGuard};
 
 use super::files::{folder_bytes, model_folders};
@@ -83,12 +85,23 @@ impl ModelCache {
             if let Some(rest) = limit.checked_sub(reserved_bytes.saturating_add(self.used_bytes()))
             {
                 self.shared.disk_budget.shrink_codewords_to(rest);
+                self.drop_products_for(reserved_bytes);
                 return Ok(reservation);
             }
         }
         let exclusive = reservations.lock.write().await;
         self.make_room(bytes, blob)?;
+        self.drop_products_for(bytes);
         Ok(reservations.add(bytes, exclusive.downgrade()))
+    }
+
+    /// Drops spilled products until the disk has room for `bytes`.
+    fn drop_products_for(&self, bytes: u64) {
+        let free_bytes = self.storage.free().unwrap_or(u64::MAX);
+        let missing_bytes = (bytes.saturating_add(RESERVE_BYTES)).saturating_sub(free_bytes);
+        if missing_bytes > 0 {
+            products::drop_spilled(missing_bytes);
+        }
     }
 
     /// Returns the size of all models' files.
@@ -108,7 +121,8 @@ impl ModelCache {
             return configured;
         };
         let used_bytes = self.used_bytes();
-        let free_bytes = free_bytes.saturating_add(self.shared.disk_budget.codeword_bytes());
+        let cached_bytes = self.shared.disk_budget.codeword_bytes() + products::usage().disk_bytes;
+        let free_bytes = free_bytes.saturating_add(cached_bytes);
         model_cache_limit(configured, used_bytes.saturating_add(free_bytes))
             .max(used_bytes.min(configured))
     }

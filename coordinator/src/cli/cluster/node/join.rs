@@ -114,7 +114,6 @@ pub fn run(out: &Out, home: &Home, args: JoinArgs) -> Result<(), Failure> {
         .num_threads(config.cores() as usize)
         .build_global()
         .code(Code::Internal)?;
-    obelysk_node::registration::release_memory_with(crate::release_freed_memory);
     if args.tied
         && let Some(products) = tie_to_parent()?
     {
