@@ -375,8 +375,11 @@ fn a_child_uses_its_parents_cache_and_survives_its_end() {
     parent.generate(&generated);
     let (ours, theirs) = UnixStream::pair().unwrap();
     let (on_close, closed) = std::sync::mpsc::channel();
+    // The child's threads wait for the parent's, which a real process has for itself.
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(1);
+    let parents_pool = pool.build().unwrap();
     let child = std::thread::scope(|scope| {
-        scope.spawn(|| parent.0.serve(&ours));
+        scope.spawn(|| parents_pool.install(|| parent.0.serve(&ours)));
         let on_close = move || on_close.send(()).unwrap();
         let child = Weights(ProductCache::connect(theirs, on_close).unwrap());
         let multiplied = [&generated, &given, &given].map(|text| child.forward(text) > 0);
