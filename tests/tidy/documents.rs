@@ -1,33 +1,12 @@
 //! Checks the documentation against the code: the commands, files and tests that it names exist,
 //! its links resolve, and the changelog has an entry.
 
+use crate::sources::production_files;
 use crate::{assert_no_violations, files, read, root};
 use std::collections::BTreeSet;
 
-// The source files that define the CLI's arguments.
+// The source files that define the CLI's commands.
 const ARGUMENTS: &str = "coordinator/src/cli/args.rs";
-const CLUSTER_ARGUMENTS: &str = "coordinator/src/cli/cluster/args.rs";
-const CLUSTER_COMMAND: &str = "coordinator/src/cli/cluster/command.rs";
-const ACCESS_ARGUMENTS: &str = "coordinator/src/cli/cluster/access.rs";
-const CLIENT_ARGUMENTS: &str = "coordinator/src/cli/cluster/client_args.rs";
-const JOB_ARGUMENTS: &str = "coordinator/src/cli/cluster/jobs/args.rs";
-const AUTOSCALE_ARGUMENTS: &str = "coordinator/src/cli/cluster/autoscale/args.rs";
-const RECOVERY_ARGUMENTS: &str = "coordinator/src/cli/cluster/coordinator/recovery.rs";
-const OBSERVE_ARGUMENTS: &str = "coordinator/src/cli/cluster/monitor/args.rs";
-const BENCH_ARGUMENTS: &str = "coordinator/src/cli/tools/bench/args.rs";
-const FLEET_ARGUMENTS: &str = "coordinator/src/cli/tools/bench/fleet/mod.rs";
-const SCALE_ARGUMENTS: &str = "coordinator/src/cli/tools/bench/scale/mod.rs";
-const ENDPOINT_ARGUMENTS: &str = "coordinator/src/cli/serving/args.rs";
-const RELAY_ARGUMENTS: &str = "coordinator/src/cli/serving/relay/args.rs";
-const SECRETS_ARGUMENTS: &str = "coordinator/src/cli/tools/secrets/args.rs";
-const SCORE_ARGUMENTS: &str = "coordinator/src/cli/proving/score.rs";
-const SERVED_ARGUMENTS: &str = "coordinator/src/cli/proving/given_completions.rs";
-const RESPONSE_ARGUMENTS: &str = "coordinator/src/cli/proving/verify_response.rs";
-const SEED_ARGUMENTS: &str = "coordinator/src/cli/proving/derived_seed.rs";
-const SUBMISSION_ARGUMENTS: &str = "coordinator/src/cli/starknet/coordinator_args.rs";
-const RUN_ARGUMENTS: &str = "coordinator/src/cli/start/run/args.rs";
-const CHAIN_ARGUMENTS: &str = "coordinator/starknet/src/command.rs";
-const POOL_ARGUMENTS: &str = "coordinator/pool/src/command/args.rs";
 /// Top-level folders. Text in backticks that starts with one of them is checked as a path.
 const FOLDERS: [&str; 9] = [
     "protocol",
@@ -80,29 +59,11 @@ fn to_kebab_case(name: &str) -> String {
 
 /// Returns the concatenated source files that define the CLI's arguments.
 fn argument_sources() -> String {
-    read(ARGUMENTS)
-        + &read(CLUSTER_ARGUMENTS)
-        + &read(CLUSTER_COMMAND)
-        + &read(ACCESS_ARGUMENTS)
-        + &read(CLIENT_ARGUMENTS)
-        + &read(JOB_ARGUMENTS)
-        + &read(AUTOSCALE_ARGUMENTS)
-        + &read(RECOVERY_ARGUMENTS)
-        + &read(OBSERVE_ARGUMENTS)
-        + &read(BENCH_ARGUMENTS)
-        + &read(FLEET_ARGUMENTS)
-        + &read(SCALE_ARGUMENTS)
-        + &read(ENDPOINT_ARGUMENTS)
-        + &read(RELAY_ARGUMENTS)
-        + &read(SECRETS_ARGUMENTS)
-        + &read(RUN_ARGUMENTS)
-        + &read(SCORE_ARGUMENTS)
-        + &read(SERVED_ARGUMENTS)
-        + &read(RESPONSE_ARGUMENTS)
-        + &read(SEED_ARGUMENTS)
-        + &read(SUBMISSION_ARGUMENTS)
-        + &read(CHAIN_ARGUMENTS)
-        + &read(POOL_ARGUMENTS)
+    production_files(&["coordinator"])
+        .iter()
+        .map(|file| read(file))
+        .filter(|source| source.contains("clap::"))
+        .collect()
 }
 
 /// Returns every CLI command, such as `prove`, `model show` or `cluster job list`.
