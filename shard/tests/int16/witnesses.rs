@@ -91,6 +91,7 @@ fn scores_that_are_computed_and_counted_in_one_pass_give_the_reference_witness()
 
 #[test]
 fn an_evicted_witness_is_rebuilt_from_its_retained_multiplicities() {
+    const MULTIPLICITIES_ONLY_BYTES: usize = 8 << 20;
     // Multiplicities are retained only if the lookups far outnumber them.
     let toy = Int16Toy {
         group: 4,
@@ -109,21 +110,21 @@ fn an_evicted_witness_is_rebuilt_from_its_retained_multiplicities() {
     }];
     let layout = ProofLayout::new(registered, &input);
     let statement = LazyStatement::new::<Blake2s>(registered, input.clone(), 2).unwrap();
-    let piece = |evicts: bool| {
-        let mut prover = GroupProver::new(&devices, &layout.groups()[0]).unwrap();
-        let mut committed = (prover.commit(&input, HiddenState::new(Vec::new()), &drop)).unwrap();
-        if evicts {
-            committed.evict_witnesses();
-            // Only the multiplicities fit, so the witness is rebuilt for the queries too.
-            assert!(committed.witness_bytes() > 0);
-            prover = prover.with_cache_bytes(committed.witness_bytes());
-        }
-        let seed = ProofSeed::draw(backend, registered, &statement, committed.roots());
-        prover
-            .prove(&statement, &seed, committed)
+    let prover = |cache_bytes: usize| {
+        GroupProver::new(&devices, &layout.groups()[0])
             .unwrap()
-            .0
-            .write()
+            .with_cache_bytes(cache_bytes)
     };
-    assert!(piece(true) == piece(false));
+    let commit = |prover: &GroupProver<'_, Blake2s, Simd>| {
+        (prover.commit(&input, HiddenState::new(Vec::new()), &drop)).unwrap()
+    };
+    let (roomy, cramped) = (prover(1 << 40), prover(MULTIPLICITIES_ONLY_BYTES));
+    let (whole, evicted) = (commit(&roomy), commit(&cramped));
+    // No layer's witness fits, so each is rebuilt for its proof and for the queries.
+    assert!(whole.witness_bytes() > 8 * MULTIPLICITIES_ONLY_BYTES);
+    assert!(evicted.witness_bytes() > MULTIPLICITIES_ONLY_BYTES / 8);
+    let seed = ProofSeed::draw(backend, registered, &statement, whole.roots());
+    let (expected, _) = roomy.prove(&statement, &seed, whole).unwrap();
+    let (rebuilt, _) = cramped.prove(&statement, &seed, evicted).unwrap();
+    assert!(rebuilt.write() == expected.write());
 }
