@@ -31,13 +31,37 @@ pub struct ManualArgs {
 
 /// Prints a script that completes commands, options and their values.
 pub fn print_completions(out: &Out, args: &CompletionsArgs) -> Result<(), Failure> {
-    // Generate into memory, because the generator panics on write errors such as a closed pipe.
-    let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut help::command(), BINARY_NAME, &mut script);
-    let script = String::from_utf8(script).code(Code::Internal)?;
+    let mut root_command = help::command();
+    let mut script = completion_script(args.shell, &mut root_command)?;
+    if args.shell == Shell::Fish {
+        let groups = root_command.get_subcommands_mut();
+        for group in groups.filter(|group| group.get_name() != "help") {
+            script += &nested_fish_completions(group)?;
+        }
+    }
     out.line(script.trim_end());
     out.json(&serde_json::json!({ "script": script }));
     Ok(())
+}
+
+fn completion_script(shell: Shell, command: &mut clap::Command) -> Result<String, Failure> {
+    // Generate into memory, because the generator panics on write errors such as a closed pipe.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, command, BINARY_NAME, &mut script);
+    String::from_utf8(script).code(Code::Internal)
+}
+
+/// Returns fish's completions for commands of three words, such as `cluster client usage`. The
+/// generator stops at two, so it is given the group as a program of its own.
+fn nested_fish_completions(group: &mut clap::Command) -> Result<String, Failure> {
+    const NEXT_WORD: &str = "; and __fish_seen_subcommand_from ";
+    let first_word = format!("__fish_{BINARY_NAME}_using_subcommand ");
+    let in_group = format!("{first_word}{}{NEXT_WORD}", group.get_name());
+    Ok(completion_script(Shell::Fish, group)?
+        .lines()
+        .filter(|line| line.contains(NEXT_WORD))
+        .map(|line| line.replacen(&first_word, &in_group, 1) + "\n")
+        .collect())
 }
 
 /// Writes a man page for the binary and one for each subcommand.
