@@ -81,8 +81,13 @@ impl Cluster {
     }
 
     fn wait_for_message(&self, log: &str, message: &str) {
+        let mut shown_bytes = 0;
         wait_until(message, || {
-            super::text(&self.home, log).contains(message).then_some(())
+            let text = super::text(&self.home, log);
+            // A failed test then shows what the client printed instead.
+            eprint!("{}", &text[shown_bytes..]);
+            shown_bytes = text.len();
+            text.contains(message).then_some(())
         });
     }
 

@@ -65,7 +65,10 @@ fn assert_proofs_verify_by_name(preset: &str, expected: &Value) {
         proof
     });
     let [mut old_proof, _] = proofs;
-    assert!(warns(&verifier.verify(&old_proof, preset).expect(0), OLD));
+    assert!(warns(
+        &verifier.verify(&old_proof, preset).expect(0),
+        "0.1.1"
+    ));
     let new_id = expected[NEW]["model_id"].as_str().unwrap();
     verifier
         .verify(&old_proof, &format!("{preset} --model-id {new_id}"))
