@@ -303,7 +303,8 @@ impl Engine for CrampedMachine {
 
 #[test]
 fn a_full_disk_is_reported_until_it_has_space_and_a_lack_of_memory_is_known_by_its_type() {
-    let cluster = Cluster::start(TestHome::with_toy(), "retry_pause_ms = 10\n");
+    // The node's report of its disk must arrive before the item has used up its attempts.
+    let cluster = Cluster::start(TestHome::with_toy(), "retry_pause_ms = 1500\n");
     cluster.json("model push toy");
     let machine = Arc::new(CrampedMachine {
         folder: cluster.home.path("cache"),
