@@ -14,7 +14,8 @@ BASE, PLANNER_ID, RERANKER_ID, FOLDER = sys.argv[1:]
 def run(example: str, model: str, model_id: str) -> list[subprocess.CompletedProcess[str]]:
     """Runs an example in Python and in Node."""
     programs = ([sys.executable, f"{FOLDER}/{example}.py"], ["node", f"{FOLDER}/{example}.mjs"])
-    return [subprocess.run([*program, BASE, model, model_id], capture_output=True, text=True, check=False) for program in programs]
+    commands = [[*program, BASE, model, model_id] for program in programs]
+    return [subprocess.run(command, capture_output=True, text=True, check=False) for command in commands]
 
 
 class Examples(unittest.TestCase):

@@ -16,7 +16,7 @@ def documented(page: str, arguments: str) -> str:
 
 
 def guide(_: Namespace) -> None:
-    """Runs the commands of docs/guides/cluster-setup.md from empty home folders, with the built-in model, which needs no download."""
+    """Runs the commands of docs/guides/cluster-setup.md from empty home folders, with the built-in model."""
     run("echo 127.0.0.1 c1.example >>hosts")
     token = address = ""
     page = (ROOT / "docs/guides/cluster-setup.md").read_text().replace("\\\n", "")
