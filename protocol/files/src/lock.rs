@@ -5,8 +5,12 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use crate::Access;
+
+/// The operating system cannot wait for a lock with a timeout, so it is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An exclusive lock on a file, held until this value is dropped.
 #[derive(Debug)]
@@ -33,6 +37,26 @@ impl FileLock {
     /// Fails if the file cannot be opened or locked.
     pub fn try_acquire(path: &Path, access: Access) -> io::Result<Option<Self>> {
         Self::try_from_file(open(path, access)?)
+    }
+
+    /// Locks the file at `path`, or returns `None` if the lock is still held after `timeout`.
+    /// Creates the file if it is missing.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened or locked.
+    pub fn acquire_within(
+        path: &Path,
+        access: Access,
+        timeout: Duration,
+    ) -> io::Result<Option<Self>> {
+        let started = Instant::now();
+        loop {
+            let lock = Self::try_acquire(path, access)?;
+            if lock.is_some() || started.elapsed() >= timeout {
+                return Ok(lock);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// Locks a file that is already open, or returns `None` if the lock is already held.
@@ -79,5 +103,19 @@ mod tests {
                 .is_some()
         );
         assert_eq!(std::fs::read(&path).unwrap(), b"contents");
+    }
+
+    #[test]
+    fn a_lock_is_acquired_only_if_it_is_released_within_the_timeout() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("lock");
+        let acquire = |timeout| FileLock::acquire_within(&path, Access::Umask, timeout).unwrap();
+        let lock = acquire(Duration::ZERO).unwrap();
+        assert!(acquire(2 * POLL_INTERVAL).is_none());
+        std::thread::spawn(move || {
+            std::thread::sleep(5 * POLL_INTERVAL);
+            drop(lock);
+        });
+        assert!(acquire(Duration::from_secs(60)).is_some());
     }
 }

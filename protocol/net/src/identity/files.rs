@@ -5,6 +5,7 @@ use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use obelysk_files::{Access, FileLock};
 use zeroize::Zeroizing;
@@ -12,6 +13,9 @@ use zeroize::Zeroizing;
 use super::IdentityError;
 
 const LOCK_FILE: &str = "lock";
+/// A killed process holds its lock until its writes have ended and its memory is freed. A restart
+/// waits this long for that, and a second process that was started by mistake still fails soon.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn file_error(path: &Path, cause: impl std::fmt::Display) -> IdentityError {
     IdentityError::File {
@@ -96,7 +100,7 @@ pub struct FolderLock {
 }
 
 impl FolderLock {
-    /// Locks the folder, creating it if necessary.
+    /// Locks the folder, creating it if necessary. Waits briefly for a process that is exiting.
     ///
     /// # Errors
     /// [`IdentityError::InUse`] when another process holds the lock, [`IdentityError::File`] when
@@ -104,7 +108,7 @@ impl FolderLock {
     pub fn take(folder: &Path) -> Result<Self, IdentityError> {
         private_folder(folder)?;
         let path = folder.join(LOCK_FILE);
-        match FileLock::try_acquire(&path, Access::Private) {
+        match FileLock::acquire_within(&path, Access::Private, LOCK_TIMEOUT) {
             Ok(Some(lock)) => Ok(Self {
                 _lock: lock,
                 path: folder.to_owned(),
