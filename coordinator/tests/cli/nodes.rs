@@ -11,8 +11,7 @@ pub struct Running(Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        self.kill();
     }
 }
 
@@ -26,9 +25,10 @@ impl Running {
         self.0.try_wait().expect("waits").is_none()
     }
 
-    /// Sends SIGKILL.
+    /// Sends SIGKILL, and waits until the process has exited and released its folder and ports.
     pub fn kill(&mut self) {
         let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 
     /// Sends a signal, given as an option of `kill` such as `-TERM`.

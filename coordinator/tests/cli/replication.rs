@@ -307,7 +307,7 @@ fn leader_failover_during_a_proof_does_not_change_its_bytes() {
     wait_until("work items are accepted", || {
         (replicas[0].accepted_items(&home).len() > 12).then_some(())
     });
-    running[0].signal("-KILL");
+    running[0].kill();
     let killed_at = Instant::now();
     let accepted = replicas[0].accepted_items(&home);
     assert!(client.is_running(), "the proof must still be in progress");

@@ -46,7 +46,13 @@ pub struct Process {
 }
 
 impl Process {
-    /// Sends a signal, for example `-KILL`.
+    /// Sends SIGKILL, and waits until the process has exited and released its folder and ports.
+    pub fn kill(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+
+    /// Sends a signal, for example `-STOP`.
     pub fn signal(&self, name: &str) {
         let id = self.child.id().to_string();
         assert!(
@@ -105,8 +111,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.kill();
     }
 }
 

@@ -5,6 +5,7 @@ use crate::clocks::Clocks;
 use crate::fleet::{Process, SETTINGS, TIMEOUT, prepare_folder, spawn_at};
 use crate::lab::{Lab, Machine};
 use obelysk_model::fetch::space::free;
+use std::cell::Cell;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
@@ -211,6 +212,8 @@ impl ReplicatedCluster {
 
     /// Restarts a coordinator after it was killed or stopped.
     pub fn restart(&mut self, coordinator: usize) {
+        // A signal returns before its process has exited, which takes seconds on a busy disk.
+        self.coordinators[coordinator].kill();
         self.coordinators[coordinator] = self.spawn_coordinator(coordinator, "serve", &[]);
     }
 
@@ -315,11 +318,12 @@ impl ReplicatedCluster {
     /// Waits until there is a leader, and returns its index.
     #[track_caller]
     pub fn leader(&self) -> usize {
+        let leader = Cell::new(None);
         self.wait_until("there is a leader", |cluster| {
-            cluster.current_leader().is_some()
+            leader.set(cluster.current_leader());
+            leader.get().is_some()
         });
-        self.current_leader()
-            .expect("there was a leader a moment ago")
+        leader.get().expect("a leader was found")
     }
 
     /// Waits until a coordinator other than `former` is the leader, and returns how long that took.
