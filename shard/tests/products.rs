@@ -344,6 +344,25 @@ fn a_proofs_time_does_not_show_what_others_have_run() {
 }
 
 #[test]
+fn an_admission_ends_with_the_proof_of_each_segment() {
+    let text = text(0);
+    let alone = TestStore::new(AMPLE_BYTES, 0).shared().forward(&text);
+    let store = TestStore::new(AMPLE_BYTES, 0);
+    let node = Weights(store.shared().0.restricted());
+    node.generate(&text);
+    for _ in 0..2 {
+        node.0.admit(&text_digest(&text));
+        assert_eq!(node.forward(&text), 0);
+        node.0.release_proved(&text, 0..2);
+        assert!((1..alone).contains(&node.forward(&text)));
+        node.release(&text);
+        // Another client has guessed the text.
+        assert_eq!(node.forward(&text), alone);
+        node.release(&text);
+    }
+}
+
+#[test]
 fn proved_products_go_first_and_all_expire() {
     let [proved, waiting] = [0, 1].map(text);
     let store = TestStore::new(AMPLE_BYTES, 0);

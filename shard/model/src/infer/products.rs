@@ -10,6 +10,7 @@
 //! user's own text. A proof's own products serve only proofs of the same text. Where anybody can have
 //! any text proved, the cache is [restricted](ProductCache::restricted).
 
+mod admissions;
 mod columns;
 mod keys;
 mod multiply;
@@ -204,8 +205,8 @@ impl ProductCache {
         self
     }
 
-    /// Declares that whoever proves the text with this [digest](text_digest) has generated it, and so
-    /// learns nothing from a hit.
+    /// Declares that the client that submitted the text with this [digest](text_digest) has generated
+    /// it, and so learns nothing from a hit. This lasts until it is [proved](Self::release_proved).
     pub fn admit(&self, digest: &[u8; 32]) {
         if let Some(local) = self.local() {
             local.store.admit(self.keys.text_key(digest));

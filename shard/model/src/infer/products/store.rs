@@ -3,13 +3,14 @@
 //! No lock on the table is held while a file is read or written. One thread writes at a time, and
 //! others that need memory take turns with it.
 
+use super::admissions::Admissions;
 use super::keys::{Key, Seed, random_seed};
 use super::spill::{Spill, SpillDisk, SpillError};
 use super::table::{ColumnCounts, Owner, Rank, Record, StoreUsage, Table, Use, Value};
 use super::{Product, Sums, lock};
 use crate::machine::{CacheMemory, DiskBudget, MemoryClaim, MemoryUse};
 use obelysk_parallel::prelude::*;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Mutex;
 use std::time::Instant;
@@ -21,8 +22,6 @@ const WRITE_BYTES: RangeInclusive<usize> = 256 << 10..=2 << 20;
 const SPILLED: RangeInclusive<usize> = 1 << 16..=1 << 22;
 /// A release lets generation in after this many products, which take a few milliseconds.
 const RELEASED_PER_LOCK: usize = 4096;
-/// Maximum number of admitted texts. A text is admitted when its job starts.
-const MAX_ADMITTED: usize = 4096;
 
 /// The products that may be lost to make room.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,7 +43,7 @@ pub struct ProductStore {
 struct State {
     table: Table,
     claim: MemoryClaim,
-    admitted: VecDeque<Key>,
+    admissions: Admissions,
     counts: BTreeMap<usize, ColumnCounts>,
 }
 
@@ -62,7 +61,7 @@ impl ProductStore {
         let state = State {
             table: Table::default(),
             claim: memory.claim(MemoryUse::Products, 0),
-            admitted: VecDeque::new(),
+            admissions: Admissions::default(),
             counts: BTreeMap::new(),
         };
         Self {
@@ -130,10 +129,7 @@ impl ProductStore {
     }
 
     pub(super) fn admit(&self, text: Key) {
-        self.update(|state| {
-            state.admitted.push_front(text);
-            state.admitted.truncate(MAX_ADMITTED);
-        });
+        self.update(|state| state.admissions.admit(text));
     }
 
     /// Returns the products that generation or this text's proof has left. A proof's own are stored
@@ -143,8 +139,9 @@ impl ProductStore {
         let values: Vec<Option<Value>> = self.update(|state| {
             let now = Instant::now();
             // A pass without a text was admitted by whoever declared it a repeat.
-            let reads_generated =
-                !is_restricted || used_by.text.is_none() || state.admitted.contains(&text);
+            let reads_generated = !is_restricted
+                || used_by.text.is_none()
+                || state.admissions.is_admitted(text, used_by.segment);
             let find = |&key: &Key| {
                 let mut touch = |key| state.table.touch(key, used_by, now);
                 let generated = reads_generated.then(|| touch(key)).flatten();
@@ -236,6 +233,7 @@ impl ProductStore {
     /// Drops the products that a text's proof computed. Those of generation that it was the last to
     /// read become the first to be evicted.
     pub(super) fn release_text(&self, text: Key, segments: &Range<usize>) {
+        self.update(|state| state.admissions.mark_proved(text, segments));
         let release_some = |State { table, .. }: &mut State| {
             let mut records = table.extract_text(text, segments, RELEASED_PER_LOCK);
             let used_at = Instant::now();

@@ -1,0 +1,46 @@
+//! Lists the texts whose proofs may read generation's products in a restricted cache.
+//!
+//! An admission serves one proof of each segment. If it lasted, anybody could submit a guessed text
+//! later, and learn from the time that another client had generated it.
+
+use super::keys::Key;
+use std::collections::VecDeque;
+use std::ops::Range;
+
+/// Maximum number of admitted texts. A text is admitted when its job starts.
+const MAX_ADMISSIONS: usize = 4096;
+
+struct Admission {
+    text: Key,
+    /// The segments of each layer group that has been proved since.
+    proved: Vec<Range<usize>>,
+}
+
+/// The admitted texts, newest first.
+#[derive(Default)]
+pub(super) struct Admissions(VecDeque<Admission>);
+
+impl Admissions {
+    /// Admits all segments of a text, also those that were proved before.
+    pub fn admit(&mut self, text: Key) {
+        self.0.retain(|admission| admission.text != text);
+        let proved = Vec::new();
+        self.0.push_front(Admission { text, proved });
+        self.0.truncate(MAX_ADMISSIONS);
+    }
+
+    /// Ends a text's admission for these segments.
+    pub fn mark_proved(&mut self, text: Key, segments: &Range<usize>) {
+        if let Some(admission) = self.0.iter_mut().find(|admission| admission.text == text)
+            && !admission.proved.contains(segments)
+        {
+            admission.proved.push(segments.clone());
+        }
+    }
+
+    pub fn is_admitted(&self, text: Key, segment: usize) -> bool {
+        let has_segment = |segments: &Range<usize>| segments.contains(&segment);
+        let mut admissions = self.0.iter();
+        admissions.any(|it| it.text == text && !it.proved.iter().any(has_segment))
+    }
+}
