@@ -34,12 +34,12 @@ pub const UNLIMITED_USES: u32 = u32::MAX;
 pub enum AdmissionError {
     /// The token belongs to another cluster.
     #[error(
-        "this token is for cluster {0}, not for this cluster; use a token that `obelysk token \
-         create` made on this cluster"
+        "this token is for cluster {0}, not for this cluster; use a token that `obelysk \
+         cluster token create` made on this cluster"
     )]
     OtherCluster(ClusterId),
     /// The token was not created by this cluster, or expired long ago.
-    #[error("this token is not known here; make a new one with `obelysk token create`")]
+    #[error("this token is not known here; make a new one with `obelysk cluster token create`")]
     UnknownToken,
     /// The signature was not made with the token's key over this connection and request.
     #[error(
@@ -50,13 +50,13 @@ pub enum AdmissionError {
     /// The token has expired.
     #[error(
         "this token expired {0} s ago by the coordinator's clock; make a new one with `obelysk \
-         token create`"
+         cluster token create`"
     )]
     TokenExpired(u64),
     /// The token has no uses left.
     #[error(
         "this token has been used {0} times, which is its limit; make a new one with `obelysk \
-         token create`"
+         cluster token create`"
     )]
     TokenSpent(u32),
     /// The token was revoked.
@@ -102,8 +102,8 @@ pub enum AdmissionError {
     /// A job was submitted by a peer that is not a registered client.
     #[error(
         "jobs are accepted from known clients only; on the coordinator's machine create a \
-         credential file with `obelysk client create NAME`, and pass it to this command with \
-         --client FILE"
+         credential file with `obelysk cluster client create NAME`, and pass it to this command \
+         with --client FILE"
     )]
     NotClient,
     /// The client was revoked.

@@ -42,15 +42,15 @@ impl Address {
             .and_then(|owner| Digest::from_felt(&owner).ok());
         let owner = owner.ok_or_else(|| {
             input_error(
-                "with a viewing key, the payee must be the `owner` shown by `wallet info`, like \
-                 0x2a…",
+                "with a viewing key, the payee must be the `owner` shown by `pool wallet info`, \
+                 like 0x2a…",
             )
         })?;
         let viewing = hex::decode(viewing.trim_start_matches("0x")).ok();
         let viewing = viewing.and_then(|bytes| bytes.try_into().ok());
         let viewing = viewing.ok_or_else(|| {
             input_error(
-                "the viewing key is the `public_viewing_key` of `wallet info`: 64 hexadecimal \
+                "the viewing key is the `public_viewing_key` of `pool wallet info`: 64 hexadecimal \
                  digits",
             )
         })?;
@@ -95,7 +95,7 @@ impl FromStr for Address {
             }
             None => {
                 "the payee is not a wallet address, which begins with obk1; to pay a Starknet \
-                 account, use `withdraw`"
+                 account, use `pool withdraw`"
             }
         };
         Err(PoolError::Input(reason.to_owned()))
@@ -141,7 +141,8 @@ pub fn parse_account(text: &str) -> Result<Felt, PoolError> {
              address?"
         }
         _ if Address::has_address_prefix(&text) => {
-            "that is the address of a wallet, which is paid by `transfer`; accounts begin with 0x"
+            "that is the address of a wallet, which is paid by `pool transfer`; accounts begin \
+             with 0x"
         }
         _ => "that is not a Starknet account: write its address like 0x4a7…, with up to 64 digits",
     };

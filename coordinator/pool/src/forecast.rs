@@ -272,7 +272,7 @@ impl<'a> Forecaster<'a> {
         if target.is_tree_full {
             return PoolError::Funds(format!(
                 "the pool is full, so notes can only be withdrawn whole, without change: \
-                 `withdraw` can take {max_payable} now"
+                 `pool withdraw` can take {max_payable} now"
             ));
         }
         let sum = notes.iter().map(|note| note.value).sum();

@@ -446,7 +446,7 @@ impl Payer {
         let Some(from_all_notes) = choose(&spendable) else {
             return Err(PoolError::Funds(
                 "the notes no longer cover the payment, because some were spent elsewhere or \
-                 dropped from the chain: see `scan`"
+                 dropped from the chain: see `pool scan`"
                     .to_owned(),
             ));
         };

@@ -23,7 +23,7 @@ pub async fn scan(pool: &Pool, keys: &Keys, ledger: &mut Ledger) -> Result<bool,
     if head.number < ledger.block() && !pool.chain.is_local() {
         return Err(PoolError::Late(format!(
             "the node is at block {}, behind the wallet's block {}: repeat the command later, or \
-             use another node with --rpc. If the node is right, run `scan --from-start`",
+             use another node with --rpc. If the node is right, run `pool scan --from-start`",
             head.number,
             ledger.block()
         )));

@@ -29,7 +29,7 @@ const HEADER_BYTES: usize = MAGIC.len() + 2 + 16 + 16 + NONCE_LEN + 8;
 /// Maximum file size. The leaves of a full pool take 280 MB.
 const MAX_FILE_BYTES: u64 = 2 << 30;
 const RESTORE_HINT: &str =
-    "use a backup copy, or recreate it from its recovery phrase with `wallet restore`";
+    "use a backup copy, or recreate it from its recovery phrase with `pool wallet restore`";
 
 /// The plaintext of a wallet file.
 #[derive(Serialize, Deserialize)]
@@ -138,8 +138,8 @@ impl Wallet {
         let path = &path.canonicalize().map_err(|e| match e.kind() {
             ErrorKind::NotFound => wallet_error(
                 path,
-                "the file does not exist: create it with `wallet create` or `wallet restore`, or \
-                 give --wallet FILE",
+                "the file does not exist: create it with `pool wallet create` or \
+                 `pool wallet restore`, or give --wallet FILE",
             ),
             _ => io_error(path, &e),
         })?;
@@ -153,8 +153,8 @@ impl Wallet {
         if cipher.password_check != header_field(&header, 16) {
             return Err(wallet_error(
                 path,
-                "the password is wrong; if you have forgotten it, `wallet restore` creates a new \
-                 file from the recovery phrase",
+                "the password is wrong; if you have forgotten it, `pool wallet restore` creates \
+                 a new file from the recovery phrase",
             ));
         }
         let damaged = || wallet_error(path, &format!("the file is damaged: {RESTORE_HINT}"));
@@ -230,7 +230,7 @@ impl Wallet {
             return Err(wallet_error(
                 &self.path,
                 "the file has grown too large: create a separate wallet for each pool from the \
-                 recovery phrase, with `wallet restore`",
+                 recovery phrase, with `pool wallet restore`",
             ));
         }
         let header = [
@@ -272,7 +272,7 @@ fn read_file(path: &Path) -> Result<(Vec<u8>, Zeroizing<Vec<u8>>), PoolError> {
     {
         return Err(wallet_error(
             path,
-            "this is not a wallet file: give the file that `wallet create` wrote",
+            "this is not a wallet file: give the file that `pool wallet create` wrote",
         ));
     }
     if let Some(format) = header

@@ -30,13 +30,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, thiserror::Error)]
 enum RequestError {
-    #[error("no job has an id that begins with `{}`; see `obelysk job list`", .0.escape_debug())]
+    #[error(
+        "no job has an id that begins with `{}`; see `obelysk cluster job list`",
+        .0.escape_debug()
+    )]
     NoSuchJob(String),
     #[error("several jobs have an id that begins with `{0}`; give more digits")]
     Ambiguous(String),
     #[error("anonymous clients need a job's whole id; pass --client FILE to list your jobs")]
     Anonymous,
-    #[error("the job has no proof yet; wait for it with `obelysk job wait`")]
+    #[error("the job has no proof yet; wait for it with `obelysk cluster job wait`")]
     NotFinished,
     #[error("the job has no proof: {0}")]
     NoProof(String),

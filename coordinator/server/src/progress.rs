@@ -140,7 +140,7 @@ impl Watcher {
             JobEvent::Waiting { left_ms } => (
                 None,
                 format!(
-                    "waiting: no node can work on this job; it fails in {} s unless one joins",
+                    "waiting: no node can work on this job; it fails within {} s unless one joins",
                     left_ms / 1000
                 ),
             ),

@@ -331,7 +331,9 @@ fn a_node_reports_why_it_cannot_join() {
     let sandbox = TestHome::with_toy();
     let invalid_token = sandbox.run(&["node", "join", "nonsense"]).expect(2);
     assert!(
-        invalid_token.stderr.contains("obelysk token create"),
+        invalid_token
+            .stderr
+            .contains("obelysk cluster token create"),
         "{}",
         invalid_token.stderr
     );

@@ -254,7 +254,7 @@ async fn only_known_clients_and_administrators_submit_jobs() {
     };
     let anonymous_error = submit(None).await.expect_err("no certificate");
     assert!(
-        anonymous_error.contains("obelysk client create"),
+        anonymous_error.contains("obelysk cluster client create"),
         "{anonymous_error}"
     );
     let node_error = submit(Some(&admit_member(&handle).await))

@@ -60,7 +60,7 @@ pub enum TransportError {
     /// The coordinator does not accept this machine's certificate.
     #[error(
         "the coordinator does not accept this machine's certificate: {0}; make a token with \
-         `obelysk token create` and join again"
+         `obelysk cluster token create` and join again"
     )]
     CertificateRefused(&'static str),
     /// The host name does not resolve.

@@ -665,7 +665,7 @@ pub enum ClusterError {
     #[error("{0}")]
     UnknownJob(String),
     /// The job with this id is still in progress.
-    #[error("job {0} has not ended yet; wait for it with `obelysk job wait`")]
+    #[error("job {0} has not ended yet; wait for it with `obelysk cluster job wait`")]
     JobInProgress(String),
     /// The job ended without a proof.
     #[error("job {job} has no proof: {reason}")]

@@ -467,7 +467,7 @@ async fn execute_orders(
         others.filter(|(_, other)| ledger.payment_state(other) == PaymentState::Pending)
     {
         note(&format!(
-            "another {} to {} was interrupted and may still be executed: see `scan`",
+            "another {} to {} was interrupted and may still be executed: see `pool scan`",
             other.order.action.noun(),
             other.order.to
         ));
@@ -536,7 +536,7 @@ fn check_duplicates(
         return Ok(());
     }
     Err(PoolError::Input(
-        "nothing was sent, because an equal payment was made recently: `scan --json` lists it"
+        "nothing was sent, because an equal payment was made recently: `pool scan --json` lists it"
             .to_owned(),
     ))
 }

@@ -166,7 +166,7 @@ fn restore(args: &RestoreArgs, home: &Path) -> Result<Report, PoolError> {
         )?,
         &path,
     );
-    report.text += "\nrun `scan` to find its notes";
+    report.text += "\nrun `pool scan` to find its notes";
     Ok(report)
 }
 

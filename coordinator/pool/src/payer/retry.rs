@@ -122,7 +122,7 @@ impl Payer {
         };
         Err(PoolError::Funds(format!(
             "a proof for this {} has already been sent, and its notes cannot be used for a new \
-             attempt; with other notes, both could be paid. {advice}. Run `scan --from-start` \
+             attempt; with other notes, both could be paid. {advice}. Run `pool scan --from-start` \
              with --rpc set to a node that you trust; if it shows the payment as void, repeat the \
              command against that node with --remake",
             order.action.noun()

@@ -17,7 +17,8 @@ const FORMAT_1_MAX_JOBS: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this credential has used its quota of {quota} {unit} for this month; wait for the next month \
-     (UTC), or ask an administrator to raise it with `obelysk client update --monthly-{flag}`"
+     (UTC), or ask an administrator to raise it with \
+     `obelysk cluster client update --monthly-{flag}`"
 )]
 pub(crate) struct QuotaError {
     quota: u64,
@@ -32,7 +33,7 @@ pub(crate) enum JobRefusal {
     Quota(#[from] QuotaError),
     #[error(
         "this credential has {0} jobs in progress, which is the limit; submit again when one is \
-         done, or ask an administrator to raise it with `obelysk client update --max-jobs`"
+         done, or ask an administrator to raise it with `obelysk cluster client update --max-jobs`"
     )]
     TooManyOwn(usize),
     #[error("{0} jobs are in progress, which is the limit; submit again when one is done")]

@@ -551,7 +551,7 @@ impl Observer {
             }
             JobEvent::Waiting { left_ms } => {
                 let text = format!(
-                    "no node can work on this job; it fails in {} s unless one joins",
+                    "no node can work on this job; it fails within {} s unless one joins",
                     left_ms / 1000
                 );
                 describe(&mut entry, None, None, &text);

@@ -182,8 +182,8 @@ pub fn print_registered(out: &Out, name: &str, model: &Model, limits: Option<&Li
     if let Some(max_proofs) = max_proofs {
         out.field(
             "weights",
-            "hidden: publish only registered.obr from that folder and, if needed, the tokenizer \
-             files",
+            "hidden: publish only registered.obr, manifest.json, and the tokenizer's and \
+             configuration's files",
         );
         out.field(
             "proofs",

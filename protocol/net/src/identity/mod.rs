@@ -54,8 +54,8 @@ pub enum IdentityError {
     },
     /// Another process uses the folder.
     #[error(
-        "{path} is in use by another process; give this one a folder of its own (another --name \
-         or --state)"
+        "{path} is in use by another process; stop it, or give this one a folder of its own \
+         (another --state, or --name for a node)"
     )]
     InUse {
         /// The folder.
@@ -64,8 +64,8 @@ pub enum IdentityError {
     /// There is neither a stored identity nor a token.
     #[error(
         "this machine belongs to no cluster ({path} holds no identity) and no token was given; \
-         run `obelysk token create` on the coordinator's machine, and pass the token to `obelysk \
-         node join`"
+         run `obelysk cluster token create` on the coordinator's machine, and pass the token to \
+         `obelysk node join`"
     )]
     None {
         /// The location that was searched for an identity.

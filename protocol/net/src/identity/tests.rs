@@ -203,7 +203,7 @@ fn stored_identity_takes_precedence_over_a_spent_token() {
     let error = Identity::start(&store, None)
         .expect_err("nothing there")
         .to_string();
-    assert!(error.contains("obelysk token create"), "{error}");
+    assert!(error.contains("obelysk cluster token create"), "{error}");
     assert!(matches!(
         Identity::start(&store, Some(token())),
         Ok(Identity::New { .. })

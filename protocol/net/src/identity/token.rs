@@ -38,11 +38,14 @@ pub enum TokenError {
     /// The text does not look like a token.
     #[error(
         "this is not a token (a token starts with `{PREFIX}`); copy the whole line that `obelysk \
-         token create` printed"
+         cluster token create` printed"
     )]
     NotAToken,
     /// The checksum is wrong.
-    #[error("this token is cut off or mistyped; copy it again, whole, from `obelysk token create`")]
+    #[error(
+        "this token is cut off or mistyped; copy it again, whole, from \
+         `obelysk cluster token create`"
+    )]
     Damaged,
     /// The token was created by a release with another format.
     #[error(
@@ -54,7 +57,7 @@ pub enum TokenError {
         theirs: u8,
     },
     /// The checksum is correct, but the content is invalid.
-    #[error("this token is not usable: {0}; make a new one with `obelysk token create`")]
+    #[error("this token is not usable: {0}; make a new one with `obelysk cluster token create`")]
     Senseless(&'static str),
     /// The system's random number generator failed.
     #[error("cannot create a token: the system's random number generator failed")]

@@ -139,18 +139,17 @@ async fn publish(
 
 /// Says what the cluster cannot do with this model, and what it learns of hidden weights.
 fn note_limits(host: &dyn Host, model: &ModelFolder) {
-    if model.registered.descriptor.generates() && !remote::runs_on_stages(model) {
-        host.note(
-            "clients need this model's weights: nodes prove it, but generate only with int16 \
-             decoders whose weights are public",
-        );
-    }
     let descriptor = &model.registered.descriptor;
     if descriptor.generates() && descriptor.int16().is_none() {
         host.note(
             "nodes prove with int8 weights but do not generate with them, so each client needs \
              this model's folder, unless it is the built-in `pocket`; for generation on the nodes, \
              register it with --weights int16",
+        );
+    } else if descriptor.generates() && !remote::runs_on_stages(model) {
+        host.note(
+            "clients need this model's weights: nodes prove it, but generate only with int16 \
+             decoders whose weights are public",
         );
     }
     // Only registrations with hidden weights have an epoch.
