@@ -25,8 +25,9 @@ use obelysk_starknet::fee::{parse_strk, strk, strk_rounded_up};
 use obelysk_starknet::journal::replication::{self, CheckpointStore};
 use obelysk_starknet::model_cost::{JobCost, unsupported};
 use obelysk_starknet::submit::Submission;
+use obelysk_starknet::submit::compressed::is_compressible;
 
-use compressor::{Compressor, is_compressible};
+use compressor::Compressor;
 pub use obelysk_coordinator_server::SubmitSettings;
 use obelysk_coordinator_server::{Checkpoints, Delivery, Destination};
 

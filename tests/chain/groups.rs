@@ -135,7 +135,11 @@ fn plans_have_exact_sizes_and_send_parts_in_order() {
         .iter()
         .map(|o| &o.shape.positions[..])
         .collect();
-    for limits in [Limits::any_account(MAX_CARRIED), Limits::PATCHED] {
+    for limits in [
+        Limits::any_account(MAX_CARRIED),
+        Limits::PAYMASTER_BY_STEPS,
+        Limits::PATCHED,
+    ] {
         let plan = Plan::for_groups(
             &model,
             &shape,

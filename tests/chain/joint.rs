@@ -101,7 +101,10 @@ fn plans_cover_everything_once_within_any_limits() {
     let opening = &trace.openings[0];
     let shape = shape_of(&proof.header);
     let narrow = [1_900, 2_700, MAX_CARRIED].map(Limits::any_account);
-    for limits in narrow.into_iter().chain([Limits::FULL]) {
+    for limits in narrow
+        .into_iter()
+        .chain([Limits::PAYMASTER_BY_STEPS, Limits::FULL])
+    {
         let positions = &opening.shape.positions;
         let plan = Plan::new(&model, &shape, &trace.programs, positions, limits).unwrap();
         let calls = session_calls_for(&model, &proof, &trace, Felt::ONE, limits).unwrap();
@@ -126,8 +129,10 @@ fn plans_cover_everything_once_within_any_limits() {
         assert!(evaluated.into_iter().eq(0..lists.len()));
         assert!(verified.into_iter().eq(0..trace.programs.len()));
         assert_eq!(trees, opening.data.trees.len());
+        let mut gas = calls.gas.iter();
         for transaction in calls.transactions_within(limits).unwrap() {
             assert!(invoke_felts(transaction) <= limits.felts());
+            assert!(gas.by_ref().take(transaction.len()).sum::<u64>() <= limits.gas());
         }
     }
 }

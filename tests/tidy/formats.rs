@@ -46,9 +46,6 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     ("coordinator/starknet/src/forecast.rs", 1),
     ("coordinator/starknet/src/model_cost.rs", 2),
     ("coordinator/starknet/src/submit.rs", 1),
-    ("protocol/src/chain/calls/mod.rs", 1),
-    ("protocol/src/chain/lists.rs", 1),
-    ("protocol/src/chain/session.rs", 2),
     // A registration's files depend on its trees.
     ("node/src/model_cache/files.rs", 1),
     ("shard/runtime/src/models/defaults.rs", 2),

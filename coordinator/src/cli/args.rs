@@ -204,7 +204,7 @@ fn parse_model_id(text: &str) -> Result<Digest, String> {
 }
 
 /// Parses a temperature and returns it in thousandths.
-fn parse_temperature(text: &str) -> Result<u32, String> {
+pub fn parse_temperature(text: &str) -> Result<u32, String> {
     let thousandths = text
         .parse()
         .ok()

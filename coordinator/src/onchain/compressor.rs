@@ -1,8 +1,7 @@
 //! Has a coordinator's nodes compress and wrap the proofs that it submits.
 
-use obelysk_gates::compressed::{Tree, WrappedProof};
+use obelysk_gates::compressed::{Statement, WrappedProof};
 use obelysk_node::job_bytes::JobSpec;
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_runtime::compression;
 use obelysk_runtime::host::{Host, Stage};
@@ -14,19 +13,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Mutex, oneshot};
 
-pub(super) fn is_compressible(model: &Registered) -> bool {
-    Registration::from(model).has_default_commitments()
-}
-
 /// Returns the L2 gas of submitting a job's proof, or the reason why that is impossible.
 pub(super) fn forecast_gas(model: &Registered, spec: &JobSpec) -> Result<u64, String> {
     let mut input = spec.input();
     if !model.descriptor.generates() {
         input.output.resize(model.descriptor.width() as usize, 0);
     }
-    let model = Registration::from(model);
-    let tree = Tree::of_lengths(&model, &input, spec.mode).map_err(|error| error.to_string())?;
-    estimate_gas(tree.header()).map_err(|error| error.to_string())
+    let statement =
+        Statement::blank(model, &input, spec.mode).map_err(|error| error.to_string())?;
+    estimate_gas(statement.header()).map_err(|error| error.to_string())
 }
 
 pub(super) struct Compressor {

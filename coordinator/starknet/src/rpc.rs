@@ -21,17 +21,23 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of attempts for a read. A restarting node either returns within these retries or stays
-/// down much longer.
-const READ_ATTEMPTS: u32 = 3;
+/// How long a read is retried outside a session, so that a wrong URL fails at once.
+const READ_TIMEOUT: Duration = Duration::from_millis(600);
 /// Delay after the first failed read. It doubles with each retry.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+/// The longest delay between two attempts.
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Maximum number of times that a request waits for a rate limit. The waits start at one second and
 /// double, adding up to a minute, which is the window that most providers use.
 const MAX_RATE_LIMIT_WAITS: u32 = 6;
 /// Longest rate-limit wait that is honoured, in seconds. A provider that requests more has an
 /// exhausted quota.
 const MAX_RATE_LIMIT_WAIT_S: u64 = 60;
+
+tokio::task_local! {
+    /// Replaces [`READ_TIMEOUT`], if it is longer, during work that a short outage should not end.
+    pub(crate) static OUTAGE_TIMEOUT: Duration;
+}
 
 /// The future of a request. It is boxed because every crate that awaits a plain `async fn` would
 /// compile its whole body again.
@@ -143,10 +149,13 @@ impl Rpc {
         method: &'static str,
         params: Value,
     ) -> Result<T, ChainError> {
+        let timeout = OUTAGE_TIMEOUT
+            .try_get()
+            .unwrap_or_default()
+            .max(READ_TIMEOUT);
         parse_result(
             method,
-            self.request_with_retries(method, &params, READ_ATTEMPTS)
-                .await?,
+            self.request_with_retries(method, &params, timeout).await?,
         )
     }
 
@@ -157,7 +166,11 @@ impl Rpc {
         method: &'static str,
         params: &Value,
     ) -> Result<T, ChainError> {
-        parse_result(method, self.request_with_retries(method, params, 1).await?)
+        parse_result(
+            method,
+            self.request_with_retries(method, params, Duration::ZERO)
+                .await?,
+        )
     }
 
     /// Sends a request without retrying, and returns the raw JSON result.
@@ -165,24 +178,31 @@ impl Rpc {
     /// # Errors
     /// Fails if the server is unreachable or returns an error.
     pub fn request<'a>(&'a self, method: &'static str, params: &'a Value) -> RpcFuture<'a, Value> {
-        Box::pin(self.request_with_retries(method, params, 1))
+        Box::pin(self.request_with_retries(method, params, Duration::ZERO))
     }
 
-    /// Sends a request until it is answered or `tries` connections have failed. A rate-limited
-    /// request does not count as a try, because the provider did not forward it.
+    /// Sends a request until it is answered or the pauses after failed connections add up to `timeout`. A
+    /// rate-limited request has not failed, because the provider did not forward it.
     async fn request_with_retries(
         &self,
         method: &'static str,
         params: &Value,
-        tries: u32,
+        timeout: Duration,
     ) -> Result<Value, ChainError> {
-        let mut failures = 0;
+        let mut paused = Duration::ZERO;
         let mut waits = 0;
         loop {
             let pause = match self.post(method, params, 1 << waits).await {
-                Err(ChainError::Unreachable { .. }) if failures + 1 < tries => {
-                    failures += 1;
-                    INITIAL_BACKOFF * (1 << (failures - 1))
+                Err(ChainError::Unreachable { node, reason }) if paused < timeout => {
+                    if paused == READ_TIMEOUT {
+                        let seconds = timeout.as_secs();
+                        note(&format!(
+                            "{node} does not answer ({reason}): retrying for {seconds} s"
+                        ));
+                    }
+                    let pause = (paused + INITIAL_BACKOFF).min(MAX_BACKOFF);
+                    paused += pause;
+                    pause
                 }
                 Err(ChainError::Throttled { wait_s, .. })
                     if waits < MAX_RATE_LIMIT_WAITS && wait_s <= MAX_RATE_LIMIT_WAIT_S =>

@@ -19,6 +19,7 @@ use crate::chain::{Chain, LandedTransaction, SendOutcome, TransactionStatus};
 use crate::confirmation::{Outcome, PendingTransaction, wait_for_outcome};
 use crate::fee::{Bounds, strk_rounded_up};
 use crate::journal::{Attempt, AttemptStatus, Entry, Header, Journal, Record};
+use crate::rpc::OUTAGE_TIMEOUT;
 use crate::terminal::note;
 use crate::transaction::{
     Call, SignedTransaction, TransactionParams, check_felts, digest, encode, sign_invoke,
@@ -50,6 +51,9 @@ pub struct Step {
     /// The calls, which are executed atomically.
     pub calls: Vec<Call>,
 }
+
+/// How long a session waits for a node that has stopped answering, unless its own timeout is shorter.
+const MAX_OUTAGE: Duration = Duration::from_secs(120);
 
 /// Fee limits, retry policy and timeout of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -249,6 +253,11 @@ impl<'a> Session<'a> {
     /// that reverted is not retried unless `retry_reverted` is set.
     pub async fn run(&mut self) -> Result<Vec<LandedTransaction>, ChainError> {
         self.check_chain().await?;
+        let timeout = self.options.patience.min(MAX_OUTAGE);
+        OUTAGE_TIMEOUT.scope(timeout, self.run_steps()).await
+    }
+
+    async fn run_steps(&mut self) -> Result<Vec<LandedTransaction>, ChainError> {
         // An open attempt is about to be resent, and may not have been replicated yet.
         self.replicate_journal().await?;
         for step in 0..self.steps.len() {

@@ -262,6 +262,8 @@ pub struct Submission {
     /// Like `fullest`, but with joint trees a program may be a patch of the previous one, which
     /// earlier verifiers reject.
     pub patched: Vec<Step>,
+    /// Like `steps`, with less gas in each, for a paymaster and an account that is charged by Cairo steps.
+    pub(crate) lightest: Vec<Step>,
     /// Address of the account that opens the session.
     opener: Felt,
 }
@@ -324,6 +326,8 @@ impl Submission {
         // `MAX_CARRIED` is the transaction size that leaves room for a paymaster's overhead.
         let steps = split(Limits::any_account(MAX_CARRIED))
             .map_or_else(|_| fullest.clone(), |(_, steps)| steps);
+        let lightest =
+            split(Limits::PAYMASTER_BY_STEPS).map_or_else(|_| steps.clone(), |(_, steps)| steps);
         let patched = match patched_limits {
             Some(limits) => split(limits)?.1,
             None => fullest.clone(),
@@ -334,6 +338,7 @@ impl Submission {
             steps,
             fullest,
             patched,
+            lightest,
             opener,
         })
     }
@@ -345,6 +350,7 @@ impl Submission {
             .iter_mut()
             .chain(&mut self.fullest)
             .chain(&mut self.patched)
+            .chain(&mut self.lightest)
             .flat_map(|step| &mut step.calls)
             .for_each(|call| call.to = contract);
         self

@@ -188,18 +188,17 @@ fn what_cannot_be_compressed_is_refused_before_any_work() {
             2,
             "missing/c.obk",
         ),
-        (
-            &of("reference-1/short-batch", "sampled.obk"),
-            2,
-            "a sampled answer",
-        ),
+        (&of("reference-2/lists", "format-2.obk"), 2, "token lists"),
         (&of("hidden-groups-1", "proof.obk"), 2, "public weights"),
     ] {
         assert_fails(&machine, &format!("compress {arguments}"), code, cause);
     }
     assert!(!machine.home.path("c.obk").exists());
-    let long = "chain key --model grouped --prompt-tokens 1024 --completion-tokens 2";
-    assert_fails(&machine, long, 2, "more than 1,024 tokens");
+    let long = "chain key --model grouped --prompt-tokens 4096 --completion-tokens 2";
+    assert_fails(&machine, long, 2, "more than 4,096 tokens");
+    let unseeded =
+        "chain key --model grouped --prompt-tokens 6 --completion-tokens 2 --temperature 1";
+    assert_fails(&machine, unseeded, 2, "--seed");
     assert_fails(
         &machine,
         "coordinator serve --listen 127.0.0.1:0 --submit-compressed",

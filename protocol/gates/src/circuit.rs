@@ -11,7 +11,7 @@
 
 use crate::GateError;
 use crate::gate::{Gate, Role, Value, limbs};
-use crate::table::{Relation, TABLE_COLUMNS, TABLE_LOG};
+use crate::table::{BYTE_COLUMNS, BYTE_RELATIONS, Relation, TABLE_COLUMNS, TABLE_LOG};
 use obelysk_protocol::circuit::expr::{Expr, Source};
 use obelysk_protocol::circuit::segment::{Circuit, Column, Constraint, Lookup};
 use obelysk_protocol::circuit::table::{MAX_TUPLE, RowIndex, Table, TableColumn};
@@ -47,9 +47,9 @@ pub struct Block {
 
 impl Shape {
     /// The shape of every compressed proof. It holds a join of two proofs of up to 2^28 cells.
-    pub const STANDARD: Self = Self([5 << 18, 1 << 17, 1 << 17, 5 << 17, 5 << 16, 3 << 20]);
+    pub const STANDARD: Self = Self([5 << 18, 1 << 17, 1 << 17, 5 << 17, 5 << 16, 3 << 20, 0, 0]);
     /// The shape of the circuit that verifies a compressed proof for the contract.
-    pub const WRAP: Self = Self([9 << 16, 1 << 16, 1 << 16, 1 << 18, 5 << 15, 3 << 19]);
+    pub const WRAP: Self = Self([9 << 16, 1 << 16, 1 << 16, 1 << 18, 5 << 15, 3 << 19, 0, 0]);
 
     /// Returns the smallest shape that holds this many of each of [`Gate::ALL`].
     ///
@@ -68,10 +68,32 @@ impl Shape {
         fits.then_some(shape).ok_or(GateError::TooLarge)
     }
 
-    /// Returns the number of rows of each of [`Gate::ALL`].
+    /// Returns the number of rows of each of [`Gate::ALL`], without those for sampling if it has none.
     #[must_use]
-    pub const fn rows(&self) -> &[u32] {
-        &self.0
+    pub fn rows(&self) -> &[u32] {
+        match self.has_sampling() {
+            true => &self.0,
+            false => &self.0[..Gate::FROZEN],
+        }
+    }
+
+    /// Returns the number of rows of one gate.
+    #[must_use]
+    pub const fn rows_of(&self, gate: Gate) -> u32 {
+        self.0[gate as usize]
+    }
+
+    fn has_sampling(&self) -> bool {
+        self.0[Gate::FROZEN..].iter().any(|&rows| rows > 0)
+    }
+
+    /// Returns the relations of its byte table, and the number of that table's columns.
+    #[must_use]
+    pub fn table(&self) -> (&'static [Relation], usize) {
+        match self.has_sampling() {
+            true => (&Relation::ALL, TABLE_COLUMNS),
+            false => (&Relation::ALL[..BYTE_RELATIONS], BYTE_COLUMNS),
+        }
     }
 
     /// Returns the number of cells in all columns, by which a prover's time and memory grow.
@@ -144,15 +166,16 @@ impl GateCircuit {
             .iter()
             .map(|block| builder.add_cells(block))
             .collect();
-        let numerators = Relation::ALL.map(|_| builder.add_columns(1, TABLE_LOG));
+        let (relations, table_columns) = shape.table();
+        let first_numerator = builder.add_columns(relations.len(), TABLE_LOG);
         builder.add_public_wires(output);
         let witness_columns = builder.0.columns.len();
 
         for (block, first_cell) in blocks.iter().zip(first_cells) {
             builder.add_gates(block, first_cell);
         }
-        let table = builder.add_columns(TABLE_COLUMNS, TABLE_LOG);
-        for (relation, numerator) in Relation::ALL.into_iter().zip(numerators) {
+        let table = builder.add_columns(table_columns, TABLE_LOG);
+        for (&relation, numerator) in relations.iter().zip(first_numerator..) {
             let tuple = renumbered(relation.tuple(), |column| table + column);
             builder.add_leaves(address_of(relation), tuple, Some(numerator), TABLE_LOG);
         }
@@ -315,7 +338,9 @@ mod tests {
     #[test]
     fn blocks_cover_the_gates_with_little_padding() {
         for count in (0..3000).step_by(97).chain([(7 << 20) + 1, 80 << 15]) {
-            let blocks = Shape::holding([count, 0, 0, 0, 0, 0]).unwrap().blocks();
+            let blocks = Shape::holding([count, 0, 0, 0, 0, 0, 0, 0])
+                .unwrap()
+                .blocks();
             let rows = blocks.iter().fold(0, |end, block| {
                 assert!(block.rows.start == end && block.rows.len().is_power_of_two());
                 block.rows.end
@@ -329,9 +354,9 @@ mod tests {
 
     #[test]
     fn a_bus_with_too_many_readers_is_refused() {
-        assert!(Shape::holding([7 << 25, 0, 0, 0, 0, 0]).is_ok());
+        assert!(Shape::holding([7 << 25, 0, 0, 0, 0, 0, 0, 0]).is_ok());
         for count in [1 << 28, usize::MAX] {
-            let refused = Shape::holding([count, 0, 0, 0, 0, 0]);
+            let refused = Shape::holding([count, 0, 0, 0, 0, 0, 0, 0]);
             assert!(matches!(refused, Err(GateError::TooLarge)));
         }
     }

@@ -4,19 +4,25 @@
 //! satisfied. So a computation has one key for all hints, provided that its caller never branches on
 //! them. This crate may peek at a wire, but only to choose the value of another hint.
 
+mod sections;
+
+pub use sections::{Division, Sections};
+
 use crate::GateError;
 use crate::circuit::{Block, OUTPUT_ADDRESS, PUBLIC_WIRES, Shape, public_values};
-use crate::gate::{Gate, MAX_PORTS, Role, Value, limbs, mix, word};
-use crate::table::Relation;
+use crate::gate::{Gate, MAX_PORTS, Role, Value, limbs, mix, noise, noise_scale, philox, word};
+use crate::table::BYTE_RELATIONS;
 use obelysk_protocol::field::{M31, P, QM31, multiply, signed};
 use obelysk_protocol::transcript::Digest;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The address that padding rows write, and that nothing reads. Gates' wires follow it.
-const UNUSED: Wire = Wire(PUBLIC_WIRES + Relation::ALL.len() as u32);
+const UNUSED: Wire = Wire(PUBLIC_WIRES + BYTE_RELATIONS as u32);
 /// Marks the address of a port that writes.
 const WRITE_BIT: u32 = 1 << 31;
+/// The most wires on a tape, which then takes about 10 GB. A full tape records nothing more.
+const MAX_WIRES: usize = 1 << 28;
 
 /// A QM31 element on one tape.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +70,7 @@ pub struct Tape {
     constant_words: BTreeMap<u32, Word>,
     constant_elements: BTreeMap<Value, Wire>,
     failed_gate: Option<Gate>,
+    is_divisible: bool,
     /// For each hint, the addresses that its gate writes.
     hints: Vec<Range<u32>>,
     /// The errors that a cheating prover adds to the hints with these numbers.
@@ -84,6 +91,7 @@ impl Default for Tape {
             has_foreign_word: false,
             constant_elements: BTreeMap::new(),
             failed_gate: None,
+            is_divisible: false,
             hints: Vec::new(),
             hint_errors: BTreeMap::new(),
         }
@@ -109,11 +117,25 @@ impl Tape {
         }
     }
 
+    /// Returns a tape that may be [divided](Self::divide). Its computation should use each wire soon.
+    pub(crate) fn divisible() -> Self {
+        Self {
+            is_divisible: true,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) const fn is_divisible(&self) -> bool {
+        self.is_divisible
+    }
+
     /// Lists a hint whose gate writes the next `wires` addresses, and returns its error.
     fn next_hint_error(&mut self, wires: u32) -> M31 {
         let error = self.hint_errors.get(&self.hints.len()).copied();
         let first = self.values.len() as u32;
-        self.hints.push(first..first + wires);
+        if !self.is_full() {
+            self.hints.push(first..first + wires);
+        }
         error.unwrap_or_default()
     }
 
@@ -252,15 +274,52 @@ impl Tape {
         mixed.state.map(|output| self.write_word(Gate::Mix, output))
     }
 
+    /// Returns the four words of Philox4x32-10 for a counter and a key.
+    pub fn philox(&mut self, counter: [Word; 4], key: [Word; 2]) -> [Word; 4] {
+        let mut read = |input: Word| self.read_word(Gate::Philox, input);
+        let words = philox(counter.map(&mut read), key.map(&mut read), |_| ());
+        words.map(|output| self.write_word(Gate::Philox, output))
+    }
+
+    /// Returns the noise of this scale that a uniform word adds to a logit.
+    pub fn gumbel(&mut self, uniform: Word, scale: u32) -> Wire {
+        let coordinates = noise_scale(scale).map(M31::from_u32_unchecked);
+        let scale = self.constant_element(QM31::from_m31_array(coordinates));
+        let uniform = self.read_word(Gate::Gumbel, uniform);
+        let scale = self.read(Gate::Gumbel, scale);
+        self.write(Gate::Gumbel, base(noise(uniform, scale)))
+    }
+
+    /// Returns an error if the tape has dropped gates.
+    pub(crate) const fn check_size(&self) -> Result<(), GateError> {
+        match self.is_full() {
+            true => Err(GateError::Unsupported(
+                "verifying one of its layer groups takes too many gates: prove a shorter text, or register the model with more --groups",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    const fn is_full(&self) -> bool {
+        self.values.len() >= MAX_WIRES
+    }
+
+    /// Checks that the tape has the whole computation, and that gates have checked all its words.
+    fn check_complete(&self, output: [Word; 8]) -> Result<(), GateError> {
+        self.check_size()?;
+        if self.has_foreign_word || output.iter().any(|it| !self.is_word[it.0.0 as usize]) {
+            return Err(GateError::ForeignWord);
+        }
+        Ok(())
+    }
+
     /// Ends the computation. Its public output is one digest, given as little-endian words.
     ///
     /// # Errors
     /// [`GateError::TooLarge`] if it has too many gates for one proof, and
     /// [`GateError::ForeignWord`].
     pub fn finish(mut self, output: [Word; 8]) -> Result<Recording, GateError> {
-        if self.has_foreign_word || output.iter().any(|it| !self.is_word[it.0.0 as usize]) {
-            return Err(GateError::ForeignWord);
-        }
+        self.check_complete(output)?;
         let mut digest = Digest::default();
         let addresses = (OUTPUT_ADDRESS..).zip(output);
         for ((address, result), bytes) in addresses.zip(digest.as_chunks_mut().0) {
@@ -273,7 +332,7 @@ impl Tape {
         let counts = std::array::from_fn(|kind| self.ports[kind].len() / widths[kind]);
         let shape = Shape::holding(counts)?;
         for (kind, gate) in Gate::ALL.into_iter().enumerate() {
-            self.pad(gate, shape.rows()[kind] as usize - counts[kind]);
+            self.pad(gate, shape.rows_of(gate) as usize - counts[kind]);
         }
         Ok(Recording {
             tape: self,
@@ -283,7 +342,7 @@ impl Tape {
         })
     }
 
-    /// Adds rows whose wires are all 0, which satisfies every gate.
+    /// Adds rows that read 0, and whose results nothing reads.
     fn pad(&mut self, gate: Gate, rows: usize) {
         let row = gate.row();
         for _ in 0..rows {
@@ -305,8 +364,10 @@ impl Tape {
 
     /// Connects the gate's next port to an existing wire, and returns its value.
     fn read(&mut self, gate: Gate, wire: Wire) -> Value {
-        self.ports[gate as usize].push(wire.0);
-        self.readers[wire.0 as usize] += 1;
+        if !self.is_full() {
+            self.ports[gate as usize].push(wire.0);
+            self.readers[wire.0 as usize] += 1;
+        }
         self.value(wire)
     }
 
@@ -319,12 +380,19 @@ impl Tape {
 
     /// Connects the gate's next port to a new wire. No address is written twice.
     fn write(&mut self, gate: Gate, value: Value) -> Wire {
-        let wire = Wire(self.values.len() as u32);
+        if self.is_full() {
+            return UNUSED;
+        }
+        let wire = self.new_wire(value, false);
         self.ports[gate as usize].push(wire.0 | WRITE_BIT);
+        wire
+    }
+
+    fn new_wire(&mut self, value: Value, is_word: bool) -> Wire {
         self.values.push(value);
         self.readers.push(0);
-        self.is_word.push(false);
-        wire
+        self.is_word.push(is_word);
+        Wire(self.values.len() as u32 - 1)
     }
 
     fn write_word(&mut self, gate: Gate, value: u32) -> Word {
@@ -351,7 +419,9 @@ impl Tape {
     /// Starts a [`Gate::MulAdd`], and returns its result.
     fn read_operands(&mut self, a: Wire, b: Wire, coefficient: M31, c: Wire) -> Value {
         let coefficient = signed(coefficient.0.into());
-        self.coefficients.push(coefficient);
+        if !self.is_full() {
+            self.coefficients.push(coefficient);
+        }
         let [a, b, c] = [a, b, c].map(|wire| {
             QM31::from_m31_array(self.read(Gate::MulAdd, wire).map(M31::from_u32_unchecked))
         });
@@ -373,8 +443,9 @@ impl Recording {
     /// Pads the computation to a larger shape. It stays as it is if it has more of any gate.
     #[must_use]
     pub fn padded_to(mut self, shape: Shape) -> Self {
-        let rows = self.shape.rows().iter().zip(shape.rows());
-        let missing: Option<Vec<u32>> = rows.map(|(&own, all)| all.checked_sub(own)).collect();
+        let missing =
+            Gate::ALL.map(|gate| shape.rows_of(gate).checked_sub(self.shape.rows_of(gate)));
+        let missing: Option<Vec<u32>> = missing.into_iter().collect();
         if let Some(missing) = missing {
             for (gate, rows) in Gate::ALL.into_iter().zip(missing) {
                 self.tape.pad(gate, rows as usize);

@@ -5,6 +5,7 @@
 //! 3. Open the witness columns against that root, and the fixed columns against the key's.
 
 use crate::circuit::{GateCircuit, MAX_LEAVES_LOG, Shape, words_of};
+use crate::gate::Gate;
 use obelysk_protocol::circuit::segment::{Circuit, log2_ceil};
 use obelysk_protocol::field::Element;
 use obelysk_protocol::transcript::{Digest, HashSuite, Machine, Transcript};
@@ -28,6 +29,8 @@ pub const BUS_GRINDING_BITS: u32 = 16;
 const ROWS_LOG: usize = 7;
 /// log2 of the length of the longest committed row.
 const MAX_ROW_LOG: usize = 22;
+/// Precedes a stored shape that also counts the gates for sampling. No gate has this many rows.
+const WITH_SAMPLING: u32 = u32::MAX;
 
 /// The reason why a gate circuit cannot be proved, or why its proof is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +47,7 @@ pub enum GateError {
     Unsupported(&'static str),
     /// The hints fail a check of the computation.
     #[error("the computation's inputs do not satisfy a gate of kind {0:?}")]
-    Unsatisfied(crate::gate::Gate),
+    Unsatisfied(Gate),
     /// The proof is truncated, or not canonical.
     #[error(transparent)]
     Bytes(#[from] BytesError),
@@ -97,7 +100,11 @@ impl Key {
 
     /// Appends the shape and the root.
     pub fn write(&self, out: &mut Vec<u8>) {
-        out.extend(self.shape.rows().iter().flat_map(|rows| rows.to_le_bytes()));
+        let mut rows = self.shape.rows().to_vec();
+        if rows.len() > Gate::FROZEN {
+            rows.insert(0, WITH_SAMPLING);
+        }
+        out.extend(rows.into_iter().flat_map(u32::to_le_bytes));
         out.extend(self.fixed_root);
     }
 
@@ -106,8 +113,15 @@ impl Key {
     /// # Errors
     /// [`GateError`] if they are truncated, or the shape is too large.
     pub fn read(reader: &mut Reader<'_>) -> Result<Self, GateError> {
-        let mut rows = [0; _];
-        for count in &mut rows {
+        let mut rows = [0; Gate::ALL.len()];
+        let first = reader.u32()?;
+        let unread = if first == WITH_SAMPLING {
+            &mut rows[..]
+        } else {
+            rows[0] = first as usize;
+            &mut rows[1..Gate::FROZEN]
+        };
+        for count in unread {
             *count = reader.u32()? as usize;
         }
         Ok(Self::new(Shape::holding(rows)?, reader.digest()?))
@@ -318,12 +332,29 @@ mod tests {
     }
 
     #[test]
+    fn a_key_is_read_back_with_or_without_sampling_gates() {
+        for (gates, length) in [
+            ([9, 8, 7, 6, 5, 4, 0, 0], 56),
+            ([9, 8, 7, 6, 5, 4, 3, 0], 68),
+        ] {
+            let key = Key::new(
+                Shape::holding(gates.map(|count| count * 16)).unwrap(),
+                [7; 32],
+            );
+            let mut bytes = Vec::new();
+            key.write(&mut bytes);
+            assert_eq!(bytes.len(), length);
+            assert_eq!(Key::read(&mut Reader::new(&bytes)).unwrap(), key);
+        }
+    }
+
+    #[test]
     fn the_largest_circuit_has_101_bits() {
         let field_bits = 4.0 * f64::from(P).log2();
         let bus_bits = field_bits - MAX_LEAVES_LOG as f64 - (MAX_TUPLE as f64 + 1.0).log2();
         assert!(bus_bits + f64::from(BUS_GRINDING_BITS) > 107.0);
 
-        let shape = Shape::holding([7 << 25, 0, 0, 0, 0, 0]).unwrap();
+        let shape = Shape::holding([7 << 25, 0, 0, 0, 0, 0, 0, 0]).unwrap();
         let params = GateCircuit::new(shape, &Digest::default()).params();
         assert_eq!(params.h as usize, MAX_ROW_LOG);
         let oracles = vec![OracleShape {

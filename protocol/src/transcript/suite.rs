@@ -38,6 +38,8 @@ pub mod domain {
     pub const CLAIM: u8 = 32;
     /// A key and a claim, as the proof for a contract names them.
     pub const WRAP: u8 = 33;
+    /// The wires that pass between sections of a recorded computation.
+    pub const LINK: u8 = 34;
 }
 
 /// The data that a transcript absorbs in one call.

@@ -476,15 +476,11 @@ pub(super) fn public_value<E: Element>(
                 coordinates("a row's point", z, circuit.token_log, param.log_size)?,
             ))
         }
-        Source::Public(i) => public_eval_with(
-            circuit,
-            circuit
-                .public
-                .get(i as usize)
-                .ok_or_else(|| missing("a public column", i))?,
-            z,
-            &|row, point| statement.below(i as usize, row, point),
-        ),
+        Source::Public(i) => {
+            let column =
+                (circuit.public.get(i as usize)).ok_or_else(|| missing("a public column", i))?;
+            public_eval_with(circuit, (i as usize, column), z, statement)
+        }
         Source::Mask => mask_value(circuit, z),
         // The builder never lets a sum be multiplied, so a sum is only read at rho, where its
         // products give its value.

@@ -290,15 +290,15 @@ pub fn public_eval(
     column: &PublicColumn,
     z: &[QM31],
 ) -> Result<QM31, VerifyError> {
-    public_eval_with(circuit, column, z, &|_, _| None)
+    public_eval_with(circuit, (0, column), z, &InCircuit)
 }
 
-/// Like [`public_eval`], on any machine. `below` is [`StatementData::below`] for this column.
+/// Like [`public_eval`], on any machine. `statement` may supply the rows of the column with this index.
 pub(super) fn public_eval_with<E: Element>(
     circuit: &Circuit,
-    column: &PublicColumn,
+    (index, column): (usize, &PublicColumn),
     z: &[E],
-    below: &dyn Fn(usize, &[E]) -> Option<E>,
+    statement: &dyn StatementData<E>,
 ) -> Result<E, VerifyError> {
     let token_log = circuit.token_log;
     let rows = eq_vector(coordinates("a row's point", z, 0, token_log)?);
@@ -348,7 +348,7 @@ pub(super) fn public_eval_with<E: Element>(
                 rows.len(),
             )?;
             let row_value = |(row, &threshold): (usize, &u32)| {
-                below(row, channel_point)
+                (statement.below(index, row, channel_point))
                     .unwrap_or_else(|| lt_mle(threshold as usize, channel_point))
             };
             let values: Vec<E> = thresholds.iter().enumerate().map(row_value).collect();
@@ -365,7 +365,10 @@ pub(super) fn public_eval_with<E: Element>(
             let row_value = std::cell::LazyCell::new(|| E::int_weights(eq_vector(point)));
             check_length("rows of noise", noise.rows.len(), rows.len())?;
             let row = |(t, &weight): (usize, &E)| match noise.rows[t]?.offset() {
-                None => Some(weight * row_value(&noise.row(t)?)),
+                None => {
+                    let in_circuit = || Some(row_value(&noise.row(t)?));
+                    Some(weight * statement.noise(index, t, point).or_else(in_circuit)?)
+                }
                 Some(offset) => {
                     let channel = offset
                         .id

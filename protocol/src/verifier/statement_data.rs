@@ -23,6 +23,12 @@ pub trait StatementData<E: Element> {
         None
     }
 
+    /// Returns the multilinear extension at `z` of one row of a public column of sampling noise. The
+    /// noise depends on the prompt.
+    fn noise(&self, _column: usize, _row: usize, _z: &[E]) -> Option<E> {
+        None
+    }
+
     /// Returns the value of each column of a lookup table at `z`.
     fn table(&self, _table: usize, _z: &[E]) -> Option<Vec<E>> {
         None

@@ -2,8 +2,8 @@
 
 use obelysk_gates::Recording;
 use obelysk_gates::circuit::Block;
-use obelysk_gates::gate::{Registers, Row};
-use obelysk_gates::table::{Relation, TABLE_COLUMNS, TABLE_LOG, table_row};
+use obelysk_gates::gate::Row;
+use obelysk_gates::table::{TABLE_LOG, table_row};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::{Expr, Source};
 use obelysk_protocol::field::{M31, P, signed};
@@ -18,9 +18,11 @@ pub(crate) fn fixed(recording: &Recording) -> Vec<Vec<M31>> {
     let wiring = blocks
         .par_iter()
         .map(|block| recording.fixed_columns(block));
-    let table = (0..TABLE_COLUMNS).map(|column| {
-        let rows = (0..TABLE_ROWS as u32).map(|row| table_row(row)[column]);
-        rows.map(M31::from_u32_unchecked).collect()
+    let (_, table_columns) = recording.shape().table();
+    let rows: Vec<_> = (0..TABLE_ROWS as u32).map(table_row).collect();
+    let table = (0..table_columns).map(|column| {
+        let cells = rows.iter().map(|row| M31::from_u32_unchecked(row[column]));
+        cells.collect()
     });
     wiring
         .into_vec()
@@ -33,7 +35,8 @@ pub(crate) fn fixed(recording: &Recording) -> Vec<Vec<M31>> {
 /// Returns the witness columns.
 pub(crate) fn witness(recording: &Recording) -> Vec<Vec<M31>> {
     let mut columns = Vec::new();
-    let mut numerators = Relation::ALL.map(|_| vec![signed(0); TABLE_ROWS]);
+    let (relations, _) = recording.shape().table();
+    let mut numerators = vec![vec![signed(0); TABLE_ROWS]; relations.len()];
     for block in recording.shape().blocks() {
         let row = block.gate.row();
         let cells = cells(recording, &block, &row);
@@ -69,11 +72,12 @@ fn cells(recording: &Recording, block: &Block, row: &Row) -> Vec<Vec<M31>> {
     chunks.into_par_iter().for_each(|(start, parts)| {
         let gate = block.gate;
         let rows = (start..block.rows.end).take(CHUNK_ROWS);
-        let registers: Vec<Registers> = rows
-            .map(|i| gate.registers(&recording.wires(gate, i)))
-            .collect();
+        let mut registers = Vec::new();
+        let count = rows.len();
+        rows.for_each(|i| gate.push_registers(&recording.wires(gate, i), &mut registers));
+        let rows = registers.chunks_exact(registers.len() / count);
         for (part, &cell) in parts.into_iter().zip(&row.cells) {
-            for (out, registers) in part.iter_mut().zip(&registers) {
+            for (out, registers) in part.iter_mut().zip(rows.clone()) {
                 out.0 = cell.of(registers);
             }
         }
@@ -85,7 +89,7 @@ fn cells(recording: &Recording, block: &Block, row: &Row) -> Vec<Vec<M31>> {
 fn count_table_rows(table_row: &Expr, cells: &[Vec<M31>]) -> Vec<u32> {
     let mut counts = vec![0; TABLE_ROWS];
     let rows = cells[0].len();
-    // The cells of a lookup have at most 16 bits, so these sums cannot overflow.
+    // The cells of a lookup have at most 25 bits, so these sums cannot overflow.
     let mut sums = vec![0u64; rows.min(CHUNK_ROWS)];
     for start in (0..rows).step_by(CHUNK_ROWS) {
         let mut constant = 0;

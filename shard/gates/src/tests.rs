@@ -2,6 +2,8 @@
 
 use super::*;
 use obelysk_gates::gate::Gate;
+use obelysk_gates::tape::Sections;
+use obelysk_gates::trace::record_join_of_sections;
 use obelysk_gates::{Tape, Wire, verify};
 use obelysk_protocol::field::{FieldExpOps, P, QM31, signed, signed_ext};
 use obelysk_protocol::transcript::{Blake2s, Poseidon252, Transcript};
@@ -331,4 +333,69 @@ fn damaged_bytes_are_rejected() {
         error.to_string().contains("the challenges of the bus"),
         "{error}"
     );
+}
+
+/// Returns the two sections of a computation that hashes some noise.
+fn sampling_sections(input: u32) -> Sections {
+    let mut tape = Tape::default();
+    let mut words = [input, 1, 2, 3].map(|value| tape.hint_word(value));
+    let mut message = Vec::new();
+    for _ in 0..20 {
+        words = tape.philox(words, [words[0], words[3]]);
+        let noise = words.map(|word| tape.gumbel(word, 700_000));
+        message.extend(noise.map(|wire| tape.encode(wire)));
+    }
+    let digest = tape.hash(&message);
+    // The first section ends within a compression.
+    let sections = tape.divide(digest, 30_000).unwrap();
+    assert_eq!(sections.division().count(), 2);
+    sections
+}
+
+#[test]
+fn sections_with_sampling_gates_are_joined_only_if_they_agree_about_their_link() {
+    let prove_section = |input, section| {
+        let recording = sampling_sections(input).record(section).unwrap();
+        prove::<Blake2s, _>(&Simd::default(), recording).unwrap()
+    };
+    let division = sampling_sections(7).division();
+    let [first, second] = [0, 1].map(|section| prove_section(7, section));
+    verify::<Blake2s>(&first.key, &division.output(&(0..1)), &first.bytes).unwrap();
+    let join = |division, second_proof: &[u8]| {
+        let children = [
+            (0..1, &first.key, Some(&first.bytes[..])),
+            (1..2, &second.key, Some(second_proof)),
+        ];
+        let recording = record_join_of_sections(Tape::default(), division, children);
+        recording.ok().filter(|it| it.failed_gate().is_none())
+    };
+    let joined = join(&division, &second.bytes).unwrap();
+    assert_eq!(joined.unchecked_hints(), 0);
+    assert_eq!(*joined.output(), division.output(&(0..2)));
+
+    // This section is valid too, but continues another computation.
+    let other = prove_section(8, 1);
+    let other_division = sampling_sections(8).division();
+    assert_eq!(other.key, second.key);
+    assert!(join(&division, &other.bytes).is_none());
+    assert!(join(&other_division, &other.bytes).is_none());
+}
+
+#[test]
+fn false_noise_and_a_false_gumbel_table_are_rejected() {
+    let recording = sampling_sections(7).record(0).unwrap();
+    let forger = || Forger {
+        key: derive_key::<Blake2s, _>(&Simd::default(), &recording),
+        committed_fixed: columns::fixed(&recording),
+        ..Forger::new(&recording)
+    };
+    // The noise is the last cell of the last block. The numerators follow it.
+    let mut false_noise = forger();
+    let noise = false_noise.witness.len() - recording.shape().table().0.len() - 2;
+    false_noise.witness[noise][0] += signed(1);
+    assert_eq!(false_noise.failed_step(), "bus");
+
+    let mut false_table = forger();
+    false_table.fixed.last_mut().unwrap()[60_000] += signed(1);
+    assert_eq!(false_table.failed_step(), "opening");
 }

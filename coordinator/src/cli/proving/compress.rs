@@ -14,7 +14,7 @@ use std::time::Instant;
 /// Arguments of `compress`.
 #[derive(Debug, Args)]
 pub struct CompressArgs {
-    /// Proof of greedy answers or of an encoder's output, with up to 1,024 tokens.
+    /// Proof of greedy or sampled answers, or of an encoder's output, with up to 4,096 tokens.
     proof: PathBuf,
     /// The proof's model, as for `verify`. Its weights are not needed.
     #[arg(long)]

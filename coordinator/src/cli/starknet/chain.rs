@@ -13,6 +13,7 @@ use obelysk_pool::command::{Confirm, Invocation};
 use obelysk_starknet::ChainError;
 use obelysk_starknet::command::{self, ChainCommand, KeyArgs, Report, SubmitArgs};
 use obelysk_starknet::submit::ChainModel;
+use obelysk_starknet::submit::compressed::is_compressible;
 use obelysk_starknet::terminal::Terminal;
 use obelysk_starknet::variables::{self, VariablesGuard};
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
@@ -37,11 +38,24 @@ pub fn run(out: &Out, home: &Home, invocation: &ChainInvocation) -> Result<(), F
             model,
             prompt,
             completion,
+            sampling,
         } => {
             let folder = home.open(model)?;
-            if compressed::applies_to(&folder) {
-                let report = compressed::key_of_lengths(out, home, model, *prompt, *completion)?;
+            if is_compressible(&folder.registered) {
+                let report = compressed::key_of_lengths(
+                    out,
+                    home,
+                    &folder,
+                    *prompt,
+                    *completion,
+                    *sampling,
+                )?;
                 return print_result(out, Ok(report));
+            }
+            if sampling.is_some() {
+                return Err(Failure::input(
+                    "a sampled answer reaches the chain only compressed: register the model with the defaults",
+                ));
             }
             print_result(
                 out,
@@ -61,7 +75,7 @@ pub fn run(out: &Out, home: &Home, invocation: &ChainInvocation) -> Result<(), F
 fn wait(out: &Out, home: &Home, WaitArgs { verdict, timeout }: &WaitArgs) -> Result<(), Failure> {
     let _secrets = load_secrets(verdict.node.secrets.as_deref())?;
     let (model, proof) = load_model_and_proof(home, &verdict.about)?;
-    let names = match compressed::applies_to(&model) {
+    let names = match is_compressible(&model.registered) {
         true => compressed::key_and_claim(out, home, &model, &proof)?,
         false => {
             ChainModel::new(&model.registered, &proof).map_err(|error| chain_failure(out, error))?
@@ -89,7 +103,7 @@ fn run_with_inputs(out: &Out, home: &Home, chain: &ChainCommand) -> Result<(), F
         chain,
         loaded
             .as_ref()
-            .filter(|(model, _)| compressed::applies_to(model)),
+            .filter(|(model, _)| is_compressible(&model.registered)),
     ) {
         (ChainCommand::Key(_), Some((model, proof))) => {
             let names = compressed::key_and_claim(out, home, model, proof)?;
@@ -119,7 +133,7 @@ pub fn submit(out: &Out, home: &Home, args: &SubmitArgs) -> Result<(), Failure> 
     // is paid.
     let warnings = verify::model_warnings(home, &model);
     verify::print_warnings(out, &warnings);
-    let mut report = if compressed::applies_to(&model) {
+    let mut report = if is_compressible(&model.registered) {
         Ok(compressed::submit(out, home, args, &model, &proof)?)
     } else {
         let sending = command::submit(args, (&model.registered, &proof), home.root());

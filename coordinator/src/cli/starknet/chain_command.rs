@@ -1,8 +1,10 @@
 //! Defines `obelysk chain`. The released [`ChainCommand`] can get no new variant or field, so this
 //! module adds the later commands and options to it.
 
+use crate::cli::args::parse_temperature;
 use crate::cli::cluster::args::parse_seconds;
 use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand, value_parser};
+use obelysk_protocol::circuit::sampling::{SEED_LIMIT, Sampling};
 use obelysk_starknet::command::{ChainCommand, ContractCommand, PublishArgs, VerdictArgs};
 
 /// Options of `chain key` that take the place of a proof.
@@ -14,6 +16,12 @@ pub struct Lengths {
     /// Instead of a proof: the exact number of tokens in the completion.
     #[arg(long, value_name = "N", conflicts_with = "proof", value_parser = value_parser!(u32).range(1..))]
     pub completion_tokens: Option<u32>,
+    /// Instead of a proof: the temperature of a sampled answer [default: 0, which is greedy].
+    #[arg(long, conflicts_with = "proof", requires = "seed", value_parser = parse_temperature)]
+    pub temperature: Option<u32>,
+    /// Instead of a proof: the seed of a sampled answer. Each seed has a key of its own.
+    #[arg(long, requires = "temperature", value_parser = value_parser!(u64).range(..SEED_LIMIT))]
+    pub seed: Option<u64>,
 }
 
 /// The later option of `chain publish`.
@@ -53,6 +61,7 @@ pub enum ChainInvocation {
         model: String,
         prompt: u32,
         completion: Option<u32>,
+        sampling: Option<Sampling>,
     },
     /// `publish --compressed`.
     PublishCompressed(Box<PublishArgs>),
@@ -68,10 +77,13 @@ impl FromArgMatches for ChainInvocation {
             && let lengths = Lengths::from_arg_matches(key)?
             && let Some((prompt, model)) = lengths.prompt_tokens.zip(key.get_one::<String>("model"))
         {
+            let temperature = lengths.temperature.filter(|&temperature| temperature > 0);
             return Ok(Self::KeyOfLengths {
                 model: model.clone(),
                 prompt,
                 completion: lengths.completion_tokens,
+                sampling: (temperature.zip(lengths.seed))
+                    .map(|(temperature, seed)| Sampling { temperature, seed }),
             });
         }
         if let Some(publish) = matches.subcommand_matches("publish")

@@ -7,21 +7,15 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use crate::cli::proving::compress::report_rejection;
 use obelysk_gates::GateError;
-use obelysk_gates::compressed::{CompressedProof, Statement, Tree, is_compressed};
+use obelysk_gates::compressed::{CompressedProof, Statement, is_compressed};
 use obelysk_node::ModelFolder;
-use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_runtime::compression::{self, CompressOptions};
-use obelysk_sdk::Error;
+use obelysk_sdk::{Error, Sampling};
 use obelysk_starknet::command::{self, Report, SubmitArgs};
 use obelysk_starknet::submit::compressed::estimate_gas;
 use obelysk_starknet::submit::{ChainModel, Submission};
-
-/// Returns whether a model's proofs are compressed for the chain.
-pub fn applies_to(model: &ModelFolder) -> bool {
-    Registration::from(&model.registered).has_default_commitments()
-}
 
 /// Reads a proof's statement without verifying it, and checks that the model can have it compressed.
 fn read_statement(out: &Out, model: &ModelFolder, proof: &[u8]) -> Result<Statement, Failure> {
@@ -40,7 +34,7 @@ fn read_statement(out: &Out, model: &ModelFolder, proof: &[u8]) -> Result<Statem
             obelysk_starknet::ChainError::NotAccepted(reason),
         ));
     }
-    Tree::of_lengths(&(&model.registered).into(), &header.input(), header.mode)
+    Statement::blank(&model.registered, &header.input(), header.mode)
         .map_err(|error| failure(out, error))?;
     Ok(statement)
 }
@@ -66,14 +60,14 @@ pub fn key_and_claim(
 pub fn key_of_lengths(
     out: &Out,
     home: &Home,
-    model: &str,
+    model: &ModelFolder,
     prompt: u32,
     completion: Option<u32>,
+    sampling: Option<Sampling>,
 ) -> Result<Report, Failure> {
-    let key = home
-        .open_registered(out, model)?
-        .verification_key(prompt, completion);
-    let key = key.map_err(|error| report_rejection(out, error))?;
+    let key = Statement::of_lengths(&model.registered, prompt, completion, sampling)
+        .and_then(|statement| compression::key(out, Some(home), &model.registered, &statement))
+        .map_err(|error| failure(out, error))?;
     Ok(Report {
         text: format!("key {key}"),
         json: serde_json::json!({ "key": key.to_string() }),

@@ -96,7 +96,7 @@ fn input_shape(args: &CostArgs, model: &Registered) -> Shape {
 /// Returns the gas of submitting the input in a compressed proof, if the model has such proofs.
 fn compressed_gas(args: &CostArgs, model: &Registered) -> Option<u64> {
     let completion = Some(args.max_tokens).filter(|_| model.descriptor.generates());
-    let statement = Statement::of_lengths(model, args.prompt_tokens, completion).ok()?;
+    let statement = Statement::of_lengths(model, args.prompt_tokens, completion, None).ok()?;
     compressed::estimate_gas(statement.header()).ok()
 }
 

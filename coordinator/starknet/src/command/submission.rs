@@ -173,7 +173,8 @@ fn session_journal(
 ///
 /// A journal is tied to one packing, so a session resumes with the same one. Otherwise `patched`,
 /// or `fullest` at an earlier verifier, is for joint trees and an account that is charged by gas.
-/// `steps` leaves room for a paymaster's overhead and for the higher price of Cairo steps.
+/// `steps` leaves room for a paymaster's overhead and for the higher price of Cairo steps, and `lightest`
+/// also for the margin that a paymaster adds to that price.
 async fn choose_packing<'a>(
     chain: &Chain,
     abi: &Abi,
@@ -185,16 +186,22 @@ async fn choose_packing<'a>(
         steps,
         fullest,
         patched,
+        lightest,
         ..
     } = submission;
-    let mut packings = [patched, fullest, steps].into_iter();
+    let mut packings = [patched, fullest, steps, lightest].into_iter();
     if let Some(begun) = packings.find(|packing| began(chain, account, packing, journal)) {
         return Ok(begun);
     }
-    if !submission.model.has_joint_trees()
-        || account.paymaster().is_some()
-        || chain.is_charged_by_steps(account.address()).await?
-    {
+    let is_charged_by_steps = || chain.is_charged_by_steps(account.address());
+    if account.paymaster().is_some() {
+        return Ok(if is_charged_by_steps().await? {
+            lightest
+        } else {
+            steps
+        });
+    }
+    if !submission.model.has_joint_trees() || is_charged_by_steps().await? {
         return Ok(steps);
     }
     Ok(require_fourth_encoding(abi).map_or(fullest, |()| patched))

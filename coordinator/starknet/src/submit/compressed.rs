@@ -13,7 +13,9 @@ use obelysk_gates::compressed::{Statement, VerificationKey, WRAP_KEY, WrappedPro
 use obelysk_protocol::chain::calldata::write_head;
 use obelysk_protocol::chain::calls::{self, ContractCall, MAX_CARRIED, invoke_felts, split_within};
 use obelysk_protocol::chain::{HALVES, NONCES, put_extension, query_arguments};
+use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::proof::Header;
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
 use starknet_rust_core::types::Felt;
 use starknet_rust_crypto::poseidon_hash_many;
@@ -24,6 +26,12 @@ const MAX_WORDS: usize = 3200;
 const BASE_GAS: u64 = 525_000_000;
 /// The L2 gas for each word of the statement.
 const WORD_GAS: u64 = 97_500;
+
+/// Returns whether a model's proofs are compressed for the chain, as those of a default registration are.
+#[must_use]
+pub fn is_compressible(model: &Registered) -> bool {
+    Registration::from(model).has_default_commitments()
+}
 
 /// Returns the number of words in a statement's context, ids and output.
 fn word_count(header: &Header) -> usize {
@@ -52,13 +60,14 @@ pub fn resolve_verifier(contract: Felt) -> Felt {
     }
 }
 
-/// Checks that a contract with this ABI verifies compressed proofs.
+/// Checks that a contract with this ABI verifies compressed proofs. The error is final, so a coordinator goes
+/// on to the proofs that the contract does verify.
 pub(crate) fn check_abi(abi: &Abi, contract: Felt) -> Result<(), ChainError> {
     let (felt, span) = (FELT_TYPE, FELT_SPAN_TYPE);
     abi.require("open", &[felt, span, felt, span, span, span])
         .and_then(|()| abi.require("open_trees", &[felt, felt, felt, span, U32_TYPE, U32_TYPE, span]))
         .map_err(|_| {
-            ChainError::Input(format!(
+            not_ready_error(format!(
                 "the contract at {contract:#x} does not verify compressed proofs, so nothing was sent: remove --contract, or give {COMPRESSED_ADDRESS}, which `obelysk chain publish --compressed` deploys"
             ))
         })
@@ -102,6 +111,7 @@ impl Submission {
             model,
             fullest: steps.clone(),
             patched: steps.clone(),
+            lightest: steps.clone(),
             steps,
             opener,
         })

@@ -2,7 +2,7 @@
 //! lost requests or responses between the client and the Starknet node. The client resumes from its
 //! journal, a file that records each signed transaction.
 
-use crate::fixture::{Fixture, STEP_COUNT, executed_calls, steps, test_options};
+use crate::fixture::{Fixture, STEP_COUNT, executed_calls, impatient_options, steps, test_options};
 use crate::proxy::{Fault, Proxy};
 use obelysk_starknet::account::{ADDRESS, KEY, Source};
 use obelysk_starknet::chain::{Chain, Network};
@@ -284,7 +284,7 @@ async fn a_session_resumes_after_the_node_was_unreachable() {
             &chain,
             &fixture.account,
             &steps,
-            test_options(),
+            impatient_options(),
             &fixture.journal(),
         )
         .expect("opens");
@@ -317,6 +317,30 @@ async fn a_session_resumes_after_the_node_was_unreachable() {
     );
 }
 
+#[tokio::test]
+async fn a_session_outlasts_a_short_outage_of_the_node() {
+    let Some(fixture) = Fixture::new("a_session_outlasts_a_short_outage_of_the_node", &[]).await
+    else {
+        return;
+    };
+    let proxy = Proxy::new(fixture.node.url()).await;
+    let chain = Chain::connect(&proxy.url, &Network::LOCAL)
+        .await
+        .expect("connects");
+    // Outside a session, the third failure in a row ends a read.
+    let mut failures = 4;
+    proxy.intercept(move |body| {
+        let fails = failures > 0 && body.contains("starknet_getTransactionStatus");
+        failures -= u32::from(fails);
+        fails.then_some("503 Service Unavailable")
+    });
+    let steps = fixture.steps();
+    let journal = fixture.journal();
+    let session = Session::open(&chain, &fixture.account, &steps, test_options(), &journal);
+    session.expect("opens").run().await.expect("runs");
+    assert_eq!(fixture.executed_calls().await, STEP_COUNT);
+}
+
 /// Kills the node itself and restarts it from its state dump.
 #[tokio::test]
 async fn a_session_resumes_after_the_node_restarts() {
@@ -343,7 +367,7 @@ async fn a_session_resumes_after_the_node_restarts() {
         fixture.chain(),
         &fixture.account,
         &steps,
-        test_options(),
+        impatient_options(),
         &fixture.journal(),
     )
     .expect("opens");

@@ -255,3 +255,11 @@ pub fn test_options() -> Options {
         ..Options::default()
     }
 }
+
+/// Returns the options of a session that soon gives up on a node that does not answer.
+pub fn impatient_options() -> Options {
+    Options {
+        patience: Duration::from_secs(3),
+        ..Options::default()
+    }
+}

@@ -5,7 +5,7 @@
 //! `OBELYSK_CHAIN_PROOF` can name a folder with a `registered.obr` and a mode 2 `proof.obk`. By
 //! default the test uses a checked-in proof.
 
-use crate::fixture::{VerifierFixture, test_options};
+use crate::fixture::{VerifierFixture, impatient_options, test_options};
 use crate::proxy::{Fault, Proxy};
 use obelysk_starknet::chain::{Chain, Network};
 use obelysk_starknet::outside_execution::OVERHEAD;
@@ -112,7 +112,7 @@ async fn a_proof_is_verified_by_the_contract() {
         &proxied_chain,
         account,
         &submission.steps,
-        test_options(),
+        impatient_options(),
         &verifier.path("submit"),
     )
     .expect("opens");

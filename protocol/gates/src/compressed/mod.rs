@@ -4,14 +4,16 @@
 //! accepted a model's proof. It has the [standard shape](Shape::STANDARD) for every model and length, so
 //! one further circuit, the [wrap](WrappedProof), can verify it for a contract.
 
+mod limits;
 mod statement;
 #[cfg(test)]
 mod tests;
 mod tree;
 mod wrap;
 
+pub use limits::{MAX_SAMPLED_LOGITS, MAX_TOKENS};
 pub use statement::{DERIVATION, InvalidKey, Statement, VerificationKey};
-pub use tree::{MAX_TOKENS, Tree, TreeStep};
+pub use tree::{Tree, TreeStep};
 pub use wrap::{WRAP_KEY, WrappedProof};
 
 use crate::circuit::Shape;
@@ -151,7 +153,7 @@ fn malformed(reason: impl ToString) -> VerifyError {
 /// as for any proof. Terminates without panicking on any input.
 ///
 /// `trusted_key` returns the statement's key. Deriving one is slow, so it is called only once the proof
-/// has passed under the key that it names.
+/// has passed under the key that it names, and its statement meets the options.
 ///
 /// # Errors
 /// [`Rejection`], which may be the error of `trusted_key`.
@@ -173,9 +175,11 @@ pub fn verify(
         hex::encode(model_id),
     )?;
     proof.check()?;
+    let verdict =
+        verdict_on_compressed(model, header, SECURITY_BITS, proof.wrap_output(), options)?;
     let expected = trusted_key(&proof.statement)?;
     require_equal("key", proof.named_key().to_string(), expected.to_string())?;
-    verdict_on_compressed(model, header, SECURITY_BITS, proof.wrap_output(), options)
+    Ok(verdict)
 }
 
 fn require_equal(field: &'static str, found: String, expected: String) -> Result<(), VerifyError> {

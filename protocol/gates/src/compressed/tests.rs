@@ -194,7 +194,7 @@ fn a_key_is_read_as_people_copy_it() {
 fn lengths_give_the_context_of_a_proof_that_has_them() {
     let (decoder, encoder) = (Stored::decoder(), Stored::classifier());
     let prefix = |stored: &Stored, prompt, completion| {
-        Statement::of_lengths(&stored.model, prompt, completion)
+        Statement::of_lengths(&stored.model, prompt, completion, None)
             .map(|statement| statement.claim_prefix())
     };
     assert_eq!(
@@ -209,7 +209,7 @@ fn lengths_give_the_context_of_a_proof_that_has_them() {
     for (stored, prompt, completion) in [
         (&decoder, 6, None),
         (&decoder, 0, Some(2)),
-        (&decoder, 1025, Some(1)),
+        (&decoder, 4097, Some(1)),
         (&decoder, u32::MAX, Some(u32::MAX)),
         (&encoder, 6, Some(2)),
         (&encoder, u32::MAX, None),
@@ -222,22 +222,64 @@ fn lengths_give_the_context_of_a_proof_that_has_them() {
 }
 
 #[test]
-fn a_false_or_sampled_proof_has_no_tree() {
-    let refusal = |folder: &str, proof: &[u8]| {
-        let model = Registered::read(&golden(&format!("{folder}/registered.obr"))).unwrap();
-        Tree::of_proof(&Registration::from(&model), proof).unwrap_err()
-    };
-    let sampled = golden("reference-1/short-batch/sampled.obk");
-    assert!(matches!(
-        refusal("reference-1/short-batch", &sampled),
-        GateError::Unsupported(_)
-    ));
+fn a_false_proof_has_no_tree() {
+    let model = Stored::classifier().model;
     let mut proof = golden("classifier-1/proof.obk");
     *proof.last_mut().unwrap() ^= 1;
-    assert!(matches!(
-        refusal("classifier-1", &proof),
-        GateError::Circuit(_)
-    ));
+    let refusal = Tree::of_proof(&Registration::from(&model), &proof).unwrap_err();
+    assert!(matches!(refusal, GateError::Circuit(_)));
+}
+
+#[test]
+fn a_node_plans_the_tree_of_a_sampled_proof_from_its_divisions() {
+    let model = Registered::read(&golden("reference-1/short-batch/registered.obr")).unwrap();
+    let model = Registration::from(&model);
+    let proof = golden("reference-1/short-batch/sampled.obk");
+    let (tree, _) = Tree::of_proof(&model, &proof).unwrap();
+    let on_node = |divisions: &[u8]| Tree::of_header(&model, tree.header().clone(), divisions);
+    assert_eq!(on_node(&tree.divisions()).unwrap().steps(), tree.steps());
+    assert!(on_node(&[]).is_err());
+}
+
+/// Divides a toy's groups as finely as those of a long text, and also pins the gates that give such keys.
+#[test]
+fn the_sections_of_a_group_stay_near_their_size_and_have_fixed_gates() {
+    const MAX_CELLS: u64 = 1 << 24;
+    let model = Registered::read(&golden("reference-1/short-batch/registered.obr")).unwrap();
+    let model = Registration::from(&model);
+    let proof = golden("reference-1/short-batch/sampled.obk");
+    let (tree, groups) = Tree::of_proof(&model, &proof).unwrap();
+    let head = groups.len() - 1;
+    let sections = tree.sections(head, Some(&groups[head]), MAX_CELLS).unwrap();
+    let division = sections.division();
+    let leaf = tree.steps().iter().rfind(|step| step.children.is_empty());
+    assert_eq!(
+        division.output(&(0..division.count())),
+        tree.output(leaf.unwrap())
+    );
+    assert!(division.count() > 3);
+    let mut fingerprints = String::new();
+    for section in 0..division.count() {
+        let recording = sections.copy(Tape::default(), section).unwrap();
+        assert_eq!(
+            (recording.failed_gate(), recording.unchecked_hints()),
+            (None, 0)
+        );
+        assert_eq!(
+            *recording.output(),
+            division.output(&(section..section + 1))
+        );
+        let cells = recording.shape().cells();
+        assert!(
+            2 * cells < 5 * MAX_CELLS,
+            "section {section} has {cells} cells"
+        );
+        fingerprints += &fingerprint(&recording)[..4];
+    }
+    assert_eq!(
+        fingerprints, "630253d531310d5f412552a98fdc1191",
+        "other gates need a new DERIVATION"
+    );
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Defines the rows of the gates on field elements.
 
-use super::{Role, Row, limbs};
+use super::{M31_BITS, Role, Row, limbs};
 use crate::table::Relation;
 use obelysk_protocol::circuit::expr::Expr;
 use obelysk_protocol::field::{FieldExpOps, signed};
@@ -8,7 +8,6 @@ use std::array::from_fn;
 
 /// The sum of the limbs of p. No other word below 2^31 reaches it.
 const LIMB_SUM_OF_P: i64 = 0xffff + 0x7fff;
-const M31_BITS: u32 = 31;
 
 /// Adds the cells of the QM31 element in four registers.
 fn element(row: &mut Row, first_register: usize) -> [Expr; 4] {

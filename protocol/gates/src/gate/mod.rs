@@ -6,6 +6,8 @@
 //! that its limbs are in range, and the gates that read one rely on that.
 
 mod fields;
+mod gumbel;
+mod philox;
 #[cfg(test)]
 mod tests;
 mod words;
@@ -13,13 +15,15 @@ mod words;
 use crate::table::Relation;
 use obelysk_protocol::circuit::expr::Expr;
 
+pub(crate) use gumbel::{noise, noise_scale};
+pub(crate) use philox::philox;
 pub(crate) use words::mix;
 
 /// The four coordinates of a wire, each below p.
 pub type Value = [u32; 4];
 
-/// The numbers of which a gate's cells are bit fields. Unused ones are 0.
-pub type Registers = [u32; 16];
+/// The bits of a cell that may be any element of M31.
+const M31_BITS: u32 = 31;
 
 /// The most wires at one gate.
 pub const MAX_PORTS: usize = 10;
@@ -50,17 +54,25 @@ pub enum Gate {
     Xor,
     /// The mixing function G of Blake2s (RFC 7693, §3.1).
     Mix,
+    /// The generator Philox4x32-10, from which sampling takes its uniform words.
+    Philox,
+    /// The noise that a uniform word adds to a logit.
+    Gumbel,
 }
 
 impl Gate {
+    /// Number of gates without those for sampling. A compressed proof and its wrap have only these.
+    pub const FROZEN: usize = 6;
     /// All gates, in the order of their columns.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 8] = [
         Self::MulAdd,
         Self::Coordinates,
         Self::Encode,
         Self::Bytes,
         Self::Xor,
         Self::Mix,
+        Self::Philox,
+        Self::Gumbel,
     ];
 
     /// Returns the definition of the gate's row.
@@ -74,15 +86,16 @@ impl Gate {
             Self::Bytes => words::bytes(&mut row),
             Self::Xor => words::triple_xor(&mut row),
             Self::Mix => words::mixing(&mut row),
+            Self::Philox => philox::rounds(&mut row),
+            Self::Gumbel => gumbel::sample(&mut row),
         }
         row
     }
 
-    /// Computes the registers from the wires at the gate's ports. Only provers need them.
-    #[must_use]
-    pub fn registers(self, wires: &[Value; MAX_PORTS]) -> Registers {
-        let mut registers = Registers::default();
-        let mut set = |values: &[u32]| registers[..values.len()].copy_from_slice(values);
+    /// Appends the gate's *registers*: the numbers of which its cells are bit fields. They follow from the
+    /// wires at its ports, and only provers need them.
+    pub fn push_registers(self, wires: &[Value; MAX_PORTS], registers: &mut Vec<u32>) {
+        let mut set = |values: &[u32]| registers.extend_from_slice(values);
         let [a, b, c, d, x, y, ..] = wires.map(word);
         match self {
             Self::MulAdd => set(wires[..4].as_flattened()),
@@ -91,8 +104,9 @@ impl Gate {
             Self::Bytes => set(&[a]),
             Self::Xor => set(&[a, b, c, a ^ b, a ^ b ^ c]),
             Self::Mix => set(&mix([a, b, c, d], [x, y]).registers),
+            Self::Philox => _ = philox([a, b, c, d], [x, y], set),
+            Self::Gumbel => set(&gumbel::registers(a, wires[1])),
         }
-        registers
     }
 }
 
@@ -125,7 +139,7 @@ impl Cell {
     /// Returns the cell's value.
     #[inline]
     #[must_use]
-    pub const fn of(self, registers: &Registers) -> u32 {
+    pub const fn of(self, registers: &[u32]) -> u32 {
         registers[self.register] >> self.first_bit & ((1 << self.bits) - 1)
     }
 }
@@ -154,6 +168,17 @@ pub enum Role {
 }
 
 impl Row {
+    /// Returns the number of its cells, with the fixed ones.
+    pub(crate) fn width(&self) -> usize {
+        let fixed_cells = |port: &Port| match port.role {
+            Role::Read => 1,
+            Role::ReadOrWrite => 2,
+            Role::Following => 0,
+        };
+        let wiring: usize = self.ports.iter().map(fixed_cells).sum();
+        self.cells.len() + usize::from(self.has_coefficient) + wiring
+    }
+
     /// Adds a cell.
     fn cell(&mut self, register: usize, first_bit: u32, bits: u32) -> Expr {
         self.cells.push(Cell {

@@ -34,17 +34,30 @@ pub(crate) fn mix(mut state: [u32; 4], message: [u32; 2]) -> Mixed {
 }
 
 /// A word as a sum of cells, each with the position of its lowest bit.
-struct Pieces(Vec<(u32, Expr)>);
+pub(super) struct Pieces(Vec<(u32, Expr)>);
 
 impl Pieces {
     /// Adds the cells of a register, which is cut every `bits` bits.
-    fn new(row: &mut Row, register: usize, bits: u32) -> Self {
+    pub fn new(row: &mut Row, register: usize, bits: u32) -> Self {
         let starts = (0..32).step_by(bits as usize);
         Self(
             starts
                 .map(|bit| (bit, row.cell(register, bit, bits)))
                 .collect(),
         )
+    }
+
+    /// Returns a word without cells.
+    pub fn constant(word: u32) -> Self {
+        let limb = |bit: u32| (bit, Expr::constant((word >> bit & 0xffff).into()));
+        Self(vec![limb(0), limb(16)])
+    }
+
+    /// Requires that its pieces are bytes.
+    pub fn check_bytes(&self, row: &mut Row) {
+        for pair in self.bytes().chunks(2) {
+            row.look_up(Relation::Bytes, pair);
+        }
     }
 
     /// Returns the word's `N` digits of equal width. No piece may lie across two of them.
@@ -58,16 +71,16 @@ impl Pieces {
         })
     }
 
-    fn limbs(&self) -> [Expr; 2] {
+    pub fn limbs(&self) -> [Expr; 2] {
         self.digits()
     }
 
-    fn bytes(&self) -> [Expr; 4] {
+    pub fn bytes(&self) -> [Expr; 4] {
         self.digits()
     }
 
     /// Adds the cells of `self ^ other`, which is in `register`, and returns it rotated to the right.
-    fn xor(&self, row: &mut Row, other: &Self, register: usize, rotation: u32) -> Self {
+    pub fn xor(&self, row: &mut Row, other: &Self, register: usize, rotation: u32) -> Self {
         let mut pieces = Vec::new();
         for ((byte, a), b) in (0..).zip(self.bytes()).zip(other.bytes()) {
             // A byte is cut where the rotation brings it to a boundary. After 7 bits G ends, so only
@@ -94,7 +107,7 @@ impl Pieces {
     ///
     /// `terms + carry in = limb + 2^16 carry` defines a carry in the field. If it is below 16, both
     /// sides are far below p, so the equation holds for integers and the limb is right.
-    fn carries(&self, terms: &[&Self]) -> [Expr; 2] {
+    pub fn carries(&self, terms: &[&Self]) -> [Expr; 2] {
         let mut carry = Expr::default();
         from_fn(|limb| {
             let total: Expr = terms.iter().map(|term| term.limbs()[limb].clone()).sum();
@@ -109,9 +122,7 @@ impl Pieces {
 pub(super) fn bytes(row: &mut Row) {
     let word = Pieces::new(row, 0, 8);
     row.port(Role::ReadOrWrite, word.limbs());
-    for pair in word.bytes().chunks(2) {
-        row.look_up(Relation::Bytes, pair);
-    }
+    word.check_bytes(row);
     for byte in word.bytes() {
         row.port(Role::ReadOrWrite, [byte]);
     }

@@ -1,7 +1,8 @@
-//! Records the verification of one proof of gates, and the two circuits that consist of nothing else.
+//! Records the verification of one proof of gates, and the circuits that consist of nothing else.
 
 use super::{Traced, TracedDigest, Tracer};
 use crate::circuit::{GateCircuit, OUTPUT_ADDRESS, PUBLIC_WIRES, Shape};
+use crate::tape::Division;
 use crate::verifier::reduce_on;
 use crate::{GateError, Key, Recording, Tape};
 use obelysk_protocol::field::Element;
@@ -9,6 +10,7 @@ use obelysk_protocol::field::mle::{eq_vector, identity_mle, inner};
 use obelysk_protocol::transcript::{Blake2s, Digest, Machine, domain};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::statement_data::StatementData;
+use std::ops::Range;
 
 /// The zeros that stand for a proof while a key is derived. No group of a step has more bytes, and
 /// pages that are not read take no memory.
@@ -25,6 +27,26 @@ pub(crate) fn record_shrink(
         let root = tracer.constant_digest(key.fixed_root());
         tracer.verify_gates(key.shape(), root, output, proof)?;
         Ok(output)
+    })
+}
+
+/// Records a step that verifies the proofs of two neighbouring runs of sections, each under a constant key.
+///
+/// # Errors
+/// [`GateError`] if a proof is malformed.
+pub fn record_join_of_sections(
+    tape: Tape,
+    division: &Division,
+    children: [(Range<usize>, &Key, Option<&[u8]>); 2],
+) -> Result<Recording, GateError> {
+    Tracer::record(tape, |tracer| {
+        let sections = children.each_ref().map(|(sections, ..)| sections);
+        let [outputs @ .., both] = division.record_outputs(&mut tracer.tape(), sections);
+        for ((_, key, proof), output) in children.into_iter().zip(outputs) {
+            let root = tracer.constant_digest(key.fixed_root());
+            tracer.verify_gates(key.shape(), root, tracer.digest(output), proof)?;
+        }
+        Ok(tracer.digest(both))
     })
 }
 

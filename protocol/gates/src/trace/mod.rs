@@ -11,6 +11,7 @@
 //! | `message`, `transcript` | the hashes of the Blake2s suite, challenges and grinding |
 //! | `queries` | the last step of an opening, with one Merkle path for each position |
 //! | `statement`, `token_use` | token ids and an encoder's output, as wires instead of constants |
+//! | `noise` | the noise of sampled answers, which depends on those ids |
 //! | `step` | whole groups, and the proofs of earlier steps |
 //! | `gate_proof` | one proof of gates, whose output is on wires |
 
@@ -18,6 +19,7 @@ mod bits;
 mod element;
 mod gate_proof;
 mod message;
+mod noise;
 mod queries;
 mod statement;
 mod step;
@@ -27,11 +29,12 @@ mod token_use;
 mod transcript;
 
 pub use element::Traced;
+pub use gate_proof::record_join_of_sections;
 pub(crate) use gate_proof::{record_shrink, record_wrap};
 pub use step::{Part, RecordedVerifier, Step};
 pub use transcript::TracedDigest;
 
-use crate::{GateError, Recording, Tape};
+use crate::{GateError, Recording, Tape, Word};
 use std::cell::{RefCell, RefMut};
 use std::fmt;
 
@@ -48,9 +51,20 @@ impl<'t> Tracer<'t> {
         tape: Tape,
         computation: impl for<'a> FnOnce(Tracer<'a>) -> Result<TracedDigest<'a>, GateError>,
     ) -> Result<Recording, GateError> {
+        let (tape, output) = Self::run(tape, computation)?;
+        tape.finish(output)
+    }
+
+    /// Like [`Self::record`], but returns the unfinished tape and the result.
+    fn run(
+        tape: Tape,
+        computation: impl for<'a> FnOnce(Tracer<'a>) -> Result<TracedDigest<'a>, GateError>,
+    ) -> Result<(Tape, [Word; 8]), GateError> {
         let tape = RefCell::new(tape);
-        let output = computation(Tracer(&tape))?.words;
-        tape.into_inner().finish(output)
+        let output = computation(Tracer(&tape)).map(|digest| digest.words);
+        // A full tape gives false values, which may cause other errors.
+        tape.borrow().check_size()?;
+        Ok((tape.into_inner(), output?))
     }
 
     fn tape(self) -> RefMut<'t, Tape> {

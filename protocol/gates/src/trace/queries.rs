@@ -118,6 +118,16 @@ impl<'t> Tracer<'t> {
         let zero = self.tape().constant_word(0);
         let mut trees: Vec<OpenedTree<'t>> = Vec::new();
         let mut all_symbols: Vec<Vec<Vec<Traced<'t>>>> = Vec::new();
+        // Enc(G)[p] = sum_o eq(θ, o) sum_i c_{o,i} Enc(row_{o,i})[p], because the code is linear.
+        let mut combined = vec![Traced::ZERO; positions.len()];
+        let mut add = |query: usize, oracle: usize, symbols: &[Traced<'t>]| {
+            let tree = &queries.trees[oracle];
+            let row = inner(tree.coefficients, symbols);
+            combined[query] = combined[query].plus_product(tree.weight, row);
+        };
+        // A symbol that is still unused where a section ends would have to be hashed twice more. The keys of
+        // undivided steps fix the other order.
+        let adds_at_once = self.tape().is_divisible();
         for (oracle, (weighted, opening)) in queries.trees.iter().zip(queries.oracles).enumerate() {
             let rows = weighted.coefficients.len();
             if let Some(first) = layout.earlier_pass(oracle) {
@@ -126,6 +136,10 @@ impl<'t> Tracer<'t> {
                 });
                 if !has_same_rows {
                     return Err(OpeningError::Claim { oracle });
+                }
+                if adds_at_once {
+                    (0..positions.len())
+                        .for_each(|query| add(query, oracle, &all_symbols[first][query]));
                 }
                 all_symbols.push(all_symbols[first].clone());
                 continue;
@@ -155,6 +169,9 @@ impl<'t> Tracer<'t> {
                         leaf.extend(self.hash(LEAF_PERSONAL, &words[part]).words);
                     }
                 }
+                if adds_at_once {
+                    add(own_symbols.len(), oracle, &symbols);
+                }
                 own_symbols.push(symbols);
             }
             all_symbols.push(own_symbols);
@@ -164,14 +181,12 @@ impl<'t> Tracer<'t> {
             let nodes = &queries.oracles[tree.first].nodes;
             self.check_paths(&tree.root, positions, leaves.collect(), nodes);
         }
-        // Enc(G)[p] = sum_o eq(θ, o) sum_i c_{o,i} Enc(row_{o,i})[p], because the code is linear.
-        let combined_at = |query: usize| {
-            let oracles = queries.trees.iter().zip(&all_symbols);
-            oracles.fold(Traced::ZERO, |sum, (tree, symbols)| {
-                sum.plus_product(tree.weight, inner(tree.coefficients, &symbols[query]))
-            })
-        };
-        Ok((0..positions.len()).map(combined_at).collect())
+        for query in (0..positions.len()).filter(|_| !adds_at_once) {
+            for (oracle, symbols) in all_symbols.iter().enumerate() {
+                add(query, oracle, &symbols[query]);
+            }
+        }
+        Ok(combined)
     }
 
     /// Requires that each leaf is at its position under `root`. `nodes` is the proof's multiproof.

@@ -13,6 +13,8 @@ use obelysk_protocol::field::{Element, signed};
 use obelysk_protocol::transcript::{Blake2s, domain};
 use obelysk_protocol::verifier::statement_data::StatementData;
 use std::array::from_fn;
+use std::cell::OnceCell;
+use std::ops::Range;
 
 /// Bits of an encoder's output value, with its sign. Two such values are not equal mod p.
 const OUTPUT_BITS: usize = 30;
@@ -20,6 +22,18 @@ const OUTPUT_BITS: usize = 30;
 /// Returns whether a model's tokens may have the second type.
 pub(super) fn has_types(descriptor: &Descriptor) -> bool {
     descriptor.encoder().is_some() && descriptor.accepts_id(SECOND_TYPE_OFFSET)
+}
+
+/// Returns the positions of each sampled answer's prompt among the ids.
+pub(super) fn sampled_prompts(input: &PublicInput) -> Vec<Range<usize>> {
+    let mut prompts = Vec::new();
+    let mut start = 0;
+    for sequence in &input.sequences {
+        let end = start + sequence.prompt as usize;
+        prompts.extend(sequence.sampling.map(|_| start..end));
+        start = end + sequence.completion as usize;
+    }
+    prompts
 }
 
 struct Token<'t> {
@@ -38,7 +52,10 @@ impl<'t> Token<'t> {
 
 /// A statement on wires.
 pub(super) struct StatementWires<'t> {
+    tracer: Tracer<'t>,
     tokens: Vec<Token<'t>>,
+    /// Each sampled answer's prompt, and its hash once a head has needed it.
+    prompts: Vec<(Range<usize>, OnceCell<[Word; 2]>)>,
     /// An encoder's output.
     pub output: Vec<Traced<'t>>,
     /// The ids as the transcript absorbs them.
@@ -51,7 +68,10 @@ impl<'t> StatementWires<'t> {
     /// Makes hints of the ids and the output, and requires that the model accepts the ids.
     pub fn new(tracer: Tracer<'t>, descriptor: &Descriptor, input: &PublicInput) -> Self {
         let vocab = descriptor.vocab() as usize;
+        let prompts = sampled_prompts(input).into_iter();
         let mut wires = Self {
+            tracer,
+            prompts: prompts.map(|prompt| (prompt, OnceCell::new())).collect(),
             tokens: Vec::new(),
             output: Vec::new(),
             id_words: Vec::new(),
@@ -132,6 +152,19 @@ impl<'t> StatementData<Traced<'t>> for SpanWires<'_, 't> {
         let block = first as usize >> z.len();
         let is_later = Traced::ONE - lt_mle(block + 1, high_bits);
         Some(is_later.plus_product(eq_at_index(block, high_bits), within_block))
+    }
+
+    fn noise(&self, column: usize, row: usize, z: &[Traced<'t>]) -> Option<Traced<'t>> {
+        let (prompt, noise) = self.token_use.noise.get(&(column, row))?;
+        let StatementWires {
+            tracer,
+            id_words,
+            prompts,
+            ..
+        } = self.wires;
+        let (positions, hash) = &prompts[*prompt];
+        let hash = hash.get_or_init(|| tracer.prompt_hash(&id_words[positions.clone()]));
+        Some(tracer.noise(noise, *hash, z))
     }
 
     fn output(&self) -> Option<Vec<Traced<'t>>> {

@@ -6,11 +6,11 @@
 //! seed, so its output is only the [claim](Statement::claim).
 
 use super::gate_proof::with_reader;
-use super::statement::{SpanWires, StatementWires, has_types};
+use super::statement::{SpanWires, StatementWires, has_types, sampled_prompts};
 use super::token_use::{Prober, TokenUse};
 use super::{Traced, TracedDigest, Tracer};
 use crate::compressed::Statement;
-use crate::{GateError, Key, Recording, Tape};
+use crate::{GateError, Key, Recording, Tape, Word};
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::field::ZERO;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Machine, Seed, Transcript};
@@ -51,7 +51,8 @@ pub struct Step {
     pub security_bits: f64,
 }
 
-/// The verifier of one model's proofs, for one mode and one length of prompts and answers.
+/// The verifier of one model's proofs, for one mode, one length of prompts and answers, and one seed and
+/// temperature of each sampled answer.
 #[derive(Debug)]
 pub struct RecordedVerifier<'a> {
     model: &'a Registration<'a>,
@@ -80,8 +81,6 @@ impl<'a> RecordedVerifier<'a> {
             Some("the result would have about 101 bits, fewer than this model is registered for")
         } else if descriptor.vocab() < 2 {
             Some("the model has only one token")
-        } else if input.sequences.iter().any(|s| s.sampling.is_some()) {
-            Some("it has a sampled answer: prove a greedy one")
         } else if descriptor.generates() && !input.output.is_empty() {
             Some(
                 "it needs plain exact answers, without token lists or masks: use no tolerance, log-probabilities or schema, and a turn's own proof",
@@ -148,6 +147,22 @@ impl<'a> RecordedVerifier<'a> {
         first: usize,
         parts: &[Part<'_>],
     ) -> Result<Step, GateError> {
+        let (tape, output, security_bits) = self.run(tape, header, seed, first, parts)?;
+        Ok(Step {
+            recording: tape.finish(output)?,
+            security_bits,
+        })
+    }
+
+    /// Like [`Self::record`], but returns the unfinished tape, its output, and the security in bits.
+    pub(crate) fn run(
+        &self,
+        tape: Tape,
+        header: &Header,
+        seed: &Seed,
+        first: usize,
+        parts: &[Part<'_>],
+    ) -> Result<(Tape, [Word; 8], f64), GateError> {
         self.check_lengths(header)?;
         // The wires would hold only the low bits of an id or an output that is too large.
         LazyStatement::checked::<Blake2s>(self.model, header.input(), header.mode)?;
@@ -157,7 +172,7 @@ impl<'a> RecordedVerifier<'a> {
             return Err(input_error("a step must cover some of the model's groups"));
         }
         let mut security_bits = f64::INFINITY;
-        let recording = Tracer::record(tape, |tracer| {
+        let (tape, output) = Tracer::run(tape, |tracer| {
             let shared = self.shared_wires(tracer, header, seed, &groups)?;
             let incoming = self.boundary(tracer, header, self.spans_before(first));
             let mut outgoing = incoming.clone();
@@ -188,10 +203,7 @@ impl<'a> RecordedVerifier<'a> {
                 false => shared.step_digest(&groups, &incoming, &outgoing),
             })
         })?;
-        Ok(Step {
-            recording,
-            security_bits,
-        })
+        Ok((tape, output, security_bits))
     }
 
     /// Computes the output of the step that covers these groups, for a header with the right lengths.
@@ -313,6 +325,7 @@ impl<'a> RecordedVerifier<'a> {
             length: self.blank.input.ids.len(),
             vocab: descriptor.vocab(),
             has_types: has_types(descriptor),
+            sampled_prompts: &sampled_prompts(&self.blank.input),
         };
         prober.token_use()
     }

@@ -2,12 +2,13 @@
 
 mod gadgets;
 
-use super::statement::{SpanWires, StatementWires};
+use super::statement::{SpanWires, StatementWires, sampled_prompts};
 use super::*;
 use crate::compressed::Statement;
-use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::SECOND_TYPE_OFFSET;
 use obelysk_protocol::circuit::segment::PublicColumn;
+use obelysk_protocol::circuit::{PublicInput, Sampling};
+use obelysk_protocol::field::mle::mle_eval_ints;
 use obelysk_protocol::field::{QM31, eq_at_index, lt_mle};
 use obelysk_protocol::transcript::{Blake2s, Machine, Seed};
 use obelysk_protocol::verifier::Registration;
@@ -21,6 +22,7 @@ use std::fs;
 use std::path::Path;
 
 const CLASSIFIER: &str = "classifier-1/proof.obk";
+const SAMPLED: &str = "reference-1/short-batch/sampled.obk";
 const LLAMA: &str = "reference-1/llama/greedy.obk";
 
 struct Stored {
@@ -81,6 +83,74 @@ fn a_valid_proof_satisfies_the_gates_that_its_lengths_give() {
 }
 
 #[test]
+fn the_noise_of_a_sampled_batch_follows_from_the_prompts_on_wires() {
+    check_accepted(SAMPLED);
+    let honest = stored(SAMPLED);
+    let model = Registration::from(&honest.registered);
+    let input = honest.header.input();
+    let verifier = RecordedVerifier::new(&model, &input, honest.header.mode).unwrap();
+    let head = honest.registered.segments(&input).count() - 1;
+    let statement = LazyStatement::checked::<Blake2s>(&model, input.clone(), honest.header.mode);
+    let circuit = statement.unwrap().segment_circuit(&model, head).unwrap();
+    let point: Vec<_> = (0..32)
+        .map(|k| QM31::from_u32_unchecked(k, 3, k * k, 7))
+        .collect();
+    // Only a change in the prompt of a sampled answer changes any noise.
+    let keeps_noise = |changed_position: Option<usize>| {
+        let mut ids = input.clone();
+        changed_position.inspect(|&position| ids.ids[position] ^= 1);
+        let recording = Tracer::record(Tape::default(), |tracer| {
+            let span = SpanWires {
+                wires: &StatementWires::new(tracer, model.descriptor(), &ids),
+                token_use: verifier.token_use(&(head..head + 1))?,
+            };
+            for (index, column) in circuit.public.iter().enumerate() {
+                let PublicColumn::Noise(noise) = column else {
+                    continue;
+                };
+                let point = &point[..noise.log_channels];
+                let hints: Vec<_> = point.iter().map(|&value| tracer.hint(value)).collect();
+                for row in 0..noise.rows.len() {
+                    let recorded = span.noise(index, row, &hints);
+                    assert_eq!(recorded.is_some(), noise.row(row).is_some());
+                    if let Some((recorded, mut values)) = recorded.zip(noise.row(row)) {
+                        values.resize(1 << noise.log_channels, 0);
+                        tracer.require(recorded, mle_eval_ints::<QM31>(&values, point).into());
+                    }
+                }
+            }
+            Ok(tracer.constant_digest(&[0; 32]))
+        });
+        recording.unwrap().failed_gate().is_none()
+    };
+    assert!(keeps_noise(None));
+    let prompts = sampled_prompts(&input);
+    assert!(!prompts.is_empty());
+    for prompt in prompts {
+        assert!(!keeps_noise(Some(prompt.start)) && !keeps_noise(Some(prompt.end - 1)));
+        assert!(keeps_noise(Some(prompt.end)));
+    }
+}
+
+#[test]
+fn a_sampled_proof_fails_the_gates_of_another_seed_or_temperature_and_those_of_a_greedy_answer() {
+    let changes: [fn(&mut Option<Sampling>); 3] = [
+        |sampling| sampling.iter_mut().for_each(|it| it.seed ^= 1),
+        |sampling| sampling.iter_mut().for_each(|it| it.temperature -= 1),
+        |sampling| *sampling = None,
+    ];
+    for change in changes {
+        let mut forged = stored(SAMPLED);
+        (forged.header.sequences.iter_mut()).for_each(|it| change(&mut it.sampling));
+        assert!(
+            !forged
+                .record(true)
+                .is_ok_and(|it| it.failed_gate().is_none())
+        );
+    }
+}
+
+#[test]
 #[ignore = "long: a text in two passes has millions of gates"]
 fn a_valid_proof_with_passes_satisfies_the_gates() {
     check_accepted("reference-1/passes/greedy.obk");
@@ -90,7 +160,6 @@ fn a_valid_proof_with_passes_satisfies_the_gates() {
 fn statements_without_gates_are_refused() {
     for (name, reason) in [
         ("reference-1/features/greedy.obk", "with layer groups"),
-        ("reference-1/short-batch/sampled.obk", "a sampled answer"),
         ("reference-1/stretched/mode-1.obk", "about 101 bits"),
         ("reference-2/lists/format-2.obk", "without token lists"),
     ] {

@@ -1,14 +1,18 @@
 //! Finds where a circuit reads the token ids, by building it for several texts of one length.
 //!
 //! Only the embedding and the head read them: in entries of selections, and in thresholds. Each such
-//! number depends on one token. A recorded verifier takes everything else from the circuit of a text
+//! number depends on one token. The head of a sampled answer also has noise, which depends on a hash of
+//! its prompt. A recorded verifier takes everything else from the circuit of a text
 //! whose ids are all 0. It would check a false equation if anything else depended on them, so such a
 //! circuit is refused.
 
+use super::noise::NoiseRow;
 use crate::GateError;
+use crate::gate::philox;
 use obelysk_protocol::circuit::descriptor::SECOND_TYPE_OFFSET;
 use obelysk_protocol::circuit::segment::{Circuit, PublicColumn, log2_ceil};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// How the index of a selection's entry depends on a token.
@@ -28,6 +32,8 @@ pub(super) struct TokenUse {
     /// By public column and row: the threshold is the id minus `first`, clamped to the column's channels.
     /// The values are the token's position and `first`.
     pub thresholds: BTreeMap<(usize, usize), (usize, u32)>,
+    /// By public column and row: the index of the sampled answer's prompt, and the rest of its noise.
+    pub noise: BTreeMap<(usize, usize), (usize, NoiseRow)>,
 }
 
 /// A number of a circuit that may depend on a token.
@@ -42,6 +48,10 @@ struct Probed {
     /// The circuit, in which those numbers are 0.
     rest: Circuit,
     numbers: BTreeMap<Site, u32>,
+    /// The rows of noise, by public column and row. `rest` has none.
+    noise: BTreeMap<(usize, usize), NoiseRow>,
+    /// The hash of the prompt in each of those rows.
+    prompt_hashes: Vec<[u32; 2]>,
 }
 
 impl From<Circuit> for Probed {
@@ -52,14 +62,40 @@ impl From<Circuit> for Probed {
                 numbers.insert(Site::Entry { selection, entry }, std::mem::take(k));
             }
         }
+        let mut noise = BTreeMap::new();
+        let mut prompt_hashes = Vec::new();
         for (column, own) in rest.public.iter_mut().enumerate() {
+            if let PublicColumn::Noise(block) = own {
+                let (first, count) = (block.first, block.count);
+                for (row, own) in Arc::make_mut(&mut block.rows).iter_mut().enumerate() {
+                    // The offsets of listed tokens have no scale, and stay in the circuit.
+                    if let Some(own) = own.take_if(|own| own.parameters()[0] > 0) {
+                        let [scale, low, high, position, hash @ ..] = own.parameters();
+                        let key = [low, high];
+                        let own = NoiseRow {
+                            scale,
+                            key,
+                            position,
+                            first,
+                            count,
+                        };
+                        noise.insert((column, row), own);
+                        prompt_hashes.push(hash);
+                    }
+                }
+            }
             if let PublicColumn::Below { thresholds, .. } = own {
                 for (row, value) in Arc::make_mut(thresholds).iter_mut().enumerate() {
                     numbers.insert(Site::Threshold { column, row }, std::mem::take(value));
                 }
             }
         }
-        Self { rest, numbers }
+        Self {
+            rest,
+            numbers,
+            noise,
+            prompt_hashes,
+        }
     }
 }
 
@@ -73,6 +109,8 @@ pub(super) struct Prober<'a> {
     pub vocab: u32,
     /// Whether a token may have the second type.
     pub has_types: bool,
+    /// The positions of each sampled answer's prompt.
+    pub sampled_prompts: &'a [Range<usize>],
 }
 
 const UNKNOWN_USE: GateError =
@@ -83,7 +121,10 @@ impl Prober<'_> {
         let blank = Probed::from((self.build)(vec![0; self.length])?);
         let circuit = &blank.rest;
         let last_id = self.vocab - 1;
-        let mut found = TokenUse::default();
+        let mut found = TokenUse {
+            noise: self.noise(&blank)?,
+            ..TokenUse::default()
+        };
         let mut thresholds = BTreeMap::new();
         for (site, (token, value)) in self.dependent_sites(&blank, last_id)? {
             match site {
@@ -124,7 +165,7 @@ impl Prober<'_> {
         let mut firsts = (0..last_id).step_by(channels.unwrap_or(1));
         while !thresholds.is_empty() {
             let first = firsts.next().ok_or(UNKNOWN_USE)?;
-            let probed = self.numbers(&blank, vec![first + 1; self.length])?;
+            let probed = self.probe(&blank, vec![first + 1; self.length])?.numbers;
             for (site, token) in thresholds.extract_if(.., |site, _| probed[site] > 0) {
                 let Site::Threshold { column, row } = site else {
                     return Err(UNKNOWN_USE);
@@ -140,10 +181,42 @@ impl Prober<'_> {
         Ok(found)
     }
 
-    /// Returns the numbers of the circuit for these ids, whose rest must be that of `blank`.
-    fn numbers(&self, blank: &Probed, ids: Vec<u32>) -> Result<BTreeMap<Site, u32>, GateError> {
-        let Probed { rest, numbers } = (self.build)(ids)?.into();
-        (rest == blank.rest).then_some(numbers).ok_or(UNKNOWN_USE)
+    /// Returns the circuit for these ids, whose rest must be that of `blank`.
+    fn probe(&self, blank: &Probed, ids: Vec<u32>) -> Result<Probed, GateError> {
+        let probed = Probed::from((self.build)(ids)?);
+        let is_same = probed.rest == blank.rest && probed.noise == blank.noise;
+        is_same.then_some(probed).ok_or(UNKNOWN_USE)
+    }
+
+    /// Finds the prompt of each row of noise. The row must have that prompt's hash, and change with no other.
+    fn noise(
+        &self,
+        blank: &Probed,
+    ) -> Result<BTreeMap<(usize, usize), (usize, NoiseRow)>, GateError> {
+        let mut found = BTreeMap::new();
+        for (index, prompt) in self.sampled_prompts.iter().enumerate() {
+            if blank.noise.is_empty() {
+                break;
+            }
+            let mut ids = vec![0; self.length];
+            for (id, offset) in ids[prompt.clone()].iter_mut().zip(0..) {
+                *id = self.vocab - 1 - offset % self.vocab;
+            }
+            let expected = ids[prompt.clone()].iter().fold([0; 2], |hash, &id| {
+                let [a, b, ..] = philox([id, 0, 0, 0], hash, |_| ());
+                [a, b]
+            });
+            let hashes = self.probe(blank, ids)?.prompt_hashes;
+            let rows = blank.noise.iter().zip(&blank.prompt_hashes).zip(hashes);
+            for (((&site, &row), _), hash) in rows.filter(|((_, before), hash)| hash != *before) {
+                if hash != expected || found.insert(site, (index, row)).is_some() {
+                    return Err(UNKNOWN_USE);
+                }
+            }
+        }
+        (found.len() == blank.noise.len())
+            .then_some(found)
+            .ok_or(UNKNOWN_USE)
     }
 
     /// Returns each site that changes when a token becomes `id`, with the token's position and the site's
@@ -156,7 +229,7 @@ impl Prober<'_> {
     ) -> Result<BTreeMap<Site, (usize, u32)>, GateError> {
         let changes = |is_changed: &dyn Fn(usize) -> bool| {
             let ids = (0..self.length).map(|position| u32::from(is_changed(position)) * id);
-            let mut numbers = self.numbers(blank, ids.collect())?;
+            let mut numbers = self.probe(blank, ids.collect())?.numbers;
             numbers.retain(|site, value| *value != blank.numbers[site]);
             Ok::<_, GateError>(numbers)
         };
@@ -203,6 +276,7 @@ mod tests {
             length: 3,
             vocab: 10,
             has_types: false,
+            sampled_prompts: &[],
         };
         prober.token_use()
     }

@@ -50,6 +50,14 @@ impl Limits {
         ..Self::FULL
     };
 
+    /// The limits for a paymaster that submits for an account which is charged by Cairo steps. Such an
+    /// account uses up to 1.54 times the gas, a paymaster bids 1.5 times that, and the network's gateway
+    /// accepts bids of up to 1.21 billion.
+    pub const PAYMASTER_BY_STEPS: Self = Self {
+        gas: 500_000_000,
+        ..Self::any_account(MAX_CARRIED)
+    };
+
     /// Returns the limits for transactions of at most `max_felts` felts that any account can send,
     /// even one that is charged by Cairo steps.
     #[must_use]
@@ -133,7 +141,7 @@ pub fn split_with_gas<'a>(
 }
 
 /// Like [`split_with_gas`], for any limits.
-pub(super) fn split_with_limits<'a>(
+pub(in crate::chain) fn split_with_limits<'a>(
     calls: &'a [ContractCall],
     gas: &[u64],
     limits: Limits,

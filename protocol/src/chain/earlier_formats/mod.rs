@@ -1,13 +1,17 @@
-//! Holds what only proofs without layer groups, and mode 0, need. Skip it on a first reading.
+//! Encodes whole proofs for the contract that repeats their verification, in a *session* of many
+//! transactions. It reads each circuit as a *program*. Default proofs are compressed instead, so skip
+//! this on a first reading.
 
-mod calls;
-mod descriptor;
-mod session;
-
-pub(super) use calls::separate_calls;
-pub use calls::single_call;
-pub use descriptor::takes_second_encoding;
-pub(super) use descriptor::{
-    descriptor_tag, keeps_whole_segments, separate_call_budget, separate_root_count,
-};
-pub(super) use session::{chained_start, parse_separate, trace_single_group};
+pub(super) mod calls;
+pub mod cost;
+pub mod interpret;
+pub mod joint;
+pub mod lists;
+mod lower;
+pub(super) mod parts;
+mod patch;
+pub(super) mod probe;
+pub mod program;
+pub(super) mod separate;
+pub(super) mod session;
+mod words;

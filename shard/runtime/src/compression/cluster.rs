@@ -14,7 +14,9 @@ use crate::register::on_cluster::driver::{Check, Driver, Input, Job};
 use crate::register::on_cluster::schedule::Scheduler;
 use crate::register::on_cluster::session::Session;
 use crate::register::on_cluster::{DEFAULT_TIMEOUT, admin_dialer};
-use obelysk_gates::compressed::{CompressedProof, DERIVATION, Tree, WRAP_KEY, WrappedProof};
+use obelysk_gates::compressed::{
+    CompressedProof, DERIVATION, Tree, TreeStep, WRAP_KEY, WrappedProof,
+};
 use obelysk_gates::{GateError, Key};
 use obelysk_net::service::Dialer;
 use obelysk_net::service::tasks::{COMPRESSION_RUN, Request};
@@ -26,6 +28,8 @@ use std::path::Path;
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
 /// A step's peak memory for each cell of its circuit, as measured for the standard shape.
 const BYTES_PER_CELL: u64 = 24;
+/// The memory for each cell of a group while it is recorded whole, as the prover of a section must do first.
+const TAPE_BYTES_PER_CELL: u64 = 3;
 /// The disk space for a task's inputs, of which the registration is the largest.
 const DISK_BYTES: u64 = 512 << 20;
 
@@ -46,6 +50,21 @@ fn job(label: String, task: CompressionTask, inputs: Vec<Input>) -> Result<Job, 
     })
 }
 
+/// Returns the peak memory of the steps with these keys.
+fn memory_bytes(steps: &[TreeStep], keys: &[Key]) -> u64 {
+    let mut peak = 0;
+    let mut tapes = vec![0; steps.len()];
+    for (step, key) in steps.iter().zip(keys) {
+        let cells = key.shape().cells();
+        let tape = &mut tapes[step.groups.start];
+        if step.children.is_empty() {
+            *tape += cells * TAPE_BYTES_PER_CELL;
+        }
+        peak = peak.max(*tape).max(cells * BYTES_PER_CELL);
+    }
+    peak
+}
+
 impl<'a> Nodes<'a> {
     pub fn new(
         host: &'a dyn Host,
@@ -62,29 +81,41 @@ impl<'a> Nodes<'a> {
         self,
         model: &Registered,
         tree: &Tree<'_>,
-        mut groups: Vec<Vec<u8>>,
+        groups: Vec<Vec<u8>>,
         keys: &[Key],
     ) -> Result<CompressedProof, Error> {
         let steps = &tree.steps()[..keys.len()];
         let jobs = |driver: &mut Driver<'_>| {
             let mut header = Vec::new();
             tree.header().write(&mut header);
-            let shared =
-                [model.write(), header, keys::encode(keys)].map(|bytes| driver.add_input(bytes));
+            let divisions = Some(tree.divisions()).filter(|bytes| !bytes.is_empty());
+            let is_divided = divisions.is_some();
+            let shared = divisions
+                .into_iter()
+                .chain([model.write(), header, keys::encode(keys)]);
+            let shared: Vec<_> = shared.map(|bytes| driver.add_input(bytes)).collect();
+            let groups: Vec<_> = groups.into_iter().map(|it| driver.add_input(it)).collect();
             let mut jobs = Vec::new();
             for (index, step) in steps.iter().enumerate() {
-                let mut inputs = shared.to_vec();
+                let mut inputs = shared.clone();
                 inputs.extend(
                     step.children
                         .iter()
                         .map(|&job| Input::Output { job, index: 0 }),
                 );
                 if step.children.is_empty() {
-                    inputs.push(driver.add_input(std::mem::take(&mut groups[step.groups.start])));
+                    inputs.push(groups[step.groups.start]);
                 }
-                let task = CompressionTask::CompressionStep {
-                    derivation: DERIVATION,
-                    step: index,
+                let derivation = DERIVATION;
+                let task = match is_divided {
+                    true => CompressionTask::DividedStep {
+                        derivation,
+                        step: index,
+                    },
+                    false => CompressionTask::CompressionStep {
+                        derivation,
+                        step: index,
+                    },
                 };
                 jobs.push(job(step.to_string(), task, inputs)?);
             }
@@ -94,7 +125,7 @@ impl<'a> Nodes<'a> {
             obelysk_gates::verify::<Blake2s>(&keys[index], &tree.output(&steps[index]), proof)
                 .is_ok()
         };
-        let gates = self.run("compressing", keys, jobs, &is_valid)?;
+        let gates = self.run("compressing", memory_bytes(steps, keys), jobs, &is_valid)?;
         let last_key = keys.last().ok_or(GateError::TooLarge)?;
         Ok(CompressedProof::new(tree.statement(), last_key, gates))
     }
@@ -113,17 +144,17 @@ impl<'a> Nodes<'a> {
             |_, proof: &[u8]| WrappedProof::new(compressed.clone(), proof.to_vec()).is_ok();
         self.run(
             "wrapping the proof for the contract",
-            &[WRAP_KEY],
+            WRAP_KEY.shape().cells() * BYTES_PER_CELL,
             jobs,
             &is_valid,
         )
     }
 
-    /// Runs jobs whose circuits have these keys, and returns the output of the last.
+    /// Runs jobs that each need at most this memory, and returns the output of the last.
     fn run(
         self,
         label: &'static str,
-        keys: &[Key],
+        memory_bytes: u64,
         jobs: impl FnOnce(&mut Driver<'_>) -> Result<Vec<Job>, Error>,
         is_valid: &Check<'_>,
     ) -> Result<Vec<u8>, Error> {
@@ -134,9 +165,8 @@ impl<'a> Nodes<'a> {
             knows_machines: true,
         };
         let session = Session::open(self.host, &runtime, self.dialer, open, DEFAULT_TIMEOUT)?;
-        let cells = keys.iter().map(|key| key.shape().cells()).max();
         let needs = TaskNeeds {
-            memory_bytes: cells.unwrap_or(0) * BYTES_PER_CELL,
+            memory_bytes,
             disk_bytes: DISK_BYTES,
         };
         let mut driver = Driver::new(

@@ -59,11 +59,15 @@ pub fn compress(
         ));
     }
     let registration = Registration::from(model);
-    let (tree, groups) = Tree::of_proof(&registration, proof)?;
+    let (tree, groups) = while_planning(host, || Tree::of_proof(&registration, proof))?;
     if let Some(address) = &options.coordinator {
         let home = home.ok_or(Error::NoHome)?;
         // The nodes' results are checked against these keys, so they must not come from the nodes.
-        let keys = keys::cached_or_derived(host, Some(home), &tree)?;
+        let keys =
+            match keys::load(Some(home), &tree.statement()).filter(|keys| tree.is_complete(keys)) {
+                Some(keys) => keys,
+                None => keys::derive(host, Some(home), &tree)?,
+            };
         let nodes = cluster::Nodes::new(host, home, address, options.admin.as_deref())?;
         return nodes.compress(model, &tree, groups, &keys);
     }
@@ -73,6 +77,14 @@ pub fn compress(
     compressed.check().map_err(faulty)?;
     keys::store(home, compressed.statement(), &keys);
     Ok(compressed)
+}
+
+/// Shows that a tree is being planned, which takes a while if its groups are divided.
+fn while_planning<T>(host: &dyn Host, plan: impl FnOnce() -> T) -> T {
+    let spinner = host.spinner("planning the steps");
+    let tree = plan();
+    spinner.finish();
+    tree
 }
 
 /// Shows the progress of `work`, which reports each step of a tree before it begins.

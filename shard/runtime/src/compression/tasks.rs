@@ -25,6 +25,13 @@ pub enum CompressionTask {
         /// The step's index.
         step: usize,
     },
+    /// Like [`Self::CompressionStep`], for a long or sampled text. The first input is the division of its groups.
+    DividedStep {
+        /// The version of the derivation that gave the keys.
+        derivation: u32,
+        /// The step's index.
+        step: usize,
+    },
     /// Proves the wrap. Input: the compressed proof.
     Wrap,
 }
@@ -42,12 +49,15 @@ impl CompressionTask {
                     derivation: DERIVATION,
                     step,
                 },
-                [model, header, keys, inputs @ ..],
-            ) => {
-                let model = Registered::read(model).ok()?;
-                let header = Header::read(&mut Reader::new(header)).ok()?;
-                prove_step(&model, header, keys::decode(keys)?.get(..step)?, inputs)
-            }
+                inputs,
+            ) => prove_step(step, &[], inputs)?,
+            (
+                Self::DividedStep {
+                    derivation: DERIVATION,
+                    step,
+                },
+                [divisions, inputs @ ..],
+            ) => prove_step(step, divisions, inputs)?,
             _ => return None,
         };
         Some(proof.map_err(Error::from))
@@ -55,15 +65,24 @@ impl CompressionTask {
 }
 
 fn prove_step(
-    model: &Registered,
-    header: Header,
-    earlier_keys: &[obelysk_gates::Key],
+    step: usize,
+    divisions: &[u8],
     inputs: &[Vec<u8>],
-) -> Result<Vec<u8>, GateError> {
+) -> Option<Result<Vec<u8>, GateError>> {
+    let [model, header, keys, inputs @ ..] = inputs else {
+        return None;
+    };
+    let model = Registered::read(model).ok()?;
+    let header = Header::read(&mut Reader::new(header)).ok()?;
+    let keys = keys::decode(keys)?;
+    let earlier_keys = keys.get(..step)?;
     let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
-    let recording =
-        Tree::of_header(&Registration::from(model), header)?.record(earlier_keys, &inputs)?;
-    Ok(obelysk_gates_prover::prove::<Blake2s, _>(&NodeBackend::default(), recording)?.bytes)
+    let proof = Tree::of_header(&Registration::from(&model), header, divisions)
+        .and_then(|tree| tree.record(earlier_keys, &inputs))
+        .and_then(|recording| {
+            obelysk_gates_prover::prove::<Blake2s, _>(&NodeBackend::default(), recording)
+        });
+    Some(proof.map(|proof| proof.bytes))
 }
 
 #[cfg(test)]
@@ -76,9 +95,13 @@ mod tests {
             derivation: 1,
             step: 2,
         };
+        let divided = CompressionTask::DividedStep {
+            derivation: 1,
+            step: 3,
+        };
         assert_eq!(
-            serde_json::to_string(&[step, CompressionTask::Wrap]).unwrap(),
-            r#"[{"compression_step":{"derivation":1,"step":2}},"wrap"]"#
+            serde_json::to_string(&[step, CompressionTask::Wrap, divided]).unwrap(),
+            r#"[{"compression_step":{"derivation":1,"step":2}},"wrap",{"divided_step":{"derivation":1,"step":3}}]"#
         );
     }
 }

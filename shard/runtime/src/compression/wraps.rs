@@ -14,7 +14,6 @@ use obelysk_protocol::verifier::VerifyOptions;
 use obelysk_protocol::verifier::bytes::{Reader, put_count};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
-use std::path::Path;
 
 /// The number of cached wraps, of 0.8 MB each with their compressed proofs.
 const MAX_CACHED: usize = 64;
@@ -71,25 +70,11 @@ pub fn wrap(
     put_count(&mut file, compressed_bytes.len());
     file.extend(compressed_bytes.iter().chain(&gates));
     let wrapped = WrappedProof::new(compressed, gates).map_err(faulty)?;
-    make_room(&folder);
-    keys::write_cached(home, &path, &file);
+    keys::write_cached(home, &path, &file, MAX_CACHED);
     Ok(wrapped)
 }
 
 pub(super) fn prove_wrap(compressed: &CompressedProof) -> Result<Vec<u8>, GateError> {
     let recording = compressed.record_wrap()?;
     Ok(obelysk_gates_prover::prove::<Poseidon252, _>(&NodeBackend::default(), recording)?.bytes)
-}
-
-/// Deletes the oldest files, until there is room for one more.
-fn make_room(folder: &Path) {
-    let mut files: Vec<_> = std::fs::read_dir(folder)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .collect();
-    files.sort_by_cached_key(|file| file.metadata().and_then(|it| it.modified()).ok());
-    for file in files.iter().rev().skip(MAX_CACHED - 1) {
-        let _ = std::fs::remove_file(file.path());
-    }
 }

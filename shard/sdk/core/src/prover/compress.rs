@@ -1,7 +1,7 @@
 //! Compresses a proof, and derives the key of compressed proofs.
 
 use crate::progress::Reporter;
-use crate::{CompressOptions, Error, Model, VerificationKey};
+use crate::{CompressOptions, Error, Model, Sampling, VerificationKey};
 use obelysk_gates::GateError;
 use obelysk_gates::compressed::Statement;
 use obelysk_runtime::compression;
@@ -64,7 +64,7 @@ impl AsRef<[u8]> for CompressedProof {
 }
 
 impl Model {
-    /// Verifies a proof of greedy answers, or of an encoder's output, and compresses it. This takes minutes
+    /// Verifies a proof of greedy or sampled answers, or of an encoder's output, and compresses it. This takes minutes
     /// of CPU time and some gigabytes of memory, but no weights.
     ///
     /// # Errors
@@ -92,7 +92,7 @@ impl Model {
         })
     }
 
-    /// Derives the key of all compressed proofs of one text with these numbers of tokens. An encoder has no
+    /// Derives the key of all compressed proofs of one greedy answer with these numbers of tokens. An encoder has no
     /// completion. This takes seconds, or minutes for a large model, unless the home folder has cached it.
     ///
     /// # Errors
@@ -103,7 +103,27 @@ impl Model {
         completion_tokens: Option<u32>,
     ) -> Result<VerificationKey, Error> {
         let statement =
-            Statement::of_lengths(self.registration(), prompt_tokens, completion_tokens)?;
+            Statement::of_lengths(self.registration(), prompt_tokens, completion_tokens, None)?;
+        Ok(self.derive_key(&statement)?)
+    }
+
+    /// Like [`Self::verification_key`], for a sampled answer. Each seed and temperature has a key of its own.
+    ///
+    /// # Errors
+    /// [`Error::NotCompressible`] if no such proof can be compressed.
+    pub fn sampled_verification_key(
+        &self,
+        prompt_tokens: u32,
+        completion_tokens: u32,
+        sampling: Sampling,
+    ) -> Result<VerificationKey, Error> {
+        let completion = Some(completion_tokens);
+        let statement = Statement::of_lengths(
+            self.registration(),
+            prompt_tokens,
+            completion,
+            Some(sampling),
+        )?;
         Ok(self.derive_key(&statement)?)
     }
 
