@@ -18,6 +18,9 @@ const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden");
 pub const PROVE: &str =
     "prove --model grouped --ids 3,1,4,1,5,9 --max-tokens 2 --ignore-eos --out p.obk";
 
+/// With [`PROVE`], gives the original of `compressed-1/sampled.obk`.
+pub const SAMPLING: &str = "--temperature 0.7 --seed 7";
+
 pub fn stored(name: &str) -> Vec<u8> {
     fs::read(format!("{GOLDEN}/compressed-1/{name}")).unwrap()
 }
@@ -163,6 +166,46 @@ fn a_trusted_key_replaces_the_derivation_and_no_other_check() {
     machine.home.write("small.obk", &damaged);
     assert_fails(&machine, "verify small.obk --model grouped", 1, "opening");
     assert!(!machine.home.path("home/cache/keys").exists());
+}
+
+#[test]
+fn a_sampled_answer_passes_only_with_its_seed_and_never_under_a_greedy_key() {
+    let machine = machine();
+    machine.home.write("sampled.obk", &stored("sampled.obk"));
+    let verify = |name: &str| {
+        format!(
+            "verify sampled.obk --model grouped --key {}",
+            stored_key(name)
+        )
+    };
+    let verdict = machine.run(&format!("{} {SAMPLING}", verify("sampled")));
+    assert_eq!(verdict["accepted"], true);
+    assert_fails(&machine, &verify("sampled"), 1, "was sampled");
+    let other_seed = format!("{} --temperature 0.7 --seed 8", verify("sampled"));
+    assert_fails(&machine, &other_seed, 1, "another temperature or seed");
+    assert_fails(
+        &machine,
+        &format!("{} --sampled", verify("grouped")),
+        1,
+        "key",
+    );
+}
+
+#[test]
+#[ignore = "long: derives and proves a tree of three steps"]
+fn a_cluster_compresses_a_sampled_answer_to_the_stored_bytes() {
+    let machine = machine();
+    let lengths = "--prompt-tokens 6 --completion-tokens 2";
+    let names = machine.run(&format!("chain key --model grouped {lengths} {SAMPLING}"));
+    assert_eq!(names["key"], stored_key("sampled"));
+    machine.run(&format!("{PROVE} {SAMPLING}"));
+    let mut cluster = Cluster::start(1, "auto", "");
+    cluster.add_nodes(1, None);
+    machine.run(&format!(
+        "compress p.obk --model grouped --out c.obk --coordinator {} {}",
+        cluster.address, cluster.admin
+    ));
+    assert!(machine.home.read("c.obk") == stored("sampled.obk"));
 }
 
 #[test]

@@ -6,6 +6,9 @@
 #[path = "../../../shard/sdk/examples/cluster.rs"]
 mod cluster_example;
 #[expect(dead_code, reason = "the test replaces `main`")]
+#[path = "../../../shard/sdk/examples/compress.rs"]
+mod compress_example;
+#[expect(dead_code, reason = "the test replaces `main`")]
 #[path = "../../../shard/sdk/examples/hidden_weights.rs"]
 mod hidden_weights_example;
 #[expect(dead_code, reason = "the test replaces `main`")]
@@ -179,6 +182,15 @@ fn the_example_of_hidden_weights_registers_once_and_reveals_its_prompt() {
         home.open("hidden-example").unwrap().proofs_left().unwrap()
     };
     assert_eq!(run(), run() + 1);
+}
+
+#[test]
+#[ignore = "long: proves a tree of three steps"]
+fn the_compress_example_verifies_under_a_derived_key() {
+    let sandbox = TestHome::empty();
+    let home = Home::at(sandbox.path("home")).unwrap();
+    let verified = compress_example::run(&home, "pocket").unwrap();
+    assert_eq!(verified.texts()[0].prompt, "And it came to pass");
 }
 
 #[test]

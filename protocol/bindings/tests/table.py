@@ -96,6 +96,9 @@ def compressed_cases() -> list[Case]:
             Case(f"compressed {name}, another key", registration, proof, {"key": "0x1"}),
             Case(f"compressed {name}, damaged", registration, changed(proof, len(proof) // 2), own_key),
         ]
+    path = GOLDEN / "compressed-1/sampled.obk"
+    sampled = {"key": path.with_suffix(".key").read_text().strip(), "temperature": 0.7, "seed": 7}
+    table.append(Case("compressed and sampled, whole", registration, path.read_bytes(), sampled))
     return table
 
 

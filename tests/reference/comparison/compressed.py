@@ -18,7 +18,9 @@ MODELS = {"classifier": "classifier-1", "grouped": "c9cbc35e/home/models/grouped
 
 def compressed_cases(seed: int, *, long: bool) -> Iterator[Case]:
     classifier, decoder = (read_case(name, folder) for name, folder in MODELS.items())
-    yield from (classifier, decoder)
+    sampled = read_case("sampled", MODELS["grouped"])
+    yield from (classifier, decoder, sampled)
+    yield replace(sampled, kind=Kind.FORGED, name=f"{sampled.name}, the key of a greedy answer", key=decoder.key)
 
     forged = replace(classifier, kind=Kind.FORGED)
     yield replace(forged, name=f"{classifier.name}, another key", key=decoder.key)

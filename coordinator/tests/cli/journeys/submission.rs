@@ -314,6 +314,17 @@ fn a_default_registration_reaches_a_contract_that_acts() {
 #[test]
 #[ignore = "long: registers SmolLM2, and compresses its proof"]
 fn a_compressed_chat_answer_of_a_published_model_reaches_a_contract_that_acts() {
+    check_compressed_chat_answer("");
+}
+
+/// The noise makes the head's group too large for one step, so it is divided into sections.
+#[test]
+#[ignore = "long: registers SmolLM2, and compresses its proof"]
+fn a_sampled_chat_answer_of_a_published_model_reaches_a_contract_that_acts() {
+    check_compressed_chat_answer(compressing::SAMPLING);
+}
+
+fn check_compressed_chat_answer(sampling: &str) {
     let Some(checkpoint) = published_checkpoint() else {
         return;
     };
@@ -327,7 +338,7 @@ fn a_compressed_chat_answer_of_a_published_model_reaches_a_contract_that_acts() 
         .write("question.txt", b"Which planet is known as the red planet?");
     let prove =
         "prove --model chat --chat --batch question.txt --max-tokens 25 --ignore-eos --out p.obk";
-    check_compressed_submission(&owner, "chat", prove, 25);
+    check_compressed_submission(&owner, "chat", &format!("{prove} {sampling}"), 25);
 }
 
 /// Writes a list as a contract takes it: its length, and then its elements.
@@ -357,8 +368,14 @@ fn check_example_contract(
     let class = Artifact::read(&sierra, &casm).unwrap().hash();
     let felt = |value: &Value| Felt::from_hex(value.as_str().unwrap()).unwrap();
     let key = felt(&owner.run(&format!("chain key p.obk --model {model}"))["key"]);
+    let is_sampled = proved["sampling"][0]["seed"].is_number();
+    let sampling = if is_sampled {
+        compressing::SAMPLING
+    } else {
+        ""
+    };
     let key_of_lengths = |prompt: usize, answer: usize| {
-        let lengths = format!("--prompt-tokens {prompt} --completion-tokens {answer}");
+        let lengths = format!("--prompt-tokens {prompt} --completion-tokens {answer} {sampling}");
         felt(&owner.run(&format!("chain key --model {model} {lengths}"))["key"])
     };
     assert_eq!(key_of_lengths(prompt.len(), answer.len()), key);

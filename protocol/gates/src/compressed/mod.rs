@@ -153,7 +153,7 @@ fn malformed(reason: impl ToString) -> VerifyError {
 /// as for any proof. Terminates without panicking on any input.
 ///
 /// `trusted_key` returns the statement's key. Deriving one is slow, so it is called only once the proof
-/// has passed under the key that it names, and its statement meets the options.
+/// has passed under the key that it names.
 ///
 /// # Errors
 /// [`Rejection`], which may be the error of `trusted_key`.
@@ -175,11 +175,10 @@ pub fn verify(
         hex::encode(model_id),
     )?;
     proof.check()?;
-    let verdict =
-        verdict_on_compressed(model, header, SECURITY_BITS, proof.wrap_output(), options)?;
     let expected = trusted_key(&proof.statement)?;
     require_equal("key", proof.named_key().to_string(), expected.to_string())?;
-    Ok(verdict)
+    // A rejection by the options says that the proof is valid, so they come after the key.
+    verdict_on_compressed(model, header, SECURITY_BITS, proof.wrap_output(), options)
 }
 
 fn require_equal(field: &'static str, found: String, expected: String) -> Result<(), VerifyError> {

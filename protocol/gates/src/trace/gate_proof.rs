@@ -30,6 +30,9 @@ pub(crate) fn record_shrink(
     })
 }
 
+/// Consecutive sections, the key of their step, and its proof. There is none while a key is derived.
+type ProvedSections<'a> = (Range<usize>, &'a Key, Option<&'a [u8]>);
+
 /// Records a step that verifies the proofs of two neighbouring runs of sections, each under a constant key.
 ///
 /// # Errors
@@ -37,7 +40,7 @@ pub(crate) fn record_shrink(
 pub fn record_join_of_sections(
     tape: Tape,
     division: &Division,
-    children: [(Range<usize>, &Key, Option<&[u8]>); 2],
+    children: [ProvedSections<'_>; 2],
 ) -> Result<Recording, GateError> {
     Tracer::record(tape, |tracer| {
         let sections = children.each_ref().map(|(sections, ..)| sections);

@@ -24,6 +24,9 @@ pub(super) enum EntryUse {
     Type { first: u32 },
 }
 
+/// By public column and row: the index of a sampled answer's prompt, and the rest of the row's noise.
+type NoiseUse = BTreeMap<(usize, usize), (usize, NoiseRow)>;
+
 /// The numbers of a circuit that depend on a token, each with that token's position.
 #[derive(Debug, Default)]
 pub(super) struct TokenUse {
@@ -32,8 +35,7 @@ pub(super) struct TokenUse {
     /// By public column and row: the threshold is the id minus `first`, clamped to the column's channels.
     /// The values are the token's position and `first`.
     pub thresholds: BTreeMap<(usize, usize), (usize, u32)>,
-    /// By public column and row: the index of the sampled answer's prompt, and the rest of its noise.
-    pub noise: BTreeMap<(usize, usize), (usize, NoiseRow)>,
+    pub noise: NoiseUse,
 }
 
 /// A number of a circuit that may depend on a token.
@@ -189,10 +191,7 @@ impl Prober<'_> {
     }
 
     /// Finds the prompt of each row of noise. The row must have that prompt's hash, and change with no other.
-    fn noise(
-        &self,
-        blank: &Probed,
-    ) -> Result<BTreeMap<(usize, usize), (usize, NoiseRow)>, GateError> {
+    fn noise(&self, blank: &Probed) -> Result<NoiseUse, GateError> {
         let mut found = BTreeMap::new();
         for (index, prompt) in self.sampled_prompts.iter().enumerate() {
             if blank.noise.is_empty() {
