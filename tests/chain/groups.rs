@@ -11,6 +11,7 @@ use obelysk_model::validate::{default_outline, preset_config};
 use obelysk_protocol::chain::calls::{
     Limits, MAX_CARRIED, descriptor, has_fourth_encoding, session_calls_for, shape_of,
 };
+use obelysk_protocol::chain::cost::SHARED_GAS;
 use obelysk_protocol::chain::joint::{Plan, Work};
 use obelysk_protocol::chain::lists::evaluations;
 use obelysk_protocol::chain::{Division, Felt, Program, parse, programs, session, session_with};
@@ -154,7 +155,11 @@ fn plans_have_exact_sizes_and_send_parts_in_order() {
         let mut next_part = 0;
         for (planned, call) in plan.unwrap().calls.iter().zip(&calls.calls) {
             assert_eq!(planned.felts, call.calldata.len(), "{}", call.label);
-            assert!(planned.gas <= limits.gas(), "{}", call.label);
+            // The key fixes the parts, so one alone may exceed a paymaster's lower limit.
+            let is_one_part =
+                matches!(&planned.work, Work::Parts { parts, .. } if parts.len() == 1);
+            let floor = if is_one_part { SHARED_GAS } else { 0 };
+            assert!(planned.gas <= limits.gas().max(floor), "{}", call.label);
             match &planned.work {
                 Work::Evaluate(_) => lists_left -= 1,
                 Work::Trees { steps, .. } => trees_left[planned.group] -= steps,

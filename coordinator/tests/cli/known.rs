@@ -134,3 +134,24 @@ fn the_shipped_report_of_pocket_is_the_one_that_is_measured() {
         assert_eq!(is_shipped, name == "shipped", "{}", output.stderr);
     }
 }
+
+#[test]
+fn a_long_text_of_smollm2_has_a_cost_on_chain_and_too_much_noise_has_no_key() {
+    let home = new_machine();
+    // This rejects the proof of another model, but unpacks the registration.
+    verify(&home, "", &["smollm2"]).expect(1);
+    let id = id_of("smollm2", "0.2.0");
+    let model = home.path(&format!("home/cache/known/{id}/smollm2"));
+    let chain = |line: &str| {
+        let words = ["chain"].into_iter().chain(line.split(' '));
+        home.run(&Vec::from_iter(words.chain(["--json", "--model", &model])))
+    };
+    let cost = chain("cost --prompt-tokens 2000 --max-tokens 40")
+        .expect(0)
+        .json();
+    let gas = cost["compressed"]["submit"]["l2_gas"].as_u64().unwrap();
+    assert!(gas < 750_000_000 && cost["submit"].is_null(), "{cost}");
+    let noisy = "key --prompt-tokens 9 --completion-tokens 683 --temperature 0.7 --seed 7";
+    let refusal = chain(noisy).expect(2);
+    assert!((refusal.stdout + &refusal.stderr).contains("vocabulary allows 682"));
+}

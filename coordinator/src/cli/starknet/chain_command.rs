@@ -20,7 +20,7 @@ pub struct Lengths {
     #[arg(long, conflicts_with = "proof", requires = "seed", value_parser = parse_temperature)]
     pub temperature: Option<u32>,
     /// Instead of a proof: the seed of a sampled answer. Each seed has a key of its own.
-    #[arg(long, requires = "temperature", value_parser = value_parser!(u64).range(..SEED_LIMIT))]
+    #[arg(long, conflicts_with = "proof", requires = "temperature", value_parser = value_parser!(u64).range(..SEED_LIMIT))]
     pub seed: Option<u64>,
 }
 

@@ -29,9 +29,12 @@ pub(super) async fn cost(
     args: &CostArgs,
     model: Option<&Registered>,
 ) -> Result<Report, ChainError> {
-    let forecast = model
-        .map(|model| Forecast::new(model, &input_shape(args, model)))
-        .transpose()?;
+    let compressed_gas = model.and_then(|model| compressed_gas(args, model));
+    let forecast = match model.map(|model| Forecast::new(model, &input_shape(args, model))) {
+        // A compressed proof may be longer than a whole one.
+        Some(Err(_)) if compressed_gas.is_some() => None,
+        forecast => forecast.transpose()?,
+    };
     let chain = match args.network.clone() {
         Some(network) => Some(
             NodeArgs {
@@ -55,17 +58,24 @@ pub(super) async fn cost(
             "the minimum on public networks; pass --network for the current price".to_owned(),
         ),
     };
-    let (line, publish) = publishing_cost(chain.as_ref(), &CONTRACTS, price).await?;
     let mut report = Report {
-        text: format!("L2 gas: {price} fri, {price_source}\nto publish (once per network): {line}"),
-        json: json!({ "l2_gas_price": price.to_string(), "publish": publish }),
+        text: format!("L2 gas: {price} fri, {price_source}"),
+        json: json!({ "l2_gas_price": price.to_string() }),
     };
-    if let Some(forecast) = &forecast {
-        add_submission_cost(&mut report, forecast, price);
-    }
-    if let Some(gas) = model.and_then(|model| compressed_gas(args, model)) {
+    if let Some(gas) = compressed_gas {
         let publishing = publishing_cost(chain.as_ref(), COMPRESSED_CONTRACTS, price).await?;
         add_compressed_cost(&mut report, publishing, gas, price);
+    }
+    let (line, publish) = publishing_cost(chain.as_ref(), &CONTRACTS, price).await?;
+    report.json["publish"] = publish;
+    if compressed_gas.is_some() && forecast.is_some() {
+        report.text += "\nfor comparison, with the model registered --for starknet, whose proofs are sent whole:";
+    }
+    if compressed_gas.is_none() || forecast.is_some() {
+        let _ = write!(report.text, "\nto publish (once per network): {line}");
+    }
+    if let Some(forecast) = &forecast {
+        add_submission_cost(&mut report, forecast, price);
     }
     if let Some((chain, address)) = chain.as_ref().zip(args.account) {
         let balance = chain.balance(address).await?;
@@ -109,7 +119,7 @@ fn add_compressed_cost(
     let (line, mut submit) = submission_cost(gas, 100, price);
     let (line_by_steps, by_steps) = submission_cost(gas, STEPS_GAS_PERCENT, price);
     report.text = format!(
-        "{}\nthose figures need the model registered with --for starknet; as it is, its proofs are compressed:\n  to publish with --compressed (once per network): {publishing}\n  to submit, in 3 transactions: {line}\n  from an account that is charged by Cairo steps, at most: {line_by_steps}",
+        "{}\nto publish with --compressed (once per network): {publishing}\nto submit a compressed proof, in 3 transactions: {line}\n  from an account that is charged by Cairo steps, at most: {line_by_steps}",
         report.text
     );
     submit["charged_by_steps"] = by_steps;
