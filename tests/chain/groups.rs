@@ -155,10 +155,12 @@ fn plans_have_exact_sizes_and_send_parts_in_order() {
         let mut next_part = 0;
         for (planned, call) in plan.unwrap().calls.iter().zip(&calls.calls) {
             assert_eq!(planned.felts, call.calldata.len(), "{}", call.label);
-            // The key fixes the parts, so one alone may exceed a paymaster's lower limit.
-            let is_one_part =
-                matches!(&planned.work, Work::Parts { parts, .. } if parts.len() == 1);
-            let floor = if is_one_part { SHARED_GAS } else { 0 };
+            // The key fixes the segments and their parts, so one alone may exceed a paymaster's lower limit.
+            let floor = match &planned.work {
+                Work::Parts { parts, .. } if parts.len() == 1 => SHARED_GAS,
+                Work::Segments(segments) if segments.len() == 1 => SHARED_GAS,
+                _ => 0,
+            };
             assert!(planned.gas <= limits.gas().max(floor), "{}", call.label);
             match &planned.work {
                 Work::Evaluate(_) => lists_left -= 1,

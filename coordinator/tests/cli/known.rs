@@ -139,9 +139,12 @@ fn the_shipped_report_of_pocket_is_the_one_that_is_measured() {
 fn a_long_text_of_smollm2_has_a_cost_on_chain_and_too_much_noise_has_no_key() {
     let home = new_machine();
     // This rejects the proof of another model, but unpacks the registration.
-    verify(&home, "", &["smollm2"]).expect(1);
     let id = id_of("smollm2", "0.2.0");
-    let model = home.path(&format!("home/cache/known/{id}/smollm2"));
+    verify(&home, "", &["smollm2", "--model-id", id]).expect(1);
+    let model = home
+        .path(&format!("home/cache/known/{id}/smollm2"))
+        .display()
+        .to_string();
     let chain = |line: &str| {
         let words = ["chain"].into_iter().chain(line.split(' '));
         home.run(&Vec::from_iter(words.chain(["--json", "--model", &model])))
