@@ -25,8 +25,9 @@ fn number(value: &Value) -> f64 {
 /// Runs the job on a cluster and in the simulator, and returns the cluster's report.
 fn assert_simulation_matches_cluster(layout: &str, mode: u8) -> Value {
     let home = TestHome::empty();
-    let scale = format!("scale {JOB} {layout} --mode {mode} --coordinator-memory 1000");
+    let scale = format!("scale {JOB} {layout} --mode {mode} --coordinator-memory 1000 --out p.obk");
     let real = bench(&home, &scale).expect(0).json();
+    assert_eq!(real["proof_bytes"], home.read("p.obk").len());
     let fleet = bench(&home, &format!("fleet {JOB} {layout} --jobs 2"))
         .expect(0)
         .json();

@@ -8,7 +8,7 @@ use crate::cli::model::register;
 use clap::Args;
 use obelysk_node::usage;
 use obelysk_sdk::CompressOptions;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 /// Arguments of `compress`.
@@ -39,16 +39,20 @@ pub fn report_rejection(out: &Out, error: obelysk_sdk::Error) -> Failure {
     failure
 }
 
-/// Runs `compress`.
-pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
-    let proof = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
-    // Fail now, and not after minutes of work.
-    let folder = args
-        .out
+/// Fails if a file cannot be written, which is better learnt before minutes of work.
+pub fn check_writable(path: &Path) -> Result<(), Failure> {
+    let folder = path
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());
     tempfile::tempfile_in(folder.unwrap_or(".".as_ref()))
-        .map_err(|error| obelysk_sdk::Error::Write(args.out.clone(), error))?;
+        .map_err(|error| obelysk_sdk::Error::Write(path.to_owned(), error))?;
+    Ok(())
+}
+
+/// Runs `compress`.
+pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
+    let proof = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
+    check_writable(&args.out)?;
     let is_original = |path: PathBuf| args.proof.canonicalize().is_ok_and(|proof| proof == path);
     if args.out.canonicalize().is_ok_and(is_original) {
         return Err(Failure::input(

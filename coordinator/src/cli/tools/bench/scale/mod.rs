@@ -13,6 +13,7 @@ use crate::cli::cluster::node::join_token;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::proving::compress::check_writable;
 use anyhow::anyhow;
 use clap::Args;
 use obelysk_model::weights::segment_shapes;
@@ -83,12 +84,18 @@ pub struct ScaleArgs {
     /// Also prove in a single process without a memory cap, and require an identical proof.
     #[arg(long)]
     compare: bool,
+    /// Write the proof to this file. A random model's registration stays only with --cache.
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
 }
 
 /// Runs `bench scale`.
 pub fn run(out: &Out, home: &Home, args: &ScaleArgs) -> Result<(), Failure> {
     if args.kill && args.nodes < 2 {
         return Err(Failure::input("--kill needs at least two nodes"));
+    }
+    if let Some(path) = &args.out {
+        check_writable(path)?;
     }
     std::fs::create_dir_all(home.root())?;
     let work_dir = tempfile::Builder::new()
@@ -133,6 +140,10 @@ pub fn run(out: &Out, home: &Home, args: &ScaleArgs) -> Result<(), Failure> {
     let coordinator = cluster.coordinator_cost()?.since(coordinator_before);
     let node_core_seconds = cluster.node_core_seconds() - nodes_before;
     cluster.processes.clear();
+    if let Some(path) = &args.out {
+        std::fs::copy(work_dir.path().join("cluster.obk"), path)
+            .map_err(|error| obelysk_sdk::Error::Write(path.clone(), error))?;
+    }
     if args.compare {
         compare_with_single_process(args, &model, work_dir.path())?;
     }
