@@ -125,7 +125,7 @@ def command_verdict(obelysk: Path, registration: bytes, proof: bytes) -> Verdict
 
 
 def compressed_verdict(obelysk: Path, registration: bytes, proof: bytes, key: int) -> Verdict:
-    arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--key", hex(key), "--json", "--home", "home"]
+    arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--key", hex(key), "--sampled", "--json", "--home", "home"]
     return run(obelysk, arguments, registration, proof, ("model_id", "digest", "ids", "sequences", "key"))
 
 
