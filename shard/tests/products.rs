@@ -202,6 +202,23 @@ fn every_layer_is_multiplied_once_in_any_memory_with_or_without_generation() {
 }
 
 #[test]
+fn no_product_is_lost_while_several_threads_spill() {
+    let texts: Vec<_> = (0..8).map(text).collect();
+    for _ in 0..8 {
+        let store = TestStore::new(0, AMPLE_BYTES);
+        std::thread::scope(|scope| {
+            for text in &texts {
+                let weights = store.private(Storage::MemoryAndDisk);
+                scope.spawn(move || {
+                    weights.generate(text);
+                    assert_eq!(weights.forward(text), 0);
+                });
+            }
+        });
+    }
+}
+
+#[test]
 fn only_a_repeated_text_is_scored_with_cached_products() {
     let text = text(0);
     let (prompt, completion) = text.ids.split_at(text.sequences[0].prompt as usize);

@@ -263,6 +263,7 @@ impl ProductStore {
             if self.drop_proved(excess_bytes) {
                 continue;
             }
+            let mut has_disk = false;
             if may_spill
                 && let Some(spill) = lock(&self.spill)
                     .as_mut()
@@ -270,13 +271,13 @@ impl ProductStore {
             {
                 match self.spill_oldest(spill, limit, evicts_codewords) {
                     Ok(true) => continue,
-                    Ok(false) => {}
+                    Ok(false) => has_disk = true,
                     Err(SpillError::Full) if self.drop_file(victims) => continue,
                     Err(SpillError::Full) if spill.bytes() == 0 => spill.pause(evicts_codewords),
                     Err(_) => may_spill = false,
                 }
             }
-            let has_freed = self.drop_from_memory(victims)
+            let has_freed = self.drop_from_memory(victims, has_disk)
                 || self.is_index_too_large() && self.drop_file(Victims::LeastRecentlyUsed);
             if !has_freed {
                 break;
@@ -353,9 +354,13 @@ impl ProductStore {
     }
 
     /// Drops one product from memory. Returns whether there was any.
-    fn drop_from_memory(&self, victims: Victims) -> bool {
+    fn drop_from_memory(&self, victims: Victims, has_disk: bool) -> bool {
         self.update(|State { table, .. }| {
             let (&oldest, record) = table.in_memory().first_key_value()?;
+            // The caller found nothing to spill, so another thread has added this one, and spills it.
+            if has_disk && record.owner.may_spill {
+                return None;
+            }
             if victims == Victims::LeastRecentlyUsed || record.is_stale(oldest, Instant::now()) {
                 return table.remove(oldest);
             }
