@@ -55,12 +55,14 @@ class Case:
     proof: bytes
     has_lists: bool = False
     key: int | None = None  # asks for a compressed proof
+    is_sampled: bool = False  # said only of a compressed proof
 
     def verdicts(self, obelysk: Path) -> tuple[Verdict, Verdict]:
         """Returns the verdicts of the reference verifier and of the Rust one."""
         files = self.registration, self.proof
         if (key := self.key) is not None:
-            return reference_verdict(lambda: check_compressed(*files, key)), compressed_verdict(obelysk, *files, key)
+            reference = reference_verdict(lambda: check_compressed(*files, key))
+            return reference, compressed_verdict(obelysk, *files, key, is_sampled=self.is_sampled)
         if self.kind in (Kind.STATEMENT, Kind.MODEL):
             reference = reference_verdict(lambda: check_inputs(*files, with_circuits=self.kind is Kind.MODEL))
             return reference, example_verdict(obelysk, *files, only_inputs=True)

@@ -18,7 +18,7 @@ MODELS = {"classifier": "classifier-1", "grouped": "c9cbc35e/home/models/grouped
 
 def compressed_cases(seed: int, *, long: bool) -> Iterator[Case]:
     classifier, decoder = (read_case(name, folder) for name, folder in MODELS.items())
-    sampled = read_case("sampled", MODELS["grouped"])
+    sampled = replace(read_case("sampled", MODELS["grouped"]), is_sampled=True)
     yield from (classifier, decoder, sampled)
     yield replace(sampled, kind=Kind.FORGED, name=f"{sampled.name}, the key of a greedy answer", key=decoder.key)
 

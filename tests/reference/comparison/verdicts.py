@@ -124,8 +124,10 @@ def command_verdict(obelysk: Path, registration: bytes, proof: bytes) -> Verdict
     return run(obelysk, arguments, registration, proof, ("model_id", "digest", "ids", "sequences", "sampling", "security_bits"))
 
 
-def compressed_verdict(obelysk: Path, registration: bytes, proof: bytes, key: int) -> Verdict:
-    arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--key", hex(key), "--sampled", "--json", "--home", "home"]
+def compressed_verdict(obelysk: Path, registration: bytes, proof: bytes, key: int, *, is_sampled: bool) -> Verdict:
+    # The command refuses `--sampled` for an encoder.
+    policy = ["--sampled"] if is_sampled else []
+    arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--key", hex(key), *policy, "--json", "--home", "home"]
     return run(obelysk, arguments, registration, proof, ("model_id", "digest", "ids", "sequences", "key"))
 
 
