@@ -181,19 +181,23 @@ impl Rpc {
         Box::pin(self.request_with_retries(method, params, Duration::ZERO))
     }
 
-    /// Sends a request until it is answered or the pauses after failed connections add up to `timeout`. A
-    /// rate-limited request has not failed, because the provider did not forward it.
+    /// Sends a request until it is answered or `timeout` has passed. A rate-limited request has not
+    /// failed, because the provider did not forward it.
     async fn request_with_retries(
         &self,
         method: &'static str,
         params: &Value,
         timeout: Duration,
     ) -> Result<Value, ChainError> {
+        let started = std::time::Instant::now();
         let mut paused = Duration::ZERO;
         let mut waits = 0;
         loop {
             let pause = match self.post(method, params, 1 << waits).await {
-                Err(ChainError::Unreachable { node, reason }) if paused < timeout => {
+                // A read has its first retries even if a single attempt takes longer than `timeout`.
+                Err(ChainError::Unreachable { node, reason })
+                    if paused < timeout.min(READ_TIMEOUT) || started.elapsed() < timeout =>
+                {
                     if paused == READ_TIMEOUT {
                         let seconds = timeout.as_secs();
                         note(&format!(
@@ -414,6 +418,8 @@ fn format_with_causes(error: &dyn std::error::Error) -> String {
 mod tests {
     use super::*;
     use obelysk_test_support::http::{MockServer, Response};
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
     #[test]
     fn full_urls_are_never_shown() {
@@ -467,6 +473,28 @@ mod tests {
     /// Starts a server that answers every request with this status and body.
     fn serve(status: u16, body: &'static str) -> MockServer {
         MockServer::start(move |_| Response::new(status, body))
+    }
+
+    #[tokio::test]
+    async fn slow_failures_count_towards_the_outage_timeout() {
+        let attempts = Arc::new(AtomicUsize::new(0));
+        let counter = attempts.clone();
+        let server = MockServer::start(move |_| {
+            counter.fetch_add(1, Relaxed);
+            std::thread::sleep(Duration::from_millis(300));
+            Response::new(503, "")
+        });
+        let rpc = Rpc::new(&server.url()).expect("an address");
+        let read = rpc.read::<Value>("starknet_chainId", json!([]));
+        let result = OUTAGE_TIMEOUT
+            .scope(Duration::from_millis(1500), read)
+            .await;
+        assert!(
+            matches!(result, Err(ChainError::Unreachable { .. })),
+            "{result:?}"
+        );
+        // The pauses alone would reach the timeout only before the fifth attempt.
+        assert_eq!(attempts.load(Relaxed), 3);
     }
 
     #[tokio::test]
