@@ -60,7 +60,7 @@ impl SessionCalls {
     /// Groups the calls into transactions of at most `max_felts` felts each.
     ///
     /// # Errors
-    /// As [`split`].
+    /// As [`split`](crate::chain::calls::split).
     pub fn transactions(&self, max_felts: usize) -> Result<Vec<&[ContractCall]>, SplitError> {
         split_with_gas(&self.calls, &self.gas, max_felts)
     }
@@ -68,7 +68,7 @@ impl SessionCalls {
     /// Groups the calls into transactions within the limits that they were built for.
     ///
     /// # Errors
-    /// As [`split`].
+    /// As [`split`](crate::chain::calls::split).
     pub fn transactions_within(&self, limits: Limits) -> Result<Vec<&[ContractCall]>, SplitError> {
         split_with_limits(&self.calls, &self.gas, limits)
     }
