@@ -26,6 +26,8 @@ pub trait Lanes: Copy {
     fn add(self, o: Self) -> Self;
     fn sub(self, o: Self) -> Self;
     fn and(self, o: Self) -> Self;
+    /// Returns `!self & o`.
+    fn not_and(self, o: Self) -> Self;
     /// Shifts every lane right by `N` bits.
     fn shifted<const N: i32>(self) -> Self;
     /// Multiplies lane by lane. Both operands must be below 2^32.
@@ -105,6 +107,10 @@ impl Lanes for u64 {
         self & o
     }
 
+    fn not_and(self, o: Self) -> Self {
+        !self & o
+    }
+
     fn shifted<const N: i32>(self) -> Self {
         self >> N
     }
@@ -167,7 +173,9 @@ mod x86 {
     }
 
     lanes!(__m512i: _mm512_set1_epi64, _mm512_loadu_si512, _mm512_storeu_si512, _mm512_srl_epi64;
-        add = _mm512_add_epi64, sub = _mm512_sub_epi64, and = _mm512_and_si512, times = _mm512_mul_epu32);
+        add = _mm512_add_epi64, sub = _mm512_sub_epi64, and = _mm512_and_si512, not_and = _mm512_andnot_si512,
+        times = _mm512_mul_epu32);
     lanes!(__m256i: _mm256_set1_epi64x, _mm256_loadu_si256, _mm256_storeu_si256, _mm256_srl_epi64;
-        add = _mm256_add_epi64, sub = _mm256_sub_epi64, and = _mm256_and_si256, times = _mm256_mul_epu32);
+        add = _mm256_add_epi64, sub = _mm256_sub_epi64, and = _mm256_and_si256, not_and = _mm256_andnot_si256,
+        times = _mm256_mul_epu32);
 }
