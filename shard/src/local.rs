@@ -5,8 +5,8 @@ pub use crate::earlier_formats::modes::prove_with_mode;
 pub use crate::group::{Phases, ProverDevice};
 
 use crate::group::{
-    CommittedGroup, GroupProver, HiddenState, MaskedSteps, Masking, ProofSeed, SegmentChannels,
-    in_segment_order, run_in_parallel, segment_channels,
+    CommittedGroup, GroupProver, HiddenState, MaskedSteps, Masking, ProofSeed, RelayChannels,
+    interleave, relay_channels, run_in_parallel,
 };
 use crate::job::{Backend, JobError, LoadedModel};
 use obelysk_model::machine::CacheMemory;
@@ -119,7 +119,7 @@ fn prove_groups<S: HashSuite, B: Backend>(
     let groups = layout.groups();
     let mut workers = Worker::divide(provers, registration, groups);
 
-    let states = segment_channels(workers.len(), groups.len());
+    let states = relay_channels(workers.len(), groups.len());
     let committing = counting("commit", segments, progress);
     let roots = run_in_parallel(&mut workers, states, |worker, states| {
         worker.commit(input, states, &committing)
@@ -135,7 +135,7 @@ fn prove_groups<S: HashSuite, B: Backend>(
         ..input.clone()
     };
     let statement = LazyStatement::checked::<S>(registration, input, mode)?;
-    let mut roots = in_segment_order(roots).concat();
+    let mut roots = interleave(roots).concat();
     roots.extend(provers.text_root);
     let seed = ProofSeed::<S>::draw(provers.backend, registered, &statement, &roots);
     let mut phases = Phases::default();
@@ -147,7 +147,7 @@ fn prove_groups<S: HashSuite, B: Backend>(
         worker.prove(&statement, &seed, &proving)
     })?;
     phases.merge_slowest(workers.iter().map(|worker| &worker.phases));
-    let proofs = in_segment_order(proofs);
+    let proofs = interleave(proofs);
     // Masked groups have verified their own pieces, which leaves the boundaries between them.
     let mut neighbours = proofs.iter().zip(proofs.iter().cycle().skip(1));
     if provers.masking.is_some()
@@ -242,7 +242,7 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
     fn commit(
         &mut self,
         input: &PublicInput,
-        states: Vec<SegmentChannels<HiddenState<B>>>,
+        states: Vec<RelayChannels<HiddenState<B>>>,
         progress: &(dyn Fn(usize) + Sync),
     ) -> Result<Vec<Vec<Digest>>, JobError> {
         let mut roots = Vec::new();

@@ -31,6 +31,11 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     ("shard/src/group/masking.rs", 1),
     ("shard/src/group/mod.rs", 2),
     ("shard/src/group/settings.rs", 1),
+    // A proof of gates has a tree for each oracle, as the earliest format does.
+    ("protocol/gates/src/trace/queries.rs", 1),
+    ("protocol/src/verifier/opening/combined.rs", 1),
+    ("protocol/src/verifier/opening/masked.rs", 1),
+    ("protocol/src/verifier/opening/queries.rs", 2),
     // These pass on the mode of a statement, which every proof's header has.
     ("protocol/src/verifier/params.rs", 1),
     ("protocol/src/verifier/statement.rs", 2),
@@ -76,11 +81,14 @@ fn count_format_lines(source: &str) -> usize {
         let names_trees = line
             .split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':')
             .any(|path| path.split("::").any(|name| name == "Trees") && path.contains("Trees::"));
+        let names_layout = ["TreeLayout::Separate", "TreeLayout::Joint"]
+            .iter()
+            .any(|name| line.contains(name));
         // BLAKE3 has a `Mode` of its own.
         let is_other_mode = line.contains("hazmat::Mode");
         !is_import
             && !is_other_mode
-            && (names_trees || FORMAT_WORDS.iter().any(|word| has_word(line, word)))
+            && (names_trees || names_layout || FORMAT_WORDS.iter().any(|word| has_word(line, word)))
     };
     let code = production_code(source);
     code.lines().map(str::trim).filter(names_format).count()
@@ -92,6 +100,7 @@ fn only_code_that_names_a_format_is_counted() {
     assert_eq!(count_format_lines(ignored), 0);
     let counted = "if model.is_joint() {\nfn f(mode: Mode) {\nsdk::Trees::Joint => 1,";
     assert_eq!(count_format_lines(counted), 3);
+    assert_eq!(count_format_lines("TreeLayout::Separate => 1,"), 1);
 }
 
 #[test]

@@ -191,14 +191,15 @@ fn advance_job(id: JobId, job: &mut Job, effects: &mut Vec<Effect>) {
         }
         return;
     };
-    // A group's empty open item is accepted with its piece, so the last piece ends this wait. The
-    // request then has no joint step, and the checker assembles the proof.
+    // `accept_empty_opening` accepts a group's open item with its piece, so the last piece ends this wait.
+    // The request then has no joint step, and the checker assembles the proof.
     let results_missing = [WorkKind::Prove, WorkKind::Open]
         .into_iter()
         .any(|kind| job.accepted_count(kind) < job.segments);
     if results_missing || job.pending_finish.is_some() {
         return;
     }
+    // Only earlier formats have joint steps.
     job.revalidate_joint_steps(id, effects);
     let (Some(request), Some(commits)) = (job.finish_request(), job.settled_commits()) else {
         return;

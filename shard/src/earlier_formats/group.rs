@@ -8,8 +8,8 @@ use crate::group::pipeline::Pipeline;
 use crate::group::settings::PipelineSettings;
 use crate::group::value_tree::{ValueTreeBuilder, ValueTreeRelay};
 use crate::group::{
-    GroupProver, HiddenState, Phases, ProofSeed, SegmentChannels, SharedTrees, in_segment_order,
-    run_in_parallel, segment_channels,
+    GroupProver, HiddenState, Phases, ProofSeed, RelayChannels, SharedTrees, interleave,
+    relay_channels, run_in_parallel,
 };
 use crate::job::{Backend, JobError};
 use crate::prover::group_tree::QueryPositions;
@@ -78,7 +78,7 @@ pub(crate) fn commit<S: HashSuite, B: Backend>(
     prover: &GroupProver<'_, S, B>,
     pipelines: &mut [Pipeline<'_, S, B>],
     input: &PublicInput,
-    states: Vec<Vec<SegmentChannels<HiddenState<B>>>>,
+    states: Vec<Vec<RelayChannels<HiddenState<B>>>>,
     on_output: &(dyn Fn(HiddenState<B>) + Sync),
 ) -> Result<(SharedTrees, Phases), JobError> {
     let model = prover.model();
@@ -97,7 +97,7 @@ pub(crate) fn commit<S: HashSuite, B: Backend>(
     phases.merge_slowest(pipelines.iter().map(|pipeline| &pipeline.phases));
     let single = weights.zip(filled.try_recv().ok());
     let trees = phases.time("commit", || {
-        EarlierTrees::finish::<S, B>(prover.last_backend(), single, in_segment_order(roots))
+        EarlierTrees::finish::<S, B>(prover.last_backend(), single, interleave(roots))
     });
     Ok((trees, phases))
 }
@@ -113,13 +113,13 @@ pub(crate) fn prove<S: HashSuite, B: Backend>(
 ) -> Result<GroupProof, JobError> {
     let registered = &prover.model().registered;
     let input = &statement.input;
-    let starts = segment_channels(pipelines.len(), prover.group.spans().len());
+    let starts = relay_channels(pipelines.len(), prover.group.spans().len());
     if registered.opens_each(statement.mode) {
         let opened = run_in_parallel(pipelines, starts, |pipeline, starts| {
             pipeline.open_each(statement, seed.seed(), starts)
         })?;
         let mut proof = GroupProof::default();
-        for (claims, opening) in in_segment_order(opened) {
+        for (claims, opening) in interleave(opened) {
             push_span(&mut proof, claims, opening);
         }
         return Ok(proof);

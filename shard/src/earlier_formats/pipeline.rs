@@ -4,7 +4,7 @@
 use super::segment::{OwnTree, open_in_fork, replay_fork};
 use crate::group::pipeline::{Pipeline, ReducedSpan};
 use crate::group::value_tree::ValueTreeRelay;
-use crate::group::{HiddenState, Phases, SegmentChannels};
+use crate::group::{HiddenState, Phases, RelayChannels};
 use crate::job::{
     self, Backend, CachedSegment, Committed, Fork, JobError, LoadedModel, SegmentClaims, TreeSource,
 };
@@ -21,7 +21,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     pub(super) fn commit_each(
         &mut self,
         input: &PublicInput,
-        states: Vec<SegmentChannels<HiddenState<B>>>,
+        states: Vec<RelayChannels<HiddenState<B>>>,
         mut value_tree: Option<ValueTreeRelay<B>>,
         on_output: &(dyn Fn(HiddenState<B>) + Sync),
     ) -> Result<Vec<Digest>, JobError> {
@@ -59,7 +59,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         statement: &LazyStatement,
         seed: &Seed,
         value_root: Option<Digest>,
-        starts: Vec<SegmentChannels<Seed>>,
+        starts: Vec<RelayChannels<Seed>>,
     ) -> Result<Vec<ReducedSpan<B>>, JobError> {
         let backend = self.backend;
         let model = self.model;
@@ -96,7 +96,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         &mut self,
         statement: &LazyStatement,
         seed: &Seed,
-        starts: Vec<SegmentChannels<Seed>>,
+        starts: Vec<RelayChannels<Seed>>,
     ) -> Result<Vec<(SegmentClaims, OpeningProof)>, JobError> {
         let backend = self.backend;
         let model = self.model;

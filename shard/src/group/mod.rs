@@ -24,7 +24,7 @@ pub use device_memory::weight_cache_bytes;
 pub(crate) use masking::MaskedSteps;
 pub use masking::Masking;
 pub use phases::Phases;
-pub(crate) use pipeline::{SegmentChannels, in_segment_order, run_in_parallel, segment_channels};
+pub(crate) use pipeline::{RelayChannels, interleave, relay_channels, run_in_parallel};
 pub use seed::ProofSeed;
 
 use crate::earlier_formats;
@@ -255,7 +255,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         }
         let spans = self.group.spans();
         let devices = self.devices.len();
-        let mut states = segment_channels(devices, spans.len());
+        let mut states = relay_channels(devices, spans.len());
         let (to_first, first) = channel();
         let _ = to_first.send(input_state);
         states[0][0].0 = first;
@@ -299,7 +299,7 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         &self,
         pipelines: &mut [Pipeline<'_, S, B>],
         input: &PublicInput,
-        states: Vec<Vec<SegmentChannels<HiddenState<B>>>>,
+        states: Vec<Vec<RelayChannels<HiddenState<B>>>>,
         on_output: &(dyn Fn(HiddenState<B>) + Sync),
     ) -> Result<(SharedTrees, Phases), JobError> {
         // A missing file is reported before any work is done.

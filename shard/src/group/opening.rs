@@ -5,7 +5,7 @@
 //! the `F_o`, so a group pays for one set of folds and Merkle paths, however many spans it has.
 
 use super::pipeline::{Pipeline, RECOMMIT_PHASE, ReducedSpan};
-use super::{GroupProver, GroupTrees, Phases, in_segment_order, run_in_parallel};
+use super::{GroupProver, GroupTrees, Phases, interleave, run_in_parallel};
 use crate::job::{self, Backend, JobError, SegmentClaims};
 use crate::prover::aggregate::{Segment, open_group};
 use crate::prover::group_tree::QueryPositions;
@@ -89,7 +89,7 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
     ) -> Result<GroupProof, JobError> {
         let mut proof = GroupProof::default();
         let mut spans = Vec::new();
-        for (span, device) in in_segment_order(reduced)
+        for (span, device) in interleave(reduced)
             .into_iter()
             .zip(self.devices.iter().cycle())
         {
@@ -110,7 +110,7 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
             run_in_parallel(pipelines, no_args, |pipeline, ()| {
                 pipeline.answer(input, positions)
             })
-            .map(in_segment_order)
+            .map(interleave)
         };
         proof.opening = Some(open(transcript, spans, &mut answers)?);
         let recommitted = recommit_time(pipelines).saturating_sub(recommitted_before);

@@ -66,9 +66,11 @@ pub(crate) struct AssignedSpan<B: Backend> {
     pub cached: Option<CachedSegment<B>>,
     /// The counterpart of `retaining_backend` for a witness that the CPU computes.
     memo: WitnessMemo,
-    /// The Merkle tree, which is retained when the witness is evicted.
+    /// What remains of the commitment when the witness is evicted. In a group, that is its shape, masks and root.
+    /// Only earlier formats have a Merkle tree for each span.
     tree: Option<CommittedTree<B>>,
-    /// The file of the segment's committed weights, retained for the queries.
+    /// The file of the segment's committed weights, retained for the queries. Only earlier formats store
+    /// codewords in it.
     weight_codewords: Option<RegisteredWords>,
 }
 
@@ -139,16 +141,15 @@ pub(crate) fn create_pipelines<'a, S: HashSuite, B: Backend>(
 }
 
 /// A segment's channels: a receiver from the previous segment and a sender to the next segment.
-pub(crate) type SegmentChannels<T> = (Receiver<T>, Sender<T>);
+pub(crate) type RelayChannels<T> = (Receiver<T>, Sender<T>);
 
-/// Creates the channels of all segments, grouped by device. The first segment's receiver has no
+/// Chains consecutive spans or groups, and deals their channels out to the devices. The first receiver has no
 /// sender. If a device fails and drops its channels, the devices that wait on them stop too.
-pub(crate) fn segment_channels<T>(
+pub(crate) fn relay_channels<T>(
     device_count: usize,
     segments: usize,
-) -> Vec<Vec<SegmentChannels<T>>> {
-    let mut channels: Vec<Vec<SegmentChannels<T>>> =
-        (0..device_count).map(|_| Vec::new()).collect();
+) -> Vec<Vec<RelayChannels<T>>> {
+    let mut channels: Vec<Vec<RelayChannels<T>>> = (0..device_count).map(|_| Vec::new()).collect();
     let (_, mut previous) = channel();
     for segment in 0..segments {
         let (sender, next) = channel();
@@ -184,8 +185,8 @@ pub(crate) fn run_in_parallel<L: Send, A: Send, R: Send>(
     })
 }
 
-/// Merges the per-device results into segment order.
-pub(crate) fn in_segment_order<T>(per_device: Vec<Vec<T>>) -> Vec<T> {
+/// Puts the devices' results back in the order in which their spans or groups were dealt out.
+pub(crate) fn interleave<T>(per_device: Vec<Vec<T>>) -> Vec<T> {
     let count = per_device.iter().map(Vec::len).sum();
     let device_count = per_device.len();
     let mut per_device: Vec<_> = per_device.into_iter().map(Vec::into_iter).collect();
@@ -321,7 +322,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     pub fn commit(
         &mut self,
         input: &PublicInput,
-        states: Vec<SegmentChannels<HiddenState<B>>>,
+        states: Vec<RelayChannels<HiddenState<B>>>,
         mut value_tree: ValueTreeRelay<B>,
         on_output: &(dyn Fn(HiddenState<B>) + Sync),
     ) -> Result<(), JobError> {
@@ -685,8 +686,8 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         })
     }
 
-    /// Opens the Merkle trees of this device's spans. It starts with the last one proved,
-    /// because the most recently loaded data may still be cached.
+    /// Returns the queried symbols of this device's spans; `open_group` adds the Merkle paths. It starts
+    /// with the last span proved, because the most recently loaded data may still be cached.
     pub fn answer(
         &mut self,
         input: &PublicInput,
@@ -852,7 +853,7 @@ mod tests {
     #[test]
     fn failed_device_stops_the_devices_waiting_for_it() {
         let run = |failing_segment: usize, panics: bool| {
-            let work = |device: &mut usize, channels: Vec<SegmentChannels<u32>>| {
+            let work = |device: &mut usize, channels: Vec<RelayChannels<u32>>| {
                 let mut received = Vec::new();
                 for (i, (previous, next)) in channels.into_iter().enumerate() {
                     let segment = 3 * i + *device;
@@ -870,7 +871,7 @@ mod tests {
                 }
                 Ok(received)
             };
-            run_in_parallel(&mut [0, 1, 2], segment_channels(3, 8), work).map(in_segment_order)
+            run_in_parallel(&mut [0, 1, 2], relay_channels(3, 8), work).map(interleave)
         };
         assert_eq!(run(8, false).unwrap(), [0, 1, 2, 3, 4, 5, 6, 7]);
         for failing_segment in 0..8 {

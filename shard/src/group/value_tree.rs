@@ -2,7 +2,7 @@
 //! takes the spans in order, so it is passed from each span's device to the next, like the hidden
 //! state.
 
-use super::pipeline::{SegmentChannels, segment_channels};
+use super::pipeline::{RelayChannels, relay_channels};
 use crate::kernels::{CodeShape, CommitKernels, LeafParts};
 use crate::prover::commitment::CommittedValues;
 use crate::prover::group_tree::{GroupTree, pruned_levels};
@@ -104,7 +104,7 @@ impl<B: CommitKernels> ValueTreeBuilder<B> {
 
 /// One device's access to the builder: the channels of its remaining segments.
 pub(crate) struct ValueTreeRelay<B: CommitKernels> {
-    channels: std::vec::IntoIter<SegmentChannels<ValueTreeBuilder<B>>>,
+    channels: std::vec::IntoIter<RelayChannels<ValueTreeBuilder<B>>>,
 }
 
 impl<B: CommitKernels> ValueTreeRelay<B> {
@@ -118,7 +118,7 @@ impl<B: CommitKernels> ValueTreeRelay<B> {
         let (to_first, first) = channel();
         let (from_last, filled) = channel();
         let _ = to_first.send(ValueTreeBuilder::new(log_n, segments));
-        let mut channels = segment_channels(devices, segments);
+        let mut channels = relay_channels(devices, segments);
         let last = segments - 1;
         channels[0][0].0 = first;
         channels[last % devices][last / devices].1 = from_last;

@@ -117,6 +117,8 @@ impl Scheduler {
         let mut input_refs: Vec<BlobRef> =
             needs.inputs.iter().chain(&needs.against).copied().collect();
         let mut digests = Vec::new();
+        // A group's result is normally checked without its hidden states, so the checker gets only their
+        // digests. It gets the states if two neighbours have disagreed about their boundary.
         let stands_alone = !self.state.checks_states(job, work);
         if stands_alone {
             digests.extend(input_refs.drain(..).map(|input| input.digest));
@@ -165,12 +167,7 @@ impl Scheduler {
                     let exhibits = checker.ticket(&spec).is_none().then(|| {
                         let mut inputs: Vec<Vec<u8>> =
                             inputs.iter().map(|blob| blob.to_vec()).collect();
-                        if let Some((first, state)) = inputs
-                            .first_mut()
-                            .zip(skipped_state.and_then(|state| store.get(state).ok()))
-                        {
-                            first.clone_from(&state);
-                        }
+                        earlier_formats::restore_state(store, skipped_state, &mut inputs);
                         let [spec, extra, output] =
                             [&spec, &extra, &output].map(|blob| blob.to_vec());
                         Exhibits {

@@ -56,6 +56,14 @@ pub(super) fn skip_state(
     Some(std::mem::replace(state, BlobRef::of(&[])))
 }
 
+/// Puts the state that [`skip_state`] left out back among the inputs, as evidence.
+pub(super) fn restore_state(store: &Store, skipped: Option<BlobRef>, inputs: &mut [Vec<u8>]) {
+    let state = skipped.and_then(|state| store.get(state).ok());
+    if let Some((first, state)) = inputs.first_mut().zip(state) {
+        first.clone_from(&state);
+    }
+}
+
 /// Derives the challenge. The inner error is the checker's.
 pub(super) fn challenge(
     store: &Store,

@@ -69,7 +69,8 @@ pub fn admit_with_circuits<S: HashSuite>(
         let circuit = circuit.or_else(spec_error)?;
         modes::check_mode_0(model, statement.mode, &circuit).or_else(spec_error)?;
         // The budget lists the bits of security of each step of the span's proof. The weakest
-        // step counts.
+        // step counts. This call covers every format; for a group, it lists the verifier's `span_budget`,
+        // and the `opening_budget` of a short text. A long text's opening has more oracles, and follows below.
         let budget = soundness::budget(model, statement.mode, slice::from_ref(&*circuit));
         Ok(soundness::minimum(&budget))
     };

@@ -1,19 +1,17 @@
 //! The aggregator of the aggregated opening, the single opening of all commitments of a group.
-//! It sums the contributions of all segments and runs the group's fork. It checks every
-//! contribution against that segment's own claim, so a wrong contribution is attributed to its
-//! segment and the work of the other segments stays valid.
+//! One machine runs it. It sums the contributions of the group's spans, which are called segments
+//! here, and checks each against that span's own claim, so that a faulty device is noticed.
 //!
-//! The aggregator needs neither model weights nor witness values. Each state is a separate type;
-//! within a state, segments may deliver in any order. The step numbers are those of the parent
-//! module, and `2^h` is the length of a committed row.
+//! Each step of the parent module has a type of its own, and `2^h` is the length of a committed row.
+//! Earlier formats spread the segments over machines, which is why errors speak of senders.
 //!
 //! An oracle's folded row is a linear combination of its committed rows. The joint sumcheck ends at
 //! the joint point ζ (`zeta`). The combined row is a weighted sum of all folded rows, and a share
 //! is one segment's term of a sum.
 
-use super::checks::{
-    combine_opened_symbols, matches_claim, value_at, verify_weighted_symbols, weighted_values,
-};
+mod earlier_formats;
+
+use super::checks::{combine_opened_symbols, matches_claim, value_at, weighted_values};
 use super::part::RoundPart;
 use crate::kernels::CommitKernels;
 use crate::prover::joint_tree::{TreeMismatch, TreePaths, attach_paths};
@@ -202,27 +200,6 @@ impl<S: HashSuite> AggregatorRounds<S> {
             polys: Vec::new(),
             zeta: Vec::new(),
         })
-    }
-
-    /// Like [`Self::new`], but resumes after the rounds in `polys`, with each segment's running
-    /// claim in `claims`. Pass the values that [`Self::polys`] and [`Self::claims`] returned.
-    ///
-    /// # Errors
-    /// As [`Self::new`], or [`AggregateError::Lengths`] unless there is one claim per segment.
-    pub fn from_rounds(
-        transcript: Transcript<S>,
-        params: OpeningParams,
-        segments: Vec<Vec<ReducedOracle>>,
-        polys: &[RoundPoly<2>],
-        claims: Vec<QM31>,
-    ) -> Result<Self, AggregateError> {
-        let mut joint = Self::new(transcript, params, segments)?;
-        check_count(claims.len(), joint.claims.len(), "claims")?;
-        for poly in polys {
-            joint.absorb_round(*poly);
-        }
-        joint.claims = claims;
-        Ok(joint)
     }
 
     /// Returns the batching coefficients of a segment's oracles.
@@ -463,9 +440,9 @@ impl<S: HashSuite, B: CommitKernels> AggregatorFold<S, B> {
         Ok(())
     }
 
-    /// Accepts the sum of all segments' shares instead of the individual shares. The caller must
-    /// have checked every share with [`share_matches_values`](super::checks::share_matches_values),
-    /// and the sum must have `2^h` elements.
+    /// Accepts the sum of all segments' shares instead of the individual shares. It must have `2^h`
+    /// elements. The queries detect a wrong sum; a caller that needs to know whose share was wrong checks each
+    /// with [`share_matches_values`](super::checks::share_matches_values).
     pub fn summed_shares(&mut self, sum: B::Ext) {
         self.deliveries
             .iter_mut()
@@ -569,58 +546,6 @@ impl<B: CommitKernels> AggregatorQueries<B> {
         &self.positions
     }
 
-    /// Checks and records a segment's Merkle openings.
-    ///
-    /// # Errors
-    /// [`AggregateError::Answer`] for an invalid Merkle opening, or [`AggregateError::Lengths`].
-    pub fn answer<S: HashSuite>(
-        &mut self,
-        segment: usize,
-        trees: Vec<TreeOpening<M31>>,
-    ) -> Result<(), AggregateError> {
-        let reduced = self
-            .oracles
-            .segments
-            .get(segment)
-            .filter(|reduced| reduced.len() == trees.len());
-        let reduced = reduced.ok_or(AggregateError::Lengths {
-            segment,
-            step: "opened trees",
-        })?;
-        let theta = self.oracles.segment_slice(&self.theta, segment);
-        let symbols =
-            verify_weighted_symbols::<S>(&self.params, reduced, theta, &self.positions, &trees)
-                .map_err(|(oracle, source)| AggregateError::Answer {
-                    segment,
-                    oracle,
-                    source,
-                })?;
-        self.deliveries[segment] += 1;
-        self.trees[segment] = trees;
-        self.symbols[segment] = symbols;
-        Ok(())
-    }
-
-    /// Finds the segments at fault after an [`AggregateError::Word`]: returns, in order, those
-    /// whose share of the combined row does not match the data in their trees. `shares` must return
-    /// the share that a segment sent.
-    pub fn faulty_segments(
-        &self,
-        position: usize,
-        mut shares: impl FnMut(usize) -> Vec<QM31>,
-    ) -> Vec<usize> {
-        let Ok(index) = self.positions.binary_search(&position) else {
-            return Vec::new();
-        };
-        let domain = CodeDomain::new(self.params.log_n());
-        let is_consistent = |segment: usize, share: &[QM31]| {
-            self.symbols[segment].get(index) == Some(&domain.encode_at(0, position, share))
-        };
-        (0..self.segments())
-            .filter(|&segment| !is_consistent(segment, &shares(segment)))
-            .collect()
-    }
-
     /// Assembles the proof.
     ///
     /// # Errors
@@ -648,8 +573,8 @@ impl<B: CommitKernels> AggregatorQueries<B> {
         })
     }
 
-    /// Assembles the proof of a joint registration. `answers` has the opened symbols of every
-    /// segment, and `trees` the joint trees of weights and of values.
+    /// Ends a group's opening. `answers` has the opened symbols of every span, and `trees` the group's
+    /// trees of weights and of values.
     ///
     /// # Errors
     /// [`AggregateError::Lengths`], [`AggregateError::Word`], or [`AggregateError::Answer`] if
@@ -696,15 +621,6 @@ impl<B: CommitKernels> AggregatorQueries<B> {
             }
         })?;
         Ok(proof)
-    }
-
-    /// Returns the proof without the segments' Merkle openings, for callers that collect and check
-    /// those separately.
-    pub fn without_trees(&self, backend: &B) -> CombinedProof {
-        CombinedProof {
-            layers: open_layers(backend, &self.params, &self.folds.words, &self.positions),
-            ..self.proof_without_openings()
-        }
     }
 
     fn proof_without_openings(&self) -> CombinedProof {
