@@ -190,13 +190,20 @@ impl Prober<'_> {
         is_same.then_some(probed).ok_or(UNKNOWN_USE)
     }
 
-    /// Finds the prompt of each row of noise. The row must have that prompt's hash, and change with no other.
+    /// Finds the prompt of each row of noise. The row must have that prompt's hash, and change with no other token.
     fn noise(&self, blank: &Probed) -> Result<NoiseUse, GateError> {
         let mut found = BTreeMap::new();
+        if blank.noise.is_empty() {
+            return Ok(found);
+        }
+        let mut other_ids = vec![self.vocab - 1; self.length];
+        for prompt in self.sampled_prompts.iter().cloned() {
+            other_ids[prompt].fill(0);
+        }
+        if self.probe(blank, other_ids)?.prompt_hashes != blank.prompt_hashes {
+            return Err(UNKNOWN_USE);
+        }
         for (index, prompt) in self.sampled_prompts.iter().enumerate() {
-            if blank.noise.is_empty() {
-                break;
-            }
             let mut ids = vec![0; self.length];
             for (id, offset) in ids[prompt.clone()].iter_mut().zip(0..) {
                 *id = self.vocab - 1 - offset % self.vocab;
