@@ -6,6 +6,8 @@
 //! cached from earlier items and retries the item once; it stays in use. A GPU that stops
 //! responding, or fails several items in a row, is marked as lost and not used again.
 
+#[cfg(test)]
+mod compression_tests;
 mod diagnostics;
 mod encoding;
 mod fallback;

@@ -65,7 +65,7 @@ impl Executor {
         scratch: &Path,
     ) -> Result<Vec<PathBuf>, TaskFailure> {
         if let Ok(task) = serde_json::from_str(spec) {
-            return compress(task, inputs, scratch);
+            return compress(task, &self.encoder, inputs, scratch);
         }
         let links: Links = serde_json::from_slice(access).map_err(|_| release_mismatch())?;
         let (first_input, later_inputs) = inputs.split_first().ok_or_else(release_mismatch)?;
@@ -306,13 +306,16 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, TaskFailure> {
 /// Computes a task that compresses a proof.
 fn compress(
     task: CompressionTask,
+    devices: &Encoder<'_>,
     inputs: &[PathBuf],
     scratch: &Path,
 ) -> Result<Vec<PathBuf>, TaskFailure> {
     tracing::info!(?task, "compressing a proof");
-    let read = |path: &PathBuf| std::fs::read(path).map_err(|error| disk_failure(path, &error));
-    let inputs = inputs.iter().map(read).collect::<Result<Vec<_>, _>>()?;
-    let proof = task.run(&inputs).ok_or_else(release_mismatch)?;
+    let inputs = inputs
+        .iter()
+        .map(|path| read_file(path))
+        .collect::<Result<Vec<_>, _>>()?;
+    let proof = task.run(devices, &inputs).ok_or_else(release_mismatch)?;
     Ok(vec![write_file(
         scratch,
         "proof",

@@ -231,6 +231,16 @@ fn what_cannot_be_compressed_is_refused_before_any_work() {
             2,
             "missing/c.obk",
         ),
+        (
+            "p.obk --model grouped --out c.obk --device cuda:all",
+            2,
+            "one GPU",
+        ),
+        (
+            "p.obk --model grouped --out c.obk --device cuda:99",
+            2,
+            "GPU",
+        ),
         (&of("reference-2/lists", "format-2.obk"), 2, "token lists"),
         (&of("hidden-groups-1", "proof.obk"), 2, "public weights"),
     ] {
@@ -301,6 +311,27 @@ fn a_compressed_proof_is_submitted_once_in_three_transactions() {
         "chain call {verifier} is_verified {key} {claim} {node}"
     ));
     assert_eq!(answer["result"], json!(["0x1"]));
+}
+
+#[test]
+#[ignore = "long: derives a key, and proves a wrap"]
+fn a_compressed_sampled_answer_is_submitted_and_wrapped_once() {
+    let machine = machine();
+    let Some((chain, payment)) = start_chain("a_compressed_sampled_answer_is_submitted", &machine)
+    else {
+        return;
+    };
+    publish(&machine, &payment);
+    let proof = stored("sampled.obk");
+    machine.home.write("sampled.obk", &proof);
+    let cached = machine.path(&format!("home/cache/wraps/{}", blake3::hash(&proof)));
+    let before = chain.transactions_sent();
+    let [first, second] = [(); 2].map(|()| {
+        machine.run(&format!("submit sampled.obk --model grouped {payment}"));
+        fs::metadata(&cached).unwrap().modified().unwrap()
+    });
+    assert_eq!(first, second);
+    assert_eq!(chain.transactions_sent(), before + 3);
 }
 
 #[test]

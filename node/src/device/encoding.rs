@@ -1,10 +1,11 @@
 //! Lends a node's GPU to the encoding and hashing of weights, when the node loads a segment or
-//! takes part in a registration. Failures count as those of work items do.
+//! takes part in a registration, and to the steps that compress a proof. Failures count as those of work items do.
 
 use super::{DeviceEngine, GPU_LOST_MESSAGE, GpuEngine};
 use crate::Encoder;
 use obelysk_cuda::{Device, DeviceError};
 use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_runtime::compression::{GateTask, GpuOutcome};
 use obelysk_runtime::register::encoder::EncodingGpu;
 use obelysk_shard::registration::EncodeTask;
 use std::sync::Arc;
@@ -22,6 +23,22 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     }
 }
 
+impl<S: HashSuite, D: Device> GpuEngine<S, D> {
+    /// Runs `work`. If the GPU is full, drops the values cached for work items and retries once.
+    fn retry_if_full<T>(
+        &self,
+        mut work: impl FnMut() -> Result<T, DeviceError>,
+    ) -> Result<T, DeviceError> {
+        match work() {
+            Err(error) if error.is_full() => {
+                self.gpu.forget_values();
+                work()
+            }
+            outcome => outcome,
+        }
+    }
+}
+
 impl<S: HashSuite, D: Device> EncodingGpu for GpuEngine<S, D> {
     fn name(&self) -> String {
         self.gpu.backend().device().facts().name
@@ -31,7 +48,6 @@ impl<S: HashSuite, D: Device> EncodingGpu for GpuEngine<S, D> {
         Self::is_lost(self)
     }
 
-    /// If the GPU is full, drops the values cached for work items and retries once.
     fn weight_tree(
         &self,
         suite: u8,
@@ -45,13 +61,12 @@ impl<S: HashSuite, D: Device> EncodingGpu for GpuEngine<S, D> {
             });
         }
         let backend = self.gpu.backend();
-        match backend.weight_tree(suite, task, leaves.as_deref_mut()) {
-            Err(error) if error.is_full() => {
-                self.gpu.forget_values();
-                backend.weight_tree(suite, task, leaves)
-            }
-            outcome => outcome,
-        }
+        self.retry_if_full(|| backend.weight_tree(suite, task, leaves.as_deref_mut()))
+    }
+
+    fn prove_gates(&self, task: &GateTask<'_>) -> GpuOutcome {
+        let backend = self.gpu.backend().first_member();
+        self.retry_if_full(|| task.prove_on_gpu(&backend))
     }
 
     fn record_failure(&self, error: &DeviceError) {
@@ -103,6 +118,10 @@ mod tests {
             let mut nodes = nodes.unwrap();
             nodes.last_mut().unwrap()[0] ^= u8::from(self.is_faulty);
             Ok(nodes)
+        }
+
+        fn prove_gates(&self, _: &GateTask<'_>) -> GpuOutcome {
+            unreachable!("these tests only encode weights")
         }
 
         fn record_failure(&self, _: &DeviceError) {

@@ -9,6 +9,9 @@ mod columns;
 mod tests;
 pub mod tree;
 pub mod workload;
+mod wrap;
+
+pub use wrap::prove_wrap;
 
 use obelysk_gates::circuit::{GateCircuit, words_of};
 use obelysk_gates::verifier::BUS_GRINDING_BITS;
@@ -51,6 +54,15 @@ pub fn prove<S: HashSuite, B: Backend>(
     backend: &B,
     recording: Recording,
 ) -> Result<GateProof, GateError> {
+    prove_with_level::<S, B>(backend, recording, None)
+}
+
+/// Like [`prove`], for a caller that may know a level of the fixed columns' Merkle tree.
+fn prove_with_level<S: HashSuite, B: Backend>(
+    backend: &B,
+    recording: Recording,
+    fixed_level: Option<&[Digest]>,
+) -> Result<GateProof, GateError> {
     if let Some(gate) = recording.failed_gate() {
         return Err(GateError::Unsatisfied(gate));
     }
@@ -59,7 +71,8 @@ pub fn prove<S: HashSuite, B: Backend>(
     let circuit = GateCircuit::new(shape, &output);
     let [witness_layout, fixed_layout] = circuit.stacks();
     let fixed = info_span!("key").in_scope(|| {
-        Stack::commit::<S>(backend, &circuit, &fixed_layout, columns::fixed(&recording))
+        let columns = columns::fixed(&recording);
+        Stack::new::<S>(backend, &circuit, &fixed_layout, columns, fixed_level)
     });
     let witness = info_span!("witness").in_scope(|| columns::witness(&recording));
     drop(recording);
@@ -78,12 +91,23 @@ struct Stack<B: Backend> {
 
 impl<B: Backend> Stack<B> {
     /// Commits to one of [`GateCircuit::stacks`]. The codewords are four times as large as the
-    /// columns, so the queries compute their symbols again.
+    /// columns, so the queries compute their symbols again, and the tree's lowest levels too.
     fn commit<S: HashSuite>(
         backend: &B,
         circuit: &GateCircuit,
         layout: &Circuit,
         columns: Vec<Vec<M31>>,
+    ) -> Self {
+        Self::new::<S>(backend, circuit, layout, columns, None)
+    }
+
+    /// Like [`Self::commit`], but hashes no leaf if a level of the tree is known.
+    fn new<S: HashSuite>(
+        backend: &B,
+        circuit: &GateCircuit,
+        layout: &Circuit,
+        columns: Vec<Vec<M31>>,
+        known_level: Option<&[Digest]>,
     ) -> Self {
         let code = opening::code_shape(&circuit.params());
         let rows = value_rows(layout, code.h as usize);
@@ -91,7 +115,12 @@ impl<B: Backend> Stack<B> {
         let buffers = backend.laid(columns, &offsets, rows << code.h);
         Self {
             columns: buffers.columns,
-            commitment: CommittedValues::from_rows::<S>(backend, code, buffers.rows, rows, false),
+            commitment: match known_level {
+                Some(level) => {
+                    CommittedValues::with_known_level::<S>(code, buffers.rows, rows, level)
+                }
+                None => CommittedValues::pruned::<S>(backend, code, buffers.rows, rows, false),
+            },
         }
     }
 }

@@ -1,23 +1,27 @@
-//! Runs all steps of a [`Tree`] on one backend: proves them, or derives their keys.
+//! Runs all steps of a [`Tree`] in one process: proves them, or derives their keys.
 
-use crate::{derive_key, prove};
+use crate::{GateProof, derive_key};
 use obelysk_gates::compressed::{CompressedProof, Tree, TreeStep};
-use obelysk_gates::{GateError, Key};
+use obelysk_gates::{GateError, Key, Recording};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_shard::job::Backend;
 
 /// Receives each step before it begins.
 pub type Progress<'a> = dyn Fn(&TreeStep) + 'a;
 
-/// Proves a tree, given the bytes of each group. Also returns the key of each step.
+/// Records a step. A prover consumes the recording, so a second attempt needs another.
+pub type Recorder<'a> = dyn Fn() -> Result<Recording, GateError> + 'a;
+
+/// Proves a tree, given the bytes of each group. `prove` proves the step with the given index. Also returns
+/// the key of each step.
 ///
 /// # Errors
 /// [`GateError`] if a group has too few bits of security, or too many gates.
-pub fn compress<B: Backend>(
-    backend: &B,
+pub fn compress(
     tree: &Tree<'_>,
     groups: &[Vec<u8>],
     progress: &Progress<'_>,
+    prove: impl Fn(usize, &Recorder<'_>) -> Result<GateProof, GateError>,
 ) -> Result<(CompressedProof, Vec<Key>), GateError> {
     let mut keys = Vec::new();
     let mut proofs: Vec<Vec<u8>> = Vec::new();
@@ -31,7 +35,7 @@ pub fn compress<B: Backend>(
                 .map(|&child| &proofs[child][..])
                 .collect(),
         };
-        let proof = prove::<Blake2s, B>(backend, tree.record(&keys, &inputs)?)?;
+        let proof = prove(keys.len(), &|| tree.record(&keys, &inputs))?;
         keys.push(proof.key);
         if tree.is_complete(&keys) {
             return Ok((

@@ -8,7 +8,7 @@
 
 use super::value_tree::ValueTree;
 use crate::kernels::reference::join_digit_planes;
-use crate::kernels::{CodeShape, CommitKernels, Hasher, LeafParts, Masks};
+use crate::kernels::{CodeShape, CommitKernels, Hasher, HostTree, LeafParts, Masks};
 use memmap2::{Mmap, MmapMut};
 use obelysk_protocol::field::{M31, QM31, signed};
 use obelysk_protocol::transcript::{Digest, HashSuite};
@@ -138,14 +138,14 @@ impl<B: CommitKernels> CommittedValues<B> {
             values,
             masks: None,
             codewords,
-            tree: ValueTree::whole(tree),
+            tree: ValueTree::Whole(tree),
             root,
         }
     }
 
     /// Like [`Self::from_rows`], but retains neither the codewords nor the tree's lowest levels if
     /// the backend prunes trees. An opening then recomputes the little that it needs of them.
-    pub(crate) fn pruned<S: HashSuite>(
+    pub fn pruned<S: HashSuite>(
         backend: &B,
         code: CodeShape,
         values: B::Base,
@@ -162,7 +162,28 @@ impl<B: CommitKernels> CommittedValues<B> {
             masks: None,
             codewords: None,
             root: backend.root(&tree),
-            tree: ValueTree::pruned(tree, Hasher::of::<S>()),
+            tree: ValueTree::Pruned(tree, Hasher::of::<S>()),
+        }
+    }
+
+    /// Wraps `rows` rows whose tree has this whole `level`, somewhere above its leaves. Only the subtrees
+    /// that an opening needs are encoded and hashed, so a level of other rows gives an invalid opening.
+    pub fn with_known_level<S: HashSuite>(
+        code: CodeShape,
+        values: B::Base,
+        rows: usize,
+        level: &[Digest],
+    ) -> Self {
+        let hasher = Hasher::of::<S>();
+        let top = HostTree::build(level.to_vec(), |below, up| *up = hasher.level(below));
+        Self {
+            root: top.node(top.depth(), 0),
+            tree: ValueTree::Known {
+                pruned_levels: code.log_n() - top.depth(),
+                top,
+                hasher,
+            },
+            ..Self::in_joint_tree(code, values, rows, None)
         }
     }
 
@@ -180,7 +201,7 @@ impl<B: CommitKernels> CommittedValues<B> {
             values,
             masks,
             codewords: None,
-            tree: ValueTree::joint(),
+            tree: ValueTree::Joint,
             root: Digest::default(),
         }
     }
@@ -227,7 +248,7 @@ impl<B: CommitKernels> CommittedValues<B> {
             values,
             masks: Some(masks),
             codewords: None,
-            tree: ValueTree::whole(tree),
+            tree: ValueTree::Whole(tree),
             root,
         }
     }

@@ -1,51 +1,43 @@
-//! Holds the Merkle tree of a segment's witness, whole or without its lowest levels.
+//! Holds the Merkle tree of a witness, whole or without its lowest levels.
 //!
 //! A witness with few rows has a tree that is several times its own size, and a proof opens only a
 //! few of its paths. A pruned tree therefore recomputes the low end of those paths from the rows.
 
-use crate::kernels::{CodeShape, CommitKernels, Hasher, PRUNED_LEVELS};
+use crate::kernels::{CodeShape, CommitKernels, Hasher, HostTree, PRUNED_LEVELS};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::Digest;
 
 /// A Merkle tree over the codewords of witness rows.
-pub(super) struct ValueTree<B: CommitKernels> {
-    /// The stored levels, or `None` if the witness is part of a joint tree.
-    stored: Option<B::Tree>,
-    /// The hasher that recomputes the lowest levels, if they are not stored.
-    pruned: Option<Hasher>,
+pub(super) enum ValueTree<B: CommitKernels> {
+    /// The witness is part of a joint tree, whose nodes are stored elsewhere.
+    Joint,
+    Whole(B::Tree),
+    /// A result of [`CommitKernels::pruned_tree`], and the hasher of its lowest levels.
+    Pruned(B::Tree, Hasher),
+    /// The upper levels, which were known in advance.
+    Known {
+        top: HostTree,
+        pruned_levels: u32,
+        hasher: Hasher,
+    },
 }
 
 impl<B: CommitKernels> ValueTree<B> {
-    pub(super) fn whole(stored: B::Tree) -> Self {
-        Self {
-            stored: Some(stored),
-            pruned: None,
-        }
-    }
-
-    /// Stands for a joint tree, whose nodes are stored elsewhere.
-    pub(super) fn joint() -> Self {
-        Self {
-            stored: None,
-            pruned: None,
-        }
-    }
-
-    /// Wraps a result of [`CommitKernels::pruned_tree`].
-    pub(super) fn pruned(stored: B::Tree, hasher: Hasher) -> Self {
-        Self {
-            stored: Some(stored),
-            pruned: Some(hasher),
+    const fn pruned_levels(&self) -> u32 {
+        match self {
+            Self::Joint | Self::Whole(_) => 0,
+            Self::Pruned(..) => PRUNED_LEVELS,
+            Self::Known { pruned_levels, .. } => *pruned_levels,
         }
     }
 
     /// Returns the memory in use, in bytes.
     pub(super) fn bytes(&self, code: CodeShape) -> usize {
-        if self.stored.is_none() {
-            return 0;
+        match self {
+            Self::Joint => 0,
+            // Two 32-byte nodes per stored leaf.
+            _ => 64 << (code.log_n() - self.pruned_levels()),
         }
-        // Two 32-byte nodes per stored leaf.
-        64 << (code.log_n() - self.pruned.map_or(0, |_| PRUNED_LEVELS))
     }
 
     /// Returns the leaves at `positions` and the nodes with the given `(level, index)`. `leaves`
@@ -57,27 +49,36 @@ impl<B: CommitKernels> ValueTree<B> {
         node_ids: &[(u32, usize)],
         leaves: impl FnOnce(&[usize]) -> Vec<M31>,
     ) -> (Vec<M31>, Vec<Digest>) {
-        let Some(stored) = &self.stored else {
-            return (leaves(positions), Vec::new());
-        };
-        let Some(hasher) = self.pruned else {
-            let symbols = (!positions.is_empty()).then(|| leaves(positions));
-            return (symbols.unwrap_or_default(), backend.nodes(stored, node_ids));
-        };
+        let pruned_levels = self.pruned_levels();
         let stored_ids: Vec<(u32, usize)> = node_ids
             .iter()
-            .filter_map(|&(level, index)| Some((level.checked_sub(PRUNED_LEVELS)?, index)))
+            .filter_map(|&(level, index)| Some((level.checked_sub(pruned_levels)?, index)))
             .collect();
-        let mut stored_nodes = backend.nodes(stored, &stored_ids).into_iter();
-        let pruned_ids = node_ids.iter().filter(|(level, _)| *level < PRUNED_LEVELS);
+        let (stored_nodes, hasher) = match self {
+            Self::Joint => return (leaves(positions), Vec::new()),
+            Self::Whole(tree) => {
+                let symbols = (!positions.is_empty()).then(|| leaves(positions));
+                return (symbols.unwrap_or_default(), backend.nodes(tree, node_ids));
+            }
+            Self::Pruned(tree, hasher) => (backend.nodes(tree, &stored_ids), *hasher),
+            Self::Known { top, hasher, .. } => {
+                let nodes = stored_ids
+                    .iter()
+                    .map(|&(level, index)| top.node(level, index));
+                (nodes.collect(), *hasher)
+            }
+        };
+        let mut stored_nodes = stored_nodes.into_iter();
+        let pruned_ids = node_ids.iter().filter(|(level, _)| *level < pruned_levels);
         let first_leaves = pruned_ids.map(|(level, index)| index << level);
         let subtrees = Subtrees::new(
             hasher,
+            pruned_levels,
             positions.iter().copied().chain(first_leaves),
             leaves,
         );
         let node = |&(level, index): &(u32, usize)| {
-            if level < PRUNED_LEVELS {
+            if level < pruned_levels {
                 Some(subtrees.levels[level as usize][subtrees.offset(level, index)])
             } else {
                 stored_nodes.next()
@@ -109,13 +110,14 @@ impl Subtrees {
     /// Recomputes the subtrees that contain `positions`.
     fn new(
         hasher: Hasher,
+        pruned_levels: u32,
         positions: impl Iterator<Item = usize>,
         leaves: impl FnOnce(&[usize]) -> Vec<M31>,
     ) -> Self {
-        let mut roots: Vec<usize> = positions.map(|p| p >> PRUNED_LEVELS).collect();
+        let mut roots: Vec<usize> = positions.map(|p| p >> pruned_levels).collect();
         roots.sort_unstable();
         roots.dedup();
-        let leaves_below = |&root: &usize| root << PRUNED_LEVELS..(root + 1) << PRUNED_LEVELS;
+        let leaves_below = |&root: &usize| root << pruned_levels..(root + 1) << pruned_levels;
         let positions: Vec<usize> = roots.iter().flat_map(leaves_below).collect();
         let symbols = if positions.is_empty() {
             Vec::new()
@@ -124,7 +126,7 @@ impl Subtrees {
         };
         let leaf_width = symbols.len().checked_div(positions.len()).unwrap_or(1);
         let mut levels = vec![hasher.blocks(&symbols, leaf_width)];
-        for below in 0..PRUNED_LEVELS as usize - 1 {
+        for below in 0..pruned_levels as usize - 1 {
             levels.push(hasher.level(&levels[below]));
         }
         Self {
@@ -137,7 +139,7 @@ impl Subtrees {
 
     /// Returns where a node of the whole tree is in its recomputed level.
     fn offset(&self, level: u32, index: usize) -> usize {
-        let height = PRUNED_LEVELS - level;
+        let height = self.levels.len() as u32 - level;
         let subtree = self.roots.partition_point(|&root| root < index >> height);
         (subtree << height) + index % (1 << height)
     }

@@ -7,7 +7,7 @@ use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::model::register;
 use clap::Args;
 use obelysk_node::usage;
-use obelysk_sdk::CompressOptions;
+use obelysk_sdk::{CompressOptions, DeviceChoice};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -22,6 +22,10 @@ pub struct CompressArgs {
     /// File for the compressed proof.
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
+    /// Device to prove on: cpu, or cuda:N for GPU N. A step that the GPU cannot do falls back to the CPU
+    /// [default: cpu].
+    #[arg(long, value_name = "DEVICE", conflicts_with = "coordinator")]
+    device: Option<DeviceChoice>,
     /// Compress on the nodes of the cluster with this address, instead of on this machine.
     #[arg(long, value_name = "ADDRESS")]
     coordinator: Option<String>,
@@ -51,6 +55,15 @@ pub fn check_writable(path: &Path) -> Result<(), Failure> {
 
 /// Runs `compress`.
 pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
+    let gpu = match &args.device {
+        None | Some(DeviceChoice::Cpu) => None,
+        Some(DeviceChoice::Cuda(indices)) if indices.len() == 1 => Some(indices[0]),
+        Some(_) => {
+            return Err(Failure::input(
+                "compress uses one GPU: give --device cuda:N, or --coordinator for a cluster's GPUs",
+            ));
+        }
+    };
     let proof = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
     check_writable(&args.out)?;
     let is_original = |path: PathBuf| args.proof.canonicalize().is_ok_and(|proof| proof == path);
@@ -64,6 +77,7 @@ pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
     })?;
     model.warning().inspect(|warning| out.note(warning));
     let options = CompressOptions::default()
+        .gpu(gpu)
         .coordinator(args.coordinator.clone())
         .admin(args.admin.clone());
     let (started, cpu_before) = (Instant::now(), usage::cpu_time());

@@ -2,10 +2,12 @@
 //! same bytes on both (`docs/specification/compressed.md`).
 
 mod cluster;
+mod device;
 mod keys;
 pub mod tasks;
 mod wraps;
 
+pub use device::{GateTask, GpuOutcome};
 pub use keys::key;
 pub use wraps::wrap;
 
@@ -13,8 +15,11 @@ use crate::NodeBackend;
 use crate::error::Error;
 use crate::host::Host;
 use crate::models::home::HomeFolder;
+use crate::register::encoder::Encoder;
+use crate::register::open_gpu;
 use obelysk_gates::GateError;
 use obelysk_gates::compressed::{CompressedProof, Tree, TreeStep, is_compressed};
+use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::registered::Registered;
 use std::path::PathBuf;
@@ -25,6 +30,7 @@ use std::path::PathBuf;
 pub struct CompressOptions {
     coordinator: Option<String>,
     admin: Option<PathBuf>,
+    gpu: Option<usize>,
 }
 
 impl CompressOptions {
@@ -39,6 +45,24 @@ impl CompressOptions {
     pub fn admin(mut self, file: Option<PathBuf>) -> Self {
         self.admin = file;
         self
+    }
+
+    /// Proves on this machine's GPU with this index, and on the CPU if that fails. A cluster's nodes use their
+    /// own devices instead.
+    pub const fn gpu(mut self, index: Option<usize>) -> Self {
+        self.gpu = index;
+        self
+    }
+
+    fn open_devices<'a>(
+        &self,
+        host: &'a dyn Host,
+        home: Option<&HomeFolder>,
+    ) -> Result<Encoder<'a>, Error> {
+        match self.gpu.filter(|_| self.coordinator.is_none()) {
+            None => Ok(Encoder::default()),
+            gpu => open_gpu(host, home.ok_or(Error::NoHome)?, gpu, false),
+        }
     }
 }
 
@@ -58,22 +82,37 @@ pub fn compress(
             "the proof is compressed already".to_owned(),
         ));
     }
+    let devices = options.open_devices(host, home)?;
     let registration = Registration::from(model);
     let (tree, groups) = while_planning(host, || Tree::of_proof(&registration, proof))?;
+    // The results of nodes and GPUs are checked against these keys, so they must come from this CPU.
+    let trusted_keys =
+        || match keys::load(home, &tree.statement()).filter(|keys| tree.is_complete(keys)) {
+            Some(keys) => Ok(keys),
+            None => keys::derive(host, home, &tree),
+        };
     if let Some(address) = &options.coordinator {
         let home = home.ok_or(Error::NoHome)?;
-        // The nodes' results are checked against these keys, so they must not come from the nodes.
-        let keys =
-            match keys::load(Some(home), &tree.statement()).filter(|keys| tree.is_complete(keys)) {
-                Some(keys) => keys,
-                None => keys::derive(host, Some(home), &tree)?,
-            };
         let nodes = cluster::Nodes::new(host, home, address, options.admin.as_deref())?;
-        return nodes.compress(model, &tree, groups, &keys);
+        return nodes.compress(model, &tree, groups, &trusted_keys()?);
     }
-    let (compressed, keys) = with_progress(host, "proving", &tree, |progress| {
-        obelysk_gates_prover::tree::compress(&NodeBackend::default(), &tree, &groups, progress)
-    })?;
+    let gpu_keys = devices
+        .has_gpu()
+        .then(trusted_keys)
+        .transpose()?
+        .unwrap_or_default();
+    let (compressed, keys) =
+        with_progress(host, "proving", &tree, |progress| {
+            obelysk_gates_prover::tree::compress(&tree, &groups, progress, |step, record| {
+                match gpu_keys.get(step) {
+                    Some(key) => GateTask::new(key, record).prove(&devices),
+                    None => obelysk_gates_prover::prove::<Blake2s, _>(
+                        &NodeBackend::default(),
+                        record()?,
+                    ),
+                }
+            })
+        })?;
     compressed.check().map_err(faulty)?;
     keys::store(home, compressed.statement(), &keys);
     Ok(compressed)

@@ -1,11 +1,10 @@
 //! Defines the tasks that a cluster's nodes run to compress a proof. Each has one output, a gate proof.
 
-use super::{keys, wraps};
-use crate::NodeBackend;
+use super::{GateTask, keys, wraps};
 use crate::error::Error;
+use crate::register::encoder::Encoder;
 use obelysk_gates::GateError;
 use obelysk_gates::compressed::{CompressedProof, DERIVATION, Tree};
-use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
@@ -39,10 +38,10 @@ pub enum CompressionTask {
 impl CompressionTask {
     /// Computes the output. Returns `None` if this release cannot interpret the task. Blocking.
     #[must_use]
-    pub fn run(self, inputs: &[Vec<u8>]) -> Option<Result<Vec<u8>, Error>> {
+    pub fn run(self, devices: &Encoder<'_>, inputs: &[Vec<u8>]) -> Option<Result<Vec<u8>, Error>> {
         let proof = match (self, inputs) {
             (Self::Wrap, [compressed]) => {
-                wraps::prove_wrap(&CompressedProof::read(compressed).ok()?)
+                wraps::prove_wrap(devices, &CompressedProof::read(compressed).ok()?)
             }
             (
                 Self::CompressionStep {
@@ -50,14 +49,14 @@ impl CompressionTask {
                     step,
                 },
                 inputs,
-            ) => prove_step(step, &[], inputs)?,
+            ) => prove_step(devices, step, &[], inputs)?,
             (
                 Self::DividedStep {
                     derivation: DERIVATION,
                     step,
                 },
                 [divisions, inputs @ ..],
-            ) => prove_step(step, divisions, inputs)?,
+            ) => prove_step(devices, step, divisions, inputs)?,
             _ => return None,
         };
         Some(proof.map_err(Error::from))
@@ -65,6 +64,7 @@ impl CompressionTask {
 }
 
 fn prove_step(
+    devices: &Encoder<'_>,
     step: usize,
     divisions: &[u8],
     inputs: &[Vec<u8>],
@@ -75,13 +75,10 @@ fn prove_step(
     let model = Registered::read(model).ok()?;
     let header = Header::read(&mut Reader::new(header)).ok()?;
     let keys = keys::decode(keys)?;
-    let earlier_keys = keys.get(..step)?;
+    let (key, earlier_keys) = keys.get(..=step)?.split_last()?;
     let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
     let proof = Tree::of_header(&Registration::from(&model), header, divisions)
-        .and_then(|tree| tree.record(earlier_keys, &inputs))
-        .and_then(|recording| {
-            obelysk_gates_prover::prove::<Blake2s, _>(&NodeBackend::default(), recording)
-        });
+        .and_then(|tree| GateTask::new(key, &|| tree.record(earlier_keys, &inputs)).prove(devices));
     Some(proof.map(|proof| proof.bytes))
 }
 

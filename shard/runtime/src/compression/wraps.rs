@@ -1,19 +1,18 @@
 //! Wraps a proof for the contract, and caches the result, so that a repeated submission begins at once.
 
-use super::{CompressOptions, cluster, compress, faulty, keys};
-use crate::NodeBackend;
+use super::{CompressOptions, GateTask, cluster, compress, faulty, keys};
 use crate::error::{Error, Rejection};
 use crate::host::Host;
 use crate::models::home::HomeFolder;
+use crate::register::encoder::Encoder;
 use obelysk_gates::GateError;
 use obelysk_gates::compressed::{
-    self, CompressedProof, Statement, WrappedProof, is_compressed, skip_to_header,
+    self, CompressedProof, Statement, WRAP_KEY, WrappedProof, is_compressed, skip_to_header,
 };
-use obelysk_protocol::transcript::Poseidon252;
-use obelysk_protocol::verifier::VerifyOptions;
 use obelysk_protocol::verifier::bytes::{Reader, put_count};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_protocol::verifier::{SamplingPolicy, VerifyOptions};
 
 /// The number of cached wraps, of 0.8 MB each with their compressed proofs.
 const MAX_CACHED: usize = 64;
@@ -29,10 +28,11 @@ pub fn wrap(
     proof: &[u8],
     options: &CompressOptions,
 ) -> Result<WrappedProof, Error> {
+    // The key binds any seed and temperature, so the contract's consumer decides which it accepts.
+    let policy = VerifyOptions::default().sampling(SamplingPolicy::Any);
     let check = |bytes: &[u8]| {
         let key = |statement: &_| Ok(keys::key(host, Some(home), model, statement)?);
-        compressed::verify(model, &model.id(), bytes, &VerifyOptions::default(), key)
-            .map_err(Rejection::Proof)?;
+        compressed::verify(model, &model.id(), bytes, &policy, key).map_err(Rejection::Proof)?;
         Ok::<_, Error>(CompressedProof::read(bytes).map_err(GateError::from)?)
     };
     let folder = home.cache().join("wraps");
@@ -59,8 +59,9 @@ pub fn wrap(
         }
         None => {
             host.release_memory();
+            let devices = options.open_devices(host, Some(home))?;
             let spinner = host.spinner("wrapping the proof for the contract");
-            let gates = prove_wrap(&compressed);
+            let gates = prove_wrap(&devices, &compressed);
             spinner.finish();
             gates?
         }
@@ -74,7 +75,10 @@ pub fn wrap(
     Ok(wrapped)
 }
 
-pub(super) fn prove_wrap(compressed: &CompressedProof) -> Result<Vec<u8>, GateError> {
-    let recording = compressed.record_wrap()?;
-    Ok(obelysk_gates_prover::prove::<Poseidon252, _>(&NodeBackend::default(), recording)?.bytes)
+pub(super) fn prove_wrap(
+    devices: &Encoder<'_>,
+    compressed: &CompressedProof,
+) -> Result<Vec<u8>, GateError> {
+    let record = || compressed.record_wrap();
+    Ok(GateTask::new(&WRAP_KEY, &record).prove(devices)?.bytes)
 }

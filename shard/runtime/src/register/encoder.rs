@@ -1,5 +1,5 @@
 //! Chooses the device that encodes and hashes weights, in a registration or when a node loads a
-//! segment: the CPU, or a GPU with the CPU as its fallback.
+//! segment: the CPU, or a GPU with the CPU as its fallback. Compressing a proof borrows the same GPU.
 //!
 //! A GPU checks a new tree itself, as far as that is cheap. A tree that is rebuilt must have the
 //! registered root. If the GPU's does not, the CPU decides whether the GPU or the weights are at
@@ -7,6 +7,7 @@
 
 use crate::Error;
 use crate::NodeBackend;
+use crate::compression::{GateTask, GpuOutcome};
 use crate::host::Host;
 use obelysk_cuda::{CudaBackend, Device, DeviceError};
 use obelysk_protocol::transcript::{Digest, HashSuite};
@@ -15,7 +16,7 @@ use obelysk_shard::registration::{EncodeTask, WeightEncoder};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// A GPU that computes trees of weights. Its owner decides which failures end its use.
+/// A GPU that computes trees of weights and proofs of gates. Its owner decides which failures end its use.
 pub trait EncodingGpu: Send + Sync {
     /// Returns the name of the GPU.
     fn name(&self) -> String;
@@ -31,11 +32,16 @@ pub trait EncodingGpu: Send + Sync {
         task: &EncodeTask,
         leaves: Option<&mut [u8]>,
     ) -> Result<Vec<Digest>, DeviceError>;
+    /// Proves a task as [`GateTask::prove_on_gpu`] does.
+    ///
+    /// # Errors
+    /// Fails if the GPU does.
+    fn prove_gates(&self, task: &GateTask<'_>) -> GpuOutcome;
     /// Records that the GPU failed, or computed a wrong tree.
     fn record_failure(&self, error: &DeviceError);
 }
 
-/// A GPU that serves one registration, and is lost after its first failure.
+/// A GPU that serves one command, and is lost after its first failure.
 struct DedicatedGpu<D: Device> {
     backend: CudaBackend<D>,
     has_failed: AtomicBool,
@@ -57,6 +63,10 @@ impl<D: Device> EncodingGpu for DedicatedGpu<D> {
         leaves: Option<&mut [u8]>,
     ) -> Result<Vec<Digest>, DeviceError> {
         self.backend.weight_tree(suite, task, leaves)
+    }
+
+    fn prove_gates(&self, task: &GateTask<'_>) -> GpuOutcome {
+        task.prove_on_gpu(&self.backend)
     }
 
     fn record_failure(&self, _error: &DeviceError) {
@@ -148,12 +158,22 @@ impl<'a> Encoder<'a> {
         if self.gpu_only {
             return Err(Error::GpuFailed(error));
         }
-        let warning = format!("the GPU failed, encoding and hashing weights on the CPU: {error}");
+        self.warn(&format!(
+            "the GPU failed, encoding and hashing weights on the CPU: {error}"
+        ));
+        Ok(())
+    }
+
+    /// Returns the GPU, unless it has been lost.
+    pub(crate) fn working_gpu(&self) -> Option<&dyn EncodingGpu> {
+        self.gpu.as_deref().filter(|gpu| !gpu.is_lost())
+    }
+
+    pub(crate) fn warn(&self, warning: &str) {
         match self.host {
-            Some(host) => host.note(&warning),
+            Some(host) => host.note(warning),
             None => tracing::error!("{warning}"),
         }
-        Ok(())
     }
 }
 

@@ -122,11 +122,19 @@ pub fn open_encoder<'a>(
     home: &HomeFolder,
     options: &RegisterOptions,
 ) -> Result<Encoder<'a>, Error> {
-    let device = options
-        .gpu
-        .map_or(DeviceChoice::Cpu, |index| DeviceChoice::Cuda(vec![index]));
+    open_gpu(host, home, options.gpu, options.gpu_only)
+}
+
+/// Opens the GPU with this index, if there is an index.
+pub(crate) fn open_gpu<'a>(
+    host: &'a dyn Host,
+    home: &HomeFolder,
+    index: Option<usize>,
+    gpu_only: bool,
+) -> Result<Encoder<'a>, Error> {
+    let device = index.map_or(DeviceChoice::Cpu, |index| DeviceChoice::Cuda(vec![index]));
     let encoder = match device.open(&home.kernel_cache())?.pop() {
-        Some(gpu) => Encoder::on_backend(CudaBackend::new(gpu), options.gpu_only),
+        Some(gpu) => Encoder::on_backend(CudaBackend::new(gpu), gpu_only),
         None => Encoder::default(),
     };
     Ok(encoder.reporting_to(host))

@@ -382,6 +382,29 @@ fn pruned_tree_opens_like_the_whole_tree() {
 }
 
 #[test]
+fn a_tree_with_a_known_level_opens_like_the_whole_tree() {
+    let code = CodeShape {
+        h: 14,
+        blowup_log: 1,
+    };
+    let simd = Simd::default();
+    let values = Rng::new(30).rows(3, code.h);
+    let whole = CommittedValues::commit::<Blake2s>(&simd, code, values.clone());
+    let positions = [0, 1, 1023, 1024, 20_000, (1 << code.log_n()) - 1];
+    let nodes = proof_nodes(code.log_n(), &positions);
+    for level in [1, 10, code.log_n()] {
+        let ids: Vec<_> = (0..1 << (code.log_n() - level))
+            .map(|i| (level, i))
+            .collect();
+        let digests = whole.nodes(&simd, &ids);
+        let base = simd.base(values.clone());
+        let known = CommittedValues::<Simd>::with_known_level::<Blake2s>(code, base, 3, &digests);
+        assert_eq!(known.root(), whole.root());
+        assert!(known.opened(&simd, &positions, &nodes) == whole.opened(&simd, &positions, &nodes));
+    }
+}
+
+#[test]
 fn table_columns_equal_those_of_the_protocol() {
     let values = Arc::new((0..32).map(|i| i * i - 90).collect::<Vec<_>>());
     let field = |from, len, scale| Field { from, len, scale };
