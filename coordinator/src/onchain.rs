@@ -21,9 +21,10 @@ use obelysk_starknet::chain::Network;
 use obelysk_starknet::command::{
     self, AccountArgs, FeeArgs, KeyArgs, NodeArgs, PayArgs, Report, SubmitArgs, felt,
 };
-use obelysk_starknet::fee::{parse_strk, strk, strk_rounded_up};
+use obelysk_starknet::fee::{parse_strk, strk_rounded_up};
 use obelysk_starknet::journal::replication::{self, CheckpointStore};
 use obelysk_starknet::model_cost::{JobCost, unsupported};
+use obelysk_starknet::release::VERIFIER_ADDRESS;
 use obelysk_starknet::submit::Submission;
 use obelysk_starknet::submit::compressed::is_compressible;
 
@@ -96,6 +97,21 @@ impl Submitter {
             confirms_published,
             ..self
         }
+    }
+
+    /// Sets the tip in fri, and the margins in percent, as the options of `obelysk submit` do.
+    #[must_use]
+    pub fn bidding(
+        mut self,
+        tip: Option<u64>,
+        gas_margin: Option<u16>,
+        price_margin: Option<u16>,
+    ) -> Self {
+        let fees = &mut self.args.pay.fee;
+        fees.tip = tip.unwrap_or_default();
+        fees.gas_margin = gas_margin;
+        fees.price_margin = price_margin;
+        self
     }
 
     /// Also submits the proofs of default registrations, among `models` or published later, and compresses
@@ -262,20 +278,23 @@ impl Destination for Submitter {
             let mode = Mode::from_id(spec.mode).ok_or("its mode is unknown")?;
             JobCost::new(&model, &spec.input(), mode).map_err(|error| error.to_string())?
         };
-        // A paymaster may pay the fees itself.
-        if self.args.paymaster.is_none()
-            && let Ok(network) = self.args.pay.node.network.parse::<Network>()
-            && let Some((fee, limit)) = cost.lowest_fee(&network).zip(self.args.pay.fee.max_fee)
-            && fee > limit
-        {
-            return Err(format!(
-                "it costs about {} STRK at the lowest gas price, but the coordinator's spending \
-                 limit is {} for each proof: prove fewer tokens, or raise its --max-fee",
-                strk_rounded_up(fee),
-                strk(limit)
-            ));
-        }
-        Ok(Some(cost.to_string()))
+        let fees = &self.args.pay.fee;
+        let needed_limit = match self.args.pay.node.network.parse::<Network>() {
+            // A paymaster may pay the fees itself.
+            Ok(network) if self.args.paymaster.is_none() => cost
+                .needed_limit(&network, fees.bid(), fees.max_fee)
+                .map_err(|reason| format!("{reason}, on the coordinators"))?,
+            _ => None,
+        };
+        let limit = needed_limit.map_or_else(String::new, |limit| {
+            format!(
+                ", which needs a spending limit and a balance of {}",
+                strk_rounded_up(limit)
+            )
+        });
+        Ok(Some(format!(
+            "{cost}{limit}; `obelysk chain wait` waits for the contract's verdict"
+        )))
     }
 }
 
@@ -301,15 +320,17 @@ fn summary(report: &Report) -> String {
 
 /// Converts the coordinator's settings into the arguments of `obelysk submit`.
 fn submit_args(settings: &SubmitSettings) -> Result<SubmitArgs, ChainError> {
-    let require_setting = |name: &str, value: &str, placeholder: &str| match value {
-        "" => Err(ChainError::Input(format!(
-            "proofs are to be submitted, but no {name} is given: pass --{name} {placeholder}"
-        ))),
-        value => Ok(value.to_owned()),
+    let contract = match settings.contract.as_str() {
+        "" => VERIFIER_ADDRESS,
+        address => address,
     };
-    let contract = felt(&require_setting("contract", &settings.contract, "HEX")?)
-        .map_err(ChainError::Input)?;
-    let network = require_setting("network", &settings.network, "NAME")?;
+    let contract = felt(contract).map_err(ChainError::Input)?;
+    let network = settings.network.clone();
+    if network.is_empty() {
+        return Err(ChainError::Input(
+            "proofs are to be submitted, but no network is given: pass --network NAME".to_owned(),
+        ));
+    }
     let _: Network = network.parse()?;
     let optional_text = |value: &str| (!value.is_empty()).then(|| value.to_owned());
     let optional_path = |value: &Path| (!value.as_os_str().is_empty()).then(|| value.to_owned());

@@ -59,7 +59,7 @@ const FEATURES: [Feature; 3] = [
             Flags {
                 commands: COORDINATOR,
                 names: "submit submit-compressed contract network rpc max-fee paymaster account account-name \
-                        keystore password-file address",
+                        keystore password-file address tip gas-margin price-margin",
                 value: None,
             },
             Flags {

@@ -477,7 +477,8 @@ impl SubmitArgs {
 }
 
 impl FeeArgs {
-    fn bid(&self) -> Bid {
+    /// Returns the tip and the margins, with their defaults.
+    pub fn bid(&self) -> Bid {
         let defaults = Bid::default();
         Bid {
             tip: self.tip,

@@ -2,7 +2,7 @@
 //! costs. Contacts no node.
 
 use crate::ChainError;
-use crate::fee::{MAX_L2_GAS, MIN_L2_PRICE, strk_rounded_up};
+use crate::fee::{Bid, Bound, Bounds, MAX_L2_GAS, MIN_L2_PRICE, strk, strk_rounded_up};
 use crate::forecast::{Forecast, JOIN_LABEL, input_error};
 use crate::network::Network;
 use crate::session::MAX_STEPS;
@@ -22,6 +22,8 @@ const TYPICAL_TOKENS: u32 = 64;
 const MAX_ANSWER_TOKENS: u32 = 64;
 /// Rows in the smallest block of a long text. The size of a call changes with the number of blocks.
 const BLOCK_ROWS: u32 = 64;
+/// A submission uses at least this share of its estimated gas, in percent.
+const MIN_USED_PERCENT: u128 = 85;
 
 /// Returns the reason why the contract verifies no proof of this kind of registration, if any.
 #[must_use]
@@ -130,6 +132,39 @@ impl JobCost {
         network.public_name().map(|_| self.lowest_public_fee())
     }
 
+    /// Returns the spending limit in fri that a submission needs at a network's lowest gas price, if it has
+    /// one. A limit must cover the margins and the tip too.
+    ///
+    /// # Errors
+    /// The reason why `max_fee` is too low, even if the gas is overestimated.
+    pub fn needed_limit(
+        &self,
+        network: &Network,
+        bid: Bid,
+        max_fee: Option<u128>,
+    ) -> Result<Option<u128>, String> {
+        let usage = Bounds {
+            l2_gas: Bound {
+                amount: self.l2_gas,
+                price: MIN_L2_PRICE,
+            },
+            ..Bounds::default()
+        };
+        let max_gas = MAX_L2_GAS.saturating_mul(self.transactions as u64);
+        let needed = network
+            .public_name()
+            .map(|_| bid.cost(&bid.add_margins(&usage, max_gas)));
+        match needed.zip(max_fee) {
+            Some((needed, limit)) if needed / 100 * MIN_USED_PERCENT > limit => Err(format!(
+                "with its margins it could cost about {} STRK at the lowest gas price, but the spending limit is {} \
+                 for each proof: raise --max-fee, or lower --price-margin",
+                strk_rounded_up(needed),
+                strk(limit)
+            )),
+            _ => Ok(needed),
+        }
+    }
+
     fn lowest_public_fee(&self) -> u128 {
         u128::from(self.l2_gas) * MIN_L2_PRICE
     }
@@ -230,5 +265,36 @@ impl ModelCost {
             format!("{} tokens: {typical}", typical.tokens),
             format!("at most {} tokens: {longest}", longest.tokens),
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_spending_limit_must_cover_the_margins() {
+        // The fee is 4 STRK.
+        let cost = JobCost {
+            tokens: 64,
+            transactions: 3,
+            l2_gas: 500_000_000,
+            is_lower_bound: false,
+        };
+        let needed = |network: &str, bid, limit| {
+            let limit = crate::fee::parse_strk(limit).ok();
+            cost.needed_limit(&network.parse().unwrap(), bid, limit)
+                .map(|needed| needed.map(strk))
+        };
+        let usual = Bid::default();
+        assert!(needed("sepolia", usual, "5").unwrap_err().contains("10.4"));
+        assert_eq!(needed("sepolia", usual, "10"), Ok(Some("10.4".to_owned())));
+        assert_eq!(needed("devnet", usual, "5"), Ok(None));
+        let tight = Bid {
+            gas_margin: 5,
+            price_margin: 10,
+            ..usual
+        };
+        assert_eq!(needed("sepolia", tight, "5"), Ok(Some("4.62".to_owned())));
     }
 }

@@ -334,6 +334,12 @@ fn a_run_ends_at_the_contract_and_sends_nothing_twice() {
         (&json!(false), transactions_before)
     );
     assert!(dry_run.stdout.contains("worst_strk"), "{}", dry_run.stdout);
+    let worst_case = |stdout: &str| -> f64 {
+        let (_, rest) = stdout.split_once(r#""worst_strk":""#).expect(stdout);
+        rest.split('"').next().unwrap().parse().unwrap()
+    };
+    let tight = run(&["--dry-run", "--gas-margin", "0", "--price-margin", "0"]).expect(0);
+    assert!(2.5 * worst_case(&tight.stdout) < worst_case(&dry_run.stdout));
     let sent = run(&["--max-fee", "1000"]).expect(0);
     assert_eq!(summary(&sent.stdout)["submitted"], true, "{}", sent.stdout);
     let receipt: Value =
@@ -367,9 +373,8 @@ fn invalid_submit_settings_are_reported_at_startup() {
         "--submit",
     ];
     for (extra_args, reason) in [
-        (&["--network", "devnet"][..], "--contract"),
-        (&["--contract", "0x5"], "--network"),
-        (&["--contract", "0x5", "--network", "devnet"], "OBELYSK_RPC"),
+        (&["--contract", "0x5"][..], "--network"),
+        (&["--network", "devnet"], "OBELYSK_RPC"),
         (
             &[
                 "--contract",

@@ -1,5 +1,6 @@
 //! Holds what commands of several groups share: output, exit codes, the home folder and devices.
 
+pub mod bid;
 pub mod device;
 #[cfg(feature = "serve")]
 pub mod encryption;

@@ -86,7 +86,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             ("Audit report", "recipient store privacy permanent"),
             (
                 "On-chain submission",
-                "submit dry-run contract network rpc account max-fee paymaster",
+                "submit dry-run contract network rpc account max-fee tip gas-margin price-margin paymaster",
             ),
         ],
     ),
@@ -144,7 +144,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             ("Storage", "state store relay relay-config"),
             (
                 "On-chain submission",
-                "submit submit-compressed contract network rpc max-fee paymaster",
+                "submit submit-compressed contract network rpc max-fee tip gas-margin price-margin paymaster",
             ),
             STARKNET_ACCOUNT,
         ],

@@ -1,5 +1,6 @@
 //! Defines the options with which a coordinator submits its proofs to Starknet.
 
+use crate::cli::common::bid::BidArgs;
 use clap::Args;
 use obelysk_coordinator::onchain::SubmitSettings;
 use obelysk_starknet::command::AccountArgs;
@@ -20,7 +21,7 @@ pub struct OnChainArgs {
     /// first. Give it to every coordinator.
     #[arg(long)]
     pub submit_compressed: bool,
-    /// Address of the verifier contract.
+    /// Address of the verifier contract. Without it, the shared verifiers are used.
     #[arg(long, value_name = "HEX")]
     pub contract: Option<String>,
     /// Starknet network: mainnet, sepolia, devnet (a local node) or a chain id.
@@ -32,9 +33,13 @@ pub struct OnChainArgs {
     /// The account that signs and pays.
     #[command(flatten)]
     pub account: AccountArgs,
-    /// Maximum fee per proof in STRK, such as 0.25.
+    /// Maximum fee per proof in STRK, such as 20. It must cover the margins too, which by default make
+    /// it 2.6 times the expected fee.
     #[arg(long, value_name = "STRK")]
     pub max_fee: Option<String>,
+    /// The tip and the margins.
+    #[command(flatten)]
+    pub bid: BidArgs,
     /// URL of a paymaster that relays the transactions, as for `obelysk submit`.
     #[arg(long, value_name = "URL")]
     pub paymaster: Option<String>,

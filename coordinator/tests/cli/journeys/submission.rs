@@ -287,10 +287,12 @@ fn check_compressed_submission(owner: &Machine, model: &str, prove: &str, answer
     let verifier = &compressing::publish(owner, &payment)["compressed"]["address"];
     chain.contract = Felt::from_hex(verifier.as_str().unwrap()).unwrap();
     let sent_before = chain.transactions_sent();
-    let flags = format!(
-        "--submit --submit-compressed --contract {:#x} {payment}",
-        chain.contract
+    // The fee is about 4.2 STRK, so this limit admits it only with these margins.
+    let fees = payment.replace(
+        "--max-fee 100",
+        "--max-fee 7 --gas-margin 10 --price-margin 10",
     );
+    let flags = format!("--submit --submit-compressed {fees}");
     let mut cluster = Cluster::start(3, "auto", &flags);
     cluster.add_nodes(2, None);
     owner.run(&format!("model push {model} {}", cluster.admin));

@@ -418,7 +418,10 @@ async fn serve(
             submitter = submitter.compress_with(nodes, models);
         }
         out.field("submitting to", submitter.name());
-        let submitter = submitter.confirm_published(args.onchain.submit_published);
+        let bid = args.onchain.bid;
+        let submitter = submitter
+            .bidding(bid.tip, bid.gas_margin, bid.price_margin)
+            .confirm_published(args.onchain.submit_published);
         handle.forward_proofs(Arc::new(submitter));
     }
     let file = admin_file(&state_folder);

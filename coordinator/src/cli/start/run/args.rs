@@ -2,6 +2,7 @@
 
 use super::legacy::LegacyArgs;
 use crate::cli::args::SamplingArgs;
+use crate::cli::common::bid::BidArgs;
 use crate::cli::common::encryption::parse_recipient;
 use crate::cli::serving::args::StoreArgs;
 use crate::cli::start::demo::DEFAULT_SENTENCE;
@@ -152,7 +153,7 @@ pub struct SubmissionArgs {
     /// this as NAME-chain.
     #[arg(long, requires = "contract", requires = "network")]
     pub submit: bool,
-    /// With --submit, estimate the cost without sending any transaction.
+    /// With --submit, prove the answer and estimate its cost, without sending any transaction.
     #[arg(long)]
     pub dry_run: bool,
     /// Address of the verifier contract.
@@ -171,6 +172,9 @@ pub struct SubmissionArgs {
     /// Maximum total fee of all transactions, in STRK, such as 0.25.
     #[arg(long, value_name = "STRK")]
     pub max_fee: Option<String>,
+    /// The tip and the margins.
+    #[command(flatten)]
+    pub bid: BidArgs,
     /// URL of a paymaster service that submits the transactions.
     #[arg(long, value_name = "URL")]
     pub paymaster: Option<String>,

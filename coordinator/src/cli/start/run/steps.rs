@@ -816,6 +816,15 @@ impl<'a> Run<'a> {
             ("--network", &submission.network),
             ("--rpc", &submission.rpc),
             ("--max-fee", &submission.max_fee),
+            ("--tip", &submission.bid.tip.map(|it| it.to_string())),
+            (
+                "--gas-margin",
+                &submission.bid.gas_margin.map(|it| it.to_string()),
+            ),
+            (
+                "--price-margin",
+                &submission.bid.price_margin.map(|it| it.to_string()),
+            ),
             ("--paymaster", &submission.paymaster),
         ];
         line.extend(
