@@ -3,7 +3,7 @@
 
 use super::super::ColumnBuilder;
 use super::features::fill_soft_cap;
-use super::row_blocks::{TraceRows, runs};
+use super::row_blocks::{Run, TraceRows, runs};
 use obelysk_model::infer::int16::Int16HeadTrace;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Bias, Int16Model};
@@ -11,6 +11,7 @@ use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::int16::{ABSENT, GAP_LOGS, ScoreCapTable, best_offset};
 use obelysk_protocol::circuit::lists::{self, MASS_GAP_LOGS, MassTable};
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
+use obelysk_protocol::field::M31;
 
 /// Fills the head's columns for the rows whose next token is proved.
 pub(super) fn fill(
@@ -105,10 +106,14 @@ pub(super) fn fill(
     }
     // The offset of a listed token makes its gap 0. One bit for each cell marks these tokens.
     let mut listed = vec![0u64; trace.acc.len().div_ceil(64)];
+    // A plain token has no cap, noise or offset in any row, so its gaps are computed in vectors.
+    let mut is_plain =
+        vec![cap.is_none() && noise.iter().all(Option::is_none); trace.acc.len() / row_count];
     for (row, head_row) in head_rows.iter().enumerate() {
         for token in &head_row.list.others {
             let k = token.id as usize * rows.rows() + row;
             listed[k / 64] |= 1 << (k % 64);
+            is_plain[token.id as usize] = false;
         }
     }
     // Tokens before the target must be strictly smaller, so that ties go to the smallest index.
@@ -128,8 +133,25 @@ pub(super) fn fill(
     };
     let cells = trace.acc.len();
     for (suffix, shift, mask) in [(".0", 0, (1 << low_log) - 1), (".1", low_log, -1)] {
-        let limb = move |token, row| (gap(token, row) >> shift & mask) as i32;
-        let write = runs(|run| run.rows().map(move |row| limb(run.channel, row)));
+        let limb = move |gap: i64| (gap >> shift & mask) as i32;
+        let write_any = runs(|run| run.rows().map(move |row| limb(gap(run.channel, row))));
+        let write_plain = runs(|run| {
+            let bias = i64::from(bias(run.channel));
+            let best = target_logits[run.rows()].iter().zip(&targets[run.rows()]);
+            best.zip(run.of(&trace.acc))
+                .map(move |((&logit, &target), &sum)| {
+                    limb(logit - i64::from(sum) - bias - i64::from(run.channel < target))
+                })
+        });
+        let write = |mut run: Run, cells: &mut [M31]| {
+            for cells in cells.chunks_exact_mut(run.rows().len()) {
+                match is_plain[run.channel] {
+                    true => write_plain(run, cells),
+                    false => write_any(run, cells),
+                }
+                run.channel += 1;
+            }
+        };
         builder.set_cells_with(rows, "gap", suffix, cells, &write);
     }
     if let Some(table) = table {
