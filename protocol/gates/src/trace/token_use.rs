@@ -265,6 +265,7 @@ impl Prober<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use obelysk_protocol::circuit::sampling::{LogitNoise, Sampling};
     use obelysk_protocol::circuit::segment::Selection;
 
     /// Probes a circuit of one selection, whose entries and number of tokens follow from three ids.
@@ -297,5 +298,38 @@ mod tests {
         assert!(probe(|ids| ids[0] + ids[1], |_| 3).is_err());
         assert!(probe(|ids| ids[0].max(ids[2]), |_| 3).is_err());
         assert!(probe(|ids| ids[1].min(ids[2]), |_| 3).is_err());
+    }
+
+    #[test]
+    fn noise_may_depend_only_on_its_prompt() {
+        let probe = |hashed: fn(&[u32]) -> [u32; 2]| {
+            let build = |ids: Vec<u32>| {
+                let sampling = Sampling {
+                    temperature: 1000,
+                    seed: 7,
+                };
+                let rows = vec![sampling.for_prompt(&hashed(&ids)).noise(8, 2)].into();
+                Ok(Circuit {
+                    public: vec![PublicColumn::Noise(LogitNoise {
+                        rows,
+                        first: 0,
+                        count: 10,
+                        log_channels: 4,
+                    })],
+                    ..Circuit::default()
+                })
+            };
+            let prompt = 0..2;
+            let prober = Prober {
+                build: &build,
+                length: 3,
+                vocab: 10,
+                has_types: false,
+                sampled_prompts: &[prompt],
+            };
+            prober.noise(&Probed::from(build(vec![0; 3]).unwrap()))
+        };
+        assert_eq!(probe(|ids| [ids[0], ids[1]]).unwrap().len(), 1);
+        assert!(probe(|ids| [ids[0], ids[1] + ids[2]]).is_err());
     }
 }
