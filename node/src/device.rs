@@ -104,6 +104,7 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
             consecutive_failures,
             lost,
             fallback: Arc::default(),
+            may_compress: Arc::new(Mutex::new(true)),
             gpu_only,
         }))
     }
@@ -202,6 +203,8 @@ pub struct GpuEngine<S: HashSuite, D: Device> {
     consecutive_failures: Arc<AtomicU32>,
     lost: Arc<AtomicBool>,
     fallback: Arc<Mutex<ProvingFallback>>,
+    /// Whether the GPU takes the steps that compress a proof. It is locked while one runs.
+    may_compress: Arc<Mutex<bool>>,
     gpu_only: bool,
 }
 
@@ -215,6 +218,7 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
             consecutive_failures: self.consecutive_failures.clone(),
             lost: self.lost.clone(),
             fallback: self.fallback.clone(),
+            may_compress: self.may_compress.clone(),
             gpu_only: self.gpu_only,
         }
     }
@@ -315,6 +319,8 @@ impl<S: HashSuite, D: Device> GpuEngine<S, D> {
             && error.is_full()
         {
             tracing::warn!(%error, segment = request.segment, "the GPU is out of memory; dropping its cached values and retrying the item");
+            // A step of compressing holds gigabytes that cannot be dropped, so the retry waits for its end.
+            let _no_step = self.may_compress.lock();
             self.gpu.forget_values();
             reporter.start_retry();
             outcome = run_once();

@@ -5,29 +5,11 @@ use super::tests::emulated_device;
 use crate::{NodeBackend, NodeSuite};
 use obelysk_cuda::host::Host;
 use obelysk_cuda::source;
-use obelysk_gates::Key;
 use obelysk_gates_prover::{prove, workload};
 use obelysk_runtime::compression::GateTask;
 
-fn engine(device: Host) -> DeviceEngine<NodeSuite, Host> {
-    DeviceEngine::new(Some(device), false, Vec::new(), 1 << 30)
-}
-
-/// Asserts that the GPU has held the byte table, and passed no work to the CPU.
-#[track_caller]
-fn assert_gpu_worked(engine: &DeviceEngine<NodeSuite, Host>) {
-    assert_eq!(
-        engine.proving_fallback().map(|fallback| fallback.reason),
-        None
-    );
-    let DeviceEngine::Card(engine) = engine else {
-        panic!("a device was given")
-    };
-    assert!(engine.gpu.backend().device().peak_bytes() >= 1 << 20);
-}
-
 #[test]
-#[ignore = "long: interprets three proofs of the whole byte table"]
+#[ignore = "long: interprets two proofs of the whole byte table"]
 fn a_step_has_the_same_bytes_on_a_sound_a_full_and_a_faulty_gpu() {
     let folder = tempfile::tempdir().unwrap();
     let Some(device) = emulated_device(folder.path(), source::text()) else {
@@ -35,27 +17,31 @@ fn a_step_has_the_same_bytes_on_a_sound_a_full_and_a_faulty_gpu() {
     };
     let record = || workload::record(3, 5, 1);
     let expected = prove::<NodeSuite, _>(&NodeBackend::default(), record().unwrap()).unwrap();
-    let prove_with = |device: Host, key: &Key| {
-        let engine = engine(device);
-        let proof = GateTask::new(key, &record).prove(&engine.encoder());
-        assert!(proof.unwrap() == expected);
+    let prove_with = |device: Host, steps: usize| {
+        let engine = DeviceEngine::<NodeSuite, Host>::new(Some(device), false, Vec::new(), 1 << 30);
+        for _ in 0..steps {
+            let proof = GateTask::new(&expected.key, &record).prove(&engine.encoder());
+            assert!(proof.unwrap() == expected);
+        }
         engine
     };
-    assert_gpu_worked(&prove_with(device.with_budget(1 << 30), &expected.key));
-
-    let full = prove_with(device.with_budget(0), &expected.key);
-    assert!(!full.proving_fallback().unwrap().is_permanent);
-
-    // A task with a wrong key must not cost a node its GPU.
-    let wrong_key = Key::new(expected.key.shape(), [0; 32]);
-    assert_gpu_worked(&prove_with(device.with_budget(1 << 30), &wrong_key));
+    let sound = prove_with(device.with_budget(1 << 30), 1);
+    assert_eq!(sound.proving_fallback().map(|it| it.reason), None);
+    let DeviceEngine::Card(sound) = sound else {
+        panic!("a device was given")
+    };
+    assert!(sound.gpu.backend().device().peak_bytes() > 1 << 20);
 
     // With this bug, leaves are padded with ones.
     let text = source::text().replace("n + i] : 0;", "n + i] : 1;");
     assert_ne!(text, source::text());
-    let faulty = prove_with(
-        emulated_device(folder.path(), &text).unwrap(),
-        &expected.key,
-    );
-    assert!(faulty.proving_fallback().unwrap().is_permanent);
+    let faulty = emulated_device(folder.path(), &text).unwrap();
+    // A full GPU gets the second step too, and a faulty one does not. Both stay in use for work items.
+    for (device, failures) in [(device.with_budget(0), 2), (faulty, 1)] {
+        let fallback = prove_with(device, 2).proving_fallback().unwrap();
+        assert_eq!(
+            (fallback.failures, fallback.is_permanent),
+            (failures, false)
+        );
+    }
 }

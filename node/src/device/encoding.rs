@@ -1,5 +1,6 @@
 //! Lends a node's GPU to the encoding and hashing of weights, when the node loads a segment or
-//! takes part in a registration, and to the steps that compress a proof. Failures count as those of work items do.
+//! takes part in a registration. Failures count as those of work items do. The steps that compress
+//! a proof borrow the GPU too.
 
 use super::{DeviceEngine, GPU_LOST_MESSAGE, GpuEngine};
 use crate::Encoder;
@@ -8,7 +9,7 @@ use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_runtime::compression::{GateTask, GpuOutcome};
 use obelysk_runtime::register::encoder::EncodingGpu;
 use obelysk_shard::registration::EncodeTask;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     /// Returns an encoder of weights, for all hash suites, that uses this engine's device.
@@ -23,22 +24,6 @@ impl<S: HashSuite, D: Device> DeviceEngine<S, D> {
     }
 }
 
-impl<S: HashSuite, D: Device> GpuEngine<S, D> {
-    /// Runs `work`. If the GPU is full, drops the values cached for work items and retries once.
-    fn retry_if_full<T>(
-        &self,
-        mut work: impl FnMut() -> Result<T, DeviceError>,
-    ) -> Result<T, DeviceError> {
-        match work() {
-            Err(error) if error.is_full() => {
-                self.gpu.forget_values();
-                work()
-            }
-            outcome => outcome,
-        }
-    }
-}
-
 impl<S: HashSuite, D: Device> EncodingGpu for GpuEngine<S, D> {
     fn name(&self) -> String {
         self.gpu.backend().device().facts().name
@@ -48,6 +33,7 @@ impl<S: HashSuite, D: Device> EncodingGpu for GpuEngine<S, D> {
         Self::is_lost(self)
     }
 
+    /// If the GPU is full, drops the values cached for work items and retries once.
     fn weight_tree(
         &self,
         suite: u8,
@@ -61,12 +47,35 @@ impl<S: HashSuite, D: Device> EncodingGpu for GpuEngine<S, D> {
             });
         }
         let backend = self.gpu.backend();
-        self.retry_if_full(|| backend.weight_tree(suite, task, leaves.as_deref_mut()))
+        match backend.weight_tree(suite, task, leaves.as_deref_mut()) {
+            Err(error) if error.is_full() => {
+                self.gpu.forget_values();
+                backend.weight_tree(suite, task, leaves)
+            }
+            outcome => outcome,
+        }
     }
 
-    fn prove_gates(&self, task: &GateTask<'_>) -> GpuOutcome {
+    /// A step never costs a job its commitments or its GPU. After a fault, only compressing moves to the CPU.
+    fn prove_gates(&self, task: &GateTask<'_>) -> Option<GpuOutcome> {
+        let mut may_compress = self
+            .may_compress
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if !*may_compress {
+            return None;
+        }
         let backend = self.gpu.backend().first_member();
-        self.retry_if_full(|| task.prove_on_gpu(&backend))
+        let mut outcome = task.prove_on_gpu(&backend);
+        if outcome.as_ref().is_err_and(DeviceError::is_full) {
+            self.gpu.free_gpu_caches();
+            outcome = task.prove_on_gpu(&backend);
+        }
+        if let Err(error) = &outcome {
+            self.record_fallback(error);
+            *may_compress = error.is_full();
+        }
+        Some(outcome)
     }
 
     fn record_failure(&self, error: &DeviceError) {
@@ -118,10 +127,6 @@ mod tests {
             let mut nodes = nodes.unwrap();
             nodes.last_mut().unwrap()[0] ^= u8::from(self.is_faulty);
             Ok(nodes)
-        }
-
-        fn prove_gates(&self, _: &GateTask<'_>) -> GpuOutcome {
-            unreachable!("these tests only encode weights")
         }
 
         fn record_failure(&self, _: &DeviceError) {

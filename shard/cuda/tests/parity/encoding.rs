@@ -12,12 +12,16 @@ pub fn long_rows<D: Device>(backend: &CudaBackend<D>) {
         let code = CodeShape { h, blowup_log: 1 };
         let values = Rng::new(h.into()).bases(1 << h);
         // The step is odd, so the positions take every value in their low bits.
-        let positions: Vec<usize> = (0..1 << code.log_n()).step_by(61).collect();
-        assert!(
-            backend.symbols_base(&backend.base(values.clone()), code, &positions)
-                == cpu.symbols_base(&cpu.base(values), code, &positions),
-            "{h}"
-        );
+        let scattered: Vec<usize> = (0..1 << code.log_n()).step_by(61).collect();
+        // The wrap's fixed tree needs whole subtrees.
+        let subtrees: Vec<usize> = (1024..2048).chain(5120..6144).collect();
+        for positions in [scattered, subtrees] {
+            assert!(
+                backend.symbols_base(&backend.base(values.clone()), code, &positions)
+                    == cpu.symbols_base(&cpu.base(values.clone()), code, &positions),
+                "{h}"
+            );
+        }
     }
     for h in [11, 14] {
         let code = CodeShape { h, blowup_log: 1 };

@@ -33,20 +33,14 @@ impl<'a> GateTask<'a> {
     /// # Errors
     /// [`GateError`] if the computation cannot be recorded, or fails one of its checks.
     pub fn prove(&self, devices: &Encoder<'_>) -> Result<GateProof, GateError> {
-        let Some(gpu) = devices.working_gpu() else {
-            return self.prove_on_cpu();
-        };
-        gpu.prove_gates(self).unwrap_or_else(|error| {
-            devices.warn(&format!(
+        match devices.working_gpu().and_then(|gpu| gpu.prove_gates(self)) {
+            Some(Ok(result)) => return result,
+            Some(Err(error)) => devices.warn(&format!(
                 "this step of compressing moves from the GPU to the CPU: {error}"
-            ));
-            let proof = self.prove_on_cpu()?;
-            // If the CPU gets another key too, the task is wrong and the GPU is not to blame.
-            if proof.key == *self.key {
-                gpu.record_failure(&error);
-            }
-            Ok(proof)
-        })
+            )),
+            None => {}
+        }
+        self.prove_on(&NodeBackend::default(), (self.record)()?)
     }
 
     /// Proves the task on one GPU, and verifies the proof.
@@ -71,10 +65,6 @@ impl<'a> GateTask<'a> {
                 what: "the proof of a gate circuit",
             }),
         }
-    }
-
-    fn prove_on_cpu(&self) -> Result<GateProof, GateError> {
-        self.prove_on(&NodeBackend::default(), (self.record)()?)
     }
 
     fn prove_on<B: Backend>(

@@ -32,11 +32,10 @@ pub trait EncodingGpu: Send + Sync {
         task: &EncodeTask,
         leaves: Option<&mut [u8]>,
     ) -> Result<Vec<Digest>, DeviceError>;
-    /// Proves a task as [`GateTask::prove_on_gpu`] does.
-    ///
-    /// # Errors
-    /// Fails if the GPU does.
-    fn prove_gates(&self, task: &GateTask<'_>) -> GpuOutcome;
+    /// Proves a task as [`GateTask::prove_on_gpu`] does, or returns `None` to leave it to the CPU.
+    fn prove_gates(&self, _task: &GateTask<'_>) -> Option<GpuOutcome> {
+        None
+    }
     /// Records that the GPU failed, or computed a wrong tree.
     fn record_failure(&self, error: &DeviceError);
 }
@@ -65,8 +64,8 @@ impl<D: Device> EncodingGpu for DedicatedGpu<D> {
         self.backend.weight_tree(suite, task, leaves)
     }
 
-    fn prove_gates(&self, task: &GateTask<'_>) -> GpuOutcome {
-        task.prove_on_gpu(&self.backend)
+    fn prove_gates(&self, task: &GateTask<'_>) -> Option<GpuOutcome> {
+        Some(task.prove_on_gpu(&self.backend))
     }
 
     fn record_failure(&self, _error: &DeviceError) {
