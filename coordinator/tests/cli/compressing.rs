@@ -239,7 +239,7 @@ fn what_cannot_be_compressed_is_refused_before_any_work() {
         (
             "p.obk --model grouped --out c.obk --device cuda:99",
             2,
-            "GPU",
+            "--device",
         ),
         (&of("reference-2/lists", "format-2.obk"), 2, "token lists"),
         (&of("hidden-groups-1", "proof.obk"), 2, "public weights"),
