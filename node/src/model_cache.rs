@@ -10,6 +10,7 @@
 //! joint trees, the weights must match the segment's registered digest, and a marker records that.
 //! With layer groups, the check is made when the group's tree is built.
 
+mod earlier_formats;
 mod files;
 mod groups;
 mod merge;

@@ -52,7 +52,6 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     ("coordinator/starknet/src/model_cost.rs", 2),
     ("coordinator/starknet/src/submit.rs", 1),
     // A registration's files depend on its trees.
-    ("node/src/model_cache/files.rs", 1),
     ("shard/runtime/src/models/defaults.rs", 2),
     ("shard/runtime/src/models/weights.rs", 1),
     ("shard/runtime/src/register/layout.rs", 2),

@@ -4,24 +4,20 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use obelysk_model::StoredModel;
 use obelysk_model::check::Checker;
-use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
+use obelysk_protocol::transcript::Poseidon252;
 use obelysk_protocol::wire::BlobRef;
 use obelysk_runtime::Error;
 use obelysk_shard::prover::commitment::RegistrationError;
-use obelysk_shard::registration::{
-    Codewords, RegisterError, oracle_path, rebuild_segment, rebuild_tables,
-};
+use obelysk_shard::registration::{Codewords, RegisterError, oracle_path, rebuild_tables};
 
-use crate::earlier_formats::{CHECKED_MARKER, committed_file_bytes};
+use crate::Encoder;
+use crate::earlier_formats::committed_file_bytes;
 use crate::error::TransportError;
-use crate::hidden;
 use crate::model_folder::ModelFolder;
 use crate::models::{ModelFile, ModelManifest};
 use crate::trace::hex;
 use crate::transport::outline_of_file;
-use crate::{Encoder, NodeSuite};
 
 /// File name of the manifest in a model's folder. It is written last, so its presence means that
 /// all shared files are there. No model has a file of this name.
@@ -169,37 +165,6 @@ impl CachedModel {
         let length = |path: &Path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
         length(&self.folder.path.join(&weights.name)) == weights.blob.length
             && length(&path) == bytes
-    }
-
-    /// Commits to a segment's weights, which also checks them against the registered root.
-    pub(super) fn commit_segment(
-        &self,
-        encoder: &Encoder<'_>,
-        segment: u32,
-        codewords: Codewords,
-    ) -> Result<(), TransportError> {
-        let path = &self.folder.path;
-        let model = &self.manifest.model;
-        let weights =
-            StoredModel::open(path, 0).map_err(|e| invalid_model(model, &e.to_string()))?;
-        let registered = &self.folder.registered;
-        let segment = segment as usize;
-        let commit_result = match registered.suite() {
-            _ if registered.epoch.is_some() => {
-                hidden::commit_segment(encoder, &self.folder, &weights, segment)
-            }
-            Poseidon252::ID => rebuild_segment::<Poseidon252, _>(
-                encoder, &weights, registered, path, codewords, segment,
-            ),
-            _ => rebuild_segment::<NodeSuite, _>(
-                encoder, &weights, registered, path, codewords, segment,
-            ),
-        };
-        commit_result.map_err(|error| commit_error(path, model, error))?;
-        if registered.is_joint() {
-            write_atomically(&oracle_path(path, segment), CHECKED_MARKER)?;
-        }
-        Ok(())
     }
 }
 
