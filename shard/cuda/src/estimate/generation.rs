@@ -303,14 +303,4 @@ impl<'a> GenerationRoute<'a> {
             gpus => idle + longest_kernel * (gpus * QUEUED_OPERATIONS) as f64,
         }
     }
-
-    /// Returns the share of a GPU's time that is left for proving while tokens are generated.
-    #[must_use]
-    pub fn proving_share(&self, batch: usize, context: usize) -> f64 {
-        let pass = |stage| self.pass(stage, PassSize::decode(batch, context));
-        let working: PassEstimate = self.stages.iter().map(pass).sum();
-        let busy_seconds = working.seconds.low / self.serial_gpus() as f64;
-        let free_share = 1.0 - busy_seconds / self.token(batch, context).seconds.low;
-        free_share.max(PROVING_SHARE / (1.0 + PROVING_SHARE))
-    }
 }

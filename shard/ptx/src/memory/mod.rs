@@ -167,17 +167,6 @@ impl Memory {
         Ok(())
     }
 
-    /// Returns the device that `address` belongs to, or `None` if it is in no allocation.
-    #[must_use]
-    pub fn device_of(&self, address: u64) -> Option<usize> {
-        let allocation = self
-            .allocations
-            .get((address >> OFFSET_BITS) as usize)?
-            .as_ref()?;
-        (address.wrapping_sub(origin(address)) <= allocation.size as u64)
-            .then_some(allocation.device)
-    }
-
     pub(crate) fn contents(&self, address: u64) -> Option<&Contents> {
         Some(
             &self

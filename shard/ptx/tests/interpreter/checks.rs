@@ -173,7 +173,6 @@ fn calls_from_the_host_are_checked() {
             FaultKind::Unwritten
         );
     }
-    assert_eq!(memory.device_of(second + 4), Some(1));
     assert!(memory.free(first + 1).is_err() && memory.free(first).is_ok());
     assert_eq!(
         memory.free(first).unwrap_err().kind(),

@@ -169,12 +169,10 @@ fn modes_of_llama_3_70b_rank_as_their_bytes_suggest() {
     // Relayed stages overlap a prompt's chunks, and the GPUs of one pipeline do not.
     assert!(prompts[3].low < prompts[2].low);
 
-    let [parallel, _, pipeline, _] = &routes;
+    let [parallel, ..] = &routes;
     let kernel = TimeRange::exact(0.008);
     let slowdown = parallel.token_while_proving(1, 768, kernel).low / tokens[0].seconds.low;
     assert!(slowdown > 1.0 && slowdown <= 1.5);
-    assert_eq!(parallel.proving_share(1, 768), 0.25);
-    assert_eq!(pipeline.proving_share(1, 768), 0.875);
 }
 
 #[test]
