@@ -175,7 +175,7 @@ pub enum JobFailure {
     Cancelled,
     /// The cluster's backlog is too long.
     #[error(
-        "{queued} jobs are in progress and the fleet has more than a day of work; submit again in \
+        "the fleet has more than a day of work (jobs in progress: {queued}); submit again in \
          {wait_s} s, or join more nodes"
     )]
     Busy {

@@ -32,7 +32,7 @@ pub(crate) enum JobRefusal {
     #[error(transparent)]
     Quota(#[from] QuotaError),
     #[error(
-        "this credential has {0} jobs in progress, which is the limit; submit again when one is \
+        "this credential is at its limit of jobs in progress ({0}); submit again when one is \
          done, or ask an administrator to raise it with `obelysk cluster client update --max-jobs`"
     )]
     TooManyOwn(usize),

@@ -266,7 +266,7 @@ pub(super) fn consistent_prefix(mut uploads: Vec<UploadedResult>) -> Vec<(NodeId
         if upload.segment != segment || upload.input_digest != input {
             tracing::warn!(
                 segment,
-                "saved rows are missing or do not follow from the previous segment's; forward \
+                "saved rows are missing or do not follow from the previous result; forward \
                  items compute the rest"
             );
             break;

@@ -7,7 +7,7 @@ use super::local_cluster::runtime;
 use crate::cli::args::AdminArgs;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
-use crate::cli::common::output::Out;
+use crate::cli::common::output::{Out, plural};
 use obelysk_node::identity::{Id, unix_now, write_private};
 use obelysk_node::service::ServiceError;
 use obelysk_node::service::accounts::{self, Limits};
@@ -200,8 +200,10 @@ fn client_json(entry: &ClientEntry, limits: Option<Limits>) -> serde_json::Value
 /// Describes limits in one line.
 fn describe(limits: &Limits) -> String {
     let mut text = format!(
-        "weight {}, priority up to {}, {} jobs at once",
-        limits.weight, limits.max_priority, limits.max_jobs
+        "weight {}, priority up to {}, {} at once",
+        limits.weight,
+        limits.max_priority,
+        plural(limits.max_jobs as usize, "job")
     );
     for (quota, unit) in [
         (limits.monthly_tokens, "tokens"),

@@ -44,7 +44,7 @@ fn list(out: &Out, state: &Path) -> Result<(), Failure> {
                     .get(..16)
                     .unwrap_or(&recorded_charge.node);
                 out.row(format_args!(
-                    "    {} ({node}): {} of segment {}, {finding}: {}",
+                    "    {} ({node}): {}/{}, {finding}: {}",
                     recorded_charge.name,
                     recorded_charge.kind,
                     recorded_charge.segment,

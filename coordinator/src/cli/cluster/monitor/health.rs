@@ -3,7 +3,7 @@
 use super::observe::{is_cancelled, short_id, status_json, strip_control_chars};
 use super::service_watch::ServiceWatch;
 use crate::cli::cluster::admin_client::AdminClient;
-use crate::cli::common::output::format_size;
+use crate::cli::common::output::{format_size, plural};
 use obelysk_coordinator_server::overview::{
     CoordinatorStatus, ModelSupply, Overview, Request, SERVICE, Storage,
 };
@@ -137,10 +137,6 @@ pub const fn coordinator_state(member: &CoordinatorStatus) -> &'static str {
         CoordinatorStatus { votes: true, .. } => "votes",
         _ => "learns",
     }
-}
-
-fn plural(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn voters(overview: &Overview) -> impl Iterator<Item = &CoordinatorStatus> {

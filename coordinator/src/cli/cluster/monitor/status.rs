@@ -8,7 +8,7 @@ use crate::cli::cluster::admin_client::AdminClient;
 use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
-use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::common::output::{Out, format_size, hex, plural};
 use obelysk_coordinator_server::overview::Request;
 use obelysk_node::WorkKind;
 use obelysk_protocol::wire::{ItemPhase, NodeState, Status};
@@ -95,9 +95,9 @@ fn summary_lines(status: &Status, health: &Health) -> Vec<(&'static str, String)
         (
             "queued",
             format!(
-                "{} core-seconds; {} nodes wanted",
+                "{} core-seconds; {} wanted",
                 core_seconds(status.queued_core_us),
-                status.desired_nodes
+                plural(status.desired_nodes as usize, "node")
             ),
         ),
         (

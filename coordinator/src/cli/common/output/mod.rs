@@ -308,6 +308,11 @@ pub fn hex(digest: &[u8]) -> String {
     hex::encode(digest)
 }
 
+/// Formats a count with its noun, as in "1 job" and "2 jobs".
+pub fn plural(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Formats a byte count in binary units, such as MiB.
 pub fn format_size(bytes: u64) -> String {
     indicatif::BinaryBytes(bytes).to_string()
