@@ -510,6 +510,16 @@ pub trait ProofKernels: Send + Sync + 'static {
         terms: &[(QM31, Vec<Source>)],
         columns: &[Self::Base],
     ) -> Self::Chip;
+    /// Like [`Self::chip`], for a caller that passes `eq(point[j + 1..])` as `rest` in round `j`.
+    fn chip_at(
+        &self,
+        circuit: &Circuit,
+        point: &[QM31],
+        terms: &[(QM31, Vec<Source>)],
+        columns: &[Self::Base],
+    ) -> Self::Chip {
+        self.chip(circuit, point.len(), terms, columns)
+    }
     /// `sum_i rest[i] sum_t coef_t prod sources(X, i)` at X = 0..=3.
     fn chip_round(&self, chip: &Self::Chip, rest: &Self::Ext) -> Evals;
     /// Binds the lowest variable.

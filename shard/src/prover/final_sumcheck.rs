@@ -168,7 +168,7 @@ fn build_groups<K: ProofKernels>(
     let eq_vectors: Vec<_> = points.clone().map(|point| EqVector::new(point)).collect();
     let eqs = backend.eq_all(&eq_vectors);
     // The chips come last, so that a GPU builds the vectors while the host prepares them.
-    let chip = |group: &ChipGroup| backend.chip(circuit, group.log_size, &group.terms, columns);
+    let chip = |group: &ChipGroup| backend.chip_at(circuit, &group.point, &group.terms, columns);
     let chips = plan.chips.iter().map(chip).map(Summand::Chip);
     let summands = linear.map(Summand::Linear).chain(chips);
     points

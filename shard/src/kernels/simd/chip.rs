@@ -4,6 +4,8 @@
 //! The outer loop runs over monomials and the inner loop over packs (16 SIMD lanes), in cache-sized
 //! chunks, so there is no per-element dispatch.
 
+mod periodic;
+
 use super::SimdExt;
 use super::combine::combination;
 use super::common_factors::{Factored, Monomial, factor_out};
@@ -20,6 +22,7 @@ use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::Circuit;
 use obelysk_protocol::field::{ONE, QM31, ZERO, signed_ext};
+use periodic::PeriodicPart;
 use std::borrow::Cow;
 
 /// Number of output packs per parallel task.
@@ -61,6 +64,7 @@ impl Rows {
 pub struct Chip {
     /// The products with a common factor, and the other monomials.
     parts: Vec<Part>,
+    periodic: Vec<PeriodicPart>,
 }
 
 /// Monomials whose sources are all in the same field.
@@ -105,38 +109,55 @@ impl Chip {
                 .iter()
                 .zip(terms)
                 .map(|(rows, &(_, weight))| (&**rows, weight));
-            Rows::Ext(combination(registers, 1 << log, &terms.collect::<Vec<_>>()))
+            combination(registers, 1 << log, &terms.collect::<Vec<_>>())
         };
         let Factored { products, others } = factor_out(terms);
         let pairs = products
             .par_iter()
             .map(|(common, terms)| [combine(&[(*common, ONE)]), combine(terms)]);
-        let factored = Part {
-            sources: pairs.into_vec().into_flattened(),
-            terms: (0..products.len())
-                .map(|i| (ONE, vec![2 * i, 2 * i + 1]))
-                .collect(),
-            unbound_vars: log,
-        };
+        let factored = Part::of_products(log, pairs.into_vec());
         let mut parts = vec![factored, Part::new(log, &others, &rows)];
         parts.retain(|part| !part.terms.is_empty());
-        Self { parts }
+        Self {
+            parts,
+            periodic: Vec::new(),
+        }
+    }
+
+    /// Like [`Self::new`], for rounds whose weights are the eq vectors of `point`.
+    pub(super) fn at_point(
+        registers: Registers,
+        circuit: &Circuit,
+        point: &[QM31],
+        terms: &[Monomial],
+        columns: &[Column],
+    ) -> Self {
+        let (periodic, others) = periodic::split_off(registers, circuit, point, terms, columns);
+        Self {
+            periodic,
+            ..Self::new(registers, circuit, point.len(), &others, columns)
+        }
     }
 
     /// Returns the round polynomial at X = 0..=3, with the rows weighted by the eq vector `rest`.
     pub(super) fn round(&self, registers: Registers, rest: &SimdExt) -> Evals {
-        sum_tasks(
-            self.parts
-                .par_iter()
-                .map(|part| part.round(registers, rest)),
-        )
+        let parts = self.parts.par_iter();
+        let sums = sum_tasks(parts.map(|part| part.round(registers, rest)));
+        let periodic = self.periodic.iter().map(|part| part.round(registers));
+        periodic.fold(sums, |a, b| std::array::from_fn(|x| a[x] + b[x]))
     }
 
     /// Binds the lowest variable to `r`.
     pub(super) fn bind(&mut self, registers: Registers, r: QM31) {
-        self.parts
-            .iter_mut()
-            .for_each(|part| part.bind(registers, r));
+        for part in &mut self.parts {
+            part.bind(registers, r);
+        }
+        for mut part in std::mem::take(&mut self.periodic) {
+            match part.bind(registers, r) {
+                Some(linear) => self.parts.push(linear),
+                None => self.periodic.push(part),
+            }
+        }
     }
 
     /// Returns the sum of the monomials once every variable is bound.
@@ -146,6 +167,16 @@ impl Chip {
 }
 
 impl Part {
+    /// Returns the sum of the products of these pairs.
+    fn of_products(log: usize, pairs: Vec<[SimdExt; 2]>) -> Self {
+        let product = |i| (ONE, vec![2 * i, 2 * i + 1]);
+        Self {
+            terms: (0..pairs.len()).map(product).collect(),
+            sources: pairs.into_iter().flatten().map(Rows::Ext).collect(),
+            unbound_vars: log,
+        }
+    }
+
     fn new(log: usize, terms: &[Monomial], rows: &(dyn Fn(Source) -> SharedPacks + Sync)) -> Self {
         let mut unique_sources: Vec<Source> =
             terms.iter().flat_map(|t| t.1.iter().copied()).collect();

@@ -445,6 +445,16 @@ impl ProofKernels for Simd {
         Chip::new(self.registers, circuit, log_size, terms, columns)
     }
 
+    fn chip_at(
+        &self,
+        circuit: &Circuit,
+        point: &[QM31],
+        terms: &[(QM31, Vec<Source>)],
+        columns: &[Column],
+    ) -> Chip {
+        Chip::at_point(self.registers, circuit, point, terms, columns)
+    }
+
     fn chip_round(&self, chip: &Chip, eq_rest: &SimdExt) -> Evals {
         chip.round(self.registers, eq_rest)
     }

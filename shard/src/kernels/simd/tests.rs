@@ -337,6 +337,33 @@ fn short_sumcheck_values<K: ProofKernels>(backend: &K, log_size: usize) -> Vec<Q
     values
 }
 
+/// Returns every value of the sumcheck of all products of two columns, whose lengths differ.
+fn periodic_sumcheck_values<K: ProofKernels>(backend: &K) -> Vec<QM31> {
+    let mut rng = Rng::new(29);
+    let (circuit, _) = test_circuit(&mut rng);
+    let columns = [9, 9, 8, 7, 5, 5, 4, 3].map(|log| backend.column(&rng.rows(1, log)));
+    let terms: Vec<_> = (0..64)
+        .map(|i| (rng.felt(), vec![Source::Col(i / 8), Source::Col(i % 8)]))
+        .collect();
+    let point = rng.felts(9);
+    let mut chip = backend.chip_at(&circuit, &point, &terms, &columns);
+    let mut values = Vec::new();
+    for round in 0..point.len() {
+        values.extend(backend.chip_round(&chip, &backend.eq(&point[round + 1..])));
+        backend.chip_fold(&mut chip, rng.felt());
+    }
+    values.push(backend.chip_value(&chip));
+    values
+}
+
+#[test]
+fn products_with_repeating_columns_match_the_reference() {
+    let expected = periodic_sumcheck_values(&Reference);
+    for simd in Simd::all() {
+        assert!(periodic_sumcheck_values(&simd) == expected, "{simd:?}");
+    }
+}
+
 #[test]
 fn sumchecks_match_the_reference_down_to_one_element() {
     for log_size in [0, 1, 3, 4, 5, 13] {
