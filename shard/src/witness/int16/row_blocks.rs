@@ -2,11 +2,15 @@
 //! for each block of rows and of channels.
 
 use super::super::{CELLS_PER_TASK, ColumnBuilder, write_in_parallel};
+use obelysk_model::vector::prefetch;
 use obelysk_model::wide;
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::field::{M31, P};
 use std::convert::identity;
 use std::ops::Range;
+
+/// Number of channels by which prefetching runs ahead.
+const PREFETCH_CHANNELS: usize = 3;
 
 /// The rows of a trace: `count` blocks of `2^log`, except that the last has `2^last_log`.
 #[derive(Clone, Copy)]
@@ -73,7 +77,11 @@ impl Run {
     /// Returns the run's part of an array.
     #[inline(always)]
     pub fn of<T>(self, values: &[T]) -> &[T] {
-        &values[self.channel * self.stride + self.first_row..][..self.len]
+        let start = self.channel * self.stride + self.first_row;
+        // The runs of a block are too far apart for the hardware prefetcher.
+        let ahead = start + PREFETCH_CHANNELS * self.stride;
+        prefetch(values.get(ahead..ahead + self.len).unwrap_or_default());
+        &values[start..][..self.len]
     }
 }
 
