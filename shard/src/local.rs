@@ -238,6 +238,13 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
         CommittedGroup::fit_waiting(&mut self.committed, self.backend, &memory, will_commit);
     }
 
+    fn release_products(&self, input: &PublicInput, group: &Group) {
+        let device = self.devices.first();
+        if let Some(products) = device.and_then(|device| device.model.model.products()) {
+            products.release_proved(input, group.registered());
+        }
+    }
+
     /// Commits the groups and returns their roots. It stops early if another worker has failed.
     fn commit(
         &mut self,
@@ -260,6 +267,11 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
             let send = |output| drop(next.send(output));
             let committed = self.prover(group, progress).commit(input, state, &send)?;
             roots.push(committed.roots().to_vec());
+            // Only an evicted witness needs its products again. The next group can take their
+            // memory, instead of new pages that the kernel must clear.
+            if committed.has_ample_memory(&CacheMemory::of_process(), self.groups.len()) {
+                self.release_products(input, group);
+            }
             self.committed.push_back(committed);
         }
         Ok(roots)
@@ -278,13 +290,7 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
             let (proof, phases) = self
                 .prover(group, progress)
                 .prove(statement, seed, committed)?;
-            if let Some(products) = self
-                .devices
-                .first()
-                .and_then(|it| it.model.model.products())
-            {
-                products.release_proved(&statement.input, group.registered());
-            }
+            self.release_products(&statement.input, group);
             self.phases.extend(&phases);
             proofs.push(proof);
             self.fit_waiting(false);

@@ -17,7 +17,7 @@ use obelysk_protocol::transcript::Blake2s;
 use obelysk_shard::codeword_cache::CodewordCache;
 use obelysk_shard::job::{LoadedModel, forward_state};
 use obelysk_shard::kernels::simd::Simd;
-use obelysk_shard::local::prove;
+use obelysk_shard::local::{prove, prove_with_mode};
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -117,6 +117,23 @@ fn a_generated_text_without_padding_needs_no_product() {
         assert!(weights.products.hits() > 0);
         assert_eq!(weights.products.misses(), 0);
     }
+}
+
+#[test]
+fn retained_witnesses_replace_the_products_before_anything_is_proved() {
+    let model = grouped::<Blake2s>(int16_toy(3), &[3, 2], TOY_SECURITY);
+    let input = input(&model.model, &[(3, 2)], 0);
+    let budget = ProductBudget::new(AMPLE_BYTES);
+    let weights = WatchedWeights::new(&model.model, &budget);
+    weights.generate(&input);
+    let dir = model.dir.path().to_owned();
+    let loaded = LoadedModel::<Blake2s, _>::new(model.registered.clone(), weights.clone(), dir);
+    let mode = model.registered.default_mode();
+    prove_with_mode(&Simd::default(), &loaded, &input, mode, &|phase, _, _| {
+        assert_eq!(budget.free_bytes() == AMPLE_BYTES, phase == "prove");
+    })
+    .unwrap();
+    assert_eq!(weights.products.take_times_multiplied(3), [1.0; 4]);
 }
 
 #[test]

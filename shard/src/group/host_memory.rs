@@ -98,6 +98,16 @@ impl<B: Backend> CommittedGroup<B> {
         self.work_bytes
     }
 
+    /// Returns whether a CPU has all witnesses, and room for `groups` more groups like this one. The
+    /// witnesses will then stay, unless another process or a far larger group takes the memory.
+    pub(crate) fn has_ample_memory(&self, memory: &CacheMemory, groups: usize) -> bool {
+        let mut spans = self.assigned.iter().flatten();
+        let bytes: usize = spans.clone().map(|span| span.witness_bytes).sum();
+        bytes > 0
+            && spans.all(|span| span.cached.is_some() && span.claim.bytes() > 0)
+            && groups * bytes + self.work_bytes <= memory.free_bytes(MemoryUse::Witnesses)
+    }
+
     /// Makes room among the groups that wait on a CPU, which are listed in the order in which they
     /// will be proved. If `will_commit`, another group is about to join them.
     pub fn fit_waiting<'a>(

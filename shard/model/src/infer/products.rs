@@ -238,8 +238,9 @@ impl ProductCache {
             .collect()
     }
 
-    /// Releases the products of these segments for a text that is proved. A shared cache retains
-    /// generation's for a short while if it has room, because the text's next turn repeats them.
+    /// Releases the products of these segments once a text's proof no longer needs them. A shared
+    /// cache retains generation's for a short while if it has room, because the text's next turn
+    /// repeats them.
     pub fn release_proved(&self, input: &PublicInput, segments: Range<usize>) {
         self.release_text(self.keys.text_key(&text_digest(input)), segments);
     }
