@@ -467,16 +467,19 @@ fn check_limb_sums(
 /// Returns the largest magnitudes of `sum w v_0` and `sum w v_1`, where `w` are the weights in
 /// `row`, and `v_0` and `v_1` are the limbs of an input `v = v_0 + 2^low v_1` with `|v| <= reach`.
 pub(crate) fn limb_sum_bounds(row: &[i16], low: u8, reach: &[i64]) -> [i64; 2] {
-    let mut positive_sum = 0i64;
-    let mut negative_sum = 0i64;
-    let mut high = 0i64;
-    wide!(for (&w, &reach) in row.iter().zip(reach) {
-        let w = i64::from(w);
-        positive_sum += w.max(0);
-        negative_sum -= w.min(0);
-        high += w.abs() * ((reach >> low) + 1);
+    let [sum, magnitudes, high] = wide!({
+        let [mut sum, mut magnitudes, mut high] = [0i64; 3];
+        for (&w, &reach) in row.iter().zip(reach) {
+            let magnitude = i64::from(w.unsigned_abs());
+            sum += i64::from(w);
+            magnitudes += magnitude;
+            high += magnitude * (reach >> low);
+        }
+        [sum, magnitudes, high]
     });
-    [positive_sum.max(negative_sum) * ((1 << low) - 1), high]
+    // The low limb is never negative, so the worst input selects the weights of one sign.
+    let one_sign = (magnitudes + sum.abs()) / 2;
+    [one_sign * ((1 << low) - 1), high + magnitudes]
 }
 
 /// Returns a bound on the magnitude of any score: the largest product of a head's query norm bound
@@ -571,12 +574,13 @@ pub(crate) fn singular_value_bound(rows: &[Vec<f64>]) -> f64 {
 /// order, and several sums are computed in parallel lanes.
 fn gram(rows: &[Vec<f64>]) -> Vec<Vec<f64>> {
     const LANES: usize = 16;
-    let mut out = vec![Vec::with_capacity(rows.len().next_multiple_of(LANES)); rows.len()];
-    for others in rows.chunks(LANES) {
+    let mut out = vec![vec![0.0; rows.len()]; rows.len()];
+    for (first, others) in (0..).step_by(LANES).zip(rows.chunks(LANES)) {
         let terms = others.iter().map(Vec::len).min().unwrap_or(0);
         let term = |k: usize| std::array::from_fn(|i| others.get(i).map_or(0.0, |other| other[k]));
         let others: Vec<[f64; LANES]> = (0..terms).map(term).collect();
-        for (row, out) in rows.iter().zip(&mut out) {
+        // The matrix is symmetric bit for bit, so the earlier rows have their sums already.
+        for (i, row) in rows.iter().enumerate().skip(first) {
             let sums = wide!({
                 let mut sums = [0.0; LANES];
                 for (&a, b) in row.iter().zip(&others) {
@@ -584,10 +588,12 @@ fn gram(rows: &[Vec<f64>]) -> Vec<Vec<f64>> {
                 }
                 sums
             });
-            out.extend_from_slice(&sums);
+            for (j, &sum) in (first..rows.len()).zip(&sums) {
+                out[i][j] = sum;
+                out[j][i] = sum;
+            }
         }
     }
-    out.iter_mut().for_each(|sums| sums.truncate(rows.len()));
     out
 }
 
