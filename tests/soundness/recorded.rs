@@ -37,6 +37,22 @@ fn record_whole(registered: &Registered, bytes: &[u8]) -> Result<Step, GateError
 /// Records the span that starts at segment `index`, with any opening of its own. The statement is a
 /// constant here, so this serves every format and kind of answer.
 fn record_span(registered: &Registered, proof: &Proof, index: usize) -> Recording {
+    record_span_until(registered, proof, index, Until::Opening)
+}
+
+/// The last step of a span that is recorded. The Merkle paths of an opening take most of the gates.
+#[derive(Clone, Copy, PartialEq)]
+enum Until {
+    Claims,
+    Opening,
+}
+
+fn record_span_until(
+    registered: &Registered,
+    proof: &Proof,
+    index: usize,
+    until: Until,
+) -> Recording {
     let model = &Registration::from(registered);
     let header = &proof.header;
     let (statement, _, seed) = open_statement::<Blake2s>(model, header).unwrap();
@@ -75,6 +91,9 @@ fn record_span(registered: &Registered, proof: &Proof, index: usize) -> Recordin
                 let instance =
                     SegmentInstance::of_span(span.clone(), circuit, tracer.hint_digest(root));
                 let oracles = checked_oracles(model, &statement, fork, instance, claims)?;
+                if span.start == index && until == Until::Claims {
+                    return Ok(fork.digest());
+                }
                 let rows = OpeningProof {
                     rows: sent.opening.rows.clone(),
                     combined: None,
@@ -122,9 +141,14 @@ pub fn assert_agrees(registered: &Registered, proof: &Proof, verdict: &Result<()
             let head = registered.segments(&proof.header.input()).count() - 1;
             assert_eq!(record_span(registered, proof, head).failed_gate(), None);
         }
-        (Err(error @ VerifyError::Segment { index, .. }), Err(GateError::Unsupported(_))) => {
+        (Err(error @ VerifyError::Segment { index, source }), Err(GateError::Unsupported(_))) => {
             if is_false_equation(error) {
-                let recording = record_span(registered, proof, *index);
+                // A false claim must fail by itself, whatever follows it.
+                let until = match **source {
+                    VerifyError::Lookups | VerifyError::FinalClaim(_) => Until::Claims,
+                    _ => Until::Opening,
+                };
+                let recording = record_span_until(registered, proof, *index, until);
                 assert!(recording.failed_gate().is_some(), "{error}");
             }
         }
