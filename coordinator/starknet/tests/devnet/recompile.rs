@@ -1,6 +1,9 @@
 //! Checks that the checked-in contract artifacts match their sources byte for byte. The test runs
-//! wherever the Cairo compilers are installed.
+//! wherever the Cairo compilers are installed. Compiling takes minutes, so only `.ci/long` repeats
+//! it for files that have already passed.
 
+use obelysk_test_support::quick_or_long;
+use ring::digest::{SHA256, digest};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,6 +16,40 @@ const REQUIRE_VARIABLE: &str = "REQUIRE_CAIRO";
 /// Compiler version that produced the checked-in artifacts. Other versions produce different
 /// output.
 const COMPILER_VERSION: &str = "2.12.";
+/// The folders with all Cairo sources and artifacts, from the repository's root.
+const FOLDERS: [&str; 3] = [
+    "protocol/cairo",
+    "coordinator/starknet/tests",
+    "coordinator/pool/tests/contract",
+];
+/// The digest of their files when they last passed. The test prints a new one after it has passed.
+const PASSED_DIGEST: &str = "87721199eee3428f2e81b6962f150a6bed4b08b881733cb6d95ff4534d1183e7";
+
+/// Lists the name and the SHA-256 of every source, project file and artifact in a folder.
+fn list_digests(root: &Path, folder: &str, lines: &mut Vec<String>) {
+    for entry in std::fs::read_dir(root.join(folder)).expect("reads") {
+        let name = format!("{folder}/{}", entry.expect("reads").file_name().display());
+        let endings = [".cairo", ".toml", ".sierra.json", ".casm.json"];
+        if root.join(&name).is_dir() {
+            list_digests(root, &name, lines);
+        } else if endings.iter().any(|ending| name.ends_with(ending)) {
+            let bytes = std::fs::read(root.join(&name)).expect("reads");
+            lines.push(format!("{name} {}\n", hex::encode(digest(&SHA256, &bytes))));
+        }
+    }
+}
+
+fn digest_of_contracts(root: &Path) -> String {
+    let mut lines = Vec::new();
+    for folder in FOLDERS {
+        list_digests(root, folder, &mut lines);
+    }
+    lines.sort();
+    // This script pins the compiler and its core library.
+    lines.push(std::fs::read_to_string(root.join("deploy/starknet/build")).expect("reads"));
+    lines.push(COMPILER_VERSION.to_owned());
+    hex::encode(digest(&SHA256, lines.concat().as_bytes()))
+}
 
 fn find_compilers() -> Option<PathBuf> {
     let configured = std::env::var_os(COMPILERS_VARIABLE)
@@ -50,6 +87,12 @@ fn run_compiler(program: &Path, arguments: &[&OsStr]) {
 
 #[test]
 fn checked_in_artifacts_match_their_sources() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let found_digest = digest_of_contracts(&root);
+    if quick_or_long(found_digest == PASSED_DIGEST, false) {
+        eprintln!("SKIPPED: the contracts are unchanged; OBELYSK_LONG=1 compiles them anyway");
+        return;
+    }
     let Some(folder) = find_compilers() else {
         assert!(
             std::env::var(REQUIRE_VARIABLE).as_deref() != Ok("1"),
@@ -61,8 +104,7 @@ fn checked_in_artifacts_match_their_sources() {
         );
         return;
     };
-    let crate_folder = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let cairo = crate_folder.join("../../protocol/cairo");
+    let [cairo, tests, pool_tests] = FOLDERS.map(|folder| root.join(folder));
     let contracts = [
         (
             cairo.clone(),
@@ -105,14 +147,39 @@ fn checked_in_artifacts_match_their_sources() {
             cairo.join("artifacts/spend"),
         ),
         (
-            crate_folder.join("tests/cairo"),
-            "steps::Steps",
-            crate_folder.join("tests/artifacts/steps"),
+            cairo.join("pool"),
+            "obelysk_pool::contract::Pool",
+            cairo.join("artifacts/pool"),
         ),
         (
-            crate_folder.join("tests/prices"),
+            pool_tests.join("cairo"),
+            "props::probe::Probe",
+            pool_tests.join("artifacts/probe"),
+        ),
+        (
+            pool_tests.join("cairo"),
+            "props::actor::Actor",
+            pool_tests.join("artifacts/actor"),
+        ),
+        (
+            pool_tests.join("cairo"),
+            "props::stand_in::StandIn",
+            pool_tests.join("artifacts/stand_in"),
+        ),
+        (
+            pool_tests.join("cairo"),
+            "props::token::Token",
+            pool_tests.join("artifacts/token"),
+        ),
+        (
+            tests.join("cairo"),
+            "steps::Steps",
+            tests.join("artifacts/steps"),
+        ),
+        (
+            tests.join("prices"),
             "prices::Prices",
-            crate_folder.join("tests/artifacts/prices"),
+            tests.join("artifacts/prices"),
         ),
     ];
     let out = tempfile::tempdir().expect("a folder");
@@ -143,4 +210,5 @@ fn checked_in_artifacts_match_their_sources() {
             );
         }
     }
+    println!("PASSED_DIGEST may now be {found_digest}");
 }
