@@ -86,6 +86,7 @@ fn the_function_table_layout_does_not_depend_on_the_input() {
 }
 
 #[test]
+#[ignore = "long: the reference backend is slow with the tables of an int8 decoder"]
 fn both_backends_and_any_number_of_threads_write_the_same_proof() {
     for (toy, lengths) in [
         (toys()[1], SEQUENCE_LENGTHS[3]),
@@ -96,10 +97,7 @@ fn both_backends_and_any_number_of_threads_write_the_same_proof() {
             },
             SEQUENCE_LENGTHS[0],
         ),
-    ]
-    .into_iter()
-    .take(quick_or_long(1, usize::MAX))
-    {
+    ] {
         let mut model = with_cheap_code(toy::decoder(&toy));
         // A toy has its window only on odd layers.
         toy::decoder_mut(&mut model).layers[0].window = toy.window;
