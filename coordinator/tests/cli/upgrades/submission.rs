@@ -21,7 +21,8 @@ fn an_earlier_cluster_pays_for_published_models_after_one_confirmation() {
     let admin = admin.to_str().unwrap();
 
     // Starts the coordinator, and returns what it tells a client about the proof's submission.
-    let notice_with = |flags: &str| {
+    let mut last_ids = 0..;
+    let mut notice_with = |flags: &str| {
         let line = format!(
             "--metrics-listen none --submit --network sepolia --rpc {} --account account.json \
              {flags}",
@@ -33,8 +34,10 @@ fn an_earlier_cluster_pays_for_published_models_after_one_confirmation() {
         client.run(&push).expect(0);
         let worker = TestHome::empty();
         let _node = node(&worker, &token(&server), &[]);
+        // An equal job may still be retained from the last start, and another contract would ignore it.
+        let id = last_ids.next().unwrap();
         let line = format!(
-            "prove --model toy --ids 3,1,4 --out p.obk --coordinator {address} --client {admin}"
+            "prove --model toy --ids 3,1,{id} --out p.obk --coordinator {address} --client {admin}"
         );
         let prove = || client.run(&line.split(' ').collect::<Vec<_>>()).expect(0);
         prove();
@@ -44,10 +47,13 @@ fn an_earlier_cluster_pays_for_published_models_after_one_confirmation() {
             let state = &top.json()["submissions"][0]["state"];
             state == "skipped" || state == "unverified"
         };
-        assert!((0..300).any(|_| {
-            std::thread::sleep(std::time::Duration::from_millis(200));
-            is_decided()
-        }));
+        assert!(
+            (0..300).any(|_| {
+                std::thread::sleep(std::time::Duration::from_millis(200));
+                is_decided()
+            }),
+            "{flags:?}"
+        );
         prove().stderr
     };
     // The contract cannot verify the toy model, which is only found out for a model that is paid for.
