@@ -1,7 +1,7 @@
 //! Implements the fidelity gate, which decides whether an integer model is close enough to its
 //! float model to be registered under that model's name.
 //!
-//! The limits are far looser than the targets in `docs/reference/fidelity.md`. They catch a
+//! The limits are far looser than the figures in `docs/reference/fidelity.md`. They catch a
 //! conversion that broke, not one that is merely coarse.
 
 use super::{ClassifierFidelity, Cosine, DecoderFidelity, Fidelity};
