@@ -65,11 +65,12 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     // Limits, estimates, checks and reports that cover every format.
     ("coordinator/src/cli/serving/memory.rs", 1),
     ("coordinator/src/cli/tools/bench/mod.rs", 1),
-    ("coordinator/src/cli/tools/bench/shim.rs", 1),
+    ("coordinator/src/cli/tools/bench/shim.rs", 2),
     ("node/src/calibration.rs", 1),
     ("node/src/group_memory.rs", 1),
     ("protocol/src/verifier/groups/verify.rs", 1),
     ("protocol/src/verifier/size.rs", 1),
+    ("shard/cuda/src/full_check/proofs.rs", 1),
 ];
 
 /// Counts the lines that name a format, without comments, tests and imports.

@@ -1,10 +1,7 @@
 //! Proves a toy model of each kind on the device and on the CPU, and compares the proofs' bytes.
 
-mod earlier_formats;
-
 use super::{CheckError, ensure_equal};
 use crate::{CudaBackend, Device};
-use earlier_formats::compare_separate_trees;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::sample_batch;
 use obelysk_model::toy::{self, DecoderToy, Int16Toy};
@@ -13,13 +10,14 @@ use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::groups::Groups;
+use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
 use obelysk_shard::hiding::{self, HidingProver, ProofKeys, SharedKeys};
 use obelysk_shard::job::{Backend, LoadedModel};
 use obelysk_shard::kernels::simd::Simd;
-use obelysk_shard::local::prove;
-use obelysk_shard::registration::register_groups;
+use obelysk_shard::local::prove_with_mode;
+use obelysk_shard::registration::{Codewords, register_groups, register_with_codewords};
 use std::path::Path;
 
 /// Few queries and proof-of-work bits. They are not secure, but these proofs are only compared.
@@ -54,7 +52,7 @@ fn int16_toy() -> Int16Toy {
 /// Checks an int16 decoder with public weights and sampled tokens.
 pub(super) fn int16<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     let model = with_row_log(toy::int16(&int16_toy()), ROW_LOG);
-    compare_separate_trees(gpu, &model, &completed_prompt(&model)?)
+    compare_public_proofs(gpu, &model, &completed_prompt(&model)?)
 }
 
 /// Checks a layer that has most features, and two slices of experts that share a norm. The proof
@@ -91,11 +89,12 @@ pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), Chec
         &|_| (),
     )
     .map_err(CheckError::stopped)?;
-    let input = completed_prompt(&model)?;
-    ensure_equal(
-        "a proof",
-        public_proof(gpu, &registered, &model, folder.path(), &input)?,
-        public_proof(&Simd::default(), &registered, &model, folder.path(), &input)?,
+    compare_proofs(
+        gpu,
+        &registered,
+        &model,
+        folder.path(),
+        &completed_prompt(&model)?,
     )
 }
 
@@ -109,14 +108,14 @@ pub(super) fn int8<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
         ..DecoderToy::default()
     };
     let model = with_row_log(toy::decoder(&options), ROW_LOG);
-    compare_separate_trees(gpu, &model, &completed_prompt(&model)?)
+    compare_public_proofs(gpu, &model, &completed_prompt(&model)?)
 }
 
 /// Checks an encoder, on the path that a segment takes if its lookups do not fit the GPU.
 pub(super) fn encoder_in_tiles<D: Device>(gpu: &CudaBackend<D>) -> Result<(), CheckError> {
     let model = with_row_log(toy::model(5), ROW_LOG);
     let input = PublicInput::text(vec![1, 2, 3]);
-    compare_separate_trees(&gpu.with_memory_limit(LOW_MEMORY_BYTES), &model, &input)
+    compare_public_proofs(&gpu.with_memory_limit(LOW_MEMORY_BYTES), &model, &input)
 }
 
 /// Checks an int16 decoder with hidden weights and hidden text.
@@ -221,6 +220,40 @@ fn completed_prompt(model: &IntegerModel) -> Result<PublicInput, CheckError> {
     })
 }
 
+fn compare_public_proofs<D: Device>(
+    gpu: &CudaBackend<D>,
+    model: &IntegerModel,
+    input: &PublicInput,
+) -> Result<(), CheckError> {
+    let folder = tempfile::tempdir().map_err(CheckError::stopped)?;
+    let cpu = Simd::default();
+    let registered = register_with_codewords::<Blake2s, _>(
+        &cpu,
+        model,
+        TOY_SECURITY,
+        MANIFEST,
+        folder.path(),
+        Codewords::Recomputed,
+        &|_| (),
+    )
+    .map_err(CheckError::stopped)?;
+    compare_proofs(gpu, &registered, model, folder.path(), input)
+}
+
+fn compare_proofs<D: Device>(
+    gpu: &CudaBackend<D>,
+    registered: &Registered,
+    model: &IntegerModel,
+    folder: &Path,
+    input: &PublicInput,
+) -> Result<(), CheckError> {
+    ensure_equal(
+        "a proof",
+        public_proof(gpu, registered, model, folder, input)?,
+        public_proof(&Simd::default(), registered, model, folder, input)?,
+    )
+}
+
 fn public_proof<B: Backend>(
     backend: &B,
     registered: &Registered,
@@ -230,6 +263,7 @@ fn public_proof<B: Backend>(
 ) -> Result<Vec<u8>, CheckError> {
     let loaded =
         LoadedModel::<Blake2s, B>::new(registered.clone(), model.clone(), folder.to_owned());
-    let (proof, _) = prove(backend, &loaded, input).map_err(CheckError::stopped)?;
+    let (proof, _) = prove_with_mode(backend, &loaded, input, Mode::Aggregated, &|_, _, _| ())
+        .map_err(CheckError::stopped)?;
     Ok(proof.write())
 }

@@ -111,7 +111,7 @@ fn count_model(
     let dir = tempfile::Builder::new()
         .prefix(".bench-")
         .tempdir_in(home.root())?;
-    let BlankModel { registered, count } = register_blank(
+    let registered = register_blank(
         out,
         &model.registered,
         &*model.model,
@@ -130,7 +130,7 @@ fn count_model(
             weight_cache_bytes(BUDGET_BYTES, &registered),
         );
         let devices = vec![Host::counting().with_budget(BUDGET_BYTES)];
-        rows.push(count(out, devices, &counted, &input)?);
+        rows.push(count_only(out, devices, &counted, &input)?);
     }
     out.json(&serde_json::json!({ "device": DEVICE_NAME, "rows": rows, "compared": false }));
     Ok(())
@@ -170,8 +170,7 @@ pub fn count_layers(
             encode(&planned.descriptor),
         )?;
         let open_weights = || StoredModel::open(dir.path(), 0);
-        let BlankModel { registered, count } =
-            register_blank(out, &planned, &open_weights()?, codewords, dir.path())?;
+        let registered = register_blank(out, &planned, &open_weights()?, codewords, dir.path())?;
         let mut rows = Vec::new();
         for &tokens in &args.tokens {
             // No kernel runs, so the LM head always predicts token 0.
@@ -198,7 +197,7 @@ pub fn count_layers(
                     dir,
                     weight_cache_bytes(gpus * budget, &registered),
                 );
-                rows.push(count(
+                rows.push(count_only(
                     out,
                     // `usize::MAX` is the number of the copy at which the simulated link
                     // between the GPUs fails, so it never does.
@@ -216,15 +215,6 @@ pub fn count_layers(
     Ok(())
 }
 
-/// Counts a proof's operations on devices that run no kernel.
-type Counter = fn(&Out, Vec<Host>, &ShimModel, &PublicInput) -> Result<Row, Failure>;
-
-/// A registration for such devices, with the counter for its format.
-struct BlankModel {
-    registered: Registered,
-    count: Counter,
-}
-
 /// Returns a registration like `model` that a counting device can prove, with its trees in `dir`.
 /// Such a device returns zeros, so it cannot open real commitments.
 fn register_blank(
@@ -233,23 +223,27 @@ fn register_blank(
     weights: &dyn WeightSource,
     codewords: Codewords,
     dir: &Path,
-) -> Result<BlankModel, Failure> {
+) -> Result<Registered, Failure> {
     if !model.is_grouped() {
-        return Ok(BlankModel {
-            registered: earlier_formats::register_blank(out, model, weights, codewords, dir)?,
-            count: |out, devices, model, input| {
-                Ok(count_operations(out, devices, model, input, prove_counted_with_calls)?.1)
-            },
-        });
+        return earlier_formats::register_blank(out, model, weights, codewords, dir);
     }
     for group in 0..model.groups().count() {
         write_blank_tree(model, group, dir).code(Code::Input)?;
     }
-    Ok(BlankModel {
-        registered: model.clone(),
-        count: |out, devices, model, input| {
-            Ok(count_operations(out, devices, model, input, count_groups)?.1)
-        },
+    Ok(model.clone())
+}
+
+/// Counts operations on devices that run no kernel.
+fn count_only(
+    out: &Out,
+    devices: Vec<Host>,
+    model: &ShimModel,
+    input: &PublicInput,
+) -> Result<Row, Failure> {
+    Ok(if model.registered.is_grouped() {
+        count_operations(out, devices, model, input, count_groups)?.1
+    } else {
+        count_operations(out, devices, model, input, prove_counted_with_calls)?.1
     })
 }
 
