@@ -22,7 +22,7 @@ export CI_SKIPS="$ci/skips"
 : >"$CI_SKIPS"
 
 # Tests and demos share the dev build, in which the compute-heavy crates are optimised too.
-readonly obelysk=target/debug/obelysk
+obelysk=target/debug/obelysk
 
 source .ci/steps.sh
 source .ci/tools.sh
