@@ -3,8 +3,6 @@
 exec </dev/null
 
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_NET_RETRY=5 CARGO_TERM_PROGRESS_WHEN=never
-# One codegen unit per crate, as in a release. Cargo.toml does not set this, because it would slow down incremental builds.
-export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 # Fewer tests at a time than by default, because emulated GPUs and the lints use the idle time.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
 export PIP_NO_INPUT=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONUNBUFFERED=1
