@@ -22,7 +22,8 @@ def nomad(_: Namespace) -> None:
         "client": {
             "enabled": True,
             "network_interface": "lo",
-            "cpu_total_compute": 2000,
+            # In MHz. The job reserves a core, which counts with its real frequency.
+            "cpu_total_compute": 100_000,
             "options": {
                 "driver.allowlist": "raw_exec",
                 # This leaves out the fingerprints of clouds, which would query metadata servers.
