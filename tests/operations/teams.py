@@ -86,7 +86,9 @@ class TeamLoad(Load):
         """Each team must see its own jobs and no others, and be billed for each of them once."""
         super().finish()
         assert self.owners.keys() == self.outcomes.keys()
-        retained = obelysk("job list --all")
+        # The administrator also sees older jobs of which only the log is left. Those have no owner.
+        retained = [job for job in obelysk("job list --all") if job["owner"]]
+        assert retained
         for team, jobs in Counter(self.owners.values()).items():
             assert {job["id"] for job in team.jobs()} == {job["id"] for job in retained if self.owners[job["id"]] is team}
             bill = team.bill()
