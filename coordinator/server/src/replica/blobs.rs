@@ -227,24 +227,43 @@ pub(crate) async fn remote_blob_status(
         .unwrap_or(Err(TransportError::Timeout(BASE_TIMEOUT.as_secs())))
 }
 
-/// A connection to another coordinator, or the time at which dialling it last failed.
-type PeerConnection = Arc<tokio::sync::Mutex<Option<Result<Connection, Instant>>>>;
+/// The transfers to and from one other coordinator.
+struct Peer {
+    /// The connection, or the time at which dialling last failed.
+    connection: tokio::sync::Mutex<Option<Result<Connection, Instant>>>,
+    /// The budget of in-flight bytes.
+    budget: Arc<Semaphore>,
+}
 
-/// The budget of in-flight bytes for each other coordinator.
+impl Default for Peer {
+    fn default() -> Self {
+        Self {
+            connection: tokio::sync::Mutex::default(),
+            budget: Arc::new(Semaphore::new(IN_FLIGHT_UNITS as usize)),
+        }
+    }
+}
+
+/// The other coordinators, by member id.
 #[derive(Default)]
-struct InFlightBudget(Mutex<BTreeMap<u64, Arc<Semaphore>>>);
+struct Peers(Mutex<BTreeMap<u64, Arc<Peer>>>);
 
-impl InFlightBudget {
+impl Peers {
+    fn get(&self, member: u64) -> Arc<Peer> {
+        let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        peers.entry(member).or_default().clone()
+    }
+
+    /// Forgets former members. Even a closed connection holds all unacknowledged bytes until it is
+    /// dropped, and a former member's is never replaced by a new one.
+    fn retain(&self, is_member: impl Fn(u64) -> bool) {
+        let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        peers.retain(|&id, _| is_member(id));
+    }
+
     /// Waits until the member's budget has space for a blob, and reserves it.
     async fn acquire(&self, member: u64, blob: BlobRef) -> Option<OwnedSemaphorePermit> {
-        let new_budget = || Arc::new(Semaphore::new(IN_FLIGHT_UNITS as usize));
-        let budget = self
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(member)
-            .or_insert_with(new_budget)
-            .clone();
+        let budget = self.get(member).budget.clone();
         budget.acquire_many_owned(budget_units(blob)).await.ok()
     }
 }
@@ -252,23 +271,16 @@ impl InFlightBudget {
 /// Connections to the other coordinators, opened on demand.
 struct PeerConnections {
     dialler: Dialler,
-    connections: Mutex<BTreeMap<u64, PeerConnection>>,
-    budget: InFlightBudget,
+    peers: Peers,
     /// Storage for blobs that are being fetched.
     partial_blobs: Arc<PartialBlobs>,
 }
 
 impl PeerConnections {
     async fn connect(&self, member: &Member) -> Result<Connection, TransportError> {
-        let slot = self
-            .connections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(member.id())
-            .or_default()
-            .clone();
+        let peer = self.peers.get(member.id());
         // One task dials on behalf of all waiting tasks, because connection slots are limited.
-        let mut slot = slot.lock().await;
+        let mut slot = peer.connection.lock().await;
         match &*slot {
             Some(Ok(connection)) if connection.close_reason().is_none() => {
                 return Ok(connection.clone());
@@ -370,12 +382,9 @@ impl Replicas {
         raft: &Arc<RaftConsensus>,
         released: ReleasedBlobs,
     ) {
-        let connections = Mutex::default();
-        let budget = InFlightBudget::default();
         let links = Arc::new(PeerConnections {
             dialler: raft.dialler(),
-            connections,
-            budget,
+            peers: Peers::default(),
             partial_blobs: Arc::new(partial_blobs),
         });
         let replicas = Self {
@@ -387,7 +396,8 @@ impl Replicas {
         tokio::spawn(catch_up(blobs.clone(), Arc::downgrade(raft), released));
     }
 
-    /// Returns the other members, each with whether it is a voter.
+    /// Returns the other members, each with whether it is a voter, and drops the connections to
+    /// former members.
     fn other_members(&self) -> Vec<(Member, bool)> {
         let membership = self.membership.get();
         let voters = membership
@@ -400,8 +410,12 @@ impl Replicas {
                 .iter()
                 .map(|member| (member.clone(), false)),
         );
-        all.filter(|(member, _)| member.id() != self.own_id)
-            .collect()
+        let others: Vec<_> = all
+            .filter(|(member, _)| member.id() != self.own_id)
+            .collect();
+        let is_member = |id| others.iter().any(|(member, _)| member.id() == id);
+        self.connections.peers.retain(is_member);
+        others
     }
 
     /// Returns the number of confirmations from other voters that form a majority together with the
@@ -429,7 +443,7 @@ impl Replicas {
             let mut finished = finished.subscribe();
             tokio::spawn(async move {
                 let _permit = tokio::select! {
-                    permit = links.budget.acquire(member.id(), blob) => permit,
+                    permit = links.peers.acquire(member.id(), blob) => permit,
                     _ = finished.changed() => return,
                 };
                 let put = links.put(&member, blob, &bytes).await;
@@ -545,33 +559,42 @@ mod tests {
         );
     }
 
+    #[test]
+    fn only_a_former_member_is_dropped() {
+        let peers = Peers::default();
+        let [current, former] = [1, 2].map(|id| Arc::downgrade(&peers.get(id)));
+        peers.retain(|id| id == 1);
+        assert!(current.upgrade().is_some());
+        assert!(former.upgrade().is_none());
+    }
+
     #[tokio::test]
     async fn a_slow_member_has_bounded_bytes_in_flight_and_blocks_no_other() {
-        let budget = InFlightBudget::default();
+        let peers = Peers::default();
         let quarter = BlobRef {
             digest: [0; 32],
             length: 64 << 20,
         };
         let mut permits = Vec::new();
         for _ in 0..4 {
-            permits.push(budget.acquire(1, quarter).await.expect("within the budget"));
+            permits.push(peers.acquire(1, quarter).await.expect("within the budget"));
         }
         let short_timeout = Duration::from_millis(50);
         assert!(
-            tokio::time::timeout(short_timeout, budget.acquire(1, quarter))
+            tokio::time::timeout(short_timeout, peers.acquire(1, quarter))
                 .await
                 .is_err(),
             "the in-flight budget is exhausted"
         );
         assert!(
-            tokio::time::timeout(short_timeout, budget.acquire(2, quarter))
+            tokio::time::timeout(short_timeout, peers.acquire(2, quarter))
                 .await
                 .is_ok(),
             "another member"
         );
         permits.pop();
         assert!(
-            tokio::time::timeout(short_timeout, budget.acquire(1, quarter))
+            tokio::time::timeout(short_timeout, peers.acquire(1, quarter))
                 .await
                 .is_ok()
         );
