@@ -6,7 +6,7 @@ use crate::endpoint::{Server, chat_request};
 use crate::nodes::{Running, token};
 use crate::stand_in::stand_in;
 use crate::toy::TestHome;
-use obelysk_test_driver::Setting;
+use obelysk_test_driver::{Counts, Setting};
 use serde_json::json;
 use std::process::Stdio;
 
@@ -162,6 +162,6 @@ fn a_node_runs_its_stage_on_its_gpu() {
     let (node, _) = &mut cluster.nodes[0];
     node.signal("-TERM");
     assert_eq!(node.exit_code(), Some(0));
-    let counts = std::fs::read_to_string(libraries.path().join("counts")).unwrap();
-    assert!(counts.contains("kernel choose_tokens\t7\n"), "{counts}");
+    let counts = Counts::read(libraries.path());
+    assert_eq!(counts.get("kernel choose_tokens"), 3 + 4);
 }

@@ -61,8 +61,10 @@ fn eight_gpus_divide_memory_and_work_of_a_layer_of_llama_3_70b() {
     let peak_bytes = gpus.iter().map(|gpu| gpu.card_bytes).max().unwrap();
     // Expresses a GPU's count in tenths of an equal share of the single-GPU count.
     let tenths = |per_gpu: usize, single_total: usize| 10 * per_gpu * count / single_total;
+    // Memory is divided less well than work, because a range check takes 24 bytes on one GPU, and
+    // 56 in a split segment.
     assert!(
-        tenths(peak_bytes, single_gpu[0].card_bytes) < 13,
+        tenths(peak_bytes, single_gpu[0].card_bytes) < 16,
         "{peak_bytes} bytes"
     );
     assert!(
@@ -81,7 +83,7 @@ fn eight_gpus_divide_memory_and_work_of_a_layer_of_llama_3_70b() {
     assert!(gpus[1..].iter().all(|gpu| tenths(
         gpu.segments[1].allocated_bytes,
         single.counts.allocated_bytes
-    ) < 13));
+    ) < 14));
     assert!(
         max_per_gpu(|c| c.allocated_bytes)
             < single.counts.allocated_bytes / count + single.counts.allocated_bytes / 5
