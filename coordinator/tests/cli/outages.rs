@@ -93,6 +93,24 @@ fn a_new_token_leads_a_node_to_a_moved_coordinator_but_does_not_undo_an_eviction
     assert_eq!(node(&home, &new_token, &[]).exit_code(), Some(3));
 }
 
+/// Only the 16 newest keys are valid, so a new one at each start would revoke an operator's copy.
+#[test]
+fn a_restart_issues_a_new_admin_key_only_if_the_file_is_unusable() {
+    let home = TestHome::empty();
+    let file = "home/coordinator/admin.toml";
+    let key_after_start = || {
+        let _coordinator = coordinator(&home);
+        home.run(&["status"]).expect(0);
+        Credential::from_text(&String::from_utf8_lossy(&home.read(file)))
+            .unwrap()
+            .id()
+    };
+    let first = key_after_start();
+    assert_eq!(key_after_start(), first);
+    home.write(file, b"damaged");
+    assert_ne!(key_after_start(), first);
+}
+
 #[track_caller]
 fn wait_for_health(server: &Server, status: u16) -> serde_json::Value {
     assert_eq!(server.get("/live", &[]).status, 200);

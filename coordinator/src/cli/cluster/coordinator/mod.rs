@@ -1,5 +1,6 @@
 //! Implements `obelysk coordinator`, which runs a coordinator and manages those of a cluster.
 
+mod admin_key;
 pub mod alive;
 pub mod daemon;
 mod empty_folder;
