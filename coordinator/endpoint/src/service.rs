@@ -207,7 +207,9 @@ impl Service {
         if !self.recorder.log.can_try_append() {
             return Err(ApiError::log_unavailable());
         }
-        self.check_proof_queue(answers)?;
+        if self.should_prove(request) {
+            self.check_proof_queue(answers)?;
+        }
         let busy = || {
             ApiError::too_many_requests(
                 "server_busy",

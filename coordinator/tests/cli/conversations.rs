@@ -609,6 +609,18 @@ fn waiting_turns_do_not_fill_the_queue_and_sharing_can_be_turned_off() {
 }
 
 #[test]
+fn the_queue_limits_only_requests_that_need_a_proof() {
+    let home = decoder_home();
+    home.write("serve.toml", b"max_unproved = 1\n");
+    let server = Server::start(&home, &["--config", "serve.toml"]);
+    for (prove, status) in [(true, 429), (false, 200)] {
+        let request =
+            json!({ "model": "tiny", "prompt": ["a", "b"], "max_tokens": 1, "prove": prove });
+        assert_eq!(server.post("/v1/completions", &[], &request).status, status);
+    }
+}
+
+#[test]
 fn a_cluster_proves_the_same_conversation() {
     let home = decoder_home();
     let cluster = TestHome::empty();

@@ -16,7 +16,7 @@ impl Service {
         if waiting + answers > self.config.max_unproved / 2 {
             self.recorder.proofs.hurry_conversations();
         }
-        if waiting + answers > self.config.max_unproved && self.config.prove != Prove::None {
+        if waiting + answers > self.config.max_unproved {
             let text = format!("{waiting} answers wait for their proofs: retry later");
             return Err(ApiError::too_many_requests("proof_queue_full", 60, text));
         }
