@@ -49,7 +49,10 @@ impl Drop for VariablesGuard {
 /// value by name.
 pub fn provide(find: impl Fn(&str) -> Option<Zeroizing<String>>) -> VariablesGuard {
     let lookup = |(name, alternative): (&'static str, Option<&str>)| {
-        Some((name, find(name).or_else(|| find(alternative?))?))
+        // The value is stored under the main name, where it would hide the environment's variable
+        // with the alternative name.
+        let find_alternative = |name: &str| find(name).map(|value| from_env(name).unwrap_or(value));
+        Some((name, find(name).or_else(|| find_alternative(alternative?))?))
     };
     *PROVIDED_VALUES
         .write()
@@ -60,17 +63,18 @@ pub fn provide(find: impl Fn(&str) -> Option<Zeroizing<String>>) -> VariablesGua
 
 /// Returns the value of a variable from the environment, or else from the provided values.
 pub fn variable(name: &str) -> Option<Zeroizing<String>> {
-    let from_env = std::env::var(name)
-        .ok()
-        .map(Zeroizing::new)
-        .filter(|text| !text.is_empty());
-    from_env.or_else(|| {
+    from_env(name).or_else(|| {
         PROVIDED_VALUES
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .get(name)
             .cloned()
     })
+}
+
+fn from_env(name: &str) -> Option<Zeroizing<String>> {
+    let value = std::env::var(name).ok().map(Zeroizing::new);
+    value.filter(|text| !text.is_empty())
 }
 
 #[cfg(test)]

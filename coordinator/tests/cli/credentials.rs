@@ -225,7 +225,11 @@ fn a_redirect_leaks_neither_the_token_nor_the_report() {
         ("AWS_ACCESS_KEY_ID", "id"),
         ("AWS_SECRET_ACCESS_KEY", "secret"),
         ("AWS_SESSION_TOKEN", "hush"),
-        ("NO_PROXY", "127.0.0.1"),
+        // Nor may a proxy get them, because the server is on this machine.
+        ("HTTP_PROXY", &redirect_target),
+        ("http_proxy", &redirect_target),
+        ("NO_PROXY", ""),
+        ("no_proxy", ""),
     ];
     for (address, reason) in [
         (server.as_str(), "another address"),
@@ -280,6 +284,25 @@ fn the_rpc_key_of_a_local_starknet_node_is_not_sent_through_a_proxy() {
         "{}",
         output.stderr
     );
+}
+
+#[test]
+fn the_environment_overrides_a_secrets_file_under_either_name() {
+    for name in ["OBELYSK_RPC", "STARKNET_RPC"] {
+        let (node, received) = mock_server("403 Forbidden".to_owned());
+        let home = TestHome::empty();
+        home.write("env", format!("{name}={node}/file\n").as_bytes());
+        let url = format!("{node}/environment");
+        let variables = [("OBELYSK_SECRETS_KEY", "a long passphrase"), (name, &url)];
+        let run = |line: &str| {
+            let arguments: Vec<_> = line.split(' ').collect();
+            run_with_env(home.command(&arguments), &variables)
+        };
+        run("secrets encrypt env").expect(0);
+        run("chain status --network devnet --secrets env.age").expect(3);
+        let head = received.try_recv().unwrap();
+        assert!(head.starts_with("POST /environment "), "{name}: {head}");
+    }
 }
 
 fn assert_no_file_has(folder: &Path, text: &str) {

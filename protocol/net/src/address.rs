@@ -70,6 +70,19 @@ impl fmt::Display for CoordinatorAddress {
     }
 }
 
+/// Returns whether a URL names this machine. A proxy could not reach such a server, but would see
+/// the secrets in its requests.
+#[must_use]
+pub fn is_loopback_url(url: &str) -> bool {
+    reqwest::Url::parse(url).is_ok_and(|url| {
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        host == "localhost"
+            || host
+                .parse()
+                .is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use obelysk_net::address::is_loopback_url;
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService,
@@ -63,11 +64,12 @@ impl Connector {
         location: &BucketLocation,
         credentials: Arc<Credentials>,
     ) -> reqwest::Result<Self> {
-        let client = client_builder()
-            .https_only(!location.endpoint.starts_with("http://"))
-            .build()?;
+        let mut client = client_builder().https_only(!location.endpoint.starts_with("http://"));
+        if is_loopback_url(&location.endpoint) {
+            client = client.no_proxy();
+        }
         Ok(Self(HttpClient::new(RenewingClient {
-            client: HttpClient::new(client),
+            client: HttpClient::new(client.build()?),
             credentials,
             region: location.region.clone(),
         })))

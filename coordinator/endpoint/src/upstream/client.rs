@@ -4,11 +4,11 @@
 //! environment are ignored, and the key is removed from every message that is quoted.
 
 use super::UpstreamError;
+use obelysk_net::address::is_loopback_url;
 use reqwest::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use reqwest::{RequestBuilder, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::net::IpAddr;
 use std::time::Duration;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
@@ -74,7 +74,7 @@ impl Client {
                 .map_err(|error| UpstreamError::Unreachable(root_cause(&error)))?,
             base: path.strip_suffix("/v1").unwrap_or(path).to_owned(),
             key: key.map(str::to_owned),
-            is_exposed: is_plain && !is_loopback(&url),
+            is_exposed: is_plain && !is_loopback_url(url.as_str()),
         })
     }
 
@@ -260,9 +260,4 @@ fn root_cause(error: &reqwest::Error) -> String {
         cause = source;
     }
     cause.to_string()
-}
-
-fn is_loopback(url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }

@@ -12,7 +12,7 @@ use hyper::body::Bytes;
 use obelysk_protocol::wire::{BlobRef, BlobWhere, Message};
 use quinn::Connection;
 use reqwest::header::RANGE;
-use reqwest::{Client, Response, StatusCode};
+use reqwest::{Client, ClientBuilder, Response, StatusCode};
 
 use super::bulk::{unexpected_response, with_stall_timeout};
 use super::connection_error;
@@ -21,6 +21,7 @@ use super::partial::{CompleteBlob, PartialBlob, PartialBlobs};
 use super::resume::{
     ChunkStream, ProgressCallback, fetch_outline, finish_or_park, receive_chunks, take_partial,
 };
+use crate::address::is_loopback_url;
 use crate::error::TransportError;
 
 /// Timeout for connecting to the bucket. It is short because the coordinator is available as a
@@ -33,6 +34,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(600);
 #[derive(Debug, Default)]
 pub struct BucketClient {
     client: tokio::sync::OnceCell<Option<Client>>,
+    /// The client for a bucket on this machine, which uses no proxy.
+    loopback_client: tokio::sync::OnceCell<Option<Client>>,
     last_failure: Mutex<Option<Instant>>,
 }
 
@@ -152,12 +155,15 @@ impl BucketClient {
     }
 
     async fn request_range(&self, url: &str, offset: u64) -> Result<Response, TransportError> {
-        let client = self
-            .client
-            .get_or_init(async || build_client())
-            .await
-            .as_ref();
+        let (client, builder) = if is_loopback_url(url) {
+            (&self.loopback_client, Client::builder().no_proxy())
+        } else {
+            (&self.client, Client::builder())
+        };
         let client = client
+            .get_or_init(async || build_client(builder))
+            .await
+            .as_ref()
             .ok_or_else(|| TransportError::Lost("this system has no CA certificates".to_owned()))?;
         let request = client
             .get(url)
@@ -174,10 +180,10 @@ impl BucketClient {
     }
 }
 
-fn build_client() -> Option<Client> {
+fn build_client(builder: ClientBuilder) -> Option<Client> {
     // If the application has already installed a crypto provider, that one stays in place.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    Client::builder()
+    builder
         .connect_timeout(CONNECT_TIMEOUT)
         .redirect(reqwest::redirect::Policy::none())
         .build()
