@@ -520,7 +520,8 @@ fn show(out: &Out, model: &ModelFolder, tokens: Option<usize>) -> Result<(), Fai
     match &fidelity {
         Some(report) => print_fidelity(out, report),
         None => out.line(
-            "No fidelity report: it is invalid, or the model was registered from integer weights.",
+            "No fidelity report: it is invalid, or the model has hidden weights or was registered \
+             from integer weights.",
         ),
     }
     Ok(())
