@@ -17,7 +17,7 @@ from teams import TeamLoad
 MAX_JOBS_BETWEEN_FAULTS = 24
 # A coordinator retains the proofs of 256 jobs, so a shorter run is still filling its store.
 MIN_JOBS_TO_LEVEL_OFF = 1000
-# The allowed growth from the third quarter of a run to the last. A leak in proportion to the jobs would give 1.4.
+# The allowed growth from the third quarter of a run to its end. A leak in proportion to the jobs would give 1.6.
 MAX_GROWTH = 1.2
 KINDS = ["kill", "kill", "restart", "freeze", "isolate", "split", "mute", "wipe", "unfit"]
 # Options that make a node useless for the model: too little disk, and only another model.
@@ -89,10 +89,25 @@ def inject(cluster: Cluster, victim: Machine, kind: str, seconds: float) -> None
         partition(cluster, victim, kind, False)
 
 
-def usage_kib(machine: Machine) -> dict[str, int]:
-    # `du` fails if a file disappears meanwhile, but still prints the sum.
-    disk = run(f"du -sk {machine.name} || true").split()[0]
-    return {f"{machine.name} memory": machine.memory_kib(), f"{machine.name} disk": int(disk)}
+def usage_kib(machines: list[Machine]) -> dict[str, int]:
+    usage = {}
+    for machine in machines:
+        usage[f"{machine.name} memory"] = machine.memory_kib()
+        # `du` fails if a file disappears meanwhile, but still prints the sum.
+        usage[f"{machine.name} disk"] = int(run(f"du -sk {machine.name} || true").split()[0])
+    return usage
+
+
+def wait_for_level(machines: list[Machine], earlier_kib: dict[str, float]) -> None:
+    """Waits, because a leader holds the blobs for a lost coordinator until their transfers time out."""
+
+    def is_level() -> bool:
+        return all(kib < MAX_GROWTH * earlier_kib[name] for name, kib in usage_kib(machines).items())
+
+    try:
+        wait_until("memory and disk are back at their earlier level", is_level)
+    finally:
+        print("at the end, MiB:", {name: kib // 1024 for name, kib in usage_kib(machines).items()})
 
 
 def faults(options: Namespace) -> None:
@@ -132,13 +147,14 @@ def faults(options: Namespace) -> None:
         cluster.wait_for_voters()
         cluster.wait_for_nodes()
         load.record_jobs()
-        samples.append(usage_kib(survivors[0]) | usage_kib(survivors[1]))
+        samples.append(usage_kib(survivors))
     print(dict(injected))
-    growth = {}
+    earlier_kib = {}
     size = max(1, len(samples) // 4)
     for name in samples[0] if samples else []:
         medians = [median(sample[name] for sample in samples[len(samples) * quarter // 4 :][:size]) for quarter in range(4)]
         print(f"{name} in each quarter, MiB:", *(f"{kib / 1024:.1f}" for kib in medians))
-        growth[name] = medians[-1] / max(medians[:-1])
+        earlier_kib[name] = max(medians[:-1])
     load.finish()
-    assert load.proofs() < MIN_JOBS_TO_LEVEL_OFF or max(growth.values()) < MAX_GROWTH, growth
+    if load.proofs() >= MIN_JOBS_TO_LEVEL_OFF:
+        wait_for_level(survivors, earlier_kib)

@@ -82,15 +82,19 @@ class TeamLoad(Load):
         team.fetch(job, f"{job}.obk")
         run(f"cmp {request.proof} {job}.obk && rm {request.proof} {job}.obk")
 
+    def lists_own_jobs(self, team: Client) -> bool:
+        listed = {job["id"] for job in team.jobs()}
+        assert {self.owners[job] for job in listed} == {team}
+        # The administrator also sees older jobs of which only the log is left. Those have no owner.
+        return listed == {job["id"] for job in obelysk("job list --all") if job["owner"] and self.owners[job["id"]] is team}
+
     def finish(self) -> None:
         """Each team must see its own jobs and no others, and be billed for each of them once."""
         super().finish()
         assert self.owners.keys() == self.outcomes.keys()
-        # The administrator also sees older jobs of which only the log is left. Those have no owner.
-        retained = [job for job in obelysk("job list --all") if job["owner"]]
-        assert retained
+        # Old jobs are dropped periodically, so two lists may differ for a moment.
+        wait_until("each team lists exactly its own jobs", lambda: all(map(self.lists_own_jobs, self.teams)))
         for team, jobs in Counter(self.owners.values()).items():
-            assert {job["id"] for job in team.jobs()} == {job["id"] for job in retained if self.owners[job["id"]] is team}
             bill = team.bill()
             print(f"{team.name} had {jobs} jobs, and is billed for {bill}")
             assert (bill["proved_jobs"], bill["failed_jobs"], bill["cancelled_jobs"]) == (jobs, 0, 0)
