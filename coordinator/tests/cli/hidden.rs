@@ -128,7 +128,7 @@ fn hidden_weights_are_proved_locally_and_verified_with_only_the_registration() {
         .run(&["coordinator", "serve", "--listen", "127.0.0.1:0"])
         .expect(2);
     assert!(
-        refused.stderr.contains("no model is registered"),
+        refused.stderr.contains("name a hidden one with --model"),
         "{}",
         refused.stderr
     );

@@ -94,9 +94,11 @@ impl Home {
             opened.retain(|model| model.registered.epoch.is_none());
         }
         if opened.is_empty() {
-            return Err(Failure::input(
-                "no model is registered; run `obelysk model register` or pass --model FOLDER",
-            ));
+            return Err(Failure::input(if names.is_empty() {
+                "no model is registered; run `obelysk model register` or pass --model FOLDER"
+            } else {
+                "no model is registered with public weights; name a hidden one with --model"
+            }));
         }
         Ok(opened)
     }
