@@ -125,7 +125,7 @@ pub struct ServeArgs {
     #[arg(long, value_name = "LOCATION")]
     pub store: Option<String>,
     /// Model to accept jobs for, as a registered name or folder. Can be repeated [default: all
-    /// registered models].
+    /// registered models whose weights are not hidden].
     #[arg(long)]
     pub model: Vec<String>,
     /// TCP address for Prometheus metrics, or `none` [default: 127.0.0.1:7451].
@@ -280,8 +280,8 @@ pub struct JoinArgs {
     /// that do not fit on one GPU [default: 1].
     #[arg(long, value_name = "GPUS", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub split: Option<u32>,
-    /// Model to work on, as a registered name or folder. Can be repeated [default: all registered
-    /// models].
+    /// Model to work on, as a registered name or folder. Can be repeated [default: all
+    /// registered models whose weights are not hidden].
     #[arg(long)]
     pub model: Vec<String>,
     /// Disk budget in bytes for the model segments that this process downloads from the
