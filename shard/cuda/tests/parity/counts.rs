@@ -83,20 +83,9 @@ fn count_only_device_matches_the_full_emulator() {
     let input = default_input(&model);
     let count_on = |device: Host| prove_and_count(device, model.clone(), &input, TOY_SECURITY);
     let unlimited = count_on(Host::counting()).1;
-    let recomputes_values = |counts: &[SegmentCounts]| {
-        counts.iter().zip(&unlimited).any(|(segment, unlimited)| {
-            segment.counts.downloaded_bytes > unlimited.counts.downloaded_bytes
-                && segment.encoded_twice_bytes > 0
-        })
-    };
-    let value_bytes = unlimited[1].counts.committed_bytes >> model.descriptor.blowup_log();
-    let (budget, count_only) = (1..=16)
-        .rev()
-        .map(|multiple| multiple * value_bytes)
-        .map(|budget| (budget, count_on(Host::counting().with_budget(budget)).1))
-        .find(|(_, counts)| recomputes_values(counts))
-        .expect("a budget that is small enough");
+    let budget = 13 * (unlimited[1].counts.committed_bytes >> model.descriptor.blowup_log());
     let (proof, computed) = count_on(host.with_budget(budget));
+    let (_, count_only) = count_on(Host::counting().with_budget(budget));
     assert!(
         proof
             == prove_and_verify::<Blake2s, _>(
@@ -108,7 +97,11 @@ fn count_only_device_matches_the_full_emulator() {
                 Codewords::Recomputed
             )
     );
-    assert!(recomputes_values(&computed));
+    // Recomputing downloads only a few more bytes, so compare two runs with the same challenges.
+    assert!(
+        count_only[3].counts.downloaded_bytes > unlimited[3].counts.downloaded_bytes
+            && computed[3].encoded_twice_bytes > 0
+    );
     for (computed, count_only) in computed.iter().zip(&count_only) {
         let calls = |c: Counts| {
             (
