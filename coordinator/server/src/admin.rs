@@ -16,7 +16,6 @@ use obelysk_protocol::wire::{
     AdminDone, ClientEntry, ClientNew, Clients, Enrolled, MAX_PAGE, MAX_TEXT_BYTES, Message,
     Models, NodeEntry, NodeState, Nodes, Refused, TokenEntry, TokenMade, Tokens,
 };
-use tokio::sync::oneshot;
 
 use crate::commands::Command;
 use crate::limits::HANDSHAKE_TIMEOUT;
@@ -71,7 +70,7 @@ pub(super) async fn serve_further_requests(
             // other requests.
             Some(Message::BlobOffer(offer)) => {
                 let shared = shared.clone();
-                tokio::spawn(async move {
+                shared.clone().spawn(async move {
                     if let Err(error) =
                         bulk::receive_model_file(&shared, offer.blob, send, recv).await
                     {
@@ -169,12 +168,8 @@ async fn execute(
         }
         Message::NodesAfter(page) => {
             let members = shared.admissions.members_after(Id(page.node), MAX_PAGE);
-            let (reply, states) = oneshot::channel();
-            shared
-                .send_command(Command::GetNodeStates { reply })
-                .await
-                .map_err(|()| stopped_error())?;
-            let states = states.await.map_err(|_| stopped_error())?;
+            let states = shared.ask(|reply| Command::GetNodeStates { reply });
+            let states = states.await.ok_or_else(stopped_error)?;
             Ok(Message::Nodes(Nodes {
                 nodes: members
                     .iter()
@@ -185,17 +180,13 @@ async fn execute(
         Message::NodeDrain(request) => {
             let node = Id(request.node);
             shared.admissions.member(node)?;
-            let (reply, connected) = oneshot::channel();
-            shared
-                .send_command(Command::Drain { key: node, reply })
-                .await
-                .map_err(|()| stopped_error())?;
-            match connected.await {
-                Ok(true) => Ok(done_message(format!(
-                    "node {node} will finish its current work and leave"
-                ))),
-                _ => Err(AdmissionError::NoSuch(format!("connected node {node}"))),
+            let is_connected = shared.ask(|reply| Command::Drain { key: node, reply });
+            if !is_connected.await.ok_or_else(stopped_error)? {
+                return Err(AdmissionError::NoSuch(format!("connected node {node}")));
             }
+            Ok(done_message(format!(
+                "node {node} will finish its current work and leave"
+            )))
         }
         Message::NodeEvict(request) => {
             let node = Id(request.node);

@@ -14,7 +14,6 @@ use obelysk_protocol::wire::{
     AdminDone, BlobRef, ItemEntry, ItemPhase, JobEntry, JobItems, JobLog, JobState, Jobs, LogEntry,
     MAX_PAGE, MAX_TEXT_BYTES, Message, NodeState, Status, WorkerEntry, Workers,
 };
-use tokio::sync::oneshot;
 
 use crate::commands::{ClusterSnapshot, Command, NodeSummary};
 use crate::delivery;
@@ -105,12 +104,8 @@ pub(super) async fn answer(
 }
 
 pub(super) async fn scheduler_snapshot(shared: &Shared) -> Result<ClusterSnapshot, AdmissionError> {
-    let (reply, receiver) = oneshot::channel();
-    shared
-        .send_command(Command::GetSnapshot { reply })
-        .await
-        .map_err(|()| stopped_error())?;
-    receiver.await.map_err(|_| stopped_error())
+    let snapshot = shared.ask(|reply| Command::GetSnapshot { reply });
+    snapshot.await.ok_or_else(stopped_error)
 }
 
 fn stopped_error() -> AdmissionError {

@@ -14,7 +14,6 @@ use obelysk_net::service::jobs::{JobState, JobStatus, Request, Response, Submiss
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_protocol::wire::BlobRef;
-use tokio::sync::oneshot;
 
 use crate::accounts::{Owner, is_cancellation};
 use crate::client::confirms_download;
@@ -286,10 +285,8 @@ async fn cancel(shared: &Shared, caller: Owner, job: JobId) -> Result<JobStatus,
 }
 
 async fn job_states(shared: &Shared) -> Result<BTreeMap<JobId, JobState>, CoordinatorError> {
-    let (reply, states) = oneshot::channel();
-    let sent = shared.send_command(Command::GetJobStates { reply }).await;
-    sent.map_err(|()| CoordinatorError::Stopped)?;
-    states.await.map_err(|_| CoordinatorError::Stopped)
+    let states = shared.ask(|reply| Command::GetJobStates { reply });
+    states.await.ok_or(CoordinatorError::Stopped)
 }
 
 async fn current_status(shared: &Shared, job: JobId) -> Result<JobStatus, RequestError> {

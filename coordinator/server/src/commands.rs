@@ -21,6 +21,21 @@ use crate::supply::inventory::SupplyCommand;
 /// back-pressure to their peers.
 pub(super) const MAX_COMMANDS: usize = 1024;
 
+/// Sends a command and waits for its reply. Returns `None` if the scheduler gives none.
+pub(super) async fn ask<T>(
+    queue: &mpsc::Sender<Command>,
+    command: impl FnOnce(oneshot::Sender<T>) -> Command,
+) -> Option<T> {
+    let (reply, mut answer) = oneshot::channel();
+    queue.send(command(reply)).await.ok()?;
+    // A command that arrives while the queue is closing stays in it until the last sender is
+    // dropped. The caller holds a sender, so waiting only for the reply would never end.
+    tokio::select! {
+        answer = &mut answer => answer.ok(),
+        () = queue.closed() => answer.try_recv().ok(),
+    }
+}
+
 /// A request to the scheduler from a session, a check or a handle.
 #[derive(Debug)]
 pub(super) enum Command {
@@ -203,4 +218,33 @@ pub(super) enum SchedulerUnavailable {
     /// Contains the reason given by [`SchedulerGate::Closed`].
     #[error("{0}")]
     NotLeading(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn asking_ends_with_the_scheduler_and_keeps_its_last_reply() {
+        for expected in [Some(7), None].repeat(20) {
+            let (queue, mut inbox) = mpsc::channel(1);
+            let node = NodeId::REFEREE;
+            let scheduler = async {
+                let Some(Command::GetNodeSpeed { reply, .. }) = inbox.recv().await else {
+                    panic!("another command");
+                };
+                match expected {
+                    Some(speed) => reply.send(speed).expect("awaited"),
+                    // As if the command had entered the queue after it was emptied.
+                    None => std::mem::forget(reply),
+                }
+                inbox.close();
+            };
+            let asking = ask(&queue, |reply| Command::GetNodeSpeed { node, reply });
+            let asking = tokio::time::timeout(Duration::from_secs(60), asking);
+            assert_eq!(tokio::join!(asking, scheduler).0, Ok(expected));
+        }
+    }
 }

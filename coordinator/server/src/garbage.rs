@@ -1,5 +1,6 @@
 //! Deletes the blobs that nothing refers to.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use obelysk_coordinator_consensus::Role;
@@ -18,12 +19,9 @@ const GC_MIN_AGE: Duration = Duration::from_secs(3600);
 
 /// Periodically deletes blobs that no job or published model needs, for the lifetime of the
 /// coordinator.
-pub(super) async fn collect_garbage(shared: std::sync::Weak<Shared>) {
-    loop {
+pub(super) async fn collect_garbage(shared: Arc<Shared>) {
+    while shared.blobs.is_durable() {
         tokio::time::sleep(GC_INTERVAL).await;
-        let Some(shared) = shared.upgrade().filter(|shared| shared.blobs.is_durable()) else {
-            return;
-        };
         // With a shared store, only the leader knows which blobs are needed.
         let is_leader = || {
             shared

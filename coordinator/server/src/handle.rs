@@ -205,6 +205,7 @@ impl Handle {
         let _ = tokio::time::timeout(STOP_TIMEOUT, self.endpoint.wait_idle()).await;
         self.endpoint.close(CLOSE_DONE, b"coordinator stopped");
         let _ = tokio::time::timeout(STOP_TIMEOUT, self.endpoint.wait_idle()).await;
+        self.shared.has_stopped.send_replace(true);
     }
 
     /// Also listens on this address, and includes it in tokens and credentials from now on. Returns

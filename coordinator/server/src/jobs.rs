@@ -9,7 +9,7 @@ use obelysk_protocol::wire::BlobRef;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::accounts::{NewJob, Owner};
-use crate::commands::{Command, ForwardResults};
+use crate::commands::{Command, ForwardResults, ask};
 use crate::config::CoordinatorError;
 use crate::generation::uploads;
 use crate::progress::{Progress, Watcher};
@@ -135,9 +135,8 @@ impl Shared {
         let recorded = self.records.commit().await;
         recorded.map_err(|error| CoordinatorError::NotLeading(error.to_string()))?;
         let (watcher, (events, result)) = Watcher::new();
-        let (opened, committed) = oneshot::channel();
         let requirements = (priority, peak_bytes);
-        let command = Command::Submit {
+        let command = |opened| Command::Submit {
             job,
             model,
             spec: blob,
@@ -147,10 +146,9 @@ impl Shared {
             watcher,
             opened,
         };
-        commands
-            .send(command)
-            .await
-            .map_err(|_| CoordinatorError::Stopped)?;
+        let opened = ask(&commands, command).await;
+        // A command that is left in a closed queue keeps its watcher until no sender remains.
+        drop(commands);
         let handle = JobHandle {
             shared: self.clone(),
             notices,
@@ -159,10 +157,10 @@ impl Shared {
             events,
             result,
         };
-        match committed.await {
-            Ok(()) => Ok(handle),
+        match opened {
+            Some(()) => Ok(handle),
             // The job was not accepted; its result carries the reason.
-            Err(_) => Err(handle
+            None => Err(handle
                 .result()
                 .await
                 .err()

@@ -22,12 +22,12 @@ use obelysk_net::transport::{
 use obelysk_protocol::wire::{
     ALPN_JOIN, Goodbye, Hello, Message, Models, NodeHello, Welcome, WireError, WorkKind,
 };
-use tokio::sync::{broadcast, mpsc, oneshot};
+use tokio::sync::{broadcast, mpsc};
 
 use crate::accounts::Owner;
 use crate::calibration::trial::calibrate;
 use crate::caller::{Caller, NodeCaller};
-use crate::commands::{Command, JoinRequest, SessionHandle};
+use crate::commands::{Command, JoinRequest, SessionHandle, ask};
 use crate::connection_limits::HalfOpenSlot;
 use crate::limits::{HANDSHAKE_TIMEOUT, MAX_CLIENTS};
 use crate::models::NodeGrants;
@@ -425,7 +425,6 @@ async fn serve_node(
     // does the session.
     let weak_outbox = messages.downgrade();
     let outbox = SessionHandle { session, messages };
-    let (reply, reply_receiver) = oneshot::channel();
     let stopped = || TransportError::Lost("the coordinator stops".to_owned());
     let name = hello.name.clone();
     // The session is tied to this scheduler, because node numbers and leases mean nothing to
@@ -434,15 +433,16 @@ async fn serve_node(
         Ok(commands) => commands,
         Err(error) => return refuse(&mut send, true, &error.to_string()).await,
     };
-    let join = Command::Join(Box::new(JoinRequest {
-        key: member.id,
-        hello,
-        calibration,
-        session: outbox,
-        reply,
-    }));
-    commands.send(join).await.map_err(|_| stopped())?;
-    let node = match reply_receiver.await.map_err(|_| stopped())? {
+    let join = |reply| {
+        Command::Join(Box::new(JoinRequest {
+            key: member.id,
+            hello,
+            calibration,
+            session: outbox,
+            reply,
+        }))
+    };
+    let node = match ask(&commands, join).await.ok_or_else(stopped)? {
         Ok(node) => node,
         Err(refusal) => {
             return refuse(&mut send, refusal.is_temporary(), &refusal.to_string()).await;
@@ -643,7 +643,7 @@ async fn serve_bulk(shared: Arc<Shared>, connection: Connection, caller: NodeCal
     while let Ok((send, recv)) = connection.accept_bi().await {
         let shared = shared.clone();
         let caller = caller.clone();
-        tokio::spawn(async move {
+        shared.clone().spawn(async move {
             if let Err(error) = serve_node_stream(&shared, &caller, send, recv).await {
                 tracing::warn!(node = %caller.node, %error, "transfer failed");
             }

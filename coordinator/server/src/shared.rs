@@ -12,11 +12,11 @@ use obelysk_net::engine::Checker;
 use obelysk_net::identity::NodeKeyId;
 use obelysk_net::transport::PartialBlobs;
 use obelysk_net::watch::WatchExt as _;
-use tokio::sync::{Semaphore, broadcast, mpsc, watch};
+use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
 use crate::accounts::{Accounts, Counts, Owner};
 use crate::calibration::results::Calibrations;
-use crate::commands::{Command, SchedulerGate, SchedulerUnavailable};
+use crate::commands::{Command, SchedulerGate, SchedulerUnavailable, ask};
 use crate::config::CoordinatorConfig;
 use crate::delivery::state::Forwarding;
 use crate::generation::events::Generation;
@@ -73,9 +73,24 @@ pub(crate) struct Shared {
     pub(super) supply: Supply,
     pub(super) tasks: Tasks,
     pub(super) generation: Generation,
+    /// Set at the end of a shutdown.
+    pub(super) has_stopped: watch::Sender<bool>,
 }
 
 impl Shared {
+    /// Spawns a task that is cancelled when the coordinator has stopped. Use it for tasks that hold
+    /// this state, because the state folder stays locked until the last of them ends.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let task = Box::pin(task);
+        let mut has_stopped = self.has_stopped.subscribe();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = task => {}
+                _ = has_stopped.wait_until(|has_stopped| *has_stopped) => {}
+            }
+        });
+    }
+
     /// Returns the scheduler's command queue, or the reason why it is unavailable. Waits briefly
     /// for a start or a leader change in progress.
     pub(super) async fn scheduler_queue(
@@ -109,6 +124,14 @@ impl Shared {
             SchedulerGate::Open(commands) => commands.max_capacity() - commands.capacity(),
             SchedulerGate::Closed(_) => 0,
         }
+    }
+
+    /// Sends the scheduler a command, and returns its reply if there is one.
+    pub(super) async fn ask<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Option<T> {
+        ask(&self.scheduler_queue().await.ok()?, command).await
     }
 
     pub(super) async fn send_command(&self, command: Command) -> Result<(), ()> {

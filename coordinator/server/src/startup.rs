@@ -173,12 +173,13 @@ impl Coordinator {
             supply: Supply::default(),
             tasks: Tasks::default(),
             generation,
+            has_stopped: watch::Sender::new(false),
         });
         sampler::spawn(&shared, move || own_certificate.expires_unix_s());
         crate::supply::task::spawn(&shared);
         tokio::spawn(accept_connections(shared.clone(), endpoint.clone()));
-        tokio::spawn(collect_garbage(Arc::downgrade(&shared)));
-        tokio::spawn(raft_membership::promote_learners(Arc::downgrade(&shared)));
+        shared.spawn(collect_garbage(shared.clone()));
+        shared.spawn(raft_membership::promote_learners(Arc::downgrade(&shared)));
         tracing::info!(address, "listening");
         Ok(Handle {
             shared,
@@ -216,7 +217,7 @@ async fn accept_connections(shared: Arc<Shared>, endpoint: Listener) {
             session,
             half_open_slot.with_tcp(tcp.clone()),
         );
-        tokio::spawn(async move {
+        shared.spawn(async move {
             serve.await;
             // Only now may the TCP stream be closed.
             drop(tcp);

@@ -47,7 +47,7 @@ impl Rerun {
     pub(super) async fn prepare(self) -> oneshot::Sender<()> {
         let (on_failure, failure) = oneshot::channel();
         let mut records = self.take_records().await;
-        tokio::spawn(async move {
+        self.shared.clone().spawn(async move {
             if failure.await.is_ok()
                 && let Ok(_queued) = self.shared.generation.rerun_queue.try_acquire()
             {
@@ -111,10 +111,8 @@ impl Rerun {
 
     /// Returns whether one of the stages is quarantined already, which explains the failure.
     async fn has_exposed_stage(&self, record: &Provenance) -> bool {
-        let (reply, states) = oneshot::channel();
-        let command = Command::GetNodeStates { reply };
-        let _ = self.shared.send_command(command).await;
-        states.await.is_ok_and(|states| {
+        let states = self.shared.ask(|reply| Command::GetNodeStates { reply });
+        states.await.is_some_and(|states| {
             let is_exposed = |node| matches!(states.get(node), Some((NodeState::Quarantined, _)));
             record.authors.iter().any(|author| is_exposed(&author.node))
         })

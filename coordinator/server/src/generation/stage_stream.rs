@@ -11,7 +11,7 @@ use obelysk_net::service::stages::{FromNode, MAX_PASS_BYTES, MAX_PASS_ROWS, ToNo
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_protocol::wire::MAX_MODELS;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::events::Event;
 use super::host::{Host, frame_bytes};
@@ -71,13 +71,10 @@ pub(crate) async fn serve(
         can_prove_groups,
     };
     let _ = shared.send_command(description).await;
-    let (reply, speed) = oneshot::channel();
-    let _ = shared
-        .send_command(Command::GetNodeSpeed {
-            node: caller.node,
-            reply,
-        })
-        .await;
+    let speed = shared.ask(|reply| Command::GetNodeSpeed {
+        node: caller.node,
+        reply,
+    });
     let speed = speed.await.unwrap_or(1);
     // The node with the least sequence memory limits the whole pipeline, so each node is assumed to
     // offer at least an eighth of its memory.

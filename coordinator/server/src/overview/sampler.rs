@@ -21,7 +21,7 @@ const PEER_INTERVAL: Duration = Duration::from_secs(5);
 /// A blob that no job in progress needs leaves memory after one to two of these intervals.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Spawns the tasks, which end when the coordinator is dropped. `own_expiry` returns the expiry
+/// Spawns the tasks, which end when the coordinator stops. `own_expiry` returns the expiry
 /// time of the coordinator's certificate.
 pub(crate) fn spawn(shared: &Arc<Shared>, own_expiry: impl Fn() -> u64 + Send + 'static) {
     repeat(shared, SAMPLE_INTERVAL, move |shared| {
@@ -48,10 +48,10 @@ fn repeat<F: Future<Output = ()> + Send>(
     interval: Duration,
     task: impl Fn(Arc<Shared>) -> F + Send + 'static,
 ) {
-    let weak = Arc::downgrade(shared);
-    tokio::spawn(async move {
-        while let Some(shared) = weak.upgrade() {
-            let run = task(shared);
+    let state = shared.clone();
+    shared.spawn(async move {
+        loop {
+            let run = task(state.clone());
             run.await;
             tokio::time::sleep(interval).await;
         }

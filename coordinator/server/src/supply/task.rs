@@ -10,7 +10,7 @@ use obelysk_net::identity::{Id, unix_now};
 use obelysk_net::service::placement::Share;
 use obelysk_net::watch::WatchExt as _;
 use obelysk_protocol::wire::MAX_TEXT_BYTES;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::assessment::{Assessment, Model};
 use super::demand::{DemandTracker, OtherWork, RECONNECT_MS};
@@ -18,7 +18,7 @@ use super::inventory::{Inventory, SupplyCommand};
 use super::saved::{KEY, LocalModels, SavedCosts, SavedDemand};
 use super::state::PUSH_GRACE;
 use super::workload::Workload;
-use crate::commands::{Command, SchedulerGate};
+use crate::commands::{Command, SchedulerGate, ask};
 use crate::generation;
 use crate::limits::MAX_NODES;
 use crate::model_format::layer_groups;
@@ -33,25 +33,25 @@ const RESAVE_S: u64 = 60;
 /// Starts the task, which ends with the coordinator.
 pub(crate) fn spawn(shared: &Arc<Shared>) {
     follow(shared);
+    shared.spawn(run(shared.clone()));
+}
+
+async fn run(shared: Arc<Shared>) {
     let mut gate = shared.gate.clone();
-    let shared = Arc::downgrade(shared);
-    tokio::spawn(async move {
-        let mut leader: Option<Leader> = None;
-        while let Some(shared) = shared.upgrade() {
-            if let SchedulerGate::Open(commands) = gate.get_and_update() {
-                leader.take_if(|leader| !leader.commands.same_channel(&commands));
-                let leader = leader.get_or_insert_with(|| Leader::new(&shared, commands));
-                leader.assess(&shared).await;
-            } else {
-                leader = None;
-                follow(&shared);
-            }
-            drop(shared);
-            if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, gate.changed()).await {
-                return;
-            }
+    let mut leader: Option<Leader> = None;
+    loop {
+        if let SchedulerGate::Open(commands) = gate.get_and_update() {
+            leader.take_if(|leader| !leader.commands.same_channel(&commands));
+            let leader = leader.get_or_insert_with(|| Leader::new(&shared, commands));
+            leader.assess(&shared).await;
+        } else {
+            leader = None;
+            follow(&shared);
         }
-    });
+        if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, gate.changed()).await {
+            return;
+        }
+    }
 }
 
 /// Keeps the leader's demand ready, so that this coordinator reports it from the moment it leads.
@@ -112,9 +112,8 @@ impl Leader {
     }
 
     async fn assess(&mut self, shared: &Shared) {
-        let (reply, inventory) = oneshot::channel();
-        self.send(SupplyCommand::GetInventory(reply)).await;
-        let Ok(inventory) = inventory.await else {
+        let command = |reply| Command::Supply(SupplyCommand::GetInventory(reply));
+        let Some(inventory) = ask(&self.commands, command).await else {
             return;
         };
         let other = OtherWork {

@@ -13,7 +13,7 @@ use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_protocol::wire::{MAX_TEXT_BYTES, NodeState};
 use tokio::sync::broadcast::error::TryRecvError;
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::{broadcast, watch};
 
 use super::error::RequestError;
 use super::runs;
@@ -201,12 +201,8 @@ impl Session<'_> {
     }
 
     async fn count_nodes(&self) -> Result<usize, RequestError> {
-        let (reply, states) = oneshot::channel();
-        self.shared
-            .send_command(Command::GetNodeStates { reply })
-            .await
-            .map_err(|()| RequestError::Stopping)?;
-        let states = states.await.map_err(|_| RequestError::Stopping)?;
+        let states = self.shared.ask(|reply| Command::GetNodeStates { reply });
+        let states = states.await.ok_or(RequestError::Stopping)?;
         Ok(states
             .values()
             // `Here` means that the node is connected and accepts work.
