@@ -212,6 +212,11 @@ impl Agenda {
         self.in_progress > 0 || !self.paused.is_empty()
     }
 
+    /// Returns whether any item is running on a node or is ready for one.
+    pub(super) fn has_work_for_nodes(&self) -> bool {
+        !self.running.is_empty() || !self.ready.is_empty()
+    }
+
     pub(super) fn has_ended_pause(&self, now_ms: u64) -> bool {
         self.paused
             .first()

@@ -163,6 +163,7 @@ impl State {
         if job.item_inputs(work).as_ref() != Some(&dependencies) {
             return None;
         }
+        job.last_result_ms = Some(self.now_ms);
         let spec = job.spec;
         let item = job
             .item_mut(work)

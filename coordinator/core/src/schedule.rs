@@ -51,6 +51,7 @@ impl State {
     /// Tries to assign every hot item (one marked for re-evaluation) until none is left.
     fn dispatch_hot_items(&mut self, out: &mut Vec<Effect>) {
         let mut should_find_work = true;
+        let mut deferred = Vec::new();
         loop {
             if std::mem::take(&mut should_find_work) {
                 self.find_work_for_idle_nodes();
@@ -61,14 +62,28 @@ impl State {
             let Some(work) = self.jobs.get_mut(&id).and_then(|job| job.agenda.pop_hot()) else {
                 continue;
             };
-            if self.try_assign(id, work, out) {
-                self.refresh();
-                should_find_work = true;
+            match self.choose_for_hot_item(id, work) {
+                Choice::Node(node) if self.must_yield(id, node) => {
+                    deferred.push((id, work, node));
+                    continue;
+                }
+                Choice::Node(node) => self.assign(id, work, node, out),
+                Choice::UnresolvedDispute => self.break_tie(id, work, out),
+                Choice::WaitForNode | Choice::NoNode => continue,
             }
+            self.refresh();
+            should_find_work = true;
         }
         self.jobs
             .values_mut()
             .for_each(|job| drop(job.agenda.take_woken()));
+        // Nothing announces the end of a reservation, so every pass examines these again.
+        for (id, work, node) in deferred {
+            if let Some(job) = self.jobs.get_mut(&id) {
+                job.agenda.mark_hot(work);
+                job.agenda.wake(node);
+            }
+        }
     }
 
     /// Updates the cached state of every node and item that has changed.
@@ -181,10 +196,10 @@ impl State {
             .min()
     }
 
-    /// Tries to assign one item to a node. Returns `true` if the state changed.
-    fn try_assign(&mut self, id: JobId, work: Work, out: &mut Vec<Effect>) -> bool {
+    /// Chooses a node for an item, without a search if none is idle.
+    fn choose_for_hot_item(&mut self, id: JobId, work: Work) -> Choice {
         let Some(job) = self.jobs.get_mut(&id) else {
-            return false;
+            return Choice::NoNode;
         };
         job.drop_stale_dispute(work);
         let disputed = job
@@ -192,14 +207,9 @@ impl State {
             .get(&work)
             .is_some_and(|item| item.dispute.is_some());
         if !disputed && !job.workers.has_free_node() {
-            return false;
+            return Choice::NoNode;
         }
-        match self.choose_node(id, work) {
-            Choice::Node(node) => self.assign(id, work, node, out),
-            Choice::UnresolvedDispute => self.break_tie(id, work, out),
-            Choice::WaitForNode | Choice::NoNode => return false,
-        }
-        true
+        self.choose_node(id, work)
     }
 
     fn assign(&mut self, id: JobId, work: Work, node: NodeId, out: &mut Vec<Effect>) {

@@ -285,3 +285,77 @@ fn spare_nodes_load_one_group_each_under_a_lasting_queue_but_not_in_a_burst() {
     assert_ne!(groups[2], groups[3]);
     assert_eq!(groups.map(|groups| groups.len()), [1; 4]);
 }
+
+const FLOOD_JOB: JobId = JobId([2; 32]);
+
+/// Returns one node, and an owner of [`FLOOD_JOB`] that has used it far more than that of [`JOB`].
+fn flooded_node() -> Cluster {
+    let mut cluster = cluster(&[0]);
+    for job in (10..20).map(|number| JobId([number; 32])) {
+        cluster.state.set_job_owner(job, FLOOD_JOB.0, 1);
+        run_jobs(&mut cluster, [job], |_, _, _| None);
+    }
+    cluster
+}
+
+#[test]
+fn a_node_waits_briefly_for_the_challenge_of_the_owner_whose_turn_it_is() {
+    for (delay_ms, expected) in [(5, JOB), (500, FLOOD_JOB)] {
+        let Cluster { mut state, now_ms } = flooded_node();
+        let blob = BlobRef::of(b"any");
+        let mut effects = VecDeque::new();
+        for job in [JOB, FLOOD_JOB] {
+            state.set_job_owner(job, job.0, 1);
+            let submitted = Input::JobSubmitted {
+                job,
+                model: MODEL,
+                spec: blob,
+                segments: 1,
+            };
+            effects.extend(state.apply(now_ms, submitted));
+        }
+        let mut challenge = None;
+        while let Some(effect) = effects.pop_front() {
+            let input = match effect {
+                Effect::Assign {
+                    node,
+                    epoch,
+                    job,
+                    work,
+                    ..
+                } => {
+                    assert_eq!(job, JOB, "the flood's {work} goes first");
+                    done(node, epoch, result_of(work))
+                }
+                Effect::Check {
+                    job, work, epoch, ..
+                } => Input::CheckResult {
+                    job,
+                    work,
+                    epoch,
+                    verdict: Verdict::Accept,
+                },
+                Effect::DeriveChallenge { job, commits, .. } => {
+                    challenge = Some(Input::ChallengeDerived {
+                        job,
+                        commits,
+                        result: Ok(blob),
+                    });
+                    continue;
+                }
+                _ => continue,
+            };
+            effects.extend(state.apply(now_ms, input));
+            assert_eq!(state.audit(), Ok(()));
+        }
+        for input in [Input::Tick, challenge.expect("the job has committed")] {
+            effects.extend(state.apply(now_ms + delay_ms, input));
+            assert_eq!(state.audit(), Ok(()));
+        }
+        effects.retain(|effect| matches!(effect, Effect::Assign { .. }));
+        assert!(
+            matches!(effects.make_contiguous(), [Effect::Assign { job, .. }] if *job == expected),
+            "{effects:?}"
+        );
+    }
+}
