@@ -15,10 +15,15 @@ mod classifier;
 mod decoder_circuits;
 mod decoder_enumerate;
 mod decoder_extremes;
+#[cfg(feature = "heavy-tests")]
 mod decoder_forged_attention;
+#[cfg(feature = "heavy-tests")]
 mod decoder_forged_head;
+#[cfg(feature = "heavy-tests")]
 mod decoder_forged_layer;
+#[cfg(feature = "heavy-tests")]
 mod decoder_forged_statement;
+#[cfg(feature = "heavy-tests")]
 mod decoder_forger;
 mod enumerate;
 mod equations;

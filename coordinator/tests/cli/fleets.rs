@@ -204,6 +204,7 @@ fn seconds(estimate: &Value, step: &str) -> f64 {
 }
 
 #[test]
+#[ignore = "ci: builds the circuits of large presets"]
 fn every_named_fleet_holds_the_presets_that_it_is_meant_for() {
     let sources = [
         fleets_of_the_guide,

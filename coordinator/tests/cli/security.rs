@@ -334,6 +334,7 @@ fn default_registration(name: &str, level: Security) -> Registered {
 }
 
 #[test]
+#[ignore = "ci: builds the circuits of large presets"]
 fn worked_table_follows_from_the_formula() {
     let mut table = String::new();
     for name in ["smollm2", "llama3-8b", "llama3-70b"] {

@@ -89,11 +89,12 @@ fn committed_entries_survive_a_restart_and_the_term_increases() {
             entries.extend([vec![round, n], vec![]]);
             assert_eq!(applied_entries(&machine), entries);
         }
-        assert!(matches!(
-            open(dir.path(), 300),
-            Err(SoloError::Folder(IdentityError::InUse { .. }))
-        ));
     }
+    let _open = reopen(dir.path(), 300).expect("opens");
+    assert!(matches!(
+        open(dir.path(), 300),
+        Err(SoloError::Folder(IdentityError::InUse { .. }))
+    ));
     assert!(dir.path().join("snapshot").is_file());
 }
 

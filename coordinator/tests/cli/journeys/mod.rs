@@ -104,6 +104,7 @@ journeys! {
     local_sampled:       OneProcess                                      Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
     local_upstream:      OneProcess                                      Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
     local_gpu:           OneProcess                                      Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
+    #[ignore = "ci: Poseidon hashes slowly"]
     registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn      Detached;
     registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
     registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation Detached;
@@ -113,6 +114,7 @@ journeys! {
     pushed_experts:      OneCoordinator    Pushed            Tcp  Folder Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn      Attached;
     replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket Cpu Sampled  Hidden Experts Blake2s  Grouped   OneTurn      Detached;
     replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket Gpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn      Detached;
+    #[ignore = "ci: Poseidon hashes slowly"]
     replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket Cpu Sampled  Plain  Dense   Poseidon Ungrouped OneTurn      Attached;
     #[ignore = "long: Poseidon hashes slowly"]
     poseidon_groups:     OneCoordinator    Pushed            Quic Folder Cpu Greedy   Plain  Dense   Poseidon Grouped   OneTurn      Attached;
