@@ -87,9 +87,7 @@ impl State {
         job.agenda.audit(&expected)?;
         // No item that is ready may be left waiting while a node could take it.
         for work in job.agenda.ready() {
-            if let Choice::Node(node) = self.choose_node(id, work)
-                && !self.must_yield(id, node)
-            {
+            if let Choice::Node(node) = self.choose_node(id, work) {
                 return Err(Inconsistency::Unassigned { work, node });
             }
         }

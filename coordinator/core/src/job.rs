@@ -242,8 +242,6 @@ pub(super) struct Job {
     pub(super) forward_source: ForwardSource,
     /// The last forward result as it was offered, if its author chose all tokens of the text.
     pub(super) text_source: Option<ResultRecord>,
-    /// Time at which a node last delivered a result.
-    pub(super) last_result_ms: Option<u64>,
     /// Time since which no node has been able to work on the job.
     pub(super) waiting_since_ms: Option<u64>,
     /// The reason that no connected node can work on the waiting job, if known.
@@ -303,7 +301,6 @@ impl Job {
             unresolved_disputes: 0,
             forward_source: ForwardSource::WorkItems,
             text_source: None,
-            last_result_ms: None,
             waiting_since_ms: None,
             wait_reason: None,
             is_hopeless: false,

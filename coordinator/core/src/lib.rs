@@ -69,6 +69,7 @@ mod placement;
 mod plan;
 mod rate_limit;
 mod readmission;
+mod reservations;
 mod restore;
 mod results;
 mod schedule;

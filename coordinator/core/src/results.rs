@@ -124,6 +124,9 @@ impl State {
         let check = self
             .close_lease(node, epoch)
             .and_then(|lease| self.submit_for_check(lease, epoch, result));
+        if let Some(Effect::Check { job, .. }) = check {
+            self.reserve(node, job);
+        }
         out.push(check.unwrap_or(Effect::Ack { node, epoch }));
     }
 
@@ -163,7 +166,6 @@ impl State {
         if job.item_inputs(work).as_ref() != Some(&dependencies) {
             return None;
         }
-        job.last_result_ms = Some(self.now_ms);
         let spec = job.spec;
         let item = job
             .item_mut(work)

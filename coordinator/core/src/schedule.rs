@@ -26,6 +26,7 @@ impl State {
         self.sync_shares();
         self.prune_fleet();
         self.refresh();
+        self.end_reservations();
         self.dispatch_fully(out);
         if is_tick && self.hedge_stragglers(out) {
             self.dispatch_fully(out);
@@ -51,7 +52,6 @@ impl State {
     /// Tries to assign every hot item (one marked for re-evaluation) until none is left.
     fn dispatch_hot_items(&mut self, out: &mut Vec<Effect>) {
         let mut should_find_work = true;
-        let mut deferred = Vec::new();
         loop {
             if std::mem::take(&mut should_find_work) {
                 self.find_work_for_idle_nodes();
@@ -62,28 +62,14 @@ impl State {
             let Some(work) = self.jobs.get_mut(&id).and_then(|job| job.agenda.pop_hot()) else {
                 continue;
             };
-            match self.choose_for_hot_item(id, work) {
-                Choice::Node(node) if self.must_yield(id, node) => {
-                    deferred.push((id, work, node));
-                    continue;
-                }
-                Choice::Node(node) => self.assign(id, work, node, out),
-                Choice::UnresolvedDispute => self.break_tie(id, work, out),
-                Choice::WaitForNode | Choice::NoNode => continue,
+            if self.try_assign(id, work, out) {
+                self.refresh();
+                should_find_work = true;
             }
-            self.refresh();
-            should_find_work = true;
         }
         self.jobs
             .values_mut()
             .for_each(|job| drop(job.agenda.take_woken()));
-        // Nothing announces the end of a reservation, so every pass examines these again.
-        for (id, work, node) in deferred {
-            if let Some(job) = self.jobs.get_mut(&id) {
-                job.agenda.mark_hot(work);
-                job.agenda.wake(node);
-            }
-        }
     }
 
     /// Updates the cached state of every node and item that has changed.
@@ -196,10 +182,10 @@ impl State {
             .min()
     }
 
-    /// Chooses a node for an item, without a search if none is idle.
-    fn choose_for_hot_item(&mut self, id: JobId, work: Work) -> Choice {
+    /// Tries to assign one item to a node. Returns `true` if the state changed.
+    fn try_assign(&mut self, id: JobId, work: Work, out: &mut Vec<Effect>) -> bool {
         let Some(job) = self.jobs.get_mut(&id) else {
-            return Choice::NoNode;
+            return false;
         };
         job.drop_stale_dispute(work);
         let disputed = job
@@ -207,9 +193,14 @@ impl State {
             .get(&work)
             .is_some_and(|item| item.dispute.is_some());
         if !disputed && !job.workers.has_free_node() {
-            return Choice::NoNode;
+            return false;
         }
-        self.choose_node(id, work)
+        match self.choose_node(id, work) {
+            Choice::Node(node) => self.assign(id, work, node, out),
+            Choice::UnresolvedDispute => self.break_tie(id, work, out),
+            Choice::WaitForNode | Choice::NoNode => return false,
+        }
+        true
     }
 
     fn assign(&mut self, id: JobId, work: Work, node: NodeId, out: &mut Vec<Effect>) {

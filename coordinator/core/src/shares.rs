@@ -19,8 +19,6 @@ use crate::types::{JobId, NodeId};
 pub const MAX_BACKLOG_S: u64 = 86_400;
 /// An owner that was idle goes before the others for at most this many seconds of the whole fleet.
 const MAX_CREDIT_S: u64 = 60;
-/// The longest time for which a node stays idle for a job that waits for the coordinator.
-const MAX_RESERVATION_MS: u64 = 100;
 
 impl State {
     /// Sets the owner of a job that is in progress or submitted next, and that owner's weight. Jobs
@@ -93,21 +91,6 @@ impl State {
                 (owner_usage, !is_proving_groups(id), self.shares.usage(**id))
             })
             .copied()
-    }
-
-    /// Returns whether `job` must leave an idle node to an owner whose turn comes first.
-    ///
-    /// A job has nothing ready while the coordinator checks its last commit and derives its
-    /// challenge. That takes milliseconds, but an item that starts meanwhile is never interrupted.
-    pub(super) fn must_yield(&self, job: JobId, node: NodeId) -> bool {
-        let is_recent = |result_ms: u64| self.now_ms - result_ms < MAX_RESERVATION_MS;
-        self.jobs.iter().any(|(id, other)| {
-            other.last_result_ms.is_some_and(is_recent)
-                && other.current_challenge().is_none()
-                && !other.agenda.has_work_for_nodes()
-                && other.agenda.has_unfinished(node)
-                && self.shares.owner_usage(*id) < self.shares.owner_usage(job)
-        })
     }
 
     /// Rejects a submitted job if its owner's backlog would exceed [`MAX_BACKLOG_S`]. Returns

@@ -9,6 +9,7 @@ use crate::fleet::Fleet;
 use crate::job::Job;
 use crate::leases::Leases;
 use crate::member_table::Members;
+use crate::reservations::Reservation;
 use crate::share_table::Shares;
 use crate::ticket_table::TicketChallenges;
 use crate::types::{JobId, NodeId, Policy, Work};
@@ -40,6 +41,8 @@ pub struct State {
     pub(super) fleet: Fleet,
     /// The priority and weighted usage of each job, for fair queuing.
     pub(super) shares: Shares,
+    /// The nodes that count as busy although they have no lease.
+    pub(super) reservations: BTreeMap<NodeId, Reservation>,
     /// Jobs in order of arrival. The first is served first.
     pub(super) queue: Vec<JobId>,
     /// Ended jobs that are still on record, so that they are not opened again.
@@ -80,6 +83,7 @@ impl State {
             jobs: BTreeMap::new(),
             fleet: Fleet::default(),
             shares: Shares::default(),
+            reservations: BTreeMap::new(),
             queue: Vec::new(),
             ended_jobs: BTreeSet::new(),
             tickets: TicketChallenges::default(),

@@ -74,7 +74,7 @@ impl State {
         }
         WorkerState {
             available: true,
-            idle: member.running_epoch.is_none(),
+            idle: member.running_epoch.is_none() && !self.reservations.contains_key(&node),
             suspended: self.fleet.is_suspended(node, self.now_ms) || self.is_late(node),
             speed: self.speed(node),
             memory: self.fleet.memory(node),

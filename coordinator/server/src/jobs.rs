@@ -147,8 +147,9 @@ impl Shared {
             opened,
         };
         let opened = ask(&commands, command).await;
-        // A command that is left in a closed queue keeps its watcher until no sender remains.
-        drop(commands);
+        if opened.is_none() && commands.is_closed() {
+            return Err(CoordinatorError::Stopped);
+        }
         let handle = JobHandle {
             shared: self.clone(),
             notices,

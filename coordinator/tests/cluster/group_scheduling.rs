@@ -39,6 +39,8 @@ fn failed(node: NodeId, epoch: u64) -> Input {
 struct Cluster {
     state: State,
     now_ms: u64,
+    /// The owners of the jobs that do not have the default one.
+    owners: BTreeMap<JobId, [u8; 32]>,
 }
 
 /// Returns a scheduler with one node for each of these GPU sizes, and the groups on the first two.
@@ -63,7 +65,11 @@ fn cluster(gpu_bytes: &[u64]) -> Cluster {
     }
     state.mark_grouped(MODEL);
     state.place_model(MODEL, NODES.into());
-    Cluster { state, now_ms: 0 }
+    Cluster {
+        state,
+        now_ms: 0,
+        owners: BTreeMap::new(),
+    }
 }
 
 /// Runs a generated text's job as far as it gets. `fault` may replace the answer to a lease.
@@ -98,7 +104,11 @@ fn run_jobs(
             },
         ]
     };
-    let Cluster { state, now_ms } = cluster;
+    let Cluster {
+        state,
+        now_ms,
+        owners,
+    } = cluster;
     let mut inputs: VecDeque<_> = jobs.into_iter().flat_map(submit).collect();
     let mut later: BTreeMap<u64, VecDeque<Input>> = BTreeMap::new();
     let mut effects = Vec::new();
@@ -108,6 +118,9 @@ fn run_jobs(
     }) {
         if let Input::JobSubmitted { job, .. } = input {
             state.offer_forward_results(job, states.into());
+            if let Some(owner) = owners.get(&job) {
+                state.set_job_owner(job, *owner, 1);
+            }
         }
         for effect in state.apply(*now_ms, input) {
             match effect.clone() {
@@ -292,7 +305,7 @@ const FLOOD_JOB: JobId = JobId([2; 32]);
 fn flooded_node() -> Cluster {
     let mut cluster = cluster(&[0]);
     for job in (10..20).map(|number| JobId([number; 32])) {
-        cluster.state.set_job_owner(job, FLOOD_JOB.0, 1);
+        cluster.owners.insert(job, FLOOD_JOB.0);
         run_jobs(&mut cluster, [job], |_, _, _| None);
     }
     cluster
@@ -301,7 +314,9 @@ fn flooded_node() -> Cluster {
 #[test]
 fn a_node_waits_briefly_for_the_challenge_of_the_owner_whose_turn_it_is() {
     for (delay_ms, expected) in [(5, JOB), (500, FLOOD_JOB)] {
-        let Cluster { mut state, now_ms } = flooded_node();
+        let Cluster {
+            mut state, now_ms, ..
+        } = flooded_node();
         let blob = BlobRef::of(b"any");
         let mut effects = VecDeque::new();
         for job in [JOB, FLOOD_JOB] {
@@ -357,5 +372,26 @@ fn a_node_waits_briefly_for_the_challenge_of_the_owner_whose_turn_it_is() {
             matches!(effects.make_contiguous(), [Effect::Assign { job, .. }] if *job == expected),
             "{effects:?}"
         );
+    }
+}
+
+#[test]
+fn several_owners_leave_no_node_idle_without_a_reservation_and_all_finish() {
+    for seed in 0..40_u8 {
+        let mut cluster = cluster(&vec![0; usize::from(1 + seed % 4)]);
+        let jobs: Vec<_> = (0..8).map(|number| JobId([number; 32])).collect();
+        let owner = |job: &JobId| (*job, [job.0[0] % (2 + seed % 3); 32]);
+        cluster.owners = jobs.iter().map(owner).collect();
+        // `run_jobs` audits the scheduler after every input.
+        let effects = run_jobs(&mut cluster, jobs, |node, epoch, work| {
+            Some(vec![Input::WorkDone {
+                node,
+                epoch,
+                output: result_of(work),
+                core_us: 1000 * (epoch * epoch * u64::from(seed) % 199),
+                peak_bytes: 1,
+            }])
+        });
+        assert_eq!(history(&effects).matches("proved").count(), 8, "{seed}");
     }
 }
