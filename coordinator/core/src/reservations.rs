@@ -5,17 +5,10 @@
 
 use crate::job::Job;
 use crate::state::State;
-use crate::types::{JobId, NodeId};
+use crate::types::{JobId, NodeId, Reservation};
 
 /// Limits the time that a node loses if the coordinator is slow.
 const MAX_RESERVATION_MS: u64 = 100;
-
-/// A job's claim on the node that has just delivered one of its results.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Reservation {
-    job: JobId,
-    until_ms: u64,
-}
 
 impl State {
     /// Reserves a node for a job, if other owners have jobs and the job's owner goes before them.

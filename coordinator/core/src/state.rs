@@ -9,10 +9,9 @@ use crate::fleet::Fleet;
 use crate::job::Job;
 use crate::leases::Leases;
 use crate::member_table::Members;
-use crate::reservations::Reservation;
 use crate::share_table::Shares;
 use crate::ticket_table::TicketChallenges;
-use crate::types::{JobId, NodeId, Policy, Work};
+use crate::types::{JobId, NodeId, Policy, Reservation, Work};
 use crate::worker_set::WorkerState;
 
 /// The scheduler's whole state.

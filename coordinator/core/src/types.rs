@@ -106,3 +106,10 @@ pub struct Policy {
     /// Delay before a failed item is retried, multiplied by the number of failures.
     pub retry_pause_ms: u64,
 }
+
+/// A job's claim on the node that has just delivered one of its results.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reservation {
+    pub(super) job: JobId,
+    pub(super) until_ms: u64,
+}
