@@ -6,7 +6,7 @@ use crate::toy::TestHome;
 use obelysk_coordinator::netem::{Faults, UdpRelay};
 use obelysk_model::toy::{SMALL, Shape};
 use std::fs::File;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -26,9 +26,7 @@ struct CoordinatorLauncher {
 impl CoordinatorLauncher {
     fn new(sandbox: &TestHome) -> Self {
         sandbox.write("fast.toml", SETTINGS);
-        let listen = UdpSocket::bind("127.0.0.1:0")
-            .and_then(|s| s.local_addr())
-            .expect("a free port");
+        let listen = obelysk_test_support::free_address();
         Self {
             listen,
             launch_count: 0,

@@ -7,9 +7,9 @@ mod wiped_member;
 
 use crate::nodes::{Running, node};
 use crate::toy::TestHome;
+use obelysk_test_support::free_address;
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::net::UdpSocket;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -32,16 +32,10 @@ pub struct Replica {
 
 impl Replica {
     pub fn new(name: &str) -> Self {
-        let free_address = || {
-            UdpSocket::bind("127.0.0.1:0")
-                .and_then(|s| s.local_addr())
-                .expect("a free port")
-                .to_string()
-        };
         Self {
             state: name.to_owned(),
-            service_address: free_address(),
-            peer_address: free_address(),
+            service_address: free_address().to_string(),
+            peer_address: free_address().to_string(),
             launch_count: 0,
             // Shorter timeouts than the defaults, so that a dead peer is detected sooner.
             settings: "idle_timeout_ms = 2000\naway_grace_ms = 5000\n",
@@ -468,10 +462,7 @@ fn a_state_folder_is_rejected_when_used_in_the_wrong_way() {
     let mut first = replica.start(&home, &["serve"]);
     // A different key at the same address would be a different member.
     let state = "two";
-    let free_address = UdpSocket::bind("127.0.0.1:0")
-        .and_then(|s| s.local_addr())
-        .expect("available")
-        .to_string();
+    let free_address = free_address().to_string();
     let without_peer_listen = [
         "coordinator",
         "join",

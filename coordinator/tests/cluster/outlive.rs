@@ -3,7 +3,6 @@
 //! and no accepted work is run again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
@@ -107,10 +106,7 @@ impl CoordinatorProcess {
     }
 
     fn with_bucket(bucket_endpoint: Option<String>) -> Self {
-        let port = UdpSocket::bind("127.0.0.1:0")
-            .and_then(|socket| socket.local_addr())
-            .expect("available")
-            .port();
+        let port = obelysk_test_support::free_address().port();
         let mut coordinator = Self {
             folder: tempfile::tempdir().expect("folder"),
             port,

@@ -2,8 +2,10 @@
 
 pub mod bucket;
 pub mod http;
+mod ports;
 mod random;
 mod sweep;
 
+pub use ports::free_address;
 pub use random::SplitMix64;
 pub use sweep::{quick_or_long, sample};

@@ -62,9 +62,7 @@ impl Cluster {
 
     pub fn start_host(&self, bootstrap: Bootstrap) -> TestHost {
         let identity = self.identity().0;
-        let address = std::net::UdpSocket::bind(("127.0.0.1", 0))
-            .and_then(|s| s.local_addr())
-            .expect("a free port");
+        let address = obelysk_test_support::free_address();
         let folder = tempfile::tempdir().expect("folder");
         let mut host = TestHost {
             folder,

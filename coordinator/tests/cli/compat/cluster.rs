@@ -72,13 +72,6 @@ fn start_node(session: &Session, token: &str) -> (Running, String) {
     (node, url)
 }
 
-/// Returns a free loopback address for `--peer-listen`, which does not accept port 0.
-fn free_udp_address() -> std::net::SocketAddr {
-    std::net::UdpSocket::bind("127.0.0.1:0")
-        .and_then(|socket| socket.local_addr())
-        .expect("a free port")
-}
-
 /// Proves the input that `flags` name on the cluster at `address`, and records the job.
 pub fn record_job_commands(session: &mut Session, address: &str, flags: &str) {
     session.record(
@@ -113,8 +106,8 @@ fn cluster_json_keys_and_metrics_are_backward_compatible() {
     let mut session = Session::with_encoder();
     let addresses = format!(
         "--listen {} --peer-listen {}",
-        free_udp_address(),
-        free_udp_address()
+        obelysk_test_support::free_address(),
+        obelysk_test_support::free_address()
     );
     let (coordinator, ready) = session.start_server(&format!(
         "coordinator serve {addresses} --metrics-listen 127.0.0.1:0"

@@ -2,7 +2,7 @@
 //! bill, and a clear refusal beyond its quota.
 
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -101,10 +101,7 @@ fn a_short_request_overtakes_a_flood_that_fills_every_slot_and_no_token_changes(
 #[test]
 fn each_credential_has_its_own_prefix_cache_bill_and_quota() {
     let registrar = registrar_home();
-    let metrics = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    let metrics = obelysk_test_support::free_address();
     let (cluster, mut other) =
         shared_cluster(&registrar, &["--metrics-listen", &metrics.to_string()]);
     let mut request = Case::new(&registrar, &[7; 40], 5, None).request;

@@ -6,7 +6,7 @@ use crate::endpoint::Server;
 use crate::toy::{RunOutput, TestHome};
 use serde_json::{Value, json};
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -159,9 +159,7 @@ fn layer_columns(node: SocketAddr, source: &str) -> [u64; 4] {
 #[test]
 fn a_node_multiplies_once_and_shows_nobody_what_another_credential_has_generated() {
     let registrar = registrar_home();
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let metrics = listener.local_addr().unwrap();
-    drop(listener);
+    let metrics = obelysk_test_support::free_address();
     let mut cluster = Cluster::start(SETTINGS);
     cluster.push_model(&registrar);
     cluster.add_node_with(

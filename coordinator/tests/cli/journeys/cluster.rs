@@ -2,13 +2,11 @@
 //! that no process finds a model that it would have had to download.
 
 use std::fs::File;
-use std::net::{TcpListener, UdpSocket};
 use std::process::Command;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use obelysk_test_driver::StandIn;
-use obelysk_test_support::quick_or_long;
+use obelysk_test_support::{free_address, quick_or_long};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -32,18 +30,6 @@ pub fn wait_until<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> 
         assert!(started.elapsed() < timeout(), "timed out: {description}");
         std::thread::sleep((started.elapsed() / 8).max(Duration::from_millis(5)));
     }
-}
-
-/// Returns a free loopback address. Its port is below those that the kernel assigns, so no other
-/// test takes it before the coordinator has started.
-fn free_address() -> String {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    wait_until("a free port", || {
-        let first = 20_000 + (std::process::id() % 100) as u16 * 100;
-        let address = format!("127.0.0.1:{}", first + NEXT.fetch_add(1, Ordering::Relaxed));
-        (UdpSocket::bind(&address).is_ok() && TcpListener::bind(&address).is_ok())
-            .then_some(address)
-    })
 }
 
 /// A home folder, and the environment of the commands that run there.
@@ -185,7 +171,7 @@ impl Cluster {
                 (_, 0) => format!("serve --peer-listen {}", free_address()),
                 _ => format!("join {admin} --peer-listen {}", free_address()),
             };
-            let listen = free_address();
+            let listen = free_address().to_string();
             machine.start(&format!(
                 "coordinator {command} --listen {listen} --metrics-listen none {flags}"
             ));
