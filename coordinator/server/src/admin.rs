@@ -17,6 +17,7 @@ use obelysk_protocol::wire::{
     Models, NodeEntry, NodeState, Nodes, Refused, TokenEntry, TokenMade, Tokens,
 };
 
+use crate::admin_queries::stopped_error;
 use crate::commands::Command;
 use crate::limits::HANDSHAKE_TIMEOUT;
 use crate::models::PublishError;
@@ -313,10 +314,6 @@ fn refusal_message(error: &PublishError) -> Message {
         retry: true,
         reason: clip(error.to_string(), MAX_TEXT_BYTES),
     })
-}
-
-fn stopped_error() -> AdmissionError {
-    AdmissionError::Authority("the coordinator is stopping; start it again".to_owned())
 }
 
 const fn done_message(text: String) -> Message {

@@ -108,8 +108,10 @@ pub(super) async fn scheduler_snapshot(shared: &Shared) -> Result<ClusterSnapsho
     snapshot.await.ok_or_else(stopped_error)
 }
 
-fn stopped_error() -> AdmissionError {
-    AdmissionError::Authority("the coordinator stops; start it again".to_owned())
+pub(super) fn stopped_error() -> AdmissionError {
+    AdmissionError::Authority(
+        "the coordinator is stopping or no longer leads; try again when one is running".to_owned(),
+    )
 }
 
 /// Returns the total cores of the connected nodes, without the coordinator's own referee.

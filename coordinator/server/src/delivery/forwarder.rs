@@ -262,7 +262,7 @@ impl Forwarder {
         });
         let text = clip(
             format!(
-                "it waited for {}, which was replaced: use `obelysk submit`",
+                "it waited for {}, but the settings for submission changed: use `obelysk submit`",
                 deliveries.destination
             ),
             MAX_TEXT_BYTES,
