@@ -2,10 +2,11 @@
 //! branches, the embedding and segment boundaries.
 //!
 //! `t^` is an accumulator after rounding and clipping to 16 bits, and sigma is the shift that
+//! brings a norm's sum of squares into the range of the reciprocal table.
 //!
 //! Below, a violation is named by its segment and its equation: `1 in r8` is a failed lookup in
 //! segment 1's table of 8-bit values. Columns are split into blocks of channels, whose index is
-//! part of the name. brings a norm's sum of squares into the range of the reciprocal table.
+//! part of the name.
 
 use crate::decoder_forger::{
     Case, ROWS, Stage, all_options_case, assert_rejected, branch, cell, forger, plain_case,

@@ -380,7 +380,7 @@ fn the_table_of_times_has_every_gpu() {
 }
 
 #[test]
-#[ignore = "ci: runs the cost model on a group of 70B layers"]
+#[ignore = "long: runs the cost model on a group of 70B layers"]
 fn the_shortest_run_in_the_table_of_times_is_current() {
     let Some(home) = home_with_kernels() else {
         return;

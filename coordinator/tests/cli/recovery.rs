@@ -181,6 +181,7 @@ fn backups_are_protected_verified_and_pruned() {
 }
 
 #[test]
+#[ignore = "long: restarts three coordinators several times"]
 fn one_survivor_recovers_a_lost_majority() {
     let home = TestHome::with_toy();
     let [mut founder, mut survivor, mut third] = ["c0", STATE, "c2"].map(Replica::new);

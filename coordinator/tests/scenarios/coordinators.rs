@@ -7,7 +7,7 @@ use crate::replicated_cluster::ReplicatedCluster;
 use std::time::Duration;
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "long: takes over a minute, and needs root and network namespaces"]
 fn losing_the_leader_does_not_change_the_proof() {
     let Some(mut cluster) = ReplicatedCluster::start(3, 4) else {
         return;

@@ -6,7 +6,7 @@ use crate::replicated_cluster::{Equipment, ReplicatedCluster};
 use std::time::Duration;
 
 #[test]
-#[ignore = "ci: needs root and network namespaces"]
+#[ignore = "long: takes over a minute, and needs root and network namespaces"]
 fn a_full_disk_delays_a_job_without_changing_the_proof() {
     let Some(mut cluster) = ReplicatedCluster::start_with_equipment(3, 2, Equipment::SmallDisks)
     else {

@@ -14,6 +14,7 @@ mod scanning;
 mod user;
 mod world;
 
+use obelysk_test_support::sample;
 use std::pin::Pin;
 use std::rc::Rc;
 use tokio::task::LocalSet;
@@ -25,10 +26,11 @@ macro_rules! scenarios {
     ($($scene:path),* $(,)?) => { [$((stringify!($scene), (|world| Box::pin(async move { $scene(&world).await })) as Scenario)),*] };
 }
 
-/// Runs all scenarios in sequence on one node, because declaring the contract classes is the
+/// Runs the scenarios in sequence on one node, because declaring the contract classes is the
 /// slowest step. Each scenario has its own wallets.
 ///
 /// `OBELYSK_SCENES` selects scenarios by a comma-separated list of substrings of their names.
+/// Without it, a sample runs, and all of them in `.ci/long`.
 #[tokio::test]
 async fn wallets_on_a_local_node() {
     let scenarios = scenarios![
@@ -54,11 +56,13 @@ async fn wallets_on_a_local_node() {
         roles::owner_screener_and_depositor_permissions_are_enforced,
         double_payment::an_expired_batch_line_is_retried_with_the_same_note,
     ];
-    let filter = std::env::var("OBELYSK_SCENES").unwrap_or_default();
-    let scenarios: Vec<_> = scenarios
-        .into_iter()
-        .filter(|(name, _)| filter.split(',').any(|part| name.contains(part)))
-        .collect();
+    let scenarios = match std::env::var("OBELYSK_SCENES") {
+        Ok(filter) => scenarios
+            .into_iter()
+            .filter(|(name, _)| filter.split(',').any(|part| name.contains(part)))
+            .collect(),
+        Err(_) => sample(7, scenarios),
+    };
     assert!(!scenarios.is_empty(), "OBELYSK_SCENES matches no scenario");
     let run_all = async {
         let Some(world) = WalletFixture::new("wallets_on_a_local_node")

@@ -100,11 +100,13 @@ macro_rules! journeys {
 }
 
 journeys! {
+    #[ignore = "ci: Poseidon hashes slowly"]
     local_poseidon:      OneProcess                                      Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
     local_sampled:       OneProcess                                      Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
     local_upstream:      OneProcess                                      Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
+    #[ignore = "long: the stand-in GPU interprets several proofs"]
     local_gpu:           OneProcess                                      Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
-    #[ignore = "ci: Poseidon hashes slowly"]
+    #[ignore = "long: Poseidon hashes slowly"]
     registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn      Detached;
     registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
     registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation Detached;
@@ -113,8 +115,9 @@ journeys! {
     replicated:          ThreeCoordinators ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Blake2s  Grouped   Conversation Attached;
     pushed_experts:      OneCoordinator    Pushed            Tcp  Folder Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn      Attached;
     replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket Cpu Sampled  Hidden Experts Blake2s  Grouped   OneTurn      Detached;
+    #[ignore = "long: the stand-in GPU interprets several proofs"]
     replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket Gpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn      Detached;
-    #[ignore = "ci: Poseidon hashes slowly"]
+    #[ignore = "long: Poseidon hashes slowly"]
     replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket Cpu Sampled  Plain  Dense   Poseidon Ungrouped OneTurn      Attached;
     #[ignore = "long: Poseidon hashes slowly"]
     poseidon_groups:     OneCoordinator    Pushed            Quic Folder Cpu Greedy   Plain  Dense   Poseidon Grouped   OneTurn      Attached;

@@ -51,16 +51,20 @@ mod weights;
 
 /// Defines two tests for each check: one on the CPU emulator and one on a GPU.
 ///
-/// The checks after `long` do not run on the stand-in driver, so `parity_tests_launch_every_kernel`
-/// must run them: it interprets the same PTX.
+/// The checks after `long` do not run on the stand-in driver, and run with shuffled warps only in
+/// `.ci/long`. So `parity_tests_launch_every_kernel` must run them: it interprets the same PTX.
 macro_rules! checks {
     ($module:ident: $($name:ident),+ $(; long: $($long:ident),+)?) => {
-        checks!(@define $module: $($name on gpu,)+ $($($long on real_gpu,)+)?);
+        checks!(@define $module:
+            $($name on gpu,)+
+            $($(#[ignore = "long: repeats a slow check with shuffled warps"] $long on real_gpu,)+)?
+        );
     };
-    (@define $module:ident: $($name:ident on $open:ident,)+) => {
+    (@define $module:ident: $($(#[$tier:meta])? $name:ident on $open:ident,)+) => {
         mod $module {
             mod on_the_host {
                 $(#[test]
+                $(#[$tier])?
                 fn $name() {
                     for k in crate::devices::hosts() {
                         // A device error unwinds without a message, unless it is caught.
