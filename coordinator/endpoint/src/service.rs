@@ -317,7 +317,7 @@ impl Service {
                     let outcome = model.tokenise_prompt(kind, prompt, rules.dialect, created);
                     outcome.map_err(|error| match prompt {
                         Prompt::Pair(_) => error.with_note(&format!(
-                            "This is about document {index}, counted from 0. Send \
+                            "This is about the query with document {index}, counted from 0. Send \
                              `truncate_prompt_tokens: {}` to have long documents cut off.",
                             model.longest
                         )),

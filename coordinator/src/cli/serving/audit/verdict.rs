@@ -195,7 +195,11 @@ impl Verdict {
         if let Some(gaps) = self.gaps {
             out.field("gaps", gaps);
             if !gaps.mean_passes() {
-                out.field("all answers", "their mean gap is too large");
+                let count = gaps.answers;
+                out.field(
+                    "upstream answers",
+                    format_args!("the shortest {count}: their mean gap is too large"),
+                );
             }
         }
         if self.drawn > 0 {
