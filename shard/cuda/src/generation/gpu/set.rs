@@ -138,7 +138,7 @@ impl GpuSet {
     }
 
     /// Returns the GPUs in the order of their ranks. Only these can sum, and only within
-    /// [`Self::run`].
+    /// `run`.
     #[must_use]
     pub fn gpus(&self) -> &[GenerationGpu] {
         &self.gpus
