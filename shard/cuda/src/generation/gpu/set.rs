@@ -137,8 +137,7 @@ impl GpuSet {
         Ok(set)
     }
 
-    /// Returns the GPUs in the order of their ranks. Only these can sum, and only within
-    /// `run`.
+    /// Returns the GPUs in the order of their ranks. Only these can sum, and only within `run`.
     #[must_use]
     pub fn gpus(&self) -> &[GenerationGpu] {
         &self.gpus
