@@ -18,6 +18,9 @@ export EXPORT_GADGETS="$ci/gadgets.jsonl"
 # Each skipped check appends a line here for the summary: its location, a tab and the reason.
 export CI_SKIPS="$ci/skips"
 : >"$CI_SKIPS"
+# The summary also repeats why tests failed, because a CI service may keep only the end of the log.
+export CI_FAILURES="$ci/failures"
+: >"$CI_FAILURES"
 
 # Tests and demos share the dev build, in which the compute-heavy crates are optimised too.
 obelysk=target/debug/obelysk

@@ -1,5 +1,5 @@
 # Usage: runner.sh TIER PROGRAM ARGUMENT…
-# Cargo's test runner in `.ci/run` and `.ci/long`, which reports skipped tests. The tier `default` runs what
+# Cargo's test runner in `.ci/run` and `.ci/long`, which reports skipped and failed tests. The tier `default` runs what
 # `cargo test` runs. The tiers `ci` and `long` run the tests that are marked `#[ignore = "TIER: reason"]`.
 # With CI_SHARE=I/N, only every Nth of those tests runs, so that the shares 1/N to N/N together run each test once.
 # shellcheck shell=bash
@@ -36,15 +36,23 @@ fi
 # those notices. The last line carries the exit code, because waiting for the pipe to close would also wait for stray
 # child processes.
 readonly last_line="runner.sh: exit code"
-report_skips() {
-    local line test='' hidden=''
+report() {
+    local line test='' hidden='' failing='' shown=0
     while IFS= read -r line; do
         case $line in
-            "$last_line "*) return "${line##* }" ;;
+            "$last_line 0") return ;;
+            "$last_line "*)
+                echo "${name%-*} ended with exit code ${line##* }" >>"${CI_FAILURES:-/dev/null}"
+                return "${line##* }"
+                ;;
             successes:) hidden=1 ;;
-            failures: | "test result: "*) hidden='' test='' ;;
+            failures:) hidden='' test='' failing=1 shown=0 ;;
+            "test result: "*) hidden='' test='' failing='' ;;
+            "thread '"*" panicked at "*) shown=0 ;;
             "---- "*" stdout ----") test=${line#---- } && test=${test% stdout ----} ;;
         esac
+        # For the summary, keep the first lines of each panic, and of the list of failed tests.
+        if [[ -n $failing && -n $line ]] && ((shown++ < 10)); then printf '%.300s\n' "$line" >>"${CI_FAILURES:-/dev/null}"; fi
         case $line in
             *SKIPPED* | skipped:* | *": skipped without "*)
                 printf '%s\n' "${test:+$test: }$line"
@@ -59,4 +67,4 @@ report_skips() {
     code=0
     "$@" --show-output 2>&1 || code=$?
     printf '\n%s %d\n' "$last_line" "$code"
-} | report_skips
+} | report

@@ -97,6 +97,10 @@ finish() {
         printf '\n==> %s, %s\n' "$verdict" "$(minutes "$SECONDS")"
         exit 0
     fi
+    if [[ -s $CI_FAILURES ]]; then
+        printf '\n==> failed tests:\n'
+        tail -n 80 "$CI_FAILURES"
+    fi
     printf '\n==> FAILED: %s' "${failed[@]}" >&2
     printf '\n==> after %s\n' "$(minutes "$SECONDS")" >&2
     exit 1
