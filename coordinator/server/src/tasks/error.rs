@@ -16,7 +16,7 @@ pub(super) enum RequestError {
     ResultTooLarge(u64),
     #[error("the checkpoint has too many files for a task; register it on one machine")]
     TooManyFiles,
-    #[error("the coordinator stops; start it again")]
+    #[error("the coordinator is stopping or no longer leads; try again when one is running")]
     Stopping,
     #[error(transparent)]
     Journal(#[from] JournalError),
