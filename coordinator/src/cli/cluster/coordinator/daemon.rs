@@ -335,12 +335,14 @@ async fn serve(
     }: Backend,
 ) -> Result<(), Failure> {
     let models = local_models(home, &args.model)?;
+    // Both waits share one listener, because a signal between two listeners would be lost.
+    let mut stop_signal = std::pin::pin!(obelysk_node::worker::stop_signal());
     if let Some(replica) = &replica {
         // Wait until the cluster's certificate authority is known to this member.
         let outcome = replica.wait_for_authority();
         tokio::select! {
             outcome = outcome => outcome.code(Code::Cluster)?,
-            () = obelysk_node::worker::stop_signal() => return Ok(()),
+            () = &mut stop_signal => return Ok(()),
         }
     }
     // The admission service decides who may join the cluster, and issues their certificates.
@@ -465,7 +467,7 @@ async fn serve(
         format_args!("obelysk prove --coordinator {} …", handle.address()),
     );
     let failure_reason = tokio::select! {
-        () = obelysk_node::worker::stop_signal() => None,
+        () = stop_signal => None,
         reason = handle.failed() => Some(reason),
     };
     if let Some(reason) = &failure_reason {
