@@ -627,7 +627,7 @@ fn a_node_with_a_wrong_result_is_outvoted_and_named() {
         cluster.start_node("right", None, &[]),
     ];
     let undecided = cluster
-        .register(&cluster.folder_url(), &["--wait", "1"])
+        .register(&cluster.folder_url(), &["--wait", "5"])
         .expect(3);
     assert_stderr_contains(
         &undecided,

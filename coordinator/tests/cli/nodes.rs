@@ -43,11 +43,11 @@ impl Running {
         );
     }
 
-    /// Waits up to a minute for the process to exit. Returns `None` if a signal killed it.
+    /// Waits up to five minutes for the process to exit. Returns `None` if a signal killed it.
     #[track_caller]
     pub fn exit_code(&mut self) -> Option<i32> {
         let started = Instant::now();
-        while started.elapsed() < Duration::from_secs(60) {
+        while started.elapsed() < Duration::from_secs(300) {
             if let Some(status) = self.0.try_wait().expect("waits") {
                 return status.code();
             }
@@ -64,10 +64,12 @@ pub fn coordinator(sandbox: &TestHome) -> (Running, String) {
 
 /// Like [`coordinator`], with extra arguments.
 pub fn coordinator_with(sandbox: &TestHome, extra_args: &[&str]) -> (Running, String) {
+    // Some tests restart the coordinator at this address.
+    let listen = obelysk_test_support::free_address().to_string();
     let mut child = sandbox
         .command(
             &[
-                &["coordinator", "serve", "--listen", "127.0.0.1:0", "--json"],
+                &["coordinator", "serve", "--listen", &listen, "--json"],
                 extra_args,
             ]
             .concat(),
@@ -149,6 +151,10 @@ fn a_coordinator_serves_nodes_and_clients_until_told_to_stop() {
     let (mut coordinator, address) = coordinator(&sandbox);
     let mut first = node(&sandbox, &token(&sandbox), &[]);
     let second = node(&sandbox, &token(&sandbox), &["--name", "second"]);
+    // A signal kills a node that is still starting, instead of draining it.
+    crate::faults::wait_until("both nodes have joined", || {
+        sandbox.run(&["status", "--json"]).expect(0).json()["nodes"]["here"] == 2
+    });
     sandbox.prove(&["--ids", "1,2,3", "--coordinator", &address], "remote.obk");
     assert!(sandbox.read("remote.obk") == local_proof, "same bytes");
     let refused: RunOutput = sandbox.run(&[

@@ -45,11 +45,10 @@ async fn silent_coordinators_cost_no_time() {
             .insert(0, socket.local_addr().unwrap().to_string());
     }
     home.write(file, admin.to_text().unwrap().as_bytes());
-    let degraded = fastest_status();
-    assert!(
-        degraded < 2 * healthy + Duration::from_millis(400),
-        "{healthy:?}, then {degraded:?}"
-    );
+    // Load may slow down one sample, but waiting for a silent address would slow down all.
+    wait_until("status is about as fast as before", || {
+        (fastest_status() < 2 * healthy + Duration::from_millis(400)).then_some(())
+    });
     let started = Instant::now();
     let dialer = Dialer::new(admin.coordinator_addresses().unwrap(), None);
     for call in ["first", "second"] {

@@ -266,7 +266,11 @@ fn leader_failover_during_a_proof_does_not_change_its_bytes() {
         ])
     };
     for replica in &replicas {
-        let output = check_alive(&home, replica).expect(0).json();
+        // A member learns that it votes after the leader does.
+        let output = wait_until("the member is ready", || {
+            let output = check_alive(&home, replica);
+            (output.code == Some(0)).then(|| output.json())
+        });
         assert_eq!(
             (&output["votes"], &output["leads"]),
             (

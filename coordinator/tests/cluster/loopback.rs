@@ -453,6 +453,9 @@ async fn no_nodes_and_cancel_are_clear_errors() {
         .expect_err("there are no nodes")
         .to_string();
     assert!(error.contains("no node could work on this job"), "{error}");
+    // The next job must not reach its deadline before it is cancelled.
+    handle.shutdown().await;
+    let handle = start(toy(), None).await;
     let job = handle.submit(spec(2, 8), MODEL).await.expect("submitted");
     job.cancel().await;
     assert!(

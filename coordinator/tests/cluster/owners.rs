@@ -109,6 +109,8 @@ async fn a_small_job_overtakes_a_flood_at_the_highest_priority() {
         let order = order.clone();
         FaultyEngine(move |request: &WorkRequest, outcome: Outcome| {
             order.lock().unwrap().push(request.spec == small_spec);
+            // Otherwise the whole flood could run while one check waits for a core.
+            std::thread::sleep(Duration::from_millis(30));
             outcome
         })
     };

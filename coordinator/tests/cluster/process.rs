@@ -77,7 +77,8 @@ async fn sigkill_and_sigstop_cost_no_job_and_sigterm_drains() {
         wait_for_nodes(&handle, 1).await;
         let survivor = spawn_node(&handle);
         wait_for_nodes(&handle, 2).await;
-        let spec = spec(6, 200);
+        // With more segments, a hedge could finish the victim's item before it is reassigned.
+        let spec = spec(4, 200);
         let send_signal = async {
             // Signal the victim in the middle of its second work item.
             tokio::time::sleep(WORK_DURATION + WORK_DURATION / 2).await;

@@ -276,6 +276,8 @@ async fn killing_a_node_during_a_transfer_does_not_change_the_proof() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_is_cut_off_comes_back_for_its_proof() {
     let config = CoordinatorConfig {
+        lease_ms: 60_000,
+        away_grace_ms: 20_000,
         idle_timeout_ms: 600,
         ..config()
     };
@@ -290,8 +292,18 @@ async fn a_client_that_is_cut_off_comes_back_for_its_proof() {
     };
     let runs = Arc::new(AtomicU32::new(0));
     let run_counter = runs.clone();
+    let reconnects = Arc::new(AtomicU32::new(0));
+    let seen_reconnects = reconnects.clone();
+    let started = std::time::Instant::now();
     let slow_engine = Arc::new(FaultyEngine(move |_: &WorkRequest, outcome: Outcome| {
-        run_counter.fetch_add(1, Ordering::SeqCst);
+        // The second half of the job waits until the client has noticed the outage.
+        let must_wait = run_counter.fetch_add(1, Ordering::SeqCst) >= 12;
+        while must_wait
+            && seen_reconnects.load(Ordering::SeqCst) == 0
+            && started.elapsed() < TIMEOUT
+        {
+            std::thread::sleep(Duration::from_millis(5));
+        }
         std::thread::sleep(Duration::from_millis(60));
         outcome
     }));
@@ -303,7 +315,6 @@ async fn a_client_that_is_cut_off_comes_back_for_its_proof() {
     ));
     wait_for_nodes(&handle, 1).await;
     let spec = spec(6, 402);
-    let reconnects = AtomicU32::new(0);
     let submitting = submit_remote(&address, "laptop", &spec, MODEL, |event| {
         reconnects.fetch_add(
             u32::from(event.text.contains("calling again")),

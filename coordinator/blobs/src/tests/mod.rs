@@ -316,14 +316,16 @@ async fn collection_retains_live_and_young_blobs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn blob_rewritten_during_a_collection_survives() {
     let folder = tempfile::tempdir().expect("folder");
-    let grace = Duration::from_millis(300);
+    let grace = Duration::from_secs(3600);
     let contents: Vec<Vec<u8>> = (0..60).map(|i| test_bytes(2000, i)).collect();
     let previous_store = Blobs::local(folder.path(), 0).expect("opens");
     for content in &contents {
-        previous_store.put(content.clone()).await.expect("put");
+        let blob = previous_store.put(content.clone()).await.expect("put");
+        let file = File::open(blob_path(folder.path(), blob)).expect("opens");
+        file.set_modified(std::time::SystemTime::now() - 2 * grace)
+            .expect("ages");
     }
     drop(previous_store);
-    tokio::time::sleep(grace * 2).await;
     let blobs = Blobs::local(folder.path(), 0).expect("opens");
     let putting = async {
         let mut put = Vec::new();
@@ -336,11 +338,7 @@ async fn blob_rewritten_during_a_collection_survives() {
     let (put, stats) = tokio::join!(putting, blobs.collect(|_| false, grace));
     let stats = stats.expect("collects");
     for blob in &put {
-        assert!(
-            blobs.get(*blob).await.is_ok(),
-            "put {} ms ago and collected",
-            grace.as_millis()
-        );
+        assert!(blobs.get(*blob).await.is_ok(), "rewritten, but collected");
     }
     assert!(stats.removed >= 30 - 1, "{stats:?}");
 }

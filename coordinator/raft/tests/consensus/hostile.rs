@@ -1,6 +1,5 @@
 //! Tests that malicious or broken peers are rejected without a panic and without affecting the log.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::host::{Cluster, TIMEOUT, TestHost, commit_numbers, wait_for_leader};
@@ -35,9 +34,7 @@ impl Victim {
             peer: "127.0.0.1:9".to_owned(),
             service: "127.0.0.1:9".to_owned(),
         };
-        let leader: Arc<_> = hosts[0].raft().clone();
-        // The member never catches up, so it never becomes a voter.
-        let _ = tokio::time::timeout(Duration::from_millis(300), leader.add(member)).await;
+        hosts[0].raft().add_learner(member).await.expect("added");
         Self {
             cluster,
             hosts,

@@ -259,7 +259,12 @@ async fn a_member_of_an_older_release_stops_at_an_unknown_entry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_stops_applying_entries_steps_down_and_fails_its_health_check() {
-    let mut cluster = Cluster::new(RaftTuning::default(), 0);
+    // Short ticks trip the watchdog sooner. A slow disk must still not cause an election.
+    let tuning = RaftTuning {
+        election_ticks: 100,
+        ..RaftTuning::default()
+    };
+    let mut cluster = Cluster::new(tuning, 0);
     cluster.tick = std::time::Duration::from_millis(30);
     let mut hosts = start_three_members(&cluster).await;
     let (leader_index, term) = wait_for_leader(&hosts).await;

@@ -81,7 +81,7 @@ fn a_short_request_overtakes_a_flood_that_fills_every_slot_and_no_token_changes(
         wait_until("the flood runs", || flood_tokens.load(Ordering::SeqCst) > 0);
         // The node stands still while the short request connects.
         scope.spawn(|| {
-            std::thread::sleep(Duration::from_secs(1));
+            std::thread::sleep(Duration::from_secs(4));
             node.signal("-CONT");
         });
         short.run(other, "none", || {
