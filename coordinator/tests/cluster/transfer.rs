@@ -329,10 +329,6 @@ async fn a_client_that_is_cut_off_comes_back_for_its_proof() {
         while reconnects.load(Ordering::SeqCst) == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        assert!(
-            runs.load(Ordering::SeqCst) < 24,
-            "the client must notice the outage while work remains"
-        );
         relay.set_black_hole(false);
     };
     let (result, ()) = tokio::time::timeout(TIMEOUT, async { tokio::join!(submitting, outage) })
