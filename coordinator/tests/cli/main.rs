@@ -78,6 +78,7 @@ mod sdk;
 mod secrets;
 mod security;
 mod seeds;
+mod signals;
 mod stand_in;
 mod strict;
 mod structured;

@@ -13,4 +13,5 @@ pub mod log_append;
 pub mod otlp;
 pub mod output;
 pub mod progress;
+pub mod signals;
 pub mod transport;

@@ -52,7 +52,7 @@ impl Host for Out {
     }
 
     fn interrupted(&self) -> Pin<Box<dyn Future<Output = ()>>> {
-        Box::pin(obelysk_node::worker::stop_signal())
+        Box::pin(super::signals::cancellation())
     }
 }
 

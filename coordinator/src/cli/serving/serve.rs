@@ -9,6 +9,7 @@ use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::{Out, heartbeat, hex};
+use crate::cli::common::signals;
 use obelysk_endpoint::Dialect;
 use obelysk_endpoint::{
     ClusterGeneration, Endpoint, EndpointConfig, EndpointError, EndpointOptions, Prove, ServedModel,
@@ -181,6 +182,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         let endpoint = Endpoint::start_with_options(config, models, options, &state, prover)
             .await
             .map_err(start_failure)?;
+ let stop_signal = signals::listen_now(obelysk_node::worker::stop_signal());
         endpoint.notes().iter().for_each(|note| out.note(note));
         let _idle = heartbeat::pause();
         let page = format!("{scheme}://{}/", endpoint.address());
@@ -204,7 +206,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         if let Some(key_file) = &key_file {
             out.field("encrypted to", key_file.display());
         }
-        obelysk_node::worker::stop_signal().await;
+        stop_signal.await;
         let unproved_count = endpoint.unproved();
         endpoint.stop().await;
         if unproved_count > 0 {

@@ -12,6 +12,7 @@ use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
+use crate::cli::common::signals;
 use crate::cli::features;
 use anyhow::anyhow;
 use obelysk_coordinator::identity::FileStorage;
@@ -434,6 +435,7 @@ async fn serve(
     let member_id = replica
         .as_ref()
         .map(|replica| format!("{:016x}", replica.raft().me().id()));
+    let stop_signal = signals::listen_now(stop_signal);
     out.json(&serde_json::json!({
         "address": handle.address(), "cluster": admissions.cluster(), "admin": file, "metrics": metrics, "coordinator": member_id,
         "tcp": handle.tcp_addresses(), "fallback": handle.fallback_address(),

@@ -10,6 +10,7 @@ use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
+use crate::cli::common::signals;
 use args::{RelayCommand, RelayFolderArgs, RelayKeyCommand};
 pub use discover::{discover, find_credential};
 use obelysk_coordinator::Admissions;
@@ -35,13 +36,14 @@ pub fn run(out: &Out, home: &Home, command: RelayCommand) -> Result<(), Failure>
             let folder = state_folder(home, folder);
             crate::cli::common::transport::raise_open_file_limit();
             let relay = start(config.as_deref(), listen, &folder, None).await?;
+            let stop_signal = signals::listen_now(obelysk_node::worker::stop_signal());
             out.json(&serde_json::json!({ "url": relay.url(), "state": folder }));
             out.field("relay", format_args!("{}/storage", relay.url()));
             out.field(
                 "to add owners",
                 "create a key: obelysk relay key create NAME",
             );
-            obelysk_node::worker::stop_signal().await;
+            stop_signal.await;
             relay.stop().await;
             Ok(())
         }),

@@ -2,6 +2,7 @@
 //! conventional exit code for an interrupt.
 
 use super::state::WRITE_LOCK;
+use crate::cli::common::signals::COMMAND_HANDLES_CTRL_C;
 use std::io::Write as _;
 use std::process::exit;
 use std::sync::PoisonError;
@@ -20,6 +21,7 @@ pub static CHILD_PID: AtomicU32 = AtomicU32::new(0);
 /// Spawns a thread that exits the process shortly after Ctrl-C. Any step can be interrupted safely
 /// at any time, but a write of `run.json` is allowed to finish.
 pub fn install_handler() {
+    COMMAND_HANDLES_CTRL_C.store(true, Ordering::SeqCst);
     std::thread::spawn(|| {
         let Ok(runtime) = tokio::runtime::Builder::new_current_thread()
             .enable_all()
