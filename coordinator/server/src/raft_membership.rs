@@ -1,6 +1,7 @@
 //! Handles Raft membership: reports the leader and the addresses of all coordinators, and executes
 //! admin commands that add a coordinator, remove one or transfer leadership.
 
+mod confirmation;
 mod joining;
 
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use crate::limits::LEADER_READY_TIMEOUT;
 use crate::replica::{local_blob_status, remote_blob_status};
 use crate::replies::clip;
 use crate::shared::Shared;
+pub(super) use confirmation::Confirmation;
 pub(super) use joining::promote_learners;
 
 /// A standalone coordinator's response to membership requests, by which health checks recognise it.
@@ -115,16 +117,18 @@ impl Shared {
     }
 
     /// Returns the coordinator list to redirect a peer with if another coordinator is the leader or
-    /// there is no leader yet. Waits briefly for an election in progress.
+    /// no leader is confirmed. Waits briefly for an election in progress.
     pub(super) async fn redirect(&self) -> Option<Coordinators> {
-        self.raft.as_ref()?;
+        let raft = self.raft.as_deref()?;
         let mut role = self.role.clone();
         let election_decided = |role: &Role| !matches!(role, Role::Follower { leader: None });
         let _ = tokio::time::timeout(LEADER_READY_TIMEOUT, role.wait_until(election_decided)).await;
         let coordinators = self.coordinators();
         // Until its scheduler has been restored, a new leader's view of nodes and jobs is out of
-        // date.
-        if coordinators.leads && self.scheduler_queue().await.is_err() {
+        // date. So is that of a leader that has been replaced without noticing.
+        if coordinators.leads
+            && !(self.scheduler_queue().await.is_ok() && self.confirmation.still_leads(raft).await)
+        {
             return Some(Coordinators {
                 leads: false,
                 leader: String::new(),

@@ -23,6 +23,7 @@ use crate::generation::events::Generation;
 use crate::limits::LEADER_READY_TIMEOUT;
 use crate::models::PublishedModels;
 use crate::observer::Observer;
+use crate::raft_membership::Confirmation;
 use crate::records::Records;
 use crate::relay_keys::KeyIssuer;
 use crate::store::Store;
@@ -59,6 +60,7 @@ pub(crate) struct Shared {
     /// This coordinator's Raft member, or `None` if it is standalone.
     pub(super) raft: Option<Arc<RaftConsensus>>,
     pub(super) role: watch::Receiver<Role>,
+    pub(super) confirmation: Confirmation,
     /// Announces evicted nodes to the sessions.
     pub(super) evictions: broadcast::Sender<NodeKeyId>,
     pub(super) node_slots: Semaphore,

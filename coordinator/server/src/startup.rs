@@ -161,6 +161,7 @@ impl Coordinator {
             forwarding: Forwarding::default(),
             raft,
             role: role.clone(),
+            confirmation: Default::default(),
             evictions: broadcast::channel(MAX_EVICTIONS).0,
             node_slots: Semaphore::new(MAX_NODES),
             admin_slots: Semaphore::new(MAX_ADMINS),

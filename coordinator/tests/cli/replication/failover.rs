@@ -1,12 +1,12 @@
 //! Tests that nodes and clients leave a leader that has fallen silent, and no other, without
-//! waiting for the idle timeout.
+//! waiting for the idle timeout, and that a leader without a majority turns them away.
 
 use super::{Replica, start_group, wait_for_group, wait_until};
 use crate::nodes::Running;
 use crate::toy::TestHome;
 use obelysk_coordinator::netem::{Faults, UdpRelay};
 use obelysk_node::CoordinatorAddress;
-use obelysk_node::identity::{Credential, send_request, unix_now};
+use obelysk_node::identity::{Credential, coordinators, send_request, unix_now};
 use obelysk_node::service::Dialer;
 use obelysk_node::transport::quinn::ConnectionError;
 use obelysk_protocol::wire::{Message, PeersGet};
@@ -77,4 +77,37 @@ async fn a_silent_leader_is_left_only_when_another_one_leads() {
         measurements.len() >= 2 && measurements.iter().all(|result| *result == measurements[0]),
         "the new leader uses its predecessor's calibration: {measurements:?}"
     );
+}
+
+/// It cannot tell silent followers from ones that have elected a successor and moved on.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_leader_takes_clients_only_while_a_majority_confirms_it() {
+    let home = TestHome::empty();
+    let mut replicas = ["c0", "c1", "c2"].map(|name| Replica {
+        settings: "",
+        ..Replica::new(name)
+    });
+    let running = start_group(&home, &mut replicas);
+    let admin = Credential::from_text(&String::from_utf8_lossy(&home.read(ADMIN))).unwrap();
+    let address = CoordinatorAddress::from_host_port(&replicas[0].service_address, admin.pin);
+    let mut dialer = Dialer::new(address, Some(admin.client_identity()));
+    let contact = dialer.connect().await.unwrap();
+    let port = format!(":{}", contact.address.port);
+    let signal_followers = |signal| {
+        for (replica, process) in replicas.iter().zip(&running) {
+            if !replica.service_address.ends_with(&port) {
+                process.signal(signal);
+            }
+        }
+    };
+
+    signal_followers("-STOP");
+    // The last confirmation expires, but the leader does not step down yet.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert!(!coordinators(&contact.connection).await.unwrap().leads);
+
+    signal_followers("-CONT");
+    wait_until("the cluster answers again", || {
+        (home.run(&["job", "list", "--admin", ADMIN]).code == Some(0)).then_some(())
+    });
 }
