@@ -81,7 +81,7 @@ pub(super) async fn serve_further_requests(
                 continue;
             }
             Some(Message::CoordinatorsGet(_)) => {
-                send_coordinators(&mut send, shared.coordinators()).await?
+                send_coordinators(&mut send, shared.answer_leader_query().await).await?
             }
             Some(request) => {
                 let redirect = if raft_membership::is_served_by_followers(&request) {

@@ -5,6 +5,7 @@ mod confirmation;
 mod joining;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use obelysk_coordinator_consensus::Role;
 use obelysk_coordinator_identity::AdmissionError;
@@ -23,6 +24,9 @@ use crate::replies::clip;
 use crate::shared::Shared;
 pub(super) use confirmation::Confirmation;
 pub(super) use joining::promote_learners;
+
+/// Time for which a request waits for slow disks. A leader without a majority steps down much sooner.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A standalone coordinator's response to membership requests, by which health checks recognise it.
 pub const STANDALONE_REFUSAL: &str =
@@ -119,23 +123,40 @@ impl Shared {
     /// Returns the coordinator list to redirect a peer with if another coordinator is the leader or
     /// no leader is confirmed. Waits briefly for an election in progress.
     pub(super) async fn redirect(&self) -> Option<Coordinators> {
-        let raft = self.raft.as_deref()?;
+        let coordinators = self.confirmed_coordinators(CONFIRMATION_TIMEOUT).await;
+        (self.raft.is_some() && !coordinators.leads).then_some(coordinators)
+    }
+
+    /// Answers a query for the leader. It waits less than a request does, because clients repeat it
+    /// and health probes have little time.
+    pub(super) async fn answer_leader_query(&self) -> Coordinators {
+        self.confirmed_coordinators(LEADER_READY_TIMEOUT).await
+    }
+
+    /// Like [`Self::coordinators`], but claims to lead only if a majority confirms it within `timeout`.
+    async fn confirmed_coordinators(&self, timeout: Duration) -> Coordinators {
+        let Some(raft) = self.raft.as_deref() else {
+            return self.coordinators();
+        };
         let mut role = self.role.clone();
         let election_decided = |role: &Role| !matches!(role, Role::Follower { leader: None });
         let _ = tokio::time::timeout(LEADER_READY_TIMEOUT, role.wait_until(election_decided)).await;
-        let coordinators = self.coordinators();
+        let term = self.leader_term();
+        // A sole voter can have no successor.
+        let confirm =
+            async { Margin::of(raft).voters == 1 || self.confirmation.still_leads(raft).await };
         // Until its scheduler has been restored, a new leader's view of nodes and jobs is out of
-        // date. So is that of a leader that has been replaced without noticing.
-        if coordinators.leads
-            && !(self.scheduler_queue().await.is_ok() && self.confirmation.still_leads(raft).await)
-        {
-            return Some(Coordinators {
-                leads: false,
-                leader: String::new(),
-                ..coordinators
-            });
+        // date.
+        let is_confirmed = term.is_some()
+            && self.scheduler_queue().await.is_ok()
+            && tokio::time::timeout(timeout, confirm).await == Ok(true)
+            && self.leader_term() == term;
+        let mut coordinators = self.coordinators();
+        if coordinators.leads && !is_confirmed {
+            coordinators.leads = false;
+            coordinators.leader.clear();
         }
-        (!coordinators.leads).then_some(coordinators)
+        coordinators
     }
 
     /// Returns whether a request that has just failed should go to the next leader. A leader's writes

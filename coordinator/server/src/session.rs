@@ -371,11 +371,7 @@ async fn read_first_request(
                 message,
             });
         }
-        let coordinators = match shared.redirect().await {
-            Some(coordinators) => coordinators,
-            None => shared.coordinators(),
-        };
-        send_coordinators(&mut send, coordinators).await?;
+        send_coordinators(&mut send, shared.answer_leader_query().await).await?;
     }
     Err(TransportError::Lost(
         "the peer sent nothing but leader queries".to_owned(),

@@ -182,7 +182,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         let endpoint = Endpoint::start_with_options(config, models, options, &state, prover)
             .await
             .map_err(start_failure)?;
- let stop_signal = signals::listen_now(obelysk_node::worker::stop_signal());
+        let stop_signal = signals::listen_now(obelysk_node::worker::stop_signal());
         endpoint.notes().iter().for_each(|note| out.note(note));
         let _idle = heartbeat::pause();
         let page = format!("{scheme}://{}/", endpoint.address());
