@@ -3,7 +3,7 @@
 
 use crate::toy::{RunOutput, TestHome, folder_contents};
 use std::io::{BufRead as _, BufReader};
-use std::process::{Child, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 /// A child process that is killed on drop, even if the test panics.
@@ -43,13 +43,19 @@ impl Running {
         );
     }
 
-    /// Waits up to five minutes for the process to exit. Returns `None` if a signal killed it.
+    /// Waits for the process to exit. Returns `None` if a signal killed it.
     #[track_caller]
     pub fn exit_code(&mut self) -> Option<i32> {
+        self.exit_status().code()
+    }
+
+    /// Waits up to five minutes for the process to end.
+    #[track_caller]
+    pub fn exit_status(&mut self) -> ExitStatus {
         let started = Instant::now();
         while started.elapsed() < Duration::from_secs(300) {
             if let Some(status) = self.0.try_wait().expect("waits") {
-                return status.code();
+                return status;
             }
             std::thread::sleep(Duration::from_millis(20));
         }

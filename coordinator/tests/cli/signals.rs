@@ -5,15 +5,18 @@ use crate::journeys::cluster::{Cluster, Machine, wait_until};
 use crate::nodes::Running;
 use crate::sdk::register_tiny;
 use obelysk_test_support::free_address;
+use signal_hook::consts::{SIGINT, SIGTERM};
 use std::io::Write as _;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
 
 /// How `/proc/PID/syscall` starts while a process waits in a write to its standard output.
 const WRITES_OUTPUT: &str = "1 0x1 ";
 
-/// Holds a command at its first output, sends it a signal, and returns its exit code.
-fn signal_at_output(machine: &Machine, line: &str, signal: &str) -> Option<i32> {
+/// Holds a command at its first output, sends it a signal, and returns how it ended.
+fn signal_at_output(machine: &Machine, line: &str, signal: &str) -> ExitStatus {
     let (mut output, mut reader) = UnixStream::pair().unwrap();
     output.set_nonblocking(true).unwrap();
     while output.write_all(b" ").is_ok() {}
@@ -30,7 +33,7 @@ fn signal_at_output(machine: &Machine, line: &str, signal: &str) -> Option<i32> 
     });
     process.signal(signal);
     std::thread::spawn(move || std::io::copy(&mut reader, &mut std::io::sink()));
-    process.exit_code()
+    process.exit_status()
 }
 
 #[test]
@@ -42,8 +45,8 @@ fn a_signal_ends_a_command_whose_cluster_job_is_done() {
     let client = Machine::new("auto", None);
     let flags = cluster.client_flags(&client);
     let line = format!("prove --model toy --ids 1 --out p.obk {flags}");
-    let codes = ["-INT", "-TERM"].map(|signal| signal_at_output(&client, &line, signal));
-    assert_eq!(codes, [Some(130), Some(143)]);
+    let causes = ["-INT", "-TERM"].map(|signal| signal_at_output(&client, &line, signal).signal());
+    assert_eq!(causes, [Some(SIGINT), Some(SIGTERM)]);
 }
 
 #[test]
@@ -60,6 +63,7 @@ fn a_service_stops_cleanly_as_soon_as_it_prints_its_address() {
         if line.contains("tiny") {
             register_tiny(&machine.home);
         }
-        assert_eq!(signal_at_output(&machine, line, "-TERM"), Some(0), "{line}");
+        let status = signal_at_output(&machine, line, "-TERM");
+        assert!(status.success(), "{line}: {status}");
     }
 }

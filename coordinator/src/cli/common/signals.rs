@@ -2,6 +2,7 @@
 //! only when it is first awaited, and never removes it.
 
 use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::flag::{register_conditional_default, register_conditional_shutdown};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Waker};
@@ -17,10 +18,14 @@ static EXIT_ON_SIGNAL: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| {
     let flag = Arc::<AtomicBool>::default();
     let ctrl_c = (!COMMAND_HANDLES_CTRL_C.load(Ordering::SeqCst)).then_some(SIGINT);
     for signal in ctrl_c.into_iter().chain([SIGTERM]) {
-        let code = SIGNAL_EXIT_BASE + signal;
-        if let Err(error) =
-            signal_hook::flag::register_conditional_shutdown(signal, code, flag.clone())
-        {
+        // A shell leaves its loop only if the command dies of the signal, but the first process of
+        // a container cannot.
+        let registered = if std::process::id() == 1 {
+            register_conditional_shutdown(signal, SIGNAL_EXIT_BASE + signal, flag.clone())
+        } else {
+            register_conditional_default(signal, flag.clone())
+        };
+        if let Err(error) = registered {
             tracing::warn!(%error, "cannot listen for a stop signal; the process can only be killed");
         }
     }
