@@ -30,14 +30,14 @@ pub(super) async fn serve(
         Ok::<_, TransportError>((send, read_message_within(&mut recv, MAX_ENROL_BYTES).await?))
     };
     let first_request = tokio::time::timeout(HANDSHAKE_TIMEOUT, first_request);
-    let (mut send, message) = tokio::select! {
-        first_request = first_request => first_request.unwrap_or(Err(TransportError::Timeout(HANDSHAKE_TIMEOUT.as_secs())))?,
-        () = slot.evicted() => return Err(TransportError::Lost("too many unauthenticated connections; try again".to_owned())),
-    };
+    let (mut send, message) = slot
+        .unless_evicted(first_request)
+        .await?
+        .unwrap_or(Err(TransportError::Timeout(HANDSHAKE_TIMEOUT.as_secs())))?;
     match message {
         Some(Message::Enrol(request)) => {
             // Only the leader knows every token and can record that a token was used.
-            if let Some(coordinators) = shared.redirect().await {
+            if let Some(coordinators) = slot.unless_evicted(shared.redirect()).await? {
                 return send_coordinators(&mut send, coordinators).await;
             }
             let remote = connection.remote_address();

@@ -11,6 +11,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use obelysk_net::error::TransportError;
 use obelysk_net::transport::TcpPeer;
 use tokio::sync::Notify;
 
@@ -151,6 +152,19 @@ impl HalfOpenSlot {
     /// Completes when this peer is evicted in favour of a newer one.
     pub(super) async fn evicted(&self) {
         self.evicted.notified().await;
+    }
+
+    /// Waits for `work`, and fails if this peer is evicted meanwhile.
+    pub(super) async fn unless_evicted<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, TransportError> {
+        tokio::select! {
+            output = work => Ok(output),
+            () = self.evicted() => Err(TransportError::Lost(
+                "too many unauthenticated connections; try again".to_owned(),
+            )),
+        }
     }
 
     /// Marks the peer as authenticated: frees its slot and refunds its address's token.

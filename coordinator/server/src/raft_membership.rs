@@ -123,20 +123,24 @@ impl Shared {
     /// Returns the coordinator list to redirect a peer with if another coordinator is the leader or
     /// no leader is confirmed. Waits briefly for an election in progress.
     pub(super) async fn redirect(&self) -> Option<Coordinators> {
-        let coordinators = self.confirmed_coordinators(CONFIRMATION_TIMEOUT).await;
-        (self.raft.is_some() && !coordinators.leads).then_some(coordinators)
+        let verdict = self.confirm_leadership(CONFIRMATION_TIMEOUT).await;
+        (verdict != Some(true)).then(|| self.coordinators_without_own_claim())
     }
 
-    /// Answers a query for the leader. It waits less than a request does, because clients repeat it
-    /// and health probes have little time.
+    /// Answers a query for the leader. Health probes have little time, so a leader whose
+    /// confirmation is only late still claims to lead. The request that follows waits longer.
     pub(super) async fn answer_leader_query(&self) -> Coordinators {
-        self.confirmed_coordinators(LEADER_READY_TIMEOUT).await
+        match self.confirm_leadership(LEADER_READY_TIMEOUT).await {
+            Some(false) => self.coordinators_without_own_claim(),
+            Some(true) | None => self.coordinators(),
+        }
     }
 
-    /// Like [`Self::coordinators`], but claims to lead only if a majority confirms it within `timeout`.
-    async fn confirmed_coordinators(&self, timeout: Duration) -> Coordinators {
+    /// Returns whether this coordinator is a ready leader that a majority follows, or `None` if that
+    /// is still unknown after `timeout`.
+    async fn confirm_leadership(&self, timeout: Duration) -> Option<bool> {
         let Some(raft) = self.raft.as_deref() else {
-            return self.coordinators();
+            return Some(true);
         };
         let mut role = self.role.clone();
         let election_decided = |role: &Role| !matches!(role, Role::Follower { leader: None });
@@ -149,10 +153,15 @@ impl Shared {
         // date.
         let is_confirmed = term.is_some()
             && self.scheduler_queue().await.is_ok()
-            && tokio::time::timeout(timeout, confirm).await == Ok(true)
+            && tokio::time::timeout(timeout, confirm).await.ok()?
             && self.leader_term() == term;
+        Some(is_confirmed)
+    }
+
+    /// Like [`Self::coordinators`], but never names this coordinator as the leader.
+    fn coordinators_without_own_claim(&self) -> Coordinators {
         let mut coordinators = self.coordinators();
-        if coordinators.leads && !is_confirmed {
+        if coordinators.leads {
             coordinators.leads = false;
             coordinators.leader.clear();
         }

@@ -138,12 +138,11 @@ async fn dispatch_connection(
     session: u64,
     half_open_slot: HalfOpenSlot,
 ) -> Result<(), TransportError> {
-    let first = tokio::select! {
-        first = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_first_request(shared, connection)) => {
-            first.unwrap_or(Err(TransportError::Timeout(HANDSHAKE_TIMEOUT.as_secs())))
-        }
-        () = half_open_slot.evicted() => return Err(TransportError::Lost("too many unauthenticated connections; try again".to_owned())),
-    };
+    let first = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_first_request(shared, connection));
+    let first = half_open_slot
+        .unless_evicted(first)
+        .await?
+        .unwrap_or(Err(TransportError::Timeout(HANDSHAKE_TIMEOUT.as_secs())));
     // A client or a node asks every coordinator for the leader, and then hangs up on all but one.
     if !first.as_ref().is_ok_and(|first| first.message.is_ok())
         && let Some(ConnectionError::ApplicationClosed(close)) = connection.close_reason()
@@ -179,7 +178,7 @@ async fn dispatch_connection(
         other => other,
     };
     if !raft_membership::is_served_by_followers(&message)
-        && let Some(coordinators) = shared.redirect().await
+        && let Some(coordinators) = half_open_slot.unless_evicted(shared.redirect()).await?
     {
         return send_coordinators(&mut send, coordinators).await;
     }
@@ -261,6 +260,13 @@ async fn serve_client_service(
     mut recv: RecvStream,
     half_open_slot: HalfOpenSlot,
 ) -> Result<(), TransportError> {
+    let redirect = half_open_slot.unless_evicted(shared.redirect()).await?;
+    // The client may have disconnected already, so a failure to send a refusal is ignored.
+    if redirect.is_some() {
+        let reason = "this coordinator does not lead at the moment; try again";
+        let _ = service::refuse(&mut send, reason, true).await;
+        return Ok(());
+    }
     let peer = identify_peer(shared, connection)?;
     // Nodes may use this service too, although they may not submit jobs. It is one short exchange,
     // so the connection stays under the limits for unauthenticated peers.
@@ -274,7 +280,6 @@ async fn serve_client_service(
         }
         return Ok(());
     }
-    // The client may have disconnected already, so a failure to send a refusal is ignored.
     let owner = match may_submit(shared, &peer) {
         Ok(owner) => owner,
         Err(error) => {

@@ -6,8 +6,8 @@ use crate::nodes::Running;
 use crate::toy::TestHome;
 use obelysk_coordinator::netem::{Faults, UdpRelay};
 use obelysk_node::CoordinatorAddress;
-use obelysk_node::identity::{Credential, coordinators, send_request, unix_now};
-use obelysk_node::service::Dialer;
+use obelysk_node::identity::{Credential, send_request, unix_now};
+use obelysk_node::service::{self, Dialer, jobs};
 use obelysk_node::transport::quinn::ConnectionError;
 use obelysk_protocol::wire::{Message, PeersGet};
 use std::fs::File;
@@ -104,7 +104,11 @@ async fn a_leader_takes_clients_only_while_a_majority_confirms_it() {
     signal_followers("-STOP");
     // The last confirmation expires, but the leader does not step down yet.
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert!(!coordinators(&contact.connection).await.unwrap().leads);
+    let refusal = service::open(&contact.connection, jobs::SERVICE)
+        .await
+        .unwrap_err();
+    assert!(refusal.is_temporary(), "{refusal}");
+    assert!(refusal.to_string().contains("does not lead"), "{refusal}");
 
     signal_followers("-CONT");
     wait_until("the cluster answers again", || {
