@@ -428,6 +428,15 @@ impl Blobs {
     /// # Errors
     /// Same as [`Blobs::get`].
     pub async fn get_local(&self, blob: BlobRef) -> Result<Arc<Vec<u8>>, BlobError> {
+        self.read_local(blob, true).await
+    }
+
+    /// Like [`Blobs::get_local`], but adds the blob to the cache only if `should_cache`.
+    async fn read_local(
+        &self,
+        blob: BlobRef,
+        should_cache: bool,
+    ) -> Result<Arc<Vec<u8>>, BlobError> {
         let persistent = match &*self.0 {
             _ if blob.length == 0 => return Ok(Arc::default()),
             Inner::Memory(memory) => {
@@ -444,7 +453,9 @@ impl Blobs {
             return Err(persistent.quarantine(blob).await);
         };
         locked(&persistent.damaged).remove(&blob);
-        locked(&persistent.cache).put(blob, bytes.clone(), blob.length);
+        if should_cache {
+            locked(&persistent.cache).put(blob, bytes.clone(), blob.length);
+        }
         Ok(bytes)
     }
 

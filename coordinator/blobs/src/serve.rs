@@ -9,7 +9,7 @@ use obelysk_protocol::wire::{BlobRef, CHUNK_BYTES, Outline};
 
 use super::{BlobError, Blobs, Inner, READ_BYTES, locked};
 
-/// Blobs up to this size are read whole, verified once and cached. Larger blobs are read chunk by
+/// Blobs up to this size are read and verified whole. Larger blobs are read chunk by
 /// chunk, because every node may request a different one at the same time.
 const MAX_BUFFERED_BYTES: u64 = 4 << 20;
 
@@ -36,10 +36,10 @@ impl Blobs {
             }
         };
         if from_memory {
-            return Ok(Box::new(MemorySource {
-                blob,
-                bytes: self.get_local(blob).await?,
-            }));
+            // The kernel already caches a folder's files, and a new coordinator that fetches them
+            // all would fill this cache with old proofs.
+            let bytes = self.read_local(blob, self.is_shared()).await?;
+            return Ok(Box::new(MemorySource { blob, bytes }));
         }
         let outline = self.outline(blob).await?;
         Ok(Box::new(StoredBlobSource {

@@ -249,7 +249,7 @@ async fn fetch(
         None => return Err(RequestError::NotFinished),
     };
     let store = shared.store.in_this_term();
-    let proof = match tokio::task::spawn_blocking(move || store.get(proof)).await {
+    let proof = match tokio::task::spawn_blocking(move || store.get_proof(proof)).await {
         Ok(Ok(proof)) => proof,
         Ok(Err(BlobUnavailable::TermEnded)) | Err(_) => {
             return Err(CoordinatorError::Stopped.into());

@@ -580,6 +580,15 @@ impl Store {
         })
     }
 
+    /// Like [`Store::get`], but does not leave the proof in the cache, because it is rarely read twice.
+    pub(super) fn get_proof(&self, proof: BlobRef) -> Result<Arc<Vec<u8>>, BlobUnavailable> {
+        let bytes = self.get(proof)?;
+        if let Some(backing) = &self.backing {
+            backing.blobs.uncache(proof);
+        }
+        Ok(bytes)
+    }
+
     /// Retries a read until the blob store gives a definite answer: the bytes, or that they are
     /// missing or damaged.
     async fn wait_for(

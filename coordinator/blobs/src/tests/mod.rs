@@ -611,3 +611,22 @@ async fn full_disk_is_reported_and_loses_nothing() {
     assert!(*reopened.get(existing).await.expect("nothing is lost") == test_bytes(3 << 20, 1));
     reopened.put(test_bytes(4 << 20, 3)).await.expect("fits");
 }
+
+#[tokio::test]
+async fn serving_a_blob_from_a_folder_does_not_cache_it() {
+    let folder = tempfile::tempdir().expect("folder");
+    let blobs = Blobs::local(folder.path(), CACHE_BYTES).expect("opens");
+    let content = test_bytes(500, 1);
+    let blob = BlobRef::of(&content);
+    blobs
+        .put_local(blob, Arc::new(content.clone()))
+        .await
+        .expect("stored");
+
+    let source = blobs.source_local(blob).await.expect("there");
+    assert_eq!(source.chunk(0).await.expect("read"), content);
+    assert_eq!(blobs.cached_bytes(), 0);
+
+    blobs.get(blob).await.expect("there");
+    assert_eq!(blobs.cached_bytes(), blob.length);
+}

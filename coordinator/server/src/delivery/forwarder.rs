@@ -145,7 +145,7 @@ impl Forwarder {
                 .on_delivery_event(job, &ended, SUBMITTING, &text);
         }
         let store = shared.store.in_this_term();
-        let bytes = tokio::task::spawn_blocking(move || store.get(proof)).await;
+        let bytes = tokio::task::spawn_blocking(move || store.get_proof(proof)).await;
         let delivery = match bytes {
             Ok(Ok(bytes)) => {
                 self.send(shared, term, &mut deliveries, job, ended.model, bytes)

@@ -297,7 +297,7 @@ impl Scheduler {
         self.store.release(job, Some(proof));
         let store = self.store.clone();
         let notify_watchers = move || {
-            let bytes = match in_memory.map_or_else(|| store.get(proof), Ok) {
+            let bytes = match in_memory.map_or_else(|| store.get_proof(proof), Ok) {
                 // The term has ended. Waiting clients reconnect and ask the new leader.
                 Err(BlobUnavailable::TermEnded) => return,
                 loaded => loaded

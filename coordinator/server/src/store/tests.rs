@@ -108,7 +108,8 @@ fn an_ended_job_leaves_nothing_in_memory() {
     assert_eq!(store.memory_bytes(), 9);
     store.release(job, Some(proof));
     assert_eq!(store.memory_bytes(), 0);
-    assert_eq!(store.get(proof).expect("on disk").as_slice(), [7; 8]);
+    assert_eq!(store.get_proof(proof).expect("on disk").as_slice(), [7; 8]);
+    assert_eq!(store.memory_bytes(), 0, "nor does a download of its proof");
 }
 
 #[test]
