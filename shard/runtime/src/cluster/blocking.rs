@@ -3,9 +3,13 @@
 use crate::Error;
 use std::pin::Pin;
 use std::time::Duration;
+use tokio::runtime::Builder;
 
 /// Time for which a command that has ended waits for its blocking tasks.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after which a service's idle blocking thread ends. These threads take turns, so with tokio's
+/// 10 s a light load keeps all that a burst has started, each with megabytes of freed memory.
+const SERVICE_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(50);
 
 /// A tokio runtime for one command. It is `None` only while it is dropped.
 pub struct Runtime(Option<tokio::runtime::Runtime>);
@@ -22,7 +26,16 @@ impl Drop for Runtime {
 impl Runtime {
     /// Creates a multi-threaded runtime.
     pub fn new() -> Result<Self, Error> {
-        tokio::runtime::Builder::new_multi_thread()
+        Self::build(&mut Builder::new_multi_thread())
+    }
+
+    /// Like [`Self::new`], for a service whose memory should shrink again after a burst of work.
+    pub fn for_service() -> Result<Self, Error> {
+        Self::build(Builder::new_multi_thread().thread_keep_alive(SERVICE_THREAD_KEEP_ALIVE))
+    }
+
+    fn build(builder: &mut Builder) -> Result<Self, Error> {
+        builder
             .enable_all()
             .build()
             .map(|runtime| Self(Some(runtime)))

@@ -8,7 +8,6 @@
 use super::{admin_key, empty_folder};
 use crate::cli::args::{AdminArgs, CoordinatorJoinArgs, ServeArgs};
 use crate::cli::cluster::admin_client::{AdminClient, admin_file, unexpected_response};
-use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
@@ -26,6 +25,7 @@ use obelysk_coordinator::{Destination as _, onchain::Submitter};
 use obelysk_node::identity::write_private;
 use obelysk_node::{ModelFolder, calibration};
 use obelysk_protocol::wire::{Message, PeerAdd};
+use obelysk_runtime::cluster::blocking::Runtime;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub fn run(out: &Out, home: &Home, args: ServeArgs) -> Result<(), Failure> {
     let (config, state_folder) = load_config(home, &args)?;
     // This lock is held until exit, so that only one process uses the state folder.
     let identity_files = FileStorage::open(&state_folder)?;
-    runtime()?.block_on(async {
+    Runtime::for_service()?.block_on(async {
         let endpoints = config.replica_addresses()?;
         if !replica::is_replica(&state_folder) && !state_folder.join("ledger").exists() {
             let peer_listen = endpoints.as_ref().map(|endpoints| endpoints.listen);
@@ -89,7 +89,7 @@ pub fn join(out: &Out, home: &Home, args: CoordinatorJoinArgs) -> Result<(), Fai
     let endpoints = config
         .replica_addresses()?
         .ok_or_else(|| missing_peer_listen_error(&state_folder))?;
-    runtime()?.block_on(async {
+    Runtime::for_service()?.block_on(async {
         let blobs = open_blob_store(&config).await?;
         let existing_replica = replica::is_replica(&state_folder)
             .then(|| Replica::open(&state_folder, &endpoints, &blobs));

@@ -6,7 +6,6 @@ mod discover;
 use super::args::{KeyCommand, StateArgs};
 use crate::cli::args::ServeArgs;
 use crate::cli::cluster::coordinator::daemon::read_settings;
-use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
@@ -18,6 +17,7 @@ pub use obelysk_coordinator::server::relay_access::RelayAccess;
 use obelysk_coordinator::server::relay_access::{KeyIssuer, KeyRequest};
 use obelysk_node::CoordinatorAddress;
 use obelysk_relay::{Member, Membership, Relay, RelayConfig, RelayOptions};
+use obelysk_runtime::cluster::blocking::Runtime;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub fn run(out: &Out, home: &Home, command: RelayCommand) -> Result<(), Failure>
             config,
             listen,
             folder,
-        } => runtime()?.block_on(async {
+        } => Runtime::for_service()?.block_on(async {
             let folder = state_folder(home, folder);
             crate::cli::common::transport::raise_open_file_limit();
             let relay = start(config.as_deref(), listen, &folder, None).await?;
