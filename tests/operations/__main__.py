@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 import tools
+from disks import disks
 from failover import demand, failover, standstill
 from faults import faults
 from kubernetes import kubernetes
@@ -24,7 +25,7 @@ from sharing import billing, flood
 from shell import ROOT, run
 from upgrade import upgrade
 
-TRIALS = [guide, recovery, failover, standstill, demand, upgrade, faults, memory, flood, billing]
+TRIALS = [guide, recovery, failover, standstill, demand, disks, upgrade, faults, memory, flood, billing]
 TRIALS += [steady, burst, nomad, slurm, kubernetes, prometheus]
 
 
