@@ -8,7 +8,7 @@ type: task
 name: obelysk-cards
 
 # Build this with `--target gpu` of deploy/Containerfile, and push it to a registry that dstack can pull from.
-image: registry.example/obelysk-cards:0.2.1
+image: registry.example/obelysk-cards:0.2.2
 
 env:
   - OBELYSK_TOKEN

@@ -6,7 +6,7 @@ type: task
 name: obelysk-node
 
 # Build this with deploy/Containerfile, and push it to a registry that dstack can pull from.
-image: registry.example/obelysk:0.2.1
+image: registry.example/obelysk:0.2.2
 
 env:
   - OBELYSK_TOKEN
