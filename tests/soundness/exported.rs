@@ -84,7 +84,9 @@ pub fn check_and_export(subfolder: &str, samples: &[Sample]) {
         }
     };
     export("registered.obr", &registered.write());
-    let options = VerifyOptions::any_statement().any_masks(true);
+    let options = VerifyOptions::any_statement()
+        .any_masks(true)
+        .any_decoding(true);
     let mut unexpected = Vec::new();
     for sample in samples {
         let proof = sample.pieces.proof();

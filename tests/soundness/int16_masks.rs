@@ -6,7 +6,9 @@ use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::run_reference;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::toy::{self, Int16Toy};
-use obelysk_protocol::circuit::lists::{self, MAX_MASKED_TOKENS, SequenceLists, TokenMask};
+use obelysk_protocol::circuit::lists::{
+    self, MAX_LONG_MASKED_TOKENS, MAX_MASKED_TOKENS, SequenceLists, TokenMask,
+};
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_protocol::verifier::{Rejection, VerifyError, VerifyOptions, verify};
 use obelysk_shard::job::{self, JobError};
@@ -203,8 +205,14 @@ fn statements_that_the_circuit_would_not_protect_are_refused() {
     let masked = statement(&[8], &[all_but(&[])], None);
     let mut with_gap = lists_of(given.clone());
     with_gap.masks = vec![all_but(&[])];
+    // Only format 4 has masks beside log-probabilities.
+    let mut scored = followed_by(masked.clone(), 8, lists_of(given.logprobs(Some(1))));
+    let masks_start = scored.output.len() - masked.output.len() + 1;
+    let counts = scored.output.remove(1);
+    scored.output.insert(masks_start - 1, counts);
+    scored.output[0] -= 1;
     let padding = TokenMask::from_iter([8, case().model_descriptor().vocab]);
-    let many = MAX_MASKED_TOKENS + 1;
+    let many = MAX_LONG_MASKED_TOKENS + 1;
     for (input, reason) in [
         (
             statement(&[8], &[all_but(&[8])], None),
@@ -219,14 +227,11 @@ fn statements_that_the_circuit_would_not_protect_are_refused() {
         (
             PublicInput {
                 output: lists::encode(&[with_gap]),
-                ..masked.clone()
+                ..masked
             },
             "other lists",
         ),
-        (
-            followed_by(masked, 8, lists_of(given.logprobs(Some(1)))),
-            "log-probabilities",
-        ),
+        (scored, "log-probabilities"),
     ] {
         let error = lists::check(case().model_descriptor(), &input).unwrap_err();
         assert!(error.to_string().contains(reason), "{reason}: {error}");
@@ -260,12 +265,15 @@ fn free_positions_are_left_out_of_the_encoding_and_count_against_no_limit() {
     assert_canonical(&input);
     assert_eq!(statement(&[1], &masks[..1], None).output, [0; 0]);
 
-    let decode = |masked: usize| {
+    let format = |masked: usize| {
         let masks = [vec![free.clone(); 2000], vec![one.clone(); masked]].concat();
-        lists::decode(&statement(&vec![1; masks.len()], &masks, None))
+        let input = statement(&vec![1; masks.len()], &masks, None);
+        lists::decode(&input).map(|_| lists::format(&input))
     };
-    assert!(decode(MAX_MASKED_TOKENS).is_ok());
-    let error = decode(MAX_MASKED_TOKENS + 1).unwrap_err();
+    assert_eq!(format(MAX_MASKED_TOKENS), Ok(Some(3)));
+    assert_eq!(format(MAX_MASKED_TOKENS + 1), Ok(Some(4)));
+    assert_eq!(format(MAX_LONG_MASKED_TOKENS), Ok(Some(4)));
+    let error = format(MAX_LONG_MASKED_TOKENS + 1).unwrap_err();
     assert!(error.to_string().contains("too many tokens"), "{error}");
 }
 

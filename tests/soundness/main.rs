@@ -25,6 +25,7 @@ mod decoder_forged_layer;
 mod decoder_forged_statement;
 #[cfg(feature = "heavy-tests")]
 mod decoder_forger;
+mod decoding_reference;
 mod enumerate;
 mod equations;
 mod exported;
@@ -38,6 +39,7 @@ mod forged_wiring;
 mod groups;
 mod groups_forger;
 mod harness;
+mod int16_decoding;
 mod int16_enumerate;
 mod int16_extremes;
 mod int16_forged_layer;

@@ -16,9 +16,9 @@ use obelysk_model::store::StoreError;
 use obelysk_net::service::score::{ScoredTokens, TooFar};
 use obelysk_net::service::stages::{Chunk, ChunkKind, Prefix};
 use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::decoding::{Chooser, Decoding};
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::lists::TokenMask;
-use obelysk_protocol::circuit::sampling::NoiseSource;
 use tokio::runtime::Handle;
 
 use super::weights::{Weights, read_unpacked};
@@ -44,9 +44,9 @@ struct ScoreRequest {
 }
 
 /// A token that a pass requests from a mask.
-struct MaskedRequest {
-    after: stage::Prefix,
-    noise: Option<NoiseSource>,
+struct MaskedRequest<'a> {
+    chunk: stage::Chunk<'a>,
+    chooser: Chooser,
     mask: TokenMask,
 }
 
@@ -92,12 +92,14 @@ pub(super) fn run_pass(
                 sampling,
             } => {
                 let prompt = take_ids(&mut input, *prompt_tokens)?;
+                let decoding = Decoding::new(sampling.map(Sampling::from));
+                let chooser = Chooser::new(&decoding, descriptor, &prompt, &[]);
                 masked_requests.push(MaskedRequest {
-                    after: stage::Prefix::new(chunk.sequence, chunk.rows.end),
-                    noise: sampling.map(|params| Sampling::from(params).for_prompt(&prompt)),
+                    chunk: stage_chunk,
+                    chooser: chooser.map_err(InferError::from)?,
                     mask: TokenMask::from_words(take_ids(&mut input, *mask_words)?),
                 });
-                stage_chunk
+                continue;
             }
             ChunkKind::Padding(preceding_rows) => stage_chunk.padding(prefix(*preceding_rows)),
             ChunkKind::Scored {
@@ -124,12 +126,12 @@ pub(super) fn run_pass(
     }
     let progress = || _ = source.outbox.send_heartbeat();
     let started = Instant::now();
-    let mut values = stage.try_run(descriptor, source, &stage_chunks, &progress)?;
-    for MaskedRequest { after, noise, mask } in masked_requests {
-        let id = stage.masked_token(descriptor, source, after, noise, mask)?;
-        values.push(id.cast_signed());
-        progress();
-    }
+    // In the output, the tokens from masks come last.
+    stage_chunks.extend(masked_requests.iter().map(|request| {
+        let chunk = request.chunk.clone();
+        chunk.with_chosen_tokens(1, &request.chooser, Some(&request.mask))
+    }));
+    let values = stage.try_run(descriptor, source, &stage_chunks, &progress)?;
     let stage_time = started.elapsed();
     let mut scored = Vec::new();
     for ScoreRequest {

@@ -7,6 +7,7 @@
 pub mod attention;
 pub mod builder;
 pub mod decoder;
+pub mod decoding;
 pub mod descriptor;
 pub mod encode;
 pub mod encoder;

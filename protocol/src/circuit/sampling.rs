@@ -127,8 +127,8 @@ pub struct Noise {
     prompt_hash: [u32; 2],
     /// If this is set, it replaces the noise.
     offset: Option<TokenOffset>,
-    /// If this is set, the values are those of the mask of this row of the head. Only a verifier's
-    /// own circuits have such rows, which it evaluates with the statement.
+    /// If this is set, the values are the mask or the bounds of this row of the head. Only a
+    /// verifier's own circuits have such rows, which it evaluates with the statement.
     masked_row: Option<u32>,
 }
 
@@ -152,7 +152,7 @@ impl Noise {
         }
     }
 
-    /// Returns a reference to the mask of a row of the head.
+    /// Returns a reference to the mask or the bounds of a row of the head.
     pub(crate) const fn mask_of_row(row: u32) -> Self {
         Self {
             masked_row: Some(row),
@@ -160,7 +160,7 @@ impl Noise {
         }
     }
 
-    /// Returns the row, if this is a reference to a mask.
+    /// Returns the row, if this is a reference to a mask or to bounds.
     pub(crate) const fn masked_row(&self) -> Option<u32> {
         self.masked_row
     }

@@ -1,22 +1,26 @@
-//! Evaluates the 0/1 columns of a constrained answer's masks directly from the statement, so that
-//! the verifier holds one bit for each masked logit and nothing for the other rows.
+//! Evaluates the head's columns of masks and of bounds directly from the statement, so that the
+//! verifier holds one bit for each masked logit and nothing for the others.
 
 use super::error::VerifyError;
 use super::points::coordinates;
 use super::statement_data::StatementData;
 use crate::circuit::PublicInput;
+use crate::circuit::descriptor::Descriptor;
 use crate::circuit::expr::Source;
-use crate::circuit::lists::{TokenMask, head_rows};
+use crate::circuit::lists::{HeadRow, LogitBounds, TokenMask, head_rows};
 use crate::circuit::sampling::LogitNoise;
 use crate::circuit::segment::{Circuit, PublicColumn};
 use crate::field::mle::eq_vector;
 use crate::field::{Element, multiply};
 
-/// The mask of each row of the head. The default suits circuits that refer to none.
+/// The mask or the bounds of each row of the head. The default suits circuits that refer to none.
 #[derive(Default)]
-pub(super) struct StatementMasks(Vec<Option<TokenMask>>);
+pub(super) struct StatementMasks {
+    rows: Vec<HeadRow>,
+    bounds: LogitBounds,
+}
 
-/// Returns the rows of the head whose masks a column refers to.
+/// Returns the rows of the head whose masks or bounds a column refers to.
 pub(super) fn referenced_rows(column: &LogitNoise) -> impl Iterator<Item = usize> {
     let rows = column.rows.iter().flatten();
     rows.filter_map(|row| Some(row.masked_row()? as usize))
@@ -30,42 +34,85 @@ fn as_references(column: &PublicColumn) -> Option<&LogitNoise> {
 }
 
 impl StatementMasks {
-    /// Reads the statement's masks if its circuit refers to them.
-    pub fn for_circuit(circuit: &Circuit, input: &PublicInput) -> Result<Self, VerifyError> {
-        if circuit.public.iter().find_map(as_references).is_none() {
+    /// Reads the statement's masks and bounds if its circuit refers to them.
+    pub fn for_circuit(
+        circuit: &Circuit,
+        descriptor: &Descriptor,
+        input: &PublicInput,
+    ) -> Result<Self, VerifyError> {
+        let has_references = circuit.public.iter().find_map(as_references).is_some();
+        let Some(model) = descriptor.int16().filter(|_| has_references) else {
             return Ok(Self::default());
+        };
+        Ok(Self {
+            rows: head_rows(input)?,
+            bounds: LogitBounds::new(model, input)?,
+        })
+    }
+
+    /// Returns the sum of `eq(z, row) value(row)` over the rows that a column refers to. A row for
+    /// which `value` has no result is an error about `what`.
+    fn sum_over_rows<E: Element>(
+        &self,
+        circuit: &Circuit,
+        column: &LogitNoise,
+        z: &[E],
+        what: &'static str,
+        value: impl Fn(&HeadRow) -> Option<E>,
+    ) -> Result<E, VerifyError> {
+        let row_weights = eq_vector(coordinates("a row's point", z, 0, circuit.token_log)?);
+        let mut sum = E::ZERO;
+        for (row, &weight) in column.rows.iter().zip(&row_weights) {
+            let Some(index) = row.and_then(|row| row.masked_row()) else {
+                continue;
+            };
+            let index = index as usize;
+            let value = self.rows.get(index).and_then(&value);
+            sum += multiply(weight, value.ok_or(VerifyError::Dangling { what, index })?);
         }
-        let rows = head_rows(input)?;
-        Ok(Self(rows.into_iter().map(|row| row.mask).collect()))
+        Ok(sum)
     }
 
     /// Evaluates a column of allowed tokens at `z`.
     ///
     /// The weights `eq(z, cell)` of all cells add up to 1, so it has the value
     /// `1 - sum of eq(z, cell)` over the forbidden cells.
-    fn evaluate<E: Element>(
+    fn evaluate_masks<E: Element>(
         &self,
         circuit: &Circuit,
         column: &LogitNoise,
         z: &[E],
     ) -> Result<E, VerifyError> {
-        let point = |first, count| coordinates("a row's point", z, first, count);
-        let row_weights = eq_vector(point(0, circuit.token_log)?);
-        let token_weights = eq_vector(point(circuit.token_log, column.log_channels)?);
-        let mut value = E::ONE;
-        for (row, &weight) in column.rows.iter().zip(&row_weights) {
-            let Some(index) = row.and_then(|row| row.masked_row()) else {
-                continue;
-            };
-            let mask = self.0.get(index as usize).and_then(Option::as_ref);
-            let mask = mask.ok_or(VerifyError::Dangling {
-                what: "a mask",
-                index: index as usize,
-            })?;
-            value -= multiply(weight, forbidden_weight(mask, column.first, &token_weights));
-        }
-        Ok(value)
+        let weights = token_weights(circuit, column, z)?;
+        let forbidden =
+            |row: &HeadRow| Some(forbidden_weight(row.mask.as_ref()?, column.first, &weights));
+        Ok(E::ONE - self.sum_over_rows(circuit, column, z, "a mask", forbidden)?)
     }
+
+    /// Evaluates a column of bounds at `z`, computing those of one row at a time.
+    fn evaluate_bounds<E: Element>(
+        &self,
+        circuit: &Circuit,
+        column: &LogitNoise,
+        z: &[E],
+    ) -> Result<E, VerifyError> {
+        let weighted_sum = E::int_weights(token_weights(circuit, column, z)?);
+        let count = column.count as usize;
+        let row_value = |row: &HeadRow| {
+            let bounds = self.bounds.of_tokens(row.bounded?, column.first, count)?;
+            Some(weighted_sum(&bounds))
+        };
+        self.sum_over_rows(circuit, column, z, "the bounds of a row", row_value)
+    }
+}
+
+/// Returns `eq(z, token)` for each token of a column.
+fn token_weights<E: Element>(
+    circuit: &Circuit,
+    column: &LogitNoise,
+    z: &[E],
+) -> Result<Vec<E>, VerifyError> {
+    coordinates("a row's point", z, circuit.token_log, column.log_channels).map(eq_vector)
 }
 
 impl<E: Element> StatementData<E> for StatementMasks {
@@ -79,7 +126,16 @@ impl<E: Element> StatementData<E> for StatementMasks {
             return None;
         };
         let column = as_references(circuit.public.get(index as usize)?)?;
-        Some(self.evaluate(circuit, column, z))
+        Some(self.evaluate_masks(circuit, column, z))
+    }
+
+    fn bounds(
+        &self,
+        circuit: &Circuit,
+        column: &LogitNoise,
+        z: &[E],
+    ) -> Option<Result<E, VerifyError>> {
+        Some(self.evaluate_bounds(circuit, column, z))
     }
 }
 
@@ -128,7 +184,9 @@ mod tests {
         let [tables, references] = [MaskStorage::Circuit, MaskStorage::Statement]
             .map(|storage| statement.build_segment(&model, head, storage).unwrap());
         assert!(references.estimated_bytes() < tables.estimated_bytes());
-        let masks = StatementMasks::for_circuit(&references, &statement.input).unwrap();
+        let masks =
+            StatementMasks::for_circuit(&references, &registered.descriptor, &statement.input)
+                .unwrap();
         let coordinate = |i: u32| QM31::from_m31_array([3, 5, 7, 11].map(|k| M31::from(k * i + 2)));
         let z: Vec<QM31> = (0..32).map(coordinate).collect();
 

@@ -357,8 +357,9 @@ pub(super) fn public_eval_with<E: Element>(
         // The sampling noise that is added to the logits, or the offsets of listed tokens.
         PublicColumn::Noise(noise) => {
             if let Some(index) = super::masks::referenced_rows(noise).next() {
-                let what = "a mask outside a lookup's numerator";
-                return Err(VerifyError::Dangling { what, index });
+                let what = "the bounds of a row";
+                let bounds = statement.bounds(circuit, noise, z);
+                return bounds.unwrap_or(Err(VerifyError::Dangling { what, index }));
             }
             let point = coordinates("a row's point", z, token_log, noise.log_channels)?;
             // Offsets are sparse, so they do not need the weight of every logit.

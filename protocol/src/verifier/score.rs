@@ -2,6 +2,7 @@
 
 use super::tolerance::Tolerance;
 use crate::circuit::PublicInput;
+use crate::circuit::decoding::Decoding;
 use crate::circuit::descriptor::Descriptor;
 use crate::circuit::lists::{self, ListsError, MassTable, ScoredRow, TokenMask, Truncation};
 
@@ -35,7 +36,7 @@ pub struct TokenScore {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CompletionScore {
     tokens: Vec<TokenScore>,
-    truncation: Option<Truncation>,
+    decoding: Decoding,
     logprob_error: Option<f64>,
     masks: Vec<TokenMask>,
 }
@@ -72,8 +73,8 @@ impl CompletionScore {
                     logprob: None,
                     top: Vec::new(),
                 };
-                // The statement's own check has shown that a truncated answer is the drawn one.
-                if lists.truncation.is_none() {
+                // The statement's own check has shown that these answers are the drawn ones.
+                if lists.truncation.is_none() && lists.bounded.is_none() {
                     let list = lists.choice(sequence.sampling.is_some(), index, id);
                     let best = list.ranking()[0];
                     token.choice = best.id;
@@ -87,7 +88,7 @@ impl CompletionScore {
             };
             scores.push(Self {
                 tokens: completion.iter().enumerate().map(token).collect(),
-                truncation: lists.truncation,
+                decoding: lists.decoding(sequence.sampling),
                 masks: lists.masks.clone(),
                 logprob_error: logprob_error.filter(|_| !lists.scores.is_empty()),
             });
@@ -104,7 +105,13 @@ impl CompletionScore {
     /// Returns the top-k and top-p with which the completion was sampled.
     #[must_use]
     pub const fn truncation(&self) -> Option<Truncation> {
-        self.truncation
+        self.decoding.truncation()
+    }
+
+    /// Returns how the completion's tokens were chosen, apart from [`Self::masks`].
+    #[must_use]
+    pub const fn decoding(&self) -> &Decoding {
+        &self.decoding
     }
 
     /// Returns the sets from which the tokens of a constrained answer were chosen. Its choices and

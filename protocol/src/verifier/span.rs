@@ -70,7 +70,7 @@ pub(super) fn verify_span<M: Machine>(
         circuit,
         span.boundaries,
     );
-    let masks = StatementMasks::for_circuit(circuit, &statement.input)?;
+    let masks = StatementMasks::for_circuit(circuit, model.descriptor, &statement.input)?;
     let data = span.wires.unwrap_or(&masks);
     let claims = if is_compact {
         segment::verify_compact(&mut transcript, &input, &mut proof.claims, data)?

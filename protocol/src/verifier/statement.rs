@@ -92,7 +92,8 @@ impl LazyStatement {
     ) -> Result<Self, VerifyError> {
         let mode = Mode::of_statement(mode)?;
         if model.descriptor.generates() && !input.output.is_empty() {
-            lists::check_registration(model)?;
+            let needs_format_4 = lists::format(&input) == Some(lists::DECODING_FORMAT);
+            lists::check_registration(model, needs_format_4)?;
         }
         stretching::check_supported(model)?;
         earlier_formats::check_stretched(model, mode)?;

@@ -2,10 +2,11 @@
 //!
 //! A circuit is built for one statement, and normally holds all its public values. A recorded
 //! verifier must serve all statements of one length, so it has the token ids and the output on wires,
-//! and ignores what the circuit says about them. Masks are too large to be put into a circuit.
+//! and ignores what the circuit says about them. Masks and bounds are too large to be put into a circuit.
 
 use super::error::VerifyError;
 use crate::circuit::expr::Source;
+use crate::circuit::sampling::LogitNoise;
 use crate::circuit::segment::Circuit;
 use crate::field::Element;
 
@@ -36,6 +37,12 @@ pub trait StatementData<E: Element> {
 
     /// Returns an encoder's claimed output.
     fn output(&self) -> Option<Vec<E>> {
+        None
+    }
+
+    /// Evaluates a column that refers to the bounds of the head's bounded rows at `z`.
+    #[doc(hidden)]
+    fn bounds(&self, _: &Circuit, _: &LogitNoise, _z: &[E]) -> Option<Result<E, VerifyError>> {
         None
     }
 

@@ -16,8 +16,9 @@ use super::score::CompletionScore;
 use super::statement::LazyStatement;
 use super::text::{self, TextOpening};
 use super::tolerance::Tolerance;
+use crate::circuit::decoding::Decoding;
 use crate::circuit::input::HIDDEN_ID;
-use crate::circuit::lists::{Truncation, has_masks};
+use crate::circuit::lists::{Truncation, has_bounds, has_masks};
 use crate::circuit::sampling::{MAX_TEMPERATURE, TEMPERATURE_PARTS};
 use crate::circuit::{PublicInput, Sampling, Sequence};
 use crate::transcript::{Blake2s, Digest, Poseidon252};
@@ -95,8 +96,10 @@ pub struct VerifyOptions {
     source_checked: Option<bool>,
     tolerance: Tolerance,
     scored: bool,
-    truncation: Option<Truncation>,
+    /// The expected options and bias.
+    rules: Decoding,
     any_truncation: bool,
+    any_decoding: bool,
     any_gaps: bool,
     any_masks: bool,
     cache: Option<VerifierCache>,
@@ -133,7 +136,35 @@ impl VerifyOptions {
     /// were sampled with neither.
     #[must_use]
     pub fn truncation(self, truncation: Option<Truncation>) -> Self {
-        Self { truncation, ..self }
+        Self {
+            rules: self.rules.with_truncation(truncation),
+            ..self
+        }
+    }
+
+    /// Requires that answers were chosen with the options and the bias of this decoding, which
+    /// replace an earlier [`Self::truncation`]. Its temperature and seed are left to
+    /// [`Self::sampling`]. The default requires that there are none.
+    #[must_use]
+    pub fn decoding(self, decoding: &Decoding) -> Self {
+        Self {
+            rules: decoding.rules(),
+            ..self
+        }
+    }
+
+    /// Accepts answers with any min-p, penalties and bias, with a warning. No other option implies
+    /// this one.
+    ///
+    /// # Soundness
+    /// A bias can dictate an answer. The caller must compare [`CompletionScore::decoding`] of every
+    /// answer that it uses with its own.
+    #[must_use]
+    pub fn any_decoding(self, any_decoding: bool) -> Self {
+        Self {
+            any_decoding,
+            ..self
+        }
     }
 
     /// Accepts any top-k and top-p. The prover's choice of them is reported like its choice of a
@@ -251,6 +282,26 @@ impl VerifyOptions {
         Ok(tolerated.into_iter().chain(scored).collect())
     }
 
+    /// Compares min-p, the penalties and the bias, and returns the warning about the answers that have
+    /// others than expected. Those may be answers that are not selected.
+    fn check_adjustments(&self, scores: &[CompletionScore]) -> Result<Option<Warning>, Rejection> {
+        let mut uncompared = Vec::new();
+        for (index, score) in scores.iter().enumerate() {
+            let found = score.decoding().rules();
+            let difference = found.first_difference(&self.rules);
+            let is_adjusted = found.is_adjusted() || self.rules.is_adjusted();
+            let Some(parameter) = difference.filter(|_| is_adjusted) else {
+                continue;
+            };
+            if self.is_selected(index) && !self.any_decoding {
+                let found = Box::new(found);
+                return Err(Rejection::Decoding { parameter, found });
+            }
+            uncompared.push(index);
+        }
+        Ok((!uncompared.is_empty()).then_some(Warning::UncomparedDecoding(uncompared)))
+    }
+
     /// Checks the sampling policy, and returns the indices of the sampled sequences whose seed,
     /// top-k or top-p the caller did not supply.
     fn check_sampling(
@@ -273,10 +324,14 @@ impl VerifyOptions {
         selected_sequences
             .iter()
             .try_for_each(|sequence| self.sampling.check(sequence.sampling))?;
-        let has_other_truncation = |index: usize| scores[index].truncation() != self.truncation;
+        let has_other_truncation =
+            |index: usize| scores[index].truncation() != self.rules.truncation();
+        // The top-k and top-p of an adjusted answer are compared together with its other options.
+        let is_compared =
+            |index: usize| self.is_selected(index) && !scores[index].decoding().is_adjusted();
         if !self.any_truncation
-            && let Some(index) = (0..scores.len())
-                .find(|&index| self.is_selected(index) && has_other_truncation(index))
+            && let Some(index) =
+                (0..scores.len()).find(|&index| is_compared(index) && has_other_truncation(index))
         {
             return Err(Rejection::Truncation {
                 found: scores[index].truncation(),
@@ -316,6 +371,9 @@ pub enum Warning {
     Masked,
     /// These sequences, counted from 0, have a prompt that is hidden from the verifier.
     HiddenPrompts(Vec<usize>),
+    /// These sequences, counted from 0, have another min-p, penalty or bias than the verifier
+    /// supplied.
+    UncomparedDecoding(Vec<usize>),
 }
 
 impl Warning {
@@ -330,6 +388,7 @@ impl Warning {
             Self::UncheckedScale => "unchecked_scale",
             Self::Masked => "uncompared_masks",
             Self::HiddenPrompts(_) => "hidden_prompt",
+            Self::UncomparedDecoding(_) => "uncompared_decoding",
         }
     }
 }
@@ -369,6 +428,12 @@ impl fmt::Display for Warning {
                 f,
                 "the prompt of {} is hidden, so the prover could have written the answer into it; \
                  ask for the opening of the hidden text",
+                name_sequences(sequences)
+            ),
+            Self::UncomparedDecoding(sequences) => write!(
+                f,
+                "the bias and the penalties were not compared for {}, so whoever chose them could \
+                 have dictated the answer",
                 name_sequences(sequences)
             ),
             Self::UncomparedSeeds(sequences) => write!(
@@ -442,6 +507,17 @@ pub enum Rejection {
     Truncation {
         /// The answer's top-k and top-p.
         found: Option<Truncation>,
+    },
+    /// An answer has another min-p, penalty or bias than expected, or another option beside one.
+    #[error(
+        "the proof is valid, but its answer has another `{parameter}` than expected: it has {}",
+        if found.is_plain() { "no options".to_owned() } else { found.to_string() }
+    )]
+    Decoding {
+        /// The first parameter that differs.
+        parameter: &'static str,
+        /// The answer's options and bias.
+        found: Box<Decoding>,
     },
 }
 
@@ -556,8 +632,9 @@ pub fn verdict_on_compressed(
     options: &VerifyOptions,
 ) -> Result<Verdict, Rejection> {
     let input = header.input();
-    if options.opening.is_some() || has_masks(&input) {
-        let reason = "a compressed proof has neither hidden text nor masks: remove the opening";
+    if options.opening.is_some() || has_masks(&input) || has_bounds(&input) {
+        let reason = "a compressed proof has neither hidden text nor masks nor penalties: remove \
+                      the opening";
         return Err(VerifyError::Input(reason.to_owned()).into());
     }
     let statement =
@@ -594,20 +671,22 @@ fn apply_policy(
         input.output = std::mem::take(&mut accepted.output);
     }
     let scores = CompletionScore::claimed(&model.descriptor, &input).map_err(VerifyError::from)?;
+    let decoding_warning = options.check_adjustments(&scores)?;
     let uncompared_sequences = options.check_sampling(&accepted.sequences, &scores)?;
     let seed_warning = (!uncompared_sequences.is_empty())
         .then_some(Warning::UncomparedSeeds(uncompared_sequences));
     // Only an exact greedy answer stays the same when all logits are scaled.
     let uses_scale = accepted.sequences.iter().any(|s| s.sampling.is_some())
-        || scores
-            .iter()
-            .any(|score| !score.is_exact() || score.logprob().is_some());
+        || scores.iter().any(|score| {
+            !score.is_exact() || score.logprob().is_some() || score.decoding().is_adjusted()
+        });
     let source_checked = options.source_checked.unwrap_or(options.weights_checked);
     // The first warning already says that the registrar could have chosen the answer.
     let warnings = registration_warning(model, options.weights_checked)
         .or_else(|| scale_warning(model, source_checked).filter(|_| uses_scale))
         .into_iter()
         .chain(seed_warning)
+        .chain(decoding_warning)
         .chain(is_masked.then_some(Warning::Masked))
         .chain(hidden_prompt_warning(&accepted))
         .chain(options.check_gaps(&scores)?)

@@ -6,7 +6,7 @@ use obelysk_model::infer::int16::{Int16HeadTrace, LogitCap};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::int16::ABSENT;
-use obelysk_protocol::circuit::lists::{self, HeadRow, MassTable};
+use obelysk_protocol::circuit::lists::{self, HeadRow, LogitBounds, MassTable};
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 use obelysk_protocol::verifier::VerifyError;
 
@@ -18,13 +18,17 @@ pub(super) fn check(
 ) -> Result<(), JobError> {
     lists::check(model, input).map_err(VerifyError::from)?;
     let rows = lists::head_rows(input).map_err(VerifyError::from)?;
+    let bounds = LogitBounds::new(model, input).map_err(VerifyError::from)?;
     let table = MassTable::new(model).ok();
     let padded_rows = TokenBlocks::of_head(rows.len()).rows();
     let is_false = |(index, row): (usize, &HeadRow)| {
+        let sums = trace.acc.iter().skip(index).step_by(padded_rows);
+        if let Some(token) = row.bounded {
+            return !bounds.admits(token, &logits(model, row, sums));
+        }
         if row.list.others.is_empty() && row.mass.is_none() && row.mask.is_none() {
             return row.list.anchor != trace.tokens[index];
         }
-        let sums = trace.acc.iter().skip(index).step_by(padded_rows);
         if let Some(mask) = &row.mask {
             return mask.choose(&logits(model, row, sums)) != Some(row.list.anchor);
         }

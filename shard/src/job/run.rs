@@ -110,9 +110,10 @@ impl SegmentRun<'_> {
         backend.multiplier().is_some() && self.is_input_valid() && !self.is_masked_head()
     }
 
-    /// Returns whether this is a head with masks. Kernels would report its negative gaps as errors.
+    /// Returns whether this is a head with masks or bounds, whose gaps the kernels do not compute.
     fn is_masked_head(&self) -> bool {
-        circuit::lists::has_masks(self.input) && self.segment + 1 == self.segments().count()
+        (circuit::lists::has_masks(self.input) || circuit::lists::has_bounds(self.input))
+            && self.segment + 1 == self.segments().count()
     }
 
     fn circuit(&self) -> Result<Circuit, JobError> {

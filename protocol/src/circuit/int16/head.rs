@@ -2,7 +2,8 @@
 //! the logits, with ties going to the smallest index. For a sampled completion, public Gumbel noise
 //! is first added to the logits. In a row with a token list, the anchor takes the claimed token's
 //! place, and public offsets bring the gaps of the other listed tokens to 0. In a row with a mask,
-//! the gaps of forbidden tokens are not range-checked.
+//! the gaps of forbidden tokens are not range-checked. In a bounded row, each gap is instead the
+//! distance of a logit from its public bound.
 //!
 //! This segment's rows are the *checked* rows, those whose next token is claimed, and they form
 //! blocks of their own. The normalised stream arrives on the full token axis, and a public
@@ -12,13 +13,15 @@ use super::super::builder::Builder;
 use super::super::descriptor::{Bias, Int16Model};
 use super::super::expr::{Expr, Source};
 use super::super::input::TokenBlocks;
-use super::super::lists::{self, DIFFERENCE_LIMIT, HeadRow, MASS_GAP_LOGS, MAX_LISTED, MassTable};
+use super::super::lists::{
+    self, DIFFERENCE_LIMIT, HeadRow, LogitBounds, MASS_GAP_LOGS, MAX_LISTED, MassTable,
+};
 use super::super::sampling::{LogitNoise, MAX_NOISE, Noise};
 use super::super::segment::{Coord, PublicColumn, Relation, Value};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
 use super::super::table::{RowIndex, TableColumn};
 use super::hidden_text::HiddenTokens;
-use super::listed::{self, BlockMasks, ListOffsets, MassColumns};
+use super::listed::{self, BlockBounds, BlockMasks, ListOffsets, MassColumns};
 use super::projection::{Projection, ProjectionInput};
 use super::{Context, boundary, claim_input, norm, soft_cap};
 use std::sync::Arc;
@@ -39,6 +42,10 @@ pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
     let blocks = context.channel_blocks();
     let head_rows = match lists::head_rows(context.input) {
         Ok(rows) => rows,
+        Err(error) => return builder.fail_shape(error.to_string()),
+    };
+    let bounds = match LogitBounds::new(model, context.input) {
+        Ok(bounds) => bounds,
         Err(error) => return builder.fail_shape(error.to_string()),
     };
     let is_scored = head_rows.iter().any(|row| row.mass.is_some());
@@ -150,6 +157,7 @@ pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
                 input: &u,
                 rows: block_rows,
                 mass_table,
+                bounds: &bounds,
             },
             &matrix,
             logits,
@@ -205,6 +213,7 @@ struct CheckedBlock<'a> {
     rows: &'a [HeadRow],
     /// The table of probabilities, if any row of the proof has log-probabilities.
     mass_table: Option<usize>,
+    bounds: &'a LogitBounds,
 }
 
 /// Proves the argmax. For every j, the gap `best - logit_j - noise_j - [j < token]` is
@@ -223,6 +232,7 @@ fn constrain_argmax(
         input: u,
         rows: block_rows,
         mass_table,
+        bounds,
     } = block;
     let model = context.model;
     let row_log = builder.circuit().token_log;
@@ -250,6 +260,18 @@ fn constrain_argmax(
     });
     let offsets = ListOffsets::new(block_rows, row_log, logits);
     let masks = BlockMasks::new(block_rows, block_index, row_log, context.masks);
+    let bounds = BlockBounds::new(block_rows, block_index, row_log, context.masks, bounds);
+    // A bounded row has no `best`, noise or rule for ties, so its equation is `bound - logit = gap`.
+    // A free `best` would let a prover shift all logits, which the repetition penalty does not allow.
+    let mut thresholds = targets.clone();
+    if let Some(bounds) = &bounds {
+        let is_bounded = bounds.indicator(builder);
+        let name = format!("best.{block_index}.bounded");
+        builder.constrain(&name, is_bounded * best.clone(), row_log, &[]);
+        for (threshold, row) in thresholds.iter_mut().zip(block_rows) {
+            *threshold = row.bounded.map_or(*threshold, |_| 0);
+        }
+    }
     let low_log = mass_table.map_or(GAP_LOGS[0], |_| MASS_GAP_LOGS[0]);
     let mut gaps = [Vec::new(), Vec::new()];
     let mut mass_limbs = Vec::new();
@@ -257,14 +279,11 @@ fn constrain_argmax(
         let name = format!("gap.{}", block_index * logits.count + i);
         let low_part =
             builder.bound_column(&format!("{name}.0"), log_size, (0, (1 << low_log) - 1));
+        let allowed = (masks.as_ref()).map(|masks| masks.allowed_tokens(builder, i, logits));
         let high_part = match mass_table {
-            None => {
-                let allowed =
-                    (masks.as_ref()).map(|masks| masks.allowed_tokens(builder, i, logits));
-                gap_high_part(builder, &format!("{name}.1"), log_size, allowed)
-            }
+            None => gap_high_part(builder, &format!("{name}.1"), log_size, allowed),
             Some(table) => {
-                let columns = MassColumns::new(builder, table, &name, log_size);
+                let columns = MassColumns::new(builder, table, &name, log_size, allowed);
                 mass_limbs.push(columns.limbs);
                 columns.high
             }
@@ -272,7 +291,7 @@ fn constrain_argmax(
         let parts = [low_part, high_part];
         let first_token = (i << logits.log) as u32;
         let is_before_target = hidden_target.as_ref().map_or_else(
-            || before_target(builder, &targets, first_token, logits.log),
+            || before_target(builder, &thresholds, first_token, logits.log),
             |target| target.indicator_before(i),
         );
         let real_tokens = (model.vocab.saturating_sub(first_token) as usize).min(1 << logits.log);
@@ -320,6 +339,11 @@ fn constrain_argmax(
             // A listed token has an offset, but its gap is 0, so only the upper bound moves.
             window.1 += DIFFERENCE_LIMIT;
             difference = offsets.add_to(builder, i, difference);
+        }
+        if let Some(bounds) = &bounds {
+            // A bound is at least `-LOGIT_TOP - 1`, and a padding token's is 0.
+            window.0 = window.0.min(-2 * LOGIT_TOP - 1 - (1 << 30));
+            difference = difference + bounds.column(builder, i, logits);
         }
         if let Some(target) = &hidden_target {
             builder.force_zero(

@@ -1,9 +1,12 @@
 //! Builds the parts of the head that token lists add: the offsets that bring the gaps of listed
-//! tokens to 0, the masks of constrained answers, and the sums from which log-probabilities follow.
+//! tokens to 0, the masks of constrained answers, the bounds of bounded rows, and the sums from which
+//! log-probabilities follow.
 
 use super::super::builder::Builder;
 use super::super::expr::{Expr, Source};
-use super::super::lists::{HeadRow, MASS_GAP_LOGS, MASS_LIMB_LOG, MaskStorage, MassTable};
+use super::super::lists::{
+    HeadRow, ListedToken, LogitBounds, MASS_GAP_LOGS, MASS_LIMB_LOG, MaskStorage, MassTable,
+};
 use super::super::sampling::{LogitNoise, Noise};
 use super::super::segment::{Coord, Eval, PublicColumn, Relation};
 use super::super::shape::{Blocks, join, rho};
@@ -27,13 +30,22 @@ struct OffsetLayer {
     has_token: Vec<bool>,
 }
 
+/// Returns the tokens of a row that have an offset. In a bounded row, a candidate's bound already
+/// brings its gap to 0.
+fn offset_tokens(row: &HeadRow) -> &[ListedToken] {
+    match row.bounded {
+        Some(_) => &[],
+        None => &row.list.others,
+    }
+}
+
 impl ListOffsets {
     pub fn new(rows: &[HeadRow], row_log: usize, logits: Blocks) -> Self {
         let layer = |k: usize| {
             let mut offsets = vec![None; 1 << row_log];
             let mut has_token = vec![false; logits.count];
             for (offset, row) in offsets.iter_mut().zip(rows) {
-                if let Some(token) = row.list.others.get(k) {
+                if let Some(token) = offset_tokens(row).get(k) {
                     *offset = Some(Noise::on_token(token.id, token.gap_offset(row.list.anchor)));
                     has_token[token.id as usize >> logits.log] = true;
                 }
@@ -45,7 +57,7 @@ impl ListOffsets {
         };
         let count = rows
             .iter()
-            .map(|row| row.list.others.len())
+            .map(|row| offset_tokens(row).len())
             .max()
             .unwrap_or(0);
         Self {
@@ -73,6 +85,103 @@ impl ListOffsets {
     }
 }
 
+/// Returns a reference to each selected row of the block with this index, if the statement stores
+/// what the circuit needs to know about them.
+fn row_references(
+    rows: &[HeadRow],
+    index: usize,
+    row_log: usize,
+    storage: MaskStorage,
+    is_selected: fn(&HeadRow) -> bool,
+) -> Option<Arc<Vec<Option<Noise>>>> {
+    let reference = |row: usize| {
+        let number = ((index << row_log) + row) as u32;
+        is_selected(rows.get(row)?).then_some(Noise::mask_of_row(number))
+    };
+    (storage == MaskStorage::Statement)
+        .then(|| Arc::new((0..1 << row_log).map(reference).collect()))
+}
+
+/// Returns the column of these rows' references, for a block of logits.
+fn reference_column(rows: Arc<Vec<Option<Noise>>>, block: usize, logits: Blocks) -> PublicColumn {
+    PublicColumn::Noise(LogitNoise {
+        rows,
+        first: (block << logits.log) as u32,
+        count: 1 << logits.log,
+        log_channels: logits.log,
+    })
+}
+
+/// The bounds of one block of rows, of which at least one is bounded.
+pub(super) struct BlockBounds<'a> {
+    rows: &'a [HeadRow],
+    row_log: usize,
+    bounds: &'a LogitBounds,
+    /// The references to the bounded rows, if the statement stores their bounds.
+    references: Option<Arc<Vec<Option<Noise>>>>,
+}
+
+impl<'a> BlockBounds<'a> {
+    /// Returns the bounds of the block of rows with this index, if it has any.
+    pub fn new(
+        rows: &'a [HeadRow],
+        index: usize,
+        row_log: usize,
+        storage: MaskStorage,
+        bounds: &'a LogitBounds,
+    ) -> Option<Self> {
+        let is_bounded = |row: &HeadRow| row.bounded.is_some();
+        rows.iter().any(is_bounded).then(|| Self {
+            rows,
+            row_log,
+            bounds,
+            references: row_references(rows, index, row_log, storage, is_bounded),
+        })
+    }
+
+    /// Returns the vector over the rows that is 1 in bounded rows, and 0 elsewhere.
+    pub fn indicator(&self, builder: &mut Builder) -> Expr {
+        let is_bounded = self.rows.iter().map(|row| row.bounded.is_some().into());
+        row_vector(builder, is_bounded.collect())
+    }
+
+    /// Returns the column of the bounds on a block of logits, which is 0 in other rows.
+    pub fn column(&self, builder: &mut Builder, block: usize, logits: Blocks) -> Expr {
+        if let Some(rows) = self.references.clone() {
+            return Expr::public(builder.public(reference_column(rows, block, logits)));
+        }
+        let first = (block << logits.log) as u32;
+        let mut values = vec![0; 1 << (self.row_log + logits.log)];
+        for (index, row) in self.rows.iter().enumerate() {
+            let Some(token) = row.bounded else {
+                continue;
+            };
+            let Some(bounds) = self.bounds.of_tokens(token, first, 1 << logits.log) else {
+                builder.fail_shape("a bounded row has no bounds".to_owned());
+                continue;
+            };
+            for (cells, bound) in values.chunks_exact_mut(1 << self.row_log).zip(bounds) {
+                cells[index] = bound;
+            }
+        }
+        Expr::public(builder.public(PublicColumn::Table {
+            values: Arc::new(values),
+            skip: 0,
+            log_channels: logits.log,
+        }))
+    }
+}
+
+/// Returns a public vector with one value for each row of a block, and 0 for its padding rows.
+fn row_vector(builder: &mut Builder, mut values: Vec<i32>) -> Expr {
+    values.resize(1 << builder.circuit().token_log, 0);
+    Expr::public(builder.public(PublicColumn::Table {
+        values: Arc::new(values),
+        skip: 0,
+        log_channels: 0,
+    }))
+}
+
 /// The masks of one block of rows, of which at least one has a mask.
 pub(super) struct BlockMasks<'a> {
     rows: &'a [HeadRow],
@@ -89,16 +198,11 @@ impl<'a> BlockMasks<'a> {
         row_log: usize,
         storage: MaskStorage,
     ) -> Option<Self> {
-        rows.iter().find(|row| row.mask.is_some())?;
-        let reference = |row: usize| {
-            rows.get(row)?.mask.as_ref()?;
-            Some(Noise::mask_of_row(((index << row_log) + row) as u32))
-        };
-        let references = || Arc::new((0..1 << row_log).map(reference).collect());
-        Some(Self {
+        let is_masked = |row: &HeadRow| row.mask.is_some();
+        rows.iter().any(is_masked).then(|| Self {
             rows,
             row_log,
-            references: (storage == MaskStorage::Statement).then(references),
+            references: row_references(rows, index, row_log, storage, is_masked),
         })
     }
 
@@ -106,12 +210,7 @@ impl<'a> BlockMasks<'a> {
     pub fn allowed_tokens(&self, builder: &mut Builder, block: usize, logits: Blocks) -> Source {
         let first = (block << logits.log) as u32;
         if let Some(rows) = self.references.clone() {
-            return Source::Public(builder.public(PublicColumn::Noise(LogitNoise {
-                rows,
-                first,
-                count: 1 << logits.log,
-                log_channels: logits.log,
-            })));
+            return Source::Public(builder.public(reference_column(rows, block, logits)));
         }
         let mut values = vec![1; 1 << (self.row_log + logits.log)];
         for (cells, id) in values.chunks_mut(1 << self.row_log).zip(first..) {
@@ -165,9 +264,17 @@ pub(super) struct MassColumns {
 }
 
 impl MassColumns {
-    pub fn new(builder: &mut Builder, table: usize, name: &str, log_size: usize) -> Self {
+    /// Adds the columns. Where `allowed` is 0 they are free. A scored row has no such cell, and the
+    /// sums of other rows are compared with nothing.
+    pub fn new(
+        builder: &mut Builder,
+        table: usize,
+        name: &str,
+        log_size: usize,
+        allowed: Option<Source>,
+    ) -> Self {
         let columns = [1, 2, 3].map(|k| builder.column(&format!("{name}.{k}"), log_size));
-        builder.lookup(table, columns.map(Expr::col).into(), log_size, false);
+        builder.lookup_where(table, columns.map(Expr::col).into(), log_size, allowed);
         let [high, limbs @ ..] = columns;
         Self { high, limbs }
     }
@@ -187,14 +294,7 @@ pub(super) fn constrain_mass(
         let values = rows
             .iter()
             .map(|row| row.mass.map_or(0, value).cast_signed());
-        let mut values: Vec<i32> = values.collect();
-        values.resize(1 << row_log, 0);
-        let column = PublicColumn::Table {
-            values: Arc::new(values),
-            skip: 0,
-            log_channels: 0,
-        };
-        Expr::public(builder.public(column))
+        row_vector(builder, values.collect())
     };
     let is_scored = per_row(builder, &|_| 1);
     for k in 0..2 {

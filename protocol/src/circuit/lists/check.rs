@@ -1,7 +1,11 @@
-//! Checks token lists against their model, and checks the tokens of truncated answers.
+//! Checks token lists against their model, and checks the tokens that are drawn outside the circuit.
 
-use super::{MASS_LIMB_LOG, MAX_MASKED_LOGITS, SequenceLists, check_logprobs, decode};
+use super::{
+    BoundedToken, LogitBounds, MASS_LIMB_LOG, MAX_MASKED_LOGITS, SequenceLists, check_logprobs,
+    decode,
+};
 use crate::circuit::PublicInput;
+use crate::circuit::decoding::can_adjust;
 use crate::circuit::descriptor::{Descriptor, Int16Model};
 use crate::verifier::registered::Registered;
 use crate::verifier::registration::Registration;
@@ -29,6 +33,12 @@ pub enum ListsError {
          top-k or top-p: prove the model's own answer, or register it with the default suite"
     )]
     Contract,
+    /// The registration has no layer groups, which lists of format 4 need.
+    #[error(
+        "min-p, penalties, a bias, and a constraint with top-k, top-p or log-probabilities need a \
+         registration with layer groups: register the model again with the current defaults"
+    )]
+    NoGroups,
     /// The model's logits or vocabulary do not suit the table of probabilities.
     #[error("this model cannot prove log-probabilities: {0}")]
     Logprobs(&'static str),
@@ -38,10 +48,11 @@ pub enum ListsError {
     /// The lists are not canonical, or do not fit their statement.
     #[error("malformed token lists: {0}")]
     Malformed(&'static str),
-    /// A token of a truncated answer is not the one that its seed draws.
+    /// A token of a truncated or adjusted answer is not the one that its decoding chooses.
     #[error(
         "token {index} of completion {sequence} is not the one that this seed draws with this \
-         top-k and top-p: only the integer model's own truncated answers can be proved"
+         top-k and top-p, or with its other options: only the integer model's own answers can be \
+         proved with them"
     )]
     NotSampled {
         /// The sequence, counted from 0.
@@ -56,15 +67,34 @@ pub enum ListsError {
 /// # Errors
 /// [`ListsError::Model`], [`ListsError::HiddenWeights`] or [`ListsError::Contract`].
 pub fn check_model(model: &Registered) -> Result<(), ListsError> {
-    check_registration(&model.into())
+    check_registration(&model.into(), false)
 }
 
-pub(crate) fn check_registration(model: &Registration<'_>) -> Result<(), ListsError> {
+/// Returns whether proofs of this registration may have token lists of format 4, and so any
+/// [`Decoding`](crate::circuit::decoding::Decoding).
+#[must_use]
+pub fn supports_decoding(model: &Registered) -> bool {
+    check_registration(&model.into(), true).is_ok()
+        && model.descriptor.int16().is_some_and(can_adjust)
+}
+
+/// Checks that proofs of this registration may have token lists, also of format 4 if it is needed.
+pub(crate) fn check_registration(
+    model: &Registration<'_>,
+    needs_format_4: bool,
+) -> Result<(), ListsError> {
     if model.epoch().is_some() {
         return Err(ListsError::HiddenWeights);
     }
     check_descriptor(model.descriptor())?;
-    model.tables().map_or(Ok(()), |_| Err(ListsError::Contract))
+    if model.tables().is_some() {
+        return Err(ListsError::Contract);
+    }
+    // The verifiers of earlier formats would hold four bytes for each masked or bounded logit.
+    if needs_format_4 && model.groups().len() < 2 {
+        return Err(ListsError::NoGroups);
+    }
+    Ok(())
 }
 
 /// Checks the part of [`check_model`] that depends on the descriptor. Returns the model and the
@@ -127,11 +157,11 @@ pub fn check(model: &Int16Model, input: &PublicInput) -> Result<(), ListsError> 
             return Err(ListsError::Malformed("a sum of probabilities is too large"));
         }
     }
-    Ok(())
+    LogitBounds::new(model, input).map(drop)
 }
 
-/// Checks that every token of a truncated answer is the one that its noise draws from its listed
-/// tokens. The statement must have passed `check_input`.
+/// Checks that every token of a truncated answer or a bounded row is the one that is drawn from its
+/// listed tokens. The statement must have passed `check_input`.
 ///
 /// # Errors
 /// [`ListsError::NotSampled`], or as for [`check`].
@@ -140,18 +170,22 @@ pub fn check_choices(model: &Int16Model, input: &PublicInput) -> Result<(), List
         return Ok(());
     }
     let fraction = logit_fraction(model)?;
+    let bounds = LogitBounds::new(model, input)?;
     let mut served_rows = input.served_rows().into_iter();
     for (sequence, lists) in decode(input)?.iter().enumerate() {
         let length = input.sequences[sequence].completion as usize;
         for (index, row) in served_rows.by_ref().take(length).enumerate() {
-            let Some(truncation) = lists.truncation else {
+            let drawn = if lists.bounded.is_some() {
+                bounds.drawn(BoundedToken { sequence, index })
+            } else if let Some(truncation) = lists.truncation {
+                let list = lists.choice(true, index, row.target);
+                let noise = row
+                    .draws
+                    .and_then(|source| source.noise(fraction, row.position));
+                noise.and_then(|noise| truncation.choose(&list, &noise, model.vocab))
+            } else {
                 continue;
             };
-            let list = lists.choice(true, index, row.target);
-            let noise = row
-                .draws
-                .and_then(|source| source.noise(fraction, row.position));
-            let drawn = noise.and_then(|noise| truncation.choose(&list, &noise, model.vocab));
             if drawn != Some(row.target) {
                 return Err(ListsError::NotSampled { sequence, index });
             }

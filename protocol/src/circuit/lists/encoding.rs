@@ -2,10 +2,12 @@
 //! "Token lists"). The encoding is canonical, and a statement of exact answers has no values.
 
 use super::{
-    DIFFERENCE_LIMIT, ListedToken, ListsError, MAX_LISTED, MAX_MASKED_LOGITS, MAX_MASKED_TOKENS,
-    MaskEncoder, ScoredRow, SequenceLists, TokenList, TokenMask, Truncation, completions,
+    BoundedRows, DIFFERENCE_LIMIT, ListedToken, ListsError, MAX_LISTED, MAX_LONG_MASKED_TOKENS,
+    MAX_MASKED_LOGITS, MAX_MASKED_TOKENS, MAX_TOP_K, MaskEncoder, ScoredRow, SequenceLists,
+    TokenList, TokenMask, Truncation, completions,
 };
 use crate::circuit::PublicInput;
+use crate::circuit::decoding::{Candidate, Decoding};
 use std::ops::Range;
 
 /// The number of this encoding.
@@ -14,43 +16,93 @@ const FORMAT: u32 = 1;
 const MASKED_FORMAT: u32 = 2;
 /// The number of the encoding in which masks cover only some runs of a completion's tokens.
 const RUNS_FORMAT: u32 = 3;
-/// Maximum number of output values. The longest proof has room for its largest top-k in every row.
-pub const MAX_OUTPUT_VALUES: usize = 1 << 19;
+/// The number of the encoding that adds bounded rows, masks beside log-probabilities, and larger
+/// limits. Verifiers before release 0.2.2 reject it.
+pub const DECODING_FORMAT: u32 = 4;
+/// Maximum number of output values before [`DECODING_FORMAT`].
+const MAX_EARLIER_VALUES: usize = 1 << 19;
+/// Maximum number of output values. The longest proof has room for its masks, and for the largest
+/// top-k and log-probabilities in every row.
+pub const MAX_OUTPUT_VALUES: usize = 1 << 21;
+
+/// Returns the format that a statement's token lists announce, if it has any.
+#[must_use]
+pub fn format(input: &PublicInput) -> Option<u32> {
+    let first = input.output.first().filter(|_| !input.sequences.is_empty());
+    first.map(|&value| to_pair(value)[0])
+}
+
+/// Returns the numbers of masked and of bounded sequences, if the lists have [`DECODING_FORMAT`].
+fn announced_counts(input: &PublicInput) -> Option<[u32; 2]> {
+    let counts = input.output.get(1).copied().map(to_pair);
+    counts.filter(|_| format(input) == Some(DECODING_FORMAT))
+}
 
 /// Returns whether a statement announces masks. It is not validated.
 #[must_use]
 pub fn has_masks(input: &PublicInput) -> bool {
-    !input.sequences.is_empty()
-        && input
-            .output
-            .first()
-            .is_some_and(|&value| matches!(value as u32, MASKED_FORMAT | RUNS_FORMAT))
+    matches!(format(input), Some(MASKED_FORMAT | RUNS_FORMAT))
+        || announced_counts(input).is_some_and(|[masked, _]| masked > 0)
+}
+
+/// Returns whether a statement announces bounded rows. It is not validated.
+#[must_use]
+pub fn has_bounds(input: &PublicInput) -> bool {
+    announced_counts(input).is_some_and(|[_, bounded]| bounded > 0)
+}
+
+const fn to_pair(value: i64) -> [u32; 2] {
+    [value as u32, (value >> 32) as u32]
 }
 
 /// Returns the output values for the lists of all sequences.
 #[must_use]
 pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
+    if sequences.iter().all(|it| *it == SequenceLists::default()) {
+        return Vec::new();
+    }
+    // Every statement has the earliest format that can express it, for earlier verifiers.
+    let pairs = earlier_format(sequences)
+        .map(|format| encode_as(format, sequences))
+        .filter(|pairs| pairs.len() <= MAX_EARLIER_VALUES)
+        .unwrap_or_else(|| encode_as(DECODING_FORMAT, sequences));
+    let value = |[low, high]: [u32; 2]| (u64::from(low) | u64::from(high) << 32).cast_signed();
+    pairs.into_iter().map(value).collect()
+}
+
+/// Returns the earliest of the formats 1 to 3 that can express these lists, if their size allows.
+fn earlier_format(sequences: &[SequenceLists]) -> Option<u32> {
+    let masks = || sequences.iter().flat_map(|lists| &lists.masks);
+    let is_scored = sequences.iter().any(|lists| !lists.scores.is_empty());
+    if sequences.iter().any(|lists| lists.bounded.is_some()) {
+        None
+    } else if masks().next().is_none() {
+        Some(FORMAT)
+    } else if is_scored || masks().filter(|mask| !mask.is_free()).count() > MAX_MASKED_TOKENS {
+        None
+    } else if masks().any(TokenMask::is_free) {
+        Some(RUNS_FORMAT)
+    } else {
+        Some(MASKED_FORMAT)
+    }
+}
+
+fn encode_as(format: u32, sequences: &[SequenceLists]) -> Vec<[u32; 2]> {
+    let numbered = || sequences.iter().zip(0u32..);
     let is_listed = |(lists, _): &(&SequenceLists, u32)| {
         lists.truncation.is_some() || !lists.choices.is_empty() || !lists.scores.is_empty()
     };
-    let listed: Vec<_> = sequences.iter().zip(0u32..).filter(is_listed).collect();
-    let masked = sequences.iter().zip(0u32..);
-    let masked: Vec<_> = masked
+    let listed: Vec<_> = numbered().filter(is_listed).collect();
+    let masked: Vec<_> = numbered()
         .filter(|(lists, _)| !lists.masks.is_empty())
         .collect();
-    if listed.is_empty() && masked.is_empty() {
-        return Vec::new();
-    }
-    let has_free = |(lists, _): &(&SequenceLists, u32)| lists.masks.iter().any(TokenMask::is_free);
-    // Every statement has the earliest format that can express it, for earlier verifiers.
-    let format = if masked.is_empty() {
-        FORMAT
-    } else if masked.iter().any(has_free) {
-        RUNS_FORMAT
-    } else {
-        MASKED_FORMAT
-    };
+    let bounded: Vec<_> = numbered()
+        .filter_map(|(lists, index)| Some((lists.bounded.as_ref()?, index)))
+        .collect();
     let mut pairs = vec![[format, listed.len() as u32]];
+    // The counts come early, so that a verifier can refuse masks without reading them.
+    let counts = [masked.len() as u32, bounded.len() as u32];
+    pairs.extend((format == DECODING_FORMAT).then_some(counts));
     let put_list = |pairs: &mut Vec<[u32; 2]>, list: &TokenList| {
         pairs.push([list.anchor, list.others.len() as u32]);
         let others = list.others.iter();
@@ -69,14 +121,14 @@ pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
             put_list(&mut pairs, &row.list);
         }
     }
-    pairs.extend((format != FORMAT).then_some([masked.len() as u32, 0]));
+    pairs.extend(matches!(format, MASKED_FORMAT | RUNS_FORMAT).then_some(counts));
     let mut encoder = MaskEncoder::default();
     for (lists, index) in masked {
         let runs = masked_runs(&lists.masks);
-        let stated_runs = if format == RUNS_FORMAT {
-            &runs[..]
-        } else {
+        let stated_runs = if format == MASKED_FORMAT {
             &[]
+        } else {
+            &runs[..]
         };
         pairs.push([index, stated_runs.len() as u32]);
         let run_pair = |run: &Range<usize>| [run.start as u32, run.len() as u32];
@@ -84,8 +136,16 @@ pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
         let masks = lists.masks.iter().filter(|mask| !mask.is_free());
         pairs.extend(masks.flat_map(|mask| encoder.encode(mask)));
     }
-    let value = |[low, high]: [u32; 2]| (u64::from(low) | u64::from(high) << 32).cast_signed();
-    pairs.into_iter().map(value).collect()
+    for (rows, index) in bounded {
+        pairs.push([index, 0]);
+        pairs.extend(rows.rules.rule_pairs());
+        for candidates in &rows.candidates {
+            pairs.push([candidates.len() as u32, 0]);
+            let pair = |candidate: &Candidate| [candidate.id, candidate.logit.cast_unsigned()];
+            pairs.extend(candidates.iter().map(pair));
+        }
+    }
+    pairs
 }
 
 /// Returns the longest runs of positions that are not free.
@@ -114,9 +174,16 @@ pub fn decode(input: &PublicInput) -> Result<Vec<SequenceLists>, ListsError> {
     let completions: Vec<&[u32]> = completions(input).collect();
     let mut reader = PairReader(input.output.iter());
     let [format, count] = reader.pair()?;
-    if ![FORMAT, MASKED_FORMAT, RUNS_FORMAT].contains(&format) {
+    if !(FORMAT..=DECODING_FORMAT).contains(&format) {
         return Err(ListsError::Format(format));
     }
+    let [masked, bounded] = if format == DECODING_FORMAT {
+        reader.pair()?
+    } else {
+        let fits = input.output.len() <= MAX_EARLIER_VALUES;
+        require(fits, "they are too long")?;
+        [0; 2]
+    };
     require(count > 0 || format != FORMAT, "they cover no sequence")?;
     let mut previous = None;
     for _ in 0..count {
@@ -132,10 +199,15 @@ pub fn decode(input: &PublicInput) -> Result<Vec<SequenceLists>, ListsError> {
         all_lists[index] = reader.sequence(completions[index], is_sampled, scores as usize)?;
     }
     if format != FORMAT {
-        reader.masks(format, &completions, &mut all_lists)?;
+        let masked = match format {
+            DECODING_FORMAT => masked,
+            _ => reader.single()?,
+        };
+        reader.masks(format, masked, &completions, &mut all_lists)?;
+        reader.bounded_rows(bounded, &completions, &mut all_lists)?;
         require(
             encode(&all_lists) == input.output,
-            "the masks are not canonical",
+            "the masks or the bounded rows are not canonical",
         )?;
     }
     require(reader.0.next().is_none(), "values follow the last list")?;
@@ -151,11 +223,8 @@ struct PairReader<'a>(std::slice::Iter<'a, i64>);
 
 impl PairReader<'_> {
     fn pair(&mut self) -> Result<[u32; 2], ListsError> {
-        let value = self
-            .0
-            .next()
-            .ok_or(ListsError::Malformed("they are cut off"))?;
-        Ok([*value as u32, (value >> 32) as u32])
+        let pair = self.0.next().copied().map(to_pair);
+        pair.ok_or(ListsError::Malformed("they are cut off"))
     }
 
     fn single(&mut self) -> Result<u32, ListsError> {
@@ -203,41 +272,46 @@ impl PairReader<'_> {
     fn masks(
         &mut self,
         format: u32,
+        count: u32,
         completions: &[&[u32]],
         all_lists: &mut [SequenceLists],
     ) -> Result<(), ListsError> {
         let generated: usize = completions.iter().map(|ids| ids.len()).sum();
         require(
-            format == RUNS_FORMAT || generated <= MAX_MASKED_TOKENS,
+            format != MASKED_FORMAT || generated <= MAX_MASKED_TOKENS,
             "a proof with masks has too many tokens",
         )?;
         let is_unscored = all_lists.iter().all(|lists| lists.scores.is_empty());
-        require(is_unscored, "a proof has both masks and log-probabilities")?;
+        require(
+            is_unscored || format == DECODING_FORMAT,
+            "a proof has both masks and log-probabilities",
+        )?;
+        let max_masks = match format {
+            DECODING_FORMAT => MAX_LONG_MASKED_TOKENS,
+            _ => MAX_MASKED_TOKENS,
+        };
         let mut bases = vec![TokenMask::default()];
         let mut encoder = MaskEncoder::default();
-        for _ in 0..self.single()? {
+        for _ in 0..count {
             let [index, runs] = self.pair()?;
             let lists = all_lists
                 .get_mut(index as usize)
                 .ok_or(ListsError::Malformed("a sequence does not exist"))?;
             require(
-                *lists == SequenceLists::default(),
+                lists.masks.is_empty() && lists.truncation.is_none() && lists.choices.is_empty(),
                 "a masked sequence has other lists",
             )?;
             let completion = completions[index as usize];
-            let positions: Vec<usize> = if format == RUNS_FORMAT {
-                self.masked_positions(runs, completion.len())?
-            } else {
+            let positions: Vec<usize> = if format == MASKED_FORMAT {
                 (0..completion.len()).collect()
+            } else {
+                self.masked_positions(runs, completion.len())?
             };
             require(!positions.is_empty(), "a masked sequence has no mask")?;
             lists.masks = vec![TokenMask::free(); completion.len()];
             for position in positions {
                 // The first base is the empty set, and the others are the masks so far.
-                require(
-                    bases.len() <= MAX_MASKED_TOKENS,
-                    "too many tokens have masks",
-                )?;
+                require(bases.len() <= max_masks, "too many tokens have masks")?;
                 let unread = self.0.len();
                 let mask = self.mask(&bases)?;
                 // A short encoding of a long mask must be refused before all are encoded again.
@@ -251,6 +325,49 @@ impl PairReader<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Adds the bounded rows to the lists of `count` sequences. The caller checks that they are
+    /// canonical.
+    fn bounded_rows(
+        &mut self,
+        count: u32,
+        completions: &[&[u32]],
+        all_lists: &mut [SequenceLists],
+    ) -> Result<(), ListsError> {
+        for _ in 0..count {
+            let index = self.single()? as usize;
+            let lists = all_lists
+                .get_mut(index)
+                .ok_or(ListsError::Malformed("a sequence does not exist"))?;
+            require(
+                lists.bounded.is_none() && lists.truncation.is_none() && lists.choices.is_empty(),
+                "a bounded sequence has other lists",
+            )?;
+            let rules = Decoding::read_rules(&mut self.0.by_ref().copied().map(to_pair))
+                .map_err(|_| ListsError::Malformed("an option or a bias is invalid"))?;
+            let candidates = completions[index]
+                .iter()
+                .map(|&served| self.candidates(served))
+                .collect::<Result<_, _>>()?;
+            lists.bounded = Some(BoundedRows { rules, candidates });
+        }
+        Ok(())
+    }
+
+    fn candidates(&mut self, served: u32) -> Result<Vec<Candidate>, ListsError> {
+        let count = self.single()?;
+        require(count <= MAX_TOP_K, "a list has too many tokens")?;
+        let mut candidates: Vec<Candidate> = Vec::new();
+        for _ in 0..count {
+            let [id, logit] = self.pair()?;
+            let is_next = candidates.last().is_none_or(|last| last.id < id);
+            require(is_next, "tokens are repeated or out of order")?;
+            candidates.push(Candidate::new(id, logit.cast_signed()));
+        }
+        let has_served = candidates.iter().any(|candidate| candidate.id == served);
+        require(has_served, "a list omits its served token")?;
+        Ok(candidates)
     }
 
     /// Reads ascending runs of positions in a completion of `length` tokens.

@@ -5,13 +5,19 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Maximum number of tokens that have a mask in one proof. Its verifier holds a bit for each of
-/// their logits.
+/// Maximum number of tokens that have a mask in a proof for verifiers before release 0.2.2.
 pub const MAX_MASKED_TOKENS: usize = 1024;
+/// Maximum number of tokens that have a mask in any proof, which is all that it may generate. Its
+/// verifier holds a bit for each of their logits.
+pub const MAX_LONG_MASKED_TOKENS: usize = 4096;
 /// Maximum number of logits of a model whose proofs have masks, for the same reason.
 pub const MAX_MASKED_LOGITS: usize = 1 << 19;
-/// The output values that provers spend on masks, so that their job fits a coordinator's 1 MiB.
+/// The output values that provers spend on masks for verifiers before release 0.2.2, which count
+/// them to see where an answer must end.
 pub const MAX_MASK_VALUES: usize = 120_000;
+/// The output values that provers spend on masks otherwise. The other half of a statement's values
+/// holds the most candidates and log-probabilities for every token.
+pub const MAX_LONG_MASK_VALUES: usize = 1 << 20;
 
 /// The tokens that are allowed at one position. Clones share their memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,7 +94,7 @@ impl TokenMask {
         allowed.min_by_key(|&id| Reverse(logits[id as usize]))
     }
 
-    fn count(&self) -> u32 {
+    pub(crate) fn count(&self) -> u32 {
         self.words.iter().map(|word| word.count_ones()).sum()
     }
 
@@ -113,12 +119,12 @@ impl FromIterator<u32> for TokenMask {
     }
 }
 
-/// Where a head's circuit finds the 0/1 columns of its masks.
+/// Where a head's circuit finds the 0/1 columns of its masks, and the bounds of its bounded rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MaskStorage {
     /// In the circuit, with four bytes for each logit. Provers' kernels read these.
     Circuit,
-    /// In the statement, with one bit for each logit. The circuit only names their rows.
+    /// In the statement, with at most one bit for each logit. The circuit only names their rows.
     Statement,
 }
 

@@ -6,11 +6,13 @@
 //! Tokens are ranked by logit, and equal logits by the smaller id. A row without a list has the
 //! served token as its anchor, so the served token is the model's own choice.
 //!
-//! A row may have a [`TokenMask`] instead. Only the tokens in it are then ranked.
+//! A row may have a [`TokenMask`] instead. Only the tokens in it are then ranked. Everything else that
+//! a [`Decoding`] can ask for is stated in [bounded rows](BoundedRows).
 //!
 //! The lists of a proof are stored in [`PublicInput::output`], which a decoder does not use
 //! otherwise.
 
+mod bounds;
 mod check;
 #[deny(clippy::arithmetic_side_effects)]
 mod encoding;
@@ -18,14 +20,24 @@ mod mask;
 mod mass;
 mod truncation;
 
+#[doc(hidden)]
+pub use bounds::{BoundedRows, BoundedToken, LogitBounds};
 pub(crate) use check::check_registration;
+#[doc(hidden)]
+pub use check::supports_decoding;
 pub use check::{ListsError, check, check_choices, check_descriptor, check_model};
+#[doc(hidden)]
+pub use encoding::{DECODING_FORMAT, format, has_bounds};
 pub use encoding::{MAX_OUTPUT_VALUES, decode, encode, has_masks};
 pub(crate) use mask::MaskStorage;
+#[doc(hidden)]
+pub use mask::{MAX_LONG_MASK_VALUES, MAX_LONG_MASKED_TOKENS};
 pub use mask::{MAX_MASK_VALUES, MAX_MASKED_LOGITS, MAX_MASKED_TOKENS, MaskEncoder, TokenMask};
 pub use mass::{MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable, check_logprobs};
 pub use truncation::{DEFAULT_TOP_K, MAX_TOP_K, Truncation, TruncationError};
 
+use super::Sampling;
+use super::decoding::{Candidate, Decoding};
 use super::input::{CheckedRow, PublicInput};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -107,6 +119,15 @@ impl TokenList {
         Some(Self { anchor, others })
     }
 
+    /// Returns the list of a bounded row, whose anchor is the served token and outranks nothing.
+    fn of_candidates(served: u32, candidates: &[Candidate]) -> Option<Self> {
+        let anchor = candidates.iter().find(|it| it.id == served)?;
+        let others = candidates.iter().filter(|it| it.id != served);
+        let listed =
+            |it: &Candidate| ListedToken::new(it.id, it.logit.saturating_sub(anchor.logit));
+        Some(Self::new(served, others.map(listed).collect()))
+    }
+
     /// Returns all listed tokens, the anchor first.
     pub fn tokens(&self) -> impl Iterator<Item = ListedToken> + '_ {
         std::iter::once(ListedToken::new(self.anchor, 0)).chain(self.others.iter().copied())
@@ -173,17 +194,21 @@ impl ScoredRow {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SequenceLists {
-    /// The limits on the tokens from which a sampled answer was drawn.
+    /// The limits on the tokens from which a sampled answer was drawn, unless its rows are bounded.
     pub truncation: Option<Truncation>,
     /// Lists of the logits that decided a token, by the token's index in the completion. These
     /// logits include the noise of a sampled answer, unless it is truncated.
     pub choices: BTreeMap<u32, TokenList>,
-    /// One row for each token of the completion, or none. If the deciding logits have no noise,
-    /// these rows replace `choices`.
+    /// One row for each token of the completion, or none. If the deciding logits have no noise, mask
+    /// or bound, these rows replace `choices`.
     pub scores: Vec<ScoredRow>,
-    /// The allowed tokens at each position of a constrained answer, which has no other lists. Some
-    /// positions may be [free](TokenMask::free), but not all.
+    /// The allowed tokens at each position of a constrained answer, which has no `truncation` or
+    /// `choices`. Some positions may be [free](TokenMask::free), but not all.
     pub masks: Vec<TokenMask>,
+    /// The decoding and the candidates of an answer in bounded rows, which has no `truncation` or
+    /// `choices` either.
+    #[doc(hidden)]
+    pub bounded: Option<BoundedRows>,
 }
 
 impl SequenceLists {
@@ -204,7 +229,51 @@ impl SequenceLists {
     /// is added by the verifier, outside the circuit.
     #[must_use]
     pub const fn has_noise(&self, is_sampled: bool) -> bool {
-        is_sampled && self.truncation.is_none()
+        is_sampled && self.truncation.is_none() && self.bounded.is_none()
+    }
+
+    /// Returns whether the scored rows also decide the tokens, which then need no other rows.
+    const fn scores_decide(&self, is_sampled: bool) -> bool {
+        let is_raw = !self.has_noise(is_sampled) && self.masks.is_empty() && self.bounded.is_none();
+        is_raw && !self.scores.is_empty()
+    }
+
+    /// Returns the decoding that these lists state for a sequence with this sampling.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn decoding(&self, sampling: Option<Sampling>) -> Decoding {
+        match &self.bounded {
+            Some(bounded) => bounded.rules.clone().with_sampling(sampling),
+            None => Decoding::new(sampling).with_truncation(self.truncation),
+        }
+    }
+
+    /// Returns whether these lists, without masks, are of the kind that measuring a part of an answer
+    /// with this decoding gives.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_form_of(&self, decoding: &Decoding, is_masked: bool) -> bool {
+        let stated = self.decoding(decoding.sampling());
+        stated.first_difference(decoding).is_none()
+            && self.bounded.is_some() == decoding.needs_bounds(is_masked)
+            && self.scores.is_empty() == decoding.top_logprobs().is_none()
+            && self.masks.is_empty()
+            && (self.choices.is_empty() || !is_masked)
+    }
+
+    /// Appends the lists of the tokens from index `first` on, which `part` counts from 0.
+    #[doc(hidden)]
+    pub fn append(&mut self, part: Self, first: usize) {
+        let choices = part.choices.into_iter();
+        let renumbered = choices.map(|(index, list)| (first as u32 + index, list));
+        self.choices.extend(renumbered);
+        self.scores.extend(part.scores);
+        self.truncation = part.truncation;
+        match (&mut self.bounded, part.bounded) {
+            (Some(own), Some(part)) => own.candidates.extend(part.candidates),
+            (own @ None, part) => *own = part,
+            (Some(_), None) => {}
+        }
     }
 
     /// Returns the list of the logits that decided token `index` of the completion, which is
@@ -214,7 +283,7 @@ impl SequenceLists {
         let scored = self
             .scores
             .get(index)
-            .filter(|_| !self.has_noise(is_sampled));
+            .filter(|_| self.scores_decide(is_sampled));
         scored
             .map(|row| &row.list)
             .or_else(|| self.choices.get(&(index as u32)))
@@ -235,10 +304,14 @@ pub struct HeadRow {
     pub mass: Option<[u32; 2]>,
     /// The tokens that are compared with the anchor, unless all are.
     pub mask: Option<TokenMask>,
+    /// The key to the row's [bounds](LogitBounds), if it has any. Its list then has the candidates,
+    /// and its mask and noise are part of the bounds.
+    #[doc(hidden)]
+    pub bounded: Option<BoundedToken>,
 }
 
-/// Returns the rows of the head. Every token of a completion has one row. A sampled completion
-/// with log-probabilities has a second row for each token, without noise, after its first rows.
+/// Returns the rows of the head. Every token of a completion has one row. If those rows have
+/// noise, masks or bounds, log-probabilities need a second row for each token, after the first rows.
 ///
 /// # Errors
 /// [`ListsError`] if the lists are malformed.
@@ -246,7 +319,7 @@ pub fn head_rows(input: &PublicInput) -> Result<Vec<HeadRow>, ListsError> {
     let all_lists = decode(input)?;
     let mut served_rows = input.served_rows().into_iter();
     let mut rows = Vec::new();
-    for (sequence, lists) in input.sequences.iter().zip(all_lists) {
+    for (number, (sequence, lists)) in input.sequences.iter().zip(all_lists).enumerate() {
         let served: Vec<_> = served_rows
             .by_ref()
             .take(sequence.completion as usize)
@@ -262,8 +335,21 @@ pub fn head_rows(input: &PublicInput) -> Result<Vec<HeadRow>, ListsError> {
             list,
             mass,
             mask: None,
+            bounded: None,
         };
-        if has_noise || lists.scores.is_empty() {
+        if let Some(bounded) = &lists.bounded {
+            for (index, (row, candidates)) in served.iter().zip(&bounded.candidates).enumerate() {
+                let list = TokenList::of_candidates(row.target, candidates);
+                let list = list.ok_or(ListsError::Malformed("a list omits its served token"))?;
+                rows.push(HeadRow {
+                    bounded: Some(BoundedToken {
+                        sequence: number,
+                        index,
+                    }),
+                    ..head_row(row, list, None)
+                });
+            }
+        } else if !lists.scores_decide(is_sampled) {
             let choice = |(index, row): (usize, &CheckedRow)| HeadRow {
                 mask: (lists.masks.get(index).cloned()).filter(|mask| !mask.is_free()),
                 ..head_row(row, lists.choice(is_sampled, index, row.target), None)

@@ -1,7 +1,7 @@
 //! Defines top-k and top-p sampling in integers, for the engine and the verifier alike.
 
+use super::TokenList;
 use super::mass::exp_negative;
-use super::{ListedToken, TokenList};
 use crate::circuit::sampling::Noise;
 use std::cmp::Reverse;
 use std::fmt;
@@ -75,12 +75,15 @@ impl Truncation {
         self.top_k.min(vocab) as usize
     }
 
-    pub(super) const fn words(self) -> [u32; 2] {
+    pub(crate) const fn words(self) -> [u32; 2] {
         [self.top_k, self.top_p]
     }
 
-    pub(super) fn from_words([top_k, top_p]: [u32; 2]) -> Option<Self> {
-        ((1..=MAX_TOP_K).contains(&top_k) && top_p <= TOP_P_PARTS).then_some(Self { top_k, top_p })
+    pub(crate) const fn from_words([top_k, top_p]: [u32; 2]) -> Option<Self> {
+        if top_k == 0 || top_k > MAX_TOP_K || top_p > TOP_P_PARTS {
+            return None;
+        }
+        Some(Self { top_k, top_p })
     }
 
     /// Returns the token that `noise` draws: the kept token with the largest noisy logit, or the
@@ -89,29 +92,37 @@ impl Truncation {
     #[must_use]
     pub fn choose(self, list: &TokenList, noise: &Noise, vocab: u32) -> Option<u32> {
         let ranking = list.ranking();
-        let candidates = ranking.get(..self.candidates(vocab))?;
-        let largest = candidates.first()?.difference;
-        let weight = |token: &ListedToken| {
-            u128::from(exp_negative(
-                largest.abs_diff(token.difference),
-                noise.temperature(),
-            ))
+        let candidates = ranking.get(..self.candidates(vocab))?.iter();
+        let scores = candidates.map(|token| (token.id, i64::from(token.difference)));
+        self.draw(&scores.collect::<Vec<_>>(), 0, noise)
+    }
+
+    /// Applies min-p, in millionths, and top-p to the tokens that top-k keeps, and draws one of the
+    /// rest. `candidates` has their ids and scores, the best first.
+    pub(crate) fn draw(self, candidates: &[(u32, i64)], min_p: u32, noise: &Noise) -> Option<u32> {
+        let &(_, best) = candidates.first()?;
+        let weight = |score: i64| {
+            // Far smaller distances already have the weight 0.
+            let distance = u32::try_from(best.abs_diff(score)).unwrap_or(u32::MAX);
+            u128::from(exp_negative(distance, noise.temperature()))
         };
-        let weights: Vec<u128> = candidates.iter().map(weight).collect();
+        // Both sides of each comparison are multiplied by 10^6, so that nothing is rounded.
+        let parts = u128::from(TOP_P_PARTS);
+        let min_weight = weight(best) * u128::from(min_p);
+        let weights = candidates.iter().map(|&(_, score)| weight(score));
+        let weights: Vec<u128> = weights
+            .take_while(|weight| weight * parts >= min_weight)
+            .collect();
         let needed = weights.iter().sum::<u128>() * u128::from(self.top_p);
         let mut sum = 0;
         let last_kept = weights.iter().position(|weight| {
-            sum += weight * u128::from(TOP_P_PARTS);
+            sum += weight * parts;
             sum >= needed
         })?;
-        let noisy_rank = |token: &&ListedToken| {
-            let logit = i64::from(token.difference) + i64::from(noise.for_token(token.id));
-            (Reverse(logit), token.id)
-        };
-        candidates[..=last_kept]
-            .iter()
-            .min_by_key(noisy_rank)
-            .map(|token| token.id)
+        let noisy_rank =
+            |&&(id, score): &&(u32, i64)| (Reverse(score + i64::from(noise.for_token(id))), id);
+        let drawn = candidates[..=last_kept].iter().min_by_key(noisy_rank);
+        drawn.map(|&(id, _)| id)
     }
 }
 

@@ -6,17 +6,18 @@
 //! context length.
 
 use super::InferError;
-use super::int16::accelerator::{GenerationError, Offload, TokenRequest};
-use super::int16::score::Restriction;
+use super::int16::accelerator::{GenerationError, Offload};
+use super::int16::logits::{self, Choice};
 use super::offloaded::OffloadedSequences;
 use super::prefix_cache::{CacheScope, PrefixCache, kv_bytes_per_token};
 use super::sequences::{InputToken, Sequences};
 use super::source::Source;
 use super::{decoder, int16};
 use crate::machine::MemoryClaim;
+use obelysk_protocol::circuit::decoding::{Chooser, Decoding, DecodingError};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::lists::{TokenMask, Truncation};
-use obelysk_protocol::circuit::sampling::{Noise, NoiseSource, Sampling};
+use obelysk_protocol::circuit::sampling::{Noise, Sampling};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of rows (tokens) per step. This bounds the memory used to prefill long prompts
@@ -42,6 +43,16 @@ pub(super) trait Session: Send {
     ) -> Result<Vec<u32>, InferError>;
 }
 
+/// This released type has no variant for a decoding. [`Decoding::check`] gives the exact reason.
+impl From<DecodingError> for InferError {
+    fn from(error: DecodingError) -> Self {
+        match error {
+            DecodingError::Sampling => Self::Sampling,
+            _ => Self::Kind("generation".to_owned(), "available with this decoding"),
+        }
+    }
+}
+
 /// A token generated for one sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NextToken {
@@ -58,14 +69,12 @@ pub struct BatchGenerator<'d> {
     session: Box<dyn Session + 'd>,
     /// The accelerator, if there is one. While it holds the KV caches, `session` has only lengths.
     offloaded: Option<OffloadedSequences<'d>>,
-    /// Fractional bits of the logits, or `None` if the model does not support sampling.
-    logit_fraction: Option<u8>,
-    /// Noise source of each sequence that is sampled.
-    noise_sources: BTreeMap<usize, NoiseSource>,
-    /// The model, if it supports restrictions.
+    /// The model, if it supports more than greedy decoding.
     int16_model: Option<&'d Int16Model>,
-    /// The mask, or the top-k and top-p, of each sequence that has one.
-    restrictions: BTreeMap<usize, Restriction>,
+    /// The chooser of each sequence of such a model.
+    choosers: BTreeMap<usize, Chooser>,
+    /// The mask of each sequence that has one.
+    masks: BTreeMap<usize, TokenMask>,
     /// Tokens that each sequence still has to feed, in the order in which the sequences joined.
     pending: Vec<(usize, Vec<u32>)>,
     /// The sequences that get no token until their next mask is set.
@@ -87,11 +96,10 @@ impl<'d> BatchGenerator<'d> {
             }
             Descriptor::Decoder(d) => Self::from_session(decoder::decode::Session::new(d, 0), None),
             Descriptor::Language(d) => {
-                Self::from_session(int16::decode::Session::new(d, 0), d.head.fraction)
+                Self::from_session(int16::decode::Session::new(d, 0), Some(d))
             }
         };
         Ok(Self {
-            int16_model: descriptor.int16(),
             token_bytes: kv_bytes_per_token(descriptor),
             ..generator
         })
@@ -128,15 +136,17 @@ impl<'d> BatchGenerator<'d> {
         }
     }
 
-    /// Wraps an empty session. `logit_fraction` is `None` if the model does not support sampling.
-    pub(super) fn from_session(session: impl Session + 'd, logit_fraction: Option<u8>) -> Self {
+    /// Wraps an empty session. `int16_model` is its model, unless that is an int8 decoder.
+    pub(super) fn from_session(
+        session: impl Session + 'd,
+        int16_model: Option<&'d Int16Model>,
+    ) -> Self {
         Self {
             session: Box::new(session),
             offloaded: None,
-            logit_fraction,
-            noise_sources: BTreeMap::new(),
-            int16_model: None,
-            restrictions: BTreeMap::new(),
+            int16_model,
+            choosers: BTreeMap::new(),
+            masks: BTreeMap::new(),
             pending: Vec::new(),
             awaiting_mask: BTreeSet::new(),
             prefix_cache: PrefixCache::default(),
@@ -163,6 +173,20 @@ impl<'d> BatchGenerator<'d> {
     /// # Errors
     /// Fails if the prompt is empty, too long, or has token ids outside the vocabulary.
     pub fn join(&mut self, prompt: &[u32]) -> Result<usize, InferError> {
+        self.join_with(prompt, &Decoding::default())
+    }
+
+    /// Like [`Self::join`], but chooses the sequence's tokens as `decoding` says.
+    ///
+    /// # Errors
+    /// Same as [`Self::join`]. Also fails if the decoding does not suit the model.
+    #[doc(hidden)]
+    pub fn join_with(&mut self, prompt: &[u32], decoding: &Decoding) -> Result<usize, InferError> {
+        let chooser = match self.int16_model {
+            Some(model) => Some(Chooser::new(decoding, model, prompt, &[])?),
+            None if decoding.sampling().is_none() && decoding.is_argmax() => None,
+            None => return Err(InferError::Sampling),
+        };
         let sequence = self.session.sequences().join();
         let tokens: Vec<InputToken> = prompt
             .iter()
@@ -173,6 +197,7 @@ impl<'d> BatchGenerator<'d> {
             return Err(error);
         }
         self.pending.push((sequence, prompt.to_vec()));
+        self.choosers.extend(chooser.map(|it| (sequence, it)));
         Ok(sequence)
     }
 
@@ -186,17 +211,7 @@ impl<'d> BatchGenerator<'d> {
         prompt: &[u32],
         sampling: Option<Sampling>,
     ) -> Result<usize, InferError> {
-        let is_supported = |sampling: Sampling| {
-            self.logit_fraction
-                .is_some_and(|fraction| sampling.fits(fraction))
-        };
-        if sampling.is_some_and(|sampling| !is_supported(sampling)) {
-            return Err(InferError::Sampling);
-        }
-        let sequence = self.join(prompt)?;
-        self.noise_sources
-            .extend(sampling.map(|sampling| (sequence, sampling.for_prompt(prompt))));
-        Ok(sequence)
+        self.join_with(prompt, &Decoding::new(sampling))
     }
 
     /// Like [`Self::join_sampled`], but draws only from the tokens that top-k and top-p keep.
@@ -209,10 +224,10 @@ impl<'d> BatchGenerator<'d> {
         sampling: Sampling,
         truncation: Truncation,
     ) -> Result<usize, InferError> {
-        let sequence = self.join_sampled(prompt, Some(sampling))?;
-        self.restrictions
-            .insert(sequence, Restriction::Truncated(truncation));
-        Ok(sequence)
+        self.join_with(
+            prompt,
+            &Decoding::from(truncation).with_sampling(Some(sampling)),
+        )
     }
 
     /// Starts a sequence that has just joined from the longest prefix of its prompt that a running or
@@ -290,7 +305,7 @@ impl<'d> BatchGenerator<'d> {
         self.awaiting_mask.insert(sequence);
     }
 
-    /// Chooses a sequence's next tokens from `mask`, which replaces any earlier mask, top-k or top-p.
+    /// Chooses a sequence's next tokens from `mask`, which replaces any earlier mask.
     ///
     /// # Errors
     /// Fails unless the model is an int16 decoder, and the mask fits its vocabulary.
@@ -303,20 +318,15 @@ impl<'d> BatchGenerator<'d> {
             ));
         }
         self.awaiting_mask.remove(&sequence);
-        if mask.is_free() {
-            self.restrictions.remove(&sequence);
-        } else {
-            self.restrictions
-                .insert(sequence, Restriction::Masked(mask));
-        }
+        self.masks.insert(sequence, mask);
         Ok(())
     }
 
     /// Removes a sequence. Its index may be reused.
     pub fn leave(&mut self, sequence: usize) {
         self.pending.retain(|(other, _)| *other != sequence);
-        self.noise_sources.remove(&sequence);
-        self.restrictions.remove(&sequence);
+        self.choosers.remove(&sequence);
+        self.masks.remove(&sequence);
         self.awaiting_mask.remove(&sequence);
         for unused in self.prefix_cache.retain(sequence) {
             self.free(unused);
@@ -377,6 +387,9 @@ impl<'d> BatchGenerator<'d> {
         let mut next = Vec::with_capacity(ids.len());
         for (&row, id) in output_rows.iter().zip(ids) {
             let sequence = tokens[row as usize].sequence;
+            if let Some(chooser) = self.choosers.get_mut(&sequence) {
+                chooser.push(id);
+            }
             next.push(NextToken {
                 sequence,
                 id,
@@ -402,23 +415,12 @@ impl<'d> BatchGenerator<'d> {
         output_rows: &[u32],
     ) -> Result<Vec<u32>, GenerationError> {
         let positions = self.session.sequences().next_positions(tokens)?;
-        let noise = |&row: &u32| {
-            self.noise_sources
-                .get(&tokens[row as usize].sequence)?
-                .noise(self.logit_fraction?, positions[row as usize])
-        };
-        let noise: Vec<Option<Noise>> = output_rows.iter().map(noise).collect();
-        let requests: Vec<TokenRequest> = output_rows
-            .iter()
-            .zip(&noise)
-            .map(|(&row, &noise)| TokenRequest { row, noise })
-            .collect();
         let mut lost_tokens = Vec::new();
         if let Some(offloaded) = &mut self.offloaded
             && !offloaded.is_on_cpu
         {
-            let restriction = |row: u32| self.restrictions.get(&tokens[row as usize].sequence);
-            let error = match offloaded.step(source, tokens, &positions, &requests, &restriction) {
+            let choices = choices(&self.choosers, &self.masks, tokens, &positions, output_rows);
+            let error = match offloaded.step(source, tokens, &positions, output_rows, &choices) {
                 Ok(ids) => {
                     self.session.sequences().advance_lengths(tokens);
                     return Ok(ids);
@@ -431,10 +433,10 @@ impl<'d> BatchGenerator<'d> {
             }
             self.session.sequences().rewind();
         }
+        let choices = choices(&self.choosers, &self.masks, tokens, &positions, output_rows);
         // Run on a pool thread, which distributes work to the other threads much faster than an
         // outside thread does.
         let session = &mut self.session;
-        let restrictions = &self.restrictions;
         let int16_model = self.int16_model;
         rayon::scope(|_| {
             for lost_tokens in lost_tokens.chunks(MAX_ROWS_PER_STEP) {
@@ -444,20 +446,37 @@ impl<'d> BatchGenerator<'d> {
             if output_rows.is_empty() {
                 return Ok(Vec::new());
             }
-            let restriction = |row: u32| restrictions.get(&tokens[row as usize].sequence);
-            let is_restricted = output_rows.iter().any(|&row| restriction(row).is_some());
-            let Some(model) = int16_model.filter(|_| is_restricted) else {
+            let Some(model) = int16_model.filter(|_| choices.iter().any(Choice::needs_logits))
+            else {
+                let noise: Vec<Option<Noise>> = choices.iter().map(Choice::noise).collect();
                 return Ok(session.next_tokens(source, &x, output_rows, &noise, tokens.len())?);
             };
-            Ok(int16::score::next_tokens(
-                model,
-                source,
-                &x,
-                &requests,
-                &restriction,
-            )?)
+            let width = model.width as usize;
+            let row = |&row: &u32| &x[row as usize * width..][..width];
+            let states: Vec<i32> = output_rows.iter().flat_map(row).copied().collect();
+            Ok(logits::next_tokens(model, source, &states, &choices)?)
         })
     }
+}
+
+/// Returns how the token after each of `output_rows` is chosen. A sequence without a chooser is greedy.
+fn choices<'a>(
+    choosers: &'a BTreeMap<usize, Chooser>,
+    masks: &'a BTreeMap<usize, TokenMask>,
+    tokens: &[InputToken],
+    positions: &[u32],
+    output_rows: &[u32],
+) -> Vec<Choice<'a>> {
+    let choice = |row: usize| {
+        let sequence = &tokens[row].sequence;
+        Choice::after(
+            choosers.get(sequence)?,
+            positions[row] as usize,
+            masks.get(sequence),
+        )
+    };
+    let or_greedy = |&row: &u32| choice(row as usize).unwrap_or(Choice::Largest(None));
+    output_rows.iter().map(or_greedy).collect()
 }
 
 #[cfg(test)]

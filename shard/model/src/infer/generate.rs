@@ -5,6 +5,7 @@ use super::batching::BatchGenerator;
 use super::int16::accelerator::{GenerationError, Offload};
 use super::source::Source;
 use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 
 /// Completes each prompt greedily with either kind of decoder. A completion stops after
@@ -61,7 +62,14 @@ pub fn sample_batch_with<S: Source + ?Sized>(
     eos: &[u32],
 ) -> Result<Vec<Vec<u32>>, GenerationError> {
     let generator = BatchGenerator::with_offload(descriptor, offload)?;
-    complete(generator, source, prompts, sampling, max_tokens, eos)
+    complete(
+        generator,
+        source,
+        prompts,
+        &sampling.into(),
+        max_tokens,
+        eos,
+    )
 }
 
 /// Calls [`complete`] for a generator on the CPU.
@@ -73,8 +81,15 @@ pub(super) fn run_to_completion<S: Source + ?Sized>(
     max_tokens: usize,
     eos: &[u32],
 ) -> Result<Vec<Vec<u32>>, InferError> {
-    complete(generator, source, prompts, sampling, max_tokens, eos)
-        .map_err(GenerationError::into_infer_error)
+    complete(
+        generator,
+        source,
+        prompts,
+        &sampling.into(),
+        max_tokens,
+        eos,
+    )
+    .map_err(GenerationError::into_infer_error)
 }
 
 /// Adds all prompts to `generator`, then steps until every completion has finished.
@@ -82,7 +97,7 @@ fn complete<S: Source + ?Sized>(
     mut generator: BatchGenerator<'_>,
     source: &S,
     prompts: &[&[u32]],
-    sampling: Option<Sampling>,
+    decoding: &Decoding,
     max_tokens: usize,
     eos: &[u32],
 ) -> Result<Vec<Vec<u32>>, GenerationError> {
@@ -97,7 +112,7 @@ fn complete<S: Source + ?Sized>(
     // its prompt's index.
     prompts
         .iter()
-        .try_for_each(|prompt| generator.join_sampled(prompt, sampling).map(|_| ()))?;
+        .try_for_each(|prompt| generator.join_with(prompt, decoding).map(|_| ()))?;
     while !generator.is_empty() {
         for next in generator.try_step(source)? {
             let completion = &mut completions[next.sequence];

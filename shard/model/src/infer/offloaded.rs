@@ -2,9 +2,9 @@
 //! each sequence's tokens so that the CPU can take over.
 
 use super::int16::accelerator::{
-    AcceleratorCache, GenerationError, Offload, Pass, PassOutput, Row, TokenRequest,
+    AcceleratorCache, GenerationError, Offload, Pass, PassOutput, Row,
 };
-use super::int16::score::{Restriction, next_tokens_on};
+use super::int16::logits::{self, Choice};
 use super::sequences::InputToken;
 use super::source::Source;
 use obelysk_protocol::circuit::descriptor::Int16Model;
@@ -63,14 +63,15 @@ impl<'d> OffloadedSequences<'d> {
         outcome.is_ok()
     }
 
-    /// Appends `tokens` at `positions` of their sequences, and returns the requested next tokens.
-    pub fn step<'r>(
+    /// Appends `tokens` at `positions` of their sequences, and returns the token that follows each
+    /// of `output_rows`.
+    pub fn step(
         &mut self,
         source: &dyn Source,
         tokens: &[InputToken],
         positions: &[u32],
-        requests: &[TokenRequest],
-        restriction: &(dyn Fn(u32) -> Option<&'r Restriction> + Sync),
+        output_rows: &[u32],
+        choices: &[Choice<'_>],
     ) -> Result<Vec<u32>, GenerationError> {
         let rows: Vec<Row> = tokens
             .iter()
@@ -83,25 +84,16 @@ impl<'d> OffloadedSequences<'d> {
             })
             .collect();
         let input: Vec<i32> = tokens.iter().map(|token| token.id.cast_signed()).collect();
-        let accelerator = self.offload.accelerator();
-        let run = |end, output| {
-            accelerator.run(&Pass {
-                segments: 0..end,
-                rows: &rows,
-                input: &input,
-                output,
-                source,
-                progress: &|| (),
-            })
-        };
-        let head = self.model.layers.len() + 1;
-        let ids = if requests.iter().any(|r| restriction(r.row).is_some()) {
-            let x = run(head, PassOutput::HeadInput)?;
-            next_tokens_on(accelerator, self.model, source, &x, requests, restriction)?
-        } else {
-            let ids = run(head + 1, PassOutput::Tokens(requests))?;
-            ids.into_iter().map(i32::cast_unsigned).collect()
-        };
+        let requests = logits::requests(output_rows.iter().copied(), choices);
+        let output = self.offload.accelerator().run(&Pass {
+            segments: 0..self.model.layers.len() + 2,
+            rows: &rows,
+            input: &input,
+            output: PassOutput::Tokens(&requests),
+            source,
+            progress: &|| (),
+        })?;
+        let ids = logits::tokens_of_output(self.model, choices, &requests, &output)?;
         for token in tokens {
             self.sequence(token.sequence).ids.push(token.id);
         }

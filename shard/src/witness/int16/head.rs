@@ -1,5 +1,6 @@
 //! Fills the columns of the int16 decoder's output head: the gap between each logit and the claimed
-//! token's logit, including the sampling noise of sampled completions.
+//! token's logit, including the sampling noise of sampled completions. In a bounded row, it is the
+//! gap between each logit and its bound.
 
 use super::super::ColumnBuilder;
 use super::features::fill_soft_cap;
@@ -9,7 +10,7 @@ use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Bias, Int16Model};
 use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::int16::{ABSENT, GAP_LOGS, ScoreCapTable, best_offset};
-use obelysk_protocol::circuit::lists::{self, MASS_GAP_LOGS, MassTable};
+use obelysk_protocol::circuit::lists::{self, HeadRow, LogitBounds, MASS_GAP_LOGS, MassTable};
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 use obelysk_protocol::field::M31;
 
@@ -21,7 +22,8 @@ pub(super) fn fill(
     trace: &Int16HeadTrace,
 ) {
     // Malformed lists have no circuit. Without rows, the builder reports the unfilled columns.
-    let Ok(head_rows) = lists::head_rows(input) else {
+    let (Ok(head_rows), Ok(bounds)) = (lists::head_rows(input), LogitBounds::new(model, input))
+    else {
         return;
     };
     let checked_rows: Vec<CheckedRow> = head_rows.iter().map(|row| row.checked).collect();
@@ -46,6 +48,9 @@ pub(super) fn fill(
         Some(row)
     };
     let noise: Vec<Option<Vec<i32>>> = checked_rows.par_iter().map(sampling_noise).collect();
+    let row_bounds = |row: &HeadRow| bounds.of_tokens(row.bounded?, 0, model.head_outputs());
+    let bounds: Vec<Option<Vec<i32>>> = head_rows.par_iter().map(row_bounds).collect();
+    let bounds_of = |row: usize| bounds.get(row)?.as_ref();
     let has_noise = |block: usize| {
         noise
             .iter()
@@ -89,10 +94,11 @@ pub(super) fn fill(
         })
         .collect();
     super::hidden_text::fill_targets(builder, model, &targets);
+    // A bounded row commits 0 in place of its target's logit.
     let target_logits: Vec<i64> = targets
         .iter()
         .enumerate()
-        .map(|(row, &target)| logit(target, row))
+        .map(|(row, &target)| bounds_of(row).map_or_else(|| logit(target, row), |_| 0))
         .collect();
     for block in 0..rows.count {
         let block_best = target_logits[block << rows.log..(block + 1) << rows.log]
@@ -106,9 +112,9 @@ pub(super) fn fill(
     }
     // The offset of a listed token makes its gap 0. One bit for each cell marks these tokens.
     let mut listed = vec![0u64; trace.acc.len().div_ceil(64)];
-    // A plain token has no cap, noise or offset in any row, so its gaps are computed in vectors.
-    let mut is_plain =
-        vec![cap.is_none() && noise.iter().all(Option::is_none); trace.acc.len() / row_count];
+    // A plain token has no cap, noise, bound or offset in any row, so its gaps are computed in vectors.
+    let are_rows_plain = noise.iter().chain(&bounds).all(Option::is_none);
+    let mut is_plain = vec![cap.is_none() && are_rows_plain; trace.acc.len() / row_count];
     for (row, head_row) in head_rows.iter().enumerate() {
         for token in &head_row.list.others {
             let k = token.id as usize * rows.rows() + row;
@@ -118,6 +124,9 @@ pub(super) fn fill(
     }
     // Tokens before the target must be strictly smaller, so that ties go to the smallest index.
     let gap = |token: usize, row: usize| {
+        if let Some(bounds) = bounds_of(row) {
+            return i64::from(bounds[token]) - logit(token, row);
+        }
         let k = token * row_count + row;
         if listed[k / 64] >> (k % 64) & 1 == 1 {
             return 0;

@@ -72,6 +72,9 @@ pub struct TokenRequest {
     pub row: u32,
     /// The noise to add to the logits, or `None` for a greedy token.
     pub noise: Option<Noise>,
+    /// Whether the caller chooses the token itself, from the row's logits.
+    #[doc(hidden)]
+    pub wants_logits: bool,
 }
 
 /// What a forward pass returns.
@@ -83,7 +86,8 @@ pub enum PassOutput<'a> {
     /// The hidden state that enters the head, by row and channel. Such a pass ends with the last
     /// layer.
     HeadInput,
-    /// One token id for each request. Such a pass ends with the head.
+    /// One token id for each request, and then the vocabulary's logits, without noise, for each
+    /// request that wants them. Such a pass ends with the head.
     Tokens(&'a [TokenRequest]),
 }
 

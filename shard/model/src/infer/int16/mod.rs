@@ -18,6 +18,7 @@ mod feature_trace;
 mod features;
 mod forward;
 mod layer;
+pub(super) mod logits;
 mod range;
 pub mod reference;
 mod rope;

@@ -5,25 +5,22 @@ use super::super::InferError;
 use super::super::batching::MAX_ROWS_PER_STEP;
 use super::super::sequences::InputToken;
 use super::super::source::Source;
-use super::accelerator::{Accelerator, GenerationError, Pass, PassOutput, TokenRequest};
-use super::decode::{Session, head_products, normalise_rows};
+use super::decode::Session;
+use super::logits::{self, ROWS_PER_HEAD_PASS};
 use super::shape;
-use crate::packed::PackedWeights;
 use obelysk_parallel::prelude::*;
-use obelysk_protocol::circuit::descriptor::{Bias, Descriptor, Int16Model};
+use obelysk_protocol::circuit::decoding::{Candidate, Chooser, Decoding, DecodingError};
+use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::int16::ABSENT;
 use obelysk_protocol::circuit::lists::{
-    self, ListsError, MassTable, ScoredRow, SequenceLists, TokenList, TokenMask, Truncation,
+    self, BoundedRows, ListsError, MassTable, ScoredRow, SequenceLists, TokenList, TokenMask,
+    Truncation,
 };
-use obelysk_protocol::circuit::sampling::Noise;
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_protocol::verifier::CompletionScore;
-use std::sync::Arc;
 
 /// The largest number of likeliest tokens that can be requested, as in OpenAI's API.
 pub const MAX_TOP_LOGPROBS: u32 = 20;
-/// Number of rows whose logits are in memory at once.
-const ROWS_PER_HEAD_PASS: usize = 64;
 
 /// The reason why a completion cannot be measured.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -44,6 +41,9 @@ pub enum ScoreError {
     /// A greedy answer has top-k or top-p.
     #[error("top-k and top-p apply to sampled answers: give a temperature above 0")]
     GreedyTruncation,
+    /// The decoding does not suit the model.
+    #[error(transparent)]
+    Decoding(#[from] DecodingError),
     /// The logits of this token, counted from 0, differ by more than a proof can state.
     #[error(
         "token {0} of the completion is so unlikely that a proof cannot state its gap: check that \
@@ -57,9 +57,9 @@ pub enum ScoreError {
 pub struct GivenCompletion {
     prompt: Vec<u32>,
     completion: Vec<u32>,
-    sampling: Option<Sampling>,
-    truncation: Option<Truncation>,
-    top_logprobs: Option<u32>,
+    decoding: Decoding,
+    /// One mask for each token of the completion, or none.
+    masks: Vec<TokenMask>,
 }
 
 impl GivenCompletion {
@@ -69,9 +69,8 @@ impl GivenCompletion {
         Self {
             prompt,
             completion,
-            sampling: None,
-            truncation: None,
-            top_logprobs: None,
+            decoding: Decoding::new(None),
+            masks: Vec::new(),
         }
     }
 
@@ -79,14 +78,20 @@ impl GivenCompletion {
     /// have added the same noise.
     #[must_use]
     pub fn sampled(self, sampling: Option<Sampling>) -> Self {
-        Self { sampling, ..self }
+        Self {
+            decoding: self.decoding.with_sampling(sampling),
+            ..self
+        }
     }
 
     /// States that the integer model sampled the completion with this top-k and top-p. Such a
     /// completion must be exact.
     #[must_use]
     pub fn truncated(self, truncation: Option<Truncation>) -> Self {
-        Self { truncation, ..self }
+        Self {
+            decoding: self.decoding.with_truncation(truncation),
+            ..self
+        }
     }
 
     /// Also measures log-probabilities at temperature 1: those of the completion's tokens, and of
@@ -94,9 +99,58 @@ impl GivenCompletion {
     #[must_use]
     pub fn logprobs(self, top_logprobs: Option<u32>) -> Self {
         Self {
-            top_logprobs,
+            decoding: self.decoding.with_top_logprobs(top_logprobs),
             ..self
         }
+    }
+
+    /// Replaces all of the above with one decoding. With any option or bias, the completion must be
+    /// exact.
+    #[must_use]
+    pub fn decoded(self, decoding: Decoding) -> Self {
+        Self { decoding, ..self }
+    }
+
+    /// States that each token was chosen from its mask. Such a completion must be exact.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn masked(self, masks: Vec<TokenMask>) -> Self {
+        Self {
+            masks: SequenceLists::masked(masks).masks,
+            ..self
+        }
+    }
+
+    /// Marks the completion as constrained, and gives the masks of its tokens from index `first` on.
+    /// That suffices to measure those tokens.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_masks_at(mut self, first: usize, masks: Vec<TokenMask>) -> Self {
+        self.masks = vec![TokenMask::free(); self.completion.len()];
+        let own = self.masks.iter_mut().skip(first);
+        own.zip(masks).for_each(|(own, mask)| *own = mask);
+        self
+    }
+
+    /// Returns how the completion's tokens were chosen, apart from any masks.
+    #[must_use]
+    pub const fn decoding(&self) -> &Decoding {
+        &self.decoding
+    }
+
+    /// Returns the mask of each token of a constrained completion.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn masks(&self) -> &[TokenMask] {
+        &self.masks
+    }
+
+    /// Returns whether the model must run to find the lists. Masks alone need no measuring, because
+    /// the proof shows that the tokens are exact.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs_logits(&self) -> bool {
+        self.masks.is_empty() || !self.decoding.is_plain()
     }
 
     /// Returns the token ids of the prompt, followed by those of the completion.
@@ -111,20 +165,20 @@ impl GivenCompletion {
         Sequence {
             prompt: self.prompt.len() as u32,
             completion: self.completion.len() as u32,
-            sampling: self.sampling,
+            sampling: self.decoding.sampling(),
         }
     }
 
     /// Returns the top-k and top-p with which the completion was sampled.
     #[must_use]
     pub const fn truncation(&self) -> Option<Truncation> {
-        self.truncation
+        self.decoding.truncation()
     }
 
     /// Returns the number of likeliest tokens to list, if log-probabilities are measured.
     #[must_use]
     pub const fn top_logprobs(&self) -> Option<u32> {
-        self.top_logprobs
+        self.decoding.top_logprobs()
     }
 
     /// Checks everything that does not need the weights.
@@ -132,20 +186,26 @@ impl GivenCompletion {
     /// # Errors
     /// [`ScoreError`] if the completion or its options do not suit the model.
     pub fn check(&self, descriptor: &Descriptor) -> Result<(), ScoreError> {
-        let (model, fraction) = lists::check_descriptor(descriptor)?;
+        let (model, _) = lists::check_descriptor(descriptor)?;
         if self.completion.is_empty() {
             return Err(ScoreError::EmptyCompletion);
         }
-        if let Some(top) = self.top_logprobs {
+        if let Some(top) = self.top_logprobs() {
             lists::check_logprobs(model)?;
             if top > MAX_TOP_LOGPROBS {
                 return Err(ScoreError::TopLogprobs(top));
             }
         }
-        match self.sampling {
-            Some(sampling) if !sampling.fits(fraction) => Err(InferError::Sampling.into()),
-            None if self.truncation.is_some() => Err(ScoreError::GreedyTruncation),
-            _ => Ok(shape::check_input(model, &self.input())?),
+        if !self.masks.is_empty() && self.masks.len() != self.completion.len() {
+            return Err(ListsError::Malformed("only some tokens have a mask").into());
+        }
+        match self.decoding.check(descriptor) {
+            Err(DecodingError::Sampling) => Err(InferError::Sampling.into()),
+            Err(DecodingError::Greedy(option)) if option.is_released() => {
+                Err(ScoreError::GreedyTruncation)
+            }
+            Err(error) => Err(error.into()),
+            Ok(()) => Ok(shape::check_input(model, &self.input())?),
         }
     }
 
@@ -170,7 +230,7 @@ pub struct Measured {
 
 impl Measured {
     /// Derives the gaps and log-probabilities that `lists` claim for a completion. Only a proof
-    /// shows that lists from another machine are true.
+    /// shows that lists from another machine are true. The completion's own masks are added to them.
     ///
     /// # Errors
     /// [`ScoreError`] if the completion or the lists do not suit the model, or if a truncated
@@ -178,8 +238,11 @@ impl Measured {
     pub fn from_lists(
         descriptor: &Descriptor,
         given: &GivenCompletion,
-        lists: SequenceLists,
+        mut lists: SequenceLists,
     ) -> Result<Self, ScoreError> {
+        if !given.masks.is_empty() {
+            lists.masks.clone_from(&given.masks);
+        }
         given.check(descriptor)?;
         let (model, _) = lists::check_descriptor(descriptor)?;
         let mut input = given.input();
@@ -223,52 +286,51 @@ pub fn measure<S: Source + ?Sized>(
         let x = rayon::scope(|_| session.feed(source, &tokens))?;
         states.extend_from_slice(&x[skipped * width..]);
     }
-    let lists = list_tokens(model, source, given, 0, &states, &|| ())?;
+    let head = |states: &[i32]| logits::on_cpu(model, source, states);
+    let lists = list_tokens(model, &head, given, 0, &states, &|| ())?;
     Measured::from_lists(descriptor, given, lists)
 }
 
+/// Returns the raw logits for each row of the head's input.
+pub(super) type Head<'a> = dyn Fn(&[i32]) -> Result<Vec<Vec<i32>>, InferError> + 'a;
+
 /// Returns the lists of consecutive tokens of a completion, from token `first` on. `states` has the
-/// head's input for each. The lists count tokens from `first`.
+/// head's input for each. The lists count tokens from `first`, and have no masks.
 pub(super) fn list_tokens(
     model: &Int16Model,
-    source: &dyn Source,
+    head: &Head<'_>,
     given: &GivenCompletion,
     first: usize,
     states: &[i32],
     progress: &dyn Fn(),
 ) -> Result<SequenceLists, ScoreError> {
-    let fraction = model.head.fraction.ok_or(ListsError::Model)?;
-    let table = given
-        .top_logprobs
-        .map(|_| MassTable::new(model))
-        .transpose()?;
-    let noise_source = given
-        .sampling
-        .filter(|_| given.truncation.is_none())
-        .map(|sampling| sampling.for_prompt(&given.prompt));
-    let first_checked = given.prompt.len() - 1;
-    let width = model.width as usize;
-    let weights = head_weights(model, source)?;
+    let decoding = &given.decoding;
+    let table = decoding.top_logprobs().map(|_| MassTable::new(model));
+    let measurer = RowMeasurer {
+        model,
+        given,
+        chooser: Chooser::new(decoding, model, &given.prompt, &given.completion)?,
+        table: table.transpose()?,
+        is_bounded: decoding.needs_bounds(!given.masks.is_empty()),
+    };
     let mut lists = SequenceLists::default();
-    lists.truncation = given.truncation;
-    for (pass, states) in states.chunks(ROWS_PER_HEAD_PASS * width).enumerate() {
-        let measure_row = |(row, logits): (usize, Vec<i32>)| {
-            let index = first + pass * ROWS_PER_HEAD_PASS + row;
-            let position = (first_checked + index) as u32;
-            let noise = noise_source.and_then(|source| source.noise(fraction, position));
-            RowLists::new(model, given, index, logits, noise, table.as_ref())
-                .ok_or(ScoreError::TooFar(index))
-        };
-        let logits = head_logits(model, &weights, source, states);
-        let rows: Vec<_> = logits
-            .into_par_iter()
-            .enumerate()
-            .map(measure_row)
-            .collect();
-        for (row, index) in rows.into_iter().zip((pass * ROWS_PER_HEAD_PASS) as u32..) {
-            let RowLists { choice, score } = row?;
-            lists.choices.extend(choice.map(|list| (index, list)));
-            lists.scores.extend(score);
+    if measurer.is_bounded {
+        lists.bounded = Some(BoundedRows::new(decoding));
+    } else {
+        lists.truncation = decoding.truncation();
+    }
+    let passes = states.chunks(ROWS_PER_HEAD_PASS * model.width as usize);
+    for (done, states) in (0..).step_by(ROWS_PER_HEAD_PASS).zip(passes) {
+        let measure_row = |(row, logits)| measurer.measure(first + done + row, logits);
+        let rows = head(states)?.into_par_iter().enumerate();
+        let rows: Vec<_> = rows.map(measure_row).collect();
+        for (row, index) in rows.into_iter().zip(done as u32..) {
+            let row = row?;
+            lists.choices.extend(row.choice.map(|list| (index, list)));
+            lists.scores.extend(row.score);
+            if let Some(bounded) = &mut lists.bounded {
+                bounded.candidates.push(row.candidates);
+            }
         }
         progress();
     }
@@ -276,180 +338,59 @@ pub(super) fn list_tokens(
 }
 
 /// The lists of one token of a completion.
+#[derive(Default)]
 struct RowLists {
     choice: Option<TokenList>,
     score: Option<ScoredRow>,
+    /// Empty unless the row is bounded.
+    candidates: Vec<Candidate>,
 }
 
-impl RowLists {
-    /// Returns `None` if a difference of logits is too large.
-    fn new(
-        model: &Int16Model,
-        given: &GivenCompletion,
-        index: usize,
-        mut logits: Vec<i32>,
-        noise: Option<Noise>,
-        table: Option<&MassTable>,
-    ) -> Option<Self> {
-        let vocab = model.vocab as usize;
-        let served = Some(given.completion[index]);
-        let candidates = given
-            .truncation
-            .map_or(1, |truncation| truncation.candidates(model.vocab));
-        let mut score = None;
-        if let Some(table) = table {
-            let top = (given.top_logprobs? as usize).max(candidates);
-            let list = TokenList::from_logits(&logits[..vocab], top, served)?;
-            let mass = table.sums(list.gaps(&logits)?);
-            score = Some(ScoredRow::new(list, mass));
+/// Finds the lists of a completion's tokens from their logits.
+struct RowMeasurer<'a> {
+    model: &'a Int16Model,
+    given: &'a GivenCompletion,
+    chooser: Chooser,
+    /// The table of probabilities, if log-probabilities are measured.
+    table: Option<MassTable>,
+    is_bounded: bool,
+}
+
+impl RowMeasurer<'_> {
+    fn measure(&self, index: usize, mut logits: Vec<i32>) -> Result<RowLists, ScoreError> {
+        let too_far = || ScoreError::TooFar(index);
+        let vocab = self.model.vocab as usize;
+        let served = self.given.completion[index];
+        let mask = self.given.masks.get(index);
+        let truncation = self.given.truncation();
+        // A list of differences must rank all that top-k keeps. A bounded row has them already.
+        let ranked = (truncation.filter(|_| !self.is_bounded))
+            .map_or(1, |truncation| truncation.candidates(self.model.vocab));
+        let mut row = RowLists::default();
+        if let Some((table, top)) = self.table.as_ref().zip(self.given.top_logprobs()) {
+            let list = TokenList::from_logits(&logits, ranked.max(top as usize), Some(served));
+            let list = list.ok_or_else(too_far)?;
+            logits.resize(self.model.head_outputs(), ABSENT);
+            let mass = table.sums(list.gaps(&logits).ok_or_else(too_far)?);
+            logits.truncate(vocab);
+            row.score = Some(ScoredRow::new(list, mass));
         }
-        match noise {
-            Some(noise) => noise.add_to(0, &mut logits[..vocab]),
-            None if score.is_some() => {
-                return Some(Self {
-                    choice: None,
-                    score,
-                });
+        if self.is_bounded || mask.is_some() {
+            // No gap can be stated here, so the token must be the model's own.
+            let candidates = self.chooser.candidates(index, &logits, mask);
+            if self.chooser.draw(index, &candidates) != Some(served) {
+                return Err(ListsError::NotSampled { sequence: 0, index }.into());
             }
+            row.candidates = candidates;
+            return Ok(row);
+        }
+        match self.chooser.noise(index).filter(|_| truncation.is_none()) {
+            Some(noise) => noise.add_to(0, &mut logits),
+            None if row.score.is_some() => return Ok(row),
             None => {}
         }
-        let list = TokenList::from_logits(&logits[..vocab], candidates, served)?;
-        Some(Self {
-            choice: Some(list).filter(|list| !list.others.is_empty()),
-            score,
-        })
+        let list = TokenList::from_logits(&logits, ranked, Some(served)).ok_or_else(too_far)?;
+        row.choice = Some(list).filter(|list| !list.others.is_empty());
+        Ok(row)
     }
-}
-
-fn head_weights(model: &Int16Model, source: &dyn Source) -> Result<Arc<PackedWeights>, InferError> {
-    let segment = model.layers.len() + 1;
-    let weights = source.packed(segment)?;
-    shape::check_packed(model, &weights, segment)?;
-    Ok(weights)
-}
-
-/// Returns the logits of each row of the residual stream `x`, which is indexed by `row * width +
-/// c`. They include those of the padding tokens.
-fn head_logits(
-    model: &Int16Model,
-    weights: &PackedWeights,
-    source: &dyn Source,
-    x: &[i32],
-) -> Vec<Vec<i32>> {
-    let rows = x.len() / model.width as usize;
-    let u = normalise_rows(&model.head.norm, x, model.width as usize);
-    let biases = weights.biases.hidden_or(Bias::Head, &model.head.bias);
-    let chunks = head_products(model, weights, source).map_products(
-        &weights.matrices[0],
-        model.vocab as usize,
-        &u,
-        |_, sums| sums.to_vec(),
-    );
-    let cap = super::LogitCap::new(model);
-    let row_logits = |row: usize| {
-        let mut logits = Vec::with_capacity(model.head_outputs());
-        for chunk in &chunks {
-            logits.extend(
-                chunk
-                    .iter()
-                    .skip(row)
-                    .step_by(rows)
-                    .map(|&sum| cap.apply(sum)),
-            );
-        }
-        for (logit, &bias) in logits.iter_mut().zip(biases) {
-            *logit = i32::wrapping_add(*logit, bias);
-        }
-        logits.resize(model.head_outputs(), ABSENT);
-        logits
-    };
-    (0..rows).into_par_iter().map(row_logits).collect()
-}
-
-/// A limit on the tokens from which the next one is chosen.
-pub(in crate::infer) enum Restriction {
-    Truncated(Truncation),
-    Masked(TokenMask),
-}
-
-/// Returns the token that follows each requested row of the residual stream `x`, when some rows
-/// have a restriction and so need whole rows of logits.
-pub(in crate::infer) fn next_tokens<'r>(
-    model: &Int16Model,
-    source: &dyn Source,
-    x: &[i32],
-    requests: &[TokenRequest],
-    restriction: &(dyn Fn(u32) -> Option<&'r Restriction> + Sync),
-) -> Result<Vec<u32>, InferError> {
-    let width = model.width as usize;
-    let choose = |(mut logits, request): (Vec<i32>, &TokenRequest)| {
-        let logits = &mut logits[..model.vocab as usize];
-        let restriction = restriction(request.row);
-        if let Some((Restriction::Truncated(truncation), noise)) = restriction.zip(request.noise) {
-            let list = TokenList::from_logits(logits, truncation.candidates(model.vocab), None)?;
-            return truncation.choose(&list, &noise, model.vocab);
-        }
-        request
-            .noise
-            .iter()
-            .for_each(|noise| noise.add_to(0, logits));
-        match restriction {
-            Some(Restriction::Masked(mask)) => mask.choose(logits),
-            _ => Some(TokenList::from_logits(logits, 1, None)?.anchor),
-        }
-    };
-    let mut ids = Vec::new();
-    for requests in requests.chunks(ROWS_PER_HEAD_PASS) {
-        let row = |request: &TokenRequest| &x[request.row as usize * width..][..width];
-        let states: Vec<i32> = requests.iter().flat_map(row).copied().collect();
-        let weights = head_weights(model, source)?;
-        let logits = head_logits(model, &weights, source, &states);
-        let chosen: Option<Vec<u32>> = logits.into_par_iter().zip(requests).map(choose).collect();
-        ids.extend(chosen.ok_or(InferError::Drawn)?);
-    }
-    Ok(ids)
-}
-
-/// Like [`next_tokens`], but runs the head on an accelerator first. That returns no logits, so the
-/// CPU repeats the head for the rows whose restriction may change the token.
-pub(in crate::infer) fn next_tokens_on<'r>(
-    accelerator: &dyn Accelerator,
-    model: &Int16Model,
-    source: &dyn Source,
-    x: &[i32],
-    requests: &[TokenRequest],
-    restriction: &(dyn Fn(u32) -> Option<&'r Restriction> + Sync),
-) -> Result<Vec<u32>, GenerationError> {
-    let width = model.width as usize;
-    let head = model.layers.len() + 1;
-    let row = |request: &TokenRequest| &x[request.row as usize * width..][..width];
-    let input: Vec<i32> = requests.iter().flat_map(row).copied().collect();
-    let renumbered: Vec<TokenRequest> = (0..)
-        .zip(requests)
-        .map(|(row, request)| TokenRequest { row, ..*request })
-        .collect();
-    let unrestricted = accelerator.run(&Pass {
-        segments: head..head + 1,
-        rows: &[],
-        input: &input,
-        output: PassOutput::Tokens(&renumbered),
-        source,
-        progress: &|| (),
-    })?;
-    let mut ids: Vec<u32> = unrestricted.into_iter().map(i32::cast_unsigned).collect();
-    // If a mask allows the best of all tokens, that is also the best of the mask's.
-    let (open_ids, open_requests): (Vec<&mut u32>, Vec<TokenRequest>) = ids
-        .iter_mut()
-        .zip(requests.iter().copied())
-        .filter(|(id, request)| match restriction(request.row) {
-            Some(Restriction::Masked(mask)) => !mask.allows(**id),
-            other => other.is_some(),
-        })
-        .unzip();
-    let chosen = next_tokens(model, source, x, &open_requests, restriction)?;
-    open_ids
-        .into_iter()
-        .zip(chosen)
-        .for_each(|(id, chosen)| *id = chosen);
-    Ok(ids)
 }

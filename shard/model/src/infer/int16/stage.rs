@@ -13,16 +13,18 @@ use super::super::sequences::{InputToken, KvHeadCache};
 use super::super::source::{Repeated, Source};
 use super::super::{InferError, check_size, check_vocabulary};
 use super::accelerator::{
-    Accelerator, AcceleratorCache, GenerationError, Offload, Pass, PassOutput, Row, TokenRequest,
+    Accelerator, AcceleratorCache, GenerationError, Offload, Pass, PassOutput, Row,
 };
-use super::decode::{ForwardPass, next_tokens};
+use super::decode::ForwardPass;
 use super::forward::embed_tokens;
-use super::score::{self, GivenCompletion, Restriction, ScoreError, list_tokens};
+use super::logits::{self, Choice};
+use super::score::{GivenCompletion, ScoreError, list_tokens};
 use super::shape;
 
+use obelysk_protocol::circuit::decoding::Chooser;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask};
-use obelysk_protocol::circuit::sampling::{Noise, NoiseSource};
+use obelysk_protocol::circuit::sampling::NoiseSource;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -50,8 +52,30 @@ pub struct Chunk<'a> {
     padding_after: Option<Prefix>,
     /// Number of rows, counted from the last, whose next token is requested.
     token_rows: usize,
-    noise_source: Option<NoiseSource>,
+    decider: Decider<'a>,
     is_repeat: bool,
+}
+
+/// What decides the tokens that a chunk requests.
+#[derive(Clone, Copy, Debug)]
+enum Decider<'a> {
+    /// The largest logit, after any noise.
+    Largest(Option<NoiseSource>),
+    Chooser(&'a Chooser, Option<&'a TokenMask>),
+}
+
+impl<'a> Decider<'a> {
+    /// Returns the choice of the token after `row`, unless that is in a chooser's prompt.
+    fn after(self, descriptor: &Int16Model, row: usize) -> Option<Choice<'a>> {
+        match self {
+            Self::Largest(source) => {
+                let noise =
+                    |source: NoiseSource| source.noise(descriptor.head.fraction?, row as u32);
+                Some(Choice::Largest(source.and_then(noise)))
+            }
+            Self::Chooser(chooser, mask) => Choice::after(chooser, row, mask),
+        }
+    }
 }
 
 impl<'a> Chunk<'a> {
@@ -65,7 +89,7 @@ impl<'a> Chunk<'a> {
             input,
             padding_after: None,
             token_rows: 0,
-            noise_source: None,
+            decider: Decider::Largest(None),
             is_repeat: false,
         }
     }
@@ -99,7 +123,24 @@ impl<'a> Chunk<'a> {
     pub const fn with_next_tokens(self, count: usize, noise_source: Option<NoiseSource>) -> Self {
         Self {
             token_rows: count,
-            noise_source,
+            decider: Decider::Largest(noise_source),
+            ..self
+        }
+    }
+
+    /// Like [`Self::with_next_tokens`], with any decoding. `chooser` must have the completion up to
+    /// the chunk's last row, with any draft. `mask` applies to each requested token.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_chosen_tokens(
+        self,
+        count: usize,
+        chooser: &'a Chooser,
+        mask: Option<&'a TokenMask>,
+    ) -> Self {
+        Self {
+            token_rows: count,
+            decider: Decider::Chooser(chooser, mask),
             ..self
         }
     }
@@ -600,7 +641,7 @@ impl Stage {
     ) -> Result<Vec<i32>, GenerationError> {
         let width = row_width(descriptor, self.segments.end);
         let mut x = Vec::new();
-        let mut noise: Vec<Option<Noise>> = Vec::new();
+        let mut choices = Vec::new();
         for (chunk, state) in chunks.iter().zip(states) {
             let end = chunk.start + chunk.input.len() / self.input_width(descriptor);
             let last_boundary = state.boundaries.last().map_or(&[][..], Vec::as_slice);
@@ -609,42 +650,25 @@ impl Stage {
             } else {
                 let rows = end - chunk.token_rows..end;
                 x.extend_from_slice(&last_boundary[rows.start * width..end * width]);
-                noise.extend(rows.map(|row| {
-                    chunk
-                        .noise_source?
-                        .noise(descriptor.head.fraction?, row as u32)
-                }));
+                for row in rows {
+                    let choice = chunk.decider.after(descriptor, row);
+                    choices.push(choice.ok_or(InferError::Sequence(chunk.sequence as usize))?);
+                }
             }
         }
-        if noise.is_empty() {
+        if choices.is_empty() {
             return Ok(x);
         }
-        if let Some(offload) = self.active_offload() {
-            let requests: Vec<TokenRequest> = (0..)
-                .zip(noise)
-                .map(|(row, noise)| TokenRequest { row, noise })
-                .collect();
-            return offload.accelerator().run(&Pass {
-                segments: self.segments.end - 1..self.segments.end,
-                rows: &[],
-                input: &x,
-                output: PassOutput::Tokens(&requests),
-                source,
-                progress: &|| (),
-            });
-        }
-        let rows: Vec<u32> = (0..noise.len() as u32).collect();
-        Ok(
-            next_tokens(descriptor, source, &x, &rows, &noise, rows.len())?
-                .into_iter()
-                .map(u32::cast_signed)
-                .collect(),
-        )
+        let ids = match self.active_offload().map(Offload::accelerator) {
+            Some(device) => logits::next_tokens_on(device, descriptor, source, &x, &choices)?,
+            None => logits::next_tokens(descriptor, source, &x, &choices)?,
+        };
+        Ok(ids.into_iter().map(u32::cast_signed).collect())
     }
 
     /// Returns the lists of these tokens of a given completion, counted from the first of them. The
-    /// rows that predict them must have passed this stage as `sequence`. The head runs on the CPU,
-    /// because an accelerator returns no logits.
+    /// rows that predict them must have passed this stage as `sequence`. The head runs where the
+    /// stage does.
     ///
     /// # Errors
     /// Fails if the stage lacks the head or the rows, if weights cannot be read, or with
@@ -670,44 +694,14 @@ impl Stage {
             .then(head_input)
             .flatten()
             .ok_or(InferError::Sequence(sequence as usize))?;
-        list_tokens(descriptor, source, given, tokens.start, states, progress)
-    }
-
-    /// Returns the token of `mask` that follows these rows, which must have passed this stage. With
-    /// an accelerator, the CPU runs the head only if the mask forbids the best of all tokens.
-    ///
-    /// # Errors
-    /// Fails if the stage lacks the head or the rows, if weights cannot be read, or if no token is
-    /// allowed.
-    pub fn masked_token(
-        &self,
-        descriptor: &Int16Model,
-        source: &dyn Source,
-        after: Prefix,
-        noise: Option<NoiseSource>,
-        mask: TokenMask,
-    ) -> Result<u32, InferError> {
-        let missing = || InferError::Sequence(after.sequence as usize);
-        let position = after.rows.checked_sub(1).ok_or_else(missing)?;
-        let rows = self.sequence_with_prefix(after)?.boundaries.last();
-        let state = rows
-            .filter(|_| self.has_head(descriptor))
-            .and_then(|rows| rows.chunks_exact(descriptor.width as usize).nth(position))
-            .ok_or_else(missing)?;
-        let noise = noise.and_then(|noise| noise.noise(descriptor.head.fraction?, position as u32));
-        let requests = [TokenRequest { row: 0, noise }];
-        let mask = Restriction::Masked(mask);
-        let restriction = |_| Some(&mask);
-        // If the accelerator has failed for good, the next pass reports it.
-        let accelerated = self.active_offload().and_then(|offload| {
-            let device = offload.accelerator();
-            score::next_tokens_on(device, descriptor, source, state, &requests, &restriction).ok()
-        });
-        let ids = match accelerated {
-            Some(ids) => ids,
-            None => score::next_tokens(descriptor, source, state, &requests, &restriction)?,
+        let head = |states: &[i32]| {
+            // If the accelerator has failed for good, the next pass reports it.
+            let accelerated = self.active_offload().and_then(|offload| {
+                logits::on_accelerator(offload.accelerator(), descriptor, source, states).ok()
+            });
+            accelerated.map_or_else(|| logits::on_cpu(descriptor, source, states), Ok)
         };
-        ids.first().copied().ok_or_else(missing)
+        list_tokens(descriptor, &head, given, tokens.start, states, progress)
     }
 
     /// Removes sequences from the stage and returns their saved rows, from which a proof's hidden

@@ -1,0 +1,181 @@
+//! Defines bounded rows, with which a statement describes any decoding
+//! (`docs/specification/decoding.md`).
+//!
+//! The statement gives the logits of each position's candidates. From those, the verifier computes a
+//! bound for every other token. The head proves the logits and the bounds, and knows no penalty,
+//! mask or noise in such a row.
+
+use super::{DIFFERENCE_LIMIT, ListsError, SequenceLists, TokenMask, decode};
+use crate::circuit::PublicInput;
+use crate::circuit::decoding::{Candidate, Chooser, Decoding};
+use crate::circuit::descriptor::Int16Model;
+use crate::circuit::int16::LOGIT_TOP;
+use std::cmp::Reverse;
+
+/// The claims about one answer whose rows are bounded.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BoundedRows {
+    /// The options and the bias. The temperature and the seed are the sequence's.
+    pub rules: Decoding,
+    /// The candidates for each token of the completion, by ascending id.
+    pub candidates: Vec<Vec<Candidate>>,
+}
+
+impl BoundedRows {
+    /// Creates the claims about no tokens yet.
+    #[must_use]
+    pub fn new(decoding: &Decoding) -> Self {
+        Self {
+            rules: decoding.rules(),
+            candidates: Vec::new(),
+        }
+    }
+}
+
+/// The token that a bounded row of the head decides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BoundedToken {
+    pub(super) sequence: usize,
+    /// The index in the completion.
+    pub(super) index: usize,
+}
+
+/// The claims about one bounded row.
+struct Row {
+    candidates: Vec<Candidate>,
+    mask: Option<TokenMask>,
+    last_rank: (Reverse<i64>, u32),
+}
+
+/// The bounded rows of one answer.
+struct Answer {
+    chooser: Chooser,
+    rows: Vec<Row>,
+}
+
+/// The bounds on the logits in all bounded rows of a statement.
+#[derive(Default)]
+pub struct LogitBounds {
+    vocab: u32,
+    /// One entry for each sequence.
+    answers: Vec<Option<Answer>>,
+}
+
+impl LogitBounds {
+    /// Reads the bounded rows of a statement, and checks that they fit the model.
+    ///
+    /// # Errors
+    /// [`ListsError`].
+    ///
+    /// # Soundness
+    /// The caller must still check that each served token is [the drawn one](Self::drawn).
+    pub fn new(model: &Int16Model, input: &PublicInput) -> Result<Self, ListsError> {
+        if !super::has_bounds(input) {
+            return Ok(Self::default());
+        }
+        let mut ids = input.ids.as_slice();
+        let mut answers = Vec::new();
+        for (sequence, lists) in input.sequences.iter().zip(decode(input)?) {
+            let mut take = |tokens: u32| {
+                let taken = ids.split_off(..tokens as usize);
+                taken.ok_or(ListsError::Malformed("a sequence lacks tokens"))
+            };
+            let prompt = take(sequence.prompt)?;
+            let completion = take(sequence.completion)?;
+            if lists.bounded.is_none() {
+                answers.push(None);
+                continue;
+            }
+            let decoding = lists.decoding(sequence.sampling);
+            let chooser = Chooser::new(&decoding, model, prompt, completion)
+                .map_err(|_| ListsError::Malformed("a decoding does not suit the model"))?;
+            let rows = checked_rows(&chooser, &decoding, model.vocab, lists)?;
+            answers.push(Some(Answer { chooser, rows }));
+        }
+        Ok(Self {
+            vocab: model.vocab,
+            answers,
+        })
+    }
+
+    fn row(&self, token: BoundedToken) -> Option<(&Chooser, &Row)> {
+        let answer = self.answers.get(token.sequence)?.as_ref()?;
+        Some((&answer.chooser, answer.rows.get(token.index)?))
+    }
+
+    /// Returns the token that a row's candidates draw.
+    pub(super) fn drawn(&self, token: BoundedToken) -> Option<u32> {
+        let (chooser, row) = self.row(token)?;
+        chooser.draw(token.index, &row.candidates)
+    }
+
+    /// Returns the bounds of `count` tokens from `first` on, or `None` if the statement lacks the
+    /// row. That of a candidate is its logit, and that of a padding token is 0.
+    #[must_use]
+    pub fn of_tokens(&self, token: BoundedToken, first: u32, count: usize) -> Option<Vec<i32>> {
+        let (chooser, row) = self.row(token)?;
+        let mut bounds = vec![0; count];
+        let real = &mut bounds[..count.min(self.vocab.saturating_sub(first) as usize)];
+        chooser.fill_bounds(token.index, row.last_rank, row.mask.as_ref(), first, real);
+        for candidate in &row.candidates {
+            let offset = candidate.id.checked_sub(first);
+            if let Some(bound) = offset.and_then(|offset| real.get_mut(offset as usize)) {
+                *bound = candidate.logit;
+            }
+        }
+        Some(bounds)
+    }
+
+    /// Returns whether a row's claims are true of these raw logits.
+    #[must_use]
+    pub fn admits(&self, token: BoundedToken, logits: &[i32]) -> bool {
+        self.row(token).is_some_and(|(chooser, row)| {
+            chooser.candidates(token.index, logits, row.mask.as_ref()) == row.candidates
+        })
+    }
+}
+
+/// Checks what the head takes for granted about the candidates of one answer.
+fn checked_rows(
+    chooser: &Chooser,
+    decoding: &Decoding,
+    vocab: u32,
+    lists: SequenceLists,
+) -> Result<Vec<Row>, ListsError> {
+    let require = |condition: bool, reason| match condition {
+        true => Ok(()),
+        false => Err(ListsError::Malformed(reason)),
+    };
+    // Otherwise one answer would have two forms, between which a prover could choose.
+    let is_needed = decoding.needs_bounds(!lists.masks.is_empty());
+    require(is_needed, "an answer has bounded rows without need")?;
+    let mut masks = lists.masks.into_iter();
+    let mut rows = Vec::new();
+    for candidates in lists.bounded.unwrap_or_default().candidates {
+        let mask = masks.next().filter(|mask| !mask.is_free());
+        // The head compares nothing with the mask, so a forbidden candidate must be refused here.
+        let is_allowed = |id: u32| id < vocab && mask.as_ref().is_none_or(|mask| mask.allows(id));
+        let are_allowed = candidates.iter().all(|candidate| is_allowed(candidate.id));
+        require(are_allowed, "a candidate is not an allowed token")?;
+        // With fewer candidates, a prover could shrink top-k wherever it likes.
+        let is_complete = candidates.len() == chooser.candidate_count(mask.as_ref());
+        require(is_complete, "a row has a wrong number of candidates")?;
+        // A larger value could equal the true logit mod p.
+        let logits = || candidates.iter().map(|it| i64::from(it.logit));
+        let is_in_range = logits().all(|logit| logit.abs() <= LOGIT_TOP);
+        require(is_in_range, "a logit is too large")?;
+        // Where no position has a mask, the same request gives a list of format 1. With that list's
+        // limit, the two forms agree even if the weights are out of bounds.
+        let spread = logits().max().unwrap_or(0) - logits().min().unwrap_or(0);
+        let is_close = decoding.is_adjusted() || spread < DIFFERENCE_LIMIT;
+        require(is_close, "a difference is too large")?;
+        let last_rank = chooser.last_rank(rows.len(), &candidates);
+        rows.push(Row {
+            last_rank: last_rank.ok_or(ListsError::Malformed("a row has no candidate"))?,
+            candidates,
+            mask,
+        });
+    }
+    Ok(rows)
+}
