@@ -7,6 +7,7 @@ use obelysk_model::IntegerModel;
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::toy::{Int16Toy, int16_with_features, latent_features, slices};
+use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::descriptor::{Descriptor, Experts, LayerFeatures, SigmoidRouting};
 use obelysk_protocol::circuit::lists::{self, SequenceLists, TokenMask, Truncation};
 use obelysk_protocol::circuit::{LayerForm, PublicInput, Sampling};
@@ -51,7 +52,9 @@ fn proof(model: &JointModel, input: &PublicInput) -> Vec<u8> {
     }];
     let (proof, _) =
         prove_across_devices(&devices, input, Mode::Aggregated, &|_, _, _| ()).unwrap();
-    let options = VerifyOptions::any_statement().any_masks(true);
+    let options = VerifyOptions::any_statement()
+        .any_masks(true)
+        .any_decoding(true);
     verify(&model.registered, &proof.write(), &options).unwrap();
     proof.write()
 }
@@ -71,29 +74,34 @@ impl Answer {
         }
     }
 
-    fn masked(model: &IntegerModel, sampling: Option<Sampling>, masks: Vec<TokenMask>) -> Self {
+    /// Returns the model's answer, with one token for each mask.
+    fn decoded(model: &IntegerModel, decoding: Decoding, masks: Vec<TokenMask>) -> Self {
         let mut generator = BatchGenerator::new(&model.descriptor).unwrap();
-        let sequence = generator.join_sampled(&PROMPT, sampling).unwrap();
+        let sequence = generator.join_with(&PROMPT, &decoding).unwrap();
         let next = |mask: &TokenMask| {
             generator.set_mask(sequence, mask.clone()).unwrap();
             generator.step(&model.weights).unwrap()[0].id
         };
-        Self {
-            given: after_prompt(masks.iter().map(next)).sampled(sampling),
-            lists: SequenceLists::masked(masks),
-        }
+        let given = after_prompt(masks.iter().map(next));
+        Self::measured(model, given.decoded(decoding).masked(masks))
+    }
+
+    fn masked(model: &IntegerModel, sampling: Option<Sampling>, masks: Vec<TokenMask>) -> Self {
+        Self::decoded(model, sampling.into(), masks)
     }
 
     fn truncated(model: &IntegerModel, top_logprobs: Option<u32>) -> Self {
-        let truncation = Truncation::new(Some(5), Some(0.9)).unwrap();
-        let mut generator = BatchGenerator::new(&model.descriptor).unwrap();
-        generator
-            .join_truncated(&PROMPT, SAMPLING, truncation.unwrap())
-            .unwrap();
-        let given = after_prompt((0..4).map(|_| generator.step(&model.weights).unwrap()[0].id));
-        let given = given.sampled(Some(SAMPLING)).truncated(truncation);
-        Self::measured(model, given.logprobs(top_logprobs))
+        Self::decoded(model, top_5().with_top_logprobs(top_logprobs), free(4))
     }
+}
+
+fn top_5() -> Decoding {
+    let truncation = Truncation::new(Some(5), Some(0.9)).unwrap();
+    Decoding::new(Some(SAMPLING)).with_truncation(truncation)
+}
+
+fn free(count: usize) -> Vec<TokenMask> {
+    vec![TokenMask::free(); count]
 }
 
 fn after_prompt(completion: impl IntoIterator<Item = u32>) -> GivenCompletion {
@@ -110,10 +118,9 @@ fn statement(answers: &[Answer]) -> PublicInput {
     }
 }
 
-/// Returns a statement in each format of token lists.
+/// Returns a statement in each of the formats 1 to 3 of token lists.
 fn listed_statements(model: &IntegerModel) -> [PublicInput; 3] {
     let with_gaps = || Answer::measured(model, after_prompt([8, 2, 69]));
-    let free = |count| vec![TokenMask::free(); count];
     // The second block of the head has the last rows with noise, and then scored rows whose sources
     // lie in an earlier token block. The third block has no list.
     let long = after_prompt((0..59).map(|index| index * 11 % VOCABULARY));
@@ -144,6 +151,40 @@ fn listed_statements(model: &IntegerModel) -> [PublicInput; 3] {
     [&scored[..], &[always_masked()], &partly_masked].map(statement)
 }
 
+/// Returns a statement with token lists of format 4. The first block of its head has bounded rows beside
+/// masked, noisy and scored ones, the second has only bounded rows, and the third has none.
+fn decoding_statement(model: &IntegerModel) -> PublicInput {
+    let with = |decoding: Decoding, option, value| decoding.with_option(option, value).unwrap();
+    let biases = [(3, -100.0), (33, 2.5), (69, -0.125)];
+    let biased = with(top_5(), DecodingOption::MinP, 0.05).with_logit_bias(biases);
+    let penalties = [
+        (DecodingOption::RepetitionPenalty, 1.3),
+        (DecodingOption::PresencePenalty, -0.5),
+        (DecodingOption::FrequencyPenalty, 2.0),
+    ];
+    let penalised = |decoding| {
+        let add = |decoding, (option, value)| with(decoding, option, value);
+        penalties.into_iter().fold(decoding, add)
+    };
+    let odd = (1..VOCABULARY).step_by(2).collect();
+    let masks = vec![TokenMask::from_iter([3, 69]), TokenMask::free(), odd];
+    let scored = Decoding::new(Some(SAMPLING)).with_top_logprobs(Some(2));
+    // The penalty of a token that is forced so often exceeds the range of logits.
+    let forced = vec![TokenMask::from_iter([7]); 40];
+    statement(&[
+        Answer::decoded(model, penalised(biased.unwrap()), masks.clone()),
+        Answer::decoded(model, top_5().with_top_logprobs(Some(0)), masks.clone()),
+        Answer::decoded(model, scored.clone(), masks.clone()),
+        Answer::decoded(model, penalised(scored), free(3)),
+        Answer::decoded(
+            model,
+            penalised(Decoding::default()),
+            [forced, free(67)].concat(),
+        ),
+        Answer::masked(model, None, masks),
+    ])
+}
+
 /// Returns a lean model with latents, a value norm and every kind of router and expert.
 fn model_with_experts() -> JointModel {
     let toy = Int16Toy {
@@ -166,7 +207,7 @@ fn model_with_experts() -> JointModel {
     )
 }
 
-/// Returns the path and the bytes of each file.
+/// Returns the path below `tests/golden` and the bytes of each file.
 fn files() -> Vec<(String, Vec<u8>)> {
     let toy = Int16Toy {
         vocab: VOCABULARY,
@@ -175,10 +216,28 @@ fn files() -> Vec<(String, Vec<u8>)> {
         ..toys()[0]
     };
     let model = register(toy, &[LayerFeatures::default()]);
-    let mut files = vec![("lists/registered.obr".to_owned(), model.registered.write())];
+    let input = decoding_statement(&model.model);
+    assert_eq!(lists::format(&input), Some(4));
+    let mut files = vec![
+        (
+            "reference-2/lists/registered.obr".to_owned(),
+            model.registered.write(),
+        ),
+        (
+            "reference-3/decoding/registered.obr".to_owned(),
+            model.registered.write(),
+        ),
+        (
+            "reference-3/decoding/format-4.obk".to_owned(),
+            proof(&model, &input),
+        ),
+    ];
     for (input, format) in listed_statements(&model.model).iter().zip(1u32..) {
         assert_eq!(input.output[0] as u32, format);
-        files.push((format!("lists/format-{format}.obk"), proof(&model, input)));
+        files.push((
+            format!("reference-2/lists/format-{format}.obk"),
+            proof(&model, input),
+        ));
     }
 
     let model = model_with_experts();
@@ -186,17 +245,20 @@ fn files() -> Vec<(String, Vec<u8>)> {
     assert!(model.registered.short_block(input.tokens()).is_some());
     assert_eq!(model.registered.layer_form(input.tokens()), LayerForm::Lean);
     files.push((
-        "experts/registered.obr".to_owned(),
+        "reference-2/experts/registered.obr".to_owned(),
         model.registered.write(),
     ));
-    files.push(("experts/greedy.obk".to_owned(), proof(&model, &input)));
+    files.push((
+        "reference-2/experts/greedy.obk".to_owned(),
+        proof(&model, &input),
+    ));
     files
 }
 
 #[test]
 fn the_prover_gives_the_golden_proofs_with_lists_and_experts() {
     for (path, bytes) in files() {
-        let golden = fs::read(format!("{GOLDEN}/reference-2/{path}")).unwrap();
+        let golden = fs::read(format!("{GOLDEN}/{path}")).unwrap();
         assert!(bytes == golden, "{path}");
     }
 }

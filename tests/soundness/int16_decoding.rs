@@ -155,13 +155,16 @@ fn proved(name: &'static str, forger: &Forger, verdict: &'static str) -> Sample 
     sample(name, pieces, verdict)
 }
 
-/// Adds to the low limb of every gap in the only row, and to its `best`.
-fn shift_row(forger: &mut Forger, delta: i64) {
+/// Adds 1 to `best` and to every gap in the only row.
+fn shift_row(forger: &mut Forger) {
     let model = CASE.model_descriptor();
-    forger.add(HEAD, "best.0.0", 0, delta);
+    forger.add(HEAD, "best.0.0", 0, 1);
     for token in 0..model.head_outputs() {
-        let name = format!("gap.{}.0", token >> model.logit_log());
-        forger.add(HEAD, &name, token % (1 << model.logit_log()), delta);
+        let limb = |k: usize| format!("gap.{}.{k}", token >> model.logit_log());
+        let cell = token % (1 << model.logit_log());
+        let carry = i64::from(forger.get(HEAD, &limb(0), cell) == 0xffff);
+        forger.add(HEAD, &limb(0), cell, 1 - (carry << 16));
+        forger.add(HEAD, &limb(1), cell, carry);
     }
     forger.recount(HEAD);
 }
@@ -222,11 +225,12 @@ fn false_candidates_and_bounds_are_rejected() {
     overstated.candidates(0)[0].logit += 1;
     let overstated = forger_of_false(overstated);
 
-    // Every equation holds and the candidate's gap is 0, because `best` makes up for the logit.
+    // The equation of every gap holds, because `best` makes up for the understated logit.
     let mut understated = honest.clone();
     understated.candidates(0)[0].logit -= 1;
     let mut shifted = forger_of_false(understated);
-    shift_row(&mut shifted, 1);
+    shift_row(&mut shifted);
+    assert_eq!(shifted.prove().violations, ["2 best.0.bounded"]);
 
     // Beside log-probabilities, a mask frees only the cells that it forbids.
     let scored = Decoding::default().with_top_logprobs(Some(1));
