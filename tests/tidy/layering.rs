@@ -100,7 +100,7 @@ fn run_cargo(args: &str) -> String {
     String::from_utf8(output.stdout).expect("cargo writes UTF-8")
 }
 
-fn packages() -> Vec<Value> {
+pub fn packages() -> Vec<Value> {
     let text = run_cargo("metadata --no-deps --format-version 1");
     let metadata: Value = serde_json::from_str(&text).expect("cargo writes JSON");
     metadata["packages"].as_array().expect("packages").clone()
