@@ -10,6 +10,9 @@ mod release_7ca264fa;
 #[rustfmt::skip]
 #[path = "releases/c9cbc35e/mod.rs"]
 mod release_c9cbc35e;
+#[rustfmt::skip]
+#[path = "releases/d9c75eaa/mod.rs"]
+mod release_d9c75eaa;
 
 use sha2::{Digest as _, Sha256};
 use std::fs;

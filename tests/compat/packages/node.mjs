@@ -1,6 +1,6 @@
 // Prints, as JSON, what `@obelysk/verify` declares and what it returns for each case. Arguments: cases.json and tests/golden.
 
-import { readFileSync } from "node:fs";
+import { readdirSync, readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { dirname, join } from "node:path";
 import { pathToFileURL } from "node:url";
@@ -35,7 +35,7 @@ for (const [name, { model, proof, options, texts }] of Object.entries(JSON.parse
   try {
     results[name] = { verify: verifier.verify(bytes, camelCase({ ...options, ...texts })), inspect: verifier.inspect(bytes), modelId: verifier.modelId };
   } catch (error) {
-    results[name] = { throws: error.name, inexact: error.inexact };
+    results[name] = { throws: error.name, inexact: error.inexact, warningCodes: error.warningCodes };
   }
 }
 const { request, response } = JSON.parse(readFileSync(join(golden, "schema-1/receipts.jsonl"), "utf8"));
@@ -43,4 +43,13 @@ const evidence = { files: join(golden, "74861ab/home/models/drawn"), proofs: [re
 for (const [name, sent] of Object.entries({ response: request, "other request": { ...request, response_format: null } })) {
   results[name] = await api.verifyResponse(sent, response, response.obelysk.model_id, evidence).catch((error) => ({ throws: error.name, inexact: error.inexact }));
 }
+const conversation = join(golden, "conversation-1");
+const turn = JSON.parse(readFileSync(join(conversation, "receipts.jsonl"), "utf8").trim().split("\n").at(-1));
+const logKey = readFileSync(join(conversation, "serve/log/key.pub"), "utf8").trim();
+const proofFolder = join(conversation, "serve/proofs-2");
+const proofs = readdirSync(proofFolder).map((name) => readFileSync(join(proofFolder, name)));
+const modelId = turn.response.obelysk.model_id;
+results.conversation = await api.verifyResponse(turn.request, turn.response, modelId, { ...evidence, proofs, logKey });
+results.receipt = await api.verifyReceipt(turn.request, turn.response, logKey, { modelId });
+results.package = { known_models: (await api.knownModels()).map((model) => `${model.preset} ${model.release} ${model.modelId}`) };
 console.log(JSON.stringify({ declarations, results }));

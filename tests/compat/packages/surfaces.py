@@ -20,6 +20,12 @@ EXCHANGE: dict[str, Any] = json.loads((GOLDEN / "schema-1/receipts.jsonl").read_
 RESPONSE_MODEL = GOLDEN / "74861ab/home/models/drawn"
 RESPONSE_PROOF = (GOLDEN / "schema-1/p.obk").read_bytes()
 REQUESTS = {"response": EXCHANGE["request"], "other request": EXCHANGE["request"] | {"response_format": None}}
+# The last turn of a stored conversation with the same model, the conversation's proof, and the key that signed its receipts.
+TURN: dict[str, Any] = json.loads((GOLDEN / "conversation-1/receipts.jsonl").read_text(encoding="utf-8").splitlines()[-1])
+(CONVERSATION_PROOF,) = (file.read_bytes() for file in GOLDEN.glob("conversation-1/serve/proofs-2/*.obk"))
+LOG_KEY = (GOLDEN / "conversation-1/serve/log/key.pub").read_text().strip()
+# A later release may add codes and known models, so each has a line of its own.
+SET_KEYS = {"warning_codes", "warningCodes", "known_models"}
 # Messages may be reworded, more fields verified, and the security level analysed more tightly, so only their types are frozen.
 TYPE_ONLY_KEYS = {"reason", "unusable", "unverified", "warnings", "security_bits", "securityBits"}
 # The last digits of a logarithm depend on the platform.
@@ -30,8 +36,12 @@ CACHE_BYTES = 1 << 26
 
 def flatten(path: str, value: object) -> Iterator[str]:
     """Yields a line for each value inside a result, so that a later release can add fields."""
-    if path.rpartition(".")[2] in TYPE_ONLY_KEYS:
+    name = path.rpartition(".")[2]
+    if name in TYPE_ONLY_KEYS:
         yield f"{path} is {type(value).__name__}"
+    elif name in SET_KEYS and isinstance(value, list):
+        yield f"{path} is list"
+        yield from (f"{path} has {item}" for item in value)
     elif isinstance(value, dict) or dataclasses.is_dataclass(value):
         for key, entry in (value if isinstance(value, dict) else vars(value)).items():
             yield from flatten(f"{path}.{key}", entry)
@@ -80,6 +90,11 @@ def python_responses() -> Iterator[str]:
         except obelysk.Rejected as error:
             result = {"raises": type(error).__name__, **vars(error)}
         yield from flatten(f"{name}: $", result)
+    bodies = (TURN["request"], TURN["response"])
+    verified = obelysk.verify_response(*bodies, model_id, files=RESPONSE_MODEL, proofs=[CONVERSATION_PROOF], log_key=LOG_KEY)
+    yield from flatten("conversation: $", verified)
+    yield from flatten("receipt: $", obelysk.verify_receipt(*bodies, LOG_KEY, model_id=model_id))
+    yield from flatten("package: $.known_models", [f"{m.preset} {m.release} {m.model_id}" for m in obelysk.known_models()])
 
 
 def python() -> Iterator[str]:
@@ -125,6 +140,20 @@ def c_responses(library: ctypes.CDLL) -> Iterator[str]:
     for name, request in REQUESTS.items():
         bodies = (json.dumps(body).encode() for body in (call, request, EXCHANGE["response"]))
         yield from flatten(f"{name}: $", call_c(library, "obelysk_verify_response", *bodies, contents))
+    turn = [json.dumps(TURN[part]).encode() for part in ("request", "response")]
+    call |= {"options": {"log_key": LOG_KEY}, "proofs": [len(CONVERSATION_PROOF)]}
+    contents = b"".join([*files.values(), CONVERSATION_PROOF])
+    yield from flatten("conversation: $", call_c(library, "obelysk_verify_response", json.dumps(call).encode(), *turn, contents))
+    receipt_call = json.dumps({"options": call["options"]}).encode()
+    yield from flatten("receipt: $", call_c(library, "obelysk_verify_receipt", receipt_call, *turn))
+    known = call_c(library, "obelysk_known_models")["models"]
+    yield from flatten("package: $.known_models", [f"{m['preset']} {m['release']} {m['model_id']}" for m in known])
+
+
+def c_options(options: dict[str, Any]) -> str:
+    """Spells options as `obelysk_verify_with_options` takes them. A list repeats its option."""
+    pairs = ((key, item) for key, value in options.items() for item in (value if isinstance(value, list) else [value]))
+    return " ".join(key if value is True else f"{key}={value}" for key, value in pairs)
 
 
 def c_cache(library: ctypes.CDLL) -> Iterator[str]:
@@ -145,7 +174,7 @@ def c_library() -> Iterator[str]:
         folder = GOLDEN / case["model"]
         registration = (folder / "registered.obr").read_bytes()
         proof = (GOLDEN / case["proof"]).read_bytes()
-        options = " ".join(key if value is True else f"{key}={value}" for key, value in case["options"].items())
+        options = c_options(case["options"])
         verdict = call_c(library, "obelysk_verify_with_options", registration, proof, options.encode())
         model = call_c(library, "obelysk_model", registration)
         result: dict[str, Any] = {"verify_with_options": verdict}
@@ -163,6 +192,13 @@ def c_library() -> Iterator[str]:
                 "time": 0,
             }
             result["check_texts"] = call_c(library, "obelysk_check_texts", json.dumps(request).encode(), b"".join(files.values()))
+            all_options = case["options"] | case["texts"]
+            words = call_c(library, "obelysk_proof_options", json.dumps(all_options).encode())["options"]
+            call = {key: request[key] for key in ("manifest", "files", "time")} | {
+                "options": all_options,
+                "verdict": call_c(library, "obelysk_verify_with_options", registration, proof, words.encode()),
+            }
+            result["check_verdict"] = call_c(library, "obelysk_check_verdict", json.dumps(call).encode(), b"".join(files.values()))
         yield from flatten(f"{name}: $", result)
 
 

@@ -9,6 +9,8 @@ use serde_json::Value;
 use std::fs::File;
 use std::process::Stdio;
 
+const DEFAULT_LIMITS: [&str; 3] = ["/limits/max_jobs", "/limits/max_priority", "/limits/weight"];
+
 /// Records the name and type of each metric, and the names of its labels.
 fn record_metrics(session: &mut Session, process: &str, url: &str) {
     let body = session.request(
@@ -84,7 +86,36 @@ pub fn record_job_commands(session: &mut Session, address: &str, flags: &str) {
     session.wait_for_job_log(id);
     session.record("job logs", id);
     session.record("job show", id);
+    session.record("job wait", id);
+    session.record("job fetch", &format!("{id} --out fetched.obk"));
     session.record_exit(3, "job cancel", id);
+}
+
+/// Records a detached job, the limits and the bill of the client with this id, whose credential is
+/// `client.toml`.
+fn record_account_commands(session: &mut Session, address: &str, client: &str) {
+    let quotas = "--monthly-tokens 1000 --monthly-cpu-seconds 1000 --monthly-gpu-seconds 1000";
+    session.record("client update", &format!("{client} {quotas}"));
+    let job = session.record(
+        "prove --detach",
+        &format!("--model toy --ids 2,7 --coordinator {address} --client client.toml"),
+    );
+    let job = expect_str(&job["job"]);
+    session.record(
+        "job fetch --client",
+        &format!("client.toml {job} --wait --out detached.obk"),
+    );
+    session.record("job list --client", "client.toml --all");
+    session.wait_for("client usage", |usage| usage[0]["proved_jobs"] == 2);
+    session.record("client usage", "");
+    session.record("client usage --daily", "--client client.toml");
+    let bill = session.sandbox.run(&["client", "usage", "--csv"]);
+    let bill = bill.expect(0).stdout;
+    let header = bill.lines().next().expect("a header");
+    for (position, column) in header.split(',').enumerate() {
+        let line = format!("client usage --csv has {column} at {position}");
+        session.surface.add(line);
+    }
 }
 
 fn record_top_routes(session: &mut Session) {
@@ -115,6 +146,10 @@ fn cluster_json_keys_and_metrics_are_backward_compatible() {
     session.surface.add_json("coordinator serve: $", &ready);
     let token = session.record("token create", "--uses 2");
     let client = session.record("client create", "laptop");
+    session
+        .surface
+        .add_values("client create by default", &client, &DEFAULT_LIMITS);
+    session.record("token check", expect_str(&token["token"]));
     session.record("admin create", "second-admin.toml");
     session.record("model push", "toy");
     session.record("autoscale", "--provider true --min 1 --max 1 --dry-run");
@@ -124,6 +159,11 @@ fn cluster_json_keys_and_metrics_are_backward_compatible() {
         &mut session,
         expect_str(&ready["address"]),
         "--model toy --ids 3,1,4 --client client.toml",
+    );
+    record_account_commands(
+        &mut session,
+        expect_str(&ready["address"]),
+        expect_str(&client["id"]),
     );
     session.record("coordinator backup", "backup");
 
@@ -144,6 +184,19 @@ fn cluster_json_keys_and_metrics_are_backward_compatible() {
     session.wait_for("top --count 1", |top| top["placement"][0].is_object());
     session.record("top", "--count 2");
     record_top_routes(&mut session);
+    // The series of credentials and models appear at the coordinator's next sample.
+    poll_until("the sampled metrics", || {
+        let request = Request::get(expect_str(&ready["metrics"]).to_owned(), "");
+        let metrics = session.request("coordinator GET /metrics", &request);
+        let sampled = [
+            "obelysk_credential_quota_used_ratio{",
+            "obelysk_model_jobs{",
+        ];
+        sampled
+            .iter()
+            .all(|series| metrics.contains(series))
+            .then_some(())
+    });
     record_metrics(&mut session, "coordinator", expect_str(&ready["metrics"]));
     record_metrics(&mut session, "node", &node_metrics);
 

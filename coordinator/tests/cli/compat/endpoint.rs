@@ -7,6 +7,8 @@ use crate::toy::TestHome;
 use serde_json::{Value, json};
 
 const TOOL_CALL: &str = r#"<tool_call>{"name": "H", "arguments": {}}</tool_call>"#;
+/// The query with which verifiers of whole responses ask for proofs.
+const CONVERSATION_QUERY: &str = "scope=conversation&grammar=2";
 
 fn register(sandbox: &TestHome, folder: &str, name: &str) {
     sandbox
@@ -92,6 +94,35 @@ pub fn generation_requests(seed_key: &Value) -> [(&'static str, Value); 7] {
             json!({ "model": "tools", "input": "i", "max_output_tokens": 1, "tools": [function] }),
         ),
     ]
+}
+
+/// Repeats a long prompt until each API reports that the prefix cache had it.
+fn record_cached_tokens(session: &mut Session, post: impl Fn(&str, Value) -> Request) {
+    let prompt = "A prompt that is long enough to be cached";
+    let messages = json!([{ "role": "user", "content": prompt }]);
+    let in_usage = "/usage/prompt_tokens_details/cached_tokens";
+    for (path, body, count) in [
+        (
+            "/v1/completions",
+            json!({ "model": "tiny", "prompt": prompt, "max_tokens": 1 }),
+            in_usage,
+        ),
+        (
+            "/v1/chat/completions",
+            json!({ "model": "tiny", "messages": messages, "max_tokens": 1 }),
+            in_usage,
+        ),
+        (
+            "/v1/responses",
+            json!({ "model": "tiny", "input": prompt, "max_output_tokens": 1 }),
+            "/obelysk/cached_tokens",
+        ),
+    ] {
+        let request = post(path, body);
+        let tokens = poll_until(count, || request.json().pointer(count).cloned());
+        let subject = format!("POST {path} again: {count}");
+        session.surface.add_json(&subject, &tokens);
+    }
 }
 
 #[test]
@@ -213,6 +244,20 @@ fn endpoint_routes_are_backward_compatible() {
     }
     session.request("POST /v1/proofs/ID", &post(&proof_path, json!({})));
     session.request("GET /v1/proofs", &get("/v1/proofs"));
+    for (route, path) in [
+        ("/v1/proofs", "/v1/proofs"),
+        ("/v1/proofs/ID", &proof_path),
+        (
+            "/v1/proofs/ID/proof.obk",
+            &format!("{proof_path}/proof.obk"),
+        ),
+    ] {
+        session.request(
+            &format!("GET {route}?{CONVERSATION_QUERY}"),
+            &get(&format!("{path}?{CONVERSATION_QUERY}")),
+        );
+    }
+    record_cached_tokens(&mut session, post);
 
     // A log entry is served only once a checkpoint covers it. Restarting signs a checkpoint
     // immediately, instead of after a minute.
@@ -275,6 +320,16 @@ fn classifier_routes_and_reasoning_are_backward_compatible() {
     let search = json!({ "model": "reranker", "query": "a", "documents": ["b", "c"], "top_n": 1 });
     for path in ["/rerank", "/v1/rerank", "/v2/rerank"] {
         session.request(&format!("POST {path}"), &post(path, search.clone()));
+    }
+    for (field, limit) in [("max_tokens_per_doc", 2), ("truncate_prompt_tokens", 6)] {
+        let mut body = search.clone();
+        body["documents"] = json!(["b c b c b c b c"]);
+        body[field] = json!(limit);
+        session.surface.add_values(
+            &format!("POST /rerank with {field}"),
+            &post("/rerank", body).json(),
+            &["/obelysk/ignored", "/usage/total_tokens"],
+        );
     }
     assert_superset("endpoint-models.txt", &session.surface);
 }

@@ -65,6 +65,14 @@ fn record_proof_commands(session: &mut Session) {
     );
     session.record("verify", "decoder.obk --model tiny");
     session.record_exit(1, "verify", "decoder.obk --model toy");
+    let verdict = session.record_exit(1, "verify --strict", "decoder.obk --model tiny");
+    session
+        .surface
+        .add_values("verify --strict", &verdict, &["/warning_codes/0"]);
+    session.record(
+        "verify --strict --allow",
+        "unchecked_weights decoder.obk --model tiny",
+    );
     session.record("inspect", "decoder.obk --model tiny");
     session.record("tokenize", "--model tiny --batch batch.jsonl");
     let answer = session.record("generate", "--model tiny --prompt Hi");
@@ -106,6 +114,13 @@ fn record_response_commands(session: &mut Session) {
     session.record(
         "verify --response",
         "response.json --prompt-from request.json --model tiny stored/p.obk",
+    );
+    session.record(
+        "verify --log-key",
+        &format!(
+            "{} --response response.json --prompt-from request.json --model tiny stored/p.obk",
+            key.trim()
+        ),
     );
     session.record(
         "log receipts",
@@ -193,6 +208,7 @@ fn json_keys_of_local_commands_are_backward_compatible() {
         "bench generate",
         "--model tiny --sequences 1 --tokens 2 --prompt-tokens 2",
     );
+    session.record("bench gates", "--compressions 16 --products 16");
     session.record("completions", "bash");
     session.record("manual", "man");
     assert_superset("local.txt", &session.surface);

@@ -12,14 +12,34 @@ use obelysk_runtime::register::needs::tensor_cache_bytes;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
 
+/// The releases whose files state resource limits that now follow the model, the memory and the
+/// disk by default. A file that states them keeps its values.
+const RELEASES_WITH_FIXED_LIMITS: [&str; 3] = ["4107a5c", "7ca264fa", "c9cbc35e"];
+
 fn assert_is_default<T: DeserializeOwned + PartialEq + Debug>(name: &str, default: &T) {
+    assert_is_default_but_for_limits(name, default, default);
+}
+
+fn assert_is_default_but_for_limits<T: DeserializeOwned + PartialEq + Debug>(
+    name: &str,
+    default: &T,
+    with_fixed_limits: &T,
+) {
     let name = format!("settings/{name}.toml");
     for release in releases_with(&name) {
+        let has_fixed_limits = RELEASES_WITH_FIXED_LIMITS
+            .iter()
+            .any(|commit| release.ends_with(commit));
+        let expected = if has_fixed_limits {
+            with_fixed_limits
+        } else {
+            default
+        };
         let file = release.join(&name);
         let text = std::fs::read_to_string(&file).expect("settings");
         assert_eq!(
             toml::from_str::<T>(&text).as_ref(),
-            Ok(default),
+            Ok(expected),
             "{}",
             file.display()
         );
@@ -33,19 +53,17 @@ fn settings_of_every_release_are_the_defaults() {
     assert_is_default("coordinator", &CoordinatorConfig::default());
     assert_is_default("local", &LocalConfig::default());
     assert_is_default("relay", &RelayConfig::default());
-    // These resource limits now follow the model, the memory and the disk by default. A file that
-    // states them keeps its values.
     let released_node = NodeConfig {
         fetch_models_bytes: 64 << 30,
         ..NodeConfig::new("node")
     };
-    assert_is_default("node", &released_node);
+    assert_is_default_but_for_limits("node", &NodeConfig::new("node"), &released_node);
     let released_serve = EndpointConfig {
         max_tokens: 1024,
         batch_tokens: 1024,
         ..EndpointConfig::default()
     };
-    assert_is_default("serve", &released_serve);
+    assert_is_default_but_for_limits("serve", &EndpointConfig::default(), &released_serve);
 }
 
 /// Lists the limits of caches that release 0.2.0 fixed, and that now follow the machine.
@@ -62,7 +80,8 @@ fn caches_have_these_new_default_limits() {
     assert_eq!(tensor_bytes, [32 * GIB, 200 * GIB]);
 }
 
-/// One release suffices, because the files of all releases decode to the same values.
+/// One release suffices, because the files of all releases decode to the same values, apart from
+/// resource limits.
 #[test]
 fn servers_start_with_released_settings() {
     let session = Session::empty().and_decoder();

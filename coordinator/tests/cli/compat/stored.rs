@@ -15,6 +15,12 @@ const EXPECTED_FILE: &str = "expected.json";
 const RUN_COMMAND: &str = "run --model tiny --prompt Hi --max-tokens 2 --out run";
 /// The state folders of a single coordinator and of a coordinator whose log is replicated by Raft.
 const COORDINATOR_FOLDERS: [&str; 2] = ["single", "replicated"];
+/// A backup of the replicated coordinator, which has its clients' limits, job owners and usage.
+const ACCOUNTS_BACKUP: &str = "replicated-backup";
+/// The state folder into which that backup is restored.
+const RESTORED: &str = "restored";
+/// Lists all usage. The default period is the current month, which would pass.
+const LIST_USAGE: &str = "client usage --daily --from 2020-01-01 --to 2099-12-31";
 /// A model with experts, extended precision, a rotated basis and joint trees.
 const FEATURE_MODEL: &str = "home/models/experts";
 /// The records of `model check`, which include the model `tiny`.
@@ -112,14 +118,14 @@ fn start_coordinator(session: &Session, folder: &str) -> (Running, Value) {
 }
 
 /// Proves on a node that has no model, and so must fetch the model that was pushed to the
-/// coordinator.
-fn prove_on_new_node(session: &Session, folder: &str, address: &str, ids: &str) {
+/// coordinator. `flags` name the input and the client.
+fn prove_on_new_node(session: &Session, folder: &str, address: &str, flags: &str) {
     let admin = format!("{folder}/admin.toml");
     let token = session.json(&format!("token create --admin {admin}"));
     let node_session = Session::empty();
     let _node = node(&node_session.sandbox, expect_str(&token["token"]), &[]);
     session.json(&format!(
-        "prove --model toy --ids {ids} --coordinator {address} --client {admin} --out cluster.obk"
+        "prove --model toy {flags} --coordinator {address} --out cluster.obk"
     ));
     session.json("verify cluster.obk --model toy");
 }
@@ -276,9 +282,24 @@ fn coordinators_keep_their_members_jobs_and_models() {
                 &fixture.session,
                 folder,
                 expect_str(&ready["address"]),
-                "2,7",
+                &format!("--ids 2,7 --client {folder}/admin.toml"),
             );
         }
+    }
+}
+
+fn start_restored_coordinator(session: &Session) -> Running {
+    session.json(&format!(
+        "coordinator restore {ACCOUNTS_BACKUP} --state {RESTORED} --keep-clients"
+    ));
+    start_coordinator(session, RESTORED).0
+}
+
+#[test]
+fn a_backup_restores_limits_job_owners_and_usage() {
+    for fixture in ReleaseFixture::for_each_release(&[ACCOUNTS_BACKUP]) {
+        let _coordinator = start_restored_coordinator(&fixture.session);
+        fixture.assert_same_results(RESTORED);
     }
 }
 
@@ -313,8 +334,8 @@ pub fn collect_results(session: &Session, commands: &[String]) -> Value {
         .collect()
 }
 
-/// Gives a new coordinator a client, a node, a model and a finished job. Returns the output of the
-/// list commands after a restart.
+/// Gives a new coordinator a node, a model, and a client with limits and a billed job, and backs it
+/// up. Returns the output of the list commands after a restart.
 fn populate_coordinator(session: &Session, folder: &str) -> Value {
     let admin = format!("--admin {folder}/admin.toml");
     let stop = |mut coordinator: Running| {
@@ -323,20 +344,32 @@ fn populate_coordinator(session: &Session, folder: &str) -> Value {
     };
     let (coordinator, ready) = start_coordinator(session, folder);
     session.json(&format!(
-        "client create laptop --ttl 365d --out {folder}.toml {admin}"
+        "client create laptop --ttl 365d --out {folder}.toml --weight 3 --max-priority 5 \
+         --max-jobs 8 --monthly-tokens 1000 --monthly-cpu-seconds 2000 {admin}"
     ));
     session.json(&format!("model push toy {admin}"));
-    prove_on_new_node(session, folder, expect_str(&ready["address"]), "3,1,4");
+    let job = format!("--ids 3,1,4 --client {folder}.toml");
+    prove_on_new_node(session, folder, expect_str(&ready["address"]), &job);
+    session.wait_for(&format!("{LIST_USAGE} {admin}"), |usage| {
+        usage[0]["proved_jobs"] == 1
+    });
     let jobs = session.json(&format!("job list --all {admin}"));
     session.wait_for_job_log(&format!("{} {admin}", expect_str(&jobs[0]["id"])));
+    session.json(&format!("coordinator backup {folder}-backup {admin}"));
     stop(coordinator);
     copy_private(
         &session.sandbox.path(folder),
         &session.sandbox.path(&format!("new/{folder}")),
     );
     let (coordinator, _) = start_coordinator(session, folder);
-    let lists = ["job list --all", "node list", "client list", "token list"]
-        .map(|command| format!("{command} {admin}"));
+    let lists = [
+        "job list --all",
+        "node list",
+        "client list",
+        "token list",
+        LIST_USAGE,
+    ]
+    .map(|command| format!("{command} {admin}"));
     let expected = collect_results(session, &lists);
     stop(coordinator);
     expected
@@ -383,6 +416,11 @@ fn write_stored_files() {
     for folder in COORDINATOR_FOLDERS {
         expected[folder] = populate_coordinator(&session, folder);
     }
+    let restored = start_restored_coordinator(&session);
+    let lists = ["job list --all", "client list", LIST_USAGE]
+        .map(|command| format!("{command} --admin {RESTORED}/admin.toml"));
+    expected[RESTORED] = collect_results(&session, &lists);
+    drop(restored);
     on_cluster(&mut session, "registered", |session, cluster| {
         super::cluster::register_on_cluster(
             session,
@@ -412,6 +450,7 @@ fn write_stored_files() {
         "home/wallet.obw",
         "run",
         "serve",
+        ACCOUNTS_BACKUP,
         FEATURE_MODEL,
         CHECK_RECORDS,
     ] {
