@@ -191,14 +191,15 @@ def c_library() -> Iterator[str]:
                 "named_ids": verdict["ids"][-1:],
                 "time": 0,
             }
-            result["check_texts"] = call_c(library, "obelysk_check_texts", json.dumps(request).encode(), b"".join(files.values()))
+            contents = b"".join(files.values())
+            result["check_texts"] = call_c(library, "obelysk_check_texts", json.dumps(request).encode(), contents)
             all_options = case["options"] | case["texts"]
             words = call_c(library, "obelysk_proof_options", json.dumps(all_options).encode())["options"]
             call = {key: request[key] for key in ("manifest", "files", "time")} | {
                 "options": all_options,
                 "verdict": call_c(library, "obelysk_verify_with_options", registration, proof, words.encode()),
             }
-            result["check_verdict"] = call_c(library, "obelysk_check_verdict", json.dumps(call).encode(), b"".join(files.values()))
+            result["check_verdict"] = call_c(library, "obelysk_check_verdict", json.dumps(call).encode(), contents)
         yield from flatten(f"{name}: $", result)
 
 
