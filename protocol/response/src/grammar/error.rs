@@ -29,6 +29,12 @@ pub enum GrammarError {
         /// What is wrong with it.
         problem: &'static str,
     },
+    /// The regular expression of a whole text is refused for this reason.
+    #[error("the regular expression {0}")]
+    Regex(&'static str),
+    /// The choices of a whole text are refused for this reason.
+    #[error("the list of choices {0}")]
+    Choices(&'static str),
     /// Compiling exceeds its limit on work.
     #[error(
         "the schema is too large or complex: use fewer alternatives, or smaller counts in patterns"

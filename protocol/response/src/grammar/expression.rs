@@ -2,7 +2,7 @@
 
 use super::budget::Budget;
 use super::rules::{Rules, ValueId};
-use super::text::Languages;
+use super::text::{Languages, StringRule, TextRule};
 use super::{GrammarError, Result, schema};
 use std::sync::Arc;
 
@@ -45,6 +45,8 @@ pub(super) enum Node {
     Token(u32, NodeId),
     Json(ValueId, NodeId),
     Until(Delimiter, NodeId),
+    /// A plain text, which ends the reply.
+    Text(Box<StringRule>),
     Choice(Vec<NodeId>),
 }
 
@@ -97,18 +99,28 @@ impl Grammar {
     /// # Errors
     /// A schema is invalid or cannot be enforced, a limit is exceeded, or there are no replies.
     pub fn compile(expression: &Expression) -> std::result::Result<Arc<Self>, GrammarError> {
-        let mut builder = Builder {
-            nodes: vec![Node::End],
-            rules: Rules::default(),
-            languages: Languages::new(),
-            budget: Budget::for_compiling(),
-        };
+        let mut builder = Builder::new();
         let start = builder.part(expression, END, 0)?;
-        Ok(Arc::new(Self {
-            start: start.ok_or(GrammarError::Unsatisfiable)?,
-            nodes: builder.nodes,
-            rules: builder.rules,
-        }))
+        Ok(builder.finish(start.ok_or(GrammarError::Unsatisfiable)?))
+    }
+
+    /// Compiles the replies that are `before` and then a text of `rule`, and the `others`. If tags
+    /// are `reserved`, the text begins with none of them, and not with white space.
+    pub(crate) fn ending_in_text(
+        before: &Expression,
+        rule: &TextRule,
+        reserved: &[&str],
+        others: Option<&Expression>,
+    ) -> Result<Arc<Self>> {
+        let mut builder = Builder::new();
+        let rule = rule.compile(reserved, &mut builder.budget)?;
+        let text = builder.add(Node::Text(rule.into()))?;
+        let mut starts = Vec::from_iter(builder.part(before, text, 0)?);
+        if let Some(others) = others {
+            starts.extend(builder.part(others, END, 0)?);
+        }
+        let start = builder.add(Node::Choice(starts))?;
+        Ok(builder.finish(start))
     }
 }
 
@@ -120,6 +132,23 @@ struct Builder {
 }
 
 impl Builder {
+    fn new() -> Self {
+        Self {
+            nodes: vec![Node::End],
+            rules: Rules::default(),
+            languages: Languages::new(),
+            budget: Budget::for_compiling(),
+        }
+    }
+
+    fn finish(self, start: NodeId) -> Arc<Grammar> {
+        Arc::new(Grammar {
+            nodes: self.nodes,
+            start,
+            rules: self.rules,
+        })
+    }
+
     fn add(&mut self, node: Node) -> Result<NodeId> {
         self.budget.spend(8)?;
         self.nodes.push(node);

@@ -18,5 +18,6 @@ pub use error::GrammarError;
 pub use exact::{is_same_schema, parse_exactly};
 pub use expression::{Expression, Grammar};
 pub use matcher::{Cursor, TokenTrie};
+pub(crate) use text::TextRule;
 
 type Result<T> = std::result::Result<T, GrammarError>;

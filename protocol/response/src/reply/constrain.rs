@@ -42,7 +42,7 @@ impl Request {
     /// that is cut off gives `length`. This compiles grammars, so it can block for a moment.
     ///
     /// # Errors
-    /// The schema of `response_format` is refused, or the model cannot combine it with tools.
+    /// The content's constraint is refused, or the model cannot combine it with tools.
     pub fn constrain(
         &mut self,
         prompts: &mut [EncodedPrompt],
@@ -64,14 +64,14 @@ impl Request {
         Ok(())
     }
 
-    /// Constrains a reply whose content has a schema.
+    /// Constrains a reply whose content has a schema, a list of choices or a regular expression.
     fn constrain_reply(
         &mut self,
         mut constraint: Constraint,
         format: &mut ReplyFormat,
         vocabulary: &Vocabulary,
     ) -> Result<(), RequestError> {
-        let content = Validator::of_content(constraint.schema())?;
+        let content = Validator::of_content(&constraint)?;
         constraint.reasoning = format.reasoning;
         if format.rules.has_tools() {
             let notation = format.call_format(vocabulary).ok_or_else(|| {
@@ -83,6 +83,11 @@ impl Request {
             constraint.compile(Some(vocabulary))?;
             self.report_refused(&strict.refused);
             format.rules.validate_with(validator);
+        } else if constraint.schema().is_empty() {
+            // A text that is valid alone may be refused after reasoning.
+            if constraint.reasoning.is_some() {
+                constraint.compile(Some(vocabulary))?;
+            }
         } else {
             constraint.has_grammar_1 = self.stops.is_empty() && constraint.in_grammar_1().is_ok();
         }

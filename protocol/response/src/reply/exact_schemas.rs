@@ -10,6 +10,9 @@ use std::collections::BTreeMap;
 /// The member in which a tool's schema passes, as text, from the Responses API to a chat request.
 const ATTACHED: &str = "exact_parameters";
 
+/// The fields of vLLM and llama.cpp that may have a schema.
+pub const VLLM_SCHEMAS: [&str; 3] = ["structured_outputs", "guided_json", "json_schema"];
+
 /// The fields of a request that may have schemas.
 pub struct ExactSchemas(BTreeMap<String, Value>);
 
@@ -17,8 +20,8 @@ impl ExactSchemas {
     pub fn read(body: &[u8]) -> Self {
         let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).unwrap_or_default();
         let read = |name: &str| Some((name.into(), parse_exactly(fields.get(name)?.get()).ok()?));
-        let names = ["response_format", "text", "tools"];
-        Self(names.into_iter().filter_map(read).collect())
+        let names = ["response_format", "text", "tools"].into_iter();
+        Self(names.chain(VLLM_SCHEMAS).filter_map(read).collect())
     }
 
     /// Takes the exact form of a field that was read as `value`.

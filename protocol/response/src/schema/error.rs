@@ -74,6 +74,12 @@ impl From<GrammarError> for SchemaError {
 
 impl From<SchemaError> for RequestError {
     fn from(error: SchemaError) -> Self {
-        Self::invalid_field("unsupported_value", "response_format", error.to_string())
+        let param = match error {
+            SchemaError::Refused(GrammarError::Regex(_) | GrammarError::Choices(_)) => {
+                "structured_outputs"
+            }
+            _ => "response_format",
+        };
+        Self::invalid_field("unsupported_value", param, error.to_string())
     }
 }

@@ -26,7 +26,10 @@ impl Matcher {
     /// # Errors
     /// As [`Constraint::new`] and [`Self::mask_after`].
     pub fn new(constraint: &Constraint, vocabulary: Arc<Vocabulary>) -> Result<Self, SchemaError> {
-        Ok(Self(if constraint.grammar == earlier_formats::GRAMMAR {
+        if constraint.is_released() && constraint.is_new() {
+            return Err(SchemaError::Malformed);
+        }
+        Ok(Self(if constraint.is_released() {
             Version::Earlier(earlier_formats::Matcher::new(constraint, vocabulary)?.into())
         } else {
             Version::Current(ReplyMatcher::new(constraint, vocabulary)?.into())
@@ -71,7 +74,8 @@ struct ReplyMatcher {
     opening: Option<(Block, Vec<u8>)>,
     /// The calls, if several may follow each other.
     repeated_calls: Option<Calls>,
-    has_schema: bool,
+    /// Whether the content is constrained.
+    has_content: bool,
     /// The last bytes that are not white space.
     visible: Recent,
     /// The masks in reasoning, by the number of bytes of its closing tag that precede them.
@@ -108,12 +112,12 @@ impl ReplyMatcher {
                 .map(|start| (start.block, Vec::new())),
             repeated_calls: (constraint.calls.clone())
                 .filter(|calls| calls.count == CallCount::Any),
-            has_schema: !constraint.schema.is_empty(),
+            has_content: constraint.has_content(),
             visible: Recent::default(),
             reasoning_masks: BTreeMap::new(),
             tokens: 0,
             mask: TokenMask::default(),
-            budget: Budget::default(),
+            budget: Budget::new(constraint.has_long_masks),
         };
         matcher.update_mask()?;
         Ok(matcher)
@@ -197,8 +201,9 @@ impl ReplyMatcher {
                 .closing()
                 .is_some_and(|tag| self.visible.ends_with(tag))
             && cursor.is_complete()
+            && !cursor.is_in_text()
         {
-            self.stage = if self.has_schema {
+            self.stage = if self.has_content {
                 Stage::AfterCall(Vec::new())
             } else {
                 Stage::Text(Scanner::new(calls, None))

@@ -1,4 +1,4 @@
-//! Computes the tokens that a request's schemas allow at each position of a reply
+//! Computes the tokens that a request's constraint allows at each position of a reply
 //! (`docs/specification/structured-output.md`).
 //!
 //! Verifiers compare a proof's masks with these, so any change to them needs a new grammar number.
@@ -8,6 +8,7 @@ mod calls;
 mod earlier_formats;
 mod error;
 mod matcher;
+mod plain_text;
 mod reasoning;
 mod scanner;
 mod strict_tools;
@@ -24,7 +25,7 @@ pub(crate) use strict_tools::StrictTools;
 pub(crate) use validator::Validator;
 pub use vocabulary::Vocabulary;
 
-use crate::grammar::{Expression, Grammar, parse_exactly};
+use crate::grammar::{Expression, Grammar, TextRule, is_same_schema, parse_exactly};
 use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -38,14 +39,17 @@ const GRAMMAR: u32 = 2;
 const MAX_SCHEMA_BYTES: usize = 64 << 10;
 
 /// The rules that an answer follows, in the form that the log stores. With the model's tokens, they
-/// determine its masks.
+/// determine its masks. An unknown key is an error, so no release misreads a later one's constraint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Constraint {
     grammar: u32,
-    /// The schema of the content. Without one, the content is free.
+    /// The schema of the content. Without it and without `text`, the content is free.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     schema: String,
+    /// The rule of a content that is not JSON.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    text: Option<TextRule>,
     /// The beginning of the answer, if the prompt has it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) prefix: String,
@@ -56,6 +60,9 @@ pub struct Constraint {
     /// Whether release 0.2.0 constrains the same request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_grammar_1: bool,
+    /// Whether the masks may exceed the limits of verifiers before release 0.2.2.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_long_masks: bool,
 }
 
 impl Constraint {
@@ -71,16 +78,107 @@ impl Constraint {
         Ok(constraint)
     }
 
+    /// Constrains an answer that is exactly one of these texts, without quotes.
+    ///
+    /// # Errors
+    /// The list is empty or too large.
+    pub fn choices(choices: &[String]) -> Result<Self, SchemaError> {
+        let constraint = Self::of_choices(choices);
+        constraint.compile(None).map(|_| constraint)
+    }
+
+    /// Constrains an answer that a regular expression matches as a whole.
+    ///
+    /// # Errors
+    /// The expression is invalid, unsupported or too large, or matches nothing.
+    pub fn regex(source: &str) -> Result<Self, SchemaError> {
+        let constraint = Self::of_regex(source);
+        constraint.compile(None).map(|_| constraint)
+    }
+
+    /// Like [`Self::choices`], but nothing is compiled yet.
+    pub(crate) fn of_choices(choices: &[String]) -> Self {
+        Self {
+            text: Some(plain_text::choices(choices)),
+            ..Self::of_text(String::new())
+        }
+    }
+
+    /// Like [`Self::regex`], but nothing is compiled yet.
+    pub(crate) fn of_regex(source: &str) -> Self {
+        Self {
+            text: Some(TextRule::Regex(source.to_owned())),
+            ..Self::of_text(String::new())
+        }
+    }
+
     /// Constrains the content by a [`canonical`] schema, or not at all if that is empty. Nothing is
     /// compiled yet.
     pub(crate) const fn of_text(schema: String) -> Self {
         Self {
             grammar: GRAMMAR,
             schema,
+            text: None,
             prefix: String::new(),
             reasoning: None,
             calls: None,
             has_grammar_1: false,
+            has_long_masks: false,
+        }
+    }
+
+    /// Lets the answer have as many masks as a verifier of release 0.2.2 accepts. No mask changes.
+    /// Grammar 1 keeps its own limit.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_long_masks(mut self) -> Self {
+        self.has_long_masks = !self.is_released();
+        self
+    }
+
+    /// Whether [`Self::with_long_masks`] has lifted the limits.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn has_long_masks(&self) -> bool {
+        self.has_long_masks
+    }
+
+    /// Whether releases before 0.2.2 refuse this constraint in a log.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_new(&self) -> bool {
+        self.text.is_some() || self.has_long_masks
+    }
+
+    /// Whether the content has a schema, a list of choices or a regular expression.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn has_content(&self) -> bool {
+        !self.schema.is_empty() || self.text.is_some()
+    }
+
+    /// Whether both constrain their content alike, apart from the drift of doubles.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_same_content(&self, other: &Self) -> bool {
+        self.text == other.text && is_same_schema(&self.schema, &other.schema)
+    }
+
+    /// Returns the distinct choices of the content in ascending order, if it has a list of them.
+    #[must_use]
+    pub fn choice_list(&self) -> Option<&[String]> {
+        match self.text.as_ref()? {
+            TextRule::Choices(choices) => Some(choices),
+            TextRule::Regex(_) => None,
+        }
+    }
+
+    /// Returns the regular expression of the content, if it has one.
+    #[must_use]
+    pub fn pattern(&self) -> Option<&str> {
+        match self.text.as_ref()? {
+            TextRule::Regex(source) => Some(source),
+            TextRule::Choices(_) => None,
         }
     }
 
@@ -154,13 +252,13 @@ impl Constraint {
 
     /// Takes the schema of `logged`, if it is the same apart from the drift of doubles.
     pub(crate) fn restore_numbers(&mut self, logged: &Self) {
-        if crate::grammar::is_same_schema(&self.schema, &logged.schema) {
+        if is_same_schema(&self.schema, &logged.schema) {
             self.schema.clone_from(&logged.schema);
         }
     }
 
     const fn has_free_content(&self) -> bool {
-        self.schema.is_empty() && self.prefix.is_empty()
+        !self.has_content() && self.prefix.is_empty()
     }
 
     /// Compiles the grammar of the whole reply. If the content is free, it has only the calls.
@@ -171,13 +269,19 @@ impl Constraint {
         if self.grammar != GRAMMAR {
             return Err(SchemaError::Grammar(self.grammar));
         }
-        if self.prefix.len() > MAX_SCHEMA_BYTES {
+        if self.prefix.len() > MAX_SCHEMA_BYTES || (self.text.is_some() && !self.schema.is_empty())
+        {
             return Err(SchemaError::Malformed);
         }
         let markers = Markers(vocabulary);
+        let demands_call = self.calls.is_some() && !self.prefix.is_empty();
+        if let Some(rule) = self.text.as_ref().filter(|_| !demands_call) {
+            let block = self.reasoning.map(|start| start.block);
+            return plain_text::compile(rule, block, self.calls.as_ref(), markers);
+        }
         let calls = self.calls.as_ref().map(|calls| calls.expression(markers));
         let reply = match calls.transpose()? {
-            Some(calls) if self.schema.is_empty() || !self.prefix.is_empty() => calls,
+            Some(calls) if self.schema.is_empty() || demands_call => calls,
             calls => self.reply(calls, markers)?,
         };
         Ok(Grammar::compile(&reply)?)

@@ -1,11 +1,11 @@
-//! Checks a finished text against a schema.
+//! Checks a finished text against a schema, a list of choices or a regular expression.
 //!
 //! Masks make a model write valid texts. But free text can also have the form of a call, and a
 //! stop sequence can cut JSON off, so the reply's decoder checks what it has read.
 
 use super::calls::object_schema;
-use super::syntax::{choice, sequence, text};
-use super::{SchemaError, parse};
+use super::syntax::{Markers, choice, sequence, text};
+use super::{Constraint, SchemaError, parse, plain_text};
 use crate::grammar::{Cursor, Expression, Grammar, TokenTrie};
 use serde::de::IgnoredAny;
 use std::sync::Arc;
@@ -18,6 +18,8 @@ const BYTES_PER_READ: usize = 2048;
 pub struct Validator {
     grammar: Arc<Grammar>,
     tools: Arc<[String]>,
+    /// Whether the texts are JSON, around which white space means nothing.
+    is_json: bool,
 }
 
 /// Validators are equal if one is a clone of the other.
@@ -30,11 +32,15 @@ impl PartialEq for Validator {
 impl Eq for Validator {}
 
 impl Validator {
-    /// Compiles a schema that is given as compact JSON.
-    pub fn of_content(schema: &str) -> Result<Self, SchemaError> {
+    /// Compiles the rule of a constraint's content.
+    pub fn of_content(constraint: &Constraint) -> Result<Self, SchemaError> {
         Ok(Self {
-            grammar: Grammar::compile(&Expression::Json(parse(schema)?))?,
+            grammar: match &constraint.text {
+                Some(rule) => plain_text::compile(rule, None, None, Markers(None))?,
+                None => Grammar::compile(&Expression::Json(parse(&constraint.schema)?))?,
+            },
             tools: Arc::default(),
+            is_json: constraint.text.is_none(),
         })
     }
 
@@ -52,13 +58,19 @@ impl Validator {
         Ok(Self {
             grammar: Grammar::compile(&choice(calls))?,
             tools: names.into(),
+            is_json: true,
         })
     }
 
     /// Whether a text is one of the schema's.
     pub fn accepts(&self, text: &str) -> bool {
+        let text = if self.is_json {
+            text.trim_ascii()
+        } else {
+            text
+        };
         Cursor::new(self.grammar.clone(), TokenTrie::new(&[], &[])).is_ok_and(|mut cursor| {
-            let mut parts = text.trim_ascii().as_bytes().chunks(BYTES_PER_READ);
+            let mut parts = text.as_bytes().chunks(BYTES_PER_READ);
             parts.all(|part| cursor.read(part).is_ok()) && cursor.is_complete()
         })
     }

@@ -5,6 +5,7 @@ mod keywords;
 mod limits;
 mod masks;
 mod scalars;
+mod texts;
 
 use obelysk_response::grammar::{Cursor, Expression, Grammar, GrammarError, TokenTrie};
 use serde_json::Value;

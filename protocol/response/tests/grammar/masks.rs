@@ -8,10 +8,10 @@ use obelysk_text::tokenizer::Tokenize;
 use serde_json::{Value, json};
 
 /// Single bytes, and tokens that cross the ends of characters, strings and values.
-struct Tokens(Vec<Vec<u8>>);
+pub struct Tokens(pub Vec<Vec<u8>>);
 
 impl Tokens {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let pieces = r#"a|ab|abc|abcabc|é|éa|😀|{"|":|": "|",|","|"}|"]|a"|b":|\"|\u|\u00|\ud83d|e9|12|007|.5|e-|1}|1,|],|null|true| "|{}|[]"#;
         let mut tokens = byte_tokens();
         tokens.extend(pieces.split('|').map(Vec::from));

@@ -81,7 +81,7 @@ impl Notation {
         )
     }
 
-    fn calls(&self, euros: &str) -> String {
+    pub fn calls(&self, euros: &str) -> String {
         let amount = self.calls.find("euros").unwrap();
         let (before, after) = self.calls.split_at(amount);
         before.to_owned() + &after.replacen('N', euros, 1)
@@ -103,11 +103,18 @@ impl<'a> Prepared<'a> {
         model: &'a Model,
         fields: Value,
     ) -> Result<Self, RequestError> {
+        let body = chat(fields);
+        Self::of(model, model.request(&body)?, prompter.encode(&body)?)
+    }
+
+    /// Constrains a request that has been read, and whose prompt has been encoded.
+    pub fn of(
+        model: &'a Model,
+        mut request: Request,
+        mut prompt: EncodedPrompt,
+    ) -> Result<Self, RequestError> {
         let size = model.tokenizer.get_vocab_size(true) as u32;
         let vocabulary = Vocabulary::new(&model.tokenizer, size, &[END]).unwrap();
-        let body = chat(fields);
-        let mut request = model.request(&body)?;
-        let mut prompt = prompter.encode(&body)?;
         request.constrain(std::slice::from_mut(&mut prompt), &vocabulary)?;
         Ok(Self {
             model,
@@ -125,7 +132,7 @@ impl<'a> Prepared<'a> {
         self.request.decoding.constraint.as_ref().unwrap()
     }
 
-    fn ids(&self, answer: &str) -> Vec<u32> {
+    pub fn ids(&self, answer: &str) -> Vec<u32> {
         [
             self.model.tokenizer.to_ids(answer, false).unwrap(),
             vec![END],
@@ -133,7 +140,7 @@ impl<'a> Prepared<'a> {
         .concat()
     }
 
-    fn masks(&self, answer: &str) -> Result<Vec<TokenMask>, SchemaError> {
+    pub fn masks(&self, answer: &str) -> Result<Vec<TokenMask>, SchemaError> {
         self.constraint().masks(&self.vocabulary, &self.ids(answer))
     }
 
@@ -143,19 +150,19 @@ impl<'a> Prepared<'a> {
     }
 
     /// Returns the parts of an answer that the masks allow, and that is complete.
-    fn reply(&self, answer: &str) -> Value {
+    pub fn reply(&self, answer: &str) -> Value {
         assert_eq!(self.masks(answer).map(drop), Ok(()), "{answer}");
         let completion = self.read(&self.ids(answer));
         assert_ne!(completion.finish_reason, "length", "{answer}");
         parts(&completion.reply)
     }
 
-    fn forbids(&self, answer: &str) -> bool {
+    pub fn forbids(&self, answer: &str) -> bool {
         self.masks(answer) == Err(SchemaError::Violated)
     }
 
     /// Returns the text of the tokens at free positions.
-    fn free_text(&self, answer: &str) -> String {
+    pub fn free_text(&self, answer: &str) -> String {
         let masks = self.masks(answer).unwrap();
         let mut ids = self.ids(answer);
         let mut masks = masks.iter();

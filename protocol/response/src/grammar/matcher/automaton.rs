@@ -166,6 +166,12 @@ impl Automaton {
         self.frames(state).any(|frame| *frame == Frame::Ended)
     }
 
+    /// Whether the last bytes may belong to a plain text.
+    pub fn is_in_text(&self, state: StateId) -> bool {
+        self.frames(state)
+            .any(|frame| matches!(frame, Frame::Text(..)))
+    }
+
     /// Returns the tokens that the grammar names here.
     pub fn named_tokens(&self, state: StateId) -> Vec<u32> {
         let token = |frame: &Frame| match *frame {

@@ -108,6 +108,11 @@ impl Cursor {
         Ok(mask)
     }
 
+    /// Whether the last bytes may belong to a plain text, in which tags mean nothing.
+    pub(crate) fn is_in_text(&self) -> bool {
+        self.automaton.is_in_text(self.state)
+    }
+
     /// Returns whether the text so far is a whole reply, with or without an end token.
     #[must_use]
     pub fn is_complete(&self) -> bool {

@@ -4,10 +4,10 @@
 //! So nested alternatives do not multiply (a graph-structured stack, after Tomita).
 
 use crate::grammar::budget::Budget;
-use crate::grammar::expression::{Node, NodeId};
+use crate::grammar::expression::{END, Node, NodeId};
 use crate::grammar::number::NumberState;
 use crate::grammar::rules::{ArrayRule, Member, ObjectRule, Rule, RuleId, ValueId};
-use crate::grammar::text::{StringState, StringStep, Utf8};
+use crate::grammar::text::{StringRule, StringState, StringStep, Utf8};
 use crate::grammar::{Grammar, GrammarError, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -88,16 +88,21 @@ pub enum Frame {
     Object(Members),
     Name(Members, Span, bool),
     Colon(Members, ValueId),
+    Text(NodeId, StringState),
 }
 
 impl Frame {
     /// Returns `n` if the allowed runs of ordinary characters are exactly those of up to `n`.
     pub fn ordinary_room(&self, grammar: &Grammar) -> Option<u32> {
-        let Self::String(id, state) = *self else {
-            return None;
-        };
-        match &grammar.rules.rules[id as usize] {
-            Rule::String(rule) => rule.ordinary_room(state),
+        match *self {
+            Self::String(id, state) => match &grammar.rules.rules[id as usize] {
+                Rule::String(rule) => rule.ordinary_room(state),
+                _ => None,
+            },
+            Self::Text(id, state) => match &grammar.nodes[id as usize] {
+                Node::Text(rule) => rule.ordinary_room(state),
+                _ => None,
+            },
             _ => None,
         }
     }
@@ -235,6 +240,7 @@ impl Parser {
                 Node::Choice(alternatives) => self.nodes.extend(alternatives),
                 Node::Json(value, next) => self.call(*value, false, 0, Frame::Node(*next)),
                 Node::Until(..) => self.add(0, Frame::Until(id, 0, Utf8::default())),
+                Node::Text(rule) => self.add_text(id, rule, StringState::default()),
                 Node::End | Node::Byte(..) | Node::Token(..) => self.add(0, Frame::Node(id)),
             }
         }
@@ -259,6 +265,14 @@ impl Parser {
         self.reached.push(Position { callers, frame });
     }
 
+    /// Adds a position in the plain text of a node, and the reply's end if the text is complete.
+    fn add_text(&mut self, id: NodeId, rule: &StringRule, state: StringState) {
+        self.add(0, Frame::Text(id, state));
+        if rule.is_complete(state) {
+            self.enter(END);
+        }
+    }
+
     /// Begins a value, after which `frame` continues.
     fn call(&mut self, value: ValueId, after_mark: bool, callers: u32, frame: Frame) {
         let caller = Position { callers, frame };
@@ -272,6 +286,14 @@ impl Parser {
             Frame::Ended => return Ok(()),
             Frame::Node(id) | Frame::Until(id, ..) => {
                 self.read_node(&grammar.nodes[id as usize], position.frame, byte);
+                return Ok(());
+            }
+            Frame::Text(id, state) => {
+                if let Node::Text(rule) = &grammar.nodes[id as usize]
+                    && let Some(state) = rule.read_unquoted(state, byte, &mut self.budget)?
+                {
+                    self.add_text(id, rule, state);
+                }
                 return Ok(());
             }
             Frame::Value(value, true) if byte == b' ' => {

@@ -6,6 +6,8 @@ mod languages;
 mod pattern;
 mod string;
 mod syntax;
+mod whole;
 
 pub use languages::{Language, Languages};
 pub use string::{StringRule, StringState, StringStep, Utf8, is_ordinary};
+pub use whole::TextRule;

@@ -4,7 +4,7 @@
 //! depends on that crate's version or on Unicode tables.
 
 use super::dfa::{DEAD, Dfa, Edge, LAST_LETTER, State, letter};
-use super::syntax::{self, NEGATIVE_LOOKAHEAD};
+use super::syntax::{self, NEGATIVE_LOOKAHEAD, Scope};
 use crate::grammar::budget::Budget;
 use crate::grammar::{GrammarError, Result};
 use regex_syntax::ast::{
@@ -37,8 +37,8 @@ const SPACES: &[[char; 2]] = &[
 const MATCH: u32 = 0;
 /// The lookahead that is `$`.
 const AT_END: u32 = 0;
-/// Stands for a part that is not supported, until [`compile`] returns.
-const UNSUPPORTED: GrammarError = GrammarError::Violated;
+/// The refusal of a part that only regex-syntax has. Rewriting leaves none.
+const UNSUPPORTED: GrammarError = GrammarError::Regex("has a part that is not supported");
 
 enum Node {
     Letter(Class, u32),
@@ -50,6 +50,16 @@ enum Node {
         later: u32,
         next: u32,
     },
+}
+
+impl Node {
+    const fn at_end(next: u32) -> Self {
+        Self::Lookahead {
+            at_start: AT_END,
+            later: AT_END,
+            next,
+        }
+    }
 }
 
 /// One way of matching, with the automaton and state of each lookahead that is still undecided.
@@ -76,20 +86,29 @@ struct Nfa {
 /// Returns the automaton of the strings that contain a match, or `None` if the pattern is invalid
 /// or not supported.
 pub fn compile(source: &str, budget: &mut Budget) -> Result<Option<Dfa>> {
+    match compile_for(source, Scope::Anywhere, budget) {
+        Err(GrammarError::Regex(_)) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Returns the automaton of the strings that match, or [`GrammarError::Regex`] with the reason why
+/// the pattern is refused.
+pub fn compile_for(source: &str, scope: Scope, budget: &mut Budget) -> Result<Dfa> {
     // The syntax tree takes a few hundred bytes for a character.
     budget.spend_each(source.len(), 32)?;
-    let Some(ast) = syntax::parse(source) else {
-        return Ok(None);
-    };
+    let ast = syntax::parse(source, scope).map_err(GrammarError::Regex)?;
     let mut nfa = Nfa::new(budget)?;
-    let body = match nfa.part(&ast, MATCH, budget) {
-        Err(error) if error == UNSUPPORTED => return Ok(None),
-        result => result?,
-    };
+    if scope == Scope::Whole {
+        let end = nfa.add(Node::at_end(MATCH));
+        let body = nfa.part(&ast, end, budget)?;
+        return nfa.determinise(body, true, budget);
+    }
+    let body = nfa.part(&ast, MATCH, budget)?;
     let search = nfa.add(Node::Choice(Vec::new()));
     let skip = nfa.add(Node::Letter(vec![[0, LAST_LETTER]], search));
     nfa.nodes[search as usize] = Node::Choice(vec![body, skip]);
-    nfa.determinise(search, true, budget).map(Some)
+    nfa.determinise(search, true, budget)
 }
 
 fn class(ranges: &[[char; 2]]) -> Class {
@@ -171,11 +190,7 @@ impl Nfa {
             }
             Ast::Assertion(assertion) => match assertion.kind {
                 AssertionKind::StartLine => Node::AtStart(next),
-                AssertionKind::EndLine => Node::Lookahead {
-                    at_start: AT_END,
-                    later: AT_END,
-                    next,
-                },
+                AssertionKind::EndLine => Node::at_end(next),
                 _ => return Err(UNSUPPORTED),
             },
             Ast::Group(group) => match &group.kind {
@@ -212,7 +227,9 @@ impl Nfa {
     ) -> Result<u32> {
         // Other dialects read `a++` as a possessive quantifier, and `^*` is invalid.
         if matches!(ast, Ast::Repetition(_) | Ast::Assertion(_)) {
-            return Err(UNSUPPORTED);
+            return Err(GrammarError::Regex(
+                "repeats a repetition, `^` or `$`: put a repetition in a group, as in `(a+)+`",
+            ));
         }
         let (min, max) = match *kind {
             RepetitionKind::ZeroOrOne => (0, Some(1)),

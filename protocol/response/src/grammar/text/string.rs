@@ -1,5 +1,5 @@
-//! Reads the inside of a JSON string byte by byte, and decides whether it can still end in a
-//! language and within limits on its length.
+//! Reads the inside of a JSON string, or a plain text, byte by byte, and decides whether it can
+//! still end in a language and within limits on its length.
 
 use super::dfa::{DEAD, Dfa, Edge, State, letter};
 use super::{Language, Languages};
@@ -129,10 +129,20 @@ impl StringRule {
         budget: &mut Budget,
     ) -> Result<Option<Self>> {
         let dfa = languages.automaton(language).clone();
+        Self::of_automaton(dfa, language == Language::ALL, length, is_plain, budget)
+    }
+
+    pub(super) fn of_automaton(
+        dfa: Arc<Dfa>,
+        has_all_strings: bool,
+        length: Count,
+        is_plain: bool,
+        budget: &mut Budget,
+    ) -> Result<Option<Self>> {
         let size: usize = dfa.states.iter().map(|state| 1 + state.edges.len()).sum();
         budget.spend(8 + size)?;
         let mut endings = Vec::new();
-        if language != Language::ALL {
+        if !has_all_strings {
             budget.spend_each(length.min as usize, 4 + size / 4)?;
             endings.push(dfa.distances(|state| state.accepts, |state| state.edges.clone()));
             for row in 0..length.min as usize {
@@ -191,10 +201,30 @@ impl StringRule {
         let state = &self.dfa.states[at.state as usize];
         budget.spend(state.edges.len() / 16)?;
         if at.partial == Partial::None && byte == b'"' {
-            let can_close = state.accepts && at.count >= self.length.min;
-            return Ok(can_close.then_some(StringStep::Closed));
+            return Ok(self.is_complete(at).then_some(StringStep::Closed));
         }
         Ok(self.read_inside(at, byte).map(StringStep::Inside))
+    }
+
+    /// Like [`Self::read`], for a text in which each character stands for itself.
+    pub fn read_unquoted(
+        &self,
+        at: StringState,
+        byte: u8,
+        budget: &mut Budget,
+    ) -> Result<Option<StringState>> {
+        budget.spend(self.dfa.states[at.state as usize].edges.len() / 16)?;
+        Ok(match at.partial {
+            Partial::None => (Utf8::default().read(byte)).and_then(|start| self.utf8(at, start)),
+            _ => self.read_inside(at, byte),
+        })
+    }
+
+    /// Whether the characters so far are a string of the set.
+    pub fn is_complete(&self, at: StringState) -> bool {
+        at.partial == Partial::None
+            && self.dfa.states[at.state as usize].accepts
+            && at.count >= self.length.min
     }
 
     fn read_inside(&self, at: StringState, byte: u8) -> Option<StringState> {

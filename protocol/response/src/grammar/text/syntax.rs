@@ -12,6 +12,16 @@ pub const NEGATIVE_LOOKAHEAD: &str = "not_ahead";
 /// Maximum nesting of groups, which bounds the recursion over a syntax tree.
 const MAX_GROUP_DEPTH: u32 = 32;
 
+/// The reason for a refusal, unless a more specific one is known.
+const INVALID: &str = "is not valid: check its brackets, escapes, ranges and counts";
+
+/// The part of a string that a pattern must match.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    Anywhere,
+    Whole,
+}
+
 /// A character, or the letter of a class such as `\d`.
 #[derive(Clone, Copy)]
 enum Atom {
@@ -22,21 +32,31 @@ enum Atom {
 struct Rewriter<'a> {
     rest: &'a str,
     output: String,
+    scope: Scope,
+    /// The reason, if rewriting fails.
+    problem: &'static str,
 }
 
-/// Returns the syntax tree of a pattern, unless it is invalid or not supported.
-pub fn parse(source: &str) -> Option<Ast> {
+/// Returns the syntax tree of a pattern, or the reason why it is invalid or not supported.
+pub fn parse(source: &str, scope: Scope) -> Result<Ast, &'static str> {
     let mut rewriter = Rewriter {
         rest: source,
         output: String::new(),
+        scope,
+        problem: INVALID,
     };
-    rewriter.pattern()?;
+    rewriter.pattern().ok_or(rewriter.problem)?;
     // A group nests an alternation, a sequence and a repetition. The rewriter has the exact limit.
     let mut parser = ParserBuilder::new().nest_limit(8 * MAX_GROUP_DEPTH).build();
-    parser.parse(&rewriter.output).ok()
+    parser.parse(&rewriter.output).map_err(|_| INVALID)
 }
 
 impl<'a> Rewriter<'a> {
+    const fn refuse<T>(&mut self, problem: &'static str) -> Option<T> {
+        self.problem = problem;
+        None
+    }
+
     fn next(&mut self) -> Option<char> {
         let mut characters = self.rest.chars();
         let character = characters.next()?;
@@ -73,7 +93,7 @@ impl<'a> Rewriter<'a> {
                 }
                 '[' => self.class()?,
                 '{' => self.brace()?,
-                '(' if depth == MAX_GROUP_DEPTH => return None,
+                '(' if depth == MAX_GROUP_DEPTH => return self.refuse("nests groups too deeply"),
                 '(' => {
                     depth += 1;
                     self.group()?;
@@ -95,12 +115,17 @@ impl<'a> Rewriter<'a> {
             self.output += &format!("(?P<{POSITIVE_LOOKAHEAD}{unique}>");
         } else if self.skip("?!") {
             self.output += &format!("(?P<{NEGATIVE_LOOKAHEAD}{unique}>");
+        } else if self.skip("?<=") || self.skip("?<!") {
+            return self.refuse("has a lookbehind, which is not supported");
         } else {
             if self.skip("?<") || self.skip("?P<") {
                 let name = self.take_while(|x| x.is_ascii_alphanumeric() || x == '_');
                 (!name.is_empty() && self.skip(">")).then_some(())?;
             } else if !self.skip("?:") && self.rest.starts_with('?') {
-                return None;
+                return self.refuse(
+                    "has a flag such as `(?i)` or another special group, which is not supported: \
+                     list the characters, as in `[Yy]es`",
+                );
             }
             self.output += "(?:";
         }
@@ -117,8 +142,10 @@ impl<'a> Rewriter<'a> {
             return Some(());
         }
         self.output += &format!("{{{count}}}");
-        // Dialects disagree on `{,5}`.
-        (!count.starts_with(',')).then_some(())
+        if count.starts_with(',') {
+            return self.refuse("has `{,n}`, which dialects read differently: write `{0,n}`");
+        }
+        Some(())
     }
 
     fn hexadecimal(&mut self, length: usize) -> Option<u32> {
@@ -152,7 +179,7 @@ impl<'a> Rewriter<'a> {
                 }
                 code => code,
             },
-            other if other.is_ascii_alphanumeric() => return None,
+            other if other.is_ascii_alphanumeric() => return self.refuse(escape_problem(other)),
             other => other.into(),
         }))
     }
@@ -162,7 +189,9 @@ impl<'a> Rewriter<'a> {
             '\\' if self.skip("b") => Some(Atom::Character(8)),
             '\\' => self.escape(),
             // Other dialects begin a POSIX class so.
-            '[' if self.rest.starts_with(':') && self.has_posix_name() => None,
+            '[' if self.rest.starts_with(':') && self.has_posix_name() => {
+                self.refuse("has a POSIX class, which is not supported: use a range such as `a-z`")
+            }
             other => Some(Atom::Character(other.into())),
         }
     }
@@ -176,6 +205,13 @@ impl<'a> Rewriter<'a> {
     fn class(&mut self) -> Option<()> {
         let is_negated = self.skip("^");
         if self.skip("]") {
+            // JSON Schema prescribes ECMA-262, but a whole answer's pattern is often Python's.
+            if self.scope == Scope::Whole {
+                return self.refuse(
+                    "has `[]` or `[^]`, which dialects read differently: write `\\]` for a \
+                     bracket, or `[\\s\\S]` for any character",
+                );
+            }
             self.output += if is_negated { r"[\s\S]" } else { r"[^\s\S]" };
             return Some(());
         }
@@ -194,5 +230,18 @@ impl<'a> Rewriter<'a> {
         }
         self.output.push(']');
         Some(())
+    }
+}
+
+/// Returns the reason why a backslash before this letter or digit is refused.
+const fn escape_problem(letter: char) -> &'static str {
+    match letter {
+        '1'..='9' | 'k' => "has a backreference, which is not supported",
+        'b' | 'B' => "has a word boundary, which is not supported",
+        'p' | 'P' => "has a Unicode property, which is not supported: use a range such as `[À-ÿ]`",
+        'A' | 'Z' | 'z' => {
+            "has `\\A`, `\\Z` or `\\z`: remove it, because the whole answer must match"
+        }
+        _ => "has an unknown escape",
     }
 }

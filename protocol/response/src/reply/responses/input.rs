@@ -126,6 +126,7 @@ fn translate_options(fields: &mut Fields) -> Result<(), RequestError> {
         let nested = json!({ "type": choice["type"], "function": { "name": choice["name"] } });
         fields.set("tool_choice", nested);
     }
+    crate::reply::response_format::restore_vllm_numbers(fields);
     let text: Value = fields.take("text", "an object")?.unwrap_or_default();
     let text = fields.schemas.field("text", text);
     let format = &text["format"];
