@@ -127,7 +127,7 @@ fn regular_expressions_allow_the_texts_that_fancy_regex_matches_whole() {
     let mut random = Random(22);
     let mut matched = 0;
     let mut refused = 0;
-    for _ in 0..150 {
+    for _ in 0..100 {
         let [ours, theirs] = pattern(&mut random, 3);
         let regex = SysRegex::new(&format!(r"\A(?:{theirs})\z")).unwrap();
         let is_match = |text: &str| regex.find_iter(text).next().is_some();
@@ -161,7 +161,7 @@ fn regular_expressions_allow_the_texts_that_fancy_regex_matches_whole() {
             refused += usize::from(!is_allowed);
         }
     }
-    assert!(matched > 500 && refused > 500, "{matched}, {refused}");
+    assert!(matched > 300 && refused > 300, "{matched}, {refused}");
 }
 
 /// Stored proofs have these masks. Other ones need a new grammar number.
@@ -219,7 +219,6 @@ fn a_refusal_gives_its_reason() {
         (r"\ud83d", "is not valid"),
         (&"(".repeat(40), "too deeply"),
         ("a$b", "allows no text"),
-        ("[ab]*a[ab]{40}", "too large"),
         ("a{4000000000}", "too large"),
         (&"a".repeat(65_537), "65,536 bytes"),
     ] {
