@@ -197,22 +197,29 @@ extern "C" __global__ void activate(const u32* acc, const u32* bias, const i32* 
 // Finds each row's largest logit, with bias and noise, among `vocab` tokens from `first_token`, which
 // is a multiple of 4. `best` must start as all ones, and ends with the token in its low word. The
 // least value wins, so a tie goes to the smallest token id. A thread handles the four tokens that
-// share a call of the random number generator.
-extern "C" __global__ void choose_tokens(const u32* acc, const CapPoint* cap, const u32* bias, const Noise* noises, const i32* gumbel_tables, u32 first_token, u32 vocab, u32 blocks_per_row, u64* best) {
+// share a call of the random number generator. In a row whose `wants_logits` is not 0, the logits
+// without noise replace the sums in `acc`.
+extern "C" __global__ void choose_tokens(u32* acc, const CapPoint* cap, const u32* bias, const Noise* noises, const u32* wants_logits, const i32* gumbel_tables, u32 first_token, u32 vocab, u32 blocks_per_row, u64* best) {
     u32 row = blockIdx.x / blocks_per_row, group = blockIdx.x % blocks_per_row * blockDim.x + threadIdx.x;
     u64 least = ~0ull;
     if (4 * group < vocab) {
         Noise noise = noises[row];
+        bool stores_logits = wants_logits[row];
+        Quad logits = {};
+        u32* sums = acc + (u64)row * vocab;
         NoiseWords words = {};
         if (noise.scale) words = noise_words(noise, first_token / 4 + group);
 #pragma unroll
         for (u32 i = 0; i < 4; i++) {
             u32 token = 4 * group + i;
             if (token >= vocab) continue;
-            u32 logit = soft_cap(cap, acc[(u64)row * vocab + token]) + bias[token];
+            u32 logit = soft_cap(cap, sums[token]) + bias[token];
+            logits.of[i] = logit;
             if (noise.scale) logit += (u32)noise_from_word(gumbel_tables, noise.scale, words.word[i]);
             least = Least()(least, (u64)descending(logit) << 32 | (first_token + token));
         }
+        // A store between the loads above would keep them from overlapping.
+        if (stores_logits) store_quad<false>((i32*)sums, 4 * group, vocab, logits);
     }
     least = warp_reduce(least, Least());
     if (threadIdx.x % WARP == 0) atomicMin(best + row, least);

@@ -9,9 +9,11 @@ use super::placement::Parallelism;
 use crate::DeviceError;
 use obelysk_model::IntegerModel;
 use obelysk_model::infer::int16::accelerator::{GenerationError, Offload};
+use obelysk_model::infer::int16::score::{GivenCompletion, MAX_TOP_LOGPROBS, ScoreError};
 use obelysk_model::infer::int16::stage::{Chunk, Prefix, Stage};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, QkNorm};
+use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::{Sampling, segment_count};
 use std::sync::Arc;
 
@@ -23,8 +25,8 @@ const FEATURE_PROMPT_ROWS: usize = 3 * EXPERT_BATCH / 2 + 1;
 const GROUP_PROMPT_ROWS: usize = 2;
 /// Rows of padding: too many for the narrow matrix product, and too few for the tiled one.
 const PADDING_ROWS: usize = 5;
-/// Number of tokens that are sampled: enough to capture a graph of the head, and to replay it.
-const SAMPLED_TOKENS: usize = 3;
+/// Number of tokens that are sampled: enough to capture a graph of the head, which scoring replays.
+const SAMPLED_TOKENS: usize = 2;
 
 /// A group of kernels that one toy model covers.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -202,17 +204,25 @@ fn matches_cpu(
     match on_gpu.as_ref().err().and_then(device_error) {
         Some(DeviceError::Differs { .. }) => Ok(false),
         Some(error) => Err(error.clone()),
-        None => Ok(on_gpu.is_ok() && on_gpu.ok() == run(None).ok()),
+        None => Ok(on_gpu.is_ok_and(|it| it.lists.is_ok() && Some(it) == run(None).ok())),
     }
 }
 
-/// Runs a prefill, some sampled tokens and rows of padding, and returns the tokens and all hidden
-/// states.
+/// What a toy model computes.
+#[derive(PartialEq)]
+struct Results {
+    /// The tokens and all hidden states.
+    values: Vec<i32>,
+    /// The likeliest tokens of one position, which show its logits.
+    lists: Result<SequenceLists, ScoreError>,
+}
+
+/// Runs a prefill, some sampled tokens, a scored token and rows of padding.
 fn results(
     model: &IntegerModel,
     prompt_rows: usize,
     offload: Option<Offload<'static>>,
-) -> Result<Vec<i32>, GenerationError> {
+) -> Result<Results, GenerationError> {
     let descriptor = toy::int16_of(model);
     let segments = segment_count(&model.descriptor);
     let mut stage = Stage::with_offload(descriptor, 0..segments, offload)?;
@@ -231,9 +241,15 @@ fn results(
         rows = values.len();
         values.extend(next);
     }
-    let text = Prefix::new(0, rows);
-    run(Chunk::new(1, 0, &[0; PADDING_ROWS]).padding(text))?;
+    run(Chunk::new(0, rows, &values[rows..]))?;
+    let prompt = values.iter().map(|id| id.cast_unsigned()).collect();
+    let given = GivenCompletion::new(prompt, vec![0]).logprobs(Some(MAX_TOP_LOGPROBS));
+    let lists = stage.score(descriptor, &model.weights, 0, &given, 0..1, &|| ());
+    // If scoring has met a failure of the GPU, this pass reports it.
+    let text = Prefix::new(0, values.len());
+    let padding = Chunk::new(1, 0, &[0; PADDING_ROWS]).padding(text);
+    stage.try_run(descriptor, &model.weights, &[padding], &|| ())?;
     let saved = stage.take_rows(descriptor, &[text, Prefix::new(1, PADDING_ROWS)])?;
     values.extend((1..segments).flat_map(|segment| saved.hidden_state_before(segment)));
-    Ok(values)
+    Ok(Results { values, lists })
 }

@@ -276,7 +276,8 @@ impl Generator {
         let row_count = pass.input.len() / input_width;
         let output_is_valid = match pass.output {
             PassOutput::Rows => end <= head,
-            PassOutput::HeadInput => end == head,
+            // No generator asks for this, because the head returns the logits.
+            PassOutput::HeadInput => false,
             PassOutput::Tokens(requests) => {
                 end == head + 1
                     && requests
@@ -324,11 +325,10 @@ impl Generator {
             outputs.extend(output.values);
             state = output.state;
         }
-        if let (PassOutput::HeadInput, Some(state)) = (pass.output, state) {
-            return Ok(state.download_stream()?);
-        }
         let is_foreign = |id: &i32| id.cast_unsigned() >= self.model.vocab;
-        if matches!(pass.output, PassOutput::Tokens(_)) && outputs.iter().any(is_foreign) {
+        if let PassOutput::Tokens(requests) = pass.output
+            && outputs.iter().take(requests.len()).any(is_foreign)
+        {
             return Err(DeviceError::Differs {
                 name: self.gpus[self.gpus.len() - 1].info().name.clone(),
                 what: "the next token",

@@ -8,7 +8,6 @@ use super::kernels::PAGE_POSITIONS;
 use super::layout::{Offsets, layers_of, stride};
 use super::rank::Caches;
 use super::{overflow, state};
-use crate::DeviceError;
 use bytemuck::{Pod, Zeroable};
 use obelysk_model::infer::int16::accelerator::{CacheId, Row, TokenRequest};
 use obelysk_model::infer::int16::decode::rotations_of;
@@ -33,14 +32,6 @@ pub(super) struct DeviceState<'a> {
     pub buffer: &'a Buffer,
     pub stream: Range<usize>,
     pub shared_norm: Option<Range<usize>>,
-}
-
-impl DeviceState<'_> {
-    /// Returns the residual stream, row by row.
-    pub fn download_stream(&self) -> Result<Vec<i32>, DeviceError> {
-        let values = self.stream.len() / size_of::<i32>();
-        self.buffer.download(self.stream.start, values)
-    }
 }
 
 /// The segments of a pass that one part runs.
@@ -79,6 +70,19 @@ impl PartialPass<'_> {
     /// Returns the number of positions that all rows attend to, not counting windows.
     pub fn positions(&self) -> usize {
         self.contexts().sum()
+    }
+
+    /// Returns the indices of the requests in the order of the head's rows. Those that want logits
+    /// come first, so that their logits are one download.
+    pub fn head_order(&self) -> Vec<usize> {
+        let mut order: Vec<usize> = (0..self.requests.len()).collect();
+        order.sort_by_key(|&index| !self.requests[index].wants_logits);
+        order
+    }
+
+    /// Returns the number of requests that want logits.
+    pub fn logit_rows(&self) -> usize {
+        self.requests.iter().filter(|it| it.wants_logits).count()
     }
 
     fn contexts(&self) -> impl Iterator<Item = usize> {
@@ -154,8 +158,11 @@ pub(super) struct InputLayout<'a> {
     pub rotations: BTreeMap<Vec<u64>, usize>,
     /// `counts` in `kernels/generation/experts.cu`.
     pub expert_counts: usize,
+    /// This and the other arrays of requests are in the [head's order](PartialPass::head_order).
     pub requested_rows: usize,
     pub noise: usize,
+    /// A flag for each request. It is not part of the shape, so one graph serves any mix of them.
+    pub wants_logits: usize,
     /// The [reports of overflows](overflow), with which the outputs begin.
     pub overflows: usize,
     /// For each request, a 64-bit value whose low word becomes the token.
@@ -190,6 +197,7 @@ impl<'a> InputLayout<'a> {
             expert_counts: offsets.add::<u32>(1 + most_experts.unwrap_or(0)),
             requested_rows: offsets.add::<u32>(shape.requests),
             noise: offsets.add::<[u32; 6]>(shape.requests),
+            wants_logits: offsets.add::<u32>(shape.requests),
             overflows: offsets.add::<u32>(overflow::KINDS.len()),
             best_tokens: offsets.add::<u64>(shape.requests),
             input_norm: has_norm.then(|| offsets.add::<i16>(shape.rows * stride(width))),
@@ -234,13 +242,18 @@ impl<'a> InputLayout<'a> {
                 &short_rotations(frequencies, pass.rows),
             );
         }
-        let requests = pass.requests.iter();
+        let order = pass.head_order();
+        let requests = order.iter().map(|&index| &pass.requests[index]);
+        let wants_logits: Vec<u32> = (requests.clone())
+            .map(|request| request.wants_logits.into())
+            .collect();
         let requested_rows: Vec<u32> = requests.clone().map(|request| request.row).collect();
         let noise: Vec<[u32; 6]> = requests
             .map(|request| request.noise.map_or([0; 6], |noise| noise.parameters()))
             .collect();
         write(&mut upload, self.requested_rows, &requested_rows);
         write(&mut upload, self.noise, &noise);
+        write(&mut upload, self.wants_logits, &wants_logits);
         write(&mut upload, self.best_tokens, &vec![u64::MAX; noise.len()]);
         upload
     }

@@ -2,9 +2,10 @@
 //!
 //! A [`Generator`] is the [`Accelerator`](obelysk_model::infer::int16::accelerator::Accelerator) of
 //! one model, or of one stage of it. Weights and KV caches stay on the GPUs, so a step is one small
-//! upload, one graph of twelve launches for each plain layer, and one download. Several GPUs share
-//! a model with either kind of [`Parallelism`]. The kernels are a module of their own, which is
-//! compiled and checked against the CPU when a [`GenerationGpu`] is first used.
+//! upload, one graph of twelve launches for each plain layer, and one download. Any logits that
+//! requests want are a second download. Several GPUs share a model with either kind of
+//! [`Parallelism`]. The kernels are a module of their own, which is compiled and checked against
+//! the CPU when a [`GenerationGpu`] is first used.
 
 mod cache_transfer;
 mod check;

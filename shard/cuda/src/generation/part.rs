@@ -8,13 +8,14 @@ use super::gpu::{Buffer, CountedBytes, GenerationGpu, GpuSet};
 use super::inputs::{DeviceState, InputLayout, PartialPass};
 use super::kernels::PAGE_POSITIONS;
 use super::layout::cached_layers;
+use super::outputs::{self, Outputs};
+use super::overflow;
 use super::pass::Launcher;
 use super::placement::Share;
 use super::rank::Rank;
 use super::weight_cache::{SharedSegments, WeightCache};
 use super::weights::SegmentLayout;
 use super::workspace::Workspace;
-use super::{outputs, overflow};
 use crate::DeviceError;
 use obelysk_model::infer::decoder::Source;
 use obelysk_model::infer::int16::accelerator::{CacheId, GenerationError};
@@ -25,7 +26,8 @@ use std::sync::Arc;
 
 /// The result of a pass through a part.
 pub(super) struct PartOutput<'a> {
-    /// The tokens if the pass ends with the head, and otherwise the hidden states that it saves.
+    /// The tokens and any logits if the pass ends with the head, and otherwise the hidden states
+    /// that it saves.
     pub values: Vec<i32>,
     /// The input of the next part, unless the pass ends with the head.
     pub state: Option<DeviceState<'a>>,
@@ -178,12 +180,12 @@ impl Part {
         self.reserve_workspaces(&layouts, start)?;
 
         // A round runs the segments that are resident together, which normally are all of them.
-        let mut words = Vec::new();
+        let mut downloads = Vec::new();
         let mut next = start;
         while next < end {
             self.weights.load(&self.ranks, model, source, next)?;
             let round = next..(next..end).find(|&s| !self.is_resident(s)).unwrap_or(end);
-            words = self.on_each_gpu(|gpu, index| {
+            downloads = self.on_each_gpu(|gpu, index| {
                 let (layout, buffer) = (&layouts[index], &self.workspaces[index]);
                 if round.start == start {
                     let pages = inputs.with_pages(&upload, pass, &self.ranks[index].caches);
@@ -195,9 +197,10 @@ impl Part {
                     _ => launch(gpu)?,
                 }
                 if round.end < end {
-                    return gpu.synchronise().map(|()| Vec::new());
+                    return gpu.synchronise().map(|()| Outputs::default());
                 }
-                outputs::download(layout, buffer)
+                let logit_count = pass.logit_rows() * self.ranks[index].size.tokens;
+                outputs::download(layout, buffer, logit_count)
             })?;
             (round.start.max(1)..round.end.min(head)).for_each(|_| progress());
             next = round.end;
@@ -205,15 +208,15 @@ impl Part {
         for row in pass.rows {
             self.record_length(row.cache, row.position as usize + 1);
         }
-        overflow::warn(model, &outputs::overflows(&words));
+        overflow::warn(model, &outputs::overflows(&downloads));
         if has_head {
             return Ok(PartOutput {
-                values: outputs::tokens(&inputs, &words),
+                values: outputs::tokens_and_logits(&inputs, pass, &downloads),
                 state: None,
             });
         }
         Ok(PartOutput {
-            values: outputs::states(model, &layouts[0], &words[0]),
+            values: outputs::states(model, &layouts[0], &downloads[0]),
             state: Some(layouts[0].last_state(model, &self.workspaces[0])),
         })
     }

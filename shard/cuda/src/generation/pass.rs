@@ -642,7 +642,8 @@ impl Launcher<'_> {
         )
     }
 
-    /// Chooses the best of this GPU's tokens for each request, from the stream `x`.
+    /// Chooses the best of this GPU's tokens for each request, from the stream `x`. The logits that
+    /// requests want are left in the accumulators.
     fn head(&self, weights: &Buffer, layout: &HeadLayout, x: Address) -> Result<(), DeviceError> {
         let work = self.workspace;
         let selected = self.at(work.inputs.requested_rows);
@@ -661,6 +662,7 @@ impl Launcher<'_> {
                 &weights.at_or_null(layout.cap.map(|cap| cap.offset)),
                 &weights.at(layout.projection.bias),
                 &self.at(work.inputs.noise),
+                &self.at(work.inputs.wants_logits),
                 &self.table_buffer.at(self.tables.gumbel),
                 &self.size.first_token,
                 &self.size.tokens,

@@ -81,7 +81,7 @@ pub(super) struct Workspace<'a> {
     stream_bytes: usize,
     /// The input of the next matrix product.
     pub digits: usize,
-    /// The output of the last matrix product.
+    /// The output of the last matrix product. After the head, it begins with any wanted logits.
     pub accumulators: usize,
     /// The output of `sum_head_squares`.
     pub head_squares: usize,
