@@ -1,22 +1,27 @@
 //! Tests layer groups on a device: the CPU's bytes, what is copied, and what fits in memory.
 
 use crate::circuits::{default_input, input_with_lengths, with_long_rows};
-use crate::devices::{LINK_NEVER_FAILS, group, host};
+use crate::devices::{LINK_NEVER_FAILS, gpu, group, host};
 use crate::end_to_end::TOY_SECURITY;
 use crate::hidden::assert_no_cpu_columns;
 use crate::rng::Rng;
 use obelysk_cuda::estimate::{BlankGroup, GroupEvent, SampleGroup};
 use obelysk_cuda::host::Host;
 use obelysk_cuda::{CudaBackend, Device, attempt};
+use obelysk_model::infer::BatchGenerator;
+use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::{IntegerModel, WeightSource as _, preset};
+use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::circuit::lists::{self, TokenMask};
+use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::masks::Key;
 use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
-use obelysk_protocol::verifier::aggregate::verify_reduced;
+use obelysk_protocol::verifier::VerifyError;
+use obelysk_protocol::verifier::aggregate::{check_proof, verify_reduced};
 use obelysk_protocol::verifier::groups::{Groups, ProofLayout, choose};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::group::{GroupProver, HiddenState};
@@ -325,6 +330,60 @@ fn grouped_poseidon_proof_matches_the_cpu() {
     let input = default_input(&model);
     GroupedJob::new::<Poseidon252>(model, input, &[2, 1])
         .assert_matches_cpu::<Poseidon252, _>(&[CudaBackend::new(host)]);
+}
+
+/// Returns the statement of an answer with masks, top-p, a penalty and log-probabilities.
+fn decoded_input(model: &IntegerModel) -> PublicInput {
+    let sampling = Sampling {
+        temperature: 900,
+        seed: 3,
+    };
+    let decoding = Decoding::new(Some(sampling))
+        .with_top_logprobs(Some(2))
+        .with_option(DecodingOption::TopP, 0.9)
+        .and_then(|it| it.with_option(DecodingOption::RepetitionPenalty, 1.3))
+        .unwrap();
+    let prompt = vec![3, 4];
+    let masks = vec![(2..9).collect(), TokenMask::free(), (4..6).collect()];
+    let mut batch = BatchGenerator::new(&model.descriptor).unwrap();
+    let sequence = batch.join_with(&prompt, &decoding).unwrap();
+    let next_token = |mask: &TokenMask| {
+        batch.set_mask(sequence, mask.clone()).unwrap();
+        batch.step(&model.weights).unwrap()[0].id
+    };
+    let completion = masks.iter().map(next_token).collect();
+    let given = GivenCompletion::new(prompt, completion)
+        .decoded(decoding)
+        .masked(masks);
+    let measured = measure(&model.descriptor, &model.weights, &given).unwrap();
+    PublicInput {
+        ids: given.ids(),
+        sequences: vec![given.sequence()],
+        output: lists::encode(&[measured.lists]),
+    }
+}
+
+#[test]
+fn proof_with_lists_of_format_4_matches_the_cpu_on_a_gpu() {
+    let Some(gpu) = gpu() else { return };
+    let mut model = toy::int16(&Int16Toy {
+        layers: 1,
+        biases: true,
+        fraction: Some(24),
+        ..Int16Toy::default()
+    });
+    set_code(&mut model.descriptor, 12, 1);
+    let input = decoded_input(&model);
+    assert_eq!(lists::format(&input), Some(4));
+    let job = GroupedJob::new::<Blake2s>(model, input, &[2, 1]);
+    let expected = job.prove::<Blake2s, _>(&[Simd::default()]);
+    // The toy's low security is the last thing that the verifier checks.
+    let verdict = check_proof::<Blake2s>(&(&job.registered).into(), &expected, None);
+    assert!(
+        matches!(verdict, Err(VerifyError::Security { .. })),
+        "{verdict:?}"
+    );
+    assert!(job.prove::<Blake2s, _>(&[CudaBackend::new(gpu)]) == expected);
 }
 
 /// Returns a text of zeros, which is what a counting device generates.

@@ -2,6 +2,7 @@
 
 mod blocks;
 mod budgets;
+mod decoding;
 mod estimates;
 mod faults;
 mod features;
