@@ -102,7 +102,8 @@ def read_case(kind: Kind, proof: Path, model_folder: Path) -> Case:
     case = Case(kind, "/".join(proof.parts[-3:]), (model_folder / "registered.obr").read_bytes(), proof.read_bytes())
     if kind is Kind.OUT_OF_SCOPE:
         return case
-    return replace(case, has_lists=any(sequence.has_lists or sequence.masks for sequence in parse_header(case).sequences))
+    sequences = parse_header(case).sequences
+    return replace(case, has_lists=any(sequence.has_lists or sequence.masks or sequence.bounded for sequence in sequences))
 
 
 def proofs_in(folder: Path, pattern: str) -> list[Path]:

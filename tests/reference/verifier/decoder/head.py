@@ -1,4 +1,7 @@
-"""The head: every logit lies a non-negative gap below the best one, and the gaps of target and listed tokens are 0."""
+"""The head: every logit lies a non-negative gap below the best one, and the gaps of target and listed tokens are 0.
+
+In a bounded row, each logit lies that gap below its own public bound instead, and the candidates' gaps are 0.
+"""
 
 import numpy as np
 
@@ -67,28 +70,31 @@ def choose_targets(
     best = per_row.column(unsigned(16)) + 2**16 * per_row.column(signed(14))
     if any(row.noise for row in block):
         best += MAX_NOISE
+    if any(row.bounds for row in block):
+        per_row.zero(Public(np.array([int(row.bounds is not None) for row in block]), circuit.tau) * best)
     lows = []
     highs = []
     mass_limbs = []
     for i, matrix in enumerate(matrices):
         low = per_logit.column(unsigned(low_bits))
         high = per_logit.column()
+        mask = 1 if allowed is None else per_logit_vector(allowed, i)
         if mass:
             mass_limbs.append(per_logit.columns(2))
-            per_logit.lookup(mass, high, *mass_limbs[-1])
+            per_logit.lookup(mass, high, *mass_limbs[-1], mask=mask)
         else:
-            per_logit.lookup(lookup.gap(), 2**14 - 1 - high, mask=1 if allowed is None else per_logit_vector(allowed, i))
+            per_logit.lookup(lookup.gap(), 2**14 - 1 - high, mask=mask)
         logit = capped(per_logit, times(circuit, norm, matrix) + bias(circuit, model.head_biases, i, matrix.outputs), soft_cap)
         per_logit.zero(best - logit - per_logit_vector(adjustments, i) - low - (high << low_bits))
         lows.append(low)
         highs.append(high)
 
-    pairs = [(r, r + (j << circuit.tau)) for r, row in enumerate(block) for j in row.tokens.differences]
+    pairs = [(r, r + (j << circuit.tau)) for r, row in enumerate(block) for j in row.tokens_without_gap]
     targets = Select(RHO[: circuit.tau], pairs)
     variables = per_logit.variables + lg(len(matrices))
     low_gap = circuit.product(variables, targets, circuit.claim(lows, KAPPA))
     high_gap = circuit.product(variables, targets, circuit.claim(highs, KAPPA))
-    if any(row.tokens.others for row in block):
+    if len(pairs) > len(block):
         # Several whole gaps could add up to p.
         circuit.relate([], low_gap)
         circuit.relate([], high_gap)
@@ -111,11 +117,14 @@ def add_up_mass(circuit: Circuit, block: list[CheckedRow], limbs: list[list[Colu
 
 
 def logit_adjustments(model: Model, row: CheckedRow) -> Array:
-    """Returns the public addends that give ties to the smaller index, rule out padding tokens, sample, and list."""
-    target = row.tokens.anchor
+    """Returns the public addends that give ties to the smaller index, rule out padding tokens, sample, list, and bound."""
     values = np.zeros(model.logits, dtype=np.int64)
-    values[:target] += 1
     values[model.vocabulary :] -= 2**29
+    if row.bounds:
+        values[: model.vocabulary] -= row.bounds.logits
+        return values
+    target = row.tokens.anchor
+    values[:target] += 1
     if row.source and row.noise:
         values[: model.vocabulary] += noise(model, row.noise, row.source.prompt, row.source.position)
     for j, difference in row.tokens.others.items():

@@ -38,11 +38,11 @@ def read_header(reader: Reader, registration: Registration) -> Header:
     start = reader.offset
     sequences = read_sequences(reader, count, ids)
     sequence_bytes = reader.data[start : reader.offset]
-    output_length = 8 * reader.count("output values", 2**19)
+    output_length = 8 * reader.count("output values", 2**21)
     output_bytes = reader.data[reader.offset : reader.offset + output_length]
     if output_length > 0:
         with reader.exactly("token lists", output_length):
-            read_token_lists(reader, registration.model, sequences)
+            read_token_lists(reader, registration, sequences)
     check_statement(registration.model, sequences)
     value_roots = reader.digests("value roots", reader.count("value roots", 2**12))
     seed_nonce = reader.u64("seed nonce")

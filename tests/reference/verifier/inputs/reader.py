@@ -64,6 +64,11 @@ class Reader:
     def u32(self, name: str, maximum: int = 2**32 - 1) -> int:
         return self._unsigned(name, 4, maximum)
 
+    def i32(self, name: str, minimum: int, maximum: int) -> int:
+        value = int.from_bytes(self.take(name, 4), "little", signed=True)
+        self.require(minimum <= value <= maximum, f"{name}: outside [{minimum}, {maximum}]")
+        return value
+
     def u64(self, name: str) -> int:
         return self._unsigned(name, 8, 2**64 - 1)
 

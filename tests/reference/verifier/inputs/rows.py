@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import TypeVar
 
+from ..decoding.bounds import bounds
 from ..primitives.integers import lg
 from .model import Model
 from .sequence import Sampling, Sequence, TokenList
@@ -27,12 +28,23 @@ class Source:
 
 
 @dataclass(frozen=True)
+class Bounds:
+    candidates: list[int]
+    logits: list[int]  # the largest that each token of the vocabulary may have
+
+
+@dataclass(frozen=True)
 class CheckedRow:
     tokens: TokenList  # its anchor is the target
     source: Source | None = None  # None for padding
     noise: Sampling | None = None
     mask: int | None = None
     limb_sums: tuple[int, int] | None = None  # of a scored row
+    bounds: Bounds | None = None  # of a bounded row
+
+    @property
+    def tokens_without_gap(self) -> list[int]:
+        return self.bounds.candidates if self.bounds else list(self.tokens.differences)
 
 
 @dataclass(frozen=True)
@@ -69,7 +81,7 @@ def lay_out_rows(model: Model, sequences: list[Sequence], *, format_4: bool) -> 
     for sequence in sequences:
         start = len(rows)
         rows += [Row(token, position, start) for position, token in enumerate(sequence.prompt + sequence.completion[:-1])]
-        checked += checked_rows(sequence, start)
+        checked += checked_rows(model, sequence, start)
     padding_target = int(model.head_biases.argmax()) if len(model.head_biases) else 0
     blocks = in_blocks(rows, Row(None, 0, rows[-1].start), min(block_log(len(rows)), 9))
     tau = lg(len(blocks[0]))
@@ -81,11 +93,15 @@ def lay_out_rows(model: Model, sequences: list[Sequence], *, format_4: bool) -> 
     return Rows(blocks, checked_blocks, sigma if short else tau, lean)
 
 
-def checked_rows(sequence: Sequence, start: int) -> list[CheckedRow]:
+def checked_rows(model: Model, sequence: Sequence, start: int) -> list[CheckedRow]:
     positions = map(sequence.source_position, range(len(sequence.completion)))
     sources = [Source(start + position, position, sequence.prompt) for position in positions]
     rows = []
-    if sequence.noisy or not sequence.scored_rows:
+    if sequence.bounded:
+        for i, source in enumerate(sources):
+            row_bounds = Bounds(list(sequence.candidates[i]), bounds(model, sequence, i))
+            rows.append(CheckedRow(TokenList(sequence.completion[i]), source, bounds=row_bounds))
+    elif not sequence.scored_rows_decide:
         noise = sequence.sampling if sequence.noisy else None
         rows += [CheckedRow(sequence.deciding_list(i), source, noise, sequence.masks.get(i)) for i, source in enumerate(sources)]
     return rows + [CheckedRow(row.tokens, sources[i], limb_sums=row.limb_sums) for i, row in enumerate(sequence.scored_rows)]

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, field
 
+MILLION = 10**6
+
 
 @dataclass(frozen=True)
 class Sampling:
@@ -13,6 +15,23 @@ class Sampling:
 class Truncation:
     top_k: int
     top_p_millionths: int
+
+
+@dataclass(frozen=True)
+class Decoding:
+    """All values but top-k are in millionths. The defaults are neutral."""
+
+    top_k: int = 0
+    top_p: int = MILLION
+    min_p: int = 0
+    repetition_penalty: int = MILLION
+    presence_penalty: int = 0
+    frequency_penalty: int = 0
+    biases: dict[int, int] = field(default_factory=dict)  # by token
+
+    @property
+    def adjusted(self) -> bool:
+        return self != Decoding(self.top_k, self.top_p)
 
 
 @dataclass(frozen=True)
@@ -43,23 +62,34 @@ class Sequence:
     completion: list[int]
     sampling: Sampling | None
     # The token lists fill in the rest. Rows and masks go by the index in the completion.
-    truncation: Truncation | None = None
+    truncation: Truncation | None = None  # only if lists prove it, and not bounds
     listed_rows: dict[int, TokenList] = field(default_factory=dict)
     scored_rows: list[ScoredRow] = field(default_factory=list)
     masks: dict[int, int] = field(default_factory=dict)  # bit j of a mask allows token j
+    # Only a bounded sequence has these.
+    decoding: Decoding = field(default_factory=Decoding)
+    candidates: list[dict[int, int]] = field(default_factory=list)  # for each position, its tokens with their logits
+
+    @property
+    def bounded(self) -> bool:
+        return bool(self.candidates)
 
     @property
     def noisy(self) -> bool:
-        return self.sampling is not None and self.truncation is None
+        return self.sampling is not None and self.truncation is None and not self.bounded
 
     @property
     def has_lists(self) -> bool:
         return bool(self.truncation or self.listed_rows or self.scored_rows)
 
+    @property
+    def scored_rows_decide(self) -> bool:
+        return bool(self.scored_rows) and not (self.noisy or self.masks or self.bounded)
+
     def source_position(self, index: int) -> int:
         return len(self.prompt) - 1 + index
 
     def deciding_list(self, index: int) -> TokenList:
-        if self.scored_rows and not self.noisy:
+        if self.scored_rows_decide:
             return self.scored_rows[index].tokens
         return self.listed_rows.get(index, TokenList(self.completion[index]))

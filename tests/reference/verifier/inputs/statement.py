@@ -1,5 +1,6 @@
 """Checks a statement's sequences against a model."""
 
+from ..decoding.choice import check_choices
 from ..outcomes import require
 from ..tables.noise import noise_scale
 from ..token_lists.truncation import check_truncation
@@ -19,3 +20,4 @@ def check_statement(model: Model, sequences: list[Sequence]) -> None:
         if sequence.sampling:
             noise_scale(model, sequence.sampling)
         check_truncation(model, sequence)
+        check_choices(model, sequence)

@@ -1,35 +1,24 @@
-"""Parses the masks of formats 2 and 3: "Encoding" in docs/specification/structured-output.md. A mask is a set of bits."""
+"""Parses the masks of formats 2 to 4: "Encoding" in docs/specification/structured-output.md. A mask is a set of bits."""
 
 from ..inputs.model import Model
 from ..inputs.reader import Reader
 from ..inputs.sequence import Sequence
 from ..primitives.integers import ceil_div
 
-MAX_MASKS = 1024
 
-
-def read_masks(reader: Reader, model: Model, sequences: list[Sequence], *, with_runs: bool) -> None:
-    reader.require(model.logits <= 2**19, "the model has too many logits for masks")
-    reader.require(not any(sequence.scored_rows for sequence in sequences), "a proof has masks and scored rows")
-    generated = sum(len(sequence.completion) for sequence in sequences)
-    reader.require(with_runs or generated <= MAX_MASKS, "a proof with masks has too many tokens")
-    count = reader.count("masked sequences")
-    reader.u32("unused word", 0)
-    reader.require(count > 0, "no sequence is masked")
-
+def read_masks(reader: Reader, model: Model, sequences: list[Sequence], count: int, *, with_runs: bool) -> None:
+    reader.require(count == 0 or model.logits <= 2**19, "the model has too many logits for masks")
     bases = [0]  # the empty set, and then every mask so far
     index = -1
     for _ in range(count):
         index = reader.ascending("masked sequence", index, len(sequences))
         sequence = sequences[index]
-        reader.require(not sequence.has_lists, "a masked sequence has other lists")
+        reader.require(not (sequence.truncation or sequence.listed_rows), "a masked sequence has other lists")
         for position in read_positions(reader, len(sequence.completion), with_runs=with_runs):
-            reader.require(len(bases) <= MAX_MASKS, "the proof has too many masks")
+            reader.require(len(bases) <= 4096, "the proof has too many masks")
             mask = sequence.masks[position] = read_mask(reader, model, bases)
             reader.require(mask >> sequence.completion[position] & 1 == 1, "a mask lacks its served token")
             bases.append(mask)
-    has_free = any(0 < len(sequence.masks) < len(sequence.completion) for sequence in sequences)
-    reader.require(has_free == with_runs, "format 3 needs a free position")
 
 
 def read_positions(reader: Reader, length: int, *, with_runs: bool) -> list[int]:

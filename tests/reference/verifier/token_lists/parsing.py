@@ -1,26 +1,58 @@
 """Parses a statement's output values into its sequences."""
 
+from ..decoding.parsing import read_bounded
 from ..inputs.model import Model
 from ..inputs.reader import Reader
+from ..inputs.registration import Registration
 from ..inputs.sequence import ScoredRow, Sequence, TokenList, Truncation
 from .masks import read_masks
 
 LISTS_FORMAT = 1
+MASKS_FORMAT = 2
 RUNS_FORMAT = 3
+DECODING_FORMAT = 4
 
 
-def read_token_lists(reader: Reader, model: Model, sequences: list[Sequence]) -> None:
+def read_token_lists(reader: Reader, registration: Registration, sequences: list[Sequence]) -> None:
+    model = registration.model
+    values = reader.remaining // 8
     reader.require(model.logit_fraction_bits is not None, "the model cannot have token lists")
-    number = reader.u32("format of the lists", RUNS_FORMAT)
-    reader.require(number >= LISTS_FORMAT, "token lists have no format 0")
-    count = reader.count("listed sequences")
-    reader.require(count > 0 or number != LISTS_FORMAT, "the lists cover no sequence")
+    number = reader.u32("format of the lists", DECODING_FORMAT)
+    listed = reader.count("listed sequences")
+    masked = bounded = 0
+    if number == DECODING_FORMAT:
+        reader.require(registration.several_groups, "lists of format 4 need layer groups")
+        masked = reader.count("masked sequences")
+        bounded = reader.count("bounded sequences")
     index = -1
-    for _ in range(count):
+    for _ in range(listed):
         index = reader.ascending("listed sequence", index, len(sequences))
         read_sequence(reader, model, sequences[index])
-    if number != LISTS_FORMAT:
-        read_masks(reader, model, sequences, with_runs=number == RUNS_FORMAT)
+    if number in (MASKS_FORMAT, RUNS_FORMAT):
+        masked = reader.count("masked sequences")
+        reader.u32("unused word", 0)
+    read_masks(reader, model, sequences, masked, with_runs=number != MASKS_FORMAT)
+    read_bounded(reader, model, sequences, bounded)
+    reader.require(listed + masked + bounded > 0, "the lists cover no sequence")
+    reader.require(number == earliest_format(sequences, number, values), "the lists are not in their earliest format")
+
+
+def earliest_format(sequences: list[Sequence], stated: int, values: int) -> int:
+    """Returns the first format that can express lists which have this many values in the stated format."""
+    masked = [sequence for sequence in sequences if sequence.masks]
+    if not masked:
+        earlier, fits = LISTS_FORMAT, True
+        saved = 1  # the numbers of masked and bounded sequences
+    elif all(len(sequence.masks) == len(sequence.completion) for sequence in masked):
+        earlier, fits = MASKS_FORMAT, sum(len(sequence.completion) for sequence in sequences) <= 1024
+        saved = len(masked)  # each one's only run
+    else:
+        earlier, fits = RUNS_FORMAT, sum(len(sequence.masks) for sequence in masked) <= 1024
+        saved = 0
+    if stated == DECODING_FORMAT:
+        values -= saved
+    needs_decoding = any(sequence.bounded or (masked and sequence.scored_rows) for sequence in sequences)
+    return earlier if fits and values <= 2**19 and not needs_decoding else DECODING_FORMAT
 
 
 def read_sequence(reader: Reader, model: Model, sequence: Sequence) -> None:

@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass
 
 from ..inputs.model import Model
-from ..inputs.sequence import Sampling, ScoredRow, Sequence, Truncation
+from ..inputs.sequence import Decoding, Sampling, ScoredRow, Sequence, Truncation
 from ..primitives.integers import ceil_div
 from ..tables.decay import MASS_UNIT, mass
 
@@ -23,6 +23,7 @@ class SequenceResult:
     completion: list[int]
     sampling: Sampling | None
     truncation: Truncation | None
+    decoding: Decoding  # includes top-k and top-p
     tokens: list[TokenResult]
 
 
@@ -31,13 +32,17 @@ def result_of(model: Model, sequence: Sequence) -> SequenceResult:
     results = []
     for index, served in enumerate(sequence.completion):
         tokens = sequence.deciding_list(index)
-        choice = served if sequence.truncation else tokens.ranking()[0]
+        choice = served if sequence.truncation or sequence.bounded else tokens.ranking()[0]
         gap = (tokens.differences[choice] - tokens.differences[served]) / 2**f
         logprob = log_probability(sequence.scored_rows[index], served, f) if sequence.scored_rows else None
         mask = sequence.masks.get(index)
         mask_bytes = None if mask is None else mask.to_bytes(ceil_div(model.vocabulary, 8), "little")
         results.append(TokenResult(choice, gap, logprob, mask_bytes))
-    return SequenceResult(sequence.prompt, sequence.completion, sequence.sampling, sequence.truncation, results)
+    decoding = sequence.decoding
+    if sequence.truncation:
+        decoding = Decoding(sequence.truncation.top_k, sequence.truncation.top_p_millionths)
+    truncation = Truncation(decoding.top_k, decoding.top_p) if decoding.top_k else None
+    return SequenceResult(sequence.prompt, sequence.completion, sequence.sampling, truncation, decoding, results)
 
 
 def log_probability(row: ScoredRow, token: int, f: int) -> float:

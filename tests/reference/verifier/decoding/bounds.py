@@ -1,0 +1,27 @@
+"""The bounds of a bounded row: logits above them would change the candidates."""
+
+from bisect import bisect_right
+
+from ..inputs.model import Model
+from ..inputs.sequence import Sequence
+from .choice import MAX_LOGIT, Scores, allowed_tokens
+
+LOGITS = range(-MAX_LOGIT, MAX_LOGIT + 1)
+
+
+def bounds(model: Model, sequence: Sequence, index: int) -> list[int]:
+    """Returns U_j for every token of the vocabulary."""
+    scores = Scores(model, sequence, index)
+    candidates = sequence.candidates[index]
+    allowed = allowed_tokens(model, sequence, index)
+    last, last_score = scores.ranked(candidates)[-1]
+
+    def bound(j: int) -> int:
+        if j in candidates:
+            return candidates[j]
+        if j not in allowed:
+            return MAX_LOGIT
+        # A score never falls as its logit rises, so the logits that rank j after the last candidate come first.
+        return -MAX_LOGIT - 1 + bisect_right(LOGITS, last_score, key=lambda y: scores.score(j, y) + (j < last))
+
+    return [bound(j) for j in range(model.vocabulary)]
