@@ -10,7 +10,7 @@ from random import Random
 from comparison.cases import Case, forged_cases, golden_cases, out_of_scope_cases
 from comparison.compressed import compressed_cases
 from comparison.damage import damaged_cases
-from comparison.inputs import feature_cases, list_cases, mask_cases
+from comparison.inputs import decoding_cases, feature_cases, list_cases, mask_cases
 
 # A short run damages only this proof, which has several groups and is quick to verify.
 SHORT_RUN_PROOF = "reference-1/gpt2/greedy.obk"
@@ -32,6 +32,7 @@ def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case
     for name, honest in golden.items():
         random = Random(f"{seed} inputs of {name}")
         yield from list_cases(honest, random, long=long)
+        yield from decoding_cases(honest, random)
         if name in SHORT_RUN_FEATURES or (long and name.startswith("reference-2")):
             yield from feature_cases(honest, random, long=long)
         if name == MASKED_PROOF:

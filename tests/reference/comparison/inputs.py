@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
 
+from verifier.decoding.choice import MAX_BIAS, MAX_LOGIT
+from verifier.decoding.parsing import OPTIONS
 from verifier.inputs.reader import Field
 from verifier.primitives.integers import u32
 
@@ -16,6 +18,12 @@ from .damage import one_of_each, overwrite, with_registration
 # Both sides of the limits of the specification.
 LIMITS = (1, 2, 4, 12, 16, 64, 100, 127, 256, 2**14, 2**15 - 1, 7 * 2**17, 10**6, 2**29 - 1, 2**30 - 1, -(2**15) - 1, -(2**29))
 EDGES = [limit + step for limit in LIMITS for step in (0, 1)]
+# The smallest and largest value of each signed field of a bounded sequence.
+DECODING_RANGES = {
+    **{f"value of {name}": (smallest, largest) for name, smallest, largest in OPTIONS.values()},
+    "bias": (-MAX_BIAS, MAX_BIAS),
+    "logit": (-MAX_LOGIT, MAX_LOGIT),
+}
 
 
 def between(fields: list[Field], before: str, after: str) -> list[Field]:
@@ -39,6 +47,16 @@ def list_cases(honest: Case, random: Random, *, long: bool) -> Iterator[Case]:
         yield replace(honest, kind=Kind.STATEMENT, name=f"{honest.name}, statement: {change}", proof=proof)
     for change, proof in random.sample(changes, min(len(changes), 4)):
         yield replace(honest, kind=Kind.DAMAGED, name=f"{honest.name}, proof: {change}", proof=proof)
+
+
+def decoding_cases(honest: Case, random: Random) -> Iterator[Case]:
+    """Sets options, biases and logits to both sides of their limits. Within them, the verifiers must choose the same tokens."""
+    fields = [field for field in parse_header(honest).proof_fields if field.name in DECODING_RANGES]
+    for field in one_of_each(fields, random):
+        smallest, largest = DECODING_RANGES[field.name]
+        for value in (smallest - 1, smallest, largest, largest + 1):
+            name = f"{honest.name}, decoding: {field.name} at {field.start} is {value}"
+            yield replace(honest, kind=Kind.STATEMENT, name=name, proof=overwrite(honest.proof, field.start, u32(value % 2**32)))
 
 
 def feature_cases(honest: Case, random: Random, *, long: bool) -> Iterator[Case]:

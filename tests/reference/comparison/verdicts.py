@@ -132,7 +132,7 @@ def compressed_verdict(obelysk: Path, registration: bytes, proof: bytes, key: in
 
 
 def example_verdict(obelysk: Path, registration: bytes, proof: bytes, *, only_inputs: bool) -> Verdict:
-    """Asks the same verifier without the command's policy, which refuses masks and most gaps."""
+    """Asks the same verifier without the command's policy, which refuses masks, adjusted answers and most gaps."""
     arguments = ["registered.obr", "proof.obk", *(["--statement"] if only_inputs else [])]
     keys = ("lists",) if only_inputs else ("lists", "digest", "security_bits")
     return run(obelysk.parent / "examples" / "verify_lists", arguments, registration, proof, keys)

@@ -35,24 +35,27 @@ def read_token_lists(reader: Reader, registration: Registration, sequences: list
     read_bounded(reader, model, sequences, bounded)
     reader.require(listed + masked + bounded > 0, "the lists cover no sequence")
     reader.require(number == earliest_format(sequences, number, values), "the lists are not in their earliest format")
+    generated = sum(len(sequence.completion) for sequence in sequences)
+    reader.require(number != MASKS_FORMAT or generated <= 1024, "a proof with masks has too many tokens")
 
 
 def earliest_format(sequences: list[Sequence], stated: int, values: int) -> int:
-    """Returns the first format that can express lists which have this many values in the stated format."""
+    """Returns the format that the lists must have. `values` is their size in the stated one."""
     masked = [sequence for sequence in sequences if sequence.masks]
     if not masked:
-        earlier, fits = LISTS_FORMAT, True
+        earlier = LISTS_FORMAT
         saved = 1  # the numbers of masked and bounded sequences
     elif all(len(sequence.masks) == len(sequence.completion) for sequence in masked):
-        earlier, fits = MASKS_FORMAT, sum(len(sequence.completion) for sequence in sequences) <= 1024
+        earlier = MASKS_FORMAT
         saved = len(masked)  # each one's only run
     else:
-        earlier, fits = RUNS_FORMAT, sum(len(sequence.masks) for sequence in masked) <= 1024
+        earlier = RUNS_FORMAT
         saved = 0
     if stated == DECODING_FORMAT:
         values -= saved
     needs_decoding = any(sequence.bounded or (masked and sequence.scored_rows) for sequence in sequences)
-    return earlier if fits and values <= 2**19 and not needs_decoding else DECODING_FORMAT
+    too_large = values > 2**19 or sum(len(sequence.masks) for sequence in masked) > 1024
+    return DECODING_FORMAT if needs_decoding or too_large else earlier
 
 
 def read_sequence(reader: Reader, model: Model, sequence: Sequence) -> None:
