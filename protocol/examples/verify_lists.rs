@@ -50,7 +50,9 @@ fn run() -> Result<ExitCode> {
 }
 
 fn check_proof(model: &Registered, proof: &[u8]) -> Result<String> {
-    let options = VerifyOptions::any_statement().any_masks(true);
+    let options = VerifyOptions::any_statement()
+        .any_masks(true)
+        .any_decoding(true);
     let verdict = verify(model, proof, &options)?;
     Ok(format!(
         r#"{{"digest":"{}","security_bits":{},"lists":{}}}"#,

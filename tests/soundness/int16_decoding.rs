@@ -296,11 +296,16 @@ fn statements_that_the_circuit_would_not_protect_are_refused() {
     with_list.lists.truncation = top_k().truncation();
     let padding = CASE.model_descriptor().vocab;
     let bias = top_k().with_logit_bias([(padding, 1.0)]).unwrap();
+    let long_mask = TokenMask::from_iter([served, 100_000]);
     let top = LOGIT_TOP as i32;
     for (answer, reason) in [
         (not_drawn, "is not the one that this seed draws"),
         (greedy, "does not suit the model"),
         (with_list, "other lists"),
+        (
+            honest.clone().with_masks(&[long_mask]),
+            "outside the vocabulary",
+        ),
         (honest.clone().stating(&bias), "does not suit the model"),
         (honest.clone().with_masks(&[]), "without need"),
         (
@@ -375,6 +380,7 @@ fn an_adjusted_answer_passes_only_with_its_own_decoding() {
             "logit_bias",
         ),
         (exact().decoding(&decoding), "frequency_penalty"),
+        (exact().sequence(Some(1)), "frequency_penalty"),
     ] {
         let rejection = warnings(options).unwrap_err();
         let is_named =

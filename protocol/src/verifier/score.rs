@@ -130,7 +130,8 @@ impl CompletionScore {
             .count()
     }
 
-    /// Returns whether every token is the model's own choice.
+    /// Returns whether every token is the model's own choice, under [`Self::decoding`] and
+    /// [`Self::masks`].
     #[must_use]
     pub fn is_exact(&self) -> bool {
         self.exact_tokens() == self.tokens.len()

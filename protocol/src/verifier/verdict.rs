@@ -153,8 +153,9 @@ impl VerifyOptions {
         }
     }
 
-    /// Accepts answers with any min-p, penalties and bias, with a warning. No other option implies
-    /// this one.
+    /// Accepts answers with any min-p, penalties and bias, and with any top-k and top-p beside them,
+    /// with a warning. That includes answers without the expected ones. No other option implies this
+    /// one.
     ///
     /// # Soundness
     /// A bias can dictate an answer. The caller must compare [`CompletionScore::decoding`] of every
@@ -283,7 +284,8 @@ impl VerifyOptions {
     }
 
     /// Compares min-p, the penalties and the bias, and returns the warning about the answers that have
-    /// others than expected. Those may be answers that are not selected.
+    /// others than expected. An answer that is not selected may differ only if the caller expects
+    /// some, because a caller that knows of none may still read the other answers as the model's.
     fn check_adjustments(&self, scores: &[CompletionScore]) -> Result<Option<Warning>, Rejection> {
         let mut uncompared = Vec::new();
         for (index, score) in scores.iter().enumerate() {
@@ -293,7 +295,8 @@ impl VerifyOptions {
             let Some(parameter) = difference.filter(|_| is_adjusted) else {
                 continue;
             };
-            if self.is_selected(index) && !self.any_decoding {
+            let is_tolerated = !self.is_selected(index) && self.rules.is_adjusted();
+            if !is_tolerated && !self.any_decoding {
                 let found = Box::new(found);
                 return Err(Rejection::Decoding { parameter, found });
             }

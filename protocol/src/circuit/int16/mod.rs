@@ -215,10 +215,14 @@ pub(super) fn build_with_form(
             segment: model.name.clone(),
             reason: reason.to_owned(),
         })?;
-    super::lists::check(model, input).map_err(|error| BuildError::Shape {
-        segment: model.name.clone(),
-        reason: error.to_string(),
-    })?;
+    // Only the head reads the token lists, which can be too long to parse for every segment.
+    let is_head = pass.is_none() && index > 0;
+    if is_head {
+        super::lists::check(model, input).map_err(|error| BuildError::Shape {
+            segment: model.name.clone(),
+            reason: error.to_string(),
+        })?;
+    }
     let tokens = TokenBlocks::blocks(input.tokens());
     let name = match &pass {
         Some(pass) if segments.passes() == 1 => format!("layer{}", pass.layer),
@@ -229,7 +233,7 @@ pub(super) fn build_with_form(
         ),
         None => "embed".to_owned(),
     };
-    let mut builder = if pass.is_none() && index > 0 {
+    let mut builder = if is_head {
         let rows = input.checked().len();
         Builder::new("head", rows, TokenBlocks::of_head(rows).log)
     } else {

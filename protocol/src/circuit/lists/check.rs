@@ -1,5 +1,6 @@
 //! Checks token lists against their model, and checks the tokens that are drawn outside the circuit.
 
+use super::encoding::decode_for_vocabulary;
 use super::{
     BoundedToken, LogitBounds, MASS_LIMB_LOG, MAX_MASKED_LOGITS, SequenceLists, check_logprobs,
     decode,
@@ -130,7 +131,7 @@ pub fn check(model: &Int16Model, input: &PublicInput) -> Result<(), ListsError> 
         scores,
         masks,
         ..
-    } in decode(input)?
+    } in decode_for_vocabulary(input, model.vocab)?
     {
         let lists = choices.values().chain(scores.iter().map(|row| &row.list));
         if lists

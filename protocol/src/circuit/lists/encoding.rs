@@ -166,6 +166,15 @@ fn masked_runs(masks: &[TokenMask]) -> Vec<Range<usize>> {
 /// # Errors
 /// [`ListsError::Format`] or [`ListsError::Malformed`].
 pub fn decode(input: &PublicInput) -> Result<Vec<SequenceLists>, ListsError> {
+    decode_for_vocabulary(input, u32::MAX)
+}
+
+/// Like [`decode`], but refuses a mask that is longer than this vocabulary needs, before a few
+/// values make it allocate thousands of long ones.
+pub(super) fn decode_for_vocabulary(
+    input: &PublicInput,
+    vocab: u32,
+) -> Result<Vec<SequenceLists>, ListsError> {
     let mut all_lists = vec![SequenceLists::default(); input.sequences.len()];
     if input.output.is_empty() {
         return Ok(all_lists);
@@ -203,7 +212,7 @@ pub fn decode(input: &PublicInput) -> Result<Vec<SequenceLists>, ListsError> {
             DECODING_FORMAT => masked,
             _ => reader.single()?,
         };
-        reader.masks(format, masked, &completions, &mut all_lists)?;
+        reader.masks(format, masked, vocab, &completions, &mut all_lists)?;
         reader.bounded_rows(bounded, &completions, &mut all_lists)?;
         require(
             encode(&all_lists) == input.output,
@@ -273,6 +282,7 @@ impl PairReader<'_> {
         &mut self,
         format: u32,
         count: u32,
+        vocab: u32,
         completions: &[&[u32]],
         all_lists: &mut [SequenceLists],
     ) -> Result<(), ListsError> {
@@ -313,7 +323,7 @@ impl PairReader<'_> {
                 // The first base is the empty set, and the others are the masks so far.
                 require(bases.len() <= max_masks, "too many tokens have masks")?;
                 let unread = self.0.len();
-                let mask = self.mask(&bases)?;
+                let mask = self.mask(&bases, vocab)?;
                 // A short encoding of a long mask must be refused before all are encoded again.
                 let is_shortest =
                     encoder.encode(&mask).len() == unread.saturating_sub(self.0.len());
@@ -384,7 +394,7 @@ impl PairReader<'_> {
         Ok(positions)
     }
 
-    fn mask(&mut self, bases: &[TokenMask]) -> Result<TokenMask, ListsError> {
+    fn mask(&mut self, bases: &[TokenMask], vocab: u32) -> Result<TokenMask, ListsError> {
         let [base, count] = self.pair()?;
         let base = bases
             .get(base as usize)
@@ -395,6 +405,10 @@ impl PairReader<'_> {
         let mut words = base.words().to_vec();
         for _ in 0..count {
             let [index, bits] = self.pair()?;
+            require(
+                index < vocab.div_ceil(32),
+                "a token is outside the vocabulary",
+            )?;
             let index = index as usize;
             require(index < MAX_MASKED_LOGITS / 32, "a mask is too long")?;
             words.resize(words.len().max(index.saturating_add(1)), 0);

@@ -278,6 +278,9 @@ impl SequenceLists {
 
     /// Returns the list of the logits that decided token `index` of the completion, which is
     /// `served`.
+    ///
+    /// # Soundness
+    /// With masks or bounded rows, it says nothing about the raw logits.
     #[must_use]
     pub fn choice(&self, is_sampled: bool, index: usize, served: u32) -> TokenList {
         let scored = self

@@ -276,8 +276,6 @@ impl Generator {
         let row_count = pass.input.len() / input_width;
         let output_is_valid = match pass.output {
             PassOutput::Rows => end <= head,
-            // No generator asks for this, because the head returns the logits.
-            PassOutput::HeadInput => false,
             PassOutput::Tokens(requests) => {
                 end == head + 1
                     && requests

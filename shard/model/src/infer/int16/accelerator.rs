@@ -83,9 +83,6 @@ pub enum PassOutput<'a> {
     /// The hidden state after each of the pass's segments, by segment, row and channel. Such a
     /// pass does not include the head.
     Rows,
-    /// The hidden state that enters the head, by row and channel. Such a pass ends with the last
-    /// layer.
-    HeadInput,
     /// One token id for each request, and then the vocabulary's logits, without noise, for each
     /// request that wants them. Such a pass ends with the head.
     Tokens(&'a [TokenRequest]),
