@@ -62,7 +62,7 @@ pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
         return Vec::new();
     }
     // Every statement has the earliest format that can express it, for earlier verifiers.
-    let pairs = earlier_format(sequences)
+    let pairs = lowest_format(sequences)
         .map(|format| encode_as(format, sequences))
         .filter(|pairs| pairs.len() <= MAX_EARLIER_VALUES)
         .unwrap_or_else(|| encode_as(DECODING_FORMAT, sequences));
@@ -71,7 +71,7 @@ pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
 }
 
 /// Returns the earliest of the formats 1 to 3 that can express these lists, if their size allows.
-fn earlier_format(sequences: &[SequenceLists]) -> Option<u32> {
+fn lowest_format(sequences: &[SequenceLists]) -> Option<u32> {
     let masks = || sequences.iter().flat_map(|lists| &lists.masks);
     let is_scored = sequences.iter().any(|lists| !lists.scores.is_empty());
     if sequences.iter().any(|lists| lists.bounded.is_some()) {
