@@ -34,6 +34,7 @@ impl State {
             self.next_job_number += 1;
             let mut opened = Job::new(model, spec, segments);
             opened.plan = self.plan_for(&model);
+            opened.needs_upgraded_nodes = self.job_for_upgraded_nodes == Some(job);
             self.jobs.insert(job, opened);
             self.queue.push(job);
             // The worker set holds the nodes that may work on this job.

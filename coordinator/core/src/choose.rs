@@ -146,7 +146,7 @@ impl State {
             let is_candidate = matches!(
                 member.connection_state,
                 ConnectionState::Connected | ConnectionState::Disconnected { .. }
-            ) && member.models.contains(&context.job.model)
+            ) && member.can_work_on(context.job)
                 && !context.job.excluded_nodes.contains(&node)
                 && self.is_suitable(context, node);
             is_candidate.then_some(node)

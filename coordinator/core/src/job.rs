@@ -237,6 +237,8 @@ pub(super) struct Job {
     assigned_nodes: BTreeMap<u32, NodeId>,
     /// Nodes excluded from this job after a dispute that no third party could settle.
     pub(super) excluded_nodes: BTreeSet<NodeId>,
+    /// Whether nodes of earlier releases cannot read the specification.
+    pub(super) needs_upgraded_nodes: bool,
     /// Number of disputes that no third party could settle.
     pub(super) unresolved_disputes: u32,
     pub(super) forward_source: ForwardSource,
@@ -298,6 +300,7 @@ impl Job {
             aggregated_opening: None,
             assigned_nodes: BTreeMap::new(),
             excluded_nodes: BTreeSet::new(),
+            needs_upgraded_nodes: false,
             unresolved_disputes: 0,
             forward_source: ForwardSource::WorkItems,
             text_source: None,

@@ -80,6 +80,7 @@ mod state;
 mod ticket_table;
 mod tickets;
 mod types;
+mod upgrades;
 mod verdicts;
 pub mod view;
 mod weights;

@@ -22,6 +22,8 @@ pub(super) enum ConnectionState {
 #[derive(Debug, Clone)]
 pub(super) struct Member {
     pub(super) models: BTreeSet<[u8; 32]>,
+    /// Whether the node can read every job of this release.
+    pub(super) is_upgraded: bool,
     pub(super) cores: u32,
     pub(super) connection_state: ConnectionState,
     /// Epoch of the lease on the node's device, whether live or expired. The node gets no other
@@ -44,6 +46,7 @@ impl Member {
     pub(super) const fn absent_quarantined() -> Self {
         Self {
             models: BTreeSet::new(),
+            is_upgraded: false,
             cores: 1,
             connection_state: ConnectionState::Quarantined,
             running_epoch: None,
@@ -114,9 +117,24 @@ impl Members {
         if let Some(member) = self.by_node.get_mut(&node)
             && member.models != models
         {
+            member.models = models;
+            self.invalidate(node);
+        }
+    }
+
+    pub(super) fn mark_upgraded(&mut self, node: NodeId) {
+        if let Some(member) = self.by_node.get_mut(&node)
+            && !std::mem::replace(&mut member.is_upgraded, true)
+        {
+            self.invalidate(node);
+        }
+    }
+
+    /// Makes the scheduler decide again which jobs a node can work on.
+    pub(super) fn invalidate(&mut self, node: NodeId) {
+        if let Some(member) = self.by_node.get_mut(&node) {
             self.last_generation += 1;
             member.generation = self.last_generation;
-            member.models = models;
             self.changed_nodes.insert(node);
         }
     }

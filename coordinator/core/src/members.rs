@@ -108,6 +108,7 @@ impl State {
             node,
             Member {
                 models,
+                is_upgraded: node == NodeId::REFEREE,
                 cores,
                 connection_state,
                 running_epoch: running,
@@ -303,7 +304,7 @@ impl State {
     pub(super) fn referee(&self, job: &Job) -> Option<&Member> {
         self.members
             .get(NodeId::REFEREE)
-            .filter(|member| member.models.contains(&job.model))
+            .filter(|member| member.can_work_on(job))
     }
 
     /// Returns whether this node's result for this epoch is being checked.

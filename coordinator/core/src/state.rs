@@ -62,6 +62,8 @@ pub struct State {
     pub(super) offered_forwards: Option<(JobId, Vec<(NodeId, BlobRef)>)>,
     /// That job, if its last stage chose all of its tokens.
     pub(super) attributed_job: Option<JobId>,
+    /// That job, if only upgraded nodes can read it.
+    pub(super) job_for_upgraded_nodes: Option<JobId>,
 }
 
 impl State {
@@ -92,6 +94,7 @@ impl State {
             grouped_models: BTreeSet::new(),
             offered_forwards: None,
             attributed_job: None,
+            job_for_upgraded_nodes: None,
         }
     }
 

@@ -50,10 +50,10 @@ impl State {
                 previous_state.memory,
                 previous_state.generation,
             );
-        let models = self.members.get(node).map(|member| &member.models);
+        let member = self.members.get(node);
         for job in self.jobs.values_mut() {
             let is_member =
-                worker.available && models.is_some_and(|models| models.contains(&job.model));
+                worker.available && member.is_some_and(|member| member.can_work_on(job));
             if is_member || job.workers.all.contains(&node) {
                 job.update_worker(node, worker, is_member, has_new_capacity);
             }
@@ -91,7 +91,7 @@ impl State {
             let is_member = self
                 .members
                 .get(*node)
-                .is_some_and(|member| member.models.contains(&job.model));
+                .is_some_and(|member| member.can_work_on(job));
             if is_member {
                 job.update_worker(*node, *worker, true, false);
             }
@@ -138,7 +138,7 @@ impl State {
                 let is_member = self
                     .members
                     .get(*node)
-                    .is_some_and(|member| member.models.contains(&job.model));
+                    .is_some_and(|member| member.can_work_on(job));
                 set_membership(&mut expected.all, *node, is_member);
                 set_membership(
                     &mut expected.trusted,
