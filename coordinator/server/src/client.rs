@@ -1,11 +1,12 @@
 //! Serves a client's connection to the coordinator. A client that reconnects with the same job key
 //! is attached to its existing job.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use obelysk_coordinator_core::{DEFAULT_PRIORITY, JobId};
 use obelysk_net::error::TransportError;
+use obelysk_net::service::jobs::MAX_SMALL_SPEC_BYTES;
 use obelysk_net::submit::JobResult;
 use obelysk_net::transport::quinn::{
     Connection, ConnectionError, ReadError, RecvStream, SendStream,
@@ -21,7 +22,8 @@ use obelysk_protocol::wire::{
 use crate::accounts::Owner;
 use crate::config::CoordinatorError;
 use crate::jobs::{JobRequest, new_submission_key};
-use crate::limits::{MAX_SPEC_BYTES, REQUEST_TIMEOUT};
+use crate::large_specs::{MAX_UPLOAD_TIME, SpecRefusal, SpecSlot, upload_timeout};
+use crate::limits::REQUEST_TIMEOUT;
 use crate::raft_membership;
 use crate::replies::{clip, refuse};
 use crate::shared::Shared;
@@ -30,27 +32,52 @@ use crate::shared::Shared;
 /// link.
 const PROOF_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 
+/// An uploaded specification, with the right to hold it.
+struct UploadedSpec {
+    bytes: Vec<u8>,
+    _slot: SpecSlot,
+}
+
 /// The blobs of one client connection, which are dropped with it.
 #[derive(Default)]
 struct ClientBlobs {
-    spec: OnceLock<(BlobRef, Arc<Vec<u8>>)>,
+    /// The only specification that the client may upload, from when it announces that.
+    spec_ref: OnceLock<BlobRef>,
+    /// That specification, until its job takes it.
+    spec: OnceLock<Mutex<Option<UploadedSpec>>>,
     /// The proof has its own slot, so that no upload can displace it.
     proof: OnceLock<(BlobRef, Arc<Vec<u8>>)>,
     proved_job: OnceLock<JobId>,
 }
 
 impl ClientBlobs {
-    fn get(&self, blob: BlobRef) -> Option<Arc<Vec<u8>>> {
-        [&self.spec, &self.proof]
-            .into_iter()
-            .filter_map(OnceLock::get)
-            .find(|(stored, _)| *stored == blob)
-            .map(|(_, bytes)| bytes.clone())
+    fn get_proof(&self, blob: BlobRef) -> Option<Arc<Vec<u8>>> {
+        let proof = self.proof.get().filter(|(stored, _)| *stored == blob);
+        proof.map(|(_, bytes)| bytes.clone())
     }
 
-    /// Stores the specification. Returns `false` if the client has already uploaded another one.
-    fn set_spec(&self, blob: BlobRef, bytes: Vec<u8>) -> bool {
-        self.spec.get_or_init(|| (blob, Arc::new(bytes))).0 == blob
+    /// Returns `false` if the client has already announced another specification.
+    fn announce_spec(&self, blob: BlobRef) -> bool {
+        *self.spec_ref.get_or_init(|| blob) == blob
+    }
+
+    /// Stores the announced specification. A repeated upload is dropped.
+    fn set_spec(&self, spec: UploadedSpec) {
+        self.spec.get_or_init(|| Mutex::new(Some(spec)));
+    }
+
+    fn take_spec(&self, blob: BlobRef) -> Option<UploadedSpec> {
+        let spec = self
+            .spec
+            .get()
+            .filter(|_| self.spec_ref.get() == Some(&blob))?;
+        spec.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    /// Drops the specification, and any that is uploaded later.
+    fn discard_spec(&self) {
+        let spec = self.spec.get_or_init(Mutex::default);
+        *spec.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Stores the proof of the connection's only job, and returns the reference to it.
@@ -78,6 +105,7 @@ pub(super) async fn serve(
         shared.clone(),
         connection.clone(),
         blobs.clone(),
+        owner,
     ));
     let outcome = run_job(
         shared,
@@ -91,6 +119,8 @@ pub(super) async fn serve(
     .await;
     if outcome.is_ok() {
         let _ = send.finish();
+        // A refused client must not hold the memory of an unused specification while it lingers.
+        blobs.discard_spec();
         // The client still has to download its proof.
         if confirms_download(&mut recv).await
             && let Some(job) = blobs.proved_job.get()
@@ -123,7 +153,7 @@ async fn run_job(
     program: &str,
     owner: Owner,
 ) -> Result<(), TransportError> {
-    let (spec_ref, model, key, priority) = match with_request_timeout(read_message(recv)).await? {
+    let (spec_ref, model, key, priority) = match read_submission(recv, blobs).await? {
         Some(Message::SubmitOnce(submit)) => {
             (submit.spec, submit.model, Some(submit.key), submit.priority)
         }
@@ -136,7 +166,7 @@ async fn run_job(
         }
         None => return Ok(()),
     };
-    let Some(spec) = blobs.get(spec_ref) else {
+    let Some(spec) = blobs.take_spec(spec_ref) else {
         return refuse(
             send,
             false,
@@ -145,9 +175,10 @@ async fn run_job(
         .await;
     };
     let job_key = key.map_or_else(new_submission_key, Ok);
-    let submitted = async {
+    let submitted = async move {
+        let UploadedSpec { bytes, _slot } = spec;
         let request = JobRequest {
-            spec: spec.to_vec(),
+            spec: bytes,
             model,
             priority,
             key: job_key?,
@@ -232,14 +263,32 @@ async fn run_job(
     write_message(send, &final_message).await
 }
 
-/// Applies the request timeout to a read, so that an untrusted client that withholds a byte cannot
-/// hold its connection slot, or the data buffered after that byte.
-async fn with_request_timeout<T>(
+/// Reads the message that follows the upload of the specification, which takes longer if that is
+/// large.
+async fn read_submission(
+    recv: &mut RecvStream,
+    blobs: &ClientBlobs,
+) -> Result<Option<Message>, TransportError> {
+    let mut reading = std::pin::pin!(read_message(recv));
+    let is_large = |spec: &BlobRef| spec.length > MAX_SMALL_SPEC_BYTES;
+    match tokio::time::timeout(REQUEST_TIMEOUT, &mut reading).await {
+        Ok(outcome) => outcome,
+        Err(_) if blobs.spec_ref.get().is_some_and(is_large) => {
+            with_timeout(MAX_UPLOAD_TIME, reading).await
+        }
+        Err(_) => Err(TransportError::Timeout(REQUEST_TIMEOUT.as_secs())),
+    }
+}
+
+/// Applies a timeout to a read, so that an untrusted client that withholds a byte cannot hold its
+/// connection slot, or the data buffered after that byte.
+async fn with_timeout<T>(
+    timeout: Duration,
     reading: impl Future<Output = Result<T, TransportError>>,
 ) -> Result<T, TransportError> {
-    tokio::time::timeout(REQUEST_TIMEOUT, reading)
+    tokio::time::timeout(timeout, reading)
         .await
-        .unwrap_or(Err(TransportError::Timeout(REQUEST_TIMEOUT.as_secs())))
+        .unwrap_or(Err(TransportError::Timeout(timeout.as_secs())))
 }
 
 fn job_done_message(result: JobResult, blobs: &ClientBlobs) -> Message {
@@ -265,10 +314,11 @@ async fn serve_blob_transfers(
     shared: Arc<Shared>,
     connection: Connection,
     blobs: Arc<ClientBlobs>,
+    owner: Owner,
 ) {
     while let Ok((send, recv)) = connection.accept_bi().await {
         // Transfers run one at a time, because a client gains nothing from concurrency.
-        if let Err(error) = transfer(&shared, &blobs, send, recv).await {
+        if let Err(error) = transfer(&shared, &blobs, owner, send, recv).await {
             tracing::warn!(%error, "client transfer failed");
         }
     }
@@ -277,32 +327,36 @@ async fn serve_blob_transfers(
 async fn transfer(
     shared: &Shared,
     blobs: &ClientBlobs,
+    owner: Owner,
     mut send: SendStream,
     mut recv: RecvStream,
 ) -> Result<(), TransportError> {
-    match with_request_timeout(read_message(&mut recv)).await? {
-        Some(Message::BlobGet(get)) => match blobs.get(get.blob) {
+    match with_timeout(REQUEST_TIMEOUT, read_message(&mut recv)).await? {
+        Some(Message::BlobGet(get)) => match blobs.get_proof(get.blob) {
             Some(bytes) => answer_blob(&mut send, get.blob, &bytes).await?,
             None => return refuse(&mut send, false, "no such blob on this connection").await,
         },
         Some(Message::BlobPut(put)) => {
-            if put.blob.length > MAX_SPEC_BYTES.min(shared.config.max_blob_bytes) {
-                let reason = format!(
-                    "{} bytes is too large: no specification may have more than {MAX_SPEC_BYTES}",
-                    put.blob.length
-                );
-                return refuse(&mut send, false, &reason).await;
+            let length = put.blob.length;
+            let max_blob_bytes = shared.config.max_blob_bytes;
+            let slot = match shared
+                .large_specs
+                .admit(owner, length, max_blob_bytes)
+                .await
+            {
+                Ok(slot) => slot,
+                Err(refusal) => {
+                    let retry = refusal == SpecRefusal::Busy;
+                    return refuse(&mut send, retry, &refusal.to_string()).await;
+                }
+            };
+            if !blobs.announce_spec(put.blob) {
+                let reason = "a client may upload only one specification per connection";
+                return refuse(&mut send, false, reason).await;
             }
-            let bytes =
-                with_request_timeout(receive_blob(&mut recv, put.blob, MAX_SPEC_BYTES)).await?;
-            if !blobs.set_spec(put.blob, bytes) {
-                return refuse(
-                    &mut send,
-                    false,
-                    "a client may upload only one specification per connection",
-                )
-                .await;
-            }
+            let upload = receive_blob(&mut recv, put.blob, length);
+            let bytes = with_timeout(upload_timeout(length), upload).await?;
+            blobs.set_spec(UploadedSpec { bytes, _slot: slot });
             write_message(
                 &mut send,
                 &Message::BlobStored(BlobStored { blob: put.blob }),
@@ -324,17 +378,24 @@ async fn transfer(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::large_specs::LargeSpecs;
 
-    #[test]
-    fn a_second_specification_is_refused_and_the_proof_can_be_fetched() {
+    #[tokio::test]
+    async fn a_second_specification_is_refused_and_the_proof_can_be_fetched() {
         let blobs = ClientBlobs::default();
-        let upload = |bytes: &[u8]| blobs.set_spec(BlobRef::of(bytes), bytes.to_vec());
-        assert!(upload(b"first"));
-        assert!(!upload(b"second"));
-        assert!(upload(b"first"), "an upload can be repeated");
+        let [first, second] = [b"first", b"other"].map(|bytes| BlobRef::of(bytes));
+        assert!(blobs.announce_spec(first));
+        assert!(!blobs.announce_spec(second));
+        assert!(blobs.announce_spec(first), "an upload can be repeated");
+        let slot = LargeSpecs::default().admit(Owner::Anonymous, 5, 5).await;
+        blobs.set_spec(UploadedSpec {
+            bytes: b"first".to_vec(),
+            _slot: slot.unwrap(),
+        });
         let proof = blobs.set_proof(b"proof".to_vec());
-        assert_eq!(blobs.get(proof), Some(Arc::new(b"proof".to_vec())));
-        assert!(blobs.get(BlobRef::of(b"first")).is_some());
-        assert!(blobs.get(BlobRef::of(b"second")).is_none());
+        assert_eq!(blobs.get_proof(proof), Some(Arc::new(b"proof".to_vec())));
+        assert!(blobs.take_spec(second).is_none());
+        assert_eq!(blobs.take_spec(first).unwrap().bytes, b"first");
+        assert!(blobs.take_spec(first).is_none(), "the job has the memory");
     }
 }

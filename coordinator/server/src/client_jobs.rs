@@ -10,7 +10,9 @@ use obelysk_coordinator_core::{Input, JobId};
 use obelysk_net::engine::WorkKind;
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::Id;
-use obelysk_net::service::jobs::{JobState, JobStatus, Request, Response, Submission};
+use obelysk_net::service::jobs::{
+    JobState, JobStatus, MAX_SMALL_SPEC_BYTES, Request, Response, Submission,
+};
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_protocol::wire::BlobRef;
@@ -20,7 +22,8 @@ use crate::client::confirms_download;
 use crate::commands::Command;
 use crate::config::CoordinatorError;
 use crate::jobs::JobRequest;
-use crate::limits::{MAX_SPEC_BYTES, REQUEST_TIMEOUT};
+use crate::large_specs::{SpecRefusal, upload_timeout};
+use crate::limits::REQUEST_TIMEOUT;
 use crate::shared::Shared;
 use crate::store::BlobUnavailable;
 
@@ -62,13 +65,32 @@ pub(crate) async fn serve(
     recv: &mut RecvStream,
 ) -> Result<(), ServiceError> {
     service::accept(send).await?;
-    let request = service::receive(recv, MAX_SPEC_BYTES);
-    let request = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
-    let Some((request, spec)) =
-        request.map_err(|_| TransportError::Timeout(REQUEST_TIMEOUT.as_secs()))??
+    let header = tokio::time::timeout(REQUEST_TIMEOUT, service::receive_header(recv)).await;
+    let Some((request, bytes)) =
+        header.map_err(|_| TransportError::Timeout(REQUEST_TIMEOUT.as_secs()))??
     else {
         return Ok(());
     };
+    // Other requests have no specification, and may last long enough to hold its slot for ever.
+    let max_bytes = match request {
+        Request::Submit(_) | Request::FindUnclaimed(_) => shared.config.max_blob_bytes,
+        _ => MAX_SMALL_SPEC_BYTES,
+    };
+    let _slot = match shared.large_specs.admit(caller, bytes, max_bytes).await {
+        Ok(slot) => slot,
+        Err(refusal) => {
+            // Otherwise the client would go on sending, and never read the response.
+            let _ = recv.stop(0_u32.into());
+            let response = Response::Failed {
+                retry: refusal == SpecRefusal::Busy,
+                reason: refusal.to_string(),
+            };
+            return service::send(send, &response, &[]).await;
+        }
+    };
+    let timeout = upload_timeout(bytes);
+    let spec = tokio::time::timeout(timeout, service::receive_payload(recv, bytes)).await;
+    let spec = spec.map_err(|_| TransportError::Timeout(timeout.as_secs()))??;
     let is_fetch = matches!(request, Request::Fetch(_));
     let last = match answer(shared, caller, request, spec, send, recv).await {
         Ok(()) if is_fetch => return Ok(()),

@@ -62,6 +62,8 @@ pub(super) enum Command {
         segments: u32,
         /// The job's priority and the bytes of memory that each segment needs.
         requirements: (u8, Vec<u64>),
+        /// Whether nodes before release 0.2.2 cannot read the specification.
+        needs_upgraded_nodes: bool,
         /// The first forward results and their authors, if generation already computed them.
         forward_results: ForwardResults,
         watcher: Watcher,
@@ -80,6 +82,10 @@ pub(super) enum Command {
         /// The number of GPUs that a lease occupies, if `gpu_bytes` is not 0.
         gpus: u16,
         can_prove_groups: bool,
+    },
+    /// Nodes before release 0.2.2 cannot read a job that this leader took over.
+    RequireUpgradedNodes {
+        job: JobId,
     },
     /// A job's pieces cannot be assembled, because this group's does not continue from the one
     /// before it.

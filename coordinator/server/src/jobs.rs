@@ -15,7 +15,7 @@ use crate::generation::uploads;
 use crate::progress::{Progress, Watcher};
 use crate::shared::Shared;
 use crate::store::StoreError;
-use crate::{delivery, long_jobs, write_health};
+use crate::{delivery, long_jobs, model_format, write_health};
 
 /// A job to open.
 pub(super) struct JobRequest<'a> {
@@ -97,6 +97,9 @@ impl Shared {
             ledger.ended(job).is_some() || ledger.open(job).is_some()
         };
         let input = self.checker.public_input(&model, &spec);
+        let needs_upgraded_nodes = input
+            .as_ref()
+            .is_some_and(model_format::needs_upgraded_nodes);
         let new_job = NewJob {
             id: job,
             owner,
@@ -142,6 +145,7 @@ impl Shared {
             spec: blob,
             segments,
             requirements,
+            needs_upgraded_nodes,
             forward_results,
             watcher,
             opened,

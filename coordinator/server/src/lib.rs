@@ -43,6 +43,7 @@ mod generation;
 mod groups;
 mod handle;
 mod jobs;
+mod large_specs;
 mod leadership;
 mod limits;
 mod long_jobs;

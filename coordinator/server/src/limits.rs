@@ -12,12 +12,7 @@ pub(super) const MAX_CLIENTS: usize = 256;
 /// Maximum number of connections that administer the cluster. Clients cannot take them.
 pub(super) const MAX_ADMINS: usize = 128;
 
-/// Maximum size of a specification; one with the most tokens that a proof allows has 20 KiB,
-/// plus 8 bytes for each listed token.
-/// Clients are untrusted, and this memory is outside the store's budget.
-pub(super) const MAX_SPEC_BYTES: u64 = 1 << 20;
-
-/// Timeout for a client's request. Its specification is uploaded first, over a link of at least 20
+/// Timeout for a client's request. A small specification is uploaded first, over a link of at least 20
 /// KiB/s.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 

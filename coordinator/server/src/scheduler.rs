@@ -18,6 +18,7 @@ mod reruns;
 mod retention;
 mod snapshot;
 mod supply;
+mod upgrades;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -382,6 +383,7 @@ impl Scheduler {
                     record.offer.gpus = gpus;
                 }
             }
+            Command::RequireUpgradedNodes { job } => self.state.require_upgraded_nodes(job),
             Command::Supply(command) => self.handle_supply_command(command),
             Command::Gpu(command) => self.handle_gpu_command(command),
             Command::ContestBoundary { job, group, reason } => {
@@ -449,6 +451,7 @@ impl Scheduler {
                 spec,
                 segments,
                 requirements: (priority, peak_bytes),
+                needs_upgraded_nodes,
                 forward_results,
                 watcher,
                 opened,
@@ -475,12 +478,19 @@ impl Scheduler {
                 if forward_results.is_text_attributed {
                     self.state.attribute_text_to_last_stage(job);
                 }
+                if needs_upgraded_nodes {
+                    self.state.require_upgraded_nodes(job);
+                }
                 self.feed(Input::JobSubmitted {
                     job,
                     model,
                     spec,
                     segments,
                 });
+                let watcher = self.watchers.get(&job).and_then(|all| all.last());
+                if let Some((watcher, advice)) = watcher.zip(self.upgrade_advice(job)) {
+                    watcher.note(advice);
+                }
             }
         }
         let connected = self

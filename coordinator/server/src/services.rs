@@ -38,6 +38,7 @@ pub(super) fn is_generation(name: &str) -> bool {
         generate::SERVICE
             | generate::MASKED_SERVICE
             | generate::FREE_MASKS_SERVICE
+            | generate::DECODING_SERVICE
             | score::SERVICE
     )
 }
@@ -56,7 +57,9 @@ async fn dispatch(
         (supply::SERVICE, _) => {
             return crate::supply::service::serve(shared, &caller, send, recv).await;
         }
-        (jobs::SERVICE, Some(owner)) => return client_jobs::serve(shared, owner, send, recv).await,
+        (jobs::SERVICE | jobs::LARGE_SPEC_SERVICE, Some(owner)) => {
+            return client_jobs::serve(shared, owner, send, recv).await;
+        }
         (accounts::SERVICE, Some(owner)) => {
             return crate::accounts::service::serve(&shared.accounts, owner, send, recv).await;
         }

@@ -20,6 +20,7 @@ use crate::commands::{Command, SchedulerGate, SchedulerUnavailable, ask};
 use crate::config::CoordinatorConfig;
 use crate::delivery::state::Forwarding;
 use crate::generation::events::Generation;
+use crate::large_specs::LargeSpecs;
 use crate::limits::LEADER_READY_TIMEOUT;
 use crate::models::PublishedModels;
 use crate::observer::Observer;
@@ -66,6 +67,7 @@ pub(crate) struct Shared {
     pub(super) node_slots: Semaphore,
     pub(super) admin_slots: Semaphore,
     pub(super) client_slots: Counts<Owner>,
+    pub(super) large_specs: LargeSpecs,
     /// The connections that wait for each job.
     pub(super) job_waiters: Counts<JobId>,
     pub(super) records: Arc<Records>,

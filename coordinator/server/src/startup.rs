@@ -17,6 +17,7 @@ use crate::delivery::state::Forwarding;
 use crate::garbage::collect_garbage;
 use crate::generation::task::start_generation;
 use crate::handle::Handle;
+use crate::large_specs::LargeSpecs;
 use crate::limits::{MAX_ADMINS, MAX_NODES};
 use crate::models::PublishedModels;
 use crate::observer::Observer;
@@ -166,6 +167,7 @@ impl Coordinator {
             node_slots: Semaphore::new(MAX_NODES),
             admin_slots: Semaphore::new(MAX_ADMINS),
             client_slots: Counts::default(),
+            large_specs: LargeSpecs::default(),
             job_waiters: Counts::default(),
             records,
             accounts,

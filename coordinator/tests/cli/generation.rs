@@ -4,6 +4,7 @@
 
 mod blame;
 mod credentials;
+mod decodings;
 mod drains;
 mod every_command;
 mod gpu_machine;

@@ -5,7 +5,8 @@ use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::accelerator::GenerationError;
 use obelysk_model::infer::int16::score::ScoreError;
 use obelysk_model::store::StoreError;
-use obelysk_protocol::circuit::lists::TruncationError;
+use obelysk_net::service::head::HeadRequestError;
+use obelysk_protocol::circuit::decoding::DecodingError;
 use tokio::task::JoinError;
 
 use crate::error::TransportError;
@@ -22,8 +23,8 @@ pub(super) enum StageError {
     NoRows,
     #[error("malformed request: a forward pass has fewer input rows than it declares")]
     MissingInput,
-    #[error("malformed request: a forward pass lacks the prompt that it declares")]
-    MissingPrompt,
+    #[error("malformed request: {0}")]
+    Head(#[from] HeadRequestError),
     #[error("internal error: the node's stage panicked; report this with the node's log")]
     Panicked,
     #[error(transparent)]
@@ -37,7 +38,7 @@ pub(super) enum StageError {
     #[error(transparent)]
     Score(#[from] ScoreError),
     #[error("malformed request: {0}")]
-    Truncation(#[from] TruncationError),
+    Decoding(#[from] DecodingError),
     /// The stage cannot be placed or loaded on the node's GPUs.
     #[error(transparent)]
     Gpu(#[from] obelysk_runtime::Error),

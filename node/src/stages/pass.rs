@@ -13,12 +13,12 @@ use obelysk_model::infer::products::{ProductCache, Repeated};
 use obelysk_model::packed::PackedWeights;
 use obelysk_model::source::Segment;
 use obelysk_model::store::StoreError;
+use obelysk_net::service::head::HeadRequest;
 use obelysk_net::service::score::{ScoredTokens, TooFar};
 use obelysk_net::service::stages::{Chunk, ChunkKind, Prefix};
-use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::decoding::Chooser;
 use obelysk_protocol::circuit::descriptor::Int16Model;
-use obelysk_protocol::circuit::lists::TokenMask;
-use obelysk_protocol::circuit::sampling::NoiseSource;
+use obelysk_protocol::circuit::lists::{ListsError, TokenMask};
 use tokio::runtime::Handle;
 
 use super::weights::{Weights, read_unpacked};
@@ -31,26 +31,80 @@ pub(super) struct PassOutput {
     /// Rows, or tokens from the last stage.
     pub(super) values: Vec<i32>,
     pub(super) scored: Vec<ScoredTokens>,
-    /// The time spent where the stage runs, and so without scoring, which is always on the CPU.
+    /// The time for which the pass occupied the stage.
     pub(super) stage_time: Duration,
 }
 
-/// Tokens of a given completion whose lists a pass requests.
-struct ScoreRequest {
-    sequence: u64,
-    given: GivenCompletion,
-    tokens: Range<usize>,
-    is_repeat: bool,
+/// What a chunk asks of the head.
+enum HeadWork {
+    Nothing,
+    Tokens {
+        chooser: Chooser,
+        mask: Option<TokenMask>,
+    },
+    Lists {
+        given: GivenCompletion,
+        tokens: Range<usize>,
+    },
 }
 
-/// A token that a pass requests from a mask.
-struct MaskedRequest {
-    after: stage::Prefix,
-    noise: Option<NoiseSource>,
-    mask: TokenMask,
+/// A chunk with its part of the payload.
+struct ChunkInput<'a> {
+    chunk: &'a Chunk,
+    rows: &'a [i32],
+    work: HeadWork,
 }
 
-/// Runs the chunks, whose rows are concatenated in `input`, through the stage.
+impl<'a> ChunkInput<'a> {
+    /// Removes a chunk's rows of `width` values, and its request, from the start of `input`.
+    fn take(
+        descriptor: &Int16Model,
+        chunk: &'a Chunk,
+        width: usize,
+        input: &mut &'a [i32],
+    ) -> Result<Self, StageError> {
+        let rows = input.split_off(..chunk.rows.len().saturating_mul(width));
+        let rows = rows.ok_or(StageError::MissingInput)?;
+        let request = HeadRequest::take(&chunk.kind, input)?;
+        let work = match (request, chunk.kind.listed_tokens()) {
+            (None, _) => HeadWork::Nothing,
+            (Some(mut request), None) => HeadWork::Tokens {
+                mask: request.masks.pop(),
+                chooser: Chooser::new(
+                    &request.decoding,
+                    descriptor,
+                    &request.prompt,
+                    &request.completion,
+                )?,
+            },
+            (Some(request), Some(tokens)) => {
+                let mut given = GivenCompletion::new(request.prompt, request.completion)
+                    .decoded(request.decoding);
+                if !request.masks.is_empty() {
+                    given = given.with_masks_at(tokens.start, request.masks);
+                }
+                HeadWork::Lists { given, tokens }
+            }
+        };
+        Ok(Self { chunk, rows, work })
+    }
+
+    fn stage_chunk(&self) -> stage::Chunk<'_> {
+        let chunk = self.chunk;
+        let rows = stage::Chunk::new(chunk.sequence, chunk.rows.start, self.rows)
+            .repeated(chunk.is_repeat);
+        match (&self.work, &chunk.kind) {
+            (HeadWork::Tokens { chooser, mask }, kind) => {
+                rows.with_chosen_tokens(kind.chosen_tokens(), chooser, mask.as_ref())
+            }
+            (_, ChunkKind::Padding(preceding_rows)) => rows.padding(prefix(*preceding_rows)),
+            _ => rows,
+        }
+    }
+}
+
+/// Runs the chunks, whose rows are concatenated in `input`, through the stage. All of their tokens
+/// come from one pass of the head.
 pub(super) fn run_pass(
     stage: &mut Stage,
     source: &StageWeights<'_>,
@@ -58,115 +112,45 @@ pub(super) fn run_pass(
     mut input: &[i32],
 ) -> Result<PassOutput, StageError> {
     let descriptor = int16_model(source.folder)?;
-    let mut stage_chunks = Vec::new();
-    let mut score_requests = Vec::new();
-    let mut masked_requests = Vec::new();
+    let width = stage.input_width(descriptor);
+    let mut inputs = Vec::new();
     for chunk in chunks {
-        let value_count = chunk
-            .rows
-            .len()
-            .saturating_mul(stage.input_width(descriptor));
-        let rows_input = input
-            .split_off(..value_count)
-            .ok_or(StageError::MissingInput)?;
-        let stage_chunk = stage::Chunk::new(chunk.sequence, chunk.rows.start, rows_input)
-            .repeated(chunk.is_repeat);
-        stage_chunks.push(match &chunk.kind {
-            ChunkKind::Greedy => stage_chunk.with_next_token(None),
-            ChunkKind::Sampled(params, prompt_tokens) => {
-                let prompt = take_ids(&mut input, *prompt_tokens)?;
-                stage_chunk.with_next_token(Some(Sampling::from(*params).for_prompt(&prompt)))
-            }
-            ChunkKind::Drafted {
-                draft_tokens,
-                prompt_tokens,
-                sampling,
-            } => {
-                let prompt = take_ids(&mut input, sampling.map_or(0, |_| *prompt_tokens))?;
-                let noise = sampling.map(|params| Sampling::from(params).for_prompt(&prompt));
-                stage_chunk.with_next_tokens(draft_tokens.saturating_add(1), noise)
-            }
-            ChunkKind::Masked {
-                prompt_tokens,
-                mask_words,
-                sampling,
-            } => {
-                let prompt = take_ids(&mut input, *prompt_tokens)?;
-                masked_requests.push(MaskedRequest {
-                    after: stage::Prefix::new(chunk.sequence, chunk.rows.end),
-                    noise: sampling.map(|params| Sampling::from(params).for_prompt(&prompt)),
-                    mask: TokenMask::from_words(take_ids(&mut input, *mask_words)?),
-                });
-                stage_chunk
-            }
-            ChunkKind::Padding(preceding_rows) => stage_chunk.padding(prefix(*preceding_rows)),
-            ChunkKind::Scored {
-                prompt_tokens,
-                end,
-                sampling,
-                scoring,
-            } => {
-                let prompt = take_ids(&mut input, *prompt_tokens)?;
-                let given = GivenCompletion::new(prompt, take_ids(&mut input, *end)?)
-                    .sampled(sampling.map(Sampling::from))
-                    .truncated(scoring.truncation()?)
-                    .logprobs(scoring.top_logprobs);
-                score_requests.push(ScoreRequest {
-                    sequence: chunk.sequence,
-                    given,
-                    tokens: scoring.done..*end,
-                    is_repeat: chunk.is_repeat,
-                });
-                stage_chunk
-            }
-            _ => stage_chunk,
-        });
+        inputs.push(ChunkInput::take(descriptor, chunk, width, &mut input)?);
     }
+    inputs.sort_by_key(|input| input.chunk.kind.is_answered_last());
+    let stage_chunks: Vec<_> = inputs.iter().map(ChunkInput::stage_chunk).collect();
     let progress = || _ = source.outbox.send_heartbeat();
     let started = Instant::now();
-    let mut values = stage.try_run(descriptor, source, &stage_chunks, &progress)?;
-    for MaskedRequest { after, noise, mask } in masked_requests {
-        let id = stage.masked_token(descriptor, source, after, noise, mask)?;
-        values.push(id.cast_signed());
-        progress();
-    }
-    let stage_time = started.elapsed();
+    let values = stage.try_run(descriptor, source, &stage_chunks, &progress)?;
     let mut scored = Vec::new();
-    for ScoreRequest {
-        sequence,
-        given,
-        tokens,
-        is_repeat,
-    } in score_requests
-    {
+    for ChunkInput { chunk, work, .. } in &inputs {
+        let HeadWork::Lists { given, tokens } = work else {
+            continue;
+        };
         let repeated = Repeated::new(source);
-        let source: &dyn Source = if is_repeat { &repeated } else { source };
+        let source: &dyn Source = if chunk.is_repeat { &repeated } else { source };
         let lists = stage.score(
             descriptor,
             source,
-            sequence,
-            &given,
+            chunk.sequence,
+            given,
             tokens.clone(),
             &progress,
         );
         let result = match lists {
             // This is the text's fault, and must not fail the other sequences.
-            Err(ScoreError::TooFar(index)) => Err(TooFar::new(index)),
+            Err(
+                ScoreError::TooFar(index) | ScoreError::Lists(ListsError::NotSampled { index, .. }),
+            ) => Err(TooFar::new(index)),
             lists => Ok(lists?),
         };
-        scored.push(ScoredTokens::new(tokens, result));
+        scored.push(ScoredTokens::new(tokens.clone(), result));
     }
     Ok(PassOutput {
         values,
         scored,
-        stage_time,
+        stage_time: started.elapsed(),
     })
-}
-
-/// Removes `count` token ids from the start of a pass's input.
-fn take_ids(input: &mut &[i32], count: usize) -> Result<Vec<u32>, StageError> {
-    let ids = input.split_off(..count).ok_or(StageError::MissingPrompt)?;
-    Ok(ids.iter().map(|id| id.cast_unsigned()).collect())
 }
 
 pub(super) fn int16_model(folder: &ModelFolder) -> Result<&Int16Model, StageError> {

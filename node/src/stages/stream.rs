@@ -178,6 +178,7 @@ impl StageService {
             sequence_bytes: context.sequence_bytes,
             can_score: true,
             can_mask: true,
+            can_decode: true,
             can_prove_groups: true,
             gpu_bytes: (own_gpus.iter().map(|bytes| *bytes as u64)).reduce(u64::saturating_add),
             can_verify_drafts: true,

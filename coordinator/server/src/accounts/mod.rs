@@ -23,7 +23,7 @@ pub(crate) use admission::NewJob;
 pub use billing::is_cancellation;
 pub(crate) use billing::settle_periodically;
 pub(crate) use owner::Owner;
-pub(crate) use slots::Counts;
+pub(crate) use slots::{Counts, Slot};
 
 impl Record for Limits {
     const TABLE: &'static str = "limits-1";

@@ -115,6 +115,7 @@ impl<'a> TokenMeter<'a> {
             let mut text = Prompt::new(prompt.ids.clone(), prompt.max_tokens, None);
             text.sampling = prompt.sampling;
             text.is_masked = prompt.is_masked;
+            text.decoding_words.clone_from(&prompt.decoding_words);
             text.scoring = prompt.scoring;
             text.scoring.iter_mut().for_each(|scoring| scoring.done = 0);
             let identity = (owner, request.id, request.model, index, text);

@@ -1,25 +1,29 @@
 //! Serves the streams on which clients request generation or scoring, and administrators query the
 //! placement of layers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::service::generate::{DraftSource, Prompt, Request, Update};
-use obelysk_net::service::masks::receive_mask;
 use obelysk_net::service::score::MAX_REQUEST_TOKENS;
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_net::watch::WatchExt as _;
+use obelysk_protocol::circuit::decoding::DecodingError;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
-use obelysk_protocol::circuit::lists::{self, ListsError, MAX_TOP_K, TruncationError};
+use obelysk_protocol::circuit::lists::{self, ListsError, MAX_TOP_K};
 use tokio::sync::{mpsc, oneshot};
 
 use super::billing::TokenMeter;
 use super::drafts::Source;
 use super::events::Event;
 use super::fairness::Account;
+use super::masks::{MaskError, MaskReader};
 use super::requests::Client;
+use super::rerun::Rerun;
+use super::rerun::draws::DrawCheck;
 use super::shape::{ModelShape, PromptError};
 use super::stage_stream::shape_of;
 use crate::accounts::Owner;
@@ -27,7 +31,7 @@ use crate::admin;
 use crate::commands::SchedulerGate;
 use crate::shared::Shared;
 
-/// Time for a client to send its request, or a mask.
+/// Time for a client to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of end tokens in a request. Published models have only a handful.
 const MAX_END_TOKENS: usize = 256;
@@ -35,7 +39,7 @@ const MAX_END_TOKENS: usize = 256;
 /// Serves one request. If this coordinator loses leadership, the stream ends without a
 /// final message, so that the client retries.
 pub(crate) async fn serve_generate(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     owner: Owner,
     send: &mut SendStream,
     recv: &mut RecvStream,
@@ -70,8 +74,8 @@ pub(crate) async fn serve_generate(
         Err(error) => return service::send(send, &Update::Failed(error.to_string()), &[]).await,
     };
     let is_scoring = request.prompts.iter().any(|text| text.scoring.is_some());
-    let is_masked = request.prompts.iter().any(|prompt| prompt.is_masked);
-    let vocab = shape.vocab_size;
+    let mut mask_reader = MaskReader::new(&request.prompts, shape.vocab_size);
+    let mut draw_checks = draw_checks(shared, &request);
     let (updates, mut receiver) = mpsc::unbounded_channel();
     let own_channel = updates.downgrade();
     let billed_texts = &shared.generation.billed_texts;
@@ -93,27 +97,25 @@ pub(crate) async fn serve_generate(
         })
         .await;
     let mut demand = shared.supply.begin_generation(request.model.0);
-    let mut needs_mask = is_masked;
     let mut gate = shared.gate.clone();
     loop {
-        // Exactly one mask is read for each token, so none changes while a node works with it.
-        if needs_mask {
-            let mask = tokio::time::timeout(REQUEST_TIMEOUT, receive_mask(recv, vocab)).await;
-            let Some(mask) =
-                mask.map_err(|_| TransportError::Timeout(REQUEST_TIMEOUT.as_secs()))??
-            else {
-                return Ok(());
+        if let Some(reader) = &mut mask_reader {
+            let masks = match reader.read(recv).await {
+                Ok(masks) => masks,
+                Err(MaskError::Ended) => return Ok(()),
+                Err(MaskError::Service(error)) => return Err(error),
+                Err(error @ MaskError::Forbidden(_)) => {
+                    return service::send(send, &Update::Failed(error.to_string()), &[]).await;
+                }
             };
-            if let Some(client) = own_channel.upgrade() {
-                let model = request.model.0;
-                shared
-                    .generation
-                    .send(Event::Mask {
-                        model,
-                        client,
-                        mask,
-                    })
-                    .await;
+            (draw_checks.iter_mut().flatten()).for_each(|check| check.add_masks(&masks));
+            if let Some(client) = own_channel.upgrade().filter(|_| !masks.is_empty()) {
+                let event = Event::Masks {
+                    model: request.model.0,
+                    client,
+                    masks,
+                };
+                shared.generation.send(event).await;
             }
         }
         let update = tokio::select! {
@@ -131,12 +133,28 @@ pub(crate) async fn serve_generate(
         if let Some(usage) = meter.count(&update) {
             shared.accounts.charge(owner, &usage);
         }
+        if let Update::Scored { prompt, part } = &update
+            && let Some(Some(check)) = draw_checks.get_mut(*prompt)
+            && let Some(draw) = check.observe(part)
+        {
+            Rerun::start(shared, request.model.0, owner, draw);
+        }
         service::send(send, &update, &[]).await?;
-        needs_mask = is_masked && matches!(update, Update::Token { last: false, .. });
+        if let Some(reader) = &mut mask_reader {
+            reader.advance(&update);
+        }
         if matches!(update, Update::Failed(_) | Update::Unavailable(_)) {
             return Ok(());
         }
     }
+}
+
+/// Returns the check of each prompt that needs one.
+fn draw_checks(shared: &Shared, request: &Request) -> Vec<Option<DrawCheck>> {
+    let registered = shared.checker.registration(&request.model.0);
+    let model = registered.as_ref().and_then(|it| it.descriptor.int16());
+    let check = |text: &Prompt| DrawCheck::new(model?, text);
+    request.prompts.iter().map(check).collect()
 }
 
 /// The reason why a request is refused.
@@ -155,16 +173,14 @@ enum RequestError {
     DraftModel,
     #[error("a request has at most {MAX_SEQUENCES} prompts and {MAX_END_TOKENS} end tokens")]
     TooLarge,
-    #[error("a request with masks has one prompt, which is not scored")]
+    #[error("a request with masks has one prompt, which states its decoding if it is scored")]
     Masks,
     #[error(transparent)]
     Prompt(#[from] PromptError),
     #[error("a request scores at most {MAX_REQUEST_TOKENS} tokens, and lists {MAX_TOP_K} for each")]
     TooManyScored,
-    #[error("top-k and top-p apply only to sampled answers")]
-    GreedyTruncation,
     #[error(transparent)]
-    Truncation(#[from] TruncationError),
+    Decoding(#[from] DecodingError),
     #[error(transparent)]
     Lists(#[from] ListsError),
 }
@@ -209,30 +225,27 @@ fn validate_request(shared: &Shared, request: &Request) -> Result<ModelShape, Re
         .filter(|prompt| !prompt.finished)
         .try_for_each(|prompt| shape.check(prompt))?;
     if let Some(prompt) = request.prompts.iter().find(|prompt| prompt.is_masked)
-        && (request.prompts.len() > 1 || prompt.scoring.is_some())
+        && (request.prompts.len() > 1
+            || (prompt.scoring.is_some() && prompt.decoding_words.is_none()))
     {
         return Err(RequestError::Masks);
     }
-    validate_scoring(&registered.descriptor, &request.prompts)?;
+    validate_decodings(&registered.descriptor, &request.prompts)?;
     Ok(shape)
 }
 
-/// Refuses options for which the last stage could not return valid lists, and would be blamed.
-fn validate_scoring(descriptor: &Descriptor, prompts: &[Prompt]) -> Result<(), RequestError> {
+/// Refuses options with which the last stage would fail or return invalid lists, and be blamed.
+fn validate_decodings(descriptor: &Descriptor, prompts: &[Prompt]) -> Result<(), RequestError> {
     let mut tokens = 0;
-    for text in prompts {
-        let Some(scoring) = text.scoring else {
+    for text in prompts.iter().filter(|text| !text.finished) {
+        let decoding = text.decoding()?;
+        decoding.check(descriptor)?;
+        if text.scoring.is_none() {
             continue;
-        };
-        let (model, _) = lists::check_descriptor(descriptor)?;
-        if scoring.top_logprobs.is_some() {
-            lists::check_logprobs(model)?;
         }
-        if scoring.truncation()?.is_some() && text.sampling.is_none() {
-            return Err(RequestError::GreedyTruncation);
-        }
+        lists::check_descriptor(descriptor)?;
         tokens += text.ids.len() + text.completion.len();
-        if tokens > MAX_REQUEST_TOKENS || scoring.top_logprobs > Some(MAX_TOP_K) {
+        if tokens > MAX_REQUEST_TOKENS || decoding.top_logprobs() > Some(MAX_TOP_K) {
             return Err(RequestError::TooManyScored);
         }
     }

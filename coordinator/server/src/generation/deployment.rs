@@ -149,8 +149,8 @@ impl Deployment {
         self.waiting.push_request(client, prompts);
     }
 
-    /// Sets the mask of the next token of the only prompt whose updates go to `client`.
-    pub(super) fn set_mask(&mut self, client: &UnboundedSender<Update>, mask: TokenMask) {
+    /// Adds masks to those of the only prompt whose updates go to `client`.
+    pub(super) fn add_masks(&mut self, client: &UnboundedSender<Update>, masks: Vec<TokenMask>) {
         let is_own = |listener: &Listener| listener.client.updates.same_channel(client);
         let prompt = match self.running.iter().find(|(_, listener)| is_own(listener)) {
             Some((&sequence, _)) => self
@@ -163,7 +163,7 @@ impl Deployment {
                 .find_map(|waiting| is_own(&waiting.listener).then_some(&mut waiting.prompt)),
         };
         if let Some(prompt) = prompt {
-            prompt.next_mask = Some(mask);
+            prompt.masks.extend(masks);
         }
     }
 

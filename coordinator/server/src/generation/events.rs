@@ -17,7 +17,7 @@ use super::export::{CachedState, ExportRequest, UploadGrant};
 use super::fairness::Account;
 use super::host::Host;
 use super::ids::{HostId, ModelId};
-use super::provenance::{JobText, Provenance};
+use super::provenance::Provenance;
 use super::requests::Client;
 use super::rerun::comparison::{RerunOutput, RerunPass};
 use super::shape::ModelShape;
@@ -45,11 +45,11 @@ pub(super) enum Event {
         client: Client,
         prompts: Vec<Prompt>,
     },
-    /// A client, which is known by its channel, sent the mask of its next token.
-    Mask {
+    /// A client, which is known by its channel, sent the masks of its next tokens.
+    Masks {
         model: ModelId,
         client: mpsc::UnboundedSender<Update>,
-        mask: TokenMask,
+        masks: Vec<TokenMask>,
     },
     /// A proof job asks for the hidden states that generation has already computed.
     Export {
@@ -74,13 +74,15 @@ pub(super) enum Event {
     TakeRecords {
         model: ModelId,
         owner: Owner,
-        texts: Vec<JobText>,
+        texts: Vec<Prompt>,
         reply: oneshot::Sender<Vec<Provenance>>,
     },
     /// Requests the nodes that can rerun a text of this many rows.
     ListWitnesses {
         model: ModelId,
         rows: usize,
+        /// Whether the text has a decoding that earlier releases cannot apply.
+        has_decoding: bool,
         reply: oneshot::Sender<Vec<(HostId, NodeKeyId)>>,
     },
     /// Sends a witness a pass. If it fails, `reply` is dropped.
@@ -105,6 +107,8 @@ pub(crate) struct Generation {
     pub(super) billed_texts: Arc<Mutex<BilledTexts>>,
     /// Has a permit for each failed job that may wait for its rerun.
     pub(super) rerun_queue: Semaphore,
+    /// Has a permit for each value of the statements that are retained for their masks.
+    pub(super) rerun_values: Arc<Semaphore>,
     /// Held while a text is rerun.
     pub(super) rerun_turn: tokio::sync::Mutex<()>,
 }

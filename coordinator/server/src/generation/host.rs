@@ -41,6 +41,8 @@ pub(super) struct Host {
     pub(super) can_score: bool,
     /// Whether it can be the last stage for tokens that are chosen from masks.
     pub(super) can_mask: bool,
+    /// Whether it can be the last stage for a prompt with any decoding.
+    pub(super) can_decode: bool,
     pub(super) can_verify_drafts: bool,
     /// Whether it can start a sequence from the rows of another.
     pub(super) can_fork: bool,
@@ -65,6 +67,9 @@ pub(super) struct Host {
 impl Host {
     /// Returns what the node's release cannot do, if it cannot be this prompt's last stage.
     pub(super) fn missing_ability(&self, prompt: &Prompt) -> Option<&'static str> {
+        if prompt.decoding_words.is_some() && !self.can_decode {
+            return Some("apply this request's options of decoding");
+        }
         if prompt.scoring.is_some() && !self.can_score {
             return Some("score");
         }

@@ -21,6 +21,7 @@ mod host;
 mod ids;
 mod layout;
 mod machines;
+mod masks;
 mod pipeline;
 mod placement;
 pub mod placement_plan;

@@ -22,14 +22,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::generate::Prompt;
+use obelysk_net::service::head::EncodedRequest;
 use obelysk_net::service::score::ScoredTokens;
-use obelysk_net::service::stages::{Chunk, ChunkKind, Prefix, from_payload};
+use obelysk_net::service::stages::{Chunk, Prefix, from_payload};
 
 use super::drafts::{Draft, DraftRequest, Drafter, Source};
 use super::fairness::{Account, Amounts};
 use super::ids::HostId;
 use super::provenance::{
-    Answer, Author, Outputs, Provenance, fingerprint, lists_fingerprint, mask_bytes,
+    Answer, Author, Outputs, Provenance, lists_fingerprint, masks_fingerprint,
 };
 use super::shape::ModelShape;
 use crate::accounts::Owner;
@@ -298,7 +299,9 @@ impl Pipeline {
         reserved_rows: usize,
     ) -> u64 {
         let number = NEXT_SEQUENCE.fetch_add(1, Ordering::Relaxed);
-        let is_own_text = matches!(&role, SequenceRole::Generating { prompt, .. } if prompt.completion.is_empty() && !prompt.is_masked);
+        // Otherwise a job that omits the masks or the decoding could get the last stage blamed.
+        let is_plain = |prompt: &Prompt| !prompt.is_masked && prompt.decoding_words.is_none();
+        let is_own_text = matches!(&role, SequenceRole::Generating { prompt, .. } if prompt.completion.is_empty() && is_plain(prompt));
         let is_repeat = match &role {
             SequenceRole::Generating { prompt, .. } => {
                 prompt.scoring.is_some_and(|scoring| scoring.is_repeat)
@@ -411,7 +414,7 @@ impl Pipeline {
             return false;
         };
         if let SequenceRole::Generating { prompt, .. } = &sequence.role {
-            sequence.role = SequenceRole::Retained(prompt.clone());
+            sequence.role = SequenceRole::Retained(prompt.without_masks());
         }
         sequence.tokens.truncate(sequence.sent_rows);
         sequence.reserved_rows = sequence.sent_rows;
@@ -578,48 +581,35 @@ impl Pipeline {
         let Some(Sequence {
             role: SequenceRole::Generating { prompt, .. },
             tokens,
+            draft,
             ..
         }) = self.sequences.get(&chunk.sequence)
         else {
             return;
         };
-        if let Some(scoring) = prompt.scoring {
+        let request = if let Some(scoring) = prompt.scoring {
             // The prompt's last row predicts token 0 of the completion.
-            let end = (chunk.rows.end + 1).saturating_sub(prompt.ids.len());
-            if end > scoring.done {
-                chunk.kind = ChunkKind::Scored {
-                    prompt_tokens: prompt.ids.len(),
-                    end,
-                    sampling: prompt.sampling,
-                    scoring,
-                };
-                let ids = prompt.ids.iter().chain(&prompt.completion[..end]);
-                bytes.extend(ids.flat_map(|id| id.to_le_bytes()));
+            let listed = scoring.done..(chunk.rows.end + 1).saturating_sub(prompt.ids.len());
+            if listed.is_empty() {
+                return;
             }
-        } else if let Some(draft_tokens) = chunk.rows.end.checked_sub(tokens.len()) {
-            let prompt_tokens = prompt.ids.len();
-            // A free position is an ordinary token to the stage, whatever its release.
-            if let Some(mask) = prompt.next_mask.as_ref().filter(|mask| !mask.is_free()) {
-                chunk.kind = ChunkKind::Masked {
-                    prompt_tokens,
-                    mask_words: mask.words().len(),
-                    sampling: prompt.sampling,
-                };
-                let words = prompt.ids.iter().chain(mask.words());
-                return bytes.extend(words.flat_map(|word| word.to_le_bytes()));
-            }
-            chunk.kind = match prompt.sampling {
-                sampling if draft_tokens > 0 => ChunkKind::Drafted {
-                    draft_tokens,
-                    prompt_tokens,
-                    sampling,
-                },
-                Some(sampling) => ChunkKind::Sampled(sampling, prompt_tokens),
-                None => ChunkKind::Greedy,
+            let masks = prompt.next_masks(listed.len());
+            EncodedRequest::lists(prompt, listed, &masks)
+        } else {
+            let Some(draft_tokens) = chunk.rows.end.checked_sub(tokens.len()) else {
+                return;
             };
-            if prompt.sampling.is_some() {
-                bytes.extend(prompt.ids.iter().flat_map(|id| id.to_le_bytes()));
-            }
+            let fed = prompt
+                .completion
+                .iter()
+                .chain(draft.iter().take(draft_tokens));
+            let fed: Vec<u32> = fed.copied().collect();
+            let mask = prompt.masks.front();
+            Some(EncodedRequest::tokens(prompt, &fed, draft_tokens + 1, mask))
+        };
+        if let Some(request) = request {
+            chunk.kind = request.kind;
+            bytes.extend(request.suffix);
         }
     }
 
@@ -697,10 +687,10 @@ impl Pipeline {
             sequence, ref kind, ..
         } in chunks
         {
-            let ChunkKind::Scored { end, .. } = kind else {
+            let Some(tokens) = kind.listed_tokens() else {
                 continue;
             };
-            let part = parts.next().filter(|part| part.tokens.end == *end);
+            let part = parts.next().filter(|part| part.tokens == tokens);
             let part = part.ok_or(InvalidOutput::Lists)?;
             let role = self.sequences.get(&sequence).map(|state| &state.role);
             let Some(SequenceRole::Generating { prompt, .. }) = role else {
@@ -712,10 +702,10 @@ impl Pipeline {
                 .choices
                 .values()
                 .chain(lists.scores.iter().map(|row| &row.list));
-            if rows
-                .flat_map(|list| list.tokens())
-                .any(|token| token.id >= self.shape.vocab_size)
-            {
+            let candidates = lists.bounded.iter().flat_map(|rows| &rows.candidates);
+            let mut ids = (rows.flat_map(|list| list.tokens()).map(|token| token.id))
+                .chain(candidates.flatten().map(|candidate| candidate.id));
+            if ids.any(|id| id >= self.shape.vocab_size) {
                 return Err(InvalidOutput::Lists);
             }
             advanced.push(AdvancedText {
@@ -739,9 +729,11 @@ impl Pipeline {
         if let Some(state) = self.sequences.get_mut(&sequence)
             && let SequenceRole::Generating { prompt, .. } = &mut state.role
         {
+            let masks = masks_fingerprint(&prompt.next_masks(part.tokens.len()));
             *prompt = text;
             state.outputs.answers.push(Answer::Lists {
                 tokens: part.tokens.clone(),
+                masks,
                 lists: lists_fingerprint(&part),
             });
         }
@@ -761,11 +753,7 @@ impl Pipeline {
         mut chunks: Vec<Chunk>,
         payload: &[u8],
     ) -> Result<Vec<PipelineOutput>, InvalidOutput> {
-        let token_count = |chunk: &Chunk| match chunk.kind {
-            ChunkKind::Greedy | ChunkKind::Sampled(..) | ChunkKind::Masked { .. } => 1,
-            ChunkKind::Drafted { draft_tokens, .. } => draft_tokens + 1,
-            _ => 0,
-        };
+        let token_count = |chunk: &Chunk| chunk.kind.chosen_tokens();
         let ids: Vec<u32> = from_payload(payload)
             .into_iter()
             .map(i32::cast_unsigned)
@@ -775,16 +763,18 @@ impl Pipeline {
         {
             return Err(InvalidOutput::Tokens);
         }
-        // The tokens from masks come last.
-        let is_masked = |chunk: &Chunk| matches!(chunk.kind, ChunkKind::Masked { .. });
-        chunks.sort_by_key(is_masked);
-        for (chunk, &id) in chunks.iter().rev().zip(ids.iter().rev()) {
+        chunks.sort_by_key(|chunk| chunk.kind.is_answered_last());
+        let mut unchecked = ids.as_slice();
+        for chunk in &chunks {
+            let chosen = unchecked
+                .split_off(..token_count(chunk))
+                .unwrap_or_default();
             let prompt = self
                 .sequences
                 .get(&chunk.sequence)
                 .and_then(Sequence::prompt);
-            let mask = prompt.and_then(|prompt| prompt.next_mask.as_ref());
-            if is_masked(chunk) && mask.is_some_and(|mask| !mask.allows(id)) {
+            let mask = prompt.and_then(|prompt| prompt.masks.front());
+            if mask.is_some_and(|mask| chosen.iter().any(|id| !mask.allows(*id))) {
                 return Err(InvalidOutput::Forbidden);
             }
         }
@@ -822,11 +812,11 @@ impl Pipeline {
             sequence.sent_rows = sequence.tokens.len();
             sequence.done_rows = sequence.tokens.len();
             sequence.tokens.push(id);
-            let mask = prompt.next_mask.take().filter(|mask| !mask.is_free());
+            let mask = prompt.masks.pop_front().filter(|mask| !mask.is_free());
             if !sequence.is_draft {
                 sequence.outputs.answers.push(Answer::Token {
                     index: prompt.completion.len(),
-                    mask: mask.map(|mask| fingerprint(&mask_bytes(&mask))),
+                    mask: masks_fingerprint(mask.as_slice()),
                 });
             }
             prompt.completion.push(id);

@@ -26,9 +26,14 @@ pub(super) fn fingerprint(bytes: &[u8]) -> Fingerprint {
     std::array::from_fn(|i| digest.as_bytes()[i])
 }
 
-pub(super) fn mask_bytes(mask: &TokenMask) -> Vec<u8> {
-    let words = mask.words().iter();
-    words.flat_map(|word| word.to_le_bytes()).collect()
+/// Returns `None` if there are no masks.
+pub(super) fn masks_fingerprint(masks: &[TokenMask]) -> Option<Fingerprint> {
+    let mut bytes = Vec::new();
+    for mask in masks {
+        bytes.extend(mask.words().len().to_le_bytes());
+        bytes.extend(mask.words().iter().flat_map(|word| word.to_le_bytes()));
+    }
+    (!masks.is_empty()).then(|| fingerprint(&bytes))
 }
 
 pub(super) fn lists_fingerprint(part: &ScoredTokens) -> Fingerprint {
@@ -46,6 +51,7 @@ pub(super) enum Answer {
     /// It listed these tokens of the completion.
     Lists {
         tokens: Range<usize>,
+        masks: Option<Fingerprint>,
         lists: Fingerprint,
     },
 }
@@ -114,8 +120,9 @@ pub(super) struct Provenance {
     /// Number of rows on which the answers depend.
     pub(super) rows: usize,
     pub(super) outputs: Outputs,
-    /// The masks that the text's job states. They are too large to record.
-    pub(super) masks: Vec<TokenMask>,
+    /// The text's index in the job that took the record. The job states the masks, which are too large
+    /// to record.
+    pub(super) index_in_job: usize,
     pub(super) recorded_at: Instant,
 }
 
@@ -132,32 +139,30 @@ impl Provenance {
         own.answers = std::mem::take(&mut outputs.answers);
         let is_complete =
             own.rows.len() + 1 == authors.len() && own.rows.iter().all(|own| own.len() == rows);
-        let mut text = text.clone();
-        text.next_mask = None;
         is_complete.then(|| Self {
             owner,
-            text,
+            text: text.without_masks(),
             authors: authors.to_vec(),
             rows,
             outputs: own,
-            masks: Vec::new(),
+            index_in_job: 0,
             recorded_at: Instant::now(),
         })
     }
 
+    /// Returns whether the last stage chose this token of the completion.
+    pub(super) fn has_chosen(&self, token: usize) -> bool {
+        let mut answers = self.outputs.answers.iter();
+        answers.any(|answer| matches!(answer, Answer::Token { index, .. } if *index == token))
+    }
+
     fn bytes(&self) -> usize {
         size_of_val(self.text.ids.as_slice())
+            + self.text.decoding_words.as_deref().map_or(0, size_of_val)
             + size_of_val(self.text.completion.as_slice())
             + size_of_val(self.outputs.answers.as_slice())
             + self.outputs.rows.len() * self.rows * size_of::<Fingerprint>()
     }
-}
-
-/// A text of a job, with the masks that the job states for it.
-#[derive(Debug, Clone)]
-pub(super) struct JobText {
-    pub(super) text: Prompt,
-    pub(super) masks: Vec<TokenMask>,
 }
 
 /// The records of one model that wait for a job, oldest first.
@@ -186,21 +191,21 @@ impl History {
     }
 
     /// Removes and returns a credential's records of these texts, their beginnings or extensions.
-    pub(super) fn take(&mut self, owner: Owner, texts: &[JobText]) -> Vec<Provenance> {
-        let mut by_prompt: BTreeMap<&[u32], Vec<&JobText>> = BTreeMap::new();
-        for own in texts {
-            by_prompt.entry(&own.text.ids).or_default().push(own);
+    pub(super) fn take(&mut self, owner: Owner, texts: &[Prompt]) -> Vec<Provenance> {
+        let mut by_prompt: BTreeMap<&[u32], Vec<usize>> = BTreeMap::new();
+        for (index, text) in texts.iter().enumerate() {
+            by_prompt.entry(&text.ids).or_default().push(index);
         }
         let mut taken = Vec::new();
         for mut record in std::mem::take(&mut self.records) {
             let same_prompt = by_prompt.get(record.text.ids.as_slice());
-            let found = same_prompt.into_iter().flatten().find(|own| {
-                let mut pairs = own.text.completion.iter().zip(&record.text.completion);
-                own.text.sampling == record.text.sampling && pairs.all(|(a, b)| a == b)
+            let found = same_prompt.into_iter().flatten().find(|&&index| {
+                let mut pairs = texts[index].completion.iter().zip(&record.text.completion);
+                texts[index].sampling == record.text.sampling && pairs.all(|(a, b)| a == b)
             });
-            if let Some(own) = found.filter(|_| record.owner == owner) {
+            if let Some(&index) = found.filter(|_| record.owner == owner) {
                 self.bytes -= record.bytes();
-                record.masks.clone_from(&own.masks);
+                record.index_in_job = index;
                 taken.push(record);
             } else {
                 self.records.push_back(record);

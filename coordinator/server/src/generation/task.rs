@@ -16,6 +16,7 @@ use super::drafts::Draft;
 use super::events::{Event, Generation};
 use super::host::{Host, Hosts};
 use super::ids::{HostId, ModelId};
+use super::rerun::MAX_RETAINED_VALUES;
 use super::rerun::comparison::RerunOutput;
 use super::routes::{Occupied, uses};
 use super::shape::ModelShape;
@@ -62,6 +63,7 @@ pub(crate) fn start_generation(
         cached_states: Mutex::default(),
         billed_texts,
         rerun_queue: Semaphore::new(MAX_JOBS),
+        rerun_values: Arc::new(Semaphore::new(MAX_RETAINED_VALUES)),
         rerun_turn: tokio::sync::Mutex::default(),
     }
 }
@@ -191,13 +193,13 @@ impl GenerationTask {
                 deployment.submit(client, prompts);
                 deployment.advance(&self.hosts);
             }
-            Event::Mask {
+            Event::Masks {
                 model,
                 client,
-                mask,
+                masks,
             } => {
                 if let Some(deployment) = self.deployments.get_mut(&model) {
-                    deployment.set_mask(&client, mask);
+                    deployment.add_masks(&client, masks);
                     deployment.advance(&self.hosts);
                 }
             }
@@ -239,9 +241,14 @@ impl GenerationTask {
                     let _ = reply.send(deployment.history.take(owner, &texts));
                 }
             }
-            Event::ListWitnesses { model, rows, reply } => {
+            Event::ListWitnesses {
+                model,
+                rows,
+                has_decoding,
+                reply,
+            } => {
                 if let Some(deployment) = self.deployments.get(&model) {
-                    let _ = reply.send(deployment.witnesses(rows, &self.hosts));
+                    let _ = reply.send(deployment.witnesses(rows, has_decoding, &self.hosts));
                 }
             }
             Event::Rerun { model, pass, reply } => {

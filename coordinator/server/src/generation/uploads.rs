@@ -10,7 +10,7 @@ use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
 use obelysk_protocol::circuit::short_block::ShortBlock;
-use obelysk_protocol::circuit::{PublicInput, TokenBlocks, lists};
+use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 use obelysk_protocol::wire::BlobRef;
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,8 +20,7 @@ use super::export::{
 };
 use super::fairness::Account;
 use super::ids::ModelId;
-use super::provenance::JobText;
-use super::rerun::Rerun;
+use super::rerun::{Rerun, StatedMasks};
 use super::timeouts::Timeouts;
 use crate::accounts::Owner;
 use crate::commands::ForwardResults;
@@ -49,10 +48,11 @@ pub(crate) async fn forward_results(
     };
     let rerun = Rerun {
         shared: shared.clone(),
-        job,
+        origin: format!("job {job}"),
         model,
         owner,
-        texts: texts_with_masks(&input),
+        texts: texts(&input),
+        masks: StatedMasks::of_job(shared, &input),
     };
     let on_failure = Some(rerun.prepare().await);
     let registered = shared.checker.registration(&model);
@@ -93,16 +93,6 @@ fn texts(input: &PublicInput) -> Vec<Prompt> {
         texts.push(text);
     }
     texts
-}
-
-fn texts_with_masks(input: &PublicInput) -> Vec<JobText> {
-    let lists = lists::has_masks(input).then(|| lists::decode(input).ok());
-    let mut lists = lists.flatten().into_iter().flatten();
-    let with_masks = |text| JobText {
-        text,
-        masks: lists.next().unwrap_or_default().masks,
-    };
-    texts(input).into_iter().map(with_masks).collect()
 }
 
 /// Asks the stages for the hidden states of a job's texts.

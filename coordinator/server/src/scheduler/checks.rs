@@ -22,6 +22,8 @@ use crate::store::Store;
 
 /// A check needs about this multiple of its blobs' size in memory, because it decodes them.
 const CHECK_MEMORY_FACTOR: u64 = 2;
+/// Every check holds its job's specification as bytes, as words, as a statement and as token lists.
+const SPEC_MEMORY_FACTOR: u64 = 8;
 /// Deriving the challenge needs this multiple of the largest commit's size. A group's commit is
 /// tiny, so this matters only without layer groups, where the commits may have to be encoded.
 const CHALLENGE_MEMORY_FACTOR: u64 = 48;
@@ -59,6 +61,7 @@ impl Scheduler {
     fn spawn_check(
         &self,
         job: JobId,
+        spec: BlobRef,
         step: &'static str,
         memory_bytes: u64,
         run_check: impl FnOnce(&Store, &dyn Checker) -> Result<Input, CheckFailure> + Send + 'static,
@@ -68,6 +71,7 @@ impl Scheduler {
         let permits = self.check_permits.clone();
         let commands = self.commands.clone();
         let observer = self.observer.clone();
+        let memory_bytes = memory_bytes.saturating_add(spec.length * SPEC_MEMORY_FACTOR);
         tokio::spawn(async move {
             let Some(_memory) = store.check_memory.reserve(memory_bytes).await else {
                 return;
@@ -129,6 +133,7 @@ impl Scheduler {
             total_bytes(input_refs.iter().chain([&output])).saturating_mul(memory_factor);
         self.spawn_check(
             job,
+            spec,
             work.kind.name(),
             memory_bytes,
             move |store, checker| {
@@ -197,6 +202,7 @@ impl Scheduler {
     pub(super) fn derive_challenge(&self, job: JobId, spec: BlobRef, commits: Vec<BlobRef>) {
         self.spawn_check(
             job,
+            spec,
             "challenge",
             largest_bytes(commits.iter()).saturating_mul(CHALLENGE_MEMORY_FACTOR),
             move |store, checker| {
@@ -238,7 +244,7 @@ impl Scheduler {
         let memory_bytes = total_bytes(inputs.proves.iter().chain(&inputs.opens))
             .saturating_mul(STITCH_MEMORY_FACTOR)
             .saturating_add(inputs.joint_step_bytes());
-        self.spawn_check(job, step, memory_bytes, move |store, checker| {
+        self.spawn_check(job, spec, step, memory_bytes, move |store, checker| {
             let spec = load_blob(store, spec)?;
             match checker.groups(&spec) {
                 Some(groups) => assemble(store, &*groups, job, inputs.challenge, &inputs.proves),

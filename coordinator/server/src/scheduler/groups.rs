@@ -35,6 +35,7 @@ impl Scheduler {
                 self.restored_models.insert(model);
             } else if self.groups_of(&model).is_some() {
                 self.state.mark_grouped(model);
+                self.examine_restored_jobs(model);
             }
         }
     }

@@ -10,6 +10,7 @@ use obelysk_net::service::gpu::GpuReport;
 use obelysk_protocol::wire::{Drain, MAX_TEXT_BYTES, Message, NodeState, Refused};
 
 use super::Scheduler;
+use super::upgrades::is_upgraded;
 use crate::calibration::retests::Retest;
 use crate::commands::{JoinRefusal, JoinRequest, SessionHandle};
 use crate::replies::clip;
@@ -164,6 +165,9 @@ impl Scheduler {
             cores: hello.cores,
             held,
         });
+        if is_upgraded(&hello.release) {
+            self.state.mark_upgraded(node);
+        }
         if restarted {
             self.rate_gpu(node);
         }

@@ -1,16 +1,18 @@
 //! Tests that a stage is quarantined for a false text that no dispute can attribute to it, and that
 //! neither a client nor another node can get an honest stage quarantined that way.
 
+use super::decodings::{Feature, Generators, Question};
 use super::{
     Cluster, SEGMENTS, SETTINGS, cluster_with_a_liar, decoder_source, liar_home, model_id,
     register_source_with, registrar_home,
 };
 use crate::faults::wait_until;
 use crate::toy::TestHome;
-use obelysk_coordinator::{CoordinatorError, Submitter, submit_remote_as};
+use obelysk_coordinator::CoordinatorError;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::service::generate::{self, Prompt, Request};
 use obelysk_protocol::circuit::Sequence;
+use obelysk_protocol::circuit::decoding::DecodingOption;
 use obelysk_protocol::verifier::mode::MODE_AGGREGATED;
 
 const PROMPT: [u32; 3] = [5, 6, 7];
@@ -41,16 +43,7 @@ impl Cluster {
 
     #[track_caller]
     fn fail_to_prove(&self, spec: &JobSpec) {
-        let submitter = Submitter {
-            name: "test",
-            identity: Some(&self.client_identity("home/client.toml")),
-            others: &[],
-            priority: 5,
-        };
-        let address = self.address.parse().unwrap();
-        let bytes = spec.encode();
-        let job = submit_remote_as(submitter, &address, &bytes, spec.model, |_| ());
-        let outcome = tokio::runtime::Runtime::new().unwrap().block_on(job);
+        let outcome = self.prove_job(spec);
         assert!(matches!(outcome, Err(CoordinatorError::Job(_))));
     }
 
@@ -97,6 +90,33 @@ fn a_false_head_is_quarantined_without_layer_groups() {
 fn a_false_head_is_quarantined_for_a_job_with_token_lists() {
     let (_, cluster) = cluster_with_a_false_head(&["--groups", "3"]);
     prove(&cluster, " --logprobs 2");
+    cluster.expect_quarantine_of_node0();
+}
+
+const DECODING: [Feature; 3] = [
+    Feature::Masks,
+    Feature::Option(DecodingOption::MinP),
+    Feature::Option(DecodingOption::RepetitionPenalty),
+];
+
+#[test]
+fn a_false_head_is_quarantined_for_a_job_with_a_decoding() {
+    let (honest, cluster) = cluster_with_a_false_head(&["--groups", "3"]);
+    let generators = Generators::new(&honest, &cluster);
+    let answer = generators.generate(&Question::new(&DECODING, 1, TOKENS), &mut |_| ());
+    cluster.fail_to_prove(&generators.job(&[answer.unwrap()]));
+    cluster.expect_quarantine_of_node0();
+}
+
+#[test]
+fn a_token_that_honest_lists_contradict_is_blamed_without_a_job() {
+    let (honest, mut cluster) = cluster_with_a_false_head(&["--groups", "3"]);
+    let generators = Generators::new(&honest, &cluster);
+    let answer = generators.generate(&Question::new(&DECODING, 1, TOKENS), &mut |_| ());
+    cluster.nodes[0].0.signal("-TERM");
+    cluster.nodes[0].0.exit_code();
+    let scored = generators.score(&[answer.unwrap()], &mut |_| ()).unwrap();
+    assert!(scored[0].is_err());
     cluster.expect_quarantine_of_node0();
 }
 

@@ -5,13 +5,15 @@
 //! persist requests, so after a restart the client resends the request with the tokens received so
 //! far.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use obelysk_protocol::circuit::decoding::{Decoding, DecodingError};
 use obelysk_protocol::circuit::lists::TokenMask;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use serde::{Deserialize, Serialize};
 
-use super::masks::{MaskSource, send_mask};
+use super::masks::{MASKS_AHEAD, MaskSource, send_mask};
 use super::score::{ScoredTokens, Scoring};
 use super::stages::SamplingParams;
 use super::{Dialer, LeaderStream, ServiceError, receive, send};
@@ -27,6 +29,11 @@ pub const SERVICE: &str = "generate/1";
 pub const MASKED_SERVICE: &str = "masked/1";
 /// Like [`MASKED_SERVICE`], but masks may be free. Earlier releases lack it.
 pub const FREE_MASKS_SERVICE: &str = "masked/2";
+/// The name of the service for a request of any kind in which a prompt has
+/// [`decoding_words`](Prompt::decoding_words). An earlier coordinator refuses it, instead of ignoring
+/// that key.
+#[doc(hidden)]
+pub const DECODING_SERVICE: &str = "decoding/1";
 /// Time to keep reconnecting after losing a coordinator that accepted the request. A restart takes
 /// seconds; a new machine takes minutes.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -52,9 +59,16 @@ pub struct Prompt {
     /// Whether each token waits for a mask from the client.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_masked: bool,
-    /// At the coordinator, the mask of the next token, once it has arrived.
+    /// The words of the whole [`Decoding`], if the other fields cannot express it. Its sampling equals
+    /// [`Self::sampling`].
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub decoding_words: Option<Vec<u32>>,
+    /// The masks of the next tokens: at a client that scores, all that remain, and at the coordinator
+    /// those that have arrived. They travel in frames of their own.
+    #[doc(hidden)]
     #[serde(skip)]
-    pub next_mask: Option<TokenMask>,
+    pub masks: VecDeque<TokenMask>,
     /// Lets the prompt start from the rows of other prompts with the same scope, and they from its
     /// rows, if they have the same credential. A scope is secret: a client with it could infer its
     /// prompts from response times. Coordinators of earlier releases ignore it.
@@ -74,12 +88,26 @@ impl Prompt {
             finished: max_tokens == 0,
             scoring: None,
             is_masked: false,
-            next_mask: None,
+            decoding_words: None,
+            masks: VecDeque::new(),
             cache_scope: None,
         }
     }
 
-    /// Creates a text to [score](super::score). `ids` has its prompt, followed by its completion.
+    /// Creates a prompt whose tokens are chosen with any decoding. Its log-probabilities are
+    /// [scored](Self::to_score) afterwards.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_decoding(ids: Vec<u32>, max_tokens: usize, decoding: &Decoding) -> Self {
+        let decoding = decoding.clone().with_top_logprobs(None);
+        Self {
+            decoding_words: (!decoding.is_plain()).then(|| decoding.to_words()),
+            ..Self::new(ids, max_tokens, decoding.sampling())
+        }
+    }
+
+    /// Creates a text to [score](super::score) with the options of earlier releases. `ids` has its
+    /// prompt, followed by its completion.
     #[must_use]
     pub fn given(ids: &[u32], sequence: Sequence, scoring: Scoring) -> Self {
         let (prompt, completion) = ids.split_at(ids.len().min(sequence.prompt as usize));
@@ -87,6 +115,69 @@ impl Prompt {
             completion: completion.to_vec(),
             scoring: Some(scoring),
             ..Self::new(prompt.to_vec(), completion.len(), sequence.sampling)
+        }
+    }
+
+    /// Creates a text to [score](super::score), whose completion was chosen with this decoding from
+    /// these masks, if there are any. `sequence` gives only the lengths. For `is_repeat`, see
+    /// [`Scoring::is_repeat`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_score(
+        ids: &[u32],
+        sequence: Sequence,
+        decoding: &Decoding,
+        masks: &[TokenMask],
+        is_repeat: bool,
+    ) -> Self {
+        let mut scoring = Scoring::new(decoding.truncation(), decoding.top_logprobs());
+        scoring.is_repeat = is_repeat;
+        let mut text = Self::given(ids, sequence, scoring);
+        text.sampling = decoding.sampling().map(Into::into);
+        text.is_masked = !masks.iter().all(TokenMask::is_free);
+        if text.is_masked {
+            text.masks = masks.iter().cloned().collect();
+            // The coordinator waits for exactly one mask for each token.
+            text.masks.resize(text.completion.len(), TokenMask::free());
+        }
+        // Clusters of earlier releases keep scoring the texts that they can.
+        if text.is_masked || text.decoding().as_ref() != Ok(decoding) {
+            text.decoding_words = Some(decoding.to_words());
+        }
+        text
+    }
+
+    /// Returns how the completion's tokens are chosen, and what is measured about them.
+    ///
+    /// # Errors
+    /// [`DecodingError`] if a peer sent an invalid decoding.
+    #[doc(hidden)]
+    pub fn decoding(&self) -> Result<Decoding, DecodingError> {
+        let sampling = self.sampling.map(Sampling::from);
+        let decoding = match (&self.decoding_words, self.scoring) {
+            (Some(words), _) => Decoding::from_words(words)?,
+            (None, Some(scoring)) => scoring.decoding(self.sampling)?,
+            (None, None) => Decoding::new(sampling),
+        };
+        (decoding.sampling() == sampling)
+            .then_some(decoding)
+            .ok_or(DecodingError::Malformed)
+    }
+
+    /// Returns the masks of the next `count` tokens, as far as they are here.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn next_masks(&self, count: usize) -> Vec<TokenMask> {
+        self.masks.iter().take(count).cloned().collect()
+    }
+
+    /// Returns a copy for a record, in which the masks would take too much memory.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_masks(&self) -> Self {
+        Self {
+            masks: VecDeque::new(),
+            ..self.clone()
         }
     }
 }
@@ -207,7 +298,8 @@ pub enum Update {
 ///
 /// # Errors
 /// [`ServiceError`] if the coordinator cannot be reached, refuses the request or sends an invalid
-/// update. If it is lost after accepting the request, reconnection is attempted for ten minutes.
+/// update, or if it or the last stage is too old for a prompt's decoding. If the coordinator is lost
+/// after accepting the request, reconnection is attempted for ten minutes.
 pub async fn generate(
     dialer: &mut Dialer,
     request: &mut Request,
@@ -232,15 +324,15 @@ pub async fn generate_masked(
         .iter_mut()
         .for_each(|prompt| prompt.is_masked = true);
     match run_request(dialer, FREE_MASKS_SERVICE, request, Some(masks), on_update).await {
-        Err(ServiceError::Unsupported(_)) => {
+        Err(ServiceError::Unsupported(service)) if service == FREE_MASKS_SERVICE => {
             run_request(dialer, MASKED_SERVICE, request, Some(masks), on_update).await
         }
         outcome => outcome,
     }
 }
 
-/// Sends the request to a service until all its prompts are finished. `on_update` receives only
-/// updates that fit the request.
+/// Sends the request until all its prompts are finished: to `service`, or to [`DECODING_SERVICE`] if a
+/// prompt needs that. `on_update` receives only updates that fit the request.
 pub(super) async fn run_request(
     dialer: &mut Dialer,
     service: &str,
@@ -248,6 +340,12 @@ pub(super) async fn run_request(
     mut masks: Option<&mut MaskSource>,
     on_update: &mut (dyn FnMut(&Update) + Send),
 ) -> Result<(), ServiceError> {
+    let has_decoding = request.prompts.iter().any(|it| it.decoding_words.is_some());
+    let service = if has_decoding {
+        DECODING_SERVICE
+    } else {
+        service
+    };
     request.id = crate::submit::submission_key().ok().map(Id);
     request.knows_quotas = true;
     let mut last_contact: Option<Instant> = None;
@@ -295,7 +393,16 @@ async fn stream_completions(
 ) -> Result<(), ServiceError> {
     send(&mut stream.send, request, &[]).await?;
     let mut sent_mask = None;
+    // The number of a scored text's next masks that the coordinator has.
+    let mut sent_ahead = 0;
     while request.prompts.iter().any(|prompt| !prompt.finished) {
+        if let [text] = &request.prompts[..] {
+            for mask in text.masks.iter().take(MASKS_AHEAD).skip(sent_ahead) {
+                // As below, a reason for a failure is still to be received.
+                let _ = send_mask(&mut stream.send, mask).await;
+                sent_ahead += 1;
+            }
+        }
         if let [prompt] = &mut request.prompts[..]
             && let Some(masks) = &mut masks
             && sent_mask.is_none()
@@ -304,7 +411,7 @@ async fn stream_completions(
                 prompt.finished = true;
                 break;
             };
-            if service != FREE_MASKS_SERVICE {
+            if service == MASKED_SERVICE {
                 mask = masks.spell_out(mask);
             }
             // A coordinator that stopped reading has sent the reason, which is received below.
@@ -337,6 +444,7 @@ async fn stream_completions(
                     ServiceError::Invalid("lists of a text that was not sent".to_owned())
                 })?;
                 part.apply_to(text)?;
+                sent_ahead = sent_ahead.saturating_sub(part.tokens.len());
             }
             Update::Failed(reason) => return Err(ServiceError::refused(reason)),
             Update::Unavailable(reason) => return Err(ServiceError::Unavailable(reason.clone())),

@@ -12,6 +12,13 @@ use crate::identity::Id;
 
 /// The service's name.
 pub const SERVICE: &str = "jobs/1";
+/// The name of the same service for a request with a large specification. An earlier coordinator
+/// refuses it, instead of ending the stream without a reason.
+#[doc(hidden)]
+pub const LARGE_SPEC_SERVICE: &str = "jobs/2";
+/// Maximum size of a specification for a coordinator before release 0.2.2.
+#[doc(hidden)]
+pub const MAX_SMALL_SPEC_BYTES: u64 = 1 << 20;
 /// Maximum size of a fetched proof.
 const MAX_PROOF_BYTES: u64 = 16 << 30;
 /// The time for which [`wait`] tolerates a cluster without a leader. A new machine takes minutes.
@@ -199,7 +206,8 @@ async fn exchange(
     payload: &[u8],
     on_frame: &mut impl FnMut(Response, Vec<u8>),
 ) -> Result<(), ServiceError> {
-    send(&mut stream.send, request, payload).await?;
+    // A coordinator that stopped reading has sent the reason, which is received below.
+    let _ = send(&mut stream.send, request, payload).await;
     let outcome = loop {
         match receive(&mut stream.recv, MAX_PROOF_BYTES).await? {
             Some((Response::Done, _)) => break Ok(()),
@@ -221,11 +229,16 @@ async fn call(
     request: &Request,
     payload: &[u8],
 ) -> Result<Vec<(Response, Vec<u8>)>, ServiceError> {
+    let service = if payload.len() as u64 > MAX_SMALL_SPEC_BYTES {
+        LARGE_SPEC_SERVICE
+    } else {
+        SERVICE
+    };
     let mut retries = 0..crate::leader::MAX_FAILOVER_RETRIES;
     loop {
         let mut frames = Vec::new();
         let mut collect = |response, payload| frames.push((response, payload));
-        match exchange(dialer.open(SERVICE).await?, request, payload, &mut collect).await {
+        match exchange(dialer.open(service).await?, request, payload, &mut collect).await {
             Err(error) if error.is_temporary() && retries.next().is_some() => {}
             outcome => return outcome.map(|()| frames),
         }

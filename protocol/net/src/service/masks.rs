@@ -6,6 +6,11 @@ use quinn::{RecvStream, SendStream};
 
 use super::{ServiceError, receive, send};
 
+/// Number of a scored text's masks that its client sends ahead of the lists that it has received. It
+/// bounds the coordinator's memory for them.
+#[doc(hidden)]
+pub const MASKS_AHEAD: usize = 32;
+
 /// Returns the mask of the token that follows a completion, or `None` to end the completion. It is
 /// called with a growing completion, and perhaps several times with the same one.
 pub type NextMask<'a> = dyn FnMut(&[u32]) -> Option<TokenMask> + Send + 'a;

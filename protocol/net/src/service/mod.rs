@@ -17,6 +17,8 @@ mod dial;
 mod frame;
 pub mod generate;
 pub mod gpu;
+#[doc(hidden)]
+pub mod head;
 pub mod jobs;
 pub mod masks;
 pub mod placement;

@@ -4,9 +4,13 @@
 //! It uses the frames of the [generation service](super::generate), with prompts that have a
 //! [`Scoring`]. It has a name of its own so that an earlier coordinator refuses it, instead of
 //! ignoring that key and generating.
+//!
+//! A text with masks is alone in its request. Its client sends the masks as in generation, but
+//! [several ahead](super::masks::MASKS_AHEAD).
 
 use std::ops::Range;
 
+use obelysk_protocol::circuit::decoding::{Decoding, DecodingError};
 use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
 use obelysk_protocol::circuit::lists::{
     self, ListsError, SequenceLists, Truncation, TruncationError,
@@ -15,13 +19,16 @@ use obelysk_protocol::circuit::{PublicInput, Sequence};
 use serde::{Deserialize, Serialize};
 
 use super::generate::{Prompt, Request, Update, run_request};
+use super::stages::SamplingParams;
 use super::{Dialer, ServiceError};
 
 /// The service's name.
 pub const SERVICE: &str = "score/1";
 /// Maximum number of tokens in the scored texts of one request. A token's lists have less than
-/// 1 KiB, so this bounds the responses that a slow client leaves with the coordinator.
+/// 2 KiB, so this bounds the responses that a slow client leaves with the coordinator.
 pub const MAX_REQUEST_TOKENS: usize = 1 << 16;
+/// Maximum number of words in the decodings of one request. With its tokens, they fit a header.
+const MAX_REQUEST_WORDS: usize = 1 << 17;
 
 /// What to measure about a given completion, and how far that has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,9 +71,21 @@ impl Scoring {
         let top_p = self.top_p.map(|parts| f64::from(parts) / Self::TOP_P_PARTS);
         Truncation::new(self.top_k, top_p)
     }
+
+    /// Returns the decoding that these options state for a text with this sampling.
+    pub(super) fn decoding(
+        self,
+        sampling: Option<SamplingParams>,
+    ) -> Result<Decoding, DecodingError> {
+        let truncation = self.truncation().map_err(|_| DecodingError::Malformed)?;
+        Ok(Decoding::new(sampling.map(Into::into))
+            .with_truncation(truncation)
+            .with_top_logprobs(self.top_logprobs))
+    }
 }
 
-/// The index of a token that is so unlikely that no list can state its gap.
+/// The index of a token that no list can state: its gap is too large, or it is not among the
+/// candidates of its decoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TooFar(usize);
 
@@ -90,7 +109,8 @@ impl TooFar {
 pub struct ScoredTokens {
     /// The tokens' indices in the completion.
     pub tokens: Range<usize>,
-    /// Their lists, encoded as in a statement whose only completion is these tokens.
+    /// Their lists, encoded as in a statement whose only completion is these tokens. They lack the
+    /// masks and the options of bounded rows, which the receiver has, and which could overflow a header.
     lists: Vec<i64>,
     /// The token at which scoring ended without a result.
     too_far: Option<TooFar>,
@@ -99,12 +119,22 @@ pub struct ScoredTokens {
 impl ScoredTokens {
     /// Encodes a result. Its lists count tokens from the start of `tokens`.
     #[must_use]
-    pub fn new(tokens: Range<usize>, result: Result<SequenceLists, TooFar>) -> Self {
+    pub fn new(tokens: Range<usize>, mut result: Result<SequenceLists, TooFar>) -> Self {
+        if let Some(rows) = result.as_mut().ok().and_then(|it| it.bounded.as_mut()) {
+            rows.rules = Decoding::default();
+        }
         Self {
             tokens,
             too_far: result.as_ref().err().copied(),
             lists: lists::encode(result.ok().as_slice()),
         }
+    }
+
+    /// Returns the token at which scoring ended without a result.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn too_far(&self) -> Option<TooFar> {
+        self.too_far
     }
 
     /// Checks that these are the next tokens of `text`, with well-formed lists of the requested
@@ -129,17 +159,19 @@ impl ScoredTokens {
             }],
             output: self.lists.clone(),
         };
-        let lists = lists::decode(&statement)?.pop().unwrap_or_default();
+        let mut lists = lists::decode(&statement)?.pop().unwrap_or_default();
+        let decoding = text.decoding().map_err(|_| unexpected())?;
+        if let Some(rows) = &mut lists.bounded {
+            rows.rules = decoding.rules();
+        }
         let is_as_requested = match self.too_far {
             Some(TooFar(index)) => self.tokens.contains(&index),
-            None => {
-                scoring.truncation() == Ok(lists.truncation)
-                    && scoring.top_logprobs.is_none() == lists.scores.is_empty()
-            }
+            None => lists.has_form_of(&decoding, text.is_masked),
         };
         if !is_as_requested || !lists.masks.is_empty() {
             return Err(unexpected());
         }
+        text.masks.drain(..self.tokens.len().min(text.masks.len()));
         scoring.done = self.tokens.end;
         text.scoring = Some(scoring);
         text.finished = self.too_far.is_some() || scoring.done == text.completion.len();
@@ -147,8 +179,8 @@ impl ScoredTokens {
     }
 }
 
-/// Returns the lists of each text, which must come from [`Prompt::given`]. Reports progress and
-/// status to `on_update`.
+/// Returns the lists of each text, which must come from [`Prompt::to_score`], without its masks.
+/// Reports progress and status to `on_update`.
 ///
 /// The lists come from untrusted nodes, and are unverified until a proof of them passes.
 ///
@@ -185,10 +217,15 @@ pub async fn score(
 
 /// Returns how many of the first texts fit into one request, and at least 1.
 fn texts_per_request(texts: &[Prompt]) -> usize {
+    if texts.first().is_some_and(|text| text.is_masked) {
+        return 1;
+    }
     let mut tokens = 0;
+    let mut words = 0;
     let fitting = texts.iter().take(MAX_SEQUENCES).take_while(|text| {
         tokens += text.ids.len() + text.completion.len();
-        tokens <= MAX_REQUEST_TOKENS
+        words += text.decoding_words.as_ref().map_or(0, Vec::len);
+        !text.is_masked && tokens <= MAX_REQUEST_TOKENS && words <= MAX_REQUEST_WORDS
     });
     fitting.count().max(1)
 }
@@ -197,14 +234,7 @@ fn texts_per_request(texts: &[Prompt]) -> usize {
 fn join(mut text: Prompt, parts: &[ScoredTokens]) -> Result<SequenceLists, ListsError> {
     let mut whole = SequenceLists::default();
     for part in parts {
-        let lists = part.apply_to(&mut text)?;
-        let first = part.tokens.start as u32;
-        let choices = lists.choices.into_iter();
-        whole
-            .choices
-            .extend(choices.map(|(index, list)| (first + index, list)));
-        whole.scores.extend(lists.scores);
-        whole.truncation = lists.truncation;
+        whole.append(part.apply_to(&mut text)?, part.tokens.start);
     }
     Ok(whole)
 }
@@ -217,7 +247,8 @@ impl From<ListsError> for ServiceError {
 
 #[cfg(test)]
 mod tests {
-    use obelysk_protocol::circuit::lists::{ListedToken, TokenList};
+    use obelysk_protocol::circuit::decoding::Candidate;
+    use obelysk_protocol::circuit::lists::{BoundedRows, ListedToken, TokenList};
 
     use super::*;
 
@@ -270,10 +301,33 @@ mod tests {
     }
 
     #[test]
+    fn a_part_leaves_out_the_bias_and_must_have_the_form_of_its_decoding() {
+        let biases = (0..1000).map(|id| (id, 1.0));
+        let decoding = Decoding::default().with_logit_bias(biases).unwrap();
+        let biased = Prompt::to_score(&[1, 2], Sequence::greedy(1, 1), &decoding, &[], false);
+        let mut rows = BoundedRows::new(&decoding);
+        rows.candidates.push(vec![Candidate::new(2, 7)]);
+        let mut lists = SequenceLists::default();
+        lists.bounded = Some(rows);
+        let part = ScoredTokens::new(0..1, Ok(lists.clone()));
+        assert!(part.lists.len() < 10);
+        assert!(part.apply_to(&mut text(None)).is_err());
+        assert!(exact(0..1).apply_to(&mut biased.clone()).is_err());
+        assert_eq!(join(biased, &[part]), Ok(lists));
+    }
+
+    #[test]
     fn long_batches_are_divided_among_requests() {
         let long = Prompt::new(vec![1; MAX_REQUEST_TOKENS / 2], 1, None);
         assert_eq!(texts_per_request(&[long.clone(), long, text(None)]), 2);
         let many = vec![text(None); MAX_SEQUENCES + 1];
         assert_eq!(texts_per_request(&many), MAX_SEQUENCES);
+        let mut masked = text(None);
+        masked.is_masked = true;
+        let mixed = [text(None), text(None), masked, text(None)];
+        assert_eq!(
+            [0, 2].map(|first| texts_per_request(&mixed[first..])),
+            [2, 1]
+        );
     }
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use obelysk_protocol::circuit::Sampling;
 use serde::{Deserialize, Serialize};
 
+use super::head::TextLengths;
 use super::score::{ScoredTokens, Scoring};
 use crate::identity::Id;
 
@@ -128,6 +129,23 @@ pub enum ChunkKind {
         sampling: Option<SamplingParams>,
         /// What to measure.
         scoring: Scoring,
+    },
+    /// Rows of a text, after each of whose last `count` rows the last stage picks a token with any
+    /// decoding. All but the first of those rows are a draft.
+    #[doc(hidden)]
+    Decoded {
+        /// Number of tokens to pick.
+        count: usize,
+        /// The text up to the chunk's last row.
+        text: TextLengths,
+    },
+    /// Rows of a given text with any decoding, for which the last stage returns token lists.
+    #[doc(hidden)]
+    Listed {
+        /// The first token of the completion that gets lists.
+        first: usize,
+        /// The text up to the last token that gets lists.
+        text: TextLengths,
     },
 }
 
@@ -352,6 +370,10 @@ pub enum FromNode {
         /// Whether the node understands [`ChunkKind::Masked`], which earlier releases do not.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         can_mask: bool,
+        /// Whether the node understands [`ChunkKind::Decoded`] and [`ChunkKind::Listed`], which earlier
+        /// releases do not.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        can_decode: bool,
         /// Whether the node knows layer groups, which earlier releases do not.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         can_prove_groups: bool,
@@ -433,7 +455,7 @@ pub enum FromNode {
         model: Id<32>,
         /// The id of the [`ToNode::Run`] pass that this answers.
         pass: u64,
-        /// The result of each [`ChunkKind::Scored`] chunk, in order.
+        /// The result of each chunk that requests token lists, in order.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         scored: Vec<ScoredTokens>,
         /// The CPU and GPU time of the pass, which earlier releases do not report.
@@ -446,7 +468,7 @@ pub enum FromNode {
         model: Id<32>,
         /// The id of the pass that this answers.
         pass: u64,
-        /// The result of a [`ChunkKind::Scored`] chunk, or `None` if the pass failed.
+        /// The token lists that the chunk requests, or `None` if the pass failed.
         scored: Option<Vec<ScoredTokens>>,
     },
     /// The node cannot serve this model now.

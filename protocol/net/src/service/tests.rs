@@ -90,6 +90,7 @@ fn headers_match_golden_bytes() {
             sequence_bytes: 4,
             can_score: false,
             can_mask: false,
+            can_decode: false,
             can_prove_groups: false,
             gpu_bytes: None,
             can_verify_drafts: false,

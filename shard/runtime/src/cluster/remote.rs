@@ -17,11 +17,11 @@ use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::store::segment_file;
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::service::generate::{self, DraftSource, Prompt, Request, Update};
-use obelysk_net::service::masks::MaskSource;
-use obelysk_net::service::score::{self, Scoring};
+use obelysk_net::service::masks::{MaskSource, NextMask};
+use obelysk_net::service::score::{self, TooFar};
 use obelysk_net::service::{Dialer, ServiceError, catalog};
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::lists::TokenMask;
+use obelysk_protocol::circuit::lists::{ListsError, TokenMask};
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::verifier::registered::Registered;
 use std::path::{Path, PathBuf};
@@ -167,18 +167,35 @@ impl ClusterClient {
         prompt: Prompt,
         masks: &[TokenMask],
     ) -> Result<Vec<u32>, Error> {
-        let mut request = Request::new(model.id, vec![prompt], Vec::new());
         let masks = masks.to_vec();
         let next_mask = move |completion: &[u32]| masks.get(completion.len()).cloned();
+        self.complete_constrained(model, prompt, Vec::new(), Box::new(next_mask))
+    }
+
+    /// Completes a prompt with any decoding on the nodes, and asks `next_mask` for each token's mask.
+    /// The completion ends where that has none, or after one of the `end_tokens`.
+    #[doc(hidden)]
+    pub fn complete_constrained(
+        &self,
+        model: &ModelFolder,
+        prompt: Prompt,
+        end_tokens: Vec<u32>,
+        next_mask: Box<NextMask<'static>>,
+    ) -> Result<Vec<u32>, Error> {
+        let mut request = Request::new(model.id, vec![prompt], end_tokens);
         let vocab = model.registered.descriptor.vocab();
         block_on(generate::generate_masked(
             &mut self.dialer(),
             &mut request,
-            &mut MaskSource::new(Box::new(next_mask), vocab),
+            &mut MaskSource::new(next_mask, vocab),
             &mut |_| (),
         ))?
         .map_err(ClusterError::Service)?;
-        Ok(request.prompts.remove(0).completion)
+        let completion = request.prompts.remove(0).completion;
+        if completion.iter().any(|id| *id >= vocab) {
+            return Err(ClusterError::TokenOutsideVocabulary.into());
+        }
+        Ok(completion)
     }
 
     /// Measures completions on the nodes. Each result is that of
@@ -195,8 +212,13 @@ impl ClusterClient {
         let mut texts = Vec::new();
         for given in given {
             if given.check(descriptor).is_ok() {
-                let scoring = Scoring::new(given.truncation(), given.top_logprobs());
-                texts.push(Prompt::given(&given.ids(), given.sequence(), scoring));
+                texts.push(Prompt::to_score(
+                    &given.ids(),
+                    given.sequence(),
+                    given.decoding(),
+                    given.masks(),
+                    false,
+                ));
             }
         }
         let mut on_update = |update: &Update| match update {
@@ -210,7 +232,7 @@ impl ClusterClient {
         let measured = |given: &GivenCompletion| {
             given.check(descriptor)?;
             let lists = results.next().ok_or(ScoreError::EmptyCompletion)?;
-            let lists = lists.map_err(|token| ScoreError::TooFar(token.index()))?;
+            let lists = lists.map_err(|token| unlisted_token_error(given, token))?;
             Measured::from_lists(descriptor, given, lists)
         };
         Ok(given.iter().map(measured).collect())
@@ -252,6 +274,15 @@ impl ClusterClient {
         ));
         open_checked(&target, id)
     }
+}
+
+/// Returns the error that measuring here gives for a token that the nodes could not list.
+fn unlisted_token_error(given: &GivenCompletion, token: TooFar) -> ScoreError {
+    let index = token.index();
+    if given.masks().is_empty() && !given.decoding().is_adjusted() {
+        return ScoreError::TooFar(index);
+    }
+    ListsError::NotSampled { sequence: 0, index }.into()
 }
 
 /// Opens a model by name or folder. A model that is not on this machine is looked up at the

@@ -13,13 +13,42 @@ const MAX_QUEUED_ROWS: usize = 4096;
 /// Number of a successor's rows in the stages at a time. More would delay the tokens of nodes that
 /// are in both routes.
 const MAX_SUCCESSOR_ROWS: usize = 64;
+/// While sequences are generating, the number of rows in the stages whose token lists are wanted. The
+/// last stage lists them on its CPU, and every token of its pass waits for that.
+const MAX_SCORED_ROWS: usize = 32;
+/// Each generating sequence raises that limit by this number, so that scoring keeps up with the
+/// answers that it must score. A scored row costs the CPU about as much as a token with a top-k.
+const SCORED_ROWS_PER_TOKEN: usize = 2;
 
 impl Sequence {
+    /// Returns the row that predicts the first token without lists, if the text is being scored.
+    fn first_scored_row(&self) -> Option<usize> {
+        let prompt = self.prompt()?;
+        Some((prompt.ids.len() + prompt.scoring?.done).saturating_sub(1))
+    }
+
+    /// Returns the number of rows in the stages whose lists are wanted, if the text is being scored.
+    fn scored_rows_in_stages(&self) -> Option<usize> {
+        Some(self.sent_rows.saturating_sub(self.first_scored_row()?))
+    }
+
+    /// Returns how many of the next `rows` rows may be sent if only `limit` more can be scored.
+    fn rows_to_score(&self, rows: usize, limit: usize) -> usize {
+        self.first_scored_row().map_or(rows, |first| {
+            let end = first.max(self.sent_rows).saturating_add(limit);
+            rows.min(end - self.sent_rows)
+        })
+    }
+
     /// Returns the number of rows that should enter the first of this many stages now. Prompts are
     /// split into chunks so that all stages work on them at once.
     fn ready_rows(&mut self, stages: usize) -> usize {
-        let awaits_mask = |prompt: &Prompt| prompt.is_masked && prompt.next_mask.is_none();
-        let unsent = self.tokens.len().saturating_sub(self.sent_rows);
+        let awaits_mask = |prompt: &Prompt| prompt.is_masked && prompt.masks.is_empty();
+        let mut unsent = self.tokens.len().saturating_sub(self.sent_rows);
+        if let Some(prompt) = self.prompt().filter(|prompt| prompt.is_masked) {
+            let used_masks = self.scored_rows_in_stages().unwrap_or(0);
+            unsent = self.rows_to_score(unsent, prompt.masks.len().saturating_sub(used_masks));
+        }
         if unsent == 0 || self.prompt().is_some_and(awaits_mask) || !self.drafter.poll() {
             return 0;
         }
@@ -45,6 +74,20 @@ impl Pipeline {
         rows.chain(generating).collect()
     }
 
+    /// Returns how many more rows each credential may have scored, or `None` if no token would wait
+    /// for them.
+    fn scoring_limits(&self) -> Option<Amounts> {
+        let scored = |own: &Sequence| Some((own.account, own.scored_rows_in_stages()?));
+        let in_stages: Amounts = self.sequences.values().filter_map(scored).collect();
+        let generating = self.unfinished().filter(|(_, it)| it.scoring.is_none());
+        let generating = Some(generating.count()).filter(|count| *count > 0)?;
+        let mut limits = in_stages.shares_of(MAX_SCORED_ROWS + SCORED_ROWS_PER_TOKEN * generating);
+        for (account, rows) in in_stages.iter() {
+            limits.subtract(account.owner, rows);
+        }
+        Some(limits)
+    }
+
     /// Builds the next pass of the first stage.
     pub(super) fn next_tokens(&mut self) -> Vec<(Chunk, Vec<u8>)> {
         let queues = self.stages.iter().flat_map(|stage| &stage.queue);
@@ -54,10 +97,17 @@ impl Pipeline {
         }
         let queue_limits = queued.shares_of(MAX_QUEUED_ROWS);
         let draft_limit = self.draft_limit();
+        let mut scoring_limits = self.scoring_limits();
         let mut ready = Vec::new();
         for (&number, sequence) in &mut self.sequences {
             let owner = sequence.account.owner;
-            let rows = sequence.ready_rows(self.stages.len());
+            let mut rows = sequence.ready_rows(self.stages.len());
+            if let Some((limits, first)) = scoring_limits.as_mut().zip(sequence.first_scored_row())
+            {
+                rows = sequence.rows_to_score(rows, limits.of(owner));
+                let unscored = first.saturating_sub(sequence.sent_rows);
+                limits.subtract(owner, rows.saturating_sub(unscored));
+            }
             if rows > 0 && queued.of(owner) < queue_limits.of(owner).max(1) {
                 ready.push((number, sequence, rows));
             }

@@ -2,8 +2,10 @@
 //! the number of rows it has seen.
 
 use obelysk_net::identity::Id;
+use obelysk_net::service::head::HeadRequest;
 use obelysk_net::service::score::Scoring;
-use obelysk_net::service::stages::{MAX_PASS_ROWS, to_payload};
+use obelysk_net::service::stages::{ChunkKind, MAX_PASS_ROWS, to_payload};
+use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::{self, lists::SequenceLists};
 
 use super::*;
@@ -50,11 +52,7 @@ pub(in crate::generation) fn set_route(pipeline: &mut Pipeline, hosts: &[u64]) {
 /// Answers a pass as a mock stage would, and returns the pipeline's outputs.
 fn answer_pass(pipeline: &mut Pipeline, pass: &Pass) -> Vec<PipelineOutput> {
     let tokens_of = |chunk: &Chunk| {
-        let count = match chunk.kind {
-            ChunkKind::Greedy => 1,
-            ChunkKind::Drafted { draft_tokens, .. } => draft_tokens + 1,
-            _ => 0,
-        };
+        let count = chunk.kind.chosen_tokens();
         (chunk.rows.end + 1 - count) as i32..=chunk.rows.end as i32
     };
     let tokens: Vec<i32> = pass.chunks.iter().flat_map(tokens_of).collect();
@@ -63,10 +61,7 @@ fn answer_pass(pipeline: &mut Pipeline, pass: &Pass) -> Vec<PipelineOutput> {
     } else {
         pass.payload.clone()
     };
-    let scored = pass.chunks.iter().filter_map(|chunk| match chunk.kind {
-        ChunkKind::Scored { end, scoring, .. } => Some(exact(scoring.done..end)),
-        _ => None,
-    });
+    let scored = (pass.chunks.iter()).filter_map(|chunk| chunk.kind.listed_tokens().map(exact));
     pipeline
         .handle_output(pass.hop.host, pass.number, &output, scored.collect())
         .unwrap()
@@ -261,9 +256,9 @@ fn a_new_route_scores_no_token_twice_and_retains_the_rows() {
 fn wrong_lists_advance_no_sequence_of_their_pass() {
     for scored in [
         Vec::new(),
-        vec![exact(0..37)],
-        vec![exact(1..38)],
-        vec![exact(0..38); 2],
+        vec![exact(0..33)],
+        vec![exact(1..34)],
+        vec![exact(0..34); 2],
     ] {
         let mut pipeline = pipeline(&[1]);
         pipeline.start(OWN, given_text(), Vec::new());
@@ -276,7 +271,7 @@ fn wrong_lists_advance_no_sequence_of_their_pass() {
         set_route(&mut pipeline, &[2]);
         let (outputs, _) = run_until_idle(&mut pipeline);
         assert_eq!(tokens_of(&outputs, generated), [(1, true)]);
-        assert_eq!(outputs.len(), 2);
+        assert_eq!(outputs.len(), 3);
     }
 }
 
@@ -308,7 +303,7 @@ fn a_masked_sequence_waits_for_each_mask_and_takes_only_its_tokens() {
     assert!(pipeline.next_passes().is_empty());
     // Otherwise a job that omits the masks could get the last stage blamed.
     assert!(!pipeline.is_own_text(masked));
-    pipeline.prompt_mut(masked).unwrap().next_mask = Some([7].into_iter().collect());
+    pipeline.prompt_mut(masked).unwrap().masks = [[7].into_iter().collect()].into();
     let plain = pipeline.start(OWN, Prompt::new(vec![6; 3], 1, None), Vec::new());
     let answer = |pipeline: &mut Pipeline, ids: &[i32]| {
         let pass = pipeline.next_passes().remove(0);
@@ -367,7 +362,7 @@ fn a_free_position_is_an_ordinary_token_to_the_stages() {
     let mut pipeline = pipeline(&[1]);
     let mut prompt = Prompt::new(vec![5; 2], 3, None);
     prompt.is_masked = true;
-    prompt.next_mask = Some(circuit::lists::TokenMask::free());
+    prompt.masks = [circuit::lists::TokenMask::free()].into();
     let sequence = pipeline.start(OWN, prompt, Vec::new());
     let (outputs, rounds) = run_until_idle(&mut pipeline);
     assert_eq!(rounds[0][0].chunks[0].kind, ChunkKind::Greedy);
@@ -444,4 +439,80 @@ fn a_successor_catches_up_while_its_sequence_decodes_and_then_needs_one_pass() {
     assert!(rounds.len() <= 2 * (40 - tokens.len()));
     tokens.extend(tokens_of(&outputs, successor));
     assert_eq!(tokens, Vec::from_iter((400..440).map(|id| (id, id == 439))));
+}
+
+pub(in crate::generation) fn penalised() -> Decoding {
+    let penalty = DecodingOption::FrequencyPenalty;
+    Decoding::default().with_option(penalty, 1.0).unwrap()
+}
+
+#[test]
+fn the_head_gets_a_decoding_with_the_completion_and_its_draft() {
+    let mut pipeline = pipeline(&[1]);
+    pipeline.can_speculate = true;
+    let prompt = Prompt::with_decoding((30..60).collect(), 9, &penalised());
+    let sequence = pipeline.start(OWN, prompt, Vec::new());
+    // Otherwise a job that omits the decoding could get the last stage blamed.
+    assert!(!pipeline.is_own_text(sequence));
+    pipeline.set_draft_source(sequence, Source::Prompt);
+    let (outputs, rounds) = run_until_idle(&mut pipeline);
+    assert_eq!(outputs.len(), 9);
+    let Pass {
+        chunks, payload, ..
+    } = &rounds[2][0];
+    let input = from_payload(payload);
+    let request = HeadRequest::take(&chunks[0].kind, &mut &input[chunks[0].rows.len()..]);
+    let request = request.unwrap().unwrap();
+    assert_eq!(chunks[0].kind.chosen_tokens(), 4);
+    assert_eq!(request.completion, [30, 31, 32, 33, 34]);
+    assert_eq!(request.decoding, penalised());
+}
+
+/// Returns the number of tokens whose lists each pass of the last stage requests, if it requests any.
+fn listed_per_pass(rounds: &[Vec<Pass>]) -> Vec<usize> {
+    let listed = |pass: &Pass| {
+        let parts = pass.chunks.iter().filter_map(|it| it.kind.listed_tokens());
+        parts.map(|tokens| tokens.len()).sum()
+    };
+    let counts = rounds.iter().flatten().map(listed);
+    counts.filter(|count| *count > 0).collect()
+}
+
+#[test]
+fn scoring_takes_small_parts_only_while_tokens_would_wait_for_it() {
+    let lengths = circuit::Sequence::greedy(100, 400);
+    let text = Prompt::given(&[5; 500], lengths, Scoring::new(None, None));
+    for hosts in [&[1][..], &[1, 2, 3]] {
+        let [alone, shared] = [false, true].map(|is_generating| {
+            let mut pipeline = pipeline(hosts);
+            for account in [OWN, OWN, OTHER] {
+                pipeline.start(account, text.clone(), Vec::new());
+            }
+            if is_generating {
+                pipeline.start(OWN, Prompt::new(vec![6], 200, None), Vec::new());
+            }
+            let counts = listed_per_pass(&run_until_idle(&mut pipeline).1);
+            assert_eq!(counts.iter().sum::<usize>(), 1200);
+            counts.into_iter().max().unwrap()
+        });
+        assert!(alone > 200 && shared <= 34, "{alone} {shared}");
+    }
+}
+
+#[test]
+fn a_masked_text_is_scored_only_as_far_as_its_masks_have_arrived() {
+    let masks = vec![circuit::lists::TokenMask::from_iter([5]); 38];
+    let lengths = circuit::Sequence::greedy(3, 38);
+    let mut text = Prompt::to_score(&[5; 41], lengths, &Decoding::default(), &masks, false);
+    text.masks.clear();
+    let mut pipeline = pipeline(&[1, 2]);
+    let sequence = pipeline.start(OWN, text, Vec::new());
+    for count in [0, 7, 31] {
+        let text = pipeline.prompt_mut(sequence).unwrap();
+        text.masks.extend(masks[..count].iter().cloned());
+        set_route(&mut pipeline, &[1, 10 + count as u64]);
+        let listed = listed_per_pass(&run_until_idle(&mut pipeline).1);
+        assert_eq!(listed.iter().sum::<usize>(), count);
+    }
+    assert_eq!(pipeline.running_count(), 0);
 }

@@ -1,18 +1,20 @@
 //! Compares the record of a text with what other nodes, the *witnesses*, answer to the same rows.
 //!
 //! A stage is judged only on its own answers, and only while all rows that entered it are confirmed.
-//! So neither an earlier stage nor a client's tokens, masks or lists can get it blamed. Two witnesses
-//! must give the same different answer, so one of them cannot either.
+//! So neither an earlier stage nor a client's tokens, decoding, masks or lists can get it blamed.
+//! Two witnesses must give the same different answer, so one of them cannot either.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use obelysk_net::service::head::EncodedRequest;
 use obelysk_net::service::score::ScoredTokens;
 use obelysk_net::service::stages::{Chunk, ChunkKind};
+use obelysk_protocol::circuit::lists::TokenMask;
 
 use crate::generation::ids::HostId;
 use crate::generation::provenance::{
-    Answer, Fingerprint, Provenance, fingerprint, lists_fingerprint, mask_bytes,
+    Answer, Fingerprint, Provenance, fingerprint, lists_fingerprint, masks_fingerprint,
 };
 
 /// Rows in a witness's pass. It may have to read all of a stage's weights from disk for each.
@@ -52,17 +54,18 @@ struct Objection {
 }
 
 /// Returns the index of the stage that two witnesses contradict. `candidates` lists distinct
-/// witnesses for each stage, without its author.
+/// witnesses for each stage, without its author. `masks` are those that the client states.
 pub(in crate::generation) async fn find_liar(
     nodes: &impl Witnesses,
     record: &Provenance,
+    masks: &[TokenMask],
     mut candidates: Vec<VecDeque<HostId>>,
 ) -> Option<usize> {
     let mut objections = Vec::new();
     loop {
         let first = candidates.iter().map(|own| own.front().copied());
         let witnesses: Vec<HostId> = first.collect::<Option<_>>()?;
-        let objection = compare(nodes, record, &witnesses).await.err()?;
+        let objection = compare(nodes, record, masks, &witnesses).await.err()?;
         if objection.answer.is_some() && objections.contains(&objection) {
             return Some(objection.stage);
         }
@@ -75,6 +78,7 @@ pub(in crate::generation) async fn find_liar(
 async fn compare(
     nodes: &impl Witnesses,
     record: &Provenance,
+    masks: &[TokenMask],
     witnesses: &[HostId],
 ) -> Result<(), Objection> {
     let tokens = [record.text.ids.as_slice(), &record.text.completion].concat();
@@ -110,12 +114,12 @@ async fn compare(
         let fed = run(last, &rows, ChunkKind::Text, input.clone()).await;
         fed.ok_or_else(|| objection(last, &rows, None))?;
         let row_bytes = input.len() / rows.len();
-        for question in questions(record, &rows) {
+        for question in questions(record, masks, &rows) {
             // The witness has saved these rows, so it runs only the head.
             let own = &question.rows;
             let own_input = &input[(own.start - start) * row_bytes..(own.end - start) * row_bytes];
-            let payload = [own_input, question.suffix.as_slice()].concat();
-            let output = run(last, own, question.kind.clone(), payload).await;
+            let payload = [own_input, question.request.suffix.as_slice()].concat();
+            let output = run(last, own, question.request.kind.clone(), payload).await;
             let answer = output.and_then(|output| question.answer_in(&output));
             if answer != Some(question.recorded) {
                 return Err(objection(last, own, answer));
@@ -128,15 +132,13 @@ async fn compare(
 /// A request to the last stage, with the answer that its author gave.
 struct Question {
     rows: Range<usize>,
-    kind: ChunkKind,
-    /// The bytes that follow the rows in the payload.
-    suffix: Vec<u8>,
+    request: EncodedRequest,
     recorded: Fingerprint,
 }
 
 impl Question {
     fn answer_in(&self, output: &RerunOutput) -> Option<Fingerprint> {
-        if matches!(self.kind, ChunkKind::Scored { .. }) {
+        if self.request.kind.listed_tokens().is_some() {
             return output.scored.first().map(lists_fingerprint);
         }
         let is_complete = output.payload.len() == self.rows.len() * size_of::<u32>();
@@ -145,7 +147,7 @@ impl Question {
 }
 
 /// Returns the questions that the last stage answered after these rows.
-fn questions(record: &Provenance, rows: &Range<usize>) -> Vec<Question> {
+fn questions(record: &Provenance, masks: &[TokenMask], rows: &Range<usize>) -> Vec<Question> {
     let text = &record.text;
     let answers = &record.outputs.answers;
     let before = |row: usize| answers.partition_point(|answer| answer.row(text) < row);
@@ -153,60 +155,43 @@ fn questions(record: &Provenance, rows: &Range<usize>) -> Vec<Question> {
     answers[before(rows.start)..before(rows.end)]
         .chunk_by(|a, b| is_plain(a) && is_plain(b) && a.row(text) + 1 == b.row(text))
         .flat_map(|run| run.chunks(MAX_CHOICES))
-        .filter_map(|run| question(record, &run[0], run.len()))
+        .filter_map(|run| question(record, masks, &run[0], run.len()))
         .collect()
 }
 
 /// Returns the question behind `count` consecutive answers, unless the job states another mask.
-fn question(record: &Provenance, first: &Answer, count: usize) -> Option<Question> {
+fn question(
+    record: &Provenance,
+    masks: &[TokenMask],
+    first: &Answer,
+    count: usize,
+) -> Option<Question> {
     let text = &record.text;
-    let prompt_tokens = text.ids.len();
-    let sampling = text.sampling;
-    let mut suffix = id_bytes(&text.ids);
-    let chosen = |index: usize| fingerprint(&id_bytes(&text.completion[index..index + count]));
-    let (kind, recorded) = match *first {
-        Answer::Token { index, mask: None } => {
-            if sampling.is_none() {
-                suffix.clear();
-            }
-            let kind = ChunkKind::Drafted {
-                draft_tokens: count - 1,
-                prompt_tokens,
-                sampling,
-            };
-            (kind, chosen(index))
+    let sent_masks = |tokens: Range<usize>, sent: Option<Fingerprint>| match sent {
+        Some(_) => (masks.get(tokens)).filter(|stated| masks_fingerprint(stated) == sent),
+        None => Some(&[][..]),
+    };
+    let (request, recorded) = match *first {
+        Answer::Token { index, mask } => {
+            let end = index + count;
+            let mask = sent_masks(index..end, mask)?.first();
+            let request = EncodedRequest::tokens(text, &text.completion[..end - 1], count, mask);
+            let chosen = id_bytes(&text.completion[index..end]);
+            (request, fingerprint(&chosen))
         }
-        Answer::Token {
-            index,
-            mask: Some(sent),
+        Answer::Lists {
+            ref tokens,
+            masks,
+            lists,
         } => {
-            let mask = record.masks.get(index)?;
-            suffix.extend(Some(mask_bytes(mask)).filter(|bytes| fingerprint(bytes) == sent)?);
-            let kind = ChunkKind::Masked {
-                prompt_tokens,
-                mask_words: mask.words().len(),
-                sampling,
-            };
-            (kind, chosen(index))
-        }
-        Answer::Lists { ref tokens, lists } => {
-            let mut scoring = text.scoring?;
-            scoring.done = tokens.start;
-            suffix.extend(id_bytes(&text.completion[..tokens.end]));
-            let kind = ChunkKind::Scored {
-                prompt_tokens,
-                end: tokens.end,
-                sampling,
-                scoring,
-            };
-            (kind, lists)
+            let masks = sent_masks(tokens.clone(), masks)?;
+            (EncodedRequest::lists(text, tokens.clone(), masks)?, lists)
         }
     };
     let row = first.row(text);
     Some(Question {
         rows: row..row + count,
-        kind,
-        suffix,
+        request,
         recorded,
     })
 }
