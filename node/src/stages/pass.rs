@@ -105,11 +105,11 @@ impl<'a> ChunkInput<'a> {
 
 /// Runs the chunks, whose rows are concatenated in `input`, through the stage. All of their tokens
 /// come from one pass of the head.
-pub(super) fn run_pass(
+pub(super) fn run_pass<'a>(
     stage: &mut Stage,
     source: &StageWeights<'_>,
-    chunks: &[Chunk],
-    mut input: &[i32],
+    chunks: &'a [Chunk],
+    mut input: &'a [i32],
 ) -> Result<PassOutput, StageError> {
     let descriptor = int16_model(source.folder)?;
     let width = stage.input_width(descriptor);
