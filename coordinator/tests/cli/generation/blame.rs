@@ -102,7 +102,7 @@ const DECODING: [Feature; 3] = [
 #[test]
 fn a_false_head_is_quarantined_for_a_job_with_a_decoding() {
     let (honest, cluster) = cluster_with_a_false_head(&["--groups", "3"]);
-    let generators = Generators::new(&honest, &cluster);
+    let generators = Generators::new(honest, &cluster);
     let answer = generators.generate(&Question::new(&DECODING, 1, TOKENS), &mut |_| ());
     cluster.fail_to_prove(&generators.job(&[answer.unwrap()]));
     cluster.expect_quarantine_of_node0();
@@ -111,7 +111,7 @@ fn a_false_head_is_quarantined_for_a_job_with_a_decoding() {
 #[test]
 fn a_token_that_honest_lists_contradict_is_blamed_without_a_job() {
     let (honest, mut cluster) = cluster_with_a_false_head(&["--groups", "3"]);
-    let generators = Generators::new(&honest, &cluster);
+    let generators = Generators::new(honest, &cluster);
     let answer = generators.generate(&Question::new(&DECODING, 1, TOKENS), &mut |_| ());
     cluster.nodes[0].0.signal("-TERM");
     cluster.nodes[0].0.exit_code();

@@ -48,7 +48,9 @@ fn mask_after(completion: &[u32]) -> TokenMask {
     let shift = completion.iter().sum::<u32>();
     match completion.len() % 4 {
         3 => TokenMask::free(),
-        _ => (0..VOCAB).filter(|id| (id + shift) % 3 == 0).collect(),
+        _ => (0..VOCAB)
+            .filter(|id| (id + shift).is_multiple_of(3))
+            .collect(),
     }
 }
 
@@ -103,15 +105,18 @@ pub(super) struct Generators {
     model: [u8; 32],
     dialer: Dialer,
     runtime: Runtime,
+    /// The folder from which the weights are read.
+    _registrar: TestHome,
 }
 
 impl Generators {
-    pub(super) fn new(registrar: &TestHome, cluster: &Cluster) -> Self {
+    pub(super) fn new(registrar: TestHome, cluster: &Cluster) -> Self {
         Self {
             weights: StoredModel::open(&registrar.path("home/models/tiny"), 1 << 24).unwrap(),
-            model: model_id(registrar),
+            model: model_id(&registrar),
             dialer: cluster.dialer(),
             runtime: Runtime::new().unwrap(),
+            _registrar: registrar,
         }
     }
 
@@ -209,7 +214,7 @@ fn cluster_of_two(settings: &[u8]) -> (Cluster, Generators) {
     cluster.push_model(&registrar);
     (0..2).for_each(|_| cluster.add_node(TestHome::empty()));
     cluster.wait_for_placement(2);
-    let generators = Generators::new(&registrar, &cluster);
+    let generators = Generators::new(registrar, &cluster);
     (cluster, generators)
 }
 
@@ -263,8 +268,8 @@ fn all_pairs_of_options_give_the_tokens_and_lists_of_one_process() {
     // A client's mistakes are refused or reported, and fail no stage.
     let mut question = Question::new(&[Feature::Bias], 1, 2);
     let banned = question.given(vec![6, 7]);
-    let scored = generators.score(&[banned.clone()], &mut |_| ()).unwrap();
-    assert_eq!(scored, [Err(TooFar::new(1))]);
+    let scored = generators.score(std::slice::from_ref(&banned), &mut |_| ());
+    assert_eq!(scored.unwrap(), [Err(TooFar::new(1))]);
     let forbidden = banned.masked(vec![TokenMask::from_iter([6]); 2]);
     let error = generators.score(&[forbidden], &mut |_| ()).unwrap_err();
     assert!(error.to_string().contains("its mask forbids"), "{error}");
