@@ -14,3 +14,24 @@ pub(crate) fn layer_groups(registered: &Registered) -> Option<Groups> {
 pub(crate) fn needs_upgraded_nodes(statement: &PublicInput) -> bool {
     lists::format(statement) >= Some(lists::DECODING_FORMAT)
 }
+
+/// Returns whether a node of this release reads every job. Its hello says so before it gets any item,
+/// and also if it opens no stage stream.
+pub(crate) fn is_upgraded(release: &str) -> bool {
+    let numbers = release
+        .split(['.', '-', '+'])
+        .map_while(|part| part.parse::<u32>().ok());
+    numbers.ge([0, 2, 2])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_are_compared_by_their_numbers() {
+        let upgraded = ["0.2.2", "0.2.2+abc", "0.2.10", "1.0.0"];
+        assert!(upgraded.into_iter().all(is_upgraded));
+        assert!(!["0.2.1", "0.1.9", "", "x"].into_iter().any(is_upgraded));
+    }
+}

@@ -10,9 +10,9 @@ use obelysk_net::service::gpu::GpuReport;
 use obelysk_protocol::wire::{Drain, MAX_TEXT_BYTES, Message, NodeState, Refused};
 
 use super::Scheduler;
-use super::upgrades::is_upgraded;
 use crate::calibration::retests::Retest;
 use crate::commands::{JoinRefusal, JoinRequest, SessionHandle};
+use crate::model_format::is_upgraded;
 use crate::replies::clip;
 use crate::supply::inventory::Offer;
 

@@ -12,15 +12,6 @@ use crate::model_format::needs_upgraded_nodes;
 /// Maximum number of nodes that a message names.
 const MAX_NAMES: usize = 8;
 
-/// Returns whether a node of this release reads every job. Its hello says so before it gets any item,
-/// and also if it opens no stage stream.
-pub(super) fn is_upgraded(release: &str) -> bool {
-    let numbers = release
-        .split(['.', '-', '+'])
-        .map_while(|part| part.parse::<u32>().ok());
-    numbers.ge([0, 2, 2])
-}
-
 impl Scheduler {
     /// Reads the specifications of a model's jobs that this leader took over, one at a time. Until
     /// then, an earlier node may get one of their items, and fails it.
@@ -56,17 +47,5 @@ impl Scheduler {
                 names.join(", ")
             )
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn releases_are_compared_by_their_numbers() {
-        let upgraded = [env!("CARGO_PKG_VERSION"), "0.2.2+abc", "0.2.10", "1.0.0"];
-        assert!(upgraded.into_iter().all(is_upgraded));
-        assert!(!["0.2.1", "0.1.9", "", "x"].into_iter().any(is_upgraded));
     }
 }
