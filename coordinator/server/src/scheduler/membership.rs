@@ -12,6 +12,7 @@ use obelysk_protocol::wire::{Drain, MAX_TEXT_BYTES, Message, NodeState, Refused}
 use super::Scheduler;
 use crate::calibration::retests::Retest;
 use crate::commands::{JoinRefusal, JoinRequest, SessionHandle};
+use crate::model_format::is_upgraded;
 use crate::replies::clip;
 use crate::supply::inventory::Offer;
 
@@ -164,6 +165,9 @@ impl Scheduler {
             cores: hello.cores,
             held,
         });
+        if is_upgraded(&hello.release) {
+            self.state.mark_upgraded(node);
+        }
         if restarted {
             self.rate_gpu(node);
         }
