@@ -4,7 +4,7 @@
 use crate::engine::{CompletionRequest, Event, Finish, Token};
 use crate::error::ApiError;
 use crate::id::{ProofId, random};
-use crate::log::{Answer, Decoding, Log};
+use crate::log::{Answer, AnswerDecoding, Log};
 use crate::logprobs;
 use crate::model::Model;
 use crate::proofs::Proofs;
@@ -76,7 +76,7 @@ struct Generation {
     answer: Answer,
     /// The evidence of how the sampling seed was derived from the client's nonce, if it was.
     seed_derivation: Option<Derivation>,
-    decoding: Decoding,
+    decoding: AnswerDecoding,
     /// Reports the first token, or a failure before it.
     started: Sender<Result<(), ApiError>>,
     /// The request's limit on the answer's tokens.
@@ -138,7 +138,7 @@ pub fn start_generation(
                 )
             },
             seed_derivation: request.derivations.get(answer_index).cloned(),
-            decoding: request.decoding.clone().into(),
+            decoding: request.decoding.clone().without_sampling(),
             started: start_sender.clone(),
             model: model.clone(),
             recorder: recorder.clone(),
@@ -181,7 +181,7 @@ pub fn new_answer(
         ids: prompt.to_vec(),
         prompt_tokens: prompt.len(),
         sums: Vec::new(),
-        sampling: request.sampling,
+        sampling: request.sampling(),
         finish: CANCELLED,
         prove,
         asked: original_prompt.clone(),
@@ -195,14 +195,15 @@ impl AnswerRecorder {
     /// # Errors
     /// The log cannot be written. In that case no proof is made either.
     pub async fn record(&self, answer: Answer) -> Result<(), ApiError> {
-        self.record_with(answer, None, Decoding::default()).await
+        self.record_with(answer, None, AnswerDecoding::default())
+            .await
     }
 
     async fn record_with(
         &self,
         answer: Answer,
         derivation: Option<Derivation>,
-        decoding: Decoding,
+        decoding: AnswerDecoding,
     ) -> Result<(), ApiError> {
         let id = answer.id;
         let user = answer.user.clone();
@@ -323,8 +324,7 @@ impl Generation {
         }
         let request = CompletionRequest {
             prompt: self.answer.ids.clone(),
-            sampling: self.answer.sampling,
-            truncation: self.decoding.truncation,
+            decoding: self.decoding.sampled(self.answer.sampling),
             max_tokens: completer
                 .limit
                 .for_decoding(&self.decoding)

@@ -105,7 +105,8 @@ impl ClusterCompleter {
         masks: Option<MaskSource>,
         events: Events,
     ) {
-        let mut prompt = Prompt::new(request.prompt, request.max_tokens.max(1), request.sampling);
+        let max_tokens = request.max_tokens.max(1);
+        let mut prompt = Prompt::with_decoding(request.prompt, max_tokens, &request.decoding);
         prompt.cache_scope = request.cache_scope.map(Id);
         let Self {
             mut dialer,

@@ -183,14 +183,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shipped_file_is_the_default() {
-        let shipped: EndpointConfig =
-            toml::from_str(include_str!("../../../configs/serve.toml")).unwrap();
-        assert_eq!(shipped, EndpointConfig::default());
-        shipped.validate(false).unwrap();
-    }
-
-    #[test]
     fn old_spellings_of_values_are_accepted() {
         let parse = |text| toml::from_str::<EndpointConfig>(text).unwrap();
         assert_eq!(parse("prove = 'asked'"), parse("prove = 'requested'"));

@@ -14,9 +14,8 @@ use obelysk_model::infer::{self, CacheScope, InferError};
 use obelysk_model::store::StoreError;
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_net::service::masks::MaskSource;
-use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::descriptor::Descriptor;
-use obelysk_protocol::circuit::lists::Truncation;
 use obelysk_response::schema::{SchemaError, Vocabulary};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -69,9 +68,8 @@ pub(crate) type Events = UnboundedSender<Result<Event, ApiError>>;
 /// A prompt, and how to complete it.
 pub(crate) struct CompletionRequest {
     pub prompt: Vec<u32>,
-    pub sampling: Option<Sampling>,
-    /// Requires [`Completer::can_truncate`].
-    pub truncation: Option<Truncation>,
+    /// Anything but a temperature and a seed requires [`Completer::is_own_engine`].
+    pub decoding: Decoding,
     pub max_tokens: usize,
     /// From [`Completer::cache_scope`].
     pub cache_scope: Option<CacheScope>,
@@ -165,17 +163,12 @@ impl Completer {
         }
     }
 
-    /// Whether top-k and top-p can be applied, which only this process does.
-    pub(crate) const fn can_truncate(&self) -> bool {
-        matches!(self.location, Location::Thread(_))
-    }
-
-    /// Whether tokens can be chosen from masks.
-    pub(crate) const fn can_mask(&self) -> bool {
+    /// Whether Obelysk's own engine generates, which obeys masks and every option of a decoding.
+    pub(crate) const fn is_own_engine(&self) -> bool {
         self.upstream().is_none()
     }
 
-    /// Starts a completion. `masks` require [`Self::can_mask`]. The stream is empty if the model's
+    /// Starts a completion. `masks` require [`Self::is_own_engine`]. The stream is empty if the model's
     /// thread has exited.
     pub(crate) fn stream(
         &self,
@@ -187,7 +180,8 @@ impl Completer {
             Location::Thread(thread) => thread.complete(request, masks, events),
             Location::Cluster(cluster) => cluster.complete(request, masks, events),
             Location::Upstream { upstream, .. } => {
-                let tokens = upstream.stream(request.prompt, request.sampling, request.max_tokens);
+                let sampling = request.decoding.sampling();
+                let tokens = upstream.stream(request.prompt, sampling, request.max_tokens);
                 return TokenStream::Upstream(tokens);
             }
         }

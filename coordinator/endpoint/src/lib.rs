@@ -36,6 +36,7 @@ mod scoring;
 pub mod seed;
 mod server;
 mod service;
+mod settings;
 mod slots;
 mod structured;
 mod token_limit;
@@ -49,10 +50,14 @@ pub use config::{EndpointConfig, EndpointError, Prove, Sampling};
 pub use engine::{EncodeError, encode};
 pub use id::{ProofId, random};
 pub use model::{Model, ServedModel};
+#[doc(hidden)]
+pub use obelysk_response::reply::{DefaultSampling, VerifierLevel};
 pub use obelysk_response::reply::{Dialect, messages};
 pub use rebuild::{RebuildError, rebuild_prompt, rebuild_prompt_with, skipped_parameters};
 pub use sampling_json::SamplingJson;
 pub use server::{Endpoint, EndpointOptions};
+#[doc(hidden)]
+pub use settings::{EndpointSettings, SamplingSetting};
 pub use token_limit::EARLIER_DEFAULT_TOKENS;
 pub use tree::Tree;
 

@@ -4,7 +4,7 @@
 //! receives exactly the proved values, whichever engine generated the tokens.
 
 use crate::error::ApiError;
-use crate::log::{Answer, Decoding, Kind};
+use crate::log::{Answer, AnswerDecoding, Kind, given_completion};
 use crate::model::Model;
 use crate::scoring;
 use obelysk_response::reply::LogprobWriter;
@@ -18,13 +18,21 @@ use std::sync::Arc;
 pub async fn of_answer(
     model: &Arc<Model>,
     answer: &Answer,
-    decoding: &Decoding,
+    decoding: &AnswerDecoding,
 ) -> Result<Value, ApiError> {
-    let Some(alternatives) = decoding.top_logprobs else {
+    let Some(alternatives) = decoding.parameters.top_logprobs() else {
         return Ok(Value::Null);
     };
     let sequence = decoding.proved_sequence(answer.sequence());
-    let given = decoding.given_completion(&answer.ids, sequence);
+    let mut given = given_completion(decoding, &answer.ids, sequence);
+    if let Some(constraint) = decoding.constraint.clone() {
+        let model = model.clone();
+        let add_masks = move || scoring::with_masks(&model, &constraint, given);
+        let masked = tokio::task::spawn_blocking(add_masks).await;
+        given = masked
+            .map_err(ApiError::internal)?
+            .map_err(ApiError::internal)?;
+    }
     let unscored = answer
         .ids
         .first()

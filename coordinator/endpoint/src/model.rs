@@ -4,7 +4,7 @@
 use crate::cluster::ClusterGeneration;
 use crate::engine::{Completer, LocalGeneration, Location, encode};
 use crate::error::ApiError;
-use crate::log::{Decoding, Kind};
+use crate::log::{AnswerDecoding, Kind};
 use crate::token_limit::TokenLimit;
 use crate::upstream::Upstream;
 use obelysk_model::StoredModel;
@@ -13,7 +13,10 @@ use obelysk_model::embedding::embedding;
 use obelysk_model::import::{ImportError, SentenceSettings, TextTokenizer};
 use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::accelerator::Offload;
-use obelysk_protocol::circuit::lists::{MAX_MASKED_LOGITS, check_logprobs, check_model};
+use obelysk_protocol::circuit::decoding::DecodingError;
+use obelysk_protocol::circuit::lists::{
+    MAX_MASKED_LOGITS, check_logprobs, check_model, supports_decoding,
+};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_response::reply::{
@@ -142,12 +145,15 @@ impl Model {
             .as_ref()
             .filter(|_| check_model(registered).is_ok());
         let int16_model = registered.descriptor.int16();
+        let is_own_engine = completer.is_some_and(Completer::is_own_engine);
         Abilities {
             logit_fraction,
-            can_truncate: completer.is_some_and(|completer| completer.can_truncate()),
+            can_truncate: is_own_engine,
+            can_compose: is_own_engine && supports_decoding(registered),
+            default_sampling: None,
             can_score: completer.is_some()
                 && int16_model.is_some_and(|model| check_logprobs(model).is_ok()),
-            can_constrain: completer.is_some_and(Completer::can_mask)
+            can_constrain: is_own_engine
                 && int16_model.is_some_and(|model| model.head_outputs() <= MAX_MASKED_LOGITS),
             upstream: self.upstream_name(),
         }
@@ -248,12 +254,19 @@ impl Model {
         })
     }
 
-    /// Checks that a proof can state the log-probabilities of these prompts, if it must.
-    pub(crate) fn check_scored_prompts(
+    /// Checks that a bias names only the model's tokens, and that a proof can state the
+    /// log-probabilities of these prompts, if it must.
+    pub(crate) fn check_decoding(
         &self,
-        decoding: &Decoding,
+        decoding: &AnswerDecoding,
         prompts: &[EncodedPrompt],
     ) -> Result<(), ApiError> {
+        // The model's abilities have ruled out the other errors.
+        let checked = decoding.parameters.check(&self.about.registered.descriptor);
+        if let Err(error @ DecodingError::Vocabulary { .. }) = checked {
+            let text = error.to_string();
+            return Err(ApiError::invalid_field("invalid_value", "logit_bias", text));
+        }
         let limit = self.limit().for_decoding(decoding);
         let longest = prompts.iter().map(|prompt| prompt.ids.len()).max();
         match longest.filter(|tokens| decoding.scores_prompt && *tokens >= limit.tokens) {

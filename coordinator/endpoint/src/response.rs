@@ -7,7 +7,7 @@ use crate::log::Kind;
 use crate::model::Model;
 use crate::sampling_json::SamplingJson;
 use obelysk_response::reply::{
-    EncoderAnswer, EncoderResponse, Prompt, Reply, Request, finish_reason, usage,
+    EncoderAnswer, EncoderResponse, Prompt, Reply, Request, finish_reason, options_json, usage,
 };
 use serde_json::{Map, Value, json};
 
@@ -80,7 +80,7 @@ impl ResponseBuilder {
             proof
         };
         let mut proofs = json!({
-            "version": 1, "model_id": hex::encode(model.id), "sampling": if request.sampling.is_some() { "drawn" } else { "greedy" },
+            "version": 1, "model_id": hex::encode(model.id), "sampling": if request.sampling().is_some() { "drawn" } else { "greedy" },
             "ignored": request.ignored, "proofs": proofs.iter().enumerate().map(proof).collect::<Vec<_>>(),
         });
         if let (Some(sampling), Some(fields)) = (
@@ -92,9 +92,11 @@ impl ResponseBuilder {
         if let Some(engine) = &request.decoding.upstream {
             proofs["upstream"] = json!(engine);
         }
-        if let Some(truncation) = request.decoding.truncation {
-            proofs["top_k"] = json!(truncation.top_k());
-            proofs["top_p"] = json!(truncation.top_p());
+        let options = options_json(&request.decoding.parameters);
+        for (name, value) in options.into_iter().chain(request.terms().fields()) {
+            if !value.is_null() {
+                proofs[name] = value;
+            }
         }
         let echo = |(prompt, _): &(Prompt, Value)| prompt.echo(&model.about.tokenizer);
         let echoed = request

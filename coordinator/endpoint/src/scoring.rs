@@ -12,7 +12,6 @@ use obelysk_model::infer::products::Repeated;
 use obelysk_net::error::TransportError;
 use obelysk_net::service::ServiceError;
 use obelysk_net::service::generate::Prompt;
-use obelysk_net::service::score::Scoring;
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_response::schema::{Constraint, SchemaError};
 use std::sync::Arc;
@@ -69,20 +68,33 @@ pub fn for_proof(model: &Model, given: &[GivenCompletion]) -> Result<Vec<Measure
     outcome.map_err(|error| prove_error(&error))
 }
 
-/// Computes the masks of the constrained answers of one proof. The model need not run for that.
-pub fn masks_for_proof(
+/// Like [`for_proof`], for answers with a constraint. The model runs only if their proof states more
+/// than masks.
+pub fn for_constrained_proof(
     model: &Model,
     constraint: &Constraint,
-    given: &[GivenCompletion],
+    given: Vec<GivenCompletion>,
 ) -> Result<Vec<Measured>, ProveError> {
+    let add_masks = |given| with_masks(model, constraint, given);
+    let masked: Result<Vec<_>, _> = given.into_iter().map(add_masks).collect();
+    let masked = masked.map_err(|error| prove_error(&error.into()))?;
+    if !masked.iter().all(|given| given.decoding().is_plain()) {
+        return for_proof(model, &masked);
+    }
     let descriptor = &model.about.registered.descriptor;
-    let with_masks = |given: &GivenCompletion| {
-        let completion = given.ids().split_off(given.sequence().prompt as usize);
-        let lists = SequenceLists::masked(constraint.masks(&model.vocabulary()?, &completion)?);
-        Ok(Measured::from_lists(descriptor, given, lists)?)
-    };
-    let outcome: Result<_, MeasureError> = given.iter().map(with_masks).collect();
-    outcome.map_err(|error| prove_error(&error))
+    let measure = |given| Measured::from_lists(descriptor, given, SequenceLists::default());
+    let outcome: Result<_, _> = masked.iter().map(measure).collect();
+    outcome.map_err(|error| prove_error(&error.into()))
+}
+
+/// Gives an answer the masks of its constraint. This can block for a moment.
+pub fn with_masks(
+    model: &Model,
+    constraint: &Constraint,
+    given: GivenCompletion,
+) -> Result<GivenCompletion, SchemaError> {
+    let completion = given.ids().split_off(given.sequence().prompt as usize);
+    Ok(given.masked(constraint.masks(&model.vocabulary()?, &completion)?))
 }
 
 /// Decides whether an error counts as a failed attempt at a proof.
@@ -131,9 +143,13 @@ async fn on_cluster(
     let mut texts = Vec::new();
     for given in given {
         given.check(descriptor)?;
-        let mut scoring = Scoring::new(given.truncation(), given.top_logprobs());
-        scoring.is_repeat = is_repeat;
-        texts.push(Prompt::given(&given.ids(), given.sequence(), scoring));
+        texts.push(Prompt::to_score(
+            &given.ids(),
+            given.sequence(),
+            given.decoding(),
+            given.masks(),
+            is_repeat,
+        ));
     }
     let results = cluster.score(&texts).await?;
     let mut measured = Vec::new();

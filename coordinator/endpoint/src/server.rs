@@ -24,7 +24,7 @@ use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_net::http::{self, BoundedListener};
 use obelysk_net::identity::{FolderLock, unix_now};
 use obelysk_net::watch::WatchExt as _;
-use obelysk_response::reply::{Dialect, RequestRules};
+use obelysk_response::reply::{DefaultSampling, Dialect, RequestRules, VerifierLevel};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -80,6 +80,12 @@ pub struct EndpointOptions {
     pub prefix_cache_bytes: usize,
     /// Whether every answer gets the proof that release 0.2.0 makes, even if no client asks for it.
     pub released_proofs: bool,
+    /// The level of requests that name none.
+    pub oldest_verifier: VerifierLevel,
+    /// The sampling of requests without a temperature, by model name.
+    pub default_sampling: BTreeMap<String, DefaultSampling>,
+    /// Whether an answer without a limit gets its whole default length, even after a short prompt.
+    pub full_default_answers: bool,
 }
 
 /// A running API server.
@@ -156,6 +162,9 @@ impl Endpoint {
             memory_tokens,
             prefix_cache_bytes,
             released_proofs,
+            oldest_verifier,
+            default_sampling,
+            full_default_answers,
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
@@ -167,18 +176,12 @@ impl Endpoint {
                 memory_tokens,
                 upstreams.get(&model.name),
             )
+            .with_full_default_answers(full_default_answers)
         };
         let limits: Vec<TokenLimit> = models.iter().map(limit).collect();
-        token_limit::check_setting(&models, &limits)?;
         let model_limits = || models.iter().zip(limits.iter().copied());
-        let notes = model_limits()
-            .filter(|(_, limit)| limit.is_unexpected())
-            .map(|(model, limit)| {
-                format!(
-                    "`{}` takes at most {} tokens, which is {limit}",
-                    model.name, limit.tokens
-                )
-            })
+        let mut notes: Vec<String> = model_limits()
+            .filter_map(|(model, limit)| limit.warning(&model.name))
             .collect();
         let decoder_limits = model_limits()
             .filter(|(model, _)| model.registered.descriptor.generates())
@@ -205,7 +208,7 @@ impl Endpoint {
             &lines,
             &model_ids,
             batching,
-            released_proofs,
+            released_proofs || !oldest_verifier.defers_own_proofs(),
         )?;
         let start = |(served, limit): (ServedModel, TokenLimit)| {
             let placement = Placement {
@@ -250,13 +253,17 @@ impl Endpoint {
                 strict_sampling: config.sampling == Sampling::Strict,
                 strict_parameters,
                 dialect,
+                level: oldest_verifier,
                 ..RequestRules::default()
             },
+            default_sampling,
             responses: ResponseStore::default(),
             demand_lock: Arc::default(),
             started_unix_s: unix_now(),
             config,
         };
+        let served = service.models.iter();
+        notes.extend(served.filter_map(|model| service.default_sampling_warning(model)));
         let (stop, stopped) = watch::channel(false);
         let accepting = tokio::spawn(accept_connections(
             listener,
@@ -281,7 +288,7 @@ impl Endpoint {
     }
 
     /// Returns a sentence for each model that takes fewer tokens than `max_tokens`, or whose limit
-    /// the memory sets.
+    /// the memory sets, or that does not always get its default sampling.
     #[must_use]
     pub fn notes(&self) -> &[String] {
         &self.notes

@@ -24,8 +24,9 @@ use axum::response::IntoResponse as _;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use obelysk_net::identity::unix_now;
 use obelysk_response::reply::{
-    Abilities, EncodedPrompt, Fields, MAX_BODY_BYTES, Prompt, Request, RequestRules,
-    ResponseWriter, max_pair_tokens, read_request, to_chat_request,
+    Abilities, DefaultSampling, EncodedPrompt, Fields, MAX_BODY_BYTES, Prompt, Request,
+    RequestRules, ResponseWriter, VerifierLevel, is_truncation, max_pair_tokens, read_request,
+    to_chat_request,
 };
 use obelysk_text::classifier::Classifier;
 use serde_json::{Value, json};
@@ -71,6 +72,8 @@ pub struct Service {
     pub hidden_sampling: HiddenSampling,
     /// The settings that affect how a request is read.
     pub request_rules: RequestRules,
+    /// The sampling of requests without a temperature, by model name.
+    pub default_sampling: BTreeMap<String, DefaultSampling>,
     /// Recent responses of the Responses API.
     pub responses: ResponseStore,
     /// Serialises demands for proofs, each of which scans the log.
@@ -126,13 +129,52 @@ impl Service {
             (true, Some(_)) => "chat",
         };
         let supports_sampling = self.logit_fraction(model).is_some();
-        json!({
+        let mut json = json!({
             "id": model.about.name, "object": "model", "created": self.started_unix_s, "owned_by": "obelysk",
             "obelysk": {
                 "model_id": hex::encode(model.id), "kind": kind, "max_tokens": model.longest,
                 "upstream": model.upstream_name(), "log_key": self.recorder.log.signer().key().to_string(),
                 "seed_key": supports_sampling.then(|| self.seed_signer.key()), "accepts_raw_seed": supports_sampling && self.accepts_raw_seed(model),
+                "oldest_verifier": self.request_rules.level, "verifier_levels": VerifierLevel::ALL,
             },
+        });
+        if let Some(sampling) = self.abilities(model).default_sampling {
+            json["obelysk"]["default_sampling"] = sampling.to_json();
+        }
+        json
+    }
+
+    /// Returns what this server can do with a model.
+    fn abilities(&self, model: &Model) -> Abilities {
+        let abilities = model.abilities(self.logit_fraction(model));
+        let configured = self.default_sampling.get(&model.about.name).copied();
+        // Unless options compose, a default top-p would turn a request's strict tools off.
+        let supported = |sampling: DefaultSampling| match abilities.can_compose {
+            true => sampling,
+            false => sampling.without_options(),
+        };
+        Abilities {
+            default_sampling: abilities.logit_fraction.and(configured).map(supported),
+            ..abilities
+        }
+    }
+
+    /// Returns a warning if some of a model's requests do not get all of its default sampling.
+    pub fn default_sampling_warning(&self, model: &Model) -> Option<String> {
+        let name = &model.about.name;
+        let configured = *self.default_sampling.get(name)?;
+        let level = self.request_rules.level;
+        Some(match self.abilities(model).default_sampling {
+            None => format!("`{name}` is not sampled here, so it has no default sampling"),
+            Some(supported) if supported != configured => format!(
+                "the default sampling of `{name}` is only {supported}, because its other options \
+                 need layer groups, public weights and no upstream"
+            ),
+            Some(_) if level.has_default_sampling() => return None,
+            Some(_) => format!(
+                "the verifier of release {level} rejects a default sampling, so that of `{name}` \
+                 applies only to requests that name a later one: raise --oldest-verifier"
+            ),
         })
     }
 
@@ -163,7 +205,7 @@ impl Service {
         request: &Request,
         prompts: &[EncodedPrompt],
     ) -> Result<Vec<Derivation>, ApiError> {
-        let Some(sampling) = request.sampling else {
+        let Some(sampling) = request.sampling() else {
             return Ok(Vec::new());
         };
         let nonce = self.seed_signer.nonce_for(
@@ -284,11 +326,9 @@ impl Service {
     ) -> Result<Response<Body>, ApiError> {
         let kind = api.kind();
         let abilities = |name: &str| {
+            // An unknown model is refused below, and must not be blamed on another parameter.
             let model = self.model(name, caller);
-            model.map_or_else(
-                |_| Abilities::default(),
-                |model| model.abilities(self.logit_fraction(model)),
-            )
+            model.map_or(Abilities::ALL, |model| self.abilities(model))
         };
         let mut rules = self.request_rules;
         // No release answered a request of the Responses API that it could not obey.
@@ -301,11 +341,13 @@ impl Service {
         };
         let model = self.model(&request.model, caller)?.clone();
         model.check_task(api.encoder_task(), self.classifiers.get(&model.about.name))?;
-        request.limit_truncation(Some(max_pair_tokens(&model.about.registered.descriptor)));
+        let sent: Value = serde_json::from_slice(sent).map_err(ApiError::internal)?;
         if request.prove == Some(true) && !self.should_prove(&request) {
             request.ignored.push("prove".to_owned());
         }
         let slot = self.reserve_slots(caller, &request)?;
+        let request = crate::structured::select_grammar(request).await?;
+        let request = limit_truncation(&model, request, &sent).await?;
         // Verifiers render the prompt with the time that the response states.
         let created = unix_now();
         // Tokenising long prompts is slow, so it runs on a blocking thread.
@@ -336,13 +378,12 @@ impl Service {
         let prompts = tokio::task::spawn_blocking(tokenise)
             .await
             .map_err(ApiError::internal)??;
-        model.check_scored_prompts(&request.decoding.clone().into(), &prompts)?;
+        model.check_decoding(&request.decoding, &prompts)?;
         let prompts: Vec<_> = prompts
             .into_iter()
             .flat_map(|prompt| vec![prompt; request.choices_per_prompt])
             .collect();
         let (mut request, prompts) = crate::structured::prepare(&model, request, prompts).await?;
-        let sent = serde_json::from_slice(sent).map_err(ApiError::internal)?;
         let issuer = ReceiptIssuer::new(&self.recorder, api, model.id, &sent, &request, created);
         if kind == Kind::Embedding {
             self.handle_encoder(&model, caller, &request, &ids_of(&prompts), issuer)
@@ -480,6 +521,39 @@ impl Service {
         add_proof_id_header(&mut response, &proofs);
         Ok(response)
     }
+}
+
+/// Lowers the length to which a reranker's pairs are truncated to the model's limit. At a level whose
+/// verifier rejects truncation, the pairs stay whole if they all fit. Otherwise that release refuses
+/// the request too. `sent` is the request's body.
+async fn limit_truncation(
+    model: &Arc<Model>,
+    mut request: Request,
+    sent: &Value,
+) -> Result<Request, ApiError> {
+    let has_pairs = matches!(request.prompts.first(), Some((Prompt::Pair(_), _)));
+    if has_pairs && !request.level.truncates_documents() {
+        let mut whole = request.clone();
+        whole.limit_truncation(None);
+        let fields = sent.as_object().into_iter().flatten();
+        let limits = fields.filter(|(name, value)| is_truncation(name) && !value.is_null());
+        whole.ignored.extend(limits.map(|(name, _)| name.clone()));
+        whole.ignored.sort();
+        let model = model.clone();
+        let if_it_fits = move || {
+            let fits = |(pair, _): &(Prompt, Value)| {
+                let encoded = model.tokenise_prompt(whole.kind, pair, whole.dialect, 0);
+                encoded.is_ok()
+            };
+            whole.prompts.iter().all(fits).then_some(whole)
+        };
+        let whole = tokio::task::spawn_blocking(if_it_fits).await;
+        if let Some(whole) = whole.map_err(ApiError::internal)? {
+            return Ok(whole);
+        }
+    }
+    request.limit_truncation(Some(max_pair_tokens(&model.about.registered.descriptor)));
+    Ok(request)
 }
 
 fn ids_of(prompts: &[EncodedPrompt]) -> Vec<Vec<u32>> {

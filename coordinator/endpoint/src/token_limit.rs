@@ -1,20 +1,16 @@
 //! Decides how many tokens a prompt and its answer may have together, and names what limits them.
 
-use crate::config::EndpointError;
-use crate::log::Decoding;
+use crate::log::AnswerDecoding;
 use crate::model::ServedModel;
 use crate::upstream::Upstream;
 use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
-use obelysk_protocol::circuit::lists::MAX_MASK_VALUES;
 use std::fmt;
 
 /// The default of `max_tokens` and `batch_tokens` in earlier releases, whose settings files state it.
-/// No default is lower, and no model is refused with it.
+/// No default is lower.
 pub const EARLIER_DEFAULT_TOKENS: usize = 1024;
-/// The length of an answer to a long prompt, unless the request or the server states a limit.
+/// The length of an answer, unless the request or the server states a limit.
 const DEFAULT_ANSWER_TOKENS: usize = 1024;
-/// The most values that a proof states about a sampled token, besides its top-k candidates.
-const EXTRA_LIST_VALUES: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
@@ -35,6 +31,8 @@ pub(crate) struct TokenLimit {
     setting: Option<usize>,
     /// Maximum number of generated tokens in one proof.
     max_generated: usize,
+    /// Whether a short prompt counts towards the default length of its answer, as until release 0.2.1.
+    counts_prompt: bool,
 }
 
 impl TokenLimit {
@@ -58,6 +56,7 @@ impl TokenLimit {
             cause: Cause::Context,
             setting,
             max_generated: descriptor.max_tokens(),
+            counts_prompt: true,
         };
         for (tokens, cause) in [
             (Some(served.registered.max_tokens()), Cause::Format),
@@ -73,14 +72,15 @@ impl TokenLimit {
         limit
     }
 
+    /// Returns the limit with which an answer's default length does not depend on its prompt, if
+    /// `is_wanted`.
+    pub const fn with_full_default_answers(mut self, is_wanted: bool) -> Self {
+        self.counts_prompt = !is_wanted;
+        self
+    }
+
     /// Returns the limit for answers whose proof has the token lists of this decoding.
-    pub fn for_decoding(mut self, decoding: &Decoding) -> Self {
-        if let Some(truncation) = decoding.truncation {
-            // The lists must fit a coordinator's job, as masks must.
-            let listed = truncation.top_k().max(decoding.top_logprobs.unwrap_or(0));
-            let values = listed as usize + EXTRA_LIST_VALUES;
-            self.max_generated = self.max_generated.min(MAX_MASK_VALUES / values);
-        }
+    pub fn for_decoding(mut self, decoding: &AnswerDecoding) -> Self {
         // A proof treats a prompt with log-probabilities as generated.
         if decoding.scores_prompt && self.max_generated < self.tokens {
             self.tokens = self.max_generated;
@@ -94,9 +94,15 @@ impl TokenLimit {
         self.cause == Cause::Context
     }
 
-    /// Whether the operator would expect more: the limit is below the setting, or memory sets it.
-    pub fn is_unexpected(&self) -> bool {
-        self.cause == Cause::Memory || self.setting.is_some_and(|setting| self.tokens < setting)
+    /// Returns a warning if the operator would expect more: the limit is below the setting, or memory
+    /// sets it.
+    pub fn warning(&self, model: &str) -> Option<String> {
+        let lowered = self.setting.filter(|&setting| self.tokens < setting);
+        let consequence = lowered.map(|setting| format!(", so --max-tokens {setting} is lowered"));
+        (self.cause == Cause::Memory || lowered.is_some()).then(|| {
+            let (tokens, consequence) = (self.tokens, consequence.unwrap_or_default());
+            format!("`{model}` takes at most {tokens} tokens, which is {self}{consequence}")
+        })
     }
 
     /// Returns the most tokens that the answer to a prompt gets, given the request's `max_tokens`.
@@ -104,7 +110,7 @@ impl TokenLimit {
         let default = match self.setting {
             Some(_) => usize::MAX,
             // Clients of earlier releases rely on such an answer ending where it did there.
-            None if prompt_tokens < EARLIER_DEFAULT_TOKENS => {
+            None if self.counts_prompt && prompt_tokens < EARLIER_DEFAULT_TOKENS => {
                 EARLIER_DEFAULT_TOKENS - prompt_tokens
             }
             None => DEFAULT_ANSWER_TOKENS,
@@ -139,31 +145,6 @@ impl fmt::Display for TokenLimit {
     }
 }
 
-/// Refuses a `max_tokens` that none of the models, which are given with their limits, can reach.
-pub(crate) fn check_setting(
-    models: &[ServedModel],
-    limits: &[TokenLimit],
-) -> Result<(), EndpointError> {
-    let longest = models
-        .iter()
-        .zip(limits)
-        .max_by_key(|(_, limit)| limit.tokens);
-    if let Some((model, limit)) = longest
-        && let Some(setting) = limit.setting
-        && setting > limit.tokens.max(EARLIER_DEFAULT_TOKENS)
-    {
-        return Err(EndpointError::Config {
-            field: "max_tokens",
-            cause: format!(
-                "(--max-tokens) is {setting}, but `{}` takes at most {} tokens, which is {limit}: \
-                 lower or remove it",
-                model.name, limit.tokens
-            ),
-        });
-    }
-    Ok(())
-}
-
 /// Returns the token budget of a batch: the setting, or if that is 0, what suits every decoder.
 pub(crate) fn batch_tokens(setting: usize, decoders: impl Iterator<Item = TokenLimit>) -> usize {
     match setting {
@@ -178,7 +159,7 @@ pub(crate) fn batch_tokens(setting: usize, decoders: impl Iterator<Item = TokenL
 #[cfg(test)]
 mod tests {
     use super::*;
-    use obelysk_protocol::circuit::lists::Truncation;
+    use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 
     fn limit(tokens: usize, setting: Option<usize>) -> TokenLimit {
         TokenLimit {
@@ -186,6 +167,7 @@ mod tests {
             cause: Cause::Context,
             setting,
             max_generated: 4096,
+            counts_prompt: true,
         }
     }
 
@@ -194,6 +176,9 @@ mod tests {
         let default = limit(8192, None);
         let caps = [10, 1023, 1024, 5000, 8000].map(|prompt| default.answer_tokens(prompt, None));
         assert_eq!(caps, [1014, 1, 1024, 1024, 192]);
+        let full = default.with_full_default_answers(true);
+        let caps = [10, 1000, 8000].map(|prompt| full.answer_tokens(prompt, None));
+        assert_eq!(caps, [1024, 1024, 192]);
         let requested = [2000, 5000].map(|tokens| default.answer_tokens(10, Some(tokens)));
         assert_eq!(requested, [2000, 4096]);
         assert_eq!(limit(3000, Some(3000)).answer_tokens(1500, None), 1500);
@@ -201,20 +186,11 @@ mod tests {
 
     #[test]
     fn token_lists_shorten_only_what_their_proof_could_not_state() {
-        let truncated = |top_k| {
-            let decoding = Decoding {
-                truncation: Truncation::new(Some(top_k), None).unwrap(),
-                ..Decoding::default()
-            };
-            limit(8192, None)
-                .for_decoding(&decoding)
-                .answer_tokens(10, Some(8000))
-        };
-        assert_eq!([20, 100].map(truncated), [4096, 1165]);
-        let scored = Decoding {
-            scores_prompt: true,
-            ..Decoding::default()
-        };
+        let widest = Decoding::default().with_option(DecodingOption::TopK, 100.0);
+        let truncated = limit(8192, None).for_decoding(&widest.unwrap().into());
+        assert_eq!(truncated.answer_tokens(10, Some(8000)), 4096);
+        let mut scored = AnswerDecoding::default();
+        scored.scores_prompt = true;
         assert_eq!(limit(8192, None).for_decoding(&scored).tokens, 4096);
     }
 

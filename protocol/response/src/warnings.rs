@@ -81,6 +81,10 @@ codes! {
     LOGGED_TEXT = "logged_text";
     /// An audit relies on a cluster's word for an answer or for a model's name.
     TRUSTED_CLUSTER = "trusted_cluster";
+    /// The prover could have chosen the bias or the penalties of an answer.
+    UNCOMPARED_DECODING = "uncompared_decoding";
+    /// The server chose the sampling of a request that has no temperature.
+    DEFAULT_SAMPLING = "default_sampling";
 }
 
 // A policy has one bit for each code.

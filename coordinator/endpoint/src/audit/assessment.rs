@@ -42,7 +42,8 @@ pub struct Criteria {
     pub scope: Scope,
     /// The seeds that pass without a client's confirmation.
     pub allow_seeds: AllowSeeds,
-    /// Whether an answer with a schema passes without a client's receipt.
+    /// Whether an answer with a constraint, a bias or a penalty passes without a client's
+    /// confirmation.
     pub allow_schemas: bool,
     /// The clients' own copies of their requests, which confirm the sampling seeds.
     pub requests: ClientRequests,
@@ -95,6 +96,8 @@ pub struct AssessedAnswer {
     dialect_warning: Option<&'static str>,
     prompt_date: PromptDate,
     has_unconfirmed_schema: bool,
+    /// Whether it has a bias, a penalty or a min-p that no client has confirmed.
+    has_unconfirmed_decoding: bool,
     /// Whether its masks are those of release 0.2.0.
     has_grammar_1: bool,
     pub(super) completion_match: CompletionMatch,
@@ -291,6 +294,12 @@ fn text_warnings(answers: &[AssessedAnswer]) -> Warnings {
              answer; they passed only because of --allow-schemas",
         ),
         (
+            WarningCode::UNCOMPARED_DECODING,
+            count_passing(answers, |answer| answer.has_unconfirmed_decoding),
+            "no client confirms the bias, penalties or min_p, with which the operator could have \
+             dictated the answer; they passed only because of --allow-schemas",
+        ),
+        (
             WarningCode::GRAMMAR_1,
             count_passing(answers, |answer| answer.has_grammar_1),
             "the masks are those of grammar 1, which forbids some valid JSON, so a value may \
@@ -361,6 +370,7 @@ fn assess_answer(
         dialect_warning: None,
         prompt_date: PromptDate::Fixed,
         has_unconfirmed_schema: false,
+        has_unconfirmed_decoding: false,
         has_grammar_1: false,
         completion_match: CompletionMatch::Same,
         ending: None,
@@ -400,12 +410,13 @@ fn assess_answer(
     }
     let derivation = logged_derivation(entry, &line).ok().flatten();
     answer.seed_key = derivation.as_ref().map(|derivation| derivation.key);
+    let decoding = entry.decoding().unwrap_or_default();
     let checked = CheckedEntry {
         line: &line,
         body: &body,
         derivation: derivation.as_ref(),
-        truncation: entry.decoding().and_then(|decoding| decoding.truncation),
-        constraint: entry.decoding().and_then(|decoding| decoding.constraint),
+        decoding: decoding.sampled(line.sequence().sampling),
+        constraint: decoding.constraint,
         model,
     };
     answer.seed = matcher.match_entry(&checked);
@@ -426,7 +437,9 @@ fn assess_answer(
     }
     let constraint = checked.constraint.as_ref();
     answer.has_grammar_1 = constraint.is_some_and(Constraint::is_released);
-    if checked.content_schema().is_empty() && body.asked.get("response_format").is_some() {
+    if !constraint.is_some_and(Constraint::has_content)
+        && body.asked.get("response_format").is_some()
+    {
         let reason = "its logged request asks for JSON, but no schema constrained it";
         answer.failure.get_or_insert_with(|| reason.to_owned());
     }
@@ -437,6 +450,15 @@ fn assess_answer(
     if answer.has_unconfirmed_schema && !criteria.allow_schemas {
         let reason = "the operator could have dictated it with its JSON schema: confirm that with \
                       --receipts, or accept it with --allow-schemas";
+        answer.failure.get_or_insert_with(|| reason.to_owned());
+    }
+    // A request that confirms the seed has been compared in all its parameters.
+    answer.has_unconfirmed_decoding = checked.decoding.is_adjusted()
+        && criteria.receipts().is_none()
+        && answer.seed != Some(SeedStatus::Confirmed);
+    if answer.has_unconfirmed_decoding && !criteria.allow_schemas {
+        let reason = "the operator could have dictated it with its bias, penalties or min_p: \
+                      confirm those with --receipts, or accept them with --allow-schemas";
         answer.failure.get_or_insert_with(|| reason.to_owned());
     }
     answer.decoded = decoded.filter(|_| proved);

@@ -3,7 +3,7 @@
 //! but not on thousands of tokens.
 
 use super::{AnswerError, Finding, Gap};
-use crate::log::Decoding;
+use crate::log::AnswerDecoding;
 use obelysk_protocol::verifier::{CompletionScore, Tolerance};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -134,14 +134,16 @@ impl CheckedReport {
     }
 }
 
-/// Checks the proved gaps, top-k and top-p of an answer against its log entry. Only an entry that
+/// Checks the proved gaps, options and bias of an answer against its log entry. Only an entry that
 /// names an upstream gets the tolerance, so that every gap counts towards the mean.
 pub(super) fn check_score(
     score: &CompletionScore,
-    decoding: &Decoding,
+    decoding: &AnswerDecoding,
     tolerance: Tolerance,
 ) -> Result<(), AnswerError> {
-    if score.truncation() != decoding.truncation {
+    // The sampling was compared together with the tokens.
+    let logged = decoding.sampled(score.decoding().sampling());
+    if logged.first_difference(score.decoding()).is_some() {
         Err(AnswerError::OtherAnswer)
     } else if decoding.upstream.is_some() {
         check_tolerance(score, tolerance)

@@ -18,7 +18,7 @@ mod seeds;
 mod texts;
 
 use crate::id::parse_hex;
-use crate::log::{self, Body, DataKey, Decoding, Kind, Line, LogError};
+use crate::log::{self, AnswerDecoding, Body, DataKey, Kind, Line, LogError};
 use crate::receipt::ClientReceipts;
 use crate::tree::{LeafPosition, Tree, root_from_path};
 pub use assessment::{AssessedAnswer, Assessment, Criteria, Decode, Scope};
@@ -127,9 +127,9 @@ impl ReportEntry {
 
     /// Parses the way in which the answer was decoded.
     #[must_use]
-    pub fn decoding(&self) -> Option<Decoding> {
+    pub fn decoding(&self) -> Option<AnswerDecoding> {
         let line: Line = serde_json::from_str(&self.line).ok()?;
-        Decoding::of_entry(line.v, &self.body).ok()
+        log::decoding_of(line.v, &self.body).ok()
     }
 }
 
@@ -581,13 +581,12 @@ fn verify_proof(
     model: &Registered,
     cache: &VerifierCache,
 ) -> Result<Verdict, AnswerError> {
-    // Any sampling, gaps and masks are accepted here, because the caller judges each answer's own.
-    verify(
-        model,
-        bytes,
-        &VerifyOptions::any_statement().any_masks(true).cache(cache),
-    )
-    .map_err(|error| AnswerError::InvalidProof(error.to_string()))
+    // Any decoding, gaps and masks are accepted here, because the caller judges each answer's own.
+    let options = VerifyOptions::any_statement()
+        .any_masks(true)
+        .any_decoding(true);
+    verify(model, bytes, &options.cache(cache))
+        .map_err(|error| AnswerError::InvalidProof(error.to_string()))
 }
 
 /// Checks that the proof's sequence at `index` is the logged answer. Its gaps are not judged.

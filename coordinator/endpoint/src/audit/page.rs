@@ -323,7 +323,20 @@ fn render_answer(
         html += "<p>The prompt and the answer are encrypted for the report's recipients.</p>";
     } else if let Some((line, body)) = entry.read().filter(|_| !entry.erased) {
         html += &render_texts(answer, &line, &body);
-        if let Some(constraint) = entry.decoding().and_then(|decoding| decoding.constraint) {
+        let decoding = entry.decoding().unwrap_or_default();
+        if !decoding.parameters.is_argmax() {
+            let options = escape_html(&decoding.parameters.to_string());
+            html += &format!("<p>Its tokens were chosen with: <code>{options}</code></p>");
+        }
+        if let Some(constraint) = decoding.constraint {
+            if let Some(choices) = constraint.choice_list() {
+                let choices = escape_html(&serde_json::json!(choices).to_string());
+                html += &format!("<p>The answer had to be one of: <code>{choices}</code></p>");
+            }
+            if let Some(pattern) = constraint.pattern() {
+                let pattern = escape_html(pattern);
+                html += &format!("<p>The answer had to match: <code>{pattern}</code></p>");
+            }
             if !constraint.schema().is_empty() {
                 let schema = escape_html(constraint.schema());
                 html +=

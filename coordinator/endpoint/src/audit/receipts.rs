@@ -99,10 +99,9 @@ pub(super) fn compare(
         date,
         dialect_warning: prompt_warning.or(dialect.warning()),
     };
-    require(
-        has_requested_sampling(exchange, request, entry),
-        "temperature, top_k or top_p",
-    )?;
+    if let Some(parameter) = entry.difference(request) {
+        return Err(Mismatch::Other(parameter));
+    }
 
     if api.encoder_task().is_some() {
         let result = decoded.classification.clone();
@@ -180,6 +179,11 @@ impl Reading {
         let mut request = request.clone();
         if self.is_released {
             request = request.released()?;
+            // The server must not give a request that names a later level the grammar of 0.2.0.
+            let is_constrained = entry.constraint.is_some();
+            if is_constrained && request.has_known_level() && request.level.has_grammar_2() {
+                return None;
+            }
             if !exchange.receipt.ignores(STRICT) {
                 request.constrain_call(&encoded.format);
             }
@@ -268,21 +272,4 @@ fn replay(
         }
     };
     reply.ok_or(Mismatch::Other("stop sequence"))
-}
-
-/// Whether an entry was sampled as requested, apart from what the receipt lists as ignored.
-fn has_requested_sampling(
-    exchange: &Exchange,
-    request: &Request,
-    entry: &CheckedEntry<'_>,
-) -> bool {
-    let ignores = |name| exchange.receipt.ignores(name);
-    let Some(logged) = entry.line.sequence().sampling else {
-        return request.sampling.is_none() || ignores("temperature");
-    };
-    request
-        .sampling
-        .is_some_and(|requested| requested.temperature == logged.temperature)
-        && (entry.truncation == request.decoding.truncation
-            || (entry.truncation.is_none() && (ignores("top_k") || ignores("top_p"))))
 }

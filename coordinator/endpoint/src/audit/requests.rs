@@ -9,12 +9,12 @@ use crate::log::{Body, Kind, Line};
 use crate::receipt::ClientReceipts;
 use crate::seed::{Derivation, Nonce, SeedKey, SeedSource};
 use crate::service::MODEL_ID_PREFIX;
-use obelysk_protocol::circuit::lists::Truncation;
+use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
-use obelysk_response::grammar::is_same_schema;
 use obelysk_response::reply::{
-    Abilities, Dialect, EncodedPrompt, Fields, Prompt, Request, RequestRules, read_request,
-    to_chat_request,
+    Abilities, Dialect, EncodedPrompt, Fields, Prompt, Request, RequestError, RequestRules,
+    VerifierLevel, read_request, to_chat_request,
 };
 use obelysk_response::schema::Constraint;
 use obelysk_response::warnings::{WarningCode, Warnings};
@@ -40,9 +40,21 @@ pub struct ClientRequests {
 
 #[derive(Clone, Debug)]
 struct RecordedRequest {
+    /// The request as a server of the default level reads it, if that obeys all that it can.
     request: Request,
+    /// The other ways in which a server may decode it: at another level, or with fewer abilities.
+    other_readings: Vec<Request>,
     /// Whether the request has `log_entries`. If so, it confirms only the entries listed there.
     has_entry_numbers: bool,
+}
+
+impl RecordedRequest {
+    /// Returns the reading that gives an entry's parameters and constraint, if one does.
+    fn reading_of(&self, entry: &CheckedEntry<'_>) -> Option<&Request> {
+        let mut readings = [&self.request].into_iter().chain(&self.other_readings);
+        readings
+            .find(|request| entry.difference(request).is_none() && entry.has_content_of(request))
+    }
 }
 
 /// One answer that a client requested. It confirms at most one entry.
@@ -59,16 +71,33 @@ pub(super) struct CheckedEntry<'a> {
     pub line: &'a Line,
     pub body: &'a Body,
     pub derivation: Option<&'a Derivation>,
-    /// The top-k and top-p with which the answer was sampled.
-    pub truncation: Option<Truncation>,
+    /// The logged parameters, with the temperature and the seed.
+    pub decoding: Decoding,
     pub constraint: Option<Constraint>,
     pub model: &'a AuditedModel,
 }
 
 impl CheckedEntry<'_> {
-    /// Returns the schema of the answer's content, or an empty text.
-    pub fn content_schema(&self) -> &str {
-        self.constraint.as_ref().map_or("", Constraint::schema)
+    /// Returns the first parameter that the entry does not have as requested. The seed is left to
+    /// [`Matcher`], because it may be the server's or a derived one.
+    pub fn difference(&self, request: &Request) -> Option<&'static str> {
+        let seed = self.decoding.sampling().map_or(0, |logged| logged.seed);
+        let sampling = request.sampling().map(|it| Sampling { seed, ..it });
+        let requested = request.decoding.sampled(sampling);
+        requested.first_difference(&self.decoding)
+    }
+
+    /// Whether the entry's content is constrained as requested. The rules for calls and reasoning
+    /// depend on the chat template, and only receipts confirm them.
+    fn has_content_of(&self, request: &Request) -> bool {
+        match (&self.constraint, &request.decoding.constraint) {
+            (Some(logged), Some(requested)) => logged.has_same_content(requested),
+            // In grammar 1, a demanded call is the content.
+            (Some(logged), None) => {
+                request.has_strict_tools && (!logged.has_content() || request.has_strict_call)
+            }
+            (None, requested) => requested.is_none(),
+        }
     }
 
     /// Gives a request's schemas the logged doubles, where the client's copies have drifted.
@@ -82,8 +111,10 @@ impl CheckedEntry<'_> {
     pub fn constrain(&self, request: &mut Request, prompt: &mut EncodedPrompt) -> Option<()> {
         self.restore_numbers(request, prompt);
         let vocabulary = self.model.vocabulary()?.ok()?;
+        // The limit on masks only decides where an answer must end, and a server may end it sooner.
+        request.has_long_masks = (self.constraint.iter()).any(Constraint::has_long_masks);
         request
-            .constrain(std::slice::from_mut(prompt), &vocabulary)
+            .constrain_at_level(std::slice::from_mut(prompt), &vocabulary)
             .ok()
     }
 
@@ -164,6 +195,7 @@ impl ClientRequests {
             }
             clients.requests.push(RecordedRequest {
                 request: request.clone(),
+                other_readings: Vec::new(),
                 has_entry_numbers: true,
             });
         }
@@ -171,10 +203,10 @@ impl ClientRequests {
     }
 
     fn add_one(&mut self, text: &[u8], body: &Value) -> Result<(), InvalidRequest> {
-        let Some(request) = parse_request(text, body)? else {
+        let Some(mut recorded) = parse_request(text, body)? else {
             return Ok(());
         };
-        let count = answer_count(&request);
+        let count = answer_count(&recorded.request);
         let malformed = || InvalidRequest::EntryList(count);
         let entries: Option<Vec<u64>> =
             serde_json::from_value(body[LOG_ENTRIES].clone()).map_err(|_| malformed())?;
@@ -187,10 +219,8 @@ impl ClientRequests {
         let skipped = crate::skipped_parameters(text);
         self.partly_read += usize::from(skipped.is_ok_and(|names| !names.is_empty()));
         let position = self.requests.len();
-        self.requests.push(RecordedRequest {
-            request,
-            has_entry_numbers: entries.is_some(),
-        });
+        recorded.has_entry_numbers = entries.is_some();
+        self.requests.push(recorded);
         for (index, number) in entries.into_iter().flatten().enumerate() {
             if self
                 .by_entry
@@ -237,7 +267,7 @@ impl ClientRequests {
                         .sequence()
                         .sampling?
                         .seed
-                        .wrapping_sub(request.sampling?.seed)
+                        .wrapping_sub(request.sampling()?.seed)
                         % SEED_LIMIT;
                     let index = usize::try_from(offset).ok()?;
                     let (prompt, original) =
@@ -256,7 +286,9 @@ impl ClientRequests {
     }
 
     fn compare(&self, requested: RequestedAnswer, entry: &CheckedEntry<'_>) -> Comparison {
-        let request = &self.requests[requested.request_index].request;
+        let Some(request) = self.requests[requested.request_index].reading_of(entry) else {
+            return Comparison::Different;
+        };
         let Some((prompt, _)) = request
             .prompts
             .get(requested.answer_index / request.choices_per_prompt)
@@ -288,21 +320,7 @@ impl ClientRequests {
             .model
             .strip_prefix(MODEL_ID_PREFIX)
             .is_none_or(|id| id == entry.line.model_id);
-        // A server may ignore top-k and top-p, which `Matcher::warnings` reports, but not add them.
-        let same_truncation =
-            entry.truncation.is_none() || entry.truncation == request.decoding.truncation;
-        // The rules for calls and reasoning depend on the chat template, and only receipts confirm
-        // them. In grammar 1, a demanded call is the content.
-        let requested_schema = request.decoding.constraint.as_ref().map(Constraint::schema);
-        let same_schema = (entry.constraint.is_none() || request.may_be_constrained())
-            && (is_same_schema(entry.content_schema(), requested_schema.unwrap_or_default())
-                || (request.has_strict_call && requested_schema.is_none()));
-        if !same_seed
-            || !same_schema
-            || !same_model
-            || !same_truncation
-            || expected.temperature != logged.temperature
-        {
+        if !same_seed || !same_model {
             return Comparison::Different;
         }
         let CheckedEntry {
@@ -347,8 +365,8 @@ pub(super) struct Matcher<'a> {
     clients: &'a ClientRequests,
     /// The requested answers that have confirmed an entry.
     used_answers: BTreeSet<RequestedAnswer>,
-    /// Number of confirmed entries that lack the top-k or top-p of their request.
-    ignored_truncations: usize,
+    /// Number of confirmed entries that lack options of their request.
+    ignored_options: usize,
     /// Number of confirmed entries that lack the constraint of their request's strict tools.
     ignored_strict_tools: usize,
     /// Number of confirmed entries in each earlier dialect, by its warning.
@@ -364,7 +382,7 @@ impl<'a> Matcher<'a> {
         Self {
             clients,
             used_answers: BTreeSet::new(),
-            ignored_truncations: 0,
+            ignored_options: 0,
             ignored_strict_tools: 0,
             dialect_warnings: BTreeMap::new(),
             replaced_seeds: 0,
@@ -431,10 +449,15 @@ impl<'a> Matcher<'a> {
     }
 
     fn confirm(&mut self, requested: RequestedAnswer, entry: &CheckedEntry<'_>) -> SeedStatus {
-        let request = &self.clients.requests[requested.request_index].request;
-        self.ignored_truncations += usize::from(request.decoding.truncation != entry.truncation);
+        let recorded = &self.clients.requests[requested.request_index];
+        let request = recorded.reading_of(entry).unwrap_or(&recorded.request);
+        let mut options = DecodingOption::ALL.iter().map(|option| option.name());
+        let is_waived = |name| request.ignores(name) && !recorded.request.ignores(name);
+        self.ignored_options += usize::from(options.any(is_waived));
         // The comparison with a receipt covers this.
-        if request.has_strict_tools && !self.clients.has_receipts {
+        if (request.has_strict_tools || recorded.request.has_strict_tools)
+            && !self.clients.has_receipts
+        {
             self.ignored_strict_tools += usize::from(!entry.obeys_strict_tools(request));
         }
         if let Some(warning) = self.clients.dialect_warning(requested, entry) {
@@ -469,7 +492,7 @@ impl<'a> Matcher<'a> {
     pub fn warnings(&self, selected: u64, size: u64) -> Warnings {
         let mut warnings = Warnings::default();
         for (count, parameter) in [
-            (self.ignored_truncations, "top_k or top_p"),
+            (self.ignored_options, "top_k or top_p, or other options,"),
             (self.ignored_strict_tools, "strict tools"),
         ] {
             if count > 0 {
@@ -532,7 +555,7 @@ const fn answer_count(request: &Request) -> usize {
 }
 
 /// Parses a request body as the server does. Returns `None` if the request fixes no seed.
-fn parse_request(text: &[u8], body: &Value) -> Result<Option<Request>, InvalidRequest> {
+fn parse_request(text: &[u8], body: &Value) -> Result<Option<RecordedRequest>, InvalidRequest> {
     if !body.is_object() {
         return Err(InvalidRequest::NotAnObject);
     }
@@ -544,17 +567,44 @@ fn parse_request(text: &[u8], body: &Value) -> Result<Option<Request>, InvalidRe
     } else {
         Kind::Chat
     };
-    let read = |text: &[u8]| read_request(kind, text, RequestRules::default(), |_| Abilities::ALL);
-    let request = if body["messages"].is_null() && kind == Kind::Chat {
-        Fields::read_leniently(text, false).and_then(|mut fields| {
-            to_chat_request(&mut fields, &|_| None)?;
-            read(&fields.into_body())
-        })
-    } else {
-        read(text)
+    let refused = |error: RequestError| InvalidRequest::Refused(error.message);
+    let mut text = text.to_vec();
+    if body["messages"].is_null() && kind == Kind::Chat {
+        // A lenient reading would drop the constraints that only some levels obey.
+        let fields = Fields::read(&text).or_else(|_| Fields::read_leniently(&text, false));
+        let mut fields = fields.map_err(refused)?;
+        to_chat_request(&mut fields, &|_| None).map_err(refused)?;
+        text = fields.into_body();
+    }
+    let read = |level: VerifierLevel, abilities: Abilities| {
+        let rules = RequestRules {
+            level,
+            ..RequestRules::default()
+        };
+        read_request(kind, &text, rules, |_| abilities)
     };
-    Ok(
-        Some(request.map_err(|error| InvalidRequest::Refused(error.message))?)
-            .filter(|request| request.seed_source != SeedSource::Server),
-    )
+    let request = read(VerifierLevel::default(), Abilities::ALL).map_err(refused)?;
+    if request.seed_source == SeedSource::Server {
+        return Ok(None);
+    }
+    // A server may ignore options, which `Matcher::warnings` reports, but never add one.
+    let without_new_options = Abilities {
+        can_compose: false,
+        ..Abilities::ALL
+    };
+    let without_options = Abilities {
+        can_truncate: false,
+        ..without_new_options
+    };
+    let others = [Abilities::ALL, without_new_options, without_options]
+        .into_iter()
+        .filter_map(|abilities| read(VerifierLevel::NEWEST, abilities).ok());
+    let differs = |other: &Request| {
+        other.decoding != request.decoding || other.has_strict_tools != request.has_strict_tools
+    };
+    Ok(Some(RecordedRequest {
+        other_readings: others.filter(differs).collect(),
+        request,
+        has_entry_numbers: false,
+    }))
 }

@@ -153,12 +153,7 @@ impl Completion {
     /// Adds the completion to the generator, and returns its sequence's index.
     fn join(&self, generator: &mut BatchGenerator<'_>) -> Result<usize, InferError> {
         let request = &self.request;
-        let sequence = match request.sampling.zip(request.truncation) {
-            Some((sampling, truncation)) => {
-                generator.join_truncated(&request.prompt, sampling, truncation)?
-            }
-            None => generator.join_sampled(&request.prompt, request.sampling)?,
-        };
+        let sequence = generator.join_with(&request.prompt, &request.decoding)?;
         if let Some(scope) = request.cache_scope {
             let tokens = generator.reuse_prefix(sequence, scope);
             let _ = self.events.send(Ok(Event::Cached(tokens)));

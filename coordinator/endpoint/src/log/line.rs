@@ -19,7 +19,7 @@ pub const VERSION: u8 = 1;
 /// Version of an answer whose sampling seed was derived (see [`crate::seed`]): its body also has a
 /// [`BodyExtension`].
 pub const VERSION_DERIVED_SEED: u8 = 2;
-/// Version of an answer whose body has a [`super::Decoding`], and also a [`BodyExtension`] if its
+/// Version of an answer whose body has a [`super::AnswerDecoding`], and also a [`BodyExtension`] if its
 /// seed was derived.
 pub const VERSION_DECODING: u8 = 3;
 
@@ -92,7 +92,7 @@ impl Answer {
 /// A line of `log.jsonl`. Digests are in hexadecimal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// Version of the line and its body: 3 if the body has a [`super::Decoding`], else 2 if the
+    /// Version of the line and its body: 3 if the body has a [`super::AnswerDecoding`], else 2 if the
     /// answer's seed was derived, else 1.
     pub v: u8,
     /// Entry number, starting at 0.

@@ -21,13 +21,17 @@ mod reader;
 mod signed;
 mod writer;
 
-pub use decoding::Decoding;
+pub(crate) use decoding::decoding_of;
+#[doc(hidden)]
+pub use decoding::given_completion;
 pub(crate) use encryption::require_key;
 pub use encryption::{DataKey, create_encrypted, wrapped_key};
 use erased::erased_line;
 pub use erased::{erased, mark_for_erasure, overwrite};
 pub use line::{Answer, Body, Kind, Line, body_hash, leaf};
 pub(crate) use line::{BodyExtension, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED};
+#[doc(hidden)]
+pub use obelysk_response::reply::AnswerDecoding;
 pub use reader::{bodies, complete_lines, texts};
 pub(crate) use reader::{bodies_with_decodings, line_of, texts_with_key};
 pub use signed::{Inclusion, key, read as checkpoint, read_verified as signed};
@@ -258,7 +262,7 @@ impl Log {
         answer: Answer,
         derivation: Option<Derivation>,
     ) -> std::io::Result<Entry> {
-        self.append_decoded(answer, derivation, Decoding::default())
+        self.append_decoded(answer, derivation, AnswerDecoding::default())
             .await
     }
 
@@ -267,7 +271,7 @@ impl Log {
         &self,
         answer: Answer,
         derivation: Option<Derivation>,
-        decoding: Decoding,
+        decoding: AnswerDecoding,
     ) -> std::io::Result<Entry> {
         let record = Record {
             answer,

@@ -6,7 +6,7 @@
 
 use super::encryption::{DataKey, body_context, require_key};
 use super::line::{Body, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED, body_hash, leaf};
-use super::{BODIES_PER_FILE, CHAIN_FILE, Decoding, Entry, LogError, body_file};
+use super::{AnswerDecoding, BODIES_PER_FILE, CHAIN_FILE, Entry, LogError, body_file};
 use obelysk_protocol::transcript::Digest;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -207,11 +207,11 @@ pub fn bodies_with_decodings<'l>(
     folder: &Path,
     key: Option<&DataKey>,
     lines: impl Iterator<Item = &'l Line>,
-) -> Result<BTreeMap<u64, (Body, Decoding)>, LogError> {
-    let parse = |line: &Line, text: &str| -> serde_json::Result<(Body, Decoding)> {
+) -> Result<BTreeMap<u64, (Body, AnswerDecoding)>, LogError> {
+    let parse = |line: &Line, text: &str| -> serde_json::Result<(Body, AnswerDecoding)> {
         Ok((
             serde_json::from_str(text)?,
-            Decoding::of_entry(line.v, text)?,
+            super::decoding_of(line.v, text)?,
         ))
     };
     let mut parsed = Vec::new();

@@ -6,7 +6,7 @@ use super::line::{
     Answer, Body, BodyExtension, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED, body_hash,
     leaf,
 };
-use super::{BODIES_FOLDER, BODIES_PER_FILE, CHAIN_FILE, Decoding, body_file};
+use super::{AnswerDecoding, BODIES_FOLDER, BODIES_PER_FILE, CHAIN_FILE, body_file};
 use crate::id::random;
 use crate::sampling_json::SamplingJson;
 use crate::seed::Derivation;
@@ -58,7 +58,7 @@ impl AppendFile {
 pub struct Record {
     pub answer: Answer,
     pub derivation: Option<Derivation>,
-    pub decoding: Decoding,
+    pub decoding: AnswerDecoding,
 }
 
 /// One line of a body file.
@@ -68,8 +68,8 @@ struct StoredBody {
     body: Body,
     #[serde(flatten)]
     extension: Option<BodyExtension>,
-    #[serde(skip_serializing_if = "Decoding::is_plain")]
-    decoding: Decoding,
+    #[serde(skip_serializing_if = "AnswerDecoding::is_plain")]
+    decoding: AnswerDecoding,
 }
 
 /// The committed sizes of a log's files, in bytes.

@@ -4,7 +4,7 @@
 use super::conversation::Turn;
 use super::record::Variant;
 use crate::id::ProofId;
-use crate::log::{Body, Decoding, Line};
+use crate::log::{AnswerDecoding, Body, Line, given_completion};
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
@@ -31,7 +31,7 @@ pub struct QueuedAnswer {
     pub model: Digest,
     pub ids: Vec<u32>,
     pub sequence: Sequence,
-    pub decoding: Decoding,
+    pub decoding: AnswerDecoding,
     /// The variant as which its proof is stored.
     pub variant: Variant,
     pub turn: Turn,
@@ -69,7 +69,7 @@ impl QueuedAnswer {
             model,
             ids,
             sequence,
-            decoding: Decoding::default(),
+            decoding: AnswerDecoding::default(),
             variant: Variant::Released,
             turn: Turn::default(),
             is_awaited: false,
@@ -81,23 +81,30 @@ impl QueuedAnswer {
     }
 
     /// Creates a queue entry for an answer from the log.
-    pub fn logged(id: ProofId, model: Digest, line: &Line, body: Body, decoding: Decoding) -> Self {
+    pub fn logged(
+        id: ProofId,
+        model: Digest,
+        line: &Line,
+        body: Body,
+        decoding: AnswerDecoding,
+    ) -> Self {
         let owner = batch_owner(&line.key, &body.user);
         Self::new(id, owner, model, body.ids, line.sequence()).with_decoding(decoding)
     }
 
-    /// Returns the entry for this answer's released proof, if that states something else.
+    /// Returns the entry for this answer's released proof, if that states something else. An answer
+    /// that no released verifier can check has only one proof.
     pub fn released(&self) -> Option<Self> {
-        let logged = self.decoding.constraint.as_ref()?;
+        let logged = self.decoding.constraint.as_ref();
+        let logged = logged.filter(|_| !self.decoding.needs_new_verifier())?;
         let constraint = logged.released();
         (constraint.as_ref() != Some(logged)).then(|| {
             let owner = self.owner.clone();
             let mut answer = Self::new(self.id, owner, self.model, self.ids.clone(), self.sequence);
             answer.is_unchecked = true;
-            answer.with_decoding(Decoding {
-                constraint,
-                ..self.decoding.clone()
-            })
+            let mut decoding = self.decoding.clone();
+            decoding.constraint = constraint;
+            answer.with_decoding(decoding)
         })
     }
 
@@ -110,7 +117,7 @@ impl QueuedAnswer {
     }
 
     /// Returns this answer with the way in which it was decoded, which its proof then states too.
-    pub fn with_decoding(self, decoding: Decoding) -> Self {
+    pub fn with_decoding(self, decoding: AnswerDecoding) -> Self {
         if decoding.is_plain() {
             return self;
         }
@@ -212,7 +219,7 @@ pub struct Batch {
     /// conversation is a batch's only member.
     pub(super) members: Vec<(QueuedAnswer, u32)>,
     /// The decoding that all the answers have.
-    pub(super) decoding: Decoding,
+    pub(super) decoding: AnswerDecoding,
     /// The gaps and log-probabilities of each sequence, once the worker has measured them.
     pub(super) measured: Vec<Measured>,
 }
@@ -248,7 +255,7 @@ impl Batch {
             let length = (sequence.prompt + sequence.completion) as usize;
             let (ids, later_ids) = rest.split_at(length.min(rest.len()));
             rest = later_ids;
-            self.decoding.given_completion(ids, sequence)
+            given_completion(&self.decoding, ids, sequence)
         };
         self.sequences.iter().map(given).collect()
     }
@@ -264,8 +271,9 @@ struct Selection {
 /// Selects the entry at `index`, and the oldest others that fit into its proof.
 fn select(queue: &[QueuedAnswer], index: usize, batching: &Batching) -> Selection {
     let answer = &queue[index];
-    // Masks and the lists of top-k must fit into the statement of one job.
-    let max_rows = if answer.decoding.constraint.is_some() || answer.decoding.truncation.is_some() {
+    // Masks and candidates must fit into a statement that every verifier and coordinator accepts.
+    let decoding = &answer.decoding;
+    let max_rows = if decoding.constraint.is_some() || !decoding.parameters.is_argmax() {
         batching.rows.min(MAX_MASKED_TOKENS)
     } else {
         batching.rows
@@ -319,7 +327,7 @@ pub fn take_batch(
         variant: first.variant,
         members: Vec::new(),
         decoding: if first.is_conversation() {
-            Decoding::default()
+            AnswerDecoding::default()
         } else {
             first.decoding.clone()
         },

@@ -4,6 +4,7 @@
 use super::ProveError;
 use super::batch::{Batch, QueuedAnswer};
 use crate::id::ProofId;
+use crate::log::given_completion;
 use crate::model::Model;
 use crate::scoring;
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured};
@@ -60,15 +61,16 @@ impl LastTurns {
 }
 
 fn turn_decoding(answer: &QueuedAnswer) -> Option<TurnDecoding> {
-    TurnDecoding::new(answer.sequence.sampling, answer.decoding.truncation)
+    TurnDecoding::new(&answer.decoding.sampled(answer.sequence.sampling))
 }
 
-/// Whether a conversation's proof can cover this answer. It has no masks and no log-probabilities.
+/// Whether a conversation's proof can cover this answer. It has no masks, no log-probabilities, and
+/// nothing that needs token lists of format 4.
 pub fn can_be_turn(answer: &QueuedAnswer) -> bool {
     let decoding = &answer.decoding;
     answer.has_completion()
         && decoding.constraint.is_none()
-        && decoding.top_logprobs.is_none()
+        && decoding.parameters.top_logprobs().is_none()
         && !decoding.scores_prompt
         && turn_decoding(answer).is_some()
 }
@@ -168,10 +170,11 @@ fn are_one_conversation(a: &QueuedAnswer, b: &QueuedAnswer, max_span: usize) -> 
     let first_prompt = turns.clone().map(|turn| turn.prompt().len()).min();
     let span = a.ids.len().max(b.ids.len()) - first_prompt.unwrap_or_default();
     let sampled_values = |turn: &QueuedAnswer| {
-        let listed = turn.decoding.truncation.map_or(0, |top| top.top_k() + 1);
+        let truncation = turn.decoding.parameters.truncation();
+        let listed = truncation.map_or(0, |top| top.top_k() + 1);
         listed as usize * turn.sequence.completion as usize
     };
-    // The limit on masks is the number of values that a job for a cluster has room for.
+    // The limit on masks is the number of values that a job has room for on every cluster.
     span <= max_span
         && VALUES_PER_GIVEN_TOKEN * span + turns.map(sampled_values).sum::<usize>()
             <= MAX_MASK_VALUES
@@ -242,7 +245,7 @@ fn measure_lists(model: &Model, last: &QueuedAnswer) -> Result<Measured, ProveEr
     // A repeated turn is measured once.
     let sampled: BTreeMap<_, _> = sampled.map(|turn| (turn.sequence.prompt, turn)).collect();
     for (prompt, turn) in sampled {
-        let own = lists_of(&turn.decoding.given_completion(&turn.ids, turn.sequence))?;
+        let own = lists_of(&given_completion(&turn.decoding, &turn.ids, turn.sequence))?;
         let shift = |(index, list)| (prompt - first_prompt + index, list);
         lists.choices.extend(own.choices.into_iter().map(shift));
     }

@@ -6,6 +6,7 @@ use super::worker::NextAction;
 use super::*;
 use crate::log::{Answer, Log};
 use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::lists::Truncation;
 use std::collections::BTreeSet;
 
@@ -75,10 +76,8 @@ impl Server {
             prove: true,
             ..Answer::numbered(number)
         };
-        let decoding = Decoding {
-            truncation: Truncation::new(top_k, None).unwrap(),
-            ..Decoding::default()
-        };
+        let truncation = Truncation::new(top_k, None).unwrap();
+        let decoding = Decoding::default().with_truncation(truncation).into();
         let (ids, sequence) = (answer.ids.clone(), answer.sequence());
         let entry = self.log.append_decoded(answer, None, decoding.clone());
         let entry = entry.await.unwrap();

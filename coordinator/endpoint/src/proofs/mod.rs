@@ -20,7 +20,7 @@ pub(crate) use record::Variant;
 pub use worker::{ProveError, Prover, work};
 
 use crate::id::{ProofId, parse_hex};
-use crate::log::{DataKey, Decoding, Entry, Line, LogError, VERSION_DECODING};
+use crate::log::{AnswerDecoding, DataKey, Entry, Line, LogError, VERSION_DECODING};
 use batch::QueuedAnswer;
 use obelysk_net::backoff::Backoff;
 use obelysk_protocol::circuit::Sequence;
@@ -284,7 +284,15 @@ impl Proofs {
         prove: bool,
         user: &str,
     ) {
-        self.mark_logged_with(id, entry, ids, sequence, Decoding::default(), prove, user);
+        self.mark_logged_with(
+            id,
+            entry,
+            ids,
+            sequence,
+            AnswerDecoding::default(),
+            prove,
+            user,
+        );
     }
 
     /// As [`Self::mark_logged`], with the way in which the answer was decoded.
@@ -294,7 +302,7 @@ impl Proofs {
         entry: Entry,
         ids: Vec<u32>,
         sequence: Sequence,
-        decoding: Decoding,
+        decoding: AnswerDecoding,
         prove: bool,
         user: &str,
     ) {

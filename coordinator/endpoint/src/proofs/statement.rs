@@ -5,7 +5,7 @@ use super::batch::Batch;
 use crate::model::Model;
 use crate::scoring;
 use crate::upstream::MAX_USUAL_TOLERANCE;
-use obelysk_protocol::circuit::lists::{self, MAX_MASK_VALUES};
+use obelysk_protocol::circuit::lists::{self, MAX_LONG_MASK_VALUES, MAX_MASK_VALUES};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::{CompletionScore, VerifyOptions, verify};
@@ -20,7 +20,7 @@ pub fn is_generated(model: &Model, batch: &Batch) -> Result<bool, ProveError> {
     // A later grammar allows all that an earlier one does. So a token that both allow, and that
     // was chosen under the later one, is also chosen under the earlier.
     let measured = match &batch.decoding.constraint {
-        Some(constraint) => scoring::masks_for_proof(model, constraint, &given),
+        Some(constraint) => scoring::for_constrained_proof(model, constraint, given),
         None => scoring::for_proof(model, &given),
     };
     match measured {
@@ -33,9 +33,13 @@ pub fn is_generated(model: &Model, batch: &Batch) -> Result<bool, ProveError> {
 /// Computes the masks, gaps or log-probabilities that the proof states.
 pub fn measure_batch(model: &Model, batch: &mut Batch) -> Result<(), ProveError> {
     if let Some(constraint) = &batch.decoding.constraint {
-        batch.measured = scoring::masks_for_proof(model, constraint, &batch.completions())?;
+        batch.measured = scoring::for_constrained_proof(model, constraint, batch.completions())?;
+        let max_values = match constraint.has_long_masks() {
+            true => MAX_LONG_MASK_VALUES,
+            false => MAX_MASK_VALUES,
+        };
         // Each answer fits by itself, and is proved alone after a failure.
-        if lists::encode(&batch.lists()).len() > MAX_MASK_VALUES {
+        if batch.sequences.len() > 1 && lists::encode(&batch.lists()).len() > max_values {
             return Err(ProveError::Failed(
                 "the masks need several proofs".to_owned(),
             ));
@@ -74,15 +78,15 @@ pub fn verify_batch_proof(
     batch: &Batch,
     proof: Vec<u8>,
 ) -> Result<Vec<u8>, ProveError> {
-    let verdict = verify(
-        &model.about.registered,
-        &proof,
-        &VerifyOptions::any_statement().any_masks(batch.decoding.constraint.is_some()),
-    )
-    .map_err(|error| ProveError::Failed(error.to_string()))?;
+    // The scores are compared below, and have each answer's decoding and masks.
+    let options = VerifyOptions::any_statement()
+        .any_masks(batch.decoding.constraint.is_some())
+        .any_decoding(true);
+    let verdict = verify(&model.about.registered, &proof, &options)
+        .map_err(|error| ProveError::Failed(error.to_string()))?;
     let accepted = verdict.accepted();
     let is_plain = |score: &CompletionScore| {
-        score.is_exact() && score.truncation().is_none() && score.logprob().is_none()
+        score.is_exact() && score.decoding().is_argmax() && score.logprob().is_none()
     };
     let has_expected_scores = if batch.measured.is_empty() {
         verdict.scores().iter().all(is_plain)

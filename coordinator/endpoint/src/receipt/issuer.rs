@@ -34,7 +34,8 @@ impl ReceiptIssuer {
     ) -> Self {
         Self {
             recorder: recorder.clone(),
-            receipt: Receipt::new(api, model_id, body, &request.ignored, created),
+            receipt: Receipt::new(api, model_id, body, &request.ignored, created)
+                .with_terms(request.terms()),
             open_answers: Vec::new(),
         }
     }

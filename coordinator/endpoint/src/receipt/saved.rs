@@ -30,7 +30,8 @@ pub enum ReceiptsError {
 #[derive(Clone, Debug)]
 pub struct Exchange {
     pub(crate) receipt: Receipt,
-    /// Reading fails if the request continues a conversation that was not saved.
+    /// The request, without the parameters that the receipt lists as ignored. Reading fails if it
+    /// continues a conversation that was not saved.
     pub(crate) request: Result<Request, RequestError>,
     /// The indices of the answers whose stream failed.
     pub(crate) failed: BTreeSet<usize>,
@@ -94,6 +95,8 @@ impl ClientReceipts {
             .iter()
             .filter(|exchange| !exchange.receipt.ignored.is_empty());
         let cut = self.exchanges.iter().map(|exchange| exchange.failed.len());
+        let has_default =
+            |exchange: &&Exchange| exchange.receipt.terms().default_sampling.is_some();
         let caveats = [
             (
                 WarningCode::REPEATED_RECEIPT,
@@ -114,6 +117,11 @@ impl ClientReceipts {
                 WarningCode::WAIVED_PARAMETER,
                 ignoring.count(),
                 "responses list parameters that the server did not obey in `obelysk.ignored`",
+            ),
+            (
+                WarningCode::DEFAULT_SAMPLING,
+                self.exchanges.iter().filter(has_default).count(),
+                "requests have no temperature, and the server chose how to sample their answers",
             ),
         ];
         let mut warnings = self.parser_warnings.clone();
@@ -174,7 +182,7 @@ impl ClientReceipts {
         self.uncovered += signed.uncovered;
         self.exchanges.push(Exchange {
             receipt,
-            request: signed.request,
+            request: signed.served,
             failed: signed.failed,
             has_client_time: saved.time.is_some(),
         });

@@ -9,7 +9,8 @@ use crate::cli::common::output::{Out, hex};
 use clap::Args;
 use obelysk_node::ModelFolder;
 use obelysk_sdk::{
-    LogKey, Rejection, ResponseError, ResponseOptions, ResponseVerifier, VerifiedResponse, Warnings,
+    DefaultSampling, LogKey, Rejection, ResponseError, ResponseOptions, ResponseVerifier,
+    VerifiedResponse, Warnings,
 };
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -64,6 +65,10 @@ pub struct ResponseArgs {
     /// list of models.
     #[arg(long, value_name = "KEY", requires = "response", conflicts_with_all = REPLACED_OPTIONS)]
     pub log_key: Option<LogKey>,
+    /// The sampling that you expect the server to give a request without a temperature, such as
+    /// temperature=0.6,top_p=0.95. Any other gives a warning.
+    #[arg(long, value_name = "SAMPLING", requires = "response", conflicts_with_all = REPLACED_OPTIONS)]
+    pub default_sampling: Option<DefaultSampling>,
 }
 
 /// Verifies the response in a file. `caveats` are warnings about the choice of `given_model`.
@@ -96,6 +101,7 @@ pub fn run(
     options.sent_at = args.exchange.sent_at;
     options.unfinished = args.exchange.unfinished;
     options.log_key = args.exchange.log_key;
+    options.default_sampling = args.exchange.default_sampling;
     options.weights_checked =
         home.are_weights_checked(given_model) || home.are_weights_checked(&model);
     options.source_checked = home.is_source_checked(given_model) || home.is_source_checked(&model);

@@ -3,11 +3,12 @@
 use crate::cli::cluster::args::parse_seconds;
 use crate::cli::common::encryption::parse_recipient;
 use crate::cli::proving::strict::StrictArgs;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use obelysk_endpoint::audit::AllowSeeds;
 use obelysk_endpoint::checkpoint::LogKey;
 use obelysk_endpoint::seed::HiddenSampling;
-use obelysk_endpoint::{Prove, Sampling};
+use obelysk_endpoint::{Prove, Sampling, SamplingSetting, VerifierLevel};
 use obelysk_protocol::verifier::Tolerance;
 use std::path::PathBuf;
 
@@ -60,6 +61,16 @@ pub struct EndpointArgs {
     /// How to handle requests that ask for sampling [default: sampled].
     #[arg(long, value_enum)]
     pub sampling: Option<SamplingArg>,
+    /// How to sample requests that have no temperature: greedy, model (as its
+    /// generation_config.json recommends), or a list such as temperature=0.6,top_p=0.95. It needs
+    /// the level 0.2.2 of `--oldest-verifier` [default: greedy].
+    #[arg(long, value_name = "SAMPLING")]
+    pub default_sampling: Option<SamplingSetting>,
+    /// The oldest release whose verifier must accept the responses, unless a request names another.
+    /// 0.2.2 obeys all sampling options and constraints together [default:
+    /// $OBELYSK_OLDEST_VERIFIER, or else 0.2.1].
+    #[arg(long, value_name = "VERSION", value_parser = level_parser())]
+    pub oldest_verifier: Option<VerifierLevel>,
     /// Refuse a request with an invalid or unsupported parameter, such as `grammar`, instead of
     /// answering it and listing the parameter as ignored.
     #[arg(long)]
@@ -113,6 +124,11 @@ pub struct EndpointArgs {
     /// Allowed CORS origin, such as `https://app.example`. Can be repeated.
     #[arg(long, value_name = "URL")]
     pub origin: Vec<String>,
+}
+
+fn level_parser() -> impl TypedValueParser<Value = VerifierLevel> {
+    PossibleValuesParser::new(VerifierLevel::ALL.map(VerifierLevel::as_str))
+        .try_map(|name| name.parse::<VerifierLevel>())
 }
 
 /// Values of `--prove`.
@@ -193,8 +209,8 @@ pub struct SeedPolicyArgs {
     /// have tried many seeds and picked those answers.
     #[arg(long, value_enum, value_name = "POLICY")]
     pub allow_seeds: Option<AllowSeedsArg>,
-    /// Also pass answers whose JSON schema is not confirmed by `--receipts`. The operator could have
-    /// dictated them with a schema of its own.
+    /// Also pass answers whose JSON schema, bias or penalties are not confirmed by `--receipts`. The
+    /// operator could have dictated them with a schema or a bias of its own.
     #[arg(long)]
     pub allow_schemas: bool,
 }

@@ -12,7 +12,8 @@ use crate::cli::common::output::{Out, heartbeat, hex};
 use crate::cli::common::signals;
 use obelysk_endpoint::Dialect;
 use obelysk_endpoint::{
-    ClusterGeneration, Endpoint, EndpointConfig, EndpointError, EndpointOptions, Prove, ServedModel,
+    ClusterGeneration, DefaultSampling, Endpoint, EndpointConfig, EndpointError, EndpointOptions,
+    EndpointSettings, Prove, SamplingSetting, ServedModel, VerifierLevel,
 };
 use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::{StoredModel, WeightSource as _};
@@ -26,6 +27,9 @@ use serde_json::json;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+/// Environment variable with the level of requests that name none.
+const LEVEL_VARIABLE: &str = "OBELYSK_OLDEST_VERIFIER";
+
 /// Returns the state folder, which holds the log, proofs and API keys.
 pub(super) fn state_folder(home: &Home, explicit: Option<&PathBuf>) -> PathBuf {
     explicit
@@ -35,7 +39,13 @@ pub(super) fn state_folder(home: &Home, explicit: Option<&PathBuf>) -> PathBuf {
 
 /// Serves until SIGINT or SIGTERM.
 pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
-    let config = load_config(args)?;
+    let settings: EndpointSettings = match &args.config {
+        Some(path) => daemon::read_settings(path)?,
+        None => EndpointSettings::default(),
+    };
+    let config = apply_flags(settings.config, args);
+    let oldest_verifier = given_level(args)?.unwrap_or(settings.oldest_verifier);
+    let sampling_setting = args.default_sampling.unwrap_or(settings.default_sampling);
     let upstream_options = args.upstream.options()?;
     let state = state_folder(home, args.state.as_ref());
     let identity = args.identity.as_deref();
@@ -117,6 +127,11 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
                 model.name
             )));
         }
+        if let Some(sampling) = default_sampling(out, sampling_setting, &model)? {
+            options
+                .default_sampling
+                .insert(model.name.clone(), sampling);
+        }
         models.push(model);
     }
     let names_and_ids: Vec<_> = models
@@ -151,6 +166,8 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     options.hidden_sampling = args.hidden_sampling.into();
     options.strict_parameters = args.strict_parameters;
     options.released_proofs = args.released_proofs;
+    options.oldest_verifier = oldest_verifier;
+    options.full_default_answers = home.defaults().has_full_default_answers;
     if !home.defaults().separates_text_parts {
         options.dialect = Dialect::ConcatenatedParts;
     } else if !home.defaults().separates_reasoning {
@@ -219,11 +236,53 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     })
 }
 
-fn load_config(args: &EndpointArgs) -> Result<EndpointConfig, Failure> {
-    let mut config: EndpointConfig = match &args.config {
-        Some(path) => daemon::read_settings(path)?,
-        None => EndpointConfig::default(),
+/// Returns the level that the flag or else the environment gives.
+fn given_level(args: &EndpointArgs) -> Result<Option<VerifierLevel>, Failure> {
+    let variable = std::env::var_os(LEVEL_VARIABLE).filter(|value| !value.is_empty());
+    let (None, Some(value)) = (args.oldest_verifier, variable) else {
+        return Ok(args.oldest_verifier);
     };
+    let level = value.to_string_lossy().trim().parse().map(Some);
+    level.map_err(|error| Failure::input(format!("{LEVEL_VARIABLE} {error}")))
+}
+
+/// Returns the sampling of a model's requests that have no temperature.
+fn default_sampling(
+    out: &Out,
+    setting: SamplingSetting,
+    model: &ServedModel,
+) -> Result<Option<DefaultSampling>, Failure> {
+    match setting {
+        _ if !model.registered.descriptor.generates() => return Ok(None),
+        SamplingSetting::Given(sampling) => return Ok(Some(sampling)),
+        SamplingSetting::Model => {}
+        _ => return Ok(None),
+    }
+    let path = model.folder.join("generation_config.json");
+    let invalid = |error: &dyn std::fmt::Display| {
+        Failure::input(format!(
+            "{}: {error}. Give --default-sampling a list of values instead",
+            path.display()
+        ))
+    };
+    let config = match std::fs::read(&path) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| invalid(&error))?,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => json!({}),
+        Err(error) => return Err(invalid(&error)),
+    };
+    let sampling =
+        DefaultSampling::of_generation_config(&config).map_err(|error| invalid(&error))?;
+    if sampling.is_none() {
+        out.note(&format!(
+            "the files of `{}` recommend no sampling, so its default is greedy",
+            model.name
+        ));
+    }
+    Ok(sampling)
+}
+
+/// Replaces the settings for which there are flags.
+fn apply_flags(mut config: EndpointConfig, args: &EndpointArgs) -> EndpointConfig {
     if !args.model.is_empty() {
         config.models.clone_from(&args.model);
     }
@@ -239,7 +298,7 @@ fn load_config(args: &EndpointArgs) -> Result<EndpointConfig, Failure> {
     config.tls_key = args.tls_key.clone().unwrap_or(config.tls_key);
     config.behind_proxy |= args.behind_proxy;
     config.origins.extend(args.origin.iter().cloned());
-    Ok(config)
+    config
 }
 
 /// Returns the weights of a model that runs on a cluster. They are never read, and need not exist.

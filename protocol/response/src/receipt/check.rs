@@ -5,7 +5,7 @@ use super::statement::{FORMAT, digest};
 use super::{Api, End, LogKey, Receipt};
 use crate::received::{Form, Received, VerifiedMessage};
 use crate::reply::{
-    Abilities, Fields, Request, RequestError, RequestRules, read_request, to_chat_request,
+    Abilities, Dialect, Fields, Request, RequestError, RequestRules, Terms, to_chat_request,
 };
 use crate::verify::MAX_SKEW_SECONDS;
 use crate::warnings::Warnings;
@@ -36,6 +36,9 @@ pub enum ReceiptError {
     /// The model id or the ignored parameters differ.
     #[error("its receipt names another model or other ignored parameters")]
     Model,
+    /// The receipt does not have the level or the default sampling of the request or the response.
+    #[error("its receipt has another `oldest_verifier` or `default_sampling`")]
+    Terms,
     /// The response cannot be read in one way only.
     #[error("it is malformed, or its parts contradict each other")]
     Response,
@@ -78,6 +81,8 @@ pub struct SignedResponse {
     pub receipt: Receipt,
     /// The request. Reading it fails if it continues a conversation that was not saved.
     pub request: Result<Request, RequestError>,
+    /// The same request, without the parameters that the receipt lists as ignored.
+    pub served: Result<Request, RequestError>,
     /// The signed answers, in the order of the receipt.
     pub messages: Vec<VerifiedMessage>,
     /// The indices of the signed answers whose stream failed.
@@ -104,7 +109,16 @@ impl SignedResponse {
         let receipt = Receipt::verify(&extension["receipt"], key)?;
         check_request(&receipt, body, extension)?;
         let mut items = Vec::new();
-        let request = read(receipt.api, text, lookup, &mut items);
+        let body_of_api = translate(receipt.api, text, lookup, &mut items);
+        let read_with = |is_ignored: &dyn Fn(&str) -> bool| {
+            let body = body_of_api.as_ref().map_err(Clone::clone)?;
+            read(&receipt, body, is_ignored)
+        };
+        let request = read_with(&|_| false);
+        let served = read_with(&|name| receipt.ignores(name));
+        if (request.iter()).any(|request| request.terms() != receipt.terms()) {
+            return Err(ReceiptError::Terms);
+        }
         let has_failed = received.json.is_array() && received.last()["error"].is_object();
         let count = match &request {
             Ok(request) => request.answer_prompts().count(),
@@ -154,6 +168,7 @@ impl SignedResponse {
         Ok(Self {
             receipt,
             request,
+            served,
             messages,
             failed,
             uncovered,
@@ -198,27 +213,41 @@ fn check_request(
     {
         return Err(ReceiptError::Model);
     }
+    if Terms::claimed(extension) != Some(receipt.terms()) {
+        return Err(ReceiptError::Terms);
+    }
     Ok(())
 }
 
-/// Parses a request as the server does. One of the Responses API also gives its `items`.
-/// This needs the request's text, because doubles can drift each time that they are parsed.
-fn read(
+/// Turns a request of the Responses API into a chat request, and gives its `items`. This needs the
+/// request's text, because doubles can drift each time that they are parsed.
+fn translate(
     api: Api,
     body: &[u8],
     lookup: &dyn Fn(&str) -> Option<String>,
     items: &mut Vec<Value>,
-) -> Result<Request, RequestError> {
-    let rules = RequestRules::default();
-    if let Some(task) = api.encoder_task() {
-        return task.read(body, rules);
-    }
+) -> Result<Vec<u8>, RequestError> {
     if api != Api::Responses {
-        return read_request(api.kind(), body, rules, |_| Abilities::ALL);
+        return Ok(body.to_vec());
     }
-    let mut fields = Fields::read_leniently(body, false)?;
+    // The Responses API skips no parameter.
+    let mut fields = Fields::read(body)?;
     *items = to_chat_request(&mut fields, lookup)?.items;
-    read_request(api.kind(), &fields.into_body(), rules, |_| Abilities::ALL)
+    Ok(fields.into_body())
+}
+
+/// Parses a translated request as the server of a receipt does, if it ignores these parameters.
+fn read(
+    receipt: &Receipt,
+    body: &[u8],
+    is_ignored: &dyn Fn(&str) -> bool,
+) -> Result<Request, RequestError> {
+    if let Some(task) = receipt.api.encoder_task() {
+        return task.read(body, RequestRules::default());
+    }
+    let (kind, terms) = (receipt.api.kind(), receipt.terms());
+    let served = terms.read_as_served(kind, body, Dialect::Current, Abilities::ALL, is_ignored);
+    Ok(served?.request)
 }
 
 /// Returns what the server stores of a response to a conversation with these items.

@@ -73,7 +73,8 @@ pub struct SignedChoice {
 }
 
 /// Verifies that the server signed `response` as its answer to `request`, and as that of `model` if
-/// one is given. Of the options, it uses `log_key`, `sent_at`, `raw` and `warnings`.
+/// one is given. Of the options, it uses `log_key`, `sent_at`, `raw`, `default_sampling`
+/// and `warnings`.
 ///
 /// # Errors
 /// [`ResponseError::Rejected`] if the response has no valid receipt.
@@ -101,6 +102,7 @@ pub fn verify_receipt(
         let warning = model.warning(&receipt.model_id);
         warnings.add_all(WarningCode::EARLIER_REGISTRATION, warning);
     }
+    warnings.append(&receipt.terms().warnings(options.default_sampling));
     // Without the model, what it supports is unknown. Only what no model supports is not waived.
     let unobeyable = signed
         .request

@@ -1,7 +1,7 @@
 //! Defines the statement that a receipt signs, and its digest.
 
 use super::{LogKey, ReceiptError};
-use crate::reply::{EncoderTask, Kind};
+use crate::reply::{DefaultSampling, EncoderTask, Kind, Terms, VerifierLevel};
 use obelysk_protocol::transcript::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -69,6 +69,11 @@ pub struct Receipt {
     pub(super) request: Digest,
     /// The parameters that the server did not obey.
     pub ignored: Vec<String>,
+    /// These two are the response's [`Terms`]. Earlier verifiers refuse a receipt that has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    oldest_verifier: Option<VerifierLevel>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    default_sampling: Option<DefaultSampling>,
     /// The answers, in the order of their indices.
     pub answers: Vec<SignedAnswer>,
 }
@@ -103,7 +108,27 @@ impl Receipt {
             model_id,
             request: digest(body),
             ignored: ignored.to_vec(),
+            oldest_verifier: None,
+            default_sampling: None,
             answers: Vec::new(),
+        }
+    }
+
+    /// Adds the server's choices about the request.
+    #[must_use]
+    pub fn with_terms(self, terms: Terms) -> Self {
+        Self {
+            oldest_verifier: terms.level,
+            default_sampling: terms.default_sampling,
+            ..self
+        }
+    }
+
+    /// Returns the server's choices about the request.
+    pub const fn terms(&self) -> Terms {
+        Terms {
+            level: self.oldest_verifier,
+            default_sampling: self.default_sampling,
         }
     }
 

@@ -1,11 +1,12 @@
-//! Decides which of a request's `top_k`, `top_p`, `logprobs` and `echo` a model obeys. It obeys
+//! Decides which of a request's options, its bias, `logprobs` and `echo` a model obeys. It obeys
 //! only those that its proofs can cover.
 
+use super::decoding::{AnswerDecoding, LOGIT_BIAS, with_logit_bias};
+use super::default_sampling::DefaultSampling;
 use super::error::RequestError;
 use super::fields::{Fields, Kind, TokenOptions};
-use crate::schema::Constraint;
-use obelysk_protocol::circuit::lists::Truncation;
-use serde_json::Value;
+use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::decoding::{Decoding, DecodingError, DecodingOption};
 
 /// The features that this server supports for one model.
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,24 +19,13 @@ pub struct Abilities {
     pub can_score: bool,
     /// Whether answers can be made to follow a schema.
     pub can_constrain: bool,
+    /// Whether answers can have token lists of format 4: every option and a bias, constraints beside
+    /// them, and masks for all tokens.
+    pub can_compose: bool,
+    /// The sampling of requests without a temperature, at the levels that allow one.
+    pub default_sampling: Option<DefaultSampling>,
     /// The name of the engine that generates, unless it is Obelysk's own.
     pub upstream: Option<&'static str>,
-}
-
-/// The engine, and the options of a request that are obeyed and that its proofs then cover.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RequestedDecoding {
-    /// The name of the engine that generates, unless it is Obelysk's own.
-    pub upstream: Option<String>,
-    /// The top-k and top-p of sampling.
-    pub truncation: Option<Truncation>,
-    /// The number of alternatives for each token, if the client receives log-probabilities.
-    pub top_logprobs: Option<u32>,
-    /// Whether the client also receives the log-probabilities of the prompt's tokens.
-    pub scores_prompt: bool,
-    /// The rules that the answers follow. They are complete once the request is constrained.
-    pub constraint: Option<Constraint>,
 }
 
 impl Abilities {
@@ -46,54 +36,74 @@ impl Abilities {
         can_truncate: true,
         can_score: true,
         can_constrain: true,
+        can_compose: true,
+        default_sampling: None,
         upstream: None,
     };
 
     /// Consumes the options that are obeyed, and returns the decoding that they ask for. The others
     /// stay in `fields`, which reports or refuses them.
-    ///
-    /// # Errors
-    /// The request asks for the log-probabilities of its prompt together with sampling.
-    pub fn take_decoding(
+    pub(super) fn take_decoding(
         self,
         fields: &mut Fields,
         kind: Kind,
         options: TokenOptions,
-        is_sampled: bool,
-    ) -> Result<RequestedDecoding, RequestError> {
-        let mut obeyed = Vec::new();
-        let truncation = Truncation::new(options.top_k, options.top_p)
-            .unwrap_or_default()
-            .filter(|_| is_sampled && self.can_truncate);
-        if truncation.is_some() {
-            obeyed.extend(["top_k", "top_p"]);
+        sampling: Option<Sampling>,
+    ) -> Result<AnswerDecoding, RequestError> {
+        let mut parameters = self.take_options(fields, Decoding::new(sampling));
+        if let Some(biases) = fields.effective(LOGIT_BIAS).filter(|_| self.can_compose) {
+            let invalid = |text| RequestError::invalid_field("invalid_value", LOGIT_BIAS, text);
+            parameters = with_logit_bias(parameters, biases).map_err(invalid)?;
+            fields.remove([LOGIT_BIAS]);
         }
         let top_logprobs = options.logprobs.filter(|_| self.can_score);
         if top_logprobs.is_some() {
-            obeyed.extend(["logprobs", "top_logprobs"]);
+            fields.remove(["logprobs", "top_logprobs"]);
         }
-        if kind == Kind::Completion {
-            obeyed.push("echo");
-        }
-        for name in obeyed {
-            fields.take::<Value>(name, "a JSON value")?;
-        }
-        let scores_prompt = options.echo && top_logprobs.is_some();
-        if scores_prompt && is_sampled && kind == Kind::Completion {
-            let text = "one proof cannot cover both the log-probabilities of a prompt and a \
-                        sampled answer: set `temperature` to 0, or remove `echo`";
-            return Err(RequestError::invalid_field(
-                "unsupported_value",
-                "echo",
-                text,
-            ));
-        }
-        Ok(RequestedDecoding {
+        fields.remove((kind == Kind::Completion).then_some("echo"));
+        Ok(AnswerDecoding {
             upstream: self.upstream.map(str::to_owned),
-            truncation,
-            top_logprobs,
-            scores_prompt,
+            parameters: parameters.with_top_logprobs(top_logprobs),
+            scores_prompt: options.echo && top_logprobs.is_some(),
             constraint: None,
         })
     }
+
+    /// Adds the options that are supported and in range, and consumes them.
+    fn take_options(self, fields: &mut Fields, mut decoding: Decoding) -> Decoding {
+        let all = DecodingOption::ALL.iter().copied();
+        let supported = all.filter(|option| option.is_released() || self.can_compose);
+        let (limits, others): (Vec<_>, Vec<_>) = supported.partition(|it| it.needs_sampling());
+        // The limits on the candidates apply together or not at all. Without a top-k that is too
+        // large, the others would imply a smaller one.
+        if self.can_truncate
+            && decoding.sampling().is_some()
+            && let Ok(limited) = with_options(&decoding, &limits, fields)
+            && limited.truncation().is_some()
+        {
+            decoding = limited;
+            fields.remove(limits.iter().map(|option| option.name()));
+        }
+        for option in others {
+            if let Ok(adjusted) = with_options(&decoding, &[option], fields) {
+                decoding = adjusted;
+                fields.remove([option.name()]);
+            }
+        }
+        decoding
+    }
+}
+
+/// Gives a decoding the request's values of these options.
+fn with_options(
+    decoding: &Decoding,
+    options: &[DecodingOption],
+    fields: &Fields,
+) -> Result<Decoding, DecodingError> {
+    let sent =
+        |&option: &DecodingOption| Some((option, fields.effective(option.name())?.as_f64()?));
+    let mut values = options.iter().filter_map(sent);
+    values.try_fold(decoding.clone(), |decoding, (option, value)| {
+        decoding.with_option(option, value)
+    })
 }

@@ -5,6 +5,7 @@ use super::error::RequestError;
 use super::parameters::{Fallback, MAX_TOP_LOGPROBS, Parameter, UNSET};
 use crate::seed::{Nonce, SeedError, SeedKey};
 use obelysk_protocol::circuit::Sampling;
+use obelysk_protocol::circuit::decoding::DecodingOption;
 use obelysk_protocol::circuit::sampling::{SEED_LIMIT, TEMPERATURE_PARTS};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -79,11 +80,18 @@ impl Fields {
     /// # Errors
     /// As [`Self::read`], for the remaining parameters.
     pub fn read_leniently(body: &[u8], strict_sampling: bool) -> Result<Self, RequestError> {
-        let mut fields = Self::parse(body)?;
-        let tools = fields.get("tools").and_then(Value::as_array);
+        Self::parse(body)?
+            .skip_unusable(strict_sampling, &[])
+            .checked()
+    }
+
+    /// Removes the parameters that [`Self::read_leniently`] does, apart from the `obeyed` ones.
+    pub(super) fn skip_unusable(mut self, strict_sampling: bool, obeyed: &[&str]) -> Self {
+        let tools = self.get("tools").and_then(Value::as_array);
         let has_tools = tools.is_some_and(|tools| !tools.is_empty());
-        fields.values.retain(|name, value| {
+        self.values.retain(|name, value| {
             let is_ignored = match name.as_str() {
+                name if obeyed.contains(&name) => false,
                 // A client that offers tools depends on its choice among them.
                 "tool_choice" if has_tools => false,
                 // With 0, llama.cpp only fills its cache, but every answer here has a token.
@@ -92,14 +100,15 @@ impl Fields {
                     .is_some_and(|parameter| parameter.is_skipped(value, strict_sampling)),
             };
             if is_ignored {
-                fields.ignored.push(name.clone());
+                self.ignored.push(name.clone());
             }
             !is_ignored
         });
-        fields.checked()
+        self
     }
 
-    fn parse(body: &[u8]) -> Result<Self, RequestError> {
+    /// Parses a request body, and checks none of its fields.
+    pub(super) fn parse(body: &[u8]) -> Result<Self, RequestError> {
         let invalid = |error: String| {
             RequestError::invalid_field(
                 "invalid_json",
@@ -123,7 +132,8 @@ impl Fields {
         }
     }
 
-    fn checked(mut self) -> Result<Self, RequestError> {
+    /// Checks the type and range of each known parameter.
+    pub(super) fn checked(mut self) -> Result<Self, RequestError> {
         for (name, value) in &mut self.values {
             if let Some(parameter) = Parameter::named(name) {
                 parameter.check(value)?;
@@ -140,6 +150,19 @@ impl Fields {
     /// Returns a field without consuming it.
     pub fn get(&self, name: &str) -> Option<&Value> {
         self.values.get(name)
+    }
+
+    /// Like [`Self::get`], unless the value has no effect.
+    pub(super) fn effective(&self, name: &str) -> Option<&Value> {
+        let is_neutral = |value| Parameter::named(name).is_some_and(|it| it.is_neutral(value));
+        self.get(name).filter(|&value| !is_neutral(value))
+    }
+
+    /// Consumes fields that are obeyed.
+    pub(super) fn remove<'a>(&mut self, names: impl IntoIterator<Item = &'a str>) {
+        for name in names {
+            self.values.remove(name);
+        }
     }
 
     /// Adds or replaces a field, to translate the request to another API.
@@ -245,8 +268,7 @@ impl Fields {
     /// decoding. `random_seed` applies if the request has no seed.
     pub fn take_sampling(&mut self, fraction_bits: u8, random_seed: u64) -> Option<Sampling> {
         let number = |name: &str| self.values.get(name).and_then(Value::as_f64);
-        // Either value leaves only the likeliest token.
-        if number("top_k") == Some(1.0) || number("top_p") == Some(0.0) {
+        if self.asks_for_greedy() {
             return None;
         }
         // The temperature is stored in thousandths.
@@ -262,6 +284,26 @@ impl Fields {
         self.values.remove("temperature");
         self.values.remove("seed");
         Some(sampling)
+    }
+
+    /// Whether the request has a value that leaves only the likeliest token.
+    fn asks_for_greedy(&self) -> bool {
+        let number = |name: &str| self.values.get(name).and_then(Value::as_f64);
+        number("temperature") == Some(0.0)
+            || number("top_k") == Some(1.0)
+            || number("top_p") == Some(0.0)
+    }
+
+    /// Consumes the parameters of sampling that cannot change a greedy answer. A client that sends
+    /// no temperature may still expect its top-p to apply, so only its seed is among them.
+    pub(super) fn remove_unused_sampling(&mut self) {
+        if self.asks_for_greedy() {
+            let limits = DecodingOption::ALL.iter().filter(|it| it.needs_sampling());
+            self.remove(limits.map(|option| option.name()).chain(["temperature"]));
+        }
+        if self.get("temperature").is_none() {
+            self.remove(["seed"]);
+        }
     }
 
     /// Returns the field `seed`, unless it asks for a random seed or has been consumed.

@@ -9,11 +9,14 @@ pub(crate) mod channels;
 mod constrain;
 mod conversation;
 mod decoder;
+mod decoding;
+mod default_sampling;
 mod dialect;
 mod encoders;
 mod error;
 mod exact_schemas;
 mod fields;
+mod level;
 mod logprobs;
 mod markers;
 pub mod messages;
@@ -27,11 +30,15 @@ mod request;
 mod response_format;
 mod responses;
 mod tags;
+mod terms;
 mod text;
 mod tools;
 
-pub use abilities::{Abilities, RequestedDecoding};
+pub use abilities::Abilities;
 pub use decoder::{ReplyDecoder, ReplyFormat, Step};
+#[doc(hidden)]
+pub use decoding::{AnswerDecoding, options_json, parameters_json};
+pub use default_sampling::{DefaultSampling, DefaultSamplingError};
 pub use dialect::Dialect;
 pub use encoders::{
     EncoderAnswer, EncoderOptions, EncoderResponse, EncoderTask, RankedDocument, is_truncation,
@@ -39,6 +46,8 @@ pub use encoders::{
 };
 pub use error::RequestError;
 pub use fields::{Fields, Kind, MAX_BODY_BYTES, SeedSource, TokenOptions};
+#[doc(hidden)]
+pub use level::{OLDEST_VERIFIER, UnknownLevel, VerifierLevel};
 pub use logprobs::LogprobWriter;
 pub use output::{
     CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX, Reply, ToolCall, call_id, finish_reason, usage,
@@ -48,6 +57,8 @@ pub use prompt::{Chat, Completion, EncodedPrompt, Prompt};
 pub use rebuild::{rebuild_prompt, skipped_parameters};
 pub use request::{MAX_ANSWERS, Request, RequestRules, read_request};
 pub use responses::{ResponseContext, ResponseWriter, to_chat_request};
+#[doc(hidden)]
+pub use terms::Terms;
 pub use text::decode_as_served;
 pub(crate) use text::special_name;
 pub use tools::STRICT;

@@ -139,10 +139,12 @@ const ONE_ANSWER: &str =
     "greedy decoding gives one answer per prompt: remove it, or set a `temperature` to sample";
 const NO_RANKING: &str = "answers are not ranked: use `n`, and choose one in the client";
 const NO_ECHO: &str = "only /v1/completions repeats the prompt";
-const NO_PENALTIES: &str = "penalties are not applied: remove it";
-const NO_BIAS: &str = "logits cannot be biased: remove it";
+const NO_PENALTIES: &str = "penalties need an int16 decoder with public weights and layer groups, \
+                            which no upstream serves";
+const NO_BIAS: &str = "a bias needs an int16 decoder with public weights and layer groups, which \
+                       no upstream serves";
+const USE_BIAS: &str = "use `logit_bias`";
 const NO_LOGPROBS: &str = "log-probabilities need an int16 decoder whose weights are public";
-const NO_STRUCTURE: &str = "use `response_format` with a JSON schema";
 const NO_SCHEMA: &str = "structured output needs an int16 decoder with public weights and the \
                          default suite, which no upstream serves";
 const NO_FUNCTIONS: &str = "use `tools` and `tool_choice`, which replace it";
@@ -216,22 +218,22 @@ const PARAMETERS: &[Parameter] = &[
     reported("truncation", Word(&["auto", "disabled"]), &["\"disabled\""]),
     // Parameters of llama.cpp and vLLM.
     reported("add_generation_prompt", Boolean, &[]),
-    unsupported("allowed_token_ids", List, &[], NO_BIAS),
-    unsupported("bad_words", List, &["[]"], NO_BIAS),
+    unsupported("allowed_token_ids", List, &[], USE_BIAS),
+    unsupported("bad_words", List, &["[]"], USE_BIAS),
     harmless("cache_prompt", Boolean),
     unsupported("chat_template", Text, &[], NO_TEMPLATE),
     reported("chat_template_kwargs", Object, &[]),
     reported("continue_final_message", Boolean, &[]),
     sampler("dry_multiplier", NOT_NEGATIVE, &["0"]),
     sampler("dynatemp_range", ANY_NUMBER, &["0"]),
-    unsupported("grammar", Text, &["\"\""], NO_STRUCTURE),
-    unsupported("guided_choice", Any, &[], NO_STRUCTURE),
-    unsupported("guided_grammar", Any, &[], NO_STRUCTURE),
-    unsupported("guided_json", Any, &[], NO_STRUCTURE),
-    unsupported("guided_regex", Any, &[], NO_STRUCTURE),
+    unsupported("grammar", Text, &["\"\""], NO_SCHEMA),
+    unsupported("guided_choice", Any, &[], NO_SCHEMA),
+    unsupported("guided_grammar", Any, &[], NO_SCHEMA),
+    unsupported("guided_json", Any, &[], NO_SCHEMA),
+    unsupported("guided_regex", Any, &[], NO_SCHEMA),
     harmless("id_slot", ANY_INTEGER),
     unsupported("ignore_eos", Boolean, &["false"], NO_OTHER_END),
-    unsupported("json_schema", Any, &[], NO_STRUCTURE),
+    unsupported("json_schema", Any, &[], NO_SCHEMA),
     unsupported("lora", List, &["[]"], NO_ADAPTERS),
     sampler("min_p", PROBABILITY, &["0"]),
     unsupported("min_tokens", COUNT, &["0"], NO_OTHER_END),
@@ -242,7 +244,7 @@ const PARAMETERS: &[Parameter] = &[
     sampler("repeat_penalty", NOT_NEGATIVE, &["1"]),
     sampler("repetition_penalty", NOT_NEGATIVE, &["1"]),
     unsupported("stop_token_ids", List, &["[]"], NO_OTHER_END),
-    unsupported("structured_outputs", Any, &[], NO_STRUCTURE),
+    unsupported("structured_outputs", Any, &[], NO_SCHEMA),
     // Greedy decoding obeys a `top_k` of 1, and the other two values turn it off.
     sampler("top_k", COUNT_OR_UNSET, &["-1", "0", "1"]),
     sampler("top_n_sigma", ANY_NUMBER, &["-1", "0"]),

@@ -3,7 +3,8 @@
 use super::dialect::Dialect;
 use super::error::RequestError;
 use super::fields::Fields;
-use super::{conversation, request, responses};
+use super::request::{self, LeveledFields, RequestRules};
+use super::{conversation, responses};
 use obelysk_text::chat::Template;
 use obelysk_text::tokenizer::Tokenize;
 
@@ -20,7 +21,7 @@ pub fn rebuild_prompt(
     template: Option<&Template>,
     dialect: Dialect,
 ) -> Result<Vec<u32>, RequestError> {
-    let mut fields = Fields::read_leniently(body, false)?;
+    let mut fields = read_fields(body)?;
     if fields.get("input").is_some() {
         responses::to_chat_request(&mut fields, &|_| None)?;
     }
@@ -47,5 +48,10 @@ pub fn rebuild_prompt(
 /// # Errors
 /// The body is not a JSON object, or the server would refuse one of its values.
 pub fn skipped_parameters(body: &[u8]) -> Result<Vec<String>, RequestError> {
-    Ok(Fields::read_leniently(body, false)?.skipped().to_vec())
+    Ok(read_fields(body)?.skipped().to_vec())
+}
+
+/// Reads a request at the level that it names or needs, and else at the default one.
+fn read_fields(body: &[u8]) -> Result<Fields, RequestError> {
+    Ok(LeveledFields::read(body, RequestRules::default())?.fields)
 }

@@ -1,15 +1,20 @@
 //! Parses request bodies, in the formats that OpenAI's clients send, into a [`Request`].
 
-use super::abilities::{Abilities, RequestedDecoding};
+use super::abilities::Abilities;
 use super::conversation;
+use super::decoding::AnswerDecoding;
+use super::default_sampling::DefaultSampling;
 use super::dialect::Dialect;
 use super::encoders::EncoderOptions;
 use super::error::RequestError;
 use super::fields::{Fields, Kind, SeedSource, TokenOptions};
+use super::level::{self, VerifierLevel};
 use super::parameters::{MAX_CHOICES, UNSET};
-use super::prompt::Prompt;
-use super::response_format;
+use super::prompt::{EncodedPrompt, Prompt};
+use super::response_format::{self, VLLM_PARAMETERS};
+use super::terms::Terms;
 use super::tools::STRICT;
+use crate::schema::{Constraint, Vocabulary};
 use crate::seed::Derivation;
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
@@ -34,6 +39,8 @@ pub struct RequestRules {
     pub strict_parameters: bool,
     /// The conventions for chats.
     pub dialect: Dialect,
+    /// The level of a request that names none.
+    pub level: VerifierLevel,
     /// The seed for a request that samples and has none. A server chooses it anew for each.
     pub random_seed: u64,
 }
@@ -51,6 +58,12 @@ pub struct Request {
     pub max_tokens: Option<usize>,
     /// The conventions with which it was read.
     pub dialect: Dialect,
+    /// The oldest release whose verifier must accept the response.
+    pub level: VerifierLevel,
+    /// Whether the request itself names that level.
+    pub names_level: bool,
+    /// The server's default sampling, if it applies.
+    pub default_sampling: Option<DefaultSampling>,
     /// The stop sequences.
     pub stops: Vec<String>,
     /// Whether the response is streamed.
@@ -69,16 +82,14 @@ pub struct Request {
     pub base64: bool,
     /// The embedding size that the client requires, if any.
     pub dimensions: Option<usize>,
-    /// The sampling parameters; `None` for greedy decoding.
-    pub sampling: Option<Sampling>,
     /// The requested `top_k`, `top_p`, `logprobs` and `echo`.
     pub token_options: TokenOptions,
-    /// The engine, and those of `token_options` that are obeyed and that the proofs then cover.
-    pub decoding: RequestedDecoding,
-    /// The origin of the seed in `sampling`.
+    /// The engine, and the parameters that are obeyed and that the proofs then cover.
+    pub decoding: AnswerDecoding,
+    /// The origin of the seed in `decoding`.
     pub seed_source: SeedSource,
     /// One derivation per answer, once the server has derived the seeds. They replace the seed in
-    /// `sampling`.
+    /// `decoding`.
     pub derivations: Vec<Derivation>,
     /// Number of answers per prompt (`n`).
     pub choices_per_prompt: usize,
@@ -88,6 +99,8 @@ pub struct Request {
     pub has_strict_tools: bool,
     /// Whether release 0.2.0 tries to constrain a demanded call, in [`Self::constrain_call`].
     pub has_strict_call: bool,
+    /// Whether every token of an answer may have a mask.
+    pub has_long_masks: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -121,6 +134,63 @@ impl Request {
             .flat_map(|prompt| std::iter::repeat_n(prompt, self.choices_per_prompt))
     }
 
+    /// Returns the temperature and the seed, or `None` for greedy decoding.
+    #[must_use]
+    pub const fn sampling(&self) -> Option<Sampling> {
+        self.decoding.parameters.sampling()
+    }
+
+    /// Returns the server's choices that the response and its receipt must name.
+    #[must_use]
+    pub fn terms(&self) -> Terms {
+        // No level changes what an encoder's response has.
+        let is_announced = self.level.is_announced() && self.kind != Kind::Embedding;
+        Terms {
+            level: is_announced.then_some(self.level),
+            default_sampling: self.default_sampling,
+        }
+    }
+
+    /// Whether the request or its response states the level. Otherwise a verifier cannot know it.
+    #[must_use]
+    pub fn has_known_level(&self) -> bool {
+        self.names_level || self.level.is_announced()
+    }
+
+    /// Returns the request with the grammar of its level. One that release 0.2.0 refuses gets the
+    /// next level instead. This can change the prompts, and can block for a moment.
+    ///
+    /// # Errors
+    /// The request names a level that cannot have its schema.
+    pub fn with_grammar_of_level(mut self) -> Result<Self, RequestError> {
+        if self.level.has_grammar_2() {
+            return Ok(self);
+        }
+        if let Some(released) = self.released() {
+            return Ok(released);
+        }
+        let named = self.names_level.then_some(self.level);
+        self.level = VerifierLevel::V0_2_1.required_by(response_format::NAME, named)?;
+        Ok(self)
+    }
+
+    /// Like [`Self::constrain`], and gives the constraint the limits of the request's level.
+    ///
+    /// # Errors
+    /// As [`Self::constrain`].
+    pub fn constrain_at_level(
+        &mut self,
+        prompts: &mut [EncodedPrompt],
+        vocabulary: &Vocabulary,
+    ) -> Result<(), RequestError> {
+        self.constrain(prompts, vocabulary)?;
+        if self.has_long_masks {
+            let constraint = self.decoding.constraint.take();
+            self.decoding.constraint = constraint.map(Constraint::with_long_masks);
+        }
+        Ok(())
+    }
+
     /// Returns the sampling parameters of answer `i`. Seeds that are not derived are consecutive,
     /// so that equal prompts get different answers.
     #[must_use]
@@ -132,11 +202,57 @@ impl Request {
                     derived.signature.seed()
                 })
         };
-        self.sampling.map(|sampling| Sampling {
+        self.sampling().map(|sampling| Sampling {
             seed: seed(sampling.seed),
             ..sampling
         })
     }
+}
+
+/// A request's checked fields, without the unusable ones that its level skips.
+pub(super) struct LeveledFields {
+    pub fields: Fields,
+    level: VerifierLevel,
+    names_level: bool,
+}
+
+impl LeveledFields {
+    /// Parses a request body, and finds its level.
+    pub fn read(body: &[u8], rules: RequestRules) -> Result<Self, RequestError> {
+        let mut fields = Fields::parse(body)?;
+        let named = VerifierLevel::take(&mut fields)?;
+        let mut level = named.unwrap_or(rules.level);
+        if let Some(parameter) = level::refused_by_0_2_1(&fields, rules.strict_parameters) {
+            level = level.max(VerifierLevel::V0_2_2.required_by(parameter, named)?);
+        }
+        if !rules.strict_parameters {
+            let obeyed = level.composes_options().then_some(&VLLM_PARAMETERS[..]);
+            fields = fields.skip_unusable(rules.strict_sampling, obeyed.unwrap_or_default());
+        }
+        Ok(Self {
+            fields: fields.checked()?,
+            level,
+            names_level: named.is_some(),
+        })
+    }
+}
+
+/// Refuses the log-probabilities of a prompt, unless the answer is simply the likeliest one. Its
+/// proof treats the prompt as a part of the answer.
+fn check_scored_prompt(decoding: &AnswerDecoding) -> Result<(), RequestError> {
+    let text = if decoding.parameters.sampling().is_some() {
+        "a sampled answer: set `temperature` to 0, or remove `echo`"
+    } else if decoding.parameters.is_adjusted() || decoding.constraint.is_some() {
+        "an answer with a penalty, a bias or a constraint: remove that, or `echo`"
+    } else {
+        return Ok(());
+    };
+    let text = format!("one proof cannot cover both the log-probabilities of a prompt and {text}");
+    Err(RequestError::invalid_field(
+        "unsupported_value",
+        "echo",
+        text,
+    ))
 }
 
 /// Parses a request body. `abilities` says what the server can do with the model of a given name.
@@ -149,26 +265,33 @@ pub fn read_request(
     rules: RequestRules,
     abilities: impl Fn(&str) -> Abilities,
 ) -> Result<Request, RequestError> {
-    let mut fields = if rules.strict_parameters {
-        Fields::read(body)?
-    } else {
-        Fields::read_leniently(body, rules.strict_sampling)?
-    };
+    let LeveledFields {
+        mut fields,
+        level,
+        names_level,
+    } = LeveledFields::read(body, rules)?;
     let model: String =
         fields.require("model", "the name of a model: GET /v1/models lists them")?;
+    let generates = kind != Kind::Embedding;
+    let mut abilities = abilities(&model);
+    abilities.logit_fraction = abilities.logit_fraction.filter(|_| generates);
+    abilities.can_compose &= generates && level.composes_options();
+    let is_structured =
+        abilities.can_constrain && generates && response_format::is_structured(&fields);
+    abilities.can_truncate &= !is_structured || abilities.can_compose;
+    let default_sampling = abilities
+        .default_sampling
+        .filter(|_| level.has_default_sampling() && abilities.logit_fraction.is_some())
+        .filter(|sampling| sampling.apply(&mut fields));
+    if generates && level.composes_options() {
+        fields.remove_unused_sampling();
+    }
     let token_options = fields.token_options(kind)?;
     let has_seed = fields.seed().is_some();
-    let mut abilities = abilities(&model);
-    let is_structured = abilities.can_constrain
-        && kind != Kind::Embedding
-        && response_format::is_structured(&fields);
-    abilities.can_truncate &= !is_structured;
     let sampling = abilities
         .logit_fraction
-        .filter(|_| kind != Kind::Embedding)
         .and_then(|fraction| fields.take_sampling(fraction, rules.random_seed));
-    let mut decoding =
-        abilities.take_decoding(&mut fields, kind, token_options, sampling.is_some())?;
+    let mut decoding = abilities.take_decoding(&mut fields, kind, token_options, sampling)?;
     let seed_source = if sampling.is_some() {
         fields.take_seed_source(has_seed)?
     } else {
@@ -190,27 +313,33 @@ pub fn read_request(
         Kind::Chat => {
             let chat = conversation::take(&mut fields, rules.dialect)?;
             ignored = chat.ignored;
-            // This must not depend on the abilities, which an auditor does not know.
+            // This must not depend on which of them the server obeys, which a verifier may not know.
             let has_no_lists = token_options.logprobs.is_none()
                 && token_options.top_k.is_none()
                 && token_options.top_p.is_none();
             has_strict_tools = abilities.can_constrain
-                && has_no_lists
+                && (has_no_lists || abilities.can_compose)
                 && ignored.iter().any(|name| name == STRICT);
-            has_strict_call = has_strict_tools && chat.has_strict_call && !has_stops;
+            has_strict_call = has_strict_tools
+                && has_no_lists
+                && decoding.parameters.is_plain()
+                && chat.has_strict_call
+                && !has_stops;
             vec![(chat.prompt, chat.original)]
         }
         Kind::Completion => parse_prompts("prompt", &mut fields)?,
         Kind::Embedding => parse_prompts("input", &mut fields)?,
     };
     if is_structured {
-        if decoding.top_logprobs.is_some() {
-            return Err(response_format::conflict("`logprobs`"));
+        if decoding.parameters.top_logprobs().is_some() && !abilities.can_compose {
+            return Err(response_format::conflict("`logprobs` for this model"));
         }
         decoding.constraint = Some(response_format::take(&mut fields)?);
     }
+    if decoding.scores_prompt && kind == Kind::Completion {
+        check_scored_prompt(&decoding)?;
+    }
     // Parameters of another route are not consumed, so they are reported as ignored.
-    let generates = kind != Kind::Embedding;
     let options: StreamOptions = fields
         .take(
             "stream_options",
@@ -226,6 +355,9 @@ pub fn read_request(
         model,
         prompts,
         dialect: rules.dialect,
+        level,
+        names_level,
+        default_sampling,
         max_tokens: if generates {
             parse_max_tokens(kind, &mut fields)?
         } else {
@@ -251,13 +383,13 @@ pub fn read_request(
         } else {
             fields.take("dimensions", number_type)?
         },
-        sampling,
         token_options,
         decoding,
         seed_source,
         derivations: Vec::new(),
         has_strict_tools,
         has_strict_call,
+        has_long_masks: abilities.can_compose,
         choices_per_prompt,
         ignored: [fields.finish(rules.strict_sampling)?, ignored].concat(),
     })

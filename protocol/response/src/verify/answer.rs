@@ -7,6 +7,7 @@ use super::exchange::Exchange;
 use super::replay::Replay;
 use crate::reply::{Completion, EncodedPrompt, SeedSource};
 use crate::seed::{Derivation, SeedSignature};
+use obelysk_protocol::circuit::decoding::DecodingOption;
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use obelysk_protocol::verifier::verdict::scale_warning;
@@ -72,6 +73,12 @@ fn candidates(verdict: &Verdict) -> impl Iterator<Item = Candidate<'_>> {
                 resampled: None,
             })
         })
+}
+
+/// Whether [`Mismatch::Sampling`] names this parameter.
+fn is_about_sampling(parameter: &str) -> bool {
+    ["temperature", "seed"].contains(&parameter)
+        || DecodingOption::named(parameter).is_some_and(DecodingOption::is_released)
 }
 
 impl Exchange {
@@ -156,7 +163,7 @@ impl<'a> Replay<'a> {
         required: RequiredSeed,
     ) -> Vec<Candidate<'a>> {
         let prompt = &self.prompt(index).ids;
-        let resampled = match self.request.sampling {
+        let resampled = match self.request.sampling() {
             None => None,
             Some(requested) => match required.seed.or(self.exchange.claimed_seed(index)) {
                 None => return Vec::new(),
@@ -170,10 +177,7 @@ impl<'a> Replay<'a> {
         let requested = self.read(index, &rest[..limit]).tokens;
         let descriptor = &self.model.registered.descriptor;
         let own = Conversation::new(descriptor, whole.ids, *whole.sequence, lists)
-            .zip(TurnDecoding::new(
-                resampled,
-                self.request.decoding.truncation,
-            ))
+            .zip(TurnDecoding::new(&self.request.decoding.sampled(resampled)))
             .and_then(|(conversation, decoding)| {
                 conversation.own_tokens(prompt, decoding, requested)
             });
@@ -214,10 +218,17 @@ impl<'a> Replay<'a> {
             return Err(Mismatch::Prompt(index));
         }
         let required = self.required_seed(index)?;
-        found.retain(|candidate| self.has_sampling(index, candidate, required));
+        let mut reason = Mismatch::Sampling(index);
+        found.retain(|candidate| {
+            let difference = self.difference(index, candidate, required);
+            if let Some(parameter) = difference.filter(|name| !is_about_sampling(name)) {
+                let choice = index;
+                reason = Mismatch::Decoding { choice, parameter };
+            }
+            difference.is_none()
+        });
         // A shorter answer has the same text if the last tokens add none.
         found.sort_by_key(|candidate| Reverse(candidate.ids.len()));
-        let mut reason = Mismatch::Sampling(index);
         for candidate in &found {
             let answer = self.judge(index, candidate, required);
             match answer.and_then(|answer| self.compare_choice(&answer).map(|()| answer)) {
@@ -264,24 +275,25 @@ impl<'a> Replay<'a> {
         })
     }
 
-    fn has_sampling(
+    /// Returns the first parameter that a proved sequence does not have as requested.
+    fn difference(
         &self,
         index: usize,
         candidate: &Candidate<'_>,
         required: RequiredSeed,
-    ) -> bool {
-        let claimed = self.exchange.claimed_seed(index);
-        let is_requested = match (self.request.sampling, candidate.sequence.sampling) {
-            (Some(requested), Some(proved)) => {
-                proved.temperature == requested.temperature
-                    && required
-                        .seed
-                        .or(claimed)
-                        .is_none_or(|seed| seed == proved.seed)
-            }
-            (requested, proved) => requested == proved,
-        };
-        is_requested && candidate.score.truncation() == self.request.decoding.truncation
+    ) -> Option<&'static str> {
+        let proved = candidate.sequence.sampling;
+        // If neither the request nor the response fixes the seed, the proof's own will do.
+        let seed = (required.seed)
+            .or(self.exchange.claimed_seed(index))
+            .or(proved.map(|proved| proved.seed));
+        let sampling = self.request.sampling().map(|requested| Sampling {
+            seed: seed.unwrap_or_default(),
+            ..requested
+        });
+        let proved = candidate.score.decoding().clone().with_sampling(proved);
+        let requested = self.request.decoding.sampled(sampling);
+        requested.first_difference(&proved)
     }
 
     /// Returns the warning about the registration that applies to one answer. The proof's own is
@@ -332,7 +344,8 @@ impl<'a> Replay<'a> {
         {
             return Err(Mismatch::TooLong(index));
         }
-        if let Some(alternatives) = self.request.decoding.top_logprobs {
+        let parameters = &self.request.decoding.parameters;
+        if let Some(alternatives) = parameters.top_logprobs() {
             let listed = alternatives.min(self.model.registered.descriptor.vocab()) as usize;
             let is_scored =
                 |token: &TokenScore| token.logprob.is_some() && token.top.len() >= listed;
@@ -347,7 +360,7 @@ impl<'a> Replay<'a> {
         // Only an exact greedy answer stays the same when all logits are scaled.
         let uses_scale = seed.is_some()
             || generated.iter().any(|token| token.choice != token.id)
-            || self.request.decoding.top_logprobs.is_some();
+            || !parameters.is_plain();
         Ok(Answer {
             index,
             model_warning: self.model_warning(candidate.verdict, uses_scale),

@@ -4,6 +4,7 @@
 //! Such a proof states what the model would choose after each token of a text, but not who wrote
 //! which token. The turn's boundaries therefore come from the caller's request.
 
+use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::lists::{self, SequenceLists, Truncation};
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
@@ -15,11 +16,13 @@ use obelysk_protocol::verifier::proof::Header;
 pub(super) struct EncodedLists(Option<PublicInput>);
 
 impl EncodedLists {
-    /// Takes the lists from each proof's header. A proof with masks has no conversation.
+    /// Takes the lists from each proof's header. A proof with masks or bounds has no conversation.
     pub fn of_all(proofs: &[&[u8]]) -> Vec<Self> {
         let read = |proof: &&[u8]| {
             let statement = Header::read(&mut Reader::new(proof)).map(|header| header.input());
-            Self(statement.ok().filter(|input| !lists::has_masks(input)))
+            let is_raw =
+                |input: &PublicInput| !lists::has_masks(input) && !lists::has_bounds(input);
+            Self(statement.ok().filter(is_raw))
         };
         proofs.iter().map(read).collect()
     }
@@ -42,10 +45,12 @@ pub enum TurnDecoding {
 
 impl TurnDecoding {
     /// Returns `None` if a conversation's proof cannot cover such a turn. Without top-k, any token
-    /// of the vocabulary can be sampled, and a list has only a few.
+    /// of the vocabulary can be sampled, and a list has only a few. A penalty or a bias can likewise
+    /// select a token that is not listed.
     #[must_use]
-    pub const fn new(sampling: Option<Sampling>, truncation: Option<Truncation>) -> Option<Self> {
-        match (sampling, truncation) {
+    pub fn new(decoding: &Decoding) -> Option<Self> {
+        match (decoding.sampling(), decoding.truncation()) {
+            _ if decoding.is_adjusted() => None,
             (None, None) => Some(Self::Greedy),
             (Some(sampling), Some(truncation)) => Some(Self::Truncated(sampling, truncation)),
             _ => None,
@@ -53,7 +58,7 @@ impl TurnDecoding {
     }
 }
 
-/// A sequence whose rows state the model's logits without noise and without masks.
+/// A sequence whose rows state the model's logits without noise, masks or bounds.
 #[derive(Clone, Copy, Debug)]
 pub struct Conversation<'a> {
     descriptor: &'a Descriptor,
@@ -64,7 +69,7 @@ pub struct Conversation<'a> {
 }
 
 impl<'a> Conversation<'a> {
-    /// Reads a sequence with these ids and lists. Returns `None` if it is sampled or masked, since
+    /// Reads a sequence with these ids and lists. Returns `None` if it is sampled, masked or bounded, since
     /// its rows then rank other values than the model's logits.
     #[must_use]
     pub fn new(
@@ -73,7 +78,8 @@ impl<'a> Conversation<'a> {
         sequence: Sequence,
         lists: &'a SequenceLists,
     ) -> Option<Self> {
-        (sequence.sampling.is_none() && lists.masks.is_empty()).then_some(Self {
+        let is_raw = lists.masks.is_empty() && lists.bounded.is_none();
+        (sequence.sampling.is_none() && is_raw).then_some(Self {
             descriptor,
             ids,
             first_prompt: sequence.prompt as usize,

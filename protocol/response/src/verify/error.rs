@@ -64,6 +64,17 @@ pub enum Mismatch {
     /// This choice was decoded with other parameters.
     #[error("choice {0} was not proved with the request's temperature, seed, top-k and top-p")]
     Sampling(usize),
+    /// This choice was decoded with another min-p, penalty or bias.
+    #[error("choice {choice} was not proved with the request's `{parameter}`")]
+    Decoding {
+        /// The answer's index.
+        choice: usize,
+        /// The first parameter that differs.
+        parameter: &'static str,
+    },
+    /// The response does not have the level that the request names or needs.
+    #[error("the request needs the `oldest_verifier` {0}, and the response has another")]
+    Level(&'static str),
     /// This choice was decoded under another schema, or only one of proof and request has a schema.
     #[error("choice {0} was not chosen from exactly the tokens that the request allows")]
     Masks(usize),

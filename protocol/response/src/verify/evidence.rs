@@ -5,7 +5,7 @@
 
 use super::error::{ResponseError, printable, quoted};
 use super::exchange::Exchange;
-use crate::reply::{Abilities, RequestRules, SeedSource, read_request};
+use crate::reply::SeedSource;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_text::files::{ENCODER_FILES, FileError};
 use obelysk_text::{chat, eos};
@@ -201,12 +201,13 @@ impl<'a> Collector<'a> {
     /// Whether a choice's seed is only in its own proof: the server chose it, and the client did not
     /// keep the field that names it.
     fn needs_own_proof(&self, index: usize) -> bool {
-        let Exchange { kind, body, .. } = self.exchange;
-        let read = || read_request(*kind, body, RequestRules::default(), |_| Abilities::ALL);
         self.exchange.claimed_seed(index).is_none()
             && self.exchange.claims()["sampling"] != "greedy"
-            && read().is_ok_and(|request| {
-                request.decoding.truncation.is_some()
+            && self.exchange.request().is_ok_and(|request| {
+                // A default sampling may have top-k or top-p too.
+                let may_have_default = request.sampling().is_none()
+                    && self.exchange.options.default_sampling.is_some();
+                (request.decoding.parameters.truncation().is_some() || may_have_default)
                     && !matches!(request.seed_source, SeedSource::Client)
             })
     }

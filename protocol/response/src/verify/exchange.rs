@@ -7,8 +7,8 @@ use crate::known::ExpectedModel;
 use crate::receipt::{LogKey, Origin, ReceiptError, SignedResponse};
 use crate::received::{Form, Received};
 use crate::reply::{
-    Abilities, CHAT_PREFIX, COMPLETION_PREFIX, Fields, Kind, RESPONSE_PREFIX, RequestRules,
-    ResponseContext, read_request, to_chat_request,
+    Abilities, CHAT_PREFIX, COMPLETION_PREFIX, Dialect, Fields, Kind, RESPONSE_PREFIX, Request,
+    ResponseContext, Terms, to_chat_request,
 };
 use crate::warnings::{WarningCode, Warnings};
 use obelysk_protocol::transcript::Digest;
@@ -27,6 +27,8 @@ pub struct Exchange {
     pub(super) body: Vec<u8>,
     /// The rest of a request to the Responses API.
     pub(super) context: Option<ResponseContext>,
+    /// The terms that the response names, or all that it may have had if it has no `obelysk`.
+    pub(super) terms: Vec<Terms>,
     pub(super) choice_count: usize,
     /// The response, joined from its chunks if it was streamed.
     pub(super) response: Value,
@@ -79,6 +81,7 @@ impl Exchange {
             kind: Kind::Embedding,
             body: request.to_vec(),
             context: None,
+            terms: Vec::new(),
             choice_count: 0,
             response: Value::Null,
             events: None,
@@ -92,9 +95,13 @@ impl Exchange {
             exchange.read_encoder(&received)?;
         } else {
             exchange.kind = kind_of(&fields)?;
+            exchange.read_terms(&received.last()["obelysk"])?;
             let form = exchange.read_request(&fields)?;
             received.check_form(form, &mut exchange.warnings)?;
             exchange.join_stream(&received)?;
+            // The last chunk of an unfinished stream may lack the claims of an earlier one.
+            exchange.read_terms(&exchange.claims().clone())?;
+            exchange.check_level()?;
             exchange.read_envelope()?;
         }
         if let Some(key) = &options.log_key {
@@ -110,11 +117,39 @@ impl Exchange {
             self.context = Some(to_chat_request(&mut fields, &|_| None).map_err(unusable_request)?);
             self.body = fields.into_body();
         }
-        let rules = RequestRules::default();
-        let request = read_request(self.kind, &self.body, rules, |_| Abilities::ALL);
-        let request = request.map_err(unusable_request)?;
+        let request = self.request()?;
         self.choice_count = request.answer_prompts().count();
         Ok(Form::from(&request))
+    }
+
+    fn read_terms(&mut self, claims: &Value) -> Result<(), Mismatch> {
+        let unknown = || malformed("it names an unknown `oldest_verifier` or `default_sampling`");
+        self.terms = match claims {
+            Value::Null => Terms::possible(self.options.default_sampling),
+            _ => vec![Terms::claimed(claims).ok_or_else(unknown)?],
+        };
+        Ok(())
+    }
+
+    /// Reads the request for any model, under the first of the response's terms that allow it.
+    pub(super) fn request(&self) -> Result<Request, ResponseError> {
+        let read =
+            |terms: Terms| terms.read(self.kind, &self.body, Dialect::Current, Abilities::ALL);
+        let mut all = self.terms.iter().copied();
+        read(all.next().unwrap_or_default())
+            .or_else(|error| all.find_map(|other| read(other).ok()).ok_or(error))
+            .map_err(unusable_request)
+    }
+
+    /// Checks that a response that has its `obelysk` names the level at which its request is read.
+    fn check_level(&self) -> Result<(), ResponseError> {
+        let request = self.request()?;
+        let has_level = |terms: &Terms| terms.level == request.terms().level;
+        if self.terms.iter().any(has_level) {
+            Ok(())
+        } else {
+            Err(Mismatch::Level(request.level.as_str()).into())
+        }
     }
 
     fn join_stream(&mut self, received: &Received) -> Result<(), Mismatch> {

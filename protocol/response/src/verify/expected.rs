@@ -4,7 +4,8 @@ use super::answer::Answer;
 use super::error::Mismatch;
 use super::replay::Replay;
 use crate::received::{Comparison, Unverified, cut_to_received};
-use crate::reply::{CHAT_PREFIX, COMPLETION_PREFIX, Kind, LogprobWriter, usage};
+use crate::reply::{CHAT_PREFIX, COMPLETION_PREFIX, Kind, LogprobWriter, options_json, usage};
+use obelysk_protocol::circuit::decoding::DecodingOption;
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
 use serde_json::{Value, json};
 
@@ -107,7 +108,8 @@ impl Replay<'_> {
         let prompt_ids = &self.prompt(index).ids;
         let logprobs = request
             .decoding
-            .top_logprobs
+            .parameters
+            .top_logprobs()
             .map(|count| LogprobWriter::new(tokenizer, count as usize));
         let mut choice = if request.kind == Kind::Chat {
             json!({
@@ -153,18 +155,24 @@ impl Replay<'_> {
         };
         let thousandths = self
             .request
-            .sampling
+            .sampling()
             .map(|sampling| f64::from(sampling.temperature));
-        let truncation = self.request.decoding.truncation;
-        json!({
+        let mut extension = json!({
             "version": 1,
             "model_id": hex::encode(self.exchange.model_id),
             "sampling": if thousandths.is_some() { "drawn" } else { "greedy" },
             "temperature": thousandths.map(|parts| parts / f64::from(TEMPERATURE_PARTS)),
             "seed": answers.first().and_then(|answer| answer.summary.seed),
-            "top_k": truncation.map(|truncation| truncation.top_k()),
-            "top_p": truncation.map(|truncation| truncation.top_p()),
             "proofs": answers.iter().map(proof).collect::<Value>(),
-        })
+        });
+        // The response must not name an option that the answers do not have.
+        let absent = DecodingOption::ALL
+            .iter()
+            .map(|it| (it.name(), Value::Null));
+        let options = options_json(&self.request.decoding.parameters);
+        for (name, value) in absent.chain(options).chain(self.request.terms().fields()) {
+            extension[name] = value;
+        }
+        extension
     }
 }

@@ -16,6 +16,7 @@ mod replay;
 mod verdict;
 
 pub use crate::received::{VerifiedCall, VerifiedMessage};
+pub use crate::reply::{DefaultSampling, DefaultSamplingError};
 pub use error::{Mismatch, ResponseError, printable};
 pub(crate) use error::{malformed, quoted, unusable_request};
 pub use evidence::{Download, Evidence, model_files};
@@ -24,7 +25,7 @@ pub use verdict::{VerifiedChoice, VerifiedResponse};
 
 use crate::known::is_known;
 use crate::receipt::LogKey;
-use crate::reply::{Dialect, Kind};
+use crate::reply::{Dialect, Kind, Terms};
 use crate::warnings::WarningPolicy;
 use evidence::Collector;
 use obelysk_protocol::verifier::{self, Tolerance, VerifyOptions};
@@ -61,6 +62,9 @@ pub struct ResponseOptions {
     /// Declares that the request and the response are the bytes that were sent and received. A
     /// response that only a client could have joined, decoded or added to is then rejected.
     pub raw: bool,
+    /// The sampling that the server is expected to give a request without a temperature. Any other
+    /// gives a warning. Never take it from the response.
+    pub default_sampling: Option<DefaultSampling>,
 }
 
 impl Default for ResponseOptions {
@@ -75,6 +79,7 @@ impl Default for ResponseOptions {
             warnings: WarningPolicy::default(),
             log_key: None,
             raw: false,
+            default_sampling: None,
         }
     }
 }
@@ -114,11 +119,12 @@ impl Exchange {
         let Some(proofs) = collector.proofs()? else {
             return Ok(Progress::Downloads(collector.missing));
         };
-        // A proof may also have the answers to other requests, so sampling, gaps and masks are
+        // A proof may also have the answers to other requests, so decodings, gaps and masks are
         // judged later, for each answer that this response uses.
         let is_known = is_known(&self.model_id);
         let options = VerifyOptions::any_statement()
             .any_masks(true)
+            .any_decoding(true)
             .weights_checked(self.options.weights_checked || is_known)
             .source_checked(self.options.source_checked || is_known);
         let options = match proofs.len() {
@@ -135,13 +141,13 @@ impl Exchange {
         if self.kind == Kind::Embedding {
             return self.conclude(self.check_encoder(&files, &model)?);
         }
-        let check = |dialect| Replay::check_in(self, &model, dialect);
-        let verified = check(Dialect::Current).or_else(|error| {
-            let mut older = Dialect::ALL
-                .into_iter()
-                .filter(|&dialect| dialect != Dialect::Current);
-            older.find_map(|dialect| check(dialect).ok()).ok_or(error)
-        });
+        let check =
+            |(terms, dialect): (Terms, Dialect)| Replay::check_in(self, &model, terms, dialect);
+        let in_dialect = |dialect| self.terms.iter().map(move |&terms| (terms, dialect));
+        let mut readings = Dialect::ALL.into_iter().flat_map(in_dialect);
+        // The first reading is the usual one, so its error is the most useful.
+        let verified = check(readings.next().unwrap_or_default())
+            .or_else(|error| readings.find_map(|other| check(other).ok()).ok_or(error));
         self.conclude(verified?)
     }
 }

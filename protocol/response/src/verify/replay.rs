@@ -4,13 +4,10 @@ use super::answer::Answer;
 use super::error::{Mismatch, ResponseError, malformed, unusable_request};
 use super::verdict::Findings;
 use super::{Exchange, MAX_SKEW_SECONDS, VerifiedChoice, VerifiedMessage};
-use crate::reply::{
-    Abilities, Dialect, EncodedPrompt, Kind, Request, RequestError, RequestRules, STRICT,
-    read_request,
-};
+use crate::reply::{Abilities, Dialect, EncodedPrompt, Kind, Request, RequestError, STRICT, Terms};
 use crate::schema::{Constraint, Vocabulary};
 use crate::warnings::{WarningCode, Warnings};
-use obelysk_protocol::circuit::lists::{TokenMask, check_model};
+use obelysk_protocol::circuit::lists::{TokenMask, check_model, supports_decoding};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Verdict, Warning};
 use obelysk_text::chat::Template;
@@ -98,13 +95,14 @@ impl Exchange {
     }
 }
 
-/// A request as a server of one dialect reads it.
+/// A request as a server of one dialect and with some terms reads it.
 pub(super) struct Replay<'a> {
     pub exchange: &'a Exchange,
     pub model: &'a ProvedModel,
+    terms: Terms,
     pub request: Request,
     pub prompts: Vec<EncodedPrompt>,
-    /// Whether the server left out sampling, or top-k and top-p, that the model can prove.
+    /// Whether the server left out sampling, or options, that the model can prove.
     pub declined_sampling: bool,
     /// The parameters that even a server that declines nothing would ignore.
     unobeyable: Vec<String>,
@@ -119,9 +117,10 @@ impl<'a> Replay<'a> {
     pub fn check_in(
         exchange: &'a Exchange,
         model: &'a ProvedModel,
+        terms: Terms,
         dialect: Dialect,
     ) -> Result<Findings, ResponseError> {
-        let mut current = Self::new(exchange, model, dialect)?;
+        let mut current = Self::new(exchange, model, terms, dialect)?;
         if !current.request.may_be_constrained() {
             return current.check();
         }
@@ -132,21 +131,32 @@ impl<'a> Replay<'a> {
         let error = match is_constrained {
             // Only without a schema can a server answer with no masks at all.
             Ok(()) if is_waived && !has_schema => Mismatch::Masks(0).into(),
+            Ok(()) if !current.request.level.has_grammar_2() => Mismatch::Masks(0).into(),
             Ok(()) => match current.check() {
                 Ok(findings) => return Ok(findings),
                 Err(error) => error,
             },
             Err(error) => error,
         };
-        let Some(request) = unconstrained.released() else {
+        let is_new = has_schema && unconstrained.decoding.needs_new_verifier();
+        let Some(request) = unconstrained.released().filter(|_| !is_new) else {
             return Err(error);
         };
+        let prompts = model.encode(&request, dialect, exchange.created)?;
+        // A client that asks for the proof of release 0.2.0 gets grammar 1 at every level. But the
+        // prompt is that of the level, if it is known.
+        if request.has_known_level()
+            && request.level.has_grammar_2()
+            && !current.has_prompts(&prompts)
+        {
+            return Err(error);
+        }
         if current.request.decoding.constraint.is_some() {
             // Some strict tools could have been obeyed, so ignoring all of them is a waiver.
             current.unobeyable.retain(|name| name != STRICT);
         }
         let mut released = Self {
-            prompts: model.encode(&request, dialect, exchange.created)?,
+            prompts,
             request,
             ..current
         };
@@ -166,7 +176,9 @@ impl<'a> Replay<'a> {
     fn constrain(&mut self) -> Result<(), ResponseError> {
         let can_mask = check_model(&self.model.registered).is_ok();
         if let Some(vocabulary) = can_mask.then(|| self.model.vocabulary()).flatten() {
-            let constrained = self.request.constrain(&mut self.prompts, vocabulary);
+            let constrained = self
+                .request
+                .constrain_at_level(&mut self.prompts, vocabulary);
             constrained.map_err(refused)?;
         }
         let is_about_strict = |name: &String| name.ends_with(".strict");
@@ -180,38 +192,37 @@ impl<'a> Replay<'a> {
     fn new(
         exchange: &'a Exchange,
         model: &'a ProvedModel,
+        terms: Terms,
         dialect: Dialect,
     ) -> Result<Self, ResponseError> {
-        let rules = RequestRules {
-            dialect,
-            ..RequestRules::default()
-        };
-        let read = |abilities| {
-            read_request(exchange.kind, &exchange.body, rules, |_| abilities).map_err(refused)
-        };
-        let mut abilities = Abilities {
+        let abilities = Abilities {
             logit_fraction: model.registered.descriptor.logit_fraction(),
             can_truncate: check_model(&model.registered).is_ok(),
+            can_compose: supports_decoding(&model.registered),
             ..Abilities::ALL
         };
-        let unobeyable = read(abilities)?.ignored;
-        // A server may declare that it did not sample, or not with top-k and top-p. The request
-        // then lists those parameters as ignored, which gives a warning.
-        let is_waived = |name: &str| {
-            exchange.declares_ignored(name) && !unobeyable.iter().any(|other| other == name)
-        };
-        if is_waived("temperature") {
-            abilities.logit_fraction = None;
+        let is_ignored = |name: &str| exchange.declares_ignored(name);
+        let served = terms
+            .read_as_served(
+                exchange.kind,
+                &exchange.body,
+                dialect,
+                abilities,
+                is_ignored,
+            )
+            .map_err(refused)?;
+        // Under other terms, the response would be compared with another number of answers.
+        if served.request.answer_prompts().count() != exchange.choice_count {
+            return Err(malformed("it does not have the requested number of choices").into());
         }
-        abilities.can_truncate &= !is_waived("top_k") && !is_waived("top_p");
-        let request = read(abilities)?;
         Ok(Self {
             exchange,
             model,
-            declined_sampling: request.ignored != unobeyable,
-            unobeyable,
-            prompts: model.encode(&request, dialect, exchange.created)?,
-            request,
+            terms,
+            declined_sampling: served.request.ignored != served.unobeyable,
+            unobeyable: served.unobeyable,
+            prompts: model.encode(&served.request, dialect, exchange.created)?,
+            request: served.request,
         })
     }
 
@@ -246,7 +257,7 @@ impl<'a> Replay<'a> {
         if self.request.dialect == Dialect::Current {
             return Ok(());
         }
-        let mut current = Replay::new(self.exchange, self.model, Dialect::Current)?;
+        let mut current = Replay::new(self.exchange, self.model, self.terms, Dialect::Current)?;
         if let Some(constraint) = &self.request.decoding.constraint {
             // An earlier dialect skips reasoning before JSON, so its answer continues that prompt.
             for (prompt, _) in &mut current.request.prompts {
@@ -323,6 +334,7 @@ impl<'a> Replay<'a> {
              from the one that the model meant",
         );
         warnings.add_all(WarningCode::EARLIER_DIALECT, self.request.dialect.warning());
+        warnings.append(&self.request.terms().warnings(options.default_sampling));
         warnings
     }
 
@@ -356,7 +368,11 @@ impl<'a> Replay<'a> {
         };
         times.into_iter().any(|time| {
             let prompts = self.model.encode(&self.request, self.request.dialect, time);
-            !prompts.is_ok_and(|other| other.iter().zip(&self.prompts).all(|(a, b)| a.ids == b.ids))
+            !prompts.is_ok_and(|other| self.has_prompts(&other))
         })
+    }
+
+    fn has_prompts(&self, other: &[EncodedPrompt]) -> bool {
+        other.iter().zip(&self.prompts).all(|(a, b)| a.ids == b.ids)
     }
 }

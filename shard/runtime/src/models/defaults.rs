@@ -33,9 +33,14 @@ pub struct Defaults {
     pub separates_reasoning: bool,
     /// Whether a payment of `all` leaves digits and dust that could identify the payer.
     pub rounds_payments: bool,
+    /// The later release that kept the recipe of `release`, and changed only other defaults.
+    revision: Option<&'static str>,
+    /// Whether `serve` gives an answer without a limit its whole default length, instead of counting
+    /// a short prompt towards it.
+    pub has_full_default_answers: bool,
 }
 
-/// Every release that changed a default, oldest first. Never edit an entry: append one.
+/// Every release that changed the recipe, oldest first. Never edit an entry: append one.
 pub const RELEASES: &[Defaults] = &[
     Defaults {
         release: "4107a5c",
@@ -45,6 +50,8 @@ pub const RELEASES: &[Defaults] = &[
         separates_text_parts: false,
         separates_reasoning: false,
         rounds_payments: false,
+        revision: None,
+        has_full_default_answers: false,
     },
     Defaults {
         release: "7ca264fa",
@@ -54,6 +61,8 @@ pub const RELEASES: &[Defaults] = &[
         separates_text_parts: true,
         separates_reasoning: false,
         rounds_payments: true,
+        revision: None,
+        has_full_default_answers: false,
     },
     Defaults {
         release: "0.2.0",
@@ -71,10 +80,20 @@ pub const RELEASES: &[Defaults] = &[
         separates_text_parts: true,
         separates_reasoning: true,
         rounds_payments: true,
+        revision: None,
+        has_full_default_answers: false,
     },
 ];
 
-/// Version numbers that are not in [`RELEASES`], each with the entry whose defaults it has. The
+/// The releases that changed other defaults, oldest first. Known ids and earlier programs still find
+/// their recipe under `release`.
+const REVISIONS: &[Defaults] = &[Defaults {
+    revision: Some("0.2.2"),
+    has_full_default_answers: true,
+    ..RELEASES[2]
+}];
+
+/// Version numbers that are not in [`RELEASES`] or [`REVISIONS`], each with the entry whose defaults it has. The
 /// releases before 0.2.0 all called themselves 0.1.0, so files name them by their commits.
 const VERSIONS: [(&str, &str); 3] = [
     ("0.1.1", "4107a5c"),
@@ -92,7 +111,7 @@ pub fn version_of(release: &str) -> &str {
 }
 
 /// The defaults of a new home folder.
-pub const LATEST: Defaults = RELEASES[RELEASES.len() - 1];
+pub const LATEST: Defaults = REVISIONS[REVISIONS.len() - 1];
 /// The defaults of the last release that wrote no record.
 const UNRECORDED: Defaults = RELEASES[1];
 
@@ -100,6 +119,9 @@ const UNRECORDED: Defaults = RELEASES[1];
 struct Record {
     format: u32,
     release: String,
+    /// Releases before 0.2.2 skip this key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    revision: Option<String>,
 }
 
 impl Default for Defaults {
@@ -123,7 +145,10 @@ impl Defaults {
         serde_json::from_slice::<Record>(&bytes)
             .ok()
             .filter(|record| record.format == RECORD_FORMAT)
-            .and_then(|record| Self::named(&record.release))
+            .and_then(|record| {
+                let revision = record.revision.as_deref().and_then(Self::named);
+                revision.or_else(|| Self::named(&record.release))
+            })
             .ok_or_else(|| Error::UnknownDefaults(path.display().to_string()))
     }
 
@@ -132,10 +157,8 @@ impl Defaults {
             .iter()
             .find(|(version, _)| *version == release)
             .map_or(release, |(_, entry)| entry);
-        RELEASES
-            .iter()
-            .copied()
-            .find(|known| known.release == release)
+        let mut all = RELEASES.iter().chain(REVISIONS).copied();
+        all.find(|known| known.revision.unwrap_or(known.release) == release)
     }
 
     /// Records these defaults in the folder `home`, unless it has a record.
@@ -150,6 +173,7 @@ impl Defaults {
         let record = Record {
             format: RECORD_FORMAT,
             release: self.release.to_owned(),
+            revision: self.revision.map(str::to_owned),
         };
         write_atomic(&path, &serde_json::to_vec(&record)?)
     }
@@ -159,7 +183,8 @@ impl Defaults {
 pub(crate) fn release_names() -> String {
     let names: Vec<_> = RELEASES
         .iter()
-        .map(|known| version_of(known.release))
+        .chain(REVISIONS)
+        .map(|known| known.revision.unwrap_or(version_of(known.release)))
         .collect();
     names.join(" or ")
 }

@@ -35,8 +35,8 @@ pub use obelysk_response::receipt::{
     InvalidLogKey, LogKey, ReceiptError, SignedChoice, VerifiedReceipt,
 };
 pub use obelysk_response::verify::{
-    Mismatch, ResponseError, ResponseOptions, VerifiedCall, VerifiedChoice, VerifiedMessage,
-    VerifiedResponse,
+    DefaultSampling, DefaultSamplingError, Mismatch, ResponseError, ResponseOptions, VerifiedCall,
+    VerifiedChoice, VerifiedMessage, VerifiedResponse,
 };
 pub use obelysk_response::warnings::{
     PolicyError, RefusedWarnings, WarningCode, WarningPolicy, Warnings,

@@ -3,6 +3,7 @@
 use super::*;
 use obelysk_model::infer::generate_batch;
 use obelysk_model::toy::{self, Int16Toy};
+use obelysk_protocol::circuit::decoding::Decoding;
 
 /// Returns the tokens of a completion, and whether its masks ended it.
 async fn collect(mut events: UnboundedReceiver<Result<Event, ApiError>>) -> (Vec<u32>, bool) {
@@ -38,8 +39,7 @@ async fn a_blocked_mask_delays_only_its_own_completion() {
         let (events, receiver) = unbounded_channel();
         let request = CompletionRequest {
             prompt: prompt.to_vec(),
-            sampling: None,
-            truncation: None,
+            decoding: Decoding::default(),
             max_tokens: 8,
             cache_scope: None,
         };

@@ -13,7 +13,7 @@ use obelysk_coordinator_core::DEFAULT_PRIORITY;
 use obelysk_coordinator_server::AUDIT_CLIENT;
 use obelysk_endpoint::audit::{Criteria, ReportEntry, check_proof_matches};
 use obelysk_endpoint::encode;
-use obelysk_endpoint::log::{Body, Decoding, Kind, Line};
+use obelysk_endpoint::log::{AnswerDecoding, Body, Kind, Line, given_completion};
 use obelysk_model::infer::int16::score::Measured;
 use obelysk_node::ModelFolder;
 use obelysk_node::job_bytes::JobSpec;
@@ -42,9 +42,9 @@ pub struct ModelAnswers<'a> {
     remote: Option<&'a ClusterClient>,
     /// Answers that have no proof yet.
     pending: Vec<IndexedAnswer>,
-    /// The answers that an upstream served or that have a schema, top-k or top-p, by their indices
+    /// The answers that an upstream served or that have a constraint or options, by their indices
     /// in the report. Their proofs state token lists.
-    decodings: BTreeMap<usize, Decoding>,
+    decodings: BTreeMap<usize, AnswerDecoding>,
     /// The lists and gaps of those answers, once the model has run over them.
     measured: BTreeMap<usize, Measured>,
 }
@@ -167,12 +167,13 @@ impl<'a> ModelAnswers<'a> {
                 .models
                 .get(&line.model_id)
                 .zip(decoding.constraint.as_ref());
-            let given = decoding.given_completion(&body.ids, line.sequence());
-            let measured =
-                match inputs.map(|(model, constraint)| model.masks(constraint, line, body)) {
-                    Some(Ok(masks)) => runner.reproduce_masked(self.model, &given, masks)?,
-                    _ => None,
-                };
+            let given = given_completion(decoding, &body.ids, line.sequence());
+            let measured = match inputs
+                .map(|(model, constraint)| model.masks(constraint, line, body))
+            {
+                Some(Ok(masks)) => runner.reproduce_masked(out, self.model, given.masked(masks))?,
+                _ => None,
+            };
             entries[*entry_index].same = Some(measured.is_some());
             self.measured
                 .extend(measured.map(|measured| (*entry_index, measured)));
@@ -180,7 +181,7 @@ impl<'a> ModelAnswers<'a> {
         }
         for group in listed.chunks(RERUN_BATCH_SIZE) {
             let given = |(entry_index, line, body): &&IndexedAnswer| {
-                self.decodings[entry_index].given_completion(&body.ids, line.sequence())
+                given_completion(&self.decodings[entry_index], &body.ids, line.sequence())
             };
             let given: Vec<_> = group.iter().map(given).collect();
             let results = runner.measure(out, self.model, &given)?;
@@ -252,7 +253,9 @@ impl<'a> ModelAnswers<'a> {
         entries: &mut [ReportEntry],
     ) -> Result<Result<(), Rejection>, Failure> {
         let bytes = read_bounded(file, MAX_PROOF_BYTES)?;
-        let options = VerifyOptions::any_statement().any_masks(true);
+        let options = VerifyOptions::any_statement()
+            .any_masks(true)
+            .any_decoding(true);
         let verdict = match verify(&self.model.registered, &bytes, &options) {
             Ok(verdict) => verdict,
             Err(error) => return Ok(Err(error)),
@@ -266,9 +269,15 @@ impl<'a> ModelAnswers<'a> {
                     .measured
                     .get(entry_index)
                     .map(|measured| &measured.score);
-                let [proved, expected] =
+                let [proved_masks, masks] =
                     [proved, measured].map(|score| score.map_or(&[][..], CompletionScore::masks));
-                proved == expected
+                let logged = self.decodings.get(entry_index).cloned().unwrap_or_default();
+                let has_decoding = |score: &CompletionScore| {
+                    let logged = logged.sampled(score.decoding().sampling());
+                    logged.first_difference(score.decoding()).is_none()
+                };
+                proved_masks == masks
+                    && proved.is_none_or(has_decoding)
                     && check_proof_matches(accepted, sequence_index, line, body).is_ok()
             }) {
                 entries[entry_index].proof = Some((name.clone(), sequence_index));

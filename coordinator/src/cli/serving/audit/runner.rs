@@ -59,15 +59,20 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Generates a logged answer again from its masks. Returns `None` if the model gives another.
+    /// Checks a logged answer under its masks. Returns `None` if the model gives another.
     pub fn reproduce_masked(
         &self,
+        out: &Out,
         model: &ModelFolder,
-        given: &GivenCompletion,
-        masks: Vec<TokenMask>,
+        given: GivenCompletion,
     ) -> Result<Option<Measured>, Failure> {
+        // Measuring checks each token too. Masks alone are generated again, which every cluster can do.
+        if !given.decoding().is_plain() {
+            let measured = self.measure(out, model, &[given])?.pop().flatten();
+            return Ok(measured.filter(|measured| measured.score.is_exact()));
+        }
         let descriptor = &model.registered.descriptor;
-        let measured = Measured::from_lists(descriptor, given, SequenceLists::masked(masks));
+        let measured = Measured::from_lists(descriptor, &given, SequenceLists::default());
         let (Ok(measured), Ok(())) = (measured, check_model(&model.registered)) else {
             return Ok(None);
         };

@@ -1,0 +1,167 @@
+//! Defines the level of a response: the oldest release whose verifier must accept it.
+//!
+//! Everything that an earlier verifier would reject depends on this level, and on no other switch.
+//! Code asks one of the level's questions, such as [`VerifierLevel::has_grammar_2`], so that this
+//! file lists what each release added.
+
+use super::decoding::parameter_names;
+use super::error::RequestError;
+use super::fields::Fields;
+use super::parameters::{Fallback, Parameter};
+use super::response_format::{self, VLLM_PARAMETERS};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::fmt;
+use std::str::FromStr;
+
+/// The field in which a request, and a response's `obelysk`, name a level.
+pub const OLDEST_VERIFIER: &str = "oldest_verifier";
+
+/// The oldest release whose verifier must accept a response. Later releases are greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "&str")]
+#[non_exhaustive]
+pub enum VerifierLevel {
+    /// Release 0.2.0.
+    V0_2_0,
+    /// Release 0.2.1.
+    #[default]
+    V0_2_1,
+    /// Release 0.2.2.
+    V0_2_2,
+}
+
+/// The error for a text that names no level of this release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("must be one of {}", VerifierLevel::ALL.map(VerifierLevel::as_str).join(", "))]
+#[non_exhaustive]
+pub struct UnknownLevel;
+
+impl VerifierLevel {
+    /// All levels, oldest first.
+    pub const ALL: [Self; 3] = [Self::V0_2_0, Self::V0_2_1, Self::V0_2_2];
+    /// The level of this release.
+    pub const NEWEST: Self = Self::ALL[Self::ALL.len() - 1];
+
+    /// Returns the release's version.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::V0_2_0 => "0.2.0",
+            Self::V0_2_1 => "0.2.1",
+            Self::V0_2_2 => "0.2.2",
+        }
+    }
+
+    /// Whether schemas and strict tools follow grammar 2.
+    #[must_use]
+    pub fn has_grammar_2(self) -> bool {
+        self >= Self::V0_2_1
+    }
+
+    /// Whether an answer's own proof may wait until a client asks for it.
+    #[must_use]
+    pub fn defers_own_proofs(self) -> bool {
+        self >= Self::V0_2_1
+    }
+
+    /// Whether a reranker truncates documents that it could take whole.
+    #[must_use]
+    pub fn truncates_documents(self) -> bool {
+        self >= Self::V0_2_1
+    }
+
+    /// Whether all options of a decoding and all constraints are obeyed, also together.
+    #[must_use]
+    pub fn composes_options(self) -> bool {
+        self >= Self::V0_2_2
+    }
+
+    /// Whether a request without a temperature gets the server's default sampling.
+    #[must_use]
+    pub fn has_default_sampling(self) -> bool {
+        self >= Self::V0_2_2
+    }
+
+    /// Whether responses and receipts name the level. Earlier verifiers know no such field.
+    #[must_use]
+    pub fn is_announced(self) -> bool {
+        self >= Self::V0_2_2
+    }
+
+    /// Consumes the level that a request names.
+    pub(super) fn take(fields: &mut Fields) -> Result<Option<Self>, RequestError> {
+        let named: Option<String> = fields.take(OLDEST_VERIFIER, "a version, as a text")?;
+        let unknown =
+            |error: UnknownLevel| RequestError::invalid_value(OLDEST_VERIFIER, &error.to_string());
+        named.map(|name| name.parse().map_err(unknown)).transpose()
+    }
+
+    /// Returns the level for a request that needs `self`, because earlier releases refuse its
+    /// `parameter`. No client of theirs can rely on an answer to it, unless it names such a level.
+    pub(super) fn required_by(
+        self,
+        parameter: &str,
+        named: Option<Self>,
+    ) -> Result<Self, RequestError> {
+        let Some(named) = named.filter(|&named| named < self) else {
+            return Ok(self);
+        };
+        let text = format!(
+            "the verifier of release {named} cannot check this `{parameter}`: remove it, or set \
+             `{OLDEST_VERIFIER}` to {self}"
+        );
+        Err(RequestError::invalid_field(
+            "unsupported_value",
+            parameter,
+            text,
+        ))
+    }
+}
+
+/// Returns a parameter for which release 0.2.1 refuses the request, and that later ones obey.
+pub(super) fn refused_by_0_2_1(fields: &Fields, strict_parameters: bool) -> Option<&'static str> {
+    let is_refused = |name: &&str| {
+        let parameter = Parameter::named(name).filter(|_| fields.effective(name).is_some());
+        parameter.is_some_and(|parameter| matches!(parameter.fallback, Fallback::Refuse(_)))
+    };
+    let beside_schema = response_format::has_format(fields).then_some("logprobs");
+    let unless_skipped = VLLM_PARAMETERS.into_iter().filter(|_| strict_parameters);
+    let mut names = parameter_names().chain(beside_schema).chain(unless_skipped);
+    names.find(is_refused)
+}
+
+impl fmt::Display for VerifierLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for VerifierLevel {
+    type Err = UnknownLevel;
+
+    fn from_str(text: &str) -> Result<Self, UnknownLevel> {
+        let mut all = Self::ALL.into_iter();
+        all.find(|level| level.as_str() == text).ok_or(UnknownLevel)
+    }
+}
+
+impl TryFrom<String> for VerifierLevel {
+    type Error = UnknownLevel;
+
+    fn try_from(text: String) -> Result<Self, UnknownLevel> {
+        text.parse()
+    }
+}
+
+impl From<VerifierLevel> for &str {
+    fn from(level: VerifierLevel) -> Self {
+        level.as_str()
+    }
+}
+
+impl From<VerifierLevel> for Value {
+    fn from(level: VerifierLevel) -> Self {
+        level.as_str().into()
+    }
+}
