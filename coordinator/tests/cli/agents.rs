@@ -206,9 +206,15 @@ fn a_server_that_does_not_obey_a_strict_tool_gets_a_warning() {
     );
 }
 
-/// Verifies each exchange with the npm package of release 0.2.0, which asks the server for proofs.
-/// Returns `None` if that package or Node is missing.
-fn verify_as_released(home: &TestHome, server: &Server, saved: &[Value]) -> Option<Value> {
+/// Verifies each exchange with the npm package of a release's commit, which asks the
+/// server for proofs. Returns for each whether it is constrained, or else the error. Returns `None`
+/// if that package or Node is missing.
+pub fn verify_as_released(
+    commit: &str,
+    home: &TestHome,
+    server: &Server,
+    saved: &[Value],
+) -> Option<Value> {
     const SCRIPT: &str = r#"
         import { verifyResponse } from "./node.js";
         const [saved, server] = JSON.parse(process.argv[1]);
@@ -225,7 +231,7 @@ fn verify_as_released(home: &TestHome, server: &Server, saved: &[Value]) -> Opti
         "obelysk_text.wasm",
         "obelysk_verify.wasm",
     ] {
-        let object = format!("c9cbc35e:protocol/bindings/npm/{file}");
+        let object = format!("{commit}:protocol/bindings/npm/{file}");
         let mut git = Command::new("git");
         git.current_dir(golden_path("")).args(["show", &object]);
         let shown = git.output().ok().filter(|shown| shown.status.success())?;
@@ -264,7 +270,7 @@ fn released_verifiers_accept_the_answers_that_their_release_gives_too() {
     // The same answer also has a proof of grammar 2.
     fetch(&home, &server, &saved[0]["response"]);
     assert_eq!(warnings(&home, &saved[0]), [""; 0]);
-    match verify_as_released(&home, &server, &saved) {
+    match verify_as_released("c9cbc35e", &home, &server, &saved) {
         Some(constrained) => assert_eq!(constrained, json!([true, true, false, false])),
         None => println!("SKIPPED: the verifier of 0.2.0 needs Node, git and the commit c9cbc35e"),
     }
@@ -289,6 +295,9 @@ fn an_answer_ends_at_the_limit_on_masks_and_a_hostile_schema_is_refused() {
     let long = exchange(&server, CHAT, &ask("L", json!({ "response_format": text })));
     assert_eq!(parts(&long["response"])[3], "length");
     assert_eq!(long["response"]["usage"]["completion_tokens"], 1024);
+    let longer = json!({ "response_format": text, "max_tokens": 1030, "oldest_verifier": "0.2.2" });
+    let longer = exchange(&server, CHAT, &ask("L", longer));
+    assert_eq!(longer["response"]["usage"]["completion_tokens"], 1030);
 
     let exponential = json!({ "type": "string", "pattern": "^(a|b)*a(a|b){40}$" });
     let oversized = json!({ "title": "a".repeat(1 << 16) });

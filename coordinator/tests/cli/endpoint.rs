@@ -73,11 +73,16 @@ impl Server {
     }
 
     pub fn spawn(command: &mut Command) -> Self {
-        let mut child = command
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("starts");
+        Self::await_address(command.stderr(Stdio::null()))
+    }
+
+    /// Like [`Self::spawn`], but writes the server's notes to a file.
+    pub fn spawn_with_log(command: &mut Command, log: &Path) -> Self {
+        Self::await_address(command.stderr(std::fs::File::create(log).expect("created")))
+    }
+
+    fn await_address(command: &mut Command) -> Self {
+        let mut child = command.stdout(Stdio::piped()).spawn().expect("starts");
         let mut line = String::new();
         BufReader::new(child.stdout.take().expect("piped"))
             .read_line(&mut line)

@@ -51,6 +51,7 @@ mod inputs;
 mod joining;
 mod journeys;
 mod known;
+mod levels;
 mod live_audit;
 mod logit_scale;
 mod manual;

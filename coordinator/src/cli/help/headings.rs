@@ -51,7 +51,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             ),
             (
                 "API requests and responses",
-                "prompt-from response extra-proof sent-at unfinished log-key",
+                "prompt-from response extra-proof sent-at unfinished log-key default-sampling",
             ),
             ("Warnings", "strict allow"),
             ("Expected sampling", "sampled temperature seed top-k top-p"),
@@ -99,7 +99,8 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             ),
             (
                 "Generation",
-                "sampling strict-parameters hidden-sampling max-tokens",
+                "sampling default-sampling oldest-verifier strict-parameters hidden-sampling \
+                 max-tokens",
             ),
             (
                 "Upstream engine",

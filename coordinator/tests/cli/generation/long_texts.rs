@@ -28,7 +28,7 @@ fn request(prompt_tokens: usize) -> Value {
 }
 
 #[test]
-fn the_default_is_the_context_and_a_setting_is_obeyed_and_named_or_refused() {
+fn the_default_is_the_context_and_a_setting_is_obeyed_and_named_or_lowered() {
     let home = long_model_home();
     let refusal = |server: &Server, tokens| {
         let error = &server.post("/v1/completions", &[], &request(tokens)).json()["error"];
@@ -44,27 +44,32 @@ fn the_default_is_the_context_and_a_setting_is_obeyed_and_named_or_refused() {
     let scored = with(&request(4200), json!({ "echo": true, "logprobs": 1 }));
     let refused = server.post("/v1/completions", &[], &scored);
     assert!(refused.status == 400 && refused.body.contains("is 4096 tokens"));
-    let uncapped = json!({ "model": "tiny", "prompt": vec![7; 1022], "max_tokens": -1 });
-    let response = server.post("/v1/completions", &[], &uncapped).json();
-    assert_eq!(response["usage"]["total_tokens"], 1024);
-    drop(server);
+    // The bias keeps the answer from ending by itself.
+    let uncapped = json!({
+        "model": "tiny", "prompt": vec![7; 1022], "max_tokens": -1, "logit_bias": { "7": 100 },
+    });
+    let answer_tokens = |server: Server| {
+        server.post("/v1/completions", &[], &uncapped).json()["usage"]["completion_tokens"].take()
+    };
+    assert_eq!(answer_tokens(server), 1024);
+    // A home folder of release 0.2.1 has this record.
+    home.write("home/defaults.json", br#"{"format":1,"release":"0.2.0"}"#);
+    assert_eq!(answer_tokens(Server::start(&home, &["--prove", "none"])), 2);
 
     let server = Server::start(&home, &["--prove", "none", "--max-tokens", "4200"]);
     let message = refusal(&server, 4200);
     assert!(message.contains("is 4200 tokens") && message.contains("--max-tokens"));
     drop(server);
 
-    let refused = home.run(&[
-        "serve",
-        "--model",
-        "tiny",
-        "--port",
-        "0",
-        "--max-tokens",
-        "8192",
-    ]);
-    let stderr = refused.expect(2).stderr;
-    assert!(stderr.contains("at most 4300 tokens"), "{stderr}");
+    let mut command = home.command(&["serve", "--json", "--model", "tiny", "--port", "0"]);
+    command.args(["--prove", "none", "--max-tokens", "8192"]);
+    let server = Server::spawn_with_log(&mut command, &home.path("serve.log"));
+    assert!(refusal(&server, CONTEXT).contains("maximum context length is 4300"));
+    let log = String::from_utf8(home.read("serve.log")).unwrap();
+    assert!(
+        log.contains("at most 4300 tokens") && log.contains("8192 is lowered"),
+        "{log}"
+    );
 }
 
 #[test]

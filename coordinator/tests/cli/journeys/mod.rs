@@ -45,6 +45,9 @@ enum Choice {
     Attached,
     /// `prove --detach`, and then `job fetch`.
     Detached,
+    DefaultLevel,
+    /// `serve --oldest-verifier 0.2.2`, at which constraints come with sampling options and a bias.
+    NewestLevel,
 }
 
 /// A journey takes one choice from each row.
@@ -61,6 +64,7 @@ const CHOICES: &[&[Choice]] = &[
     &[Grouped, Ungrouped],
     &[OneTurn, Conversation],
     &[Attached, Detached],
+    &[DefaultLevel, NewestLevel],
 ];
 
 /// Choices that do not arise in one process.
@@ -101,28 +105,28 @@ macro_rules! journeys {
 
 journeys! {
     #[ignore = "ci: Poseidon hashes slowly"]
-    local_poseidon:      OneProcess                                      Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
-    local_sampled:       OneProcess                                      Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
-    local_upstream:      OneProcess                                      Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
+    local_poseidon:      OneProcess                                      DefaultLevel Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
+    local_sampled:       OneProcess                                      NewestLevel  Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
+    local_upstream:      OneProcess                                      DefaultLevel Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
-    local_gpu:           OneProcess                                      Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
+    local_gpu:           OneProcess                                      DefaultLevel Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
     #[ignore = "long: Poseidon hashes slowly"]
-    registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn      Detached;
-    registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
-    registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation Detached;
-    pushed_upstream:     OneCoordinator    Pushed            Quic Folder Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation Attached;
-    pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn      Attached;
-    replicated:          ThreeCoordinators ClusterRegistered Quic Folder Cpu Greedy   Plain  Dense   Blake2s  Grouped   Conversation Attached;
-    pushed_experts:      OneCoordinator    Pushed            Tcp  Folder Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn      Attached;
-    replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket Cpu Sampled  Hidden Experts Blake2s  Grouped   OneTurn      Detached;
+    registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn      Detached;
+    registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
+    registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket DefaultLevel Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation Detached;
+    pushed_upstream:     OneCoordinator    Pushed            Quic Folder DefaultLevel Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation Attached;
+    pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket DefaultLevel Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn      Attached;
+    replicated:          ThreeCoordinators ClusterRegistered Quic Folder NewestLevel  Cpu Greedy   Plain  Dense   Blake2s  Grouped   Conversation Attached;
+    pushed_experts:      OneCoordinator    Pushed            Tcp  Folder DefaultLevel Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn      Attached;
+    replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket NewestLevel  Cpu Sampled  Hidden Experts Blake2s  Grouped   OneTurn      Detached;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
-    replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket Gpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn      Detached;
+    replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket NewestLevel  Gpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn      Detached;
     #[ignore = "long: Poseidon hashes slowly"]
-    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket Cpu Sampled  Plain  Dense   Poseidon Ungrouped OneTurn      Attached;
+    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket DefaultLevel Cpu Sampled  Plain  Dense   Poseidon Ungrouped OneTurn      Attached;
     #[ignore = "long: Poseidon hashes slowly"]
-    poseidon_groups:     OneCoordinator    Pushed            Quic Folder Cpu Greedy   Plain  Dense   Poseidon Grouped   OneTurn      Attached;
+    poseidon_groups:     OneCoordinator    Pushed            Quic Folder NewestLevel  Cpu Greedy   Plain  Dense   Poseidon Grouped   OneTurn      Attached;
     #[ignore = "long: the stand-in GPU interprets every Poseidon hash"]
-    local_gpu_poseidon:  OneProcess                                      Gpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn;
+    local_gpu_poseidon:  OneProcess                                      DefaultLevel Gpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn;
 }
 
 #[test]

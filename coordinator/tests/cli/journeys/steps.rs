@@ -228,6 +228,29 @@ impl<'a> Journey<'a> {
         !self.has(Upstream) && self.has(Plain) && self.has(Blake2s)
     }
 
+    fn can_compose_options(&self) -> bool {
+        self.can_follow_schemas() && self.has(Grouped)
+    }
+
+    fn level_flags(&self) -> &'static str {
+        if self.has(NewestLevel) {
+            "--oldest-verifier 0.2.2"
+        } else {
+            ""
+        }
+    }
+
+    /// Adds options that change no scripted answer to a request, where they compose with constraints.
+    fn with_options(&self, request: Value) -> Value {
+        if !(self.has(NewestLevel) && self.can_compose_options()) {
+            return request;
+        }
+        let options = json!({
+            "temperature": 0.1, "seed": 42, "top_p": 0.5, "presence_penalty": 0.1, "logit_bias": { "7": -1 },
+        });
+        with(&request, options)
+    }
+
     fn hashes_slowly(&self) -> bool {
         self.has(Poseidon) || self.has(Gpu)
     }
@@ -432,7 +455,7 @@ impl<'a> Journey<'a> {
     fn follow_a_schema(&self, model: &str) {
         let client = self.client();
         let (server, _) = self.serve("--batch-wait 1s");
-        let request = self.schema_request();
+        let request = self.with_options(self.schema_request());
         let reply = server.post("/v1/completions", &[], &request);
         assert_eq!(reply.status, 200, "{}", reply.body);
         let response = reply.json();
@@ -462,11 +485,12 @@ impl<'a> Journey<'a> {
         // The stand-in GPU would take long to prove this, and has just proved other masks.
         let is_proved = quick_or_long(self.has(Cpu), true);
         let serve = format!(
-            "serve --model agent --port 0 --prove asked {}",
+            "serve --model agent --port 0 --prove asked {} {}",
+            self.level_flags(),
             self.prover_flags
         );
         let server = Server::spawn(&mut client.command(&serve));
-        let mut request = agents::agent_request();
+        let mut request = self.with_options(agents::agent_request());
         request["model"] = json!("agent");
         request["prove"] = json!(is_proved);
         let response = server.post("/v1/chat/completions", &[], &request).json();
@@ -490,7 +514,11 @@ impl<'a> Journey<'a> {
 
     /// Starts a server, and the upstream engine if the journey has one.
     fn serve(&self, flags: &str) -> (Server, Option<InexactEngine>) {
-        let mut serve = format!("serve --model tiny --port 0 {flags} {}", self.prover_flags);
+        let level = self.level_flags();
+        let mut serve = format!(
+            "serve --model tiny --port 0 {flags} {level} {}",
+            self.prover_flags
+        );
         let upstream = self
             .has(Upstream)
             .then(|| InexactEngine::start(&self.owner.home, Dialect::Vllm));
@@ -555,6 +583,11 @@ impl<'a> Journey<'a> {
             let refusal = server.post("/v1/completions", &[], &self.schema_request());
             assert_eq!(refusal.status, 400, "{}", refusal.body);
             assert_eq!(refusal.json()["error"]["param"], "response_format");
+        }
+        if !self.can_compose_options() {
+            let penalised = json!({ "model": "tiny", "prompt": "Hi", "presence_penalty": 1 });
+            let refusal = server.post("/v1/completions", &[], &penalised);
+            assert_eq!(refusal.json()["error"]["param"], "presence_penalty");
         }
         let mut request = json!({
             "model": "tiny", "prompt": "Hi", "max_tokens": 3, "return_token_ids": true,

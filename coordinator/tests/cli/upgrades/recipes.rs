@@ -211,7 +211,12 @@ fn a_home_folder_keeps_the_defaults_that_it_began_with() {
 #[test]
 fn a_version_number_selects_the_defaults_of_its_release() {
     let this_release = env!("CARGO_PKG_VERSION");
-    for (version, name) in [("0.1.1", OLD), ("0.1.2", NEW), (this_release, "0.2.0")] {
+    for (version, name) in [
+        ("0.1.1", OLD),
+        ("0.1.2", NEW),
+        ("0.2.1", "0.2.0"),
+        (this_release, "0.2.0"),
+    ] {
         let home = TestHome::empty();
         home.save_integer_toy("integer", 5);
         let register = |defaults: &str, model: &str| {
@@ -219,8 +224,10 @@ fn a_version_number_selects_the_defaults_of_its_release() {
             model_id(&run(&home, defaults, &line).expect(0))
         };
         assert_eq!(register(version, "first"), register(name, "second"));
-        // Release 0.2.0 may read the record, and knows only these names.
-        let record = format!(r#"{{"format":1,"release":"{name}"}}"#);
+        // Release 0.2.0 may read the record, and knows only these names. It skips other keys.
+        let revision = (version == this_release).then_some(r#","revision":"0.2.2""#);
+        let revision = revision.unwrap_or_default();
+        let record = format!(r#"{{"format":1,"release":"{name}"{revision}}}"#);
         assert_eq!(home.read("home/defaults.json"), record.as_bytes());
     }
     let listed = TestHome::empty().run(&["model", "list"]).expect(0).stdout;

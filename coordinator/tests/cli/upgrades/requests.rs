@@ -84,7 +84,7 @@ fn every_request_that_a_release_answered_is_answered() {
         assert_refused(&strict, name, value);
     }
 
-    // Both releases refused these.
+    // Both releases refused these. A bias and a penalty need layer groups, which this model lacks.
     let refused = json!({
         "logit_bias": { "5": 1 }, "max_tokens": "4", "n": 2, "presence_penalty": 1,
         "response_format": { "type": "grammar" }, "stream": "yes",

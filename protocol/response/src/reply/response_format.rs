@@ -36,7 +36,7 @@ pub fn is_structured(fields: &Fields) -> bool {
 }
 
 /// Whether `response_format` asks for another format than text.
-fn has_format(fields: &Fields) -> bool {
+pub fn has_format(fields: &Fields) -> bool {
     fields
         .get(NAME)
         .is_some_and(|format| format["type"] != "text")

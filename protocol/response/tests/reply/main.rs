@@ -5,6 +5,7 @@ mod constraints;
 mod earlier_formats;
 mod exact_schemas;
 mod fields;
+mod levels;
 mod model;
 mod plain_texts;
 mod prompts;

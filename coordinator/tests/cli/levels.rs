@@ -1,0 +1,347 @@
+//! Tests the levels of `serve --oldest-verifier`, and what the newest one obeys: all options together
+//! with constraints, and a default sampling.
+
+use crate::agents::{ask, parts, rate, scripted_home, tools, verify_as_released, warnings};
+use crate::endpoint::Server;
+use crate::journeys::cluster::wait_until;
+use crate::receipts::{
+    CHAT, RESPONSES, assert_fails, auditor_check, exchange, operator_audit, save, sign_envelope,
+    with,
+};
+use crate::structured::{fetch, verify};
+use crate::toy::{RunOutput, TestHome, folder_contents};
+use crate::upstream::audit;
+use serde_json::{Value, json};
+
+const COMPLETIONS: &str = "/v1/completions";
+const NO_WARNINGS: [&str; 0] = [];
+
+/// Returns sampling options with which the model still follows its script.
+fn options() -> Value {
+    json!({
+        "temperature": 0.1, "seed": 3, "top_p": 0.5, "top_k": 20, "min_p": 0.05,
+        "repetition_penalty": 1.01,
+    })
+}
+
+fn verify_saved(home: &TestHome, saved: &Value) -> RunOutput {
+    verify(home, &saved["request"], &saved["response"])
+}
+
+/// Returns an exchange whose request has these fields instead.
+fn requested_with(saved: &Value, fields: Value) -> Value {
+    with(saved, json!({ "request": with(&saved["request"], fields) }))
+}
+
+/// Proves the saved answers in an audit, and puts its only proof into `p.obk`.
+fn prove_in_audit(home: &TestHome) -> Value {
+    let receipts = ["--receipts", "receipts.jsonl"];
+    audit(home, "home/serve", &[&["--prove"][..], &receipts].concat()).expect(0);
+    let report: Value = serde_json::from_slice(&home.read("audit/report.json")).unwrap();
+    let file = report["entries"][0]["proof"][0].as_str().unwrap();
+    home.write("p.obk", &home.read(&format!("audit/{file}")));
+    auditor_check(home, &[&["--json"][..], &receipts].concat())
+        .expect(0)
+        .json()
+}
+
+#[test]
+fn all_options_and_strict_tools_are_obeyed_together_and_no_other_request_fits() {
+    let home = scripted_home();
+    let server = Server::start(&home, &[]);
+    // Earlier releases refuse these three, so the request gets the newest level by itself.
+    let refused_before = json!({
+        "presence_penalty": 0.1, "frequency_penalty": 0.1, "logit_bias": { "7": -100 },
+    });
+    let fields = with(
+        &with(&options(), refused_before),
+        json!({ "tools": tools(4), "logprobs": true }),
+    );
+    let saved = exchange(&server, CHAT, &ask("T", fields));
+    let response = &saved["response"];
+    assert_eq!(
+        parts(response),
+        json!(["Hm.", null, "{\"euros\": 3}", "tool_calls"])
+    );
+    assert_eq!(response["obelysk"]["ignored"], json!([]));
+    assert_eq!(response["obelysk"]["oldest_verifier"], "0.2.2");
+    assert!(response["choices"][0]["logprobs"]["content"][0]["logprob"].is_number());
+    fetch(&home, &server, response);
+    assert_eq!(warnings(&home, &saved), NO_WARNINGS);
+
+    for (name, value, reason) in [
+        ("min_p", json!(0.06), "`min_p`"),
+        ("repetition_penalty", json!(null), "`repetition_penalty`"),
+        ("frequency_penalty", json!(0.2), "`frequency_penalty`"),
+        ("logit_bias", json!({ "8": -100 }), "`logit_bias`"),
+        ("top_p", json!(0.6), "top-k and top-p"),
+        ("tools", tools(3), "the tokens that the request allows"),
+    ] {
+        let other = requested_with(&saved, json!({ name: value }));
+        assert_fails(verify_saved(&home, &other), reason);
+    }
+    let mut lowered = saved.clone();
+    lowered["response"]["obelysk"]["oldest_verifier"] = json!(null);
+    assert_fails(
+        verify_saved(&home, &lowered),
+        "needs the `oldest_verifier` 0.2.2",
+    );
+    // Some clients drop the whole field.
+    lowered["response"]["obelysk"] = json!(null);
+    assert_eq!(warnings(&home, &lowered), NO_WARNINGS);
+
+    for (fields, param) in [
+        (json!({ "logit_bias": { "99999": 1 } }), "logit_bias"),
+        (
+            json!({ "presence_penalty": 1, "oldest_verifier": "0.2.1" }),
+            "presence_penalty",
+        ),
+        (json!({ "oldest_verifier": "0.3.0" }), "oldest_verifier"),
+        (
+            json!({ "model": "misspelt", "presence_penalty": 1 }),
+            "model",
+        ),
+    ] {
+        let refusal = server.post(CHAT, &[], &ask("G", fields));
+        assert_eq!(refusal.json()["error"]["param"], param, "{}", refusal.body);
+    }
+}
+
+#[test]
+fn every_api_is_audited_with_its_options_and_a_bias_needs_a_receipt() {
+    let home = scripted_home();
+    let mut command = home.command(&["serve", "--json", "--model", "tiny", "--port", "0"]);
+    command
+        .args(["--prove", "none"])
+        .env("OBELYSK_OLDEST_VERIFIER", "0.2.2");
+    let server = Server::spawn(&mut command);
+    // The bias dictates this greedy answer, whose seed a recorder has added.
+    let dictated = json!({
+        "model": "tiny", "prompt": "G", "max_tokens": 2, "seed": 9, "logit_bias": { "70": 100 },
+        "return_token_ids": true,
+    });
+    let choices =
+        json!({ "model": "tiny", "input": "G", "structured_outputs": { "choice": ["no"] } });
+    let streamed = json!({ "response_format": rate(), "stream": true });
+    let saved = [
+        exchange(&server, COMPLETIONS, &dictated),
+        exchange(&server, RESPONSES, &with(&choices, options())),
+        exchange(&server, CHAT, &ask("S", with(&streamed, options()))),
+    ];
+    assert_eq!(
+        saved[0]["response"]["choices"][0]["token_ids"],
+        json!([70, 70])
+    );
+    assert_eq!(
+        saved[1]["response"]["output"][0]["content"][0]["text"],
+        "no"
+    );
+    save(&home, &saved);
+    let verdict = prove_in_audit(&home);
+    assert!(!verdict.to_string().contains("_parameter"), "{verdict}");
+    for saved in &saved {
+        assert_eq!(warnings(&home, saved), NO_WARNINGS, "{saved}");
+    }
+    let unbiased = requested_with(&saved[0], json!({ "logit_bias": null }));
+    assert_fails(verify_saved(&home, &unbiased), "`logit_bias`");
+
+    // The server signs a request whose bias or choices it added or replaced.
+    let other_choices = json!({ "structured_outputs": { "choice": ["no", "yes"] } });
+    for (forged, reason) in [
+        (unbiased, "the log has another logit_bias"),
+        (
+            requested_with(&saved[1], other_choices),
+            "the log has another schema",
+        ),
+        (
+            requested_with(&saved[2], json!({ "min_p": 0.5 })),
+            "the log has another min_p",
+        ),
+    ] {
+        save(&home, [&sign_envelope(&home, forged)]);
+        assert_fails(operator_audit(&home, &["--allow-schemas"]), reason);
+    }
+
+    let without_receipts = |flags: &[&str]| {
+        audit(
+            &home,
+            "home/serve",
+            &[&["--evaluate", "--allow-seeds", "any"], flags].concat(),
+        )
+    };
+    assert_fails(
+        without_receipts(&[]),
+        "could have dictated it with its bias",
+    );
+    let allowed = without_receipts(&["--allow-schemas"]).expect(0).stdout;
+    assert!(
+        allowed.contains("for 3 of the answers, no client confirms the bias"),
+        "{allowed}"
+    );
+    // The clients' own requests confirm the options of the two sampled answers.
+    let requests = json!([saved[1]["request"], saved[2]["request"]]);
+    home.write("requests.json", requests.to_string().as_bytes());
+    let confirmed = without_receipts(&["--allow-schemas", "--requests", "requests.json"]).expect(0);
+    assert_eq!(confirmed.json()["seeds_confirmed"], 2);
+    assert!(
+        confirmed
+            .stdout
+            .contains("for 1 of the answers, no client confirms the bias")
+    );
+}
+
+#[test]
+fn the_default_level_answers_as_release_0_2_1_unless_a_request_names_another() {
+    let home = scripted_home();
+    let server = Server::start(&home, &[]);
+    let about = &server.get("/v1/models/tiny", &[]).json()["obelysk"];
+    assert_eq!(about["oldest_verifier"], "0.2.1");
+    assert_eq!(about["verifier_levels"], json!(["0.2.0", "0.2.1", "0.2.2"]));
+    let fields = json!({ "tools": tools(4), "guided_regex": "a" });
+    let request = ask("G", with(&fields, options()));
+    let saved = exchange(&server, CHAT, &request);
+    let claims = saved["response"]["obelysk"].as_object().unwrap();
+    let ignored = [
+        "guided_regex",
+        "min_p",
+        "repetition_penalty",
+        "tools.strict",
+    ];
+    assert_eq!(claims["ignored"], json!(ignored));
+    let released_keys =
+        "ignored model_id proofs receipt sampling seed temperature top_k top_p version";
+    assert!(
+        claims
+            .keys()
+            .all(|key| released_keys.split(' ').any(|it| it == key)),
+        "{claims:?}"
+    );
+    assert!(claims["receipt"].get("oldest_verifier").is_none());
+    fetch(&home, &server, &saved["response"]);
+    assert_eq!(warnings(&home, &saved), ["ignored_parameter"]);
+    match verify_as_released("d9c75eaa", &home, &server, std::slice::from_ref(&saved)) {
+        Some(constrained) => assert_eq!(constrained, json!([false])),
+        None => println!("SKIPPED: the verifier of 0.2.1 needs Node, git and the commit d9c75eaa"),
+    }
+
+    // A server must not answer like this if the request names a higher level.
+    let named = requested_with(&saved, json!({ "oldest_verifier": "0.2.2" }));
+    assert_fails(
+        verify_saved(&home, &named),
+        "needs the `oldest_verifier` 0.2.2",
+    );
+    save(&home, [&sign_envelope(&home, named.clone())]);
+    assert!(
+        operator_audit(&home, &[])
+            .expect(1)
+            .stdout
+            .contains("another `oldest_verifier`")
+    );
+    let obeyed = &exchange(
+        &server,
+        CHAT,
+        &with(&named["request"], json!({ "tools": null })),
+    )["response"];
+    assert_eq!(parts(obeyed)[1], "a");
+    assert_eq!(obeyed["obelysk"]["ignored"], json!([]));
+}
+
+#[test]
+fn level_0_2_0_has_grammar_1_and_fills_the_folder_of_proofs() {
+    let home = scripted_home();
+    home.write(
+        "serve.toml",
+        b"oldest_verifier = '0.2.0'\nbatch_wait_s = 0\n",
+    );
+    let server = Server::start(&home, &["--config", "serve.toml"]);
+    // Grammar 2 would allow `3e-4`, and would keep the model from paying 5 euros.
+    let saved = [
+        ask("E", json!({ "response_format": rate() })),
+        ask("T", json!({ "tools": tools(4) })),
+    ]
+    .map(|request| exchange(&server, CHAT, &request));
+    assert_eq!(parts(&saved[0]["response"])[1], "{\"rate\": 3}");
+    assert_eq!(parts(&saved[1]["response"])[2], "{\"euros\": 5}");
+    assert_eq!(
+        saved[1]["response"]["obelysk"]["ignored"],
+        json!(["tools.strict"])
+    );
+    wait_until("both answers have their own proofs", || {
+        let files = folder_contents(&home.path("home/serve/proofs"));
+        let proofs = files.iter().filter(|(name, _)| name.ends_with(".obk"));
+        (proofs.count() == 2).then_some(())
+    });
+    match verify_as_released("c9cbc35e", &home, &server, &saved) {
+        Some(constrained) => assert_eq!(constrained, json!([true, false])),
+        None => println!("SKIPPED: the verifier of 0.2.0 needs Node, git and the commit c9cbc35e"),
+    }
+    fetch(&home, &server, &saved[0]["response"]);
+    assert_eq!(warnings(&home, &saved[0]), ["grammar_1"]);
+    save(&home, &saved);
+    operator_audit(&home, &[]).expect(0);
+
+    // That release refuses a schema beside `stop`, so no client of it relies on the answer.
+    let stopped = ask(
+        "E",
+        json!({ "response_format": rate(), "stop": "!", "prove": false }),
+    );
+    assert_eq!(
+        parts(&exchange(&server, CHAT, &stopped)["response"])[1],
+        "{\"rate\": 3e-4}"
+    );
+    let named = with(&stopped, json!({ "oldest_verifier": "0.2.0" }));
+    assert_eq!(
+        server.post(CHAT, &[], &named).json()["error"]["param"],
+        "response_format"
+    );
+}
+
+#[test]
+fn a_default_sampling_is_named_and_warned_of_unless_it_is_expected() {
+    let home = scripted_home();
+    let list = "temperature=0.1,top_p=0.5";
+    let server = Server::start(&home, &["--prove", "none", "--default-sampling", list]);
+    let request = ask("G", json!({ "seed": 5, "oldest_verifier": "0.2.2" }));
+    let saved = exchange(&server, CHAT, &request);
+    let claims = &saved["response"]["obelysk"];
+    assert_eq!(
+        claims["default_sampling"],
+        json!({ "temperature": 0.1, "top_p": 0.5 })
+    );
+    assert_eq!(
+        (&claims["seed"], &claims["top_p"]),
+        (&json!(5), &json!(0.5))
+    );
+    // Earlier verifiers would reject it, and a request with a temperature gets what it says.
+    for fields in [
+        json!({ "oldest_verifier": null }),
+        json!({ "temperature": 0 }),
+    ] {
+        let claims = &exchange(&server, CHAT, &with(&request, fields))["response"]["obelysk"];
+        assert_eq!(
+            (&claims["sampling"], &claims["default_sampling"]),
+            (&json!("greedy"), &Value::Null)
+        );
+    }
+
+    save(&home, [&saved]);
+    assert!(
+        prove_in_audit(&home)
+            .to_string()
+            .contains("default_sampling")
+    );
+    assert_eq!(warnings(&home, &saved), ["default_sampling"]);
+    for (expected, is_warned) in [(list, false), ("temperature=0.1", true)] {
+        let line =
+            "verify p.obk --model tiny --json --prompt-from request.json --response response.json";
+        let args: Vec<_> = line
+            .split(' ')
+            .chain(["--default-sampling", expected])
+            .collect();
+        let codes = home.run(&args).expect(0).json()["warning_codes"].to_string();
+        assert_eq!(codes.contains("default_sampling"), is_warned);
+    }
+    let mut hidden = saved.clone();
+    hidden["response"]["obelysk"]["default_sampling"] = json!(null);
+    assert_fails(verify_saved(&home, &hidden), "temperature");
+}
