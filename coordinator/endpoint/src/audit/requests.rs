@@ -49,10 +49,13 @@ struct RecordedRequest {
 }
 
 impl RecordedRequest {
+    fn readings(&self) -> impl Iterator<Item = &Request> {
+        [&self.request].into_iter().chain(&self.other_readings)
+    }
+
     /// Returns the reading that gives an entry's parameters and constraint, if one does.
     fn reading_of(&self, entry: &CheckedEntry<'_>) -> Option<&Request> {
-        let mut readings = [&self.request].into_iter().chain(&self.other_readings);
-        readings
+        self.readings()
             .find(|request| entry.difference(request).is_none() && entry.has_content_of(request))
     }
 }
@@ -250,7 +253,8 @@ impl ClientRequests {
             .iter()
             .enumerate()
             .filter(|(_, recorded)| !recorded.has_entry_numbers);
-        unnumbered.filter_map(|(position, RecordedRequest { request, .. })| {
+        unnumbered.filter_map(|(position, recorded)| {
+            let request = &recorded.request;
             let index = match &request.seed_source {
                 SeedSource::Server => return None,
                 SeedSource::Nonce { nonce, .. } => {
@@ -270,12 +274,15 @@ impl ClientRequests {
                         .wrapping_sub(request.sampling()?.seed)
                         % SEED_LIMIT;
                     let index = usize::try_from(offset).ok()?;
-                    let (prompt, original) =
-                        request.prompts.get(index / request.choices_per_prompt)?;
+                    let prompt_index = index / request.choices_per_prompt;
+                    let mut prompts =
+                        (recorded.readings()).filter_map(|it| it.prompts.get(prompt_index));
                     // Comparing the JSON first (`asked` is the logged prompt) avoids tokenising
                     // every request of a client that always sends the same seed.
-                    (matches!(prompt, Prompt::Ids(_)) || *original == entry.body.asked)
-                        .then_some(index)?
+                    let may_match = |(prompt, original): &(Prompt, Value)| {
+                        matches!(prompt, Prompt::Ids(_)) || *original == entry.body.asked
+                    };
+                    prompts.any(may_match).then_some(index)?
                 }
             };
             Some(RequestedAnswer {
