@@ -562,7 +562,6 @@ fn ignored_names_each_strict_tool_that_is_not_obeyed() {
     }
     for (model, mut fields, reason) in [
         (&python, json!({ "tools": tools() }), "`tools`"),
-        (&json, json!({ "logprobs": true }), "`logprobs`"),
         (
             &json,
             json!({ "continue_final_message": true }),

@@ -62,6 +62,9 @@ fn options_stand_beside_a_schema_only_where_level_and_model_allow_it() {
     }
     let refusal = read_with(ungrouped, json!({ "presence_penalty": 1 }));
     assert_eq!(refusal.unwrap_err().param, "presence_penalty");
+    let scored = json!({ "response_format": { "type": "json_object" }, "logprobs": 1 });
+    let refusal = read_with(ungrouped, scored).unwrap_err();
+    assert!(refusal.message.contains("`logprobs`"), "{refusal}");
 }
 
 #[test]
