@@ -252,7 +252,6 @@ fn commands_generate_and_prove_through_the_sdk() {
         "fetch_and_register",
         "for_proof",
         "complete_all",
-        "complete_truncated",
         "measure_all",
         "PendingJob",
         "prove_in_process",

@@ -88,7 +88,7 @@ pub enum Command {
     /// Measure and prove a text's perplexity, or rank continuations of a prompt.
     Score(crate::cli::proving::score::ScoreArgs),
     /// Complete a prompt without a proof.
-    Generate(GenerateArgs),
+    Generate(Box<GenerateArgs>),
     /// Show the token ids of a prompt or chat.
     Tokenize(crate::cli::proving::tokenize::TokenizeArgs),
     /// Serve an OpenAI-compatible API and prove each answer.
@@ -492,6 +492,12 @@ pub struct CompletionArgs {
     /// Sampling options.
     #[command(flatten)]
     pub sampling: SamplingArgs,
+    /// The other options that decide how tokens are chosen.
+    #[command(flatten)]
+    pub decoding: crate::cli::proving::decoding::DecodingArgs,
+    /// The constraint on each completion.
+    #[command(flatten)]
+    pub constraint: crate::cli::proving::decoding::ConstraintArgs,
     /// Maximum number of tokens to generate per prompt.
     #[arg(long, default_value_t = 32)]
     pub max_tokens: usize,
@@ -543,7 +549,7 @@ pub struct ProveArgs {
     /// Generation options.
     #[command(flatten)]
     pub completions: CompletionArgs,
-    /// Options for served completions, log-probabilities, top-k and top-p.
+    /// Options for served completions and log-probabilities.
     #[command(flatten)]
     pub served: crate::cli::proving::given_completions::ServedArgs,
     /// Token ids instead of a text or prompt, for example 101,7592,102.
@@ -730,7 +736,7 @@ pub struct VerifyArgs {
     #[arg(long, value_name = "FILE", conflicts_with_all = [
         "opening", "text", "prompt", "prompt_from", "sequence", "completion", "stop", "tolerance",
         "continuation", "prompt_ids", "completion_ids", "ended", "drawn", "temperature", "seed",
-        "TruncationArgs", "DerivedSeedArgs", "ResponseArgs",
+        "DecodingArgs", "ConstraintArgs", "DerivedSeedArgs", "ResponseArgs",
     ])]
     pub batch: Option<PathBuf>,
     /// Require these prompt token ids. The file has one JSON array per line, for every
@@ -755,9 +761,12 @@ pub struct VerifyArgs {
     /// Require this sampling seed.
     #[arg(long, value_name = "N", requires = "temperature")]
     pub seed: Option<u64>,
-    /// The top-k and top-p to require.
+    /// The other options of the decoding to require.
     #[command(flatten)]
-    pub truncation: crate::cli::proving::given_completions::TruncationArgs,
+    pub decoding: crate::cli::proving::decoding::DecodingArgs,
+    /// The constraint to require.
+    #[command(flatten)]
+    pub constraint: crate::cli::proving::decoding::ConstraintArgs,
     /// Options that require a seed that `serve` derived from your nonce.
     #[command(flatten)]
     pub derived_seed: crate::cli::proving::derived_seed::DerivedSeedArgs,

@@ -21,7 +21,7 @@ fn golden(path: &str) -> PathBuf {
 }
 
 /// Returns a home folder with a copy of a golden model in `model`.
-fn home_with(model: &str) -> TestHome {
+pub fn home_with(model: &str) -> TestHome {
     let home = TestHome::empty();
     fs::create_dir(home.path("model")).unwrap();
     for entry in fs::read_dir(golden(model)).unwrap().map(Result::unwrap) {
@@ -31,7 +31,7 @@ fn home_with(model: &str) -> TestHome {
 }
 
 /// Runs a command line, whose words have no spaces, on the model.
-fn run(home: &TestHome, line: &str) -> RunOutput {
+pub fn run(home: &TestHome, line: &str) -> RunOutput {
     home.run(
         &line
             .split(' ')
@@ -41,7 +41,7 @@ fn run(home: &TestHome, line: &str) -> RunOutput {
 }
 
 #[track_caller]
-fn assert_says(output: &RunOutput, text: &str) {
+pub fn assert_says(output: &RunOutput, text: &str) {
     assert!(
         output.stdout.contains(text) || output.stderr.contains(text),
         "{}{}",
@@ -319,7 +319,7 @@ fn unsuitable_models_and_completions_are_refused_with_their_cause() {
             "prove --ids 1 --temperature 1 --top-k 101 --out p.obk",
         )
         .expect(2),
-        "at most 100",
+        "from 0 to 100",
     );
     assert_says(
         &run(&home, "prove --ids 1 --temperature 0 --top-k 5 --out p.obk").expect(2),

@@ -21,6 +21,7 @@ mod compat;
 mod compressing;
 mod conversations;
 mod credentials;
+mod decoding;
 mod determinism;
 mod doctor_full;
 mod embedding_settings;

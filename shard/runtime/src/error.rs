@@ -9,6 +9,7 @@ use obelysk_gates::GateError;
 use obelysk_model::fidelity::LowFidelity;
 use obelysk_model::quantise::QuantiseError;
 use obelysk_model::steps::StepError;
+use obelysk_protocol::circuit::decoding::DecodingError;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::{self, VerifyError};
@@ -240,6 +241,12 @@ impl From<GateError> for Error {
     }
 }
 
+impl From<DecodingError> for Error {
+    fn from(error: DecodingError) -> Self {
+        Self::Score(error.into())
+    }
+}
+
 /// Quantisation errors are unwrapped, because callers use them to recognise a model that cannot be
 /// quantised.
 impl From<StepError> for Error {
@@ -303,6 +310,9 @@ pub enum Rejection {
     /// This completion, counted from 1, has no end-of-sequence token.
     #[error("the proof is valid, but completion {0} was cut off before its end token")]
     CutOff(usize),
+    /// This sequence, counted from 0, was not chosen from the masks of the expected constraint.
+    #[error("the proof is valid, but sequence {0} was not generated under the constraint given")]
+    Constraint(usize),
 }
 
 /// An expectation that a `Verifier` cannot check. It says nothing about the
@@ -472,13 +482,22 @@ pub enum RequestError {
     SplitHidden,
     /// Only GPUs may be used, but scores are measured on the CPU.
     #[error(
-        "gaps, log-probabilities, top-k and top-p are measured on the CPU before the GPU proves \
-         them: remove --gpu-only"
+        "gaps, log-probabilities, top-k, top-p, min-p, penalties and biases are measured on the CPU \
+         before the GPU proves them: remove --gpu-only"
     )]
     MeasuredOnCpu,
     /// The coordinator of local nodes did not admit the job, for this reason.
     #[error("{0}")]
     RefusedByNodes(String),
+    /// The model's proofs cannot state a min-p, a penalty, a bias or a constraint, for this reason.
+    #[error("this model cannot prove a min-p, a penalty, a bias or a constraint, because {0}")]
+    UnsupportedDecoding(&'static str),
+    /// A constraint is invalid, or the model's tokens or a completion cannot follow it.
+    #[error("the constraint cannot be applied: {0}")]
+    Constraint(String),
+    /// A constrained completion was to continue after its end.
+    #[error("a constraint allows nothing after the end-of-sequence token: remove --ignore-eos")]
+    ConstraintPastEnd,
 }
 
 /// The reason why a model cannot be registered or renewed. Renewing masks hidden weights with fresh

@@ -15,7 +15,8 @@ const CLUSTER: Section = (
 const DEVICE: Section = ("Device", "device gpu-only split threads");
 const GENERATION: Section = (
     "Generation",
-    "temperature seed top-k top-p max-tokens ignore-eos",
+    "temperature seed top-k top-p min-p repetition-penalty presence-penalty frequency-penalty \
+     logit-bias schema one-of regex max-tokens ignore-eos",
 );
 const INPUT: Section = (
     "Input",
@@ -54,7 +55,11 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "prompt-from response extra-proof sent-at unfinished log-key",
             ),
             ("Warnings", "strict allow"),
-            ("Expected sampling", "sampled temperature seed top-k top-p"),
+            (
+                "Expected decoding",
+                "sampled temperature seed top-k top-p min-p repetition-penalty presence-penalty \
+                 frequency-penalty logit-bias schema one-of regex",
+            ),
             ("Answers of other engines", "tolerance"),
             ("Scored texts", "scored continuation batch"),
             (

@@ -1,8 +1,7 @@
 //! Translates the options of `verify` into the expectations of a [`Verifier`], and its rejections
 //! into advice.
 
-use super::score_report::truncation_flags;
-use super::{hidden_text, token_ids};
+use super::{decoding, hidden_text, token_ids};
 use crate::cli::args::VerifyArgs;
 use crate::cli::common::exit::Failure;
 use obelysk_protocol::circuit::Sampling;
@@ -33,8 +32,11 @@ pub fn build_verifier<'a>(model: &'a Model, args: &VerifyArgs) -> Result<Verifie
         .ended(args.ended)
         .tolerance(args.tolerance.unwrap_or_default())
         .scored(args.scored)
-        .truncated(args.truncation.parse()?)
+        .decoding(args.decoding.parse()?)
         .only_selected_sequence(args.derived_seed.seed().is_some());
+    if let Some(constraint) = args.constraint.parse()? {
+        verifier = verifier.constraint(constraint);
+    }
     if let Some(id) = args.model_id {
         verifier = verifier.model_id(id);
     }
@@ -120,9 +122,24 @@ pub fn explain_rejection(rejection: Rejection) -> anyhow::Error {
         Rejection::Proof(other @ verifier::Rejection::Truncation { found: Some(found) }) => {
             anyhow::anyhow!(
                 "{other}: if you asked for them, accept the answer with{}",
-                truncation_flags(found)
+                decoding::flags(&found.into())
             )
         }
+        Rejection::Proof(ref other @ verifier::Rejection::Decoding { ref found, .. })
+            if !found.is_plain() =>
+        {
+            anyhow::anyhow!(
+                "{other}. Whoever chose these options could have dictated the answer: if you asked \
+                 for them, accept it with{}, and with your --temperature and --seed if it was \
+                 sampled",
+                decoding::flags(found)
+            )
+        }
+        Rejection::Proof(verifier::Rejection::Masked) => anyhow::anyhow!(
+            "the proof has a constrained answer, and a list, a pattern or a schema can dictate \
+             the answer: give your --schema, --one-of or --regex, or check it against your request with \
+             --prompt-from and --response"
+        ),
         other => other.into(),
     }
 }

@@ -1,5 +1,6 @@
 //! Implements `obelysk generate`.
 
+use super::decoding::DecodingReport;
 use super::prompts::{PromptSource, Prompts, ProofScope, usable_prompts};
 use super::texts::{self, sampling_params, sequence_lengths, split_sequences};
 use crate::cli::args::GenerateArgs;
@@ -16,6 +17,12 @@ use std::path::Path;
 
 /// Runs `generate`.
 pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
+    if args.log.is_some() && args.completions.has_options()? {
+        return Err(Failure::input(
+            "--log records only a temperature and a seed, so an audit would fail these answers: \
+             remove it or the other options of decoding, or request them from `serve`",
+        ));
+    }
     let sdk = home.sdk(out);
     let mut prover =
         device::open_prover(out, &sdk, &args.device.selection())?.retain_products(false);
@@ -37,7 +44,7 @@ pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
     let source = PromptSource::try_from(args)?;
     let lines = usable_prompts(out, model.folder(), &source, ProofScope::ProofPerPrompt)?;
 
-    let inference = prover.generate(&model, &lines.request(&source))?;
+    let inference = prover.complete(&model, &lines.request(&source))?;
 
     if let Some(path) = &args.completions.ids_out {
         lines.write_ids(&inference, path)?;
@@ -45,11 +52,19 @@ pub fn run(out: &Out, home: &Home, args: &GenerateArgs) -> Result<(), Failure> {
     if let Some(folder) = &args.log {
         append_to_log(folder, &model, &lines, &inference)?;
     }
-    print(out, args, &model, &lines, &inference);
+    let decoding = DecodingReport::new(&source.decoding, source.constraint.is_some());
+    print(out, args, &model, &lines, &inference, &decoding);
     Ok(())
 }
 
-fn print(out: &Out, args: &GenerateArgs, model: &Model, lines: &Prompts, inference: &Inference) {
+fn print(
+    out: &Out,
+    args: &GenerateArgs,
+    model: &Model,
+    lines: &Prompts,
+    inference: &Inference,
+    decoding: &DecodingReport,
+) {
     let decoder = model.text_decoder();
     if let Some(warning) = decoder.warning() {
         out.note(&warning);
@@ -58,10 +73,12 @@ fn print(out: &Out, args: &GenerateArgs, model: &Model, lines: &Prompts, inferen
     out.json(&serde_json::json!({
         "model_id": hex(&model.id()), "ids": inference.ids(),
         "sequences": sequence_lengths(sequences), "sampling": sampling_params(sequences),
+        "decoding": vec![decoding.to_json(); sequences.len()],
         "texts": inference.texts(), "ends": inference.ends(),
         "refused": lines.skipped, "ignored": lines.ignored, "lines": lines.line_numbers(),
     }));
     texts::print(out, decoder, inference.ids(), sequences, &[]);
+    decoding.print(out);
     if out.verbose() {
         out.field("tokens", super::hidden_text::display_ids(inference.ids()));
     }

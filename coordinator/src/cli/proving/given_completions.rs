@@ -1,5 +1,5 @@
 //! Reads the options with which a proof states more than an exact answer:
-//! completions that are given, sampled with top-k or top-p, or proved with log-probabilities.
+//! completions that are given, or proved with log-probabilities.
 
 use super::batch::Continuation;
 use super::prompts::PromptLine;
@@ -7,32 +7,8 @@ use super::token_ids;
 use crate::cli::common::exit::Failure;
 use clap::Args;
 use obelysk_model::infer::int16::score::MAX_TOP_LOGPROBS;
-use obelysk_sdk::{GivenCompletion, Truncation};
+use obelysk_sdk::GivenCompletion;
 use std::path::PathBuf;
-
-/// Top-k and top-p.
-#[derive(Debug, Args)]
-pub struct TruncationArgs {
-    /// Sample only from the K most probable tokens, at most 100; 0 sets no limit.
-    #[arg(long, value_name = "K", requires = "temperature")]
-    pub top_k: Option<u32>,
-    /// Sample only from the most probable tokens whose probabilities add up to P. Only the top 64
-    /// tokens count, or the top K with `--top-k`.
-    #[arg(
-        long,
-        value_name = "P",
-        requires = "temperature",
-        allow_negative_numbers = true
-    )]
-    pub top_p: Option<f64>,
-}
-
-impl TruncationArgs {
-    /// Returns the truncation, or `None` if the arguments limit nothing.
-    pub fn parse(&self) -> Result<Option<Truncation>, Failure> {
-        Ok(Truncation::new(self.top_k, self.top_p)?)
-    }
-}
 
 /// The options of `prove` that make a proof state more than an exact answer.
 #[derive(Debug, Args)]
@@ -49,9 +25,6 @@ pub struct ServedArgs {
     /// position.
     #[arg(long, value_name = "N", conflicts_with = "text", value_parser = clap::value_parser!(u32).range(0..=i64::from(MAX_TOP_LOGPROBS)))]
     pub logprobs: Option<u32>,
-    /// Top-k and top-p.
-    #[command(flatten)]
-    pub truncation: TruncationArgs,
 }
 
 impl ServedArgs {

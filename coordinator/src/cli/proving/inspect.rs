@@ -2,6 +2,7 @@
 //! without verifying the proof. Each layer group has the claims of its spans, which are listed as
 //! segments, and one *aggregated opening*.
 
+use super::decoding::DecodingReport;
 use super::hidden_text;
 use super::texts::sampling_params;
 use super::verify::{MAX_PROOF_BYTES, model_of_proof};
@@ -112,7 +113,7 @@ struct ListSizes {
     /// Number of tokens that have a list.
     listed_rows: usize,
     logprobs: bool,
-    /// Whether a schema constrained the answer.
+    /// Whether the answer was constrained.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     masked: bool,
     top_k: Option<u32>,
@@ -126,43 +127,42 @@ impl std::fmt::Display for ListSizes {
             "sequence {} states differences of logits at {} tokens",
             self.sequence, self.listed_rows
         )?;
-        if let Some((top_k, top_p)) = self.top_k.zip(self.top_p) {
-            write!(f, ", top-k {top_k}, top-p {top_p}")?;
+        if self.masked {
+            f.write_str(", of the tokens that a constraint allows")?;
         }
-        f.write_str(if self.logprobs {
-            ", and log-probabilities"
-        } else if self.masked {
-            ", of the tokens that a schema allows"
-        } else {
-            ""
-        })
+        if self.logprobs {
+            f.write_str(", and log-probabilities")?;
+        }
+        Ok(())
     }
 }
 
-/// Describes the sequences that have token lists.
-fn list_sizes(header: &Header) -> Result<Vec<ListSizes>, Failure> {
+/// Returns the token lists of each sequence. An encoder's output values are not lists.
+fn token_lists(header: &Header) -> Result<Vec<SequenceLists>, Failure> {
     if header.sequences.is_empty() {
         return Ok(Vec::new());
     }
-    let sizes = |(sequence, lists): (usize, SequenceLists)| {
-        (lists != SequenceLists::default()).then(|| ListSizes {
+    Ok(lists::decode(&header.input())?)
+}
+
+/// Describes the sequences that have token lists.
+fn list_sizes(all_lists: &[SequenceLists]) -> Vec<ListSizes> {
+    let sizes = |(sequence, lists): (usize, &SequenceLists)| {
+        let truncation = lists.decoding(None).truncation();
+        let bounded_rows = lists.bounded.as_ref().map(|rows| rows.candidates.len());
+        (*lists != SequenceLists::default()).then(|| ListSizes {
             sequence,
-            listed_rows: lists
-                .choices
-                .len()
+            listed_rows: (lists.choices.len())
                 .max(lists.scores.len())
-                .max(lists.masks.len()),
+                .max(lists.masks.len())
+                .max(bounded_rows.unwrap_or(0)),
             logprobs: !lists.scores.is_empty(),
             masked: !lists.masks.is_empty(),
-            top_k: lists.truncation.map(|truncation| truncation.top_k()),
-            top_p: lists.truncation.map(|truncation| truncation.top_p()),
+            top_k: truncation.map(|truncation| truncation.top_k()),
+            top_p: truncation.map(|truncation| truncation.top_p()),
         })
     };
-    Ok(lists::decode(&header.input())?
-        .into_iter()
-        .enumerate()
-        .filter_map(sizes)
-        .collect())
+    all_lists.iter().enumerate().filter_map(sizes).collect()
 }
 
 /// Runs `inspect`.
@@ -210,9 +210,14 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
         .map(|sequence| [sequence.prompt, sequence.completion])
         .collect();
     let roots: Vec<String> = header.roots.iter().map(|root| hex(root)).collect();
-    let lists = list_sizes(&header)?;
+    let all_lists = token_lists(&header)?;
+    let lists = list_sizes(&all_lists);
+    let report =
+        |lists: &SequenceLists| DecodingReport::new(&lists.decoding(None), !lists.masks.is_empty());
+    let decodings: Vec<_> = all_lists.iter().map(report).collect();
     out.json(&json!({
         "lists": lists, "key": key,
+        "decoding": decodings.iter().map(DecodingReport::to_json).collect::<Vec<_>>(),
         "version": header.version, "suite": header.suite, "mode": header.mode, "model_id": hex(&header.model_id),
         "ids": hidden_text::json_ids(&header.ids), "sequences": sequences, "sampling": sampling_params(&header.sequences), "output": header.output, "roots": roots, "seed_nonce": header.seed_nonce,
         "proof_bytes": bytes.len(), "header_bytes": header_bytes, "segments": segments,
@@ -243,9 +248,10 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
             .iter()
             .filter_map(|sequence| sequence.sampling)
             .for_each(|sampling| out.field("sampled", sampling));
-        lists
-            .iter()
-            .for_each(|sizes| out.field("token lists", sizes));
+        for sizes in &lists {
+            out.field("token lists", sizes);
+            decodings[sizes.sequence].print(out);
+        }
     }
     if let Some(key) = key {
         out.field(

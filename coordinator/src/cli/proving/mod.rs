@@ -2,6 +2,7 @@
 
 pub mod batch;
 pub mod compress;
+pub mod decoding;
 pub mod derived_seed;
 pub mod expectations;
 pub mod generate;

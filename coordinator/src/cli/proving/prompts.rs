@@ -7,7 +7,7 @@
 use super::batch::{self, Batch, Continuation, IgnoredKey, RequestInput};
 use super::texts::split_sequences;
 use super::token_ids;
-use crate::cli::args::{ChatArgs, GenerateArgs, ProveArgs, SamplingArgs};
+use crate::cli::args::{ChatArgs, CompletionArgs, GenerateArgs, ProveArgs, SamplingArgs};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
 use obelysk_endpoint::random;
@@ -19,7 +19,7 @@ use obelysk_runtime::inference::generate;
 use obelysk_runtime::models::model_files::ModelFiles;
 pub use obelysk_runtime::text::prompts::{Chat, PromptEncoder};
 use obelysk_runtime::text::prompts::{Prompt, validate_prompt};
-use obelysk_sdk::{GivenCompletion, Inference, Request};
+use obelysk_sdk::{Constraint, Decoding, GivenCompletion, Inference, Request};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::cell::OnceCell;
@@ -82,8 +82,11 @@ impl Prompts {
                 prompt.max_tokens,
             )
         });
-        let request = Request::batch(prompts).ignore_eos(source.ignore_eos);
-        source.sampling.into_iter().fold(request, Request::sampled)
+        let request = Request::batch(prompts)
+            .ignore_eos(source.ignore_eos)
+            .decoding(source.decoding.clone());
+        let constraint = source.constraint.iter().cloned();
+        constraint.fold(request, Request::constraint)
     }
 
     /// Returns the line number of each prompt.
@@ -121,8 +124,10 @@ pub struct PromptSource<'a> {
     pub max_tokens: usize,
     /// Whether generation continues after an end-of-sequence token.
     pub ignore_eos: bool,
-    /// Sampling parameters, or `None` for greedy decoding.
-    pub sampling: Option<Sampling>,
+    /// How tokens are chosen.
+    pub decoding: Decoding,
+    /// The constraint on each completion.
+    pub constraint: Option<Constraint>,
     /// The given completions of a single prompt, or `None` for a command that always generates.
     pub continuations: Option<Vec<Continuation>>,
 }
@@ -154,6 +159,19 @@ pub fn sampling_from_args(args: &SamplingArgs) -> Result<Option<Sampling>, Failu
     Ok(Some(Sampling { temperature, seed }))
 }
 
+impl CompletionArgs {
+    /// Returns whether an option, a bias or a constraint decides the tokens.
+    pub fn has_options(&self) -> Result<bool, Failure> {
+        Ok(!self.decoding.parse()?.is_plain() || self.constraint.is_given())
+    }
+
+    /// Returns the whole decoding, with a random seed if a sampled one has none.
+    fn decoding(&self) -> Result<Decoding, Failure> {
+        let sampling = sampling_from_args(&self.sampling)?;
+        Ok(self.decoding.parse()?.with_sampling(sampling))
+    }
+}
+
 impl<'a> TryFrom<&'a ProveArgs> for PromptSource<'a> {
     type Error = Failure;
 
@@ -163,7 +181,8 @@ impl<'a> TryFrom<&'a ProveArgs> for PromptSource<'a> {
         let chat = args.chat.to_chat();
         let max_tokens = args.completions.max_tokens;
         let ignore_eos = args.completions.ignore_eos;
-        let sampling = sampling_from_args(&args.completions.sampling)?;
+        let decoding = (args.completions.decoding()?).with_top_logprobs(args.served.logprobs);
+        let constraint = args.completions.constraint.parse()?;
         let batch = args.batch.as_deref().map(|path| BatchFile {
             path,
             strict: args.strict,
@@ -176,7 +195,8 @@ impl<'a> TryFrom<&'a ProveArgs> for PromptSource<'a> {
             chat,
             max_tokens,
             ignore_eos,
-            sampling,
+            decoding,
+            constraint,
             continuations: Some(args.served.continuations()?),
         })
     }
@@ -191,7 +211,8 @@ impl<'a> TryFrom<&'a GenerateArgs> for PromptSource<'a> {
         let chat = args.chat.to_chat();
         let max_tokens = args.completions.max_tokens;
         let ignore_eos = args.completions.ignore_eos;
-        let sampling = sampling_from_args(&args.completions.sampling)?;
+        let decoding = args.completions.decoding()?;
+        let constraint = args.completions.constraint.parse()?;
         let batch = args.batch.as_deref().map(|path| BatchFile {
             path,
             strict: args.strict,
@@ -204,7 +225,8 @@ impl<'a> TryFrom<&'a GenerateArgs> for PromptSource<'a> {
             chat,
             max_tokens,
             ignore_eos,
-            sampling,
+            decoding,
+            constraint,
             continuations: None,
         })
     }

@@ -64,7 +64,11 @@ impl ProofReport<'_> {
             out.field("proofs left", left);
         }
         let name = name_for_verify(home, model, &self.args.model);
-        out.field("check it", verify_command(path, &name, scored));
+        let constraint = self.args.completions.constraint.flags();
+        out.field(
+            "check it",
+            verify_command(path, &name, scored) + &constraint,
+        );
         verify::print_warnings(out, &warnings);
     }
 
@@ -120,6 +124,7 @@ impl ProofReport<'_> {
             "sequences": sequence_lengths(sequences), "sampling": sampling_params(sequences),
             "texts": inference.texts(), "ends": inference.ends(),
             "scores": ScoredSequences::from(inference).scores_json(),
+            "decoding": ScoredSequences::from(inference).decoding_json(),
             "refused": lines.skipped, "ignored": lines.ignored, "lines": lines.line_numbers(),
         });
         if let (Some(result), Value::Object(statement)) = (result.as_object_mut(), statement) {
@@ -129,7 +134,8 @@ impl ProofReport<'_> {
     }
 }
 
-/// Returns the `verify` command that accepts a proof of these sequences.
+/// Returns the `verify` command that accepts a proof of these sequences, apart from the flags of a
+/// constraint.
 pub fn verify_command(proof: &Path, model: &str, scored: ScoredSequences<'_>) -> String {
     let sampling = scored.sequences.first().and_then(|first| first.sampling);
     let flags = sampling.map_or_else(String::new, sampling_flags) + &scored.verify_flags();

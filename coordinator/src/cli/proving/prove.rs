@@ -146,6 +146,12 @@ fn check(
     {
         return Err(unsubmittable(reason));
     }
+    if args.verifier.is_some() && args.completions.has_options()? {
+        return Err(unsubmittable(
+            "a contract verifies only exact answers with at most a temperature and a seed: remove \
+             the other options of decoding, or --for",
+        ));
+    }
     let is_sampled = args.completions.sampling.temperature.unwrap_or(0) > 0;
     prover.check(model, options, is_sampled)?;
     Ok(())
@@ -166,17 +172,12 @@ fn infer(
         return Err(RequestError::NotAnEncoder.into());
     }
     let source = PromptSource::try_from(args)?;
-    let truncation = args.served.truncation.parse()?;
-    let logprobs = args.served.logprobs;
     let lines = usable_prompts(out, model.folder(), &source, ProofScope::OneProof)?;
     if lines.prompts.iter().all(|line| line.completion.is_none()) {
-        let request = lines
-            .request(&source)
-            .truncated(truncation)
-            .logprobs(logprobs);
+        let request = lines.request(&source);
         return Ok((lines, prover.generate(model, &request)?));
     }
-    prover.check_scoring(model, logprobs.is_some())?;
+    prover.check_scoring(model, args.served.logprobs.is_some())?;
     if args.served.completion.is_some() {
         out.note(
             "warning: tokenising --completion may give other tokens than were served, with larger \
@@ -185,8 +186,10 @@ fn infer(
     }
     let mut given = Vec::new();
     for line in &lines.prompts {
-        let completion = given_completion(line)?.sampled(source.sampling);
-        given.push(completion.truncated(truncation).logprobs(logprobs));
+        given.push(given_completion(line)?.decoded(source.decoding.clone()));
+    }
+    if let Some(constraint) = &source.constraint {
+        given = model.constrain(given, constraint)?;
     }
     Ok((lines, prover.score(model, &given)?))
 }
@@ -234,6 +237,10 @@ fn encoder_input(out: &Out, model: &Model, args: &ProveArgs) -> Result<Inference
             "--ignore-eos and --ids-out",
         ),
         (completions.sampling.temperature.is_some(), "--temperature"),
+        (
+            completions.has_options()?,
+            "penalties, a bias or a constraint",
+        ),
         (
             args.served.is_given(),
             "--completion, --completion-ids and --logprobs",

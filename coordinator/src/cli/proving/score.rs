@@ -2,6 +2,7 @@
 //! optionally proves the result.
 
 use super::batch::{self, Continuation};
+use super::decoding::quote;
 use super::prompts::{BatchFile, PromptSource, ProofScope, usable_prompts};
 use super::question_set::{self, Questions, ScoredText};
 use super::score_report::ScoredSequences;
@@ -18,7 +19,7 @@ use clap::{ArgGroup, Args};
 use obelysk_model::infer::int16::score::MAX_TOP_LOGPROBS;
 use obelysk_node::ModelFolder;
 use obelysk_runtime::models::model_files::ModelFiles;
-use obelysk_sdk::{GenerateOn, Inference, Model, Proof, ProveOptions, Prover};
+use obelysk_sdk::{Decoding, GenerateOn, Inference, Model, Proof, ProveOptions, Prover};
 use std::path::{Path, PathBuf};
 
 /// Default size of each proof in a folder. It is that of a batch of `serve`.
@@ -159,7 +160,8 @@ fn read_texts(
         chat: args.chat.to_chat(),
         max_tokens: 1,
         ignore_eos: true,
-        sampling: None,
+        decoding: Decoding::default(),
+        constraint: None,
         continuations: Some(
             args.continuation
                 .iter()
@@ -187,7 +189,7 @@ fn verify_flags(args: &ScoreArgs) -> String {
         .chat
         .system
         .as_ref()
-        .map(|text| format!(" --system '{}'", text.replace('\'', r"'\''")));
+        .map(|text| format!(" --system {}", quote(text)));
     format!(
         "--batch {}{chat}{}",
         batch.display(),

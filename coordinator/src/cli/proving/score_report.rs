@@ -1,5 +1,6 @@
-//! Shows the gaps and log-probabilities of completions, for `prove`, `score` and `verify`.
+//! Shows the decodings, gaps and log-probabilities of completions, for `prove`, `score` and `verify`.
 
+use super::decoding::{self, DecodingReport};
 use super::ranking::Ranking;
 use super::texts::{self, TextDecoder, split_sequences};
 use super::verify;
@@ -33,17 +34,35 @@ impl<'a> From<&'a Inference> for ScoredSequences<'a> {
 }
 
 impl ScoredSequences<'_> {
-    /// Returns whether there is nothing to show beyond the texts of exact answers.
+    /// Returns whether there are no gaps or log-probabilities to show.
     fn is_plain(&self) -> bool {
         self.scores.iter().all(|score| {
             score.is_exact() && score.truncation().is_none() && score.logprob().is_none()
         })
     }
 
+    /// Returns how the tokens of each sequence were chosen.
+    fn decodings(&self) -> impl Iterator<Item = DecodingReport> {
+        let report = |score: &CompletionScore| {
+            DecodingReport::new(score.decoding(), !score.masks().is_empty())
+        };
+        (0..self.sequences.len())
+            .map(move |index| self.scores.get(index).map(report).unwrap_or_default())
+    }
+
+    /// Returns the value of the JSON key `decoding`.
+    pub fn decoding_json(&self) -> Value {
+        self.decodings().map(|report| report.to_json()).collect()
+    }
+
     /// Returns the warnings about the model, for sequences that another machine computed.
     pub fn model_warnings(&self, home: &Home, model: &ModelFolder) -> Vec<String> {
         let mut warnings = verify::model_warnings(home, model);
-        if !self.is_plain() || self.sequences.iter().any(|s| s.sampling.is_some()) {
+        let is_adjusted = |score: &CompletionScore| score.decoding().is_adjusted();
+        if !self.is_plain()
+            || self.scores.iter().any(is_adjusted)
+            || self.sequences.iter().any(|s| s.sampling.is_some())
+        {
             warnings.extend(verify::unchecked_scale(home, model));
         }
         warnings
@@ -77,11 +96,14 @@ impl ScoredSequences<'_> {
         uncompared_seeds: &[usize],
         tolerance: Option<Tolerance>,
     ) {
-        if self.is_plain() {
+        let is_plain = self.is_plain();
+        if is_plain && self.decodings().all(|report| report.is_empty()) {
             return texts::print(out, decoder, self.ids, self.sequences, uncompared_seeds);
         }
         let parts = split_sequences(self.ids, self.sequences).zip(self.scores);
-        for (index, ((prompt, completion), score)) in parts.enumerate() {
+        for (index, (((prompt, completion), score), report)) in
+            parts.zip(self.decodings()).enumerate()
+        {
             if self.sequences.len() > 1 {
                 out.field("sequence", index);
             }
@@ -104,14 +126,17 @@ impl ScoredSequences<'_> {
                     |[_, token]| format!("{:?}", token.text),
                 )
             };
-            print_score(out, score, tolerance, &token_text);
+            report.print(out);
+            if !is_plain {
+                print_score(out, score, tolerance, &token_text);
+            }
         }
     }
 
     /// Returns the flags with which `verify` accepts these completions, besides temperature and
     /// seed.
     pub fn verify_flags(&self) -> String {
-        let truncation = self.scores.first().and_then(CompletionScore::truncation);
+        let first = self.scores.first().map(CompletionScore::decoding);
         let least: Option<Vec<Tolerance>> = self
             .scores
             .iter()
@@ -125,17 +150,8 @@ impl ScoredSequences<'_> {
             Some(tolerance) => format!(" --tolerance {tolerance}"),
             None => String::new(),
         };
-        truncation.map_or_else(String::new, truncation_flags) + &gaps
+        first.map_or_else(String::new, decoding::flags) + &gaps
     }
-}
-
-/// Formats the `verify` flags that require this top-k and top-p.
-pub fn truncation_flags(truncation: Truncation) -> String {
-    format!(
-        " --top-k {} --top-p {}",
-        truncation.top_k(),
-        truncation.top_p()
-    )
 }
 
 fn print_score(
@@ -145,9 +161,6 @@ fn print_score(
     token_text: &dyn Fn(u32) -> String,
 ) {
     let tokens = score.tokens();
-    if let Some(truncation) = score.truncation() {
-        out.field("drawn from", truncation);
-    }
     out.field(
         "exact tokens",
         format_args!("{} of {}", score.exact_tokens(), tokens.len()),

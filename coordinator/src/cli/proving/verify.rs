@@ -118,7 +118,9 @@ fn verify_and_print(
     }
     let mut all_warnings = caveats.clone();
     all_warnings.append(notes);
-    all_warnings.add_proved(valid.into_iter().flat_map(Verdict::warnings));
+    let proved_warnings = valid.map(|verdict| verification.warnings(verdict));
+    let proved_warnings = proved_warnings.unwrap_or_default();
+    all_warnings.append(&proved_warnings);
     let outcome = outcome.and_then(|verdict| {
         args.warnings.policy().check(&all_warnings)?;
         Ok(verdict)
@@ -148,6 +150,7 @@ fn verify_and_print(
         "ids": statement.map(|statement| hidden_text::json_ids(&statement.ids)),
         "sequences": statement.map(|statement| sequence_lengths(&statement.sequences)),
         "sampling": statement.map(|statement| sampling_params(&statement.sequences)),
+        "decoding": verdict.map(|verdict| sequences_of(verdict).decoding_json()),
         "texts": statement.map(|statement| decoder.decode_sequences(&statement.ids, &statement.sequences)),
         "ends": statement.map(|statement| decoder.completion_ends(&statement.ids, &statement.sequences)),
         "text": statement.filter(|statement| statement.sequences.is_empty()).and_then(|statement| decoder.text(&statement.ids)),
@@ -166,7 +169,8 @@ fn verify_and_print(
                 );
                 out.field("key", format_args!("{key}, {source}"));
             }
-            print(out, model, decoder, &verdict, proof_bytes.len(), seconds);
+            print_statement(out, model, decoder, &verdict, proof_bytes.len(), seconds);
+            print_warnings(out, &proved_warnings);
             ranking.print(out);
             print_warnings(out, &caveats);
             Ok(())
@@ -280,6 +284,18 @@ pub fn print(
     proof_size: usize,
     seconds: f64,
 ) {
+    print_statement(out, model, decoder, verdict, proof_size, seconds);
+    print_warnings(out, &warnings(verdict));
+}
+
+fn print_statement(
+    out: &Out,
+    model: &ModelFolder,
+    decoder: &TextDecoder,
+    verdict: &Verdict,
+    proof_size: usize,
+    seconds: f64,
+) {
     let statement = verdict.accepted();
     out.field(
         "security",
@@ -327,5 +343,4 @@ pub fn print(
         "verified in",
         format_args!("{:.3} s on one thread", seconds),
     );
-    print_warnings(out, &warnings(verdict));
 }

@@ -79,6 +79,12 @@ fn score_and_prove(cluster: &Cluster, local: &TestHome) -> String {
     cluster.run(&words(&given)).expect(0);
     assert!(cluster.client.read("p.obk") == local.read("p.obk"));
 
+    // The nodes generate with every decoding, and only the client computes masks.
+    let adjusted = format!("{truncated} --presence-penalty 1 --regex [a-z]{{2}}");
+    for line in [&truncated, &adjusted] {
+        cluster.prove_like(local, &words(&format!("{line} --max-tokens 4")));
+    }
+
     // Two stages divide this many tokens into two chunks.
     write_ids(json!(Vec::from_iter(10..30)).to_string().as_bytes());
     let given = format!("{sampled} --completion-ids ids.json --logprobs 3");
@@ -205,10 +211,6 @@ fn check_refusals(cluster: &Cluster, folder: &str, upstream: &str) {
         (
             "prove --ids 5 --out x.obk --generate-on client",
             "remove --generate-on",
-        ),
-        (
-            "prove --ids 5 --out x.obk --temperature 1 --top-k 3",
-            "so remove them",
         ),
         ("run --prompt Hi --benchmark", "remove --benchmark"),
     ] {

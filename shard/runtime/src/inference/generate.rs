@@ -7,13 +7,13 @@ use crate::host::Host;
 use crate::models::model_files::{ModelFileError, ModelFiles};
 use crate::models::model_folder::ModelFolder;
 use crate::text::prompts::Prompt;
+use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::accelerator::Offload;
-use obelysk_model::infer::sample_batch_with;
 use obelysk_model::{StoredModel, WeightSource};
-use obelysk_net::service::generate::{Prompt as RemotePrompt, Request};
+use obelysk_net::service::generate::{NextMask, Prompt as RemotePrompt, Request};
+use obelysk_protocol::circuit::Sequence;
+use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
-use obelysk_protocol::circuit::{Sampling, Sequence};
-use std::collections::BTreeMap;
 
 /// The tokens that a proof covers.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +23,20 @@ pub struct Tokens {
     pub ids: Vec<u32>,
     /// The prompt length, completion length and sampling parameters of each sequence in `ids`.
     pub sequences: Vec<Sequence>,
+}
+
+/// Starts one completion of a constrained request, and returns the source of its masks.
+pub type StartMasks<'a> = dyn Fn() -> Result<Box<NextMask<'static>>, Error> + 'a;
+
+/// How the prompts of one request are completed.
+#[derive(Clone, Copy)]
+pub struct Generation<'a> {
+    /// How each token is chosen.
+    pub decoding: &'a Decoding,
+    /// The constraint, if there is one.
+    pub masks: Option<&'a StartMasks<'a>>,
+    /// Whether a completion continues after an end-of-sequence token.
+    pub ignore_eos: bool,
 }
 
 /// Fails unless the model is a decoder.
@@ -58,13 +72,12 @@ pub fn complete_all(
     host: &dyn Host,
     model: &ModelFolder,
     prompts: &[Prompt],
-    sampling: Option<Sampling>,
-    ignore_eos: bool,
+    generation: Generation<'_>,
     remote: Option<&ClusterClient>,
     devices: &GenerationDevices,
 ) -> Result<Tokens, Error> {
     let descriptor = &model.registered.descriptor;
-    let eos = if ignore_eos {
+    let eos = if generation.ignore_eos {
         Vec::new()
     } else {
         eos_tokens(host, model)?
@@ -73,13 +86,8 @@ pub fn complete_all(
     let mut completions = Vec::new();
     if let Some(remote) = remote::select(remote, model)? {
         for group in groups {
-            let prompts = group
-                .iter()
-                .map(|prompt| RemotePrompt::new(prompt.ids.clone(), prompt.max_tokens, sampling));
-            completions.extend(remote.complete(
-                host,
-                model,
-                Request::new(model.id, prompts.collect(), eos.clone()),
+            completions.extend(complete_on_cluster(
+                host, model, remote, generation, group, &eos,
             )?);
         }
     } else {
@@ -98,7 +106,7 @@ pub fn complete_all(
                         descriptor,
                         &weights,
                         offload.as_ref(),
-                        sampling,
+                        generation,
                         group,
                         &eos,
                     )?);
@@ -113,7 +121,7 @@ pub fn complete_all(
     for (prompt, completion) in prompts.iter().zip(completions) {
         let sequence = Sequence::greedy(prompt.ids.len() as u32, completion.len() as u32);
         tokens.sequences.push(Sequence {
-            sampling,
+            sampling: generation.decoding.sampling(),
             ..sequence
         });
         tokens.ids.extend(prompt.ids.iter().chain(&completion));
@@ -162,36 +170,73 @@ pub fn open_weights(
         .with_products(model.products()))
 }
 
-/// Returns the completions in prompt order. Prompts with the same token limit are batched, so that
-/// they share passes over the weights.
+/// Completes prompts on a cluster's nodes, in prompt order.
+fn complete_on_cluster(
+    host: &dyn Host,
+    model: &ModelFolder,
+    remote: &ClusterClient,
+    generation: Generation<'_>,
+    prompts: &[Prompt],
+    eos: &[u32],
+) -> Result<Vec<Vec<u32>>, Error> {
+    // Log-probabilities change no token, and are measured afterwards.
+    let decoding = generation.decoding.clone().with_top_logprobs(None);
+    let prompts = prompts.iter().map(|prompt| {
+        RemotePrompt::with_decoding(prompt.ids.clone(), prompt.max_tokens, &decoding)
+    });
+    let Some(start_masks) = generation.masks else {
+        let request = Request::new(model.id, prompts.collect(), eos.to_vec());
+        return remote.complete(host, model, request);
+    };
+    // A stream carries the masks of only one completion.
+    let bar = host.bar(prompts.len(), "generating");
+    let complete = |prompt| {
+        let completion = remote.complete_constrained(model, prompt, eos.to_vec(), start_masks()?);
+        completion.inspect(|_| bar.inc(1))
+    };
+    let completions = prompts.map(complete).collect();
+    bar.finish();
+    completions
+}
+
+/// Completes prompts on this machine, in prompt order. They share passes over the weights.
 fn complete(
     descriptor: &Descriptor,
     weights: &dyn WeightSource,
     offload: Option<&Offload<'_>>,
-    sampling: Option<Sampling>,
+    generation: Generation<'_>,
     prompts: &[Prompt],
     eos: &[u32],
 ) -> Result<Vec<Vec<u32>>, Error> {
-    let mut by_limit: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-    for (i, prompt) in prompts.iter().enumerate() {
-        by_limit.entry(prompt.max_tokens).or_default().push(i);
+    let mut generator = BatchGenerator::with_offload(descriptor, offload.cloned())?;
+    let mut mask_sources = Vec::new();
+    // A new generator numbers its sequences in the order in which they join.
+    for prompt in prompts {
+        generator.join_with(&prompt.ids, generation.decoding)?;
+        mask_sources.push(generation.masks.map(|start| start()).transpose()?);
     }
     let mut completions = vec![Vec::new(); prompts.len()];
-    for (limit, prompt_indices) in by_limit {
-        let ids: Vec<&[u32]> = prompt_indices
-            .iter()
-            .map(|&i| prompts[i].ids.as_slice())
-            .collect();
-        for (i, completion) in prompt_indices.into_iter().zip(sample_batch_with(
-            descriptor,
-            weights,
-            offload.cloned(),
-            &ids,
-            sampling,
-            limit,
-            eos,
-        )?) {
-            completions[i] = completion;
+    // The sequences whose next token has no mask yet.
+    let mut continuing: Vec<usize> = (0..prompts.len()).collect();
+    while !generator.is_empty() {
+        for sequence in continuing.drain(..) {
+            let Some(next_mask) = &mut mask_sources[sequence] else {
+                continue;
+            };
+            match next_mask(&completions[sequence]) {
+                Some(mask) => generator.set_mask(sequence, mask)?,
+                None => generator.leave(sequence),
+            }
+        }
+        for next in generator.try_step(weights)? {
+            let completion = &mut completions[next.sequence];
+            completion.push(next.id);
+            let is_full = next.last || completion.len() >= prompts[next.sequence].max_tokens;
+            if is_full || eos.contains(&next.id) {
+                generator.leave(next.sequence);
+            } else {
+                continuing.push(next.sequence);
+            }
         }
     }
     Ok(completions)
@@ -199,7 +244,7 @@ fn complete(
 
 /// Returns the model's end-of-sequence (EOS) tokens. If the model defines none, or one of its files
 /// is missing, the list is empty and completions run to the token limit.
-pub(super) fn eos_tokens(host: &dyn Host, model: &ModelFolder) -> Result<Vec<u32>, Error> {
+fn eos_tokens(host: &dyn Host, model: &ModelFolder) -> Result<Vec<u32>, Error> {
     let (eos, reason) = match ModelFiles::of(model).eos_tokens() {
         Ok(eos) => (
             eos.content,

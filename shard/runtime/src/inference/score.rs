@@ -1,20 +1,18 @@
-//! Measures given completions, on the CPU or on a cluster. Also generates those that need top-k or
-//! top-p, which only this machine's CPU does.
+//! Measures completions, on the CPU or on a cluster, and checks that a proof can state the result.
 
-use super::generate::{Tokens, eos_tokens, open_weights};
+use super::generate::{Tokens, open_weights};
 use super::generation_devices::GenerationDevices;
 use crate::cluster::credentials::block_on;
 use crate::cluster::remote::{self, ClusterClient};
-use crate::error::Error;
+use crate::error::{Error, RequestError};
 use crate::host::Host;
 use crate::models::model_folder::ModelFolder;
-use crate::text::prompts::Prompt;
-use obelysk_model::infer::BatchGenerator;
+use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured, ScoreError, measure};
 use obelysk_model::infer::products::Repeated;
 use obelysk_model::{StoredModel, WeightSource};
-use obelysk_protocol::circuit::Sampling;
-use obelysk_protocol::circuit::lists::{self, SequenceLists, Truncation};
+use obelysk_protocol::circuit::decoding::{Decoding, DecodingError};
+use obelysk_protocol::circuit::lists::{self, ListsError, SequenceLists};
 use obelysk_protocol::verifier::CompletionScore;
 
 /// Completions with what was measured about each.
@@ -28,9 +26,75 @@ pub struct MeasuredBatch {
     pub scores: Vec<CompletionScore>,
 }
 
+impl MeasuredBatch {
+    fn new(given: &[GivenCompletion], results: Vec<Measured>) -> Self {
+        let mut batch = Self::default();
+        for (given, measured) in given.iter().zip(results) {
+            batch.tokens.ids.extend(given.ids());
+            batch.tokens.sequences.push(given.sequence());
+            batch.lists.push(measured.lists);
+            batch.scores.push(measured.score);
+        }
+        batch
+    }
+
+    /// States the masks of the model's own completions, of which none
+    /// [needs logits](GivenCompletion::needs_logits). The model does not run.
+    pub fn of_masks(model: &ModelFolder, own: &[GivenCompletion]) -> Result<Self, Error> {
+        let descriptor = &model.registered.descriptor;
+        let state = |own| Measured::from_lists(descriptor, own, SequenceLists::default());
+        let results: Result<Vec<Measured>, ScoreError> = own.iter().map(state).collect();
+        Ok(Self::new(own, results?))
+    }
+}
+
 /// Fails unless proofs of this model may state gaps, log-probabilities, top-k and top-p.
 pub fn require_lists(model: &ModelFolder) -> Result<(), Error> {
     Ok(lists::check_model(&model.registered).map_err(ScoreError::from)?)
+}
+
+/// Fails unless proofs of this model can state this decoding's options, and masks if `is_masked`.
+pub fn require_decoding(
+    model: &ModelFolder,
+    decoding: &Decoding,
+    is_masked: bool,
+) -> Result<(), Error> {
+    let registered = &model.registered;
+    if decoding.is_plain() && !is_masked {
+        return Ok(());
+    }
+    lists::check_model(registered).map_err(|error| -> Error {
+        let reason = match error {
+            _ if !decoding.is_adjusted() && !is_masked => return ScoreError::from(error).into(),
+            ListsError::HiddenWeights => {
+                "the token lists that state them would reveal its hidden weights: remove them, or \
+                 register it without --hidden"
+            }
+            ListsError::Contract => {
+                "it is registered for a contract, which cannot verify them: remove them, or \
+                 register it with the default suite"
+            }
+            _ => {
+                "it is not an int16 decoder that can sample: remove them, or register it with \
+                 --weights int16"
+            }
+        };
+        RequestError::UnsupportedDecoding(reason).into()
+    })?;
+    decoding
+        .check(&registered.descriptor)
+        .map_err(|error| match error {
+            // Callers may match the variants that these errors have always had.
+            DecodingError::Greedy(option) if option.is_released() => ScoreError::GreedyTruncation,
+            DecodingError::Model(error) => ScoreError::Lists(error),
+            DecodingError::Sampling => ScoreError::Infer(InferError::Sampling),
+            error => error.into(),
+        })?;
+    let needs_groups = decoding.is_adjusted() || (is_masked && !decoding.is_plain());
+    if needs_groups && !lists::supports_decoding(registered) {
+        return Err(ScoreError::from(ListsError::NoGroups).into());
+    }
+    Ok(())
 }
 
 fn open(host: &dyn Host, model: &ModelFolder) -> Result<StoredModel, Error> {
@@ -65,7 +129,10 @@ pub fn measure_all(
 ) -> Result<MeasuredBatch, Error> {
     let descriptor = &model.registered.descriptor;
     require_lists(model)?;
-    given.iter().try_for_each(|given| given.check(descriptor))?;
+    for given in given {
+        given.check(descriptor)?;
+        require_decoding(model, given.decoding(), !given.masks().is_empty())?;
+    }
     let remote = remote::select_for_scoring(remote, model)?;
     let results: Result<Vec<Measured>, ScoreError> = match remote {
         Some(remote) => measure_on_cluster(host, model, given, remote)?
@@ -82,58 +149,5 @@ pub fn measure_all(
             results
         }
     };
-    let mut batch = MeasuredBatch::default();
-    for (given, measured) in given.iter().zip(results?) {
-        batch.tokens.ids.extend(given.ids());
-        batch.tokens.sequences.push(given.sequence());
-        batch.lists.push(measured.lists);
-        batch.scores.push(measured.score);
-    }
-    Ok(batch)
-}
-
-/// Samples a completion of each prompt with top-k and top-p.
-pub fn complete_truncated(
-    host: &dyn Host,
-    model: &ModelFolder,
-    prompts: &[Prompt],
-    sampling: Option<Sampling>,
-    truncation: Truncation,
-    ignore_eos: bool,
-) -> Result<Vec<GivenCompletion>, Error> {
-    require_lists(model)?;
-    let sampling = sampling.ok_or(ScoreError::GreedyTruncation)?;
-    remote::require_local_weights(
-        model,
-        "a cluster does not sample with top-k or top-p, so remove them, or run this on a machine \
-         that has the weights",
-    )?;
-    let eos = if ignore_eos {
-        Vec::new()
-    } else {
-        eos_tokens(host, model)?
-    };
-    let weights: &dyn WeightSource = &open(host, model)?;
-    let mut generator = BatchGenerator::new(&model.registered.descriptor)?;
-    // A new generator numbers its sequences in the order in which they join.
-    for prompt in prompts {
-        generator.join_truncated(&prompt.ids, sampling, truncation)?;
-    }
-    let mut completions = vec![Vec::new(); prompts.len()];
-    while !generator.is_empty() {
-        for next in generator.step(weights)? {
-            let completion = &mut completions[next.sequence];
-            completion.push(next.id);
-            let is_full = next.last || completion.len() >= prompts[next.sequence].max_tokens;
-            if is_full || eos.contains(&next.id) {
-                generator.leave(next.sequence);
-            }
-        }
-    }
-    let given = |(prompt, completion): (&Prompt, Vec<u32>)| {
-        GivenCompletion::new(prompt.ids.clone(), completion)
-            .sampled(Some(sampling))
-            .truncated(Some(truncation))
-    };
-    Ok(prompts.iter().zip(completions).map(given).collect())
+    Ok(MeasuredBatch::new(given, results?))
 }

@@ -344,9 +344,10 @@ pub fn accept_from_cluster(
 
 /// Verifies a proof and compares it with its job, including the tokens that it hides.
 fn check_proof(model: &ModelFolder, spec: &JobSpec, proof: &[u8]) -> Result<(), ProofFault> {
-    // The whole statement is compared with the job's below.
+    // The whole statement is compared with the job's below. The scores hold decodings and masks.
     let options = VerifyOptions::any_statement()
         .any_masks(true)
+        .any_decoding(true)
         .opening(spec.text().cloned());
     let verdict = verifier::verify(&model.registered, proof, &options)?;
     let input = match spec.text() {

@@ -229,7 +229,9 @@ impl TextDecoder {
         })
     }
 
-    fn eos_ids(&self) -> &[u32] {
+    /// Returns the end-of-sequence tokens, or none if they are unknown.
+    #[doc(hidden)]
+    pub fn eos_ids(&self) -> &[u32] {
         self.eos_tokens.as_ref().map_or(&[], |eos| &eos.content)
     }
 }

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod bridge;
+mod constraint;
 pub mod error;
 mod home;
 mod model;
@@ -16,6 +17,7 @@ mod response;
 mod verification;
 mod verifier;
 
+pub use constraint::Constraint;
 pub use error::{Error, Rejection};
 pub use home::Home;
 pub use model::Model;
@@ -23,6 +25,7 @@ pub use model::Model;
 pub use obelysk_gates::compressed::{InvalidKey, VerificationKey};
 pub use obelysk_model::chat::Message;
 pub use obelysk_model::infer::int16::score::GivenCompletion;
+pub use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 pub use obelysk_protocol::circuit::lists::Truncation;
 pub use obelysk_protocol::circuit::{Sampling, Sequence};
 pub use obelysk_protocol::verifier::mode::Mode;

@@ -1,5 +1,5 @@
 //! Verifies a proof, and checks what the caller expects in addition: the model id, the texts, the
-//! sampling parameters and how completions end.
+//! decoding, the constraint and how completions end.
 //!
 //! The expectations are prepared before verification, so that one that cannot be checked is
 //! reported as a usage error and not as a rejected proof.
@@ -7,8 +7,9 @@
 //! A proof may refer to an earlier form of the given registration: the form that predates sampling
 //! support. It has another id, but commits to the same weights and computes the same function.
 
+use crate::constraint::ModelConstraint;
 use crate::error::{Error, ExpectationError, Rejection, RequestError};
-use crate::{Model, Prompt, Sequence, Tolerance, Truncation, VerificationKey};
+use crate::{Constraint, Decoding, Model, Prompt, Sequence, Tolerance, VerificationKey};
 use obelysk_gates::compressed::{self, Statement, is_compressed};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::text::TextOpening;
@@ -37,14 +38,18 @@ pub(crate) struct Expectations {
     pub opening: Option<TextOpening>,
     pub tolerance: Tolerance,
     pub scored: bool,
-    pub truncation: Option<Truncation>,
+    /// The options and the bias. The temperature and the seed are in `sampling`.
+    pub decoding: Decoding,
+    pub constraint: Option<Constraint>,
 }
 
 impl Expectations {
     /// Fails if an expectation does not apply to this kind of model.
     fn check_kind(&self, is_decoder: bool) -> Result<(), ExpectationError> {
-        let needs_decoder =
-            self.texts.needs_decoder() || self.sampling.is_some() || self.truncation.is_some();
+        let needs_decoder = self.texts.needs_decoder()
+            || self.sampling.is_some()
+            || !self.decoding.is_plain()
+            || self.constraint.is_some();
         match is_decoder {
             true if self.texts.text.is_some() => Err(ExpectationError::TextForDecoder),
             false if needs_decoder => Err(ExpectationError::PromptForEncoder),
@@ -61,7 +66,9 @@ impl Expectations {
             .sequence(self.texts.sampled_sequence())
             .tolerance(self.tolerance)
             .scored(self.scored)
-            .truncation(self.truncation)
+            .decoding(&self.decoding)
+            // `Verification::run` compares the masks.
+            .any_masks(self.constraint.is_some())
             .hidden_text(true)
             .opening(self.opening.clone())
     }
@@ -84,6 +91,7 @@ pub struct Verification<'a> {
     text_ids: Option<Vec<u32>>,
     /// The token ids of the selected sequence's expected prompt.
     prompt_ids: Option<Vec<u32>>,
+    constraint: Option<ModelConstraint>,
     notes: Warnings,
 }
 
@@ -171,18 +179,22 @@ impl<'a> Verification<'a> {
             || home.is_some_and(|home| {
                 home.is_source_checked(given_model) || home.is_source_checked(&model)
             });
+        let model = Model {
+            text_decoder: Arc::new(text_decoder.into()),
+            ..Model::new(model, None)
+        };
+        let constraint = expected.constraint.as_ref();
+        let constraint = constraint.map(|it| it.for_model(&model)).transpose()?;
         Ok(Self {
             expected,
             proof,
             given,
-            model: Model {
-                text_decoder: Arc::new(text_decoder.into()),
-                ..Model::new(model, None)
-            },
+            model,
             weights_checked,
             source_checked,
             text_ids,
             prompt_ids,
+            constraint,
             notes,
         })
     }
@@ -202,8 +214,8 @@ impl<'a> Verification<'a> {
         &self.notes
     }
 
-    /// Verifies the proof. Show [`Self::notes`] and the given model's [`Model::warning`] with the
-    /// verdict's warnings, and mark hidden tokens as the prover's choice.
+    /// Verifies the proof. Show [`Self::notes`] and the given model's [`Model::warning`] with
+    /// [`Self::warnings`], and mark hidden tokens as the prover's choice.
     ///
     /// # Errors
     /// The proof is invalid, or does not meet an expectation.
@@ -244,7 +256,37 @@ impl<'a> Verification<'a> {
         if !accepted.sequences.is_empty() {
             self.check_sequences(&verdict)?;
         }
-        Ok(verdict)
+        match self.other_masks(&verdict, true).next() {
+            Some(sequence) => Err(Rejection::Constraint(sequence)),
+            None => Ok(verdict),
+        }
+    }
+
+    /// Returns the warnings of the verdict that [`Self::run`] gave. The one about masks is left out
+    /// if they all are those of the expected constraint.
+    pub fn warnings(&self, verdict: &Verdict) -> Warnings {
+        let has_masks = |sequence: usize| !verdict.scores()[sequence].masks().is_empty();
+        let are_compared =
+            self.constraint.is_some() && !self.other_masks(verdict, false).any(has_masks);
+        let applies = |warning: &&Warning| !(are_compared && **warning == Warning::Masked);
+        let mut warnings = Warnings::default();
+        warnings.add_proved(verdict.warnings().iter().filter(applies));
+        warnings
+    }
+
+    /// Returns the sequences whose masks are not those of the expected constraint: among those that
+    /// must meet the expectations if `selected`, and else among the rest of a batch.
+    fn other_masks(&self, verdict: &Verdict, selected: bool) -> impl Iterator<Item = usize> {
+        let accepted = verdict.accepted();
+        let only = self.expected.texts.sampled_sequence();
+        let completions = split_sequences(&accepted.ids, &accepted.sequences);
+        let sequences = completions.zip(verdict.scores()).enumerate();
+        sequences.filter_map(move |(index, ((_, completion), score))| {
+            let constraint = self.constraint.as_ref()?;
+            let differs = only.is_none_or(|only| only == index) == selected
+                && constraint.masks(completion).as_deref() != Ok(score.masks());
+            differs.then_some(index)
+        })
     }
 
     /// Returns the caller's key, or else derives that of the statement.

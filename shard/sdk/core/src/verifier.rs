@@ -2,8 +2,8 @@
 
 use crate::verification::{Expectations, Verification};
 use crate::{
-    Classification, CompletionScore, Error, Model, ModelId, Prompt, Sampling, SamplingPolicy,
-    TextOpening, Tolerance, Truncation, Verdict, VerificationKey, Warning,
+    Classification, CompletionScore, Constraint, Decoding, Error, Model, ModelId, Prompt, Sampling,
+    SamplingPolicy, TextOpening, Tolerance, Truncation, Verdict, VerificationKey, Warning,
 };
 use obelysk_protocol::verifier::VerifierCache;
 use obelysk_response::warnings::{RefusedWarnings, WarningCode, WarningPolicy, Warnings};
@@ -129,7 +129,28 @@ impl<'a> Verifier<'a> {
     /// neither, whatever the sampling policy.
     #[must_use]
     pub fn truncated(mut self, truncation: Option<Truncation>) -> Self {
-        self.expected.truncation = truncation;
+        self.expected.decoding = self.expected.decoding.with_truncation(truncation);
+        self
+    }
+
+    /// Requires an answer with this decoding's options and bias, which replace an earlier
+    /// [`Self::truncated`]. Without it an answer must have none, because a bias can dictate it.
+    ///
+    /// A temperature and a seed in it are required as by [`Self::sampled`]. Otherwise the sampling
+    /// policy stays. Log-probabilities change no token, and are not compared.
+    #[must_use]
+    pub fn decoding(mut self, decoding: Decoding) -> Self {
+        let sampling = decoding.sampling().map(SamplingPolicy::Exact);
+        self.expected.sampling = sampling.or(self.expected.sampling);
+        self.expected.decoding = decoding.rules();
+        self
+    }
+
+    /// Requires an answer that was generated under this constraint. The verifier computes the masks
+    /// itself, and they must equal the proof's. Without it, a proof with masks is rejected.
+    #[must_use]
+    pub fn constraint(mut self, constraint: Constraint) -> Self {
+        self.expected.constraint = Some(constraint);
         self
     }
 
@@ -177,8 +198,8 @@ impl<'a> Verifier<'a> {
         self
     }
 
-    /// Applies [`Self::ended`] and the sampling policy only to the sequence that [`Self::sequence`]
-    /// selects.
+    /// Applies [`Self::ended`], the sampling policy, the decoding and the constraint only to the
+    /// sequence that [`Self::sequence`] selects.
     #[must_use]
     pub fn only_selected_sequence(mut self, only: bool) -> Self {
         self.expected.texts.only_selected_sequence = only;
@@ -207,7 +228,7 @@ impl<'a> Verifier<'a> {
         warnings.add_all(WarningCode::EARLIER_REGISTRATION, self.model.warning());
         warnings.append(verification.coded_notes());
         warn_of_hidden_text(&verdict, &mut warnings);
-        warnings.add_proved(verdict.warnings());
+        warnings.append(&verification.warnings(&verdict));
         Ok(Verified {
             texts: texts.decode_sequences(&accepted.ids, &accepted.sequences),
             ends: texts.completion_ends(&accepted.ids, &accepted.sequences),
@@ -331,7 +352,8 @@ impl Verified {
         self.classification.as_ref()
     }
 
-    /// Returns the verdict on the level of token ids, with the model id and typed warnings.
+    /// Returns the verdict on the level of token ids, with the model id and typed warnings. Those
+    /// have [`Warning::Masked`] even if [`Verifier::constraint`] has compared the masks.
     #[must_use]
     pub fn verdict(&self) -> &Verdict {
         &self.verdict

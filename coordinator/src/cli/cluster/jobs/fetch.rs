@@ -52,6 +52,7 @@ fn print(out: &Out, home: &Home, args: &FetchArgs, model: &Model, proof: &Fetche
         "sampling": sampling_params(&statement.sequences), "texts": proof.texts(), "text": text,
         "ends": decoder.completion_ends(&statement.ids, &statement.sequences),
         "scores": scored.scores_json(), "embedding": embedding(model.folder(), decoder, statement),
+        "decoding": scored.decoding_json(),
         "classification": decoder.classify(&statement.output),
         "warnings": verify::warnings(verdict), "warning_codes": verify::warning_codes(verdict),
     }));

@@ -119,6 +119,7 @@ impl Cluster {
         // A job can prove any statement, so the caller judges it.
         let options = VerifyOptions::any_statement()
             .any_masks(true)
+            .any_decoding(true)
             .hidden_text(true)
             .weights_checked(is_known || home.are_weights_checked(&model.folder))
             .source_checked(is_known || home.is_source_checked(&model.folder));
@@ -139,8 +140,8 @@ impl Cluster {
     }
 }
 
-/// A valid proof from [`Cluster::fetch`]. Its completions can be sampled, inexact or only scored:
-/// use a [`Verifier`](crate::Verifier) to require a particular statement.
+/// A valid proof from [`Cluster::fetch`]. Its completions can have any decoding or constraint, and
+/// be inexact or only scored: use a [`Verifier`](crate::Verifier) to require a particular statement.
 #[derive(Clone)]
 pub struct FetchedProof {
     status: JobStatus,

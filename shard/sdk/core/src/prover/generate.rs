@@ -1,18 +1,23 @@
 //! Turns a request into an inference: tokenises its prompts, completes them, and measures whatever
 //! a proof must state beyond the tokens.
 
+use crate::constraint::{ModelConstraint, refusal};
 use crate::error::RequestError;
 use crate::{Cluster, DeviceChoice, Error, GivenCompletion, Inference, Model, Prover, Request};
 use obelysk_model::infer::int16::score::ScoreError;
+use obelysk_net::service::generate::NextMask;
 use obelysk_protocol::circuit::lists;
+use obelysk_response::schema::{Matcher, SchemaError};
 use obelysk_runtime::inference::generate::{
-    Tokens, complete_all, require_decoder, require_one_proof,
+    Generation, StartMasks, Tokens, complete_all, require_decoder, require_one_proof,
 };
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
-use obelysk_runtime::inference::{products, score};
+use obelysk_runtime::inference::products;
+use obelysk_runtime::inference::score::{self, MeasuredBatch};
 use obelysk_runtime::models::model_files::ModelFiles;
 use obelysk_runtime::text::prompts::{Prompt, PromptEncoder, validate_prompt};
 use obelysk_runtime::text::texts::split_sequences;
+use std::sync::{Arc, OnceLock};
 
 impl Prover {
     /// Completes a request's prompts with the integer model. A cluster's answer is unverified until
@@ -21,38 +26,67 @@ impl Prover {
     /// # Errors
     /// [`Error::Cluster`], [`Error::GpuFailed`], or an error of [`Model::generate`].
     pub fn generate(&mut self, model: &Model, request: &Request) -> Result<Inference, Error> {
-        let prompts = self.tokenise(model, request)?;
-        let model = &self.with_product_cache(model);
-        if request.truncation.is_none() && request.top_logprobs.is_none() {
-            return Ok(Inference::exact(
-                model,
-                self.complete(model, &prompts, request)?,
-            ));
+        if self.gpu_only && !request.decoding.is_plain() {
+            return Err(RequestError::MeasuredOnCpu.into());
         }
-        self.check_scoring(model, request.top_logprobs.is_some())?;
-        let completions = if let Some(truncation) = request.truncation {
-            score::complete_truncated(
-                self.reporter.host(),
-                &model.folder,
-                &prompts,
-                request.sampling,
-                truncation,
-                request.ignore_eos,
-            )?
-        } else {
-            let tokens = self.complete(model, &prompts, request)?;
-            split_sequences(&tokens.ids, &tokens.sequences)
-                .map(|(prompt, completion)| {
-                    GivenCompletion::new(prompt.to_vec(), completion.to_vec())
-                        .sampled(request.sampling)
-                })
-                .collect()
+        let mut inference = self.complete(model, request)?;
+        if let Some(measured) = self.measure_generated(model, &inference)? {
+            inference.measured = measured;
+            inference.unmeasured.clear();
+        }
+        Ok(inference)
+    }
+
+    /// Like [`Self::generate`], for answers that may never be proved. With more than a temperature
+    /// and a seed, a proof needs a second pass over the text, which this leaves to [`Self::plan`].
+    /// So the result has no [`Inference::scores`].
+    ///
+    /// # Errors
+    /// As [`Self::generate`].
+    pub fn complete(&mut self, model: &Model, request: &Request) -> Result<Inference, Error> {
+        let prompts = self.tokenise(model, request)?;
+        let is_masked = request.constraint.is_some();
+        if is_masked && request.ignore_eos {
+            return Err(RequestError::ConstraintPastEnd.into());
+        }
+        score::require_decoding(&model.folder, &request.decoding, is_masked)?;
+        let constraint = request.constraint.as_ref();
+        let constraint = constraint.map(|it| it.for_model(model)).transpose()?;
+        let model = &self.with_product_cache(model);
+        let tokens = self.choose_tokens(model, &prompts, request, constraint.as_ref())?;
+        let mut inference = Inference::exact(model, tokens);
+        if request.decoding.is_plain() && !is_masked {
+            return Ok(inference);
+        }
+        let given = |(prompt, completion): (&[u32], &[u32])| {
+            GivenCompletion::new(prompt.to_vec(), completion.to_vec())
+                .decoded(request.decoding.clone())
         };
-        let completions: Vec<_> = completions
-            .into_iter()
-            .map(|given| given.logprobs(request.top_logprobs))
-            .collect();
-        self.measure(model, &completions)
+        let sequences = split_sequences(inference.ids(), inference.sequences());
+        let completions = sequences.map(given).collect();
+        inference.unmeasured = match constraint {
+            Some(constraint) => constraint.apply(completions)?,
+            None => completions,
+        };
+        Ok(inference)
+    }
+
+    /// Finds the token lists that a generated inference still lacks, if any.
+    pub(super) fn measure_generated(
+        &self,
+        model: &Model,
+        inference: &Inference,
+    ) -> Result<Option<MeasuredBatch>, Error> {
+        let own = &inference.unmeasured;
+        if own.is_empty() {
+            return Ok(None);
+        }
+        if !own.iter().any(GivenCompletion::needs_logits) {
+            return MeasuredBatch::of_masks(&model.folder, own).map(Some);
+        }
+        self.check_scoring(model, false)?;
+        let folder = (model.folder.clone()).with_products(inference.products.clone());
+        score::measure_all(self.reporter.host(), &folder, own, self.remote()).map(Some)
     }
 
     /// Measures completions from any source: on the CPU, or on the cluster if this machine lacks
@@ -66,10 +100,7 @@ impl Prover {
         completions: &[GivenCompletion],
     ) -> Result<Inference, Error> {
         self.check_scoring(model, false)?;
-        self.measure(&self.with_product_cache(model), completions)
-    }
-
-    fn measure(&self, model: &Model, completions: &[GivenCompletion]) -> Result<Inference, Error> {
+        let model = &self.with_product_cache(model);
         let measured = score::measure_all(
             self.reporter.host(),
             &model.folder,
@@ -137,25 +168,58 @@ impl Prover {
         Ok(prompts)
     }
 
-    fn complete(
+    fn choose_tokens(
         &mut self,
         model: &Model,
         prompts: &[Prompt],
         request: &Request,
+        constraint: Option<&ModelConstraint>,
     ) -> Result<Tokens, Error> {
         self.link_gpus()?;
         let host = self.reporter.host();
         let remote = self.cluster.as_ref().and_then(Cluster::remote);
-        GenerationDevices::borrow(&mut self.gpus, self.gpu_only, |devices| {
-            complete_all(
-                host,
-                &model.folder,
-                prompts,
-                request.sampling,
-                request.ignore_eos,
-                remote,
-                devices,
-            )
-        })
+        let failure = &Arc::new(OnceLock::new());
+        let start_masks = constraint.map(|constraint| move || constraint.start(failure));
+        let generation = Generation {
+            decoding: &request.decoding,
+            masks: start_masks.as_ref().map(|it| it as &StartMasks<'_>),
+            ignore_eos: request.ignore_eos,
+        };
+        let tokens = GenerationDevices::borrow(&mut self.gpus, self.gpu_only, |devices| {
+            complete_all(host, &model.folder, prompts, generation, remote, devices)
+        })?;
+        failure
+            .get()
+            .map_or(Ok(tokens), |error| Err(refusal(error)))
+    }
+}
+
+impl ModelConstraint {
+    /// Returns the source of one completion's masks. If it ends the completion for another reason
+    /// than that a proof has no room for more masks, it sets `failure`.
+    fn start(&self, failure: &Arc<OnceLock<SchemaError>>) -> Result<Box<NextMask<'static>>, Error> {
+        let mut matcher = Matcher::new(&self.rules, self.vocabulary.clone()).map_err(refusal)?;
+        let failure = failure.clone();
+        Ok(Box::new(move |completion| {
+            let mask = matcher.mask_after(completion);
+            if let Err(error) = &mask
+                && *error != SchemaError::TooManyMasks
+            {
+                failure.get_or_init(|| error.clone());
+            }
+            mask.ok()
+        }))
+    }
+
+    /// Gives each completion its masks.
+    pub(super) fn apply(
+        &self,
+        completions: Vec<GivenCompletion>,
+    ) -> Result<Vec<GivenCompletion>, Error> {
+        let apply = |given: GivenCompletion| {
+            let masks = self.masks(&given.ids()[given.sequence().prompt as usize..]);
+            Ok(given.masked(masks.map_err(refusal)?))
+        };
+        completions.into_iter().map(apply).collect()
     }
 }

@@ -1,6 +1,8 @@
 //! Defines the result of running a model, before it is proved.
 
-use crate::{CompletionEnd, CompletionScore, Model, ModelId, Sequence, SequenceText};
+use crate::{
+    CompletionEnd, CompletionScore, GivenCompletion, Model, ModelId, Sequence, SequenceText,
+};
 use obelysk_model::infer::products::ProductCache;
 use obelysk_runtime::inference::generate::Tokens;
 use obelysk_runtime::inference::score::MeasuredBatch;
@@ -30,6 +32,8 @@ pub struct Inference {
     /// The id of the model that this inference belongs to.
     pub(super) model: ModelId,
     pub(super) measured: MeasuredBatch,
+    /// The completions, while their token lists are still to be measured.
+    pub(super) unmeasured: Vec<GivenCompletion>,
     pub(super) products: Option<Arc<ProductCache>>,
     texts: Vec<SequenceText>,
     ends: Vec<Option<CompletionEnd>>,
@@ -45,6 +49,7 @@ impl Inference {
             texts: decoder.decode_sequences(ids, sequences),
             ends: decoder.completion_ends(ids, sequences),
             measured,
+            unmeasured: Vec::new(),
         }
     }
 
@@ -79,7 +84,8 @@ impl Inference {
     }
 
     /// Returns the gaps and log-probabilities of each completion, as a verifier will obtain them.
-    /// The list is empty for a generated answer without log-probabilities, top-k or top-p.
+    /// The list is empty for a generated answer with at most a temperature and a seed, and after
+    /// [`Prover::complete`](crate::Prover::complete).
     #[must_use]
     pub fn scores(&self) -> &[CompletionScore] {
         &self.measured.scores

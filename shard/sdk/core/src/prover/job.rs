@@ -100,7 +100,8 @@ impl Prover {
         let is_sampled = inference.sequences().iter().any(|s| s.sampling.is_some());
         let mode = self.check_options(model, options, is_sampled)?;
         let tokens = inference.measured.tokens.clone();
-        let lists = &inference.measured.lists;
+        let late = self.measure_generated(model, inference)?;
+        let lists = &late.as_ref().unwrap_or(&inference.measured).lists;
         let pending = PendingJob::new(&model.folder, tokens, lists, mode, options.hide)?;
         self.link_gpus()?;
         let gpus_per_segment =

@@ -3,8 +3,8 @@
 
 use crate::error::RequestError;
 use crate::{
-    Cluster, DeviceChoice, Error, GivenCompletion, Inference, Model, Proof, ProveOptions, Prover,
-    Request,
+    Cluster, Constraint, DeviceChoice, Error, GivenCompletion, Inference, Model, Proof,
+    ProveOptions, Prover, Request,
 };
 use obelysk_runtime::cluster::remote;
 use obelysk_runtime::inference::generate::Tokens;
@@ -49,7 +49,7 @@ impl Model {
     ) -> Result<Inference, Error> {
         let remote = cluster.and_then(Cluster::remote);
         let is_remote = remote.is_some_and(|remote| remote.generates_on_cluster(&self.folder));
-        let device = if is_remote || request.truncation.is_some() {
+        let device = if is_remote {
             DeviceChoice::Cpu
         } else {
             request.device.clone()
@@ -90,6 +90,20 @@ impl Model {
             .score(self, completions)?;
         self.note_missing_text();
         Ok(inference)
+    }
+
+    /// States that these completions were generated under a constraint, for [`Self::score`]. They
+    /// must then be the model's own.
+    ///
+    /// # Errors
+    /// [`RequestError::Constraint`] if a completion violates it, or the model's tokens cannot follow
+    /// it.
+    pub fn constrain(
+        &self,
+        completions: Vec<GivenCompletion>,
+        constraint: &Constraint,
+    ) -> Result<Vec<GivenCompletion>, Error> {
+        constraint.for_model(self)?.apply(completions)
     }
 
     fn note_missing_text(&self) {

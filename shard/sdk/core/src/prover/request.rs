@@ -1,6 +1,6 @@
 //! Defines requests for completions.
 
-use crate::{DeviceChoice, Prompt, Sampling, Truncation};
+use crate::{Constraint, Decoding, DeviceChoice, Prompt, Sampling, Truncation};
 
 /// The default of [`Request::max_tokens`], as on the command line.
 const DEFAULT_MAX_TOKENS: usize = 32;
@@ -18,9 +18,8 @@ const DEFAULT_MAX_TOKENS: usize = 32;
 pub struct Request {
     /// Each prompt with its token limit.
     pub(crate) prompts: Vec<(Prompt, usize)>,
-    pub(crate) sampling: Option<Sampling>,
-    pub(crate) truncation: Option<Truncation>,
-    pub(crate) top_logprobs: Option<u32>,
+    pub(crate) decoding: Decoding,
+    pub(crate) constraint: Option<Constraint>,
     pub(crate) ignore_eos: bool,
     pub(crate) device: DeviceChoice,
 }
@@ -38,9 +37,8 @@ impl Request {
     pub fn batch(prompts: impl IntoIterator<Item = (Prompt, usize)>) -> Self {
         Self {
             prompts: prompts.into_iter().collect(),
-            sampling: None,
-            truncation: None,
-            top_logprobs: None,
+            decoding: Decoding::default(),
+            constraint: None,
             ignore_eos: false,
             device: DeviceChoice::Cpu,
         }
@@ -55,19 +53,43 @@ impl Request {
         self
     }
 
+    /// Sets how tokens are chosen. It replaces what [`Self::sampled`], [`Self::truncated`] and
+    /// [`Self::logprobs`] have set, each of which changes one part of it.
+    ///
+    /// ```
+    /// use obelysk_sdk::{Decoding, DecodingOption, Request, sampling};
+    ///
+    /// let decoding = Decoding::new(Some(sampling(0.6, 42)?))
+    ///     .with_option(DecodingOption::TopP, 0.95)?
+    ///     .with_option(DecodingOption::PresencePenalty, 1.5)?;
+    /// let request = Request::new("Once upon a time").decoding(decoding);
+    /// # Ok::<(), obelysk_sdk::Error>(())
+    /// ```
+    #[must_use]
+    pub fn decoding(mut self, decoding: Decoding) -> Self {
+        self.decoding = decoding;
+        self
+    }
+
+    /// Constrains the text of each completion. It combines with any [`Self::decoding`].
+    #[must_use]
+    pub fn constraint(mut self, constraint: Constraint) -> Self {
+        self.constraint = Some(constraint);
+        self
+    }
+
     /// Samples the completion with the parameters from [`sampling`](crate::sampling). Only int16
     /// decoders can sample.
     #[must_use]
     pub fn sampled(mut self, sampling: Sampling) -> Self {
-        self.sampling = Some(sampling);
+        self.decoding = self.decoding.with_sampling(Some(sampling));
         self
     }
 
-    /// Samples only from the tokens that this top-k and top-p keep. The completion is then
-    /// generated on this machine's CPU.
+    /// Samples only from the tokens that this top-k and top-p keep.
     #[must_use]
     pub fn truncated(mut self, truncation: Option<Truncation>) -> Self {
-        self.truncation = truncation;
+        self.decoding = self.decoding.with_truncation(truncation);
         self
     }
 
@@ -75,7 +97,7 @@ impl Request {
     /// least this many likeliest tokens at each position, up to 20.
     #[must_use]
     pub fn logprobs(mut self, top_logprobs: Option<u32>) -> Self {
-        self.top_logprobs = top_logprobs;
+        self.decoding = self.decoding.with_top_logprobs(top_logprobs);
         self
     }
 

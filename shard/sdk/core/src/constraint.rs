@@ -1,0 +1,97 @@
+//! Defines constraints on the text of a completion, and computes the tokens that they allow.
+
+use crate::error::RequestError;
+use crate::{Error, Model};
+use obelysk_protocol::circuit::lists::{self, TokenMask};
+use obelysk_response::grammar::parse_exactly;
+use obelysk_response::schema::{self, SchemaError, Vocabulary};
+use std::sync::Arc;
+
+/// The texts that a completion may have. Each token is chosen among those that can continue such a
+/// text, and a proof states these *masks*. A verifier needs the same constraint, because other
+/// masks could dictate the answer.
+///
+/// A completion that is cut off is only the beginning of such a text, so also require its
+/// [end](crate::Verifier::ended).
+///
+/// ```no_run
+/// use obelysk_sdk::{Constraint, Home, Request, Verifier};
+///
+/// let model = Home::find()?.open("smollm2")?;
+/// let planets = Constraint::one_of([" Mars", " Venus"])?;
+/// let answer = model.generate(&Request::new("The red planet is").constraint(planets.clone()))?;
+/// Verifier::new(&model).constraint(planets).ended(true).verify(model.prove(&answer)?)?;
+/// # Ok::<(), obelysk_sdk::Error>(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Constraint(schema::Constraint);
+
+impl Constraint {
+    /// Allows the JSON values that satisfy a JSON schema, which is given as text.
+    ///
+    /// # Errors
+    /// [`RequestError::Constraint`] if the schema is invalid, unsupported or too large, or if no
+    /// value satisfies it.
+    pub fn schema(schema: &str) -> Result<Self, Error> {
+        let schema = parse_exactly(schema)
+            .map_err(|error| refusal(format_args!("the schema is not JSON: {error}")))?;
+        Self::new(schema::Constraint::new(schema, ""))
+    }
+
+    /// Allows exactly these texts.
+    ///
+    /// # Errors
+    /// [`RequestError::Constraint`] if there are none, or they are too long.
+    pub fn one_of(texts: impl IntoIterator<Item: Into<String>>) -> Result<Self, Error> {
+        let texts: Vec<String> = texts.into_iter().map(Into::into).collect();
+        Self::new(schema::Constraint::choices(&texts))
+    }
+
+    /// Allows the texts that a regular expression matches as a whole.
+    ///
+    /// # Errors
+    /// [`RequestError::Constraint`] if the pattern is invalid, unsupported or too large.
+    pub fn regex(pattern: &str) -> Result<Self, Error> {
+        Self::new(schema::Constraint::regex(pattern))
+    }
+
+    fn new(compiled: Result<schema::Constraint, SchemaError>) -> Result<Self, Error> {
+        compiled.map(Self).map_err(refusal)
+    }
+
+    /// Reads the model's tokens. Only files that the model id covers are used, so whoever sent the
+    /// model's folder cannot change the masks.
+    pub(crate) fn for_model(&self, model: &Model) -> Result<ModelConstraint, Error> {
+        let decoder = model.text_decoder();
+        let tokenizer = decoder.tokenizer().map_err(refusal)?;
+        decoder.check_eos_tokens_bound().map_err(refusal)?;
+        let registered = model.registration();
+        let size = registered.descriptor.vocab();
+        let vocabulary = Vocabulary::new(tokenizer, size, decoder.eos_ids()).map_err(refusal)?;
+        // The masks are the same either way. Only their number in one proof has another limit.
+        let rules = if lists::supports_decoding(registered) {
+            self.0.clone().with_long_masks()
+        } else {
+            self.0.clone()
+        };
+        Ok(ModelConstraint { rules, vocabulary })
+    }
+}
+
+/// A constraint with the tokens of one model.
+pub(crate) struct ModelConstraint {
+    pub rules: schema::Constraint,
+    pub vocabulary: Arc<Vocabulary>,
+}
+
+impl ModelConstraint {
+    /// Returns the mask of each token of a completion. Fails if it violates the constraint.
+    pub fn masks(&self, completion: &[u32]) -> Result<Vec<TokenMask>, SchemaError> {
+        self.rules.masks(&self.vocabulary, completion)
+    }
+}
+
+/// Returns the error for a constraint that cannot be applied.
+pub(crate) fn refusal(reason: impl std::fmt::Display) -> Error {
+    RequestError::Constraint(reason.to_string()).into()
+}
