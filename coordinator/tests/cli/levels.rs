@@ -190,6 +190,29 @@ fn every_api_is_audited_with_its_options_and_a_bias_needs_a_receipt() {
     );
 }
 
+/// A conversation's proof is a greedy sequence too, of which a verifier accepts any part.
+#[test]
+fn a_biased_proof_is_no_conversation_for_a_request_without_the_bias() {
+    let home = scripted_home();
+    let server = Server::start(&home, &["--prove", "asked"]);
+    let biased = |prompt: &[u32], fields: Value| {
+        let request = json!({ "model": "tiny", "prompt": prompt, "logit_bias": { "70": 100 } });
+        exchange(&server, COMPLETIONS, &with(&request, fields))
+    };
+    let whole = biased(&[50, 70], json!({ "max_tokens": 3, "prove": true }));
+    fetch(&home, &server, &whole["response"]);
+    assert_eq!(warnings(&home, &whole), NO_WARNINGS);
+    for (prompt, max_tokens, reason) in [
+        (&[50, 70][..], 3, "`logit_bias`"),
+        (&[50, 70, 70], 2, "no proof has the request's prompt"),
+        (&[50], 4, "no proof has the request's prompt"),
+    ] {
+        let part = biased(prompt, json!({ "max_tokens": max_tokens }));
+        let unbiased = requested_with(&part, json!({ "logit_bias": null }));
+        assert_fails(verify_saved(&home, &unbiased), reason);
+    }
+}
+
 #[test]
 fn the_default_level_answers_as_release_0_2_1_unless_a_request_names_another() {
     let home = scripted_home();

@@ -34,7 +34,7 @@ pub struct Defaults {
     /// Whether a payment of `all` leaves digits and dust that could identify the payer.
     pub rounds_payments: bool,
     /// The later release that kept the recipe of `release`, and changed only other defaults.
-    revision: Option<&'static str>,
+    pub(super) revision: Option<&'static str>,
     /// Whether `serve` gives an answer without a limit its whole default length, instead of counting
     /// a short prompt towards it.
     pub has_full_default_answers: bool,
