@@ -256,10 +256,10 @@ impl<'a> Verification<'a> {
         if !accepted.sequences.is_empty() {
             self.check_sequences(&verdict)?;
         }
-        match self.other_masks(&verdict, true).next() {
-            Some(sequence) => Err(Rejection::Constraint(sequence)),
-            None => Ok(verdict),
+        if let Some(sequence) = self.other_masks(&verdict, true).next() {
+            return Err(Rejection::Constraint(sequence));
         }
+        Ok(verdict)
     }
 
     /// Returns the warnings of the verdict that [`Self::run`] gave. The one about masks is left out
