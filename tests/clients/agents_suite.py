@@ -26,6 +26,7 @@ from pydantic_ai.providers.openai import OpenAIProvider
 BASE, MODEL_ID, LOG_KEY = sys.argv[1:]
 TRIP = Trip(city="Oslo", departure="2031-05-17", umbrella=True)
 GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "verify-response.md"
+SAMPLING: Any = {"temperature": 0.6, "top_p": 0.95, "extra_body": {"top_k": 20, "presence_penalty": 0.5}}
 Recorder = functools.partial(obelysk.Recorder, weights_checked=True, log_key=LOG_KEY)
 
 
@@ -39,11 +40,11 @@ def weather(city: str) -> str:
     return f"{city}: rain"
 
 
-async def run_pydantic_agent(recorder: obelysk.Recorder, model_class: Any, output_type: Any, stream: bool) -> Trip:
-    """Runs an agent of pydantic-ai with its default settings."""
+async def run_pydantic_agent(recorder: obelysk.Recorder, model_class: Any, output_type: Any, stream: bool, settings: Any) -> Trip:
+    """Runs an agent of pydantic-ai."""
     async with recorder.attach(openai.DefaultAsyncHttpxClient()) as http_client:
         model = model_class("planner", provider=OpenAIProvider(base_url=BASE, api_key="none", http_client=http_client))
-        agent = pydantic_ai.Agent(model, tools=[departure_date, weather], output_type=output_type)
+        agent = pydantic_ai.Agent(model, tools=[departure_date, weather], output_type=output_type, model_settings=settings)
         if not stream:
             return (await agent.run("Oslo?")).output
         async with agent.run_stream("Oslo?") as result:
@@ -62,13 +63,17 @@ class Agents(unittest.TestCase):
 
     def test_pydantic_ai(self) -> None:
         """With `NativeOutput`, the result is the content. By default it demands a call, here of `final_result`."""
+        # The four runs have every pair of an API, a kind of result, and default or sampled settings. Those that sample stream.
         for model_class, native in itertools.product((OpenAIChatModel, OpenAIResponsesModel), (False, True)):
             stream = native == (model_class is OpenAIChatModel)
+            settings = SAMPLING if stream else None
             with self.subTest(model_class.__name__, native=native, stream=stream):
                 recorder = Recorder(MODEL_ID)
                 output_type = pydantic_ai.NativeOutput(Trip) if native else Trip
-                self.assertEqual(asyncio.run(run_pydantic_agent(recorder, model_class, output_type, stream)), TRIP)
-                *earlier, last = (step.choices[0].message for step in recorder.verify())
+                self.assertEqual(asyncio.run(run_pydantic_agent(recorder, model_class, output_type, stream, settings)), TRIP)
+                choices = [step.choices[0] for step in recorder.verify()]
+                self.assertEqual({(choice.constrained, choice.seed is not None) for choice in choices}, {(True, stream)})
+                *earlier, last = (choice.message for choice in choices)
                 names = [call.name for message in earlier for call in message.tool_calls]
                 self.assertEqual(names, ["departure_date", "weather"] if native else [])
                 self.assertEqual(Trip.model_validate_json(last.content if native else last.tool_calls[0].arguments), TRIP)

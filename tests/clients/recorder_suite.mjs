@@ -18,6 +18,7 @@ function recordedClient(faults = [], options = {}) {
   const bodies = [];
   async function send(url, init) {
     const response = await fetch(url, init);
+    if (init.method === "GET") return response;
     const body = await response.clone().text();
     bodies.push([text(init.body), body]);
     return faults.shift()?.(body, response) ?? response;
@@ -102,7 +103,7 @@ test("no answer that a client may have used passes unverified", async () => {
 test("a warning is a rejection unless it is allowed", async () => {
   const verify = async (options) => {
     const { recorder, client } = recordedClient([], options);
-    await client.chat.completions.create({ ...chat, min_p: 0.1 });
+    await client.chat.completions.create({ ...chat, typical_p: 0.5 });
     return (await recorder.verify())[0].warningCodes;
   };
   await assert.rejects(verify({}), { name: "Rejected", warningCodes: ["ignored_parameter"] });

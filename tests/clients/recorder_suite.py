@@ -166,10 +166,10 @@ class Failures(unittest.TestCase):
         self.assertRaisesRegex(obelysk.RequestFailed, "redirects", recorder.verify)
 
     def test_a_warning_is_a_rejection_unless_it_is_allowed(self) -> None:
-        """The server cannot obey `min_p`."""
+        """The server cannot obey `typical_p`."""
         for options in ({}, {"allow": ["ignored_parameter"]}, {"strict": False}):
             recorder, client = recorded_client(**options)
-            client.chat.completions.create(**CHAT, extra_body={"min_p": 0.1})
+            client.chat.completions.create(**CHAT, extra_body={"typical_p": 0.5})
             try:
                 outcome = ("accepted", recorder.verify()[0].warning_codes)
             except obelysk.Rejected as error:

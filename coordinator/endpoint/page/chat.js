@@ -97,7 +97,8 @@ export function verifyAgain() {
 
 /** Returns the request's sampling parameters. The page chooses the seed or the nonce, so that the server cannot. */
 function samplingFor({ seed_key: key, accepts_raw_seed: acceptsSeed }, temperature) {
-  if (temperature === 0) return undefined;
+  // Without a temperature, the server's default sampling would apply.
+  if (temperature === 0) return { temperature };
   const [seed, ...words] = crypto.getRandomValues(new Uint32Array(5));
   // Prefer a raw seed, which can be checked even if the answer is stopped before its signature arrives.
   return acceptsSeed ? { temperature, seed } : { temperature, seed_key: key, seed_nonce: words.map((word) => word.toString(16).padStart(8, "0")).join("") };
@@ -131,7 +132,9 @@ export async function ask(model, question, { temperature, maxTokens }, signal) {
     { role: "assistant", content: textOf(turn.chunks) },
   ]);
   const input = model.obelysk.kind === "chat" ? { messages: [...history, { role: "user", content: question }] } : { prompt: question };
-  const request = { model: model.id, ...input, ...samplingFor(model.obelysk, temperature), max_tokens: maxTokens, prove: true, stream: true };
+  // The page's verifier is of the server's own release, so it can check the highest level.
+  const level = { oldest_verifier: model.obelysk.verifier_levels?.at(-1) };
+  const request = { model: model.id, ...input, ...level, ...samplingFor(model.obelysk, temperature), max_tokens: maxTokens, prove: true, stream: true };
   const view = new TurnView({ modelId: model.obelysk.model_id, question, request, sentAt: Date.now() / 1000, chunks: [], stopped: false });
   const { turn, exchange } = view;
   // Screen readers announce the answer once, when it is complete.

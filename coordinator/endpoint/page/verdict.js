@@ -81,7 +81,7 @@ export async function judgeFile(verify, tolerance) {
   if (!accepted && result.namedModelId) return { ...otherModel(result.namedModelId), namedModelId: result.namedModelId };
   // The verifier refuses such a file without judging it, and names the function that can.
   if (!accepted && result.reason.includes("`verify_response`")) return { ...unverified(result.reason), label: "Not verified: needs its request" };
-  if (!accepted && result.reason.includes("another top-k or top-p")) return unverified(`${result.reason}: check it with obelysk verify`);
+  if (!accepted && /another (top-k or top-p|`\w+` than expected)/.test(result.reason)) return unverified(`${result.reason}: check it with obelysk verify`);
   if (!accepted && result.inexact) {
     // A file does not say whether it covers a conversation, in which the model did not write the messages between its answers.
     const summary = "The proof is valid, but has text that is not the model's own choice. It is a false answer, or a whole conversation, which needs its requests.";

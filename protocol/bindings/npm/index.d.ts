@@ -46,6 +46,18 @@ export interface TokenScore {
   top: [id: number, logprob: number][];
 }
 
+/** How the tokens of an answer are chosen, beside its temperature and seed. An absent option has no effect. */
+export interface Decoding {
+  topK?: number;
+  topP?: number;
+  minP?: number;
+  repetitionPenalty?: number;
+  presencePenalty?: number;
+  frequencyPenalty?: number;
+  /** The bias of each token, by its id. */
+  logitBias?: Record<number, number>;
+}
+
 export interface Score {
   /** Whether every token is the model's own choice. */
   exact: boolean;
@@ -62,6 +74,8 @@ export interface Score {
   /** The top-k and top-p with which the completion was sampled, if it had either. */
   topK: number | null;
   topP: number | null;
+  /** The options and the bias with which the tokens were chosen, as options of `verify`. */
+  decoding: Decoding;
   tokens: TokenScore[];
 }
 
@@ -114,6 +128,14 @@ export interface VerifyOptions {
   topK?: number;
   /** Require sampling from the likeliest tokens that have this much probability together. */
   topP?: number;
+  /** Require sampling from the tokens that have at least this share of the likeliest one's probability. */
+  minP?: number;
+  /** Require these penalties. An answer with a penalty or a bias that you do not name is rejected. */
+  repetitionPenalty?: number;
+  presencePenalty?: number;
+  frequencyPenalty?: number;
+  /** Require this bias of each token, by its id. */
+  logitBias?: Record<number, number>;
 }
 
 /** The texts apply to `sequence`, or else to the first sequence. An unknown option, or a text that is `null` or `undefined`, is an error. */
@@ -234,6 +256,8 @@ export interface ResponseOptions {
   proofs?: Bytes[];
   /** The seconds allowed for proving and downloading. Default: 600. */
   timeout?: number;
+  /** The sampling that you expect the server to apply where the request is silent. Any other gives a warning. Names as in a request, such as `top_p`, work too. */
+  defaultSampling?: (Decoding & { temperature?: number }) | Record<string, number>;
   /** The limit on the size of all downloads. Default: 256 MiB. */
   maxBytes?: number;
   /** The compiled `obelysk_text.wasm`, if it cannot be fetched from this script's folder. */
@@ -350,8 +374,10 @@ export interface RecordedExchange {
 
 /** `strict` is on by default. Without `server`, proofs come from where each request went, with its API key. */
 export interface RecorderOptions extends Omit<ResponseOptions, "sentAt" | "raw"> {
-  /** The function that sends the recorded requests. Default: the global one. */
+  /** The function that sends the recorded requests, and asks each server for its list of models. Default: the global one. */
   fetch?: typeof fetch;
+  /** Add `oldest_verifier` to a request if its server offers that, and a random seed if it is sampled without one. Default: true. */
+  addFields?: boolean;
 }
 
 /** Records every answer that its `fetch` gets from one model. It retains all bodies, so use one for each run of an agent. */

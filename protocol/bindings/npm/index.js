@@ -33,17 +33,34 @@ export const MODEL_FILES = Object.freeze([
 ]);
 
 const FLAG_OPTIONS = ["drawn", "hidden", "weightsChecked", "scored", "strict"];
-const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", "topK", "topP"];
+const DECODING_OPTIONS = ["topK", "topP", "minP", "repetitionPenalty", "presencePenalty", "frequencyPenalty"];
+const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", ...DECODING_OPTIONS];
 const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended"];
-const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "modelId", "key", "allow"];
+const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "logitBias", "modelId", "key", "allow"];
 const SHARED_OPTIONS = ["module", "strict", "allow"];
 const RECEIPT_OPTIONS = [...SHARED_OPTIONS, "sentAt", "raw", "modelId"];
-const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey"];
+const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey", "defaultSampling"];
 const RESPONSE_OPTIONS = [...RECORDER_OPTIONS, "sentAt", "raw"];
 /** The default time for proving and all downloads. */
 const TIMEOUT_S = 600;
 const MAX_ERROR_BYTES = 64 << 10;
 const MAX_MESSAGE_CHARACTERS = 200;
+
+/** The values of `oldest_verifier` that a recorder may name, the highest first. */
+const LEVELS = ["0.2.2"];
+const GENERATION_ROUTE = /\/(chat\/completions|completions|responses)$/;
+/** A request waits for the list of models, which a server has at hand. */
+const LISTING_TIMEOUT_S = 10;
+/** Enough for thousands of models. */
+const MAX_LISTING_BYTES = 4 << 20;
+/** A server that is starting is asked again, but one that never responds must not delay every request. */
+const MAX_LISTING_ATTEMPTS = 3;
+/** A server rounds the temperature to thousandths, and 0 is greedy. */
+const MIN_TEMPERATURE = 0.0005;
+/** With this seed, a client of llama.cpp asks for a random one. */
+const RANDOM_SEED = -1;
+/** Matches a bracket, or a string and the null or negative number that it may be the key of. */
+const JSON_TOKEN = /("[^"\\]*(?:\\.[^"\\]*)*")(?:\s*:\s*(null|-[\d.eE+-]+))?|[[\]{}]/g;
 
 /**
  * Creates a verifier for one model's proofs.
@@ -96,6 +113,7 @@ export async function verifyResponse(request, response, modelId, options = {}) {
 async function verifyExchange(request, response, modelId, options, { retained, mayWait }) {
   const { server, apiKey, files = {}, proofs = [], timeout = TIMEOUT_S, module, ...checks } = options;
   if (!(typeof timeout === "number" && timeout >= 0)) throw new TypeError("timeout must be a number of seconds");
+  if (isPlainObject(checks.defaultSampling)) checks.defaultSampling = jsonOptions(checks.defaultSampling);
   if (typeof files !== "object") throw new TypeError("files must have the contents of the model's files, by name");
   const givenProofs = [...proofs].map((proof) => bytesOf(proof, "a proof"));
   const call = { model_id: word("modelId", modelId), options: jsonOptions(checks), proofs: givenProofs.map((proof) => proof.length) };
@@ -139,14 +157,17 @@ export class Recorder {
   #modelId;
   #options;
   #send;
+  #additions;
   #recordings = [];
   #retained = new Map();
 
   constructor(modelId, options = {}) {
-    const { fetch: send = (...given) => fetch(...given), ...others } = copyOptions(options, [...RECORDER_OPTIONS, "fetch"]);
+    const { fetch: send = (...given) => fetch(...given), addFields = true, ...others } = copyOptions(options, [...RECORDER_OPTIONS, "fetch", "addFields"]);
+    if (typeof addFields !== "boolean") throw new TypeError("addFields must be true or false");
     this.#modelId = word("modelId", modelId);
     this.#options = { strict: true, ...others };
     this.#send = send;
+    if (addFields) this.#additions = new Additions(send, others.defaultSampling);
   }
 
   fetch = async (input, init) => {
@@ -155,15 +176,23 @@ export class Recorder {
     // Unknown routes count too, so that their answers fail to verify instead of passing unnoticed.
     if ((init?.method ?? input.method)?.toUpperCase() !== "POST" || /\/proofs\/[^/]+$/.test(url)) return send(input, init);
     const request = new Request(input, init);
-    const { headers } = request;
-    const body = new Uint8Array(await request.arrayBuffer());
+    const headers = new Headers(request.headers);
+    const given = new Uint8Array(await request.arrayBuffer());
+    const { body = given, onFailure } = (await this.#additions?.prepare(request, given, init)) ?? {};
+    if (body !== given && headers.has("content-length")) headers.set("content-length", body.length);
     const sentAt = Date.now() / 1000;
-    const response = await send(request.url, { signal: request.signal, redirect: request.redirect, ...init, method: "POST", headers, body });
+    let response;
+    try {
+      response = await send(request.url, { signal: request.signal, redirect: request.redirect, ...init, method: "POST", headers, body });
+    } finally {
+      if (!(response?.status < 400)) onFailure?.();
+    }
     if (response.status >= 400) return response;
     const key = headers.get("authorization")?.replace(/^\S+ /, "");
     const recording = { url: request.url.replace(/[?#].*/, ""), sentAt, request: body, key, chunks: [], hasEnded: !response.body, isOk: response.ok };
     this.#recordings.push(recording);
-    return response.body ? recordBody(response, recording) : response;
+    // A client does not retry a stream that has begun. If its user stops one and asks again, the answer should be new.
+    return response.body ? recordBody(response, recording, () => asksForStream(body) || onFailure?.()) : response;
   };
 
   get exchanges() {
@@ -207,6 +236,132 @@ export class Recorder {
   }
 }
 
+/** Adds a level and a seed to a recorder's requests. `python/obelysk/_additions.py` has the same rules. */
+class Additions {
+  #send;
+  #expectedSampling;
+  /** The response to `GET /models`, for each server and API key. */
+  #listings = new Map();
+  /** The seeds of failed requests, by their URL and body. */
+  #unansweredSeeds = new Map();
+
+  constructor(send, expectedSampling) {
+    this.#send = send;
+    this.#expectedSampling = isPlainObject(expectedSampling) ? jsonOptions(expectedSampling) : {};
+  }
+
+  /** Returns the `body` to send instead, if any, and the function to call if the request fails. */
+  async prepare(request, body, init) {
+    const { text, fields } = GENERATION_ROUTE.test(new URL(request.url).pathname) ? readJson(body) : {};
+    if (typeof fields?.model !== "string") return {};
+    const offer = findOffer(await unlessAborted(() => this.#listing(request, init), request.signal), fields.model);
+    const key = `${request.url} ${text}`;
+    const unanswered = this.#unansweredSeeds;
+    // A retry gets the same seed, or a server could fail until it likes its answer.
+    const seed = needsSeed(fields, offer, this.#expectedSampling) ? (unanswered.get(key)?.pop() ?? (await seedFields(offer))) : undefined;
+    const added = { ...levelFields(fields, offer), ...seed };
+    if (Object.keys(added).length === 0) return {};
+    const onFailure = seed && (() => unanswered.set(key, [...(unanswered.get(key) ?? []), seed]));
+    return { body: new TextEncoder().encode(withFields(text, added)), onFailure };
+  }
+
+  /** Requests that start together share one answer. The query stays, because it may have credentials. */
+  #listing(request, init) {
+    const url = new URL(request.url);
+    url.pathname = url.pathname.replace(GENERATION_ROUTE, "/models");
+    const key = `${url} ${request.headers.get("authorization")}`;
+    const listing = this.#listings.get(key) ?? { attemptsLeft: MAX_LISTING_ATTEMPTS };
+    this.#listings.set(key, listing);
+    // If the server is unreachable, the request itself will say so.
+    listing.fields ??= readListing(this.#send, url.href, { ...init, headers: request.headers }).catch(() => {
+      if (--listing.attemptsLeft > 0) listing.fields = undefined;
+    });
+    return listing.fields;
+  }
+}
+
+/** Returns a server's list of models, if it has one. Throws if a later attempt could succeed. */
+async function readListing(send, url, { body, duplex, ...init }) {
+  const headers = new Headers(init.headers);
+  for (const name of ["content-length", "transfer-encoding", "content-type", "idempotency-key"]) headers.delete(name);
+  const controller = new AbortController();
+  const timer = setTimeout(() => controller.abort(), LISTING_TIMEOUT_S * 1000);
+  try {
+    // No redirect may take the credentials elsewhere.
+    const response = await send(url, { ...init, method: "GET", headers, redirect: "manual", signal: controller.signal });
+    if (response.status >= 500 || [408, 429].includes(response.status)) throw new RequestFailed(`${url}: ${response.status}`);
+    return response.status === 200 ? readJson(await readAtMost(response, MAX_LISTING_BYTES)).fields : undefined;
+  } finally {
+    clearTimeout(timer);
+    controller.abort();
+  }
+}
+
+/** Starts and awaits some work, which goes on for other callers if this one's signal ends its wait. */
+function unlessAborted(start, signal) {
+  signal.throwIfAborted();
+  return new Promise((resolve, reject) => {
+    signal.addEventListener("abort", () => reject(signal.reason), { once: true });
+    start().then(resolve, reject);
+  });
+}
+
+/** Returns a body's `text` and `fields`, or neither if it is not JSON. Encoding the text gives the same bytes again. */
+function readJson(body) {
+  try {
+    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(body);
+    return { text, fields: JSON.parse(text) };
+  } catch {
+    return {};
+  }
+}
+
+/** Returns what a server's list of models says about the model with this name, or with this `obk:ID`. */
+function findOffer(listing, name) {
+  const models = Array.isArray(listing?.data) ? listing.data : [];
+  const hasId = (offer) => typeof offer?.model_id === "string" && name.toLowerCase() === `obk:${offer.model_id}`;
+  return models.find((model) => model?.id === name || hasId(model?.obelysk))?.obelysk ?? {};
+}
+
+/** Returns the highest level that both sides know, unless the request names one. */
+function levelFields(request, { verifier_levels: offered }) {
+  const level = Array.isArray(offered) && LEVELS.find((known) => offered.includes(known));
+  return level && (request.oldest_verifier ?? null) === null ? { oldest_verifier: level } : {};
+}
+
+/** Returns whether the server would choose a seed. It reports that of a greedy request as ignored, which is a warning. */
+function needsSeed(request, offer, expectedSampling) {
+  if ((request.seed ?? RANDOM_SEED) !== RANDOM_SEED || (request.seed_key ?? request.seed_nonce ?? null) !== null) return false;
+  const defaults = offer.default_sampling === undefined ? expectedSampling : offer.default_sampling;
+  const [temperature, topK, topP] = ["temperature", "top_k", "top_p"].map((name) => request[name] ?? defaults?.[name]);
+  // Either value leaves only the likeliest token. A model that the server never samples from has no key.
+  return typeof temperature === "number" && temperature >= MIN_TEMPERATURE && topK !== 1 && topP !== 0 && offer.seed_key !== null;
+}
+
+/** Returns a random seed below 2^53, or a nonce for a model with hidden weights, whose server would replace a seed. */
+async function seedFields({ seed_key: key, accepts_raw_seed: acceptsSeed }) {
+  // Node 18 has no global `crypto`. The variable keeps bundlers from looking for the module.
+  const nodeCrypto = "node:crypto";
+  const source = globalThis.crypto ?? (await import(/* webpackIgnore: true */ /* @vite-ignore */ nodeCrypto)).webcrypto;
+  const words = [...source.getRandomValues(new Uint32Array(4))];
+  if (acceptsSeed !== false || typeof key !== "string") return { seed: (words[0] >>> 11) * 2 ** 32 + words[1] };
+  return { seed_key: key, seed_nonce: words.map((word) => word.toString(16).padStart(8, "0")).join("") };
+}
+
+/** Sets fields that a JSON object lacks or leaves unset. Writing it anew could change the numbers and the order of keys in its schemas. */
+function withFields(text, fields) {
+  const missing = new Set(Object.keys(fields));
+  let depth = 0;
+  return text.replace(JSON_TOKEN, (token, key, unset) => {
+    depth += "[{".includes(token) - "]}".includes(token);
+    if (depth === 0) return [...missing].map((name) => `,"${name}":${JSON.stringify(fields[name])}`).join("") + token;
+    const name = depth === 1 && unset && JSON.parse(key);
+    if (!Object.hasOwn(fields, name)) return token;
+    missing.delete(name);
+    return token.slice(0, -unset.length) + JSON.stringify(fields[name]);
+  });
+}
+
 function asksForStream(body) {
   try {
     return Boolean(JSON.parse(new TextDecoder().decode(body)).stream);
@@ -216,11 +371,14 @@ function asksForStream(body) {
 }
 
 /** Returns a response that adds each chunk to the recording when the client reads it. */
-function recordBody(response, recording) {
+function recordBody(response, recording, onError) {
   const reader = response.body.getReader();
   const source = {
     async pull(controller) {
-      const { done, value } = await reader.read();
+      const { done, value } = await reader.read().catch((error) => {
+        onError();
+        throw error;
+      });
       recording.hasEnded ||= done;
       if (done) return controller.close();
       recording.chunks.push(new Uint8Array(value));
@@ -326,9 +484,11 @@ function join(parts) {
   return joined;
 }
 
+const isPlainObject = (value) => Object.prototype.toString.call(value) === "[object Object]";
+
 /** Copies the options, including inherited ones, and refuses other names. */
 function copyOptions(given, names) {
-  if (Object.prototype.toString.call(given) !== "[object Object]") throw new TypeError("the options must be an object");
+  if (!isPlainObject(given)) throw new TypeError("the options must be an object");
   for (const name in given) {
     if (!names.includes(name)) throw new TypeError(`there is no option ${name}`);
   }
@@ -357,12 +517,15 @@ function readOptions(given) {
     if (isMissing || (FLAG_OPTIONS.includes(name) && !value)) continue;
     if (name === "key") word(name, value);
     if (NUMBER_OPTIONS.includes(name) && typeof value !== "number" && typeof value !== "bigint") throw new TypeError(`${name} must be a number`);
+    if (name === "logitBias" && !isBias(value)) throw new TypeError("logitBias must be an object from token ids to numbers");
     if (name === "allow" && !Array.isArray(value)) throw new TypeError("allow must be a list of warning codes");
     if (name === "allow") value.forEach((code) => word("each code in allow", code));
     read[name] = FLAG_OPTIONS.includes(name) || value;
   }
   return read;
 }
+
+const isBias = (value) => isPlainObject(value) && Object.entries(value).every(([id, bias]) => /^(0|[1-9]\d*)$/.test(id) && typeof bias === "number");
 
 const proofLibrary = (module) => Library.of(module ?? loadModule(new URL("./obelysk_verify.wasm", import.meta.url)));
 const textLibrary = (module) => Library.of(module ?? loadModule(new URL("./obelysk_text.wasm", import.meta.url)));
@@ -435,7 +598,8 @@ const snakeCase = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowe
 const jsonBytes = (value) => new TextEncoder().encode(JSON.stringify(value));
 
 /** Encodes options for the module that verifies proofs, which reads no JSON. */
-function optionWords(options) {
+function optionWords({ logitBias = {}, ...others }) {
+  const options = { ...others, logitBias: Object.entries(logitBias).map(([id, bias]) => `${id}:${bias}`) };
   const words = ([name, value]) => [value].flat().map((item) => (item === true ? snakeCase(name) : `${snakeCase(name)}=${item}`));
   return Object.entries(options).flatMap(words).join(" ");
 }

@@ -44,6 +44,17 @@ pub(crate) fn json_array<T: Display>(values: impl IntoIterator<Item = T>) -> Str
     out
 }
 
+#[cfg(feature = "proofs")]
+pub(crate) fn json_object<K: Display, V: Display>(
+    fields: impl IntoIterator<Item = (K, V)>,
+) -> String {
+    let mut out = String::from("{");
+    for (i, (key, value)) in fields.into_iter().enumerate() {
+        let _ = write!(out, "{}\"{key}\":{value}", if i == 0 { "" } else { "," });
+    }
+    close_object(out)
+}
+
 pub(crate) fn json_string(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {

@@ -6,7 +6,7 @@
 use crate::known::{ExpectedModel, UnknownModel};
 use crate::warnings::{PolicyError, WarningPolicy};
 use obelysk_gates::compressed::{InvalidKey, VerificationKey};
-use obelysk_protocol::circuit::lists::{Truncation, TruncationError};
+use obelysk_protocol::circuit::decoding::{Decoding, DecodingError, DecodingOption};
 use obelysk_protocol::verifier::verdict::temperature_parts;
 use obelysk_protocol::verifier::{SamplingPolicy, ToleranceError, VerifyOptions};
 
@@ -23,14 +23,16 @@ pub(crate) enum OptionError {
     ConflictingSampling,
     #[error("seed needs a temperature")]
     SeedWithoutTemperature,
-    #[error("top_p must be a number, not {0}")]
-    TopP(String),
-    #[error("top_k and top_p need a temperature")]
-    TruncationWithoutTemperature,
+    #[error("{name} must be a number, not {value}")]
+    Number { name: &'static str, value: String },
+    #[error("each logit_bias must be a token id and a number, not {0}")]
+    Bias(String),
+    #[error("{0} needs a temperature")]
+    OptionWithoutTemperature(&'static str),
     #[error(transparent)]
     Tolerance(#[from] ToleranceError),
     #[error(transparent)]
-    Truncation(#[from] TruncationError),
+    Decoding(#[from] DecodingError),
     #[error(transparent)]
     Policy(#[from] PolicyError),
     #[error(transparent)]
@@ -53,8 +55,8 @@ pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
     let mut accepts_sampled = false;
     let mut temperature = None;
     let mut seed = None;
-    let mut top_k = None;
-    let mut top_p = None;
+    let mut decoding = Decoding::default();
+    let mut biases = Vec::new();
     let mut model = None;
     let mut key = None;
     let mut strict = false;
@@ -71,14 +73,7 @@ pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
             Some(("model_id", value)) => model = Some(value.parse()?),
             Some(("key", value)) => key = Some(value.parse()?),
             Some(("tolerance", value)) => options = options.tolerance(value.parse()?),
-            Some(("top_k", value)) => top_k = Some(parse_integer("top_k", value)?),
-            Some(("top_p", value)) => {
-                top_p = Some(
-                    value
-                        .parse()
-                        .map_err(|_| OptionError::TopP(value.to_owned()))?,
-                )
-            }
+            Some(("logit_bias", value)) => biases.push(parse_bias(value)?),
             Some(("temperature", value)) => {
                 // `temperature_parts` converts the temperature to an integer number of thousandths.
                 let invalid = || OptionError::Temperature(value.to_owned());
@@ -94,7 +89,12 @@ pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
             Some(("sequence", value)) => {
                 options = options.sequence(Some(parse_integer::<u32>("sequence", value)? as usize))
             }
-            _ => return Err(OptionError::Unknown(option.to_owned())),
+            Some((name, value)) => {
+                let known = DecodingOption::named(name)
+                    .ok_or_else(|| OptionError::Unknown(option.to_owned()))?;
+                decoding = decoding.with_option(known, parse_number(known.name(), value)?)?;
+            }
+            None => return Err(OptionError::Unknown(option.to_owned())),
         }
     }
     let sampling = match temperature {
@@ -104,15 +104,34 @@ pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
         None if accepts_sampled => SamplingPolicy::Any,
         None => SamplingPolicy::Greedy,
     };
-    let truncation = Truncation::new(top_k, top_p)?;
-    if truncation.is_some() && temperature.is_none() {
-        return Err(OptionError::TruncationWithoutTemperature);
+    let decoding = decoding.with_logit_bias(biases)?;
+    // The last one is named, because a top-k may be only implied.
+    let needs_sampling = decoding
+        .options()
+        .filter(|(option, _)| option.needs_sampling())
+        .last();
+    if let (Some((option, _)), None) = (needs_sampling, temperature) {
+        return Err(OptionError::OptionWithoutTemperature(option.name()));
     }
     Ok(Options {
-        proof: options.sampling(sampling).truncation(truncation),
+        proof: options.sampling(sampling).decoding(&decoding),
         model,
         key,
         policy: WarningPolicy::parse(strict, &allow)?,
+    })
+}
+
+/// Parses `ID:BIAS`.
+fn parse_bias(text: &str) -> Result<(u32, f64), OptionError> {
+    text.split_once(':')
+        .and_then(|(id, bias)| id.parse::<u32>().ok().zip(bias.parse::<f64>().ok()))
+        .ok_or_else(|| OptionError::Bias(text.to_owned()))
+}
+
+fn parse_number(name: &'static str, value: &str) -> Result<f64, OptionError> {
+    value.parse().map_err(|_| OptionError::Number {
+        name,
+        value: value.to_owned(),
     })
 }
 

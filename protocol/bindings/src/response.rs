@@ -2,13 +2,14 @@
 //! `obelysk inspect --json`.
 
 use crate::json::{
-    add_codes, add_field, close_object, json_array, json_string, message_object, open_object,
-    refusal_object,
+    add_codes, add_field, close_object, json_array, json_object, json_string, message_object,
+    open_object, refusal_object,
 };
 use crate::known::is_known;
 use crate::options::Options;
 use crate::warnings::{WarningCode, Warnings};
 use obelysk_gates::compressed::{self, is_compressed, skip_to_header};
+use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
 use obelysk_protocol::circuit::{Sampling, Sequence};
@@ -26,8 +27,10 @@ const NO_KEY: &str = "a compressed proof needs its key: give the one that `obely
 /// rejection, or an `unusable` message if the registration or the options are invalid.
 ///
 /// `options` is a space-separated list of: `drawn` (accept sampled completions), `hidden`,
-/// `weights_checked`, `scored`, `temperature=T`, `seed=N`, `top_k=K`, `top_p=P`, `sequence=N`,
-/// `tolerance=T`, `model_id=ID` (or a known model's name), `strict` and any number of `allow=CODE`.
+/// `weights_checked`, `scored`, `temperature=T`, `seed=N`, `sequence=N`, `tolerance=T`,
+/// `model_id=ID` (or a known model's name), `strict` and any number of `allow=CODE`. The options of
+/// a decoding have their names in requests, as in `top_k=20` or `min_p=0.1`, and each token's bias
+/// is one `logit_bias=ID:BIAS`.
 /// A compressed proof needs `key=KEY`, which must not come from the prover.
 /// A rejection also has `inexact` if the proof is valid, but outside the tolerance, and
 /// `warning_codes` if `strict` caused it.
@@ -273,12 +276,23 @@ fn score_json(score: &CompletionScore) -> String {
         "top_p",
         optional_number(truncation.map(|cut| cut.top_p())),
     );
+    add_field(&mut out, "decoding", decoding_json(score.decoding()));
     add_field(
         &mut out,
         "tokens",
         json_array(score.tokens().iter().map(token_json)),
     );
     close_object(out)
+}
+
+/// Formats the options and the bias that have an effect, as the fields of a request.
+fn decoding_json(decoding: &Decoding) -> String {
+    let options = decoding
+        .options()
+        .map(|(option, value)| (option.name(), value.to_string()));
+    let biases = decoding.logit_bias();
+    let bias = (biases.len() > 0).then(|| ("logit_bias", json_object(biases)));
+    json_object(options.chain(bias))
 }
 
 fn token_json(token: &TokenScore) -> String {

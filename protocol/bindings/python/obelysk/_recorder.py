@@ -15,6 +15,7 @@ from ._client import NotProved, RequestFailed
 from ._download import Downloader, ProofPending
 from ._library import Rejected
 from ._response import VerifiedResponse, verify_response
+from ._sender import Sender
 
 _Client = TypeVar("_Client")
 _SENT_AT = "obelysk_sent_at"
@@ -126,8 +127,12 @@ class Recorder:
     It retains all bodies, so use one recorder for each run of an agent.
     """
 
-    def __init__(self, model_id: str, *, strict: bool = True, **options: Any) -> None:
-        """Take the options of `verify_response`, except `sent_at` and `raw`. Proofs come from where each request went."""
+    def __init__(self, model_id: str, *, strict: bool = True, add_fields: bool = True, **options: Any) -> None:
+        """Take the options of `verify_response`, except `sent_at` and `raw`. Proofs come from where each request went.
+
+        Unless `add_fields` is False, a request gets `oldest_verifier` if its server offers that, and a random seed if it is
+        sampled without one. `exchanges` has the requests with these fields.
+        """
         inspect.signature(verify_response).bind(b"", b"", model_id, sent_at=0, raw=True, strict=strict, **options)
         self._model_id = model_id
         self._server = options.pop("server", None)
@@ -136,6 +141,7 @@ class Recorder:
         self._recordings: list[_Recording] = []
         self._downloaders: dict[tuple[object, str | None], Downloader] = {}
         self._verifying = threading.Lock()
+        self._sender = Sender(options.get("default_sampling", {})) if add_fields else None
 
     def attach(self, client: _Client) -> _Client:
         """Record the exchanges of an `httpx` or `httpx2` client, synchronous or not, and return it."""
@@ -145,6 +151,9 @@ class Recorder:
         is_async = hasattr(client, "aclose")
         hooks["request"].append(self._on_async_request if is_async else self._on_request)
         hooks["response"].append(self._on_async_response if is_async else self._on_response)
+        if self._sender:
+            wrap = self._sender.wrap_async if is_async else self._sender.wrap
+            client.send = wrap(client.send)  # type: ignore[attr-defined]
         return client
 
     @property

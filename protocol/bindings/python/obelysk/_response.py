@@ -130,6 +130,7 @@ def verify_response(
     allow: Iterable[str] = (),
     log_key: str | EllipsisType = ...,
     raw: bool = False,
+    default_sampling: Mapping[str, Any] | EllipsisType = ...,
 ) -> VerifiedResponse:
     """Verify that the model with this id gives `response` to `request`. Never take the id from the server.
 
@@ -146,7 +147,8 @@ def verify_response(
 
     `tolerance` accepts tokens within this gap, in nats, of the model's own choice. `sent_at` is the Unix time of the request,
     which bounds the date in a chat template. `unfinished` accepts the beginning of a stream. `weights_checked` states that a
-    party that you trust ran `obelysk model check --source`.
+    party that you trust ran `obelysk model check --source`. `default_sampling` has the sampling that you expect the server to
+    apply where the request is silent, such as `{"temperature": 0.6, "top_p": 0.95}`; any other gives a warning.
 
     Raises Rejected with the reason. RequestFailed and NotProved mean that the response could not be checked, and TypeError
     and ValueError that an argument is invalid.
@@ -159,6 +161,7 @@ def verify_response(
         "max_bytes": max_bytes,
         "log_key": log_key,
         "raw": raw,
+        "default_sampling": default_sampling,
     }
     given_proofs = [to_bytes(proof) for proof in proofs]
     arguments = {

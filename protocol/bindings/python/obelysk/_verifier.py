@@ -85,6 +85,8 @@ class Score:
     """With `top_p`: how the sampling was truncated, if it was."""
     top_p: float | None
     tokens: list[TokenScore]
+    decoding: dict[str, Any] = field(default_factory=dict)
+    """The options and the `logit_bias` with which the tokens were chosen, as arguments of `verify`."""
 
 
 @dataclass(frozen=True)
@@ -193,6 +195,11 @@ def verify(
     scored: bool = False,
     top_k: int | None = None,
     top_p: float | None = None,
+    min_p: float | None = None,
+    repetition_penalty: float | None = None,
+    presence_penalty: float | None = None,
+    frequency_penalty: float | None = None,
+    logit_bias: Mapping[int, float] | Mapping[str, float] | None = None,
     files: Files | None = None,
     prompt: str | None = None,
     messages: Iterable[Mapping[str, Any]] | None = None,
@@ -215,7 +222,8 @@ def verify(
     `hidden` accepts proofs that leave prompts or completions out: their ids are -1.
     `weights_checked` states that you, or somebody you trust, ran `obelysk model check` on this registration.
     `tolerance` accepts tokens within this gap, in nats, of the model's own choice; never take it from the prover. `scored`
-    accepts any completion, with a warning. `top_k` and `top_p` require sampling from the likeliest tokens only.
+    accepts any completion, with a warning. `top_k`, `top_p` and `min_p` require sampling from the likeliest tokens only.
+    They, the penalties and `logit_bias` must be those of the request: an answer with others is rejected.
 
     `files` is the model's folder, or the contents of its `MODEL_FILES` by name. With it the result has `texts`, and you can
     require a `prompt` or the `messages` of a chat, a `completion` that ends at a `stop` sequence, that the completion `ended`
@@ -227,10 +235,13 @@ def verify(
     # The string "false" must not remove a warning or admit an answer, and None must not turn a requirement off.
     flags = {"drawn": drawn, "hidden": hidden, "weights_checked": weights_checked, "scored": scored}
     numbers = {"temperature": temperature, "seed": seed, "sequence": sequence, "tolerance": tolerance}
-    numbers |= {"top_k": top_k, "top_p": top_p}
+    numbers |= {"top_k": top_k, "top_p": top_p, "min_p": min_p, "repetition_penalty": repetition_penalty}
+    numbers |= {"presence_penalty": presence_penalty, "frequency_penalty": frequency_penalty}
     options: dict[str, Any] = {name: True for name, flag in flags.items() if flag and _flag(name, flag)}
     options |= {name: _number(name, value) for name, value in numbers.items() if value is not None}
     options |= strictness(strict, allow)
+    if logit_bias is not None:
+        options["logit_bias"] = _biases(logit_bias)
     if model_id is not None:
         options["model_id"] = checked_model_id(model_id)
     if key is not None:
@@ -312,8 +323,19 @@ def _number(name: str, value: object) -> float:
     return int(value) if isinstance(value, Integral) else float(str(value))
 
 
+def _biases(given: object) -> dict[str, float]:
+    """Return a `logit_bias` as JSON has it. Requests name the tokens by integers or by their digits."""
+    if not isinstance(given, Mapping) or not all(re.fullmatch(r"[0-9]+", str(token)) for token in given):
+        raise TypeError("logit_bias must map token ids to numbers")
+    biases = {str(int(token)): _number("each logit_bias", bias) for token, bias in given.items()}
+    if len(biases) < len(given):
+        raise ValueError("logit_bias names a token twice")
+    return biases
+
+
 def _words(options: dict[str, Any]) -> bytes:
     """Encode options for the module that verifies proofs, which reads no JSON."""
+    options = options | {"logit_bias": [f"{token}:{bias}" for token, bias in options.get("logit_bias", {}).items()]}
     pairs = [(name, item) for name, value in options.items() for item in (value if isinstance(value, list) else [value])]
     return " ".join(name if value is True else f"{name}={value}" for name, value in pairs).encode()
 
@@ -346,6 +368,8 @@ def _verify_with_texts(proof: Bytes, registration: bytes, files: Files, options:
 def _score(score: dict[str, Any]) -> Score:
     tokens = [TokenScore(**token | {"top": [TokenLogprob(*likely) for likely in token["top"]]}) for token in score["tokens"]]
     fields: dict[str, Any] = {**score, "tokens": tokens}
+    if biases := score.get("decoding", {}).get("logit_bias"):
+        fields["decoding"] = score["decoding"] | {"logit_bias": {int(token): bias for token, bias in biases.items()}}
     return Score(**fields)
 
 

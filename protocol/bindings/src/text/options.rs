@@ -1,14 +1,16 @@
 //! Reads the options of verifying a proof together with its texts, from one JSON object.
 
 use super::RequestError;
+use obelysk_protocol::circuit::decoding::DecodingOption;
 use obelysk_response::texts::{Expected, ExpectedPrompt};
 use obelysk_response::warnings::WarningPolicy;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 
-/// The options that are words of `obelysk_verify_with_options`.
+/// The options that are words of `obelysk_verify_with_options`, beside those of a decoding.
 const FLAGS: [&str; 4] = ["drawn", "hidden", "weights_checked", "scored"];
-const NUMBERS: [&str; 5] = ["temperature", "seed", "tolerance", "top_k", "top_p"];
+const NUMBERS: [&str; 3] = ["temperature", "seed", "tolerance"];
 const IDS: [&str; 2] = ["model_id", "key"];
 /// The options for which null would skip a check. Without a value, the others are at their
 /// strictest, or not given.
@@ -94,7 +96,8 @@ impl Given {
         for name in FLAGS {
             words.extend(self.flag(name)?.then(|| name.to_owned()));
         }
-        for name in NUMBERS.into_iter().chain(IDS) {
+        let decoding_options = DecodingOption::ALL.iter().map(|option| option.name());
+        for name in NUMBERS.into_iter().chain(decoding_options).chain(IDS) {
             let value = match self.0.remove(name).unwrap_or_default() {
                 Value::Null => continue,
                 Value::Number(number) if !IDS.contains(&name) => number.to_string(),
@@ -108,6 +111,11 @@ impl Given {
                 other => return Err(invalid(format!("{name} cannot be {other}"))),
             };
             words.push(format!("{name}={value}"));
+        }
+        let biases: Option<BTreeMap<u32, f64>> =
+            self.take("logit_bias", "an object from token ids to numbers")?;
+        for (id, bias) in biases.unwrap_or_default() {
+            words.push(format!("logit_bias={id}:{bias}"));
         }
         let allow: Vec<String> = self.take("allow", "a list of codes")?.unwrap_or_default();
         let policy = WarningPolicy::parse(self.flag("strict")?, &allow).map_err(invalid)?;
