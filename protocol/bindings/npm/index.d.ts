@@ -29,6 +29,8 @@ export interface Accepted extends Statement {
   warningCodes: string[];
   /** Decoders only: how each completion compares with the model's own choices. */
   scores: Score[];
+  /** Decoders only: the options and the bias with which each completion's tokens were chosen. */
+  decoding: Decoding[];
   /** The sequences, counted from 0, that were accepted although they are not the model's answers. */
   scored: number[];
 }
@@ -74,8 +76,6 @@ export interface Score {
   /** The top-k and top-p with which the completion was sampled, if it had either. */
   topK: number | null;
   topP: number | null;
-  /** The options and the bias with which the tokens were chosen, as options of `verify`. */
-  decoding: Decoding;
   tokens: TokenScore[];
 }
 

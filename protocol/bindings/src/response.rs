@@ -188,6 +188,12 @@ fn statement_json(verdict: &Verdict, warnings: &Warnings) -> String {
         "scores",
         json_array(verdict.scores().iter().map(score_json)),
     );
+    let decodings = verdict.scores().iter().map(CompletionScore::decoding);
+    add_field(
+        &mut out,
+        "decoding",
+        json_array(decodings.map(decoding_json)),
+    );
     let scored = verdict
         .warnings()
         .iter()
@@ -276,7 +282,6 @@ fn score_json(score: &CompletionScore) -> String {
         "top_p",
         optional_number(truncation.map(|cut| cut.top_p())),
     );
-    add_field(&mut out, "decoding", decoding_json(score.decoding()));
     add_field(
         &mut out,
         "tokens",

@@ -51,7 +51,7 @@ test("an invalid registration gives an error that names it", async () => {
 test("invalid options are an error, not a verdict", async () => {
   const verifier = await verifierFor(table[0].registration);
   const proof = readFileSync(table[0].proof);
-  for (const options of [{ seed: 5 }, { temperature: 3 }, { temperature: 1, seed: -1 }, { temperature: 1, drawn: true }, { tolerance: -1 }, { tolerance: NaN }, { topK: 5 }]) {
+  for (const options of [{ seed: 5 }, { temperature: 3 }, { temperature: 1, seed: -1 }, { temperature: 1, drawn: true }, { tolerance: -1 }, { tolerance: NaN }, { topK: 5 }, { minP: 0.1 }, { presencePenalty: 3 }]) {
     assert.throws(() => verifier.verify(proof, options), { name: "Error" });
   }
   for (const options of [{ weightsChecked: "false" }, { temperature: "1 weights_checked" }, { scored: "false" }, { tolerance: "1" }, { prompt: "Hi" }, { strict: undefined }, { allow: ["tolerance scored"] }, { modelId: "smollm2 scored" }]) {

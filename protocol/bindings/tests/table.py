@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-KEYS = ("security_bits", "mode", "model_id", "ids", "sequences", "sampling", "digest")
+KEYS = ("security_bits", "mode", "model_id", "ids", "sequences", "sampling", "decoding", "digest")
 PROOF_WARNINGS = ("unchecked_weights", "unchecked_scale", "server_seed", "hidden_prompt")
 GOLDEN = Path(__file__).resolve().parents[3] / "tests" / "golden"
 # Offsets in a registration, and of the model id in a proof.

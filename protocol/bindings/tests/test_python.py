@@ -57,6 +57,16 @@ class Verdicts(unittest.TestCase):
                 self.assertEqual(obelysk.model_id(registration) != accepted.model_id, row["name"].startswith("older proof"))
                 self.assertEqual(obelysk.inspect(memoryview(proof)).ids, accepted.ids)
 
+    def test_a_verdicts_decoding_is_also_the_options_that_require_it(self) -> None:
+        """They need no tokenizer, and a bias may name its tokens by integers."""
+        row = next(row for row in TEXTS if row["name"] == "penalties")
+        files = Path(row["proof"]).read_bytes(), Path(row["folder"], "registered.obr").read_bytes()
+        options = {"temperature": 0.8, "seed": 5, **row["decoding"][0]}
+        self.assertEqual(obelysk.verify(*files, **options | {"logit_bias": {7: -100, 12: 1.5}}).decoding, row["decoding"])
+        mistakes = [(obelysk.Rejected, None), (TypeError, {"7 scored": 1}), (TypeError, [7]), (ValueError, {7: 1, "7": 2})]
+        for error, bias in [*mistakes, (ValueError, {7: 101})]:
+            self.assertRaises(error, obelysk.verify, *files, **options | {"logit_bias": bias})
+
     def test_texts_get_the_verdicts_of_the_native_program(self) -> None:
         """Expected texts, tolerances and changed model files give the same outcome."""
         for row in TEXTS:
@@ -75,6 +85,7 @@ class Verdicts(unittest.TestCase):
                     accepted = obelysk.verify(proof, registration, **options)
                     found = [{"prompt": t.prompt, "completion": t.completion, "end": t.end} for t in accepted.texts]
                     self.assertEqual(found, row["texts"])
+                    self.assertEqual(accepted.decoding, row["decoding"])
                     self.assertEqual(sorted(accepted.warning_codes), row["warning_codes"])
                     if accepted.warning_codes:
                         self.check_strictness(proof, registration, options, accepted.warning_codes)

@@ -14,6 +14,7 @@ from typing import Any
 
 GOLDEN = Path(__file__).resolve().parents[3] / "tests" / "golden"
 MODEL = GOLDEN / "74861ab" / "home" / "models" / "drawn"
+GROUPED = GOLDEN / "c9cbc35e" / "home" / "models" / "grouped"
 END_TOKEN = "</s>"
 CHAT = [{"role": "system", "content": "Be brief"}, {"role": "user", "content": "Café?"}]
 
@@ -76,6 +77,8 @@ def flags(options: dict[str, Any]) -> list[str]:
     for name, value in options.items():
         if name == "messages":
             words += ["--chat", *(f"--{'system' if m['role'] == 'system' else 'prompt'}={m['content']}" for m in value)]
+        elif name == "logit_bias":
+            words += [f"--logit-bias={token}={bias}" for token, bias in value.items()]
         else:
             flag = "--" + name.replace("_", "-")
             words.append(flag if value is True else f"{flag}={value}")
@@ -149,6 +152,21 @@ def top_k_cases(program: Program) -> list[Case]:
     return [Case("top-k", proof, 0, sampling), Case("other top-k", proof, 1, sampling | {"top_k": 6})]
 
 
+def penalty_cases(program: Program) -> list[Case]:
+    """Return cases for an answer with every option of a decoding, which needs a model with layer groups."""
+    proof, model = program.folder / "penalties.obk", shutil.copytree(GROUPED, program.folder / "grouped")
+    sampling = {"prompt": "Hi", "temperature": 0.8, "seed": 5}
+    penalties = {"repetition_penalty": 1.1, "presence_penalty": 0.5, "frequency_penalty": -0.25}
+    true = sampling | penalties | {"top_k": 5, "top_p": 0.9, "min_p": 0.01, "logit_bias": {"7": -100, "12": 1.5}}
+    program.run(["prove", "--model", str(model), *flags(true), "--max-tokens=2", "--out", str(proof)])
+    changes = {"min_p": 0.02, "presence_penalty": 0, "logit_bias": {"7": -100}}
+    return [
+        Case("penalties", proof, 0, true, GROUPED),
+        Case("unexpected penalties", proof, 1, sampling, GROUPED),
+        *(Case(f"other {name}", proof, 1, true | {name: value}, GROUPED) for name, value in changes.items()),
+    ]
+
+
 def golden_cases() -> list[Case]:
     """Return cases for a sampled answer, and for a manifest that covers only the tokenizer."""
     sampled, old = GOLDEN / "74861ab" / "proofs" / "drawn-1.obk", GOLDEN / "b880065"
@@ -167,21 +185,22 @@ def row(program: Program, case: Case) -> dict[str, Any]:
         return given | {"unusable": case.unusable}
     if case.code == 1:
         # The CLI goes on to explain its flags.
-        return given | {"reason": re.split(r"\. --tolerance T|: if you asked", found["reason"])[0]}
+        return given | {"reason": re.split(r"\. --tolerance T|\. Whoever chose|: if you asked", found["reason"])[0]}
     # The packages report an ending only if the model id covers the end tokens.
     is_covered = json.loads((case.folder / "manifest.json").read_text())["format"] > 1
     texts = [
         {"prompt": text["prompt"], "completion": text["completion"].removesuffix(END_TOKEN), "end": end if is_covered else None}
         for text, end in zip(found["texts"], found["ends"], strict=True)
     ]
-    return given | {"texts": texts, "warning_codes": sorted(found["warning_codes"]), "scores": found["scores"]}
+    verdict = {key: found[key] for key in ("scores", "decoding")}
+    return given | verdict | {"texts": texts, "warning_codes": sorted(found["warning_codes"])}
 
 
 def main(path: str, folder: Path) -> None:
     """Write the proofs and `texts.json`."""
     program = Program(path, folder)
     proved = [*own_answer_cases(program), *served_answer_cases(program), *scored_text_cases(program), *top_k_cases(program)]
-    rows = [row(program, case) for case in (*proved, *golden_cases())]
+    rows = [row(program, case) for case in (*proved, *penalty_cases(program), *golden_cases())]
     print(f"{len(rows)} comparisons of texts, {sum('texts' in row for row in rows)} of them accepted by {path}")
     (folder / "texts.json").write_text(json.dumps(rows, indent=1))
 

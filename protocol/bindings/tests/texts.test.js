@@ -23,7 +23,8 @@ for (const row of table) {
     const verify = () => verifier.verify(readFileSync(row.proof), camelCase(row.options));
     if (row.unusable) return assert.throws(verify, { name: "Error", message: new RegExp(row.unusable) });
     if (row.reason) return assert.throws(verify, { name: "Rejected", message: row.reason, inexact: row.reason.includes("tolerance") });
-    const { texts, sequences, warningCodes, scores } = verify();
+    const { texts, sequences, warningCodes, scores, decoding } = verify();
+    assert.deepEqual(decoding, row.decoding.map(camelCase));
     // The CLI leaves out the scores of plain exact answers.
     if (row.scores) assert.deepEqual(rounded(scores.map(({ exact, ...score }) => score)), rounded(row.scores.map(camelCase)));
     else assert.ok(scores.every((score) => score.exact));
@@ -32,6 +33,16 @@ for (const row of table) {
     assert.deepEqual(warningCodes.toSorted(), row.warning_codes);
   });
 }
+
+test("a verdict's decoding is also the options that require it, without the tokenizer", async () => {
+  const { folder, proof, options: { temperature, seed }, decoding } = rowNamed("penalties");
+  const verifier = await createVerifier(readFileSync(join(folder, "registered.obr")));
+  const verify = (change) => verifier.verify(readFileSync(proof), { temperature, seed, ...camelCase(decoding[0]), ...change });
+  assert.deepEqual(verify().decoding, decoding.map(camelCase));
+  assert.throws(() => verify({ logitBias: undefined }), { name: "Rejected", message: /another `logit_bias`/ });
+  for (const logitBias of [new Map([[7, -100]]), [1], { "7 scored": 1 }, { 7: "1 scored" }]) assert.throws(() => verify({ logitBias }), TypeError);
+  for (const change of [{ logitBias: { 7: NaN } }, { logitBias: { [2 ** 32]: 1 } }, { minP: 2 }]) assert.throws(() => verify(change), { name: "Error" });
+});
 
 test("messages are read as the server reads them", async () => {
   const { folder, proof, options, texts } = rowNamed("true chat");
@@ -143,6 +154,7 @@ test("the page does not reject a proof file that it cannot judge", async () => {
   const { verify } = await pageOf("nothing expected", join(golden, "schema-1/p.obk"));
   const { tone, label } = await page.judgeFile(verify, 0);
   assert.deepEqual({ tone, label }, { tone: "caution", label: "Not verified: needs its request" });
+  assert.equal((await page.judgeFile((await pageOf("penalties")).verify, 0)).label, "Not verified");
   const other = await pageOf("nothing expected", join(golden, "b880065/proofs/decoder-1.obk"));
   const verdict = await page.judgeFile(async (options) => ({ ...(await other.verify(options)), namedModelId: "ab" }), 0);
   assert.deepEqual([verdict.tone, verdict.namedModelId], ["caution", "ab"]);

@@ -85,8 +85,6 @@ class Score:
     """With `top_p`: how the sampling was truncated, if it was."""
     top_p: float | None
     tokens: list[TokenScore]
-    decoding: dict[str, Any] = field(default_factory=dict)
-    """The options and the `logit_bias` with which the tokens were chosen, as arguments of `verify`."""
 
 
 @dataclass(frozen=True)
@@ -137,6 +135,8 @@ class Accepted:
     """With `files`: the text of each token that `scores` names as another choice or in `top`, by its id."""
     warning_codes: list[str] = field(default_factory=list)
     """The stable code of each warning."""
+    decoding: list[dict[str, Any]] = field(default_factory=list)
+    """Decoders only: the options and the `logit_bias` with which each completion's tokens were chosen, as a request has them."""
 
 
 @dataclass(frozen=True)
@@ -368,8 +368,6 @@ def _verify_with_texts(proof: Bytes, registration: bytes, files: Files, options:
 def _score(score: dict[str, Any]) -> Score:
     tokens = [TokenScore(**token | {"top": [TokenLogprob(*likely) for likely in token["top"]]}) for token in score["tokens"]]
     fields: dict[str, Any] = {**score, "tokens": tokens}
-    if biases := score.get("decoding", {}).get("logit_bias"):
-        fields["decoding"] = score["decoding"] | {"logit_bias": {int(token): bias for token, bias in biases.items()}}
     return Score(**fields)
 
 
