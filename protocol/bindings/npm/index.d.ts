@@ -229,6 +229,9 @@ export class NotProved extends Error {
   state: "failed" | "not_asked" | "expired";
 }
 
+/** A temperature and options. Their names in a request, such as `top_p`, work too. */
+export type DefaultSampling = { temperature: number } & (Omit<Decoding, "logitBias"> | Record<string, number>);
+
 /** An unknown option is an error, and so is `null` or `undefined` for one that affects the verdict. */
 export interface ResponseOptions {
   /** Reject a response with a warning whose code is not in `allow`. */
@@ -256,8 +259,8 @@ export interface ResponseOptions {
   proofs?: Bytes[];
   /** The seconds allowed for proving and downloading. Default: 600. */
   timeout?: number;
-  /** The sampling that you expect the server to apply where the request is silent. Any other gives a warning. Names as in a request, such as `top_p`, work too. */
-  defaultSampling?: (Decoding & { temperature?: number }) | Record<string, number>;
+  /** The sampling that you expect the server to give a request without a temperature. Any other gives a warning. */
+  defaultSampling?: DefaultSampling;
   /** The limit on the size of all downloads. Default: 256 MiB. */
   maxBytes?: number;
   /** The compiled `obelysk_text.wasm`, if it cannot be fetched from this script's folder. */
@@ -332,6 +335,8 @@ export function verifyResponse(request: object | string, response: object | stri
 export interface ReceiptOptions extends Pick<ResponseOptions, "sentAt" | "raw" | "strict" | "allow" | "module"> {
   /** Require that the receipt names this model: an id, or the name of a known model. */
   modelId?: string;
+  /** As for `verifyResponse`. */
+  defaultSampling?: DefaultSampling;
 }
 
 /** A response that the server has signed. Only a proof shows that the model gave it. */

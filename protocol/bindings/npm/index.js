@@ -37,9 +37,9 @@ const DECODING_OPTIONS = ["topK", "topP", "minP", "repetitionPenalty", "presence
 const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", ...DECODING_OPTIONS];
 const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended"];
 const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "logitBias", "modelId", "key", "allow"];
-const SHARED_OPTIONS = ["module", "strict", "allow"];
+const SHARED_OPTIONS = ["module", "strict", "allow", "defaultSampling"];
 const RECEIPT_OPTIONS = [...SHARED_OPTIONS, "sentAt", "raw", "modelId"];
-const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey", "defaultSampling"];
+const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey"];
 const RESPONSE_OPTIONS = [...RECORDER_OPTIONS, "sentAt", "raw"];
 /** The default time for proving and all downloads. */
 const TIMEOUT_S = 600;
@@ -113,7 +113,6 @@ export async function verifyResponse(request, response, modelId, options = {}) {
 async function verifyExchange(request, response, modelId, options, { retained, mayWait }) {
   const { server, apiKey, files = {}, proofs = [], timeout = TIMEOUT_S, module, ...checks } = options;
   if (!(typeof timeout === "number" && timeout >= 0)) throw new TypeError("timeout must be a number of seconds");
-  if (isPlainObject(checks.defaultSampling)) checks.defaultSampling = jsonOptions(checks.defaultSampling);
   if (typeof files !== "object") throw new TypeError("files must have the contents of the model's files, by name");
   const givenProofs = [...proofs].map((proof) => bytesOf(proof, "a proof"));
   const call = { model_id: word("modelId", modelId), options: jsonOptions(checks), proofs: givenProofs.map((proof) => proof.length) };
@@ -607,6 +606,7 @@ function optionWords({ logitBias = {}, ...others }) {
 /** Converts options for the other module. JSON would drop some values or turn them into null, which could skip a check. */
 function jsonOptions(options) {
   const convert = (name, value) => {
+    if (name === "defaultSampling" && isPlainObject(value)) return jsonOptions(value);
     if (typeof value === "bigint") return name === "seed" ? String(value) : Number(value);
     if (typeof value === "number" && !Number.isFinite(value)) throw new Error(`${name} must be a finite number, not ${value}`);
     return JSON.stringify(value) ? value : null;

@@ -8,7 +8,7 @@ use obelysk_protocol::verifier::registered::Registered;
 use obelysk_response::known::ExpectedModel;
 use obelysk_response::receipt::verify_receipt;
 use obelysk_response::verify::{
-    Evidence, Exchange, Mismatch, Progress, ResponseError, ResponseOptions,
+    DefaultSampling, Evidence, Exchange, Mismatch, Progress, ResponseError, ResponseOptions,
 };
 use obelysk_response::warnings::WarningPolicy;
 use serde::Deserialize;
@@ -31,7 +31,14 @@ struct ReceiptCall {
 }
 
 /// The options that apply without a proof.
-const RECEIPT_OPTIONS: [&str; 5] = ["log_key", "sent_at", "raw", "strict", "allow"];
+const RECEIPT_OPTIONS: [&str; 6] = [
+    "log_key",
+    "sent_at",
+    "raw",
+    "strict",
+    "allow",
+    "default_sampling",
+];
 
 /// Verifies an API response against the body of its request.
 ///
@@ -181,6 +188,10 @@ fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseE
             "log_key" => {
                 let key = value.as_str().ok_or_else(|| invalid("a text"))?;
                 options.log_key = Some(key.parse().map_err(unusable)?);
+            }
+            "default_sampling" => {
+                let expected = DefaultSampling::from_json(value).map_err(unusable)?;
+                options.default_sampling = Some(expected);
             }
             "raw" => options.raw = flag()?,
             "unfinished" => options.unfinished = flag()?,

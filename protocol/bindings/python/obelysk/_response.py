@@ -148,7 +148,7 @@ def verify_response(
     `tolerance` accepts tokens within this gap, in nats, of the model's own choice. `sent_at` is the Unix time of the request,
     which bounds the date in a chat template. `unfinished` accepts the beginning of a stream. `weights_checked` states that a
     party that you trust ran `obelysk model check --source`. `default_sampling` has the sampling that you expect the server to
-    apply where the request is silent, such as `{"temperature": 0.6, "top_p": 0.95}`; any other gives a warning.
+    give a request without a temperature, such as `{"temperature": 0.6, "top_p": 0.95}`; any other gives a warning.
 
     Raises Rejected with the reason. RequestFailed and NotProved mean that the response could not be checked, and TypeError
     and ValueError that an argument is invalid.
@@ -201,13 +201,15 @@ def verify_receipt(
     strict: bool = False,
     allow: Iterable[str] = (),
     raw: bool = False,
+    default_sampling: Mapping[str, Any] | EllipsisType = ...,
 ) -> VerifiedReceipt:
     """Verify that the server with this `log_key` has signed `response` as its answer to `request`.
 
     This is immediate and downloads nothing, but it does not show that the model gave the answer. The arguments and exceptions
     are those of `verify_response`.
     """
-    options = _given({"log_key": log_key, "sent_at": sent_at, "raw": raw}) | strictness(strict, allow)
+    options = _given({"log_key": log_key, "sent_at": sent_at, "raw": raw, "default_sampling": default_sampling})
+    options |= strictness(strict, allow)
     arguments = {"options": options} | ({} if model_id is ... else {"model_id": checked_model_id(model_id)})
     verified = call(TEXT_MODULE, "obelysk_verify_receipt", to_json(arguments), *_bodies(request, response))["verified"]
     return VerifiedReceipt(**verified | {"choices": [SignedChoice(**_with_message(choice)) for choice in verified["choices"]]})
