@@ -115,10 +115,8 @@ class Additions(unittest.TestCase):
                 found = (len(Echo.received["GET"]), sum("oldest_verifier" in body for body in bodies))
                 self.assertEqual(found, (questions, levels))
 
-    def test_the_options(self) -> None:
-        """Expected default sampling needs a seed, and `add_fields` turns all this off."""
-        [body] = post_together(start(default_sampling={"temperature": 0.6}), httpx.Client, [{"given": '{"model":"old"}'}])
-        self.assertIn("seed", json.loads(body))
+    def test_add_fields_turns_all_this_off(self) -> None:
+        """The server is not asked for its models either."""
         self.assertEqual(post_together(start(add_fields=False), httpx.Client, [{"given": SAMPLED}]), [SAMPLED])
         self.assertEqual(Echo.received["GET"], [])
 

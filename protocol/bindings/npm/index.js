@@ -46,7 +46,7 @@ const TIMEOUT_S = 600;
 const MAX_ERROR_BYTES = 64 << 10;
 const MAX_MESSAGE_CHARACTERS = 200;
 
-/** The values of `oldest_verifier` that a recorder may name, the highest first. */
+/** The values of `oldest_verifier` that a recorder may name, the highest first. Only these get a server's default sampling. */
 const LEVELS = ["0.2.2"];
 const GENERATION_ROUTE = /\/(chat\/completions|completions|responses)$/;
 /** A request waits for the list of models, which a server has at hand. */
@@ -166,7 +166,7 @@ export class Recorder {
     this.#modelId = word("modelId", modelId);
     this.#options = { strict: true, ...others };
     this.#send = send;
-    if (addFields) this.#additions = new Additions(send, others.defaultSampling);
+    if (addFields) this.#additions = new Additions(send);
   }
 
   fetch = async (input, init) => {
@@ -238,15 +238,13 @@ export class Recorder {
 /** Adds a level and a seed to a recorder's requests. `python/obelysk/_additions.py` has the same rules. */
 class Additions {
   #send;
-  #expectedSampling;
   /** The response to `GET /models`, for each server and API key. */
   #listings = new Map();
   /** The seeds of failed requests, by their URL and body. */
   #unansweredSeeds = new Map();
 
-  constructor(send, expectedSampling) {
+  constructor(send) {
     this.#send = send;
-    this.#expectedSampling = isPlainObject(expectedSampling) ? jsonOptions(expectedSampling) : {};
   }
 
   /** Returns the `body` to send instead, if any, and the function to call if the request fails. */
@@ -254,11 +252,12 @@ class Additions {
     const { text, fields } = GENERATION_ROUTE.test(new URL(request.url).pathname) ? readJson(body) : {};
     if (typeof fields?.model !== "string") return {};
     const offer = findOffer(await unlessAborted(() => this.#listing(request, init), request.signal), fields.model);
+    const level = levelFields(fields, offer);
     const key = `${request.url} ${text}`;
     const unanswered = this.#unansweredSeeds;
     // A retry gets the same seed, or a server could fail until it likes its answer.
-    const seed = needsSeed(fields, offer, this.#expectedSampling) ? (unanswered.get(key)?.pop() ?? (await seedFields(offer))) : undefined;
-    const added = { ...levelFields(fields, offer), ...seed };
+    const seed = needsSeed({ ...fields, ...level }, offer) ? (unanswered.get(key)?.pop() ?? (await seedFields(offer))) : undefined;
+    const added = { ...level, ...seed };
     if (Object.keys(added).length === 0) return {};
     const onFailure = seed && (() => unanswered.set(key, [...(unanswered.get(key) ?? []), seed]));
     return { body: new TextEncoder().encode(withFields(text, added)), onFailure };
@@ -329,9 +328,9 @@ function levelFields(request, { verifier_levels: offered }) {
 }
 
 /** Returns whether the server would choose a seed. It reports that of a greedy request as ignored, which is a warning. */
-function needsSeed(request, offer, expectedSampling) {
+function needsSeed(request, offer) {
   if ((request.seed ?? RANDOM_SEED) !== RANDOM_SEED || (request.seed_key ?? request.seed_nonce ?? null) !== null) return false;
-  const defaults = offer.default_sampling === undefined ? expectedSampling : offer.default_sampling;
+  const defaults = (request.temperature ?? null) === null && LEVELS.includes(request.oldest_verifier) ? offer.default_sampling : {};
   const [temperature, topK, topP] = ["temperature", "top_k", "top_p"].map((name) => request[name] ?? defaults?.[name]);
   // Either value leaves only the likeliest token. A model that the server never samples from has no key.
   return typeof temperature === "number" && temperature >= MIN_TEMPERATURE && topK !== 1 && topP !== 0 && offer.seed_key !== null;

@@ -68,8 +68,7 @@ test("a caller's signal ends its wait for the list", async (context) => {
   await assert.rejects(post(SAMPLED, "responses", { signal: controller.signal }), { name: "AbortError" });
 });
 
-test("expected default sampling needs a seed, and addFields turns all this off", async (context) => {
-  assert.match(await (await start(context, {}, { defaultSampling: { temperature: 0.6 } })).post('{"model":"old"}'), /"seed":\d/);
+test("addFields turns all this off", async (context) => {
   const { received, post } = await start(context, {}, { addFields: false });
   assert.deepEqual([await post(SAMPLED), received.GET], [SAMPLED, []]);
 });

@@ -12,7 +12,7 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { after, test } from "node:test";
 import { pathToFileURL } from "node:url";
-import { Recorder, verifyResponse } from "@obelysk/verify";
+import { Recorder, verifyReceipt, verifyResponse } from "@obelysk/verify";
 
 const { OBELYSK: program, OBELYSK_ROOT: root, OBELYSK_LONG: isLong, CI_SKIPS: skipsFile } = process.env;
 const RELEASES = { "0.2.0": "c9cbc35e", "0.2.1": "d9c75eaa" };
@@ -160,3 +160,19 @@ for (const level of [...Object.keys(RELEASES), NEWEST]) {
     await context.test("a recorder", () => checkRecorder(server));
   });
 }
+
+test("default sampling gets a recorder's seed, and a warning unless the caller expects it", async (context) => {
+  const server = await serve(context, "--default-sampling", "temperature=0.6,top_p=0.95");
+  const defaultSampling = { temperature: 0.6, topP: 0.95 };
+  const recorder = new Recorder(modelId, { weightsChecked: true, defaultSampling });
+  for (const fields of [{}, { temperature: 0 }]) await post(recorder.fetch, `${server}/chat/completions`, chat("talk", fields));
+  assert.deepEqual((await recorder.verify()).map(({ choices }) => choices[0].seed !== null), [true, false]);
+  const [{ request, response }] = recorder.exchanges;
+  for (const expected of [{}, { defaultSampling: { temperature: 0.6 } }]) {
+    const { warningCodes } = await verifyResponse(request, response, modelId, { server, weightsChecked: true, ...expected });
+    assert.deepEqual(warningCodes, ["default_sampling"]);
+  }
+  const { obelysk: offer } = await (await fetch(`${server}/models/scripted`)).json();
+  await verifyReceipt(request, response, offer.log_key, { strict: true, defaultSampling: { temperature: 0.6, top_p: 0.95 } });
+  await assert.rejects(verifyResponse(request, response, modelId, { server, defaultSampling: undefined }), { name: "Error" });
+});

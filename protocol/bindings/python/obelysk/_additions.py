@@ -3,11 +3,10 @@
 import json
 import re
 import secrets
-from collections.abc import Mapping
 from typing import Any
 
 _LEVELS = ("0.2.2",)
-"""The values of `oldest_verifier` that a recorder may name, the highest first."""
+"""The values of `oldest_verifier` that a recorder may name, the highest first. Only these get a server's default sampling."""
 _SEED_BITS = 53
 _NONCE_BYTES = 16
 _MIN_TEMPERATURE = 0.0005
@@ -45,12 +44,13 @@ def level_fields(request: Fields, offer: Fields) -> Fields:
     return next(({"oldest_verifier": level} for level in _LEVELS if level in offered), {})
 
 
-def needs_seed(request: Fields, offer: Fields, expected_sampling: Mapping[str, Any]) -> bool:
+def needs_seed(request: Fields, offer: Fields) -> bool:
     """Return whether the server would choose a seed. It reports that of a greedy request as ignored, which is a warning."""
     given = {name: value for name, value in request.items() if value is not None}
     if given.get("seed", _RANDOM_SEED) != _RANDOM_SEED or "seed_key" in given or "seed_nonce" in given:
         return False
-    sampling = {**_object(offer.get("default_sampling", expected_sampling)), **given}
+    has_defaults = "temperature" not in given and given.get("oldest_verifier") in _LEVELS
+    sampling = (_object(offer.get("default_sampling")) if has_defaults else {}) | given
     temperature = sampling.get("temperature")
     if not isinstance(temperature, int | float) or temperature < _MIN_TEMPERATURE:
         return False
@@ -84,4 +84,4 @@ def with_fields(body: bytes, fields: Fields) -> bytes:
 
 
 def _object(value: object) -> Fields:
-    return dict(value) if isinstance(value, Mapping) else {}
+    return value if isinstance(value, dict) else {}

@@ -141,7 +141,7 @@ class Recorder:
         self._recordings: list[_Recording] = []
         self._downloaders: dict[tuple[object, str | None], Downloader] = {}
         self._verifying = threading.Lock()
-        self._sender = Sender(options.get("default_sampling", {})) if add_fields else None
+        self._sender = Sender() if add_fields else None
 
     def attach(self, client: _Client) -> _Client:
         """Record the exchanges of an `httpx` or `httpx2` client, synchronous or not, and return it."""

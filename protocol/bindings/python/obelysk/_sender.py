@@ -4,7 +4,7 @@ import contextlib
 import importlib
 import re
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -38,9 +38,8 @@ class _Listing:
 class Sender:
     """Replaces a client's `send`. Unlike an event hook, it comes before the client signs a body, and sees failures."""
 
-    def __init__(self, expected_sampling: Mapping[str, Any]) -> None:
-        """Take the recorder's `default_sampling`."""
-        self._expected_sampling = expected_sampling
+    def __init__(self) -> None:
+        """All clients of a recorder share what it learns about servers."""
         self._listings: dict[tuple[str, str | None], _Listing] = {}
         self._unanswered_seeds: dict[tuple[str, bytes], list[Fields]] = {}
 
@@ -91,15 +90,16 @@ class Sender:
     def _attempt(self, request: Any, fields: Fields, listing: _Listing) -> Iterator["_Attempt"]:
         """Yield the request to send. A retry gets the same seed, or a server could fail until it likes its answer."""
         offer = find_offer(listing.fields, fields["model"])
+        level = level_fields(fields, offer)
         seed: Fields = {}
         unanswered: list[Fields] = []
-        if needs_seed(fields, offer, self._expected_sampling):
+        if needs_seed(fields | level, offer):
             unanswered = self._unanswered_seeds.setdefault((str(request.url), request.content), [])
             try:
                 seed = unanswered.pop()
             except IndexError:
                 seed = seed_fields(offer)
-        if additions := level_fields(fields, offer) | seed:
+        if additions := level | seed:
             request = _with_body(request, with_fields(request.content, additions))
         attempt = _Attempt(request)
         try:
