@@ -29,6 +29,8 @@ export interface Accepted extends Statement {
   warningCodes: string[];
   /** Decoders only: how each completion compares with the model's own choices. */
   scores: Score[];
+  /** Decoders only: the options and the bias with which each completion's tokens were chosen. */
+  decoding: Decoding[];
   /** The sequences, counted from 0, that were accepted although they are not the model's answers. */
   scored: number[];
 }
@@ -44,6 +46,18 @@ export interface TokenScore {
   logprob: number | null;
   /** The likeliest tokens, if the proof states them. */
   top: [id: number, logprob: number][];
+}
+
+/** How the tokens of an answer are chosen, beside its temperature and seed. An absent option has no effect. */
+export interface Decoding {
+  topK?: number;
+  topP?: number;
+  minP?: number;
+  repetitionPenalty?: number;
+  presencePenalty?: number;
+  frequencyPenalty?: number;
+  /** The bias of each token, by its id. */
+  logitBias?: Record<number, number>;
 }
 
 export interface Score {
@@ -114,6 +128,14 @@ export interface VerifyOptions {
   topK?: number;
   /** Require sampling from the likeliest tokens that have this much probability together. */
   topP?: number;
+  /** Require sampling from the tokens that have at least this share of the likeliest one's probability. */
+  minP?: number;
+  /** Require these penalties. An answer with a penalty or a bias that you do not name is rejected. */
+  repetitionPenalty?: number;
+  presencePenalty?: number;
+  frequencyPenalty?: number;
+  /** Require this bias of each token, by its id. */
+  logitBias?: Record<number, number>;
 }
 
 /** The texts apply to `sequence`, or else to the first sequence. An unknown option, or a text that is `null` or `undefined`, is an error. */
@@ -207,6 +229,9 @@ export class NotProved extends Error {
   state: "failed" | "not_asked" | "expired";
 }
 
+/** A temperature and options. Their names in a request, such as `top_p`, work too. */
+export type DefaultSampling = { temperature: number } & (Omit<Decoding, "logitBias"> | Record<string, number>);
+
 /** An unknown option is an error, and so is `null` or `undefined` for one that affects the verdict. */
 export interface ResponseOptions {
   /** Reject a response with a warning whose code is not in `allow`. */
@@ -234,6 +259,8 @@ export interface ResponseOptions {
   proofs?: Bytes[];
   /** The seconds allowed for proving and downloading. Default: 600. */
   timeout?: number;
+  /** The sampling that you expect the server to give a request without a temperature. Any other gives a warning. */
+  defaultSampling?: DefaultSampling;
   /** The limit on the size of all downloads. Default: 256 MiB. */
   maxBytes?: number;
   /** The compiled `obelysk_text.wasm`, if it cannot be fetched from this script's folder. */
@@ -308,6 +335,8 @@ export function verifyResponse(request: object | string, response: object | stri
 export interface ReceiptOptions extends Pick<ResponseOptions, "sentAt" | "raw" | "strict" | "allow" | "module"> {
   /** Require that the receipt names this model: an id, or the name of a known model. */
   modelId?: string;
+  /** As for `verifyResponse`. */
+  defaultSampling?: DefaultSampling;
 }
 
 /** A response that the server has signed. Only a proof shows that the model gave it. */
@@ -350,8 +379,10 @@ export interface RecordedExchange {
 
 /** `strict` is on by default. Without `server`, proofs come from where each request went, with its API key. */
 export interface RecorderOptions extends Omit<ResponseOptions, "sentAt" | "raw"> {
-  /** The function that sends the recorded requests. Default: the global one. */
+  /** The function that sends the recorded requests, and asks each server for its list of models. Default: the global one. */
   fetch?: typeof fetch;
+  /** Add `oldest_verifier` to a request if its server offers that, and a random seed if it is sampled without one. Default: true. */
+  addFields?: boolean;
 }
 
 /** Records every answer that its `fetch` gets from one model. It retains all bodies, so use one for each run of an agent. */
