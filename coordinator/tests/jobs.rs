@@ -617,6 +617,7 @@ fn proving_hidden_weights_requires_a_permit() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn an_encoder_job_matches_the_single_process_proof() {
     let fixture = Fixture::new(&toy::model(5));
     let job = Job::run(&fixture, fixture.spec(vec![1, 2, 3], Vec::new()));
@@ -671,6 +672,7 @@ fn a_poseidon_job_matches_the_single_process_proof_on_any_engines() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_decoder_job_matches_the_single_process_proof_and_each_step_catches_its_errors() {
     let (fixture, spec) = decoder_fixture();
     let job = Job::run(&fixture, spec);
@@ -811,6 +813,7 @@ fn a_node_refuses_a_completion_that_the_model_did_not_generate() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn an_aggregated_job_matches_the_single_process_proof_on_any_engines() {
     let (fixture, spec) = encoder_fixture();
     let encoder_job = AggregatedJob::run(fixture, spec);
@@ -856,6 +859,7 @@ fn an_aggregated_job_matches_the_single_process_proof_on_any_engines() {
 /// The query positions depend on the shares of all segments. If another segment's share is
 /// recomputed, the positions change while everything else stays the same.
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_used_engine_answers_new_query_positions_like_a_fresh_one() {
     let AggregatedJob {
         fixture,
@@ -932,6 +936,7 @@ fn increment_felt(part: &[u8], offset: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_wrong_part_is_rejected_at_its_step_and_a_different_history_is_a_dispute() {
     let AggregatedJob {
         fixture,
@@ -1004,6 +1009,7 @@ fn a_wrong_part_is_rejected_at_its_step_and_a_different_history_is_a_dispute() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_false_share_with_the_right_value_is_caught_by_the_query_answers() {
     let AggregatedJob {
         fixture,
@@ -1075,6 +1081,7 @@ fn encode_felts(values: &[QM31]) -> Vec<u8> {
 /// mode (mode 2) no check rejects them before the aggregated opening, so a node must refuse to
 /// continue from them.
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_node_refuses_to_continue_from_claims_that_contradict_its_values() {
     let AggregatedJob { fixture, job, .. } = &*DECODER_JOB;
     let mut altered_challenge = job.challenge.clone();

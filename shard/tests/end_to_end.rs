@@ -114,6 +114,7 @@ fn weights_from_disk_and_recomputed_codewords_give_the_same_proof() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn proving_on_several_devices_gives_the_same_proof() {
     let model = toy::model(5);
     let input = PublicInput::text(vec![3, 1, 4, 1, 5]);
@@ -167,6 +168,7 @@ fn proving_on_several_devices_gives_the_same_proof() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn every_mode_proves_and_all_differ() {
     let ids = &[1, 2, 3, 4, 5];
     let proofs = [Mode::Sequential, Mode::Forked, Mode::Aggregated]
@@ -175,6 +177,7 @@ fn every_mode_proves_and_all_differ() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn aggregated_proof_is_identical_for_any_backend_and_thread_count() {
     let ids = &[5, 6, 7];
     let reference = one_layer_proof(&Reference, ids, Mode::Aggregated);

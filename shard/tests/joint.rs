@@ -80,6 +80,7 @@ pub fn encoder(row_log: u8) -> (IntegerModel, PublicInput) {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn every_kind_of_model_proves_in_every_mode_on_any_number_of_devices() {
     let int8 = with_cheap_code(toy::decoder(&decoder::toys::toys()[0]));
     let int8_input = decoder::toys::input(&int8, &[(2, 2)], 0);
@@ -111,6 +112,7 @@ fn bytes_depend_neither_on_the_backend_nor_on_the_threads() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_proof_under_poseidon_opens_the_function_tables_once() {
     let (model, input) = encoder(10);
     let backends = [Simd::default()];

@@ -2,7 +2,6 @@
 //! stable because model keys are stored in on-chain registries, and journals identify sessions by
 //! their calldata.
 
-use crate::groups;
 use crate::programs::{greedy_shape, weightless_registration};
 use crate::toys::{SEQUENCE_LENGTHS, toys};
 use obelysk_model::toy;
@@ -62,6 +61,14 @@ pub fn int8_golden() -> (Registered, Vec<u8>) {
     )
 }
 
+/// Returns the registration in a folder of `tests/chain`, and the bytes of one of its proofs.
+pub fn stored(folder: &str, file: &str) -> (Registered, Vec<u8>) {
+    let chain = Path::new(env!("CARGO_MANIFEST_DIR")).join("chain");
+    let read = |file| std::fs::read(chain.join(folder).join(file)).unwrap();
+    let model = Registered::read(&read("registered.obr")).unwrap();
+    (model, read(file))
+}
+
 /// Returns the model key, the claim, and hashes of all transactions with (`steps`) and without
 /// (`fullest`) space reserved for a relaying service.
 fn submission_hashes(model: &Registered, proof: &[u8]) -> [String; 4] {
@@ -92,7 +99,7 @@ fn int8_decoder_transactions_are_unchanged() {
 
 #[test]
 fn int16_decoder_transactions_are_unchanged() {
-    let (model, proof) = crate::int16::golden();
+    let (model, proof) = stored("int16", "proof.obk");
     assert_eq!(submission_hashes(&model, &proof), INT16_HASHES);
 }
 
@@ -117,17 +124,17 @@ fn encoder_and_int8_decoder_programs_are_unchanged() {
 
 #[test]
 fn joint_tree_transactions_are_unchanged() {
-    let (model, proof) = crate::joint::golden("proof-mode-0.obk");
+    let (model, proof) = stored("joint", "proof-mode-0.obk");
     assert_eq!(submission_hashes(&model, &proof), JOINT_HASHES);
 }
 
 #[test]
 fn transactions_of_groups_and_divided_segments_are_unchanged() {
     for (file, hashes) in [
-        (groups::SHORT, GROUPS_HASHES),
-        (groups::LONG, DIVIDED_HASHES),
+        ("proof.obk", GROUPS_HASHES),
+        ("proof-long.obk", DIVIDED_HASHES),
     ] {
-        let (model, proof) = groups::golden(file);
+        let (model, proof) = stored("groups", file);
         assert_eq!(submission_hashes(&model, &proof), hashes);
     }
 }
@@ -135,7 +142,7 @@ fn transactions_of_groups_and_divided_segments_are_unchanged() {
 /// The second layer is cut like the first, and the third has fewer items.
 #[test]
 fn the_key_of_several_divided_layers_is_unchanged() {
-    let (mut model, _) = groups::golden(groups::SHORT);
+    let (mut model, _) = stored("groups", "proof.obk");
     let Descriptor::Language(decoder) = &mut model.descriptor else {
         panic!("expected an int16 decoder")
     };

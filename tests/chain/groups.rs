@@ -40,11 +40,7 @@ fn golden_path(file: &str) -> PathBuf {
 
 /// Returns the golden registration and the bytes of one of its proofs.
 pub fn golden(file: &str) -> (Registered, Vec<u8>) {
-    let read = |file| std::fs::read(golden_path(file)).unwrap();
-    (
-        Registered::read(&read("registered.obr")).unwrap(),
-        read(file),
-    )
+    crate::golden::stored("groups", file)
 }
 
 #[test]

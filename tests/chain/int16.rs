@@ -57,11 +57,7 @@ fn golden_path(file: &str) -> PathBuf {
 /// Returns the golden registration and proof bytes (program encoding 2), written by
 /// [`write_int16_proof`].
 pub fn golden() -> (Registered, Vec<u8>) {
-    let read = |file| std::fs::read(golden_path(file)).unwrap();
-    (
-        Registered::read(&read("registered.obr")).unwrap(),
-        read("proof.obk"),
-    )
+    crate::golden::stored("int16", "proof.obk")
 }
 
 fn parsed_golden() -> (Registered, Proof) {

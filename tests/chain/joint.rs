@@ -35,9 +35,7 @@ fn golden_path(file: &str) -> PathBuf {
 
 /// Returns the golden registration and the bytes of one of its proofs.
 pub fn golden(file: &str) -> (Registered, Vec<u8>) {
-    let read = |file| std::fs::read(golden_path(file)).unwrap();
-    let model = Registered::read(&read("registered.obr")).unwrap();
-    (model, read(file))
+    crate::golden::stored("joint", file)
 }
 
 #[test]

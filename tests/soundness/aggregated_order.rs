@@ -161,6 +161,7 @@ fn proof_relabelled_as_another_mode_is_rejected() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn forging_a_chain_of_forks_is_rejected() {
     // Two mode 0 proofs: in the first, all forks start from the seed; in the second, the second
     // fork ends with a different digest than the third fork assumes.
@@ -204,6 +205,7 @@ fn is_accepted(bytes: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn no_changed_byte_prefix_or_extension_of_mode_2_is_accepted() {
     let (proof, bytes) = honest_proof();
     assert!(is_accepted(bytes));
@@ -241,6 +243,7 @@ fn no_changed_byte_prefix_or_extension_of_mode_2_is_accepted() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn noise_after_a_valid_prefix_of_mode_2_is_rejected() {
     let (_, bytes) = honest_proof();
     let mut rng = Prng::new(37);

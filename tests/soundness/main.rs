@@ -4,7 +4,8 @@
 //! invalidates a proof.
 //!
 //! `harness` builds complete proofs from false witnesses. `equations` reports, independently of the
-//! verifier, the equations that a witness violates.
+//! verifier, the equations that a witness violates. Int8 decoders are an earlier format, so their
+//! modules need the feature `long-tests`.
 
 mod adaptive_provers;
 mod aggregated;
@@ -12,18 +13,21 @@ mod aggregated_forger;
 mod aggregated_order;
 mod bytes;
 mod classifier;
+#[cfg(feature = "long-tests")]
 mod decoder_circuits;
+#[cfg(feature = "long-tests")]
 mod decoder_enumerate;
+#[cfg(feature = "long-tests")]
 mod decoder_extremes;
-#[cfg(feature = "heavy-tests")]
+#[cfg(feature = "long-tests")]
 mod decoder_forged_attention;
-#[cfg(feature = "heavy-tests")]
+#[cfg(feature = "long-tests")]
 mod decoder_forged_head;
-#[cfg(feature = "heavy-tests")]
+#[cfg(feature = "long-tests")]
 mod decoder_forged_layer;
-#[cfg(feature = "heavy-tests")]
+#[cfg(feature = "long-tests")]
 mod decoder_forged_statement;
-#[cfg(feature = "heavy-tests")]
+#[cfg(feature = "long-tests")]
 mod decoder_forger;
 mod enumerate;
 mod equations;

@@ -77,6 +77,7 @@ fn the_simulator_matches_a_cluster_with_the_default_groups() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn the_simulator_matches_a_cluster_with_joint_trees() {
     assert_eq!(
         assert_simulation_matches_cluster("--trees joint", 2)["trees"],

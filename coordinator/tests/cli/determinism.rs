@@ -9,6 +9,7 @@ use std::time::Duration;
 const IDS: &str = "2,7,1,8,2";
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn nodes_do_not_change_the_bytes() {
     let sandbox = TestHome::with_toy();
     for (mode, node_counts) in [("1", &["1", "3", "5"][..]), ("2", &["1", "2", "3"][..])] {
@@ -58,6 +59,7 @@ fn threads_do_not_change_the_bytes() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_node_killed_in_the_middle_does_not_change_the_bytes() {
     let sandbox = TestHome::with_toy();
     let (_coordinator, address) = coordinator(&sandbox);

@@ -120,7 +120,7 @@ fn a_tokenizer_that_the_id_does_not_cover_is_not_used() {
 }
 
 #[test]
-#[ignore = "ci: registers the built-in model twice"]
+#[ignore = "long: registers the built-in model twice"]
 fn the_shipped_report_of_pocket_is_the_one_that_is_measured() {
     let home = TestHome::empty();
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../configs/pocket");

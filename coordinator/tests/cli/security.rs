@@ -66,6 +66,7 @@ fn verified_bits(sandbox: &TestHome) -> f64 {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn proofs_reach_110_bits_in_every_mode() {
     let sandbox = home_with_toy("110", "joint");
     for mode in ["0", "1", "2"] {

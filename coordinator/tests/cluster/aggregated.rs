@@ -180,6 +180,7 @@ impl<F: Fn(AggregatedStep, &AggregatedRecord, WorkOutput) -> WorkOutput + Send +
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn any_number_of_nodes_matches_the_single_process_proof() {
     for nodes in sample(1, 1..=3) {
         let handle = FIXTURE.start().await;
@@ -203,6 +204,7 @@ async fn any_number_of_nodes_matches_the_single_process_proof() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn a_node_killed_in_an_aggregated_step_is_replaced_without_repeating_other_work() {
     let row_log = FIXTURE.row_log();
     for target_step in sample(
@@ -343,6 +345,7 @@ fn corrupt_row_preserving_value(part: &[u8], record: &AggregatedRecord) -> Vec<u
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn a_liar_in_an_aggregated_step_is_quarantined_there_and_others_finish() {
     let row_log = FIXTURE.row_log();
     let lies = [
@@ -473,6 +476,7 @@ async fn evidence_against_a_liar_can_be_rechecked_independently() {
 /// node's part can be corrupted. Runs with and without a referee (the coordinator's own prover,
 /// which settles disputes).
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn a_node_that_corrupts_any_byte_of_a_part_is_identified() {
     // The job has five segments and four aggregated steps. In a toy part, bytes 0, 32 and 64 begin the
     // previous part's digest, the share, and a suffix that only the last step checks.

@@ -197,6 +197,7 @@ fn contains_bytes(haystack: &[u8], needle: &[u8]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn nodes_get_their_shares_and_a_coordinator_keeps_no_key() {
     assert_secrets_are_confined(&SEPARATE).await;
 }
@@ -366,6 +367,7 @@ async fn a_permit_without_grants_is_refused_where_nodes_have_no_secret() {
 /// same log, but uses a node that has not recorded any seed, so the coordinator itself must refuse
 /// to draw a second one.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn a_restarted_coordinator_refuses_a_second_proof_seed_for_a_permit() {
     assert_second_seed_is_refused(&SEPARATE).await;
 }

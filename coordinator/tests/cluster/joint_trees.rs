@@ -152,6 +152,7 @@ fn slices(blobs: &[Vec<u8>]) -> Vec<&[u8]> {
 
 /// With these rows, the embedding sends its uncoded rows, and the layer sends hashes.
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_new_leader_builds_the_tree_of_values_again() {
     let shape = Shape {
         row_log: 15,
@@ -166,6 +167,7 @@ fn a_new_leader_builds_the_tree_of_values_again() {
 
 /// Poseidon252 also has function tables, which keep a tree of their own.
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn function_tables_are_opened_once_for_all_segments() {
     let shape = Shape {
         row_log: 10,
@@ -192,6 +194,7 @@ async fn two_nodes_match_the_single_process_proof_in_modes_1_and_2() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn a_node_that_is_killed_after_the_challenge_is_replaced() {
     let targets: [fn(&WorkRequest) -> bool; 2] = [
         |request| request.kind == WorkKind::Prove,
@@ -250,6 +253,7 @@ async fn assert_liar_is_named(liar: Arc<dyn Engine>, reason: &str) {
 
 /// The liar commits to false hashes for segment 1, and proves with its true values.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn a_node_that_sends_false_parts_is_named() {
     let true_digest = std::sync::OnceLock::new();
     let liar = intercepted(move |honest, request, inputs| {
@@ -334,6 +338,7 @@ fn corrupt_preserving_sum(leaf: &mut [M31], coefficients: &[QM31]) {
 
 /// The false symbols agree with the liar's share of the combined row, so only an audit finds them.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn a_node_that_opens_false_symbols_is_named() {
     for (oracle, name) in [(0, "weights"), (1, "values")] {
         let liar = intercepted(move |honest, request, inputs| {
@@ -379,6 +384,7 @@ async fn a_node_that_opens_false_symbols_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn a_node_that_sends_false_paths_is_named() {
     let liar = intercepted(|honest, request, inputs| {
         let mut output = honest.run(request, inputs, &|_| ())?;

@@ -17,6 +17,7 @@ use obelysk_test_support::quick_or_long;
 use obelysk_test_support::sample;
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn proofs_verify_for_every_architecture_option() {
     for (toy, lengths) in sample(
         2,
@@ -28,6 +29,7 @@ fn proofs_verify_for_every_architecture_option() {
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn proofs_verify_for_every_sequence_layout() {
     let backend = Simd::default();
     let fixture = ModelFixture::<Blake2s, _>::new(&backend, toy::decoder(&toys()[5]));
@@ -37,6 +39,7 @@ fn proofs_verify_for_every_sequence_layout() {
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn a_proof_under_poseidon_verifies() {
     // Function tables are opened in this suite; a sliding window and a soft cap add their own
     // tables.

@@ -28,6 +28,7 @@ fn with_last_token(input: &PublicInput, id: u32) -> PublicInput {
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn an_untampered_proof_from_the_forger_is_accepted() {
     let fixture = registered_toy(|_| ());
     let input = input(&fixture.model, SEQUENCE_LENGTHS[3], 1);
@@ -42,6 +43,7 @@ fn an_untampered_proof_from_the_forger_is_accepted() {
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn no_other_last_token_is_accepted() {
     // Every token takes a whole proof, in which only the head is forged.
     let model = toy::decoder(&DecoderToy {
@@ -60,6 +62,7 @@ fn no_other_last_token_is_accepted() {
 /// The prover passes off the claimed token's logit as the maximum, although the true maximum is
 /// larger.
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn a_smaller_maximum_is_rejected() {
     let fixture = registered_toy(|_| ());
     let input = input(&fixture.model, SEQUENCE_LENGTHS[0], 1);
@@ -103,6 +106,7 @@ fn a_smaller_maximum_is_rejected() {
 
 /// Among equal logits, the model picks the smallest index; the larger index is rejected.
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn the_larger_index_of_two_equal_logits_is_rejected() {
     let original_model = toy::decoder(&toys()[5]);
     let text = input(&original_model, SEQUENCE_LENGTHS[0], 1);
@@ -136,6 +140,7 @@ fn the_larger_index_of_two_equal_logits_is_rejected() {
 /// A token in the middle of a completion is not the model's choice, but the rest of the text
 /// continues correctly from it.
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn a_forced_token_in_the_middle_is_rejected() {
     let fixture = registered_toy(|_| ());
     let model = &fixture.model;

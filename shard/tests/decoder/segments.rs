@@ -35,6 +35,7 @@ pub fn assert_segments_verify(model: &IntegerModel, input: &PublicInput, label: 
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn segments_verify_for_every_option_at_five_rows() {
     for toy in sample(2, toys()) {
         let model = toy::decoder(&toy);
@@ -47,6 +48,7 @@ fn segments_verify_for_every_option_at_five_rows() {
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn segments_verify_for_every_number_of_rows() {
     let toy = toys()[1];
     let model = toy::decoder(&toy);

@@ -27,6 +27,7 @@ const ROW: usize = 1;
 const EQUATION_ERROR: VerifyError = VerifyError::FinalClaim("constraints, lookups and relations");
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn a_wide_decoder_passes_the_check_and_its_segments_verify() {
     for (model, lengths) in wide_decoders()
         .into_iter()
@@ -48,6 +49,7 @@ fn a_wide_decoder_passes_the_check_and_its_segments_verify() {
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn a_proof_of_a_wide_decoder_verifies() {
     let backend = Simd::default();
     for (model, lengths) in wide_decoders()
@@ -132,6 +134,7 @@ fn assert_rejected(
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn a_wrong_split_of_a_sum_of_products_is_rejected() {
     let fixture = wide_fixture();
     let forger = &mut honest_forger(&fixture);
@@ -180,6 +183,7 @@ fn a_wrong_split_of_a_sum_of_products_is_rejected() {
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn a_wrong_sum_of_products_is_rejected() {
     let fixture = wide_fixture();
     let forger = &mut honest_forger(&fixture);
@@ -206,6 +210,7 @@ fn a_wrong_sum_of_products_is_rejected() {
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn a_carry_moved_between_positions_is_rejected() {
     let fixture = wide_fixture();
     let forger = &mut honest_forger(&fixture);

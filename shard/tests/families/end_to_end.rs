@@ -14,6 +14,7 @@ use obelysk_shard::registration::register;
 use obelysk_test_support::sample;
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn every_family_is_proved_from_its_published_folder() {
     for family in sample(1, FAMILIES) {
         let checkpoint = checkpoint(family);

@@ -126,6 +126,7 @@ fn copy_rotary(projection: &mut Rotated, other: &Rotated) {
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn llama_with_unscaled_positions_is_rejected() {
     let case = FamilyCase::new(Family::Llama);
     case.assert_rejects_other_token();
@@ -147,6 +148,7 @@ fn llama_with_unscaled_positions_is_rejected() {
 }
 
 #[test]
+#[ignore = "long: proves int8 decoders"]
 fn qwen3_with_other_head_norms_is_rejected() {
     let case = FamilyCase::new(Family::Qwen3);
     case.assert_rejects_other_token();

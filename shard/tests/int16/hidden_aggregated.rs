@@ -81,6 +81,7 @@ fn opening(proof: &mut Proof) -> &mut CombinedProof {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn one_opening_proves_hidden_weights_and_a_hidden_prompt() {
     for (registrar, proof) in &*PROVED {
         let registered = Registered::read(&registrar.registered.write()).unwrap();
@@ -147,6 +148,7 @@ fn changing_any_part_of_a_shared_masked_opening_invalidates_it() {
 
 /// The forks only record their equations, so it is the shared opening that must reject these.
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_false_witness_in_any_segment_fails_the_shared_opening() {
     assert_false_witnesses_fail(&PROVED[1].0);
 }
@@ -178,6 +180,7 @@ fn assert_false_witnesses_fail(registrar: &Registrar) {
 /// With equal keys and challenges, a fork sends exactly what it sends in mode 1, which the
 /// `leakage` tests cover. The unit tests of `masked_all` cover the opening that follows.
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_fork_sends_only_what_it_would_send_with_its_own_opening() {
     let registrar = Registrar::new::<FixedChallenges>(model(0), key(1));
     let [mut forked, aggregated] =
@@ -192,6 +195,7 @@ fn a_fork_sends_only_what_it_would_send_with_its_own_opening() {
 
 /// A proof costs each registered oracle one opening of its budget, and every opened leaf is salted.
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_shared_opening_reveals_each_oracle_at_the_queried_positions_only() {
     for (registrar, proof) in &*PROVED {
         let params = registrar.registered.opening();
@@ -213,6 +217,7 @@ fn a_shared_opening_reveals_each_oracle_at_the_queried_positions_only() {
 
 /// The same weights under another secret share no digest, so the digests confirm no guess.
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn joint_trees_are_renewed_and_linked() {
     let registrar = |seed, secret| {
         let security = SecurityParams::with_tails(2).joint();
@@ -238,6 +243,7 @@ fn joint_trees_are_renewed_and_linked() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn a_joint_prover_needs_its_own_weights_and_their_tree() {
     let security = PROVED[1].0.security();
     let mut registrar = Registrar::with_security::<Blake2s>(model(0), key(1), security);

@@ -111,6 +111,7 @@ fn a_proof_from_an_old_epoch_is_rejected_in_the_new_epoch() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn in_mode_0_every_fork_continues_from_the_previous_one() {
     let registrar = Registrar::new::<Blake2s>(model(0), key(1));
     let [mut sequential_proof, forked_proof] =

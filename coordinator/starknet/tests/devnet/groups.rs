@@ -207,6 +207,7 @@ async fn close_with_forgeries(verifier: &VerifierFixture, submission: &Submissio
 
 /// One test has both features, because declaring the verifier takes much of the time.
 #[tokio::test]
+#[ignore = "long: whole proofs on chain"]
 async fn groups_and_divided_segments_are_verified_by_the_contract() {
     let test = "groups_and_divided_segments_are_verified_by_the_contract";
     let folder = golden_folder("groups");

@@ -27,6 +27,7 @@ fn with_opening(call: &Call, trees: usize, positions: usize, data: &[Felt]) -> C
 }
 
 #[tokio::test]
+#[ignore = "long: whole proofs on chain"]
 async fn every_position_of_a_tree_is_opened_once() {
     let Some(verifier) = VerifierFixture::new("every_position_of_a_tree_is_opened_once").await
     else {

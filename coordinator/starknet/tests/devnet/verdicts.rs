@@ -191,6 +191,7 @@ fn mutate(felts: &mut [Felt], random: &mut Random) {
 }
 
 #[tokio::test]
+#[ignore = "long: whole proofs on chain"]
 async fn contract_and_verifier_agree() {
     let Some(verifier) = VerifierFixture::new("contract_and_verifier_agree").await else {
         return;

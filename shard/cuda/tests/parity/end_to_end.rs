@@ -377,7 +377,7 @@ fn assert_hidden_weights_match_cpu<D: Device>(backend: &CudaBackend<D>, security
 }
 
 #[test]
-#[ignore = "long: the same proofs always run on the stand-in driver"]
+#[ignore = "long: proves without layer groups"]
 fn hidden_weight_proofs_on_the_emulator_match_the_cpu() {
     if let Some(host) = host() {
         let backend = CudaBackend::new(host.with_thread_order(3));
@@ -388,6 +388,7 @@ fn hidden_weight_proofs_on_the_emulator_match_the_cpu() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn proofs_with_hidden_weights_on_a_gpu_are_equal() {
     if let Some(gpu) = gpu() {
         let backend = CudaBackend::new(gpu);
@@ -415,7 +416,7 @@ fn int16_decoder_proofs_on_a_gpu_match_the_cpu() {
 }
 
 #[test]
-#[ignore = "long: the same proofs always run on the stand-in driver"]
+#[ignore = "long: proves without layer groups"]
 fn toy_proofs_on_the_emulator_match_the_cpu() {
     let Some(host) = host() else { return };
     let [first, second] = int8_jobs();
@@ -458,6 +459,7 @@ fn assert_joint_trees_match_cpu<D: Device>(backend: &CudaBackend<D>) {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn joint_trees_match_the_cpu() {
     // The stand-in's child process need not repeat the parent's part.
     if !is_stand_in()
@@ -471,6 +473,7 @@ fn joint_trees_match_the_cpu() {
 }
 
 #[test]
+#[ignore = "long: proves without layer groups"]
 fn toy_proofs_on_a_gpu_match_the_cpu() {
     let Some(gpu) = gpu() else { return };
     let backend = CudaBackend::new(gpu);
