@@ -7,10 +7,9 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use crate::loopback::{
-    FaultyEngine, Outcome, TIMEOUT, admissions, config, node, prove, prove_on, start,
-    wait_for_nodes,
+    FaultyEngine, Outcome, TIMEOUT, admissions, config, node, prove_on, start, wait_for_nodes,
 };
-use crate::toy::{aggregated_spec, expected_proof, toy};
+use crate::toy::{UNGROUPED_MODEL, expected_proof, toy, ungrouped_spec};
 use obelysk_coordinator::evidence::{Case, Evidence};
 use obelysk_coordinator::{Coordinator, CoordinatorConfig, CoordinatorState, Handle, SuiteChecker};
 use obelysk_model::toy::{SMALL, Shape, model_with_shape};
@@ -480,7 +479,7 @@ async fn evidence_against_a_liar_can_be_rechecked_independently() {
 async fn a_node_that_corrupts_any_byte_of_a_part_is_identified() {
     // The job has five segments and four aggregated steps. In a toy part, bytes 0, 32 and 64 begin the
     // previous part's digest, the share, and a suffix that only the last step checks.
-    let spec = aggregated_spec(5, 1, 4);
+    let spec = ungrouped_spec(5, 1, 4);
     for (byte, referee) in [0, 32, 64]
         .into_iter()
         .flat_map(|byte| [(byte, None), (byte, Some(toy() as Arc<dyn Engine>))])
@@ -499,7 +498,7 @@ async fn a_node_that_corrupts_any_byte_of_a_part_is_identified() {
         wait_for_nodes(&handle, 1).await;
         let _honest = ["honest-1", "honest-2"].map(|name| node(&handle, name, toy()));
         wait_for_nodes(&handle, 3).await;
-        let (result, events) = prove(&handle, spec.clone()).await;
+        let (result, events) = prove_on(&handle, spec.clone(), UNGROUPED_MODEL).await;
         assert!(result.expect("proved").proof == expected_proof(&spec, 64));
         let quarantines: Vec<_> = events
             .iter()

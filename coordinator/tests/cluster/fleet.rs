@@ -10,25 +10,34 @@ use crate::loopback::{
     FaultyEngine, Outcome, TIMEOUT, admissions, config, new_membership, node, prove, start,
     wait_for_nodes,
 };
-use crate::toy::{MODEL, Toy, expected_proof, spec, toy};
+use crate::toy::{MODEL, Toy, expected_proof, spec, toy, ungrouped_spec};
 use obelysk_coordinator::{Coordinator, Handle, ProofChecker};
 use obelysk_node::engine::{
-    CheckError, Checker, Engine, EngineError, Pieces, Trial, Verdict, WorkKind, WorkOutput,
-    WorkRequest,
+    CheckError, Checker, Engine, EngineError, GroupChecker, Pieces, Trial, Verdict, WorkKind,
+    WorkOutput, WorkRequest,
 };
 use obelysk_node::error::{NodeError, TransportError};
 use obelysk_node::watch::WatchExt as _;
 use obelysk_node::{
     ExitReason, Leave, Node, NodeBackend, NodeConfig, NodeSuite, ProverEngine, calibration,
 };
+use obelysk_protocol::verifier::registered::Registered;
 
 /// Id of the toy's calibration model.
 pub const CALIBRATION_MODEL: [u8; 32] = [9; 32];
 
-/// The toy checker, extended with a calibration trial.
+/// The toy checker, extended with a calibration trial, which has separate segments like the real one.
 pub struct CalibratingChecker;
 
 impl Checker for CalibratingChecker {
+    fn groups(&self, spec: &[u8]) -> Option<Box<dyn GroupChecker + '_>> {
+        Some(Box::new(toy().group_job(spec)?))
+    }
+
+    fn registration(&self, model: &[u8; 32]) -> Option<Arc<Registered>> {
+        toy().registration(model)
+    }
+
     fn segments(&self, spec: &[u8]) -> Result<u32, CheckError> {
         toy().segments(spec)
     }
@@ -56,7 +65,7 @@ impl Checker for CalibratingChecker {
     fn trial(&self, number: u64) -> Option<Trial> {
         Some(Trial {
             model: CALIBRATION_MODEL,
-            spec: spec(3, number),
+            spec: ungrouped_spec(3, number, 0),
             segments: 3,
         })
     }
@@ -207,7 +216,7 @@ async fn a_node_is_calibrated_once_and_then_works() {
         12,
         "three segments of four kinds"
     );
-    // A toy job has a number of segments and a seed. The 64 below is the size of the toy's
+    // A toy job has a number of groups and a seed. The 64 below is the size of the toy's
     // boundaries, in bytes.
     let spec = spec(4, 900);
     assert!(

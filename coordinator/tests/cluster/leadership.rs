@@ -119,8 +119,8 @@ async fn a_job_pauses_without_leadership_and_resumes_when_it_returns() {
     );
     assert_eq!(
         runs.load(Ordering::SeqCst),
-        12,
-        "the node retains its results, so each of the 12 items must run once"
+        9,
+        "the node retains its results, so each of the 9 items must run once"
     );
     handle.shutdown().await;
     node.abort();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use crate::toy::{MODEL, Toy, expected_proof, spec, toy};
+use crate::toy::{MODEL, Toy, UNGROUPED_MODEL, expected_proof, spec, toy};
 use obelysk_coordinator::netem::{Faults, UdpRelay};
 use obelysk_coordinator::{
     Admissions, Coordinator, CoordinatorConfig, CoordinatorError, Handle, JobResult, Progress,
@@ -24,6 +24,9 @@ use tokio::task::JoinHandle;
 /// Longer than any of these jobs takes on a loaded machine. A test that reaches this timeout has
 /// hung.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The kinds of item that nodes run for a layer group.
+pub const GROUP_KINDS: [WorkKind; 3] = [WorkKind::Forward, WorkKind::Commit, WorkKind::Prove];
 
 pub fn config() -> CoordinatorConfig {
     CoordinatorConfig {
@@ -125,7 +128,7 @@ pub type Outcome = Result<WorkOutput, EngineError>;
 
 impl<F: Fn(&WorkRequest, Outcome) -> Outcome + Send + Sync + 'static> Engine for FaultyEngine<F> {
     fn models(&self) -> Vec<[u8; 32]> {
-        vec![MODEL]
+        vec![MODEL, UNGROUPED_MODEL]
     }
 
     fn run(&self, request: &WorkRequest, inputs: &[Vec<u8>], progress: &dyn Fn(u32)) -> Outcome {
@@ -149,7 +152,7 @@ fn corrupting_engine(kind: WorkKind) -> Arc<dyn Engine> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_number_of_nodes_gives_the_same_bytes() {
-    // A toy job has a number of segments and a seed. The 64 below is the size of the toy's
+    // A toy job has a number of groups and a seed. The 64 below is the size of the toy's
     // boundaries, in bytes.
     let spec = spec(7, 1);
     for nodes in [1, 2, 3, 5] {
@@ -221,7 +224,7 @@ async fn multi_chunk_blobs_are_transferred() {
 /// SIGKILL.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_killed_mid_job_costs_only_its_work() {
-    for kind in WorkKind::ALL {
+    for kind in GROUP_KINDS {
         let handle = start(toy(), None).await;
         let reached = Arc::new(AtomicBool::new(false));
         let reached_flag = reached.clone();
@@ -258,7 +261,7 @@ async fn a_node_killed_mid_job_costs_only_its_work() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_liar_is_quarantined_by_name_whatever_it_lies_about() {
-    for kind in WorkKind::ALL {
+    for kind in GROUP_KINDS {
         for referee in [None, Some(toy() as Arc<dyn Engine>)] {
             let handle = start(toy(), referee.clone()).await;
             let liar = node(&handle, "liar", corrupting_engine(kind));
@@ -617,8 +620,8 @@ async fn a_result_survives_a_lost_connection() {
     assert!(result.expect("proved").proof == expected_proof(&spec, 64));
     assert_eq!(
         calls.load(Ordering::SeqCst),
-        8,
-        "each of the 8 items ran once: {events:?}"
+        6,
+        "each of the 6 items ran once: {events:?}"
     );
     assert!(
         events

@@ -3,6 +3,7 @@
 
 mod aggregated;
 mod fleet;
+mod group_rules;
 mod group_scheduling;
 mod groups;
 mod hidden;
@@ -25,6 +26,7 @@ mod simulator_faults;
 mod simulator_fleet;
 mod simulator_weights;
 mod toy;
+mod toy_groups;
 mod transfer;
 
 /// The same allocator as in the binary, because the simulations allocate heavily.

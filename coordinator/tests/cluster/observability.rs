@@ -7,14 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::loopback::{
-    FaultyEngine, Outcome, TIMEOUT, admissions, config, new_membership, prove, wait_for_nodes,
+    FaultyEngine, GROUP_KINDS, Outcome, TIMEOUT, admissions, config, new_membership, prove,
+    wait_for_nodes,
 };
-use crate::toy::{MODEL, Toy, challenge, compute, spec, toy};
+use crate::toy::{MODEL, Toy, compute, spec, toy};
 use obelysk_coordinator::server::{DONE, Entry, replay};
 use obelysk_coordinator::{
     Admissions, Coordinator, CoordinatorConfig, Handle, JobResult, Progress,
 };
-use obelysk_node::engine::{Engine, WorkKind, WorkRequest};
+use obelysk_node::engine::{Checker as _, Engine, WorkKind, WorkRequest};
 use obelysk_node::error::TransportError;
 use obelysk_node::identity::send_request;
 use obelysk_node::transport::connect;
@@ -79,11 +80,12 @@ fn read_complete_log(folder: &Path, job: [u8; 32]) -> Vec<Entry> {
 }
 
 /// Computes the expected digest of every work item's result locally.
-fn expected_result_digests(spec: &[u8]) -> Vec<(String, BlobRef)> {
+fn expected_result_digests(spec: &[u8]) -> Vec<(String, String)> {
     let size = toy().size;
     let run = |kind, segment, inputs: &[&[u8]], extra: &[u8]| {
         compute(kind, spec, segment, inputs, extra, size).expect("honest")
     };
+    let digest = |result: &[u8]| hex::encode(BlobRef::of(result).digest);
     let mut input_boundary = Vec::new();
     let mut digests = Vec::new();
     let mut commits = Vec::new();
@@ -92,14 +94,15 @@ fn expected_result_digests(spec: &[u8]) -> Vec<(String, BlobRef)> {
         inputs.push(input_boundary.clone());
         let output_boundary = run(WorkKind::Forward, segment, &[&input_boundary], &[]);
         commits.push(run(WorkKind::Commit, segment, &[&input_boundary], &[]));
-        digests.push((format!("forward/{segment}"), BlobRef::of(&output_boundary)));
+        digests.push((format!("forward/{segment}"), digest(&output_boundary)));
         digests.push((
             format!("commit/{segment}"),
-            BlobRef::of(&commits[segment as usize]),
+            digest(&commits[segment as usize]),
         ));
         input_boundary = output_boundary;
     }
-    let challenge_bytes = challenge(&commits.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    let commits: Vec<&[u8]> = commits.iter().map(Vec::as_slice).collect();
+    let challenge_bytes = toy().challenge(spec, &commits).expect("honest");
     for segment in 0..SEGMENTS {
         let input_boundary = &inputs[segment as usize];
         let proof = run(
@@ -108,14 +111,9 @@ fn expected_result_digests(spec: &[u8]) -> Vec<(String, BlobRef)> {
             &[input_boundary],
             &challenge_bytes,
         );
-        let opening = run(
-            WorkKind::Open,
-            segment,
-            &[input_boundary, &proof],
-            &challenge_bytes,
-        );
-        digests.push((format!("prove/{segment}"), BlobRef::of(&proof)));
-        digests.push((format!("open/{segment}"), BlobRef::of(&opening)));
+        digests.push((format!("prove/{segment}"), digest(&proof)));
+        // The open item is accepted with the piece, and has no result.
+        digests.push((format!("open/{segment}"), String::new()));
     }
     digests.sort();
     digests
@@ -150,11 +148,7 @@ fn assert_log_matches_result(
         .collect();
     replayed_results.sort();
 
-    let expected: Vec<(String, String)> = expected_result_digests(spec)
-        .iter()
-        .map(|(work, blob)| (work.clone(), hex::encode(blob.digest)))
-        .collect();
-    assert_eq!(replayed_results, expected);
+    assert_eq!(replayed_results, expected_result_digests(spec));
     let mut nodes: Vec<&str> = replayed
         .pieces
         .iter()
@@ -195,7 +189,7 @@ fn assert_log_matches_result(
 #[tokio::test(flavor = "multi_thread")]
 async fn replaying_a_job_log_gives_the_final_state_despite_lies_and_crashes() {
     let folder = tempfile::tempdir().expect("folder");
-    for kind in WorkKind::ALL {
+    for kind in GROUP_KINDS {
         let handle = start(folder.path(), admissions()).await;
         let liar = Arc::new(FaultyEngine(
             move |request: &WorkRequest, outcome: Outcome| {

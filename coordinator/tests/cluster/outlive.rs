@@ -8,8 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::loopback::{FaultyEngine, Outcome, TIMEOUT, config, start, wait_for_nodes};
-use crate::toy::{MODEL, aggregated_spec, expected_proof, spec, toy};
+use crate::loopback::{FaultyEngine, GROUP_KINDS, Outcome, TIMEOUT, config, start, wait_for_nodes};
+use crate::toy::{MODEL, UNGROUPED_MODEL, expected_proof, spec, toy, ungrouped_spec};
 use obelysk_coordinator::blobs::StoreSettings;
 use obelysk_coordinator::consensus::Solo;
 use obelysk_coordinator::core::Work;
@@ -219,6 +219,17 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sigkill_of_the_coordinator_in_any_phase_loses_no_accepted_work() {
+    kill_in_each_phase(MODEL, spec(5, 300), &GROUP_KINDS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
+async fn sigkill_of_the_coordinator_loses_no_accepted_work_without_layer_groups() {
+    // Unlike `WorkKind::ALL`, `EVERY` includes the aggregated steps of mode 2.
+    kill_in_each_phase(UNGROUPED_MODEL, ungrouped_spec(5, 300, 4), &WorkKind::EVERY).await;
+}
+
+async fn kill_in_each_phase(model: [u8; 32], spec: Vec<u8>, kinds: &[WorkKind]) {
     let mut coordinator = CoordinatorProcess::new();
     let address = coordinator.address();
     let runs = StartedItems::default();
@@ -226,9 +237,6 @@ async fn sigkill_of_the_coordinator_in_any_phase_loses_no_accepted_work() {
         coordinator.spawn_node("a", &runs),
         coordinator.spawn_node("b", &runs),
     ];
-    let segments = 5;
-    let seed = 300;
-    let spec = aggregated_spec(segments, seed, 4);
     let reconnects = Arc::new(Mutex::new(0));
     let client = tokio::spawn({
         let spec = spec.clone();
@@ -238,12 +246,11 @@ async fn sigkill_of_the_coordinator_in_any_phase_loses_no_accepted_work() {
                 *reconnects.lock().expect("the lock is not poisoned") +=
                     u32::from(event.text.contains("calling again"));
             };
-            submit_remote(&address, "laptop", &spec, MODEL, count_reconnects).await
+            submit_remote(&address, "laptop", &spec, model, count_reconnects).await
         }
     });
     let mut checkpoints = Vec::new();
-    // Unlike `WorkKind::ALL`, `EVERY` includes the aggregated steps of mode 2.
-    for kind in WorkKind::EVERY {
+    for &kind in kinds {
         // Wait until the second item of this kind has started, so that one item may be accepted
         // while another is not.
         let second_item_started = || {
@@ -297,11 +304,7 @@ async fn sigkill_of_the_coordinator_in_any_phase_loses_no_accepted_work() {
         counts.windows(2).all(|w| w[0] < w[1]),
         "accepted items must stay accepted: {counts:?}"
     );
-    println!(
-        "accepted at each kill: {counts:?}; {} runs for {} items",
-        all_runs.len(),
-        4 * segments
-    );
+    println!("accepted at each kill: {counts:?}; {} runs", all_runs.len());
     nodes.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
@@ -325,15 +328,13 @@ async fn a_coordinator_with_blobs_in_a_bucket_resumes_after_sigkill() {
     let address = coordinator.address();
     let runs = StartedItems::default();
     let nodes = ["a", "b", "c"].map(|name| coordinator.spawn_node(name, &runs));
-    let segments = 5;
-    let seed = 303;
-    let spec = aggregated_spec(segments, seed, 4);
+    let spec = spec(5, 303);
     let client = tokio::spawn({
         let spec = spec.clone();
         async move { submit_remote(&address, "laptop", &spec, MODEL, |_| ()).await }
     });
     let mut checkpoints = Vec::new();
-    for kind in [WorkKind::Forward, WorkKind::Prove, WorkKind::Open] {
+    for kind in GROUP_KINDS {
         let second_item_started = || {
             runs.lock()
                 .expect("the lock is not poisoned")
@@ -343,7 +344,7 @@ async fn a_coordinator_with_blobs_in_a_bucket_resumes_after_sigkill() {
                 >= 2
         };
         wait_until(kind.name(), second_item_started).await;
-        if kind == WorkKind::Prove {
+        if kind == WorkKind::Commit {
             // Results are held back until the bucket is reachable again.
             drop(server.take());
             tokio::time::sleep(WORK_DURATION).await;

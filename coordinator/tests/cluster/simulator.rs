@@ -1,7 +1,8 @@
 //! Simulates thousands of cluster runs against the pure scheduler in virtual time, with kills,
 //! stalls, lies, failures, duplicates and late results. Some runs have a referee (the coordinator's
-//! own prover, which settles disputes) or aggregated steps (the rounds of mode 2's single opening, which
-//! all nodes compute together).
+//! own prover, which settles disputes). Three in four have layer groups, with the invariants of
+//! `group_rules`. Most others have aggregated steps (the rounds of mode 2's single opening, which all
+//! nodes compute together).
 //!
 //! Invariants of every run: the job ends, either with the same bytes as a fault-free run or with a
 //! clear error; no item is accepted twice unless it was retracted in between; honest nodes are not
@@ -12,9 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::group_rules::{Cheater, Coverage, Format, GroupRules};
 use crate::toy::{
-    CompletedStep, MODEL, Toy, aggregated_spec, compute, expected_proof, forge_plausible_result,
-    join_results, spec,
+    CompletedStep, MODEL, Toy, expected_proof, forge_plausible_result, join_results, spec,
+    ungrouped_spec,
 };
 use obelysk_coordinator::core::{
     Effect, Input, JobEvent, JobId, Needs, NodeId, Policy, State, Work,
@@ -32,6 +34,9 @@ const POLICY: Policy = Policy {
 };
 /// Size of the toy's boundaries, in bytes.
 const BOUNDARY_BYTES: usize = 64;
+const TOY: Toy = Toy {
+    size: BOUNDARY_BYTES,
+};
 const JOB: JobId = JobId([1; 32]);
 /// Limit on a run's virtual time, far beyond what a healthy run needs.
 const MAX_RUN_MS: u64 = 600_000;
@@ -53,14 +58,24 @@ struct Machine {
     is_up: bool,
     /// Percentage of its results that it corrupts.
     lie_percent: u64,
+    cheater: Option<Cheater>,
     /// Whether the machine is exempt from random faults.
     immortal: bool,
+}
+
+impl Machine {
+    const fn is_honest(self) -> bool {
+        self.lie_percent == 0 && self.cheater.is_none()
+    }
 }
 
 /// One simulated run of a single job.
 struct Simulation {
     random: SplitMix64,
     state: State,
+    format: Format,
+    rules: GroupRules,
+    coverage: Coverage,
     now: u64,
     /// Counter that orders events scheduled for the same time.
     sequence: u64,
@@ -78,27 +93,33 @@ struct Simulation {
     log: Option<Vec<String>>,
     /// The job's proof or failure, once it has ended.
     outcome: Option<Result<Vec<u8>, String>>,
-    /// The inconsistency that the scheduler's self-audit found, if any.
+    /// The broken invariant, or the inconsistency that the scheduler's self-audit found.
     audit_error: Option<String>,
 }
 
 impl Simulation {
-    fn new(seed: u64, traced: bool) -> Self {
+    fn new(seed: u64, format: Format, traced: bool) -> Self {
         let mut random = SplitMix64::new(seed);
         let mut machines = BTreeMap::new();
         let nodes = 1 + random.below(5);
         let liars = random.below(nodes);
         for n in 0..nodes {
-            let lie_percent = if n != 0 && n <= liars {
-                10 + random.below(91)
-            } else {
-                0
+            let is_liar = n != 0 && n <= liars;
+            let cheater = is_liar
+                .then(|| Cheater::choose(format, &mut random))
+                .flatten();
+            let lie_percent = match cheater {
+                _ if !is_liar => 0,
+                // A cheat shows only in the assembled proof, so its node must rarely be caught before.
+                Some(_) => random.below(10),
+                None => 10 + random.below(91),
             };
             machines.insert(
                 NodeId(n as u32 + 1),
                 Machine {
                     is_up: true,
                     lie_percent,
+                    cheater,
                     immortal: n == 0,
                 },
             );
@@ -109,6 +130,7 @@ impl Simulation {
                 Machine {
                     is_up: true,
                     lie_percent: 0,
+                    cheater: None,
                     immortal: true,
                 },
             );
@@ -118,9 +140,17 @@ impl Simulation {
         } else {
             random.below(10)
         };
+        let mut state = State::new(POLICY);
+        let mut rules = GroupRules::default();
+        if format == Format::Groups {
+            rules.mark(&mut state);
+        }
         Self {
             random,
-            state: State::new(POLICY),
+            state,
+            format,
+            rules,
+            coverage: Coverage::default(),
             now: 0,
             sequence: 0,
             events: BTreeMap::new(),
@@ -206,7 +236,13 @@ impl Simulation {
                 self.schedule_input(50, Input::Tick);
             }
             // Messages that a machine sent before dying still arrive. It sends nothing afterwards.
-            let effects = self.state.apply(now, input);
+            let effects = match self
+                .rules
+                .apply(&mut self.state, now, input, &mut self.coverage)
+            {
+                Ok(effects) => effects,
+                Err(error) => return self.audit_error = Some(error),
+            };
             if is_audited(is_tick && effects.is_empty(), self.sequence)
                 && let Err(error) = self.state.audit()
             {
@@ -240,18 +276,22 @@ impl Simulation {
             } => {
                 // `needs.against` is the blob that the result is compared with, such as the
                 // segment's output hidden state.
+                let reads_states = self.rules.reads_states(&self.state, job, work);
                 let inputs: Vec<Vec<u8>> = needs
                     .inputs
                     .iter()
                     .chain(&needs.against)
-                    .map(|b| self.load_blob(*b))
+                    .map(|b| {
+                        if reads_states {
+                            self.load_blob(*b)
+                        } else {
+                            b.digest.to_vec()
+                        }
+                    })
                     .collect();
                 let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
                 let [spec, extra, output] = [spec, needs.extra, output].map(|b| self.load_blob(b));
-                let verdict = Toy {
-                    size: BOUNDARY_BYTES,
-                }
-                .check(&spec, work.kind, work.segment, &inputs, &extra, &output);
+                let verdict = TOY.check(&spec, work.kind, work.segment, &inputs, &extra, &output);
                 let delay = self.random.below(20);
                 self.schedule_input(
                     delay,
@@ -263,11 +303,11 @@ impl Simulation {
                     },
                 );
             }
-            Effect::DeriveChallenge { job, commits, .. } => {
+            Effect::DeriveChallenge { job, spec, commits } => {
                 let parts: Vec<Vec<u8>> = commits.iter().map(|b| self.load_blob(*b)).collect();
-                let challenge_blob = self.put_blob(crate::toy::challenge(
-                    &parts.iter().map(Vec::as_slice).collect::<Vec<_>>(),
-                ));
+                let parts: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
+                let challenge = TOY.challenge(&self.load_blob(spec), &parts);
+                let challenge_blob = self.put_blob(challenge.expect("accepted commits"));
                 self.schedule_input(
                     5,
                     Input::ChallengeDerived {
@@ -447,14 +487,12 @@ impl Simulation {
         let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
         let spec = self.load_blob(spec);
         let extra = self.load_blob(needs.extra);
-        let honest_result = compute(
-            work.kind,
-            &spec,
-            work.segment,
-            &inputs,
-            &extra,
-            BOUNDARY_BYTES,
-        );
+        let machine = self.machines.get_mut(&node).expect("a known machine");
+        let cheat = machine
+            .cheater
+            .as_mut()
+            .and_then(|cheater| cheater.cheat_in(work));
+        let honest_result = TOY.compute_with(cheat, &spec, work, &inputs, &extra);
         let is_lying = self.random.percent(self.machines[&node].lie_percent);
         let result = if is_lying {
             self.forge_result(work, honest_result, &inputs, &extra)
@@ -490,15 +528,18 @@ impl Simulation {
         inputs: &[&[u8]],
         extra: &[u8],
     ) -> Result<Vec<u8>, EngineError> {
-        let undetectable =
-            forge_plausible_result(work.kind, work.segment, inputs, extra).filter(|lie| {
-                honest_result
-                    .as_ref()
-                    .is_ok_and(|honest| honest.len() == lie.len())
-            });
+        // A group's piece is verified whole, so no part of it can be false unnoticed.
+        let plausible = forge_plausible_result(work.kind, work.segment, inputs, extra)
+            .filter(|_| self.format == Format::Segments);
+        let undetectable = plausible.clone().filter(|lie| {
+            honest_result
+                .as_ref()
+                .is_ok_and(|honest| honest.len() == lie.len())
+        });
         let mut blob = honest_result
-            .or_else(|_| forge_plausible_result(work.kind, work.segment, inputs, extra).ok_or(()))
-            .unwrap_or_else(|()| vec![0; 64]);
+            .ok()
+            .or(plausible)
+            .unwrap_or_else(|| vec![0; 64]);
         if let Some(lie) = undetectable.filter(|_| self.random.percent(50)) {
             return Ok(lie);
         }
@@ -530,11 +571,18 @@ pub const fn is_audited(idle: bool, sequence: u64) -> bool {
     !idle || sequence.is_multiple_of(16)
 }
 
-/// Simulates a job with `steps` aggregated steps. A failed run is repeated with tracing. Returns whether
-/// the job was proved, and whether success was guaranteed.
-fn simulate_with_diagnostics(seed: u64, steps: u8) -> Result<(bool, bool), String> {
+/// What a run that kept all invariants achieved.
+struct Run {
+    is_proved: bool,
+    was_guaranteed: bool,
+    coverage: Coverage,
+}
+
+/// Simulates a job. Only separate segments have the `steps` aggregated steps. A failed run is
+/// repeated with tracing.
+fn simulate_with_diagnostics(seed: u64, format: Format, steps: u8) -> Result<Run, String> {
     let attempt = |traced| {
-        std::panic::catch_unwind(|| simulate(seed, steps, traced))
+        std::panic::catch_unwind(|| simulate(seed, format, steps, traced))
             .unwrap_or_else(|_| Err("panicked".to_owned()))
     };
     attempt(false).or_else(|untraced_error| {
@@ -544,26 +592,25 @@ fn simulate_with_diagnostics(seed: u64, steps: u8) -> Result<(bool, bool), Strin
     })
 }
 
-fn simulate(seed: u64, steps: u8, traced: bool) -> Result<(bool, bool), String> {
+fn simulate(seed: u64, format: Format, steps: u8, traced: bool) -> Result<Run, String> {
     let mut shape_random = SplitMix64::new(!seed);
     let segments = 1 + shape_random.below(6) as u32;
-    let spec = if steps == 0 {
-        spec(segments, seed)
-    } else {
-        aggregated_spec(segments, seed, steps)
+    let spec = match format {
+        Format::Groups => spec(segments, seed),
+        Format::Segments => ungrouped_spec(segments, seed, steps),
     };
-    let mut simulation = Simulation::new(seed, traced);
+    let mut simulation = Simulation::new(seed, format, traced);
     let fault_free = simulation.faults_left == 0;
     let initial_machines = simulation.machines.clone();
     simulation.run_job(&spec, segments);
     let has_referee = initial_machines.contains_key(&NodeId::REFEREE);
     let liar_count = initial_machines
         .values()
-        .filter(|machine| machine.lie_percent > 0)
+        .filter(|machine| !machine.is_honest())
         .count();
     let honest_count = initial_machines
         .iter()
-        .filter(|(node, machine)| **node != NodeId::REFEREE && machine.lie_percent == 0)
+        .filter(|(node, machine)| **node != NodeId::REFEREE && machine.is_honest())
         .count();
     let with_context =
         |error: String| format!("{error}\n{initial_machines:?}\n{}", simulation.trace_tail());
@@ -576,7 +623,7 @@ fn simulate(seed: u64, steps: u8, traced: bool) -> Result<(bool, bool), String> 
         let falsely_accused: Vec<_> = simulation
             .quarantined
             .iter()
-            .filter(|node| initial_machines[node].lie_percent == 0)
+            .filter(|node| initial_machines[node].is_honest())
             .collect();
         if !falsely_accused.is_empty() {
             return Err(with_context(format!(
@@ -588,30 +635,34 @@ fn simulate(seed: u64, steps: u8, traced: bool) -> Result<(bool, bool), String> 
     // there is a referee or at most one liar.
     let guaranteed =
         fault_free && (has_referee || liar_count == 0 || (liar_count == 1 && honest_count >= 1));
+    let run = |is_proved| Run {
+        is_proved,
+        was_guaranteed: guaranteed,
+        coverage: simulation.coverage,
+    };
     match &simulation.outcome {
         None => Err(with_context("the job never ended".to_owned())),
-        Some(Ok(proof)) if *proof == expected_proof(&spec, BOUNDARY_BYTES) => {
-            Ok((true, guaranteed))
-        }
+        Some(Ok(proof)) if *proof == expected_proof(&spec, BOUNDARY_BYTES) => Ok(run(true)),
         Some(Ok(_)) => Err(with_context(
             "the proof differs from that of a fault-free run".to_owned(),
         )),
         Some(Err(failure)) if guaranteed => Err(with_context(format!(
             "the job failed although success was guaranteed: {failure}"
         ))),
-        Some(Err(_)) => Ok((false, guaranteed)),
+        Some(Err(_)) => Ok(run(false)),
     }
 }
 
 /// Regression seeds for scheduler bugs: a dispute outlived its inputs (36), a challenge was drawn
 /// from stale commits (2956), three false complaints failed a job that another node could have
-/// finished (3208), and a late result counted as a second opinion (50621).
+/// finished (3208), and a late result counted as a second opinion (50621). They were found
+/// with separate segments, and repeat those runs.
 const REGRESSION_SEEDS: [u64; 4] = [36, 2956, 3208, 50_621];
 
 #[test]
 fn regression_seeds_pass() {
     for seed in REGRESSION_SEEDS {
-        if let Err(error) = simulate_with_diagnostics(seed, 0) {
+        if let Err(error) = simulate_with_diagnostics(seed, Format::Segments, 0) {
             panic!("run {seed}: {error}");
         }
     }
@@ -626,25 +677,32 @@ fn every_run_ends_with_the_same_proof_or_a_clear_error() {
     };
     let seeds = match env_number("OBELYSK_SIM_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..env_number("OBELYSK_SIM_LIVES").unwrap_or(quick_or_long(200, 3000)),
+        None => 0..env_number("OBELYSK_SIM_LIVES").unwrap_or(quick_or_long(400, 12_000)),
     };
-    // Each seed runs once without aggregated steps, as in forked mode (mode 1), and once with joint
-    // steps.
-    let total = 2 * (seeds.end - seeds.start);
+    let total = seeds.end - seeds.start;
     let mut proved = 0;
     let mut guaranteed = 0;
-    for (seed, steps) in seeds.flat_map(|seed| [(seed, 0), (seed, 1 + (seed % 5) as u8)]) {
-        match simulate_with_diagnostics(seed, steps) {
-            Ok((success, is_guaranteed)) => {
-                proved += u64::from(success);
-                guaranteed += u64::from(is_guaranteed);
-            }
-            Err(error) => panic!(
-                "run {seed} with {steps} joint steps (replay with OBELYSK_SIM_SEED={seed}): \
-                 {error}"
-            ),
-        }
+    let mut coverage = Coverage::default();
+    for seed in seeds {
+        // A third of the runs with segments have no aggregated steps, as in forked mode (mode 1).
+        let steps = if seed.is_multiple_of(3) {
+            0
+        } else {
+            1 + (seed % 5) as u8
+        };
+        let run =
+            simulate_with_diagnostics(seed, Format::of_seed(seed), steps).unwrap_or_else(|error| {
+                panic!("{error}\nrun {seed} failed; OBELYSK_SIM_SEED={seed} replays it")
+            });
+        proved += u64::from(run.is_proved);
+        guaranteed += u64::from(run.was_guaranteed);
+        coverage += run.coverage;
     }
+    println!("{coverage:?}");
+    assert!(
+        total < 100 || coverage.contested_boundaries.min(coverage.rejected_pieces) * 50 > total,
+        "too few runs need the rules of layer groups: {coverage:?}"
+    );
     println!("{proved} of {total} runs were proved; success was guaranteed in {guaranteed}");
     assert!(
         total < 100 || proved * 10 >= total * 8,
@@ -661,8 +719,8 @@ fn losing_a_node_in_any_aggregated_step_does_not_change_the_proof() {
         (0..u64::from(seeds)).flat_map(|seed| (0..u32::from(STEPS)).map(move |step| (seed, step)))
     {
         let segments = 1 + (seed % 5) as u32;
-        let spec = aggregated_spec(1 + (seed % 5) as u32, seed, STEPS);
-        let mut simulation = Simulation::new(seed, true);
+        let spec = ungrouped_spec(1 + (seed % 5) as u32, seed, STEPS);
+        let mut simulation = Simulation::new(seed, Format::Segments, true);
         simulation.faults_left = 0;
         simulation.machines = (1..=3)
             .map(|n| {
@@ -671,6 +729,7 @@ fn losing_a_node_in_any_aggregated_step_does_not_change_the_proof() {
                     Machine {
                         is_up: true,
                         lie_percent: 0,
+                        cheater: None,
                         immortal: false,
                     },
                 )

@@ -4,17 +4,19 @@
 //!
 //! Invariants of every run: all jobs end with the same bytes as a fault-free run; no item has more
 //! than two live leases or is accepted twice; no node is quarantined, because no node lies.
+//! Three seeds in four have layer groups, with the invariants of `group_rules`.
 //! `OBELYSK_SIM_SEED=n` replays one run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::group_rules::{Coverage, Format, GroupRules};
 use crate::simulator::is_audited;
-use crate::toy::{MODEL, Toy, challenge, compute, expected_proof, spec};
+use crate::toy::{MODEL, Toy, compute, expected_proof, join_results, spec, ungrouped_spec};
 use obelysk_coordinator::core::view::NodeStatus;
 use obelysk_coordinator::core::{
     Effect, Input, JobEvent, JobId, Needs, NodeId, Policy, State, Work,
 };
-use obelysk_node::engine::{Checker as _, Pieces, WorkKind};
+use obelysk_node::engine::{Checker as _, WorkKind};
 use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::SplitMix64;
 use obelysk_test_support::quick_or_long;
@@ -27,10 +29,15 @@ const POLICY: Policy = Policy {
 };
 /// Size of the toy's boundaries, in bytes.
 const BOUNDARY_BYTES: usize = 64;
+const TOY: Toy = Toy {
+    size: BOUNDARY_BYTES,
+};
 /// Duration of one item on a machine of speed 100, in milliseconds.
 const ITEM_MS: u64 = 400;
 /// Limit on a run's virtual time.
-const MAX_RUN_MS: u64 = 4_000_000;
+const MAX_RUN_MS: u64 = 8 * 3_600_000;
+/// A run that lasts longer than this waits for timeouts of minutes, so its clock ticks less often.
+const FINE_TICKS_UNTIL_MS: u64 = 300_000;
 
 pub fn job(n: u8) -> JobId {
     JobId([n; 32])
@@ -77,6 +84,8 @@ pub const fn machine(speed: u64) -> Machine {
 pub struct FleetSimulation {
     random: SplitMix64,
     state: State,
+    pub format: Format,
+    rules: GroupRules,
     now: u64,
     sequence: u64,
     events: BTreeMap<(u64, u64), Input>,
@@ -106,9 +115,15 @@ pub struct FleetSimulation {
 
 impl FleetSimulation {
     pub fn new(seed: u64, machines: &[Machine]) -> Self {
+        Self::with_format(seed, Format::of_seed(seed), machines)
+    }
+
+    pub fn with_format(seed: u64, format: Format, machines: &[Machine]) -> Self {
         let mut simulation = Self {
             random: SplitMix64::new(seed),
             state: State::new(POLICY),
+            format,
+            rules: GroupRules::default(),
             now: 0,
             sequence: 0,
             events: BTreeMap::new(),
@@ -126,6 +141,9 @@ impl FleetSimulation {
             clock_offset_ms: 0,
             max_clock_jump_ms: 0,
         };
+        if format == Format::Groups {
+            simulation.rules.mark(&mut simulation.state);
+        }
         for (i, machine) in machines.iter().enumerate() {
             let node = NodeId(i as u32 + 1);
             simulation.machines.insert(node, *machine);
@@ -173,7 +191,11 @@ impl FleetSimulation {
 
     /// Submits a toy job. `peak_bytes` holds each segment's estimated memory, or is empty.
     pub fn submit(&mut self, job: JobId, segments: u32, priority: u8, peak_bytes: Vec<u64>) {
-        let bytes = spec(segments, u64::from(job.0[0]));
+        let seed = u64::from(job.0[0]);
+        let bytes = match self.format {
+            Format::Groups => spec(segments, seed),
+            Format::Segments => ungrouped_spec(segments, seed, 0),
+        };
         let blob = self.store_blob(bytes.clone());
         self.specs.insert(job, bytes);
         self.schedule_input(
@@ -222,12 +244,17 @@ impl FleetSimulation {
             self.now = now;
             let is_tick = input == Input::Tick;
             if is_tick {
-                self.schedule_input(50, Input::Tick);
+                let pause_ms = if now < FINE_TICKS_UNTIL_MS { 50 } else { 2000 };
+                self.schedule_input(pause_ms, Input::Tick);
                 if self.max_clock_jump_ms > 0 && self.random.below(20) == 0 {
                     self.clock_offset_ms = self.random.below(self.max_clock_jump_ms);
                 }
             }
-            let effects = self.state.apply(now + self.clock_offset_ms, input);
+            let clock_ms = now + self.clock_offset_ms;
+            let effects = self
+                .rules
+                .apply(&mut self.state, clock_ms, input, &mut Coverage::default())
+                .unwrap_or_else(|error| panic!("at {now}: {error}"));
             if is_audited(is_tick && effects.is_empty(), self.sequence) {
                 self.state
                     .audit()
@@ -291,20 +318,22 @@ impl FleetSimulation {
                 output,
                 ..
             } => {
-                let inputs = self.load_all(
-                    &needs
-                        .inputs
-                        .iter()
-                        .chain(&needs.against)
-                        .copied()
-                        .collect::<Vec<_>>(),
-                );
+                let reads_states = self.rules.reads_states(&self.state, job, work);
+                let inputs: Vec<Vec<u8>> = needs
+                    .inputs
+                    .iter()
+                    .chain(&needs.against)
+                    .map(|b| {
+                        if reads_states {
+                            self.load_blob(*b)
+                        } else {
+                            b.digest.to_vec()
+                        }
+                    })
+                    .collect();
                 let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
                 let [spec, extra, output] = [spec, needs.extra, output].map(|b| self.load_blob(b));
-                let verdict = Toy {
-                    size: BOUNDARY_BYTES,
-                }
-                .check(&spec, work.kind, work.segment, &inputs, &extra, &output);
+                let verdict = TOY.check(&spec, work.kind, work.segment, &inputs, &extra, &output);
                 self.schedule_input(
                     1,
                     Input::CheckResult {
@@ -315,11 +344,11 @@ impl FleetSimulation {
                     },
                 );
             }
-            Effect::DeriveChallenge { job, commits, .. } => {
+            Effect::DeriveChallenge { job, spec, commits } => {
                 let parts = self.load_all(&commits);
-                let challenge_blob = self.store_blob(challenge(
-                    &parts.iter().map(Vec::as_slice).collect::<Vec<_>>(),
-                ));
+                let parts: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
+                let challenge = TOY.challenge(&self.load_blob(spec), &parts);
+                let challenge_blob = self.store_blob(challenge.expect("accepted commits"));
                 self.schedule_input(
                     1,
                     Input::ChallengeDerived {
@@ -339,23 +368,11 @@ impl FleetSimulation {
                 joint: _,
             } => {
                 let lists = [commits, proves, opens].map(|l| self.load_all(&l));
-                let [commits, proves, opens] = lists
-                    .each_ref()
-                    .map(|l| l.iter().map(Vec::as_slice).collect::<Vec<_>>());
-                let challenge = self.load_blob(challenge);
-                let pieces = Pieces {
-                    commits: &commits,
-                    challenge: &challenge,
-                    proves: &proves,
-                    opens: &opens,
-                };
-                let proof = Toy {
-                    size: BOUNDARY_BYTES,
-                }
-                .finish(&self.load_blob(spec), pieces)
-                .map_err(|e| e.to_string());
-                let result = proof.map(|proof| self.store_blob(proof));
-                self.schedule_input(1, Input::Finished { job, result });
+                let [spec, challenge] = [spec, challenge].map(|b| self.load_blob(b));
+                let input = join_results(job, &spec, &lists, &challenge, None, |bytes| {
+                    self.store_blob(bytes)
+                });
+                self.schedule_input(1, input);
             }
             Effect::Quarantine { node, reason } => {
                 panic!("{node} was quarantined although no node lies: {reason}")
@@ -524,6 +541,15 @@ impl FleetSimulation {
         }
     }
 
+    /// Returns how many times as long as for a segment the scheduler waits for an item whose usual
+    /// duration it does not know. A group has several layers.
+    pub const fn timeout_factor(&self) -> u64 {
+        match self.format {
+            Format::Groups => 8,
+            Format::Segments => 1,
+        }
+    }
+
     /// Returns the number of nodes that the scheduler considers connected.
     pub fn connected_nodes(&self) -> usize {
         self.state
@@ -563,6 +589,13 @@ fn simulate(seed: u64) -> usize {
         .collect();
     machines.push(machine(100));
     let mut simulation = FleetSimulation::new(seed, &machines);
+    // After generation, each group's weights are on one node, and its items prefer to stay there.
+    if simulation.format == Format::Groups && seed.is_multiple_of(3) {
+        let holders = (1..=machines.len() as u32).map(NodeId).cycle();
+        simulation
+            .state
+            .place_model(MODEL, holders.take(8).collect());
+    }
     let jobs = 1 + shape_random.below(3) as u8;
     for n in 1..=jobs {
         simulation.submit(
@@ -649,12 +682,10 @@ fn a_straggler_gets_a_second_lease_and_the_loser_is_not_blamed() {
     assert!(second_leases > 0);
 }
 
-/// The node that proved a segment still has its values. Any other node would have to commit to the
-/// segment again before opening it, which takes eight times as long.
-#[test]
-fn openings_stay_on_the_node_that_proved_the_segment() {
-    for seed in 0..50 {
-        let mut simulation = FleetSimulation::new(seed, &[machine(100); 3]);
+/// Asserts that the items of kind `later` run on the nodes that ran those of kind `earlier`.
+fn assert_items_stay(format: Format, earlier: WorkKind, later: WorkKind) {
+    for seed in 0..quick_or_long(20, 50) {
+        let mut simulation = FleetSimulation::with_format(seed, format, &[machine(100); 3]);
         simulation.submit(job(1), 6, 5, Vec::new());
         simulation.run_to_end();
         simulation.proved_at(job(1));
@@ -667,18 +698,27 @@ fn openings_stay_on_the_node_that_proved_the_segment() {
                 .map(|(.., work, node)| (work.segment, *node))
                 .collect()
         };
-        assert_eq!(
-            nodes_for(WorkKind::Open),
-            nodes_for(WorkKind::Prove),
-            "run {seed}"
-        );
+        assert_eq!(nodes_for(later), nodes_for(earlier), "run {seed}");
     }
+}
+
+/// The node that committed to a group still has its values. Any other would have to commit again.
+#[test]
+fn pieces_stay_on_the_node_that_committed_to_the_group() {
+    assert_items_stay(Format::Groups, WorkKind::Commit, WorkKind::Prove);
+}
+
+/// The node that proved a segment still has its values. Any other node would have to commit to the
+/// segment again before opening it, which takes eight times as long.
+#[test]
+fn without_layer_groups_openings_stay_on_the_node_that_proved_the_segment() {
+    assert_items_stay(Format::Segments, WorkKind::Prove, WorkKind::Open);
 }
 
 #[test]
 fn priorities_are_weighted_shares_and_no_job_starves() {
     let run_with_priorities = |priorities: [u8; 2]| {
-        let mut simulation = FleetSimulation::new(5, &[machine(100); 4]);
+        let mut simulation = FleetSimulation::new(6, &[machine(100); 4]);
         simulation.submit(job(1), 12, priorities[0], Vec::new());
         simulation.submit(job(2), 12, priorities[1], Vec::new());
         simulation.run_to_end();

@@ -1,7 +1,10 @@
 //! A toy stand-in for the prover. Every result is a hash of its inputs, so tests can tell correct
 //! results from wrong ones without real proving.
 //!
-//! A job may have aggregated steps, the rounds of the single opening that all nodes compute together in
+//! A job has layer groups, which are in `toy_groups`, unless a test asks for the separate segments
+//! of an earlier format, which are here.
+//!
+//! Such a job may have aggregated steps, the rounds of the single opening that all nodes compute together in
 //! aggregated mode (mode 2). Each segment contributes one part to each step. In such a job the
 //! checker (the coordinator's verifier of results) can verify only a prefix of each proof, opening
 //! and part until the last step, which alone binds them to the root. A lie can therefore go
@@ -9,14 +12,22 @@
 
 use std::sync::Arc;
 
-use obelysk_coordinator::core::{Input, JobId};
+use crate::toy_groups::{Cheat, GroupJob, REGISTRATION};
+use obelysk_coordinator::core::{Input, JobId, Work};
 use obelysk_node::engine::{
-    CheckError, Checker, Engine, EngineError, JoinOutcome, Pieces, Verdict, WorkKind, WorkOutput,
-    WorkRequest,
+    CheckError, Checker, Engine, EngineError, GroupChecker, GroupWork, JoinOutcome, Pieces,
+    Verdict, WorkKind, WorkOutput, WorkRequest,
 };
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::wire::BlobRef;
 
 pub const MODEL: [u8; 32] = [7; 32];
+/// The model under which a real coordinator gets the jobs of earlier formats.
+pub const UNGROUPED_MODEL: [u8; 32] = [8; 32];
+/// The length of a specification with layer groups. The others have one more byte.
+const GROUPED_SPEC_BYTES: usize = 12;
+/// Begins the failure of a simulated assembly, and is followed by the contested group.
+const CONTESTED: &str = "the pieces disagree before group ";
 
 pub fn hash(parts: &[&[u8]]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
@@ -28,27 +39,31 @@ pub fn hash(parts: &[&[u8]]) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// Builds a job specification: the number of segments in four bytes, followed by a seed that stands
+/// Builds a job specification: the number of layer groups in four bytes, followed by a seed that stands
 /// for the input.
-pub fn spec(segments: u32, seed: u64) -> Vec<u8> {
-    [&segments.to_le_bytes()[..], &seed.to_le_bytes()[..]].concat()
+pub fn spec(groups: u32, seed: u64) -> Vec<u8> {
+    [&groups.to_le_bytes()[..], &seed.to_le_bytes()[..]].concat()
 }
 
-/// Like [`spec`], but with `steps` aggregated steps.
-pub fn aggregated_spec(segments: u32, seed: u64, steps: u8) -> Vec<u8> {
+/// Like [`spec`], but with separate segments and `steps` aggregated steps, which may be none.
+pub fn ungrouped_spec(segments: u32, seed: u64, steps: u8) -> Vec<u8> {
     [&spec(segments, seed)[..], &[steps][..]].concat()
 }
 
-/// Returns the number of aggregated steps, which follows the 12 bytes of segment count and seed.
+/// Returns the number of aggregated steps.
 fn aggregated_step_count(spec: &[u8]) -> usize {
-    spec.get(12).map_or(0, |steps| usize::from(*steps))
+    spec.get(GROUPED_SPEC_BYTES)
+        .map_or(0, |steps| usize::from(*steps))
 }
 
-pub fn segment_count(spec: &[u8]) -> Option<u32> {
-    spec.first_chunk::<4>().map(|b| u32::from_le_bytes(*b))
+/// Returns a job's number of groups or segments.
+pub fn item_count(spec: &[u8]) -> Result<u32, CheckError> {
+    let count = spec.first_chunk().map(|bytes| u32::from_le_bytes(*bytes));
+    let valid = count.filter(|count| (1..=64).contains(count));
+    valid.ok_or_else(|| CheckError::Spec("1 to 64 segments".to_owned()))
 }
 
-fn forward(spec: &[u8], segment: u32, input_boundary: &[u8], size: usize) -> Vec<u8> {
+pub fn forward(spec: &[u8], segment: u32, input_boundary: &[u8], size: usize) -> Vec<u8> {
     let seed = hash(&[b"forward", spec, &segment.to_le_bytes(), input_boundary]);
     let mut boundary = seed.repeat(size.div_ceil(seed.len()));
     boundary.truncate(size);
@@ -79,7 +94,7 @@ fn commit_in_challenge(challenge: &[u8], segment: u32) -> Option<&[u8]> {
     challenge.get(32 + 64 * segment as usize..)?.get(..64)
 }
 
-pub fn challenge(commits: &[&[u8]]) -> Vec<u8> {
+fn challenge(commits: &[&[u8]]) -> Vec<u8> {
     let all = commits.concat();
     [&hash(&[b"challenge", &all])[..], &all].concat()
 }
@@ -152,6 +167,9 @@ pub fn compute(
     extra: &[u8],
     size: usize,
 ) -> Result<Vec<u8>, EngineError> {
+    if let Some(job) = (Toy { size }).group_job(spec) {
+        return job.compute(kind, segment, inputs, extra, None);
+    }
     if aggregated_step_count(spec) > 0 && kind >= WorkKind::Prove {
         return compute_aggregated(kind, spec, segment, inputs, extra);
     }
@@ -319,8 +337,11 @@ fn check_aggregated(
 
 /// Returns the proof that a fault-free run produces.
 pub fn expected_proof(spec: &[u8], size: usize) -> Vec<u8> {
+    if let Some(job) = (Toy { size }).group_job(spec) {
+        return job.expected_proof();
+    }
     let aggregated_steps = aggregated_step_count(spec);
-    let segments = segment_count(spec).expect("a toy spec");
+    let segments = item_count(spec).expect("a toy spec");
     let mut boundaries: Vec<Vec<u8>> = Vec::new();
     let mut commits = Vec::new();
     for segment in 0..segments {
@@ -395,7 +416,7 @@ pub struct Toy {
 
 impl Engine for Toy {
     fn models(&self) -> Vec<[u8; 32]> {
-        vec![MODEL]
+        vec![MODEL, UNGROUPED_MODEL]
     }
 
     fn run(
@@ -425,9 +446,16 @@ impl Engine for Toy {
 /// Checks only what a real checker can: the shape of forward results, the consistency of commits,
 /// and the validity of proofs and openings given their inputs.
 impl Checker for Toy {
+    fn groups(&self, spec: &[u8]) -> Option<Box<dyn GroupChecker + '_>> {
+        Some(Box::new(self.group_job(spec)?))
+    }
+
+    fn registration(&self, model: &[u8; 32]) -> Option<Arc<Registered>> {
+        (*model == MODEL).then(|| REGISTRATION.clone())
+    }
+
     fn segments(&self, spec: &[u8]) -> Result<u32, CheckError> {
-        let valid = segment_count(spec).filter(|n| (1..=64).contains(n));
-        valid.ok_or_else(|| CheckError::Spec("1 to 64 segments".to_owned()))
+        item_count(spec)
     }
 
     fn check(
@@ -439,6 +467,13 @@ impl Checker for Toy {
         extra: &[u8],
         output: &[u8],
     ) -> Verdict {
+        if let Some(job) = self.group_job(spec) {
+            return match GroupWork::from_kind(kind) {
+                Some(work) => job.check(work, segment, inputs, extra, output),
+                None if output.is_empty() => Verdict::Accept,
+                None => Verdict::Reject("a group's opening is part of its piece".to_owned()),
+            };
+        }
         if aggregated_step_count(spec) > 0 && kind >= WorkKind::Prove {
             return check_aggregated(kind, spec, segment, inputs, extra, output);
         }
@@ -468,8 +503,11 @@ impl Checker for Toy {
         }
     }
 
-    fn challenge(&self, _spec: &[u8], commits: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
-        Ok(challenge(commits))
+    fn challenge(&self, spec: &[u8], commits: &[&[u8]]) -> Result<Vec<u8>, CheckError> {
+        match self.group_job(spec) {
+            Some(job) => job.challenge(commits),
+            None => Ok(challenge(commits)),
+        }
     }
 
     fn finish(&self, spec: &[u8], pieces: Pieces<'_>) -> Result<Vec<u8>, CheckError> {
@@ -497,6 +535,29 @@ impl Checker for Toy {
 }
 
 impl Toy {
+    /// Returns the job of a specification, if it has layer groups.
+    pub fn group_job(self, spec: &[u8]) -> Option<GroupJob> {
+        (spec.len() == GROUPED_SPEC_BYTES).then(|| GroupJob {
+            toy: self,
+            spec: spec.to_vec(),
+        })
+    }
+
+    /// Computes an item as a node does that may cheat in a job with layer groups.
+    pub fn compute_with(
+        self,
+        cheat: Option<Cheat>,
+        spec: &[u8],
+        work: Work,
+        inputs: &[&[u8]],
+        extra: &[u8],
+    ) -> Result<Vec<u8>, EngineError> {
+        match self.group_job(spec) {
+            Some(job) => job.compute(work.kind, work.segment, inputs, extra, cheat),
+            None => compute(work.kind, spec, work.segment, inputs, extra, self.size),
+        }
+    }
+
     fn assemble_proof(
         &self,
         spec: &[u8],
@@ -544,6 +605,17 @@ pub fn join_results(
         blobs.iter().map(Vec::as_slice).collect()
     }
     let [commits, proves, opens] = pieces.each_ref().map(|blobs| as_slices(blobs));
+    let toy = Toy { size: 64 };
+    if let Some(groups) = toy.group_job(spec) {
+        let result = groups
+            .assemble(challenge, &proves)
+            .map(store_blob)
+            .map_err(|error| {
+                let contested = groups.contested_boundary(challenge, &proves);
+                contested.map_or_else(|| error.to_string(), |group| format!("{CONTESTED}{group}"))
+            });
+        return Input::Finished { job, result };
+    }
     let pieces = Pieces {
         commits: &commits,
         challenge,
@@ -553,7 +625,7 @@ pub fn join_results(
     let (after, step, parts) = joint.map_or((None, Vec::new(), Vec::new()), |joint| {
         (Some(joint.blob), joint.bytes, joint.parts)
     });
-    match (Toy { size: 64 }).join(spec, pieces, &step, &as_slices(&parts)) {
+    match toy.join(spec, pieces, &step, &as_slices(&parts)) {
         Ok(JoinOutcome::Proof(proof)) => Input::Finished {
             job,
             result: Ok(store_blob(proof)),
@@ -568,4 +640,9 @@ pub fn join_results(
             result: Err(e.to_string()),
         },
     }
+}
+
+/// Returns the group that a result of [`join_results`] contests, if any.
+pub fn contested_group(result: &Result<BlobRef, String>) -> Option<u32> {
+    result.as_ref().err()?.strip_prefix(CONTESTED)?.parse().ok()
 }

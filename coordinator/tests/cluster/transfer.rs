@@ -335,7 +335,7 @@ async fn a_client_that_is_cut_off_comes_back_for_its_proof() {
         .await
         .expect("ends");
     assert!(result.expect("proved").proof == expected_proof(&spec, 64));
-    assert_eq!(runs.load(Ordering::SeqCst), 24, "each item must run once");
+    assert_eq!(runs.load(Ordering::SeqCst), 18, "each item must run once");
     handle.shutdown().await;
     node.abort();
 }

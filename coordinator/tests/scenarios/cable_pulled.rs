@@ -1,5 +1,5 @@
 //! Scenario: the network cable is pulled from one node, then from the coordinator, then from a
-//! majority of the nodes. The model has layer groups.
+//! majority of the nodes.
 
 use crate::fleet::{COORDINATOR, Fleet, machine};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 #[test]
 #[ignore = "ci: needs root and network namespaces"]
 fn pulling_any_cable_does_not_change_the_proof() {
-    let Some(mut fleet) = Fleet::start_grouped(3) else {
+    let Some(mut fleet) = Fleet::start(3) else {
         return;
     };
     let local_proof = fleet.prove_locally();

@@ -14,8 +14,9 @@ fn losing_the_leader_does_not_change_the_proof() {
     };
     let local_proof = cluster.prove_locally();
 
-    // The job has forty results. These counts fall in the forward, commit, prove and open phases.
-    for accepted_count in [4, 14, 24, 34] {
+    // The job has four results for each of nine groups. These counts fall in the forward, commit and
+    // prove phases.
+    for accepted_count in [4, 14, 22] {
         let mut client = cluster.submit();
         cluster.wait_for_accepted(accepted_count);
         let leader = cluster.leader();

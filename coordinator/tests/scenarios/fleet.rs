@@ -6,7 +6,7 @@ use obelysk_model::toy::{Shape, model_with_shape};
 use obelysk_node::{NodeBackend, NodeSuite};
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::SecurityParams;
-use obelysk_shard::registration::{register, register_groups};
+use obelysk_shard::registration::register_groups;
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
@@ -24,7 +24,7 @@ pub const TOKEN_IDS: &str = "3,1,4,1,5,9,2,6";
 /// `idle_timeout_ms` plus `away_grace_ms`.
 pub const SETTINGS: &str =
     "lease_ms = 5000\naway_grace_ms = 1500\nidle_timeout_ms = 2000\nretry_pause_ms = 50\n";
-/// Enough segments for every node to have several.
+/// Enough layer groups for every node to have several.
 const LAYERS: usize = 8;
 /// The toy model's dimensions. `tile_logs` and `row_log` are log2 of a tile's two sides and of a
 /// committed row's length.
@@ -135,20 +135,8 @@ impl Fleet {
     /// returns `None` if the lab cannot be set up.
     #[track_caller]
     pub fn start(nodes: usize) -> Option<Self> {
-        Self::start_with(nodes, None)
-    }
-
-    /// Like [`Self::start`], with layer groups instead of separate trees.
-    #[track_caller]
-    pub fn start_grouped(nodes: usize) -> Option<Self> {
-        let groups = Groups::from_sizes([2; LAYERS / 2 + 1]).expect("groups");
-        Self::start_with(nodes, Some(&groups))
-    }
-
-    #[track_caller]
-    fn start_with(nodes: usize, groups: Option<&Groups>) -> Option<Self> {
         let lab = Lab::create(nodes as u32 + 1)?;
-        let folder = prepare_folder_with(SETTINGS, groups);
+        let folder = prepare_folder(SETTINGS);
         let host = Lab::address(COORDINATOR);
         let listen = format!("{host}:7450");
         let serve = [
@@ -277,7 +265,7 @@ impl Fleet {
     pub fn assert_still_running(client: &mut Child) {
         assert!(
             client.try_wait().expect("waits").is_none(),
-            "the job ended before the fault: give it more segments"
+            "the job ended before the fault: give it more groups"
         );
     }
 
@@ -316,30 +304,23 @@ impl Fleet {
 
 /// Creates a temporary folder with a registered model and the coordinator's settings.
 pub fn prepare_folder(settings: &str) -> TempDir {
-    prepare_folder_with(settings, None)
-}
-
-fn prepare_folder_with(settings: &str, groups: Option<&Groups>) -> TempDir {
     let folder = tempfile::tempdir().expect("a folder");
     let model_folder = folder.path().join("home/models/toy");
     let model = model_with_shape(5, SHAPE);
     model.save(&model_folder, None).expect("saved");
     let backend = NodeBackend::default();
     let security = SecurityParams::standard(2);
-    let registered = match groups {
-        Some(groups) => register_groups::<NodeSuite, _>(
-            &backend,
-            &model,
-            groups,
-            security,
-            [7; 32],
-            &model_folder,
-            &|_| (),
-        ),
-        None => {
-            register::<NodeSuite, _>(&backend, &model, security, [7; 32], &model_folder, &|_| ())
-        }
-    };
+    // The embedding and each layer have a group. The head has no weights, so it joins the last one.
+    let groups = Groups::from_sizes([1; LAYERS].into_iter().chain([2])).expect("groups");
+    let registered = register_groups::<NodeSuite, _>(
+        &backend,
+        &model,
+        &groups,
+        security,
+        [7; 32],
+        &model_folder,
+        &|_| (),
+    );
     std::fs::write(
         model_folder.join("registered.obr"),
         registered.expect("registers").write(),

@@ -5,14 +5,11 @@ use crate::fleet::Fleet;
 #[test]
 #[ignore = "ci: needs root and network namespaces"]
 fn killing_a_node_in_any_phase_yields_the_same_proof() {
-    let Some(mut fleet) = Fleet::start(5) else {
+    let Some(mut fleet) = Fleet::start(4) else {
         return;
     };
     let expected_proof = fleet.prove_locally();
-    for (victim, phase) in ["forward/", "commit/", "prove/", "open/"]
-        .into_iter()
-        .enumerate()
-    {
+    for (victim, phase) in ["forward/", "commit/", "prove/"].into_iter().enumerate() {
         let mut client = fleet.submit_and_await_phase(phase);
         fleet.nodes[victim].signal("-KILL");
         Fleet::assert_still_running(&mut client);
@@ -29,7 +26,7 @@ fn killing_a_node_in_any_phase_yields_the_same_proof() {
         fleet.coordinator.log()
     );
     assert!(
-        fleet.nodes[4].is_running(),
+        fleet.nodes[3].is_running(),
         "the last node must still be running"
     );
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use obelysk_coordinator::core::{Effect, Fact, JobEvent, JobId, MAX_NODE_DEATHS, NodeId, Work};
 use obelysk_coordinator::ledger::{Entry, Ledger};
+use obelysk_node::engine::WorkKind;
 use obelysk_node::identity::NodeKeyId;
 use obelysk_protocol::wire::BlobRef;
 
@@ -15,6 +16,8 @@ pub(super) struct Audit {
     accepted: BTreeSet<(JobId, Work)>,
     /// Every result that was ever committed to the log.
     committed: BTreeSet<(Work, BlobRef)>,
+    /// The forward results that stages offered. They are accepted without an entry in the log.
+    offered: BTreeSet<Work>,
     opened_jobs: BTreeSet<JobId>,
     ended_jobs: BTreeSet<JobId>,
     pub(super) quarantined: BTreeSet<NodeKeyId>,
@@ -31,6 +34,10 @@ pub(super) struct Audit {
 }
 
 impl Audit {
+    pub(super) fn on_offered(&mut self, group: u32) {
+        self.offered.insert(Work::new(WorkKind::Forward, group));
+    }
+
     pub(super) fn record_casualty(&mut self, machine: u8, work: Work) {
         self.casualties.entry(work).or_default().insert(machine);
     }
@@ -90,7 +97,9 @@ impl Audit {
                     Err(format!("{work} accepted twice"))
                 }
             }
-            Entry::Retracted { job, work } if !self.accepted.remove(&(*job, *work)) => {
+            Entry::Retracted { job, work }
+                if !self.accepted.remove(&(*job, *work)) && !self.offered.remove(work) =>
+            {
                 Err(format!("{work} retracted without being accepted"))
             }
             Entry::Published { job, .. } | Entry::Failed { job, .. } => {

@@ -1,8 +1,8 @@
 //! Simulates the leader's work outside the scheduler: checking results, deriving the challenge,
 //! assembling the proof and answering the client.
 
-use super::{BOUNDARY_BYTES, Event, JOB, Simulation};
-use crate::toy::{CompletedStep, Toy, challenge, join_results};
+use super::{Event, JOB, Simulation, TOY};
+use crate::toy::{CompletedStep, join_results};
 use obelysk_coordinator::core::{Effect, Input};
 use obelysk_coordinator::ledger::JobOutcome;
 use obelysk_node::engine::Checker;
@@ -59,7 +59,18 @@ impl Simulation {
                 // segment's output hidden state.
                 let input_blobs: Vec<BlobRef> =
                     needs.inputs.iter().chain(&needs.against).copied().collect();
-                let Some(inputs) = self.load_blobs(term, &input_blobs) else {
+                let leader = &self.leaders[&term];
+                let inputs = if leader.rules.reads_states(&leader.state, job, work) {
+                    self.load_blobs(term, &input_blobs)
+                } else {
+                    Some(
+                        input_blobs
+                            .iter()
+                            .map(|blob| blob.digest.to_vec())
+                            .collect(),
+                    )
+                };
+                let Some(inputs) = inputs else {
                     return;
                 };
                 let Some(spec_extra_output) = self.load_blobs(term, &[spec, needs.extra, output])
@@ -67,10 +78,7 @@ impl Simulation {
                     return;
                 };
                 let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
-                let verdict = Toy {
-                    size: BOUNDARY_BYTES,
-                }
-                .check(
+                let verdict = TOY.check(
                     &spec_extra_output[0],
                     work.kind,
                     work.segment,
@@ -91,13 +99,13 @@ impl Simulation {
                     ),
                 );
             }
-            Effect::DeriveChallenge { job, commits, .. } => {
+            Effect::DeriveChallenge { job, spec, commits } => {
                 let Some(parts) = self.load_blobs(term, &commits) else {
                     return;
                 };
-                let challenge_blob = self.store_blob(challenge(
-                    &parts.iter().map(Vec::as_slice).collect::<Vec<_>>(),
-                ));
+                let parts: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
+                let challenge = TOY.challenge(&self.blobs[&spec], &parts);
+                let challenge_blob = self.store_blob(challenge.expect("accepted commits"));
                 self.schedule(
                     delay,
                     Event::Local(

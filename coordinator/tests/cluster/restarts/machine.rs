@@ -4,9 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::{BOUNDARY_BYTES, Event, Simulation, key_of};
+use super::{Event, Simulation, TOY, key_of};
+use crate::group_rules::Cheater;
 use crate::simulator::Chance as _;
-use crate::toy::{MODEL, compute};
+use crate::toy::MODEL;
+use crate::toy_groups::Cheat;
 use obelysk_coordinator::core::{Input, JobId, Needs, NodeId, Work};
 use obelysk_node::engine::EngineError;
 use obelysk_protocol::wire::BlobRef;
@@ -50,7 +52,10 @@ type Outcome = Result<Vec<u8>, (bool, String)>;
 #[derive(Debug)]
 pub(super) struct Machine {
     /// Percentage of its results that it corrupts.
-    pub(super) lie_percent: u64,
+    lie_percent: u64,
+    pub(super) cheater: Option<Cheater>,
+    /// The hidden states that it computed as a stage of generation.
+    pub(super) states: BTreeMap<BlobRef, Vec<u8>>,
     /// Incarnation number, incremented each time the machine dies.
     incarnation: u64,
     /// Term of the leader that the machine is connected to, if any.
@@ -63,12 +68,22 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    pub(super) fn new(lie_percent: u64) -> Self {
+    pub(super) const fn is_honest(&self) -> bool {
+        self.lie_percent == 0 && self.cheater.is_none()
+    }
+
+    pub(super) fn cheat_in(&mut self, work: Work) -> Option<Cheat> {
+        self.cheater.as_mut()?.cheat_in(work)
+    }
+
+    pub(super) fn new(lie_percent: u64, cheater: Option<Cheater>) -> Self {
         let queue = VecDeque::new();
         let unacked = BTreeMap::new();
         let awaiting_resume = BTreeSet::new();
         Self {
             lie_percent,
+            cheater,
+            states: BTreeMap::new(),
             incarnation: 0,
             session_term: None,
             queue,
@@ -121,7 +136,9 @@ impl Simulation {
 
     fn start_next_item(&mut self, machine_id: u8) {
         let incarnation = self.machine(machine_id).incarnation;
-        let lie_percent = self.machine(machine_id).lie_percent;
+        let machine = self.machine(machine_id);
+        // A machine that corrupts its results is quarantined too soon for a fault to matter.
+        let has_faults = machine.is_honest() || machine.cheater.is_some();
         let Some(epoch) = self
             .machine(machine_id)
             .queue
@@ -131,7 +148,7 @@ impl Simulation {
             return;
         };
         let mut duration = 10 + self.random.below(200);
-        if lie_percent == 0 && self.faults_left > 0 && self.random.percent(6) {
+        if has_faults && self.faults_left > 0 && self.random.percent(6) {
             self.faults_left -= 1;
             let items = self
                 .machine(machine_id)
@@ -161,7 +178,8 @@ impl Simulation {
         let Some(assignment) = self.machine(machine_id).queue.pop_front() else {
             return;
         };
-        let result = self.run_assignment(machine_id, &assignment);
+        let term = self.machine(machine_id).session_term;
+        let result = self.run_assignment(term, machine_id, &assignment);
         self.machine(machine_id)
             .unacked
             .insert(epoch, (assignment, result));
@@ -171,40 +189,39 @@ impl Simulation {
         self.start_next_item(machine_id);
     }
 
-    fn run_assignment(&mut self, machine_id: u8, assignment: &Assignment) -> Outcome {
+    fn run_assignment(
+        &mut self,
+        term: Option<u64>,
+        machine_id: u8,
+        assignment: &Assignment,
+    ) -> Outcome {
         let wanted: Vec<BlobRef> = assignment
             .inputs
             .iter()
             .chain([&assignment.extra, &assignment.spec])
             .copied()
             .collect();
-        if wanted
-            .iter()
-            .any(|blob| blob.length > 0 && !self.blobs.contains_key(blob))
-        {
+        let fetch = |blob: BlobRef| match blob.length {
+            0 => Some(Vec::new()),
+            _ => self.fetch_input(term, machine_id, blob),
+        };
+        let Some(bytes) = wanted.into_iter().map(fetch).collect::<Option<Vec<_>>>() else {
             return Err((false, "no such blob".to_owned()));
-        }
-        let bytes: Vec<Vec<u8>> = wanted
-            .iter()
-            .map(|blob| self.blobs.get(blob).cloned().unwrap_or_default())
-            .collect();
+        };
         let inputs: Vec<&[u8]> = bytes[..assignment.inputs.len()]
             .iter()
             .map(Vec::as_slice)
             .collect();
         let extra = &bytes[assignment.inputs.len()];
         let spec = &bytes[assignment.inputs.len() + 1];
-        let honest_result = compute(
-            assignment.work.kind,
-            spec,
-            assignment.work.segment,
-            &inputs,
-            extra,
-            BOUNDARY_BYTES,
-        );
+        let cheat = self.machine(machine_id).cheat_in(assignment.work);
+        let honest_result = TOY.compute_with(cheat, spec, assignment.work, &inputs, extra);
         let lie_percent = self.machine(machine_id).lie_percent;
         if self.random.percent(lie_percent) {
-            let mut lie = honest_result.unwrap_or_else(|_| vec![0; 64]);
+            let mut lie = honest_result
+                .ok()
+                .filter(|bytes| !bytes.is_empty())
+                .unwrap_or_else(|| vec![0; 64]);
             let index = self.random.below(lie.len() as u64) as usize;
             lie[index] ^= 1;
             return Ok(lie);
@@ -344,10 +361,11 @@ impl Simulation {
     pub(super) fn die(&mut self, machine_id: u8) {
         let term = self.machine(machine_id).session_term;
         let lie_percent = self.machine(machine_id).lie_percent;
+        let cheater = self.machine(machine_id).cheater;
         let incarnation = self.machine(machine_id).incarnation + 1;
         *self.machine(machine_id) = Machine {
             incarnation,
-            ..Machine::new(lie_percent)
+            ..Machine::new(lie_percent, cheater)
         };
         self.schedule(300, Event::Dial(machine_id));
         if let Some(term) = term {
@@ -379,8 +397,8 @@ impl Simulation {
             inputs,
             extra,
         };
-        self.machines.entry(0).or_insert(Machine::new(0));
-        let result = self.run_assignment(0, &assignment);
+        self.machines.entry(0).or_insert(Machine::new(0, None));
+        let result = self.run_assignment(Some(term), 0, &assignment);
         self.machines.remove(&0);
         let node = NodeId::REFEREE;
         let input = match result {

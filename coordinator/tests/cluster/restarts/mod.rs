@@ -5,7 +5,7 @@
 //! Invariants of every run: no item is accepted twice unless it was retracted in between; nothing
 //! is acknowledged before it is committed; no epoch (a lease's unique number) is assigned twice; an
 //! admitted job ends, and its client receives the same bytes as in a fault-free run; queues stay
-//! short.
+//! short. Three seeds in four have layer groups, with the invariants of `group_rules`.
 //!
 //! The scheduler, the outbox and the ledger (the state that the log's entries build) are the
 //! server's own. Only the log, disk, network and time are simulated. The scheduler turns inputs
@@ -14,12 +14,14 @@
 mod audit;
 mod checker;
 mod machine;
+mod stages;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use crate::group_rules::{Cheater, Coverage, Format, GroupBug, GroupRules};
 use crate::simulator::{Chance, is_audited};
-use crate::toy::MODEL;
+use crate::toy::{MODEL, Toy};
 use audit::Audit;
 use machine::{FromNode, Machine, ToNode};
 use obelysk_coordinator::consensus::Machine as _;
@@ -37,6 +39,9 @@ const POLICY: Policy = Policy {
 };
 /// Size of the toy's boundaries, in bytes.
 const BOUNDARY_BYTES: usize = 64;
+const TOY: Toy = Toy {
+    size: BOUNDARY_BYTES,
+};
 const JOB: JobId = JobId([1; 32]);
 /// Limit on a run's virtual time, far beyond what a healthy run needs.
 const MAX_RUN_MS: u64 = 300_000;
@@ -55,11 +60,13 @@ enum Bug {
     LostAcceptance,
     /// Every leader starts with the same epochs.
     SameEpochs,
+    Group(GroupBug),
 }
 
 /// A coordinator process that is the leader, or was deposed and has not noticed yet.
 struct Leader {
     state: State,
+    rules: GroupRules,
     outbox: Outbox,
     /// Maps the nodes' keys to the numbers that the scheduler uses.
     roster: Roster,
@@ -95,6 +102,8 @@ enum Event {
     /// A deposed leader exits.
     DeposedLeaderExit(u64),
     StartLeader,
+    /// A leader has loaded the registration, and learns that the model has layer groups.
+    MarkGrouped(u64),
 }
 
 /// One simulated run: a single job, from submission until the client has its outcome.
@@ -115,6 +124,10 @@ struct Simulation {
     has_referee: bool,
     spec: BlobRef,
     segments: u32,
+    format: Format,
+    /// Whether the machines generated the job's text, and keep its hidden states.
+    has_stages: bool,
+    coverage: Coverage,
     /// Remaining number of machine deaths or stalls to inject.
     faults_left: u64,
     loses_blobs: bool,
@@ -127,6 +140,10 @@ struct Simulation {
 impl Simulation {
     fn new(seed: u64, spec: &[u8], segments: u32, bug: Bug, traced: bool) -> Self {
         let mut random = SplitMix64::new(seed);
+        let format = TOY
+            .group_job(spec)
+            .map_or(Format::Segments, |_| Format::Groups);
+        let is_grouped = format == Format::Groups;
         // Every fourth cluster is large and its machines stall often, so that stragglers get second
         // leases.
         let is_large = is_large_cluster(seed);
@@ -135,14 +152,20 @@ impl Simulation {
         } else {
             1 + random.below(3)
         };
-        let liar_count = u64::from(honest_count > 1 && random.percent(25));
+        let liar_count =
+            u64::from(honest_count > 1 && random.percent(if is_grouped { 50 } else { 25 }));
         let machines = (1..=honest_count + liar_count).map(|n| {
-            let lie_percent = if n > honest_count {
-                30 + random.below(71)
-            } else {
-                0
+            let is_liar = n > honest_count;
+            let cheater = is_liar
+                .then(|| Cheater::choose(format, &mut random))
+                .flatten();
+            let lie_percent = match cheater {
+                _ if !is_liar => 0,
+                // A cheat shows only in the assembled proof, so its node must rarely be caught before.
+                Some(_) => random.below(10),
+                None => 30 + random.below(71),
             };
-            (n as u8, Machine::new(lie_percent))
+            (n as u8, Machine::new(lie_percent, cheater))
         });
         let machines = machines.collect();
         let blob = BlobRef::of(spec);
@@ -159,6 +182,9 @@ impl Simulation {
             has_referee: random.percent(30),
             spec: blob,
             segments,
+            format,
+            has_stages: is_grouped && random.percent(50),
+            coverage: Coverage::default(),
             faults_left: if is_large {
                 2 + random.below(6)
             } else {
@@ -199,6 +225,11 @@ impl Simulation {
             };
             self.schedule(fault_time, event);
         }
+        if self.has_stages && self.random.percent(50) {
+            let stage = 1 + self.random.below(self.machines.len() as u64) as u8;
+            let delay = 10 + self.random.below(600);
+            self.schedule(delay, Event::Die(stage));
+        }
         while let (None, Some(((now, _), event))) = (&self.client_outcome, self.events.pop_first())
         {
             if now > MAX_RUN_MS {
@@ -224,7 +255,19 @@ impl Simulation {
                 }
                 self.apply_input(term, Input::Tick)
             }
-            Event::Local(term, input) => self.apply_input(term, input),
+            Event::Local(term, input) => {
+                if matches!(input, Input::JobSubmitted { .. }) {
+                    self.mark_grouped(term);
+                    if self.has_stages && self.ledger.open_jobs().next().is_none() {
+                        self.offer_states(term);
+                    }
+                }
+                self.apply_input(term, input)
+            }
+            Event::MarkGrouped(term) => {
+                self.mark_grouped(term);
+                Ok(())
+            }
             Event::Commit(term, number) => self.commit_proposal(term, number),
             Event::FromNode(term, machine_id, message) => {
                 self.leader_receives(term, machine_id, message)
@@ -278,6 +321,14 @@ impl Simulation {
                     Ok(())
                 }
             }
+        }
+    }
+
+    fn mark_grouped(&mut self, term: u64) {
+        if let Some(leader) = self.leaders.get_mut(&term)
+            && self.format == Format::Groups
+        {
+            leader.rules.mark(&mut leader.state);
         }
     }
 
@@ -338,8 +389,13 @@ impl Simulation {
         let outbox = Outbox::default();
         let pending = VecDeque::new();
         let grants = BTreeSet::new();
+        let rules = GroupRules::new(match self.bug {
+            Bug::Group(bug) => Some(bug),
+            _ => None,
+        });
         let leader = Leader {
             state,
+            rules,
             outbox,
             roster,
             started_at,
@@ -376,7 +432,13 @@ impl Simulation {
         }
         self.schedule(0, Event::Tick(term));
         // The client resubmits to the new leader.
-        let delay = 2 + self.random.below(300);
+        let mut delay = 2 + self.random.below(300);
+        if self.format == Format::Groups && self.ledger.open_jobs().next().is_some() {
+            // Until the model is marked, a restored job runs under the rules of segments.
+            let loading_ms = self.random.below(1000);
+            self.schedule(loading_ms, Event::MarkGrouped(term));
+            delay += loading_ms;
+        }
         let job = JOB;
         let model = MODEL;
         let spec = self.spec;
@@ -417,7 +479,10 @@ impl Simulation {
             return Ok(());
         };
         let is_tick = input == Input::Tick;
-        let effects = leader.state.apply(self.now - leader.started_at, input);
+        let clock_ms = self.now - leader.started_at;
+        let effects = leader
+            .rules
+            .apply(&mut leader.state, clock_ms, input, &mut self.coverage)?;
         if is_audited(is_tick && effects.is_empty(), self.sequence) {
             leader.state.audit()?;
         }

@@ -5,7 +5,8 @@ use super::{BOUNDARY_BYTES, Bug, Simulation, is_large_cluster, key_of};
 use obelysk_test_support::SplitMix64;
 use obelysk_test_support::quick_or_long;
 
-use crate::toy::{aggregated_spec, expected_proof, spec};
+use crate::group_rules::{Coverage, Format, GroupBug};
+use crate::toy::{expected_proof, spec, ungrouped_spec};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Number of simulated runs in a normal test, which takes a few seconds.
@@ -15,29 +16,35 @@ const MAX_RUNS_TO_DETECT: u64 = 500;
 const MILLION: u64 = 1_000_000;
 /// Number of seeds that a thread claims at a time.
 const SEEDS_PER_BLOCK: u64 = 10_000;
-/// Regression seeds. The last two exposed a bug in which the close of an old connection was
-/// attributed to a new one.
+/// Regression seeds with separate segments. The last two exposed a bug in which the close of an old
+/// connection was attributed to a new one.
 const REGRESSION_SEEDS: [u64; 4] = [11_511, 27_403, 115_141, 574_882];
 
-/// Simulates one run. Returns whether it had more than one leader, and the number of second leases
-/// (leases granted for items that already had one).
-fn simulate(seed: u64, bug: Bug, traced: bool) -> Result<(bool, usize), String> {
+/// What a run that kept all invariants went through.
+struct Run {
+    had_restart: bool,
+    /// The number of leases granted for items that already had one.
+    second_leases: usize,
+    coverage: Coverage,
+}
+
+fn simulate(seed: u64, format: Format, bug: Bug, traced: bool) -> Result<Run, String> {
     let segments = if is_large_cluster(seed) {
         8 + SplitMix64::new(!seed).below(6) as u32
     } else {
         1 + SplitMix64::new(!seed).below(5) as u32
     };
-    // Every other run has aggregated steps, as in aggregated mode (mode 2).
-    let spec = if seed.is_multiple_of(2) {
-        spec(segments, seed)
-    } else {
-        aggregated_spec(segments, seed, 1 + (seed % 7) as u8)
+    let spec = match format {
+        Format::Groups => spec(segments, seed),
+        Format::Segments if seed.is_multiple_of(2) => ungrouped_spec(segments, seed, 0),
+        // Every other run with segments has aggregated steps, as in aggregated mode (mode 2).
+        Format::Segments => ungrouped_spec(segments, seed, 1 + (seed % 7) as u8),
     };
     let mut simulation = Simulation::new(seed, &spec, segments, bug, traced);
     let liars: Vec<u8> = simulation
         .machines
         .iter()
-        .filter(|(_, machine)| machine.lie_percent > 0)
+        .filter(|(_, machine)| !machine.is_honest())
         .map(|(key, _)| *key)
         .collect();
     let outcome = simulation.run_to_end();
@@ -59,18 +66,19 @@ fn simulate(seed: u64, bug: Bug, traced: bool) -> Result<(bool, usize), String> 
     if let Some(key) = falsely_accused {
         return Err(with_context(format!("honest {key} quarantined")));
     }
+    let run = Run {
+        had_restart: simulation.term > 1,
+        second_leases: simulation.audit.second_leases,
+        coverage: simulation.coverage,
+    };
     match &simulation.client_outcome {
-        Some(Ok(proof)) if *proof == expected_proof(&spec, BOUNDARY_BYTES) => {
-            Ok((simulation.term > 1, simulation.audit.second_leases))
-        }
+        Some(Ok(proof)) if *proof == expected_proof(&spec, BOUNDARY_BYTES) => Ok(run),
         Some(Ok(_)) => Err(with_context(
             "the proof differs from that of a fault-free run".to_owned(),
         )),
         // Three machines dying or stalling on the same item is a coincidence here, but the
         // scheduler cannot distinguish it from an item that crashes nodes.
-        Some(Err(failure)) if simulation.audit.justifies_failure(failure) => {
-            Ok((simulation.term > 1, simulation.audit.second_leases))
-        }
+        Some(Err(failure)) if simulation.audit.justifies_failure(failure) => Ok(run),
         Some(Err(failure)) => Err(with_context(format!(
             "the job failed although it should have succeeded: {failure}"
         ))),
@@ -81,9 +89,9 @@ fn simulate(seed: u64, bug: Bug, traced: bool) -> Result<(bool, usize), String> 
 }
 
 /// Simulates one run, catching panics. A failed run is repeated with tracing.
-fn simulate_with_diagnostics(seed: u64, bug: Bug) -> Result<(bool, usize), String> {
+fn simulate_with_diagnostics(seed: u64, format: Format, bug: Bug) -> Result<Run, String> {
     let attempt = |traced| {
-        std::panic::catch_unwind(|| simulate(seed, bug, traced))
+        std::panic::catch_unwind(|| simulate(seed, format, bug, traced))
             .unwrap_or_else(|_| Err("panicked".to_owned()))
     };
     attempt(false).or_else(|untraced_error| {
@@ -97,11 +105,13 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
     let total = seeds.end - seeds.start;
     let mut runs_with_restart = 0;
     let mut runs_with_restart_and_race = 0;
+    let mut coverage = Coverage::default();
     for seed in seeds {
-        match simulate_with_diagnostics(seed, Bug::None) {
-            Ok((had_restart, second_leases)) => {
-                runs_with_restart += u64::from(had_restart);
-                runs_with_restart_and_race += u64::from(had_restart && second_leases > 0);
+        match simulate_with_diagnostics(seed, Format::of_seed(seed), Bug::None) {
+            Ok(run) => {
+                runs_with_restart += u64::from(run.had_restart);
+                runs_with_restart_and_race += u64::from(run.had_restart && run.second_leases > 0);
+                coverage += run.coverage;
             }
             Err(error) => {
                 panic!("run {seed}: {error}\nrun {seed} failed; OBELYSK_SIM_SEED={seed} replays it")
@@ -110,7 +120,14 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
     }
     println!(
         "{total} runs, {runs_with_restart} with more than one leader, \
-         {runs_with_restart_and_race} of those with second leases"
+         {runs_with_restart_and_race} of those with second leases; {coverage:?}"
+    );
+    let rarest = (coverage.contested_boundaries)
+        .min(coverage.rejected_pieces)
+        .min(coverage.lost_states);
+    assert!(
+        total < 100 || rarest * 200 > total,
+        "too few runs need the rules of layer groups"
     );
     assert!(
         total < 100 || runs_with_restart * 2 > total,
@@ -161,7 +178,7 @@ fn a_million_lives_with_restarts() {
 #[test]
 fn regression_seeds_with_restarts_pass() {
     for seed in REGRESSION_SEEDS {
-        simulate_with_diagnostics(seed, Bug::None)
+        simulate_with_diagnostics(seed, Format::Segments, Bug::None)
             .unwrap_or_else(|error| panic!("run {seed}: {error}"));
     }
 }
@@ -173,14 +190,24 @@ fn injected_bugs_are_detected() {
         Bug::EarlyOutput,
         Bug::LostAcceptance,
         Bug::SameEpochs,
+        Bug::Group(GroupBug::NoContest),
+        Bug::Group(GroupBug::WrongBoundary),
+        Bug::Group(GroupBug::NoStates),
+        Bug::Group(GroupBug::SharedBlame),
+        Bug::Group(GroupBug::SoleBlame),
+        Bug::Group(GroupBug::LateMark),
+        Bug::Group(GroupBug::SilentLoss),
     ] {
         let found = (0..MAX_RUNS_TO_DETECT).find_map(|seed| {
-            simulate_with_diagnostics(seed, bug)
+            simulate_with_diagnostics(seed, Format::of_seed(seed), bug)
                 .err()
                 .map(|error| (seed, error))
         });
         let (seed, error) = found
             .unwrap_or_else(|| panic!("{bug:?} was not detected in {MAX_RUNS_TO_DETECT} runs"));
+        // The bug must be what fails the run.
+        let fixed = simulate_with_diagnostics(seed, Format::of_seed(seed), Bug::None);
+        assert_eq!(fixed.err(), None, "run {seed}");
         println!(
             "{bug:?} is detected in run {seed}: {}",
             error.lines().next().unwrap_or_default()
