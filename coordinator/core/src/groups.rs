@@ -1,7 +1,8 @@
 //! Chooses the plan of a job with layer groups, and acts on its groups' results.
 //!
 //! A group's prove item includes its opening, and is checked without the hidden states around it.
-//! Those are read only if two valid neighbours disagree, which makes their boundary *contested*.
+//! Those are read only if two valid neighbours disagree, which makes their boundary *contested*, or if
+//! the item is disputed.
 
 use obelysk_net::engine::WorkKind;
 
@@ -43,8 +44,15 @@ impl State {
     pub fn checks_states(&self, job: JobId, work: Work) -> bool {
         self.jobs.get(&job).is_none_or(|job| {
             let mut own_boundaries = job.contested.range(work.segment..=work.segment + 1);
+            // A new leader reads the states until it knows of the groups. If they started a dispute,
+            // a piece that is accepted without them would get the honest reporter quarantined.
+            let is_disputed = job
+                .items
+                .get(&work)
+                .is_some_and(|item| item.dispute.is_some());
             !job.plan.has_whole_pieces
-                || (work.kind == WorkKind::Prove && own_boundaries.next().is_some())
+                || (work.kind == WorkKind::Prove
+                    && (is_disputed || own_boundaries.next().is_some()))
         })
     }
 

@@ -2,7 +2,7 @@
 //! their invariants after every input:
 //!
 //! - A rejected result opens no dispute, and gets nobody but its author quarantined.
-//! - Hidden states are read only for the pieces at a boundary that was contested.
+//! - Hidden states are read only for the pieces that were disputed, or at a contested boundary.
 //! - A contested boundary retracts its two pieces and nothing else.
 //! - A piece needs no lease for its opening.
 //! - The states that stages offer stay on their nodes, so they are not in the log.
@@ -116,6 +116,7 @@ pub struct GroupRules {
     is_marked: bool,
     /// The boundaries that the scheduler was told to contest.
     contested: BTreeSet<(JobId, u32)>,
+    disputed: BTreeSet<(JobId, Work)>,
     /// The author and the inputs of each group's commit, if this scheduler accepted it.
     commits: BTreeMap<(JobId, u32), (NodeId, Needs)>,
 }
@@ -159,6 +160,15 @@ impl GroupRules {
             }
         }
         let effects = state.apply(now_ms, self.with_bug(input.clone()));
+        for effect in &effects {
+            if let Effect::Notify {
+                job,
+                event: JobEvent::Disputed { work, .. },
+            } = effect
+            {
+                self.disputed.insert((*job, *work));
+            }
+        }
         if self.is_marked {
             if self.bug == Some(GroupBug::LateMark) && matches!(input, Input::JobSubmitted { .. }) {
                 state.mark_grouped(MODEL);
@@ -195,7 +205,8 @@ impl GroupRules {
                 let mut own = self
                     .contested
                     .range((*job, work.segment)..=(*job, work.segment + 1));
-                if work.kind != WorkKind::Prove || own.next().is_none() {
+                let is_doubted = own.next().is_some() || self.disputed.contains(&(*job, *work));
+                if work.kind != WorkKind::Prove || !is_doubted {
                     return Err(format!("{work} reads states that nobody contested"));
                 }
             }

@@ -19,6 +19,9 @@ const SEEDS_PER_BLOCK: u64 = 10_000;
 /// Regression seeds with separate segments. The last two exposed a bug in which the close of an old
 /// connection was attributed to a new one.
 const REGRESSION_SEEDS: [u64; 4] = [11_511, 27_403, 115_141, 574_882];
+/// Regression seeds with layer groups. In 2128, a piece was disputed before a new leader knew of the
+/// groups, the second opinion was checked without the states, and the honest reporter was blamed.
+const GROUP_REGRESSION_SEEDS: [u64; 1] = [2128];
 
 /// What a run that kept all invariants went through.
 struct Run {
@@ -177,8 +180,10 @@ fn a_million_lives_with_restarts() {
 
 #[test]
 fn regression_seeds_with_restarts_pass() {
-    for seed in REGRESSION_SEEDS {
-        simulate_with_diagnostics(seed, Format::Segments, Bug::None)
+    let segments = REGRESSION_SEEDS.map(|seed| (seed, Format::Segments));
+    let groups = GROUP_REGRESSION_SEEDS.map(|seed| (seed, Format::Groups));
+    for (seed, format) in segments.into_iter().chain(groups) {
+        simulate_with_diagnostics(seed, format, Bug::None)
             .unwrap_or_else(|error| panic!("run {seed}: {error}"));
     }
 }
