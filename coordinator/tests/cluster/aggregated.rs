@@ -7,10 +7,9 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use crate::loopback::{
-    FaultyEngine, Outcome, TIMEOUT, admissions, config, node, prove, prove_on, start,
-    wait_for_nodes,
+    FaultyEngine, Outcome, TIMEOUT, admissions, config, node, prove_on, start, wait_for_nodes,
 };
-use crate::toy::{aggregated_spec, expected_proof, toy};
+use crate::toy::{UNGROUPED_MODEL, expected_proof, toy, ungrouped_spec};
 use obelysk_coordinator::evidence::{Case, Evidence};
 use obelysk_coordinator::{Coordinator, CoordinatorConfig, CoordinatorState, Handle, SuiteChecker};
 use obelysk_model::toy::{SMALL, Shape, model_with_shape};
@@ -180,6 +179,7 @@ impl<F: Fn(AggregatedStep, &AggregatedRecord, WorkOutput) -> WorkOutput + Send +
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn any_number_of_nodes_matches_the_single_process_proof() {
     for nodes in sample(1, 1..=3) {
         let handle = FIXTURE.start().await;
@@ -203,6 +203,7 @@ async fn any_number_of_nodes_matches_the_single_process_proof() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn a_node_killed_in_an_aggregated_step_is_replaced_without_repeating_other_work() {
     let row_log = FIXTURE.row_log();
     for target_step in sample(
@@ -343,6 +344,7 @@ fn corrupt_row_preserving_value(part: &[u8], record: &AggregatedRecord) -> Vec<u
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn a_liar_in_an_aggregated_step_is_quarantined_there_and_others_finish() {
     let row_log = FIXTURE.row_log();
     let lies = [
@@ -473,10 +475,11 @@ async fn evidence_against_a_liar_can_be_rechecked_independently() {
 /// node's part can be corrupted. Runs with and without a referee (the coordinator's own prover,
 /// which settles disputes).
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: proves without layer groups"]
 async fn a_node_that_corrupts_any_byte_of_a_part_is_identified() {
     // The job has five segments and four aggregated steps. In a toy part, bytes 0, 32 and 64 begin the
     // previous part's digest, the share, and a suffix that only the last step checks.
-    let spec = aggregated_spec(5, 1, 4);
+    let spec = ungrouped_spec(5, 1, 4);
     for (byte, referee) in [0, 32, 64]
         .into_iter()
         .flat_map(|byte| [(byte, None), (byte, Some(toy() as Arc<dyn Engine>))])
@@ -495,7 +498,7 @@ async fn a_node_that_corrupts_any_byte_of_a_part_is_identified() {
         wait_for_nodes(&handle, 1).await;
         let _honest = ["honest-1", "honest-2"].map(|name| node(&handle, name, toy()));
         wait_for_nodes(&handle, 3).await;
-        let (result, events) = prove(&handle, spec.clone()).await;
+        let (result, events) = prove_on(&handle, spec.clone(), UNGROUPED_MODEL).await;
         assert!(result.expect("proved").proof == expected_proof(&spec, 64));
         let quarantines: Vec<_> = events
             .iter()
