@@ -83,7 +83,7 @@ impl<'a> RecordedVerifier<'a> {
             Some("the model has only one token")
         } else if descriptor.generates() && !input.output.is_empty() {
             Some(
-                "it needs plain exact answers, without token lists or masks: use no tolerance, log-probabilities or schema, and a turn's own proof",
+                "it needs plain exact answers, without token lists or masks: use no tolerance, log-probabilities, top-k, top-p, penalty, bias or constraint, and a turn's own proof",
             )
         } else {
             None

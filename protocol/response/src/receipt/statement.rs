@@ -115,6 +115,7 @@ impl Receipt {
     }
 
     /// Adds the server's choices about the request.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_terms(self, terms: Terms) -> Self {
         Self {
@@ -125,6 +126,7 @@ impl Receipt {
     }
 
     /// Returns the server's choices about the request.
+    #[doc(hidden)]
     pub const fn terms(&self) -> Terms {
         Terms {
             level: self.oldest_verifier,

@@ -165,6 +165,7 @@ impl Constraint {
     }
 
     /// Returns the distinct choices of the content in ascending order, if it has a list of them.
+    #[doc(hidden)]
     #[must_use]
     pub fn choice_list(&self) -> Option<&[String]> {
         match self.text.as_ref()? {
@@ -174,6 +175,7 @@ impl Constraint {
     }
 
     /// Returns the regular expression of the content, if it has one.
+    #[doc(hidden)]
     #[must_use]
     pub fn pattern(&self) -> Option<&str> {
         match self.text.as_ref()? {

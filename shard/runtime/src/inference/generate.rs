@@ -26,9 +26,11 @@ pub struct Tokens {
 }
 
 /// Starts one completion of a constrained request, and returns the source of its masks.
+#[doc(hidden)]
 pub type StartMasks<'a> = dyn Fn() -> Result<Box<NextMask<'static>>, Error> + 'a;
 
 /// How the prompts of one request are completed.
+#[doc(hidden)]
 #[derive(Clone, Copy)]
 pub struct Generation<'a> {
     /// How each token is chosen.
