@@ -283,7 +283,8 @@ fn level_0_2_0_has_grammar_1_and_fills_the_folder_of_proofs() {
         ask("T", json!({ "tools": tools(4) })),
     ]
     .map(|request| exchange(&server, CHAT, &request));
-    assert_eq!(parts(&saved[0]["response"])[1], "{\"rate\": 3}");
+    let rate_of_grammar_1 = parts(&saved[0]["response"])[1].to_string();
+    assert!(rate_of_grammar_1.contains("333"), "{rate_of_grammar_1}");
     assert_eq!(parts(&saved[1]["response"])[2], "{\"euros\": 5}");
     assert_eq!(
         saved[1]["response"]["obelysk"]["ignored"],

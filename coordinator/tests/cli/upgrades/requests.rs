@@ -67,7 +67,8 @@ fn every_request_that_a_release_answered_is_answered() {
         "store": "no", "temperature": 3, "top_k": 0.5, "top_p": 95, "verbosity": "terse",
     });
     let assert_refused = |server: &Server, name: &str, value: &Value| {
-        let response = chat(server, &json!({ name: value }));
+        // Without this level, a request that earlier releases refused may be obeyed.
+        let response = chat(server, &json!({ name: value, "oldest_verifier": "0.2.1" }));
         assert_eq!(response.status, 400, "{name}");
         assert_eq!(response.json()["error"]["param"], name);
     };
@@ -84,7 +85,10 @@ fn every_request_that_a_release_answered_is_answered() {
         assert_refused(&strict, name, value);
     }
 
-    // Both releases refused these. A bias and a penalty need layer groups, which this model lacks.
+    let chosen = chat(&strict, &json!({ "guided_choice": ["a"] })).json();
+    assert_eq!(chosen["choices"][0]["message"]["content"], "a");
+
+    // Both releases refused these.
     let refused = json!({
         "logit_bias": { "5": 1 }, "max_tokens": "4", "n": 2, "presence_penalty": 1,
         "response_format": { "type": "grammar" }, "stream": "yes",
