@@ -77,7 +77,7 @@ impl Server {
             ..Answer::numbered(number)
         };
         let truncation = Truncation::new(top_k, None).unwrap();
-        let decoding = Decoding::default().with_truncation(truncation).into();
+        let decoding = AnswerDecoding::from(Decoding::default().with_truncation(truncation));
         let (ids, sequence) = (answer.ids.clone(), answer.sequence());
         let entry = self.log.append_decoded(answer, None, decoding.clone());
         let entry = entry.await.unwrap();
