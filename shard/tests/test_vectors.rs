@@ -216,8 +216,8 @@ fn files() -> Vec<(String, Vec<u8>)> {
         ..toys()[0]
     };
     let model = register(toy, &[LayerFeatures::default()]);
-    let input = decoding_statement(&model.model);
-    assert_eq!(lists::format(&input), Some(4));
+    let adjusted = decoding_statement(&model.model);
+    assert_eq!(lists::format(&adjusted), Some(4));
     let mut files = vec![
         (
             "reference-2/lists/registered.obr".to_owned(),
@@ -229,7 +229,7 @@ fn files() -> Vec<(String, Vec<u8>)> {
         ),
         (
             "reference-3/decoding/format-4.obk".to_owned(),
-            proof(&model, &input),
+            proof(&model, &adjusted),
         ),
     ];
     for (input, format) in listed_statements(&model.model).iter().zip(1u32..) {

@@ -110,7 +110,7 @@ pub enum Command {
     #[command(subcommand)]
     Relay(RelayCommand),
     /// Verify a proof; exits with 0 only if it is accepted.
-    Verify(VerifyArgs),
+    Verify(Box<VerifyArgs>),
     /// Compress a proof to about 0.4 MB, by proving that it is valid.
     Compress(crate::cli::proving::compress::CompressArgs),
     /// Show the contents of a proof file without verifying it.

@@ -122,7 +122,8 @@ impl Terms {
             selected.map(|option| option.name()).collect()
         };
         // Without one ability, a server may ignore the parameters of a later one too.
-        let waivers: [(Vec<&str>, fn(&mut Abilities)); 3] = [
+        type Waive = fn(&mut Abilities);
+        let waivers: [(Vec<&str>, Waive); 3] = [
             (vec!["temperature"], |it| it.logit_fraction = None),
             (options(true), |it| it.can_truncate = false),
             (options(false), |it| it.can_compose = false),
