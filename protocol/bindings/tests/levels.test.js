@@ -114,6 +114,8 @@ function checkAnswers(level, responses) {
 /** Checks that a package accepts every response, and warns only of the limits that the level's release had. */
 async function checkVerdicts(verify, level, responses, server) {
   const limits = level === NEWEST ? {} : { strictTool: /did not obey the request's `tools.strict`/, longJson: /cut/ };
+  // Verifiers since 0.2.1 say so if the first grammar may have changed an answer.
+  if (level === "0.2.0") limits.openSchema = /follows grammar 1/;
   const check = async ([name, request]) => {
     const { choices, warnings } = await verify(request, responses[name], modelId, { server, weightsChecked: true });
     assert.equal(choices[0].constrained, "response_format" in request || (name === "strictTool" && level === NEWEST), name);
