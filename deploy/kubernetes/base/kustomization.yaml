@@ -38,4 +38,4 @@ patches:
     patch: |-
       - op: replace
         path: /metadata/name
-        value: obelysk-register-7477fec5
+        value: obelysk-register-b1b841f7
