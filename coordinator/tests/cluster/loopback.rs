@@ -430,8 +430,8 @@ async fn a_client_submits_over_the_network() {
         "{refused}"
     );
     // Anyone may connect as a client, so the amount of data that a client can make the coordinator
-    // buffer is small.
-    let refused = submit_remote(&address, "laptop", &vec![0; 2 << 20], MODEL, |_| {})
+    // buffer is limited.
+    let refused = submit_remote(&address, "laptop", &vec![0; 18 << 20], MODEL, |_| {})
         .await
         .expect_err("no job");
     assert!(
