@@ -69,10 +69,6 @@ pub enum LogFormat {
 
 /// The top-level commands.
 #[derive(Debug, Subcommand)]
-#[cfg_attr(
-    not(feature = "starknet"),
-    expect(clippy::large_enum_variant, reason = "a process has one command")
-)]
 pub enum Command {
     /// Prove and verify an example answer on this machine; needs no download.
     Demo(DemoArgs),
