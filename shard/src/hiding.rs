@@ -206,6 +206,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         let run = SegmentRun {
             form: LayerForm::Plain,
             short_block: None,
+            link: None,
             model: self.model,
             public_input,
             input: &input,
@@ -246,6 +247,7 @@ impl<B: Backend, K: Secret> HidingProver<'_, B, K> {
         let run = SegmentRun {
             form: LayerForm::Plain,
             short_block: None,
+            link: None,
             model: self.model,
             public_input,
             input: &input,

@@ -12,6 +12,7 @@ mod boundary;
 mod circuits;
 mod committed;
 mod early_start;
+mod link;
 mod lists;
 mod memo;
 mod opening;
@@ -27,6 +28,7 @@ pub use crate::earlier_formats::segment::{
 };
 pub use committed::{CachedSegment, Committed};
 pub(crate) use early_start::{EarlyStart, start_early};
+pub(crate) use link::{JobInput, LinkRun};
 pub(crate) use memo::WitnessMemo;
 pub use opening::Reduction;
 pub(crate) use opening::{answer_at, opening_error, reduce_in_fork, with_opening_inputs};
@@ -62,6 +64,7 @@ use obelysk_model::infer::{self, EmbedTrace, InferError, LayerTrace};
 use obelysk_model::source::WEIGHT_BYTES;
 use obelysk_model::store::StoreError;
 use obelysk_model::{SegmentWeights, WeightSource};
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Encoder, Int16Model};
 use obelysk_protocol::circuit::functions::{claimed_functions, for_opening};
 use obelysk_protocol::circuit::input::CheckedRow;
@@ -72,6 +75,7 @@ use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{ForkSeeds, SegmentBoundaries, StatementView};
 use obelysk_protocol::verifier::boundary::input_for_span;
+use obelysk_protocol::verifier::continued::state_claims;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::opening::OracleClaim;
 use obelysk_protocol::verifier::registered::Registered;
@@ -388,6 +392,17 @@ pub fn forward(
     segment: usize,
     input_state: &[i32],
 ) -> Result<SegmentTrace, JobError> {
+    forward_text(model, input.into(), segment, input_state)
+}
+
+/// Like [`forward`], also for the embedding and the head of a link of a continued proof.
+fn forward_text(
+    model: &dyn WeightSource,
+    text: Text<'_>,
+    segment: usize,
+    input_state: &[i32],
+) -> Result<SegmentTrace, JobError> {
+    let input = text.input;
     check_state_len(model.descriptor(), input, segment, input_state)?;
     let segment = Segments::new(model.descriptor(), input.tokens()).registered(segment);
     let weights = &*model.segment(segment)?;
@@ -401,7 +416,7 @@ pub fn forward(
         Descriptor::Language(descriptor) => forward_int16_decoder(
             weights,
             descriptor,
-            input,
+            text,
             segment,
             input_state,
             model.products(),
@@ -480,14 +495,15 @@ pub(crate) fn check_completion(checked: &[CheckedRow], tokens: &[u32]) -> Result
 fn forward_int16_decoder(
     weights: &SegmentWeights,
     descriptor: &Int16Model,
-    input: &PublicInput,
+    text: Text<'_>,
     segment: usize,
     input_state: &[i32],
     products: Option<&ProductCache>,
 ) -> Result<SegmentTrace, JobError> {
+    let input = text.input;
     if segment == 0 {
-        return Ok(SegmentTrace::LanguageEmbed(Box::new(int16::embed(
-            descriptor, weights, input,
+        return Ok(SegmentTrace::LanguageEmbed(Box::new(int16::embed_text(
+            descriptor, weights, text,
         )?)));
     }
     if segment <= descriptor.layers.len() {
@@ -499,11 +515,11 @@ fn forward_int16_decoder(
             input,
         )?)));
     }
-    let head = int16::head_cached(descriptor, weights, input_state, input, products)?;
+    let head = int16::head_of_text(descriptor, weights, input_state, text, products)?;
     if input.output.is_empty() {
-        check_completion(&input.checked(), &head.tokens)?;
+        check_completion(&text.checked(), &head.tokens)?;
     } else {
-        lists::check(descriptor, input, &head)?;
+        lists::check(descriptor, text, &head)?;
     }
     Ok(SegmentTrace::LanguageHead(Box::new(head)))
 }
@@ -534,7 +550,7 @@ pub(crate) enum TreeSource<B: Backend> {
 pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
-    input: &PublicInput,
+    input: JobInput<'_>,
     span: Range<usize>,
     input_state: &[i32],
     tree_source: TreeSource<B>,
@@ -587,7 +603,7 @@ pub(crate) fn commit_with_tree<S: HashSuite, B: Backend>(
         bytes,
         codeword_bytes,
         extra_column_bytes,
-        weight_segments: registered_span(model.registered.segments(input), &span),
+        weight_segments: registered_span(model.registered.segments(input.input), &span),
         uses_function_tables,
         retained_circuit,
         tile_evaluations: Mutex::default(),
@@ -719,13 +735,23 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
         .tile_evaluations
         .lock()
         .unwrap_or_else(PoisonError::into_inner) = opening_point.zip(proved.partials);
-    let oracles = oracle_claims(
+    let states = state_claims(
+        &mut transcript,
+        registration,
+        statement,
+        committed.span(segment),
+        &circuit,
+        &proved.claims.values.0,
+        &proof.last.columns,
+    )?;
+    let mut oracles = oracle_claims(
         registration,
         &circuit,
         committed.weight_segments.start,
         committed.root(),
         proved.claims,
     );
+    oracles.extend(states);
     Ok((
         SegmentClaims {
             boundaries: (before, after),

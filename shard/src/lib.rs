@@ -11,6 +11,7 @@
 //! 5. [`prover`] writes the protocol's messages, with one module for each step of the verifier.
 //! 6. [`kernels`] do the arithmetic, and never see a transcript.
 //!
+//! The module `continued` runs step 2 for each link of a continued proof.
 //! [`hiding`] replaces step 4 for hidden weights. The module `earlier_formats` serves only proofs
 //! without layer groups, and int8 decoders; skip it on a first reading.
 //!
@@ -20,6 +21,8 @@
 pub mod ceilings;
 pub mod codeword_cache;
 mod compat;
+#[doc(hidden)]
+pub mod continued;
 mod earlier_formats;
 pub mod element_bytes;
 pub mod group;

@@ -8,15 +8,16 @@ use crate::group::{
     CommittedGroup, GroupProver, HiddenState, MaskedSteps, Masking, ProofSeed, RelayChannels,
     interleave, relay_channels, run_in_parallel,
 };
-use crate::job::{Backend, JobError, LoadedModel};
+use crate::job::{Backend, JobError, JobInput, LinkRun, LoadedModel};
 use obelysk_model::machine::CacheMemory;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView};
+use obelysk_protocol::verifier::continued::LinkHeader;
 use obelysk_protocol::verifier::groups::{Group, GroupProof, assemble};
 use obelysk_protocol::verifier::mode::Mode;
-use obelysk_protocol::verifier::proof::Proof;
+use obelysk_protocol::verifier::proof::{Header, Proof};
 use obelysk_protocol::verifier::registered::Registered;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -63,15 +64,22 @@ pub fn prove_across_devices<S: HashSuite, B: Backend>(
     mode: Mode,
     progress: &Progress<'_>,
 ) -> Result<(Proof, Phases), JobError> {
-    let first_device = devices.first().ok_or(JobError::Place)?;
-    let provers = Provers {
-        backend: first_device.backend,
-        registered: &first_device.model.registered,
-        devices,
-        masking: None,
-        text_root: None,
-    };
-    prove_groups(&provers, input, mode as u8, progress)
+    let provers = Provers::on_devices(devices, None)?;
+    prove_groups(&provers, input, mode as u8, progress).map(ProvedGroups::assemble)
+}
+
+/// Like [`prove_across_devices`], for the own rows of a link of a continued proof. Returns its bytes.
+pub(crate) fn prove_link<S: HashSuite, B: Backend>(
+    devices: &[ProverDevice<'_, S, B>],
+    input: &PublicInput,
+    link: &LinkRun<'_>,
+    progress: &Progress<'_>,
+) -> Result<(Vec<u8>, Phases), JobError> {
+    let provers = Provers::on_devices(devices, Some(link))?;
+    let mode = provers.registered.default_mode() as u8;
+    let proved = prove_groups(&provers, input, mode, progress)?;
+    let header = LinkHeader::new(proved.header, &link.statement(), &proved.groups);
+    Ok((header.write_link(&proved.groups), proved.phases))
 }
 
 /// Like [`prove`], for hidden weights. The masking must have the keys of all segments.
@@ -90,8 +98,9 @@ pub(crate) fn prove_with_masking<S: HashSuite, B: Backend>(
         devices: &[],
         masking: Some(masking),
         text_root: masking.text_root(),
+        link: None,
     };
-    prove_groups(&provers, input, mode, progress)
+    prove_groups(&provers, input, mode, progress).map(ProvedGroups::assemble)
 }
 
 /// The provers of the groups: either devices with public weights, or a masking.
@@ -103,19 +112,51 @@ struct Provers<'a, S: HashSuite, B: Backend> {
     masking: Option<&'a dyn MaskedSteps<S, B>>,
     /// The commitment to any hidden tokens, which follows the groups' roots.
     text_root: Option<Digest>,
+    link: Option<&'a LinkRun<'a>>,
 }
 
-/// Commits the groups, draws the seed, proves the groups and assembles the proof.
+impl<'a, S: HashSuite, B: Backend> Provers<'a, S, B> {
+    fn on_devices(
+        devices: &'a [ProverDevice<'a, S, B>],
+        link: Option<&'a LinkRun<'a>>,
+    ) -> Result<Self, JobError> {
+        let first_device = devices.first().ok_or(JobError::Place)?;
+        Ok(Self {
+            backend: first_device.backend,
+            registered: &first_device.model.registered,
+            devices,
+            masking: None,
+            text_root: None,
+            link,
+        })
+    }
+}
+
+/// A proof before it is assembled.
+struct ProvedGroups {
+    header: Header,
+    groups: Vec<GroupProof>,
+    phases: Phases,
+}
+
+impl ProvedGroups {
+    fn assemble(self) -> (Proof, Phases) {
+        (assemble(self.header, self.groups), self.phases)
+    }
+}
+
+/// Commits the groups, draws the seed and proves the groups.
 fn prove_groups<S: HashSuite, B: Backend>(
     provers: &Provers<'_, S, B>,
     input: &PublicInput,
     mode: u8,
     progress: &Progress<'_>,
-) -> Result<(Proof, Phases), JobError> {
+) -> Result<ProvedGroups, JobError> {
+    let link = provers.link;
     let registered = provers.registered;
     let registration = &Registration::from(registered);
     let segments = registration.segments(input).count();
-    let layout = registration.layout(input.tokens());
+    let layout = registration.layout_of(JobInput { input, link }.text());
     let groups = layout.groups();
     let mut workers = Worker::divide(provers, registration, groups);
 
@@ -134,7 +175,10 @@ fn prove_groups<S: HashSuite, B: Backend>(
         output: output.to_vec(),
         ..input.clone()
     };
-    let statement = LazyStatement::checked::<S>(registration, input, mode)?;
+    let statement = match link {
+        None => LazyStatement::checked::<S>(registration, input, mode)?,
+        Some(link) => LazyStatement::for_link(registration, input, link.statement())?,
+    };
     let mut roots = interleave(roots).concat();
     roots.extend(provers.text_root);
     let seed = ProofSeed::<S>::draw(provers.backend, registered, &statement, &roots);
@@ -157,10 +201,11 @@ fn prove_groups<S: HashSuite, B: Backend>(
             "two groups disagree about their boundary",
         ));
     }
-    Ok((
-        assemble(seed.header(registered, &statement), proofs),
+    Ok(ProvedGroups {
+        header: seed.header(registered, &statement),
+        groups: proofs,
         phases,
-    ))
+    })
 }
 
 /// Returns a callback that adds up finished segments, and reports each of them.
@@ -183,6 +228,7 @@ struct Worker<'a, S: HashSuite, B: Backend> {
     backend: &'a B,
     devices: &'a [ProverDevice<'a, S, B>],
     masking: Option<&'a dyn MaskedSteps<S, B>>,
+    link: Option<&'a LinkRun<'a>>,
     registration: &'a Registration<'a>,
     groups: Vec<&'a Group>,
     /// The groups that are committed and not yet proved.
@@ -204,6 +250,7 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
                 .map_or(provers.backend, |first| first.backend),
             devices: &devices[first_device(index)..first_device(index + 1)],
             masking: provers.masking,
+            link: provers.link,
             registration,
             groups: groups.iter().skip(index).step_by(count).collect(),
             committed: VecDeque::new(),
@@ -223,6 +270,7 @@ impl<'a, S: HashSuite, B: Backend> Worker<'a, S, B> {
             .map(CommittedGroup::witness_bytes)
             .sum();
         GroupProver::from_parts(self.devices, self.masking, self.registration.clone(), group)
+            .with_link(self.link)
             .with_reserved_bytes(waiting)
             .with_next_group(
                 self.groups

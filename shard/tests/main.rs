@@ -4,6 +4,7 @@
 mod budgets;
 mod caches;
 mod common;
+mod continued;
 mod decoder;
 mod end_to_end;
 #[path = "../../tests/soundness/equations.rs"]

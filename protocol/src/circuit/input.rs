@@ -1,6 +1,7 @@
 //! Defines the public input of a proof: the token ids, their division into sequences, and the
 //! claimed output.
 
+use super::continued::Text;
 use super::descriptor::{Descriptor, MAX_TOKENS};
 use super::sampling::{NoiseSource, Sampling};
 
@@ -331,11 +332,7 @@ impl PublicInput {
     /// token lists define them.
     #[must_use]
     pub fn checked(&self) -> Vec<CheckedRow> {
-        // Malformed lists are rejected elsewhere, and must not cause a panic before then.
-        match (!self.output.is_empty()).then(|| super::lists::head_rows(self)) {
-            Some(Ok(rows)) => rows.iter().map(|row| row.checked).collect(),
-            None | Some(Err(_)) => self.served_rows(),
-        }
+        Text::from(self).checked()
     }
 
     /// Returns one row for each token of a completion, with that token as its target.

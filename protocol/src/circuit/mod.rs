@@ -6,6 +6,8 @@
 
 pub mod attention;
 pub mod builder;
+#[doc(hidden)]
+pub mod continued;
 pub mod decoder;
 pub mod decoding;
 pub mod descriptor;
@@ -43,6 +45,7 @@ pub use sampling::Sampling;
 pub use segment::Circuit;
 
 use attention::ExpTables;
+use continued::Text;
 use descriptor::Descriptor;
 use lists::MaskStorage;
 
@@ -80,23 +83,37 @@ pub fn build_with_form(
     index: usize,
     form: LayerForm,
 ) -> Result<Circuit, BuildError> {
-    build_with_storage(descriptor, exp, input, index, form, MaskStorage::Circuit)
+    build_for_text(descriptor, exp, input.into(), index, form)
 }
 
-/// Like [`build_with_form`], with a choice of where the head finds its masks.
+/// Like [`build_with_form`], also for a link of a continued proof.
+///
+/// # Errors
+/// As [`build`].
+#[doc(hidden)]
+pub fn build_for_text(
+    descriptor: &Descriptor,
+    exp: &ExpTables,
+    text: Text<'_>,
+    index: usize,
+    form: LayerForm,
+) -> Result<Circuit, BuildError> {
+    build_with_storage(descriptor, exp, text, index, form, MaskStorage::Circuit)
+}
+
+/// Like [`build_for_text`], with a choice of where the head finds its masks.
 pub(crate) fn build_with_storage(
     descriptor: &Descriptor,
     exp: &ExpTables,
-    input: &PublicInput,
+    text: Text<'_>,
     index: usize,
     form: LayerForm,
     masks: MaskStorage,
 ) -> Result<Circuit, BuildError> {
+    let input = text.input;
     match descriptor {
         Descriptor::Encoder(model) => encoder::build(model, exp, input, index),
         Descriptor::Decoder(model) => decoder::build(model, exp, input, index),
-        Descriptor::Language(model) => {
-            int16::build_with_form(model, exp, input, index, form, masks)
-        }
+        Descriptor::Language(model) => int16::build_with_form(model, exp, text, index, form, masks),
     }
 }

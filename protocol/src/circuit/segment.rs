@@ -254,7 +254,8 @@ pub enum PublicColumn {
     /// The attention mask `[first_i <= j < end_i]` over (query `i`, head, key `j`). Queries and
     /// keys each come from one block of tokens.
     Keys {
-        /// The keys `[first, end)` that each query row may attend to.
+        /// The keys `[first, end)` that each query row may attend to. There are as many entries as
+        /// keys, so with a longer block of keys the last ones belong to no query.
         visible: Arc<Vec<(u32, u32)>>,
         /// Number of head bits between the query bits and the key bits.
         heads_log: usize,

@@ -372,7 +372,8 @@ fn check_public_data(circuit: &Circuit) -> WiringResult {
             PublicColumn::Keys { visible, .. } => {
                 let keys =
                     |&(first, end): &(u32, u32)| first <= end && end as usize <= visible.len();
-                Some(visible.len()) == rows && visible.iter().all(keys)
+                let has_all_queries = rows.is_some_and(|rows| rows <= visible.len());
+                has_all_queries && visible.len().is_power_of_two() && visible.iter().all(keys)
             }
         };
         require(fits, "a public column that does not match the token rows")

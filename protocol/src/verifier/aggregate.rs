@@ -81,14 +81,19 @@ pub fn check_proof<S: HashSuite>(
         return Err(VerifyError::Hiding);
     }
     let accepted = parse_and_verify::<S>(model, bytes, cache, None)?;
-    // The registrar chose the queries and the grinding. With too few, equations that hold mean
-    // nothing.
+    require_security(&accepted)?;
+    Ok(accepted)
+}
+
+/// Rejects a weak proof. The registrar chose the queries and the grinding, and with too few,
+/// equations that hold mean nothing.
+pub(super) fn require_security(accepted: &Accepted) -> Result<(), VerifyError> {
     if !soundness::is_sufficient(accepted.security_bits) {
         return Err(VerifyError::Security {
             found: accepted.security_bits.floor() as i32,
         });
     }
-    Ok(accepted)
+    Ok(())
 }
 
 /// Verifies a proof while it parses it, and adds its pieces to `pieces`.
@@ -101,7 +106,7 @@ pub(super) fn parse_and_verify<S: HashSuite>(
     let mut reader = Reader::new(bytes);
     // The header has the statement and all commitments, which determine the seed.
     let header = Header::read(&mut reader).map_err(malformed)?;
-    let (statement, transcript, seed) = open_statement_with::<S>(model, &header, cache)?;
+    let (statement, transcript, seed) = open_statement_with::<S>(model, &header, None, cache)?;
     // The rest is parsed one span at a time, in the lengths that its circuit prescribes.
     let parts: &mut dyn ProofSource = match pieces {
         None => &mut reader,
@@ -126,7 +131,7 @@ pub(super) fn verify_parts<S: HashSuite>(
     seed: Seed,
     parts: &mut dyn ProofSource,
 ) -> Result<Accepted, VerifyError> {
-    let layout = model.layout(statement.input.tokens());
+    let layout = model.layout_of(statement.text());
     let groups = GroupInstance::<S>::all(model, header, &statement, seed, &layout);
     // The registration fixes the format, so a prover cannot choose it. An earlier one has one group.
     let security_bits = match model.earlier_format() {

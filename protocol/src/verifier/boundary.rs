@@ -10,6 +10,7 @@ use super::registration::Registration;
 use super::segment::{Boundary, InputOn, SegmentInput};
 use super::statement::StatementView;
 use crate::PROTOCOL_VERSION;
+use crate::circuit::continued::Text;
 use crate::circuit::segment::Circuit;
 use crate::circuit::{PublicInput, segment_count};
 use crate::transcript::{ForkKind, Machine, Seed, fork};
@@ -78,8 +79,13 @@ pub fn input_for_span<'a, M: Machine>(
 /// between spans, and one more if tokens are hidden.
 #[must_use]
 pub fn boundary_count(model: &Registration<'_>, input: &PublicInput) -> usize {
-    (model.layout(input.tokens()).spans().count() - 1)
-        * model.descriptor.boundary_columns(input.tokens())
+    boundary_count_of(model, input.into())
+}
+
+/// Like [`boundary_count`], also for a link of a continued proof.
+pub(super) fn boundary_count_of(model: &Registration<'_>, text: Text<'_>) -> usize {
+    let input = text.input;
+    (model.layout_of(text).spans().count() - 1) * model.descriptor.boundary_columns(input.tokens())
         + input.text_values()
 }
 

@@ -8,7 +8,7 @@ use super::error::VerifyError;
 use super::groups::SpanCircuit;
 use super::registration::Registration;
 use super::seed::RegistrationHashes;
-use super::statement::LazyStatement;
+use super::statement::{LazyStatement, StatementView};
 use crate::circuit::LayerForm;
 use crate::circuit::int16::{TextShape, TextValues};
 use crate::circuit::short_block::ShortBlock;
@@ -155,8 +155,9 @@ impl VerifierCache {
         span: &Range<usize>,
     ) -> Result<Arc<SpanCircuit>, VerifyError> {
         let build = || SpanCircuit::build(model, statement, span).map(Arc::new);
-        // A circuit for contracts would keep the function tables of all layers alive.
-        if model.tables.is_some() {
+        // A circuit for contracts would keep the function tables of all layers alive. That of a
+        // link depends on its inherited rows, whose number rarely repeats.
+        if model.tables.is_some() || statement.link().is_some() {
             return build();
         }
         let input = &statement.input;

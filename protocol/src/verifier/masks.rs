@@ -4,10 +4,10 @@
 use super::error::VerifyError;
 use super::points::coordinates;
 use super::statement_data::StatementData;
-use crate::circuit::PublicInput;
+use crate::circuit::continued::Text;
 use crate::circuit::descriptor::Descriptor;
 use crate::circuit::expr::Source;
-use crate::circuit::lists::{HeadRow, LogitBounds, TokenMask, head_rows};
+use crate::circuit::lists::{HeadRow, LogitBounds, TokenMask};
 use crate::circuit::sampling::LogitNoise;
 use crate::circuit::segment::{Circuit, PublicColumn};
 use crate::field::mle::eq_vector;
@@ -38,15 +38,15 @@ impl StatementMasks {
     pub fn for_circuit(
         circuit: &Circuit,
         descriptor: &Descriptor,
-        input: &PublicInput,
+        text: Text<'_>,
     ) -> Result<Self, VerifyError> {
         let has_references = circuit.public.iter().find_map(as_references).is_some();
         let Some(model) = descriptor.int16().filter(|_| has_references) else {
             return Ok(Self::default());
         };
         Ok(Self {
-            rows: head_rows(input)?,
-            bounds: LogitBounds::new(model, input)?,
+            rows: text.head_rows()?,
+            bounds: LogitBounds::new(model, text)?,
         })
     }
 
@@ -153,13 +153,13 @@ fn forbidden_weight<E: Element>(mask: &TokenMask, first: u32, weights: &[E]) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::circuit::Sequence;
     use crate::circuit::lists::{MaskStorage, SequenceLists, encode};
+    use crate::circuit::{PublicInput, Sequence};
     use crate::field::{M31, QM31};
     use crate::verifier::plan::source_eval;
     use crate::verifier::registered::Registered;
     use crate::verifier::registration::Registration;
-    use crate::verifier::statement::LazyStatement;
+    use crate::verifier::statement::{LazyStatement, StatementView};
 
     #[test]
     fn masks_in_the_statement_have_the_values_of_the_provers_tables() {
@@ -185,7 +185,7 @@ mod tests {
             .map(|storage| statement.build_segment(&model, head, storage).unwrap());
         assert!(references.estimated_bytes() < tables.estimated_bytes());
         let masks =
-            StatementMasks::for_circuit(&references, &registered.descriptor, &statement.input)
+            StatementMasks::for_circuit(&references, &registered.descriptor, statement.text())
                 .unwrap();
         let coordinate = |i: u32| QM31::from_m31_array([3, 5, 7, 11].map(|k| M31::from(k * i + 2)));
         let z: Vec<QM31> = (0..32).map(coordinate).collect();

@@ -26,6 +26,7 @@
 //!
 //! | For | Read |
 //! |---|---|
+//! | proofs that continue an earlier one | `continued` |
 //! | hidden weights | [`hiding`], then [`affine`], [`mod@line`] and [`link`] |
 //! | hidden prompts and completions | [`text`] |
 //! | more security than the field's size allows | [`stretching`] |
@@ -49,6 +50,8 @@ pub mod boundary;
 pub mod bytes;
 mod cache;
 pub mod code;
+#[doc(hidden)]
+pub mod continued;
 pub mod earlier_formats;
 pub mod error;
 pub mod final_sumcheck;
@@ -93,9 +96,12 @@ pub mod value;
 pub mod verdict;
 
 pub use cache::VerifierCache;
+pub use continued::Checkpoint;
 pub use earlier_formats::mode;
 pub use error::VerifyError;
 pub use registration::Registration;
 pub use score::{CompletionScore, TokenLogprob, TokenScore};
 pub use tolerance::{Tolerance, ToleranceError};
-pub use verdict::{Rejection, SamplingPolicy, Verdict, VerifyOptions, Warning, verify};
+pub use verdict::{
+    Rejection, SamplingPolicy, Verdict, VerifyOptions, Warning, needed_checkpoint, verify,
+};

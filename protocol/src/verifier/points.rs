@@ -226,6 +226,7 @@ pub(super) fn mask_value<E: Element>(circuit: &Circuit, z: &[E]) -> Result<E, Ve
             token_log: circuit.token_log,
             heads_log: circuit.block_heads_log,
         },
+        circuit.token_log,
         z,
     )
 }
@@ -233,17 +234,18 @@ pub(super) fn mask_value<E: Element>(circuit: &Circuit, z: &[E]) -> Result<E, Ve
 /// The dimensions of an attention mask, as numbers of variables.
 #[derive(Clone, Copy)]
 pub(crate) struct MaskShape {
-    /// Variables of the query index, and also of the key index.
+    /// Variables of the query index.
     pub token_log: usize,
     /// Variables of the head index.
     pub heads_log: usize,
 }
 
 /// Evaluates the multilinear extension of `[first_i <= j < end_i]` over (query i, head, key j),
-/// where `visible[i]` is `(first_i, end_i)`.
+/// where `visible[i]` is `(first_i, end_i)`. It has `2^key_log` entries, as many as there are keys.
 fn visible_keys_eval<E: Element>(
     visible: &[(u32, u32)],
     shape: MaskShape,
+    key_log: usize,
     z: &[E],
 ) -> Result<E, VerifyError> {
     let MaskShape {
@@ -255,9 +257,9 @@ fn visible_keys_eval<E: Element>(
         "a row's point",
         z,
         token_log + heads_log,
-        token_log,
+        key_log,
     )?);
-    check_length("rows of the mask", visible.len(), query_weights.len())?;
+    check_length("rows of the mask", visible.len(), key_weights.len())?;
     // `prefix_sums[k]` is the total weight of the first k keys.
     let prefix_sums: Vec<E> = std::iter::once(E::ZERO)
         .chain(key_weights.iter().scan(E::ZERO, |sum, &e| {
@@ -334,6 +336,7 @@ pub(super) fn public_eval_with<E: Element>(
                 token_log,
                 heads_log: *heads_log,
             },
+            log2_ceil(visible.len()).max(token_log),
             z,
         ),
         // The indicator `channel < thresholds[token]`.

@@ -6,6 +6,7 @@
 //! header, so almost nothing is length-prefixed and every proof has exactly one encoding.
 
 use super::bytes::{BytesError, Reader, put_felts};
+use super::continued::CONTINUED_PROOF_VERSION;
 use super::earlier_formats::JOINT_PROOF_VERSION;
 use super::final_sumcheck::{FinalProof, point_len, value_rows};
 use super::groups::GROUPS_PROOF_VERSION;
@@ -25,7 +26,7 @@ use crate::transcript::Digest;
 
 pub use super::earlier_formats::released::*;
 
-const MAGIC: [u8; 4] = *b"OBKP";
+pub(super) const MAGIC: [u8; 4] = *b"OBKP";
 /// The first bytes of a compressed proof, which `obelysk-gates` reads.
 pub const COMPRESSED_MAGIC: [u8; 4] = *b"OBKC";
 /// Maximum number of channels in an output.
@@ -145,6 +146,11 @@ impl Header {
         if ![PROTOCOL_VERSION, JOINT_PROOF_VERSION, GROUPS_PROOF_VERSION].contains(&version) {
             return Err(HeaderError::Version(version));
         }
+        Ok(Self::read_fields(reader, version)?)
+    }
+
+    /// Reads what follows the format number.
+    pub(super) fn read_fields(reader: &mut Reader<'_>, version: u32) -> Result<Self, BytesError> {
         let suite = reader.u8()?;
         let mode = reader.u8()?;
         let model_id = reader.digest()?;
@@ -185,14 +191,24 @@ pub enum HeaderError {
     #[error("this is not an Obelysk proof (its first four bytes are not OBKP)")]
     Magic,
     /// The proof has a different protocol version.
-    #[error(
-        "the proof has protocol version {0}, but this verifier supports versions \
-         {PROTOCOL_VERSION} to {GROUPS_PROOF_VERSION}: use the matching release"
-    )]
+    #[error("{}", explain_version(*.0))]
     Version(u32),
     /// Truncated or not canonical.
     #[error(transparent)]
     Bytes(#[from] BytesError),
+}
+
+fn explain_version(version: u32) -> String {
+    if version == CONTINUED_PROOF_VERSION {
+        return format!(
+            "the proof has protocol version {version}, so it is a continued proof, and this step \
+             needs one that stands alone: prove the whole text without continuing"
+        );
+    }
+    format!(
+        "the proof has protocol version {version}, but this verifier supports versions \
+         {PROTOCOL_VERSION} to {CONTINUED_PROOF_VERSION}: use the matching release"
+    )
 }
 
 /// Returns the shape of a segment's opening. The oracles (committed matrices) are the weights, then

@@ -1,10 +1,13 @@
 //! Converts the token lists of a statement into gaps and log-probabilities, in nats.
 
 use super::tolerance::Tolerance;
-use crate::circuit::PublicInput;
+use crate::circuit::continued::Answer;
 use crate::circuit::decoding::Decoding;
 use crate::circuit::descriptor::Descriptor;
-use crate::circuit::lists::{self, ListsError, MassTable, ScoredRow, TokenMask, Truncation};
+use crate::circuit::lists::{
+    self, ListsError, MassTable, ScoredRow, SequenceLists, TokenMask, Truncation,
+};
+use crate::circuit::{PublicInput, Sequence};
 
 /// A token with its log-probability.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -51,8 +54,29 @@ impl CompletionScore {
         if input.sequences.is_empty() {
             return Ok(Vec::new());
         }
-        let all_lists = lists::decode(input)?;
-        let model = (!input.output.is_empty()).then(|| lists::check_descriptor(descriptor));
+        let completions = input.sequences.iter().zip(lists::completions(input));
+        Self::from_lists(descriptor, completions, &lists::decode(input)?)
+    }
+
+    /// Like [`Self::claimed`], for an answer that a continued proof is to state.
+    ///
+    /// # Errors
+    /// [`ListsError`] if the lists do not fit the model.
+    #[doc(hidden)]
+    pub fn of_answer(descriptor: &Descriptor, answer: &Answer) -> Result<Vec<Self>, ListsError> {
+        let sequence = answer.sequence();
+        let completion = (&sequence, &answer.ids()[sequence.prompt as usize..]);
+        let lists = std::slice::from_ref(answer.lists());
+        Self::from_lists(descriptor, std::iter::once(completion), lists)
+    }
+
+    fn from_lists<'a>(
+        descriptor: &Descriptor,
+        completions: impl Iterator<Item = (&'a Sequence, &'a [u32])>,
+        all_lists: &[SequenceLists],
+    ) -> Result<Vec<Self>, ListsError> {
+        let has_lists = all_lists.iter().any(|it| *it != SequenceLists::default());
+        let model = has_lists.then(|| lists::check_descriptor(descriptor));
         let model = model.transpose()?;
         let unit = model.map_or(1.0, |(_, fraction)| 2f64.powi(fraction.into()));
         let scored_model = model.filter(|_| all_lists.iter().any(|lists| !lists.scores.is_empty()));
@@ -63,8 +87,7 @@ impl CompletionScore {
             .zip(table.as_ref())
             .map(|((model, _), table)| table.error_bound(model.head_outputs()));
         let mut scores = Vec::new();
-        let sequences = input.sequences.iter().zip(lists::completions(input));
-        for ((sequence, completion), lists) in sequences.zip(&all_lists) {
+        for ((sequence, completion), lists) in completions.zip(all_lists) {
             let token = |(index, &id): (usize, &u32)| {
                 let mut token = TokenScore {
                     id,
@@ -94,6 +117,25 @@ impl CompletionScore {
             });
         }
         Ok(scores)
+    }
+
+    /// Appends the tokens of an answer's next link. Returns `None` if they were chosen with another
+    /// decoding, or if only one of the two has log-probabilities.
+    pub(super) fn followed_by(mut self, next: Self) -> Option<Self> {
+        if self.decoding.first_difference(&next.decoding).is_some()
+            || self.logprob_error.is_some() != next.logprob_error.is_some()
+        {
+            return None;
+        }
+        // A link in which every token was allowed has no masks.
+        if !self.masks.is_empty() || !next.masks.is_empty() {
+            let length = self.tokens.len() + next.tokens.len();
+            self.masks.resize(self.tokens.len(), TokenMask::free());
+            self.masks.extend(next.masks);
+            self.masks.resize(length, TokenMask::free());
+        }
+        self.tokens.extend(next.tokens);
+        Some(self)
     }
 
     /// Returns one entry for each token of the completion.

@@ -2,14 +2,16 @@
 //! (`docs/specification/soundness.md` §6). The *main transcript* absorbs the registration, the
 //! statement and the roots of all values before it.
 
-use super::boundary::boundary_count;
+use super::boundary::boundary_count_of;
 use super::cache::VerifierCache;
+use super::continued::{CONTINUED_PROOF_VERSION, Link};
 use super::error::VerifyError;
 use super::proof::Header;
 use super::registration::Registration;
 use super::statement::{LazyStatement, StatementView, check_input};
 use super::stretching;
 use crate::PROTOCOL_VERSION;
+use crate::circuit::continued::Text;
 use crate::circuit::{PublicInput, Sequence};
 use crate::transcript::{Digest, HashSuite, Machine, Seed, Transcript};
 
@@ -23,13 +25,15 @@ pub fn open_statement<S: HashSuite>(
     model: &Registration<'_>,
     header: &Header,
 ) -> Result<(LazyStatement, Transcript<S>, Seed), VerifyError> {
-    open_statement_with(model, header, None)
+    open_statement_with(model, header, None, None)
 }
 
-/// Like [`open_statement`], with an optional cache, which the statement goes on using.
+/// Like [`open_statement`], with an optional cache, which the statement goes on using. A link of a
+/// continued proof has the rest of its statement in `link`.
 pub(super) fn open_statement_with<S: HashSuite>(
     model: &Registration<'_>,
     header: &Header,
+    link: Option<Link>,
     cache: Option<&VerifierCache>,
 ) -> Result<(LazyStatement, Transcript<S>, Seed), VerifyError> {
     let check_field = |field: &'static str, found: String, expected: String| {
@@ -56,10 +60,11 @@ pub(super) fn open_statement_with<S: HashSuite>(
         hex::encode(header.model_id),
         hex::encode(model_id),
     )?;
+    let version = (link.as_ref()).map_or(model.proof_version(), |_| CONTINUED_PROOF_VERSION);
     check_field(
         "protocol version",
         header.version.to_string(),
-        model.proof_version().to_string(),
+        version.to_string(),
     )?;
     let check_count = |step: &'static str, found: usize, expected: usize| {
         if found == expected {
@@ -86,13 +91,17 @@ pub(super) fn open_statement_with<S: HashSuite>(
             model.check_roots(weights, values)?;
         }
     }
+    let text = Text {
+        input: &input,
+        prefix: link.as_ref().map(Link::prefix),
+    };
     check_count(
         "boundaries",
         header.boundaries.len(),
-        boundary_count(model, &input),
+        boundary_count_of(model, text),
     )?;
     let statement =
-        LazyStatement::with_model_id(model, input, header.mode, model_id)?.with_cache(cache);
+        LazyStatement::with_link(model, input, link, header.mode, model_id)?.with_cache(cache);
     let output = output_words(&statement.input);
     let commitments = Commitments::new(&header.ids, &output, &header.roots, header.seed_nonce);
     let mut transcript = Transcript::from_state(state).with_stretching(model.params.is_stretched);
@@ -158,6 +167,9 @@ impl<'a, M: Machine> Commitments<'a, M> {
         // prover is bound to all values of all groups before it sees the first one.
         absorb_input(transcript, self.ids, &statement.input.sequences);
         transcript.absorb_words("output", self.output);
+        if let Some(link) = statement.link() {
+            link.absorb(transcript);
+        }
         absorb_roots(transcript, self.roots);
         // Each attempt at a lucky seed costs 2^seed_bits hashes. This lifts the lookup challenges,
         // whose error grows with the number of lookups, to the registered level.
@@ -176,6 +188,9 @@ pub fn main_transcript<S: HashSuite>(
 ) -> Transcript<S> {
     let mut transcript = input_transcript(model, statement);
     transcript.absorb_words("output", &output_words(statement.input()));
+    if let Some(link) = statement.link() {
+        link.absorb(&mut transcript);
+    }
     transcript.with_stretching(model.params.is_stretched)
 }
 

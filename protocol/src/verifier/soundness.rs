@@ -11,6 +11,7 @@ use super::plan::item_count;
 use super::proof::opening_shape;
 use super::registration::Registration;
 use crate::circuit::Segments;
+use crate::circuit::continued::Text;
 use crate::circuit::segment::Circuit;
 use crate::circuit::table::MAX_TUPLE;
 use crate::field::P;
@@ -153,12 +154,23 @@ pub(super) fn lookup_bits(circuit: &Circuit) -> f64 {
 /// oracles of the whole proof, which bounds the error of any group's opening.
 #[must_use]
 pub fn opening_budget(model: &Registration<'_>, segments: Segments) -> Vec<Entry> {
+    opening_budget_with(model, segments, 0)
+}
+
+/// Like [`opening_budget`], also for a link of a continued proof, in which each layer adds at most
+/// two oracles. Their row challenges are stronger than θ, and their γ is stronger than ρ.
+pub(super) fn opening_budget_of(model: &Registration<'_>, text: Text<'_>) -> Vec<Entry> {
+    let states = 2 * model.descriptor.layer_count() * usize::from(text.prefix.is_some());
+    opening_budget_with(model, model.segments(text.input), states)
+}
+
+fn opening_budget_with(model: &Registration<'_>, segments: Segments, states: usize) -> Vec<Entry> {
     // Committed function tables add at most one oracle per segment.
     let registered_segments = model.weight_roots.len();
     let weight_oracles = model.weight_roots.iter().flatten().count();
     let value_and_table_oracles = registered_segments * (1 + usize::from(model.tables.is_some()));
     let later_passes = model.descriptor.layer_count() * (segments.passes() - 1);
-    let oracles = value_and_table_oracles + weight_oracles + 2 * later_passes;
+    let oracles = value_and_table_oracles + weight_oracles + 2 * later_passes + states;
     let entry = |(challenge, bits, grinding)| Entry {
         segment: JOINT.to_owned(),
         challenge,

@@ -3,6 +3,7 @@
 //! segment.
 
 use super::boundary::input_for_span;
+use super::continued::state_claims;
 use super::error::VerifyError;
 use super::final_sumcheck::value_rows;
 use super::groups::SpanProof;
@@ -70,7 +71,7 @@ pub(super) fn verify_span<M: Machine>(
         circuit,
         span.boundaries,
     );
-    let masks = StatementMasks::for_circuit(circuit, model.descriptor, &statement.input)?;
+    let masks = StatementMasks::for_circuit(circuit, model.descriptor, statement.text())?;
     let data = span.wires.unwrap_or(&masks);
     let claims = if is_compact {
         segment::verify_compact(&mut transcript, &input, &mut proof.claims, data)?
@@ -79,7 +80,18 @@ pub(super) fn verify_span<M: Machine>(
         let hints = proof.claims.map(|value| machine.hint(value));
         segment::verify_with(&mut transcript, &input, &hints, data)?
     };
-    let oracles = checked_oracles(model, statement, &transcript, segment, claims)?;
+    // In a link of a continued proof, the same column values give the claims on keys and values.
+    let states = state_claims(
+        &mut transcript,
+        model,
+        statement,
+        segment.span(),
+        circuit,
+        &claims.values.0,
+        &proof.claims.last.columns,
+    )?;
+    let mut oracles = checked_oracles(model, statement, &transcript, segment, claims)?;
+    oracles.extend(states);
     // Each claim becomes <F, K> = v, for one combination F of the oracle's rows and a public K.
     // The group's opening then handles one row per oracle.
     let rows = verify_row_step(&mut transcript, &model.opening(), &oracles, &proof.opening);

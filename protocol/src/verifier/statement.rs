@@ -5,6 +5,7 @@
 //! input, so each party builds the circuits that it needs.
 
 use super::cache::VerifierCache;
+use super::continued::{Link, check_prefix};
 use super::error::VerifyError;
 use super::groups::SpanCircuit;
 use super::mode::Mode;
@@ -12,6 +13,7 @@ use super::registered::Registered;
 use super::registration::Registration;
 use super::{earlier_formats, hiding, stretching};
 use crate::circuit::attention::ExpTables;
+use crate::circuit::continued::Text;
 use crate::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use crate::circuit::functions::{FunctionLayout, for_opening};
 use crate::circuit::input::HIDDEN_ID;
@@ -28,6 +30,9 @@ use std::sync::{Arc, OnceLock};
 pub use super::adapters::{Statement, check_suite};
 #[doc(hidden)]
 pub use crate::compat::verifier_statement::*;
+
+/// The only mode of a continued proof.
+const LINK_MODE: u8 = Mode::Aggregated as u8;
 
 /// Read access to a statement, whether its circuits are stored or built on demand.
 pub trait StatementView {
@@ -48,6 +53,21 @@ pub trait StatementView {
     fn boundary_vars(&self, model: &Registered) -> usize {
         model.descriptor.boundary_vars(self.input().tokens())
     }
+
+    /// Returns the rest of the statement, if it is that of a link of a continued proof.
+    #[doc(hidden)]
+    fn link(&self) -> Option<&Link> {
+        None
+    }
+
+    /// Returns the input, with what precedes it.
+    #[doc(hidden)]
+    fn text(&self) -> Text<'_> {
+        Text {
+            input: self.input(),
+            prefix: self.link().map(Link::prefix),
+        }
+    }
 }
 
 /// A statement whose circuits are built one at a time, so that memory does not grow with the number
@@ -60,6 +80,7 @@ pub struct LazyStatement {
     pub mode: Mode,
     /// Model id.
     pub model_id: Digest,
+    link: Option<Link>,
     /// The exponential lookup tables of the softmax, shared by all circuits.
     exp_tables: ExpTables,
     pub(super) short_tables: ShortTables,
@@ -90,6 +111,40 @@ impl LazyStatement {
         mode: u8,
         model_id: Digest,
     ) -> Result<Self, VerifyError> {
+        Self::with_link(model, input, None, mode, model_id)
+    }
+
+    /// Like [`Self::checked`], for a link of a continued proof.
+    ///
+    /// # Errors
+    /// [`VerifyError::Input`], also if the link does not continue its parent.
+    #[doc(hidden)]
+    pub fn for_link(
+        model: &Registration<'_>,
+        input: PublicInput,
+        link: Link,
+    ) -> Result<Self, VerifyError> {
+        Self::with_link(model, input, Some(link), LINK_MODE, model.id())
+    }
+
+    pub(super) fn with_link(
+        model: &Registration<'_>,
+        input: PublicInput,
+        link: Option<Link>,
+        mode: u8,
+        model_id: Digest,
+    ) -> Result<Self, VerifyError> {
+        if let Some(link) = &link {
+            link.check(model, &model_id)?;
+            if mode != LINK_MODE {
+                let reason = format!("a continued proof has mode {LINK_MODE}, not {mode}");
+                return Err(VerifyError::Input(reason));
+            }
+        }
+        let text = Text {
+            input: &input,
+            prefix: link.as_ref().map(Link::prefix),
+        };
         let mode = Mode::of_statement(mode)?;
         if model.descriptor.generates() && !input.output.is_empty() {
             let needs_format_4 = lists::format(&input) == Some(lists::DECODING_FORMAT);
@@ -97,9 +152,9 @@ impl LazyStatement {
         }
         stretching::check_supported(model)?;
         earlier_formats::check_stretched(model, mode)?;
-        check_input(model.descriptor, &input)?;
+        check_text(model.descriptor, text)?;
         check_token_count(&input, model.max_tokens())?;
-        check_output(model.descriptor, &input)?;
+        check_output(model.descriptor, text)?;
         if input.hidden_tokens() > 0 && model.epoch.is_none() {
             return Err(VerifyError::Input(
                 "the statement hides tokens, but this model's proofs send values in cleartext: \
@@ -111,6 +166,7 @@ impl LazyStatement {
             input,
             mode,
             model_id,
+            link,
             exp_tables: exp_tables(),
             short_tables: ShortTables::default(),
             function_layout: OnceLock::new(),
@@ -157,18 +213,18 @@ impl LazyStatement {
         if index >= segments {
             return Err(missing_segment_error(index, segments));
         }
-        let form = model.layer_form(self.input.tokens());
+        let form = model.layer_form_of(self.text());
         let circuit = circuit::build_with_storage(
             model.descriptor,
             &self.exp_tables,
-            &self.input,
+            self.text(),
             index,
             form,
             masks,
         )?;
         let circuit = if model.tables.is_some() {
             for_opening(circuit)
-        } else if let Some(block) = model.short_block(self.input.tokens()) {
+        } else if let Some(block) = model.short_block_of(self.text()) {
             block.shorten_sharing(circuit, &self.short_tables)?.circuit
         } else {
             circuit
@@ -242,6 +298,10 @@ impl StatementView for LazyStatement {
     fn circuit(&self, model: &Registered, index: usize) -> Result<Cow<'_, Circuit>, VerifyError> {
         self.segment_circuit(&model.into(), index).map(Cow::Owned)
     }
+
+    fn link(&self) -> Option<&Link> {
+        self.link.as_ref()
+    }
 }
 
 pub(super) fn missing_segment_error(index: usize, segments: usize) -> VerifyError {
@@ -257,6 +317,16 @@ pub(super) fn missing_segment_error(index: usize, segments: usize) -> VerifyErro
 /// [`VerifyError::Input`] for an id outside the vocabulary, invalid or overlong sequences,
 /// unsupported sampling, a partly hidden text or invalid token lists.
 pub fn check_input(decoder: &Descriptor, input: &PublicInput) -> Result<(), VerifyError> {
+    check_text(decoder, input.into())
+}
+
+/// Like [`check_input`], also for a link of a continued proof.
+///
+/// # Errors
+/// As [`check_input`].
+#[doc(hidden)]
+pub fn check_text(decoder: &Descriptor, text: Text<'_>) -> Result<(), VerifyError> {
+    let input = text.input;
     let reject = |reason: String| Err(VerifyError::Input(reason));
     let has_hidden_weights = decoder
         .int16()
@@ -278,6 +348,7 @@ pub fn check_input(decoder: &Descriptor, input: &PublicInput) -> Result<(), Veri
         Descriptor::Encoder(_) => input.ids.len(),
         Descriptor::Decoder(_) | Descriptor::Language(_) => check_sequences(input)?,
     };
+    check_prefix(decoder, text)?;
     check_sampling(decoder, input)?;
     check_hidden_parts(input)?;
     if longest > decoder.positions() as usize {
@@ -300,7 +371,7 @@ pub fn check_input(decoder: &Descriptor, input: &PublicInput) -> Result<(), Veri
     }
     Ok(decoder
         .int16()
-        .map_or(Ok(()), |model| lists::check(model, input))?)
+        .map_or(Ok(()), |model| lists::check_text(model, text))?)
 }
 
 fn check_token_count(input: &PublicInput, limit: usize) -> Result<(), VerifyError> {
@@ -375,11 +446,12 @@ fn check_sampling(descriptor: &Descriptor, input: &PublicInput) -> Result<(), Ve
 
 /// Checks that an encoder claims one bounded sum per channel, and that the token lists of an int16
 /// decoder agree with its truncated answers.
-fn check_output(descriptor: &Descriptor, input: &PublicInput) -> Result<(), VerifyError> {
+fn check_output(descriptor: &Descriptor, text: Text<'_>) -> Result<(), VerifyError> {
+    let input = text.input;
     let width = match descriptor {
         Descriptor::Encoder(_) => descriptor.width() as usize,
         Descriptor::Decoder(_) => 0,
-        Descriptor::Language(model) => return Ok(lists::check_choices(model, input)?),
+        Descriptor::Language(model) => return Ok(lists::check_text_choices(model, text)?),
     };
     if input.output.len() != width {
         return Err(VerifyError::Input(format!(

@@ -9,7 +9,8 @@ use super::groups::SpanCircuit;
 use super::opening::{MAX_POW, OpeningParams};
 use super::params::ProofParams;
 use super::registration::Registration;
-use super::statement::LazyStatement;
+use super::statement::{LazyStatement, StatementView};
+use crate::circuit::continued::Text;
 use crate::circuit::lists::MaskStorage;
 use crate::circuit::segment::{Circuit, log2_ceil};
 use crate::transcript::{Machine, Transcript};
@@ -62,21 +63,24 @@ pub fn seed_bits(model: &Registration<'_>, statement: &LazyStatement) -> Result<
         let built = SpanCircuit::merged(model, statement, span, MaskStorage::Statement)?;
         Ok(Cow::Owned(built.circuit))
     };
-    seed_bits_with(model, statement.input.tokens(), circuit)
+    seed_bits_with(model, statement.text(), circuit)
 }
 
 /// Like [`seed_bits`], with a function that returns each span's circuit.
 pub(super) fn seed_bits_with<'a>(
     model: &Registration<'_>,
-    tokens: usize,
+    text: Text<'_>,
     circuit: impl Fn(Range<usize>) -> Result<Cow<'a, Circuit>, VerifyError>,
 ) -> Result<u32, VerifyError> {
     if !model.params.is_stretched {
         return Ok(u32::from(model.params.g_seed));
     }
-    model.layout(tokens).spans().try_fold(0, |bits: u32, span| {
-        Ok(bits.max(model.params.seed_grinding_for(&*circuit(span)?)))
-    })
+    model
+        .layout_of(text)
+        .spans()
+        .try_fold(0, |bits: u32, span| {
+            Ok(bits.max(model.params.seed_grinding_for(&*circuit(span)?)))
+        })
 }
 
 /// Rejects a stretched registration for a contract.

@@ -7,6 +7,7 @@
 use super::aggregate::{Accepted, check_proof};
 use super::bytes::Reader;
 use super::cache::VerifierCache;
+use super::continued::{Checkpoint, LinkHeader, VerifiedChain, is_continued, verify_chain};
 pub use super::earlier_formats::former_registration;
 use super::error::VerifyError;
 use super::proof::{COMPRESSED_MAGIC, Header};
@@ -103,6 +104,7 @@ pub struct VerifyOptions {
     any_gaps: bool,
     any_masks: bool,
     cache: Option<VerifierCache>,
+    checkpoints: Vec<Checkpoint>,
 }
 
 impl VerifyOptions {
@@ -246,6 +248,16 @@ impl VerifyOptions {
             cache: Some(cache.clone()),
             ..self
         }
+    }
+
+    /// Lets a continued proof start from this checkpoint. Call it again to offer several.
+    ///
+    /// # Soundness
+    /// The checkpoint must come from the caller's own [`Verdict`], or from a source that it trusts.
+    #[must_use]
+    pub fn checkpoint(mut self, checkpoint: &Checkpoint) -> Self {
+        self.checkpoints.push(checkpoint.clone());
+        self
     }
 
     fn is_selected(&self, index: usize) -> bool {
@@ -522,6 +534,14 @@ pub enum Rejection {
         /// The answer's options and bias.
         found: Box<Decoding>,
     },
+    /// The proof continues the checkpoint with this id, which the caller did not supply. Nothing was
+    /// verified.
+    #[error(
+        "the proof needs checkpoint {}: verify the proof that it continues first, and supply that \
+         proof's checkpoint",
+        hex::encode(.0)
+    )]
+    NeedsCheckpoint(Digest),
 }
 
 /// An accepted proof. Show its warnings wherever you show its statement.
@@ -531,9 +551,24 @@ pub struct Verdict {
     model_id: Digest,
     warnings: Vec<Warning>,
     scores: Vec<CompletionScore>,
+    checkpoint: Option<Checkpoint>,
+    inherited_tokens: usize,
 }
 
 impl Verdict {
+    /// Returns the checkpoint from which a later proof can start, if this is a continued proof.
+    #[must_use]
+    pub const fn checkpoint(&self) -> Option<&Checkpoint> {
+        self.checkpoint.as_ref()
+    }
+
+    /// Returns the number of the prompt's tokens whose keys and values came from the caller's
+    /// checkpoint.
+    #[must_use]
+    pub const fn inherited_tokens(&self) -> usize {
+        self.inherited_tokens
+    }
+
     /// Returns the proved gaps, choices and log-probabilities of each sequence's completion.
     #[must_use]
     pub fn scores(&self) -> &[CompletionScore] {
@@ -602,6 +637,9 @@ pub fn verify(
                       `obelysk verify` without --response";
         return Err(VerifyError::Input(reason.to_owned()).into());
     }
+    if is_continued(proof) {
+        return verify_continued(model, proof, options);
+    }
     // This comes first, because masks take time and memory to check.
     let is_masked = read_header(proof).is_ok_and(|header| has_masks(&header.input()));
     if is_masked && !options.any_masks {
@@ -616,6 +654,43 @@ pub fn verify(
     // The header's id was just compared with the registration's, which is slow to hash again.
     let model_id = read_header(proof)?.model_id;
     apply_policy(&model, model_id, accepted, is_masked, options)
+}
+
+/// Returns the id of the checkpoint that [`verify`] needs for this proof, if it needs one.
+#[must_use]
+pub fn needed_checkpoint(proof: &[u8]) -> Option<Digest> {
+    LinkHeader::read(&mut Reader::new(proof)).ok()?.parent
+}
+
+/// Gives the verdict on all links of a continued proof, as if one proof had the whole text.
+fn verify_continued(
+    model: &Registered,
+    proof: &[u8],
+    options: &VerifyOptions,
+) -> Result<Verdict, Rejection> {
+    if options.opening.is_some() {
+        let reason = "a continued proof has no hidden text: remove the opening";
+        return Err(VerifyError::Input(reason.to_owned()).into());
+    }
+    let VerifiedChain {
+        accepted,
+        score,
+        checkpoint,
+        inherited,
+        is_masked,
+    } = verify_chain(
+        &model.into(),
+        proof,
+        &options.checkpoints,
+        options.any_masks,
+        options.cache.as_ref(),
+    )?;
+    let model_id = *checkpoint.model_id();
+    Ok(Verdict {
+        checkpoint: Some(checkpoint),
+        inherited_tokens: inherited,
+        ..judge_scores(model, model_id, accepted, vec![score], is_masked, options)?
+    })
 }
 
 /// Gives the verdict on a statement that a compressed proof has established, which `digest`
@@ -674,6 +749,18 @@ fn apply_policy(
         input.output = std::mem::take(&mut accepted.output);
     }
     let scores = CompletionScore::claimed(&model.descriptor, &input).map_err(VerifyError::from)?;
+    judge_scores(model, model_id, accepted, scores, is_masked, options)
+}
+
+/// Like [`apply_policy`], once the statement's token lists have been read into `scores`.
+fn judge_scores(
+    model: &Registered,
+    model_id: Digest,
+    accepted: Accepted,
+    scores: Vec<CompletionScore>,
+    is_masked: bool,
+    options: &VerifyOptions,
+) -> Result<Verdict, Rejection> {
     let decoding_warning = options.check_adjustments(&scores)?;
     let uncompared_sequences = options.check_sampling(&accepted.sequences, &scores)?;
     let seed_warning = (!uncompared_sequences.is_empty())
@@ -699,6 +786,8 @@ fn apply_policy(
         model_id,
         warnings,
         scores,
+        checkpoint: None,
+        inherited_tokens: 0,
     })
 }
 

@@ -20,6 +20,8 @@ pub mod bounds;
 pub mod calibrate;
 pub mod check;
 mod compat;
+#[doc(hidden)]
+pub mod cuts;
 pub mod embedding;
 pub mod fidelity;
 pub mod gains;

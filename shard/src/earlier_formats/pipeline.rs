@@ -112,8 +112,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
             let assigned = &mut self.spans[index];
             let phases = &mut self.phases;
             let prove_and_open = || -> Result<_, JobError> {
-                let committed =
-                    assigned.take_or_recompute(backend, model, input, self.settings, phases)?;
+                let committed = assigned.take_or_recompute(
+                    backend,
+                    model,
+                    input.into(),
+                    self.settings,
+                    phases,
+                )?;
                 let (claims, fork) = prove_claims(
                     backend, model, statement, seeds, segment, &committed, phases,
                 )?;

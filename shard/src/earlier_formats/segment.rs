@@ -94,7 +94,7 @@ pub fn commit_with_callback<S: HashSuite, B: Backend>(
     commit_with_tree(
         backend,
         model,
-        input,
+        input.into(),
         segment..segment + 1,
         input_state,
         tree_source,
@@ -208,12 +208,23 @@ pub(super) fn open_in_fork<S: HashSuite, B: Backend>(
     fork: Fork<S>,
 ) -> Result<(OpeningProof, Digest), JobError> {
     let _span = tracing::info_span!("open").entered();
-    with_opening_inputs(backend, model, committed, fork, |transcript, inputs| {
-        let proof =
-            crate::prover::opening::prove(backend, transcript, &model.registered.opening(), inputs)
-                .map_err(opening_error)?;
-        Ok((proof, transcript.digest()))
-    })
+    with_opening_inputs(
+        backend,
+        model,
+        committed,
+        &[],
+        fork,
+        |transcript, inputs| {
+            let proof = crate::prover::opening::prove(
+                backend,
+                transcript,
+                &model.registered.opening(),
+                inputs,
+            )
+            .map_err(opening_error)?;
+            Ok((proof, transcript.digest()))
+        },
+    )
 }
 
 /// Reduces a segment's claims to one row per oracle (mode 2). Replays the transcript fork as
@@ -248,7 +259,7 @@ pub fn reduce_with_seeds<S: HashSuite, B: Backend>(
     claims: &SegmentClaims,
 ) -> Result<Reduction<B>, JobError> {
     let fork = replay_fork(model, statement, seeds, segment, committed, claims)?;
-    reduce_in_fork(backend, model, committed, fork)
+    reduce_in_fork(backend, model, committed, &[], fork)
 }
 
 /// Opens a segment's Merkle trees at the queried positions (mode 2), in this order: weights,

@@ -17,6 +17,7 @@ mod phases;
 pub(crate) mod pipeline;
 mod seed;
 pub(crate) mod settings;
+pub(crate) mod state;
 mod stored_state;
 pub(crate) mod value_tree;
 
@@ -29,14 +30,16 @@ pub use seed::ProofSeed;
 
 use crate::earlier_formats;
 use crate::hidden_state;
-use crate::job::{Backend, DeviceState, JobError, LoadedModel};
+use crate::job::{Backend, DeviceState, JobError, JobInput, LinkRun, LoadedModel};
 use crate::prover::group_tree::GroupTree;
 use masking::MaskedSpan;
 use obelysk_model::machine::CacheMemory;
 use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::circuit::continued::layers_with_state;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
+use obelysk_protocol::verifier::continued::{StateOracle, StateTree};
 use obelysk_protocol::verifier::groups::{Group, GroupProof};
 use obelysk_protocol::verifier::mode::Mode;
 use pipeline::{AssignedSpan, Pipeline, create_pipelines};
@@ -159,6 +162,8 @@ pub struct GroupProver<'a, S: HashSuite, B: Backend> {
     masking: Option<&'a dyn MaskedSteps<S, B>>,
     pub(crate) registration: Registration<'a>,
     pub(crate) group: &'a Group,
+    /// The rest of the input, in a link of a continued proof.
+    pub(crate) link: Option<&'a LinkRun<'a>>,
     next_group: Option<&'a Group>,
     cache_bytes: Option<usize>,
     reserved_bytes: usize,
@@ -195,11 +200,27 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
             masking,
             registration,
             group,
+            link: None,
             next_group: None,
             cache_bytes: None,
             reserved_bytes: 0,
             memory: CacheMemory::of_process(),
             progress: &|_| (),
+        }
+    }
+
+    /// Makes the group part of a link of a continued proof, whose own rows are the steps' input.
+    pub(crate) fn with_link(self, link: Option<&'a LinkRun<'a>>) -> Self {
+        Self { link, ..self }
+    }
+
+    pub(crate) const fn job_input<'b>(&self, input: &'b PublicInput) -> JobInput<'b>
+    where
+        'a: 'b,
+    {
+        JobInput {
+            input,
+            link: self.link,
         }
     }
 
@@ -316,7 +337,21 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
         phases.merge_slowest(pipelines.iter().map(|pipeline| &pipeline.phases));
         let builder = filled.try_recv().expect("no device has failed");
         let values = phases.time("commit", || builder.finish_group::<S>(self.last_backend()));
+        phases.time("commit", || self.commit_state());
         Ok((SharedTrees::Group(GroupTrees { weights, values }), phases))
+    }
+
+    /// In a link, builds the tree of the keys and values that the group's witnesses have left.
+    fn commit_state(&self) {
+        let descriptor = self.registration.descriptor();
+        let Some((link, model)) = self.link.zip(descriptor.int16()) else {
+            return;
+        };
+        let layers = layers_with_state(model, self.group.registered()).into_iter();
+        let layers: Vec<_> = layers.map(|it| link.layer(StateTree::Own, it)).collect();
+        if let Some(tree) = state::commit_layers::<S, B>(self.last_backend(), descriptor, &layers) {
+            link.set_tree(self.group.index(), tree);
+        }
     }
 
     /// Returns the backend of the last span, which finishes the tree of values.
@@ -338,13 +373,17 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
             return masking.prove(self, statement, seed, committed);
         }
         let CommittedGroup {
-            assigned,
+            mut assigned,
             trees,
             mut phases,
             ..
         } = committed;
         if assigned.len() != self.devices.len() {
             return Err(JobError::Place);
+        }
+        for assigned in assigned.iter_mut().flatten() {
+            let span = assigned.span.clone();
+            assigned.states = StateOracle::of_span(&self.registration, statement, span);
         }
         let pipelines = &mut create_pipelines(self, &statement.input, assigned);
         let mut proving = Phases::default();

@@ -28,7 +28,7 @@ pub(crate) fn push_span(proof: &mut GroupProof, claims: SegmentClaims, opening: 
 }
 
 impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
-    /// Opens the group's two trees, in the group's own fork of the seed. `reduced` has the spans of
+    /// Opens the group's trees, in the group's own fork of the seed. `reduced` has the spans of
     /// each device.
     pub(crate) fn open(
         &self,
@@ -42,6 +42,11 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
         let registration = &self.registration;
         let segments = registration.segments(input);
         let fork = opening_fork(registration, seed, self.group.index());
+        let assigned = pipelines.iter().map(|pipeline| {
+            let spans = pipeline.spans.iter();
+            spans.map(|span| span.states.clone()).collect()
+        });
+        let states = interleave(assigned.collect());
         self.open_with(
             pipelines,
             input,
@@ -50,7 +55,8 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
             phases,
             |fork, spans, answers| {
                 let mut oracles = GroupOracles::of(registration, segments);
-                for (span, (_, claims)) in self.group.spans().iter().zip(&spans) {
+                let own_spans = self.group.spans().iter().zip(&states);
+                for ((span, states), (_, claims)) in own_spans.zip(&spans) {
                     let weights = job::registered_span(segments, span);
                     let rows = job::weight_rows(registration.descriptor(), weights);
                     let opens_tables = claims
@@ -58,9 +64,15 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
                         .iter()
                         .any(|oracle| Some(oracle.root) == registration.tables());
                     oracles.push_span(span.start, rows, opens_tables);
+                    states.iter().for_each(|state| oracles.push_state(state));
                 }
                 let layout = TreeLayout::Group(&oracles);
-                let trees = [&trees.weights, &trees.values];
+                let mut trees = vec![&trees.weights, &trees.values];
+                trees.extend(
+                    self.link
+                        .iter()
+                        .flat_map(|link| link.trees(self.group.index())),
+                );
                 open_group(
                     fork,
                     &registration.opening(),

@@ -5,15 +5,17 @@
 use super::device_memory::{DEVICE_MEMORY_DIVISOR, SpanNeeds, WORKING_MEMORY_FACTOR};
 use super::phases::Phases;
 use super::settings::PipelineSettings;
+use super::state::load_oracles;
 use super::stored_state::StoredState;
 use super::value_tree::ValueTreeRelay;
 use super::{GroupProver, HiddenState};
 use crate::job::{
-    self, Backend, CachedSegment, Committed, Fork, JobError, LoadedModel, NextSpan, Reduction,
-    SegmentClaims, TreeSource, WitnessMemo,
+    self, Backend, CachedSegment, Committed, Fork, JobError, JobInput, LoadedModel, NextSpan,
+    Reduction, SegmentClaims, TreeSource, WitnessMemo,
 };
 use crate::prover::aggregate::Segment;
-use crate::prover::commitment::{CommittedTree, RegisteredWords};
+use crate::prover::aggregate::part::answer as answer_oracles;
+use crate::prover::commitment::{CommittedTree, Oracle, RegisteredWords};
 use crate::prover::group_tree::QueryPositions;
 use crate::registration::code_shape;
 use obelysk_model::machine::{CacheMemory, MemoryClaim, MemoryUse};
@@ -22,6 +24,7 @@ use obelysk_protocol::circuit::{PublicInput, Segments};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::aggregate::{ForkSeeds, LazyStatement};
+use obelysk_protocol::verifier::continued::StateOracle;
 use obelysk_protocol::verifier::opening::{OpeningProof, TreeOpening};
 use std::borrow::Cow;
 use std::ops::Range;
@@ -72,6 +75,8 @@ pub(crate) struct AssignedSpan<B: Backend> {
     /// The file of the segment's committed weights, retained for the queries. Only earlier formats store
     /// codewords in it.
     weight_codewords: Option<RegisteredWords>,
+    /// The oracles of the span's keys and values in a link, once its statement is known.
+    pub(super) states: Vec<StateOracle>,
 }
 
 /// A span's result before the opening of its group.
@@ -103,6 +108,7 @@ pub(crate) fn assign<B: Backend>(
         memo: WitnessMemo::default(),
         tree: None,
         weight_codewords: None,
+        states: Vec::new(),
     };
     (0..devices)
         .map(|device| {
@@ -200,7 +206,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     pub fn next_span(&self, index: usize) -> Option<NextSpan> {
         self.spans.get(index).map(|next| NextSpan {
             span: next.span.clone(),
-            needs_witness: next.cached.is_none(),
+            needs_witness: next.cached.is_none() && self.prover.link.is_none(),
         })
     }
 
@@ -213,7 +219,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let span = group.spans().first()?.clone();
         Some(NextSpan {
             span,
-            needs_witness,
+            needs_witness: needs_witness && self.prover.link.is_none(),
         })
     }
 
@@ -238,7 +244,8 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let weight_bytes: usize = weights.iter().map(|span| self.model.tile_bytes(span)).sum();
         let assigned = &mut self.spans[index];
         if assigned.witness_bytes == 0 {
-            assigned.witness_bytes = self.model.witness_bytes(input, &assigned.span);
+            assigned.witness_bytes =
+                (self.model).witness_bytes(self.prover.job_input(input), &assigned.span);
         }
         Some(SpanNeeds {
             witness_bytes: assigned.witness_bytes,
@@ -430,11 +437,12 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let mut memo = WitnessMemo::default();
         let backend = assigned.backend(self.backend);
         let model = self.model;
+        let job_input = self.prover.job_input(input);
         let run_commit = || {
             job::commit_with_tree(
                 backend,
                 model,
-                input,
+                job_input,
                 assigned.span.clone(),
                 &assigned.input_state.values(),
                 tree_source,
@@ -646,6 +654,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let backend = self.backend;
         let model = self.model;
         let settings = self.settings;
+        let job_input = self.prover.job_input(input);
         let next_span = next.and_then(|next| self.next_span(next));
         let (earlier, later) = self.spans.split_at_mut(index + 1);
         let following = later.first().filter(|_| next == Some(index + 1));
@@ -654,9 +663,13 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let phases = &mut self.phases;
         let prove_and_reduce = || -> Result<_, JobError> {
             let mut committed =
-                assigned.take_or_recompute(backend, model, input, settings, phases)?;
+                assigned.take_or_recompute(backend, model, job_input, settings, phases)?;
             let (claims, fork) = prove(&mut committed, following, phases)?;
-            let run_reduce = || job::reduce_in_fork(backend, model, &committed, fork);
+            let run_reduce = || {
+                let descriptor = &model.registered.descriptor;
+                let states = load_oracles(backend, descriptor, job_input.link, &assigned.states);
+                job::reduce_in_fork(backend, model, &committed, &states, fork)
+            };
             let reduction = phases.time("open", run_reduce)?;
             Ok((committed, claims, reduction))
         };
@@ -695,6 +708,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
     ) -> Result<Vec<Vec<TreeOpening<M31>>>, JobError> {
         let backend = self.backend;
         let model = self.model;
+        let job_input = self.prover.job_input(input);
         let cached = model.cached_symbols(backend, self.prover.group.index(), positions);
         let mut trees = Vec::new();
         let mut order: Vec<usize> = (0..self.spans.len()).rev().collect();
@@ -718,19 +732,26 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 let committed = assigned.take_or_recompute(
                     backend,
                     model,
-                    input,
+                    job_input,
                     self.settings,
                     &mut self.phases,
                 )?;
                 let codewords = assigned.weight_codewords.as_ref();
-                job::answer_at(
+                let mut symbols = job::answer_at(
                     backend,
                     model,
                     &committed,
                     codewords,
                     cached.as_ref(),
                     positions,
-                )
+                )?;
+                let registered = &model.registered;
+                let states = &assigned.states;
+                let states = load_oracles(backend, &registered.descriptor, job_input.link, states);
+                let states: Vec<_> = states.iter().map(|it| it as &dyn Oracle<B>).collect();
+                let params = registered.opening();
+                symbols.extend(answer_oracles(backend, &params, &states, positions.wide()));
+                Ok::<_, JobError>(symbols)
             };
             trees.push(model.preparing(backend, input, &span, next_span, answer)?);
             // The next span's tiles can then take the same memory.
@@ -814,7 +835,7 @@ impl<B: Backend> AssignedSpan<B> {
         &mut self,
         backend: &B,
         model: &LoadedModel<S, B>,
-        input: &PublicInput,
+        input: JobInput<'_>,
         settings: PipelineSettings,
         phases: &mut Phases,
     ) -> Result<Committed<B>, JobError> {

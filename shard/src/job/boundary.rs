@@ -42,7 +42,7 @@ pub(super) fn evaluate<S: HashSuite, B: Backend>(
     let previous = segment.checked_sub(1);
     let last = committed.span(segment).end - 1;
     if let Some(input_state) = &committed.input_state {
-        let short_block = registration.short_block(tokens);
+        let short_block = registration.short_block_of(statement.text());
         let of_state = |index, state: &[i32]| {
             hidden_state::evaluate(descriptor, tokens, short_block, index, state, &point(index))
         };

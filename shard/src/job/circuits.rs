@@ -1,7 +1,8 @@
 //! Keeps a backend with its own memory from waiting while the host builds circuits. A segment's
 //! circuit is built while the previous segment is committed, and is retained for the proof.
 
-use super::{Backend, Committed, LoadedModel, run};
+use super::{Backend, Committed, JobInput, LoadedModel, run};
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::short_block::ShortCircuit;
 use obelysk_protocol::circuit::{Circuit, PublicInput};
 use obelysk_protocol::field::M31;
@@ -49,7 +50,7 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         let Some(span) = next.filter(|_| backend.own_memory().is_some()) else {
             return work();
         };
-        let build = || self.build_circuits(input, span);
+        let build = || self.build_circuits(input.into(), span);
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, build);
             let result = work();
@@ -72,12 +73,16 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
             .take_if(|prebuilt| prebuilt.span == *span && prebuilt.input == *input);
         prebuilt
             .map(|prebuilt| prebuilt.circuits)
-            .or_else(|| self.build_circuits(input, span))
+            .or_else(|| self.build_circuits(input.into(), span))
     }
 
     /// Bounds the size of a span's witness before it is computed, and keeps its circuits for that.
-    pub(crate) fn witness_bytes(&self, input: &PublicInput, span: &Range<usize>) -> usize {
-        let circuits = self.take_circuits(input, span);
+    pub(crate) fn witness_bytes(&self, job: JobInput<'_>, span: &Range<usize>) -> usize {
+        // The CPU computes the witness of a link, and builds its circuits then.
+        let circuits = match job.link {
+            None => self.take_circuits(job.input, span),
+            Some(_) => self.build_circuits(job.text(), span),
+        };
         let cells = |circuit: &Circuit| -> usize {
             let columns = circuit.columns.iter().map(|column| column.log_size);
             let sums = circuit.sums.iter().map(|sum| sum.log_size);
@@ -85,20 +90,16 @@ impl<S: HashSuite, B: Backend> LoadedModel<S, B> {
         };
         // A shortened witness is smaller, and replaces the whole one.
         let cells: usize = circuits.iter().flatten().map(|c| cells(&c.whole)).sum();
-        self.store_prebuilt(input, span, circuits);
+        self.store_prebuilt(job.input, span, circuits.filter(|_| job.link.is_none()));
         size_of::<M31>() * cells
     }
 
-    fn build_circuits(
-        &self,
-        input: &PublicInput,
-        span: &Range<usize>,
-    ) -> Option<Vec<SegmentCircuit>> {
+    fn build_circuits(&self, text: Text<'_>, span: &Range<usize>) -> Option<Vec<SegmentCircuit>> {
         let registration = self.registration();
-        let form = registration.layer_form(input.tokens());
-        let block = registration.short_block(input.tokens());
+        let form = registration.layer_form_of(text);
+        let block = registration.short_block_of(text);
         let build = |segment| {
-            let whole = run::build_if_valid(registration.descriptor(), input, segment, form)?;
+            let whole = run::build_if_valid(registration.descriptor(), text, segment, form)?;
             let short = block.map(|block| block.shorten(whole.clone()));
             Some(SegmentCircuit {
                 short: short.transpose().ok()?,

@@ -4,21 +4,22 @@
 use super::JobError;
 use obelysk_model::infer::int16::{Int16HeadTrace, LogitCap};
 use obelysk_parallel::prelude::*;
+use obelysk_protocol::circuit::TokenBlocks;
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::int16::ABSENT;
 use obelysk_protocol::circuit::lists::{self, HeadRow, LogitBounds, MassTable};
-use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 use obelysk_protocol::verifier::VerifyError;
 
 /// Checks every row of a statement that has token lists.
 pub(super) fn check(
     model: &Int16Model,
-    input: &PublicInput,
+    text: Text<'_>,
     trace: &Int16HeadTrace,
 ) -> Result<(), JobError> {
-    lists::check(model, input).map_err(VerifyError::from)?;
-    let rows = lists::head_rows(input).map_err(VerifyError::from)?;
-    let bounds = LogitBounds::new(model, input).map_err(VerifyError::from)?;
+    lists::check_text(model, text).map_err(VerifyError::from)?;
+    let rows = text.head_rows().map_err(VerifyError::from)?;
+    let bounds = LogitBounds::new(model, text).map_err(VerifyError::from)?;
     let table = MassTable::new(model).ok();
     let padded_rows = TokenBlocks::of_head(rows.len()).rows();
     let is_false = |(index, row): (usize, &HeadRow)| {

@@ -5,7 +5,7 @@ use super::{Backend, Committed, Fork, JobError, LoadedModel};
 use crate::codeword_cache::WeightSymbols;
 use crate::prover::aggregate::Segment;
 use crate::prover::aggregate::part::{SegmentPart, answer as answer_trees};
-use crate::prover::commitment::{Oracle, RegisteredWords};
+use crate::prover::commitment::{CommittedValues, Oracle, RegisteredWords};
 use crate::prover::group_tree::QueryPositions;
 use crate::prover::opening::{self, OpeningInput};
 use obelysk_protocol::field::M31;
@@ -29,38 +29,47 @@ pub struct Reduction<B: Backend> {
     pub words: Option<RegisteredWords>,
 }
 
-/// Reduces a span's claims to one row per oracle, in the fork that produced them.
+/// Reduces a span's claims to one row per oracle, in the fork that produced them. `states` are the
+/// oracles of its keys and values, which only a link of a continued proof has.
 pub(crate) fn reduce_in_fork<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
     committed: &Committed<B>,
+    states: &[CommittedValues<B>],
     fork: Fork<S>,
 ) -> Result<Reduction<B>, JobError> {
     let _span = tracing::info_span!("open").entered();
     let codewords = model.weight_file(backend, committed.weight_segments.clone())?;
-    with_opening_inputs(backend, model, committed, fork, |transcript, inputs| {
-        let (rows, residuals) =
-            opening::prove_rows(backend, transcript, &model.registered.opening(), inputs)
-                .map_err(opening_error)?;
-        let claims = inputs.iter().zip(&residuals);
-        let reduced = claims
-            .map(|(input, residual)| ReducedOracle {
-                root: input.oracle.root(),
-                residual: residual.clone(),
+    with_opening_inputs(
+        backend,
+        model,
+        committed,
+        states,
+        fork,
+        |transcript, inputs| {
+            let (rows, residuals) =
+                opening::prove_rows(backend, transcript, &model.registered.opening(), inputs)
+                    .map_err(opening_error)?;
+            let claims = inputs.iter().zip(&residuals);
+            let reduced = claims
+                .map(|(input, residual)| ReducedOracle {
+                    root: input.oracle.root(),
+                    residual: residual.clone(),
+                })
+                .collect();
+            let part = SegmentPart::new(backend, inputs, residuals);
+            let rows = OpeningProof {
+                rows,
+                combined: None,
+            };
+            Ok(Reduction {
+                rows,
+                closing: transcript.digest(),
+                segment: Segment { reduced, part },
+                words: codewords,
             })
-            .collect();
-        let part = SegmentPart::new(backend, inputs, residuals);
-        let rows = OpeningProof {
-            rows,
-            combined: None,
-        };
-        Ok(Reduction {
-            rows,
-            closing: transcript.digest(),
-            segment: Segment { reduced, part },
-            words: codewords,
-        })
-    })
+        },
+    )
 }
 
 /// Opens a span's oracles in this order: weights, function tables, witness. The weights and the
@@ -122,6 +131,7 @@ pub(crate) fn with_opening_inputs<S: HashSuite, B: Backend, T>(
     backend: &B,
     model: &LoadedModel<S, B>,
     committed: &Committed<B>,
+    states: &[CommittedValues<B>],
     Fork {
         mut transcript,
         oracle_claims: oracles,
@@ -130,12 +140,13 @@ pub(crate) fn with_opening_inputs<S: HashSuite, B: Backend, T>(
 ) -> Result<T, JobError> {
     let weights = model.weight_oracle(backend, committed.weight_segments.clone())?;
     let functions = model.function_tables(backend, committed)?;
-    // The registered oracles are in the same order as the tile claims.
+    // The registered oracles, and then the states, are in the same order as the tile claims.
     let functions = functions.iter().flat_map(|o| o.as_ref());
     let mut registered = weights
         .get()
         .into_iter()
-        .chain(functions.map(|o| o as &dyn Oracle<B>));
+        .chain(functions.map(|o| o as &dyn Oracle<B>))
+        .chain(states.iter().map(|o| o as &dyn Oracle<B>));
     let inputs: Vec<OpeningInput<'_, B>> = oracles
         .into_iter()
         .filter_map(|oracle_claim| {

@@ -5,7 +5,9 @@
 //! it succeeds, the backend is at fault, and its `report_missed_witness` is called.
 
 use super::values::witness_columns;
-use super::{Backend, JobError, SegmentTrace, check_state_len, forward};
+use super::{
+    Backend, JobError, JobInput, LinkRun, LoadedModel, SegmentTrace, check_state_len, forward_text,
+};
 use crate::hidden_state::{clear_dropped_rows, state_len};
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::{
@@ -18,13 +20,17 @@ use obelysk_model::infer::decoder::{check_rows, positions_of};
 use obelysk_model::infer::int16::FeatureTrace;
 use obelysk_model::infer::{int16, padded_length};
 use obelysk_protocol::circuit::attention::ExpTables;
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model};
 use obelysk_protocol::circuit::short_block::{ShortBlock, ShortCircuit};
 use obelysk_protocol::circuit::{
     self, Circuit, LayerForm, Pass, PublicInput, Segments, exp_tables,
 };
 use obelysk_protocol::field::M31;
+use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::aggregate::check_input;
+use obelysk_protocol::verifier::continued::StateTree;
+use obelysk_protocol::verifier::statement::check_text;
 use std::sync::LazyLock;
 
 /// The tables from which all circuits are built. They cache the rotary coefficients of the most
@@ -34,19 +40,19 @@ static TABLES: LazyLock<ExpTables> = LazyLock::new(exp_tables);
 /// Builds a segment's circuit, or returns `None` if the input is invalid or there is no circuit.
 pub(super) fn build_if_valid(
     descriptor: &Descriptor,
-    input: &PublicInput,
+    text: Text<'_>,
     segment: usize,
     form: LayerForm,
 ) -> Option<Circuit> {
-    check_input(descriptor, input).ok()?;
-    circuit::build_with_form(descriptor, &TABLES, input, segment, form).ok()
+    check_text(descriptor, text).ok()?;
+    circuit::build_for_text(descriptor, &TABLES, text, segment, form).ok()
 }
 
 /// Runs one segment on the CPU, and returns the hidden state for the next one, or `None` after the
-/// head. Unlike [`forward`], it also runs the passes of a long text.
+/// head. Unlike [`super::forward`], it also runs the passes of a long text.
 ///
 /// # Errors
-/// As [`forward`].
+/// As [`super::forward`].
 pub fn forward_state(
     model: &dyn WeightSource,
     input: &PublicInput,
@@ -61,6 +67,7 @@ pub fn forward_state(
         input_state,
         form: LayerForm::Plain,
         short_block: None,
+        link: None,
     };
     Ok(run.trace()?.output_state)
 }
@@ -79,6 +86,8 @@ pub(crate) struct SegmentRun<'a> {
     /// The block to which the witness is shortened. Hidden states always have whole blocks, with
     /// zeros in the dropped rows.
     pub short_block: Option<ShortBlock>,
+    /// The keys and values before the input's rows, in a link of a continued proof.
+    pub link: Option<&'a LinkRun<'a>>,
 }
 
 /// A segment's witness in host memory.
@@ -97,7 +106,33 @@ pub(super) struct CpuTrace {
     output_state: Option<Vec<i32>>,
 }
 
-impl SegmentRun<'_> {
+impl<'a> SegmentRun<'a> {
+    /// Describes a segment with public weights, in the form that the registration prescribes.
+    pub fn new<S: HashSuite, B: Backend>(
+        model: &'a LoadedModel<S, B>,
+        job: JobInput<'a>,
+        segment: usize,
+        input_state: &'a [i32],
+    ) -> Self {
+        let registration = model.registration();
+        Self {
+            model: &*model.model,
+            public_input: job.input,
+            input: job.input,
+            segment,
+            input_state,
+            form: registration.layer_form_of(job.text()),
+            short_block: registration.short_block_of(job.text()),
+            link: job.link,
+        }
+    }
+
+    /// Returns one of the two inputs, with what precedes it.
+    fn text_of(&self, input: &'a PublicInput) -> Text<'a> {
+        let link = self.link;
+        JobInput { input, link }.text()
+    }
+
     /// Returns the segment's circuit if the backend computes witnesses and the input is valid.
     /// Otherwise the segment is for the CPU, which also explains what is wrong with an input.
     pub fn circuit_for<B: Backend>(&self, backend: &B) -> Option<Circuit> {
@@ -107,7 +142,11 @@ impl SegmentRun<'_> {
     /// Returns whether the backend computes this segment's witness and the input is valid.
     pub fn runs_on<B: Backend>(&self, backend: &B) -> bool {
         // Only a backend with a multiplier reads the registered weights in the forward pass.
-        backend.multiplier().is_some() && self.is_input_valid() && !self.is_masked_head()
+        // Its kernels know no inherited keys.
+        backend.multiplier().is_some()
+            && self.link.is_none()
+            && self.is_input_valid()
+            && !self.is_masked_head()
     }
 
     /// Returns whether this is a head with masks or bounds, whose gaps the kernels do not compute.
@@ -118,10 +157,10 @@ impl SegmentRun<'_> {
 
     fn circuit(&self) -> Result<Circuit, JobError> {
         let descriptor = self.model.descriptor();
-        Ok(circuit::build_with_form(
+        Ok(circuit::build_for_text(
             descriptor,
             &TABLES,
-            self.public_input,
+            self.text_of(self.public_input),
             self.segment,
             self.form,
         )?)
@@ -276,8 +315,9 @@ impl SegmentRun<'_> {
     }
 
     fn trace(&self) -> Result<CpuTrace, JobError> {
+        let text = self.text_of(self.input);
         let Some((model, pass)) = self.int16_pass() else {
-            let segment = forward(self.model, self.input, self.segment, self.input_state)?;
+            let segment = forward_text(self.model, text, self.segment, self.input_state)?;
             return Ok(CpuTrace {
                 output_state: self.canonical(segment.hidden()),
                 segment,
@@ -293,15 +333,24 @@ impl SegmentRun<'_> {
         let weights = self.model.segment(pass.layer + 1)?;
         let state = self.input_state;
         let cache = self.model.products();
-        let (trace, features) = int16::layer_without_scores(
-            model,
-            &pass,
-            &weights,
-            state,
-            self.input,
-            cache,
-            self.short_block,
-        )?;
+        let (trace, features) = match self.link {
+            None => int16::layer_without_scores(
+                model,
+                &pass,
+                &weights,
+                state,
+                self.input,
+                cache,
+                self.short_block,
+            )?,
+            Some(link) => {
+                let parent = link.layer(StateTree::Parent, pass.layer);
+                int16::layer_of_link(model, pass.layer, &weights, state, text, parent, cache)?
+            }
+        };
+        if let Some((link, trace)) = self.link.zip(features.state.as_ref()) {
+            link.set_layer(pass.layer, &trace.state);
+        }
         let output_state = match self.short_block {
             Some(block) => int16::pad_to_blocks(trace.output_state(), block.proved_rows()),
             None => int16::state_after(model, &pass, state, &trace),
@@ -339,7 +388,7 @@ impl SegmentRun<'_> {
         let mut columns = witness_columns(
             descriptor,
             &circuit,
-            self.input,
+            self.text_of(self.input),
             self.segments().registered(self.segment),
             self.input_state,
             trace,

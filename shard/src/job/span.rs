@@ -3,7 +3,7 @@
 use super::circuits::SegmentCircuit;
 use super::run::{CpuWitness, SegmentRun};
 use super::values::{self, SegmentWitness};
-use super::{Backend, DeviceState, JobError, LoadedModel, WitnessMemo};
+use super::{Backend, DeviceState, JobError, JobInput, LoadedModel, WitnessMemo};
 use crate::kernels::groups::SpanKernels;
 use crate::kernels::layer::NoWitness;
 use crate::prover::commitment::{ByteRows, RegisteredOracle};
@@ -43,27 +43,18 @@ pub(crate) fn weight_rows(descriptor: &Descriptor, segments: Range<usize>) -> Ve
 pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
-    input: &PublicInput,
+    job: JobInput<'_>,
     span: Range<usize>,
     input_state: &[i32],
     memo: &mut WitnessMemo,
 ) -> Result<SegmentWitness<B>, JobError> {
     if span.len() == 1 {
-        return values::compute_witness(backend, model, input, span.start, input_state, memo);
+        return values::compute_witness(backend, model, job, span.start, input_state, memo);
     }
-    let registration = model.registration();
-    let first = SegmentRun {
-        model: &*model.model,
-        public_input: input,
-        input,
-        segment: span.start,
-        input_state,
-        form: registration.layer_form(input.tokens()),
-        short_block: registration.short_block(input.tokens()),
-    };
+    let first = SegmentRun::new(model, job, span.start, input_state);
     let mut missed = None;
     if let Some(kernels) = backend.span_kernels().filter(|_| first.runs_on(backend))
-        && let Some(circuits) = model.take_circuits(input, &span)
+        && let Some(circuits) = model.take_circuits(job.input, &span)
     {
         match compute_on_backend(backend, kernels, model, &first, circuits)? {
             Ok(witness) => return Ok(witness),
@@ -167,7 +158,7 @@ pub(crate) fn span_output<S: HashSuite, B: Backend>(
     if backend.span_kernels().is_some() {
         // These kernels write the witness in any case.
         let memo = &mut WitnessMemo::default();
-        let witness = compute_witness(backend, model, input, span, input_state, memo)?;
+        let witness = compute_witness(backend, model, input.into(), span, input_state, memo)?;
         return Ok(SpanOutput {
             values: witness.output_state.unwrap_or_default(),
             on_device: witness.device_state,

@@ -3,7 +3,7 @@
 
 use super::run::{CpuTrace, CpuWitness, SegmentRun};
 use super::{
-    Backend, DeviceState, JobError, LoadedModel, SegmentTrace, WitnessMemo, narrow_to_i16,
+    Backend, DeviceState, JobError, JobInput, LoadedModel, SegmentTrace, WitnessMemo, narrow_to_i16,
 };
 use crate::earlier_formats::int8_decoder;
 use crate::kernels::CommitKernels;
@@ -13,6 +13,7 @@ use crate::prover::commitment::RegisteredOracle;
 use crate::witness::{self, WitnessParts, encoder};
 use obelysk_model::infer::InferError;
 use obelysk_model::infer::int16::{self, padded_rows};
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::short_block::ShortCircuit;
 use obelysk_protocol::circuit::{Circuit, LayerForm, PublicInput};
@@ -40,24 +41,15 @@ pub(super) struct SegmentWitness<B: Backend> {
 pub(super) fn compute_witness<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
-    input: &PublicInput,
+    job: JobInput<'_>,
     segment: usize,
     input_state: &[i32],
     memo: &mut WitnessMemo,
 ) -> Result<SegmentWitness<B>, JobError> {
-    let registration = model.registration();
-    let run = SegmentRun {
-        model: &*model.model,
-        public_input: input,
-        input,
-        segment,
-        input_state,
-        form: registration.layer_form(input.tokens()),
-        short_block: registration.short_block(input.tokens()),
-    };
+    let run = SegmentRun::new(model, job, segment, input_state);
     let mut missed = None;
     if run.runs_on(backend)
-        && let Some(mut circuits) = model.take_circuits(input, &(segment..segment + 1))
+        && let Some(mut circuits) = model.take_circuits(job.input, &(segment..segment + 1))
         && let Some(circuit) = circuits.pop()
     {
         match compute_on_backend(backend, model, &run, &circuit.whole, circuit.short.as_ref())? {
@@ -131,15 +123,9 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
     segment: usize,
     input_state: &[i32],
 ) -> Result<Option<Vec<i32>>, JobError> {
-    let registration = model.registration();
     let run = SegmentRun {
-        model: &*model.model,
-        public_input: input,
-        input,
-        segment,
-        input_state,
         form: LayerForm::Plain,
-        short_block: registration.short_block(input.tokens()),
+        ..SegmentRun::new(model, input.into(), segment, input_state)
     };
     let Some(circuit) = run.circuit_for(backend) else {
         return run.state_on_cpu(backend, None);
@@ -175,7 +161,7 @@ fn compute_on_backend<S: HashSuite, B: Backend>(
 pub(super) fn witness_columns(
     descriptor: &Descriptor,
     circuit: &Circuit,
-    input: &PublicInput,
+    text: Text<'_>,
     segment: usize,
     input_state: &[i32],
     trace: &CpuTrace,
@@ -207,7 +193,7 @@ pub(super) fn witness_columns(
         }
         Descriptor::Language(d) => {
             let normalised = if segment > d.layers.len() {
-                int16::normalised_stream(d, segment - 1, input_state, padded_rows(input))
+                int16::normalised_stream(d, segment - 1, input_state, padded_rows(text.input))
             } else {
                 Vec::new()
             };
@@ -228,7 +214,7 @@ pub(super) fn witness_columns(
             Ok(witness::int16::witness_parts(
                 d,
                 circuit,
-                input,
+                text,
                 witness_trace,
                 features,
                 parts,

@@ -8,6 +8,7 @@ use super::joint_tree::{JointTree, TreePaths};
 use crate::kernels::{Hasher, PRUNED_LEVELS};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::verifier::continued::StateTree;
 use obelysk_protocol::verifier::joint::{self, TreeLayout};
 use obelysk_protocol::verifier::merkle::{flat_index, proof_nodes};
 use obelysk_protocol::verifier::opening::{OpeningParams, TreeOpening};
@@ -134,8 +135,23 @@ impl GroupTree {
         positions: &'a QueryPositions,
         openings: &mut [&mut TreeOpening<M31>],
     ) -> RestoredTree<'a> {
+        self.restore_as::<S>(None, params, layout, roots, positions, openings)
+    }
+
+    /// Like [`Self::restore`], also for a tree of keys and values.
+    pub(crate) fn restore_as<'a, S: HashSuite>(
+        &'a self,
+        state: Option<StateTree>,
+        params: &OpeningParams,
+        layout: TreeLayout,
+        roots: &[Digest],
+        positions: &'a QueryPositions,
+        openings: &mut [&mut TreeOpening<M31>],
+    ) -> RestoredTree<'a> {
         let mut parts = Vec::new();
-        for oracle in (0..roots.len()).filter(|&oracle| roots[oracle] == self.root()) {
+        let is_own =
+            |&oracle: &usize| roots[oracle] == self.root() && layout.state_tree(oracle) == state;
+        for oracle in (0..roots.len()).filter(is_own) {
             let symbols = &mut openings[oracle].symbols;
             let width = symbols.len() / positions.wide.len();
             if layout.earlier_pass(oracle).is_none() {

@@ -296,11 +296,13 @@ pub fn attach_paths<S: HashSuite>(
         }
     }
     for (first, root) in roots.iter().enumerate() {
-        if roots[..first].contains(root) {
+        let is_in_tree =
+            |i: usize| roots[i] == *root && layout.state_tree(i) == layout.state_tree(first);
+        if (0..first).any(is_in_tree) {
             continue;
         }
         let members: Vec<usize> = (first..roots.len())
-            .filter(|&i| roots[i] == *root && layout.earlier_pass(i).is_none())
+            .filter(|&i| is_in_tree(i) && layout.earlier_pass(i).is_none())
             .collect();
         let leaf_width = |oracle: usize| {
             let symbols = openings[oracle].symbols.len();

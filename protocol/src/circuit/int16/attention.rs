@@ -4,12 +4,14 @@
 //!
 //! Score rows are indexed by (query i, head, key j). There is one column of each kind for each pair
 //! of blocks, group member (one of the query heads that share a key head) and block of key heads.
-//! The scores themselves are uncommitted sums.
+//! The scores themselves are uncommitted sums. In a link of a continued proof, the inherited pages
+//! are further blocks of keys, which follow the token blocks and have a length of their own.
 //!
 //! A head's channels are split into power-of-two *parts*. `rho` is the random point at which rows
 //! are checked, and `kappa` the point at which the product sumcheck ends.
 
 use super::super::builder::Builder;
+use super::super::continued::PAGE_LOG;
 use super::super::descriptor::{Bias, FeatureMatrix, LayerParams};
 use super::super::expr::{Expr, Source};
 use super::super::passes::{Pass, VisibleKeys};
@@ -21,7 +23,7 @@ use super::projection::Projection;
 use super::residual::BranchInput;
 use super::rope::apply_rope;
 use super::softmax::Softmax;
-use super::{Context, claim_input, latents, qk_norm, soft_cap};
+use super::{Context, claim_input, latents, qk_norm, soft_cap, state};
 use std::sync::Arc;
 
 /// Returns the largest magnitude of a score, which registration proves for every head. The
@@ -53,12 +55,11 @@ pub fn visible(input: &super::PublicInput, window: u32) -> Vec<(u32, u32)> {
         .collect()
 }
 
-/// Returns, for each query in `query_block`, the range of keys that it sees within `key_block`.
-/// Returns `None` if no query sees any.
+/// Returns, for each of these queries' ranges, the keys that it sees within `key_block`, which has
+/// `2^log` keys. Returns `None` if no query sees any.
 fn visible_in_block(
     visible: &[(u32, u32)],
     log: usize,
-    query_block: usize,
     key_block: usize,
 ) -> Option<Vec<(u32, u32)>> {
     let size = 1u32 << log;
@@ -67,10 +68,7 @@ fn visible_in_block(
         let [from, end] = [from, end].map(|k| k.saturating_sub(first).min(size));
         (from.min(end), end)
     };
-    let keys: Vec<(u32, u32)> = visible[query_block << log..(query_block + 1) << log]
-        .iter()
-        .map(clamp_to_block)
-        .collect();
+    let keys: Vec<(u32, u32)> = visible.iter().map(clamp_to_block).collect();
     keys.iter().any(|(from, end)| from < end).then_some(keys)
 }
 
@@ -94,9 +92,23 @@ struct AttentionShape {
     qk_parts: usize,
 }
 
+/// A token block or an inherited page, as the queries see it.
+struct KeyBlock<'a> {
+    /// log2 of the number of keys.
+    log: usize,
+    /// The block's index among the token blocks, or among the pages.
+    index: usize,
+    /// For each query, its keys `[first, end)` in all those blocks.
+    visible: &'a [(u32, u32)],
+    /// Claims on the keys, by block of heads. A page that no query sees has none.
+    keys: Vec<Factor>,
+    /// Claims on the values, by block of channels.
+    values: Vec<Factor>,
+}
+
 /// The attention weights of one pair of token blocks, for one block of heads.
 struct PairWeights {
-    /// Index of the token block that holds the keys.
+    /// Index of the [`KeyBlock`].
     key_block: usize,
     /// Column of the weights `E(index)`.
     weight: u32,
@@ -154,104 +166,130 @@ pub(super) fn build(
         }
         columns
     });
-    let mut masks = Vec::new();
+    let pages = state::build(builder, context, &k, &v);
     // Each claim takes the axes that its product sums over from kappa, and the others from rho.
     // Scores sum over heads and channels, and the mix over heads and keys.
-    let k = head_claims(builder, "k", &k, &shape, |shape| {
-        join(&[
-            rho(shape.row_log + shape.heads_log, shape.row_log),
-            kappa(0, shape.heads_log + shape.qk_part_log),
-        ])
-    });
-    let q = head_claims(builder, "q", &q, &shape, |shape| {
-        join(&[
-            rho(0, shape.row_log),
-            kappa(0, shape.heads_log + shape.qk_part_log),
-        ])
-    });
-    let v_point = join(&[
-        kappa(shape.heads_log, shape.row_log),
-        kappa(0, shape.heads_log),
-        rho(shape.row_log + shape.heads_log, shape.value_part_log),
-    ]);
-    let v: Vec<Vec<Factor>> = v
-        .iter()
-        .enumerate()
-        .map(|(t, columns)| {
-            let value = |(i, &column): (usize, &u32)| {
-                let eval = Eval {
-                    blocks: vec![column],
-                    lo: v_point.clone(),
-                    hi: Vec::new(),
-                };
-                builder.claim(&format!("v.{t}.{i}"), eval)
-            };
-            columns.iter().enumerate().map(value).collect()
-        })
-        .collect();
-    let mix = MixFormat::new(layer);
-    (0..pass.blocks.len())
-        .map(|t| {
-            let scores = add_softmax(
+    let row_log = shape.row_log;
+    let key_tokens = |log| rho(row_log + shape.heads_log, log);
+    let mut claim_heads = |name: &str, blocks: &[Vec<u32>], tokens: Vec<Coord>| -> Vec<_> {
+        let claim = |(t, columns): (usize, &Vec<u32>)| {
+            head_claims(builder, &format!("{name}.{t}"), columns, &shape, &tokens)
+        };
+        blocks.iter().enumerate().map(claim).collect()
+    };
+    let k = claim_heads("k", &k, key_tokens(row_log));
+    let q = claim_heads("q", &q, rho(0, row_log));
+    let own_block = |(index, (key_claims, values)): (usize, (Vec<Factor>, &Vec<u32>))| KeyBlock {
+        log: row_log,
+        index,
+        visible: &keys.ranges,
+        keys: key_claims,
+        values: value_claims(builder, &format!("v.{index}"), values, &shape, row_log),
+    };
+    let mut blocks: Vec<_> = k.into_iter().zip(&v).enumerate().map(own_block).collect();
+    let inherited = context.text.inherited_keys(layer.window);
+    for (index, page) in pages.iter().enumerate() {
+        let mut block = KeyBlock {
+            log: PAGE_LOG,
+            index,
+            visible: &inherited,
+            keys: Vec::new(),
+            values: Vec::new(),
+        };
+        // No product would read the claims on a page that has left the window.
+        if visible_in_block(&inherited, PAGE_LOG, index).is_some() {
+            let name = format!("page.{index}");
+            let tokens = key_tokens(PAGE_LOG);
+            block.keys = head_claims(builder, &format!("{name}.k"), &page.keys, &shape, &tokens);
+            block.values = value_claims(
                 builder,
-                context,
-                layer,
+                &format!("{name}.v"),
+                &page.values,
                 &shape,
-                &keys.ranges,
-                &mut masks,
-                QueryBlock {
-                    index: t,
-                    q: &q,
-                    k: &k,
-                },
+                PAGE_LOG,
             );
-            mix_values(builder, &shape, mix, t, &scores, &v)
-        })
-        .collect()
+        }
+        blocks.push(block);
+    }
+    let mix = MixFormat::new(layer);
+    let mut masks = Vec::new();
+    let attend = |(t, q): (usize, &Vec<Factor>)| {
+        let queries = QueryBlock {
+            index: t,
+            q,
+            keys: &blocks,
+        };
+        let scores = add_softmax(builder, context, layer, &shape, &mut masks, queries);
+        mix_values(builder, &shape, mix, t, &scores, &blocks)
+    };
+    q.iter().enumerate().map(attend).collect()
 }
 
-/// Adds the claims on queries or keys: one for each token block and block of heads, covering all
-/// parts of those heads.
+/// Adds the claims on one block of queries or keys, whose tokens are at `tokens`. There is one for
+/// each block of heads, covering all parts of those heads.
 fn head_claims(
     builder: &mut Builder,
     name: &str,
-    columns: &[Vec<u32>],
+    columns: &[u32],
     shape: &AttentionShape,
-    point: impl Fn(&AttentionShape) -> Vec<Coord>,
-) -> Vec<Vec<Factor>> {
+    tokens: &[Coord],
+) -> Vec<Factor> {
     let hi = log2_ceil(shape.qk_parts);
-    let point = join(&[point(shape), kappa(shape.heads_log + shape.qk_part_log, hi)]);
-    let mut out = Vec::new();
-    for (t, columns) in columns.iter().enumerate() {
-        let heads = columns.len() / shape.qk_parts.max(1);
-        let claim = |i: usize| {
-            let parts = columns.iter().skip(i).step_by(heads).copied().collect();
-            let all = Logical {
-                blocks: parts,
-                lo: shape.row_log + shape.heads_log + shape.qk_part_log,
-                hi,
-            };
-            builder.claim(&format!("{name}.{t}.{i}"), all.at(&point))
+    let channels = shape.heads_log + shape.qk_part_log;
+    let point = join(&[tokens.to_vec(), kappa(0, channels + hi)]);
+    let heads = columns.len() / shape.qk_parts.max(1);
+    let claim = |i: usize| {
+        let all = Logical {
+            blocks: columns.iter().skip(i).step_by(heads).copied().collect(),
+            lo: tokens.len() + channels,
+            hi,
         };
-        out.push((0..heads).map(claim).collect());
-    }
-    out
+        builder.claim(&format!("{name}.{i}"), all.at(&point))
+    };
+    (0..heads).map(claim).collect()
+}
+
+/// Adds a claim on each column of a block of `2^log` values.
+fn value_claims(
+    builder: &mut Builder,
+    name: &str,
+    columns: &[u32],
+    shape: &AttentionShape,
+    log: usize,
+) -> Vec<Factor> {
+    let point = join(&[
+        kappa(shape.heads_log, log),
+        kappa(0, shape.heads_log),
+        rho(shape.row_log + shape.heads_log, shape.value_part_log),
+    ]);
+    let claim = |(i, &column): (usize, &u32)| {
+        let eval = Eval {
+            blocks: vec![column],
+            lo: point.clone(),
+            hi: Vec::new(),
+        };
+        builder.claim(&format!("{name}.{i}"), eval)
+    };
+    columns.iter().enumerate().map(claim).collect()
 }
 
 /// The masks added so far: each query's visible keys, and the public column that holds them.
 type MaskCache = Vec<(Arc<Vec<(u32, u32)>>, Source)>;
 
-/// Returns the public column that is 1 where a query sees a key, reusing an equal mask from
-/// `cache`. Returns `None` if every query sees every key.
+/// Returns the public column that is 1 where a query sees one of `2^key_log` keys, reusing an equal
+/// mask from `cache`. Returns `None` if every query sees every key.
 fn attention_mask(
     builder: &mut Builder,
     shape: &AttentionShape,
-    keys: Vec<(u32, u32)>,
+    mut keys: Vec<(u32, u32)>,
+    key_log: usize,
     cache: &mut MaskCache,
 ) -> Option<Source> {
-    if keys.iter().all(|&range| range == (0, 1 << shape.row_log)) {
+    if keys.iter().all(|&range| range == (0, 1 << key_log)) {
         return None;
     }
+    // The column takes the number of keys from the number of ranges.
+    keys.resize(1 << key_log, (0, 0));
     if let Some((_, source)) = cache.iter().find(|(cached, _)| **cached == keys) {
         return Some(*source);
     }
@@ -268,10 +306,9 @@ fn attention_mask(
 struct QueryBlock<'a> {
     /// The index of the queries' token block.
     index: usize,
-    /// Claims on the queries, by token block and then by block of heads.
-    q: &'a [Vec<Factor>],
-    /// Claims on the keys, indexed likewise.
-    k: &'a [Vec<Factor>],
+    /// Claims on the queries, by block of heads.
+    q: &'a [Factor],
+    keys: &'a [KeyBlock<'a>],
 }
 
 /// Adds the scores and softmax of a block of queries against every block that it sees. The result
@@ -281,23 +318,22 @@ fn add_softmax(
     context: &Context<'_>,
     layer: &LayerParams<'_>,
     shape: &AttentionShape,
-    visible: &[(u32, u32)],
     masks: &mut MaskCache,
     block: QueryBlock<'_>,
 ) -> Vec<Vec<PairWeights>> {
-    let QueryBlock { index: t, q, k } = block;
+    let QueryBlock { index: t, q, keys } = block;
     let shift = layer.score_shift;
     let heads = shape.group_size * shape.head_blocks;
     let rows = shape.row_log + shape.heads_log;
     // `t` is the queries' token block, and `s` runs over the key blocks.
-    let key_blocks: Vec<(usize, Option<Source>)> = (0..k.len())
-        .filter_map(|s| {
-            visible_in_block(visible, shape.row_log, t, s)
-                .map(|keys| (s, attention_mask(builder, shape, keys, masks)))
-        })
-        .collect();
+    let with_mask = |(s, block): (usize, &KeyBlock<'_>)| {
+        let queries = &block.visible[t << shape.row_log..(t + 1) << shape.row_log];
+        let ranges = visible_in_block(queries, block.log, block.index)?;
+        Some((s, attention_mask(builder, shape, ranges, block.log, masks)))
+    };
+    let key_blocks: Vec<(usize, Option<Source>)> =
+        keys.iter().enumerate().filter_map(with_mask).collect();
     let vars = shape.heads_log + shape.qk_part_log + log2_ceil(shape.qk_parts);
-    let n = rows + shape.row_log;
     let features = &layer.features;
     (0..heads)
         .map(|i| {
@@ -314,12 +350,15 @@ fn add_softmax(
             );
             let add_pair = |&(s, mask): &(usize, Option<Source>)| {
                 let name = format!("score.{t}.{s}.{i}");
-                let weight = softmax.add_keys(builder, &name, mask, |builder| {
+                let block = &keys[s];
+                let n = rows + block.log;
+                let weight = softmax.add_block(builder, &name, block.log, mask, |builder| {
                     let head = Factor::Eq {
                         offset: 0,
                         coords: rho(shape.row_log, shape.heads_log),
                     };
-                    let factors = vec![head, q[t][i].clone(), k[s][i % shape.head_blocks].clone()];
+                    let key = block.keys[i % shape.head_blocks].clone();
+                    let factors = vec![head, q[i].clone(), key];
                     let window = (-score_bound(shift), score_bound(shift));
                     let score =
                         builder.sum(&format!("{name}.sum"), vec![(vars, factors)], n, window);
@@ -351,9 +390,9 @@ fn mix_values(
     format: MixFormat,
     t: usize,
     scores: &[Vec<PairWeights>],
-    v: &[Vec<Factor>],
+    blocks: &[KeyBlock<'_>],
 ) -> BranchInput {
-    let vars = shape.heads_log + shape.row_log;
+    let vars = |s: usize| shape.heads_log + blocks[s].log;
     let n = shape.row_log + shape.heads_log + shape.value_part_log;
     let weights: Vec<Vec<(usize, Factor)>> = scores
         .iter()
@@ -362,7 +401,7 @@ fn mix_values(
             let claim = |s: &PairWeights| {
                 let eval = Eval {
                     blocks: vec![s.weight],
-                    lo: join(&[rho(0, shape.row_log), kappa(0, vars)]),
+                    lo: join(&[rho(0, shape.row_log), kappa(0, vars(s.key_block))]),
                     hi: Vec::new(),
                 };
                 (
@@ -383,11 +422,11 @@ fn mix_values(
                     coords: rho(shape.row_log, shape.heads_log),
                 };
                 (
-                    vars,
+                    vars(*s),
                     vec![
                         head,
                         weight.clone(),
-                        v[*s][part * shape.head_blocks + i % shape.head_blocks].clone(),
+                        blocks[*s].values[part * shape.head_blocks + i % shape.head_blocks].clone(),
                     ],
                 )
             };

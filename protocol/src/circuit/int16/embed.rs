@@ -16,7 +16,7 @@ const ENTRY_BOUND: i64 = (1 << 15) - 1;
 pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
     let model = context.model;
     let blocks = context.channel_blocks();
-    let rows = context.input.rows();
+    let rows = context.text.rows();
     let log_size = context.tokens.log + blocks.log;
     // Each embedding table: its matrix, its number of rows, and whether positions index it.
     let mut tables = vec![(

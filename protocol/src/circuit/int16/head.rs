@@ -14,7 +14,7 @@ use super::super::descriptor::{Bias, Int16Model};
 use super::super::expr::{Expr, Source};
 use super::super::input::TokenBlocks;
 use super::super::lists::{
-    self, DIFFERENCE_LIMIT, HeadRow, LogitBounds, MASS_GAP_LOGS, MAX_LISTED, MassTable,
+    DIFFERENCE_LIMIT, HeadRow, LogitBounds, MASS_GAP_LOGS, MAX_LISTED, MassTable,
 };
 use super::super::sampling::{LogitNoise, MAX_NOISE, Noise};
 use super::super::segment::{Coord, PublicColumn, Relation, Value};
@@ -40,11 +40,11 @@ pub const GAP_LOGS: [usize; 2] = [16, 14];
 pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
     let model = context.model;
     let blocks = context.channel_blocks();
-    let head_rows = match lists::head_rows(context.input) {
+    let head_rows = match context.text.head_rows() {
         Ok(rows) => rows,
         Err(error) => return builder.fail_shape(error.to_string()),
     };
-    let bounds = match LogitBounds::new(model, context.input) {
+    let bounds = match LogitBounds::new(model, context.text) {
         Ok(bounds) => bounds,
         Err(error) => return builder.fail_shape(error.to_string()),
     };

@@ -57,8 +57,8 @@ impl HiddenTokens {
         side: fn(usize) -> Coord,
         value: Value,
     ) -> Option<Self> {
-        let layout = Arc::new(TextLayout::of(context.input));
-        let vars = context.input.text_vars()?;
+        let layout = Arc::new(TextLayout::of(context.text.input));
+        let vars = context.text.input.text_vars()?;
         let column = Logical {
             blocks: vec![builder.column("text", vars)],
             lo: vars,

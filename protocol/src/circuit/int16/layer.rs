@@ -115,7 +115,7 @@ impl Layer<'_> {
         } = self;
         let spec = declared.spec;
         let model = context.model;
-        let keys = pass.keys(context.input, spec.window);
+        let keys = pass.keys(context.text.input, spec.window);
         let u = self.claim_norms(builder, keys.blocks.clone());
         let mixed = attention::build(builder, context, declared, pass, &keys, &u);
         let inputs = (model.heads * model.head_dim) as usize;

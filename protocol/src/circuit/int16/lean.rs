@@ -39,15 +39,22 @@ impl LayerForm {
     /// its registration.
     #[must_use]
     pub fn for_tokens(model: &Int16Model, tokens: usize) -> Self {
-        if tokens > MAX_TOKENS {
+        Self::after_inherited(model, 0, tokens)
+    }
+
+    /// Like [`Self::for_tokens`], for rows that also see `inherited` earlier keys.
+    pub(crate) fn after_inherited(model: &Int16Model, inherited: usize, tokens: usize) -> Self {
+        let rows = TokenBlocks::blocks(tokens.min(MAX_TOKENS + 1)).rows();
+        if inherited + rows > MAX_TOKENS {
             // The marks of more keys could add up to p.
             return Self::Plain;
         }
-        let rows = TokenBlocks::blocks(tokens).rows() as u64;
         let shifts = model.layers.iter().map(|layer| layer.score_shift);
         let table_log = overflow_log(shifts.max().unwrap_or(0).min(MAX_SCORE_SHIFT));
         // Each of at most eight blocks meets itself, so an eighth of all scores pays for the table.
-        if u64::from(model.heads) * rows * rows >= 8 << table_log {
+        // A row sees all inherited keys, but on average half of the others.
+        let scores = (rows * (rows + 2 * inherited)) as u64;
+        if u64::from(model.heads) * scores >= 8 << table_log {
             Self::Lean
         } else {
             Self::Plain

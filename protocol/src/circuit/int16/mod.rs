@@ -32,6 +32,7 @@ mod scale;
 mod sigmoid;
 mod soft_cap;
 mod softmax;
+mod state;
 
 #[cfg(test)]
 mod tests;
@@ -54,6 +55,7 @@ pub use softmax::{EXP_LOG, MASS_LOG, OVER_LOG};
 
 use super::attention::ExpTables;
 use super::builder::{BuildError, Builder, Window};
+use super::continued::Text;
 use super::descriptor::{
     Bias, DecoderFlags, Int16Layer, Int16Model, LayerParams, ResidualProjection,
 };
@@ -143,8 +145,8 @@ impl Limbs {
 struct Context<'a> {
     model: &'a Int16Model,
     flags: DecoderFlags,
-    /// A layer may depend on the input only as `reuse.rs` describes.
-    input: &'a PublicInput,
+    /// Except in a link, a layer may depend on the text only as `reuse.rs` describes.
+    text: Text<'a>,
     tables: &'a ExpTables,
     tokens: TokenBlocks,
     form: LayerForm,
@@ -176,7 +178,7 @@ pub fn build(
     build_with_form(
         model,
         tables,
-        input,
+        input.into(),
         index,
         LayerForm::Plain,
         MaskStorage::Circuit,
@@ -186,11 +188,12 @@ pub fn build(
 pub(super) fn build_with_form(
     model: &Int16Model,
     tables: &ExpTables,
-    input: &PublicInput,
+    text: Text<'_>,
     index: usize,
     form: LayerForm,
     masks: MaskStorage,
 ) -> Result<Circuit, BuildError> {
+    let input = text.input;
     let check_sampling = || {
         if supports_sampling(model, input) {
             Ok(())
@@ -218,7 +221,7 @@ pub(super) fn build_with_form(
     // Only the head reads the token lists, which can be too long to parse for every segment.
     let is_head = pass.is_none() && index > 0;
     if is_head {
-        super::lists::check(model, input).map_err(|error| BuildError::Shape {
+        super::lists::check_text(model, text).map_err(|error| BuildError::Shape {
             segment: model.name.clone(),
             reason: error.to_string(),
         })?;
@@ -234,7 +237,7 @@ pub(super) fn build_with_form(
         None => "embed".to_owned(),
     };
     let mut builder = if is_head {
-        let rows = input.checked().len();
+        let rows = text.checked().len();
         Builder::new("head", rows, TokenBlocks::of_head(rows).log)
     } else {
         Builder::new(&name, input.tokens(), tokens.log)
@@ -245,7 +248,7 @@ pub(super) fn build_with_form(
     let context = Context {
         model,
         flags,
-        input,
+        text,
         tables,
         tokens,
         form,

@@ -4,11 +4,11 @@
 //! its rotary coefficients depend on the length of the last sequence.
 
 use super::super::attention::ExpTables;
+use super::super::continued::Text;
 use super::super::descriptor::{Int16Layer, Int16Model};
 use super::super::input::{PublicInput, TokenBlocks};
 use super::super::segment::{Circuit, PublicColumn};
 use super::super::short_block::{Axes, ShortBlock, ShortTables};
-use super::rope::row_positions;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ impl TextValues {
         input: &PublicInput,
         layers: Range<usize>,
     ) -> Self {
-        let positions = row_positions(input);
+        let positions = Text::from(input).positions();
         let block_log = TokenBlocks::blocks(input.tokens()).log;
         let mut rotations = Vec::new();
         for layer in model.layers[layers]

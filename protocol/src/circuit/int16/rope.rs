@@ -6,7 +6,6 @@
 
 use super::super::builder::Builder;
 use super::super::expr::Expr;
-use super::super::input::{PublicInput, TokenBlocks};
 use super::super::rotary::{coefficients, cos_sin};
 use super::super::segment::PublicColumn;
 use super::Context;
@@ -123,7 +122,7 @@ pub(super) fn apply_rope(
     let heads_log = order.low_log();
     let pairs_log = context.model.qk_part_log();
     let log_size = context.tokens.log + heads_log + pairs_log;
-    let positions = row_positions(context.input);
+    let positions = context.text.positions();
     let block_tables = context.tables.rope_cache.get_or_compute(
         frequencies,
         &positions,
@@ -162,11 +161,4 @@ pub(super) fn apply_rope(
         out.push(rotated);
     }
     out
-}
-
-/// Returns the position of every row. Padding rows have position 0.
-pub(super) fn row_positions(input: &PublicInput) -> Vec<u32> {
-    let mut positions: Vec<u32> = input.rows().iter().map(|row| row.position).collect();
-    positions.resize(TokenBlocks::blocks(input.tokens()).rows(), 0);
-    positions
 }

@@ -30,7 +30,7 @@ const TAG_EXP: u32 = 322;
 /// Base tag of the overflow tables; the score shift g is added to it.
 const TAG_OVERFLOW: u32 = 400;
 
-/// The softmax of a column of rows, over keys that are added in equal blocks.
+/// The softmax of a column of rows, over keys that are added in blocks.
 pub(super) struct Softmax {
     form: LayerForm,
     exp_table: usize,
@@ -99,7 +99,8 @@ impl Softmax {
         self.add_block(builder, name, 0, None, |_| score);
     }
 
-    fn add_block(
+    /// Like [`Self::add_keys`], for a block of `2^key_log` keys.
+    pub fn add_block(
         &mut self,
         builder: &mut Builder,
         name: &str,

@@ -6,7 +6,7 @@
 //! mask or noise in such a row.
 
 use super::{DIFFERENCE_LIMIT, ListsError, SequenceLists, TokenMask, decode};
-use crate::circuit::PublicInput;
+use crate::circuit::continued::Text;
 use crate::circuit::decoding::{Candidate, Chooser, Decoding};
 use crate::circuit::descriptor::Int16Model;
 use crate::circuit::int16::LOGIT_TOP;
@@ -37,7 +37,7 @@ impl BoundedRows {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BoundedToken {
     pub(super) sequence: usize,
-    /// The index in the completion.
+    /// The index in the proof's own part of the completion.
     pub(super) index: usize,
 }
 
@@ -51,6 +51,8 @@ struct Row {
 /// The bounded rows of one answer.
 struct Answer {
     chooser: Chooser,
+    /// The index in the answer of the first row's token. It is 0 unless an earlier link has some.
+    first: usize,
     rows: Vec<Row>,
 }
 
@@ -70,28 +72,47 @@ impl LogitBounds {
     ///
     /// # Soundness
     /// The caller must still check that each served token is [the drawn one](Self::drawn).
-    pub fn new(model: &Int16Model, input: &PublicInput) -> Result<Self, ListsError> {
+    pub fn new<'a>(model: &Int16Model, text: impl Into<Text<'a>>) -> Result<Self, ListsError> {
+        let text = text.into();
+        let input = text.input;
         if !super::has_bounds(input) {
             return Ok(Self::default());
         }
-        let mut ids = input.ids.as_slice();
+        let all_ids = text.ids();
+        let mut ids = all_ids.as_slice();
         let mut answers = Vec::new();
         for (sequence, lists) in input.sequences.iter().zip(decode(input)?) {
-            let mut take = |tokens: u32| {
-                let taken = ids.split_off(..tokens as usize);
+            let mut take = |tokens: usize| {
+                let taken = ids.split_off(..tokens);
                 taken.ok_or(ListsError::Malformed("a sequence lacks tokens"))
             };
-            let prompt = take(sequence.prompt)?;
-            let completion = take(sequence.completion)?;
+            // Penalties count the answer's tokens in earlier links too.
+            let (start, first) = match text.prefix.map(|prefix| prefix.answer_start()) {
+                Some(start) => (start, text.first_checked().saturating_sub(start)),
+                None => (sequence.prompt as usize, 0),
+            };
+            let prompt = take(start)?;
+            let completion = take(first.saturating_add(sequence.completion as usize))?;
             if lists.bounded.is_none() {
                 answers.push(None);
                 continue;
             }
             let decoding = lists.decoding(sequence.sampling);
+            // Otherwise one answer would have two forms, between which a prover could choose. The
+            // masks of a link's answer may all lie in other links.
+            if !decoding.needs_bounds(!lists.masks.is_empty() || text.prefix.is_some()) {
+                return Err(ListsError::Malformed(
+                    "an answer has bounded rows without need",
+                ));
+            }
             let chooser = Chooser::new(&decoding, model, prompt, completion)
                 .map_err(|_| ListsError::Malformed("a decoding does not suit the model"))?;
-            let rows = checked_rows(&chooser, &decoding, model.vocab, lists)?;
-            answers.push(Some(Answer { chooser, rows }));
+            let rows = checked_rows(&chooser, first, &decoding, model.vocab, lists)?;
+            answers.push(Some(Answer {
+                chooser,
+                first,
+                rows,
+            }));
         }
         Ok(Self {
             vocab: model.vocab,
@@ -99,25 +120,27 @@ impl LogitBounds {
         })
     }
 
-    fn row(&self, token: BoundedToken) -> Option<(&Chooser, &Row)> {
+    /// Returns a row, with its answer's chooser and its token's index in that answer.
+    fn row(&self, token: BoundedToken) -> Option<(&Chooser, usize, &Row)> {
         let answer = self.answers.get(token.sequence)?.as_ref()?;
-        Some((&answer.chooser, answer.rows.get(token.index)?))
+        let row = answer.rows.get(token.index)?;
+        Some((&answer.chooser, answer.first + token.index, row))
     }
 
     /// Returns the token that a row's candidates draw.
     pub(super) fn drawn(&self, token: BoundedToken) -> Option<u32> {
-        let (chooser, row) = self.row(token)?;
-        chooser.draw(token.index, &row.candidates)
+        let (chooser, index, row) = self.row(token)?;
+        chooser.draw(index, &row.candidates)
     }
 
     /// Returns the bounds of `count` tokens from `first` on, or `None` if the statement lacks the
     /// row. That of a candidate is its logit, and that of a padding token is 0.
     #[must_use]
     pub fn of_tokens(&self, token: BoundedToken, first: u32, count: usize) -> Option<Vec<i32>> {
-        let (chooser, row) = self.row(token)?;
+        let (chooser, index, row) = self.row(token)?;
         let mut bounds = vec![0; count];
         let real = &mut bounds[..count.min(self.vocab.saturating_sub(first) as usize)];
-        chooser.fill_bounds(token.index, row.last_rank, row.mask.as_ref(), first, real);
+        chooser.fill_bounds(index, row.last_rank, row.mask.as_ref(), first, real);
         for candidate in &row.candidates {
             let offset = candidate.id.checked_sub(first);
             if let Some(bound) = offset.and_then(|offset| real.get_mut(offset as usize)) {
@@ -130,8 +153,8 @@ impl LogitBounds {
     /// Returns whether a row's claims are true of these raw logits.
     #[must_use]
     pub fn admits(&self, token: BoundedToken, logits: &[i32]) -> bool {
-        self.row(token).is_some_and(|(chooser, row)| {
-            chooser.candidates(token.index, logits, row.mask.as_ref()) == row.candidates
+        self.row(token).is_some_and(|(chooser, index, row)| {
+            chooser.candidates(index, logits, row.mask.as_ref()) == row.candidates
         })
     }
 }
@@ -139,6 +162,7 @@ impl LogitBounds {
 /// Checks what the head takes for granted about the candidates of one answer.
 fn checked_rows(
     chooser: &Chooser,
+    first: usize,
     decoding: &Decoding,
     vocab: u32,
     lists: SequenceLists,
@@ -147,9 +171,6 @@ fn checked_rows(
         true => Ok(()),
         false => Err(ListsError::Malformed(reason)),
     };
-    // Otherwise one answer would have two forms, between which a prover could choose.
-    let is_needed = decoding.needs_bounds(!lists.masks.is_empty());
-    require(is_needed, "an answer has bounded rows without need")?;
     let mut masks = lists.masks.into_iter();
     let mut rows = Vec::new();
     for candidates in lists.bounded.unwrap_or_default().candidates {
@@ -170,7 +191,7 @@ fn checked_rows(
         let spread = logits().max().unwrap_or(0) - logits().min().unwrap_or(0);
         let is_close = decoding.is_adjusted() || spread < DIFFERENCE_LIMIT;
         require(is_close, "a difference is too large")?;
-        let last_rank = chooser.last_rank(rows.len(), &candidates);
+        let last_rank = chooser.last_rank(first + rows.len(), &candidates);
         rows.push(Row {
             last_rank: last_rank.ok_or(ListsError::Malformed("a row has no candidate"))?,
             candidates,

@@ -6,6 +6,7 @@ use super::{
     decode,
 };
 use crate::circuit::PublicInput;
+use crate::circuit::continued::Text;
 use crate::circuit::decoding::can_adjust;
 use crate::circuit::descriptor::{Descriptor, Int16Model};
 use crate::verifier::registered::Registered;
@@ -121,6 +122,15 @@ fn logit_fraction(model: &Int16Model) -> Result<u8, ListsError> {
 /// # Errors
 /// [`ListsError`].
 pub fn check(model: &Int16Model, input: &PublicInput) -> Result<(), ListsError> {
+    check_text(model, input.into())
+}
+
+/// Like [`check`], also for a link of a continued proof.
+///
+/// # Errors
+/// [`ListsError`].
+pub fn check_text(model: &Int16Model, text: Text<'_>) -> Result<(), ListsError> {
+    let input = text.input;
     if input.output.is_empty() {
         return Ok(());
     }
@@ -158,7 +168,7 @@ pub fn check(model: &Int16Model, input: &PublicInput) -> Result<(), ListsError> 
             return Err(ListsError::Malformed("a sum of probabilities is too large"));
         }
     }
-    LogitBounds::new(model, input).map(drop)
+    LogitBounds::new(model, text).map(drop)
 }
 
 /// Checks that every token of a truncated answer or a bounded row is the one that is drawn from its
@@ -167,12 +177,18 @@ pub fn check(model: &Int16Model, input: &PublicInput) -> Result<(), ListsError> 
 /// # Errors
 /// [`ListsError::NotSampled`], or as for [`check`].
 pub fn check_choices(model: &Int16Model, input: &PublicInput) -> Result<(), ListsError> {
+    check_text_choices(model, input.into())
+}
+
+/// Like [`check_choices`], also for a link of a continued proof.
+pub(crate) fn check_text_choices(model: &Int16Model, text: Text<'_>) -> Result<(), ListsError> {
+    let input = text.input;
     if input.output.is_empty() {
         return Ok(());
     }
     let fraction = logit_fraction(model)?;
-    let bounds = LogitBounds::new(model, input)?;
-    let mut served_rows = input.served_rows().into_iter();
+    let bounds = LogitBounds::new(model, text)?;
+    let mut served_rows = text.served_rows().into_iter();
     for (sequence, lists) in decode(input)?.iter().enumerate() {
         let length = input.sequences[sequence].completion as usize;
         for (index, row) in served_rows.by_ref().take(length).enumerate() {

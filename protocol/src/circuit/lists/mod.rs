@@ -22,10 +22,10 @@ mod truncation;
 
 #[doc(hidden)]
 pub use bounds::{BoundedRows, BoundedToken, LogitBounds};
-pub(crate) use check::check_registration;
-#[doc(hidden)]
-pub use check::supports_decoding;
 pub use check::{ListsError, check, check_choices, check_descriptor, check_model};
+pub(crate) use check::{check_registration, check_text_choices};
+#[doc(hidden)]
+pub use check::{check_text, supports_decoding};
 #[doc(hidden)]
 pub use encoding::{DECODING_FORMAT, format, has_bounds};
 pub use encoding::{MAX_OUTPUT_VALUES, decode, encode, has_masks};
@@ -37,10 +37,12 @@ pub use mass::{MASS_GAP_LOGS, MASS_LIMB_LOG, MassTable, check_logprobs};
 pub use truncation::{DEFAULT_TOP_K, MAX_TOP_K, Truncation, TruncationError};
 
 use super::Sampling;
+use super::continued::Text;
 use super::decoding::{Candidate, Decoding};
 use super::input::{CheckedRow, PublicInput};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// Maximum number of tokens in a list, with its anchor. The sum of one limb of their gaps then
 /// stays far below p.
@@ -276,6 +278,25 @@ impl SequenceLists {
         }
     }
 
+    /// Returns the lists of some tokens, which it counts from 0.
+    pub(super) fn part(&self, tokens: Range<usize>) -> Self {
+        fn entries<T: Clone>(all: &[T], tokens: &Range<usize>) -> Vec<T> {
+            all.get(tokens.clone()).unwrap_or_default().to_vec()
+        }
+        let first = tokens.start as u32;
+        let choices = self.choices.range(first..tokens.end as u32);
+        Self {
+            truncation: self.truncation,
+            choices: choices.map(|(i, list)| (i - first, list.clone())).collect(),
+            scores: entries(&self.scores, &tokens),
+            bounded: self.bounded.as_ref().map(|rows| BoundedRows {
+                rules: rows.rules.clone(),
+                candidates: entries(&rows.candidates, &tokens),
+            }),
+            ..Self::masked(entries(&self.masks, &tokens))
+        }
+    }
+
     /// Returns the list of the logits that decided token `index` of the completion, which is
     /// `served`.
     ///
@@ -319,8 +340,14 @@ pub struct HeadRow {
 /// # Errors
 /// [`ListsError`] if the lists are malformed.
 pub fn head_rows(input: &PublicInput) -> Result<Vec<HeadRow>, ListsError> {
+    head_rows_of(input.into())
+}
+
+/// Like [`head_rows`], also for a link of a continued proof.
+pub(super) fn head_rows_of(text: Text<'_>) -> Result<Vec<HeadRow>, ListsError> {
+    let input = text.input;
     let all_lists = decode(input)?;
-    let mut served_rows = input.served_rows().into_iter();
+    let mut served_rows = text.served_rows().into_iter();
     let mut rows = Vec::new();
     for (number, (sequence, lists)) in input.sequences.iter().zip(all_lists).enumerate() {
         let served: Vec<_> = served_rows

@@ -85,7 +85,7 @@ pub fn seed_grinding(
     statement: &impl StatementView,
 ) -> Result<u32, VerifyError> {
     let circuit = |span| span_circuit(model, statement, span);
-    stretching::seed_bits_with(&model.into(), statement.input().tokens(), circuit)
+    stretching::seed_bits_with(&model.into(), statement.text(), circuit)
 }
 
 #[doc(hidden)]

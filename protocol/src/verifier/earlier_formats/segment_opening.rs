@@ -222,7 +222,7 @@ pub fn verify_segment<S: HashSuite>(
         circuit,
         boundaries,
     );
-    let masks = StatementMasks::for_circuit(circuit, model.descriptor, statement.input())?;
+    let masks = StatementMasks::for_circuit(circuit, model.descriptor, statement.text())?;
     let claims = segment::verify_with(&mut transcript, &input, &proof.claims, &masks)?;
     verify_segment_opening(
         model,

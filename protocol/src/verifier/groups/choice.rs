@@ -2,7 +2,7 @@
 //! (`docs/specification/layer-groups.md`, "Choosing the groups"). The choice depends only on the
 //! model, so every machine arrives at the same id. Verifiers accept any choice.
 
-use super::layout::{divide, max_span_layers};
+use super::layout::{SpanRows, divide, max_span_layers};
 use super::{Groups, GroupsError};
 use crate::circuit::descriptor::Descriptor;
 use crate::verifier::size::{self, SegmentSize};
@@ -171,7 +171,7 @@ impl Chooser<'_> {
         let tokens = size::reference_tokens(self.descriptor);
         let max_layers = match groups.count() {
             1 => 1,
-            _ => max_span_layers(self.descriptor, row_log, tokens),
+            _ => max_span_layers(self.descriptor, row_log, SpanRows::of_tokens(tokens)),
         };
         let group_bytes = |group: &Range<usize>| {
             let spans = divide(group.clone(), self.segments.len(), max_layers).into_iter();

@@ -1,7 +1,8 @@
 //! Divides a proof into groups, and groups into *spans*: the ranges of segments that are proved as
 //! one circuit (`docs/specification/layer-groups.md`, "Spans"). Only the registration and the
-//! number of tokens determine the division.
+//! numbers of new and of inherited tokens determine the division.
 
+use crate::circuit::continued::{PAGE_TOKENS, Text};
 use crate::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};
 use crate::circuit::lists::MaskStorage;
 use crate::circuit::merge::merge;
@@ -64,12 +65,48 @@ impl Registration<'_> {
         ShortBlock::for_tokens(tokens).filter(|_| self.merges_layers())
     }
 
+    /// Like [`Self::layer_form`], also for a link of a continued proof.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn layer_form_of(&self, text: Text<'_>) -> LayerForm {
+        let model = self.descriptor.int16().filter(|_| self.merges_layers());
+        model.map_or(LayerForm::Plain, |model| {
+            LayerForm::after_inherited(model, text.inherited(), text.input.tokens())
+        })
+    }
+
+    /// Like [`Self::short_block`]. A link has none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn short_block_of(&self, text: Text<'_>) -> Option<ShortBlock> {
+        (self.short_block(text.input.tokens())).filter(|_| text.prefix.is_none())
+    }
+
     /// Returns the layout of a proof of `tokens` tokens. It builds no circuit.
     #[must_use]
     pub fn layout(&self, tokens: usize) -> ProofLayout {
+        self.layout_with(tokens, SpanRows::of_tokens(tokens))
+    }
+
+    /// Like [`Self::layout`], also for a link of a continued proof.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn layout_of(&self, text: Text<'_>) -> ProofLayout {
+        let tokens = text.input.tokens();
+        if text.prefix.is_none() {
+            return self.layout(tokens);
+        }
+        let rows = SpanRows {
+            own: TokenBlocks::blocks(tokens).rows(),
+            inherited: text.inherited().next_multiple_of(PAGE_TOKENS),
+        };
+        self.layout_with(tokens, rows)
+    }
+
+    fn layout_with(&self, tokens: usize, rows: SpanRows) -> ProofLayout {
         let all = Segments::new(self.descriptor, tokens);
         let max_layers = if self.merges_layers() {
-            max_span_layers(self.descriptor, self.descriptor.row_log(), tokens)
+            max_span_layers(self.descriptor, self.descriptor.row_log(), rows)
         } else {
             1
         };
@@ -151,22 +188,40 @@ pub(super) fn divide(
         .collect()
 }
 
-/// Returns the most layers that a span of a proof of `tokens` tokens may have. A text with passes
-/// has far too many activations to be merged.
-pub(super) fn max_span_layers(descriptor: &Descriptor, row_log: u8, tokens: usize) -> usize {
+/// The token rows for which a layer has columns, with their padding.
+#[derive(Clone, Copy)]
+pub(super) struct SpanRows {
+    own: usize,
+    inherited: usize,
+}
+
+impl SpanRows {
+    /// Returns the rows of a proof that is not a link.
+    pub fn of_tokens(tokens: usize) -> Self {
+        let padded_rows = TokenBlocks::blocks(tokens).rows();
+        Self {
+            own: ShortBlock::for_tokens(tokens).map_or(padded_rows, ShortBlock::proved_rows),
+            inherited: 0,
+        }
+    }
+}
+
+/// Returns the most layers that a span with these rows may have. A text with passes has far too many
+/// activations to be merged.
+pub(super) fn max_span_layers(descriptor: &Descriptor, row_log: u8, rows: SpanRows) -> usize {
     let Some(model) = descriptor.int16().filter(|model| !model.hidden_weights) else {
         return 1;
     };
     let limits = model
         .layers
         .iter()
-        .map(|layer| copies_that_fit(model, layer, row_log, tokens));
+        .map(|layer| copies_that_fit(model, layer, row_log, rows));
     limits.min().unwrap_or(1).clamp(1, MAX_SPAN_LAYERS) as usize
 }
 
 /// Returns how many layers of this size stay within the limits of a span. The descriptor may be
 /// untrusted, and no product of three 32-bit numbers overflows here.
-fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, tokens: usize) -> u64 {
+fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, rows: SpanRows) -> u64 {
     let experts = layer.features().experts;
     let [width, heads, head_dim, inner, active, stored] = [
         model.width,
@@ -177,13 +232,16 @@ fn copies_that_fit(model: &Int16Model, layer: &Int16Layer, row_log: u8, tokens: 
         experts.map_or(1, |experts| experts.count),
     ]
     .map(u128::from);
-    let padded_rows = TokenBlocks::blocks(tokens).rows();
-    let rows = ShortBlock::for_tokens(tokens).map_or(padded_rows, ShortBlock::proved_rows) as u128;
+    let inherited = rows.inherited as u128;
+    let rows = rows.own as u128;
     let latents = layer
         .features()
         .latents
         .map_or(0, |latents| latents.width() as u128);
     let activations = rows * (width + latents + active * inner + heads * (head_dim + rows));
+    // An inherited key has a score with every row, and two cells for each channel of a key head.
+    let activations =
+        activations + inherited * (rows * heads + u128::from(model.kv_heads) * head_dim / 4);
     let padding = 1 << row_log.min(32);
     let weights = width * (4 * heads * head_dim + 3 * stored * inner)
         + latents * (width + 3 * heads * head_dim)

@@ -110,13 +110,18 @@ impl GroupProof {
     pub fn write(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_felts(&mut out, self.boundaries.iter().flatten());
+        self.write_body(&mut out);
+        out
+    }
+
+    /// Appends the group's bytes as they appear in a proof.
+    pub(in crate::verifier) fn write_body(&self, out: &mut Vec<u8>) {
         for span in &self.spans {
-            span.write(&mut out);
+            span.write(out);
         }
         if let Some(opening) = &self.opening {
-            opening.write(&mut out);
+            opening.write(out);
         }
-        out
     }
 }
 

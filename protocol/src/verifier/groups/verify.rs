@@ -6,16 +6,17 @@ use super::{Group, ProofLayout, SpanProof};
 use crate::field::QM31;
 use crate::transcript::{Digest, HashSuite, Machine, Seed, Transcript};
 use crate::verifier::bytes::Reader;
+use crate::verifier::continued::StateOracle;
 use crate::verifier::error::VerifyError;
 use crate::verifier::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 use crate::verifier::joint::{GroupOracles, TreeLayout};
-use crate::verifier::opening::{QueryMachine, ReducedOracleOn};
+use crate::verifier::opening::{OpeningProof, OpeningShape, QueryMachine, ReducedOracleOn};
 use crate::verifier::proof::Header;
 use crate::verifier::registration::Registration;
 use crate::verifier::seed::absorb_closing;
 use crate::verifier::source::{ProofSource, malformed};
 use crate::verifier::span::SpanInstance;
-use crate::verifier::statement::LazyStatement;
+use crate::verifier::statement::{LazyStatement, StatementView};
 use crate::verifier::statement_data::StatementData;
 use crate::verifier::{earlier_formats, soundness};
 
@@ -103,13 +104,19 @@ impl<'a, M: QueryMachine> GroupInstance<'a, M> {
     /// bits.
     ///
     /// # Errors
-    /// [`VerifyError`] if the weights are hidden, the bytes are malformed, or a check is known to fail.
+    /// [`VerifyError`] if the weights are hidden, the proof is a continued one, the bytes are
+    /// malformed, or a check is known to fail.
     ///
     /// # Soundness
     /// As [`Group::verify_piece`].
     pub fn verify(&self, reader: &mut Reader<'_>) -> Result<f64, VerifyError> {
         if self.model.epoch.is_some() {
             return Err(VerifyError::Hiding);
+        }
+        // A recording machine would have the roots of the states as constants.
+        if self.statement.link().is_some() {
+            let reason = "a continued proof cannot be compressed";
+            return Err(VerifyError::Input(reason.to_owned()));
         }
         let claims = &mut Vec::<ReducedOracleOn<M>>::new();
         verify_group(self, claims, reader).map(|(_, bits)| bits)
@@ -190,7 +197,19 @@ pub(in crate::verifier) fn verify_spans<M: Machine>(
             built.weight_rows.clone(),
             circuit.function_claims() > 0,
         );
-        let mut proof = parts.span(&|reader| SpanProof::read(reader, circuit, &params))?;
+        // In a link of a continued proof, the span also opens its layers' keys and values.
+        let states = StateOracle::of_span(model, statement, span.clone());
+        states.iter().for_each(|state| oracles.push_state(state));
+        let state_shape = OpeningShape {
+            params,
+            oracles: states.iter().map(StateOracle::shape).collect(),
+        };
+        let mut proof = parts.span(&|reader| {
+            let mut proof = SpanProof::read(reader, circuit, &params)?;
+            let state_rounds = OpeningProof::read_rows(reader, &state_shape)?.rows;
+            proof.opening.rows.extend(state_rounds);
+            Ok(proof)
+        })?;
         let own = SpanInstance {
             model,
             statement,
@@ -238,7 +257,7 @@ pub(in crate::verifier) fn verify_opening<M: Machine>(
         expected: 1,
     })?;
     claims.open(transcript, model, layout, &opening)?;
-    let budget = soundness::opening_budget(model, model.segments(&statement.input));
+    let budget = soundness::opening_budget_of(model, statement.text());
     Ok(soundness::minimum(&budget))
 }
 
@@ -305,7 +324,7 @@ impl Group {
         model: &Registration<'_>,
         statement: &LazyStatement,
     ) -> Result<Digest, VerifyError> {
-        let layout = model.layout(statement.input.tokens());
+        let layout = model.layout_of(statement.text());
         let is_own_group =
             model.earlier_format.is_none() && layout.groups().get(self.index()) == Some(self);
         let registered = model.groups.get(self.index()).filter(|_| is_own_group);

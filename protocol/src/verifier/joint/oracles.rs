@@ -2,6 +2,7 @@
 
 use crate::circuit::Segments;
 use crate::transcript::Digest;
+use crate::verifier::continued::{StateOracle, StateTree};
 use crate::verifier::registration::Registration;
 
 /// The oracles of one group, in the order of its opening.
@@ -22,6 +23,8 @@ pub(super) enum GroupOracle {
     SameWeights(usize),
     /// The function tables, or a span's values.
     Whole,
+    /// The keys and values of a span's layers, with the rows of each layer, like its weights.
+    State(StateTree, Vec<usize>),
 }
 
 impl GroupOracles {
@@ -49,5 +52,12 @@ impl GroupOracles {
         self.oracles
             .extend(opens_tables.then_some(GroupOracle::Whole));
         self.oracles.push(GroupOracle::Whole);
+    }
+
+    /// Adds an oracle of the last span's keys and values.
+    #[doc(hidden)]
+    pub fn push_state(&mut self, state: &StateOracle) {
+        let rows = vec![state.layer_rows; state.layers.len()];
+        self.oracles.push(GroupOracle::State(state.tree, rows));
     }
 }

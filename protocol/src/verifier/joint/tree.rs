@@ -4,6 +4,7 @@ use super::oracles::{GroupOracle, GroupOracles};
 use crate::circuit::Segments;
 use crate::field::M31;
 use crate::transcript::{Digest, HashSuite};
+use crate::verifier::continued::StateTree;
 use crate::verifier::merkle::{self, MerkleError};
 use crate::verifier::opening::{OpeningError, OpeningParams, TreeOpening};
 use std::ops::Range;
@@ -46,6 +47,19 @@ impl TreeLayout<'_> {
         }
     }
 
+    /// Returns the tree of an oracle of keys and values. Two oracles share a tree only if this and
+    /// their roots are equal.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn state_tree(self, oracle: usize) -> Option<StateTree> {
+        if let Self::Group(group) = self
+            && let Some(&GroupOracle::State(tree, _)) = group.oracles.get(oracle)
+        {
+            return Some(tree);
+        }
+        None
+    }
+
     /// Returns the root of the function tables if all segments share their opening.
     fn shared_tables(self) -> Option<Digest> {
         match self {
@@ -66,7 +80,8 @@ impl TreeLayout<'_> {
     ) -> Vec<Range<usize>> {
         // Every symbol must enter a part, so the layers' rows must fill a position exactly.
         let counts = if let Self::Group(group) = self
-            && let Some(GroupOracle::Weights(layers)) = group.oracles.get(oracle)
+            && let Some(GroupOracle::Weights(layers) | GroupOracle::State(_, layers)) =
+                group.oracles.get(oracle)
             && params.salt == 0
             && layers.iter().sum::<usize>() == rows
         {
@@ -199,7 +214,9 @@ pub(in crate::verifier) fn verify_oracles<'a, S: HashSuite>(
     let mut all_symbols = Vec::with_capacity(oracles.len());
     for (oracle, (&(root, rows), opening)) in oracles.iter().zip(openings).enumerate() {
         let reject = |source| Err(OpeningError::Oracle { oracle, source });
-        let known_tree = trees.iter().position(|tree| tree.root == root);
+        let state = layout.state_tree(oracle);
+        let known_tree = (trees.iter())
+            .position(|tree| tree.root == root && layout.state_tree(tree.first) == state);
         let index = known_tree.unwrap_or_else(|| {
             trees.push(OpenedTree {
                 root,

@@ -222,15 +222,15 @@ impl<D: Device> CudaBackend<D> {
         }
     }
 
-    /// Builds the attention mask, indexed by (row, head, key), with as many keys as rows. An entry
-    /// says whether the row may attend to the key.
+    /// Builds the attention mask, indexed by (row, head, key), with a key for each entry of
+    /// `visible`. An entry says whether the row may attend to the key.
     fn attention_mask(
         &self,
         token_log: usize,
         heads_log: usize,
         visible: &[(u32, u32)],
     ) -> PreparedSource<D> {
-        let len = 1usize << (2 * token_log + heads_log);
+        let len = visible.len().max(1 << token_log) << (token_log + heads_log);
         let mut range_bounds: Vec<u32> = visible
             .iter()
             .flat_map(|&(first, end)| [first, end])

@@ -12,15 +12,19 @@ use obelysk_cuda::metered::{Metered, Times};
 use obelysk_cuda::{CudaBackend, Device, DeviceError};
 use obelysk_model::WeightSource;
 use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::circuit::continued::Answer;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Proof;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
+use obelysk_protocol::verifier::{Checkpoint, VerifyError};
+use obelysk_shard::continued::{self, ProvedChain, TextState};
 use obelysk_shard::job::{Backend, JobError, LoadedModel};
 use obelysk_shard::local::{self, Phases, Progress, ProverDevice};
 use obelysk_shard::registration::{
     Codewords, RegisterError, WeightEncoder, register_with_codewords,
 };
+use std::ops::Range;
 use std::path::Path;
 
 #[doc(hidden)]
@@ -61,10 +65,47 @@ pub trait Prover {
     ) -> Result<(Proof, Phases), JobError> {
         self.prove(&job.input(), mode, progress)
     }
+
+    /// Makes a continued proof, as [`continued::prove_chain`] describes.
+    ///
+    /// # Errors
+    /// Same as [`Prover::prove`]; also fails if the model's proofs cannot be continued.
+    #[doc(hidden)]
+    fn prove_chain(
+        &self,
+        _answer: &Answer,
+        _parent: Option<&TextState>,
+        _links: &[Range<usize>],
+        _progress: &Progress<'_>,
+    ) -> Result<ProvedChain, JobError> {
+        Err(cannot_continue())
+    }
+
+    /// Computes the keys and values of a checkpoint again, so that a proof can continue it.
+    ///
+    /// # Errors
+    /// Fails if the model does not give this checkpoint, or its proofs cannot be continued.
+    #[doc(hidden)]
+    fn restore_state(&self, _checkpoint: &Checkpoint) -> Result<TextState, JobError> {
+        Err(cannot_continue())
+    }
+}
+
+fn cannot_continue() -> JobError {
+    VerifyError::Input("this prover cannot make continued proofs".to_owned()).into()
 }
 
 /// A prover for public weights, with the model loaded once per backend.
 struct LocalProver<S: HashSuite, B: Backend>(Vec<(B, LoadedModel<S, B>)>);
+
+impl<S: HashSuite, B: Backend> LocalProver<S, B> {
+    fn devices(&self) -> Vec<ProverDevice<'_, S, B>> {
+        let loaded = self.0.iter();
+        loaded
+            .map(|(backend, model)| ProverDevice { backend, model })
+            .collect()
+    }
+}
 
 impl<S: HashSuite, B: Backend> Prover for LocalProver<S, B> {
     fn prove(
@@ -73,12 +114,22 @@ impl<S: HashSuite, B: Backend> Prover for LocalProver<S, B> {
         mode: Mode,
         progress: &Progress<'_>,
     ) -> Result<(Proof, Phases), JobError> {
-        let devices: Vec<_> = self
-            .0
-            .iter()
-            .map(|(backend, model)| ProverDevice { backend, model })
-            .collect();
-        local::prove_across_devices(&devices, input, mode, progress)
+        local::prove_across_devices(&self.devices(), input, mode, progress)
+    }
+
+    fn prove_chain(
+        &self,
+        answer: &Answer,
+        parent: Option<&TextState>,
+        links: &[Range<usize>],
+        progress: &Progress<'_>,
+    ) -> Result<ProvedChain, JobError> {
+        continued::prove_chain(&self.devices(), answer, parent, links, progress)
+    }
+
+    fn restore_state(&self, checkpoint: &Checkpoint) -> Result<TextState, JobError> {
+        let (backend, model) = self.0.first().ok_or(JobError::Place)?;
+        TextState::restore(backend, model, checkpoint)
     }
 }
 

@@ -5,7 +5,7 @@
 use super::super::ColumnBuilder;
 use super::features::{fill_latents, fill_projection_norm, fill_qk_norm};
 use super::row_blocks::TraceRows;
-use super::{fill_branch_input, fill_projection, scores};
+use super::{fill_branch_input, fill_projection, scores, state};
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
 use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
 use obelysk_protocol::circuit::passes::VisibleKeys;
@@ -53,6 +53,9 @@ pub(super) fn fill(
     if model.rotates() {
         builder.set_cells(rows, "q.turn", "", &trace.turned[0]);
         builder.set_cells(key_rows, "k.turn", "", &trace.turned[1]);
+    }
+    if let Some(trace) = &feature_trace.state {
+        state::fill(builder, model, rows, trace);
     }
     scores::fill(builder, model, spec, keys, rows, trace, feature_trace);
     fill_branch_input(

@@ -7,23 +7,23 @@ use super::features::fill_soft_cap;
 use super::row_blocks::{Run, TraceRows, runs};
 use obelysk_model::infer::int16::Int16HeadTrace;
 use obelysk_parallel::prelude::*;
+use obelysk_protocol::circuit::TokenBlocks;
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{Bias, Int16Model};
 use obelysk_protocol::circuit::input::CheckedRow;
 use obelysk_protocol::circuit::int16::{ABSENT, GAP_LOGS, ScoreCapTable, best_offset};
-use obelysk_protocol::circuit::lists::{self, HeadRow, LogitBounds, MASS_GAP_LOGS, MassTable};
-use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
+use obelysk_protocol::circuit::lists::{HeadRow, LogitBounds, MASS_GAP_LOGS, MassTable};
 use obelysk_protocol::field::M31;
 
 /// Fills the head's columns for the rows whose next token is proved.
 pub(super) fn fill(
     builder: &mut ColumnBuilder<'_>,
     model: &Int16Model,
-    input: &PublicInput,
+    text: Text<'_>,
     trace: &Int16HeadTrace,
 ) {
     // Malformed lists have no circuit. Without rows, the builder reports the unfilled columns.
-    let (Ok(head_rows), Ok(bounds)) = (lists::head_rows(input), LogitBounds::new(model, input))
-    else {
+    let (Ok(head_rows), Ok(bounds)) = (text.head_rows(), LogitBounds::new(model, text)) else {
         return;
     };
     let checked_rows: Vec<CheckedRow> = head_rows.iter().map(|row| row.checked).collect();

@@ -15,17 +15,21 @@ mod norm;
 mod row_blocks;
 mod scores;
 mod softmax;
+mod state;
 
 use super::{ColumnBuilder, WitnessError, WitnessParts};
 use obelysk_model::infer::int16::{
     FeatureTrace, Int16EmbedTrace, Int16HeadTrace, Int16LayerTrace, ProjectionTrace,
     ResidualAddTrace,
 };
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, ResidualProjection};
 use obelysk_protocol::circuit::{Circuit, PublicInput, TokenBlocks};
 use obelysk_protocol::field::M31;
 use row_blocks::{CellWriter, RowBlock, TraceRows, mapped, narrowed, runs};
 use std::convert::identity;
+
+pub(crate) use state::state_cells;
 
 #[doc(hidden)]
 pub use crate::compat::witness_int16::*;
@@ -68,7 +72,14 @@ pub fn columns(
     trace: Trace<'_>,
 ) -> Result<Vec<Vec<M31>>, WitnessError> {
     let features = &FeatureTrace::default();
-    witness_parts(model, circuit, input, trace, features, WitnessParts::ALL)
+    witness_parts(
+        model,
+        circuit,
+        input.into(),
+        trace,
+        features,
+        WitnessParts::ALL,
+    )
 }
 
 /// Like [`columns`], but leaves the multiplicity columns empty. It therefore also accepts a false
@@ -97,10 +108,25 @@ pub fn columns_with_features(
     trace: Trace<'_>,
     features: &FeatureTrace,
 ) -> Result<Vec<Vec<M31>>, WitnessError> {
+    columns_of_text(model, circuit, input.into(), trace, features)
+}
+
+/// Like [`columns_with_features`], also for a link of a continued proof.
+///
+/// # Errors
+/// As [`columns_with_features`].
+#[doc(hidden)]
+pub fn columns_of_text(
+    model: &Int16Model,
+    circuit: &Circuit,
+    text: Text<'_>,
+    trace: Trace<'_>,
+    features: &FeatureTrace,
+) -> Result<Vec<Vec<M31>>, WitnessError> {
     witness_parts(
         model,
         circuit,
-        input,
+        text,
         trace,
         features,
         WitnessParts::UNCOUNTED,
@@ -111,11 +137,12 @@ pub fn columns_with_features(
 pub(crate) fn witness_parts(
     model: &Int16Model,
     circuit: &Circuit,
-    input: &PublicInput,
+    text: Text<'_>,
     trace: Trace<'_>,
     features: &FeatureTrace,
     mut parts: WitnessParts,
 ) -> Result<Vec<Vec<M31>>, WitnessError> {
+    let input = text.input;
     // The columns of a soft cap are filled from a sum.
     parts.has_sums |= match trace {
         Trace::Embed(_) => false,
@@ -153,7 +180,7 @@ pub(crate) fn witness_parts(
         } => {
             builder.set_cells(rows, "input.x", "", x);
             builder.set_cells(rows, "input.u", "", norm);
-            head::fill(&mut builder, model, input, trace);
+            head::fill(&mut builder, model, text, trace);
         }
     }
     builder.finish()

@@ -12,6 +12,8 @@ use bytemuck::cast_slice_mut;
 use obelysk_model::infer::int16::{AttentionScores, FeatureTrace, Int16LayerTrace};
 use obelysk_model::wide;
 use obelysk_parallel::prelude::*;
+use obelysk_protocol::circuit::TokenBlocks;
+use obelysk_protocol::circuit::continued::PAGE_LOG;
 use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
 use obelysk_protocol::circuit::int16::ScoreCapTable;
 use obelysk_protocol::circuit::passes::VisibleKeys;
@@ -32,16 +34,29 @@ pub(super) fn fill(
     feature_trace: &FeatureTrace,
 ) {
     let cap = spec.features.score_cap.map(ScoreCapTable::new);
-    let inputs = ScoreInputs {
-        trace,
+    let own = KeySet {
         products: (trace.scores.is_empty())
             .then(|| AttentionScores::new(model, rows.log, trace, feature_trace)),
-        visible_keys: &keys.ranges,
-        rows,
-        key_rows: TraceRows {
+        visible: &keys.ranges,
+        rows: TraceRows {
             count: keys.blocks.len(),
             ..rows
         },
+    };
+    let inherited = feature_trace.state.as_ref().map(|state| KeySet {
+        products: AttentionScores::of_inherited(model, rows.log, trace, feature_trace),
+        visible: &state.visible,
+        rows: TraceRows::whole(TokenBlocks {
+            log: PAGE_LOG,
+            count: state.inherited.pages().len(),
+        }),
+    });
+    let key_blocks = own.rows.count + inherited.as_ref().map_or(0, |pages| pages.rows.count);
+    let inputs = ScoreInputs {
+        trace,
+        own,
+        inherited,
+        rows,
         heads: 1 << model.order().low_log(),
         sinks: &spec.features.sinks,
         shift: spec.score_shift,
@@ -52,7 +67,7 @@ pub(super) fn fill(
     let mut pairs = Vec::new();
     for block in 0..rows.count {
         for group in 0..groups {
-            let all = (0..keys.blocks.len()).map(|keys| BlockPair::new(block, group, keys));
+            let all = (0..key_blocks).map(|keys| BlockPair::new(block, group, keys));
             pairs.extend(all.filter(|pair| builder.has_column(&pair.column_name("p"))));
         }
     }
@@ -73,6 +88,7 @@ struct BlockPair {
     name: String,
     block: usize,
     group: usize,
+    /// The inherited pages are numbered after the token blocks.
     key_block: usize,
     /// The columns [`SoftmaxTables::COLUMNS`]. A lean layer's `beyond` is empty.
     cells: [Vec<M31>; 4],
@@ -99,15 +115,21 @@ impl BlockPair {
     }
 }
 
+/// The keys of a proof's own token blocks, or those of the pages that a link inherits.
+struct KeySet<'a> {
+    /// The source of the scores, unless the trace has them.
+    products: Option<AttentionScores>,
+    /// The range of these keys that each query may attend to.
+    visible: &'a [(u32, u32)],
+    rows: TraceRows,
+}
+
 /// The inputs from which the score columns of all heads are computed.
 struct ScoreInputs<'a> {
     trace: &'a Int16LayerTrace,
-    /// The source of the scores, unless the trace has them.
-    products: Option<AttentionScores>,
-    /// The range of keys that each query may attend to.
-    visible_keys: &'a [(u32, u32)],
+    own: KeySet<'a>,
+    inherited: Option<KeySet<'a>>,
     rows: TraceRows,
-    key_rows: TraceRows,
     /// Number of heads in a block of heads.
     heads: usize,
     sinks: &'a [i32],
@@ -117,13 +139,21 @@ struct ScoreInputs<'a> {
 }
 
 impl ScoreInputs<'_> {
+    /// Returns the set that has a pair's keys, and their rows in it.
+    fn keys_of(&self, pair: &BlockPair) -> (&KeySet<'_>, Range<usize>) {
+        let page = pair.key_block.checked_sub(self.own.rows.count);
+        let (set, block) =
+            (self.inherited.as_ref().zip(page)).unwrap_or((&self.own, pair.key_block));
+        (set, set.rows.rows_of(block))
+    }
+
     /// Computes the cells of all pairs in parallel, and reports their lookups to the builder.
     fn fill_pairs(&self, builder: &mut ColumnBuilder<'_>, pairs: &mut [BlockPair]) {
         // A lookup that is shorter than a token block repeats its rows, and is counted later. Only
         // a short block's pair with itself can be that small.
         let is_counted = |pair: &BlockPair| {
-            let log = self.rows.log_of(pair.block) + self.key_rows.log_of(pair.key_block);
-            self.heads << log >= 1 << self.rows.log
+            let keys = self.keys_of(pair).1.len();
+            (self.heads * keys) << self.rows.log_of(pair.block) >= 1 << self.rows.log
         };
         let counted = pairs.iter().filter(|pair| is_counted(pair));
         let lookups = builder.lookups_to_count(counted.map(|pair| pair.column_name("index")));
@@ -135,7 +165,8 @@ impl ScoreInputs<'_> {
         let [exp, overflow] = [exp, overflow].map(|lookup| circuit.lookups[lookup].table);
         let overflow_log = circuit.tables[overflow].log_size;
         // Each task counts into its own tables, so it should have more scores than those have rows.
-        let scores_per_pair = self.heads << (2 * self.rows.log);
+        let longest = pairs.iter().map(|pair| self.keys_of(pair).1.len()).max();
+        let scores_per_pair = (self.heads * longest.unwrap_or(1)) << self.rows.log;
         let min_pairs = ((2 << overflow_log) / scores_per_pair)
             .max(pairs.len() / (4 * rayon::current_num_threads()));
         let new_counts = || SoftmaxCounts::new(overflow_log);
@@ -157,7 +188,7 @@ impl ScoreInputs<'_> {
     /// Computes the cells of a pair. Where a query does not see a key, only the score is not zero.
     fn fill_pair(&self, pair: &mut BlockPair, mut counts: Option<&mut SoftmaxCounts>) {
         let queries = self.rows.rows_of(pair.block);
-        let keys = self.key_rows.rows_of(pair.key_block);
+        let (key_set, keys) = self.keys_of(pair);
         let width = self.heads * queries.len();
         let new_column = || crate::unfilled::vec(width * keys.len());
         pair.cells = SoftmaxTables::COLUMNS.map(|name| {
@@ -169,7 +200,7 @@ impl ScoreInputs<'_> {
         pair.scores = pair.needs_scores.then(new_column).unwrap_or_default();
         pair.sums = [vec![0; width], vec![0; width]];
         let lambda = self.normalisers(pair);
-        let visible_keys = &self.visible_keys[queries.clone()];
+        let visible_keys = &key_set.visible[queries.clone()];
         let mut tile = vec![0; KEYS_PER_TILE.min(keys.len()) * width];
         let mut scratch = vec![0; 2 * queries.len()];
         for first_key in keys.clone().step_by(KEYS_PER_TILE) {
@@ -219,12 +250,12 @@ impl ScoreInputs<'_> {
         out.fill(0);
         for (i, head) in self.heads_of(pair).enumerate() {
             let out = &mut out[i * queries.len()..];
-            if let Some(products) = &self.products {
+            if let Some(products) = &self.keys_of(pair).0.products {
                 products.add(head, pair.block, keys.clone(), out, width);
                 continue;
             }
             for (key, out) in keys.clone().zip(out.chunks_mut(width)) {
-                let start = (head * self.key_rows.rows() + key) * self.visible_keys.len();
+                let start = (head * self.own.rows.rows() + key) * self.own.visible.len();
                 out[..queries.len()].copy_from_slice(&self.trace.scores[start..][queries.clone()]);
             }
         }
@@ -237,7 +268,7 @@ impl ScoreInputs<'_> {
     /// Returns the normalisers of a pair, indexed by `[head][query]`.
     fn normalisers(&self, pair: &BlockPair) -> Vec<i32> {
         let of_head = |head: usize| {
-            &self.trace.lambda[head * self.visible_keys.len()..][self.rows.rows_of(pair.block)]
+            &self.trace.lambda[head * self.own.visible.len()..][self.rows.rows_of(pair.block)]
         };
         self.heads_of(pair)
             .map(of_head)

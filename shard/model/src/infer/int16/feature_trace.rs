@@ -2,6 +2,7 @@
 //! complement the layer's own trace and use the same layout: channel `c` of row `t` is at
 //! `c * rows + t`.
 
+use super::pages::StateTrace;
 use super::trace::{NormTrace, ProjectionTrace, ResidualAddTrace};
 use obelysk_protocol::circuit::Pass;
 use obelysk_protocol::circuit::descriptor::{Latents, NormSpec};
@@ -26,6 +27,9 @@ pub struct FeatureTrace {
     pub latents: Option<LatentsTrace>,
     /// The short block with which this trace and the layer's end, if its dropped rows were skipped.
     pub short_block: Option<ShortBlock>,
+    /// The keys and values of the whole text, in a link of a continued proof.
+    #[doc(hidden)]
+    pub state: Option<StateTrace>,
 }
 
 /// Trace of the latents.

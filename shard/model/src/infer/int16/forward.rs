@@ -16,6 +16,7 @@ use super::{LogitCap, padded_rows, shape};
 use crate::biases::Biases;
 use crate::weights::{Matrix, SegmentWeights};
 use obelysk_parallel::prelude::*;
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{
     Bias, Int16Model, LayerParams, NormSpec, ResidualProjection,
 };
@@ -33,9 +34,23 @@ pub fn embed(
     weights: &SegmentWeights,
     input: &PublicInput,
 ) -> Result<Int16EmbedTrace, InferError> {
+    embed_text(descriptor, weights, input.into())
+}
+
+/// Like [`embed`], also for a link of a continued proof.
+///
+/// # Errors
+/// Same as [`embed`].
+pub fn embed_text(
+    descriptor: &Int16Model,
+    weights: &SegmentWeights,
+    text: Text<'_>,
+) -> Result<Int16EmbedTrace, InferError> {
+    let input = text.input;
+    shape::check_positions(descriptor, text)?;
     shape::check_input(descriptor, input)?;
     shape::check_matrices(descriptor, weights, 0)?;
-    let rows: Vec<(u32, u32)> = input
+    let rows: Vec<(u32, u32)> = text
         .rows()
         .iter()
         .map(|row| (row.id, row.position))
@@ -71,10 +86,25 @@ pub fn head_cached(
     input: &PublicInput,
     cache: Option<&ProductCache>,
 ) -> Result<Int16HeadTrace, InferError> {
+    head_of_text(descriptor, weights, x, input.into(), cache)
+}
+
+/// Like [`head_cached`], also for a link of a continued proof.
+///
+/// # Errors
+/// Same as [`head`].
+pub fn head_of_text(
+    descriptor: &Int16Model,
+    weights: &SegmentWeights,
+    x: &[i32],
+    text: Text<'_>,
+    cache: Option<&ProductCache>,
+) -> Result<Int16HeadTrace, InferError> {
+    let input = text.input;
     shape::check_input(descriptor, input)?;
     let rows = padded_rows(input);
     shape::check_head(descriptor, weights, x, rows)?;
-    let (checked, noise): (Vec<u32>, Vec<_>) = input
+    let (checked, noise): (Vec<u32>, Vec<_>) = text
         .checked()
         .iter()
         .map(|c| (c.row, sampling_noise(descriptor, c)))

@@ -1,7 +1,7 @@
 //! Runs one layer of the fast forward pass, on all token blocks or on those of one pass.
 
-use super::super::InferError;
 use super::super::products::{ProductCache, ProofProducts};
+use super::super::{InferError, check_size};
 use super::attention::{Attended, attention};
 use super::decode::min_rows_per_task;
 use super::experts::Mixture;
@@ -10,17 +10,19 @@ use super::features::{ScoreScale, coarsen, post_norm, qk_norm, value_norm};
 use super::forward::{
     activate, add_biases, add_to_stream, gated_product, norm, round_accumulator, split_limbs,
 };
+use super::pages::{LayerState, StateTrace};
 use super::range::{Overflow, RangeMonitor};
 use super::rope::{rotate_heads, rotations};
 use super::scores::{AttentionScores, queries_and_keys, unrotated_queries_and_keys};
+use super::shape;
 use super::state::{input_norm_of_rows, row_range};
 use super::trace::{Int16LayerTrace, ProjectionTrace, ResidualAddTrace};
-use super::{positions_of, shape};
 use crate::biases::Biases;
 use crate::gains;
 use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
 use crate::wide;
 use obelysk_parallel::prelude::*;
+use obelysk_protocol::circuit::continued::{PAGE_TOKENS, Text};
 use obelysk_protocol::circuit::descriptor::{
     Bias, FeatureMatrix, Int16Model, LayerParams, ResidualProjection,
 };
@@ -114,13 +116,71 @@ pub fn layer_without_scores(
     cache: Option<&ProductCache>,
     short_block: Option<ShortBlock>,
 ) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
+    let rows = PassRows {
+        text: input.into(),
+        parent: &LayerState::default(),
+        short_block,
+    };
+    run_pass(descriptor, pass, weights, state, rows, cache)
+}
+
+/// Like [`layer_without_scores`], for the own rows of a link of a continued proof. `parent` has this
+/// layer's keys and values of the inherited rows, and the trace of the features gets those of all.
+///
+/// # Errors
+/// Same as [`layer`]; also fails if `parent` lacks rows.
+pub fn layer_of_link(
+    descriptor: &Int16Model,
+    index: usize,
+    weights: &SegmentWeights,
+    state: &[i32],
+    text: Text<'_>,
+    parent: &LayerState,
+    cache: Option<&ProductCache>,
+) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
+    let pass = Pass::whole(index, text.input.tokens());
+    let rows = PassRows {
+        text,
+        parent,
+        short_block: None,
+    };
+    run_pass(descriptor, &pass, weights, state, rows, cache)
+}
+
+/// The rows of a pass, and the keys and values before them.
+#[derive(Clone, Copy)]
+struct PassRows<'a> {
+    text: Text<'a>,
+    parent: &'a LayerState,
+    short_block: Option<ShortBlock>,
+}
+
+fn run_pass(
+    descriptor: &Int16Model,
+    pass: &Pass,
+    weights: &SegmentWeights,
+    state: &[i32],
+    rows: PassRows<'_>,
+    cache: Option<&ProductCache>,
+) -> Result<(Int16LayerTrace, FeatureTrace), InferError> {
+    let PassRows {
+        text,
+        parent,
+        short_block,
+    } = rows;
+    let input = text.input;
     let spec = &shape::check_pass(descriptor, pass, weights, state, input)?;
+    if spec.has_attention() {
+        let pages = text.inherited().div_ceil(PAGE_TOKENS);
+        check_size("inherited pages", parent.pages().len().min(pages), pages)?;
+    }
     let state_rows = short_block.map_or(pass.tokens.rows(), ShortBlock::proved_rows);
     let rows = pass.rows().start..pass.rows().end.min(state_rows);
     let mut layer = LayerPass {
         pass,
         descriptor,
         spec,
+        parent,
         matrices: LayerMatrices::new(
             descriptor,
             &descriptor.layers[pass.layer],
@@ -137,7 +197,7 @@ pub fn layer_without_scores(
     };
     layer.run(
         &row_range(state, pass.tokens.rows(), &(0..state_rows)),
-        input,
+        text,
     );
     layer.feature_trace.short_block = short_block;
     layer.feature_trace.pass = (rows.len() < state_rows).then(|| pass.clone());
@@ -178,11 +238,50 @@ fn map_channels<T: Copy + Default + Send + Sync>(
     values
 }
 
+/// Runs attention over a link's inherited rows and its own, of which each row sees those in
+/// `own_keys`. Also returns the keys and values of the whole text.
+fn attend_after(
+    descriptor: &Int16Model,
+    spec: &LayerParams<'_>,
+    text: Text<'_>,
+    parent: &LayerState,
+    [q, k, v]: [&[i16]; 3],
+    own_keys: &[(u32, u32)],
+) -> (Attended, StateTrace) {
+    let inherited = text.inherited();
+    let visible = text.inherited_keys(spec.window);
+    // No row sees an earlier key than the first row does.
+    let seen = visible[0].0 as usize..inherited;
+    let channels = k.len() / own_keys.len();
+    let all_keys = parent.followed_by(0, channels, &seen, k);
+    let all_values = parent.followed_by(1, channels, &seen, v);
+    // A row that sees an inherited key sees all own keys up to itself, so its range has no hole.
+    let joined = |(&(first, _), &(own_first, end)): (&(u32, u32), &(u32, u32))| {
+        (
+            first - seen.start as u32 + own_first,
+            seen.len() as u32 + end,
+        )
+    };
+    let ranges: Vec<_> = visible.iter().zip(own_keys).map(joined).collect();
+    let scale = ScoreScale::new(spec);
+    let attended = attention(descriptor, &scale, [q, &all_keys, &all_values], &ranges);
+    let rows = inherited..text.end();
+    let trace = StateTrace {
+        inherited: LayerState::new(parent.pages()[..inherited.div_ceil(PAGE_TOKENS)].to_vec()),
+        state: parent.continued(&rows, [k, v], own_keys.len()),
+        rows,
+        visible,
+    };
+    (attended, trace)
+}
+
 /// A layer's forward pass, whose steps fill in the traces.
 struct LayerPass<'a> {
     descriptor: &'a Int16Model,
     spec: &'a LayerParams<'a>,
     pass: &'a Pass,
+    /// The keys and values of the rows that a link inherits.
+    parent: &'a LayerState,
     matrices: LayerMatrices<'a, Matrix>,
     products: ProofProducts<'a>,
     hidden_biases: Biases,
@@ -211,7 +310,7 @@ impl LayerPass<'_> {
         )
     }
 
-    fn run(&mut self, state: &[i32], input: &PublicInput) {
+    fn run(&mut self, state: &[i32], text: Text<'_>) {
         let Self {
             descriptor,
             spec,
@@ -225,9 +324,9 @@ impl LayerPass<'_> {
         let mut x: Vec<i32> = x.iter().map(|&x| coarsen(x, shift)).collect();
         let mut post_norms = Vec::new();
         if spec.has_attention() {
-            let keys = pass.keys(input, spec.window);
+            let keys = pass.keys(text.input, spec.window);
             self.project_qkv(&keys);
-            let acc = self.attend(input, &keys);
+            let acc = self.attend(text, &keys);
             let (sum, post_norm) = self.add_branch(0, spec.o, &x, &acc);
             x.clone_from(&sum.x);
             self.trace.attn = sum;
@@ -305,7 +404,7 @@ impl LayerPass<'_> {
 
     /// Rotates the queries and keys, runs attention, and returns the accumulators of its output
     /// projection.
-    fn attend(&mut self, input: &PublicInput, keys: &VisibleKeys) -> Vec<i32> {
+    fn attend(&mut self, text: Text<'_>, keys: &VisibleKeys) -> Vec<i32> {
         let descriptor = self.descriptor;
         let key_rows = self.rows_of(&keys.blocks);
         let trace = &mut self.trace;
@@ -313,7 +412,7 @@ impl LayerPass<'_> {
             let [q, k] = unrotated_queries_and_keys(trace, &self.feature_trace);
             let tables = rotations(
                 self.spec.frequencies(descriptor),
-                &positions_of(input)[key_rows],
+                &text.positions()[key_rows],
                 descriptor.qk_part_log(),
             );
             trace.turned = [(descriptor.heads, q), (descriptor.kv_heads, k)]
@@ -321,12 +420,16 @@ impl LayerPass<'_> {
         }
         let [q, k] = queries_and_keys(descriptor, trace, &self.feature_trace);
         let value_norm = self.feature_trace.value_norm.as_ref();
-        let Attended { lambda, mix_acc } = attention(
-            descriptor,
-            &ScoreScale::new(self.spec),
-            [q, k, value_norm.map_or(&trace.qkv[2].y, |norm| &norm.u)],
-            &keys.ranges[..self.rows],
-        );
+        let v = value_norm.map_or(&trace.qkv[2].y, |norm| &norm.u);
+        let visible = &keys.ranges[..self.rows];
+        let Attended { lambda, mix_acc } = if text.prefix.is_some() {
+            let (attended, state) =
+                attend_after(descriptor, self.spec, text, self.parent, [q, k, v], visible);
+            self.feature_trace.state = Some(state);
+            attended
+        } else {
+            attention(descriptor, &ScoreScale::new(self.spec), [q, k, v], visible)
+        };
         // Drop the attention weights' 15 fractional bits, with rounding.
         trace.mix = mix_acc.iter().map(|&acc| coarsen(acc, 15) as i16).collect();
         trace.lambda = lambda;

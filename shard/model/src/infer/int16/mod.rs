@@ -19,6 +19,7 @@ mod features;
 mod forward;
 mod layer;
 pub(super) mod logits;
+mod pages;
 mod range;
 pub mod reference;
 mod rope;
@@ -33,6 +34,7 @@ mod trace;
 
 use super::InferError;
 use crate::weights::{IntegerModel, SegmentWeights};
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 
@@ -42,7 +44,13 @@ pub use feature_trace::{
 pub use features::LogitCap;
 pub(crate) use forward::head_accumulators;
 pub use forward::{embed, head, head_cached, normalised_stream};
+#[doc(hidden)]
+pub use forward::{embed_text, head_of_text};
+#[doc(hidden)]
+pub use layer::layer_of_link;
 pub use layer::{layer, layer_pass, layer_pass_cached, layer_with_features, layer_without_scores};
+#[doc(hidden)]
+pub use pages::{LayerState, StateTrace};
 pub use scores::AttentionScores;
 pub use state::{input_norm, pad_to_blocks, row_range, state_after};
 pub use trace::{
@@ -62,9 +70,7 @@ pub fn padded_rows(input: &PublicInput) -> usize {
 /// Returns the position of every row, with 0 for padding rows.
 #[must_use]
 pub fn positions_of(input: &PublicInput) -> Vec<u32> {
-    let mut positions: Vec<u32> = input.rows().iter().map(|row| row.position).collect();
-    positions.resize(padded_rows(input), 0);
-    positions
+    Text::from(input).positions()
 }
 
 /// Traces of a full forward pass.

@@ -9,6 +9,7 @@ use super::feature_trace::FeatureTrace;
 use super::trace::Int16LayerTrace;
 use crate::vector::panels::{Panels, Products};
 use obelysk_parallel::prelude::*;
+use obelysk_protocol::circuit::continued::PAGE_TOKENS;
 use obelysk_protocol::circuit::descriptor::Int16Model;
 use std::ops::Range;
 
@@ -35,7 +36,27 @@ impl AttentionScores {
         trace: &Int16LayerTrace,
         features: &FeatureTrace,
     ) -> Self {
-        let [q, k] = queries_and_keys(model, trace, features);
+        Self::of_rows(model, block_log, queries_and_keys(model, trace, features))
+    }
+
+    /// Like [`Self::new`], for the keys of all pages that a link inherits, if there are any.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_inherited(
+        model: &Int16Model,
+        block_log: usize,
+        trace: &Int16LayerTrace,
+        features: &FeatureTrace,
+    ) -> Option<Self> {
+        let inherited = &features.state.as_ref()?.inherited;
+        let channels = inherited.pages().first()?.len() / (2 * PAGE_TOKENS);
+        let tokens = 0..inherited.pages().len() * PAGE_TOKENS;
+        let [q, _] = queries_and_keys(model, trace, features);
+        let k = inherited.followed_by(0, channels, &tokens, &[]);
+        Some(Self::of_rows(model, block_log, [q, &k]))
+    }
+
+    fn of_rows(model: &Int16Model, block_log: usize, [q, k]: [&[i16]; 2]) -> Self {
         let q_layout = HeadLayout::new(model, model.heads, model.qk_part_log());
         let k_layout = HeadLayout::new(model, model.kv_heads, model.qk_part_log());
         let query_rows = q_layout.row_count(q);

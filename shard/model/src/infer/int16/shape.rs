@@ -4,6 +4,7 @@ use super::super::{InferError, check_matrix, check_size, check_vocabulary};
 use crate::gains;
 use crate::packed::PackedWeights;
 use crate::weights::{SegmentWeights, int16_segment_shapes};
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{
     Experts, Int16Model, LayerFeatures, LayerParams, MAX_TOKENS,
 };
@@ -38,6 +39,15 @@ pub(super) fn check_input(descriptor: &Int16Model, input: &PublicInput) -> Shape
         });
     }
     check_vocabulary(descriptor.vocab, input.ids.iter().copied())
+}
+
+/// Checks that the rows of a link, which follow its inherited ones, fit in the context length.
+pub(super) fn check_positions(descriptor: &Int16Model, text: Text<'_>) -> ShapeResult {
+    let max = descriptor.positions as usize;
+    match text.end() + 1 {
+        tokens if text.prefix.is_some() && tokens > max => Err(InferError::TooLong { tokens, max }),
+        _ => Ok(()),
+    }
 }
 
 /// Checks the sizes of the matrices of segment `index`.

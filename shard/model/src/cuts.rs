@@ -1,0 +1,107 @@
+//! Chooses where a continued proof is cut into links, so that each link fits a machine's memory.
+//! The cuts change no token and no checkpoint.
+
+use obelysk_protocol::circuit::TokenBlocks;
+use obelysk_protocol::circuit::continued::{Answer, PAGE_TOKENS};
+use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
+use obelysk_protocol::circuit::lists::MAX_OUTPUT_VALUES;
+use std::ops::Range;
+
+/// Links are shortened in steps of the smallest token block, and never below one.
+const ROW_STEP: usize = 64;
+/// The peak bytes for an attention score: its cells, its sum and its part of the LogUp tree.
+const SCORE_BYTES: u64 = 70;
+/// The same for one row and one channel of the stream, the queries or the feed-forward block.
+const CHANNEL_BYTES: u64 = 100;
+/// The same for one row and one logit of the head.
+const LOGIT_BYTES: u64 = 32;
+/// The same for a key or value, which is a column, a committed row and part of two oracles.
+const STATE_BYTES: u64 = 24;
+/// The most scores or logits in one segment, whose lookups must stay fewer than p.
+const MAX_CELLS: u64 = 1 << 29;
+
+/// The limits on one link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkLimits {
+    /// The memory for the values of one segment while it is proved, without weights and caches.
+    pub memory_bytes: u64,
+    /// The most new rows.
+    pub max_rows: usize,
+}
+
+/// The size of the largest segments of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LinkSize {
+    /// The scores of a layer without a window.
+    pub scores: u64,
+    /// The logits of the head.
+    pub logits: u64,
+    /// An estimate of the memory that [`LinkLimits::memory_bytes`] limits.
+    pub memory_bytes: u64,
+}
+
+impl LinkSize {
+    /// Returns the size of the link that proves `rows`, and whose head has `head_rows` rows.
+    #[must_use]
+    pub fn new(model: &Int16Model, rows: &Range<usize>, head_rows: usize) -> Self {
+        let blocks = TokenBlocks::blocks(rows.len());
+        let own = blocks.rows() as u64;
+        let inherited = rows.start.next_multiple_of(PAGE_TOKENS) as u64;
+        // A block of queries meets the blocks up to itself, and every inherited page.
+        let own_keys = (own + (1 << blocks.log)) / 2;
+        let scores = u64::from(model.heads) * own * (own_keys + inherited);
+        let inner = model.layers.iter().map(|layer| {
+            let active = layer.features().experts.map_or(1, |experts| experts.active);
+            u64::from(active) * u64::from(model.inner_width(layer))
+        });
+        let head_dim = u64::from(model.head_dim);
+        let channels =
+            u64::from(model.width) + u64::from(model.heads) * head_dim + inner.max().unwrap_or(0);
+        let state = 2 * u64::from(model.kv_heads) * head_dim * (inherited + own);
+        let layer = SCORE_BYTES * scores + CHANNEL_BYTES * channels * own + STATE_BYTES * state;
+        let logits = TokenBlocks::of_head(head_rows).rows() as u64 * model.head_outputs() as u64;
+        Self {
+            scores,
+            logits,
+            memory_bytes: layer.max(LOGIT_BYTES * logits),
+        }
+    }
+
+    fn fits(self, limits: LinkLimits) -> bool {
+        self.memory_bytes <= limits.memory_bytes && self.scores.max(self.logits) <= MAX_CELLS
+    }
+}
+
+/// Returns the rows of each link that proves `answer` after its `inherited` rows. Links are as long
+/// as the limits allow. One of a single token block is used even if it exceeds the memory.
+#[must_use]
+pub fn plan_links(
+    model: &Int16Model,
+    answer: &Answer,
+    inherited: usize,
+    limits: LinkLimits,
+) -> Vec<Range<usize>> {
+    let first_checked_row = answer.sequence().prompt as usize - 1;
+    // Log-probabilities may need a second row for each token.
+    let rows_per_token = 1 + usize::from(!answer.lists().scores.is_empty());
+    let fits = |rows: &Range<usize>| {
+        let checked = (rows.start.max(first_checked_row)..rows.end).len();
+        LinkSize::new(model, rows, rows_per_token * checked).fits(limits)
+            && answer.link(rows.clone()).0.output.len() <= MAX_OUTPUT_VALUES
+    };
+    let mut links = Vec::new();
+    let mut start = inherited;
+    while start < answer.rows() {
+        let longest = (answer.rows() - start).min(limits.max_rows.clamp(1, MAX_TOKENS));
+        // A shorter link fills its token blocks, so that only the last one has padding.
+        let shorter = (ROW_STEP..longest).step_by(ROW_STEP).rev();
+        let shorter = shorter.filter(|&rows| TokenBlocks::blocks(rows).rows() == rows);
+        let mut candidates = std::iter::once(longest).chain(shorter);
+        let rows = candidates.find(|&rows| fits(&(start..start + rows)));
+        let end = start + rows.unwrap_or(longest.min(ROW_STEP));
+        links.push(start..end);
+        start = end;
+    }
+    links
+}

@@ -1,0 +1,82 @@
+//! Commits to the keys and values of a group's layers, and prepares them for its opening.
+//!
+//! Their 16-bit pages are all that is retained. Committed rows are laid out when a step reads them.
+
+use super::value_tree::{SpanParts, ValueTreeBuilder};
+use crate::job::{Backend, LinkRun};
+use crate::kernels::CommitKernels;
+use crate::prover::commitment::CommittedValues;
+use crate::prover::group_tree::GroupTree;
+use crate::prover::joint_tree::JointTree;
+use crate::registration::code_shape;
+use crate::witness::int16::state_cells;
+use obelysk_model::infer::int16::LayerState;
+use obelysk_protocol::circuit::descriptor::Descriptor;
+use obelysk_protocol::field::M31;
+use obelysk_protocol::transcript::HashSuite;
+use obelysk_protocol::verifier::continued::StateOracle;
+
+/// Lays layers out as the rows of one oracle. Each layer starts a new row.
+fn lay_out<B: Backend>(
+    backend: &B,
+    descriptor: &Descriptor,
+    layers: &[&LayerState],
+) -> CommittedValues<B> {
+    let code = code_shape(descriptor);
+    let mut cells: Vec<M31> = Vec::new();
+    for layer in layers {
+        for page in layer.pages() {
+            cells.extend(state_cells(page));
+        }
+        cells.resize(cells.len().next_multiple_of(1 << code.h), M31::default());
+    }
+    let rows = cells.len() >> code.h;
+    CommittedValues::in_joint_tree(code, backend.base(cells), rows, None)
+}
+
+/// Returns the joint tree of a group's layers that have attention, unless there are none. Each layer
+/// has its own part of a leaf, so the tree does not depend on how a proof merges layers.
+pub(crate) fn commit_layers<S: HashSuite, B: Backend>(
+    backend: &B,
+    descriptor: &Descriptor,
+    layers: &[&LayerState],
+) -> Option<GroupTree> {
+    if layers.is_empty() {
+        return None;
+    }
+    let _span = tracing::info_span!("encode").entered();
+    let code = code_shape(descriptor);
+    let oracles = layers.iter().map(|&it| lay_out(backend, descriptor, &[it]));
+    // The CPU hashes all layers in one pass. A GPU holds one at a time.
+    if backend.own_memory().is_none() {
+        let oracles: Vec<_> = oracles.clone().collect();
+        let rows: Vec<&<B as CommitKernels>::Base> =
+            oracles.iter().map(CommittedValues::values).collect();
+        if let Some(tree) = backend.pruned_joint_tree::<S>(&rows, code) {
+            return Some(GroupTree::from_upper(JointTree::in_memory(tree)));
+        }
+    }
+    let mut builder = ValueTreeBuilder::new(code.log_n(), layers.len());
+    for oracle in oracles {
+        builder.push::<S>(backend, SpanParts::of::<S>(backend, &oracle));
+    }
+    Some(builder.finish_group::<S>(backend))
+}
+
+/// Returns the rows of a span's oracles of keys and values.
+pub(super) fn load_oracles<B: Backend>(
+    backend: &B,
+    descriptor: &Descriptor,
+    link: Option<&LinkRun<'_>>,
+    oracles: &[StateOracle],
+) -> Vec<CommittedValues<B>> {
+    let load = |oracle: &StateOracle| {
+        let link = link?;
+        let layers = oracle.layers.iter();
+        let layers: Vec<_> = layers.map(|&it| link.layer(oracle.tree, it)).collect();
+        let mut rows = lay_out(backend, descriptor, &layers);
+        rows.set_tree_root(oracle.root);
+        Some(rows)
+    };
+    oracles.iter().filter_map(load).collect()
+}
