@@ -1,7 +1,7 @@
 //! Finds the proved sequence that answers one choice of a request, and checks how it was decoded.
 
 use super::VerifiedChoice;
-use super::conversation::{Conversation, TurnDecoding};
+use super::conversation::{Conversation, TurnDecoding, greedy_tokens};
 use super::error::Mismatch;
 use super::exchange::Exchange;
 use super::replay::Replay;
@@ -135,12 +135,14 @@ impl<'a> Replay<'a> {
             if found.is_empty() || self.request.decoding.scores_prompt {
                 continue;
             }
-            let Some(all_lists) = encoded_lists.decode() else {
+            let all_lists = encoded_lists.decode();
+            if all_lists.is_none() && verdict.checkpoint().is_none() {
                 continue;
-            };
+            }
             let required = self.required_seed(index)?;
             for whole in found {
-                for turn in self.turns(index, whole, &all_lists[whole.position], required) {
+                let lists = all_lists.as_ref().map(|all| &all[whole.position]);
+                for turn in self.turns(index, whole, lists, required) {
                     let answer = self.judge(index, &turn, required);
                     match answer.and_then(|answer| self.compare_choice(&answer).map(|()| answer)) {
                         Ok(answer) => return Ok(answer),
@@ -154,12 +156,12 @@ impl<'a> Replay<'a> {
     }
 
     /// Cuts a sequence that continues a choice's prompt where its reply can end: where the request
-    /// ends it, or else before the first token that is not the model's.
+    /// ends it, or else before the first token that is not the model's. A continued proof has no `lists`.
     fn turns(
         &self,
         index: usize,
         whole: Candidate<'a>,
-        lists: &SequenceLists,
+        lists: Option<&SequenceLists>,
         required: RequiredSeed,
     ) -> Vec<Candidate<'a>> {
         let prompt = &self.prompt(index).ids;
@@ -176,11 +178,16 @@ impl<'a> Replay<'a> {
             .min(self.request.max_tokens.unwrap_or(usize::MAX));
         let requested = self.read(index, &rest[..limit]).tokens;
         let descriptor = &self.model.registered.descriptor;
-        let own = Conversation::new(descriptor, whole.ids, *whole.sequence, lists)
-            .zip(TurnDecoding::new(&self.request.decoding.sampled(resampled)))
-            .and_then(|(conversation, decoding)| {
-                conversation.own_tokens(prompt, decoding, requested)
-            });
+        let first_row = prompt.len() - whole.sequence.prompt as usize;
+        let decoding = TurnDecoding::new(&self.request.decoding.sampled(resampled));
+        let own = decoding.and_then(|decoding| match lists {
+            Some(lists) => Conversation::new(descriptor, whole.ids, *whole.sequence, lists)?
+                .own_tokens(prompt, decoding, requested),
+            None if decoding == TurnDecoding::Greedy && whole.sequence.sampling.is_none() => {
+                greedy_tokens(whole.score, first_row, requested)
+            }
+            None => None,
+        });
         let Some(own) = own else {
             return Vec::new();
         };
@@ -188,7 +195,6 @@ impl<'a> Replay<'a> {
         let mut lengths = vec![if resampled.is_some() { own } else { requested }, own];
         lengths.dedup();
         lengths.retain(|&length| length > 0);
-        let first_row = prompt.len() - whole.sequence.prompt as usize;
         let cut = |length: usize| Candidate {
             ids: &whole.ids[..prompt.len() + length],
             scores: &whole.scores[first_row..][..length],
@@ -379,6 +385,8 @@ impl<'a> Replay<'a> {
                 seed,
                 server_chose_sampling: seed != required.seed || self.declined_sampling,
                 constrained,
+                checkpoint: (candidate.verdict.checkpoint()).map(|it| hex::encode(it.id())),
+                inherited_tokens: candidate.verdict.inherited_tokens(),
                 ..Default::default()
             },
         })

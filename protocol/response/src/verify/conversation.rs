@@ -8,6 +8,7 @@ use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::lists::{self, SequenceLists, Truncation};
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
+use obelysk_protocol::verifier::CompletionScore;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 
@@ -16,7 +17,8 @@ use obelysk_protocol::verifier::proof::Header;
 pub(super) struct EncodedLists(Option<PublicInput>);
 
 impl EncodedLists {
-    /// Takes the lists from each proof's header. A proof with masks or bounds has no conversation.
+    /// Takes the lists from each proof's header. A proof with masks or bounds has no conversation,
+    /// and a continued one has its lists in several headers.
     pub fn of_all(proofs: &[&[u8]]) -> Vec<Self> {
         let read = |proof: &&[u8]| {
             let statement = Header::read(&mut Reader::new(proof)).map(|header| header.input());
@@ -31,6 +33,22 @@ impl EncodedLists {
     pub fn decode(&self) -> Option<Vec<SequenceLists>> {
         lists::decode(self.0.as_ref()?).ok()
     }
+}
+
+/// Counts the tokens of an unsampled completion, from `first_row` and up to `limit`, that are the
+/// likeliest. Returns `None` if its rows rank other values than the model's logits.
+pub(super) fn greedy_tokens(
+    score: &CompletionScore,
+    first_row: usize,
+    limit: usize,
+) -> Option<usize> {
+    let is_raw = score.masks().is_empty() && !score.decoding().is_adjusted();
+    let tokens = score.tokens().get(first_row..).filter(|_| is_raw)?;
+    let own = tokens
+        .iter()
+        .take(limit)
+        .take_while(|token| token.choice == token.id);
+    Some(own.count())
 }
 
 /// The way in which a turn's tokens are chosen.

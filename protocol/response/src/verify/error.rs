@@ -3,6 +3,7 @@
 use crate::receipt::ReceiptError;
 use crate::seed::SeedError;
 use crate::warnings::RefusedWarnings;
+use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::{Rejection, Tolerance};
 use obelysk_text::files::FileError;
 use serde_json::Value;
@@ -31,6 +32,10 @@ pub enum ResponseError {
         /// The server's explanation.
         reason: String,
     },
+    /// A proof continues the checkpoint with this id, which neither the caller nor another of the
+    /// proofs has.
+    #[error("{}", Rejection::NeedsCheckpoint(*.0))]
+    NeedsCheckpoint(Digest),
 }
 
 impl From<FileError> for ResponseError {

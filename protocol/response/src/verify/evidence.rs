@@ -5,13 +5,14 @@
 
 use super::error::{ResponseError, printable, quoted};
 use super::exchange::Exchange;
+use super::parents::ChainVerifier;
 use crate::reply::SeedSource;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_text::files::{ENCODER_FILES, FileError};
 use obelysk_text::{chat, eos};
 use serde::Serialize;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const REGISTRATION_FILE: &str = "registered.obr";
 const MANIFEST_FILE: &str = "manifest.json";
@@ -29,6 +30,8 @@ const MIN_BYTES_PER_S: u64 = 32 << 10;
 /// The parameters that ask for a conversation's proof and for the current grammar. Releases without
 /// those ignore them.
 const PREFERRED_PROOF: &str = "scope=conversation&grammar=2";
+/// The parameter that asks for a continued proof. The server may still send another.
+pub(super) const CONTINUED_PROOF: &str = "continued=true";
 
 /// Returns the names of a model's files that verifying reads, as far as the model has them.
 pub fn model_files() -> impl Iterator<Item = &'static str> {
@@ -64,6 +67,11 @@ pub struct Download {
     pub timeout_s: u64,
     /// The pause before the request.
     pub delay_s: u64,
+    /// How far the server says it has come with the proof that this request waits for, or 0. The
+    /// server is working as long as this grows from one download of this `name` to the next.
+    pub progress: u64,
+    /// The name of a file that is no longer needed. Remove it from [`Evidence::files`] first.
+    pub discard: Option<String>,
 }
 
 impl Download {
@@ -75,6 +83,8 @@ impl Download {
             max_bytes,
             timeout_s: BASE_TIMEOUT_S + max_bytes / MIN_BYTES_PER_S,
             delay_s: 0,
+            progress: 0,
+            discard: None,
         }
     }
 }
@@ -83,7 +93,11 @@ impl Download {
 pub(super) struct Collector<'a> {
     exchange: &'a Exchange,
     evidence: &'a Evidence<'a>,
-    pub missing: Vec<Download>,
+    missing: Vec<Download>,
+    /// The names of the proofs that have been compared with their announced digests.
+    hashed: BTreeSet<String>,
+    /// The name of an earlier proof, which its checkpoint now replaces.
+    pub obsolete: Option<String>,
 }
 
 impl<'a> Collector<'a> {
@@ -92,12 +106,16 @@ impl<'a> Collector<'a> {
             exchange,
             evidence,
             missing: Vec::new(),
+            hashed: BTreeSet::new(),
+            obsolete: None,
         }
     }
 
     /// Returns the number of bytes that may still be downloaded.
     fn budget(&self) -> u64 {
-        let present = self.evidence.files.values().map(|file| file.len() as u64);
+        let present = (self.evidence.files.iter())
+            .filter(|(name, _)| Some(**name) != self.obsolete.as_deref())
+            .map(|(_, file)| file.len() as u64);
         let planned = self.missing.iter().map(|download| download.max_bytes);
         present
             .chain(planned)
@@ -158,44 +176,77 @@ impl<'a> Collector<'a> {
         Ok(self.missing.is_empty().then_some(registered))
     }
 
-    /// Returns the proofs, once all are there. Answers often share one.
-    pub fn proofs(&mut self) -> Result<Option<Vec<&'a [u8]>>, ResponseError> {
+    /// Returns the proofs, once all are there. Answers often share one. With `continued`, it asks
+    /// for continued proofs, and first verifies those that they need.
+    pub fn proofs(
+        &mut self,
+        verifier: &mut ChainVerifier<'_>,
+        continued: bool,
+    ) -> Result<Option<Vec<&'a [u8]>>, ResponseError> {
         if !self.evidence.proofs.is_empty() {
             return Ok(Some(self.evidence.proofs.clone()));
         }
-        let mut proofs = BTreeMap::new();
+        let mut states = Vec::new();
+        let mut queries = Vec::new();
         for index in 0..self.exchange.choice_count {
             let id = self.exchange.proof_id(index);
-            let query = if self.needs_own_proof(index) {
-                ""
-            } else {
-                PREFERRED_PROOF
-            };
-            let Some(state) = self.proved_state(&id, query)? else {
-                continue;
-            };
-            let digest = state["file_blake3"]
-                .as_str()
-                .and_then(|digits| blake3::Hash::from_hex(digits).ok());
-            let (digest, size) = digest
-                .zip(state["file_bytes"].as_u64())
-                .ok_or_else(|| invalid_state(&state))?;
-            let name = format!("{digest}.obk");
-            let path = with_query(&format!("proofs/{id}/proof.obk"), &[query]);
-            let download = Download::get(&name, path, size);
-            if let Some(proof) = self.take(download)?
-                && proofs.insert(name, proof).is_none()
-                && blake3::hash(proof) != digest
-            {
-                return Err(ResponseError::Unavailable(format!(
-                    "the file of {id} is not the one that the server announced"
-                )));
+            let preferred = (!self.needs_own_proof(index)).then_some(PREFERRED_PROOF);
+            let parameters = preferred
+                .into_iter()
+                .chain(continued.then_some(CONTINUED_PROOF));
+            let query = parameters.collect::<Vec<_>>().join("&");
+            if let Some(state) = self.proved_state(&id, &query)? {
+                states.push((id, state));
+                queries.push(query);
             }
+        }
+        if continued && !(self.missing.is_empty() && self.verify_parents(&states, verifier)?) {
+            return Ok(None);
+        }
+        let mut proofs = BTreeMap::new();
+        for ((id, state), query) in states.iter().zip(&queries) {
+            proofs.extend(self.proof(id, query, state)?);
         }
         Ok(self
             .missing
             .is_empty()
             .then(|| proofs.into_values().collect()))
+    }
+
+    /// Returns the name and the bytes of the proof with this state, once it is there.
+    pub fn proof(
+        &mut self,
+        id: &str,
+        query: &str,
+        state: &Value,
+    ) -> Result<Option<(String, &'a [u8])>, ResponseError> {
+        let digest = state["file_blake3"]
+            .as_str()
+            .and_then(|digits| blake3::Hash::from_hex(digits).ok());
+        let (digest, size) = digest
+            .zip(state["file_bytes"].as_u64())
+            .ok_or_else(|| invalid_state(state))?;
+        let name = format!("{digest}.obk");
+        // An earlier proof can be an answer's too.
+        self.obsolete.take_if(|obsolete| *obsolete == name);
+        let path = with_query(&format!("proofs/{id}/proof.obk"), &[query]);
+        let Some(proof) = self.take(Download::get(&name, path, size))? else {
+            return Ok(None);
+        };
+        if self.hashed.insert(name.clone()) && blake3::hash(proof) != digest {
+            return Err(ResponseError::Unavailable(format!(
+                "the file of {id} is not the one that the server announced"
+            )));
+        }
+        Ok(Some((name, proof)))
+    }
+
+    /// Returns the downloads that must come before a verdict.
+    pub fn into_downloads(mut self) -> Vec<Download> {
+        if let Some(first) = self.missing.first_mut() {
+            first.discard = self.obsolete;
+        }
+        self.missing
     }
 
     /// Whether a choice's seed is only in its own proof: the server chose it, and the client did not
@@ -213,7 +264,7 @@ impl<'a> Collector<'a> {
     }
 
     /// Returns a proof's state once it is proved. Demands the proof if the request did not.
-    fn proved_state(&mut self, id: &str, query: &str) -> Result<Option<Value>, ResponseError> {
+    pub fn proved_state(&mut self, id: &str, query: &str) -> Result<Option<Value>, ResponseError> {
         let route = format!("proofs/{id}");
         let demand = Download {
             method: "POST",
@@ -236,7 +287,12 @@ impl<'a> Collector<'a> {
             "answering" | "queued" | "proving" => {
                 // One pause per round, in case the server responds without waiting.
                 let delay_s = self.missing.is_empty().into();
-                self.missing.push(Download { delay_s, ..poll });
+                let progress = state["progress"].as_f64().unwrap_or_default() as u64;
+                self.missing.push(Download {
+                    delay_s,
+                    progress,
+                    ..poll
+                });
             }
             "not_asked" | "expired" if !was_demanded => self.missing.push(demand),
             name @ ("not_asked" | "expired" | "failed") => {
@@ -257,7 +313,7 @@ fn with_query(route: &str, parameters: &[&str]) -> String {
     path.trim_end_matches(['?', '&']).to_owned()
 }
 
-fn invalid_state(state: &Value) -> ResponseError {
+pub(super) fn invalid_state(state: &Value) -> ResponseError {
     ResponseError::Unavailable(format!(
         "the server sent an invalid proof state: {}",
         quoted(state)

@@ -12,6 +12,7 @@ mod error;
 mod evidence;
 mod exchange;
 mod expected;
+mod parents;
 mod replay;
 mod verdict;
 
@@ -28,8 +29,9 @@ use crate::receipt::LogKey;
 use crate::reply::{Dialect, Kind, Terms};
 use crate::warnings::WarningPolicy;
 use evidence::Collector;
-use obelysk_protocol::verifier::{self, Tolerance, VerifyOptions};
+use obelysk_protocol::verifier::{Checkpoint, Tolerance, VerifierCache, VerifyOptions};
 use obelysk_text::files::CoveredFiles;
+use parents::ChainVerifier;
 use replay::{ProvedModel, Replay};
 use serde::Serialize;
 
@@ -65,6 +67,8 @@ pub struct ResponseOptions {
     /// The sampling that the server is expected to give a request without a temperature. Any other
     /// gives a warning. Never take it from the response.
     pub default_sampling: Option<DefaultSampling>,
+    /// Asks the server for continued proofs even if the request lacks `"continued_proofs": true`.
+    pub continued_proofs: bool,
 }
 
 impl Default for ResponseOptions {
@@ -80,6 +84,7 @@ impl Default for ResponseOptions {
             log_key: None,
             raw: false,
             default_sampling: None,
+            continued_proofs: false,
         }
     }
 }
@@ -96,7 +101,8 @@ pub enum Progress {
 }
 
 impl Exchange {
-    /// Verifies the response, or returns the downloads that must come first.
+    /// Verifies the response, or returns the downloads that must come first. It never asks the
+    /// server for a continued proof, but accepts one that is given with those that it continues.
     ///
     /// # Errors
     /// [`ResponseError::Rejected`] if the proofs do not show that the model gives this response.
@@ -104,9 +110,41 @@ impl Exchange {
     /// # Soundness
     /// The model id, and the request's seed or nonce, must not come from the server.
     pub fn verify(&self, evidence: &Evidence<'_>) -> Result<Progress, ResponseError> {
+        self.verify_proofs(evidence, &mut Vec::new(), false)
+    }
+
+    /// Like [`Self::verify`], for a caller that keeps checkpoints. It asks for continued proofs if
+    /// the request or the options do, and downloads the earlier proofs whose checkpoints are missing.
+    ///
+    /// The checkpoint of each valid proof is appended to `checkpoints`, whatever the outcome. Pass
+    /// them again with the downloads, and for later responses.
+    ///
+    /// # Errors
+    /// As [`Self::verify`], or [`ResponseError::NeedsCheckpoint`].
+    ///
+    /// # Soundness
+    /// As [`Self::verify`]. Each checkpoint must come from a proof that the caller has verified, or
+    /// have an id that it trusts.
+    pub fn verify_from(
+        &self,
+        evidence: &Evidence<'_>,
+        checkpoints: &mut Vec<Checkpoint>,
+    ) -> Result<Progress, ResponseError> {
+        let is_asked = || self.request().is_ok_and(|request| request.continued_proofs);
+        let continued =
+            self.kind != Kind::Embedding && (self.options.continued_proofs || is_asked());
+        self.verify_proofs(evidence, checkpoints, continued)
+    }
+
+    fn verify_proofs(
+        &self,
+        evidence: &Evidence<'_>,
+        checkpoints: &mut Vec<Checkpoint>,
+        continued: bool,
+    ) -> Result<Progress, ResponseError> {
         let mut collector = Collector::new(self, evidence);
         let Some(registered) = collector.model()? else {
-            return Ok(Progress::Downloads(collector.missing));
+            return Ok(Progress::Downloads(collector.into_downloads()));
         };
         let files = CoveredFiles::authenticate(registered.manifest, &evidence.files)?;
         if !files.cover_generation() {
@@ -116,9 +154,6 @@ impl Exchange {
                     .to_owned(),
             ));
         }
-        let Some(proofs) = collector.proofs()? else {
-            return Ok(Progress::Downloads(collector.missing));
-        };
         // A proof may also have the answers to other requests, so decodings, gaps and masks are
         // judged later, for each answer that this response uses.
         let is_known = is_known(&self.model_id);
@@ -127,16 +162,18 @@ impl Exchange {
             .any_decoding(true)
             .weights_checked(self.options.weights_checked || is_known)
             .source_checked(self.options.source_checked || is_known);
-        let options = match proofs.len() {
-            1 => options,
-            _ => options.cache(&verifier::VerifierCache::default()),
+        let mut verifier = ChainVerifier {
+            registered: &registered,
+            options,
+            checkpoints,
         };
-        let verdicts = proofs
-            .iter()
-            .map(|proof| verifier::verify(&registered, proof, &options));
-        let verdicts = verdicts
-            .collect::<Result<_, _>>()
-            .map_err(Mismatch::Proof)?;
+        let Some(proofs) = collector.proofs(&mut verifier, continued)? else {
+            return Ok(Progress::Downloads(collector.into_downloads()));
+        };
+        if proofs.len() > 1 {
+            verifier.options = verifier.options.cache(&VerifierCache::default());
+        }
+        let verdicts = verifier.verify_all(&proofs)?;
         let model = ProvedModel::load(self, &files, registered, verdicts, &proofs)?;
         if self.kind == Kind::Embedding {
             return self.conclude(self.check_encoder(&files, &model)?);

@@ -52,6 +52,10 @@ pub struct VerifiedChoice {
     pub server_chose_sampling: bool,
     /// Whether it follows the request's schema. A server may decline that for strict tools.
     pub constrained: bool,
+    /// The id of its proof's checkpoint, in hexadecimal, if that is a continued proof.
+    pub checkpoint: Option<String>,
+    /// The number of its prompt's tokens that its proof inherits from an earlier one.
+    pub inherited_tokens: usize,
 }
 
 /// The result of comparing a response with its proofs.
