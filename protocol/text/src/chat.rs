@@ -11,6 +11,7 @@ mod conversation;
 mod generation;
 mod json;
 mod python_compat;
+mod written;
 
 pub use conversation::{Conversation, PromptEnd};
 

@@ -84,6 +84,9 @@ pub(super) fn compare(
         .any(|name| is_truncation(name));
     let mut prompt = prompt.clone();
     prompt.limit_truncation((!is_whole).then_some(model.max_pair_tokens));
+    if let Some(logged) = super::texts::logged_request(line, body) {
+        prompt.restore_key_order(&logged);
+    }
     let prompt = &prompt;
     let (Some(tokenizer), Some(decoded), true) =
         (&model.tokenizer, decoded, model.has_files_for(prompt))

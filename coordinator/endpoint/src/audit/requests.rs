@@ -13,8 +13,8 @@ use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_response::reply::{
-    Abilities, Dialect, EncodedPrompt, Fields, Prompt, Request, RequestError, RequestRules,
-    VerifierLevel, read_request, to_chat_request,
+    Abilities, Dialect, EncodedPrompt, Fields, OLDEST_VERIFIER, Prompt, Request, RequestError,
+    RequestRules, VerifierLevel, read_request, to_chat_request,
 };
 use obelysk_response::schema::Constraint;
 use obelysk_response::warnings::{WarningCode, Warnings};
@@ -55,7 +55,13 @@ impl RecordedRequest {
 
     /// Returns the reading that gives an entry's parameters and constraint, if one does.
     fn reading_of(&self, entry: &CheckedEntry<'_>) -> Option<&Request> {
+        // A logged prompt names its level if it depends on that.
+        let has_level = |request: &&Request| {
+            let mut originals = request.prompts.iter().map(|(_, original)| original);
+            originals.all(|it| it.get(OLDEST_VERIFIER) == entry.body.asked.get(OLDEST_VERIFIER))
+        };
         self.readings()
+            .filter(has_level)
             .find(|request| entry.difference(request).is_none() && entry.has_content_of(request))
     }
 }
@@ -607,7 +613,9 @@ fn parse_request(text: &[u8], body: &Value) -> Result<Option<RecordedRequest>, I
         .into_iter()
         .filter_map(|abilities| read(VerifierLevel::NEWEST, abilities).ok());
     let differs = |other: &Request| {
-        other.decoding != request.decoding || other.has_strict_tools != request.has_strict_tools
+        other.decoding != request.decoding
+            || other.has_strict_tools != request.has_strict_tools
+            || other.prompts != request.prompts
     };
     Ok(Some(RecordedRequest {
         other_readings: others.filter(differs).collect(),

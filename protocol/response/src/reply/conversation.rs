@@ -3,6 +3,7 @@
 use super::dialect::Dialect;
 use super::error::RequestError;
 use super::fields::Fields;
+use super::level::{OLDEST_VERIFIER, VerifierLevel};
 use super::messages::{self, MessageError, Roles};
 use super::prompt::{Chat, Preamble, Prompt};
 use super::{response_format, tools};
@@ -30,9 +31,13 @@ pub struct ChatPrompt {
 ///
 /// # Errors
 /// One of them is invalid; the error names it.
-pub fn take(fields: &mut Fields, dialect: Dialect) -> Result<ChatPrompt, RequestError> {
+pub fn take(
+    fields: &mut Fields,
+    dialect: Dialect,
+    level: VerifierLevel,
+) -> Result<ChatPrompt, RequestError> {
     let mut sent: Vec<Map<String, Value>> = fields.require("messages", "a list of messages")?;
-    let offer = tools::take_offer(fields)?;
+    let offer = tools::take_offer(fields, level)?;
     let mut conversation = Conversation::default();
     conversation.tools = offer.tools;
     conversation.variables = take_variables(fields)?;
@@ -42,6 +47,8 @@ pub fn take(fields: &mut Fields, dialect: Dialect) -> Result<ChatPrompt, Request
         sent.iter_mut().for_each(messages::concatenate_parts);
     }
     let is_structured = response_format::is_structured(fields);
+    let has_tools = !conversation.tools.is_empty() || sent.iter().any(messages::is_about_tools);
+    conversation.has_json_texts = has_tools && level.keeps_written_json();
     let has_options = is_structured || conversation != Conversation::default();
     if has_options {
         original = json!({
@@ -49,6 +56,13 @@ pub fn take(fields: &mut Fields, dialect: Dialect) -> Result<ChatPrompt, Request
             "add_generation_prompt": conversation.end == PromptEnd::NewReply,
             "continue_final_message": conversation.end == PromptEnd::InsideLastMessage,
         });
+    }
+    if conversation.has_json_texts {
+        original[OLDEST_VERIFIER] = level.into();
+        for (index, text) in offer.written_parameters.into_iter().enumerate() {
+            tools::attach_key_order(&mut original["tools"][index], &text);
+            conversation.tools[index]["function"]["parameters"] = text.into();
+        }
     }
     if is_structured {
         if conversation.end != PromptEnd::NewReply {
@@ -71,9 +85,9 @@ pub fn take(fields: &mut Fields, dialect: Dialect) -> Result<ChatPrompt, Request
     conversation.keeps_trailing_space =
         !is_current && conversation.end == PromptEnd::InsideLastMessage;
     let has_reasoning = is_current && sent.iter().find_map(messages::reasoning).is_some();
-    let is_plain = !has_options && !has_reasoning && !sent.iter().any(messages::is_about_tools);
+    let is_plain = !has_options && !has_reasoning && !has_tools;
     let prompt = if !sent.is_empty() && !is_plain {
-        conversation.messages = read_messages(&sent)?;
+        conversation.messages = read_messages(&sent, conversation.has_json_texts)?;
         if has_reasoning {
             add_reasoning(&sent, &mut conversation.messages);
         }
@@ -155,8 +169,12 @@ fn invalid_message(error: MessageError) -> RequestError {
     RequestError::invalid_field("invalid_value", error.field(), error.to_string())
 }
 
-/// Converts OpenAI's messages to the form that chat templates expect.
-fn read_messages(sent: &[Map<String, Value>]) -> Result<Vec<Value>, RequestError> {
+/// Converts OpenAI's messages to the form that chat templates expect. With `keeps_texts`, the
+/// arguments of calls stay the texts that they were sent as.
+fn read_messages(
+    sent: &[Map<String, Value>],
+    keeps_texts: bool,
+) -> Result<Vec<Value>, RequestError> {
     // Some templates want the tool's name beside its result.
     let mut tool_names = BTreeMap::new();
     let mut converted = Vec::new();
@@ -186,6 +204,8 @@ fn read_messages(sent: &[Map<String, Value>]) -> Result<Vec<Value>, RequestError
                         return Err(RequestError::invalid_value(&path, "must have an `id` and a `function` with a `name`"));
                     };
                     let arguments = tools::read_arguments(&function["arguments"], &format!("{path}.function.arguments"))?;
+                    let text = function["arguments"].as_str().map(str::trim).filter(|text| keeps_texts && !text.is_empty());
+                    let arguments = text.map_or(arguments, Value::from);
                     tool_names.insert(id, name);
                     calls.push(json!({ "id": id, "type": "function", "function": { "name": name, "arguments": arguments } }));
                 }

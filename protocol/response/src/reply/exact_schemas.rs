@@ -2,6 +2,7 @@
 //!
 //! Prompts and receipts keep the doubles that serde_json reads, because stored proofs have those.
 
+use super::tools::WrittenTools;
 use crate::grammar::parse_exactly;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -14,19 +15,26 @@ const ATTACHED: &str = "exact_parameters";
 pub const VLLM_SCHEMAS: [&str; 3] = ["structured_outputs", "guided_json", "json_schema"];
 
 /// The fields of a request that may have schemas.
-pub struct ExactSchemas(BTreeMap<String, Value>);
+pub struct ExactSchemas {
+    fields: BTreeMap<String, Value>,
+    pub written_tools: WrittenTools,
+}
 
 impl ExactSchemas {
     pub fn read(body: &[u8]) -> Self {
         let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).unwrap_or_default();
         let read = |name: &str| Some((name.into(), parse_exactly(fields.get(name)?.get()).ok()?));
         let names = ["response_format", "text", "tools"].into_iter();
-        Self(names.chain(VLLM_SCHEMAS).filter_map(read).collect())
+        let tools = fields.get("tools").copied();
+        Self {
+            fields: names.chain(VLLM_SCHEMAS).filter_map(read).collect(),
+            written_tools: tools.map(WrittenTools::read).unwrap_or_default(),
+        }
     }
 
     /// Takes the exact form of a field that was read as `value`.
     pub fn field(&mut self, name: &str, value: Value) -> Value {
-        self.0.remove(name).unwrap_or(value)
+        self.fields.remove(name).unwrap_or(value)
     }
 
     /// Attaches the exact schemas to tools that were translated from the Responses API.

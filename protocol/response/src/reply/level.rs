@@ -83,6 +83,13 @@ impl VerifierLevel {
         self >= Self::V0_2_2
     }
 
+    /// Whether a prompt has the bytes of earlier calls' arguments, and the keys of tools' schemas in
+    /// the request's order.
+    #[must_use]
+    pub fn keeps_written_json(self) -> bool {
+        self >= Self::V0_2_2
+    }
+
     /// Whether responses and receipts name the level. Earlier verifiers know no such field.
     #[must_use]
     pub fn is_announced(self) -> bool {

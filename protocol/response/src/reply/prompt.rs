@@ -10,6 +10,7 @@ use super::pair::TextPair;
 use super::probe::Probe;
 use super::tags::TagSyntax;
 use super::tools::CallRules;
+use crate::grammar::is_same_schema;
 use crate::schema::{Block, Reasoning};
 use obelysk_text::chat::{ChatError, Conversation, Message, PromptEnd, Template};
 use obelysk_text::tokenizer::Tokenize;
@@ -171,6 +172,24 @@ impl Prompt {
             return false;
         };
         std::mem::replace(preamble, Preamble::Skipped) != Preamble::Skipped
+    }
+
+    /// Gives each tool's schema the order of keys that it has in a logged prompt. A receipt does not
+    /// sign that order, so a saved request may have another.
+    #[doc(hidden)]
+    pub fn restore_key_order(&mut self, logged: &Self) {
+        let (Self::Conversation(own), Self::Conversation(logged)) = (self, logged) else {
+            return;
+        };
+        let tools = own.conversation.tools.iter_mut();
+        for (tool, logged) in tools.zip(&logged.conversation.tools) {
+            if let Value::String(text) = &mut tool["function"]["parameters"]
+                && let Value::String(logged) = &logged["function"]["parameters"]
+                && is_same_schema(text, logged)
+            {
+                text.clone_from(logged);
+            }
+        }
     }
 
     /// Lowers the length to which a pair is truncated to the model's limit. With `None`, for a

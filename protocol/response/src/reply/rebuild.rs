@@ -2,7 +2,6 @@
 
 use super::dialect::Dialect;
 use super::error::RequestError;
-use super::fields::Fields;
 use super::request::{self, LeveledFields, RequestRules};
 use super::{conversation, responses};
 use obelysk_text::chat::Template;
@@ -21,7 +20,9 @@ pub fn rebuild_prompt(
     template: Option<&Template>,
     dialect: Dialect,
 ) -> Result<Vec<u32>, RequestError> {
-    let mut fields = read_fields(body)?;
+    let LeveledFields {
+        mut fields, level, ..
+    } = read_fields(body)?;
     if fields.get("input").is_some() {
         responses::to_chat_request(&mut fields, &|_| None)?;
     }
@@ -37,7 +38,7 @@ pub fn rebuild_prompt(
         let [(prompt, _)] = <[_; 1]>::try_from(prompts).map_err(several)?;
         prompt
     } else {
-        conversation::take(&mut fields, dialect)?.prompt
+        conversation::take(&mut fields, dialect, level)?.prompt
     };
     Ok(prompt.encode(tokenizer, template, dialect)?.ids)
 }
@@ -48,10 +49,10 @@ pub fn rebuild_prompt(
 /// # Errors
 /// The body is not a JSON object, or the server would refuse one of its values.
 pub fn skipped_parameters(body: &[u8]) -> Result<Vec<String>, RequestError> {
-    Ok(read_fields(body)?.skipped().to_vec())
+    Ok(read_fields(body)?.fields.skipped().to_vec())
 }
 
 /// Reads a request at the level that it names or needs, and else at the default one.
-fn read_fields(body: &[u8]) -> Result<Fields, RequestError> {
-    Ok(LeveledFields::read(body, RequestRules::default())?.fields)
+fn read_fields(body: &[u8]) -> Result<LeveledFields, RequestError> {
+    LeveledFields::read(body, RequestRules::default())
 }

@@ -221,7 +221,7 @@ impl Request {
 /// A request's checked fields, without the unusable ones that its level skips.
 pub(super) struct LeveledFields {
     pub fields: Fields,
-    level: VerifierLevel,
+    pub level: VerifierLevel,
     names_level: bool,
 }
 
@@ -320,7 +320,7 @@ pub fn read_request(
         .is_some_and(|stops| !stops.as_array().is_some_and(Vec::is_empty));
     let prompts = match kind {
         Kind::Chat => {
-            let chat = conversation::take(&mut fields, rules.dialect)?;
+            let chat = conversation::take(&mut fields, rules.dialect, level)?;
             ignored = chat.ignored;
             // This must not depend on which of them the server obeys, which a verifier may not know.
             let has_no_lists = token_options.logprobs.is_none()

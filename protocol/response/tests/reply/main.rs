@@ -15,3 +15,4 @@ mod requests;
 mod stray_calls;
 mod text;
 mod vllm;
+mod written_json;

@@ -72,4 +72,24 @@ fn check(model: &Model, reasoning: &str) {
         "{next}"
     );
     assert!(next.contains(reasoning), "{next}");
+
+    // At level 0.2.2, the call that a client returns is written as the model wrote it.
+    let written = r#"{"to": "Zoë", "tags": [{"z": 1, "b": 2}], "euros": 1.5, "account": "12"}"#;
+    let echo = |arguments: &str| {
+        let function = json!({ "name": "pay", "arguments": arguments });
+        let mut reply = reply.clone();
+        reply["tool_calls"] = json!([{ "id": "call00001", "function": function }]);
+        let mut body = request(json!([user, reply]), false);
+        body["oldest_verifier"] = json!("0.2.2");
+        model.prompt(&body)
+    };
+    let mut question = question;
+    question["oldest_verifier"] = json!("0.2.2");
+    let whole = echo(written);
+    let answer = whole.strip_prefix(&model.prompt(&question)).expect(&whole);
+    let read = model.complete(&model.encode(&question).unwrap(), answer);
+    assert_eq!(echo(&read.reply.calls[0].arguments), whole);
+    // Gemma's template sorts the keys itself.
+    let is_in_order = answer.find("Zoë") < answer.find("account");
+    assert!(is_in_order || answer.contains("call:pay"), "{answer}");
 }

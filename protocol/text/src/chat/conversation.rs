@@ -1,6 +1,7 @@
 //! Renders conversations that need more than roles and texts: tools, tool calls and their results,
 //! template variables, and replies that the caller has begun.
 
+use super::written::{self, Keep};
 use super::{ChatError, Template};
 use minijinja::value::{Serde, Value};
 use serde_json::Value as Json;
@@ -8,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// Templates print tools and arguments as JSON, so the order of keys is part of the prompt. These
 /// keys come first, in the order in which tools are usually written, and all others follow sorted.
-/// The prompt thus does not depend on how a client serialised its request.
+/// Only [`Conversation::has_json_texts`] can keep another order.
 const LEADING_KEYS: [&str; 6] = [
     "type",
     "function",
@@ -49,6 +50,9 @@ pub struct Conversation {
     /// Whether a continued message keeps trailing white space that the template trims from other
     /// messages, as in release 7ca264fa.
     pub keeps_trailing_space: bool,
+    /// Whether a tool's `parameters` and a call's `arguments` may be the text of JSON. The template
+    /// gets their values with the keys in that order, and `tojson` repeats the bytes of arguments.
+    pub has_json_texts: bool,
 }
 
 impl Template {
@@ -67,15 +71,20 @@ impl Template {
         let mut variables: BTreeMap<&str, Value> = conversation
             .variables
             .iter()
-            .map(|(name, value)| (name.as_str(), in_key_order(value)))
-            .collect();
+            .map(|(name, value)| Ok((name.as_str(), in_key_order(value, None)?)))
+            .collect::<Result<_, ChatError>>()?;
+        let text_at = |at: TextAt| conversation.has_json_texts.then_some(at);
         let mut template = self;
         if !conversation.tools.is_empty() {
-            variables.insert("tools", list_in_key_order(&conversation.tools));
+            variables.insert(
+                "tools",
+                list_in_key_order(&conversation.tools, text_at(PARAMETERS))?,
+            );
             template = self.tool_use.as_deref().unwrap_or(self);
         }
         let starts_reply = conversation.end == PromptEnd::NewReply;
-        let mut text = template.run(list_in_key_order(&messages), variables, starts_reply)?;
+        let messages = list_in_key_order(&messages, text_at(ARGUMENTS))?;
+        let mut text = template.run(messages, variables, starts_reply)?;
         if is_continued {
             let dropped =
                 || ChatError::Refused("it leaves out the message to be continued".to_owned());
@@ -89,26 +98,51 @@ impl Template {
     }
 }
 
-fn list_in_key_order(items: &[Json]) -> Value {
-    Value::from(items.iter().map(in_key_order).collect::<Vec<_>>())
+/// The members of a message or a tool that may have the text of JSON.
+#[derive(Clone, Copy)]
+struct TextAt {
+    /// Their keys, from the outermost. Lists on the way do not count.
+    path: &'static [&'static str],
+    keep: Keep,
 }
 
-/// Converts JSON to a template value whose keys are ordered as [`LEADING_KEYS`] describes.
-fn in_key_order(value: &Json) -> Value {
-    match value {
-        Json::Array(items) => list_in_key_order(items),
-        Json::Object(object) => {
+const ARGUMENTS: TextAt = TextAt {
+    path: &["tool_calls", "function", "arguments"],
+    keep: Keep::Bytes,
+};
+const PARAMETERS: TextAt = TextAt {
+    path: &["function", "parameters"],
+    keep: Keep::Order,
+};
+
+fn list_in_key_order(items: &[Json], text_at: Option<TextAt>) -> Result<Value, ChatError> {
+    let items = items.iter().map(|item| in_key_order(item, text_at));
+    Ok(Value::from(items.collect::<Result<Vec<_>, _>>()?))
+}
+
+/// Converts JSON to a template value whose keys are ordered as [`LEADING_KEYS`] describes, except
+/// in the texts at `text_at`.
+fn in_key_order(value: &Json, text_at: Option<TextAt>) -> Result<Value, ChatError> {
+    match (value, text_at) {
+        (Json::String(text), Some(TextAt { path: [], keep })) => written::parse(text, keep)
+            .map_err(|error| ChatError::Refused(format!("a tool or a call is not JSON: {error}"))),
+        (Json::Array(items), _) => list_in_key_order(items, text_at),
+        (Json::Object(object), _) => {
             let mut entries: Vec<_> = object.iter().collect();
             entries.sort_by_key(|&(key, _)| {
                 let rank = LEADING_KEYS.iter().position(|leading| leading == key);
                 (rank.unwrap_or(LEADING_KEYS.len()), key)
             });
-            Value::from_pairs(
-                entries
-                    .into_iter()
-                    .map(|(key, value)| (key.as_str(), in_key_order(value))),
-            )
+            let mut pairs = Vec::new();
+            for (key, value) in entries {
+                let below = text_at.and_then(|at| {
+                    let (first, path) = at.path.split_first()?;
+                    (first == key).then_some(TextAt { path, ..at })
+                });
+                pairs.push((key.as_str(), in_key_order(value, below)?));
+            }
+            Ok(Value::from_pairs(pairs))
         }
-        scalar => Value::from(Serde(scalar)),
+        (scalar, _) => Ok(Value::from(Serde(scalar))),
     }
 }

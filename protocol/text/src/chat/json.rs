@@ -1,6 +1,7 @@
 //! Implements the `tojson` filter as published chat templates expect it: like Python's
 //! `json.dumps`, with the same arguments and without HTML escaping.
 
+use super::written::Written;
 use minijinja::value::{Kwargs, Value, ValueKind};
 use minijinja::{Error, ErrorKind};
 use std::fmt::Write as _;
@@ -17,6 +18,8 @@ struct JsonStyle {
     colon: String,
     sort_keys: bool,
     ensure_ascii: bool,
+    /// Whether the template asks for no other style than the default.
+    is_default: bool,
 }
 
 /// Serialises a value as JSON, on one line or indented.
@@ -33,6 +36,8 @@ pub fn tojson(value: Value, kwargs: Kwargs) -> Result<String, Error> {
     }
     let flag = |name: &str| Ok::<_, Error>(kwargs.get::<Option<bool>>(name)?.unwrap_or(false));
     let separators: Option<Vec<String>> = kwargs.get("separators")?;
+    let (sort_keys, ensure_ascii) = (flag("sort_keys")?, flag("ensure_ascii")?);
+    let is_default = indent.is_none() && separators.is_none() && !sort_keys && !ensure_ascii;
     let [comma, colon] = match separators {
         None => [
             if indent.is_some() { "," } else { ", " }.to_owned(),
@@ -46,8 +51,9 @@ pub fn tojson(value: Value, kwargs: Kwargs) -> Result<String, Error> {
         indent,
         comma,
         colon,
-        sort_keys: flag("sort_keys")?,
-        ensure_ascii: flag("ensure_ascii")?,
+        sort_keys,
+        ensure_ascii,
+        is_default,
     };
     kwargs.assert_all_used()?;
     let mut out = String::new();
@@ -65,6 +71,12 @@ impl JsonStyle {
             return Err(invalid_operation(format!(
                 "tojson: the value is nested more than {MAX_DEPTH} levels deep"
             )));
+        }
+        if let Some(written) = value.downcast_object_ref::<Written>()
+            && self.is_default
+        {
+            out.push_str(&written.text);
+            return Ok(());
         }
         match value.kind() {
             ValueKind::Seq | ValueKind::Iterable => {

@@ -117,6 +117,7 @@ fn translate_options(fields: &mut Fields) -> Result<(), RequestError> {
         let nested = |tool: &Value| json!({ "type": tool["type"], "function": tool });
         let mut tools: Vec<Value> = tools.iter().map(nested).collect();
         fields.schemas.attach_parameters(&mut tools);
+        fields.schemas.written_tools.attach_all(&mut tools);
         fields.set("tools", tools.into());
     }
     if let Some(choice) = fields

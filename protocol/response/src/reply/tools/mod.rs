@@ -2,12 +2,14 @@
 //! tokens of the answer, so a call is as proved as any answer.
 
 mod cursor;
+mod key_order;
 mod literal;
 mod notation;
 mod offer;
 mod rules;
 
 pub use cursor::{NoCall, is_json_object};
+pub use key_order::{WrittenTools, attach as attach_key_order};
 pub use notation::{NOTATIONS, Notation};
 pub use offer::{MAX_NAME_BYTES, MAX_TOOLS, STRICT, read_arguments, take_offer};
 pub use rules::CallRules;

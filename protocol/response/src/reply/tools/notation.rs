@@ -149,8 +149,16 @@ impl Notation {
             opening, closing, ..
         } = self;
         let objects = calls.iter().map(|call| {
-            let member = |key| literal::member(key, &call["function"][key].to_string());
-            literal::object(&["name", "arguments"].map(member))
+            let function = &call["function"];
+            // A text is the JSON that the model wrote.
+            let arguments = match &function["arguments"] {
+                Value::String(written) => written.clone(),
+                parsed => parsed.to_string(),
+            };
+            literal::object(&[
+                literal::member("name", &function["name"].to_string()),
+                literal::member("arguments", &arguments),
+            ])
         });
         let text = if closing.is_empty() {
             format!("{opening}[{}]", objects.collect::<Vec<_>>().join(", "))

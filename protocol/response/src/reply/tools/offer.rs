@@ -3,6 +3,7 @@
 use super::rules::CallRules;
 use crate::reply::error::RequestError;
 use crate::reply::fields::Fields;
+use crate::reply::level::VerifierLevel;
 use serde_json::{Value, json};
 
 /// Maximum number of tools in a request, as at OpenAI.
@@ -18,6 +19,8 @@ pub const STRICT: &str = "tools.strict";
 pub struct ToolOffer {
     /// The definitions for the chat template.
     pub tools: Vec<Value>,
+    /// The text of each definition's `parameters`, if the level keeps their order.
+    pub written_parameters: Vec<String>,
     /// The calls that an answer may make.
     pub rules: CallRules,
     /// The `tool_choice`, if it demands a call.
@@ -32,7 +35,7 @@ pub struct ToolOffer {
 ///
 /// # Errors
 /// A definition is invalid, or `tool_choice` demands a tool that is not offered.
-pub fn take_offer(fields: &mut Fields) -> Result<ToolOffer, RequestError> {
+pub fn take_offer(fields: &mut Fields, level: VerifierLevel) -> Result<ToolOffer, RequestError> {
     let sent: Vec<Value> = fields.take("tools", "a list")?.unwrap_or_default();
     let allows_several = fields.take("parallel_tool_calls", "true or false")?;
     let choice: Value = fields.take("tool_choice", "JSON")?.unwrap_or(json!("auto"));
@@ -69,6 +72,10 @@ pub fn take_offer(fields: &mut Fields) -> Result<ToolOffer, RequestError> {
         }
         names.push(name);
         offer.tools.push(definition);
+        if level.keeps_written_json() {
+            let text = fields.schemas.written_tools.parameters(index, tool);
+            offer.written_parameters.push(text);
+        }
     }
     // Only `Request::constrain` makes arguments follow their schema.
     let is_strict = |tool: &Value| tool["function"]["strict"] == true;
