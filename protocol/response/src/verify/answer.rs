@@ -325,7 +325,13 @@ impl<'a> Replay<'a> {
         let ids = &candidate.ids[prompt_tokens..];
         let masks = candidate.score.masks();
         let constrained = self.request.decoding.constraint.is_some();
-        if self.model.masks(&self.request, ids).as_deref() != Some(masks) {
+        let is_continued = candidate.verdict.checkpoint().is_some();
+        if self
+            .model
+            .masks(&self.request, ids, is_continued)
+            .as_deref()
+            != Some(masks)
+        {
             return Err(Mismatch::Masks(index));
         }
         let scores = candidate.scores;

@@ -68,10 +68,13 @@ pub struct Download {
     /// The pause before the request.
     pub delay_s: u64,
     /// How far the server says it has come with the proof that this request waits for, or 0. The
-    /// server is working as long as this grows from one download of this `name` to the next.
+    /// server is working as long as this changes from one download of this `name` to the next.
     pub progress: u64,
     /// The name of a file that is no longer needed. Remove it from [`Evidence::files`] first.
     pub discard: Option<String>,
+    /// The id of a checkpoint that makes this download unnecessary. A caller that passes only some
+    /// of its checkpoints looks that one up, and passes it instead.
+    pub checkpoint: Option<String>,
 }
 
 impl Download {
@@ -85,6 +88,7 @@ impl Download {
             delay_s: 0,
             progress: 0,
             discard: None,
+            checkpoint: None,
         }
     }
 }
@@ -93,7 +97,7 @@ impl Download {
 pub(super) struct Collector<'a> {
     exchange: &'a Exchange,
     evidence: &'a Evidence<'a>,
-    missing: Vec<Download>,
+    pub missing: Vec<Download>,
     /// The names of the proofs that have been compared with their announced digests.
     hashed: BTreeSet<String>,
     /// The name of an earlier proof, which its checkpoint now replaces.
@@ -263,16 +267,18 @@ impl<'a> Collector<'a> {
             })
     }
 
+    /// Returns the size of the states that have been downloaded for a proof.
+    pub fn state_bytes(&self, id: &str) -> usize {
+        let size = |name: &str| self.evidence.files.get(name).map_or(0, |state| state.len());
+        size(id) + size(&demanded(id))
+    }
+
     /// Returns a proof's state once it is proved. Demands the proof if the request did not.
     pub fn proved_state(&mut self, id: &str, query: &str) -> Result<Option<Value>, ResponseError> {
         let route = format!("proofs/{id}");
         let demand = Download {
             method: "POST",
-            ..Download::get(
-                &format!("{id} demanded"),
-                with_query(&route, &[query]),
-                MAX_STATE_BYTES,
-            )
+            ..Download::get(&demanded(id), with_query(&route, &[query]), MAX_STATE_BYTES)
         };
         let was_demanded = self.evidence.files.contains_key(demand.name.as_str());
         let name = if was_demanded { &demand.name } else { id };
@@ -287,7 +293,9 @@ impl<'a> Collector<'a> {
             "answering" | "queued" | "proving" => {
                 // One pause per round, in case the server responds without waiting.
                 let delay_s = self.missing.is_empty().into();
-                let progress = state["progress"].as_f64().unwrap_or_default() as u64;
+                // Earlier releases have only a percentage.
+                let progress = state["progress"].as_f64().or(state["percent"].as_f64());
+                let progress = progress.unwrap_or_default() as u64;
                 self.missing.push(Download {
                     delay_s,
                     progress,
@@ -305,6 +313,11 @@ impl<'a> Collector<'a> {
         }
         Ok(None)
     }
+}
+
+/// Returns the name of a proof's state after it has been demanded.
+fn demanded(id: &str) -> String {
+    format!("{id} demanded")
 }
 
 /// Appends those of the parameters that are not empty.

@@ -29,6 +29,7 @@ use crate::receipt::LogKey;
 use crate::reply::{Dialect, Kind, Terms};
 use crate::warnings::WarningPolicy;
 use evidence::Collector;
+use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Checkpoint, Tolerance, VerifierCache, VerifyOptions};
 use obelysk_text::files::CoveredFiles;
 use parents::ChainVerifier;
@@ -146,13 +147,12 @@ impl Exchange {
         let Some(registered) = collector.model()? else {
             return Ok(Progress::Downloads(collector.into_downloads()));
         };
-        let files = CoveredFiles::authenticate(registered.manifest, &evidence.files)?;
-        if !files.cover_generation() {
-            return Err(ResponseError::Unusable(
-                "this model id does not cover the chat template and the end tokens, so the server \
-                 could choose them: register the model again"
-                    .to_owned(),
-            ));
+        // An unusable model is refused before any proof is demanded. The rounds after that do not
+        // hash its tokenizer, which a long chain of proofs would repeat a thousand times.
+        let is_first_round = evidence.proofs.is_empty()
+            && (evidence.files.keys()).all(|name| model_files().any(|file| file == *name));
+        if is_first_round {
+            authenticate(&registered, evidence)?;
         }
         // A proof may also have the answers to other requests, so decodings, gaps and masks are
         // judged later, for each answer that this response uses.
@@ -170,6 +170,7 @@ impl Exchange {
         let Some(proofs) = collector.proofs(&mut verifier, continued)? else {
             return Ok(Progress::Downloads(collector.into_downloads()));
         };
+        let files = authenticate(&registered, evidence)?;
         if proofs.len() > 1 {
             verifier.options = verifier.options.cache(&VerifierCache::default());
         }
@@ -187,4 +188,19 @@ impl Exchange {
             .or_else(|error| readings.find_map(|other| check(other).ok()).ok_or(error));
         self.conclude(verified?)
     }
+}
+
+fn authenticate<'a>(
+    registered: &Registered,
+    evidence: &'a Evidence<'a>,
+) -> Result<CoveredFiles<'a>, ResponseError> {
+    let files = CoveredFiles::authenticate(registered.manifest, &evidence.files)?;
+    if !files.cover_generation() {
+        return Err(ResponseError::Unusable(
+            "this model id does not cover the chat template and the end tokens, so the server \
+             could choose them: register the model again"
+                .to_owned(),
+        ));
+    }
+    Ok(files)
 }

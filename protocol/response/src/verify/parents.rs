@@ -10,9 +10,13 @@ use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{self, Checkpoint, Verdict, VerifyOptions, needed_checkpoint};
 use serde_json::Value;
+use std::collections::BTreeSet;
 
-/// Maximum number of earlier proofs that are downloaded for one answer.
-const MAX_PARENTS: usize = 256;
+/// Maximum number of earlier proofs that are downloaded for one answer. No chain of `serve` is
+/// longer.
+const MAX_PARENTS: usize = 1024;
+/// Maximum size of their states together, which every round of downloads reads again.
+const MAX_STATES_BYTES: usize = 2 << 20;
 /// Maximum length of a proof's id.
 const MAX_ID_BYTES: usize = 64;
 
@@ -135,22 +139,27 @@ impl Collector<'_> {
         coming: &[Digest],
     ) -> Result<Option<Vec<(Parent, Value)>>, ResponseError> {
         let mut chain: Vec<(Parent, Value)> = Vec::new();
+        let mut ids = BTreeSet::new();
+        let mut states_bytes = 0;
         while let Some(parent) = Parent::named_in(chain.last().map_or(answer, |last| &last.1))? {
             // An earlier proof cannot wait for an answer's checkpoint, since answers come last.
             let is_coming = chain.is_empty() && coming.contains(&parent.checkpoint);
             if is_coming || verifier.find(&parent.checkpoint).is_some() {
                 break;
             }
-            if chain.iter().any(|(later, _)| later.id == parent.id) {
+            if !ids.insert(parent.id.clone()) {
                 return Err(broken_chain("form a cycle"));
             }
-            if chain.len() == MAX_PARENTS {
-                return Err(broken_chain(&format!(
-                    "are more than {MAX_PARENTS}: verify earlier responses first, and keep their \
-                     checkpoints"
-                )));
+            states_bytes += self.state_bytes(&parent.id);
+            if chain.len() == MAX_PARENTS || states_bytes > MAX_STATES_BYTES {
+                return Err(broken_chain(
+                    "are too many: verify earlier responses first, and keep their checkpoints",
+                ));
             }
             let Some(state) = self.proved_state(&parent.id, CONTINUED_PROOF)? else {
+                if let Some(download) = self.missing.last_mut() {
+                    download.checkpoint = Some(hex::encode(parent.checkpoint));
+                }
                 return Ok(None);
             };
             chain.push((parent, state));

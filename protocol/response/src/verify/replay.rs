@@ -8,6 +8,7 @@ use crate::reply::{Abilities, Dialect, EncodedPrompt, Kind, Request, RequestErro
 use crate::schema::{Constraint, Vocabulary};
 use crate::warnings::{WarningCode, Warnings};
 use obelysk_protocol::circuit::lists::{TokenMask, check_model, supports_decoding};
+use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Verdict, Warning};
 use obelysk_text::chat::Template;
@@ -61,8 +62,18 @@ impl ProvedModel {
     }
 
     /// Returns the masks from which a request's answer must be chosen, or `None` if it cannot be.
-    pub fn masks(&self, request: &Request, completion: &[u32]) -> Option<Vec<TokenMask>> {
+    /// The limits on masks bound only each link of a continued proof.
+    pub fn masks(
+        &self,
+        request: &Request,
+        completion: &[u32],
+        is_continued: bool,
+    ) -> Option<Vec<TokenMask>> {
         match &request.decoding.constraint {
+            Some(constraint) if is_continued => {
+                let unlimited = constraint.clone().without_mask_limit();
+                unlimited.masks(self.vocabulary()?, completion).ok()
+            }
             Some(constraint) => constraint.masks(self.vocabulary()?, completion).ok(),
             None => Some(Vec::new()),
         }
@@ -342,16 +353,24 @@ impl<'a> Replay<'a> {
         let registered = &self.model.registered;
         let descriptor = &registered.descriptor;
         let context = registered.max_tokens().min(descriptor.positions() as usize);
+        let tokens = answer.summary.prompt_tokens + answer.ids.len();
+        // A continued proof can pass the limits of other proofs, which then excuse no later end.
+        let is_continued = answer.verdict.checkpoint().is_some();
+        let ends_at =
+            |count: usize, limit: usize| count == limit || (count > limit && !is_continued);
         let has_no_more_masks = |constraint: &Constraint| {
-            let vocabulary = self.model.vocabulary();
-            vocabulary.is_some_and(|vocabulary| constraint.is_exhausted_by(vocabulary, answer.ids))
+            self.model.vocabulary().is_some_and(|vocabulary| {
+                constraint.is_exhausted_by(vocabulary, answer.ids)
+                    && (!is_continued || constraint.masks(vocabulary, answer.ids).is_ok())
+            })
         };
         let constraint = self.request.decoding.constraint.as_ref();
         !answer.completion.has_ended
             && !self.exchange.is_unfinished(answer.index)
             && Some(answer.ids.len()) != self.request.max_tokens
-            && answer.ids.len() < descriptor.max_tokens()
-            && answer.summary.prompt_tokens + answer.ids.len() < context
+            && !ends_at(answer.ids.len(), descriptor.max_tokens())
+            && !ends_at(tokens, context)
+            && tokens < MAX_LONG_TOKENS.min(descriptor.positions() as usize)
             && !constraint.is_some_and(has_no_more_masks)
     }
 

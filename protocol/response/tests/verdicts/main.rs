@@ -4,6 +4,7 @@ mod additions;
 mod forms;
 mod golden;
 mod mutations;
+mod parents;
 mod readings;
 mod receipts;
 mod warnings;
