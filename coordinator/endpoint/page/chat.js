@@ -134,7 +134,9 @@ export async function ask(model, question, { temperature, maxTokens }, signal) {
   const input = model.obelysk.kind === "chat" ? { messages: [...history, { role: "user", content: question }] } : { prompt: question };
   // The page's verifier is of the server's own release, so it can check the highest level.
   const level = { oldest_verifier: model.obelysk.verifier_levels?.at(-1) };
-  const request = { model: model.id, ...input, ...level, ...samplingFor(model.obelysk, temperature), max_tokens: maxTokens, prove: true, stream: true };
+  // The worker keeps checkpoints, so a turn's proof need not repeat the earlier turns.
+  const continued = model.obelysk.continued_proofs === true ? { continued_proofs: true } : {};
+  const request = { model: model.id, ...input, ...level, ...continued, ...samplingFor(model.obelysk, temperature), max_tokens: maxTokens, prove: true, stream: true };
   const view = new TurnView({ modelId: model.obelysk.model_id, question, request, sentAt: Date.now() / 1000, chunks: [], stopped: false });
   const { turn, exchange } = view;
   // Screen readers announce the answer once, when it is complete.

@@ -4,7 +4,7 @@ const KEY = "obelysk-key";
 /** How long a request for a proof's state waits. It is short, so that the progress keeps moving. */
 const POLL_SECONDS = 2;
 /** The proofs that this page can check. Without these parameters, the server would also prove for earlier verifiers. */
-const PROOF_FORMS = "scope=conversation&grammar=2";
+const PROOF_FORMS = "scope=conversation&grammar=2&continued=true";
 
 /** A failed request, with its HTTP status (0 if there was no response) and a message for the user. */
 export class RequestError extends Error {
@@ -19,6 +19,9 @@ export function useKey(key) {
   if (!/^[\x21-\x7e]+$/.test(key)) throw new RequestError(401, "Invalid API key. Paste the key exactly as `obelysk key create` printed it.");
   sessionStorage.setItem(KEY, key);
 }
+
+/** Returns the options with which the verifier downloads from this server. */
+export const serverOptions = () => ({ server: `${location.origin}/v1`, apiKey: sessionStorage.getItem(KEY) ?? undefined });
 
 async function request(path, options = {}) {
   const key = sessionStorage.getItem(KEY);

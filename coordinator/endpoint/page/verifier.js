@@ -1,5 +1,5 @@
 // Downloads a model's registration and files, and passes proofs to the worker that verifies them.
-import { bytes } from "./server.js";
+import { bytes, serverOptions } from "./server.js";
 import { MODEL_FILES } from "./verify/index.js";
 
 const worker = new Worker("/assets/worker.js", { type: "module" });
@@ -33,6 +33,6 @@ export async function verify(name, proof, options, exchange) {
   });
   const number = ++requestCount;
   const result = new Promise((resolve) => pending.set(number, resolve));
-  worker.postMessage({ number, name, ...model, proof, options, exchange });
+  worker.postMessage({ number, name, ...model, proof, options, exchange, source: serverOptions() });
   return Promise.race([result, workerFailure]);
 }

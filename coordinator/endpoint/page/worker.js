@@ -2,6 +2,9 @@
 import { createVerifier, verifyResponse } from "/assets/verify/index.js";
 
 const verifiers = new Map();
+/** The checkpoints of the proofs that this worker has verified. They are not stored, so a reload trusts nothing. */
+const held = new Map();
+const checkpoints = { get: (id) => held.get(id), add: (checkpoint) => held.set(checkpoint.id, checkpoint) };
 
 /** Returns the model's verifier, creating it on first use. With the model's files, it also checks texts. */
 function verifierOf(name, registration, files) {
@@ -19,15 +22,21 @@ function otherModelId(verifier, proof) {
   }
 }
 
-self.onmessage = async ({ data: { number, name, registration, files, proof, options, exchange } }) => {
+/** Verifies a response with its proof. If that continues one that was not verified here, it downloads what is missing. */
+function verifyTurn({ request, chunks, modelId }, proof, options, source) {
+  const run = (evidence) => verifyResponse(request, chunks, modelId, { ...options, checkpoints, ...evidence });
+  return run({ proofs: [proof] }).catch((error) => (error.name === "NeedsCheckpoint" ? run(source) : Promise.reject(error)));
+}
+
+self.onmessage = async ({ data: { number, name, registration, files, proof, options, exchange, source } }) => {
   let verifier;
   try {
     verifier = exchange ? undefined : await verifierOf(name, registration, files);
     const from = performance.now();
-    const evidence = { files: { ...files, "registered.obr": registration }, proofs: [proof] };
     const accepted = exchange
-      ? await verifyResponse(exchange.request, exchange.chunks, exchange.modelId, { ...options, ...evidence })
-      : verifier.verify(proof, options);
+      ? await verifyTurn(exchange, proof, { ...options, files: { ...files, "registered.obr": registration } }, source)
+      : verifier.verify(proof, { ...options, checkpoints: [...held.values()] });
+    if (accepted.checkpoint) checkpoints.add(accepted.checkpoint);
     self.postMessage({ number, accepted: { ...accepted, seconds: (performance.now() - from) / 1000 } });
   } catch (error) {
     verifiers.delete(name);
