@@ -1,9 +1,12 @@
 // Tests that the recorder's `fetch` misses no answer of OpenAI's client or of Vercel's AI SDK.
 // Usage: node recorder_suite.mjs BASE_URL MODEL_ID LOG_KEY   (the id of `planner`; see planner_model.py)
 import assert from "node:assert/strict";
+import { chmodSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 import { test } from "node:test";
 import { createOpenAI } from "@ai-sdk/openai";
-import { Recorder, verifyReceipt } from "@obelysk/verify";
+import { Recorder, createVerifier, verifyReceipt, verifyResponse } from "@obelysk/verify";
 import { Output, generateText, stepCountIs, tool } from "ai";
 import OpenAI from "openai";
 import { z } from "zod";
@@ -109,4 +112,104 @@ test("a warning is a rejection unless it is allowed", async () => {
   await assert.rejects(verify({}), { name: "Rejected", warningCodes: ["ignored_parameter"] });
   await assert.rejects(verify({ strict: undefined }), { name: "Error" });
   assert.deepEqual(await verify({ allow: ["ignored_parameter"] }), ["ignored_parameter"]);
+});
+
+/** Returns a function that gives each turn's request, in a chat that no other test has had. */
+function newChat() {
+  let messages = [{ role: "system", content: `${Math.random()} `.repeat(5) }];
+  return (fields = {}) => {
+    const request = { model: "planner", messages: [...messages, { role: "user", content: "Go on." }], ...fields };
+    messages = [...request.messages, { role: "assistant", content: "Ok." }];
+    return request;
+  };
+}
+
+/** Returns a function that gives the URLs of the proofs that were downloaded since its last call. */
+function watchProofs(context) {
+  const { mock } = context.mock.method(globalThis, "fetch");
+  return () => {
+    const urls = mock.calls.map((call) => String(call.arguments[0])).filter((url) => url.includes("/proof.obk"));
+    mock.resetCalls();
+    return urls;
+  };
+}
+
+async function verifyLast({ exchanges }, options = {}) {
+  const { request, response } = exchanges.at(-1);
+  return (await verifyResponse(request, response, modelId, { server: baseURL, ...options })).choices[0];
+}
+
+test("each step is verified on arrival, and costs its new tokens", async (context) => {
+  const { recorder, client } = recordedClient([], { verifyEach: true });
+  const fetchedProofs = watchProofs(context);
+  const next = newChat();
+  for (const fields of [{}, { stream: true }, { temperature: 0.2 }]) {
+    const answer = await client.chat.completions.create(next(fields));
+    assert.equal(fetchedProofs().length, 1);
+    if (fields.stream) await drain(answer);
+    else assert.equal(answer.choices[0].message.content, "Ok.");
+  }
+  const choices = (await recorder.verify()).map(({ choices }) => choices[0]);
+  assert.deepEqual(fetchedProofs(), []);
+  // A text's last token has no row.
+  const rows = choices.map(({ promptTokens, completionTokens }) => promptTokens + completionTokens - 1);
+  assert.deepEqual(choices.map(({ inheritedTokens }) => inheritedTokens), [0, ...rows.slice(0, -1)]);
+});
+
+test("only the proofs without a stored or given checkpoint are fetched", async (context) => {
+  const folder = mkdtempSync(join(tmpdir(), "checkpoints-"));
+  context.after(() => rmSync(folder, { recursive: true }));
+  const fetchedProofs = watchProofs(context);
+  const next = newChat();
+  const checkpoints = [];
+  let recorder, client, last, urls;
+  for (let step = 0; step < 3; step++) {
+    ({ recorder, client } = recordedClient([], { checkpoints: folder }));
+    await client.chat.completions.create(next());
+    [last] = (await recorder.verify())[0].choices;
+    urls = fetchedProofs();
+    assert.equal(urls.length, 1);
+    checkpoints.push({ id: last.checkpoint.id, data: readFileSync(join(folder, `${last.checkpoint.id}.obc`)) });
+  }
+  for (const [known, count] of [[[checkpoints[1]], 1], [[checkpoints[0]], 2], [[], 3]]) {
+    assert.deepEqual([await verifyLast(recorder, { checkpoints: known }), fetchedProofs().length], [last, count]);
+  }
+  chmodSync(folder, 0o777);
+  assert.throws(() => new Recorder(modelId, { checkpoints: folder }), /other users/);
+
+  const download = async (url) => new Uint8Array(await (await fetch(url)).arrayBuffer());
+  const proof = await download(urls[0]);
+  const verifier = await createVerifier(await download(`${baseURL}/models/planner/registered.obr`));
+  assert.equal(verifier.inspect(proof).needsCheckpoint, checkpoints[1].id);
+  for (const verify of [(options) => verifyLast(recorder, { proofs: [proof], ...options }), async (options) => verifier.verify(proof, options)]) {
+    const { checkpoint, inheritedTokens } = await verify({ checkpoints });
+    assert.deepEqual([checkpoint, inheritedTokens], [last.checkpoint, last.inheritedTokens]);
+    await assert.rejects(verify({ checkpoints: [checkpoints[0]] }), { name: "NeedsCheckpoint", id: checkpoints[1].id });
+    await assert.rejects(verify({ checkpoints: [{ ...checkpoints[0], id: checkpoints[1].id }] }), /those of another/);
+  }
+});
+
+test("a false step reaches no client, and its retries do not reach the server", async () => {
+  const { recorder, bodies, client } = recordedClient([(body, response) => new Response(body.replace("Ok.", "No."), response)], { verifyEach: true });
+  await assert.rejects(client.chat.completions.create(chat), ({ cause }) => cause.name === "Rejected");
+  assert.equal(bodies.length, 1);
+  await assert.rejects(recorder.verify(), { name: "Rejected" });
+});
+
+test("the default timeout follows the server's progress", async (context) => {
+  const { recorder, client } = recordedClient();
+  await client.chat.completions.create(chat);
+  const { fetch: send, Date: { now } } = globalThis;
+  let progress = [];
+  let skipped = 0;
+  context.mock.method(Date, "now", () => now() + skipped);
+  context.mock.method(globalThis, "fetch", async (url, init) => {
+    if (!url.includes("wait=") || progress.length === 0) return send(url, init);
+    skipped += 400_000;
+    return Response.json({ state: "proving", progress: progress.shift() });
+  });
+  const verifyAfter = (values, options) => ((progress = values), verifyLast(recorder, options));
+  assert.equal((await verifyAfter([1, 2])).message.content, "Ok.");
+  await assert.rejects(verifyAfter([0, 0]), /no progress in 600 s; set `timeout`/);
+  await assert.rejects(verifyAfter([1, 2], { timeout: 600 }), /`timeout` allows 600 s/);
 });

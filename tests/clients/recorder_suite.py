@@ -5,14 +5,19 @@ Usage: recorder_suite.py BASE_URL MODEL_ID [TEST...]   (the id of `planner`; see
 
 import asyncio
 import gzip
+import itertools
 import json
 import sys
+import tempfile
 import threading
 import time
 import unittest
 import urllib.request
+from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any, ClassVar
+from unittest import mock
 
 import httpx
 import httpx2
@@ -29,10 +34,14 @@ class Proxy(BaseHTTPRequestHandler):
     faults: ClassVar[list[str]] = []
     bodies: ClassVar[list[tuple[bytes, bytes]]] = []
     downloads: ClassVar[list[tuple[str, str]]] = []
+    false_state: ClassVar[Callable[[], dict[str, Any] | None] | None] = None
+    """Returns what to send instead of a proof's state."""
 
     def do_GET(self) -> None:
         """Sends a download, or the false answer to which a redirect leads."""
         self.downloads.append((self.path, self.headers["authorization"]))
+        if Proxy.false_state and "wait=" in self.path and (state := Proxy.false_state()):
+            return self.send(200, json.dumps(state).encode())
         self.send(200, self.bodies[-1][1].replace(b"Ok.", b"No.") if self.path == "/moved" else self.forward(None))
 
     def do_POST(self) -> None:
@@ -85,7 +94,7 @@ URL = f"http://127.0.0.1:{PROXY.server_port}"
 
 def recorded_client(*faults: str, http_client: Any = None, **options: Any) -> tuple[obelysk.Recorder, openai.OpenAI]:
     """Returns a recorder and its client, whose next responses have these faults."""
-    Proxy.faults, Proxy.bodies, Proxy.downloads = list(faults), [], []
+    Proxy.faults, Proxy.bodies, Proxy.downloads, Proxy.false_state = list(faults), [], [], None
     recorder = obelysk.Recorder(MODEL_ID, weights_checked=True, **options)
     return recorder, openai.OpenAI(
         base_url=URL, api_key="key", http_client=recorder.attach(http_client or openai.DefaultHttpxClient())
@@ -181,6 +190,133 @@ class Failures(unittest.TestCase):
         self.assertRaisesRegex(ValueError, "no answer was recorded", obelysk.Recorder(MODEL_ID).verify)
         self.assertRaises(TypeError, obelysk.Recorder(MODEL_ID).attach, openai.OpenAI(base_url=URL, api_key="key"))
         self.assertRaises(TypeError, obelysk.Recorder, MODEL_ID, stritc=True)
+
+
+class Chat:
+    """A chat that no other test has had."""
+
+    def __init__(self) -> None:
+        """Starts with a system prompt that is long enough to be inherited."""
+        self.messages = [{"role": "system", "content": f"{time.time_ns()} " * 5}]
+
+    def next(self, **fields: Any) -> dict[str, Any]:
+        """Returns the next turn's request."""
+        request = {"model": "planner", "messages": [*self.messages, {"role": "user", "content": "Go on."}], **fields}
+        self.messages = [*request["messages"], {"role": "assistant", "content": "Ok."}]
+        return request
+
+
+def fetched_proofs() -> list[str]:
+    """Returns the paths of the proofs that were downloaded since the last call."""
+    downloads, Proxy.downloads = Proxy.downloads, []
+    return [path for path, _ in downloads if "/proof.obk" in path]
+
+
+def verify_last(recorder: obelysk.Recorder, **options: Any) -> obelysk.VerifiedChoice:
+    """Verifies a recorder's last exchange without its checkpoints."""
+    last = recorder.exchanges[-1]
+    return obelysk.verify_response(last.request, last.response, MODEL_ID, server=URL, **options).choices[0]
+
+
+class Continuation(unittest.TestCase):
+    """Steps whose proofs continue each other."""
+
+    def test_each_step_is_verified_on_arrival_and_costs_its_new_tokens(self) -> None:
+        """Neither a stream, sampling nor an asynchronous client changes that."""
+        recorder, client = recorded_client(verify_each=True)
+        chat = Chat()
+
+        async def ask_async() -> None:
+            http_client = recorder.attach(openai.DefaultAsyncHttpxClient())
+            async with openai.AsyncOpenAI(base_url=URL, api_key="key", http_client=http_client) as other:
+                await other.chat.completions.create(**chat.next())
+
+        steps: list[Callable[[], Any]] = [
+            lambda: client.chat.completions.create(**chat.next()),
+            lambda: self.assertTrue(list(client.chat.completions.create(**chat.next(stream=True)))),
+            lambda: client.chat.completions.create(**chat.next(temperature=0.2)),
+            lambda: asyncio.run(ask_async()),
+        ]
+        for step in steps:
+            step()
+            self.assertEqual(len(fetched_proofs()), 1)
+        choices = [verdict.choices[0] for verdict in recorder.verify()]
+        self.assertEqual(Proxy.downloads, [])
+        # A text's last token has no row.
+        rows = [choice.prompt_tokens + choice.completion_tokens - 1 for choice in choices]
+        self.assertEqual([choice.inherited_tokens for choice in choices], [0, *rows[:-1]])
+
+    def test_only_the_missing_proofs_are_fetched(self) -> None:
+        """Checkpoints come from a folder or a list. Without any, the whole chain fits the memory for one proof."""
+        chat = Chat()
+        with tempfile.TemporaryDirectory() as folder:
+            for _ in range(4):
+                recorder, client = recorded_client(checkpoints=folder)
+                client.chat.completions.create(**chat.next())
+                last = recorder.verify()[0].choices[0]
+                (path,) = fetched_proofs()
+            files = sorted(Path(folder).iterdir(), key=lambda file: file.stat().st_size)
+            checkpoints = [obelysk.Checkpoint(file.stem, file.read_bytes()) for file in files]
+            self.assertEqual(checkpoints[-1], last.checkpoint)
+            files[2].write_bytes(b"")
+            self.assertEqual((verify_last(recorder, checkpoints=folder), len(fetched_proofs())), (last, 2))
+            Path(folder).chmod(0o777)
+            self.assertRaisesRegex(ValueError, "other users", obelysk.Recorder, MODEL_ID, checkpoints=folder)
+        proof = httpx.get(BASE + path).content
+        for known, count in ((checkpoints[2:3], 1), (checkpoints[:1], 3), ([], 4)):
+            found = verify_last(recorder, checkpoints=known, max_bytes=len(proof) * 5 // 2)
+            self.assertEqual((found, len(fetched_proofs())), (last, count))
+
+        registration = httpx.get(f"{BASE}/models/planner/registered.obr").content
+        self.assertEqual(obelysk.inspect(proof).needs_checkpoint, checkpoints[2].id)
+        verifiers: list[Callable[..., Any]] = [
+            lambda **options: verify_last(recorder, proofs=[proof], **options),
+            lambda **options: obelysk.verify(proof, registration, **options),
+        ]
+        for verify in verifiers:
+            found = verify(checkpoints=checkpoints)
+            self.assertEqual((found.checkpoint, found.inherited_tokens), (last.checkpoint, last.inherited_tokens))
+            with self.assertRaises(obelysk.NeedsCheckpoint) as needs:
+                verify(checkpoints=checkpoints[:2])
+            self.assertEqual(needs.exception.id, checkpoints[2].id)
+            forged = obelysk.Checkpoint(checkpoints[2].id, checkpoints[1].data)
+            self.assertRaisesRegex(ValueError, "those of another", verify, checkpoints=[forged])
+
+    def test_a_false_step_reaches_no_client_and_ends_the_run(self) -> None:
+        """The client's retries do not reach the server."""
+        for stream in (False, True):
+            recorder, client = recorded_client("changed", verify_each=True)
+            with self.assertRaises(openai.APIConnectionError) as failure:
+                client.chat.completions.create(**CHAT, stream=stream)
+            self.assertIsInstance(failure.exception.__cause__, obelysk.Rejected)
+            self.assertEqual(len(Proxy.bodies), 1)
+            self.assertRaises(obelysk.Rejected, recorder.verify)
+
+    def test_an_endless_chain_is_refused(self) -> None:
+        """None of its proofs is downloaded."""
+        recorder, client = recorded_client()
+        client.chat.completions.create(**CHAT)
+        parents = ({"id": f"prf_{number}", "checkpoint": f"{number:064x}"} for number in itertools.count())
+        Proxy.false_state = lambda: {"state": "proved", "continued": {"parent": next(parents)}}
+        self.assertRaisesRegex(obelysk.RequestFailed, "too many", recorder.verify)
+        self.assertEqual(fetched_proofs(), [])
+
+    def test_the_default_timeout_follows_progress(self) -> None:
+        """Each pause between polls takes 400 s here."""
+        recorder, client = recorded_client()
+        client.chat.completions.create(**CHAT)
+        pauses: list[float] = []
+        clock = mock.Mock(sleep=pauses.append, monotonic=lambda: time.monotonic() + 400 * sum(pauses))
+
+        def verify_after(*progress: int, **options: Any) -> obelysk.VerifiedChoice:
+            states = iter([{"state": "proving", "progress": value} for value in progress])
+            Proxy.false_state = lambda: next(states, None)
+            with mock.patch("obelysk._download.time", clock):
+                return verify_last(recorder, **options)
+
+        self.assertEqual(verify_after(1, 2, 3, 4).message.content, "Ok.")
+        self.assertRaisesRegex(obelysk.RequestFailed, "no progress in 600 s; set `timeout`", verify_after, 1, 2, 2, 2)
+        self.assertRaisesRegex(obelysk.RequestFailed, "`timeout` allows 600 s", verify_after, 1, 2, 3, 4, timeout=600)
 
 
 if __name__ == "__main__":

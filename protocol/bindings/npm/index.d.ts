@@ -17,6 +17,32 @@ export interface Statement {
   output: number[];
 }
 
+/**
+ * What a verifier remembers of a continued proof, so that it can verify the proofs that continue it.
+ *
+ * Anyone can write a checkpoint from which any answer follows. So take it from a verdict, or pin it: give it an `id` that you trust
+ * as you trust a model id. The `data` may then come from anywhere, because the verifier compares it with the id.
+ */
+export interface Checkpoint {
+  /** 64 hexadecimal digits. */
+  id: string;
+  /** The contents of a `.obc` file. They include the text. */
+  data: Uint8Array;
+}
+
+/** Keeps the checkpoints of verified proofs. `get` must return only what `add` got, or what you have pinned. */
+export interface CheckpointStore {
+  get(id: string): Checkpoint | undefined;
+  add(checkpoint: Checkpoint): void;
+}
+
+/** A proof continues a checkpoint that you did not give, so nothing was verified. */
+export class NeedsCheckpoint extends Error {
+  name: "NeedsCheckpoint";
+  /** The id of that checkpoint. It comes from the proof, so it is no reason to trust the checkpoint. */
+  id: string;
+}
+
 /** The statement of an accepted proof. */
 export interface Accepted extends Statement {
   /** Security level in bits: forging the proof takes about 2^securityBits operations. */
@@ -33,6 +59,10 @@ export interface Accepted extends Statement {
   decoding: Decoding[];
   /** The sequences, counted from 0, that were accepted although they are not the model's answers. */
   scored: number[];
+  /** Continued proofs only: give this to verify the proofs that continue this one. */
+  checkpoint?: Checkpoint;
+  /** Continued proofs only: the number of the prompt's tokens that the proof inherits from one of your checkpoints. */
+  inheritedTokens?: number;
 }
 
 /** One token of a completion. Gaps and log-probabilities are in nats. */
@@ -136,6 +166,8 @@ export interface VerifyOptions {
   frequencyPenalty?: number;
   /** Require this bias of each token, by its id. */
   logitBias?: Record<number, number>;
+  /** A continued proof may need one of these, and throws `NeedsCheckpoint` without it. */
+  checkpoints?: Checkpoint[];
 }
 
 /** The texts apply to `sequence`, or else to the first sequence. An unknown option, or a text that is `null` or `undefined`, is an error. */
@@ -160,6 +192,8 @@ export interface Header extends Statement {
   version: number;
   /** 1: Blake2s. 2: Poseidon252, for contracts. */
   suite: number;
+  /** The id of the checkpoint that the proof continues, if any. */
+  needsCheckpoint?: string;
 }
 
 export interface Verifier {
@@ -257,11 +291,16 @@ export interface ResponseOptions {
   files?: Record<string, Bytes | undefined> | string;
   /** The response's proofs, instead of downloading them. */
   proofs?: Bytes[];
-  /** The seconds allowed for proving and downloading. Default: 600. */
+  /**
+   * A request with `continued_proofs: true` gets a proof that may continue earlier ones. Those are downloaded and verified too, unless
+   * you have their checkpoints. A store, or in Node a folder, also gets the new ones.
+   */
+  checkpoints?: Checkpoint[] | CheckpointStore | string;
+  /** The seconds allowed for proving and downloading. Without it, the call waits until the server has made no progress for 600. */
   timeout?: number;
   /** The sampling that you expect the server to give a request without a temperature. Any other gives a warning. */
   defaultSampling?: DefaultSampling;
-  /** The limit on the size of all downloads. Default: 256 MiB. */
+  /** The limit on the size of the downloads that are held at one time. Default: 256 MiB. */
   maxBytes?: number;
   /** The compiled `obelysk_text.wasm`, if it cannot be fetched from this script's folder. */
   module?: WebAssembly.Module | Promise<WebAssembly.Module>;
@@ -301,6 +340,10 @@ export interface VerifiedChoice {
   constrained: boolean;
   /** The proved answer. Act on this, and not on another parser's reading of the response. */
   message: Message;
+  /** If its proof is a continued one: give this to verify later responses without that proof. */
+  checkpoint: Checkpoint | null;
+  /** The number of its prompt's tokens that its proof inherits from an earlier one. */
+  inheritedTokens: number;
 }
 
 export interface VerifiedResponse {
@@ -328,7 +371,7 @@ export interface VerifiedResponse {
  * @param response what the client returned, the list of a stream's chunks, or the HTTP body
  * @param modelId 64 hexadecimal digits, or the name of one of the `knownModels`. Never take it from the server.
  * @throws {Rejected} with the reason
- * @throws {RequestFailed | NotProved} if the response could not be checked
+ * @throws {RequestFailed | NotProved | NeedsCheckpoint} if the response could not be checked
  */
 export function verifyResponse(request: object | string, response: object | string, modelId: string, options?: ResponseOptions): Promise<VerifiedResponse>;
 
@@ -381,8 +424,13 @@ export interface RecordedExchange {
 export interface RecorderOptions extends Omit<ResponseOptions, "sentAt" | "raw"> {
   /** The function that sends the recorded requests, and asks each server for its list of models. Default: the global one. */
   fetch?: typeof fetch;
-  /** Add `oldest_verifier` to a request if its server offers that, and a random seed if it is sampled without one. Default: true. */
+  /** Add `oldest_verifier` and `continued_proofs` to a request if its server offers them, and a random seed if it is sampled without one. Default: true. */
   addFields?: boolean;
+  /**
+   * Give the client a response only once it is verified, so that an agent never acts on an unproved answer. Otherwise the request
+   * fails with the verifier's error, and after a rejection so do all later ones. Default: false.
+   */
+  verifyEach?: boolean;
 }
 
 /** Records every answer that its `fetch` gets from one model. It retains all bodies, so use one for each run of an agent. */

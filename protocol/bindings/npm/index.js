@@ -22,6 +22,11 @@ export class NotProved extends Error {
   name = "NotProved";
 }
 
+/** A proof continues the checkpoint with this `id`, which the caller did not give. Nothing was verified. */
+export class NeedsCheckpoint extends Error {
+  name = "NeedsCheckpoint";
+}
+
 /** The files that `withFiles` reads, as far as the model has them. */
 export const MODEL_FILES = Object.freeze([
   "manifest.json",
@@ -36,12 +41,12 @@ const FLAG_OPTIONS = ["drawn", "hidden", "weightsChecked", "scored", "strict"];
 const DECODING_OPTIONS = ["topK", "topP", "minP", "repetitionPenalty", "presencePenalty", "frequencyPenalty"];
 const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", ...DECODING_OPTIONS];
 const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended"];
-const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "logitBias", "modelId", "key", "allow"];
+const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "logitBias", "modelId", "key", "allow", "checkpoints"];
 const SHARED_OPTIONS = ["module", "strict", "allow", "defaultSampling"];
 const RECEIPT_OPTIONS = [...SHARED_OPTIONS, "sentAt", "raw", "modelId"];
-const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey"];
+const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey", "checkpoints"];
 const RESPONSE_OPTIONS = [...RECORDER_OPTIONS, "sentAt", "raw"];
-/** The default time for proving and all downloads. */
+/** The time that a server may go without progress, unless the caller limits the whole time. */
 const TIMEOUT_S = 600;
 const MAX_ERROR_BYTES = 64 << 10;
 const MAX_MESSAGE_CHARACTERS = 200;
@@ -72,28 +77,79 @@ export async function createVerifier(registration, module) {
   const proofs = await proofLibrary(module);
   const { model_id: modelId, manifest } = proofs.invoke("obelysk_model", registrationBytes);
   const inspect = (proof) => camelCaseKeys(proofs.invoke("obelysk_inspect", bytesOf(proof, "the proof")));
-  const verifyProof = (proof, words) => proofs.verify(registrationBytes, bytesOf(proof, "the proof"), new TextEncoder().encode(words));
+
+  /** Passes only the checkpoint that the verifier asks for, which it does before any work. */
+  function verifyProof(proof, words, checkpoints) {
+    const store = storeOf(checkpoints);
+    const run = (text) => proofs.verify(registrationBytes, bytesOf(proof, "the proof"), new TextEncoder().encode(text));
+    try {
+      return run(words);
+    } catch (error) {
+      const checkpoint = error instanceof NeedsCheckpoint && store.get(error.id);
+      if (!checkpoint) throw error;
+      return run(`${words} checkpoint=${error.id}:${toHex(checkpoint.data)}`);
+    }
+  }
 
   function verify(proof, given = {}) {
-    const options = readOptions(given);
+    const { checkpoints, ...options } = readOptions(given);
     const unchecked = TEXT_OPTIONS.find((name) => name in options);
     if (unchecked) throw new TypeError(`${unchecked} needs the model's tokenizer: use the verifier that withFiles returns`);
-    return camelCaseKeys(verifyProof(proof, optionWords(options)));
+    return acceptedOf(verifyProof(proof, optionWords(options), checkpoints));
   }
 
   async function withFiles(files, textModule) {
     const { listing, contents } = concatenate(selectFiles(files, MODEL_FILES));
     const texts = await textLibrary(textModule);
     function verifyTexts(proof, given = {}) {
-      const options = jsonOptions(readOptions(given));
-      const verdict = verifyProof(proof, texts.invoke("obelysk_proof_options", jsonBytes(options)).options);
+      const { checkpoints, ...others } = readOptions(given);
+      const options = jsonOptions(others);
+      const verdict = verifyProof(proof, texts.invoke("obelysk_proof_options", jsonBytes(options)).options, checkpoints);
       const call = { manifest, files: listing, time: Math.floor(Date.now() / 1000), options, verdict };
-      return camelCaseKeys({ ...verdict, ...texts.invoke("obelysk_check_verdict", jsonBytes(call), contents) });
+      return acceptedOf({ ...verdict, ...texts.invoke("obelysk_check_verdict", jsonBytes(call), contents) });
     }
     return Object.freeze({ modelId, verify: verifyTexts, inspect });
   }
 
   return Object.freeze({ modelId, verify, inspect, withFiles });
+}
+
+/** Converts the verdict on a proof. */
+function acceptedOf({ checkpoint: id, checkpoint_data: data, ...verdict }) {
+  return { ...camelCaseKeys(verdict), ...(id && { checkpoint: { id, data: fromHex(data) } }) };
+}
+
+/** Returns the store for the option `checkpoints`, which is a store or a list. */
+function storeOf(given = []) {
+  if (!Array.isArray(given) && typeof given?.get === "function" && typeof given.add === "function") return given;
+  if (!(Array.isArray(given) && given.every((each) => /^[0-9a-f]{64}$/.test(each?.id)))) {
+    throw new TypeError("checkpoints must be a list of objects with `data` and an `id` of 64 lower-case hexadecimal digits");
+  }
+  const held = new Map(given.map(({ id, data }) => [id, { id, data: bytesOf(data, "a checkpoint's data") }]));
+  return { get: (id) => held.get(id), add: (checkpoint) => held.set(checkpoint.id, checkpoint) };
+}
+
+/** The time until which the downloads for one response may take. */
+class Deadline {
+  #timeout;
+  #progress = new Map();
+
+  constructor(timeout) {
+    this.#timeout = timeout;
+    this.time = Date.now() + (timeout ?? TIMEOUT_S) * 1000;
+  }
+
+  /** Starts the default timeout again, unless this download repeats one with the same progress. */
+  follow({ name, progress = 0 }) {
+    if (this.#timeout !== undefined || progress === this.#progress.get(name)) return;
+    this.#progress.set(name, progress);
+    this.time = Date.now() + TIMEOUT_S * 1000;
+  }
+
+  get message() {
+    if (this.#timeout === undefined) return `timed out: the server made no progress in ${TIMEOUT_S} s; set \`timeout\` to wait longer`;
+    return `timed out: \`timeout\` allows ${this.#timeout} s; leave it out to wait while the server makes progress`;
+  }
 }
 
 /** Returns the models whose names can be given instead of a model id. */
@@ -111,26 +167,53 @@ export async function verifyResponse(request, response, modelId, options = {}) {
  * Without `mayWait`, the result is undefined if a proof is not ready.
  */
 async function verifyExchange(request, response, modelId, options, { retained, mayWait }) {
-  const { server, apiKey, files = {}, proofs = [], timeout = TIMEOUT_S, module, ...checks } = options;
-  if (!(typeof timeout === "number" && timeout >= 0)) throw new TypeError("timeout must be a number of seconds");
+  const { server, apiKey, files = {}, proofs = [], timeout, module, checkpoints, ...checks } = options;
+  if (timeout !== undefined && !(typeof timeout === "number" && timeout >= 0)) throw new TypeError("timeout must be a number of seconds");
   if (typeof files !== "object") throw new TypeError("files must have the contents of the model's files, by name");
   const givenProofs = [...proofs].map((proof) => bytesOf(proof, "a proof"));
   const call = { model_id: word("modelId", modelId), options: jsonOptions(checks), proofs: givenProofs.map((proof) => proof.length) };
   const bodies = [await bodyOf(request), await bodyOf(response)];
   const found = selectFiles(files, ["registered.obr", "sentence.json", "classifier.json", ...MODEL_FILES]);
+  const store = storeOf(checkpoints);
+  // The verifier gets only the checkpoints that it has asked for or returned.
+  const held = new Map();
+  const lookUp = (id) => {
+    const checkpoint = id && !held.has(id) && store.get(id);
+    return checkpoint && held.set(id, toHex(checkpoint.data));
+  };
   const library = await textLibrary(module);
-  const deadline = Date.now() + timeout * 1000;
+  const deadline = new Deadline(timeout);
+  // A module that the caller compiled may be of a release that refuses the list.
+  const isContinued = readJson(bodies[0]).fields?.continued_proofs === true;
   for (;;) {
     const { listing, contents } = concatenate(found, givenProofs);
-    const result = library.invoke("obelysk_verify_response", jsonBytes({ ...call, files: listing }), ...bodies, contents);
-    if (result.verified) return camelCaseKeys(result.verified);
+    if (isContinued || held.size > 0) call.checkpoints = [...held].map(([id, data]) => ({ id, data }));
+    let result;
+    try {
+      result = library.invoke("obelysk_verify_response", jsonBytes({ ...call, files: listing }), ...bodies, contents);
+    } catch (error) {
+      if (error instanceof NeedsCheckpoint && lookUp(error.id)) continue;
+      throw error;
+    }
+    for (const { id, data } of result.checkpoints ?? []) {
+      held.set(id, data);
+      store.add({ id, data: fromHex(data) });
+    }
+    if (result.verified) {
+      const verified = camelCaseKeys(result.verified);
+      for (const choice of verified.choices) choice.checkpoint = held.has(choice.checkpoint) ? { id: choice.checkpoint, data: fromHex(held.get(choice.checkpoint)) } : null;
+      return verified;
+    }
     if (result.unavailable) throw new RequestFailed(result.unavailable);
     if (result.not_proved) {
       const { state, reason } = result.not_proved;
       throw Object.assign(new NotProved(`${state}: ${reason}`), { state });
     }
     for (const file of result.downloads) {
+      found.delete(file.discard);
+      if (lookUp(file.checkpoint)) continue;
       if (file.delay_s > 0 && !mayWait) return undefined;
+      deadline.follow(file);
       const body = retained.get(file.name) ?? (await download(addressOf(server, apiKey), file, deadline));
       found.set(file.name, body);
       // A proof is named by its digest, whereas its state changes.
@@ -159,12 +242,16 @@ export class Recorder {
   #additions;
   #recordings = [];
   #retained = new Map();
+  #verifyEach;
+  #rejection;
 
   constructor(modelId, options = {}) {
-    const { fetch: send = (...given) => fetch(...given), addFields = true, ...others } = copyOptions(options, [...RECORDER_OPTIONS, "fetch", "addFields"]);
+    const { fetch: send = (...given) => fetch(...given), addFields = true, verifyEach = false, ...others } = copyOptions(options, [...RECORDER_OPTIONS, "fetch", "addFields", "verifyEach"]);
     if (typeof addFields !== "boolean") throw new TypeError("addFields must be true or false");
+    if (typeof verifyEach !== "boolean") throw new TypeError("verifyEach must be true or false");
+    this.#verifyEach = verifyEach;
     this.#modelId = word("modelId", modelId);
-    this.#options = { strict: true, ...others };
+    this.#options = { strict: true, ...others, checkpoints: storeOf(others.checkpoints) };
     this.#send = send;
     if (addFields) this.#additions = new Additions(send);
   }
@@ -174,6 +261,8 @@ export class Recorder {
     const url = String(input.url ?? input).replace(/[?#].*/, "");
     // Unknown routes count too, so that their answers fail to verify instead of passing unnoticed.
     if ((init?.method ?? input.method)?.toUpperCase() !== "POST" || /\/proofs\/[^/]+$/.test(url)) return send(input, init);
+    // Clients retry after an error, which would give the server further attempts.
+    if (this.#rejection) throw this.#rejection;
     const request = new Request(input, init);
     const headers = new Headers(request.headers);
     const given = new Uint8Array(await request.arrayBuffer());
@@ -189,6 +278,18 @@ export class Recorder {
     if (response.status >= 400) return response;
     const key = headers.get("authorization")?.replace(/^\S+ /, "");
     const recording = { url: request.url.replace(/[?#].*/, ""), sentAt, request: body, key, chunks: [], hasEnded: !response.body, isOk: response.ok };
+    if (this.#verifyEach) {
+      try {
+        const received = new Uint8Array(await response.arrayBuffer());
+        Object.assign(recording, { chunks: [received.slice()], hasEnded: true });
+        await unlessAborted(() => this.#verifyOnArrival(recording), request.signal);
+        this.#recordings.push(recording);
+        return withBody(response, received);
+      } catch (error) {
+        onFailure?.();
+        throw error;
+      }
+    }
     this.#recordings.push(recording);
     // A client does not retry a stream that has begun. If its user stops one and asks again, the answer should be new.
     return response.body ? recordBody(response, recording, () => asksForStream(body) || onFailure?.()) : response;
@@ -215,6 +316,20 @@ export class Recorder {
     return recordings.map(({ verdict }) => verdict);
   }
 
+  async #verifyOnArrival(recording) {
+    try {
+      await this.#verify(recording, true);
+    } catch (error) {
+      this.#retained = new Map();
+      // After any other error the client may retry, since it has not seen this answer.
+      if (error instanceof Rejected) {
+        this.#rejection = error;
+        this.#recordings.push(recording);
+      }
+      throw error;
+    }
+  }
+
   /** A client retries after a broken response, but may have acted on any part of a stream. */
   #usedRecordings() {
     return this.#recordings.filter(({ hasEnded, isOk, chunks, request }) => hasEnded || !isOk || (chunks.length > 0 && asksForStream(request)));
@@ -235,7 +350,7 @@ export class Recorder {
   }
 }
 
-/** Adds a level and a seed to a recorder's requests. `python/obelysk/_additions.py` has the same rules. */
+/** Adds a level, a seed and the wish for continued proofs to a recorder's requests. `python/obelysk/_additions.py` has the same rules. */
 class Additions {
   #send;
   /** The response to `GET /models`, for each server and API key. */
@@ -257,7 +372,7 @@ class Additions {
     const unanswered = this.#unansweredSeeds;
     // A retry gets the same seed, or a server could fail until it likes its answer.
     const seed = needsSeed({ ...fields, ...level }, offer) ? (unanswered.get(key)?.pop() ?? (await seedFields(offer))) : undefined;
-    const added = { ...level, ...seed };
+    const added = { ...level, ...continuationFields(fields, offer), ...seed };
     if (Object.keys(added).length === 0) return {};
     const onFailure = seed && (() => unanswered.set(key, [...(unanswered.get(key) ?? []), seed]));
     return { body: new TextEncoder().encode(withFields(text, added)), onFailure };
@@ -327,6 +442,11 @@ function levelFields(request, { verifier_levels: offered }) {
   return level && (request.oldest_verifier ?? null) === null ? { oldest_verifier: level } : {};
 }
 
+/** Returns the field that announces checkpoints, unless the request has it. Earlier servers would report it as ignored. */
+function continuationFields(request, offer) {
+  return (request.continued_proofs ?? null) === null && offer.continued_proofs === true ? { continued_proofs: true } : {};
+}
+
 /** Returns whether the server would choose a seed. It reports that of a greedy request as ignored, which is a warning. */
 function needsSeed(request, offer) {
   if ((request.seed ?? RANDOM_SEED) !== RANDOM_SEED || (request.seed_key ?? request.seed_nonce ?? null) !== null) return false;
@@ -387,7 +507,11 @@ function recordBody(response, recording, onError) {
       return reader.cancel(reason);
     },
   };
-  const copy = new Response(new ReadableStream(source, { highWaterMark: 0 }), response);
+  return withBody(response, new ReadableStream(source, { highWaterMark: 0 }));
+}
+
+function withBody(response, body) {
+  const copy = new Response(body, response);
   return Object.defineProperties(copy, { url: { value: response.url }, redirected: { value: response.redirected } });
 }
 
@@ -417,8 +541,9 @@ async function download({ baseUrl, key }, file, deadline) {
   await new Promise((resolve) => setTimeout(resolve, file.delay_s * 1000));
   const url = `${baseUrl}/${file.path}`;
   const controller = new AbortController();
-  const expire = () => controller.abort(new Error("timed out"));
-  const timeLeft = Math.min(deadline - Date.now(), file.timeout_s * 1000, 2 ** 31 - 1);
+  const untilDeadline = deadline.time - Date.now();
+  const timeLeft = Math.min(untilDeadline, file.timeout_s * 1000, 2 ** 31 - 1);
+  const expire = () => controller.abort(new Error(timeLeft === untilDeadline ? deadline.message : "timed out"));
   const timer = timeLeft > 0 ? setTimeout(expire, timeLeft) : expire();
   let status;
   try {
@@ -571,6 +696,7 @@ class Library {
       throw new Error(`the verifier crashed, so nothing is proved: ${cause.message}`, { cause });
     }
     if (result.reason !== undefined) throw Object.assign(new Rejected(result.reason), { inexact: result.inexact === true, warningCodes: result.warning_codes ?? [] });
+    if (result.unusable !== undefined && result.needs_checkpoint) throw Object.assign(new NeedsCheckpoint(result.unusable), { id: result.needs_checkpoint });
     if (result.unusable !== undefined) throw new Error(result.unusable);
     return result;
   }
@@ -593,6 +719,8 @@ function call(exports, exported, inputs) {
 }
 
 const snakeCase = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+const toHex = (bytes) => Array.from(bytesOf(bytes, "a checkpoint's data"), (byte) => byte.toString(16).padStart(2, "0")).join("");
+const fromHex = (digits) => Uint8Array.from(digits.match(/../g), (pair) => parseInt(pair, 16));
 const jsonBytes = (value) => new TextEncoder().encode(JSON.stringify(value));
 
 /** Encodes options for the module that verifies proofs, which reads no JSON. */

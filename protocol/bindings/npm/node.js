@@ -1,11 +1,14 @@
 // Entry point for Node, which reads the WebAssembly modules from disk instead of fetching them.
 
-import { readFileSync } from "node:fs";
+import { randomUUID } from "node:crypto";
+import { mkdirSync, readFileSync, renameSync, statSync, writeFileSync } from "node:fs";
 import { readFile } from "node:fs/promises";
-import { join } from "node:path";
+import { join, resolve } from "node:path";
 import * as portable from "./index.js";
 
-export { MODEL_FILES, NotProved, Rejected, RequestFailed } from "./index.js";
+export { MODEL_FILES, NeedsCheckpoint, NotProved, Rejected, RequestFailed } from "./index.js";
+
+const ID_BYTES = 32;
 
 const modules = new Map();
 
@@ -27,13 +30,36 @@ function readFolder(folder, names = portable.MODEL_FILES) {
   return files;
 }
 
-/** Adds the module for responses to the options, and reads `files` if it is a folder. */
+/** Returns a store that has each checkpoint in a file of this folder. */
+function checkpointsIn(folder) {
+  mkdirSync(folder, { recursive: true, mode: 0o700 });
+  const { uid, mode } = statSync(folder);
+  if (process.getuid && (uid !== process.getuid() || mode & 0o022)) {
+    throw new Error(`other users could put false checkpoints into ${folder}: use a folder that only you can change`);
+  }
+  return {
+    get(id) {
+      const data = readFolder(folder, [`${id}.obc`])[`${id}.obc`];
+      // A file ends with its id. One that a crash has cut off counts as missing, so that its proof is verified again.
+      return data?.subarray(-ID_BYTES).toString("hex") === id ? { id, data } : undefined;
+    },
+    add({ id, data }) {
+      // Other processes may use the folder too, and must not see half a file.
+      const part = join(folder, `${randomUUID()}.part`);
+      writeFileSync(part, data, { mode: 0o600 });
+      renameSync(part, join(folder, `${id}.obc`));
+    },
+  };
+}
+
+/** Adds the module for responses to the options, and opens `files` and `checkpoints` if they are folders. */
 function fromDisk(options) {
   if (Object.prototype.toString.call(options) !== "[object Object]") throw new TypeError("the options must be an object");
   const names = ["registered.obr", "sentence.json", "classifier.json", ...portable.MODEL_FILES];
   const files = typeof options.files === "string" ? { files: readFolder(options.files, names) } : {};
+  const checkpoints = typeof options.checkpoints === "string" ? { checkpoints: checkpointsIn(resolve(options.checkpoints)) } : {};
   // A copy would lose inherited options.
-  return { __proto__: options, ...files, module: options.module ?? loadModule("./obelysk_text.wasm") };
+  return { __proto__: options, ...files, ...checkpoints, module: options.module ?? loadModule("./obelysk_text.wasm") };
 }
 
 export async function createVerifier(registration, module) {

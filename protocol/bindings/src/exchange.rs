@@ -1,14 +1,14 @@
 //! The C functions that verify a whole API response, or only its receipt.
 
-use crate::json::refusal_object;
+use crate::json::{needs_checkpoint_object, refusal_object};
 use crate::text::{FileEntry, split_files};
-use crate::{respond, slice_from_raw};
+use crate::{checkpoints, respond, slice_from_raw};
 use obelysk_protocol::verifier::Tolerance;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_response::known::ExpectedModel;
 use obelysk_response::receipt::verify_receipt;
 use obelysk_response::verify::{
-    DefaultSampling, Evidence, Exchange, Mismatch, Progress, ResponseError, ResponseOptions,
+    DefaultSampling, Evidence, Exchange, Mismatch, ResponseError, ResponseOptions,
 };
 use obelysk_response::warnings::WarningPolicy;
 use serde::Deserialize;
@@ -21,6 +21,15 @@ struct Call {
     options: Map<String, Value>,
     files: Vec<FileEntry>,
     proofs: Vec<usize>,
+    /// Without it, the caller may not know that it has to pass new checkpoints back.
+    checkpoints: Option<Vec<CheckpointEntry>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CheckpointEntry {
+    id: String,
+    data: String,
 }
 
 #[derive(Deserialize)]
@@ -49,6 +58,10 @@ const RECEIPT_OPTIONS: [&str; 6] = [
 /// The result has `verified`, the `reason` for a rejection, an `unusable` or `unavailable` message,
 /// or `not_proved`. If it has `downloads`, add them to the files and call again.
 ///
+/// Only a call with a list of `checkpoints` downloads continued proofs. Each has a trusted `id`, and
+/// its `data` in hexadecimal. The result then lists the new ones, which the next call needs too. An
+/// `unusable` message may come with the id of a missing one, in `needs_checkpoint`.
+///
 /// # Safety
 /// Each pointer must be valid for reads of its length, and the bytes must not be modified during
 /// the call.
@@ -72,7 +85,7 @@ pub unsafe extern "C" fn obelysk_verify_response(
             slice_from_raw(contents, contents_len),
         ]
     };
-    respond(|| to_json(verify(call, request, response, contents).map(|result| json!(result))))
+    respond(|| to_json(verify(call, request, response, contents)))
 }
 
 /// Verifies the receipt of an API response, without a proof.
@@ -117,6 +130,9 @@ fn to_json(outcome: Result<Value, ResponseError>) -> String {
         Err(ResponseError::NotProved { state, reason }) => {
             json!({ "not_proved": { "state": state, "reason": reason } })
         }
+        Err(error @ ResponseError::NeedsCheckpoint(id)) => {
+            return needs_checkpoint_object(&id, &error);
+        }
         Err(error) => json!({ "unusable": error.to_string() }),
     };
     result.to_string()
@@ -144,7 +160,7 @@ fn verify(
     request: &[u8],
     response: &[u8],
     mut contents: &[u8],
-) -> Result<Progress, ResponseError> {
+) -> Result<Value, ResponseError> {
     let call: Call = serde_json::from_slice(call).map_err(unusable)?;
     let model: ExpectedModel = call.model_id.parse().map_err(unusable)?;
     let files = split_files(&call.files, &mut contents);
@@ -161,8 +177,21 @@ fn verify(
         .filter(|_| model.has_several_ids());
     let registered_id = registration.and_then(|bytes| Some(Registered::read(bytes).ok()?.id()));
     let options = read_options(&call.options)?;
-    Exchange::read_for(request, response, &model, registered_id, options)?
-        .verify(&Evidence { files, proofs })
+    let exchange = Exchange::read_for(request, response, &model, registered_id, options)?;
+    let evidence = Evidence { files, proofs };
+    if call.checkpoints.is_none() && evidence.proofs.is_empty() {
+        return Ok(json!(exchange.verify(&evidence)?));
+    }
+    let given = call.checkpoints.unwrap_or_default();
+    let read =
+        |entry: &CheckpointEntry| checkpoints::read(&entry.id, &entry.data).map_err(unusable);
+    let mut held = given.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+    let mut result = json!(exchange.verify_from(&evidence, &mut held)?);
+    let new = held[given.len()..].iter().map(checkpoints::write);
+    result["checkpoints"] = new
+        .map(|[id, data]| json!({ "id": id, "data": data }))
+        .collect();
+    Ok(result)
 }
 
 /// Reads the options. An unknown name, a null or a wrong type is an error, so none skips a check.

@@ -23,6 +23,13 @@ pub(crate) fn message_object(key: &str, value: &impl Display) -> String {
     close_object(open_object(key, json_string(&value.to_string())))
 }
 
+/// Formats the outcome for a proof that needs the checkpoint with this id. It is no rejection.
+pub(crate) fn needs_checkpoint_object(id: &[u8], message: &impl Display) -> String {
+    let mut out = open_object("unusable", json_string(&message.to_string()));
+    add_field(&mut out, "needs_checkpoint", json_string(&hex::encode(id)));
+    close_object(out)
+}
+
 /// Formats the rejection by a strict verifier.
 pub(crate) fn refusal_object(refused: &RefusedWarnings) -> String {
     let mut out = open_object("reason", json_string(&refused.to_string()));

@@ -10,6 +10,7 @@
 
 #[cfg(feature = "proofs")]
 mod cache;
+mod checkpoints;
 #[cfg(feature = "text")]
 mod exchange;
 mod json;

@@ -29,6 +29,8 @@ pub(crate) enum OptionError {
     Bias(String),
     #[error("{0} needs a temperature")]
     OptionWithoutTemperature(&'static str),
+    #[error("{0}")]
+    Checkpoint(String),
     #[error(transparent)]
     Tolerance(#[from] ToleranceError),
     #[error(transparent)]
@@ -72,6 +74,11 @@ pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
             Some(("allow", code)) => allow.push(code),
             Some(("model_id", value)) => model = Some(value.parse()?),
             Some(("key", value)) => key = Some(value.parse()?),
+            Some(("checkpoint", value)) => {
+                let (id, data) = value.split_once(':').unwrap_or_default();
+                let checkpoint = crate::checkpoints::read(id, data);
+                options = options.checkpoint(&checkpoint.map_err(OptionError::Checkpoint)?);
+            }
             Some(("tolerance", value)) => options = options.tolerance(value.parse()?),
             Some(("logit_bias", value)) => biases.push(parse_bias(value)?),
             Some(("temperature", value)) => {

@@ -3,7 +3,7 @@
 
 use crate::json::{
     add_codes, add_field, close_object, json_array, json_object, json_string, message_object,
-    open_object, refusal_object,
+    needs_checkpoint_object, open_object, refusal_object,
 };
 use crate::known::is_known;
 use crate::options::Options;
@@ -14,6 +14,7 @@ use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
 use obelysk_protocol::circuit::{Sampling, Sequence};
 use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::continued::{LinkHeader, is_continued};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{
@@ -32,6 +33,9 @@ const NO_KEY: &str = "a compressed proof needs its key: give the one that `obely
 /// a decoding have their names in requests, as in `top_k=20` or `min_p=0.1`, and each token's bias
 /// is one `logit_bias=ID:BIAS`.
 /// A compressed proof needs `key=KEY`, which must not come from the prover.
+/// A continued proof may need `checkpoint=ID:DATA`, with a trusted id and the file's bytes in
+/// hexadecimal. Without it, the `unusable` message comes with that id in `needs_checkpoint`. Its
+/// verdict has its own `checkpoint` and `checkpoint_data`.
 /// A rejection also has `inexact` if the proof is valid, but outside the tolerance, and
 /// `warning_codes` if `strict` caused it.
 #[must_use]
@@ -94,6 +98,7 @@ pub(crate) fn verify_with_cache(
             add_field(&mut out, "inexact", true);
             close_object(out)
         }
+        Err(reason @ Rejection::NeedsCheckpoint(id)) => needs_checkpoint_object(&id, &reason),
         Err(reason) => message_object("reason", &reason),
     }
 }
@@ -123,10 +128,16 @@ pub fn verify_hidden(registration: &[u8], proof: &[u8], sampled: bool) -> String
 }
 
 /// Returns the claims in a proof's header, or the `reason` why it cannot be parsed. Nothing is
-/// verified.
+/// verified. Of a continued proof it reads the first link, whose text may be only the beginning.
 #[must_use]
 pub fn inspect(proof: &[u8]) -> String {
-    let header = match Header::read(&mut Reader::new(skip_to_header(proof))) {
+    let header = if is_continued(proof) {
+        let link = LinkHeader::read(&mut Reader::new(proof));
+        link.map(with_whole_text).map_err(|error| error.to_string())
+    } else {
+        Header::read(&mut Reader::new(skip_to_header(proof))).map_err(|error| error.to_string())
+    };
+    let header = match header {
         Ok(header) => header,
         Err(reason) => return message_object("reason", &reason),
     };
@@ -145,7 +156,22 @@ pub fn inspect(proof: &[u8]) -> String {
         &[]
     };
     add_input_fields(&mut out, &header.ids, &header.sequences, output);
+    if let Some(id) = verifier::needed_checkpoint(proof) {
+        add_field(&mut out, "needs_checkpoint", json_string(&hex::encode(id)));
+    }
     close_object(out)
+}
+
+/// Returns a link's header with the inherited ids too, and with the answer's start as its prompt.
+fn with_whole_text(link: LinkHeader) -> Header {
+    let mut header = link.header;
+    header.ids = [link.prefix.ids(), &header.ids].concat();
+    let prompt = link.prefix.answer_start().min(header.ids.len());
+    if let Some(sequence) = header.sequences.first_mut() {
+        sequence.prompt = prompt as u32;
+        sequence.completion = (header.ids.len() - prompt) as u32;
+    }
+    header
 }
 
 /// Returns a registered model's id, hash suite and manifest digest, or an `unusable` message if the
@@ -210,6 +236,11 @@ fn statement_json(verdict: &Verdict, warnings: &Warnings) -> String {
         "digest",
         json_string(&hex::encode(accepted.digest)),
     );
+    if let Some([id, data]) = verdict.checkpoint().map(crate::checkpoints::write) {
+        add_field(&mut out, "checkpoint", json_string(&id));
+        add_field(&mut out, "checkpoint_data", json_string(&data));
+        add_field(&mut out, "inherited_tokens", verdict.inherited_tokens());
+    }
     close_object(out)
 }
 

@@ -69,7 +69,7 @@ def main() -> None:
             "server": f"{url}/{path}",
             "timeout": 1 if message == "timed out" else 60,
             "error": "NotProved" if message == "failed" else "RequestFailed",
-            "message": message,
+            "message": message + ".*`timeout` allows 1 s" * (message == "timed out"),
         }
         for path, message in MESSAGES.items()
     ]

@@ -174,3 +174,39 @@ fn a_response_gives_its_message_and_a_receipt_passes_alone() {
     let signed = call!(obelysk_verify_receipt(call, request, response));
     assert_eq!(signed["verified"]["choices"][0]["message"]["content"], "hh");
 }
+
+#[test]
+fn a_continued_proof_takes_a_pinned_checkpoint_and_returns_its_own() {
+    let file = |name: &str| golden(&format!("continued-1/features/{name}"));
+    // A checkpoint's file ends with its id.
+    let [parent, own] = ["parent.obc", "step.obc"].map(|name| hex::encode(file(name)));
+    let [parent_id, own_id] = [&parent, &own].map(|data| &data[data.len() - 64..]);
+    let proof = file("step.obk");
+    let verify = |checkpoint: &str| {
+        let options = format!("drawn {checkpoint}");
+        parse(verify_with_options(
+            &file("registered.obr"),
+            &proof,
+            &options,
+        ))
+    };
+    let verdict = verify(&format!("checkpoint={parent_id}:{parent}"));
+    assert_eq!(verdict["checkpoint"], own_id, "{verdict}");
+    assert_eq!(verdict["checkpoint_data"], own);
+    assert_eq!(verdict["inherited_tokens"], 1000);
+
+    let header = parse(obelysk_verify::inspect(&proof));
+    assert_eq!(header["needs_checkpoint"], parent_id);
+    assert_eq!(header["sequences"], verdict["sequences"]);
+    assert_eq!(header["ids"], verdict["ids"]);
+    for other in [String::new(), format!("checkpoint={own_id}:{own}")] {
+        let outcome = verify(&other);
+        assert_eq!(outcome["needs_checkpoint"], parent_id);
+        assert!(outcome["unusable"].is_string() && outcome["reason"].is_null());
+    }
+    // The right bytes are of no use unless the caller trusts their id.
+    for unpinned in [parent.clone(), format!("{own_id}:{parent}")] {
+        let outcome = verify(&format!("checkpoint={unpinned}"));
+        assert!(outcome["unusable"].is_string(), "{outcome}");
+    }
+}

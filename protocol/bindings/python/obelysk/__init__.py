@@ -4,8 +4,9 @@
 >>> accepted = obelysk.verify(Path("p.obk").read_bytes(), Path("registered.obr").read_bytes())
 """
 
+from ._checkpoints import Checkpoint
 from ._client import Client, NotProved, RequestFailed
-from ._library import Rejected
+from ._library import NeedsCheckpoint, Rejected
 from ._recorder import RecordedExchange, Recorder
 from ._response import (
     Message,
@@ -37,10 +38,12 @@ from ._verifier import (
 __all__ = [
     "MODEL_FILES",
     "Accepted",
+    "Checkpoint",
     "Client",
     "Header",
     "KnownModel",
     "Message",
+    "NeedsCheckpoint",
     "NotProved",
     "RecordedExchange",
     "Recorder",

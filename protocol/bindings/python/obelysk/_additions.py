@@ -44,6 +44,12 @@ def level_fields(request: Fields, offer: Fields) -> Fields:
     return next(({"oldest_verifier": level} for level in _LEVELS if level in offered), {})
 
 
+def continuation_fields(request: Fields, offer: Fields) -> Fields:
+    """Return the field that announces checkpoints, unless the request has it. Earlier servers would report it as ignored."""
+    is_open = request.get("continued_proofs") is None
+    return {"continued_proofs": True} if is_open and offer.get("continued_proofs") is True else {}
+
+
 def needs_seed(request: Fields, offer: Fields) -> bool:
     """Return whether the server would choose a seed. It reports that of a greedy request as ignored, which is a warning."""
     given = {name: value for name, value in request.items() if value is not None}

@@ -62,6 +62,35 @@ class ProofPending(Exception):
     """A proof is not ready, and the downloader must not wait for it."""
 
 
+class DefaultTimeout(int):
+    """The seconds that a server may go without progress. Any other number limits the whole time."""
+
+
+class Deadline:
+    """The time, by `time.monotonic`, until which the downloads for one response may take."""
+
+    def __init__(self, timeout: float) -> None:
+        """Start the time."""
+        self._timeout = timeout
+        self._progress: dict[str, int] = {}
+        self.time = time.monotonic() + timeout
+
+    def follow(self, file: dict[str, Any]) -> None:
+        """Start a default timeout again, unless this download repeats one with the same progress."""
+        if isinstance(self._timeout, DefaultTimeout) and file["progress"] != self._progress.get(file["name"]):
+            self._progress[file["name"]] = file["progress"]
+            self.time = time.monotonic() + self._timeout
+
+    def explain(self, error: RequestFailed) -> None:
+        """Name the option in the message of an error that this deadline has caused."""
+        if time.monotonic() < self.time:
+            return
+        if isinstance(self._timeout, DefaultTimeout):
+            error.args = (f"{error}: the server made no progress in {self._timeout} s; set `timeout` to wait longer",)
+        else:
+            error.args = (f"{error}: `timeout` allows {self._timeout} s; leave it out to wait while the server makes progress",)
+
+
 class Downloader:
     """Makes the requests that the verifier asks for. It retains a model's files and the latest proof, which answers share."""
 

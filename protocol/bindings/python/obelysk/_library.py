@@ -31,6 +31,13 @@ class Rejected(Exception):
         self.warning_codes = []
 
 
+class NeedsCheckpoint(Exception):
+    """A proof continues a checkpoint that you did not give, so nothing was verified."""
+
+    id: str = ""
+    """The id of that checkpoint. It comes from the proof, so it is no reason to trust the checkpoint."""
+
+
 def call(module: str, function: str, *inputs: Bytes) -> dict[str, Any]:
     """Call a function with byte strings. Return its result, or raise the error that it reports."""
     contents = [to_bytes(content) for content in inputs]
@@ -46,6 +53,10 @@ def call(module: str, function: str, *inputs: Bytes) -> dict[str, Any]:
         rejected.inexact = result.get("inexact", False)
         rejected.warning_codes = result.get("warning_codes", [])
         raise rejected
+    if "unusable" in result and "needs_checkpoint" in result:
+        needs = NeedsCheckpoint(result["unusable"])
+        needs.id = result["needs_checkpoint"]
+        raise needs
     if "unusable" in result:
         raise ValueError(result["unusable"])
     if "failure" in result:

@@ -11,9 +11,10 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from ._checkpoints import CheckpointStore
 from ._client import NotProved, RequestFailed
 from ._download import Downloader, ProofPending
-from ._library import Rejected
+from ._library import NeedsCheckpoint, Rejected
 from ._response import VerifiedResponse, verify_response
 from ._sender import Sender
 
@@ -127,17 +128,26 @@ class Recorder:
     It retains all bodies, so use one recorder for each run of an agent.
     """
 
-    def __init__(self, model_id: str, *, strict: bool = True, add_fields: bool = True, **options: Any) -> None:
+    def __init__(
+        self, model_id: str, *, strict: bool = True, add_fields: bool = True, verify_each: bool = False, **options: Any
+    ) -> None:
         """Take the options of `verify_response`, except `sent_at` and `raw`. Proofs come from where each request went.
 
-        Unless `add_fields` is False, a request gets `oldest_verifier` if its server offers that, and a random seed if it is
-        sampled without one. `exchanges` has the requests with these fields.
+        Unless `add_fields` is False, a request gets `oldest_verifier` and `continued_proofs` if its server offers them, and a
+        random seed if it is sampled without one. `exchanges` has the requests with these fields. Checkpoints are kept in memory,
+        unless `checkpoints` names a folder.
+
+        With `verify_each`, the client gets a response only once it is verified, so an agent never acts on an unproved answer.
+        Otherwise the request fails with the verifier's error, and after a rejection so do all later ones.
         """
         inspect.signature(verify_response).bind(b"", b"", model_id, sent_at=0, raw=True, strict=strict, **options)
         self._model_id = model_id
         self._server = options.pop("server", None)
         self._api_key = options.pop("api_key", None)
-        self._options: dict[str, Any] = {"strict": strict, "raw": True, **options}
+        checkpoints = CheckpointStore(options.pop("checkpoints", ()))
+        self._options: dict[str, Any] = {"strict": strict, "raw": True, "checkpoints": checkpoints, **options}
+        self._verify_each = verify_each
+        self._rejection: Rejected | None = None
         self._recordings: list[_Recording] = []
         self._downloaders: dict[tuple[object, str | None], Downloader] = {}
         self._verifying = threading.Lock()
@@ -176,7 +186,7 @@ class Recorder:
                 for number, recording in enumerate(recordings, 1):
                     try:
                         self._verify(recording, may_wait)
-                    except (ProofPending, Rejected, RequestFailed, NotProved, ValueError) as error:
+                    except (ProofPending, Rejected, RequestFailed, NotProved, NeedsCheckpoint, ValueError) as error:
                         if not may_wait and (isinstance(error, ProofPending) or getattr(error, "status", None) == 429):
                             continue
                         # A wrong download must not spoil the next attempt.
@@ -184,6 +194,24 @@ class Recorder:
                         error.args = (f"exchange {number} of {len(recordings)}: {error}",)
                         raise
             return [recording.verdict for recording in recordings if recording.verdict]
+
+    def _verify_on_arrival(self, recording: _Recording) -> None:
+        with self._verifying:
+            try:
+                self._verify(recording, may_wait=True)
+            except Exception as error:
+                self._downloaders.clear()
+                # After any other error the client may retry, since it has not seen this answer.
+                if isinstance(error, Rejected):
+                    self._rejection = error
+                    self._recordings.append(recording)
+                raise
+
+    def _start(self, request: Any) -> None:
+        if self._rejection:
+            # Clients retry after an error, which would give the server further attempts.
+            raise self._rejection
+        request.extensions[_SENT_AT] = time.time()
 
     def _used_recordings(self) -> list[_Recording]:
         return [recording for recording in self._recordings if recording.may_have_been_used()]
@@ -211,19 +239,38 @@ class Recorder:
     def _on_request(self, request: Any) -> None:
         if _asks_model(request):
             request.read()
-            request.extensions[_SENT_AT] = time.time()
+            self._start(request)
 
     async def _on_async_request(self, request: Any) -> None:
         if _asks_model(request):
             await request.aread()
-            request.extensions[_SENT_AT] = time.time()
+            self._start(request)
 
     def _on_response(self, response: Any) -> None:
-        if _asks_model(response.request) and response.status_code < 400:
-            self._recordings.append(_Recording(response))
+        if not _has_answer(response):
+            return
+        if self._verify_each:
+            response.read()
+        recording = _Recording(response)
+        if self._verify_each:
+            self._verify_on_arrival(recording)
+        self._recordings.append(recording)
 
     async def _on_async_response(self, response: Any) -> None:
-        self._on_response(response)
+        if not (self._verify_each and _has_answer(response)):
+            self._on_response(response)
+            return
+        await response.aread()
+        recording = _Recording(response)
+        # httpx depends on anyio. Version 4.1 renamed the option with which a cancelled task does not wait for the thread.
+        run = importlib.import_module("anyio.to_thread").run_sync
+        option = "abandon_on_cancel" if "abandon_on_cancel" in inspect.signature(run).parameters else "cancellable"
+        await run(self._verify_on_arrival, recording, **{option: True})
+        self._recordings.append(recording)
+
+
+def _has_answer(response: Any) -> bool:
+    return _asks_model(response.request) and response.status_code < 400
 
 
 def _asks_model(request: Any) -> bool:

@@ -1,21 +1,22 @@
 """Verifies a whole API response, or its receipt. This module converts arguments and downloads what the verifier asks for."""
 
 import importlib
-import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from types import EllipsisType
 from typing import Any
 
+from ._checkpoints import Checkpoint, Checkpoints, CheckpointStore, read_checkpoint
 from ._client import NotProved, RequestFailed
-from ._download import Downloader
-from ._library import TEXT_MODULE, Bytes, call, to_bytes, to_json
+from ._download import Deadline, DefaultTimeout, Downloader
+from ._library import TEXT_MODULE, Bytes, NeedsCheckpoint, call, to_bytes, to_json
 from ._verifier import MODEL_FILES, Files, checked_model_id, read_files, strictness
 
 _TRANSPORT_ARGUMENTS = ("extra_body", "extra_headers", "extra_query", "timeout")
 """The arguments of OpenAI's `create` methods that are not fields of the request."""
 _OMITTED_TYPES = ("NotGiven", "Omit")
 """The types with which OpenAI's client marks an argument as absent."""
+_DEFAULT_TIMEOUT = DefaultTimeout(600)
 
 
 @dataclass(frozen=True)
@@ -65,6 +66,10 @@ class VerifiedChoice:
     """Whether it follows the request's schema. A server may decline that for strict tools."""
     message: Message = field(default_factory=Message, hash=False)
     """The proved answer. Act on this, and not on another parser's reading of the response."""
+    checkpoint: Checkpoint | None = None
+    """If its proof is a continued one: give this to verify later responses without that proof."""
+    inherited_tokens: int = 0
+    """The number of its prompt's tokens that its proof inherits from an earlier one."""
 
 
 @dataclass(frozen=True)
@@ -124,13 +129,14 @@ def verify_response(
     weights_checked: bool = False,
     files: Files | None = None,
     proofs: Iterable[Bytes] = (),
-    timeout: float = 600,
+    timeout: float = _DEFAULT_TIMEOUT,
     max_bytes: int | EllipsisType = ...,
     strict: bool = False,
     allow: Iterable[str] = (),
     log_key: str | EllipsisType = ...,
     raw: bool = False,
     default_sampling: Mapping[str, Any] | EllipsisType = ...,
+    checkpoints: Checkpoints = (),
 ) -> VerifiedResponse:
     """Verify that the model with this id gives `response` to `request`. Never take the id from the server.
 
@@ -143,15 +149,19 @@ def verify_response(
 
     Proofs and the model's files come from `server`: that client, or a base URL with its `api_key`. The default is
     OPENAI_BASE_URL with OPENAI_API_KEY. `files`, a model's folder or its contents by name, and `proofs` replace downloads.
-    `timeout` limits the seconds for proving and downloading, and `max_bytes` the size of all downloads (256 MiB).
+    `timeout` limits the seconds for proving and downloading; without it, the call waits until the server has made no progress for
+    600 seconds. `max_bytes` limits the size of the downloads that are held at one time (256 MiB).
+
+    A request with `"continued_proofs": true` gets a proof that may continue earlier ones. Those are downloaded and verified too,
+    unless `checkpoints` has theirs. It is a list, or a folder in which new checkpoints are stored too.
 
     `tolerance` accepts tokens within this gap, in nats, of the model's own choice. `sent_at` is the Unix time of the request,
     which bounds the date in a chat template. `unfinished` accepts the beginning of a stream. `weights_checked` states that a
     party that you trust ran `obelysk model check --source`. `default_sampling` has the sampling that you expect the server to
     give a request without a temperature, such as `{"temperature": 0.6, "top_p": 0.95}`; any other gives a warning.
 
-    Raises Rejected with the reason. RequestFailed and NotProved mean that the response could not be checked, and TypeError
-    and ValueError that an argument is invalid.
+    Raises Rejected with the reason. RequestFailed, NotProved and NeedsCheckpoint mean that the response could not be checked,
+    and TypeError and ValueError that an argument is invalid.
     """
     options = {
         "tolerance": tolerance,
@@ -164,7 +174,7 @@ def verify_response(
         "default_sampling": default_sampling,
     }
     given_proofs = [to_bytes(proof) for proof in proofs]
-    arguments = {
+    arguments: dict[str, Any] = {
         "model_id": checked_model_id(model_id),
         "options": _given(options) | strictness(strict, allow),
         "proofs": [len(proof) for proof in given_proofs],
@@ -173,12 +183,33 @@ def verify_response(
     names = ("registered.obr", "sentence.json", "classifier.json", *MODEL_FILES)
     contents: dict[str, Bytes] = {**read_files({} if files is None else files, names)}
     downloader = server if isinstance(server, Downloader) else Downloader(server, api_key)
-    deadline = 0.0
+    store = checkpoints if isinstance(checkpoints, CheckpointStore) else CheckpointStore(checkpoints)
+    # The verifier gets only the checkpoints that it has asked for or returned.
+    held: dict[str, Checkpoint] = {}
+
+    def look_up(checkpoint_id: str | None) -> bool:
+        if checkpoint_id and checkpoint_id not in held and (checkpoint := store.get(checkpoint_id)):
+            held[checkpoint_id] = checkpoint
+            return True
+        return False
+
+    deadline = None
     while True:
-        listing = [{"name": name, "bytes": len(content)} for name, content in contents.items()]
+        arguments["files"] = [{"name": name, "bytes": len(content)} for name, content in contents.items()]
+        arguments["checkpoints"] = [{"id": each.id, "data": each.data.hex()} for each in held.values()]
         joined = b"".join([*contents.values(), *given_proofs])
-        result = call(TEXT_MODULE, "obelysk_verify_response", to_json({**arguments, "files": listing}), *bodies, joined)
+        try:
+            result = call(TEXT_MODULE, "obelysk_verify_response", to_json(arguments), *bodies, joined)
+        except NeedsCheckpoint as needs:
+            if look_up(needs.id):
+                continue
+            raise
+        for checkpoint in map(read_checkpoint, result.get("checkpoints", [])):
+            held[checkpoint.id] = checkpoint
+            store.add(checkpoint)
         if verified := result.get("verified"):
+            for choice in verified["choices"]:
+                choice["checkpoint"] = held.get(choice["checkpoint"])
             choices = [VerifiedChoice(**_with_message(choice)) for choice in verified["choices"]]
             return VerifiedResponse(**verified | {"choices": choices})
         if "unavailable" in result:
@@ -186,9 +217,17 @@ def verify_response(
         if "not_proved" in result:
             raise NotProved(**result["not_proved"])
         # The timeout is the server's, so it starts after the first call, which may compile the module.
-        deadline = deadline or time.monotonic() + timeout
+        deadline = deadline or Deadline(timeout)
         for file in result["downloads"]:
-            contents[file["name"]] = downloader.get(file, deadline)
+            contents.pop(file["discard"], None)
+            if look_up(file["checkpoint"]):
+                continue
+            deadline.follow(file)
+            try:
+                contents[file["name"]] = downloader.get(file, deadline.time)
+            except RequestFailed as error:
+                deadline.explain(error)
+                raise
 
 
 def verify_receipt(

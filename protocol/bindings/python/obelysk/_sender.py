@@ -1,4 +1,4 @@
-"""Sends the requests of a recorded httpx client with a level and a seed."""
+"""Sends the requests of a recorded httpx client with a level, a seed and the wish for continued proofs."""
 
 import contextlib
 import importlib
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from ._additions import Fields, find_offer, level_fields, needs_seed, read_object, seed_fields, with_fields
+from ._additions import Fields, continuation_fields, find_offer, level_fields, needs_seed, read_object, seed_fields, with_fields
 
 _GENERATION_ROUTE = re.compile(r"/(chat/completions|completions|responses)$")
 _BODY_HEADERS = ("content-length", "transfer-encoding")
@@ -99,7 +99,7 @@ class Sender:
                 seed = unanswered.pop()
             except IndexError:
                 seed = seed_fields(offer)
-        if additions := level | seed:
+        if additions := level | continuation_fields(fields, offer) | seed:
             request = _with_body(request, with_fields(request.content, additions))
         attempt = _Attempt(request)
         try:

@@ -11,7 +11,8 @@ from numbers import Integral, Real
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec
 
-from ._library import PROOF_MODULE, TEXT_MODULE, Bytes, call, to_bytes, to_json
+from ._checkpoints import Checkpoint, CheckpointStore
+from ._library import PROOF_MODULE, TEXT_MODULE, Bytes, NeedsCheckpoint, call, to_bytes, to_json
 
 MODEL_FILES = (
     "manifest.json",
@@ -137,6 +138,10 @@ class Accepted:
     """The stable code of each warning."""
     decoding: list[dict[str, Any]] = field(default_factory=list)
     """Decoders only: the options and the `logit_bias` with which each completion's tokens were chosen, as a request has them."""
+    checkpoint: Checkpoint | None = None
+    """Continued proofs only: give this to verify the proofs that continue this one."""
+    inherited_tokens: int = 0
+    """The number of the prompt's tokens that the proof inherits from one of your checkpoints."""
 
 
 @dataclass(frozen=True)
@@ -153,6 +158,8 @@ class Header:
     sequences: list[Sequence]
     output: list[int]
     sampling: list[Sampling | None]
+    needs_checkpoint: str | None = None
+    """The id of the checkpoint that the proof continues, if any."""
 
 
 @dataclass(frozen=True)
@@ -211,11 +218,13 @@ def verify(
     key: str | None = None,
     strict: bool = False,
     allow: Iterable[str] = (),
+    checkpoints: Iterable[Checkpoint] = (),
 ) -> Accepted:
     """Verify a proof against `registration`, the contents of the model's `registered.obr` file.
 
     `model_id` requires that the registration has this id, or is that of the known model with this name.
     A compressed proof needs its `key`, from `obelysk chain key`; never take it from the prover.
+    A continued proof may need one of your `checkpoints`, and raises NeedsCheckpoint without it.
     `strict` rejects a proof with a warning whose code is not in `allow`.
     `temperature` and `seed` require an answer sampled with them; the prover must not have chosen the seed. Without `seed`, or
     with `drawn`, which accepts any sampling, the result has a warning. `sequence` applies this to one sequence of a batch only.
@@ -258,13 +267,16 @@ def verify(
         "text": text,
     }
     expected = {name: value for name, value in texts.items() if value is not None}
+    store = CheckpointStore(list(checkpoints))
     if files is not None:
         # The texts must be checked under the same bytes as the proof, even if the caller's buffer changes meanwhile.
-        verdict = _verify_with_texts(proof, to_bytes(registration), files, options | expected)
+        verdict = _verify_with_texts(proof, to_bytes(registration), files, options | expected, store)
     elif expected:
         raise ValueError(f"{next(iter(expected))} needs the model's tokenizer: give the model's folder as files")
     else:
-        verdict = call(PROOF_MODULE, "obelysk_verify_with_options", registration, proof, _words(options))
+        verdict = _verify_proof(proof, registration, _words(options), store)
+    if "checkpoint" in verdict:
+        verdict["checkpoint"] = Checkpoint(verdict["checkpoint"], bytes.fromhex(verdict.pop("checkpoint_data")))
     verdict["scores"] = [_score(score) for score in verdict["scores"]]
     return Accepted(**_statement(verdict))
 
@@ -347,10 +359,23 @@ def read_files(files: Files, names: Iterable[str]) -> dict[str, bytes]:
     return {name: Path(files, name).read_bytes() for name in names if Path(files, name).is_file()}
 
 
-def _verify_with_texts(proof: Bytes, registration: bytes, files: Files, options: dict[str, Any]) -> dict[str, Any]:
+def _verify_proof(proof: Bytes, registration: Bytes, words: bytes, store: CheckpointStore) -> dict[str, Any]:
+    """Pass only the checkpoint that the verifier asks for, which it does before any work."""
+    try:
+        return call(PROOF_MODULE, "obelysk_verify_with_options", registration, proof, words)
+    except NeedsCheckpoint as needs:
+        if not (checkpoint := store.get(needs.id)):
+            raise
+    words += f" checkpoint={checkpoint.id}:{checkpoint.data.hex()}".encode()
+    return call(PROOF_MODULE, "obelysk_verify_with_options", registration, proof, words)
+
+
+def _verify_with_texts(
+    proof: Bytes, registration: bytes, files: Files, options: dict[str, Any], store: CheckpointStore
+) -> dict[str, Any]:
     """Verify a proof in one module, and its texts in the other."""
     words = call(TEXT_MODULE, "obelysk_proof_options", to_json(options))["options"]
-    verdict = call(PROOF_MODULE, "obelysk_verify_with_options", registration, proof, words.encode())
+    verdict = _verify_proof(proof, registration, words.encode(), store)
     contents = read_files(files, MODEL_FILES)
     request = {
         "manifest": call(PROOF_MODULE, "obelysk_model", registration)["manifest"],
