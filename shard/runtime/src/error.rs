@@ -498,6 +498,9 @@ pub enum RequestError {
     /// A constrained completion was to continue after its end.
     #[error("a constraint allows nothing after the end-of-sequence token: remove --ignore-eos")]
     ConstraintPastEnd,
+    /// A continued proof cannot be made. The text gives the reason, and what to do instead.
+    #[error("{0}")]
+    NotContinuable(String),
 }
 
 /// The reason why a model cannot be registered or renewed. Renewing masks hidden weights with fresh

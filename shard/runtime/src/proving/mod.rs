@@ -3,6 +3,8 @@
 
 pub mod admission;
 pub mod caches;
+#[doc(hidden)]
+pub mod chain;
 pub mod device;
 mod gpu_fault;
 pub mod hidden;

@@ -23,11 +23,13 @@ use obelysk_model::infer::InferError;
 use obelysk_net::engine::CheckError;
 use obelysk_net::submit::JobResult;
 use obelysk_net::usage;
+use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
-use obelysk_protocol::verifier::{self, CompletionScore, VerifyOptions};
+use obelysk_protocol::verifier::{self, CompletionScore, Verdict, VerifyOptions};
+use obelysk_shard::local::Phases;
 use serde::Serialize;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 pub use crate::earlier_formats::modes::{check_nodes_can_prove, check_provable_on_nodes};
 
@@ -290,8 +292,7 @@ fn prove_on(
     let prover = local_prover::load_split(model, gpus, gpus_per_segment);
     spinner.finish();
     let prover = prover?;
-    let started = Instant::now();
-    let cpu_before = usage::cpu_time();
+    let stopwatch = Stopwatch::start();
     let bar = host.bar(
         2 * model.registered.segments(&spec.input()).count(),
         "proving",
@@ -310,26 +311,53 @@ fn prove_on(
         products.clear();
     }
     let (proof, phases) = outcome?;
-    let proof = proof.write();
-    let verify_started = Instant::now();
-    check_proof(model, spec, &proof).map_err(Error::FaultyProof)?;
-    let phases = phases
-        .0
-        .into_iter()
-        .chain([("verify", verify_started.elapsed())])
-        .map(|(name, time)| PhaseTime {
-            name: name.into(),
-            seconds: time.as_secs_f64(),
-            core_seconds: None,
-        });
-    Ok(ProofWithCost {
-        proof,
-        seconds: started.elapsed().as_secs_f64(),
-        core_seconds: (usage::cpu_time() - cpu_before).as_secs_f64(),
-        peak_memory_bytes: usage::peak_memory_bytes(),
-        nodes: 0,
-        phases: phases.collect(),
-    })
+    let check = |proof: &[u8]| check_proof(model, spec, proof);
+    let (proved, ()) = stopwatch.verify(proof.write(), phases, check)?;
+    Ok(proved)
+}
+
+/// Measures the cost of a proof in this process.
+pub(super) struct Stopwatch {
+    started: Instant,
+    cpu_before: Duration,
+}
+
+impl Stopwatch {
+    pub(super) fn start() -> Self {
+        Self {
+            started: Instant::now(),
+            cpu_before: usage::cpu_time(),
+        }
+    }
+
+    /// Checks the proof as its last phase. Returns it with its cost, and the result of the check.
+    pub(super) fn verify<T>(
+        self,
+        proof: Vec<u8>,
+        phases: Phases,
+        check: impl FnOnce(&[u8]) -> Result<T, ProofFault>,
+    ) -> Result<(ProofWithCost, T), Error> {
+        let verify_started = Instant::now();
+        let checked = check(&proof).map_err(Error::FaultyProof)?;
+        let phases = phases
+            .0
+            .into_iter()
+            .chain([("verify", verify_started.elapsed())])
+            .map(|(name, time)| PhaseTime {
+                name: name.into(),
+                seconds: time.as_secs_f64(),
+                core_seconds: None,
+            });
+        let proved = ProofWithCost {
+            proof,
+            seconds: self.started.elapsed().as_secs_f64(),
+            core_seconds: (usage::cpu_time() - self.cpu_before).as_secs_f64(),
+            peak_memory_bytes: usage::peak_memory_bytes(),
+            nodes: 0,
+            phases: phases.collect(),
+        };
+        Ok((proved, checked))
+    }
 }
 
 /// Accepts a cluster's result only if its proof verifies and is for this job.
@@ -344,27 +372,40 @@ pub fn accept_from_cluster(
 
 /// Verifies a proof and compares it with its job, including the tokens that it hides.
 fn check_proof(model: &ModelFolder, spec: &JobSpec, proof: &[u8]) -> Result<(), ProofFault> {
-    // The whole statement is compared with the job's below. The scores hold decodings and masks.
-    let options = VerifyOptions::any_statement()
-        .any_masks(true)
-        .any_decoding(true)
-        .opening(spec.text().cloned());
+    let options = own_proof_options().opening(spec.text().cloned());
     let verdict = verifier::verify(&model.registered, proof, &options)?;
     let input = match spec.text() {
         Some(opening) => opening.fill(&model.registered, &spec.input())?,
         None => spec.input(),
     };
-    let accepted = verdict.accepted();
-    let scores = CompletionScore::claimed(&model.registered.descriptor, &input);
-    if *verdict.model_id() == model.id
-        && scores.is_ok_and(|scores| scores == verdict.scores())
-        && accepted.ids == input.ids
-        && accepted.sequences == input.sequences
-    {
+    let scores = CompletionScore::claimed(&model.registered.descriptor, &input).ok();
+    if is_for_statement(model, &verdict, &input.ids, &input.sequences, scores) {
         Ok(())
     } else {
         Err(ProofFault::OtherInput)
     }
+}
+
+/// Returns options that accept any statement. Use them with [`is_for_statement`].
+pub(super) fn own_proof_options() -> VerifyOptions {
+    VerifyOptions::any_statement()
+        .any_masks(true)
+        .any_decoding(true)
+}
+
+/// Returns whether a verdict has exactly this statement. The scores hold decodings and masks.
+pub(super) fn is_for_statement(
+    model: &ModelFolder,
+    verdict: &Verdict,
+    ids: &[u32],
+    sequences: &[Sequence],
+    scores: Option<Vec<CompletionScore>>,
+) -> bool {
+    let accepted = verdict.accepted();
+    *verdict.model_id() == model.id
+        && scores.is_some_and(|scores| scores == verdict.scores())
+        && accepted.ids == ids
+        && accepted.sequences == sequences
 }
 
 #[cfg(test)]
