@@ -8,9 +8,11 @@ use crate::log::{Answer, AnswerDecoding, Log};
 use crate::logprobs;
 use crate::model::Model;
 use crate::proofs::Proofs;
+use crate::scope::Requester;
 use crate::seed::Derivation;
 use crate::slots::SlotGuard;
 use crate::structured::{self, MaskFailure};
+use crate::token_limit::TokenLimit;
 use obelysk_net::service::masks::MaskSource;
 use obelysk_response::reply::{EncodedPrompt, Reply, ReplyDecoder, ReplyFormat, Request, Step};
 use obelysk_text::tokenizer::Tokenize;
@@ -69,11 +71,21 @@ pub struct AnswerRecorder {
     pub proofs: Arc<Proofs>,
 }
 
+/// What the server has decided about all answers to a request.
+#[derive(Clone)]
+pub struct AnswerOptions {
+    pub requester: Requester,
+    /// Whether they are to be proved.
+    pub prove: bool,
+    pub limit: TokenLimit,
+}
+
 /// One answer that is being generated, with its future log entry.
 struct Generation {
     model: Arc<Model>,
     recorder: AnswerRecorder,
     answer: Answer,
+    options: AnswerOptions,
     /// The evidence of how the sampling seed was derived from the client's nonce, if it was.
     seed_derivation: Option<Derivation>,
     decoding: AnswerDecoding,
@@ -108,10 +120,10 @@ pub fn start_generation(
     recorder: &AnswerRecorder,
     request: &Request,
     prompts: &[EncodedPrompt],
-    key_id: &str,
-    prove: bool,
+    options: &AnswerOptions,
     slot: SlotGuard,
 ) -> Result<AnswerStream, ApiError> {
+    let key_id = options.requester.scope.key();
     let (sender, chunks) = channel(CHUNK_BUFFER);
     let (start_sender, started) = channel(1);
     let slot = Arc::new(slot);
@@ -127,16 +139,9 @@ pub fn start_generation(
         let generation = Generation {
             answer: Answer {
                 sampling: request.sampling_of(answer_index),
-                ..new_answer(
-                    request,
-                    id,
-                    key_id,
-                    prove,
-                    model,
-                    &prompt.ids,
-                    original_prompt,
-                )
+                ..new_answer(request, id, options, model, &prompt.ids, original_prompt)
             },
+            options: options.clone(),
             seed_derivation: request.derivations.get(answer_index).cloned(),
             decoding: request.decoding.clone().without_sampling(),
             started: start_sender.clone(),
@@ -166,15 +171,14 @@ pub fn start_generation(
 pub fn new_answer(
     request: &Request,
     id: ProofId,
-    key_id: &str,
-    prove: bool,
+    options: &AnswerOptions,
     model: &Model,
     prompt: &[u32],
     original_prompt: &Value,
 ) -> Answer {
     Answer {
         id,
-        key: key_id.to_owned(),
+        key: options.requester.scope.key().to_owned(),
         user: request.user.clone(),
         model: model.id,
         kind: request.kind,
@@ -183,7 +187,7 @@ pub fn new_answer(
         sums: Vec::new(),
         sampling: request.sampling(),
         finish: CANCELLED,
-        prove,
+        prove: options.prove,
         asked: original_prompt.clone(),
         text: String::new(),
     }
@@ -194,8 +198,8 @@ impl AnswerRecorder {
     ///
     /// # Errors
     /// The log cannot be written. In that case no proof is made either.
-    pub async fn record(&self, answer: Answer) -> Result<(), ApiError> {
-        self.record_with(answer, None, AnswerDecoding::default())
+    pub async fn record(&self, answer: Answer, requester: Requester) -> Result<(), ApiError> {
+        self.record_with(answer, None, AnswerDecoding::default(), requester)
             .await
     }
 
@@ -204,20 +208,20 @@ impl AnswerRecorder {
         answer: Answer,
         derivation: Option<Derivation>,
         decoding: AnswerDecoding,
+        requester: Requester,
     ) -> Result<(), ApiError> {
         let id = answer.id;
-        let user = answer.user.clone();
         let ids = answer.ids.clone();
         let sequence = answer.sequence();
         let prove = answer.prove;
         match self
             .log
-            .append_decoded(answer, derivation, decoding.clone())
+            .append_decoded(answer, derivation, decoding.clone(), &requester)
             .await
         {
             Ok(entry) => {
                 self.proofs
-                    .mark_logged_with(id, entry, ids, sequence, decoding, prove, &user);
+                    .mark_logged_with(id, entry, ids, sequence, decoding, prove, requester);
                 Ok(())
             }
             Err(_) => {
@@ -244,15 +248,16 @@ impl Generation {
         let tokens = self.answer.ids.len() - self.answer.prompt_tokens;
         let (answer, decoding) = (self.answer.clone(), self.decoding.clone());
         let is_complete = outcome.is_ok() && finish != CANCELLED;
+        let requester = self.options.requester;
         // An answer is logged if the client receives any of it.
         let recorded = if is_complete {
             self.recorder
-                .record_with(self.answer, self.seed_derivation, self.decoding)
+                .record_with(self.answer, self.seed_derivation, self.decoding, requester)
                 .await
         } else if self.is_streamed && tokens > 0 {
             let decoding = self.decoding.without_logprobs();
             self.recorder
-                .record_with(self.answer, self.seed_derivation, decoding)
+                .record_with(self.answer, self.seed_derivation, decoding, requester)
                 .await
         } else {
             self.recorder.proofs.withdraw(self.answer.id);
@@ -325,11 +330,12 @@ impl Generation {
         let request = CompletionRequest {
             prompt: self.answer.ids.clone(),
             decoding: self.decoding.sampled(self.answer.sampling),
-            max_tokens: completer
+            max_tokens: self
+                .options
                 .limit
                 .for_decoding(&self.decoding)
                 .answer_tokens(prompt_tokens, self.max_tokens),
-            cache_scope: completer.cache_scope(&self.answer.key, &self.answer.user),
+            cache_scope: completer.cache_scope(&self.options.requester.scope),
         };
         let mut events = completer.stream(request, masks);
         let mut ids = Vec::new();

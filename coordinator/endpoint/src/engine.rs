@@ -8,6 +8,7 @@ mod batch_loop;
 use crate::cluster::ClusterCompleter;
 use crate::error::ApiError;
 use crate::id::random;
+use crate::scope::Scope;
 use crate::token_limit::TokenLimit;
 use crate::upstream::{Upstream, UpstreamError};
 use obelysk_model::infer::{self, CacheScope, InferError};
@@ -128,22 +129,19 @@ impl TokenStream {
 
 impl Completer {
     pub(crate) fn new(location: Location, limit: TokenLimit, has_prefix_cache: bool) -> Self {
+        let has_cache = has_prefix_cache || matches!(location, Location::Upstream { .. });
         Self {
             location,
-            scope_key: random().filter(|_| has_prefix_cache),
+            scope_key: random().filter(|_| has_cache),
             limit,
             vocabulary: OnceLock::new(),
         }
     }
 
-    /// Returns the scope of one user's prompts in the prefix cache, if there is a cache. Other
-    /// clients of a cluster cannot guess it.
-    pub(crate) fn cache_scope(&self, key_id: &str, user: &str) -> Option<CacheScope> {
-        let mut hash = blake3::Hasher::new_keyed(self.scope_key.as_ref()?);
-        hash.update(&(key_id.len() as u64).to_le_bytes())
-            .update(key_id.as_bytes())
-            .update(user.as_bytes());
-        Some(hash.finalize().into())
+    /// Returns the name of a scope in the prefix cache, if there is a cache. Other clients of a
+    /// cluster or an upstream cannot guess it.
+    pub(crate) fn cache_scope(&self, scope: &Scope) -> Option<CacheScope> {
+        Some(blake3::keyed_hash(self.scope_key.as_ref()?, &scope.digest()).into())
     }
 
     /// Returns the upstream, if one generates the tokens.
@@ -181,7 +179,8 @@ impl Completer {
             Location::Cluster(cluster) => cluster.complete(request, masks, events),
             Location::Upstream { upstream, .. } => {
                 let sampling = request.decoding.sampling();
-                let tokens = upstream.stream(request.prompt, sampling, request.max_tokens);
+                let salt = request.cache_scope.map(hex::encode);
+                let tokens = upstream.stream(request.prompt, sampling, request.max_tokens, salt);
                 return TokenStream::Upstream(tokens);
             }
         }

@@ -38,6 +38,23 @@ pub mod in_hex {
     }
 }
 
+/// Serialises proof ids as the API writes them.
+pub mod as_text {
+    use super::ProofId;
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(id: &ProofId, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(id)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ProofId, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        text.parse()
+            .map_err(|()| D::Error::custom("a proof id is needed"))
+    }
+}
+
 /// Identifies the proof of one answer. It is assigned before the first token is generated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProofId(pub [u8; 16]);

@@ -32,6 +32,7 @@ mod response;
 mod responses;
 mod routes;
 mod sampling_json;
+mod scope;
 mod scoring;
 pub mod seed;
 mod server;

@@ -178,6 +178,18 @@ impl Model {
         dialect: Dialect,
         created: u64,
     ) -> Result<EncodedPrompt, ApiError> {
+        self.tokenise_within(self.limit(), kind, prompt, dialect, created)
+    }
+
+    /// Like [`Self::tokenise_prompt`], with the limit of this request.
+    pub(crate) fn tokenise_within(
+        &self,
+        limit: TokenLimit,
+        kind: Kind,
+        prompt: &Prompt,
+        dialect: Dialect,
+        created: u64,
+    ) -> Result<EncodedPrompt, ApiError> {
         let param = match kind {
             Kind::Chat => "messages",
             Kind::Completion => "prompt",
@@ -194,7 +206,7 @@ impl Model {
                 .encode(text)
                 .map_err(|error| match error {
                     ImportError::TooLong { tokens, .. } => {
-                        too_long_error(self.limit(), kind, param, tokens)
+                        too_long_error(limit, kind, param, tokens)
                     }
                     error => invalid(&error),
                 })?
@@ -236,9 +248,9 @@ impl Model {
         }
         // Reserve one token for the completion.
         let tokens = ids.len();
-        let max_prompt_tokens = self.longest - usize::from(kind != Kind::Embedding);
+        let max_prompt_tokens = limit.tokens - usize::from(kind != Kind::Embedding);
         if tokens > max_prompt_tokens {
-            return Err(too_long_error(self.limit(), kind, param, tokens));
+            return Err(too_long_error(limit, kind, param, tokens));
         }
         Ok(encoded)
     }
@@ -258,6 +270,7 @@ impl Model {
     /// log-probabilities of these prompts, if it must.
     pub(crate) fn check_decoding(
         &self,
+        limit: TokenLimit,
         decoding: &AnswerDecoding,
         prompts: &[EncodedPrompt],
     ) -> Result<(), ApiError> {
@@ -267,7 +280,7 @@ impl Model {
             let text = error.to_string();
             return Err(ApiError::invalid_field("invalid_value", "logit_bias", text));
         }
-        let limit = self.limit().for_decoding(decoding);
+        let limit = limit.for_decoding(decoding);
         let longest = prompts.iter().map(|prompt| prompt.ids.len()).max();
         match longest.filter(|tokens| decoding.scores_prompt && *tokens >= limit.tokens) {
             Some(tokens) => Err(too_long_error(limit, Kind::Completion, "prompt", tokens)),

@@ -230,6 +230,8 @@ struct ProofQuery {
     scope: Option<String>,
     /// The newest grammar that it knows. Every verifier that sends `scope` knows grammar 2.
     grammar: Option<String>,
+    /// `true` if it keeps checkpoints. Every such verifier also accepts a conversation's proof.
+    continued: Option<String>,
 }
 
 impl ProofQuery {
@@ -240,7 +242,11 @@ impl ProofQuery {
     }
 
     fn variant(&self) -> Variant {
-        if self.scope.as_deref() == Some("conversation") && self.grammar.as_deref() != Some("1") {
+        if self.grammar.as_deref() == Some("1") {
+            Variant::Released
+        } else if self.continued.as_deref() == Some("true") {
+            Variant::Continued
+        } else if self.scope.as_deref() == Some("conversation") {
             Variant::Preferred
         } else {
             Variant::Released

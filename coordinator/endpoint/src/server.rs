@@ -4,7 +4,7 @@
 use crate::admission::Authenticator;
 use crate::answers::AnswerRecorder;
 use crate::cluster::ClusterGeneration;
-use crate::config::{EndpointConfig, EndpointError, Sampling};
+use crate::config::{EndpointConfig, EndpointError, Prove, Sampling};
 use crate::erase;
 use crate::keys::KeyFile;
 use crate::log::Log;
@@ -13,7 +13,7 @@ use crate::proofs::{Batching, Proofs, Prover, work};
 use crate::responses::ResponseStore;
 use crate::routes::router;
 use crate::seed::{HiddenSampling, SeedSigner};
-use crate::service::Service;
+use crate::service::{PublicPrompts, Service};
 use crate::slots::Slots;
 use crate::token_limit::{self, TokenLimit};
 use axum::Router;
@@ -27,7 +27,7 @@ use obelysk_net::watch::WatchExt as _;
 use obelysk_response::reply::{DefaultSampling, Dialect, RequestRules, VerifierLevel};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -75,6 +75,12 @@ pub struct EndpointOptions {
     /// The most tokens for which this machine has memory, by model name. They apply unless
     /// `max_tokens` is set.
     pub memory_tokens: BTreeMap<String, usize>,
+    /// Likewise for answers with continued proofs, whose links need less memory than one proof.
+    #[doc(hidden)]
+    pub continued_memory_tokens: BTreeMap<String, usize>,
+    /// The bodies of requests whose prompts every client may inherit, by the files that hold them.
+    #[doc(hidden)]
+    pub public_prompts: BTreeMap<PathBuf, Vec<u8>>,
     /// The size of the prefix cache of each model that generates in this process. With 0, a cluster
     /// reuses no prefixes either.
     pub prefix_cache_bytes: usize,
@@ -93,6 +99,8 @@ pub struct Endpoint {
     address: SocketAddr,
     stop: watch::Sender<bool>,
     accept_task: JoinHandle<()>,
+    /// Renews the proofs of public prompts.
+    renewal_task: JoinHandle<()>,
     proofs: Arc<Proofs>,
     notes: Vec<String>,
     /// Held for the server's lifetime, so that only one process uses the folder.
@@ -160,6 +168,8 @@ impl Endpoint {
             upstreams,
             classifiers,
             memory_tokens,
+            continued_memory_tokens,
+            public_prompts,
             prefix_cache_bytes,
             released_proofs,
             oldest_verifier,
@@ -168,17 +178,33 @@ impl Endpoint {
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
-        let limit = |model: &ServedModel| {
-            let memory_tokens = memory_tokens.get(&model.name).copied();
+        let limit = |model: &ServedModel, memory_tokens: Option<&usize>| {
             TokenLimit::new(
                 model,
                 config.max_tokens,
-                memory_tokens,
+                memory_tokens.copied(),
                 upstreams.get(&model.name),
             )
             .with_full_default_answers(full_default_answers)
         };
-        let limits: Vec<TokenLimit> = models.iter().map(limit).collect();
+        let own_limit = |model: &ServedModel| limit(model, memory_tokens.get(&model.name));
+        let limits: Vec<TokenLimit> = models.iter().map(own_limit).collect();
+        let mut continued_limits = BTreeMap::new();
+        let mut refusals = BTreeMap::new();
+        for model in &models {
+            let id = model.registered.id();
+            let checked = match config.prove {
+                Prove::None => Err("this server makes no proofs: remove --prove none".to_owned()),
+                _ => prover.check_continued(model),
+            };
+            if let Err(reason) = checked {
+                refusals.insert(id, reason);
+            } else {
+                let tokens = continued_memory_tokens.get(&model.name);
+                continued_limits
+                    .insert(id, limit(model, tokens.max(memory_tokens.get(&model.name))));
+            }
+        }
         let model_limits = || models.iter().zip(limits.iter().copied());
         let mut notes: Vec<String> = model_limits()
             .filter_map(|(model, limit)| limit.warning(&model.name))
@@ -210,6 +236,7 @@ impl Endpoint {
             batching,
             released_proofs || !oldest_verifier.defers_own_proofs(),
         )?;
+        proofs.set_refusals(refusals);
         let start = |(served, limit): (ServedModel, TokenLimit)| {
             let placement = Placement {
                 upstream: upstreams.get(&served.name).cloned(),
@@ -257,6 +284,7 @@ impl Endpoint {
                 ..RequestRules::default()
             },
             default_sampling,
+            continued_limits,
             responses: ResponseStore::default(),
             demand_lock: Arc::default(),
             started_unix_s: unix_now(),
@@ -264,17 +292,16 @@ impl Endpoint {
         };
         let served = service.models.iter();
         notes.extend(served.filter_map(|model| service.default_sampling_warning(model)));
+        let service = Arc::new(service);
+        let public_prompts = PublicPrompts::publish(service.clone(), public_prompts).await;
+        let public_prompts = public_prompts.inspect_err(|_| proofs.stop())?;
         let (stop, stopped) = watch::channel(false);
-        let accepting = tokio::spawn(accept_connections(
-            listener,
-            tls,
-            router(Arc::new(service)),
-            stopped,
-        ));
+        let accepting = tokio::spawn(accept_connections(listener, tls, router(service), stopped));
         Ok(Self {
             address,
             stop,
             accept_task: accepting,
+            renewal_task: tokio::spawn(public_prompts.renew()),
             proofs,
             notes,
             _folder_lock: lock,
@@ -303,6 +330,7 @@ impl Endpoint {
     /// Stops accepting requests and lets running answers finish. Unproved answers are proved after
     /// the next start.
     pub async fn stop(self) {
+        self.renewal_task.abort();
         // Clients that are long-polling a proof receive its current state.
         self.proofs.stop();
         self.stop.send_replace(true);

@@ -2,10 +2,15 @@
 //! response.
 
 mod proof_queue;
+mod public_prompts;
+
+pub use public_prompts::PublicPrompts;
 
 use crate::adapter::Adapter;
 use crate::admission::{Authenticator, Caller};
-use crate::answers::{AnswerRecorder, AnswerStream, Chunk, new_answer, start_generation};
+use crate::answers::{
+    AnswerOptions, AnswerRecorder, AnswerStream, Chunk, new_answer, start_generation,
+};
 use crate::config::{EndpointConfig, Prove, Sampling};
 use crate::error::{self, ApiError};
 use crate::id::{ProofId, random};
@@ -14,8 +19,10 @@ use crate::model::Model;
 use crate::receipt::{Api, DeliveredAnswer, ReceiptIssuer};
 use crate::response::{FinishedAnswer, ResponseBuilder};
 use crate::responses::ResponseStore;
+use crate::scope::{Requester, Scope};
 use crate::seed::{Derivation, HiddenSampling, SeedSigner};
 use crate::slots::{SlotGuard, Slots};
+use crate::token_limit::TokenLimit;
 use crate::upstream::Upstream;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::header::{HeaderName, HeaderValue};
@@ -23,6 +30,7 @@ use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse as _;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use obelysk_net::identity::unix_now;
+use obelysk_protocol::transcript::Digest;
 use obelysk_response::reply::{
     Abilities, DefaultSampling, EncodedPrompt, Fields, MAX_BODY_BYTES, Prompt, Request,
     RequestRules, ResponseWriter, VerifierLevel, is_truncation, max_pair_tokens, read_request,
@@ -74,6 +82,8 @@ pub struct Service {
     pub request_rules: RequestRules,
     /// The sampling of requests without a temperature, by model name.
     pub default_sampling: BTreeMap<String, DefaultSampling>,
+    /// The models whose proofs this server can continue, each with its limit for such answers.
+    pub continued_limits: BTreeMap<Digest, TokenLimit>,
     /// Recent responses of the Responses API.
     pub responses: ResponseStore,
     /// Serialises demands for proofs, each of which scans the log.
@@ -83,16 +93,19 @@ pub struct Service {
 }
 
 impl Service {
+    fn find_model(&self, name: &str) -> Option<&Arc<Model>> {
+        let requested_id = name.strip_prefix(MODEL_ID_PREFIX);
+        self.models.iter().find(|model| {
+            requested_id.map_or(model.about.name == name, |id| hex::encode(model.id) == id)
+        })
+    }
+
     /// Finds a model by name or id, and checks that the caller may use it.
     ///
     /// # Errors
     /// There is no such model, or the API key does not allow it.
     pub fn model(&self, name: &str, caller: &Caller) -> Result<&Arc<Model>, ApiError> {
-        let requested_id = name.strip_prefix(MODEL_ID_PREFIX);
-        let is_requested = |model: &&Arc<Model>| {
-            requested_id.map_or(model.about.name == name, |id| hex::encode(model.id) == id)
-        };
-        let Some(model) = self.models.iter().find(is_requested) else {
+        let Some(model) = self.find_model(name) else {
             let available = self
                 .models
                 .iter()
@@ -136,6 +149,7 @@ impl Service {
                 "upstream": model.upstream_name(), "log_key": self.recorder.log.signer().key().to_string(),
                 "seed_key": supports_sampling.then(|| self.seed_signer.key()), "accepts_raw_seed": supports_sampling && self.accepts_raw_seed(model),
                 "oldest_verifier": self.request_rules.level, "verifier_levels": VerifierLevel::ALL,
+                "continued_proofs": self.continued_limits.contains_key(&model.id),
             },
         });
         if let Some(sampling) = self.abilities(model).default_sampling {
@@ -270,6 +284,20 @@ impl Service {
         }
     }
 
+    /// Decides how the answers to a request are limited and proved.
+    fn answer_options(&self, model: &Model, request: &Request, scope: Scope) -> AnswerOptions {
+        let continued_limit = self.continued_limits.get(&model.id).copied();
+        let continued_limit = continued_limit.filter(|_| request.continued_proofs);
+        AnswerOptions {
+            requester: Requester {
+                scope,
+                keeps_checkpoints: continued_limit.is_some(),
+            },
+            prove: self.should_prove(request),
+            limit: continued_limit.unwrap_or_else(|| model.limit()),
+        }
+    }
+
     /// Handles a chat or completion request, or one to an encoder.
     ///
     /// # Errors
@@ -345,40 +373,14 @@ impl Service {
         if request.prove == Some(true) && !self.should_prove(&request) {
             request.ignored.push("prove".to_owned());
         }
+        let options = self.answer_options(&model, &request, Scope::of_request(caller.id(), &sent));
         let slot = self.reserve_slots(caller, &request)?;
         let request = crate::structured::select_grammar(request).await?;
         let request = limit_truncation(&model, request, &sent).await?;
         // Verifiers render the prompt with the time that the response states.
         let created = unix_now();
-        // Tokenising long prompts is slow, so it runs on a blocking thread.
-        let tokenise = {
-            let model = model.clone();
-            let inputs = request.prompts.clone();
-            move || {
-                let tokenise = |(index, (prompt, _)): (usize, &(Prompt, Value))| {
-                    let outcome = model.tokenise_prompt(kind, prompt, rules.dialect, created);
-                    outcome.map_err(|error| match prompt {
-                        Prompt::Pair(_) => error.with_note(&format!(
-                            "This is about the query with document {index}, counted from 0. Send \
-                             `truncate_prompt_tokens: {}` to have long documents cut off.",
-                            model.longest
-                        )),
-                        _ if inputs.len() > 1 => error
-                            .with_note(&format!("This is about input {index}, counted from 0.")),
-                        _ => error,
-                    })
-                };
-                inputs
-                    .iter()
-                    .enumerate()
-                    .map(tokenise)
-                    .collect::<Result<Vec<_>, _>>()
-            }
-        };
-        let prompts = tokio::task::spawn_blocking(tokenise)
-            .await
-            .map_err(ApiError::internal)??;
-        model.check_decoding(&request.decoding, &prompts)?;
+        let prompts = tokenise(&model, &request, options.limit, created).await?;
+        model.check_decoding(options.limit, &request.decoding, &prompts)?;
         let prompts: Vec<_> = prompts
             .into_iter()
             .flat_map(|prompt| vec![prompt; request.choices_per_prompt])
@@ -386,11 +388,11 @@ impl Service {
         let (mut request, prompts) = crate::structured::prepare(&model, request, prompts).await?;
         let issuer = ReceiptIssuer::new(&self.recorder, api, model.id, &sent, &request, created);
         if kind == Kind::Embedding {
-            self.handle_encoder(&model, caller, &request, &ids_of(&prompts), issuer)
+            self.handle_encoder(&model, &options, &request, &ids_of(&prompts), issuer)
                 .await
         } else {
             request.derivations = self.derive_seeds(&model, &request, &prompts).await?;
-            self.handle_completions(&model, caller, &request, prompts, slot, adapter, issuer)
+            self.handle_completions(&model, &options, &request, prompts, slot, adapter, issuer)
                 .await
         }
     }
@@ -398,27 +400,18 @@ impl Service {
     async fn handle_completions(
         &self,
         model: &Arc<Model>,
-        caller: &Caller,
+        options: &AnswerOptions,
         request: &Request,
         prompts: Vec<EncodedPrompt>,
         slot: SlotGuard,
         adapter: Adapter,
         mut issuer: ReceiptIssuer,
     ) -> Result<Response<Body>, ApiError> {
-        let prove = self.should_prove(request);
         let AnswerStream {
             proofs,
             chunks,
             mut started,
-        } = start_generation(
-            model,
-            &self.recorder,
-            request,
-            &prompts,
-            caller.id(),
-            prove,
-            slot,
-        )?;
+        } = start_generation(model, &self.recorder, request, &prompts, options, slot)?;
         if request.stream
             && model.upstream().is_some()
             && let Ok(Some(Err(error))) = tokio::time::timeout(REFUSAL_WAIT, started.recv()).await
@@ -430,7 +423,7 @@ impl Service {
             model,
             ids_of(&prompts),
             &proofs,
-            prove,
+            options.prove,
             issuer.created(),
         );
         for (index, id) in proofs.iter().enumerate() {
@@ -455,7 +448,7 @@ impl Service {
     async fn handle_encoder(
         &self,
         model: &Arc<Model>,
-        caller: &Caller,
+        options: &AnswerOptions,
         request: &Request,
         texts: &[Vec<u32>],
         mut issuer: ReceiptIssuer,
@@ -477,31 +470,29 @@ impl Service {
                 text,
             ));
         }
-        let prove = self.should_prove(request);
-        let options = request.encoder;
+        let task = request.encoder;
         let mut answers = Vec::new();
         let mut proofs = Vec::new();
         for (index, (ids, (_, original_prompt))) in texts.iter().zip(&request.prompts).enumerate() {
             let encoder = model.clone();
             let input_ids = ids.clone();
             let heads = self.classifiers.clone();
-            let run =
-                move || encoder.run_encoder(heads.get(&encoder.about.name), options, &input_ids);
+            let run = move || encoder.run_encoder(heads.get(&encoder.about.name), task, &input_ids);
             let (sums, answer) = tokio::task::spawn_blocking(run)
                 .await
                 .map_err(ApiError::internal)??;
             let id = ProofId(
                 random().ok_or_else(|| ApiError::internal("the system has no randomness"))?,
             );
-            let mut entry =
-                new_answer(request, id, caller.id(), prove, model, ids, original_prompt);
+            let mut entry = new_answer(request, id, options, model, ids, original_prompt);
             entry.finish = "stop";
             entry.sums = sums;
             // The entry is logged in a separate task, so that it completes even if the client
             // disconnects.
-            self.recorder.proofs.announce(id, caller.id(), model.id);
+            self.recorder.proofs.announce(id, &entry.key, model.id);
+            let requester = options.requester.clone();
             let recorder = self.recorder.clone();
-            tokio::spawn(async move { recorder.record(entry).await })
+            tokio::spawn(async move { recorder.record(entry, requester).await })
                 .await
                 .map_err(ApiError::internal)??;
             proofs.push(id);
@@ -513,7 +504,7 @@ impl Service {
             model,
             texts.to_vec(),
             &proofs,
-            prove,
+            options.prove,
             issuer.created(),
         );
         builder.set_receipt(issuer.sign(&builder));
@@ -521,6 +512,38 @@ impl Service {
         add_proof_id_header(&mut response, &proofs);
         Ok(response)
     }
+}
+
+/// Tokenises a request's prompts. That is slow for long ones, so it runs on a blocking thread.
+async fn tokenise(
+    model: &Arc<Model>,
+    request: &Request,
+    limit: TokenLimit,
+    created: u64,
+) -> Result<Vec<EncodedPrompt>, ApiError> {
+    let model = model.clone();
+    let inputs = request.prompts.clone();
+    let (kind, dialect) = (request.kind, request.dialect);
+    let tokenise_all = move || -> Result<Vec<_>, ApiError> {
+        let tokenise = |(index, (prompt, _)): (usize, &(Prompt, Value))| {
+            let outcome = model.tokenise_within(limit, kind, prompt, dialect, created);
+            outcome.map_err(|error| match prompt {
+                Prompt::Pair(_) => error.with_note(&format!(
+                    "This is about the query with document {index}, counted from 0. Send \
+                     `truncate_prompt_tokens: {}` to have long documents cut off.",
+                    model.longest
+                )),
+                _ if inputs.len() > 1 => {
+                    error.with_note(&format!("This is about input {index}, counted from 0."))
+                }
+                _ => error,
+            })
+        };
+        inputs.iter().enumerate().map(tokenise).collect()
+    };
+    tokio::task::spawn_blocking(tokenise_all)
+        .await
+        .map_err(ApiError::internal)?
 }
 
 /// Lowers the length to which a reranker's pairs are truncated to the model's limit. At a level whose

@@ -94,6 +94,11 @@ impl TokenLimit {
         self.cause == Cause::Context
     }
 
+    /// Whether the server's memory sets the limit, and a text of this length exceeds it.
+    pub fn lacks_memory_for(&self, tokens: usize) -> bool {
+        self.cause == Cause::Memory && tokens > self.tokens
+    }
+
     /// Returns a warning if the operator would expect more: the limit is below the setting, or memory
     /// sets it.
     pub fn warning(&self, model: &str) -> Option<String> {

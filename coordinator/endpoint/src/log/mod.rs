@@ -18,6 +18,7 @@ mod erased;
 pub mod excerpt;
 mod line;
 mod reader;
+mod requester;
 mod signed;
 mod writer;
 
@@ -32,15 +33,17 @@ pub use line::{Answer, Body, Kind, Line, body_hash, leaf};
 pub(crate) use line::{BodyExtension, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED};
 #[doc(hidden)]
 pub use obelysk_response::reply::AnswerDecoding;
+pub(crate) use reader::{WholeBody, line_of, texts_with_key, whole_bodies};
 pub use reader::{bodies, complete_lines, texts};
-pub(crate) use reader::{bodies_with_decodings, line_of, texts_with_key};
 pub use signed::{Inclusion, key, read as checkpoint, read_verified as signed};
 pub use writer::Entry;
 
 use crate::checkpoint::Signer;
+use crate::scope::Requester;
 use crate::seed::Derivation;
 use obelysk_net::identity::{private_folder, unix_now};
 use obelysk_protocol::transcript::Digest;
+use requester::StoredRequester;
 use signed::{Checkpointer, History};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -262,18 +265,21 @@ impl Log {
         answer: Answer,
         derivation: Option<Derivation>,
     ) -> std::io::Result<Entry> {
-        self.append_decoded(answer, derivation, AnswerDecoding::default())
+        let requester = Requester::of_user(&answer.key, &answer.user);
+        self.append_decoded(answer, derivation, AnswerDecoding::default(), &requester)
             .await
     }
 
-    /// As [`Self::append_with`], with the way in which the answer was decoded.
+    /// As [`Self::append_with`], with the way in which the answer was decoded, and its requester.
     pub(crate) async fn append_decoded(
         &self,
         answer: Answer,
         derivation: Option<Derivation>,
         decoding: AnswerDecoding,
+        requester: &Requester,
     ) -> std::io::Result<Entry> {
         let record = Record {
+            requester: StoredRequester::new(&answer, requester),
             answer,
             derivation,
             decoding,

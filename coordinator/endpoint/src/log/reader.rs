@@ -6,7 +6,9 @@
 
 use super::encryption::{DataKey, body_context, require_key};
 use super::line::{Body, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED, body_hash, leaf};
+use super::requester::requester_of;
 use super::{AnswerDecoding, BODIES_PER_FILE, CHAIN_FILE, Entry, LogError, body_file};
+use crate::scope::Requester;
 use obelysk_protocol::transcript::Digest;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -198,21 +200,30 @@ pub fn bodies_with_key<'l>(
     key: Option<&DataKey>,
     lines: impl Iterator<Item = &'l Line>,
 ) -> Result<BTreeMap<u64, Body>, LogError> {
-    let bodies = bodies_with_decodings(folder, key, lines)?.into_iter();
-    Ok(bodies.map(|(number, (body, _))| (number, body)).collect())
+    let bodies = whole_bodies(folder, key, lines)?.into_iter();
+    Ok(bodies.map(|(number, whole)| (number, whole.body)).collect())
 }
 
-/// As [`bodies_with_key`], with the decoding of each answer.
-pub fn bodies_with_decodings<'l>(
+/// A body, with the keys that [`Body`] lacks and a proof depends on.
+pub struct WholeBody {
+    pub body: Body,
+    pub decoding: AnswerDecoding,
+    pub requester: Requester,
+}
+
+/// As [`bodies_with_key`], with the decoding and the requester of each answer.
+pub fn whole_bodies<'l>(
     folder: &Path,
     key: Option<&DataKey>,
     lines: impl Iterator<Item = &'l Line>,
-) -> Result<BTreeMap<u64, (Body, AnswerDecoding)>, LogError> {
-    let parse = |line: &Line, text: &str| -> serde_json::Result<(Body, AnswerDecoding)> {
-        Ok((
-            serde_json::from_str(text)?,
-            super::decoding_of(line.v, text)?,
-        ))
+) -> Result<BTreeMap<u64, WholeBody>, LogError> {
+    let parse = |line: &Line, text: &str| -> serde_json::Result<WholeBody> {
+        let body = serde_json::from_str(text)?;
+        Ok(WholeBody {
+            decoding: super::decoding_of(line.v, text)?,
+            requester: requester_of(line, &body, text)?,
+            body,
+        })
     };
     let mut parsed = Vec::new();
     for_each_body(folder, key, lines, |line, text| {

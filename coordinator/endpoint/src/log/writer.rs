@@ -6,6 +6,7 @@ use super::line::{
     Answer, Body, BodyExtension, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED, body_hash,
     leaf,
 };
+use super::requester::StoredRequester;
 use super::{AnswerDecoding, BODIES_FOLDER, BODIES_PER_FILE, CHAIN_FILE, body_file};
 use crate::id::random;
 use crate::sampling_json::SamplingJson;
@@ -59,6 +60,7 @@ pub struct Record {
     pub answer: Answer,
     pub derivation: Option<Derivation>,
     pub decoding: AnswerDecoding,
+    pub requester: Option<StoredRequester>,
 }
 
 /// One line of a body file.
@@ -70,6 +72,8 @@ struct StoredBody {
     extension: Option<BodyExtension>,
     #[serde(skip_serializing_if = "AnswerDecoding::is_plain")]
     decoding: AnswerDecoding,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    requester: Option<StoredRequester>,
 }
 
 /// The committed sizes of a log's files, in bytes.
@@ -165,6 +169,7 @@ impl Writer {
             answer,
             derivation,
             decoding,
+            requester,
         } in answers
         {
             let extension = derivation
@@ -181,6 +186,7 @@ impl Writer {
                 body: build_body(answer, number)?,
                 extension,
                 decoding: decoding.clone(),
+                requester: requester.clone(),
             })?;
             let stored = match &self.key {
                 Some(key) => key.seal_line(&body_context(number), &body)? + "\n",

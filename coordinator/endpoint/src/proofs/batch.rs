@@ -1,10 +1,11 @@
 //! Groups answers into batches that share one proof, so that the weights are read once per batch. A
-//! batch has a single API key, user and model, because a proof reveals all of its token ids.
+//! batch has a single scope and model, because a proof reveals all of its token ids.
 
 use super::conversation::Turn;
 use super::record::Variant;
 use crate::id::ProofId;
-use crate::log::{AnswerDecoding, Body, Line, given_completion};
+use crate::log::{AnswerDecoding, Line, WholeBody, given_completion};
+use crate::scope::{Requester, Scope};
 use obelysk_model::infer::int16::score::{GivenCompletion, Measured};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::descriptor::MAX_SEQUENCES;
@@ -26,8 +27,10 @@ pub struct Batching {
 #[derive(Clone, Debug)]
 pub struct QueuedAnswer {
     pub id: ProofId,
-    /// The API key and user, from [`batch_owner`]. Only answers with the same owner share a proof.
-    pub owner: String,
+    /// Only answers with the same owner share a proof, or continue each other's.
+    pub owner: Scope,
+    /// Whether its request asked for a continued proof.
+    pub keeps_checkpoints: bool,
     pub model: Digest,
     pub ids: Vec<u32>,
     pub sequence: Sequence,
@@ -51,7 +54,7 @@ impl QueuedAnswer {
     /// that describes them.
     pub fn new(
         id: ProofId,
-        owner: String,
+        requester: Requester,
         model: Digest,
         ids: Vec<u32>,
         sequence: Sequence,
@@ -62,10 +65,11 @@ impl QueuedAnswer {
         for word in sequence.words().chain(ids.iter().copied()) {
             hash.update(&word.to_le_bytes());
         }
-        let digest = hash.update(owner.as_bytes()).finalize().into();
+        let digest = hash.update(&requester.scope.digest()).finalize().into();
         Self {
             id,
-            owner,
+            owner: requester.scope,
+            keeps_checkpoints: requester.keeps_checkpoints,
             model,
             ids,
             sequence,
@@ -81,15 +85,9 @@ impl QueuedAnswer {
     }
 
     /// Creates a queue entry for an answer from the log.
-    pub fn logged(
-        id: ProofId,
-        model: Digest,
-        line: &Line,
-        body: Body,
-        decoding: AnswerDecoding,
-    ) -> Self {
-        let owner = batch_owner(&line.key, &body.user);
-        Self::new(id, owner, model, body.ids, line.sequence()).with_decoding(decoding)
+    pub fn logged(id: ProofId, model: Digest, line: &Line, whole: WholeBody) -> Self {
+        Self::new(id, whole.requester, model, whole.body.ids, line.sequence())
+            .with_decoding(whole.decoding)
     }
 
     /// Returns the entry for this answer's released proof, if that states something else. An answer
@@ -99,7 +97,10 @@ impl QueuedAnswer {
         let logged = logged.filter(|_| !self.decoding.needs_new_verifier())?;
         let constraint = logged.released();
         (constraint.as_ref() != Some(logged)).then(|| {
-            let owner = self.owner.clone();
+            let owner = Requester {
+                scope: self.owner.clone(),
+                keeps_checkpoints: self.keeps_checkpoints,
+            };
             let mut answer = Self::new(self.id, owner, self.model, self.ids.clone(), self.sequence);
             answer.is_unchecked = true;
             let mut decoding = self.decoding.clone();
@@ -145,14 +146,16 @@ impl QueuedAnswer {
         self.digest
     }
 
-    /// Returns the key under which identical answers find its proof. A conversation has none.
+    /// Returns the key under which identical answers find its proof. A conversation has none. Nor has
+    /// a continued proof: a repeated answer inherits its whole prompt instead.
     pub fn cache_key(&self) -> Option<(Variant, Digest)> {
-        (!self.is_conversation()).then_some((self.variant, self.digest))
+        let is_shared = !self.is_conversation() && self.variant != Variant::Continued;
+        is_shared.then_some((self.variant, self.digest))
     }
 
     /// Returns the id of its API key.
     pub fn key(&self) -> &str {
-        self.owner.split('\n').next().unwrap_or_default()
+        self.owner.key()
     }
 
     /// Whether the answer has a completion. An embedding has none.
@@ -168,14 +171,15 @@ impl QueuedAnswer {
 
     /// Whether it never waits. A retry is proved alone, so that it cannot make others fail.
     fn is_proved_at_once(&self) -> bool {
-        self.failed_attempts > 0 || self.is_unchecked || !self.has_completion()
+        let is_step = self.variant == Variant::Continued && !self.turn.can_join;
+        is_step || self.failed_attempts > 0 || self.is_unchecked || !self.has_completion()
     }
 
     /// Whether it may be one of several sequences in a proof. A turn that waits for the next one
     /// must not be taken along.
     fn can_be_batched(&self) -> bool {
         let is_chat = self.is_conversation() || (self.turn.can_join && self.turn.continues);
-        !self.is_proved_at_once() && !is_chat
+        !self.is_proved_at_once() && !is_chat && self.variant != Variant::Continued
     }
 
     /// Whether this answer may share a proof with `other`. Answers with different decodings do not,
@@ -197,12 +201,6 @@ impl QueuedAnswer {
             batching.wait.saturating_sub(self.queued_at.elapsed())
         }
     }
-}
-
-/// Returns the batching key. Answers for one API key share proofs, unless their requests name
-/// different users.
-pub fn batch_owner(key: &str, user: &str) -> String {
-    format!("{key}\n{user}")
 }
 
 /// The statement of one proof.

@@ -52,7 +52,7 @@ impl LastTurns {
         if self.0.len() >= MAX_REMEMBERED_TURNS {
             self.0.pop_first();
         }
-        let owner = *blake3::hash(answer.owner.as_bytes()).as_bytes();
+        let owner = answer.owner.digest();
         let previous = self.0.insert(owner, (answer.ids.len(), hash(&answer.ids)));
         previous.is_some_and(|(length, digest)| {
             length < answer.prompt().len() && hash(&answer.ids[..length]) == digest
@@ -76,7 +76,7 @@ pub fn can_be_turn(answer: &QueuedAnswer) -> bool {
 }
 
 impl QueuedAnswer {
-    fn prompt(&self) -> &[u32] {
+    pub(super) fn prompt(&self) -> &[u32] {
         &self.ids[..self.ids.len().min(self.sequence.prompt as usize)]
     }
 

@@ -79,10 +79,13 @@ impl Server {
         let truncation = Truncation::new(top_k, None).unwrap();
         let decoding = AnswerDecoding::from(Decoding::default().with_truncation(truncation));
         let (ids, sequence) = (answer.ids.clone(), answer.sequence());
-        let entry = self.log.append_decoded(answer, None, decoding.clone());
+        let requester = Requester::of_user(key, "");
+        let entry = self
+            .log
+            .append_decoded(answer, None, decoding.clone(), &requester);
         let entry = entry.await.unwrap();
         self.proofs
-            .mark_logged_with(id(number), entry, ids, sequence, decoding, true, "");
+            .mark_logged_with(id(number), entry, ids, sequence, decoding, true, requester);
     }
 
     /// Returns the numbers of the answers in each entry of the queue.
@@ -121,7 +124,8 @@ impl Server {
 }
 
 fn states(proofs: &Proofs, number: u8) -> [Value; 2] {
-    Variant::ALL.map(|variant| proofs.state_of(id(number), "a", variant).unwrap()["state"].take())
+    [Variant::Released, Variant::Preferred]
+        .map(|variant| proofs.state_of(id(number), "a", variant).unwrap()["state"].take())
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ const UNREADABLE: &str = "its entry in the log is damaged: tell the operator";
 fn unserved_reason(wanted: Variant) -> String {
     let other = match wanted {
         Variant::Released => "with",
-        Variant::Preferred => "without",
+        Variant::Preferred | Variant::Continued => "without",
     };
     format!(
         "its model is no longer served: ask for its other proof, {other} \
@@ -118,7 +118,7 @@ impl Proofs {
             let Some(record) = record.filter(|record| record.state(wanted).is_missing()) else {
                 continue;
             };
-            if wanted == Variant::Preferred && record.is_unread {
+            if record.resolve(wanted) == Variant::Preferred && record.is_unread {
                 entries.extend(record.entry.map(|entry| (id, entry)));
             } else if !self.models.contains(&record.model) {
                 record.fail_deferred(wanted, unserved_reason(wanted));
@@ -143,23 +143,31 @@ impl Proofs {
             if !erased.contains(&entry.number) {
                 lines.push((id, log::line_of(folder, entry)?));
             } else if let Some(record) = self.inner().records.get_mut(&id) {
-                record.set(record.resolve(wanted), State::Failed(ERASED.to_owned()));
+                // A continued proof that fails leaves the client with the preferred one.
+                while record.state(wanted).is_missing() {
+                    record.set(record.resolve(wanted), State::Failed(ERASED.to_owned()));
+                }
             }
         }
         lines.sort_by_key(|(_, line)| line.n);
         let in_order = lines.iter().map(|(_, line)| line);
-        let mut bodies = log::bodies_with_decodings(folder, self.data_key.as_ref(), in_order)?;
+        let mut bodies = log::whole_bodies(folder, self.data_key.as_ref(), in_order)?;
         let mut inner = self.inner();
         for (id, line) in &lines {
             let has_room = inner.unproved() < max_unproved;
             let record = inner.records.get_mut(id);
             // Another demand may have been faster.
             let record = record.filter(|record| record.state(wanted).is_missing());
-            let Some((record, (body, decoding))) = record.zip(bodies.remove(&line.n)) else {
+            let Some((record, body)) = record.zip(bodies.remove(&line.n)) else {
                 continue;
             };
-            record.is_unread &= wanted == Variant::Released;
-            let answer = QueuedAnswer::logged(*id, record.model, line, body, decoding);
+            let answer = QueuedAnswer::logged(*id, record.model, line, body);
+            let can_continue = answer.keeps_checkpoints && !record.has_failed_to_continue();
+            let wanted = match wanted {
+                Variant::Continued if !can_continue => Variant::Preferred,
+                wanted => wanted,
+            };
+            record.is_unread &= wanted != Variant::Preferred;
             // A released proof that turns out to be the preferred one needs no prover.
             let is_settled = wanted == Variant::Preferred
                 && !record.released.is_missing()

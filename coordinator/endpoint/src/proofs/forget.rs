@@ -1,5 +1,6 @@
 //! Deletes the proofs of erased answers. A proof reveals the token ids of all its answers, so the
-//! other answers in its batch or conversation lose their proof too.
+//! other answers in its batch or conversation lose their proof too. So do the continued proofs that
+//! descend from it, which nobody could verify without it.
 
 use super::outcome::{Event, Outcome, OutcomeLog};
 use super::record::ERASED;
@@ -33,7 +34,7 @@ pub fn forget_texts(
             .filter(|(_, proof)| files.contains(&proof.digest))
             .map(|(number, proof)| (number, proof.sequence))
             .collect();
-        // An answer with an outcome of either variant is not queued again, so one is enough.
+        // An answer with an outcome of any variant is not queued again, so one is enough.
         let cancelled: Vec<(u64, u32)> = to_be_proved
             .iter()
             .filter(|number| variant == Variant::Released && !states.contains_key(number))
@@ -98,7 +99,7 @@ fn file_error(path: &Path) -> impl FnOnce(std::io::Error) -> LogError {
 /// The result of all outcomes of one variant.
 struct History {
     states: BTreeMap<u64, State>,
-    /// The files that contain an erased answer.
+    /// The files that contain an erased answer, or descend from one that does.
     files: BTreeSet<Digest>,
 }
 
@@ -106,13 +107,20 @@ impl History {
     /// An answer's proof may have expired while its file remains for an identical, newer answer.
     /// So a file counts from its first use by an erased answer until nobody uses it.
     fn replay(recorded: Vec<Outcome>, erased: &BTreeSet<u64>) -> Self {
-        let mut states = BTreeMap::new();
+        let mut states = BTreeMap::<u64, State>::new();
         let mut files = BTreeSet::new();
         let mut users = BTreeMap::<Digest, usize>::new();
         for (number, state) in recorded.into_iter().flat_map(Outcome::states) {
             if let Some(file) = state.file() {
                 *users.entry(file).or_default() += 1;
-                files.extend(erased.contains(&number).then_some(file));
+                // A parent's outcome precedes those of its children.
+                let parent = state
+                    .proof()
+                    .and_then(|proof| proof.lineage.as_ref()?.parent);
+                let parent_file = parent.and_then(|parent| states.get(&parent.entry)?.file());
+                if erased.contains(&number) || parent_file.is_some_and(|it| files.contains(&it)) {
+                    files.insert(file);
+                }
             }
             if let Some(file) = states.insert(number, state).as_ref().and_then(State::file)
                 && let Some(count) = users.get_mut(&file)

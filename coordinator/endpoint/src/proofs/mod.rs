@@ -1,26 +1,33 @@
 //! Tracks the proofs of every answer: queued, in progress, proved, failed or expired.
 //!
-//! An answer gets its proof id before its first token. That id names up to two proofs: the one that
-//! current verifiers prefer, and the one that released verifiers accept. Proofs that are unfinished
-//! at shutdown are made after the restart, from the answers in the log and the recorded outcomes.
+//! An answer gets its proof id before its first token. That id names up to three proofs: a continued
+//! one for clients that keep checkpoints, the one that other current verifiers prefer, and the one
+//! that released verifiers accept. Proofs that are unfinished at shutdown are made after the restart,
+//! from the answers in the log and the recorded outcomes.
 
 mod batch;
+mod continued;
 mod conversation;
 mod demand;
 mod forget;
+mod lineage;
 mod outcome;
+mod parents;
 mod queue;
 mod record;
 mod statement;
 mod worker;
 
 pub use batch::{Batch, Batching};
+#[doc(hidden)]
+pub use continued::ContinuedProof;
 pub use forget::forget_texts;
 pub(crate) use record::Variant;
 pub use worker::{ProveError, Prover, work};
 
 use crate::id::{ProofId, parse_hex};
 use crate::log::{AnswerDecoding, DataKey, Entry, Line, LogError, VERSION_DECODING};
+use crate::scope::{PUBLIC_KEY, Requester};
 use batch::QueuedAnswer;
 use obelysk_net::backoff::Backoff;
 use obelysk_protocol::circuit::Sequence;
@@ -66,6 +73,13 @@ struct Inner {
     /// `None` until a prover has started.
     max_spans: Option<BTreeMap<Digest, usize>>,
     last_turns: conversation::LastTurns,
+    parents: parents::Parents,
+    /// For each model whose proofs this server cannot continue: the reason.
+    refusals: BTreeMap<Digest, String>,
+    /// The age at which proofs are deleted, once a prover has started.
+    retention: Option<Duration>,
+    /// Counts the steps of all provers, so that waiting clients see that the queue advances.
+    steps: u64,
     /// After a failure all provers pause. Otherwise the other provers would use up an answer's
     /// retries immediately.
     pause: Option<Pause>,
@@ -80,7 +94,7 @@ pub struct Proofs {
     /// Counts state changes, to wake long-polling clients.
     changed: watch::Sender<u64>,
     /// The outcomes of each variant.
-    outcomes: [Mutex<OutcomeLog>; 2],
+    outcomes: [Mutex<OutcomeLog>; 3],
     /// Held from writing a proof file until it is recorded, and while expired files are removed,
     /// because identical proofs share a file.
     files_lock: Mutex<()>,
@@ -105,9 +119,11 @@ impl Inner {
         key
     }
 
-    /// Returns an answer's record, unless it belongs to another key.
+    /// Returns an answer's record, unless it belongs to another key. That of a public prompt belongs
+    /// to all.
     fn record_of(&self, id: ProofId, key: &str) -> Option<&Record> {
-        self.records.get(&id).filter(|record| *record.key == *key)
+        let record = self.records.get(&id);
+        record.filter(|record| [key, PUBLIC_KEY].contains(&&*record.key))
     }
 
     fn set_state(&mut self, id: ProofId, variant: Variant, state: State) {
@@ -173,6 +189,7 @@ impl Proofs {
         let data_key = crate::log::require_key(log, data_key)?;
         let (released_outcomes, mut released) = open_variant(folder, Variant::Released)?;
         let (preferred_outcomes, mut preferred) = open_variant(folder, Variant::Preferred)?;
+        let (continued_outcomes, mut continued) = open_variant(folder, Variant::Continued)?;
         let mut pending = Vec::new();
         let mut unserved = 0;
         for (line, hash) in lines {
@@ -181,6 +198,7 @@ impl Proofs {
             };
             let mut record = Record::new(inner.intern_key(&line.key), model, State::NotRequested);
             record.preferred = preferred.remove(&line.n);
+            record.continued = continued.remove(&line.n);
             match released.remove(&line.n) {
                 Some(state) => {
                     record.released = state;
@@ -189,6 +207,7 @@ impl Proofs {
                         record.is_unread = true;
                     }
                 }
+                None if record.continued.is_some() => record.defer_to_continued(),
                 None if record.preferred.is_some() => record.defer_released(),
                 None if !line.prove => {}
                 None if models.contains(&model) => pending.push((id, model, line)),
@@ -211,18 +230,21 @@ impl Proofs {
                  are deferred"
             );
         }
+        if let Err(error) = inner.restore_parents(log, data_key, lines, models) {
+            tracing::warn!(%error, "earlier proofs cannot be continued");
+        }
         let pending_lines = pending.iter().map(|&(_, _, line)| line);
-        let mut bodies = crate::log::bodies_with_decodings(log, data_key, pending_lines)?;
+        let mut bodies = crate::log::whole_bodies(log, data_key, pending_lines)?;
         for (id, model, line) in pending {
-            if let Some((body, decoding)) = bodies.remove(&line.n) {
-                inner.enqueue_default(QueuedAnswer::logged(id, model, line, body, decoding));
+            if let Some(body) = bodies.remove(&line.n) {
+                inner.enqueue_default(QueuedAnswer::logged(id, model, line, body));
             }
         }
         Ok(Arc::new(Self {
             inner: Mutex::new(inner),
             wake: Condvar::new(),
             changed: watch::channel(0).0,
-            outcomes: [released_outcomes, preferred_outcomes].map(Mutex::new),
+            outcomes: [released_outcomes, preferred_outcomes, continued_outcomes].map(Mutex::new),
             files_lock: Mutex::new(()),
             models: models.to_vec(),
             folder: folder.to_owned(),
@@ -284,6 +306,7 @@ impl Proofs {
         prove: bool,
         user: &str,
     ) {
+        let key = self.inner().records.get(&id).map(|it| it.key.clone());
         self.mark_logged_with(
             id,
             entry,
@@ -291,11 +314,11 @@ impl Proofs {
             sequence,
             AnswerDecoding::default(),
             prove,
-            user,
+            Requester::of_user(key.as_deref().unwrap_or_default(), user),
         );
     }
 
-    /// As [`Self::mark_logged`], with the way in which the answer was decoded.
+    /// As [`Self::mark_logged`], with the way in which the answer was decoded, and its whole scope.
     pub(crate) fn mark_logged_with(
         &self,
         id: ProofId,
@@ -304,15 +327,14 @@ impl Proofs {
         sequence: Sequence,
         decoding: AnswerDecoding,
         prove: bool,
-        user: &str,
+        requester: Requester,
     ) {
         let mut inner = self.inner();
         inner.end_generation(id);
         if let Some(record) = inner.set_entry(id, entry) {
             record.released = State::NotRequested;
             if prove {
-                let owner = batch::batch_owner(&record.key, user);
-                let answer = QueuedAnswer::new(id, owner, record.model, ids, sequence);
+                let answer = QueuedAnswer::new(id, requester, record.model, ids, sequence);
                 inner.enqueue_default(answer.with_decoding(decoding));
             }
         }
@@ -340,12 +362,21 @@ impl Proofs {
         self.state_of(id, key, Variant::Released)
     }
 
-    /// As [`Self::state`], for either variant.
+    /// As [`Self::state`], for any variant.
     pub(crate) fn state_of(&self, id: ProofId, key: &str, wanted: Variant) -> Option<Value> {
         let inner = self.inner();
         let record = inner.record_of(id, key)?;
         let progress = inner.proving.get(&(id, record.resolve(wanted))).copied();
-        Some(record.json(id, wanted, self.data_key.as_ref(), progress))
+        let mut json = record.json(id, wanted, self.data_key.as_ref(), progress);
+        json["progress"] = record
+            .state(wanted)
+            .is_pending()
+            .then_some(inner.steps)
+            .into();
+        if wanted == Variant::Continued {
+            json["continued"] = inner.continued_json(record, self.data_key.as_ref());
+        }
+        Some(json)
     }
 
     /// Like [`Self::state`], but first waits until the state changes or the timeout expires. A
@@ -406,7 +437,7 @@ impl Proofs {
         self.file_of(id, key, Variant::Released)
     }
 
-    /// As [`Self::file`], for either variant.
+    /// As [`Self::file`], for any variant.
     pub(crate) fn file_of(
         &self,
         id: ProofId,

@@ -1,6 +1,7 @@
-//! Reads and appends to `proofs.jsonl` and `proofs-2.jsonl`, which record the outcome of each proof
-//! on one line. The last line that names an answer gives the state of that variant of its proof.
+//! Reads and appends to `proofs.jsonl` and its siblings, which record the outcome of each proof on
+//! one line. The last line that names an answer gives the state of that variant of its proof.
 
+use super::lineage::Lineage;
 use super::record::{State, StoredProof, Variant};
 use crate::id::{ProofId, in_hex};
 use crate::log::{LogError, complete_lines};
@@ -16,6 +17,7 @@ const fn version(variant: Variant) -> u8 {
     match variant {
         Variant::Released => 1,
         Variant::Preferred => 2,
+        Variant::Continued => 3,
     }
 }
 
@@ -31,6 +33,9 @@ pub struct Outcome {
     /// The event that applies to these answers.
     #[serde(flatten)]
     event: Event,
+    /// The place of a continued proof in its chain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    continued: Option<Box<Lineage>>,
 }
 
 /// An event in the life of a proof.
@@ -78,13 +83,22 @@ impl Outcome {
             t: unix_now(),
             entries,
             event,
+            continued: None,
         }
+    }
+
+    pub fn with_lineage(self, continued: Option<Box<Lineage>>) -> Self {
+        Self { continued, ..self }
     }
 
     /// Returns the resulting state of each answer.
     pub fn states(self) -> impl Iterator<Item = (u64, State)> {
         let Self {
-            t, event, entries, ..
+            t,
+            event,
+            entries,
+            continued,
+            ..
         } = self;
         entries.into_iter().map(move |(n, sequence)| {
             let state = match &event {
@@ -98,6 +112,7 @@ impl Outcome {
                     encrypted_hash: encrypted_hash.clone(),
                     sequence,
                     unix_s: t,
+                    lineage: continued.clone(),
                 }),
                 Event::Failed { reason } => State::Failed(reason.clone()),
                 Event::Expired => State::Expired,

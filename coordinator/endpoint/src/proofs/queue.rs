@@ -5,12 +5,17 @@ use super::record::{State, Variant};
 use super::{Inner, conversation};
 use crate::id::ProofId;
 use crate::model::Model;
+use crate::scope::Scope;
 use obelysk_protocol::circuit::lists::check_model;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// For this long after a key has asked for a released proof, its answers get that one unasked.
 const RELEASED_MEMORY: Duration = Duration::from_secs(24 * 3600);
+/// Turns that would be continued share a conversation's proof instead, while nobody waits for them
+/// and the text has at most this many tokens. Reading the weights once then saves more than it costs
+/// to prove that text again for its first checkpoint.
+const MAX_JOINED_TOKENS: usize = 1024;
 
 impl Inner {
     fn wants_released(&self, key: &str) -> bool {
@@ -20,7 +25,12 @@ impl Inner {
 
     /// Queues the proof of a new answer that its key is expected to ask for.
     pub(super) fn enqueue_default(&mut self, answer: QueuedAnswer) {
-        let wanted = if self.wants_released(answer.key()) {
+        let wanted = if answer.keeps_checkpoints && self.is_released_only {
+            self.enqueue(answer.clone(), Variant::Continued);
+            Variant::Released
+        } else if answer.keeps_checkpoints {
+            Variant::Continued
+        } else if self.wants_released(answer.key()) {
             Variant::Released
         } else {
             Variant::Preferred
@@ -28,12 +38,43 @@ impl Inner {
         self.enqueue(answer, wanted);
     }
 
+    /// Queues an answer's continued proof, and puts off its others.
+    fn enqueue_continued(&mut self, mut answer: QueuedAnswer) {
+        let Some(record) = self.records.get_mut(&answer.id) else {
+            return;
+        };
+        record.defer_to_continued();
+        answer.variant = Variant::Continued;
+        answer.turn.can_join = !record.is_awaited
+            && record.released == State::Deferred
+            && record.preferred == Some(State::Deferred)
+            && answer.ids.len() <= MAX_JOINED_TOKENS
+            && !answer.owner.is_public()
+            && conversation::can_be_turn(&answer)
+            && self.choose_parent(&answer).is_err();
+        answer.turn.continues = answer.turn.can_join && self.last_turns.note(&answer);
+        if !answer.turn.can_join {
+            self.start_chains(&answer.owner);
+        }
+        self.push(answer);
+    }
+
+    /// Ends the wait of a scope's continued proofs for further turns. They are then proved in their
+    /// order, so that each finds the earlier ones as parents.
+    fn start_chains(&mut self, scope: &Scope) {
+        for answer in &mut self.waiting {
+            answer.turn.can_join &= answer.variant != Variant::Continued || answer.owner != *scope;
+        }
+    }
+
     /// Queues one proof of an answer, which must have its logged decoding.
     pub(super) fn enqueue(&mut self, mut answer: QueuedAnswer, wanted: Variant) {
         let Some(record) = self.records.get_mut(&answer.id) else {
             return;
         };
+        let has_other_entry = record.continued == Some(State::Queued);
         match (answer.released(), wanted) {
+            (_, Variant::Continued) => return self.enqueue_continued(answer),
             (Some(released), Variant::Released) => {
                 record.preferred.get_or_insert(State::Deferred);
                 answer = released;
@@ -56,6 +97,10 @@ impl Inner {
                 answer.turn.continues = answer.turn.can_join && self.last_turns.note(&answer);
                 record.is_late |= answer.turn.continues;
             }
+        }
+        // An answer must not join a conversation twice.
+        if has_other_entry {
+            self.start_chains(&answer.owner);
         }
         self.push(answer);
     }
@@ -81,6 +126,12 @@ impl Inner {
             }
         }
         if answer.is_conversation() {
+            for turn in answer.turns().filter(|it| it.variant == Variant::Continued) {
+                if let Some(record) = self.records.get_mut(&turn.id) {
+                    record.continued.take_if(|state| *state == State::Queued);
+                    record.is_unread = false;
+                }
+            }
             answer.variant = Variant::Preferred;
         }
         let mut is_awaited = false;
@@ -143,9 +194,15 @@ impl Inner {
         // A verifier polls before it demands a proof, and may go on to demand those of later turns.
         record.is_awaited |= record.state(wanted).is_pending();
         let variant = record.resolve(wanted);
+        let mut chain = None;
         for answer in &mut self.waiting {
-            answer.is_awaited |=
-                answer.variant == variant && answer.turns().any(|turn| turn.id == id);
+            if answer.variant == variant && answer.turns().any(|turn| turn.id == id) {
+                answer.is_awaited = true;
+                chain = (variant == Variant::Continued).then(|| answer.owner.clone());
+            }
+        }
+        if let Some(scope) = chain {
+            self.start_chains(&scope);
         }
     }
 

@@ -1,7 +1,8 @@
-//! Defines the states of an answer's two proofs (`docs/specification/conversations.md`), and the
-//! JSON object that the API shows for one.
+//! Defines the states of an answer's proofs (`docs/specification/conversations.md`), and the JSON
+//! object that the API shows for one.
 
 use super::HASH_CONTEXT;
+use super::lineage::Lineage;
 use crate::id::ProofId;
 use crate::log::{DataKey, Entry};
 use obelysk_protocol::transcript::Digest;
@@ -12,7 +13,7 @@ use std::time::Instant;
 /// The reason why an erased answer has no proof.
 pub const ERASED: &str = "its text was erased";
 
-/// One of an answer's two proofs. Each variant has its own files, so that a program that reads
+/// One of an answer's proofs. Each variant has its own files, so that a program that reads
 /// those of a release finds only proofs that this release accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Variant {
@@ -20,16 +21,19 @@ pub enum Variant {
     Released,
     /// The proof of its conversation, or its own under the logged grammar.
     Preferred,
+    /// Its continued proof, which may inherit from an earlier one.
+    Continued,
 }
 
 impl Variant {
-    pub const ALL: [Self; 2] = [Self::Released, Self::Preferred];
+    pub const ALL: [Self; 3] = [Self::Released, Self::Preferred, Self::Continued];
 
     /// Returns the folder of the proofs. Their outcomes are in this name with `.jsonl`.
     pub const fn folder(self) -> &'static str {
         match self {
             Self::Released => "proofs",
             Self::Preferred => "proofs-2",
+            Self::Continued => "proofs-3",
         }
     }
 
@@ -38,6 +42,7 @@ impl Variant {
         match self {
             Self::Released => "",
             Self::Preferred => "?scope=conversation&grammar=2",
+            Self::Continued => "?scope=conversation&grammar=2&continued=true",
         }
     }
 }
@@ -49,7 +54,7 @@ pub enum State {
     Answering,
     /// No proof was requested.
     NotRequested,
-    /// The other variant was requested. This one is queued as soon as a client asks about it.
+    /// Another variant was requested. This one is queued as soon as a client asks about it.
     Deferred,
     Queued,
     Proving,
@@ -109,6 +114,8 @@ pub struct StoredProof {
     pub sequence: u32,
     /// Creation time.
     pub unix_s: u64,
+    /// The place of a continued proof in its chain.
+    pub lineage: Option<Box<Lineage>>,
 }
 
 impl StoredProof {
@@ -150,6 +157,8 @@ pub struct Record {
     pub released: State,
     /// `None` if the released proof is also the preferred one.
     pub preferred: Option<State>,
+    /// `None` if no continued proof was planned.
+    pub continued: Option<State>,
     /// Whether a client has waited for one of its proofs.
     pub is_awaited: bool,
     /// Whether its released proof comes later than the batching delay would make a client expect.
@@ -166,6 +175,7 @@ impl Record {
             entry: None,
             released,
             preferred: None,
+            continued: None,
             is_awaited: false,
             is_late: false,
             is_unread: false,
@@ -174,24 +184,28 @@ impl Record {
 
     /// Returns the variant that a client gets if it asks for `wanted`.
     pub const fn resolve(&self, wanted: Variant) -> Variant {
-        match self.preferred {
-            Some(_) => wanted,
-            None => Variant::Released,
+        match (wanted, &self.preferred) {
+            (Variant::Continued, _)
+                if self.continued.is_some() && !self.has_failed_to_continue() =>
+            {
+                Variant::Continued
+            }
+            (Variant::Released, _) | (_, None) => Variant::Released,
+            (_, Some(_)) => Variant::Preferred,
         }
     }
 
-    /// Returns the state that a client sees. A deferred proof expires with the other one, so that
+    pub const fn has_failed_to_continue(&self) -> bool {
+        matches!(self.continued, Some(State::Failed(_)))
+    }
+
+    /// Returns the state that a client sees. A deferred proof expires with any other, so that
     /// only an explicit demand proves an old answer again.
     pub fn state(&self, wanted: Variant) -> &State {
-        let (state, other) = match (&self.preferred, wanted) {
-            (None, _) => return &self.released,
-            (Some(preferred), Variant::Released) => (&self.released, preferred),
-            (Some(preferred), Variant::Preferred) => (preferred, &self.released),
-        };
-        match (state, other) {
-            (State::Deferred, State::Expired) => other,
-            _ => state,
-        }
+        let state = self.stored(self.resolve(wanted)).unwrap_or(&self.released);
+        let mut all = Variant::ALL.into_iter().filter_map(|it| self.stored(it));
+        let expired = all.find(|other| *state == State::Deferred && **other == State::Expired);
+        expired.unwrap_or(state)
     }
 
     /// Returns the state of the proof that is stored as this variant.
@@ -199,6 +213,7 @@ impl Record {
         match variant {
             Variant::Released => Some(&self.released),
             Variant::Preferred => self.preferred.as_ref(),
+            Variant::Continued => self.continued.as_ref(),
         }
     }
 
@@ -206,12 +221,27 @@ impl Record {
         match variant {
             Variant::Released => self.released = state,
             Variant::Preferred => self.preferred = Some(state),
+            Variant::Continued => self.continued = Some(state),
         }
     }
 
     pub fn defer_released(&mut self) {
         self.released = State::Deferred;
         self.is_late = true;
+    }
+
+    /// Puts off the other proofs of an answer that gets a continued one.
+    pub fn defer_to_continued(&mut self) {
+        if self.released.is_missing() {
+            self.defer_released();
+            self.is_unread |= self.preferred.is_none();
+            self.preferred.get_or_insert(State::Deferred);
+        }
+    }
+
+    /// Returns its continued proof's place in the chain, if that proof is stored.
+    pub fn lineage(&self) -> Option<&Lineage> {
+        self.continued.as_ref()?.proof()?.lineage.as_deref()
     }
 
     /// Builds the API's JSON object for one of the proofs.

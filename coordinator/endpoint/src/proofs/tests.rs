@@ -14,7 +14,7 @@ fn id(i: u8) -> ProofId {
 fn queued(i: u8, key: &str, ids: &[u32], prompt_tokens: u32) -> QueuedAnswer {
     QueuedAnswer::new(
         id(i),
-        batch::batch_owner(key, ""),
+        Requester::of_user(key, ""),
         [1; 32],
         ids.to_vec(),
         Sequence::greedy(prompt_tokens, ids.len() as u32 - prompt_tokens),
@@ -78,7 +78,7 @@ fn answers_with_different_sampling_are_not_duplicates() {
         });
         QueuedAnswer::new(
             id(i),
-            batch::batch_owner("a", ""),
+            Requester::of_user("a", ""),
             [1; 32],
             vec![1, 2],
             Sequence {

@@ -2,14 +2,18 @@
 //! before it is stored.
 
 use super::batch::{self, Batch, Batching, QueuedAnswer};
+use super::continued::ContinuedProof;
+use super::lineage::Lineage;
 use super::outcome::{Event, Outcome};
 use super::record::{Progress, StoredProof};
 use super::statement::{has_statement, is_generated, measure_batch, verify_batch_proof};
 use super::{HASH_CONTEXT, Inner, Pause, Proofs, State, Variant, conversation, file_name};
-use crate::model::Model;
+use crate::model::{Model, ServedModel};
 use obelysk_net::backoff::Backoff;
 use obelysk_net::identity::{unix_now, write_private};
+use obelysk_protocol::circuit::continued::Answer;
 use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::Checkpoint;
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -18,6 +22,13 @@ use std::time::{Duration, Instant};
 const MAX_TRIES: u32 = 5;
 /// Number of failed attempts after which a conversation's turns get their own proofs.
 const MAX_CONVERSATION_TRIES: u32 = 2;
+/// Number of failed attempts at a continued proof after which the answer gets one of format 4.
+const MAX_CONTINUED_TRIES: u32 = 2;
+/// The reason why a prover that does not say otherwise makes no continued proofs.
+const CANNOT_CONTINUE: &str = "this server's prover makes no continued proofs";
+/// The reason why an answer has only its continued proof.
+const NEEDS_LINKS: &str = "this server has the memory to prove so long a text only in links: use a \
+    verifier that keeps checkpoints, which asks for the proof with `continued=true`";
 /// The reason why an answer has no released proof.
 const NEEDS_NEW_VERIFIER: &str = "this answer follows a newer grammar than your verifier knows: \
     upgrade the verifier, which then asks for the proof with `scope=conversation&grammar=2`";
@@ -55,6 +66,30 @@ pub trait Prover: Send {
     fn concurrent(&self) -> Vec<Box<dyn Prover>> {
         Vec::new()
     }
+
+    /// Checks that this prover can make continued proofs of a model.
+    ///
+    /// # Errors
+    /// The reason why not, which clients see.
+    #[doc(hidden)]
+    fn check_continued(&self, _model: &ServedModel) -> Result<(), String> {
+        Err(CANNOT_CONTINUE.to_owned())
+    }
+
+    /// Makes and verifies a continued proof that inherits all it can from `parent`.
+    ///
+    /// # Errors
+    /// As [`Self::prove`].
+    #[doc(hidden)]
+    fn prove_continued(
+        &mut self,
+        _model: &Model,
+        _answer: &Answer,
+        _parent: Option<&Checkpoint>,
+        _on_progress: &dyn Fn(u8),
+    ) -> Result<ContinuedProof, ProveError> {
+        Err(ProveError::Failed(CANNOT_CONTINUE.to_owned()))
+    }
 }
 
 /// The next action of a proving thread.
@@ -73,6 +108,7 @@ pub fn work(
     prover: &mut dyn Prover,
     retention: Option<Duration>,
 ) {
+    proofs.inner().retention = retention;
     proofs.inner().set_models(models, &proofs.batching);
     let mut last_sweep = None::<Instant>;
     loop {
@@ -91,7 +127,19 @@ pub fn work(
         let Some(model) = models.iter().find(|model| model.id == batch.model) else {
             continue;
         };
-        let outcome = if batch.answers().any(|answer| answer.is_unchecked) {
+        let needs_links = |answer: &QueuedAnswer| {
+            answer.keeps_checkpoints && model.limit().lacks_memory_for(answer.ids.len())
+        };
+        let outcome = if batch.variant == Variant::Continued {
+            proofs.prove_continued(model, prover, &mut batch)
+        } else if batch.answers().all(needs_links) {
+            let reason = NEEDS_LINKS.to_owned();
+            proofs.finish_batch(&batch, &Event::Failed { reason });
+            Ok(())
+        } else if batch.answers().any(needs_links) {
+            // After a failure, the answers are proved singly.
+            Err(ProveError::Failed(NEEDS_LINKS.to_owned()))
+        } else if batch.answers().any(|answer| answer.is_unchecked) {
             proofs.check_released(model, &batch)
         } else {
             proofs.prove(model, prover, &mut batch)
@@ -139,6 +187,7 @@ impl Inner {
     }
 
     fn mark_proving(&mut self, batch: &Batch) {
+        self.steps += 1;
         for (member, _) in &batch.members {
             let progress = Progress {
                 started_at: Instant::now(),
@@ -170,7 +219,7 @@ impl Proofs {
                         bytes: proof.bytes,
                         encrypted_hash: proof.encrypted_hash,
                     };
-                    self.record_outcome(answer.variant, &[(answer, proof.sequence)], &event);
+                    self.record_outcome(answer.variant, &[(answer, proof.sequence)], &event, None);
                 }
                 self.notify();
                 inner = self.inner();
@@ -220,9 +269,7 @@ impl Proofs {
         };
         let _files_guard = self.lock_files();
         let event = self.store_proof(batch.variant, &proof)?;
-        self.inner()
-            .pause
-            .take_if(|pause| pause.until <= Instant::now());
+        self.end_backoff();
         self.finish_batch(batch, &event);
         Ok(())
     }
@@ -245,13 +292,7 @@ impl Proofs {
             self.requeue(batch.answers().cloned().map(QueuedAnswer::checked));
             return Ok(());
         }
-        let reason = NEEDS_NEW_VERIFIER.to_owned();
-        self.finish_batch(batch, &Event::Failed { reason });
-        let ids: Vec<_> = batch.answers().map(|answer| answer.id).collect();
-        // The answer has just left its place in the queue, so the limit need not be checked.
-        if let Err(error) = self.demand(&ids, Variant::Preferred, usize::MAX) {
-            tracing::error!(%error, "cannot read an answer from the log");
-        }
+        self.fall_back(batch, NEEDS_NEW_VERIFIER.to_owned());
         Ok(())
     }
 
@@ -279,6 +320,8 @@ impl Proofs {
             let turns = batch.into_members().flat_map(QueuedAnswer::into_turns);
             self.inner().separate(turns.collect(), true);
             self.notify();
+        } else if batch.variant == Variant::Continued && tries >= MAX_CONTINUED_TRIES {
+            self.fall_back(&batch, format!("its continued proof failed: {reason}"));
         } else if tries >= MAX_TRIES {
             self.finish_batch(&batch, &Event::Failed { reason });
         } else {
@@ -286,7 +329,7 @@ impl Proofs {
         }
     }
 
-    fn lock_files(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn lock_files(&self) -> MutexGuard<'_, ()> {
         self.files_lock
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -304,9 +347,17 @@ impl Proofs {
         }
     }
 
+    /// Lets the next backoff start short again, after a success.
+    pub(super) fn end_backoff(&self) {
+        self.inner()
+            .pause
+            .take_if(|pause| pause.until <= Instant::now());
+    }
+
     /// Records the progress of a batch's proof.
     pub(super) fn set_progress(&self, batch: &Batch, percent: u8) {
         let mut inner = self.inner();
+        inner.steps += 1;
         for answer in batch.answers() {
             if let Some(progress) = inner.proving.get_mut(&(answer.id, batch.variant)) {
                 progress.percent = percent.min(99);
@@ -327,7 +378,7 @@ impl Proofs {
     }
 
     /// Writes a proof's file.
-    fn store_proof(&self, variant: Variant, proof: &[u8]) -> Result<Event, ProveError> {
+    pub(super) fn store_proof(&self, variant: Variant, proof: &[u8]) -> Result<Event, ProveError> {
         // A full disk must not count as a failed attempt for the answers.
         let retry_later = |error: &dyn std::fmt::Display| ProveError::Away(error.to_string());
         let hash = *blake3::hash(proof).as_bytes();
@@ -359,13 +410,19 @@ impl Proofs {
 
     /// Records the outcome of a batch, in memory and on disk, and notifies waiters.
     pub(super) fn finish_batch(&self, batch: &Batch, event: &Event) {
-        self.record_outcome(batch.variant, &batch.members, event);
+        self.record_outcome(batch.variant, &batch.members, event, None);
         self.notify();
     }
 
-    /// Records an outcome. The state lock is released during the disk write, so that other threads
-    /// are not blocked.
-    fn record_outcome(&self, variant: Variant, members: &[(QueuedAnswer, u32)], event: &Event) {
+    /// Records an outcome, and returns whether it is on disk. The state lock is released during the
+    /// write, so that other threads are not blocked.
+    pub(super) fn record_outcome(
+        &self,
+        variant: Variant,
+        members: &[(QueuedAnswer, u32)],
+        event: &Event,
+        lineage: Option<Box<Lineage>>,
+    ) -> bool {
         let mut answers = Vec::new();
         let mut entries = Vec::new();
         for (member, index) in members {
@@ -377,9 +434,9 @@ impl Proofs {
             }
         }
         event.trace(answers.iter().map(|(id, _)| id));
-        let outcome = Outcome::new(variant, entries, event.clone());
+        let outcome = Outcome::new(variant, entries, event.clone()).with_lineage(lineage);
         // If the write fails, the next process proves these answers again.
-        let _ = self.append_outcome(variant, &outcome);
+        let is_written = self.append_outcome(variant, &outcome).is_ok();
         let mut inner = self.inner();
         for ((id, cache_key), (_, state)) in answers.into_iter().zip(outcome.states()) {
             inner
@@ -390,6 +447,7 @@ impl Proofs {
         while inner.proof_cache.len() > MAX_CACHED_PROOFS {
             inner.proof_cache.pop_first();
         }
+        is_written
     }
 
     fn append_outcome(&self, variant: Variant, outcome: &Outcome) -> std::io::Result<()> {
@@ -399,7 +457,7 @@ impl Proofs {
             .append(outcome)
     }
 
-    /// Deletes proofs that are older than the retention period.
+    /// Deletes proofs that are older than the retention period, unless a newer one descends from them.
     pub(super) fn delete_expired(&self, retention: Duration) {
         let _files_guard = self.lock_files();
         let now = unix_now();
@@ -411,12 +469,17 @@ impl Proofs {
             // Identical answers share a proof file, so a newer answer may still use it.
             let mut in_use = BTreeSet::new();
             let mut entries = Vec::new();
-            for record in inner.records.values_mut() {
+            let current = inner.records.iter().filter(|(_, record)| {
+                let proof = record.stored(variant).and_then(State::proof);
+                proof.is_some_and(|proof| proof.lineage.is_some() && !is_expired(proof))
+            });
+            let ancestors = inner.ancestors(current.map(|(id, _)| *id));
+            for (id, record) in &mut inner.records {
                 let proof = record.stored(variant).and_then(State::proof);
                 let Some((proof, entry)) = proof.zip(record.entry) else {
                     continue;
                 };
-                if is_expired(proof) {
+                if is_expired(proof) && !ancestors.contains(id) {
                     files.insert(proof.digest);
                     entries.push((entry.number, proof.sequence));
                     record.set(variant, State::Expired);

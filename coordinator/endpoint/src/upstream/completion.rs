@@ -53,7 +53,7 @@ impl<'a> Completion<'a> {
 
     /// Generates until an end token or the token limit. An upstream that stops earlier, for
     /// example at a token that only it takes for an end, is asked to continue.
-    pub(super) async fn run(mut self) -> Result<(), UpstreamError> {
+    pub(super) async fn run(mut self, cache_salt: Option<&str>) -> Result<(), UpstreamError> {
         let is_llama_cpp = self.upstream.engine == Engine::LlamaCpp;
         let mut stream_skips_ids = false;
         while self.remaining > 0 {
@@ -66,7 +66,7 @@ impl<'a> Completion<'a> {
                 let progress = llama_cpp::complete(self.upstream, &self.ids, count).await?;
                 self.accept(known_tokens, progress)?;
             } else {
-                match self.stream(noise).await {
+                match self.stream(noise, cache_salt).await {
                     Ok(()) => {}
                     // llama.cpp streams no event for a token that ends inside a character.
                     Err(UpstreamError::MissingIds { .. }) if is_llama_cpp => {
@@ -99,14 +99,18 @@ impl<'a> Completion<'a> {
     }
 
     /// Streams one request, until the upstream or the completion ends.
-    async fn stream(&mut self, noise: Option<Noise>) -> Result<(), UpstreamError> {
+    async fn stream(
+        &mut self,
+        noise: Option<Noise>,
+        salt: Option<&str>,
+    ) -> Result<(), UpstreamError> {
         let upstream = self.upstream;
         let client = &upstream.client;
         let prompt_tokens = self.ids.len();
         let mut events = match upstream.engine {
             Engine::LlamaCpp => llama_cpp::stream(upstream, &self.ids, self.remaining).await?,
-            Engine::Vllm => vllm::stream(upstream, &self.ids, self.remaining, noise).await?,
-            Engine::Sglang => sglang::stream(upstream, &self.ids, self.remaining).await?,
+            Engine::Vllm => vllm::stream(upstream, &self.ids, self.remaining, noise, salt).await?,
+            Engine::Sglang => sglang::stream(upstream, &self.ids, self.remaining, salt).await?,
         };
         loop {
             let closed = || UpstreamError::Interrupted("it closed the stream".to_owned());

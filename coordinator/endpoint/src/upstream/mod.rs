@@ -160,7 +160,7 @@ impl Upstream {
         sampling: Option<Sampling>,
         max_tokens: usize,
     ) -> Result<Vec<u32>, UpstreamError> {
-        let mut tokens = self.stream(prompt, sampling, max_tokens);
+        let mut tokens = self.stream(prompt, sampling, max_tokens, None);
         let mut ids = Vec::new();
         while let Some(token) = tokens.recv().await {
             ids.push(token?.id);
@@ -169,19 +169,21 @@ impl Upstream {
     }
 
     /// Streams a completion's tokens, or the error that ended it. Dropping the receiver closes the
-    /// connection, which makes the upstream stop generating.
+    /// connection, which makes the upstream stop generating. Only completions with the same
+    /// `cache_salt` share the prefix cache of vLLM or SGLang.
     pub(crate) fn stream(
         &self,
         prompt: Vec<u32>,
         sampling: Option<Sampling>,
         max_tokens: usize,
+        cache_salt: Option<String>,
     ) -> UnboundedReceiver<Result<Token, UpstreamError>> {
         let (tokens, receiver) = unbounded_channel();
         let connection = self.0.clone();
         tokio::spawn(async move {
             let completion = Completion::new(&connection, prompt, sampling, max_tokens, &tokens);
             let outcome = tokio::select! {
-                outcome = completion.run() => outcome,
+                outcome = completion.run(cache_salt.as_deref()) => outcome,
                 () = tokens.closed() => return,
             };
             if let Err(error) = outcome {

@@ -63,8 +63,9 @@ pub(super) async fn stream(
     upstream: &Connection,
     ids: &[u32],
     max_tokens: usize,
+    cache_salt: Option<&str>,
 ) -> Result<Events, UpstreamError> {
-    let body = json!({
+    let mut body = json!({
         "input_ids": ids,
         "stream": true,
         "sampling_params": {
@@ -82,5 +83,8 @@ pub(super) async fn stream(
             "ignore_eos": false,
         },
     });
+    if let Some(salt) = cache_salt {
+        body["extra_key"] = json!(salt);
+    }
     upstream.client.stream("/generate", &body).await
 }

@@ -86,7 +86,7 @@ async fn connect(url: &str, tokenizer: &TextTokenizer) -> Result<Upstream, Upstr
 
 /// Returns the tokens that arrive before a completion fails, and its error.
 async fn failure_of(upstream: &Upstream) -> (Vec<u32>, UpstreamError) {
-    let mut tokens = upstream.stream(PROMPT.to_vec(), None, 20);
+    let mut tokens = upstream.stream(PROMPT.to_vec(), None, 20, None);
     let mut ids = Vec::new();
     loop {
         match tokens.recv().await.expect("the completion fails") {
@@ -110,7 +110,7 @@ async fn every_engine_is_detected_and_gives_the_greedy_tokens() {
         );
         assert_eq!(upstream.can_sample(), dialect == Dialect::LlamaCpp);
         for (max_tokens, finish) in [(5, Finish::Length), (20, Finish::Stop)] {
-            let mut stream = upstream.stream(PROMPT.to_vec(), None, max_tokens);
+            let mut stream = upstream.stream(PROMPT.to_vec(), None, max_tokens, None);
             let mut tokens = Vec::new();
             while let Some(token) = stream.recv().await {
                 tokens.push(token.unwrap());

@@ -85,10 +85,14 @@ pub(super) async fn stream(
     ids: &[u32],
     max_tokens: usize,
     noise: Option<Noise>,
+    cache_salt: Option<&str>,
 ) -> Result<Events, UpstreamError> {
     let mut body = request(upstream, ids, max_tokens);
     body["stream"] = json!(true);
     body["stream_options"] = json!({ "include_usage": true, "continuous_usage_stats": true });
+    if let Some(salt) = cache_salt {
+        body["cache_salt"] = json!(salt);
+    }
     if let Some((noise, fraction)) = noise.zip(upstream.model.logit_fraction) {
         body["vllm_xargs"] = json!({ NOISE_ARGUMENT: noise_argument(noise, fraction) });
     }

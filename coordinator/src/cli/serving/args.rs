@@ -96,6 +96,11 @@ pub struct EndpointArgs {
     /// directly.
     #[arg(long)]
     pub released_proofs: bool,
+    /// File with a chat or completion request whose prompt is no secret, such as a system prompt and
+    /// its tools. It is proved once, and every client's continued proofs may start from it. Can be
+    /// repeated.
+    #[arg(long, value_name = "FILE", conflicts_with = "coordinator")]
+    pub public_prompt: Vec<PathBuf>,
     /// Maximum number of proofs in flight when using `--coordinator`. Always 1 with hidden weights.
     #[arg(long, value_name = "PROOFS", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=32))]
     pub max_proving: u32,

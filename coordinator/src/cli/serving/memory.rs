@@ -2,6 +2,7 @@
 //! memory to generate and prove.
 
 use obelysk_endpoint::{EARLIER_DEFAULT_TOKENS, EndpointOptions, ServedModel};
+use obelysk_model::cuts::LinkSize;
 use obelysk_model::infer::kv_bytes_per_token;
 use obelysk_model::validate::segment_memory_bytes;
 use obelysk_node::group_memory::largest_item_bytes;
@@ -10,9 +11,20 @@ use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use obelysk_runtime::machine::MemoryBudget;
+use obelysk_runtime::proving::chain::default_limits;
 
 /// By default, the prefix caches take the memory divided by this number.
 const PREFIX_CACHE_DIVISOR: usize = 8;
+/// The rows of the shortest link of a continued proof.
+const MIN_LINK_ROWS: usize = 64;
+
+/// The most tokens for which a model has memory.
+pub(super) struct MemoryTokens {
+    /// If one proof covers the whole text.
+    pub whole: usize,
+    /// If the text is proved in links.
+    pub continued: usize,
+}
 
 /// The work that `serve` runs locally, and so needs memory for.
 pub(super) struct Workload<'a> {
@@ -33,7 +45,7 @@ impl Workload<'_> {
     }
 
     /// Returns the most tokens for which a model has memory.
-    pub fn max_tokens(&self, model: &ServedModel, options: &EndpointOptions) -> usize {
+    pub fn max_tokens(&self, model: &ServedModel, options: &EndpointOptions) -> MemoryTokens {
         let generates_here = self.generating.iter().any(|other| other.name == model.name);
         let kv_bytes = if options.accelerators.contains_key(&model.name) {
             let gpus = self.devices.gpus().iter();
@@ -49,7 +61,11 @@ impl Workload<'_> {
                 budget.total_bytes() - budget.reserve_bytes()
             }),
         };
-        memory.max_tokens(&model.registered)
+        let model = &model.registered;
+        MemoryTokens {
+            whole: memory.max_tokens(model, proving_bytes),
+            continued: memory.max_tokens(model, link_bytes),
+        }
     }
 }
 
@@ -61,14 +77,18 @@ struct Memory {
 
 impl Memory {
     /// Doubles the earlier default for as long as the text fits.
-    fn max_tokens(&self, model: &Registered) -> usize {
+    fn max_tokens(
+        &self,
+        model: &Registered,
+        needed_bytes: fn(&Registered, usize) -> Option<usize>,
+    ) -> usize {
         let descriptor = &model.descriptor;
         let longest = model.max_tokens().min(descriptor.positions() as usize);
         let fits = |tokens: usize| {
             let kv_bytes = tokens * kv_bytes_per_token(descriptor);
             self.kv_bytes.is_none_or(|bytes| kv_bytes <= bytes)
                 && self.prover_bytes.is_none_or(|bytes| {
-                    proving_bytes(model, tokens).is_some_and(|needed| needed <= bytes)
+                    needed_bytes(model, tokens).is_some_and(|needed| needed <= bytes)
                 })
         };
         let mut tokens = EARLIER_DEFAULT_TOKENS;
@@ -77,6 +97,20 @@ impl Memory {
         }
         tokens
     }
+}
+
+/// Estimates the memory with which this process proves any text of this length in links: that of the
+/// last link, and the keys and values of the text and of its parent. Returns `None` if even the
+/// shortest link exceeds what a link may use.
+fn link_bytes(model: &Registered, tokens: usize) -> Option<usize> {
+    let rows = tokens.saturating_sub(MIN_LINK_ROWS)..tokens;
+    let shortest = LinkSize::new(model.descriptor.int16()?, &rows, MIN_LINK_ROWS);
+    let limit = default_limits().memory_bytes;
+    let states = 2 * tokens * kv_bytes_per_token(&model.descriptor);
+    let limit = usize::try_from(limit)
+        .ok()
+        .filter(|_| shortest.memory_bytes <= limit)?;
+    Some(limit.saturating_add(states))
 }
 
 /// Estimates the memory with which a local process proves any text of this length. Returns `None` if

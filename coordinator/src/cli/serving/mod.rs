@@ -5,6 +5,7 @@ pub mod args;
 pub mod audit;
 pub mod audit_check;
 pub mod calibrate;
+mod chain_prover;
 pub mod home_key;
 pub mod keys;
 pub mod log;

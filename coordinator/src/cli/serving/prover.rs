@@ -2,13 +2,14 @@
 //! model with hidden weights (one whose registration has an `epoch`) also needs a permit, the
 //! owner's authorisation for one proof. `ProveError::Away` marks a failure as retryable.
 
+use super::chain_prover::ChainProver;
 use crate::cli::cluster::local_cluster::{LocalCluster, permit, runtime, start_nodes};
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::job_progress::StepCounter;
 use crate::cli::common::output::Out;
 use obelysk_coordinator::{CoordinatorError, Progress, Submitter, submit_remote_as};
-use obelysk_endpoint::proofs::{Batch, ProveError, Prover};
+use obelysk_endpoint::proofs::{Batch, ContinuedProof, ProveError, Prover};
 use obelysk_endpoint::{Model, ServedModel};
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::job_bytes::items_per_kind;
@@ -17,10 +18,13 @@ use obelysk_node::service::supply::{FailureCause, failure_cause};
 use obelysk_node::transport::ClientIdentity;
 use obelysk_node::{CoordinatorAddress, ModelFolder};
 use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::continued::check_model;
+use obelysk_protocol::verifier::{Checkpoint, VerifyError};
 use obelysk_protocol::wire::Event;
 use obelysk_runtime::cluster::credentials::{Client, find_credential};
 use obelysk_runtime::earlier_formats::modes::JobMode;
 use obelysk_runtime::inference::products;
+use obelysk_runtime::proving::chain::Answer;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -44,6 +48,8 @@ pub struct BatchProver {
     max_proving: u32,
     /// The local node processes, with the id of the model that they serve.
     cluster: Option<(Digest, LocalCluster)>,
+    /// The threads that make continued proofs, from the first such proof on.
+    chains: Option<ChainProver>,
     /// For each model with hidden weights: the last job that used a permit (unless it failed), and
     /// whether the cluster has returned its proof.
     last_permitted_job: BTreeMap<Digest, (JobSpec, bool)>,
@@ -60,6 +66,7 @@ impl BatchProver {
             mode,
             max_proving: 1,
             cluster: None,
+            chains: None,
             last_permitted_job: BTreeMap::new(),
         }
     }
@@ -176,13 +183,7 @@ impl BatchProver {
                     .take()
                     .into_iter()
                     .for_each(|(_, cluster)| cluster.stop());
-                // A product that was damaged in memory would fail every attempt.
-                let folder = ModelFolder::open_any(&model.about.folder).ok();
-                if let Some(cache) =
-                    folder.and_then(|it| products::attach_for_server(it).products())
-                {
-                    cache.clear();
-                }
+                clear_products(model);
                 ProveError::Failed(failure.error.to_string())
             })
     }
@@ -225,6 +226,47 @@ impl Prover for BatchProver {
             )) as Box<dyn Prover>
         };
         (1..self.max_proving).map(new_prover).collect()
+    }
+
+    fn check_continued(&self, model: &ServedModel) -> Result<(), String> {
+        check_model(&(&model.registered).into()).map_err(|error| match error {
+            VerifyError::Input(reason) => reason,
+            error => error.to_string(),
+        })?;
+        match *self.location {
+            ProvingLocation::Local(_) => Ok(()),
+            ProvingLocation::Remote(..) => {
+                Err("this server proves on a cluster, and only a server \
+                without --coordinator makes continued proofs"
+                    .to_owned())
+            }
+        }
+    }
+
+    fn prove_continued(
+        &mut self,
+        model: &Model,
+        answer: &Answer,
+        parent: Option<&Checkpoint>,
+        on_progress: &dyn Fn(u8),
+    ) -> Result<ContinuedProof, ProveError> {
+        // After a failure, the next proof starts with fresh weights and states.
+        let chains = self.chains.take().map_or_else(ChainProver::start, Ok)?;
+        let outcome = chains.prove(&model.about.folder, answer, parent, on_progress);
+        log_products();
+        match outcome {
+            Ok(_) => self.chains = Some(chains),
+            Err(_) => clear_products(model),
+        }
+        outcome
+    }
+}
+
+/// Drops a model's cached matrix products. One that was damaged in memory would fail every attempt.
+fn clear_products(model: &Model) {
+    let folder = ModelFolder::open_any(&model.about.folder).ok();
+    if let Some(cache) = folder.and_then(|it| products::attach_for_server(it).products()) {
+        cache.clear();
     }
 }
 

@@ -90,6 +90,11 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let first_use = args.device.register_options()?;
     let mut cluster_model_ids = Vec::new();
     let mut options = EndpointOptions::default();
+    for file in &args.public_prompt {
+        let unreadable = |error| Failure::input(format!("cannot read {}: {error}", file.display()));
+        let body = std::fs::read(file).map_err(unreadable)?;
+        options.public_prompts.insert(file.clone(), body);
+    }
     let proves_here = args.coordinator.is_none() && config.prove != Prove::None;
     for name in &config.models {
         let mut model = remote::open_model(out, home, remote.as_ref(), name, first_use)?;
@@ -157,7 +162,10 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     options.prefix_cache_bytes = workload.prefix_cache_bytes(args.prefix_cache_mb);
     for model in models.iter().filter(|_| config.max_tokens == 0) {
         let tokens = workload.max_tokens(model, &options);
-        options.memory_tokens.insert(model.name.clone(), tokens);
+        options
+            .memory_tokens
+            .insert(model.name.clone(), tokens.whole);
+        (options.continued_memory_tokens).insert(model.name.clone(), tokens.continued);
     }
     options.cluster = remote.as_ref().map(|remote| {
         ClusterGeneration::new(remote.dialer(), cluster_model_ids)

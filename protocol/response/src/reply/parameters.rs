@@ -221,6 +221,7 @@ const PARAMETERS: &[Parameter] = &[
     unsupported("allowed_token_ids", List, &[], USE_BIAS),
     unsupported("bad_words", List, &["[]"], USE_BIAS),
     harmless("cache_prompt", Boolean),
+    harmless("cache_salt", Text),
     unsupported("chat_template", Text, &[], NO_TEMPLATE),
     reported("chat_template_kwargs", Object, &[]),
     reported("continue_final_message", Boolean, &[]),

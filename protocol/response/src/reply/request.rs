@@ -78,6 +78,8 @@ pub struct Request {
     pub user: String,
     /// Whether the client wants a proof; `None` if the request does not say.
     pub prove: Option<bool>,
+    /// Whether the client keeps checkpoints, and so will ask for a continued proof.
+    pub continued_proofs: bool,
     /// The task and its parameters, if the model is an encoder.
     pub encoder: EncoderOptions,
     /// Whether embeddings are encoded as base64.
@@ -380,6 +382,7 @@ pub fn read_request(
         return_ids: generates && fields.take("return_token_ids", flag_type)?.unwrap_or(false),
         user: safety_identifier?.or(user?).unwrap_or_default(),
         prove: fields.take("prove", flag_type)?,
+        continued_proofs: fields.take("continued_proofs", flag_type)?.unwrap_or(false),
         encoder: EncoderOptions::default(),
         base64: !generates
             && fields

@@ -1,0 +1,170 @@
+//! Remembers the checkpoints of recent continued proofs, and chooses the one that an answer continues.
+//! A parent's proof reveals all its tokens, so it has the answer's scope, or is a public prompt.
+
+use super::batch::QueuedAnswer;
+use super::lineage::{Lineage, Parent};
+use super::{Inner, Proofs};
+use crate::id::ProofId;
+use crate::log::{self, DataKey, Line, LogError};
+use crate::scope::{PUBLIC_KEY, Scope};
+use obelysk_net::identity::unix_now;
+use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::Checkpoint;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+
+/// Maximum number of checkpoints that are remembered, at up to 64 KB each.
+const MAX_CANDIDATES: usize = 2048;
+/// Maximum number of proofs in a chain, all of which a new client must fetch.
+const MAX_DEPTH: u32 = 1024;
+/// A client must verify the whole parent. So that must save it a block of this many tokens, or else
+/// the parent's tokens divided by [`SHARE_DIVISOR`]. A template's first tokens alone do neither.
+const MIN_INHERITED_TOKENS: usize = 64;
+const SHARE_DIVISOR: usize = 4;
+
+/// The reasons why a proof has no parent.
+const NO_COMMON_PREFIX: &str =
+    "no recent proof for this API key and user shares enough of the prompt's beginning";
+const CHAIN_ENDED: &str = "the chain of earlier proofs is too long or too old, so a new one starts";
+
+/// A continued proof that may become a parent.
+#[derive(Clone)]
+pub struct Candidate {
+    pub parent: Parent,
+    pub scope: Scope,
+    pub checkpoint: Checkpoint,
+}
+
+/// The proofs that can be continued.
+#[derive(Default)]
+pub struct Parents {
+    /// The least recently used comes first.
+    candidates: VecDeque<Candidate>,
+    /// The model and the current tokens of each public prompt, by its number.
+    public: BTreeMap<usize, (Digest, Vec<u32>)>,
+}
+
+impl Parents {
+    /// Whether the operator still declares this proof's prompt public. Its rows are that prompt.
+    fn is_public(&self, candidate: &Candidate) -> bool {
+        let checkpoint = &candidate.checkpoint;
+        let is_its_prompt = |(model, ids): &(Digest, Vec<u32>)| {
+            model == checkpoint.model_id() && ids == checkpoint.ids()
+        };
+        candidate.scope.is_public() && self.public.values().any(is_its_prompt)
+    }
+
+    /// Adds a proof, or marks it as the most recently used.
+    pub fn remember(&mut self, candidate: Candidate) {
+        self.candidates.retain(|it| it.parent != candidate.parent);
+        self.candidates.push_back(candidate);
+        if self.candidates.len() > MAX_CANDIDATES {
+            let oldest = self.candidates.iter().position(|it| !self.is_public(it));
+            self.candidates.remove(oldest.unwrap_or_default());
+        }
+    }
+}
+
+impl QueuedAnswer {
+    /// Returns the number of these rows that its proof can inherit. The prompt's last row predicts the
+    /// answer's first token, so it is always proved.
+    pub(super) fn inheritable(&self, rows: &[u32]) -> usize {
+        let prompt = self.prompt();
+        let pairs = prompt.iter().zip(rows).take(prompt.len().saturating_sub(1));
+        pairs.take_while(|(own, parent)| own == parent).count()
+    }
+}
+
+impl Inner {
+    /// Whether a chain may grow. A proof stays as long as its descendants, so a chain ends once its
+    /// first proof is due to expire.
+    fn is_open(&self, lineage: &Lineage) -> bool {
+        let age_s = unix_now().saturating_sub(lineage.since);
+        lineage.depth < MAX_DEPTH && self.retention.is_none_or(|it| age_s <= it.as_secs())
+    }
+
+    /// Returns the proof that shares the longest prefix with an answer's prompt, or why there is none.
+    /// Among equals, it takes the one that a new client verifies soonest.
+    pub(super) fn choose_parent(&self, answer: &QueuedAnswer) -> Result<&Candidate, &'static str> {
+        let mut reason = NO_COMMON_PREFIX;
+        let mut best = None;
+        for candidate in &self.parents.candidates {
+            let is_allowed = candidate.scope == answer.owner || self.parents.is_public(candidate);
+            if !is_allowed || *candidate.checkpoint.model_id() != answer.model {
+                continue;
+            }
+            let rows = candidate.checkpoint.ids();
+            let common = answer.inheritable(rows);
+            let is_worthwhile =
+                common >= MIN_INHERITED_TOKENS.min(rows.len().div_ceil(SHARE_DIVISOR));
+            match self.lineage(candidate.parent.id).filter(|_| is_worthwhile) {
+                Some(lineage) if self.is_open(lineage) => {
+                    let rank = (common, Reverse(lineage.depth), Reverse(rows.len()));
+                    if best.is_none_or(|(best_rank, _)| rank > best_rank) {
+                        best = Some((rank, candidate));
+                    }
+                }
+                Some(_) => reason = CHAIN_ENDED,
+                None => {}
+            }
+        }
+        best.map(|(_, candidate)| candidate).ok_or(reason)
+    }
+
+    /// Finds the latest continued proofs of these models again, after a restart. Their tokens and
+    /// scopes are only in the log, so that erasing an answer leaves no copy.
+    pub(super) fn restore_parents(
+        &mut self,
+        log_folder: &Path,
+        key: Option<&DataKey>,
+        lines: &[(Line, Digest)],
+        models: &[Digest],
+    ) -> Result<(), LogError> {
+        let mut proved: Vec<(&Line, ProofId)> = Vec::new();
+        for (line, _) in lines {
+            if let Ok(id) = line.id.parse()
+                && let Some(record) = self.records.get(&id)
+                && record.lineage().is_some()
+                && models.contains(&record.model)
+            {
+                proved.push((line, id));
+            }
+        }
+        proved.sort_by_key(|(line, _)| (line.key == PUBLIC_KEY, line.n));
+        let latest = &proved[proved.len().saturating_sub(MAX_CANDIDATES)..];
+        let mut bodies = log::whole_bodies(log_folder, key, latest.iter().map(|&(line, _)| line))?;
+        let candidate = |&(line, id): &(&Line, ProofId)| {
+            let record = self.records.get(&id)?;
+            let whole = bodies.remove(&line.n)?;
+            let (_, rows) = whole.body.ids.split_last()?;
+            Some(Candidate {
+                parent: Parent { id, entry: line.n },
+                checkpoint: record
+                    .lineage()?
+                    .checkpoint
+                    .with_rows(record.model, rows, key)?,
+                scope: whole.requester.scope,
+            })
+        };
+        self.parents.candidates = latest.iter().filter_map(candidate).collect();
+        Ok(())
+    }
+}
+
+impl Proofs {
+    /// Lets all scopes inherit these tokens, in place of the earlier ones of the public prompt with
+    /// this number. Returns whether they have a proof that can be continued.
+    pub(crate) fn declare_public(&self, number: usize, model: Digest, ids: &[u32]) -> bool {
+        let mut inner = self.inner();
+        inner.parents.public.insert(number, (model, ids.to_vec()));
+        inner.parents.candidates.iter().any(|candidate| {
+            let checkpoint = &candidate.checkpoint;
+            candidate.scope.is_public()
+                && (*checkpoint.model_id(), checkpoint.ids()) == (model, ids)
+                && inner
+                    .lineage(candidate.parent.id)
+                    .is_some_and(|it| inner.is_open(it))
+        })
+    }
+}
