@@ -80,6 +80,7 @@ mod sdk;
 mod secrets;
 mod security;
 mod seeds;
+mod served_chains;
 mod signals;
 mod stand_in;
 mod strict;

@@ -489,6 +489,8 @@ fn open_variant(
 }
 
 #[cfg(test)]
+mod continued_tests;
+#[cfg(test)]
 mod conversation_tests;
 #[cfg(test)]
 mod tests;

@@ -62,7 +62,7 @@ pub fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> 
             if proofs_lost > 0 {
                 out.field(
                     "proofs lost",
-                    format_args!("{proofs_lost} other answers were proved together with them"),
+                    format_args!("{proofs_lost} other answers shared or continued their proofs"),
                 );
             }
             out.note(
