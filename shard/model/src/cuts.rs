@@ -5,6 +5,7 @@ use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::continued::{Answer, PAGE_TOKENS};
 use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
 use obelysk_protocol::circuit::lists::MAX_OUTPUT_VALUES;
+use obelysk_protocol::verifier::continued::MAX_LINKS;
 use std::ops::Range;
 
 /// Links are shortened in steps of the smallest token block, and never below one.
@@ -25,7 +26,7 @@ const MAX_CELLS: u64 = 1 << 29;
 pub struct LinkLimits {
     /// The memory for the values of one segment while it is proved, without weights and caches.
     pub memory_bytes: u64,
-    /// The most new rows.
+    /// The most new rows, unless a proof would then have too many links.
     pub max_rows: usize,
 }
 
@@ -90,10 +91,12 @@ pub fn plan_links(
         LinkSize::new(model, rows, rows_per_token * checked).fits(limits)
             && answer.link(rows.clone()).0.output.len() <= MAX_OUTPUT_VALUES
     };
+    let min_rows = answer.rows().saturating_sub(inherited).div_ceil(MAX_LINKS);
+    let max_rows = limits.max_rows.max(min_rows).clamp(1, MAX_TOKENS);
     let mut links = Vec::new();
     let mut start = inherited;
     while start < answer.rows() {
-        let longest = (answer.rows() - start).min(limits.max_rows.clamp(1, MAX_TOKENS));
+        let longest = (answer.rows() - start).min(max_rows);
         // A shorter link fills its token blocks, so that only the last one has padding.
         let shorter = (ROW_STEP..longest).step_by(ROW_STEP).rev();
         let shorter = shorter.filter(|&rows| TokenBlocks::blocks(rows).rows() == rows);

@@ -3,9 +3,9 @@
 
 use super::{Checkpoint, Link, LinkHeader};
 use crate::circuit::continued::{Prefix, Text};
-use crate::circuit::lists::has_masks;
+use crate::circuit::lists::{has_bounds, has_masks};
 use crate::circuit::{PublicInput, Sequence};
-use crate::transcript::Blake2s;
+use crate::transcript::{Blake2s, Transcript};
 use crate::verifier::aggregate::{Accepted, require_security, verify_parts};
 use crate::verifier::bytes::Reader;
 use crate::verifier::cache::VerifierCache;
@@ -72,7 +72,7 @@ fn broken(reason: &str) -> VerifyError {
 
 /// What the links of one proof establish together.
 pub(in crate::verifier) struct VerifiedChain {
-    /// The whole text as one sequence, and the last link's digest.
+    /// The whole text as one sequence, and the digest of all links.
     pub accepted: Accepted,
     pub score: CompletionScore,
     pub checkpoint: Checkpoint,
@@ -102,6 +102,10 @@ pub(in crate::verifier) fn verify_chain(
     let mut chain: Option<Chain> = None;
     let mut inherited = 0;
     let mut is_masked = false;
+    // Whether each link with checked rows has bounded ones.
+    let mut forms = Vec::new();
+    // A link's own digest covers earlier links only by their checkpoint, which has no token lists.
+    let mut digests = Transcript::<Blake2s>::new("obelysk chain");
     for _ in 0..MAX_LINKS {
         let header = LinkHeader::read(reader)?;
         let input = header.header.input();
@@ -126,9 +130,11 @@ pub(in crate::verifier) fn verify_chain(
             }
         };
         let last = check_link(model, &header, reader, parent, cache)?;
+        digests.absorb_digest("link", &last.accepted.digest);
         let mut score = chain.and_then(|chain| chain.score);
         if text.has_answer() {
             score = Some(extend(score, model, &input)?);
+            forms.push(has_bounds(&input));
         }
         let ids = text.ids();
         if reader.remaining() > 0 {
@@ -136,6 +142,11 @@ pub(in crate::verifier) fn verify_chain(
             continue;
         }
         let score = score.ok_or_else(|| broken("the proof ends before its answer starts"))?;
+        // As in one proof, an answer has only one form, and none has both masks and gaps.
+        let needs_bounds = score.decoding().needs_bounds(is_masked);
+        if forms.contains(&!needs_bounds) || (is_masked && !score.is_exact()) {
+            return Err(broken("the token lists of the links do not have one form").into());
+        }
         let sequence = Sequence {
             prompt: last.prefix.answer_start() as u32,
             completion: score.tokens().len() as u32,
@@ -146,6 +157,7 @@ pub(in crate::verifier) fn verify_chain(
                 ids,
                 sequences: vec![sequence],
                 output: Vec::new(),
+                digest: digests.digest(),
                 ..last.accepted
             },
             score,

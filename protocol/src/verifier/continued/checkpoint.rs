@@ -104,7 +104,8 @@ impl Checkpoint {
     ///
     /// # Soundness
     /// Anyone can write a checkpoint from which any answer follows. Read only those that you stored
-    /// yourself, or whose [id](Self::id) you trust as you trust a model's.
+    /// yourself, or whose [id](Self::id) you trust as you trust a model's. The id does not cover the
+    /// security level, so with it alone you can count only on the least that is ever accepted.
     pub fn read(bytes: &[u8]) -> Result<Self, VerifyError> {
         let reject = |reason: String| Err(VerifyError::Input(reason));
         let mut reader = Reader::new(bytes);
