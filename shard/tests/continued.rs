@@ -38,7 +38,7 @@ const SAMPLING: Sampling = Sampling {
 };
 
 /// Returns a toy that can sample, and whose context has room for several pages.
-fn toy(index: usize) -> Int16Toy {
+pub fn toy(index: usize) -> Int16Toy {
     Int16Toy {
         vocab: 70,
         positions: 4400,
@@ -48,7 +48,7 @@ fn toy(index: usize) -> Int16Toy {
 }
 
 /// Registers a model whose groups have these sizes, with short rows at the rate `2^-blowup_log`.
-fn register(model: IntegerModel, sizes: &[usize], blowup_log: u8) -> JointModel {
+pub fn register(model: IntegerModel, sizes: &[usize], blowup_log: u8) -> JointModel {
     let mut model = at_half_rate(model, 13);
     let Descriptor::Language(descriptor) = &mut model.descriptor else {
         unreachable!()
@@ -58,24 +58,31 @@ fn register(model: IntegerModel, sizes: &[usize], blowup_log: u8) -> JointModel 
 }
 
 /// Returns a dense model of one layer. Its second group has only the head, and so no state.
-fn smallest_model(blowup_log: u8) -> JointModel {
+pub fn smallest_model(blowup_log: u8) -> JointModel {
     let model = int16_with_features(&toy(0), &[LayerFeatures::default()]);
     register(model, &[2, 1], blowup_log)
 }
 
-fn random_ids(count: usize, seed: u64) -> Vec<u32> {
-    let ids = Prng::new(seed).vector(count, 0, 69);
-    ids.into_iter().map(i32::cast_unsigned).collect()
+pub fn random_ids(count: usize, seed: u64) -> Vec<u32> {
+    let mut random = Prng::new(seed);
+    (0..count).map(|_| random.range(0, 69) as u32).collect()
 }
 
 /// Returns the model's answer, with one token for each mask.
-fn generate(model: &JointModel, prompt: &[u32], decoding: Decoding, masks: &[TokenMask]) -> Answer {
+pub fn generate(
+    model: &JointModel,
+    prompt: &[u32],
+    decoding: Decoding,
+    masks: &[TokenMask],
+) -> Answer {
     let model = &model.model;
     let mut generator = BatchGenerator::new(&model.descriptor).unwrap();
     let sequence = generator.join_with(prompt, &decoding).unwrap();
     let next = |mask: &TokenMask| {
         generator.set_mask(sequence, mask.clone()).unwrap();
-        generator.step(&model.weights).unwrap()[0].id
+        // A long prompt takes several steps.
+        let mut steps = std::iter::repeat_with(|| generator.step(&model.weights).unwrap());
+        steps.find_map(|tokens| Some(tokens.first()?.id)).unwrap()
     };
     let completion: Vec<u32> = masks.iter().map(next).collect();
     let sampling = decoding.sampling();
@@ -85,7 +92,7 @@ fn generate(model: &JointModel, prompt: &[u32], decoding: Decoding, masks: &[Tok
     Answer::new(prompt, &completion, sampling, measured.lists).unwrap()
 }
 
-fn sampled(model: &JointModel, prompt: &[u32], tokens: usize) -> Answer {
+pub fn sampled(model: &JointModel, prompt: &[u32], tokens: usize) -> Answer {
     let masks = vec![TokenMask::free(); tokens];
     generate(model, prompt, Some(SAMPLING).into(), &masks)
 }
@@ -116,7 +123,7 @@ fn prove_on<B: Backend>(
     prove_chain(&devices, answer, parent, &links, &|_, _, _| ())
 }
 
-fn verdict(
+pub fn verdict(
     model: &JointModel,
     proof: &[u8],
     parent: Option<&Checkpoint>,
@@ -129,7 +136,7 @@ fn verdict(
 }
 
 /// Proves an answer, and requires that the verdict states exactly it.
-fn prove(
+pub fn prove(
     model: &JointModel,
     answer: &Answer,
     parent: Option<&TextState>,
@@ -148,7 +155,7 @@ fn prove(
     proved
 }
 
-fn state_of(model: &JointModel, ids: &[u32]) -> TextState {
+pub fn state_of(model: &JointModel, ids: &[u32]) -> TextState {
     TextState::compute(&Simd::default(), &model.load::<Blake2s, _>(), ids).unwrap()
 }
 
