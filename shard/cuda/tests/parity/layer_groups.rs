@@ -13,6 +13,7 @@ use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::toy::{self, Int16Toy};
 use obelysk_model::{IntegerModel, WeightSource as _, preset};
+use obelysk_protocol::circuit::continued::Answer;
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::lists::{self, TokenMask};
@@ -24,6 +25,7 @@ use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{check_proof, verify_reduced};
 use obelysk_protocol::verifier::groups::{Groups, ProofLayout, choose};
 use obelysk_protocol::verifier::registered::Registered;
+use obelysk_shard::continued::prove_chain;
 use obelysk_shard::group::{GroupProver, HiddenState};
 use obelysk_shard::job::{Backend, LoadedModel};
 use obelysk_shard::kernels::layer::LayerKernels as _;
@@ -266,6 +268,25 @@ fn proof_with_a_short_block_matches_the_cpu() {
             .flat_map(CudaBackend::devices)
             .for_each(assert_no_cpu_columns);
     }
+}
+
+/// The first link ends within the prompt. The second masks a page that is longer than its block of
+/// queries, and opens both states.
+#[test]
+fn continued_proof_matches_the_cpu() {
+    fn prove<B: Backend>(backend: &B, job: &GroupedJob) -> Vec<u8> {
+        let (prompt, completion) = job.input.ids.split_at(6);
+        let lists = lists::SequenceLists::default();
+        let answer = Answer::new(prompt, completion, None, lists).unwrap();
+        let model = &job.load::<Blake2s, B>();
+        let devices = [ProverDevice { backend, model }];
+        let proved = attempt(|| prove_chain(&devices, &answer, None, &[0..3, 3..7], &|_, _, _| ()));
+        proved.unwrap().unwrap().proof
+    }
+    let Some(host) = host() else { return };
+    let mut job = GroupedJob::two_layers(&[3, 1], false);
+    job.input = input_with_lengths(&job.model, &[(6, 2)]);
+    assert!(prove(&CudaBackend::new(host), &job) == prove(&Simd::default(), &job));
 }
 
 #[test]
