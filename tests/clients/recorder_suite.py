@@ -247,7 +247,7 @@ class Continuation(unittest.TestCase):
         self.assertEqual([choice.inherited_tokens for choice in choices], [0, *rows[:-1]])
 
     def test_only_the_missing_proofs_are_fetched(self) -> None:
-        """Checkpoints come from a folder or a list. Without any, the whole chain fits the memory for one proof."""
+        """Checkpoints come from a folder or a list. Without any, the whole chain fits the memory for two proofs."""
         chat = Chat()
         with tempfile.TemporaryDirectory() as folder:
             for _ in range(4):
@@ -263,15 +263,17 @@ class Continuation(unittest.TestCase):
             Path(folder).chmod(0o777)
             self.assertRaisesRegex(ValueError, "other users", obelysk.Recorder, MODEL_ID, checkpoints=folder)
         proof = httpx.get(BASE + path).content
+        replies = {name: httpx.get(f"{BASE}/models/planner/{name}") for name in ("registered.obr", *obelysk.MODEL_FILES)}
+        model = {name: reply.content for name, reply in replies.items() if reply.is_success}
+        room = sum(map(len, model.values())) + 2 * len(proof)
         for known, count in ((checkpoints[2:3], 1), (checkpoints[:1], 3), ([], 4)):
-            found = verify_last(recorder, checkpoints=known, max_bytes=len(proof) * 5 // 2)
+            found = verify_last(recorder, checkpoints=known, files=model, max_bytes=room)
             self.assertEqual((found, len(fetched_proofs())), (last, count))
 
-        registration = httpx.get(f"{BASE}/models/planner/registered.obr").content
         self.assertEqual(obelysk.inspect(proof).needs_checkpoint, checkpoints[2].id)
         verifiers: list[Callable[..., Any]] = [
             lambda **options: verify_last(recorder, proofs=[proof], **options),
-            lambda **options: obelysk.verify(proof, registration, **options),
+            lambda **options: obelysk.verify(proof, model["registered.obr"], **options),
         ]
         for verify in verifiers:
             found = verify(checkpoints=checkpoints)
@@ -283,21 +285,20 @@ class Continuation(unittest.TestCase):
             self.assertRaisesRegex(ValueError, "those of another", verify, checkpoints=[forged])
 
     def test_a_false_step_reaches_no_client_and_ends_the_run(self) -> None:
-        """The client's retries do not reach the server."""
+        """Later requests do not reach the server."""
         for stream in (False, True):
             recorder, client = recorded_client("changed", verify_each=True)
-            with self.assertRaises(openai.APIConnectionError) as failure:
-                client.chat.completions.create(**CHAT, stream=stream)
-            self.assertIsInstance(failure.exception.__cause__, obelysk.Rejected)
+            for _ in range(2):
+                self.assertRaisesRegex(obelysk.Rejected, "content", client.chat.completions.create, **CHAT, stream=stream)
             self.assertEqual(len(Proxy.bodies), 1)
             self.assertRaises(obelysk.Rejected, recorder.verify)
 
     def test_an_endless_chain_is_refused(self) -> None:
-        """None of its proofs is downloaded."""
+        """None of its proofs is downloaded. Large states reach the limit sooner."""
         recorder, client = recorded_client()
         client.chat.completions.create(**CHAT)
         parents = ({"id": f"prf_{number}", "checkpoint": f"{number:064x}"} for number in itertools.count())
-        Proxy.false_state = lambda: {"state": "proved", "continued": {"parent": next(parents)}}
+        Proxy.false_state = lambda: {"state": "proved", "continued": {"parent": next(parents)}, "reason": " " * 20_000}
         self.assertRaisesRegex(obelysk.RequestFailed, "too many", recorder.verify)
         self.assertEqual(fetched_proofs(), [])
 

@@ -62,7 +62,7 @@ fn calls_that_move_into_the_content_keep_their_spaces() {
 #[test]
 fn a_template_that_asks_for_another_style_gets_it_in_the_written_order() {
     let styles = "{% set a = c.arguments %}{{ a | tojson(separators=[',', ':']) }} \
-        {{ a | tojson(sort_keys=true) }} {{ a.keys() | list }} {{ a.z[-1] }} {{ a | length }} {{ a }}";
+        {{ a | tojson(sort_keys=true) }} {{ a.keys() | list }} {{ (a.z or [0])[-1] }} {{ a | length }} {{ a }}";
     let model = Model::new(&template(&format!("{JSON_CALL}{styles}")), &[]);
     let function = json!({ "name": "add", "arguments": r#"{"z": [1,2], "a":0, "a": true}"# });
     let call = json!({ "role": "assistant", "tool_calls": [{ "id": "1", "function": function }] });
