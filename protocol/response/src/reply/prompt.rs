@@ -9,7 +9,7 @@ use super::output::{Reply, finish_reason};
 use super::pair::TextPair;
 use super::probe::Probe;
 use super::tags::TagSyntax;
-use super::tools::CallRules;
+use super::tools::{CallRules, restore_spaces};
 use crate::grammar::is_same_schema;
 use crate::schema::{Block, Reasoning};
 use obelysk_text::chat::{ChatError, Conversation, Message, PromptEnd, Template};
@@ -268,6 +268,10 @@ fn render(
     format: &mut ReplyFormat,
 ) -> Result<String, RequestError> {
     let mut conversation = chat.conversation.clone();
+    // gpt-oss writes compact JSON itself.
+    if conversation.has_json_texts && !channels::are_used(tokenizer) {
+        restore_spaces(&mut conversation.messages);
+    }
     let offers_tools = chat.rules.has_tools();
     let mut messages = conversation.messages.iter().filter_map(Value::as_object);
     if offers_tools || messages.any(is_about_tools) {

@@ -60,6 +60,20 @@ fn calls_that_move_into_the_content_keep_their_spaces() {
 }
 
 #[test]
+fn a_client_that_prints_arguments_compactly_does_not_change_the_prompt() {
+    let written = r#"{"to": "a:b, \"c\":\\", "lines": [1.50, {"z": 2}]}"#;
+    let compact = r#"{"to":"a:b, \"c\":\\","lines":[1.50,{"z":2}]}"#;
+    for text in [template(JSON_CALL).as_str(), CALLS_IN_CONTENT] {
+        let function = json!({ "name": "add", "arguments": compact });
+        let calls = json!([{ "id": "1", "function": function }]);
+        let messages = json!([{ "role": "assistant", "tool_calls": calls }]);
+        let body = chat_with_tools(json!({ "oldest_verifier": "0.2.2", "messages": messages }));
+        let prompt = Model::new(text, &[]).prompt(&body);
+        assert!(prompt.contains(written), "{prompt}");
+    }
+}
+
+#[test]
 fn a_template_that_asks_for_another_style_gets_it_in_the_written_order() {
     let styles = "{% set a = c.arguments %}{{ a | tojson(separators=[',', ':']) }} \
         {{ a | tojson(sort_keys=true) }} {{ a.keys() | list }} {{ (a.z or [0])[-1] }} {{ a | length }} {{ a }}";
