@@ -13,6 +13,8 @@ mod groups;
 mod host_caches;
 mod limits;
 
+#[doc(hidden)]
+pub use limits::largest_item_for_size;
 pub use limits::{CacheLimits, largest_item_of};
 
 use crate::earlier_formats::SegmentCaches;
@@ -26,6 +28,8 @@ use limits::{EffectiveLimits, WitnessBudget};
 use obelysk_cuda::SharedGpus;
 use obelysk_cuda::budget::GroupMemory;
 use obelysk_model::bounded_cache::BoundedCache;
+use obelysk_model::validate::internal::ProofSize;
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_runtime::inference::products::attach_for_node;
 use obelysk_shard::job::{Backend, LoadedModel};
@@ -51,7 +55,7 @@ const PIECE_CACHE_BYTES: usize = 32 << 20;
 /// share the caches and their limits.
 pub(crate) struct Caches<B: Backend> {
     /// The memory needed by a job's largest item, by model and number of tokens.
-    item_bytes: BoundedCache<usize, (Digest, usize)>,
+    item_bytes: BoundedCache<usize, (Digest, ProofSize)>,
     /// The GPU memory needed by each layer group, under the same keys.
     group_memory: BoundedCache<Vec<GroupMemory>, (Digest, usize)>,
     /// The groups that have run on a GPU, by model and index.
@@ -287,10 +291,10 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     pub(crate) fn fit_caches(
         &self,
         model: &LoadedModel<S, B>,
-        tokens: usize,
+        input: &PublicInput,
         own_tile_bytes: Option<usize>,
     ) -> WitnessBudget {
-        let item_bytes = self.item_bytes(model, tokens);
+        let item_bytes = self.item_bytes(model, input);
         // With a GPU, items, values and tiles are in device memory, and only the weights are in
         // host memory.
         let gpu = self.tile_bytes.map(|tile_bytes| {
@@ -351,17 +355,18 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
 
     /// Returns the memory needed by a job's largest item. Warns once for each job that may not fit
     /// even with empty caches.
-    fn item_bytes(&self, model: &LoadedModel<S, B>, tokens: usize) -> usize {
-        let key = (model.id, tokens);
+    fn item_bytes(&self, model: &LoadedModel<S, B>, input: &PublicInput) -> usize {
+        let size = limits::job_size(input);
+        let key = (model.id, size);
         if let Some(bytes) = self.caches.item_bytes.get(&key) {
             return *bytes;
         }
-        let needed_bytes = limits::largest_item_of(&model.registered, tokens);
+        let needed_bytes = largest_item_for_size(&model.registered, size);
         let available_bytes = self
             .backend
             .own_memory()
             .unwrap_or_else(|| self.limits.proving_bytes());
-        warn_if_short(tokens, needed_bytes, available_bytes);
+        warn_if_short(size.tokens(), needed_bytes, available_bytes);
         self.caches
             .item_bytes
             .insert(key, Arc::new(needed_bytes), 1);

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use obelysk_model::fetch::space::RESERVE_BYTES;
+use obelysk_model::validate::internal::ProofSize;
 use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
 use obelysk_model::weights::segment_shapes;
 use obelysk_net::service::stages::{WORKING_MEMORY_FACTOR, resident_limit};
@@ -112,11 +113,20 @@ impl ProcessResources {
 /// # Errors
 /// Fails if the model has no circuit for that many tokens.
 pub fn node_memory_needed(model: &Registered, tokens: usize) -> Result<u64, BuildError> {
+    node_memory_for_size(model, ProofSize::largest(tokens))
+}
+
+/// Like [`node_memory_needed`], for a text whose checked rows are known.
+///
+/// # Errors
+/// As [`node_memory_needed`].
+#[doc(hidden)]
+pub fn node_memory_for_size(model: &Registered, size: ProofSize) -> Result<u64, BuildError> {
     let descriptor = &model.descriptor;
     let layers = descriptor.layer_count() as u64;
-    let segment = ResourceEstimate::estimate(descriptor, layers, tokens, DEFAULT_RATE)?;
+    let segment = ResourceEstimate::for_size(descriptor, layers, size, DEFAULT_RATE)?;
     let loading_bytes = WORKING_MEMORY_FACTOR * largest_segment_bytes(descriptor);
-    Ok(largest_item_bytes(model, tokens, segment.memory_bytes).max(loading_bytes))
+    Ok(largest_item_bytes(model, size.tokens(), segment.memory_bytes).max(loading_bytes))
 }
 
 /// Returns the space that a model's segments take in the model cache: their weights, and what is

@@ -1,5 +1,6 @@
 //! Estimates the memory that nodes need for a job's segments.
 
+use obelysk_model::validate::internal::ProofSize;
 use obelysk_model::validate::{
     DEFAULT_RATE, ResourceEstimate, SegmentEstimate, segment_memory_bytes,
 };
@@ -16,13 +17,14 @@ const SELECTION_CELL_BYTES: u64 = 36;
 /// Estimates the peak memory of each segment of a job. It is empty if there is no estimate.
 pub(super) fn segment_peak_bytes(job: &Job) -> Vec<u64> {
     let descriptor = &job.model.descriptor;
+    let input = job.spec.input();
     if job.segments().passes() > 1 {
-        return segment_memory_bytes(descriptor, &job.spec.input()).unwrap_or_default();
+        return segment_memory_bytes(descriptor, &input).unwrap_or_default();
     }
-    let estimate = ResourceEstimate::estimate(
+    let estimate = ResourceEstimate::for_size(
         descriptor,
         descriptor.layer_count() as u64,
-        job.spec.token_ids().len().min(descriptor.max_tokens()),
+        ProofSize::of(&input),
         DEFAULT_RATE,
     );
     let Ok(estimate) = estimate else {

@@ -322,13 +322,42 @@ fn links_memory_and_length_decide_what_runs_where_and_how_long() {
 }
 
 #[test]
+fn long_texts_are_estimated_and_continued_proofs_are_projected() {
+    let job = "--shape llama3-8b --layers 4 --groups 4 --max-tokens 100";
+    let run = "--prompt-tokens 8000 --inherited-tokens 7900 --steps 2 --step-tokens 200";
+    let fleets = ["--gpu h100 --nodes 4 --gpus-per-machine 4", "--nodes 4"];
+    let short = estimates(&format!("{job} --prompt-tokens 3997"), &fleets);
+    let long = estimates(&format!("{job} {run}"), &fleets);
+    for (short, long) in short.iter().zip(&long) {
+        assert!(short["projected_run"].is_null());
+        // Attention grows with the square of the text, and the rest in proportion.
+        let growth = seconds(long, "prove") / seconds(short, "prove");
+        assert!((1.7..5.0).contains(&growth), "{growth}: {long}");
+        let run = &long["projected_run"];
+        assert_eq!(run["steps"][0]["whole_history"], long["seconds"]["prove"]);
+        assert_eq!(run["steps"][1]["inherited_tokens"], 8099);
+        let low = |key: &str| number(&run[key]["low"]);
+        assert!(4.0 * low("continued") < low("whole_history"), "{run}");
+    }
+
+    let line = "bench fleet --shape smollm2 --layers 2 --groups 2 --nodes 2 --jobs 2 \
+                --max-tokens 8 --inherited-tokens 500";
+    let args: Vec<_> = line.split_whitespace().collect();
+    let text = TestHome::empty().run(&args).expect(0).stdout;
+    assert!(text.contains("19 of 519 tokens are new"), "{text}");
+    assert!(text.contains("are a projection"), "{text}");
+}
+
+#[test]
 fn impossible_fleets_and_texts_are_refused() {
     let home = TestHome::empty();
     for (options, cause) in [
         ("--gpu h100 --nodes 9 --gpus-per-machine 8", "--nodes 16"),
         ("--gpus-per-machine 8", "--gpu"),
         ("--price NaN", "a number of dollars"),
-        ("--prompt-tokens 4000", "up to 4096 tokens"),
+        ("--prompt-tokens 16000", "up to 16384 tokens"),
+        ("--steps 40 --step-tokens 512", "grows to 20991 tokens"),
+        ("--inherited-tokens 512", "cannot be inherited"),
         ("--compare --layers=2", "--compare \"--layers=2\""),
         ("--compare --nodes=2 --nodes 3", "cannot be used with"),
     ] {

@@ -207,6 +207,33 @@ fn the_estimate_prices_every_operation_of_the_real_circuits() {
 }
 
 #[test]
+fn a_run_is_priced_with_continued_proofs_and_with_whole_histories() {
+    let text = "smollm2 --tokens 1124 --prompt-tokens 1101";
+    let options = format!("{text} --inherited-tokens 1024 --steps 3 --step-tokens 100");
+    let report = validate_preset(&options);
+    let run = &report["run"];
+    let steps = run["steps"].as_array().unwrap();
+    let column = |key: &'static str| steps.iter().map(move |step| step[key].as_f64().unwrap());
+    assert!(column("tokens").eq([1124.0, 1224.0, 1324.0]), "{run}");
+    assert!(column("inherited_tokens").eq([1024.0, 1124.0, 1224.0]));
+    let [continued, whole_history] = ["continued", "whole_history"].map(|key| {
+        assert_near(run[key].as_f64().unwrap(), column(key).sum());
+        column(key).sum::<f64>()
+    });
+    assert!(2.0 * continued < whole_history, "{run}");
+
+    // The other keys still describe a proof of the first step's whole text.
+    let alone = validate_preset(text);
+    assert!(alone["run"].is_null());
+    assert_eq!(
+        report["estimates"]["segments"],
+        alone["estimates"]["segments"]
+    );
+    let first = steps[0]["whole_history"].as_f64().unwrap();
+    assert_near(first, core_seconds(&report, "prove"));
+}
+
+#[test]
 fn a_rate_or_a_measurement_replaces_the_default_speed() {
     let default = validate_preset("gpt2 --tokens 8");
     let weights = default["estimates"]["parameters"].as_f64().unwrap();

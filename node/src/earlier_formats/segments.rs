@@ -27,7 +27,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         progress: &dyn Fn(u32),
     ) -> Result<Vec<u8>, EngineError> {
         let item = DecodedItem::decode(model, request, inputs)?;
-        self.fit_caches(model, item.input.tokens(), None);
+        self.fit_caches(model, &item.input, None);
         Ok(match request.kind {
             // Only a registration with hidden weights has an epoch.
             kind if model.registered.epoch.is_some() => {

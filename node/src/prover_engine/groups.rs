@@ -207,19 +207,18 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
     /// Makes room for the item. A group's prover evicts tiles itself when a span needs the room.
     fn fit_caches(&self) -> WitnessBudget {
         let Self { engine, model, .. } = *self;
-        let tokens = self.input.tokens();
         if engine.backend().own_memory().is_none() {
-            return engine.fit_host_caches(model, tokens, self.request);
+            return engine.fit_host_caches(model, &self.input, self.request);
         }
         // Hidden weights use only the first GPU, and are never kept there.
         let on_gpus = match self.permit {
-            None => engine.fit_gpu_caches(model, tokens, &self.group),
+            None => engine.fit_gpu_caches(model, self.input.tokens(), &self.group),
             Some(_) => None,
         };
         on_gpus.unwrap_or_else(|| {
             let gpu_bytes = engine.tile_bytes.map(|bytes| bytes * TILE_MEMORY_DIVISOR);
             let tile_bytes = gpu_bytes.map(|bytes| weight_cache_bytes(bytes, &model.registered));
-            engine.fit_caches(model, tokens, tile_bytes)
+            engine.fit_caches(model, &self.input, tile_bytes)
         })
     }
 

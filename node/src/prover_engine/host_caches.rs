@@ -6,6 +6,7 @@ use crate::engine::{GroupWork, WorkRequest};
 use crate::machine::memory;
 use crate::model_cache::space_for_codewords;
 use crate::registration::release_memory;
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::verifier::groups::Group;
 use obelysk_runtime::proving::caches::before_group;
 use std::sync::Arc;
@@ -21,11 +22,11 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     pub(super) fn fit_host_caches(
         &self,
         model: &LoadedModel<S, B>,
-        tokens: usize,
+        input: &PublicInput,
         request: &WorkRequest,
     ) -> WitnessBudget {
         let groups = &self.caches.groups;
-        let item_bytes = self.item_bytes(model, tokens);
+        let item_bytes = self.item_bytes(model, input);
         let host = self.limit_weights(model, item_bytes, None);
         let limit_bytes =
             (self.limits).witness_limit(item_bytes.saturating_add(groups.base_bytes()));

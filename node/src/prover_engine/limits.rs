@@ -4,16 +4,28 @@
 
 use crate::group_memory;
 use crate::machine::{MemoryBudget, ResidentBytes};
+use obelysk_model::validate::internal::ProofSize;
 use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
 use obelysk_net::service::stages::WORKING_MEMORY_FACTOR;
+use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;
 use std::path::PathBuf;
 
+/// Returns the size for which a job's memory is estimated.
+pub(super) fn job_size(input: &PublicInput) -> ProofSize {
+    // Token lists add rows and columns to the head.
+    if input.output.is_empty() {
+        ProofSize::of(input)
+    } else {
+        ProofSize::largest(input.tokens())
+    }
+}
+
 /// Estimates the memory of the largest work item of a job. Returns 0 if the model has no circuit
 /// for that many tokens.
-pub(super) fn largest_item_bytes(descriptor: &Descriptor, tokens: usize) -> usize {
-    let segments = ResourceEstimate::estimate(descriptor, 1, tokens, DEFAULT_RATE)
+pub(super) fn largest_item_bytes(descriptor: &Descriptor, size: ProofSize) -> usize {
+    let segments = ResourceEstimate::for_size(descriptor, 1, size, DEFAULT_RATE)
         .map(|estimate| estimate.segments)
         .unwrap_or_default();
     // The estimate counts the weights once. A node also has their tiles (blocks prepared for the
@@ -28,8 +40,14 @@ pub(super) fn largest_item_bytes(descriptor: &Descriptor, tokens: usize) -> usiz
 /// Estimates the memory of the largest work item of a job, for a registration that may have layer
 /// groups.
 pub fn largest_item_of(model: &Registered, tokens: usize) -> usize {
-    let segment_bytes = largest_item_bytes(&model.descriptor, tokens);
-    let bytes = group_memory::largest_item_bytes(model, tokens, segment_bytes as u64);
+    largest_item_for_size(model, ProofSize::largest(tokens))
+}
+
+/// Like [`largest_item_of`], for a job whose checked rows are known.
+#[doc(hidden)]
+pub fn largest_item_for_size(model: &Registered, size: ProofSize) -> usize {
+    let segment_bytes = largest_item_bytes(&model.descriptor, size);
+    let bytes = group_memory::largest_item_bytes(model, size.tokens(), segment_bytes as u64);
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 

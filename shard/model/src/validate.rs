@@ -6,8 +6,11 @@
 //! template) is reported as skipped and does not count as a failure.
 
 mod costs;
+mod operations;
 mod outline;
+mod proof_size;
 mod resources;
+mod run;
 
 pub use costs::{Cost, Costs};
 pub use outline::{add_logit_cap, for_default_registration as default_outline};
@@ -15,6 +18,18 @@ pub use resources::{
     DEFAULT_RATE, LOGUP_BYTES, MAX_RETAINED_CODEWORD_BYTES, ResourceEstimate, SegmentEstimate,
     segment_memory_bytes,
 };
+
+/// The finer estimates, which only Obelysk's own commands and nodes use.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::operations::{
+        Caches, Operation, OperationCounts, WITNESS_MEMORY_SHARE, WITNESS_OPERATIONS,
+        WITNESS_REPEATS,
+    };
+    pub use super::outline::preset_config_for;
+    pub use super::proof_size::ProofSize;
+    pub use super::run::{Run, RunError, Step, StepEstimate, link_limits};
+}
 
 use crate::chat::{ChatTemplate, Message};
 use crate::fetch::{self, Record};
@@ -30,6 +45,7 @@ use crate::steps::table_weights;
 use crate::weights::segment_shapes;
 use obelysk_protocol::circuit::BuildError;
 use obelysk_protocol::circuit::descriptor::Descriptor;
+use proof_size::ProofSize;
 use serde::Serialize;
 use std::path::Path;
 use thiserror::Error;
@@ -113,17 +129,17 @@ impl Validation {
 
     /// Estimates the resources for a float model, assuming that it is registered with the default
     /// options.
-    fn estimate_from_config(&mut self, config: &ModelConfig, options: EstimateOptions) {
+    fn estimate_from_config(&mut self, config: &ModelConfig, size: ProofSize, rate: f64) {
         let layers = match config {
             ModelConfig::Encoder(c) => c.layers,
             ModelConfig::Decoder(c) => c.layers,
         };
         match outline::for_default_registration(config) {
-            Ok(outline) => self.record_estimate(ResourceEstimate::estimate(
+            Ok(outline) => self.record_estimate(ResourceEstimate::for_size(
                 &outline,
                 layers as u64,
-                options.tokens,
-                options.rate,
+                size,
+                rate,
             )),
             Err(error) => self.add("quantising", Err(error)),
         }
@@ -151,12 +167,29 @@ impl Validation {
 /// so only its dimensions are compared.
 #[must_use]
 pub fn folder(folder: &Path, preset: Option<&Preset>, options: EstimateOptions) -> Validation {
+    folder_for_size(
+        folder,
+        preset,
+        ProofSize::largest(options.tokens),
+        options.rate,
+    )
+}
+
+/// Like [`folder`], for a proof whose checked rows are known.
+#[doc(hidden)]
+#[must_use]
+pub fn folder_for_size(
+    folder: &Path,
+    preset: Option<&Preset>,
+    size: ProofSize,
+    rate: f64,
+) -> Validation {
     let mut validation = Validation {
         checks: Vec::new(),
         needs: None,
     };
     if folder.join("descriptor.bin").is_file() {
-        check_integer_model(&mut validation, folder, preset, options);
+        check_integer_model(&mut validation, folder, preset, size, rate);
         return validation;
     }
     validation.add("files", check_files(folder));
@@ -172,7 +205,7 @@ pub fn folder(folder: &Path, preset: Option<&Preset>, options: EstimateOptions) 
                 validation.add("preset", check_preset(preset, config));
             }
             validation.add("shapes and formats", check_shapes(folder, &imported));
-            validation.estimate_from_config(config, options);
+            validation.estimate_from_config(config, size, rate);
         }
     }
     match ChatTemplate::read(folder) {
@@ -197,16 +230,19 @@ pub fn folder(folder: &Path, preset: Option<&Preset>, options: EstimateOptions) 
 /// model files are needed.
 #[must_use]
 pub fn preset(preset: &Preset, options: EstimateOptions) -> Validation {
+    preset_for_size(preset, ProofSize::largest(options.tokens), options.rate)
+}
+
+/// Like [`preset`], for a proof whose checked rows are known.
+#[doc(hidden)]
+#[must_use]
+pub fn preset_for_size(preset: &Preset, size: ProofSize, rate: f64) -> Validation {
     let mut validation = Validation {
         checks: Vec::new(),
         needs: None,
     };
-    let mut config = outline::preset_config(preset);
-    if !config.position_table && options.tokens > config.positions {
-        // One long sequence is the worst case for attention.
-        config.positions = options.tokens.saturating_add(1);
-    }
-    validation.estimate_from_config(&ModelConfig::Decoder(config), options);
+    let config = outline::preset_config_for(preset, size.tokens());
+    validation.estimate_from_config(&ModelConfig::Decoder(config), size, rate);
     validation
 }
 
@@ -246,7 +282,8 @@ fn check_integer_model(
     validation: &mut Validation,
     folder: &Path,
     preset: Option<&Preset>,
-    options: EstimateOptions,
+    size: ProofSize,
+    rate: f64,
 ) {
     match StoredModel::open(folder, 0).and_then(|model| model.check().map(|()| model)) {
         Err(error) => validation.add("integer model", Err(error)),
@@ -263,11 +300,11 @@ fn check_integer_model(
             if let Some(preset) = preset {
                 validation.add("preset", check_preset_dimensions(preset, descriptor));
             }
-            validation.record_estimate(ResourceEstimate::estimate(
+            validation.record_estimate(ResourceEstimate::for_size(
                 descriptor,
                 descriptor.layer_count() as u64,
-                options.tokens,
-                options.rate,
+                size,
+                rate,
             ));
         }
     }

@@ -18,6 +18,7 @@ mod gguf;
 mod import_errors;
 mod large_models;
 mod layouts;
+mod long_texts;
 mod minilm;
 mod mock_hub;
 mod mxfp4;

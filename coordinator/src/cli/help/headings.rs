@@ -199,7 +199,12 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "Job",
                 "shape layers groups prompt-tokens max-tokens jobs in-flight",
             ),
+            ("Continued proofs", "inherited-tokens steps step-tokens"),
         ],
+    ),
+    (
+        &["model validate"],
+        &[("Continued proofs", "inherited-tokens steps step-tokens")],
     ),
     (&["node doctor"], &[("GPUs", "device full report")]),
     (

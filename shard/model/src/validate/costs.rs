@@ -5,6 +5,7 @@
 //! measurements on an EPYC with AVX2, and other CPUs take up to twice as long. For proving,
 //! `obelysk model validate` has a finer estimate, which needs the registration's layout.
 
+use super::proof_size::ProofSize;
 use super::resources::active_share;
 use super::{ResourceEstimate, SegmentEstimate, default_outline};
 use crate::import::{DecoderSpec, ModelConfig};
@@ -74,8 +75,8 @@ pub struct Costs {
     /// Cost of registration with the default options. For an integer model, this is only the
     /// commitment.
     pub register: Cost,
-    /// Cost of loading the model and generating the tokens, with all weights in memory. `None` for
-    /// an encoder.
+    /// Cost of loading the model, prefilling the prompt and decoding the other tokens, with all
+    /// weights in memory. `None` for an encoder.
     pub generate: Option<Cost>,
     /// Cost of proving the generated tokens. The memory is that of the largest segment.
     pub prove: Cost,
@@ -107,18 +108,43 @@ impl Workload {
     }
 }
 
+/// Sizes of a decoder and of the text that it generates.
+#[derive(Clone, Copy)]
+struct Generation {
+    /// Channels of the residual stream, summed over all layers.
+    channels: usize,
+    /// Share of a layer's weights that each token is multiplied by.
+    active_share: f64,
+    checked_rows: usize,
+}
+
 impl Costs {
     /// Estimates the costs of the float or integer model in `folder`. Returns `None` if its
     /// configuration or texts cannot be read.
     #[must_use]
     pub fn for_folder(folder: &Path, estimate: &ResourceEstimate) -> Option<Self> {
+        Self::for_folder_and_size(
+            folder,
+            estimate,
+            ProofSize::largest(estimate.tokens as usize),
+        )
+    }
+
+    /// Like [`Self::for_folder`], for the size that `estimate` was made for.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_folder_and_size(
+        folder: &Path,
+        estimate: &ResourceEstimate,
+        size: ProofSize,
+    ) -> Option<Self> {
         if let Ok(descriptor) = crate::store::read_descriptor(folder) {
-            return Some(Self::new(
-                estimate,
-                commit_cost(estimate),
-                descriptor.generates(),
-                active_share(&descriptor),
-            ));
+            let generation = descriptor.generates().then(|| Generation {
+                channels: descriptor.layer_count() * descriptor.width() as usize,
+                active_share: active_share(&descriptor),
+                checked_rows: size.checked_rows(),
+            });
+            return Some(Self::new(estimate, commit_cost(estimate), generation));
         }
         match crate::import::read_config_and_tokenizer(folder).ok()? {
             (ModelConfig::Encoder(config), _) => Some(Self::new(
@@ -127,8 +153,7 @@ impl Costs {
                     estimate,
                     Workload::with_builtin_texts(config.layers, config.width, config.ffn),
                 ),
-                false,
-                1.0,
+                None,
             )),
             (ModelConfig::Decoder(config), tokenizer) => {
                 let texts = Texts::from_folder(folder).ok()?;
@@ -154,7 +179,7 @@ impl Costs {
                     test_tokens: count_tokens(&texts.test, MAX_TEST_CHUNKS)?,
                     ..Workload::with_builtin_texts(config.layers, config.width, config.ffn)
                 };
-                Some(Self::for_decoder(&config, estimate, workload))
+                Some(Self::for_decoder(&config, estimate, size, workload))
             }
         }
     }
@@ -162,14 +187,35 @@ impl Costs {
     /// Estimates the costs of a decoder from its shape alone, assuming the built-in texts.
     #[must_use]
     pub fn for_shape(config: &DecoderSpec, estimate: &ResourceEstimate) -> Self {
+        Self::for_shape_and_size(
+            config,
+            estimate,
+            ProofSize::largest(estimate.tokens as usize),
+        )
+    }
+
+    /// Like [`Self::for_shape`], for the size that `estimate` was made for.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_shape_and_size(
+        config: &DecoderSpec,
+        estimate: &ResourceEstimate,
+        size: ProofSize,
+    ) -> Self {
         Self::for_decoder(
             config,
             estimate,
+            size,
             Workload::with_builtin_texts(config.layers, config.width, config.ffn),
         )
     }
 
-    fn for_decoder(config: &DecoderSpec, estimate: &ResourceEstimate, workload: Workload) -> Self {
+    fn for_decoder(
+        config: &DecoderSpec,
+        estimate: &ResourceEstimate,
+        size: ProofSize,
+        workload: Workload,
+    ) -> Self {
         let outline = default_outline(&ModelConfig::Decoder(config.clone()));
         let workload = Workload {
             active_share: outline.as_ref().map_or(1.0, active_share),
@@ -182,20 +228,18 @@ impl Costs {
             } else {
                 in_memory_registration_cost(estimate, workload)
             },
-            true,
-            workload.active_share,
+            Some(Generation {
+                channels: workload.layers * workload.width,
+                active_share: workload.active_share,
+                checked_rows: size.checked_rows(),
+            }),
         )
     }
 
-    fn new(
-        estimate: &ResourceEstimate,
-        register: Cost,
-        is_decoder: bool,
-        active_share: f64,
-    ) -> Self {
+    fn new(estimate: &ResourceEstimate, register: Cost, generation: Option<Generation>) -> Self {
         Self {
             register,
-            generate: is_decoder.then(|| generation_cost(estimate, active_share)),
+            generate: generation.map(|generation| generation_cost(estimate, generation)),
             prove: proving_cost(estimate),
         }
     }
@@ -333,12 +377,17 @@ fn in_memory_registration_cost(estimate: &ResourceEstimate, workload: Workload) 
     }
 }
 
-fn generation_cost(estimate: &ResourceEstimate, active_share: f64) -> Cost {
+fn generation_cost(estimate: &ResourceEstimate, generation: Generation) -> Cost {
+    let active_share = generation.active_share;
+    let decoded = estimate.tokens.min(generation.checked_rows as u64);
+    // Decoding reads all weights for each token. A prompt's tokens share that, and skip the head.
+    let prefill_seconds =
+        INTEGER_PRODUCT_SECONDS * active_share * weight_count(estimate, &["layer"])
+            + TOKEN_CHANNEL_SECONDS * generation.channels as f64;
     Cost {
         core_seconds: LOAD_WEIGHT_SECONDS * estimate.parameters as f64
-            + DECODE_PRODUCT_SECONDS
-                * matmul_weight_count(estimate, active_share)
-                * estimate.tokens as f64,
+            + DECODE_PRODUCT_SECONDS * matmul_weight_count(estimate, active_share) * decoded as f64
+            + prefill_seconds * (estimate.tokens - decoded) as f64,
         // While a segment is loaded, its file is in memory too.
         memory_bytes: estimate.weight_bytes.saturating_add(
             BASE_BYTES + max_over_segments(estimate, |segment| segment.weight_bytes),

@@ -112,6 +112,17 @@ pub fn preset_config(preset: &Preset) -> DecoderSpec {
     }
 }
 
+/// Returns a preset's configuration with a context for one sequence of `tokens` rows, which is the
+/// worst case for attention. A preset states the context length only of learned positions.
+#[must_use]
+pub fn preset_config_for(preset: &Preset, tokens: usize) -> DecoderSpec {
+    let mut config = preset_config(preset);
+    if !config.position_table {
+        config.positions = config.positions.max(tokens.saturating_add(1));
+    }
+    config
+}
+
 fn norm() -> NormSpec {
     NormSpec {
         eps: bounds::NORM_EPS_MIN,

@@ -13,12 +13,13 @@
 //! core-s    = N x tokens / rate, counting only a token's active experts
 //! ```
 
+use super::proof_size::ProofSize;
 use crate::weights::segment_shapes;
 use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, Slice};
 use obelysk_protocol::circuit::passes::Segments;
 use obelysk_protocol::circuit::segment::Circuit;
-use obelysk_protocol::circuit::{BuildError, PublicInput, Sequence, build, exp_tables};
+use obelysk_protocol::circuit::{BuildError, PublicInput, build, exp_tables};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use serde::Serialize;
 use std::ops::Range;
@@ -94,7 +95,8 @@ pub struct ResourceEstimate {
 impl ResourceEstimate {
     /// Estimates the resources for proving `tokens` tokens. The model is assumed to have `layers`
     /// layers, each the size of a layer of `descriptor`. A sliced descriptor is taken as it
-    /// is, whatever `layers` says.
+    /// is, whatever `layers` says. As many tokens are generated as a proof allows, which is the
+    /// worst case for the head.
     ///
     /// # Errors
     /// Fails if no circuit can be built for these dimensions.
@@ -104,7 +106,21 @@ impl ResourceEstimate {
         tokens: usize,
         rate: f64,
     ) -> Result<Self, BuildError> {
-        let input = dummy_input(descriptor, tokens.clamp(1, descriptor.max_long_tokens()));
+        Self::for_size(descriptor, layers, ProofSize::largest(tokens), rate)
+    }
+
+    /// Like [`Self::estimate`], for a proof whose checked rows are known.
+    ///
+    /// # Errors
+    /// As [`Self::estimate`].
+    #[doc(hidden)]
+    pub fn for_size(
+        descriptor: &Descriptor,
+        layers: u64,
+        size: ProofSize,
+        rate: f64,
+    ) -> Result<Self, BuildError> {
+        let input = size.blank_input(descriptor);
         let mut estimator = Estimator::new(descriptor, &input);
         let mut segments = vec![estimator.segment(0)?];
         if descriptor.int16().is_some_and(is_sliced) {
@@ -274,35 +290,6 @@ pub(super) fn active_share(descriptor: &Descriptor) -> f64 {
         }
     }
     1.0 - idle / total.max(1.0)
-}
-
-/// Builds a dummy public input of `tokens` tokens; circuits depend only on its shape. For a
-/// decoder, as many tokens as possible are generated rather than prompted, which is the worst case
-/// for the head.
-fn dummy_input(descriptor: &Descriptor, tokens: usize) -> PublicInput {
-    match descriptor {
-        Descriptor::Encoder(encoder) => PublicInput {
-            ids: vec![0; tokens.min(descriptor.positions() as usize)],
-            sequences: Vec::new(),
-            output: vec![0; encoder.width as usize],
-        },
-        Descriptor::Decoder(_) | Descriptor::Language(_) => {
-            let max_length = (descriptor.positions() as usize).saturating_sub(1).max(1);
-            let lengths: Vec<usize> = (0..tokens)
-                .step_by(max_length)
-                .map(|start| (tokens - start).min(max_length))
-                .collect();
-            let sequences: Vec<_> = lengths
-                .iter()
-                .map(|&n| Sequence::greedy(1, n as u32))
-                .collect();
-            PublicInput {
-                ids: vec![0; tokens + sequences.len()],
-                sequences,
-                output: Vec::new(),
-            }
-        }
-    }
 }
 
 const fn bytes_per_weight(descriptor: &Descriptor) -> u64 {

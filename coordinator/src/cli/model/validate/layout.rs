@@ -5,10 +5,11 @@ use crate::cli::earlier_formats;
 use crate::cli::model::register::{LayoutRequest, Recipe, RegisterOptions};
 use obelysk_model::import::{ModelConfig, import_model};
 use obelysk_model::preset::Preset;
+use obelysk_model::validate::internal::{ProofSize, preset_config_for};
 use obelysk_model::validate::{self, Costs, ResourceEstimate};
 use obelysk_model::{StoredModel, WeightSource as _};
 use obelysk_node::ModelFolder;
-use obelysk_node::prover_engine::largest_item_of;
+use obelysk_node::prover_engine::largest_item_for_size;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_runtime::earlier_formats::trees::trees_name;
@@ -65,11 +66,7 @@ pub fn registration(
     let descriptor = match (StoredModel::open(folder, 0), preset) {
         (Ok(model), _) => model.descriptor().clone(),
         (_, Some(preset)) if !folder.is_dir() => {
-            let mut config = validate::preset_config(preset);
-            // A preset does not state the context length of rotary positions.
-            if !config.position_table && tokens > config.positions {
-                config.positions = tokens + 1;
-            }
+            let config = preset_config_for(preset, tokens);
             whole_outline(&ModelConfig::Decoder(config), recipe)?
         }
         _ => whole_outline(&import_model(folder)?.config, recipe)?,
@@ -93,13 +90,13 @@ pub fn whole_outline(config: &ModelConfig, recipe: Recipe) -> Result<Descriptor,
 /// `model`. The times stay.
 pub fn apply(
     model: &Registered,
+    size: ProofSize,
     estimate: &mut ResourceEstimate,
     costs: &mut Costs,
 ) -> Result<LayoutSummary, Failure> {
     let descriptor = &model.descriptor;
     let files = earlier_formats::model::tree_files(model).unwrap_or_else(|| TreeFiles::of(model));
-    let mut node_bytes =
-        PROCESS_BYTES.saturating_add(largest_item_of(model, estimate.tokens as usize) as u64);
+    let mut node_bytes = PROCESS_BYTES.saturating_add(largest_item_for_size(model, size) as u64);
     if let Some(tree_bytes) = files.bytes {
         let log_n = model.opening().log_n();
         for cost in [&mut costs.register, &mut costs.prove] {
@@ -112,12 +109,7 @@ pub fn apply(
         *estimate = ResourceEstimate {
             codeword_bytes: tree_bytes,
             core_seconds: estimate.core_seconds,
-            ..ResourceEstimate::estimate(
-                descriptor,
-                layers,
-                estimate.tokens as usize,
-                estimate.rate,
-            )?
+            ..ResourceEstimate::for_size(descriptor, layers, size, estimate.rate)?
         };
         // A segment is in memory twice while it is laid out in tiles.
         let weights = estimate

@@ -2,9 +2,9 @@
 //! resources that this needs. It never downloads a preset or an `hf:` model.
 
 pub mod layout;
-pub mod operations;
 pub mod prices;
 mod sample;
+pub mod steps;
 mod timing;
 
 use super::register::{self, LocalSource};
@@ -19,15 +19,18 @@ use obelysk_coordinator::SdkExtension;
 use obelysk_model::fetch::{Source, space};
 use obelysk_model::import::{ModelConfig, read_config};
 use obelysk_model::preset::Preset;
+use obelysk_model::validate::internal::ProofSize;
 use obelysk_model::validate::{
-    self, Cost, Costs, DEFAULT_RATE, EstimateOptions, Outcome, ResourceEstimate, Validation,
+    self, Cost, Costs, DEFAULT_RATE, Outcome, ResourceEstimate, Validation,
 };
 use obelysk_node::model_folder::REGISTERED_FILE;
+use obelysk_protocol::circuit::Sequence;
 use obelysk_runtime::extension::Extension as _;
 use obelysk_runtime::register::contract;
 use obelysk_sdk::RegisterOptions;
 use serde_json::json;
 use std::path::Path;
+use steps::{RunReport, StepArgs};
 use timing::Timing;
 
 /// Bytes per parameter of the published float models.
@@ -42,12 +45,15 @@ pub struct ValidateArgs {
     /// Number of tokens per proof to assume in the estimate.
     #[arg(long, default_value_t = 128, value_parser = parse_token_count)]
     tokens: usize,
-    /// Number of those tokens that are prompts, which cost a little less than generated ones.
+    /// Number of those tokens that are prompts, which cost less than generated ones. It is raised
+    /// if more than 4,096 would be generated.
     #[arg(long, value_name = "TOKENS", default_value_t = 0)]
     prompt_tokens: u32,
+    #[command(flatten)]
+    steps: StepArgs,
     /// Proving speed to assume, as reported by `bench`: millions of (weights × tokens) per
     /// second on one core.
-    #[arg(long, value_parser = parse_rate)]
+    #[arg(long, value_parser = parse_rate, conflicts_with = "StepArgs")]
     rate: Option<f64>,
     /// Time a small proof, which takes a few seconds, and scale the estimates to this machine.
     #[arg(long, conflicts_with = "rate")]
@@ -70,19 +76,25 @@ pub fn run(out: &Out, home: &Home, args: ValidateArgs) -> Result<(), Failure> {
         from: source_args,
         tokens,
         prompt_tokens,
+        steps,
         rate,
         measure,
         purpose,
     } = args;
+    // By default, a continued proof generates all the tokens that it does not inherit.
+    let prompt_tokens = match (prompt_tokens, steps.inherited_tokens) {
+        (0, Some(inherited)) => inherited.saturating_add(1),
+        _ => prompt_tokens,
+    };
+    let size = ProofSize::with_prompt(tokens, prompt_tokens as usize);
+    let answer = size.checked_rows() as u32;
+    let run = steps.run(Sequence::greedy(tokens as u32 + 1 - answer, answer))?;
     let file = open_model_file(out, &source_args)?;
     let (source, preset) = match &file {
         Some(file) => (Source::Folder(file.folder().to_owned()), None),
         None => resolve(out, home, source_args)?,
     };
-    let workload = EstimateOptions {
-        tokens,
-        rate: rate.map_or(DEFAULT_RATE, |millions| millions * 1e6),
-    };
+    let assumed_rate = rate.map_or(DEFAULT_RATE, |millions| millions * 1e6);
     let folder = match &source {
         Source::Folder(folder) => folder.clone(),
         _ => register::cache_folder(home, &source),
@@ -90,11 +102,12 @@ pub fn run(out: &Out, home: &Home, args: ValidateArgs) -> Result<(), Failure> {
     let mut validation = match (&preset, folder.is_dir()) {
         (preset, true) => {
             let spinner = out.spinner(format!("reading {}", folder.display()));
-            let validation = validate::folder(&folder, preset.as_ref(), workload);
+            let validation =
+                validate::folder_for_size(&folder, preset.as_ref(), size, assumed_rate);
             spinner.finish_and_clear();
             validation
         }
-        (Some(preset), false) => validate_by_shape(preset, workload),
+        (Some(preset), false) => validate_by_shape(preset, size, assumed_rate),
         (None, false) => {
             let text = format!(
                 "{} has not been downloaded; run `obelysk model fetch {}` first",
@@ -111,22 +124,25 @@ pub fn run(out: &Out, home: &Home, args: ValidateArgs) -> Result<(), Failure> {
         .as_ref()
         .and_then(|estimate| match &preset {
             Some(preset) if !folder.is_dir() => {
-                Some(Costs::for_shape(&validate::preset_config(preset), estimate))
+                let config = validate::preset_config(preset);
+                Some(Costs::for_shape_and_size(&config, estimate, size))
             }
-            _ => Costs::for_folder(&folder, estimate),
+            _ => Costs::for_folder_and_size(&folder, estimate, size),
         });
     let sample = measure.then(|| sample::measure_core_seconds(out));
     let mut timing = Timing::new(sample.transpose()?);
     let mut layout = None;
+    let mut run_report = None;
     if let Some((estimate, costs)) = validation.needs.as_mut().zip(costs.as_mut()) {
         let recipe = home.defaults().recipe;
-        let tokens = estimate.tokens as usize;
-        let model = layout::registration(&folder, preset.as_ref(), tokens, recipe);
+        let longest = run.as_ref().map_or(tokens, |run| run.last().tokens());
+        let model = layout::registration(&folder, preset.as_ref(), longest, recipe);
         if let Ok(model) = &model {
-            timing.count(model, &folder, tokens, prompt_tokens);
+            timing.count(model, &folder, size);
+            run_report = run.map(|run| timing.price_run(model, &folder, &run));
         }
         timing.apply(estimate, costs, rate.is_some());
-        match model.and_then(|model| layout::apply(&model, estimate, costs)) {
+        match model.and_then(|model| layout::apply(&model, size, estimate, costs)) {
             Ok(summary) => {
                 layout = Some(summary);
                 // That check sized the largest segment before the layout was known.
@@ -140,6 +156,10 @@ pub fn run(out: &Out, home: &Home, args: ValidateArgs) -> Result<(), Failure> {
             }
             Err(failure) => validation.add("layout", Err(failure.error)),
         }
+    }
+    if let Some(report) = &run_report {
+        let detail = report.as_ref().map(|_| "built successfully".to_owned());
+        validation.add("continued proofs", detail);
     }
     if purpose.is_some() {
         let cost = starknet_cost(home, &folder, preset.as_ref());
@@ -169,15 +189,13 @@ pub fn run(out: &Out, home: &Home, args: ValidateArgs) -> Result<(), Failure> {
         Some(_) => format!("file {}", path.file_name().unwrap_or_default().display()),
         None => source.label(),
     };
-    print_report(
-        out,
-        &label,
-        path,
-        &validation,
-        costs.as_ref(),
-        layout.as_ref(),
-        &timing,
-    );
+    let estimates = Estimates {
+        costs,
+        layout,
+        timing,
+        run: run_report.and_then(Result::ok),
+    };
+    print_report(out, &label, path, &validation, &estimates);
     if validation.passed() {
         return Ok(());
     }
@@ -227,8 +245,8 @@ fn resolve(out: &Out, home: &Home, args: SourceArgs) -> Result<(Source, Option<P
 }
 
 /// Validates a preset that has not been downloaded, using only its shape.
-fn validate_by_shape(preset: &Preset, workload: EstimateOptions) -> Validation {
-    let mut validation = validate::preset(preset, workload);
+fn validate_by_shape(preset: &Preset, size: ProofSize, rate: f64) -> Validation {
+    let mut validation = validate::preset_for_size(preset, size, rate);
     let download_size = format_size(preset.parameters.saturating_mul(BYTES_PER_FLOAT_PARAMETER));
     let token_hint = if preset.gated {
         ", with an access token in HF_TOKEN,"
@@ -282,18 +300,31 @@ fn check_disk_space(home: &Home, bytes: u64) -> Result<String, String> {
     }
 }
 
+/// The estimates that the command adds to those of the library's validation.
+struct Estimates {
+    costs: Option<Costs>,
+    layout: Option<LayoutSummary>,
+    timing: Timing,
+    /// Its times are in core-seconds.
+    run: Option<RunReport<f64>>,
+}
+
 fn print_report(
     out: &Out,
     label: &str,
     folder: &Path,
     validation: &Validation,
-    costs: Option<&Costs>,
-    layout: Option<&LayoutSummary>,
-    timing: &Timing,
+    estimates: &Estimates,
 ) {
+    let Estimates {
+        costs,
+        layout,
+        timing,
+        run,
+    } = estimates;
     out.json(&json!({
         "source": label, "folder": folder, "passed": validation.passed(), "checks": validation.checks, "estimates": validation.needs,
-        "costs": costs, "layout": layout, "timing": timing,
+        "costs": costs, "layout": layout, "timing": timing, "run": run,
     }));
     out.heading(&format!(
         "{label}: {}",
@@ -317,7 +348,7 @@ fn print_report(
         );
     }
     if let Some(estimate) = &validation.needs {
-        print_estimates(out, estimate, costs, timing);
+        print_estimates(out, estimate, costs.as_ref(), timing);
     }
     if let Some(layout) = layout {
         let trees = layout.groups.map_or_else(
@@ -333,14 +364,22 @@ fn print_report(
             ),
         );
     }
+    if let Some(run) = run {
+        out.heading("Estimated time of proving each step");
+        run.print(out, format_core_seconds);
+    }
+}
+
+fn format_core_seconds(seconds: f64) -> String {
+    match seconds {
+        ..10.0 => format!("{seconds:.1} core-seconds"),
+        ..3600.0 => format!("{seconds:.0} core-seconds"),
+        _ => format!("{:.1} core-hours", seconds / 3600.0),
+    }
 }
 
 fn print_cost(out: &Out, task: &str, cost: &Cost, memory_scope: &str) {
-    let time = match cost.core_seconds {
-        ..10.0 => format!("{:.1} core-seconds", cost.core_seconds),
-        ..3600.0 => format!("{:.0} core-seconds", cost.core_seconds),
-        _ => format!("{:.1} core-hours", cost.core_seconds / 3600.0),
-    };
+    let time = format_core_seconds(cost.core_seconds);
     out.field(
         task,
         format_args!(

@@ -1,6 +1,6 @@
 //! Converts counted operations to CPU time, with the prices in `configs/cpu-prices.toml`.
 
-use super::operations::{Operation, OperationCounts};
+use obelysk_model::validate::internal::{Operation, OperationCounts};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

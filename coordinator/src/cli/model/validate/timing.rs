@@ -1,10 +1,11 @@
 //! Sets the times of `model validate` for one CPU: that of the prices, or this machine's.
 
-use super::operations::{Caches, OperationCounts};
 use super::prices::PRICES;
+use super::steps::{ProvingTimes, RunReport, StepReport};
+use obelysk_model::validate::internal::{Caches, OperationCounts, ProofSize, Run, StepEstimate};
 use obelysk_model::validate::{Costs, ResourceEstimate};
 use obelysk_node::machine::MemoryBudget;
-use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_shard::codeword_cache::CodewordCache;
 use serde::Serialize;
@@ -38,25 +39,36 @@ impl Timing {
 
     /// Counts the next proof of the model in `folder`. Nothing is counted if the registration
     /// allows no proof of this length.
-    pub fn count(&mut self, model: &Registered, folder: &Path, tokens: usize, prompt_tokens: u32) {
-        let cached_share = |cache: CodewordCache<'_>| {
-            1.0 - cache.missing_bytes() as f64 / cache.bytes().max(1) as f64
+    pub fn count(&mut self, model: &Registered, folder: &Path, size: ProofSize) {
+        let input = size.blank_input(&model.descriptor);
+        self.operations = OperationCounts::of_proof(model, &input, caches(model, folder)).ok();
+    }
+
+    /// Returns the core-seconds of proving each step of a run.
+    pub fn price_run(
+        &self,
+        model: &Registered,
+        folder: &Path,
+        run: &Run,
+    ) -> Result<RunReport<f64>, VerifyError> {
+        let price = |estimate: &StepEstimate| {
+            let whole_history = estimate.whole_history.as_ref();
+            let times = ProvingTimes {
+                continued: self.core_seconds(&estimate.continued),
+                whole_history: whole_history.map(|counts| self.core_seconds(counts)),
+            };
+            StepReport::new(estimate.step, estimate.links, times)
         };
-        let caches = Caches {
-            has_products: model.descriptor.int16().is_some(),
-            codeword_share: CodewordCache::new(model, folder).map_or(0.0, cached_share),
-            memory_bytes: MemoryBudget::of_node(1).total_bytes(),
-        };
-        let mut input = PublicInput::blank(&model.descriptor, tokens);
-        let prompted: u32 = input.sequences.iter().map(|s| s.prompt).sum();
-        let mut missing = prompt_tokens.saturating_sub(prompted);
-        for sequence in &mut input.sequences {
-            let moved = missing.min(sequence.completion.saturating_sub(1));
-            sequence.prompt += moved;
-            sequence.completion -= moved;
-            missing -= moved;
-        }
-        self.operations = OperationCounts::of_proof(model, &input, caches).ok();
+        let steps = run.estimate(model, caches(model, folder))?;
+        Ok(RunReport::new(
+            model,
+            run,
+            steps.iter().map(price).collect(),
+        ))
+    }
+
+    fn core_seconds(&self, counts: &OperationCounts) -> f64 {
+        PRICES.core_seconds(counts) * scale(self.sample_core_seconds)
     }
 
     /// Replaces the library's times. If the user gave a rate, it alone sets the time of proving.
@@ -70,11 +82,21 @@ impl Timing {
             return;
         }
         if let Some(counts) = &self.operations {
-            costs.prove.core_seconds =
-                PRICES.core_seconds(counts) * scale(self.sample_core_seconds);
+            costs.prove.core_seconds = self.core_seconds(counts);
         }
         estimate.core_seconds = costs.prove.core_seconds;
         estimate.rate = estimate.parameters as f64 * estimate.tokens as f64 / estimate.core_seconds;
+    }
+}
+
+/// Returns the caches that the next proof of the model in `folder` finds on this machine.
+fn caches(model: &Registered, folder: &Path) -> Caches {
+    let cached_share =
+        |cache: CodewordCache<'_>| 1.0 - cache.missing_bytes() as f64 / cache.bytes().max(1) as f64;
+    Caches {
+        has_products: model.descriptor.int16().is_some(),
+        codeword_share: CodewordCache::new(model, folder).map_or(0.0, cached_share),
+        memory_bytes: MemoryBudget::of_node(1).total_bytes(),
     }
 }
 

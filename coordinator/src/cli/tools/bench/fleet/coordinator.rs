@@ -27,7 +27,7 @@ const READ_S_PER_BYTE: f64 = 3e-9;
 
 /// Returns the core-seconds of verifying a whole proof.
 pub fn verify_s(workload: &Workload) -> f64 {
-    VERIFY_SEGMENT_S * workload.segments as f64
+    VERIFY_SEGMENT_S * workload.circuits(0..workload.segments) as f64
 }
 
 /// Work for one of the coordinator's cores. Its memory is a multiple of the blobs that it reads, as
@@ -62,7 +62,9 @@ impl Task {
             return vec![task(workload.segments)];
         }
         let groups = workload.units.iter();
-        groups.map(|unit| task(unit.segments.len())).collect()
+        groups
+            .map(|unit| task(workload.circuits(unit.segments.clone())))
+            .collect()
     }
 
     /// Returns the check of an item's result, which has `result_bytes` bytes.
@@ -74,7 +76,8 @@ impl Task {
         };
         match work.kind {
             WorkKind::Prove => {
-                task.plus(VERIFY_SEGMENT_S * workload.unit(work).segments.len() as f64)
+                let circuits = workload.circuits(workload.unit(work).segments.clone());
+                task.plus(VERIFY_SEGMENT_S * circuits as f64)
             }
             _ => task,
         }

@@ -3,10 +3,10 @@
 use super::layer_times::GpuLayer;
 use super::plan::Plan;
 use super::workload::{Size, Unit, Workload};
-use crate::cli::model::validate::operations::{Operation, OperationCounts, WITNESS_OPERATIONS};
 use crate::cli::model::validate::prices::PRICES;
 use obelysk_coordinator::core::Work;
 use obelysk_cuda::estimate::TimeRange;
+use obelysk_model::validate::internal::{Operation, OperationCounts, WITNESS_OPERATIONS};
 use obelysk_node::engine::WorkKind;
 use serde::Deserialize;
 
@@ -130,8 +130,13 @@ pub struct Costs<'a> {
 impl<'a> Costs<'a> {
     /// Returns the costs on the devices that prove.
     pub fn new(plan: &Plan<'a>, bound: Bound) -> Self {
-        let on_cpus = Self::on_cpus(plan, bound);
-        let Some(gpu) = GpuLayer::new(plan) else {
+        Self::of_workload(plan, &plan.job.workload, bound)
+    }
+
+    /// Like [`Self::new`], for another proof with the same units.
+    pub fn of_workload(plan: &Plan<'_>, workload: &'a Workload, bound: Bound) -> Self {
+        let on_cpus = Self::on_cpus(plan, workload, bound);
+        let Some(gpu) = GpuLayer::new(plan, workload) else {
             return on_cpus;
         };
         let layer = gpu.steps(bound);
@@ -152,8 +157,7 @@ impl<'a> Costs<'a> {
     }
 
     /// Returns the costs on CPUs whose memory holds all weights and witnesses.
-    pub fn on_cpus(plan: &Plan<'a>, bound: Bound) -> Self {
-        let workload = &plan.job.workload;
+    pub fn on_cpus(plan: &Plan<'_>, workload: &'a Workload, bound: Bound) -> Self {
         Self {
             workload,
             bound,

@@ -209,7 +209,7 @@ pub fn shortages(plan: &Plan<'_>, needs: &Needs) -> Vec<Shortage> {
         });
     };
     if let Some(context) = job.context_tokens
-        && job.rows() as u64 > context
+        && job.longest_rows() as u64 > context
     {
         add(
             Resource::Context,

@@ -83,7 +83,8 @@ impl GenerationTimes {
         let route = GenerationRoute::new(spec, plan.job.model.descriptor.int16()?, stages, relay);
         let context = (args.prompt_tokens + args.max_tokens / 2) as usize;
         let streaming = upload_time(plan.gpus().map(|gpu| gpu.streamed_bytes).sum());
-        let longest_kernel = GpuLayer::new(plan).map(|layer| layer.longest_kernel);
+        let longest_kernel =
+            GpuLayer::new(plan, &plan.job.workload).map(|layer| layer.longest_kernel);
         let while_proving =
             route.token_while_proving(batch, context, longest_kernel.unwrap_or_default());
         Some(Self {
@@ -104,7 +105,8 @@ impl GenerationTimes {
         let bytes = workload.weight_bytes(work.stage.start.max(1)..work.stage.end) as f64;
         let products = Bound::cpu_range(DECODE_S_PER_BYTE * bytes * batch as f64 / cores);
         let token = (MEMORY_S_PER_BYTE * bytes).max(products);
-        let forward_s = Costs::on_cpus(plan, Bound::Low).forward(&Unit::of(work.stage.clone()));
+        let forward_s =
+            Costs::on_cpus(plan, workload, Bound::Low).forward(&Unit::of(work.stage.clone()));
         let prompt_share = f64::from(plan.job.args.prompt_tokens) / plan.job.rows() as f64;
         Self {
             prefill: token.max(Bound::cpu_range(forward_s * prompt_share / cores)) + waits,

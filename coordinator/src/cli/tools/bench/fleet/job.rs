@@ -11,10 +11,11 @@ use obelysk_cuda::budget::ModelMemory;
 use obelysk_model::import::ModelConfig;
 use obelysk_model::preset::{self, Preset};
 use obelysk_model::random_model::RandomModel;
+use obelysk_model::validate::internal::{ProofSize, Run};
 use obelysk_model::validate::preset_config;
-use obelysk_node::resources::node_memory_needed;
+use obelysk_node::resources::node_memory_for_size;
 use obelysk_protocol::circuit::Sequence;
-use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
+use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::verifier::groups::Groups;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_runtime::register::needs::{self, RegistrationNeeds};
@@ -35,17 +36,22 @@ pub struct Job<'a> {
     pub registration: RegistrationNeeds,
     /// The model's context length, if it is known.
     pub context_tokens: Option<u64>,
+    /// The run whose first step this answer is, if one was asked for.
+    pub run: Option<Run>,
 }
 
 impl<'a> Job<'a> {
     pub fn new(home: &Home, args: &'a JobArgs, layout: LayoutArgs) -> Result<Self, Failure> {
-        let tokens = (args.prompt_tokens + args.max_tokens) as usize;
-        if tokens > MAX_TOKENS {
+        let rows = (args.prompt_tokens + args.max_tokens - 1) as usize;
+        if rows > MAX_LONG_TOKENS {
             return Err(Failure::input(format!(
-                "texts of up to {MAX_TOKENS} tokens can be estimated: lower --prompt-tokens or \
+                "texts of up to {MAX_LONG_TOKENS} tokens can be proved: lower --prompt-tokens or \
                  --max-tokens"
             )));
         }
+        let sequence = Sequence::greedy(args.prompt_tokens, args.max_tokens);
+        let run = args.steps.run(sequence)?;
+        let tokens = run.as_ref().map_or(rows, |run| run.last().tokens()) + 1;
         let shape = layout::parse_shape(&args.shape, args.layers)?;
         let named = preset::named(&args.shape).ok();
         let preset = Preset {
@@ -71,7 +77,6 @@ impl<'a> Job<'a> {
             let source = RandomModel::int16(&shape, 0).with_context(tokens as u32);
             layout.blank_registration(home, &source)?
         };
-        let sequence = Sequence::greedy(args.prompt_tokens, args.max_tokens);
         let workload = Workload::new(&model, sequence, 1)?;
         let units = Groups::from_sizes(workload.units.iter().map(|unit| unit.segments.len()))
             .ok_or_else(|| Failure::input("the model has no segments"))?;
@@ -79,10 +84,11 @@ impl<'a> Job<'a> {
             args,
             gpu_memory: ModelMemory::for_input(&model.descriptor, &units, &workload.input)
                 .code(Code::Input)?,
-            node_memory_bytes: node_memory_needed(&model, workload.input.tokens())
+            node_memory_bytes: node_memory_for_size(&model, ProofSize::of(&workload.input))
                 .code(Code::Input)?,
             registration: needs::estimate(&config, &model)?,
             context_tokens: preset.positions,
+            run,
             model,
             workload,
         })
@@ -91,6 +97,11 @@ impl<'a> Job<'a> {
     /// Returns the number of tokens that pass through the model, which the last one does not.
     pub fn rows(&self) -> usize {
         self.workload.input.tokens()
+    }
+
+    /// Like [`Self::rows`], for the last step of the run.
+    pub fn longest_rows(&self) -> usize {
+        (self.run.as_ref()).map_or(self.rows(), |run| run.last().tokens())
     }
 }
 

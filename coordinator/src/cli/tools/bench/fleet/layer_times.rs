@@ -101,12 +101,12 @@ pub struct GpuLayer {
     pub longest_kernel: TimeRange,
 }
 
-/// Returns the fastest run of a length that would fit a GPU's memory if it had a layer of this size,
-/// or else the run that takes the least memory.
-fn run_within(rows: u64, layer: Size, available_bytes: u64) -> Option<&'static Run> {
+/// Returns the fastest run of a length that would fit a GPU's memory if it had this many values at a
+/// time, or else the run that takes the least memory.
+fn run_within(rows: u64, values: u64, available_bytes: u64) -> Option<&'static Run> {
     let runs = || RUNS.iter().filter(move |run| run.layer.rows == rows);
     let fits = |run: &&Run| {
-        let scale = layer.values as f64 / run.layer.values as f64;
+        let scale = values as f64 / run.layer.values as f64;
         run.working_bytes as f64 * scale <= available_bytes as f64
     };
     runs().find(fits).or_else(|| runs().next_back())
@@ -114,27 +114,34 @@ fn run_within(rows: u64, layer: Size, available_bytes: u64) -> Option<&'static R
 
 impl GpuLayer {
     /// Interpolates between the two nearest lengths. Returns `None` if the CPU proves.
-    pub fn new(plan: &Plan<'_>) -> Option<Self> {
+    pub fn new(plan: &Plan<'_>, workload: &Workload) -> Option<Self> {
         let spec = plan.fleet.gpu.as_ref().filter(|_| plan.proves_on_gpus())?;
-        let layer = plan.job.workload.layer.size;
+        let layer = workload.layer.size;
+        let rows = workload.equivalent_rows;
+        let pass_values = layer.values / workload.passes as u64;
         let provers = plan.gpus().filter(|gpu| gpu.proving.weight_bytes > 0);
         let available_bytes = provers.map(|gpu| gpu.proving.available_bytes).min()? as u64;
         let lengths = || RUNS.iter().map(|run| run.layer.rows);
-        let shorter = lengths().filter(|rows| *rows <= layer.rows).max();
-        let longer = lengths().filter(|rows| *rows >= layer.rows).min();
-        let shorter = run_within(shorter.or(longer)?, layer, available_bytes)?;
-        let longer = run_within(longer.unwrap_or(shorter.layer.rows), layer, available_bytes)?;
+        let shorter = lengths().filter(|length| *length <= rows).max();
+        let longer = lengths().filter(|length| *length >= rows).min();
+        let shorter = run_within(shorter.or(longer)?, pass_values, available_bytes)?;
+        let longer = run_within(
+            longer.unwrap_or(shorter.layer.rows),
+            pass_values,
+            available_bytes,
+        )?;
         let log = |rows: u64| (rows as f64).ln();
         let distance = log(longer.layer.rows) - log(shorter.layer.rows);
         let longer_weight = if distance > 0.0 {
-            (log(layer.rows) - log(shorter.layer.rows)) / distance
+            (log(rows) - log(shorter.layer.rows)) / distance
         } else {
             0.0
         };
         let between = |short: f64, long: f64| short + (long - short) * longer_weight;
         let scaled = |run: &Run| Some(run.gpus.get(&spec.name)?.scaled(run.layer, layer));
         let [short, long] = [scaled(shorter)?, scaled(longer)?];
-        let longest_kernel = between(short.longest_kernel, long.longest_kernel);
+        let longest_kernel =
+            between(short.longest_kernel, long.longest_kernel) / workload.passes as f64;
         let nearest = if longer_weight > 0.5 { longer } else { shorter };
         Some(Self {
             low: short.low.zip(long.low, between),

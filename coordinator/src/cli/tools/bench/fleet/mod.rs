@@ -13,6 +13,7 @@ mod job;
 mod layer_times;
 mod node;
 mod plan;
+mod projection;
 mod report;
 mod scaling;
 mod scenarios;
@@ -24,6 +25,7 @@ use super::layout::{self, LayoutArgs};
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
+use crate::cli::model::validate::steps::StepArgs;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser};
 use hardware::Fleet;
@@ -31,6 +33,7 @@ use job::Job;
 use obelysk_cuda::estimate::GpuSpec;
 use obelysk_runtime::earlier_formats::trees::trees_name;
 use plan::Plan;
+use projection::Projection;
 use report::Report;
 use serde_json::json;
 use std::path::PathBuf;
@@ -111,12 +114,14 @@ struct JobArgs {
     layers: Option<u32>,
     #[command(flatten)]
     layout: LayoutArgs,
-    /// Number of prompt tokens. Together with the generated ones, they can be 4,096.
-    #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=4095))]
+    /// Number of prompt tokens. Together with the generated ones, they can be 16,384.
+    #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     prompt_tokens: u32,
     /// Number of generated tokens.
-    #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=4095))]
+    #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=4096))]
     max_tokens: u32,
+    #[command(flatten)]
+    steps: StepArgs,
     /// Number of jobs in the multi-job runs.
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(2..=256))]
     jobs: u32,
@@ -156,7 +161,7 @@ pub fn run(out: &Out, home: &Home, args: &FleetArgs) -> Result<(), Failure> {
     let fleet = Fleet::new(&args.hardware)?;
     let job = Job::new(home, &args.job, args.job.layout)?;
     let plan = Plan::new(&job, &fleet);
-    let report = Report::new(&plan)?;
+    let report = Report::new(&plan, Projection::new(&job)?.as_ref())?;
     print_heading(out, &job);
     report.print(out, &plan);
     let rows = scenarios::run(out, &plan)?;
@@ -195,7 +200,8 @@ fn compare(out: &Out, home: &Home, args: &FleetArgs) -> Result<(), Failure> {
     };
     let fleets: Vec<Fleet> = args.compare.iter().map(parse).collect::<Result<_, _>>()?;
     let job = Job::new(home, &args.job, args.job.layout)?;
-    let report = |fleet| Report::new(&Plan::new(&job, fleet));
+    let projection = Projection::new(&job)?;
+    let report = |fleet| Report::new(&Plan::new(&job, fleet), projection.as_ref());
     let reports: Vec<Report> = fleets.iter().map(report).collect::<Result<_, _>>()?;
     print_heading(out, &job);
     report::print_table(out, &reports);

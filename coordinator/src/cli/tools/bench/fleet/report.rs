@@ -5,10 +5,13 @@ use super::fit::{self, Needs, Shortage};
 use super::generation::GenerationTimes;
 use super::hardware::count;
 use super::plan::Plan;
+use super::projection::{CAVEAT, Projection};
 use super::times::{Rent, Times};
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::{Out, format_size, table};
+use crate::cli::model::validate::steps::RunReport;
 use obelysk_cuda::budget::{GenerationPlace, GpuPlan, ProvingWeights};
+use obelysk_cuda::estimate::TimeRange;
 use serde::Serialize;
 
 /// The devices that generate.
@@ -127,10 +130,12 @@ pub struct Report {
     /// Generation by nodes of release 0.2.0, if they had memory for it.
     earlier_nodes_seconds: Option<GenerationTimes>,
     dollars: Option<Rent>,
+    /// The seconds of proving a run. Those of continued proofs are a projection.
+    projected_run: Option<RunReport<TimeRange>>,
 }
 
 impl Report {
-    pub fn new(plan: &Plan<'_>) -> Result<Self, Failure> {
+    pub fn new(plan: &Plan<'_>, projection: Option<&Projection<'_>>) -> Result<Self, Failure> {
         let needs = Needs::new(plan);
         let shortages = fit::shortages(plan, &needs);
         let times = Times::new(plan)?;
@@ -147,6 +152,7 @@ impl Report {
             seconds: times,
             earlier_nodes_seconds: GenerationTimes::of_earlier_nodes(plan),
             dollars: rent.transpose()?,
+            projected_run: projection.map(|it| it.report(plan)).transpose()?,
         })
     }
 
@@ -163,6 +169,11 @@ impl Report {
                     rent.answer, rent.answer_under_load, plan.job.args.in_flight
                 ),
             );
+        }
+        if let Some(run) = &self.projected_run {
+            out.heading("Time of proving each step");
+            run.print(out, |time| time.to_string());
+            out.field("caveat", CAVEAT);
         }
     }
 
@@ -259,7 +270,7 @@ impl Report {
     }
 }
 
-/// Prints one row for each fleet, and then what they are short of.
+/// Prints one row for each fleet, and then what they are short of and the times of a run.
 pub fn print_table(out: &Out, reports: &[Report]) {
     let row = |report: &Report| {
         let times = &report.seconds;
@@ -293,5 +304,15 @@ pub fn print_table(out: &Out, reports: &[Report]) {
                 report.fleet, shortage.problem, shortage.remedy
             ));
         }
+        if let Some(run) = &report.projected_run {
+            let times = run.total.describe(|time| time.to_string());
+            out.line(format_args!(
+                "{}: all steps are proved in {times}",
+                report.fleet
+            ));
+        }
+    }
+    if reports.iter().any(|report| report.projected_run.is_some()) {
+        out.field("caveat", CAVEAT);
     }
 }

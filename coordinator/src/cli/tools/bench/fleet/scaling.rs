@@ -80,7 +80,9 @@ pub fn draw(out: &Out, home: &Home, plan: &Plan<'_>, file: &Path) -> Result<Vec<
     let Plan { job, fleet, .. } = *plan;
     let fleets = fleets(plan);
     let mut curves = vec![proof_curve(job, &fleets)?];
-    for groups in [job.model.descriptor.layer_count(), 1] {
+    // A text with passes is simulated only with layer groups.
+    let joint = (job.workload.passes == 1).then_some(1);
+    for groups in std::iter::once(job.model.descriptor.layer_count()).chain(joint) {
         let layout = LayoutArgs {
             trees: None,
             groups: NonZeroUsize::new(groups),

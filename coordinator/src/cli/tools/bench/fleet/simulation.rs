@@ -89,6 +89,9 @@ struct Simulation<'a> {
     /// The assigned node of each unit.
     placement: &'a [NodeId],
     state: State,
+    /// The factor for all timers. An item takes as many times as long as its layers have passes, and
+    /// would otherwise run out of progress reports.
+    time_scale: u64,
     now_ms: u64,
     /// Number of events scheduled so far, which orders events that have the same time.
     event_count: u64,
@@ -118,11 +121,18 @@ fn simulate(scenario: Scenario<'_>) -> Result<Outcome, SimulationError> {
     let Scenario { plan, costs, .. } = scenario;
     let workload = costs.workload;
     let placement = plan.unit_nodes();
+    let time_scale = workload.passes as u64;
+    let policy = Policy {
+        lease_ms: time_scale * POLICY.lease_ms,
+        wait_deadline_ms: time_scale * POLICY.wait_deadline_ms,
+        ..POLICY
+    };
     let mut simulation = Simulation {
         scenario,
         workload,
         placement: &placement,
-        state: State::new(POLICY),
+        state: State::new(policy),
+        time_scale,
         now_ms: 0,
         event_count: 0,
         events: BTreeMap::new(),
@@ -275,13 +285,13 @@ impl Simulation<'_> {
         let next = self
             .events
             .pop_first()
-            .filter(|((time_ms, _), _)| *time_ms < MAX_TIME_MS);
+            .filter(|((time_ms, _), _)| *time_ms < self.time_scale * MAX_TIME_MS);
         let ((time_ms, _), event) = next.ok_or(SimulationError::Stuck)?;
         self.now_ms = time_ms;
         match event {
             Event::Input(input) => {
                 if input == Input::Tick {
-                    self.schedule_input(time_ms + TICK_MS, Input::Tick);
+                    self.schedule_input(time_ms + self.time_scale * TICK_MS, Input::Tick);
                 }
                 self.apply(input)?;
             }
@@ -467,7 +477,8 @@ impl Simulation<'_> {
     }
 
     fn schedule_heartbeats(&mut self, span_ms: std::ops::Range<u64>, input: impl Fn(u32) -> Input) {
-        for (time_ms, permille) in span_ms.step_by(HEARTBEAT_MS as usize).zip(1..PERMILLE) {
+        let interval_ms = self.time_scale * HEARTBEAT_MS;
+        for (time_ms, permille) in span_ms.step_by(interval_ms as usize).zip(1..PERMILLE) {
             self.schedule_input(time_ms, input(permille));
         }
     }

@@ -4,6 +4,7 @@ use super::costs::{Bound, Costs};
 use super::generation::GenerationTimes;
 use super::plan::Plan;
 use super::simulation::Scenario;
+use super::workload::Workload;
 use crate::cli::common::exit::Failure;
 use obelysk_cuda::estimate::{TimeRange, upload_time};
 use obelysk_runtime::register::needs::RegistrationMachine;
@@ -38,7 +39,7 @@ impl Times {
     pub fn new(plan: &Plan<'_>) -> Result<Self, Failure> {
         let generation = GenerationTimes::new(plan, 1);
         let generate = generation.total(plan.job.args.max_tokens);
-        let prove = proving_time(plan, 1)?;
+        let prove = proving_time(plan, &plan.job.workload, 1)?;
         Ok(Self {
             register: registration_time(plan),
             load: loading_time(plan),
@@ -51,11 +52,11 @@ impl Times {
 }
 
 /// Simulates the proofs of texts that the nodes have generated.
-fn proving_time(plan: &Plan<'_>, jobs: u32) -> Result<TimeRange, Failure> {
+pub fn proving_time(plan: &Plan<'_>, workload: &Workload, jobs: u32) -> Result<TimeRange, Failure> {
     let seconds = |bound| {
         let scenario = Scenario {
             plan,
-            costs: Costs::new(plan, bound),
+            costs: Costs::of_workload(plan, workload, bound),
             saved_rows: true,
             jobs,
         };
@@ -146,7 +147,8 @@ impl Rent {
         };
         let batch = GenerationTimes::new(plan, args.in_flight as usize);
         let passes = f64::from(args.max_tokens - 1) / f64::from(args.in_flight);
-        let proof = proving_time(plan, args.jobs)? * f64::from(args.jobs).recip();
+        let proof =
+            proving_time(plan, &plan.job.workload, args.jobs)? * f64::from(args.jobs).recip();
         Ok(Self {
             setup: dollars(times.register.unwrap_or_default() + times.load),
             answer: dollars(times.answer),

@@ -3,22 +3,24 @@
 
 use super::earlier_formats::{self, SegmentJob};
 use crate::cli::common::exit::Failure;
-use crate::cli::model::validate::operations::OperationCounts;
 use obelysk_coordinator::core::Work;
+use obelysk_model::validate::internal::OperationCounts;
 use obelysk_model::weights::segment_shapes;
 use obelysk_node::engine::WorkKind;
 use obelysk_node::job_bytes::{Challenge, CommitBlob, JobSpec, hidden_to_bytes};
 use obelysk_node::joint_trees::JobChallenge;
-use obelysk_protocol::circuit::{PublicInput, Sequence};
+use obelysk_protocol::circuit::{Circuit, PublicInput, Segments, Sequence};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::Digest;
-use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
+use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::read_claims;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::size::expected_group_bytes;
+use obelysk_protocol::verifier::{Registration, VerifyError};
 use obelysk_shard::hidden_state::state_len;
 use serde::Deserialize;
+use std::borrow::Cow;
 use std::ops::Range;
 
 /// More bytes than the claims of any segment have.
@@ -60,7 +62,7 @@ pub struct Size {
     pub values: u64,
 }
 
-/// The embedding, an average layer, or the head.
+/// The embedding, an average layer with all its passes, or the head.
 pub struct Segment {
     pub size: Size,
     /// The operations of its proof on a CPU.
@@ -72,7 +74,12 @@ pub struct Workload {
     /// Set if the model has no layer groups.
     pub earlier: Option<SegmentJob>,
     pub units: Vec<Unit>,
+    /// The segments of the registration, which units count too.
     pub segments: usize,
+    /// The passes of each layer.
+    pub passes: usize,
+    /// The length of a text whose attention is as large. Only a link has fewer rows than this.
+    pub equivalent_rows: u64,
     pub input: PublicInput,
     pub embedding: Segment,
     pub layer: Segment,
@@ -83,20 +90,47 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Describes the proof of one sequence, which must be too short to need passes.
+    /// Describes the proof of one sequence.
     pub fn new(model: &Registered, sequence: Sequence, mode: u8) -> Result<Self, Failure> {
+        let input = PublicInput {
+            ids: vec![0; (sequence.prompt + sequence.completion) as usize],
+            sequences: vec![sequence],
+            output: Vec::new(),
+        };
+        let statement = LazyStatement::for_registered_suite(model, input, mode)?;
+        Self::of_statement(model, &statement)
+    }
+
+    /// Describes a proof, or a link of a continued one. A link's blobs get the sizes of an ordinary
+    /// proof with its circuits, which leaves out the openings of its keys and values.
+    pub fn of_statement(model: &Registered, statement: &LazyStatement) -> Result<Self, Failure> {
+        let input = &statement.input;
+        let mode = statement.mode as u8;
         let spec = JobSpec {
             model: Digest::default(),
             mode,
-            ids: vec![0; (sequence.prompt + sequence.completion) as usize],
-            sequences: vec![sequence],
+            ids: input.ids.clone(),
+            sequences: input.sequences.clone(),
             permit: None,
         };
-        let statement = LazyStatement::for_registered_suite(model, spec.input(), mode)?;
-        let segments = segment_units(model, &statement)?;
-        let group_bytes = expected_group_bytes(model, &statement)?;
+        let rows = input.tokens();
+        let passes = model.segments(input).passes();
+        let earlier = SegmentJob::of(model, mode, model.descriptor.layer_count() + 2);
+        if earlier.is_some() && passes > 1 {
+            return Err(Failure::input(format!(
+                "a text of {rows} tokens can be estimated only with two or more layer groups"
+            )));
+        }
+        let circuits = AlikeLayers::new(model, statement)?;
+        let segments = segment_units(model, &circuits)?;
+        let layout = Registration::from(model).layout(rows);
+        // Merging compares the layers of a span. Their circuits are small, so all are built.
+        let group_bytes = if layout.spans().any(|span| span.len() > 1) {
+            expected_group_bytes(model, statement)?
+        } else {
+            expected_group_bytes(model, &circuits)?
+        };
         let body_bytes = group_bytes.iter().sum();
-        let earlier = SegmentJob::of(model, mode, segments.len());
         let (units, challenge_bytes) = if let Some(job) = earlier {
             (
                 earlier_formats::with_openings(segments.clone(), body_bytes),
@@ -111,7 +145,7 @@ impl Workload {
             (units.collect(), challenge_bytes(groups.count(), 0))
         };
         let spec_bytes = spec.encode().len() as u64;
-        let operations = OperationCounts::of_segments(model, &statement.input)?;
+        let operations = OperationCounts::of_segments(model, statement, 0.0)?;
         let average = |range: Range<usize>, rows: usize| Segment {
             size: Size {
                 weight_bytes: segments[range.start].weight_bytes,
@@ -122,15 +156,22 @@ impl Workload {
                 .scaled(1.0 / range.len() as f64),
         };
         let head = segments.len() - 1;
-        let rows = statement.input.tokens();
+        let inherited = statement.text().inherited();
+        let checked_rows = input
+            .sequences
+            .iter()
+            .map(|it| it.completion as usize)
+            .sum();
         Ok(Self {
             earlier,
             units,
             segments: segments.len(),
-            input: spec.input(),
+            passes,
+            equivalent_rows: (rows * (rows + 2 * inherited)).isqrt() as u64,
+            input: input.clone(),
             embedding: average(0..1, rows),
             layer: average(1..head, rows),
-            head: average(head..head + 1, sequence.completion as usize),
+            head: average(head..head + 1, checked_rows),
             spec_bytes,
             challenge_bytes,
             // The header repeats the specification and the roots.
@@ -146,6 +187,12 @@ impl Workload {
             _ => self.layer.size,
         };
         segments.map(|segment| size(segment).weight_bytes).sum()
+    }
+
+    /// Returns the number of circuits of these segments. A layer has one for each pass.
+    pub fn circuits(&self, segments: Range<usize>) -> usize {
+        let layers = segments.start.max(1)..segments.end.min(self.segments - 1);
+        segments.len() + layers.len() * (self.passes - 1)
     }
 
     pub fn unit(&self, work: Work) -> &Unit {
@@ -166,22 +213,72 @@ impl Workload {
     }
 }
 
-/// Returns one unit for each segment, without its opening. A preset's layers are all alike.
-fn segment_units(model: &Registered, statement: &LazyStatement) -> Result<Vec<Unit>, Failure> {
-    let head = model.descriptor.layer_count() + 1;
-    let layer = segment_unit(model, statement, 1)?;
+/// A statement whose layers all have the circuits of the first, as those of a preset do. A long text
+/// of a large model has over a thousand circuits, which would take minutes to build.
+struct AlikeLayers<'a> {
+    statement: &'a LazyStatement,
+    segments: Segments,
+    /// The embedding, each pass of the first layer, and the head.
+    circuits: Vec<Circuit>,
+}
+
+impl<'a> AlikeLayers<'a> {
+    fn new(model: &Registered, statement: &'a LazyStatement) -> Result<Self, VerifyError> {
+        let model = Registration::from(model);
+        let segments = model.segments(&statement.input);
+        let built = (0..=segments.passes()).chain([segments.count() - 1]);
+        let circuits = built.map(|index| statement.segment_circuit(&model, index));
+        Ok(Self {
+            statement,
+            segments,
+            circuits: circuits.collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+impl StatementView for AlikeLayers<'_> {
+    fn input(&self) -> &PublicInput {
+        &self.statement.input
+    }
+
+    fn mode(&self) -> u8 {
+        self.statement.mode as u8
+    }
+
+    fn model_id(&self) -> &Digest {
+        &self.statement.model_id
+    }
+
+    fn circuit(&self, _: &Registered, index: usize) -> Result<Cow<'_, Circuit>, VerifyError> {
+        let built = match index {
+            0 => 0,
+            _ if index + 1 == self.segments.count() => self.circuits.len() - 1,
+            _ => 1 + (index - 1) % self.segments.passes(),
+        };
+        Ok(Cow::Borrowed(&self.circuits[built]))
+    }
+}
+
+/// Returns one unit for each segment of the registration, without its opening.
+fn segment_units(model: &Registered, statement: &AlikeLayers<'_>) -> Result<Vec<Unit>, Failure> {
+    let segments = statement.segments;
+    // The last pass leaves the layer's output.
+    let mut layer = segment_unit(model, statement, segments.passes())?;
+    for pass in 1..segments.passes() {
+        layer.witness_bytes += segment_unit(model, statement, pass)?.witness_bytes;
+    }
     let mut units = vec![segment_unit(model, statement, 0)?];
-    units.extend((1..head).map(|index| Unit {
+    units.extend((1..=model.descriptor.layer_count()).map(|index| Unit {
         segments: index..index + 1,
         ..layer
     }));
-    units.push(segment_unit(model, statement, head)?);
+    units.push(segment_unit(model, statement, segments.count() - 1)?);
     Ok(units)
 }
 
 fn segment_unit(
     model: &Registered,
-    statement: &LazyStatement,
+    statement: &AlikeLayers<'_>,
     index: usize,
 ) -> Result<Unit, Failure> {
     let circuit = statement.circuit(model, index)?;
@@ -196,16 +293,17 @@ fn segment_unit(
         output: Vec::new(),
     };
     let values_bytes = earlier_formats::values_bytes(model, &circuit);
-    let shapes = segment_shapes(&model.descriptor, index);
+    let registered = statement.segments.registered(index);
+    let shapes = segment_shapes(&model.descriptor, registered);
     let weights: usize = shapes
         .iter()
         .map(|(_, inputs, outputs)| inputs * outputs)
         .sum();
     Ok(Unit {
-        segments: index..index + 1,
+        segments: registered..registered + 1,
         weight_bytes: (weights * model.descriptor.weight_digits()) as u64,
         witness_bytes: circuit.placement().1 * size_of::<M31>() as u64,
-        state_bytes: state_bytes(model, &statement.input, index + 1),
+        state_bytes: state_bytes(model, statement.input(), index + 1),
         commit_bytes: (commit.encode().len() + values_bytes) as u64,
         prove_bytes: (zeros.len() - reader.remaining()) as u64,
         opening_bytes: 0,

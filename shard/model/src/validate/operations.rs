@@ -1,10 +1,12 @@
 //! Counts the operations of a proof on a CPU, from the circuits that the prover would build.
 
-use obelysk_model::weights::segment_shapes;
+use crate::weights::segment_shapes;
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, Slice};
 use obelysk_protocol::circuit::{Circuit, Pass, PublicInput};
 use obelysk_protocol::field::M31;
-use obelysk_protocol::verifier::aggregate::LazyStatement;
+use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
+use obelysk_protocol::verifier::continued::{StateOracle, StateTree};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Registration, VerifyError};
 use serde::{Deserialize, Serialize};
@@ -20,17 +22,29 @@ pub const WITNESS_MEMORY_SHARE: f64 = 0.5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Operation {
+    /// Multiplying a weight by an activation.
     Multiplication,
+    /// Computing an attention score.
     Score,
+    /// Filling a cell of a witness.
     WitnessCell,
+    /// Reducing the claims on a committed cell.
     Cell,
+    /// Encoding and hashing a symbol.
     Symbol,
+    /// A lookup in a table with one column.
     RangeCheck,
+    /// A lookup in a table with several.
     TupleLookup,
+    /// Evaluating and opening a weight.
     Weight,
+    /// Encoding a weight again for the queries.
     EncodedWeight,
+    /// Building a column, and handling its claims.
     Column,
+    /// Hashing a span into a leaf of its group's tree.
     SpanLeaf,
+    /// Building, folding and opening a leaf of a group's trees.
     GroupLeaf,
 }
 
@@ -42,7 +56,7 @@ pub const WITNESS_OPERATIONS: [Operation; 2] = [Operation::Score, Operation::Wit
 pub struct OperationCounts(BTreeMap<Operation, f64>);
 
 /// The caches that a proof finds.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub struct Caches {
     /// Whether generation has left its matrix products.
     pub has_products: bool,
@@ -54,19 +68,32 @@ pub struct Caches {
 
 impl OperationCounts {
     /// Counts a whole proof.
+    ///
+    /// # Errors
+    /// [`VerifyError`] if the model has no proof of this input.
     pub fn of_proof(
         model: &Registered,
         input: &PublicInput,
         caches: Caches,
     ) -> Result<Self, VerifyError> {
-        let mut counts = Self::sum(&Self::of_segments(model, input)?);
+        let mode = model.default_mode() as u8;
+        let statement = LazyStatement::for_registered_suite(model, input.clone(), mode)?;
+        Self::of_statement(model, &statement, caches)
+    }
+
+    /// Counts a whole proof, or a link of a continued one.
+    pub(super) fn of_statement(
+        model: &Registered,
+        statement: &LazyStatement,
+        caches: Caches,
+    ) -> Result<Self, VerifyError> {
+        let mut counts = Self::sum(&Self::of_segments(model, statement, caches.codeword_share)?);
         let witness_bytes = counts.count(Operation::Cell) * size_of::<M31>() as f64;
         let retained_share = WITNESS_MEMORY_SHARE * caches.memory_bytes as f64 / witness_bytes;
         let witnesses = 1.0 + WITNESS_REPEATS * (1.0 - retained_share).max(0.0);
         for (operation, count) in &mut counts.0 {
             *count *= match operation {
                 Operation::Multiplication if caches.has_products => 0.0,
-                Operation::EncodedWeight => 1.0 - caches.codeword_share,
                 _ if WITNESS_OPERATIONS.contains(operation) => witnesses,
                 _ => 1.0,
             };
@@ -74,19 +101,26 @@ impl OperationCounts {
         Ok(counts)
     }
 
-    /// Counts each segment, with one forward pass and no caches. The segments of a span or a group
-    /// share its operations equally.
-    pub fn of_segments(model: &Registered, input: &PublicInput) -> Result<Vec<Self>, VerifyError> {
-        let mode = model.default_mode() as u8;
-        let statement = LazyStatement::for_registered_suite(model, input.clone(), mode)?;
+    /// Counts each segment of the registration with all its passes, and with one forward pass. The
+    /// segments of a span or a group share its operations equally.
+    ///
+    /// # Errors
+    /// [`VerifyError`] if a circuit cannot be built.
+    pub fn of_segments(
+        model: &Registered,
+        statement: &LazyStatement,
+        codeword_share: f64,
+    ) -> Result<Vec<Self>, VerifyError> {
         let model = Registration::from(model);
+        let text = statement.text();
+        let segments = model.segments(text.input);
         let leaves = 2f64.powi(model.opening().log_n() as i32);
         // Building all circuits of a large model takes many seconds, and most spans are alike.
         let mut known: Vec<(Vec<SegmentKind>, Self)> = Vec::new();
-        let mut segments = Vec::new();
-        for group in model.layout(input.tokens()).groups() {
+        let mut registered = vec![Self::default(); segments.registered(segments.count())];
+        for group in model.layout_of(text).groups() {
             for span in group.spans() {
-                let kind = |segment| SegmentKind::new(&model, input, segment);
+                let kind = |segment| SegmentKind::new(&model, text, segment);
                 let kinds: Vec<SegmentKind> = span.clone().map(kind).collect();
                 let mut counts = match known.iter().find(|(other, _)| *other == kinds) {
                     Some((_, counts)) => counts.clone(),
@@ -97,14 +131,37 @@ impl OperationCounts {
                         counts
                     }
                 };
+                let encoded_weights = (1.0 - codeword_share) * counts.count(Operation::Weight);
+                counts.add(Operation::EncodedWeight, encoded_weights);
+                for oracle in StateOracle::of_span(&model, statement, span.clone()) {
+                    counts.add_state(model.descriptor(), &oracle, leaves);
+                }
                 let group_share = span.len() as f64 / group.segments().len() as f64;
                 counts.add(Operation::SpanLeaf, leaves);
                 counts.add(Operation::GroupLeaf, leaves * group_share);
                 let share = counts.scaled(1.0 / span.len() as f64);
-                segments.resize(span.end, share);
+                for segment in span.clone() {
+                    registered[segments.registered(segment)].add_all(&share);
+                }
             }
         }
-        Ok(segments)
+        Ok(registered)
+    }
+
+    /// Adds an oracle of keys and values. The span's circuit has the columns that copy it.
+    fn add_state(&mut self, descriptor: &Descriptor, oracle: &StateOracle, leaves: f64) {
+        let cells = oracle.shape().rows as f64 * 2f64.powi(descriptor.row_log().into());
+        // A state is opened like weights, and its codewords are never cached.
+        self.add(Operation::Weight, cells);
+        match oracle.tree {
+            StateTree::Parent => self.add(Operation::EncodedWeight, cells),
+            // The price of a symbol includes encoding it again for the queries.
+            StateTree::Own => {
+                let blowup = 2f64.powi(descriptor.blowup_log().into());
+                self.add(Operation::Symbol, cells * blowup);
+                self.add(Operation::SpanLeaf, leaves * oracle.layers.len() as f64);
+            }
+        }
     }
 
     fn of_span(descriptor: &Descriptor, circuit: &Circuit, segments: &[SegmentKind]) -> Self {
@@ -130,7 +187,6 @@ impl OperationCounts {
         for segment in segments {
             let weights = segment.weights as f64;
             counts.add(Operation::Weight, weights);
-            counts.add(Operation::EncodedWeight, weights);
             counts.add(
                 Operation::Multiplication,
                 weights * segment.rows.len() as f64,
@@ -141,22 +197,32 @@ impl OperationCounts {
     }
 
     /// Adds up several counts.
+    #[must_use]
     pub fn sum(parts: &[Self]) -> Self {
         let mut sum = Self::default();
-        for (&operation, &count) in parts.iter().flat_map(|part| &part.0) {
-            sum.add(operation, count);
+        for part in parts {
+            sum.add_all(part);
         }
         sum
     }
 
     /// Multiplies all counts by `factor`.
+    #[must_use]
     pub fn scaled(mut self, factor: f64) -> Self {
         self.0.values_mut().for_each(|count| *count *= factor);
         self
     }
 
+    /// Returns the number of times that an operation runs.
+    #[must_use]
     pub fn count(&self, operation: Operation) -> f64 {
         self.0.get(&operation).copied().unwrap_or(0.0)
+    }
+
+    fn add_all(&mut self, other: &Self) {
+        for (&operation, &count) in &other.0 {
+            self.add(operation, count);
+        }
     }
 
     fn add(&mut self, operation: Operation, count: f64) {
@@ -175,7 +241,8 @@ struct SegmentKind {
 }
 
 impl SegmentKind {
-    fn new(model: &Registration<'_>, input: &PublicInput, segment: usize) -> Self {
+    fn new(model: &Registration<'_>, text: Text<'_>, segment: usize) -> Self {
+        let input = text.input;
         let descriptor = model.descriptor();
         let segments = model.segments(input);
         let pass = segments.pass(segment);
@@ -184,21 +251,23 @@ impl SegmentKind {
             (Some(pass), Some(_)) => pass.rows().start..pass.rows().end.min(tokens),
             (Some(_), None) => 0..tokens,
             // The embedding is only looked up, and the head has no rows for a prompt.
-            (None, _) if segment == 0 => 0..0,
+            (None, _) if segment == 0 || !text.has_answer() => 0..0,
             (None, _) => 0..input.sequences.iter().map(|s| s.completion as usize).sum(),
         };
         let shapes = segment_shapes(descriptor, segments.registered(segment));
         let layer = descriptor.int16().zip(pass.as_ref());
+        let positions = text.inherited() + rows.start..text.inherited() + rows.end;
         Self {
             is_layer: pass.is_some(),
             weights: shapes.iter().map(|(_, k, n)| k * n).sum(),
-            scores: layer.map_or(0, |(model, pass)| score_count(model, pass, rows.clone())),
+            scores: layer.map_or(0, |(model, pass)| score_count(model, pass, positions)),
             rows,
         }
     }
 }
 
-/// Returns the number of pairs of a query in these rows and a key that it attends to, in all heads.
+/// Returns the number of pairs of a query in these rows of the whole text and a key that it attends
+/// to, in all heads.
 fn score_count(model: &Int16Model, pass: &Pass, rows: Range<usize>) -> usize {
     let layer = &model.layers[pass.layer];
     if matches!(layer.features().slice, Some(Slice::FeedForward { .. })) {
