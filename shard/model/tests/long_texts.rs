@@ -85,8 +85,8 @@ fn the_head_of_a_long_prompt_is_sized_by_the_answer() {
     let llama = named("llama3-8b");
     let cells_per_logit = |estimate: ResourceEstimate, rows: u64| {
         assert_eq!(estimate.tokens, 16_384);
-        // The head also reads the hidden state of every token.
-        let cells = estimate.segments.last().unwrap().values - 16_384 * llama.width;
+        // The head also reads the hidden state of every token, with two cells for a channel.
+        let cells = estimate.segments.last().unwrap().values - 2 * 16_384 * llama.width;
         cells as f64 / (rows * llama.vocab) as f64
     };
     let size = ProofSize::with_prompt(16_384, 16_284);
@@ -152,14 +152,14 @@ fn a_late_step_pays_for_its_new_tokens_and_for_both_states() {
     let estimate = estimate_step(&model, late, caches);
     assert_eq!(estimate.links, 1);
     let count = |operation| estimate.continued.count(operation);
-    // Each of 32 heads has 3 cells for a score of 256 rows with 12,288 inherited and 160 own keys,
+    // Each of 32 heads has 4 cells for a score of 256 rows with 12,288 inherited and 160 own keys,
     // padding included. A token has 149,000 more, and 25 pages are copied.
     let state_cells = 12_288.0 * 2048.0;
-    let cells = 32.0 * 3.0 * 256.0 * 12_448.0 + 256.0 * 149_000.0 + state_cells * 25.0 / 24.0;
+    let cells = 32.0 * 4.0 * 256.0 * 12_448.0 + 256.0 * 149_000.0 + state_cells * 25.0 / 24.0;
     let ratio = count(Operation::Cell) / cells;
     assert!((0.97..1.05).contains(&ratio), "{ratio}");
     let whole_history = estimate.whole_history.as_ref().unwrap();
-    assert!(whole_history.count(Operation::Cell) > 30.0 * cells);
+    assert!(whole_history.count(Operation::Cell) > 25.0 * cells);
 
     // Only the weights have cached codewords.
     assert_eq!(count(Operation::EncodedWeight), state_cells);
