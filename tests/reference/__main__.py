@@ -1,4 +1,7 @@
-"""Verifies a proof and prints what it states. Exit codes: 0 valid, 1 rejected, 2 bad usage or files, 3 unsupported."""
+"""Verifies a proof and prints what it states.
+
+Exit codes: 0 valid, 1 rejected, 2 bad usage or files, 3 unsupported, 4 needs a checkpoint.
+"""
 
 import argparse
 import json
@@ -9,7 +12,8 @@ from pathlib import Path
 from verifier.compressed.file import is_compressed
 from verifier.compressed.key import parse_key
 from verifier.compressed.verify import verify_compressed
-from verifier.outcomes import BadRegistration, Rejected, Unsupported
+from verifier.continued.link import is_continued
+from verifier.outcomes import BadCheckpoint, BadRegistration, NeedsCheckpoint, Rejected, Unsupported
 from verifier.verify import verify
 
 
@@ -18,22 +22,47 @@ def main() -> int:
     parser.add_argument("registration", type=Path, help="a model's registered.obr")
     parser.add_argument("proof", type=Path, help="a proof file")
     parser.add_argument("--key", type=key_argument, help="the trusted key of a compressed proof, in hexadecimal")
+    parser.add_argument(
+        "--checkpoint",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="FILE",
+        help="a trusted checkpoint (.obc) that the proof may continue. Can be repeated.",
+    )
+    parser.add_argument("--save-checkpoint", type=Path, metavar="FILE", help="write the checkpoint of a valid continued proof")
     arguments = parser.parse_args()
     try:
         files = arguments.registration.read_bytes(), arguments.proof.read_bytes()
         if arguments.key is None and is_compressed(files[1]):
             return fail(2, "a compressed proof needs --key, because this verifier does not derive keys. Give one that you trust.")
-        valid = verify(*files) if arguments.key is None else verify_compressed(*files, arguments.key)
+        if arguments.save_checkpoint and not is_continued(files[1]):
+            return fail(2, "only a continued proof has a checkpoint. Remove --save-checkpoint.")
+        if arguments.key is None:
+            report = verify_and_save(*files, arguments.checkpoint, arguments.save_checkpoint)
+        else:
+            report = asdict(verify_compressed(*files, arguments.key))
     except Rejected as error:
         return fail(1, f"rejected: {error}")
     except OSError as error:
-        return fail(2, f"cannot read a file: {error}")
+        return fail(2, f"cannot read or write a file: {error}")
     except BadRegistration as error:
         return fail(2, f"bad registration: {error}")
+    except BadCheckpoint as error:
+        return fail(2, f"bad checkpoint: {error}")
+    except NeedsCheckpoint as error:
+        return fail(4, f"needs checkpoint {error}. Verify the earlier proof with --save-checkpoint, then use --checkpoint.")
     except Unsupported as error:
         return fail(3, f"unsupported: this verifier does not cover {error}. Use `obelysk verify`.")
-    print(json.dumps(asdict(valid), default=bytes.hex))
+    print(json.dumps(report, default=bytes.hex))
     return 0
+
+
+def verify_and_save(registration: bytes, proof: bytes, checkpoints: list[Path], save_to: Path | None) -> dict[str, object]:
+    valid = verify(registration, proof, [path.read_bytes() for path in checkpoints])
+    if valid.checkpoint and save_to:
+        save_to.write_bytes(valid.checkpoint.encode())
+    return asdict(valid) | {"checkpoint": valid.checkpoint.id if valid.checkpoint else None}
 
 
 def key_argument(text: str) -> int:

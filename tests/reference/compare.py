@@ -9,6 +9,7 @@ from random import Random
 
 from comparison.cases import Case, forged_cases, golden_cases, out_of_scope_cases
 from comparison.compressed import compressed_cases
+from comparison.continued import continued_cases
 from comparison.damage import damaged_cases
 from comparison.inputs import decoding_cases, feature_cases, list_cases, mask_cases
 
@@ -25,6 +26,7 @@ def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case
     yield from golden.values()
     yield from out_of_scope_cases()
     yield from compressed_cases(seed, long=long)
+    yield from continued_cases(seed, long=long)
     if forgeries:
         yield from forged_cases(forgeries)
     for honest in golden.values() if long else [golden[SHORT_RUN_PROOF]]:
@@ -42,7 +44,9 @@ def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("obelysk", type=Path, help="the path of the binary, with examples/verify_lists beside it")
-    parser.add_argument("--forgeries", type=Path, help="a folder of NAME/registered.obr and NAME/*.obk; honest*.obk are valid")
+    parser.add_argument(
+        "--forgeries", type=Path, help="a folder of NAME/registered.obr, NAME/*.obk and any NAME/*.obc; honest*.obk are valid"
+    )
     parser.add_argument("--long", action="store_true", help="do every kind of damage to every golden proof")
     parser.add_argument("--seed", type=int, default=0, help="chooses the damaged bits")
     parser.add_argument("--only", default="", metavar="TEXT", help="run the cases whose names contain this text")

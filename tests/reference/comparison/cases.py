@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
+from verifier.continued.link import is_continued
 from verifier.inputs.header import read_header
 from verifier.inputs.reader import Field, Reader
 from verifier.inputs.registration import read_registration
@@ -42,6 +43,7 @@ class Kind(StrEnum):
     OUT_OF_SCOPE = "out of scope"
     FORGED = "forged"
     DAMAGED = "damaged"
+    CONTINUED = "continued"  # names the verdict that it expects
     # Only the inputs of these two kinds are checked, and not their proofs.
     STATEMENT = "changed token lists"
     MODEL = "changed features"
@@ -56,6 +58,8 @@ class Case:
     has_lists: bool = False
     key: int | None = None  # asks for a compressed proof
     is_sampled: bool = False  # said only of a compressed proof
+    checkpoints: tuple[bytes, ...] = ()
+    expected: Verdict | None = None
 
     def verdicts(self, obelysk: Path) -> tuple[Verdict, Verdict]:
         """Returns the verdicts of the reference verifier and of the Rust one."""
@@ -66,8 +70,12 @@ class Case:
         if self.kind in (Kind.STATEMENT, Kind.MODEL):
             reference = reference_verdict(lambda: check_inputs(*files, with_circuits=self.kind is Kind.MODEL))
             return reference, example_verdict(obelysk, *files, only_inputs=True)
-        binary = example_verdict(obelysk, *files, only_inputs=False) if self.has_lists else command_verdict(obelysk, *files)
-        return reference_verdict(lambda: check_proof(*files)), binary
+        # The example takes no checkpoints.
+        if self.has_lists and not self.checkpoints:
+            binary = example_verdict(obelysk, *files, only_inputs=False)
+        else:
+            binary = command_verdict(obelysk, *files, self.checkpoints)
+        return reference_verdict(lambda: check_proof(*files, self.checkpoints)), binary
 
     def passes(self, reference: Verdict, binary: Verdict) -> bool:
         match self.kind:
@@ -76,10 +84,15 @@ class Case:
             case Kind.OUT_OF_SCOPE:
                 return reference.outcome is Outcome.UNSUPPORTED and binary.outcome is Outcome.VALID
             case Kind.FORGED:
-                return reference.confirms(binary) and binary.outcome is Outcome.REJECTED
+                return reference.outcome.by_exit_code is Outcome.REJECTED and binary.outcome is Outcome.REJECTED
             case Kind.DAMAGED:
                 # Damage can turn a file into one of another kind, which only the binary can judge.
-                return reference.outcome in (binary.outcome, Outcome.UNSUPPORTED) and binary.outcome is not Outcome.VALID
+                agree = reference.outcome.by_exit_code in (binary.outcome, Outcome.UNSUPPORTED)
+                return agree and binary.outcome is not Outcome.VALID
+            case Kind.CONTINUED:
+                assert self.expected is not None
+                as_expected = reference.confirms(self.expected) and self.expected.reason in reference.reason
+                return as_expected and replace(reference, outcome=reference.outcome.by_exit_code).confirms(binary)
             case Kind.STATEMENT | Kind.MODEL:
                 return reference.confirms(binary)
 
@@ -102,8 +115,15 @@ def read_case(kind: Kind, proof: Path, model_folder: Path) -> Case:
     case = Case(kind, "/".join(proof.parts[-3:]), (model_folder / "registered.obr").read_bytes(), proof.read_bytes())
     if kind is Kind.OUT_OF_SCOPE:
         return case
-    sequences = parse_header(case).sequences
-    return replace(case, has_lists=any(sequence.has_lists or sequence.masks or sequence.bounded for sequence in sequences))
+    if is_continued(case.proof):
+        # A forged chain need not parse, so assume that it has lists.
+        checkpoints = tuple(path.read_bytes() for path in sorted(proof.parent.glob("*.obc")))
+        return replace(case, has_lists=True, checkpoints=checkpoints)
+    return replace(case, has_lists=any_has_lists(parse_header(case).sequences))
+
+
+def any_has_lists(sequences: list[Sequence]) -> bool:
+    return any(sequence.has_lists or sequence.masks or sequence.bounded for sequence in sequences)
 
 
 def proofs_in(folder: Path, pattern: str) -> list[Path]:

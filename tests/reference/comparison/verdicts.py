@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 from verifier.compressed.verify import verify_compressed
 from verifier.constraints.layout import Layout
+from verifier.continued.link import is_continued
 from verifier.decoder.build import build_circuit
 from verifier.inputs.header import read_header
 from verifier.inputs.ranges import check_ranges
@@ -18,7 +19,7 @@ from verifier.inputs.reader import Reader
 from verifier.inputs.registration import read_registration
 from verifier.inputs.rows import lay_out_rows
 from verifier.inputs.segments import divide
-from verifier.outcomes import BadRegistration, Rejected, Unsupported
+from verifier.outcomes import BadCheckpoint, BadRegistration, NeedsCheckpoint, Rejected, Unsupported
 from verifier.token_lists.results import SequenceResult, TokenResult, result_of
 from verifier.verify import verify
 
@@ -26,6 +27,7 @@ from verifier.verify import verify
 TIMEOUT_SECONDS = 120
 # Real numbers are compared to this many decimals.
 DECIMALS = 6
+SAVED_CHECKPOINT = "saved.obc"
 
 Report = dict[str, object]  # with the keys of `obelysk verify --json` and of the example `verify_lists`
 
@@ -34,7 +36,14 @@ class Outcome(StrEnum):
     VALID = "valid"
     REJECTED = "rejected"
     BAD_REGISTRATION = "bad registration"
+    BAD_CHECKPOINT = "bad checkpoint"
+    NEEDS_CHECKPOINT = "needs checkpoint"
     UNSUPPORTED = "unsupported"
+
+    @property
+    def by_exit_code(self) -> "Outcome":
+        """The outcome that `run` reads from the command's exit code, which has fewer of them."""
+        return {Outcome.BAD_CHECKPOINT: Outcome.BAD_REGISTRATION, Outcome.NEEDS_CHECKPOINT: Outcome.REJECTED}.get(self, self)
 
 
 @dataclass(frozen=True)
@@ -55,12 +64,16 @@ def reference_verdict(check: Callable[[], Report]) -> Verdict:
         return Verdict(Outcome.REJECTED, str(error))
     except BadRegistration as error:
         return Verdict(Outcome.BAD_REGISTRATION, str(error))
+    except BadCheckpoint as error:
+        return Verdict(Outcome.BAD_CHECKPOINT, str(error))
+    except NeedsCheckpoint as error:
+        return Verdict(Outcome.NEEDS_CHECKPOINT, str(error))
     except Unsupported as error:
         return Verdict(Outcome.UNSUPPORTED, str(error))
 
 
-def check_proof(registration: bytes, proof: bytes) -> Report:
-    valid = verify(registration, proof)
+def check_proof(registration: bytes, proof: bytes, checkpoints: tuple[bytes, ...]) -> Report:
+    valid = verify(registration, proof, checkpoints)
     samplings = (sequence.sampling for sequence in valid.sequences)
     return {
         "model_id": valid.model_id.hex(),
@@ -70,6 +83,9 @@ def check_proof(registration: bytes, proof: bytes) -> Report:
         "sampling": [{"temperature": s.temperature_thousandths / 1000, "seed": s.seed} if s else None for s in samplings],
         "security_bits": valid.security_bits,
         "lists": list(map(sequence_report, valid.sequences)),
+        "checkpoint": valid.checkpoint.id.hex() if valid.checkpoint else None,
+        "checkpoint_file": valid.checkpoint.encode().hex() if valid.checkpoint else None,
+        "inherited_tokens": valid.inherited_tokens,
     }
 
 
@@ -118,10 +134,16 @@ def rounded(text: str) -> Report:
     return report
 
 
-def command_verdict(obelysk: Path, registration: bytes, proof: bytes) -> Verdict:
+def command_verdict(obelysk: Path, registration: bytes, proof: bytes, checkpoints: tuple[bytes, ...]) -> Verdict:
     # `--sampled` admits any seed, so that only validity decides.
     arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--sampled", "--json", "--home", "home"]
-    return run(obelysk, arguments, registration, proof, ("model_id", "digest", "ids", "sequences", "sampling", "security_bits"))
+    keys: tuple[str, ...] = ("model_id", "digest", "ids", "sequences", "sampling", "security_bits")
+    for i in range(len(checkpoints)):
+        arguments += ["--checkpoint", f"{i}.obc"]
+    if is_continued(proof):
+        arguments += ["--save-checkpoint", SAVED_CHECKPOINT]
+        keys += ("checkpoint", "checkpoint_file", "inherited_tokens")
+    return run(obelysk, arguments, registration, proof, keys, checkpoints)
 
 
 def compressed_verdict(obelysk: Path, registration: bytes, proof: bytes, key: int, *, is_sampled: bool) -> Verdict:
@@ -138,17 +160,28 @@ def example_verdict(obelysk: Path, registration: bytes, proof: bytes, *, only_in
     return run(obelysk.parent / "examples" / "verify_lists", arguments, registration, proof, keys)
 
 
-def run(program: Path, arguments: list[str], registration: bytes, proof: bytes, keys: tuple[str, ...]) -> Verdict:
+def run(
+    program: Path,
+    arguments: list[str],
+    registration: bytes,
+    proof: bytes,
+    keys: tuple[str, ...],
+    checkpoints: tuple[bytes, ...] = (),
+) -> Verdict:
     with TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "registered.obr").write_bytes(registration)
         (folder / "proof.obk").write_bytes(proof)
+        for i, checkpoint in enumerate(checkpoints):
+            (folder / f"{i}.obc").write_bytes(checkpoint)
         result = subprocess.run(
             [program.resolve(), *arguments], cwd=folder, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
         )
+        saved = folder / SAVED_CHECKPOINT
+        written = {"checkpoint_file": saved.read_bytes().hex() if saved.exists() else None}
     match result.returncode:
         case 0:
-            report = rounded(result.stdout)
+            report = rounded(result.stdout) | written
             return Verdict(Outcome.VALID, proved={key: report[key] for key in keys})
         case 1:
             return Verdict(Outcome.REJECTED, json.loads(result.stdout)["reason"] if result.stdout else result.stderr.strip())

@@ -5,6 +5,14 @@ class BadRegistration(Exception):
     """The registration does not parse, so there is nothing to check the proof against."""
 
 
+class BadCheckpoint(Exception):
+    """One of the caller's checkpoints does not parse."""
+
+
+class NeedsCheckpoint(Exception):
+    """The proof continues the checkpoint with this id, which the caller did not give. The proof may be false."""
+
+
 class Unsupported(Exception):
     """The input is outside the specification's scope. This says nothing about the proof's validity."""
 

@@ -1,12 +1,16 @@
 """The verifier's entry point: the seed, the boundaries, and then each group's spans and opening."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 
+from .continued.chain import ChainEntry, join_answer, read_chain
+from .continued.checkpoint import Checkpoint, read_checkpoint
+from .continued.link import is_continued
 from .inputs.header import CHAINED_MODE
 from .inputs.reader import Reader
 from .inputs.registration import Registration, read_registration
-from .outcomes import BadRegistration, Rejected
+from .outcomes import BadCheckpoint, BadRegistration, Rejected
 from .primitives.integers import lg, u32, u64
 from .primitives.transcript import BLAKE2S_SUITE, PROTOCOL_VERSION, Transcript
 from .protocol.opening import check_opening
@@ -29,13 +33,36 @@ class Valid:
     sequences: list[SequenceResult]
     security_bits: float
     digest: bytes
+    # Only a continued proof has these.
+    checkpoint: Checkpoint | None = None
+    inherited_tokens: int = 0  # the rows that it takes from the caller's checkpoint
 
 
-def verify(registration_file: bytes, proof_file: bytes) -> Valid:
-    """Raises `BadRegistration`, `Unsupported` or `Rejected` unless the proof is valid."""
+def verify(registration_file: bytes, proof_file: bytes, checkpoint_files: Iterable[bytes] = ()) -> Valid:
+    """Raises one of the exceptions in `outcomes` unless the proof is valid. The caller vouches for the checkpoints."""
     registration = read_registration(Reader(registration_file, BadRegistration))
-    proof = read_proof(Reader(proof_file, Rejected), registration)
+    checkpoints = [read_checkpoint(Reader(file, BadCheckpoint)) for file in checkpoint_files]
+    reader = Reader(proof_file, Rejected)
+    if is_continued(proof_file):
+        return verify_chain(registration, read_chain(reader, registration, checkpoints))
+    proof = read_proof(reader, registration)
     security_bits = check_security_level(registration, proof)
+    digest = check_groups(registration, proof)
+    sequences = [result_of(registration.model, sequence) for sequence in proof.header.sequences]
+    return Valid(registration.model_id, sequences, security_bits, digest)
+
+
+def verify_chain(registration: Registration, chain: list[ChainEntry]) -> Valid:
+    answer = join_answer(registration, chain)
+    links = Transcript.start("obelysk chain", stretched=False)
+    for entry in chain:
+        links.absorb("link", check_groups(registration, entry.proof))
+    last = chain[-1]
+    return Valid(registration.model_id, [answer], last.security_bits, links.digest(), last.checkpoint, chain[0].link.inherited)
+
+
+def check_groups(registration: Registration, proof: Proof) -> bytes:
+    """Checks a proof of format 3 or 4, or one link. Returns its digest."""
     mode = proof.header.mode
     parameters = parameters_of(registration)
 
@@ -56,8 +83,7 @@ def verify(registration_file: bytes, proof_file: bytes) -> Valid:
         check_opening(transcript, parameters, group.opening, claims, partial(open_joint_trees, group))
         if registration.several_groups:
             main.absorb("closing", transcript.digest())
-    sequences = [result_of(registration.model, sequence) for sequence in proof.header.sequences]
-    return Valid(registration.model_id, sequences, security_bits, main.digest())
+    return main.digest()
 
 
 def absorb_header(registration: Registration, proof: Proof) -> Transcript:
@@ -72,6 +98,12 @@ def absorb_header(registration: Registration, proof: Proof) -> Transcript:
     main.absorb("ids", u32(*header.ids))
     main.absorb("sequences", header.sequence_bytes)
     main.absorb("output", header.output_bytes)
+    if link := header.link:
+        main.absorb("inherited", u32(*link.text[: link.inherited]))
+        main.absorb("answer start", u64(link.answer_start))
+        main.absorb("parent", link.parent_id)
+        for root in link.state_roots:
+            main.absorb("state", root)
     for index, root in enumerate(header.value_roots):
         main.absorb("segment", u64(index))
         main.absorb("root", root)

@@ -16,6 +16,9 @@ from .interval import Interval
 from .items import Z_IN, Constraint, Evaluation, Factor, Lookup, Matrix, Point, Product, Relation
 from .system import ConstraintSystem
 
+# The columns that stand for the leading blocks of a layer's state.
+StateColumns = list[Column]
+
 
 @dataclass(frozen=True)
 class SegmentItems:
@@ -41,6 +44,9 @@ class Circuit(ConstraintSystem):
         self.products: list[Product] = []
         self.weight_rows_by_segment: list[int] = []
         self.deferred_outputs: dict[int, list[Evaluation]] = {}
+        # In a link, both have an entry for each layer with attention.
+        self.own_states: list[StateColumns] = []
+        self.parent_states: list[StateColumns] = []
         self.segment = SegmentItems()
         self._tiles = 0
 

@@ -7,16 +7,26 @@ from ..constraints.circuit import Circuit
 from ..constraints.expression import Column, Public, Sent, Total
 from ..constraints.interval import signed, unsigned
 from ..constraints.items import KAPPA, RHO, Equal, Point
+from ..continued.pages import add_pages
 from ..inputs.model import Layer
-from ..inputs.rows import Rows
+from ..inputs.rows import PAGE_LOG, Rows
 from ..primitives.integers import lg
 from ..tables import lookup
 from .boundary import Received
 from .latents import claim_latents
 from .projection_norm import WHOLE, normalise_projection
 from .rotation import rotate
-from .softmax import Softmax, attention_masks
+from .softmax import Softmax, attention_masks, page_masks
 from .weights import LayerWeights, SplitInput, claim_input, gain, project
+
+
+@dataclass(frozen=True)
+class KeyBlock:
+    """The claims on a token block's or a page's keys, by head set, and on its values, by block."""
+
+    variables: int  # of its tokens
+    keys: list[Sent]
+    values: list[Sent]
 
 
 @dataclass(frozen=True)
@@ -44,11 +54,20 @@ class Attention:
         queries = self._normalise_and_rotate("q", queries)
         keys = self._normalise_and_rotate("k", keys)
 
-        k = {t: self._claim_head_sets(keys[t], RHO[tau + eta : 2 * tau + eta] + KAPPA) for t in key_blocks}
+        pages = add_pages(circuit, self.rows, [keys[t] + values[t] for t in own_blocks]) if self.rows.in_link else []
+
+        k = {t: self._claim_keys(keys[t], tau) for t in key_blocks}
         q = {t: self._claim_head_sets(queries[t], RHO[:tau] + KAPPA) for t in own_blocks}
-        value_point = KAPPA[eta : eta + tau] + KAPPA[:eta] + RHO[tau + eta :]
-        v = {t: [circuit.claim([block], value_point) for block in values[t]] for t in key_blocks}
-        return {t: self._mix(self._attention_weights(t, q[t], k), v) for t in own_blocks}
+        own = {t: KeyBlock(tau, k[t], self._claim_values(values[t], tau)) for t in key_blocks}
+        # The first block sees furthest back.
+        inherited = {j: self._claim_page(pages[j]) for j in self.rows.pages_met(0, layer.window)}
+
+        def attend_block(t: int) -> SplitInput:
+            met = [(own[block], mask) for block, mask in attention_masks(self.rows, t, layer.window, eta).items()]
+            met += [(inherited[j], mask) for j, mask in page_masks(self.rows, t, layer.window, eta).items()]
+            return self._mix(self._attention_weights(q[t], met), [block for block, _ in met])
+
+        return {t: attend_block(t) for t in own_blocks}
 
     def _normalise_and_rotate(self, name: Literal["q", "k"], y: dict[int, list[Column]]) -> dict[int, list[Column]]:
         circuit = self.circuit
@@ -65,45 +84,57 @@ class Attention:
         sets = len(blocks) // self.circuit.model.key_parts.count
         return [self.circuit.claim(blocks[i::sets], point) for i in range(sets)]
 
+    def _claim_keys(self, blocks: list[Column], token_variables: int) -> list[Sent]:
+        return self._claim_head_sets(blocks, RHO[self.circuit.tau + self.circuit.model.key_sets.log :][:token_variables] + KAPPA)
+
+    def _claim_values(self, blocks: list[Column], token_variables: int) -> list[Sent]:
+        eta = self.circuit.model.key_sets.log
+        point = KAPPA[eta : eta + token_variables] + KAPPA[:eta] + RHO[self.circuit.tau + eta :]
+        return [self.circuit.claim([block], point) for block in blocks]
+
+    def _claim_page(self, blocks: list[Column]) -> KeyBlock:
+        count = self.circuit.model.k_blocks.count
+        return KeyBlock(PAGE_LOG, self._claim_keys(blocks[:count], PAGE_LOG), self._claim_values(blocks[count:], PAGE_LOG))
+
     def _product_per_head(self, variables: int, left: Sent, right: Sent) -> Sent:
         tau = self.circuit.tau
         eta = self.circuit.model.key_sets.log
         return self.circuit.product(eta + variables, Equal(KAPPA[:eta], RHO[tau : tau + eta]), left, right)
 
-    def _attention_weights(self, t: int, q: list[Sent], k: dict[int, list[Sent]]) -> list[dict[int, Column]]:
-        """Returns the weights of block t's queries, by head set and block of keys."""
+    def _attention_weights(self, q: list[Sent], met: list[tuple[KeyBlock, Public]]) -> list[list[Column]]:
+        """Returns the weights of a token block's queries, by head set and block of keys. `met` has those with their masks."""
         model = self.circuit.model
         features = self.layer.features
         tau = self.circuit.tau
         eta = model.key_sets.log
-        masks = attention_masks(self.rows, t, self.layer.window, eta)
         result = []
         for i, query in enumerate(q):
             softmax = Softmax(self.circuit.over(tau + eta), self.layer.score_shift, lean=self.rows.lean)
-            weights = {}
-            for block, mask in masks.items():
-                score = self._product_per_head(lg(model.head_width), query, k[block][i % model.key_sets.count])
-                weights[block] = softmax.add_keys(tau, score, mask, features.score_cap)
+            weights = []
+            for block, mask in met:
+                score = self._product_per_head(lg(model.head_width), query, block.keys[i % model.key_sets.count])
+                weights.append(softmax.add_keys(block.variables, score, mask, features.score_cap))
             if features.sinks is not None:
                 softmax.add_keys(0, Public(features.sinks[i << eta : (i + 1) << eta], tau, eta) << self.layer.score_shift)
             softmax.finish()
             result.append(weights)
         return result
 
-    def _mix(self, attention_weights: list[dict[int, Column]], v: dict[int, list[Sent]]) -> SplitInput:
+    def _mix(self, attention_weights: list[list[Column]], met: list[KeyBlock]) -> SplitInput:
         circuit = self.circuit
         model = circuit.model
         fraction_bits = self.layer.features.mix_fraction_bits
         a = self.layer.o.limb_bits
         over = circuit.over(circuit.tau + model.v_blocks.log)
 
-        claims = [{t: claim_input(circuit, [p]) for t, p in head_set.items()} for head_set in attention_weights]
+        claims = [[claim_input(circuit, [p]) for p in head_set] for head_set in attention_weights]
         lows = []
         highs = []
         for part in range(model.value_parts.count):
             for i, head_set in enumerate(claims):
                 value_block = part * model.key_sets.count + i % model.key_sets.count
-                total = Total(self._product_per_head(circuit.tau, w, v[t][value_block]) for t, w in head_set.items())
+                terms = zip(head_set, met, strict=True)
+                total = Total(self._product_per_head(block.variables, w, block.values[value_block]) for w, block in terms)
                 low, high = over.columns(2)
                 if fraction_bits == 0:
                     over.lookup(lookup.two_bytes(), low, high + 128)

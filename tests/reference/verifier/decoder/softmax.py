@@ -7,7 +7,7 @@ from ..constraints.expression import Column, Expression, Public, expression
 from ..constraints.interval import signed, unsigned
 from ..constraints.items import HALVES, RHO, Evaluation
 from ..inputs.features import SoftCap
-from ..inputs.rows import Rows
+from ..inputs.rows import PAGE_LOG, PAGE_ROWS, Rows
 from ..tables import lookup
 from .soft_cap import capped
 
@@ -21,6 +21,16 @@ def attention_masks(rows: Rows, t: int, window: int, eta: int) -> dict[int, Publ
     for block in rows.blocks_met(t, window):
         key = (block << rows.tau) + within_block
         masks[block] = Public(((first <= key) & (key <= query)).astype(np.int64), rows.tau, eta, rows.tau)
+    return masks
+
+
+def page_masks(rows: Rows, t: int, window: int, eta: int) -> dict[int, Public]:
+    """Returns the mask over (query, head, key) for each inherited page that block t meets."""
+    first = np.array(rows.first_inherited_seen(t, window))[:, None, None]
+    masks = {}
+    for page in rows.pages_met(t, window):
+        key = page * PAGE_ROWS + np.arange(PAGE_ROWS)
+        masks[page] = Public(((first <= key) & (key < rows.inherited)).astype(np.int64), rows.tau, eta, PAGE_LOG)
     return masks
 
 

@@ -25,11 +25,11 @@ class Scores:
         assert model.logit_fraction_bits is not None
         self.f = model.logit_fraction_bits
         self.decoding = sequence.decoding
-        self.prompt = set(sequence.prompt)
-        self.counts = Counter(sequence.completion[:index])
+        self.prompt = set(sequence.whole_prompt)
+        self.counts = Counter(sequence.answer_before(index))
         self.noise = [0] * model.vocabulary
         if sequence.sampling:
-            self.noise = noise(model, sequence.sampling, sequence.prompt, sequence.source_position(index))
+            self.noise = noise(model, sequence.sampling, sequence.whole_prompt, sequence.source_position(index))
 
     def fix(self, millionths: int) -> int:
         return ((millionths << self.f) + MILLION // 2) // MILLION

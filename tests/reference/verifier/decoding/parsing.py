@@ -17,7 +17,7 @@ OPTIONS = {
 NEUTRAL = Decoding()
 
 
-def read_bounded(reader: Reader, model: Model, sequences: list[Sequence], count: int) -> None:
+def read_bounded(reader: Reader, model: Model, sequences: list[Sequence], count: int, *, in_link: bool) -> None:
     index = -1
     for _ in range(count):
         index = reader.ascending("bounded sequence", index, len(sequences))
@@ -26,7 +26,8 @@ def read_bounded(reader: Reader, model: Model, sequences: list[Sequence], count:
         reader.require(not (sequence.truncation or sequence.listed_rows), "a bounded sequence has other lists")
         decoding = sequence.decoding = read_decoding(reader, model)
         reader.require(decoding.top_k == 0 or sequence.sampling is not None, "a greedy completion has top-k")
-        reader.require(decoding.adjusted or (decoding.top_k > 0 and bool(sequence.masks)), "a sequence needs no bounds")
+        may_have_masks = bool(sequence.masks) or in_link  # they may lie in other links
+        reader.require(decoding.adjusted or (decoding.top_k > 0 and may_have_masks), "a sequence needs no bounds")
         reader.require(not decoding.adjusted or model.logit_fraction_bits in range(25), "the model's logits cannot be adjusted")
         sequence.candidates = [read_candidates(reader, model, sequence, i) for i in range(len(sequence.completion))]
 

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from ..continued.link import LINK_FORMAT, Link, read_link
 from ..outcomes import require
 from ..primitives.field import Felts
 from ..primitives.integers import u32
@@ -25,11 +26,12 @@ class Header:
     value_roots: list[bytes]
     seed_nonce: int
     boundary_values: Felts
+    link: Link | None
 
 
-def read_header(reader: Reader, registration: Registration) -> Header:
+def read_header(reader: Reader, registration: Registration, *, is_link: bool = False) -> Header:
     reader.expect("magic", b"OBKP")
-    reader.expect("format", u32(4 if registration.several_groups else 3))
+    reader.expect("format", u32(LINK_FORMAT if is_link else 4 if registration.several_groups else 3))
     reader.expect("suite", bytes([BLAKE2S_SUITE]))
     mode = reader.u8("mode", 2)
     require(reader.take("model id", 32) == registration.model_id, "the proof is for another model")
@@ -42,13 +44,14 @@ def read_header(reader: Reader, registration: Registration) -> Header:
     output_bytes = reader.data[reader.offset : reader.offset + output_length]
     if output_length > 0:
         with reader.exactly("token lists", output_length):
-            read_token_lists(reader, registration, sequences)
-    check_statement(registration.model, sequences)
+            read_token_lists(reader, registration, sequences, in_link=is_link)
     value_roots = reader.digests("value roots", reader.count("value roots", 2**12))
     seed_nonce = reader.u64("seed nonce")
     boundary_values = reader.felts("boundary values", reader.count("boundary values"))
+    link = read_link(reader, registration, mode, sequences) if is_link else None
+    check_statement(registration.model, sequences)
     require(not (registration.stretched and mode == CHAINED_MODE), "a stretched registration has no mode 0")
-    return Header(mode, ids, sequences, sequence_bytes, output_bytes, value_roots, seed_nonce, boundary_values)
+    return Header(mode, ids, sequences, sequence_bytes, output_bytes, value_roots, seed_nonce, boundary_values, link)
 
 
 def read_sequences(reader: Reader, count: int, ids: list[int]) -> list[Sequence]:

@@ -3,12 +3,16 @@
 from dataclasses import dataclass
 from typing import TypeVar
 
+from ..continued.link import Link, Role
 from ..decoding.bounds import bounds
-from ..primitives.integers import lg
+from ..primitives.integers import ceil_div, lg
 from .model import Model
 from .sequence import Sampling, Sequence, TokenList
 
 T = TypeVar("T")
+
+PAGE_LOG = 9
+PAGE_ROWS = 1 << PAGE_LOG
 
 
 @dataclass(frozen=True)
@@ -53,6 +57,8 @@ class Rows:
     checked_blocks: list[list[CheckedRow]]
     sigma: int  # the variables of the last block's proved rows: tau, unless it is short
     lean: bool  # whether all layers are lean
+    in_link: bool
+    inherited: int  # the rows of the text before these: n in a link, else 0
 
     @property
     def tau(self) -> int:
@@ -74,28 +80,43 @@ class Rows:
     def blocks_met(self, block: int, window: int) -> range:
         return range(min(self.first_seen(block, window)) >> self.tau, block + 1)
 
+    def first_inherited_seen(self, block: int, window: int) -> list[int]:
+        """Returns the first row of the text that each row of a block sees. It sees the inherited rows from there on."""
+        own = range(block << self.tau, (block + 1) << self.tau)
+        return [max(0, self.inherited + i + 1 - window) if window else 0 for i in own]
 
-def lay_out_rows(model: Model, sequences: list[Sequence], *, format_4: bool) -> Rows:
+    def pages_met(self, block: int, window: int) -> range:
+        first = min(self.first_inherited_seen(block, window))
+        return range(first >> PAGE_LOG, ceil_div(self.inherited, PAGE_ROWS)) if first < self.inherited else range(0)
+
+
+def lay_out_rows(model: Model, sequences: list[Sequence], *, format_4: bool, link: Link | None = None) -> Rows:
+    """A link also has the rules of format 4."""
+    n = link.inherited if link else 0
     rows: list[Row] = []
     checked = []
     for sequence in sequences:
         start = len(rows)
-        rows += [Row(token, position, start) for position, token in enumerate(sequence.prompt + sequence.completion[:-1])]
-        checked += checked_rows(model, sequence, start)
-    padding_target = int(model.head_biases.argmax()) if len(model.head_biases) else 0
+        rows += [Row(token, position, start) for position, token in enumerate(sequence.text[n:-1], start=n)]
+        if not (link and link.role is Role.ENDS_WITHIN_PROMPT):
+            checked += checked_rows(model, sequence, start - n)
+    padding = CheckedRow(TokenList(int(model.head_biases.argmax()) if len(model.head_biases) else 0))
     blocks = in_blocks(rows, Row(None, 0, rows[-1].start), min(block_log(len(rows)), 9))
     tau = lg(len(blocks[0]))
     sigma = max(2, lg(len(rows) - ((len(blocks) - 1) << tau)))
-    short = format_4 and sigma < tau and sigma <= 6 and len(rows) <= 4096
+    short = format_4 and not link and sigma < tau and sigma <= 6 and len(rows) <= 4096
     g = max((layer.score_shift for layer in model.layers), default=0)
-    lean = format_4 and len(rows) <= 4096 and model.heads * (len(blocks) << tau) ** 2 >= 1 << max(19, g + 10)
-    checked_blocks = in_blocks(checked, CheckedRow(TokenList(padding_target)), block_log(len(checked)))
-    return Rows(blocks, checked_blocks, sigma if short else tau, lean)
+    padded = len(blocks) << tau
+    lean = format_4 and n + padded <= 4096 and model.heads * padded * (padded + 2 * n) >= 1 << max(19, g + 10)
+    checked_blocks = in_blocks(checked, padding, block_log(len(checked))) if checked else [[padding]]
+    return Rows(blocks, checked_blocks, sigma if short else tau, lean, in_link=link is not None, inherited=n)
 
 
 def checked_rows(model: Model, sequence: Sequence, start: int) -> list[CheckedRow]:
+    """`start` is the row that position 0 would have. It is negative in a link that inherits rows."""
+    prompt = sequence.whole_prompt
     positions = map(sequence.source_position, range(len(sequence.completion)))
-    sources = [Source(start + position, position, sequence.prompt) for position in positions]
+    sources = [Source(start + position, position, prompt) for position in positions]
     rows = []
     if sequence.bounded:
         for i, source in enumerate(sources):

@@ -8,7 +8,7 @@ from ..outcomes import require
 from ..primitives.integers import ceil_div
 from .model import Model
 from .registration import Registration
-from .rows import Rows
+from .rows import PAGE_ROWS, Rows
 
 MAX_PASS_COST = 36
 MAX_SEGMENTS = 2048
@@ -37,7 +37,7 @@ Group = list[Span]
 
 
 def divide(registration: Registration, rows: Rows) -> list[Group]:
-    longest = longest_span(registration.model, rows.proved_count) if registration.several_groups else 1
+    longest = longest_span(registration.model, rows.proved_count, rows.inherited) if registration.several_groups else 1
     groups = []
     for _, segments in groupby(list_segments(registration.roots, rows), key=lambda segment: segment.weight_root):
         runs = groupby(segments, key=lambda segment: segment.kind)
@@ -65,7 +65,8 @@ def passes(blocks: int) -> list[range]:
     return result
 
 
-def longest_span(model: Model, rows: int) -> int:
+def longest_span(model: Model, rows: int, inherited: int) -> int:
+    paged = ceil_div(inherited, PAGE_ROWS) * PAGE_ROWS
     longest = MAX_SPAN_LAYERS
     for layer in model.layers:
         experts = layer.features.experts
@@ -74,6 +75,7 @@ def longest_span(model: Model, rows: int) -> int:
         stored_width = model.inner_width_of(layer) * (experts.count if experts else 1)
         attention_width = model.heads * model.head_width
         values = rows * (model.width + latents + active_width + model.heads * (model.head_width + rows))
+        values += paged * (rows * model.heads + model.key_heads * model.head_width // 4)
         weights = model.width * (4 * attention_width + 3 * stored_width) + latents * (model.width + 3 * attention_width)
         weights += 1 << model.row_log
         longest = min(longest, 2**21 // values, 2**27 // weights, 2**20 // (weights >> model.tile_log))

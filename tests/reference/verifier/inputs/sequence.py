@@ -69,6 +69,26 @@ class Sequence:
     # Only a bounded sequence has these.
     decoding: Decoding = field(default_factory=Decoding)
     candidates: list[dict[int, int]] = field(default_factory=list)  # for each position, its tokens with their logits
+    # Only the own statement of a link has these.
+    inherited: list[int] = field(default_factory=list)  # the ids of the text before `prompt`
+    answer_start: int | None = None  # a
+
+    @property
+    def text(self) -> list[int]:
+        return self.inherited + self.prompt + self.completion
+
+    @property
+    def completion_start(self) -> int:
+        return len(self.inherited) + len(self.prompt)
+
+    @property
+    def whole_prompt(self) -> list[int]:
+        """All ids before the answer, on which noise and penalties depend."""
+        return self.prompt if self.answer_start is None else self.text[: self.answer_start]
+
+    def answer_before(self, index: int) -> list[int]:
+        """Returns the answer so far at a token of the completion, including the part in earlier links."""
+        return self.text[len(self.whole_prompt) : self.completion_start + index]
 
     @property
     def bounded(self) -> bool:
@@ -87,7 +107,7 @@ class Sequence:
         return bool(self.scored_rows) and not (self.noisy or self.masks or self.bounded)
 
     def source_position(self, index: int) -> int:
-        return len(self.prompt) - 1 + index
+        return self.completion_start - 1 + index
 
     def deciding_list(self, index: int) -> TokenList:
         if self.scored_rows_decide:

@@ -1,14 +1,15 @@
-"""Step 4 of a span: its weight claims and column values become one claim on each of its two oracles."""
+"""Step 4 of a span: its weight claims and column values become one claim on each of its oracles."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from ..constraints.items import KAPPA, RHO
+from ..continued.state import batch_columns
 from ..inputs.registration import Registration
 from ..primitives.field import ZERO, Felt, Felts, dot, encode
 from ..primitives.integers import lg, u64
 from ..primitives.multilinear import eq, eq_index, eq_table, extension
-from ..primitives.sumcheck import Sumcheck
+from ..primitives.sumcheck import GrindingRound, Sumcheck
 from ..primitives.transcript import Transcript
 from .bindings import Bindings
 from .parameters import parameters_of
@@ -22,6 +23,36 @@ class OracleClaim:
     row_coefficients: Felts
     kernel: Callable[[Felts], Felt]
     value: Felt
+
+
+@dataclass(frozen=True)
+class TileClaim:
+    """The tiles of an oracle, each evaluated at `point` and multiplied by its coefficient, add up to `value`."""
+
+    root: bytes
+    rows: int
+    coefficients: list[Felt]  # Omega
+    point: Felts
+    value: Felt
+
+    def absorb(self, transcript: Transcript) -> None:
+        transcript.absorb("root", self.root)
+        transcript.absorb("rows", u64(self.rows))
+        transcript.absorb("tiles", encode(self.coefficients))
+        transcript.absorb("tile point", encode(self.point))
+        transcript.absorb("value", encode([self.value]))
+
+    def combine_rows(self, transcript: Transcript, rounds: list[GrindingRound], fold_bits: int) -> OracleClaim:
+        sumcheck = Sumcheck(transcript, "opening/row", "opening/beta", self.value)
+        for sent in rounds:
+            sumcheck.round_with_grinding(sent, fold_bits)
+        xi = sumcheck.point
+        e = len(self.point)
+
+        def kernel(zeta: Felts) -> Felt:
+            return eq(self.point, zeta[:e]) * extension(self.coefficients, zeta[e:] + xi)
+
+        return OracleClaim(eq_table(xi)[: self.rows], kernel, sumcheck.claim)
 
 
 def claim_stack(transcript: Transcript, root: bytes, rows: int, row_log: int, point: Felts, value: Felt) -> OracleClaim:
@@ -43,24 +74,23 @@ def claim_oracles(
     tiles = tile_coefficients(span, bindings, gamma)
     tile_point = bindings.point(KAPPA[: model.tile_inputs_log] + RHO[span.circuit.tau :][: model.tile_outputs_log])
     stack_value = dot(layout.values.places(r), span.final.column_values)
+    weights = TileClaim(group.weight_root, layout.weight_rows, tiles, tile_point, weight_value)
+    states = [
+        TileClaim(state.tree.root, state.rows, *batch_columns(transcript, model, state, span.final.column_values, r))
+        for state in span.states
+    ]
 
-    transcript.absorb("opening", parameters_of(registration).encode(2))
-    transcript.absorb("root", group.weight_root)
-    transcript.absorb("rows", u64(layout.weight_rows))
-    transcript.absorb("tiles", encode(tiles))
-    transcript.absorb("tile point", encode(tile_point))
-    transcript.absorb("value", encode([weight_value]))
+    transcript.absorb("opening", parameters_of(registration).encode(2 + len(states)))
+    weights.absorb(transcript)
     values = claim_stack(transcript, group.value_root, layout.value_rows, model.row_log, r, stack_value)
+    for claim in states:
+        claim.absorb(transcript)
 
-    sumcheck = Sumcheck(transcript, "opening/row", "opening/beta", weight_value)
-    for sent in span.row_rounds:
-        sumcheck.round_with_grinding(sent, registration.security.fold_bits)
-    xi = sumcheck.point
-
-    def weight_kernel(zeta: Felts) -> Felt:
-        return eq(tile_point, zeta[: model.tile_log]) * extension(tiles, zeta[model.tile_log :] + xi)
-
-    return [OracleClaim(eq_table(xi)[: layout.weight_rows], weight_kernel, sumcheck.claim), values]
+    fold_bits = registration.security.fold_bits
+    claims = [weights.combine_rows(transcript, span.row_rounds, fold_bits), values]
+    for claim, rounds in zip(states, span.state_row_rounds, strict=True):
+        claims.append(claim.combine_rows(transcript, rounds, fold_bits))
+    return claims
 
 
 def tile_coefficients(span: SpanProof, bindings: Bindings, gamma: Felts) -> list[Felt]:

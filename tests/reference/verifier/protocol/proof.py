@@ -5,6 +5,9 @@ from dataclasses import dataclass
 from ..constraints.circuit import Circuit
 from ..constraints.expression import Column
 from ..constraints.layout import Layout
+from ..continued.checkpoint import Checkpoint
+from ..continued.link import Link
+from ..continued.state import StateOracle, StateTree, state_oracles
 from ..decoder.build import build_circuit
 from ..inputs.header import Header, read_header
 from ..inputs.ranges import check_ranges
@@ -45,6 +48,12 @@ class SpanProof:
     weight_claims: Felts
     final: FinalMessages
     row_rounds: list[GrindingRound]
+    states: list[StateOracle]
+    state_row_rounds: list[list[GrindingRound]]  # by state
+
+    @property
+    def oracle_names(self) -> list[str]:
+        return ["weight", "value", *(state.tree.name for state in self.states)]
 
 
 @dataclass(frozen=True)
@@ -92,28 +101,41 @@ class Proof:
 
 
 def read_proof(reader: Reader, registration: Registration) -> Proof:
-    model = registration.model
+    """Reads a proof of format 3 or 4."""
     check_ranges(registration)
-    header = read_header(reader, registration)
-    rows = lay_out_rows(model, header.sequences, format_4=registration.several_groups)
+    proof = read_groups(reader, registration, read_header(reader, registration), parent=None)
+    require(reader.remaining == 0, "the proof has trailing bytes")
+    return proof
+
+
+def read_groups(reader: Reader, registration: Registration, header: Header, parent: Checkpoint | None) -> Proof:
+    """Reads what follows a header. In a link, some lengths depend on the size of the parent's state."""
+    model = registration.model
+    rows = lay_out_rows(model, header.sequences, format_4=registration.several_groups, link=header.link)
     groups = divide(registration, rows)
     boundaries = sum(len(group) for group in groups) - 1
     require(len(header.value_roots) == len(groups), "the number of value roots is wrong")
     require(len(header.boundary_values) == 2 * len(rows.blocks) * boundaries, "the number of boundary values is wrong")
 
     parsed = []
-    for group, value_root in zip(groups, header.value_roots, strict=True):
+    for index, (group, value_root) in enumerate(zip(groups, header.value_roots, strict=True)):
         weight_root = group[0][0].weight_root
         require(value_root != weight_root, "a group's values have the root of its weights")
-        spans = [read_span(reader, span, build_circuit(model, rows, span)) for span in group]
-        opening = read_opening(reader, model.row_log, ["weight", "value"] * len(spans))
+        trees = state_trees(header.link, parent, index)
+        spans = [read_span(reader, span, build_circuit(model, rows, span), trees) for span in group]
+        opening = read_opening(reader, model.row_log, [name for span in spans for name in span.oracle_names])
         parsed.append(GroupProof(weight_root, value_root, spans, opening))
-    require(reader.remaining == 0, "the proof has trailing bytes")
     return Proof(header, rows, parsed)
 
 
-def read_span(reader: Reader, segments: Span, circuit: Circuit) -> SpanProof:
+def state_trees(link: Link | None, parent: Checkpoint | None, group: int) -> list[StateTree]:
+    trees = [StateTree("own state", link.state_roots[group], link.rows)] if link else []
+    return trees + ([StateTree("parent state", parent.state_roots[group], len(parent.ids))] if parent else [])
+
+
+def read_span(reader: Reader, segments: Span, circuit: Circuit, trees: list[StateTree]) -> SpanProof:
     layout = Layout(circuit)
+    states = state_oracles(circuit, trees)
     return SpanProof(
         segments,
         circuit,
@@ -125,6 +147,8 @@ def read_span(reader: Reader, segments: Span, circuit: Circuit) -> SpanProof:
         weight_claims=reader.felts("weight claims", len(circuit.matrices)),
         final=read_final_messages(reader, circuit.columns, layout.value_rows),
         row_rounds=read_grinding_rounds(reader, "row round", lg(layout.weight_rows)),
+        states=states,
+        state_row_rounds=[read_grinding_rounds(reader, f"{state.tree.name} row round", lg(state.rows)) for state in states],
     )
 
 

@@ -1,8 +1,7 @@
 """Checks the opened symbols against their roots, and follows them through the folds."""
 
-from itertools import accumulate
-
-import numpy as np
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
 
 from ..outcomes import require
 from ..primitives.code import Code
@@ -27,31 +26,41 @@ def open_separate_tree(oracle: OpenedOracle, root: bytes, rows: int, positions: 
     return symbols
 
 
+@dataclass(frozen=True)
+class JointTree:
+    root: bytes
+    multiproof: list[bytes]
+    parts: list[Array]  # each indexed by [query, row]
+
+
 def open_joint_trees(group: GroupProof, positions: list[int], depth: int) -> list[Array]:
     """Returns each oracle's committed symbols, indexed by [query, row]."""
+    # Trees go by name and not by root, because a link's own state may have the root of its parent's.
+    trees: dict[str, JointTree] = {}
+    oracles = iter(group.opening.oracles)
 
-    def root(parts: list[Array], multiproof: list[bytes]) -> bytes:
-        leaves = {position: joint_leaf_hash(part[i] for part in parts) for i, position in enumerate(positions)}
-        return multiproof_root(leaves, depth, multiproof)
+    def open_next(name: str, root: bytes, rows_by_part: list[int]) -> Array:
+        oracle = next(oracles)
+        require(name not in trees or not oracle.multiproof, "an oracle has a multiproof of its own")
+        tree = trees.setdefault(name, JointTree(root, oracle.multiproof, []))
+        opened = by_query(oracle, len(positions), sum(rows_by_part))
+        tree.parts.extend(opened[:, start:end] for start, end in pairwise(accumulate(rows_by_part, initial=0)))
+        return opened
 
-    oracles = group.opening.oracles
     symbols: list[Array] = []
-    weight_parts: list[Array] = []
-    value_parts: list[Array] = []
-    for span, sent_weights, sent_values in zip(group.spans, oracles[::2], oracles[1::2], strict=True):
+    for span in group.spans:
         if span.segments[0].later_pass:
-            require(len(sent_weights.symbols) == 0, "a later pass opens its layer's weights again")
-            weights = weight_parts[-1]
+            # It must send no symbols, and reads those of its layer's first pass.
+            open_next("weights", group.weight_root, [])
+            symbols.append(trees["weights"].parts[-1])
         else:
-            weights = by_query(sent_weights, len(positions), span.layout.weight_rows)
-            weight_parts += np.split(weights, list(accumulate(span.circuit.weight_rows_by_segment[:-1])), axis=1)
-        values = by_query(sent_values, len(positions), span.layout.value_rows)
-        value_parts.append(values)
-        symbols += [weights, values]
+            symbols.append(open_next("weights", group.weight_root, span.circuit.weight_rows_by_segment))
+        symbols.append(open_next("values", group.value_root, [span.layout.value_rows]))
+        symbols += [open_next(s.tree.name, s.tree.root, [s.rows_per_layer] * len(s.layers)) for s in span.states]
 
-    require(root(weight_parts, oracles[0].multiproof) == group.weight_root, "the opened weights are not the registered ones")
-    require(root(value_parts, oracles[1].multiproof) == group.value_root, "the opened values are not the committed ones")
-    require(not any(oracle.multiproof for oracle in oracles[2:]), "an oracle has a multiproof of its own")
+    for name, tree in trees.items():
+        leaves = {position: joint_leaf_hash(part[i] for part in tree.parts) for i, position in enumerate(positions)}
+        require(multiproof_root(leaves, depth, tree.multiproof) == tree.root, f"the opening misses the root of the {name}")
     return symbols
 
 

@@ -37,8 +37,10 @@ def check_security_level(registration: Registration, proof: Proof) -> float:
         degree = max(span.layout.rho_length, len(span.circuit.products), span.circuit.final_items)
         levels += [lookups, 128 if registration.stretched else FIELD_BITS - log2(degree)]
 
-    segments = sum(len(span.segments) for span in proof.spans)
-    bad_thetas = word_length + 5 if registration.stretched else (word_length + 1) * lg(2 * segments)
+    oracles = 2 * sum(len(span.segments) for span in proof.spans)
+    if proof.header.link:
+        oracles += 2 * len(registration.model.layers)
+    bad_thetas = word_length + 5 if registration.stretched else (word_length + 1) * lg(oracles)
     levels.append(FIELD_BITS - log2(bad_thetas) + security.fold_bits)
 
     level = min(levels)

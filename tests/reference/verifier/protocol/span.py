@@ -24,7 +24,7 @@ class Boundary:
 def check_span(
     fork: Transcript, registration: Registration, group: GroupProof, span: SpanProof, boundaries: dict[int, Boundary]
 ) -> list[OracleClaim]:
-    """Returns the claims on weights and values, which the group's opening must still prove."""
+    """Returns the claims on weights, values and any states, which the group's opening must still prove."""
     incoming = boundaries[span.segments[0].index - 1]
     outgoing = boundaries[span.segments[-1].index]
     bindings = Bindings(

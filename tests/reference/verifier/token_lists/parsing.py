@@ -13,7 +13,7 @@ RUNS_FORMAT = 3
 DECODING_FORMAT = 4
 
 
-def read_token_lists(reader: Reader, registration: Registration, sequences: list[Sequence]) -> None:
+def read_token_lists(reader: Reader, registration: Registration, sequences: list[Sequence], *, in_link: bool) -> None:
     model = registration.model
     values = reader.remaining // 8
     reader.require(model.logit_fraction_bits is not None, "the model cannot have token lists")
@@ -32,7 +32,7 @@ def read_token_lists(reader: Reader, registration: Registration, sequences: list
         masked = reader.count("masked sequences")
         reader.u32("unused word", 0)
     read_masks(reader, model, sequences, masked, with_runs=number != MASKS_FORMAT)
-    read_bounded(reader, model, sequences, bounded)
+    read_bounded(reader, model, sequences, bounded, in_link=in_link)
     reader.require(listed + masked + bounded > 0, "the lists cover no sequence")
     reader.require(number == earliest_format(sequences, number, values), "the lists are not in their earliest format")
     generated = sum(len(sequence.completion) for sequence in sequences)

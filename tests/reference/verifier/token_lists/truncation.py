@@ -22,6 +22,6 @@ def check_truncation(model: Model, sequence: Sequence) -> None:
 
         totals = list(accumulate(decay(d[candidates[0]] - d[j], scale) for j in candidates))
         too_few = sum(total * 10**6 < sequence.truncation.top_p_millionths * totals[-1] for total in totals)
-        added = noise(model, sequence.sampling, sequence.prompt, sequence.source_position(index))
+        added = noise(model, sequence.sampling, sequence.whole_prompt, sequence.source_position(index))
         sums = {j: d[j] + added[j] for j in sorted(candidates[: too_few + 1])}
         require(served == max(sums, key=sums.__getitem__), "a token is not the one that top-k, top-p and the seed give")

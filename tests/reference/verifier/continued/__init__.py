@@ -1,0 +1,1 @@
+"""Proof format 5, with its links, checkpoints and chains: docs/specification/continued.md."""
