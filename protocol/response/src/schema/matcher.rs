@@ -83,7 +83,7 @@ struct ReplyMatcher {
     /// The number of tokens that led to `stage`.
     tokens: usize,
     mask: TokenMask,
-    budget: Budget,
+    budget: Option<Budget>,
 }
 
 impl ReplyMatcher {
@@ -117,7 +117,7 @@ impl ReplyMatcher {
             reasoning_masks: BTreeMap::new(),
             tokens: 0,
             mask: TokenMask::default(),
-            budget: Budget::new(constraint.has_long_masks),
+            budget: (!constraint.is_unlimited).then(|| Budget::new(constraint.has_long_masks)),
         };
         matcher.update_mask()?;
         Ok(matcher)
@@ -238,7 +238,7 @@ impl ReplyMatcher {
                 self.reasoning_mask(block, matched)?
             }
         };
-        self.budget.spend(&self.mask)
+        (self.budget.as_mut()).map_or(Ok(()), |budget| budget.spend(&self.mask))
     }
 
     /// Reasoning is free, except where one token could both close it and begin the answer.

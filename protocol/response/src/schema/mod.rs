@@ -63,6 +63,9 @@ pub struct Constraint {
     /// Whether the masks may exceed the limits of verifiers before release 0.2.2.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_long_masks: bool,
+    /// Whether the masks have no limit at all. The log does not store this.
+    #[serde(skip)]
+    is_unlimited: bool,
 }
 
 impl Constraint {
@@ -124,7 +127,17 @@ impl Constraint {
             calls: None,
             has_grammar_1: false,
             has_long_masks: false,
+            is_unlimited: false,
         }
+    }
+
+    /// Lets the answer have any number of masks, as in a continued proof, whose limits bound only
+    /// each link. No mask changes. Grammar 1 keeps its own limit.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn without_mask_limit(mut self) -> Self {
+        self.is_unlimited = true;
+        self
     }
 
     /// Lets the answer have as many masks as a verifier of release 0.2.2 accepts. No mask changes.
