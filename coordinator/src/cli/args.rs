@@ -548,6 +548,9 @@ pub struct ProveArgs {
     /// Options for served completions and log-probabilities.
     #[command(flatten)]
     pub served: crate::cli::proving::given_completions::ServedArgs,
+    /// Options of continued proofs.
+    #[command(flatten)]
+    pub continuing: crate::cli::proving::continuing::ContinueArgs,
     /// Token ids instead of a text or prompt, for example 101,7592,102.
     #[arg(long, value_delimiter = ',')]
     pub ids: Option<Vec<u32>>,
@@ -654,8 +657,10 @@ pub struct GenerateArgs {
 /// Arguments of `verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// Proof file, or with `--batch` a folder that `score` wrote.
-    pub proof: PathBuf,
+    /// Proof file, or with `--batch` a folder that `score` wrote. Put the proofs that it continues before
+    /// it, oldest first. The verdict and all requirements concern only the last one.
+    #[arg(value_name = "PROOF", required = true)]
+    pub proofs: Vec<PathBuf>,
     /// The model that the proof must be for: a registered name or folder, a `registered.obr` file,
     /// or a preset or id that `model list` shows as known. None of these needs the weights. Any
     /// other preset or hf:OWNER/NAME is downloaded and registered on first use.
@@ -766,15 +771,30 @@ pub struct VerifyArgs {
     /// Options that require a seed that `serve` derived from your nonce.
     #[command(flatten)]
     pub derived_seed: crate::cli::proving::derived_seed::DerivedSeedArgs,
+    /// Options that read and store checkpoints.
+    #[command(flatten)]
+    pub checkpoints: crate::cli::proving::ancestors::CheckpointArgs,
     /// Options that fail on warnings.
     #[command(flatten)]
     pub warnings: crate::cli::proving::strict::StrictArgs,
 }
 
+impl VerifyArgs {
+    /// Returns the proof that the verdict is about.
+    pub fn proof(&self) -> &std::path::Path {
+        self.proofs.last().map_or("".as_ref(), PathBuf::as_path)
+    }
+
+    /// Returns the proofs that are verified only as parents.
+    pub fn earlier_proofs(&self) -> &[PathBuf] {
+        self.proofs.split_last().map_or(&[], |(_, earlier)| earlier)
+    }
+}
+
 /// Arguments of `inspect`.
 #[derive(Debug, Args)]
 pub struct InspectArgs {
-    /// Proof file.
+    /// Proof file, or a checkpoint that `verify` stored.
     pub proof: PathBuf,
     /// Registered name or folder of the model [default: the registered model with the proof's model
     /// id].

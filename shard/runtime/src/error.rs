@@ -313,6 +313,11 @@ pub enum Rejection {
     /// This sequence, counted from 0, was not chosen from the masks of the expected constraint.
     #[error("the proof is valid, but sequence {0} was not generated under the constraint given")]
     Constraint(usize),
+    /// A proof that was given as a parent has no checkpoint.
+    #[error(
+        "this is not a continued proof, so no other proof starts from it: verify it on its own"
+    )]
+    NotContinued,
 }
 
 /// An expectation that a `Verifier` cannot check. It says nothing about the

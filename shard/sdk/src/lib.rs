@@ -19,6 +19,7 @@
 //!   Both are shortcuts for a [`Prover`], which has all the options of the command line.
 //! - [`Cluster::submit`] starts a job that outlives this process, and [`Cluster::fetch`] gets its
 //!   proof.
+//! - [`ProveOptions::parent`] continues an earlier proof, so that a step costs only its new tokens.
 //! - [`Model::score`] measures completions that another engine served, so that they can be proved.
 //! - [`Verifier`] checks a proof, its texts and its security.
 //! - [`verify_response`] checks a whole response of `obelysk serve`.

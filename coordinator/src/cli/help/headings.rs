@@ -38,6 +38,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             INPUT,
             GENERATION,
             ("Served answers", "completion-ids completion logprobs"),
+            ("Continued proofs", "continuable continue link-tokens"),
             DEVICE,
             CLUSTER,
         ],
@@ -54,6 +55,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "API requests and responses",
                 "prompt-from response extra-proof sent-at unfinished log-key default-sampling",
             ),
+            ("Continued proofs", "checkpoint save-checkpoint"),
             ("Warnings", "strict allow"),
             (
                 "Expected decoding",

@@ -1,5 +1,6 @@
 //! Implements `obelysk compress`, which replaces a proof with a small proof that it is valid.
 
+use super::continuing::is_same_file;
 use super::verify::MAX_PROOF_BYTES;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, read_bounded};
@@ -7,6 +8,7 @@ use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::model::register;
 use clap::Args;
 use obelysk_node::usage;
+use obelysk_runtime::compression::refuse_continued;
 use obelysk_sdk::{CompressOptions, DeviceChoice};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -65,9 +67,9 @@ pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
         }
     };
     let proof = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
+    refuse_continued(&proof)?;
     check_writable(&args.out)?;
-    let is_original = |path: PathBuf| args.proof.canonicalize().is_ok_and(|proof| proof == path);
-    if args.out.canonicalize().is_ok_and(is_original) {
+    if is_same_file(&args.out, &args.proof) {
         return Err(Failure::input(
             "--out names the original proof, which cannot be recovered from the compressed one: choose another file",
         ));

@@ -3,20 +3,22 @@
 //! segments, and one *aggregated opening*.
 
 use super::decoding::DecodingReport;
-use super::hidden_text;
 use super::texts::sampling_params;
 use super::verify::{MAX_PROOF_BYTES, model_of_proof};
+use super::{hidden_text, inspect_chain};
 use crate::cli::args::InspectArgs;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::{Home, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::earlier_formats;
 use obelysk_gates::compressed::{CompressedProof, is_compressed, skip_to_header};
+use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::lists::{self, SequenceLists};
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::bytes::{BytesError, Reader};
+use obelysk_protocol::verifier::continued::is_continued;
 use obelysk_protocol::verifier::groups::{Group, ProofLayout, span_circuit};
 use obelysk_protocol::verifier::joint::read_compact_segment;
 use obelysk_protocol::verifier::opening::{CombinedProof, read_masked_all};
@@ -27,6 +29,8 @@ use obelysk_protocol::verifier::registered::Registered;
 use serde::Serialize;
 use serde_json::json;
 
+/// The first bytes of a checkpoint's file.
+const CHECKPOINT_MAGIC: &[u8] = b"OBKK";
 /// The name of the format that new models have.
 pub const LAYER_GROUPS: &str = "layer groups";
 
@@ -168,6 +172,12 @@ fn list_sizes(all_lists: &[SequenceLists]) -> Vec<ListSizes> {
 /// Runs `inspect`.
 pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     let bytes = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
+    if is_continued(&bytes) {
+        return inspect_chain::print_chain(out, home, args, &bytes);
+    }
+    if bytes.starts_with(CHECKPOINT_MAGIC) {
+        return inspect_chain::print_checkpoint(out, home, args, &bytes);
+    }
     let invalid =
         |e: &dyn std::fmt::Display| Failure::input(format!("{}: {e}", args.proof.display()));
     let compressed = is_compressed(&bytes).then(|| CompressedProof::read(&bytes));
@@ -178,18 +188,7 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     let mut reader = Reader::new(skip_to_header(&bytes));
     let header = Header::read(&mut reader).map_err(|e| invalid(&e))?;
     let header_bytes = bytes.len() - reader.remaining();
-    let model = match &args.model {
-        Some(model) => Some(model_of_proof(&home.open(model)?, &bytes)),
-        None => home.by_id(&header.model_id),
-    };
-    if let Some(model) = model.as_ref().filter(|model| model.id != header.model_id) {
-        let message = format!(
-            "the proof is for model {}, not for {}",
-            hex(&header.model_id),
-            hex(&model.id)
-        );
-        return Err(Failure::input(message));
-    }
+    let model = open_model(home, args, &header.model_id, &bytes)?;
     let parts = Parts::of(&header);
     let groups = model
         .as_ref()
@@ -223,11 +222,7 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
         "proof_bytes": bytes.len(), "header_bytes": header_bytes, "segments": segments,
         "joint_opening_bytes": aggregated_opening_bytes, "groups": layer_groups, "verified": false,
     }));
-    out.heading(&format!(
-        "{} ({}), not verified",
-        args.proof.display(),
-        format_size(bytes.len() as u64)
-    ));
+    print_heading(out, args, &bytes);
     out.field("model id", hex(&header.model_id));
     out.field("format", &parts.format);
     out.field("hash suite", suite_name(header.suite));
@@ -288,6 +283,37 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Returns the model with this id, if it is registered here. Fails if `--model` names another.
+pub fn open_model(
+    home: &Home,
+    args: &InspectArgs,
+    id: &Digest,
+    bytes: &[u8],
+) -> Result<Option<ModelFolder>, Failure> {
+    let model = match &args.model {
+        Some(model) => Some(model_of_proof(&home.open(model)?, bytes)),
+        None => home.by_id(id),
+    };
+    if let Some(model) = model.as_ref().filter(|model| model.id != *id) {
+        let message = format!(
+            "the proof is for model {}, not for {}",
+            hex(id),
+            hex(&model.id)
+        );
+        return Err(Failure::input(message));
+    }
+    Ok(model)
+}
+
+/// Prints the file's name and size.
+pub fn print_heading(out: &Out, args: &InspectArgs, bytes: &[u8]) {
+    out.heading(&format!(
+        "{} ({}), not verified",
+        args.proof.display(),
+        format_size(bytes.len() as u64)
+    ));
 }
 
 fn print_groups(out: &Out, header: &Header, parts: &Parts, groups: &[GroupSizes]) {

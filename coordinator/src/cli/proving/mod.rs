@@ -1,7 +1,9 @@
 //! Implements `prove`, `verify`, `compress`, `inspect`, `score`, `generate` and `tokenize`.
 
+pub mod ancestors;
 pub mod batch;
 pub mod compress;
+pub mod continuing;
 pub mod decoding;
 pub mod derived_seed;
 pub mod expectations;
@@ -9,6 +11,7 @@ pub mod generate;
 pub mod given_completions;
 pub mod hidden_text;
 pub mod inspect;
+pub mod inspect_chain;
 pub mod prompts;
 pub mod proof_report;
 pub mod prove;

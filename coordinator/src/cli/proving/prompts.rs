@@ -240,6 +240,8 @@ pub enum ProofScope {
     OneProof,
     /// Each sequence must fit into a proof of its own, so that an audit can prove any of them.
     ProofPerPrompt,
+    /// The only sequence must fit into a continued proof.
+    Chain,
 }
 
 /// Reads the prompts, and reports the lines of a batch that are skipped.
@@ -288,7 +290,9 @@ pub fn usable_prompts(
             "no line of the batch can be used; correct the lines named above",
         ));
     }
-    if !has_proof_per_prompt {
+    if scope == ProofScope::Chain {
+        generate::require_one_chain(&parsed.prompts[0].prompt)?;
+    } else if !has_proof_per_prompt {
         generate::require_one_proof(model, parsed.prompts.iter().map(|line| &line.prompt))?;
     }
     Ok(parsed)

@@ -1,6 +1,7 @@
 //! Prints the result of `prove`: what a new proof or a detached job states, what it cost, and which
 //! command comes next.
 
+use super::continuing::{self, Earlier};
 use super::expectations::sampling_flags;
 use super::prompts::Prompts;
 use super::score_report::ScoredSequences;
@@ -23,6 +24,8 @@ pub struct ProofReport<'a> {
     pub inference: Inference,
     /// The cost on Starknet, if the proof is meant for a contract.
     pub chain_cost: Option<JobCost>,
+    /// The file that the proof continues.
+    pub earlier: Option<Earlier>,
 }
 
 impl ProofReport<'_> {
@@ -44,6 +47,9 @@ impl ProofReport<'_> {
             "peak_memory_bytes": proof.peak_memory_bytes(),
             "times_multiplied": proof.times_multiplied(),
             "classification": proof.classification(), "warnings": warnings,
+            "checkpoint": proof.checkpoint().map(|checkpoint| hex(checkpoint.id())),
+            "inherited_tokens": proof.inherited_tokens(), "new_tokens": proof.new_tokens(),
+            "links": proof.links(), "why_not_inherited": proof.why_not_inherited(),
         })));
         scored.print(out, model.text_decoder());
         if let Some(result) = proof.classification() {
@@ -59,15 +65,19 @@ impl ProofReport<'_> {
                 ),
             );
         }
+        let earlier = self.earlier.as_ref();
+        continuing::print(out, proof, earlier);
         print_details(out, proof);
         if let Some(left) = model.proofs_left() {
             out.field("proofs left", left);
         }
         let name = name_for_verify(home, model, &self.args.model);
         let constraint = self.args.completions.constraint.flags();
+        let before = earlier.map_or("", |earlier| earlier.verify_args(proof));
+        let files = format!("{before}{}", path.display());
         out.field(
             "check it",
-            verify_command(path, &name, scored) + &constraint,
+            verify_command(files.as_ref(), &name, scored) + &constraint,
         );
         verify::print_warnings(out, &warnings);
     }

@@ -2,9 +2,9 @@
 //! cluster. All three give the same bytes.
 
 use super::given_completions::given_completion;
-use super::hidden_text;
 use super::prompts::{PromptSource, Prompts, ProofScope, usable_prompts};
 use super::proof_report::ProofReport;
+use super::{continuing, hidden_text};
 use crate::cli::args::ProveArgs;
 use crate::cli::common::device;
 use crate::cli::common::exit::Failure;
@@ -27,7 +27,9 @@ pub const CLIENT_NAME: &str = "obelysk prove";
 /// Runs `prove`.
 pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     check_detach(args)?;
-    let mut options = options(args.mode)?.priority(args.priority);
+    let earlier = continuing::read_earlier(args)?;
+    let options = options(args.mode)?.priority(args.priority);
+    let mut options = continuing::extend_options(options, &args.continuing, earlier.as_ref());
     if let Some(parts) = hidden_text::hidden_parts(&args.hide) {
         options = options.hide(parts);
     }
@@ -52,6 +54,7 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         lines,
         inference,
         chain_cost,
+        earlier,
     };
     if let Some(path) = &args.out {
         note_if_unrepeatable(out, &model, &report.inference, args);
@@ -172,9 +175,15 @@ fn infer(
         return Err(RequestError::NotAnEncoder.into());
     }
     let source = PromptSource::try_from(args)?;
-    let lines = usable_prompts(out, model.folder(), &source, ProofScope::OneProof)?;
+    let is_continued = args.continuing.is_given();
+    let scope = if is_continued {
+        ProofScope::Chain
+    } else {
+        ProofScope::OneProof
+    };
+    let lines = usable_prompts(out, model.folder(), &source, scope)?;
     if lines.prompts.iter().all(|line| line.completion.is_none()) {
-        let request = lines.request(&source);
+        let request = lines.request(&source).long_answer(is_continued);
         return Ok((lines, prover.generate(model, &request)?));
     }
     prover.check_scoring(model, args.served.logprobs.is_some())?;

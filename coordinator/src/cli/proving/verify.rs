@@ -4,6 +4,7 @@
 //! The verdict comes from the SDK's [`Verifier`]. Other commands that report
 //! a verdict use the helpers in this module.
 
+use super::ancestors::Ancestors;
 use super::expectations::{self, explain_rejection};
 use super::ranking::{Ranking, check_candidates};
 use super::score_report::ScoredSequences;
@@ -31,30 +32,33 @@ pub const MAX_PROOF_BYTES: u64 = 1 << 30;
 
 /// Runs `verify`.
 pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
-    if args.proof.is_dir() {
+    if args.proof().is_dir() {
         return Err(Failure::input(format!(
             "cannot read {}: it is a folder; if `score` wrote it, give its questions with --batch",
-            args.proof.display()
+            args.proof().display()
         )));
     }
-    let proof_bytes = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
+    let proof_bytes = read_bounded(args.proof(), MAX_PROOF_BYTES)?;
+    let mut ancestors = Ancestors::read(args)?;
     let model = open_model(out, home, args, &proof_bytes)?;
     // Warnings about the model and the prompt that the proof is compared with.
     let mut caveats = Warnings::default();
     caveats.add_all(WarningCode::EARLIER_REGISTRATION, model.warning());
-    if let Some(response) = &args.exchange.response {
+    ancestors.verify_earlier(&model)?;
+    ancestors.add_proof(&proof_bytes);
+    if args.exchange.response.is_some() {
         return verify_response::run(
             out,
             home,
             args,
-            response,
+            ancestors,
             model.folder(),
             proof_bytes,
             &caveats,
         );
     }
-    let verifier = build_verifier(&model, args, &proof_bytes, &mut caveats)?;
-    verify_and_print(out, args, &verifier, &proof_bytes, caveats)
+    let verifier = build_verifier(&model, args, &ancestors, &proof_bytes, &mut caveats)?;
+    verify_and_print(out, args, &ancestors, &verifier, &proof_bytes, caveats)
 }
 
 /// Returns a verifier with the expectations of the arguments, and of the request in
@@ -62,14 +66,15 @@ pub fn run(out: &Out, home: &Home, args: &VerifyArgs) -> Result<(), Failure> {
 fn build_verifier<'a>(
     model: &'a Model,
     args: &VerifyArgs,
+    ancestors: &Ancestors<'_>,
     proof: &[u8],
     caveats: &mut Warnings,
 ) -> Result<Verifier<'a>, Failure> {
     let Some(file) = &args.prompt_from else {
-        return expectations::build_verifier(model, args);
+        return Ok(ancestors.offer_to(expectations::build_verifier(model, args)?));
     };
     let request = request_prompt::read(model.folder(), file)?;
-    let verifier = expectations::build_verifier(model, args)?;
+    let verifier = ancestors.offer_to(expectations::build_verifier(model, args)?);
     caveats.append(&request.warnings);
     // An earlier release may have rendered the request as another prompt.
     for (dialect, ids) in request.earlier_ids {
@@ -85,6 +90,7 @@ fn build_verifier<'a>(
 fn verify_and_print(
     out: &Out,
     args: &VerifyArgs,
+    ancestors: &Ancestors<'_>,
     verifier: &Verifier<'_>,
     proof_bytes: &[u8],
     mut caveats: Warnings,
@@ -95,7 +101,7 @@ fn verify_and_print(
     let notes = verification.coded_notes();
     notes.iter().for_each(|note| out.note(note));
     let started = Instant::now();
-    let outcome = verification.run().map_err(explain_rejection);
+    let outcome = (ancestors.check()).and_then(|()| verification.run().map_err(explain_rejection));
     let seconds = started.elapsed().as_secs_f64();
     let outcome = outcome.and_then(|verdict| {
         // With `--seed-key`, check that the server derived the sampling seed from the user's nonce.
@@ -126,6 +132,10 @@ fn verify_and_print(
         Ok(verdict)
     });
     let verdict = outcome.as_ref().ok();
+    let checkpoint = verdict.and_then(Verdict::checkpoint);
+    if verdict.is_some() {
+        ancestors.save(checkpoint)?;
+    }
     let statement = verdict.map(Verdict::accepted);
     // An accepted proof names the key that was derived or trusted.
     let key = verdict.and_then(|_| CompressedProof::read(proof_bytes).ok());
@@ -138,7 +148,11 @@ fn verify_and_print(
         "proof_bytes": proof_bytes.len(),
         "model_id": hex(&model.id),
         "hidden": model.registered.epoch.is_some(),
-        "mode": Header::read(&mut Reader::new(skip_to_header(proof_bytes))).ok().map(|header| header.mode),
+        "mode": Header::read(&mut Reader::new(skip_to_header(proof_bytes))).ok().map(|header| header.mode).or(statement.map(|statement| statement.mode as u8)),
+        "checkpoint": checkpoint.map(|checkpoint| hex(checkpoint.id())),
+        "inherited_tokens": verdict.map(Verdict::inherited_tokens),
+        "trusted_checkpoints": verdict.map(|_| ancestors.trusted_json()),
+        "needed_checkpoint": ancestors.missing(),
         "reason": outcome.as_ref().err().map(ToString::to_string),
         "warnings": all_warnings.texts(),
         "warning_codes": all_warnings.codes(),
@@ -170,6 +184,7 @@ fn verify_and_print(
                 out.field("key", format_args!("{key}, {source}"));
             }
             print_statement(out, model, decoder, &verdict, proof_bytes.len(), seconds);
+            ancestors.print(out, verdict.checkpoint(), verdict.inherited_tokens());
             print_warnings(out, &proved_warnings);
             ranking.print(out);
             print_warnings(out, &caveats);

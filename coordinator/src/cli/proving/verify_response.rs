@@ -1,6 +1,8 @@
 //! `obelysk verify --response`: verifies a whole API response against its request.
 
+use super::ancestors::Ancestors;
 use super::batch::read_text;
+use super::expectations::explain_rejection;
 use super::verify::{MAX_PROOF_BYTES, model_of_proof, print_warnings};
 use crate::cli::args::VerifyArgs;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
@@ -8,9 +10,10 @@ use crate::cli::common::home::{Home, read_bounded};
 use crate::cli::common::output::{Out, hex};
 use clap::Args;
 use obelysk_node::ModelFolder;
+use obelysk_protocol::verifier;
 use obelysk_sdk::{
-    DefaultSampling, LogKey, Rejection, ResponseError, ResponseOptions, ResponseVerifier,
-    VerifiedResponse, Warnings,
+    Checkpoint, DefaultSampling, LogKey, Rejection, ResponseError, ResponseOptions,
+    ResponseVerifier, VerifiedResponse, Warnings,
 };
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -71,30 +74,30 @@ pub struct ResponseArgs {
     pub default_sampling: Option<DefaultSampling>,
 }
 
-/// Verifies the response in a file. `caveats` are warnings about the choice of `given_model`.
+/// Verifies the response of `--response`. `caveats` are warnings about the choice of `given_model`.
 pub fn run(
     out: &Out,
     home: &Home,
     args: &VerifyArgs,
-    response: &Path,
+    mut ancestors: Ancestors<'_>,
     given_model: &ModelFolder,
     proof: Vec<u8>,
     caveats: &Warnings,
 ) -> Result<(), Failure> {
-    let request = args.prompt_from.as_deref();
-    let request = request.ok_or_else(|| Failure::input("--response needs --prompt-from"))?;
+    let (Some(request), Some(response)) = (&args.prompt_from, &args.exchange.response) else {
+        return Err(Failure::input("--response needs --prompt-from"));
+    };
     let model = model_of_proof(given_model, &proof);
     if let Some(expected) = args
         .model_id
         .filter(|id| ![given_model.id, model.id].contains(id))
     {
         let found = given_model.id;
-        return reject(
-            out,
-            &model,
-            Rejection::ModelId { found, expected }.into(),
-            caveats,
-        );
+        let reason = Rejection::ModelId { found, expected }.into();
+        return reject(out, &model, reason, caveats, None);
+    }
+    if let Err(reason) = ancestors.check() {
+        return reject(out, &model, reason, caveats, ancestors.missing());
     }
     let mut options = ResponseOptions::default();
     options.tolerance = args.tolerance.unwrap_or_default();
@@ -112,12 +115,20 @@ pub fn run(
         .registration(model.registered.write())
         .proof(proof);
     for file in &args.exchange.extra_proof {
-        verifier = verifier.proof(read_bounded(file, MAX_PROOF_BYTES)?);
+        let proof = read_bounded(file, MAX_PROOF_BYTES)?;
+        ancestors.add_proof(&proof);
+        verifier = verifier.proof(proof);
     }
-    let mut verified = match verifier.verify(read_text(request)?, read_body(response)?) {
+    let mut checkpoints: Vec<_> = ancestors.checkpoints().cloned().collect();
+    let outcome = verifier.verify_from(read_text(request)?, read_body(response)?, &mut checkpoints);
+    let mut verified = match outcome {
         Ok(verified) => verified,
         Err(ResponseError::Rejected(reason)) => {
-            return reject(out, &model, reason.into(), &Warnings::default());
+            return reject(out, &model, reason.into(), &Warnings::default(), None);
+        }
+        Err(ResponseError::NeedsCheckpoint(id)) => {
+            let reason = explain_rejection(verifier::Rejection::NeedsCheckpoint(id).into());
+            return reject(out, &model, reason, &Warnings::default(), Some(hex(&id)));
         }
         Err(error) => return Err(error.into()),
     };
@@ -127,11 +138,20 @@ pub fn run(
     }
     warnings.append(caveats);
     if let Err(refused) = args.warnings.policy().check(&warnings) {
-        return reject(out, &model, refused.into(), &warnings);
+        return reject(out, &model, refused.into(), &warnings, None);
     }
     verified.warnings = warnings.to_vec();
     verified.warning_codes = warnings.codes().to_vec();
-    print(out, &verified, &options);
+    // Of several choices, the first is the one that a client usually continues.
+    let first_id = verified
+        .choices
+        .first()
+        .and_then(|it| it.checkpoint.as_ref());
+    let checkpoint = checkpoints
+        .iter()
+        .find(|it| Some(&hex(it.id())) == first_id);
+    ancestors.save(checkpoint)?;
+    print(out, &verified, &options, &ancestors, checkpoint);
     Ok(())
 }
 
@@ -158,10 +178,12 @@ fn reject(
     model: &ModelFolder,
     reason: anyhow::Error,
     warnings: &Warnings,
+    needed_checkpoint: Option<String>,
 ) -> Result<(), Failure> {
     out.json(&json!({
         "accepted": false, "model_id": hex(&model.id), "reason": reason.to_string(),
         "warnings": warnings.texts(), "warning_codes": warnings.codes(),
+        "needed_checkpoint": needed_checkpoint,
     }));
     out.verdict(false, "rejected", format_args!(": {reason}"));
     Err(reason).code(Code::Rejected)
@@ -188,8 +210,18 @@ fn qualifications(verified: &VerifiedResponse, options: &ResponseOptions) -> Vec
     parts
 }
 
-fn print(out: &Out, verified: &VerifiedResponse, options: &ResponseOptions) {
+fn print(
+    out: &Out,
+    verified: &VerifiedResponse,
+    options: &ResponseOptions,
+    ancestors: &Ancestors<'_>,
+    checkpoint: Option<&Checkpoint>,
+) {
+    let inherited_tokens = verified.choices.first().map_or(0, |it| it.inherited_tokens);
     let mut result = json!(verified);
+    result["checkpoint"] = json!(checkpoint.map(|it| hex(it.id())));
+    result["inherited_tokens"] = json!(inherited_tokens);
+    result["trusted_checkpoints"] = ancestors.trusted_json();
     result["accepted"] = json!(true);
     result["reason"] = json!(null);
     out.json(&result);
@@ -211,6 +243,7 @@ fn print(out: &Out, verified: &VerifiedResponse, options: &ResponseOptions) {
     if verified.receipt {
         out.field("receipt", "signed with the log's key");
     }
+    ancestors.print(out, checkpoint, inherited_tokens);
     out.field("not verified", verified.unverified.join(", "));
     print_warnings(out, &verified.warnings);
 }

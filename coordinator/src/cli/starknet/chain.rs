@@ -10,6 +10,7 @@ use crate::cli::common::output::{Out, escape, heartbeat};
 use crate::cli::proving::verify::{self, MAX_PROOF_BYTES};
 use obelysk_pool::PoolError;
 use obelysk_pool::command::{Confirm, Invocation};
+use obelysk_runtime::compression::refuse_continued;
 use obelysk_starknet::ChainError;
 use obelysk_starknet::command::{self, ChainCommand, KeyArgs, Report, SubmitArgs};
 use obelysk_starknet::submit::ChainModel;
@@ -240,6 +241,7 @@ fn load_model_and_proof(
 ) -> Result<(obelysk_node::ModelFolder, Vec<u8>), Failure> {
     let model = home.open(&args.model)?;
     let proof = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
+    refuse_continued(&proof)?;
     Ok((verify::model_of_proof(&model, &proof), proof))
 }
 

@@ -21,6 +21,7 @@ use obelysk_gates::GateError;
 use obelysk_gates::compressed::{CompressedProof, Tree, TreeStep, is_compressed};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::Registration;
+use obelysk_protocol::verifier::continued::is_continued;
 use obelysk_protocol::verifier::registered::Registered;
 use std::path::PathBuf;
 
@@ -66,6 +67,22 @@ impl CompressOptions {
     }
 }
 
+/// Refuses a continued proof, whose key would depend on all its cuts.
+///
+/// # Errors
+/// [`Error::NotCompressible`].
+#[doc(hidden)]
+pub fn refuse_continued(proof: &[u8]) -> Result<(), Error> {
+    if !is_continued(proof) {
+        return Ok(());
+    }
+    Err(Error::NotCompressible(
+        "a continued proof can be neither compressed nor verified by a contract: prove the whole \
+         text without --continue and --continuable"
+            .to_owned(),
+    ))
+}
+
 /// Verifies a proof and compresses it. The result has passed under its key, which `home` then caches.
 ///
 /// # Errors
@@ -82,6 +99,7 @@ pub fn compress(
             "the proof is compressed already".to_owned(),
         ));
     }
+    refuse_continued(proof)?;
     let devices = options.open_devices(host, home)?;
     let registration = Registration::from(model);
     let (tree, groups) = while_planning(host, || Tree::of_proof(&registration, proof))?;

@@ -6,6 +6,7 @@ use obelysk_model::import::DecoderSpec;
 use obelysk_model::steps::{MAX_TEST_CHUNKS, test_pieces};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment_count;
+use obelysk_protocol::verifier::continued::CONTINUED_PROOF_VERSION;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_protocol::verifier::size::choose_row_log;
@@ -35,7 +36,7 @@ impl Trees {
 
     /// Returns the trees of the registration for which a proof was made.
     pub(crate) fn of_proof(header: &Header) -> Self {
-        if header.is_grouped() {
+        if header.is_grouped() || header.version == CONTINUED_PROOF_VERSION {
             Self::Groups
         } else if header.is_joint() {
             Self::Joint

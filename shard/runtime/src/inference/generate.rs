@@ -14,6 +14,7 @@ use obelysk_net::service::generate::{NextMask, Prompt as RemotePrompt, Request};
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
+use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 
 /// The tokens that a proof covers.
 #[derive(Clone, Debug, Default)]
@@ -151,6 +152,18 @@ pub fn require_one_proof<'a>(
         return Err(RequestError::TooManyGenerated { tokens, max });
     }
     Ok(())
+}
+
+/// Checks that a continued proof holds this prompt with its longest completion.
+#[doc(hidden)]
+pub fn require_one_chain(prompt: &Prompt) -> Result<(), RequestError> {
+    match prompt.rows() {
+        ..=MAX_LONG_TOKENS => Ok(()),
+        rows => Err(RequestError::NotContinuable(format!(
+            "the prompt and its completion need up to {rows} rows, and a continued proof holds \
+             {MAX_LONG_TOKENS}: shorten the prompt, or lower --max-tokens"
+        ))),
+    }
 }
 
 /// Opens the weights of a model that generates on `devices`, with a cache of `cache_bytes`.

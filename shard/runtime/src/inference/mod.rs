@@ -2,6 +2,7 @@
 
 pub mod generate;
 pub mod generation_devices;
+mod long_masks;
 pub mod products;
 pub mod score;
 mod spill_file;

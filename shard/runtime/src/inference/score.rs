@@ -2,6 +2,7 @@
 
 use super::generate::{Tokens, open_weights};
 use super::generation_devices::GenerationDevices;
+use super::long_masks;
 use crate::cluster::credentials::block_on;
 use crate::cluster::remote::{self, ClusterClient};
 use crate::error::{Error, RequestError};
@@ -26,8 +27,20 @@ pub struct MeasuredBatch {
     pub scores: Vec<CompletionScore>,
 }
 
+/// What was measured about one completion. Unlike [`Measured`], it need not fit one statement.
+pub(super) struct ListsAndScore {
+    pub lists: SequenceLists,
+    pub score: CompletionScore,
+}
+
+impl From<Measured> for ListsAndScore {
+    fn from(Measured { lists, score, .. }: Measured) -> Self {
+        Self { lists, score }
+    }
+}
+
 impl MeasuredBatch {
-    fn new(given: &[GivenCompletion], results: Vec<Measured>) -> Self {
+    fn new(given: &[GivenCompletion], results: Vec<ListsAndScore>) -> Self {
         let mut batch = Self::default();
         for (given, measured) in given.iter().zip(results) {
             batch.tokens.ids.extend(given.ids());
@@ -43,8 +56,13 @@ impl MeasuredBatch {
     #[doc(hidden)]
     pub fn of_masks(model: &ModelFolder, own: &[GivenCompletion]) -> Result<Self, Error> {
         let descriptor = &model.registered.descriptor;
-        let state = |own| Measured::from_lists(descriptor, own, SequenceLists::default());
-        let results: Result<Vec<Measured>, ScoreError> = own.iter().map(state).collect();
+        let state = |own: &GivenCompletion| {
+            if long_masks::exceed_one_proof(own) {
+                return long_masks::state(descriptor, own, SequenceLists::default());
+            }
+            Measured::from_lists(descriptor, own, SequenceLists::default()).map(Into::into)
+        };
+        let results: Result<Vec<ListsAndScore>, ScoreError> = own.iter().map(state).collect();
         Ok(Self::new(own, results?))
     }
 }
@@ -136,16 +154,24 @@ pub fn measure_all(
         require_decoding(model, given.decoding(), !given.masks().is_empty())?;
     }
     let remote = remote::select_for_scoring(remote, model)?;
-    let results: Result<Vec<Measured>, ScoreError> = match remote {
+    let results: Result<Vec<ListsAndScore>, ScoreError> = match remote {
         Some(remote) => measure_on_cluster(host, model, given, remote)?
             .into_iter()
+            .map(|result| result.map(Into::into))
             .collect(),
         None => {
             let weights: &dyn WeightSource = &open(host, model)?;
             let bar = host.bar(given.len(), "scoring");
             // Only this inference's products are in the cache.
             let source = Repeated::new(&weights);
-            let measure = |given| measure(descriptor, &source, given).inspect(|_| bar.inc(1));
+            let measure = |given: &GivenCompletion| {
+                let result = if long_masks::exceed_one_proof(given) {
+                    long_masks::measure(descriptor, &source, given)
+                } else {
+                    measure(descriptor, &source, given).map(Into::into)
+                };
+                result.inspect(|_| bar.inc(1))
+            };
             let results = given.iter().map(measure).collect();
             bar.finish();
             results

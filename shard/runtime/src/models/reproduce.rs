@@ -17,6 +17,7 @@ use crate::host::Host;
 use crate::register::{Recipe, RegisterOptions, Trees, open_encoder, register_with_encoder};
 use obelysk_protocol::transcript::{Digest, HashSuite as _};
 use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::continued::LinkHeader;
 use obelysk_protocol::verifier::proof::Header;
 use std::path::Path;
 
@@ -80,7 +81,8 @@ pub fn for_proof(
     proof: &[u8],
     pinned_id: Option<Digest>,
 ) -> Result<Option<Reproduced>, Error> {
-    let Ok(header) = Header::read(&mut Reader::new(proof)) else {
+    let first_link = |_| LinkHeader::read(&mut Reader::new(proof)).map(|link| link.header);
+    let Ok(header) = Header::read(&mut Reader::new(proof)).or_else(first_link) else {
         return Ok(None);
     };
     let target = Target::of_proof(&header);

@@ -58,6 +58,14 @@ pub(super) fn diagnose(
     }
 }
 
+/// Like [`diagnose`], for a continued proof. The CPU computes its witness, so a rejected input stands.
+pub(super) fn diagnose_link(error: Error, gpus: &str) -> Error {
+    if rejects_input(&error) {
+        return error;
+    }
+    diagnose(error, gpus, || Ok(()))
+}
+
 /// Runs all segments of the job on the CPU, without proving them.
 pub(super) fn forward_on_cpu(model: &ModelFolder, spec: &JobSpec) -> Result<(), Error> {
     let weights = model.open_weights(MemoryBudget::of_node(1).weight_bytes(), &|_| ())?;

@@ -5,9 +5,13 @@ pub mod admission;
 pub mod caches;
 #[doc(hidden)]
 pub mod chain;
+#[doc(hidden)]
+pub mod chain_job;
 pub mod device;
 mod gpu_fault;
 pub mod hidden;
 pub mod job_bytes;
+#[doc(hidden)]
+pub mod links;
 pub mod local_prover;
 pub mod prove;

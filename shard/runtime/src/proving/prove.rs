@@ -7,7 +7,8 @@
 
 use super::admission::admit_registered;
 use super::job_bytes::JobSpec;
-use super::{caches, gpu_fault, hidden, local_prover};
+use super::local_prover::{self, Prover};
+use super::{caches, gpu_fault, hidden};
 use crate::earlier_formats::modes::JobMode;
 use crate::error::{ClusterError, Error, ProofFault, RequestError};
 use crate::host::Host;
@@ -244,24 +245,44 @@ pub fn prove_in_process(
     spec: &JobSpec,
     devices: DevicePlan,
 ) -> Result<ProofWithCost, Error> {
-    let on_cpu = || prove_on(host, model, spec, Vec::new(), 1);
+    let mode = JobMode::from_id(spec.mode)
+        .ok_or_else(|| CheckError::Spec(format!("there is no mode {}", spec.mode)))?;
+    let diagnose = |error: Error, gpus: &str| {
+        gpu_fault::diagnose(error, gpus, || gpu_fault::forward_on_cpu(model, spec))
+    };
+    on_devices(host, model, devices, diagnose, |prover| {
+        prove_with(host, model, spec, mode, prover)
+    })
+}
+
+/// Loads the weights onto the devices, and calls `prove`. If GPUs fail, `diagnose` gets the error and
+/// their names, and the CPU may repeat the call.
+pub(super) fn on_devices<T>(
+    host: &dyn Host,
+    model: &ModelFolder,
+    devices: DevicePlan,
+    diagnose: impl FnOnce(Error, &str) -> Error,
+    mut prove: impl FnMut(&dyn Prover) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let mut prove_on = |gpus: Vec<Gpu>, gpus_per_segment: usize| -> Result<T, Error> {
+        let spinner = host.spinner("loading weights");
+        let prover = local_prover::load_split(model, gpus, gpus_per_segment);
+        spinner.finish();
+        prove(&*prover?)
+    };
     if devices.gpus.is_empty() {
         caches::before_proof(host, model);
-        return on_cpu();
+        return prove_on(Vec::new(), 1);
     }
     let mut names: Vec<String> = devices.gpus.iter().map(|gpu| gpu.facts().name).collect();
     names.dedup();
-    let diagnose = |error| {
-        gpu_fault::diagnose(error, &names.join(" or "), || {
-            gpu_fault::forward_on_cpu(model, spec)
-        })
-    };
     let on_gpus = attempt(|| {
-        prove_on(host, model, spec, devices.gpus, devices.gpus_per_segment).map_err(diagnose)
+        prove_on(devices.gpus, devices.gpus_per_segment)
+            .map_err(|error| diagnose(error, &names.join(" or ")))
     });
     or_fall_back(on_gpus, devices.gpu_only, |error| {
         host.note(&format!("the GPU failed, proving on the CPU: {error}"));
-        on_cpu()
+        prove_on(Vec::new(), 1)
     })
 }
 
@@ -278,20 +299,14 @@ fn or_fall_back<T>(
     }
 }
 
-/// Loads the weights, then proves and verifies the job on `gpus`, or on the CPU if there are none.
-fn prove_on(
+/// Proves and verifies the job.
+fn prove_with(
     host: &dyn Host,
     model: &ModelFolder,
     spec: &JobSpec,
-    gpus: Vec<Gpu>,
-    gpus_per_segment: usize,
+    mode: JobMode,
+    prover: &dyn Prover,
 ) -> Result<ProofWithCost, Error> {
-    let mode = JobMode::from_id(spec.mode)
-        .ok_or_else(|| CheckError::Spec(format!("there is no mode {}", spec.mode)))?;
-    let spinner = host.spinner("loading weights");
-    let prover = local_prover::load_split(model, gpus, gpus_per_segment);
-    spinner.finish();
-    let prover = prover?;
     let stopwatch = Stopwatch::start();
     let bar = host.bar(
         2 * model.registered.segments(&spec.input()).count(),
@@ -302,6 +317,15 @@ fn prove_on(
         bar.inc(1);
     });
     bar.finish();
+    clear_products(model);
+    let (proof, phases) = outcome?;
+    let check = |proof: &[u8]| check_proof(model, spec, proof);
+    let (proved, ()) = stopwatch.verify(proof.write(), phases, check)?;
+    Ok(proved)
+}
+
+/// Drops the products that generation retained for a proof that has now ended.
+pub(super) fn clear_products(model: &ModelFolder) {
     if let Some(products) = model.products() {
         tracing::debug!(
             hits = products.hits(),
@@ -310,10 +334,6 @@ fn prove_on(
         );
         products.clear();
     }
-    let (proof, phases) = outcome?;
-    let check = |proof: &[u8]| check_proof(model, spec, proof);
-    let (proved, ()) = stopwatch.verify(proof.write(), phases, check)?;
-    Ok(proved)
 }
 
 /// Measures the cost of a proof in this process.
@@ -327,6 +347,15 @@ impl Stopwatch {
         Self {
             started: Instant::now(),
             cpu_before: usage::cpu_time(),
+        }
+    }
+
+    /// Returns the time so far, as that of one phase.
+    pub(super) fn phase(self, name: &str) -> PhaseTime {
+        PhaseTime {
+            name: name.to_owned(),
+            seconds: self.started.elapsed().as_secs_f64(),
+            core_seconds: Some((usage::cpu_time() - self.cpu_before).as_secs_f64()),
         }
     }
 

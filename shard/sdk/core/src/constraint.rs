@@ -69,25 +69,37 @@ impl Constraint {
         let size = registered.descriptor.vocab();
         let vocabulary = Vocabulary::new(tokenizer, size, decoder.eos_ids()).map_err(refusal)?;
         // The masks are the same either way. Only their number in one proof has another limit.
-        let rules = if lists::supports_decoding(registered) {
-            self.0.clone().with_long_masks()
+        let (rules, chain_rules) = if lists::supports_decoding(registered) {
+            let long = self.0.clone().with_long_masks();
+            (long.clone(), long.without_mask_limit())
         } else {
-            self.0.clone()
+            (self.0.clone(), self.0.clone())
         };
-        Ok(ModelConstraint { rules, vocabulary })
+        Ok(ModelConstraint {
+            rules,
+            chain_rules,
+            vocabulary,
+        })
     }
 }
 
 /// A constraint with the tokens of one model.
 pub(crate) struct ModelConstraint {
+    /// These end an answer where one proof has no room for more masks.
+    #[cfg_attr(
+        not(feature = "prover"),
+        expect(dead_code, reason = "only a prover generates")
+    )]
     pub rules: schema::Constraint,
+    /// These allow as many masks as any proof of the model can have.
+    pub chain_rules: schema::Constraint,
     pub vocabulary: Arc<Vocabulary>,
 }
 
 impl ModelConstraint {
     /// Returns the mask of each token of a completion. Fails if it violates the constraint.
     pub fn masks(&self, completion: &[u32]) -> Result<Vec<TokenMask>, SchemaError> {
-        self.rules.masks(&self.vocabulary, completion)
+        self.chain_rules.masks(&self.vocabulary, completion)
     }
 }
 

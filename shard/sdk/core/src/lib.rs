@@ -32,7 +32,8 @@ pub use obelysk_protocol::verifier::mode::Mode;
 pub use obelysk_protocol::verifier::registered::Registered;
 pub use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
 pub use obelysk_protocol::verifier::{
-    CompletionScore, SamplingPolicy, TokenLogprob, TokenScore, Tolerance, Verdict, Warning,
+    Checkpoint, CompletionScore, SamplingPolicy, TokenLogprob, TokenScore, Tolerance, Verdict,
+    Warning,
 };
 pub use obelysk_response::receipt::{
     InvalidLogKey, LogKey, ReceiptError, SignedChoice, VerifiedReceipt,
@@ -70,8 +71,8 @@ pub use {
     obelysk_runtime::register::{output_folder::Download, purpose::Purpose},
     obelysk_shard::registration::Codewords,
     prover::{
-        Cluster, CompressedProof, FetchedProof, Inference, Job, JobId, Proof, ProveOptions, Prover,
-        Request,
+        Cluster, CompressedProof, FetchedProof, Inference, Job, JobId, Parent, Proof, ProveOptions,
+        Prover, Request,
     },
 };
 

@@ -1,6 +1,6 @@
 //! Verifies a response of `obelysk serve`, with files from that server or from a model's folder.
 
-use crate::ModelId;
+use crate::{Checkpoint, ModelId};
 use obelysk_model::fetch::root_certificates;
 use obelysk_response::receipt::{LogKey, VerifiedReceipt, verify_receipt};
 use obelysk_response::verify::{
@@ -17,8 +17,10 @@ use std::time::{Duration, Instant};
 use ureq::Agent;
 use ureq::tls::TlsConfig;
 
-/// The default time for proving and all downloads.
+/// The default time for proving and all downloads. It starts again whenever the server makes progress.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The time after which progress no longer counts, because a server can report it for ever.
+const MAX_EXTENDED_TIME: Duration = Duration::from_secs(24 * 3600);
 /// The limit on the body of an error response.
 const MAX_ERROR_BYTES: u64 = 64 << 10;
 
@@ -63,7 +65,7 @@ pub struct ResponseVerifier {
     log_key: Option<LogKey>,
     base_url: Option<String>,
     api_key: Option<String>,
-    timeout: Duration,
+    timeout: Option<Duration>,
     folder: Option<PathBuf>,
     registration: Option<Vec<u8>>,
     proofs: Vec<Vec<u8>>,
@@ -79,7 +81,7 @@ impl ResponseVerifier {
             log_key: None,
             base_url: None,
             api_key: None,
-            timeout: DEFAULT_TIMEOUT,
+            timeout: None,
             folder: None,
             registration: None,
             proofs: Vec::new(),
@@ -98,9 +100,10 @@ impl ResponseVerifier {
         self
     }
 
-    /// Limits the time for proving and all downloads. The default is ten minutes.
+    /// Limits the time for proving and all downloads. The default is ten minutes, which start
+    /// again whenever the server reports progress or an earlier proof has been verified.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.timeout = Some(timeout);
         self
     }
 
@@ -151,6 +154,23 @@ impl ResponseVerifier {
         request: impl AsRef<[u8]>,
         response: impl AsRef<[u8]>,
     ) -> Result<VerifiedResponse, ResponseError> {
+        self.verify_from(request, response, &mut Vec::new())
+    }
+
+    /// Like [`Self::verify`], for the steps of an agent whose requests have `"continued_proofs": true`.
+    /// The checkpoint of each valid proof is appended to `checkpoints`. Pass the same list for the next
+    /// response, which then needs only its own proof. Missing earlier proofs are downloaded.
+    ///
+    /// Anyone can write a checkpoint from which any answer follows, so add none that you did not verify.
+    ///
+    /// # Errors
+    /// As [`Self::verify`].
+    pub fn verify_from(
+        &self,
+        request: impl AsRef<[u8]>,
+        response: impl AsRef<[u8]>,
+        checkpoints: &mut Vec<Checkpoint>,
+    ) -> Result<VerifiedResponse, ResponseError> {
         let exchange = Exchange::read(
             request.as_ref(),
             response.as_ref(),
@@ -168,7 +188,7 @@ impl ResponseVerifier {
                 .clone()
                 .map(|bytes| ("registered.obr".to_owned(), bytes)),
         );
-        let started = Instant::now();
+        let mut deadline = Deadline::new(self.timeout);
         let mut agent = None;
         loop {
             let evidence = Evidence {
@@ -178,11 +198,19 @@ impl ResponseVerifier {
                     .collect(),
                 proofs: self.proofs.iter().map(Vec::as_slice).collect(),
             };
-            let downloads = match exchange.verify(&evidence)? {
+            let known = checkpoints.len();
+            let downloads = match exchange.verify_from(&evidence, checkpoints)? {
                 Progress::Verified(verified) => return Ok(verified),
                 Progress::Downloads(downloads) => downloads,
             };
+            if checkpoints.len() > known {
+                deadline.extend();
+            }
             for download in downloads {
+                if let Some(name) = &download.discard {
+                    files.remove(name);
+                }
+                deadline.follow(&download);
                 let Some(base_url) = &self.base_url else {
                     return Err(ResponseError::Unusable(format!(
                         "{} is missing: copy it from the server's /v1/{}",
@@ -191,7 +219,7 @@ impl ResponseVerifier {
                 };
                 std::thread::sleep(Duration::from_secs(download.delay_s));
                 let url = format!("{base_url}/{}", download.path);
-                let time_left = self.timeout.saturating_sub(started.elapsed());
+                let time_left = deadline.time_left();
                 let bytes = self
                     .download(
                         agent.get_or_insert_with(new_agent),
@@ -283,6 +311,46 @@ impl ResponseVerifier {
             return Err(too_large(download.max_bytes));
         }
         read_at_most(body.into_reader(), download.max_bytes)
+    }
+}
+
+/// The time that is left for proving and downloading.
+struct Deadline {
+    /// The caller's limit, which nothing extends.
+    timeout: Option<Duration>,
+    started: Instant,
+    last_progress: Instant,
+    /// The server's highest count so far, for each download's name.
+    progress: BTreeMap<String, u64>,
+}
+
+impl Deadline {
+    fn new(timeout: Option<Duration>) -> Self {
+        let now = Instant::now();
+        Self {
+            timeout,
+            started: now,
+            last_progress: now,
+            progress: BTreeMap::new(),
+        }
+    }
+
+    fn extend(&mut self) {
+        if self.timeout.is_none() && self.started.elapsed() < MAX_EXTENDED_TIME {
+            self.last_progress = Instant::now();
+        }
+    }
+
+    fn follow(&mut self, download: &Download) {
+        if download.progress > self.progress.get(&download.name).copied().unwrap_or(0) {
+            self.progress
+                .insert(download.name.clone(), download.progress);
+            self.extend();
+        }
+    }
+
+    fn time_left(&self) -> Duration {
+        (self.timeout.unwrap_or(DEFAULT_TIMEOUT)).saturating_sub(self.last_progress.elapsed())
     }
 }
 

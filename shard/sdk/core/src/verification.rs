@@ -9,9 +9,12 @@
 
 use crate::constraint::ModelConstraint;
 use crate::error::{Error, ExpectationError, Rejection, RequestError};
-use crate::{Constraint, Decoding, Model, Prompt, Sequence, Tolerance, VerificationKey};
+use crate::{
+    Checkpoint, Constraint, Decoding, Model, Prompt, Sequence, Tolerance, VerificationKey,
+};
 use obelysk_gates::compressed::{self, Statement, is_compressed};
 use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::continued::is_continued;
 use obelysk_protocol::verifier::text::TextOpening;
 use obelysk_protocol::verifier::{
     self, SamplingPolicy, Verdict, VerifyError, VerifyOptions, Warning,
@@ -41,6 +44,7 @@ pub(crate) struct Expectations {
     /// The options and the bias. The temperature and the seed are in `sampling`.
     pub decoding: Decoding,
     pub constraint: Option<Constraint>,
+    pub checkpoints: Vec<Checkpoint>,
 }
 
 impl Expectations {
@@ -60,8 +64,7 @@ impl Expectations {
     /// Returns the expectations that the protocol's verifier checks. Hidden text is allowed here,
     /// and rejected later if it would have to be compared.
     fn options(&self) -> VerifyOptions {
-        VerifyOptions::default()
-            .cache(&self.cache)
+        self.with_checkpoints(VerifyOptions::default())
             .sampling(self.sampling.unwrap_or_default())
             .sequence(self.texts.sampled_sequence())
             .tolerance(self.tolerance)
@@ -71,6 +74,28 @@ impl Expectations {
             .any_masks(self.constraint.is_some())
             .hidden_text(true)
             .opening(self.opening.clone())
+    }
+
+    fn with_checkpoints(&self, options: VerifyOptions) -> VerifyOptions {
+        (self.checkpoints.iter()).fold(options.cache(&self.cache), VerifyOptions::checkpoint)
+    }
+
+    /// Verifies a proof that is needed only as a parent. Its checkpoint depends on neither its decoding
+    /// nor its gaps, so any are accepted, and nothing else of its verdict is returned.
+    pub fn verify_parent(&self, model: &Model, proof: &[u8]) -> Result<Checkpoint, Rejection> {
+        if let Some(expected) = self.model_id.filter(|id| *id != model.id()) {
+            let found = model.id();
+            return Err(Rejection::ModelId { found, expected });
+        }
+        if !is_continued(proof) {
+            return Err(Rejection::NotContinued);
+        }
+        let options = VerifyOptions::any_statement()
+            .any_masks(true)
+            .any_decoding(true);
+        let verdict =
+            verifier::verify(model.registration(), proof, &self.with_checkpoints(options))?;
+        verdict.checkpoint().cloned().ok_or(Rejection::NotContinued)
     }
 }
 

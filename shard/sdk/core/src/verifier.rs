@@ -2,8 +2,9 @@
 
 use crate::verification::{Expectations, Verification};
 use crate::{
-    Classification, CompletionScore, Constraint, Decoding, Error, Model, ModelId, Prompt, Sampling,
-    SamplingPolicy, TextOpening, Tolerance, Truncation, Verdict, VerificationKey, Warning,
+    Checkpoint, Classification, CompletionScore, Constraint, Decoding, Error, Model, ModelId,
+    Prompt, Sampling, SamplingPolicy, TextOpening, Tolerance, Truncation, Verdict, VerificationKey,
+    Warning,
 };
 use obelysk_protocol::verifier::VerifierCache;
 use obelysk_response::warnings::{RefusedWarnings, WarningCode, WarningPolicy, Warnings};
@@ -213,6 +214,37 @@ impl<'a> Verifier<'a> {
         self
     }
 
+    /// Lets a continued proof start from this checkpoint. Call it again to offer several.
+    ///
+    /// Take it only from your own [`Verified`] or [`Self::verify_parent`], or from a file that you stored.
+    /// Anyone can write a checkpoint from which any answer follows.
+    ///
+    /// ```no_run
+    /// use obelysk_sdk::{Model, Verifier};
+    ///
+    /// let model = Model::open("smollm2-registration")?;
+    /// let first = Verifier::new(&model).verify_parent(std::fs::read("step-1.obk")?)?;
+    /// let verifier = Verifier::new(&model).checkpoint(&first).prompt("One, two, three. Four, five,");
+    /// if let Some(second) = verifier.verify(std::fs::read("step-2.obk")?)?.checkpoint() {
+    ///     std::fs::write("step-2.obc", second.write())?;
+    /// }
+    /// # Ok::<(), obelysk_sdk::Error>(())
+    /// ```
+    #[must_use]
+    pub fn checkpoint(mut self, checkpoint: &Checkpoint) -> Self {
+        self.expected.checkpoints.push(checkpoint.clone());
+        self
+    }
+
+    /// Verifies a continued proof only as the parent of later ones, and returns its checkpoint. This uses
+    /// the expected model id and the checkpoints, and says nothing about the proof's answer.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if the proof is invalid, is not a continued one, or needs another checkpoint.
+    pub fn verify_parent(&self, proof: impl AsRef<[u8]>) -> Result<Checkpoint, Error> {
+        Ok(self.expected.verify_parent(self.model, proof.as_ref())?)
+    }
+
     /// Verifies a proof on the calling thread. For a compressed proof without [`Self::key`], it first derives
     /// the key on all cores, unless the model's home folder has cached it.
     ///
@@ -338,6 +370,19 @@ impl Verified {
     #[must_use]
     pub fn scores(&self) -> &[CompletionScore] {
         self.verdict.scores()
+    }
+
+    /// Returns the checkpoint from which a later proof can start, if this is a continued proof.
+    #[must_use]
+    pub fn checkpoint(&self) -> Option<&Checkpoint> {
+        self.verdict.checkpoint()
+    }
+
+    /// Returns the number of the prompt's tokens whose keys and values came from a
+    /// [checkpoint](Verifier::checkpoint).
+    #[must_use]
+    pub fn inherited_tokens(&self) -> usize {
+        self.verdict.inherited_tokens()
     }
 
     /// Returns an encoder's sentence embedding.

@@ -74,11 +74,16 @@ pub fn complete(
 
 /// Runs `verify --batch` on a folder of proofs, or on a single proof.
 pub fn verify(out: &Out, home: &Home, args: &VerifyArgs, batch: &Path) -> Result<(), Failure> {
-    let paths: Vec<PathBuf> = if args.proof.is_dir() {
-        let numbered = (0..).map(|number| proof_path(&args.proof, number));
+    if !args.earlier_proofs().is_empty() {
+        return Err(Failure::input(
+            "--batch takes one proof or one folder: give the folder that `score` wrote",
+        ));
+    }
+    let paths: Vec<PathBuf> = if args.proof().is_dir() {
+        let numbered = (0..).map(|number| proof_path(args.proof(), number));
         numbered.take_while(|path| path.is_file()).collect()
     } else {
-        vec![args.proof.clone()]
+        args.proofs.clone()
     };
     let read = |path: &PathBuf| read_bounded(path, MAX_PROOF_BYTES);
     let mut first_proof = paths.first().map(read).transpose()?;

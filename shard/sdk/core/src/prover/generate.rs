@@ -9,12 +9,14 @@ use obelysk_net::service::generate::NextMask;
 use obelysk_protocol::circuit::lists;
 use obelysk_response::schema::{Matcher, SchemaError};
 use obelysk_runtime::inference::generate::{
-    Generation, StartMasks, Tokens, complete_all, require_decoder, require_one_proof,
+    Generation, StartMasks, Tokens, complete_all, require_decoder, require_one_chain,
+    require_one_proof,
 };
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::inference::score::{self, MeasuredBatch};
 use obelysk_runtime::models::model_files::ModelFiles;
+use obelysk_runtime::proving::chain::require_continuable;
 use obelysk_runtime::text::prompts::{Prompt, PromptEncoder, validate_prompt};
 use obelysk_runtime::text::texts::split_sequences;
 use std::sync::{Arc, OnceLock};
@@ -141,6 +143,9 @@ impl Prover {
     /// Tokenises the prompts, and checks that each fits into a proof with its completion.
     fn tokenise(&self, model: &Model, request: &Request) -> Result<Vec<Prompt>, Error> {
         require_decoder(&model.folder)?;
+        if request.long_answer {
+            require_continuable(&model.folder)?;
+        }
         if request.prompts.is_empty() {
             return Err(RequestError::EmptyPrompt.into());
         }
@@ -159,7 +164,11 @@ impl Prover {
                 }
             };
             let prompt = validate_prompt(descriptor, ids, *max_tokens)?;
-            require_one_proof(&model.folder, [&prompt])?;
+            if request.long_answer {
+                require_one_chain(&prompt)?;
+            } else {
+                require_one_proof(&model.folder, [&prompt])?;
+            }
             prompts.push(prompt);
         }
         if let Some(warning) = encoder.and_then(|encoder| encoder.template_warning()) {
@@ -179,7 +188,7 @@ impl Prover {
         let host = self.reporter.host();
         let remote = self.cluster.as_ref().and_then(Cluster::remote);
         let failure = &Arc::new(OnceLock::new());
-        let start_masks = constraint.map(|constraint| move || constraint.start(failure));
+        let start_masks = constraint.map(|it| move || it.start(request.long_answer, failure));
         let generation = Generation {
             decoding: &request.decoding,
             masks: start_masks.as_ref().map(|it| it as &StartMasks<'_>),
@@ -197,8 +206,17 @@ impl Prover {
 impl ModelConstraint {
     /// Returns the source of one completion's masks. If it ends the completion for another reason
     /// than that a proof has no room for more masks, it sets `failure`.
-    fn start(&self, failure: &Arc<OnceLock<SchemaError>>) -> Result<Box<NextMask<'static>>, Error> {
-        let mut matcher = Matcher::new(&self.rules, self.vocabulary.clone()).map_err(refusal)?;
+    fn start(
+        &self,
+        is_long_answer: bool,
+        failure: &Arc<OnceLock<SchemaError>>,
+    ) -> Result<Box<NextMask<'static>>, Error> {
+        let rules = if is_long_answer {
+            &self.chain_rules
+        } else {
+            &self.rules
+        };
+        let mut matcher = Matcher::new(rules, self.vocabulary.clone()).map_err(refusal)?;
         let failure = failure.clone();
         Ok(Box::new(move |completion| {
             let mask = matcher.mask_after(completion);

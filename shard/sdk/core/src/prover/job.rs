@@ -2,10 +2,12 @@
 
 use crate::error::RequestError;
 use crate::{DetachedJob, Error, Inference, Model, Proof, ProveOptions, Prover, PublicInput};
+use obelysk_cuda::gpu::Gpu;
 use obelysk_model::infer::products::ProductCache;
 use obelysk_runtime::cluster::remote;
 use obelysk_runtime::earlier_formats::modes::JobMode;
 use obelysk_runtime::inference::products;
+use obelysk_runtime::proving::chain_job::{self, ChainJob, Conflict};
 use obelysk_runtime::proving::device::min_gpus_per_segment;
 use obelysk_runtime::proving::prove::{self, DevicePlan, PendingJob};
 use std::sync::Arc;
@@ -16,12 +18,17 @@ use std::sync::Arc;
 pub struct Job<'a> {
     prover: &'a mut Prover,
     model: &'a Model,
-    pending: PendingJob,
+    pending: Pending,
     products: Option<Arc<ProductCache>>,
     pub(super) mode: JobMode,
     priority: u8,
     hides_text: bool,
     gpus_per_segment: usize,
+}
+
+enum Pending {
+    Whole(PendingJob),
+    Continued(Box<ChainJob>),
 }
 
 impl std::fmt::Debug for Job<'_> {
@@ -75,6 +82,21 @@ impl Prover {
     ) -> Result<JobMode, Error> {
         let registered = &model.folder.registered;
         let mode = JobMode::choose(options.mode, registered);
+        if options.is_continued() {
+            chain_job::check(&model.folder, options.parent.as_ref().map(|it| &it.0))?;
+            let conflicts = [
+                (self.proves_on_nodes(), Conflict::Cluster),
+                (options.hide.is_some(), Conflict::HiddenText),
+                (self.gpu_only, Conflict::GpuOnly),
+                (
+                    mode.id() != registered.default_mode() as u8,
+                    Conflict::Opening,
+                ),
+            ];
+            if let Some((_, conflict)) = conflicts.into_iter().find(|(applies, _)| *applies) {
+                return Err(conflict.into());
+            }
+        }
         prove::check_hiding(&model.folder, options.hide, is_sampled)?;
         self.local_nodes()?;
         if self.proves_on_nodes() {
@@ -99,13 +121,31 @@ impl Prover {
         }
         let is_sampled = inference.sequences().iter().any(|s| s.sampling.is_some());
         let mode = self.check_options(model, options, is_sampled)?;
-        let tokens = inference.measured.tokens.clone();
         let late = self.measure_generated(model, inference)?;
-        let lists = &late.as_ref().unwrap_or(&inference.measured).lists;
-        let pending = PendingJob::new(&model.folder, tokens, lists, mode, options.hide)?;
+        let measured = late.as_ref().unwrap_or(&inference.measured);
+        let folder = &model.folder;
+        let pending = if options.is_continued() {
+            let parent = options.parent.as_ref().map(|it| &it.0);
+            let job = ChainJob::new(folder, measured, parent, options.link_tokens)?;
+            Pending::Continued(Box::new(job))
+        } else {
+            let tokens = inference.measured.tokens.clone();
+            Pending::Whole(PendingJob::new(
+                folder,
+                tokens,
+                &measured.lists,
+                mode,
+                options.hide,
+            )?)
+        };
         self.link_gpus()?;
-        let gpus_per_segment =
-            min_gpus_per_segment(&model.folder, pending.spec(), &self.gpus, self.split)?;
+        let gpus_per_segment = match &pending {
+            Pending::Whole(job) => {
+                min_gpus_per_segment(folder, job.spec(), &self.gpus, self.split)?
+            }
+            // Links are cut to fit the GPUs, so they need no splitting.
+            Pending::Continued(_) => self.split.unwrap_or(1) as usize,
+        };
         Ok(Job {
             prover: self,
             model,
@@ -123,7 +163,10 @@ impl Job<'_> {
     /// Returns what the proof will state, from which its size and fees follow.
     #[must_use]
     pub fn input(&self) -> PublicInput {
-        self.pending.spec().input()
+        match &self.pending {
+            Pending::Whole(job) => job.spec().input(),
+            Pending::Continued(job) => job.input(),
+        }
     }
 
     /// Returns the least number of this machine's GPUs that share a segment, if they prove.
@@ -144,34 +187,45 @@ impl Job<'_> {
     pub fn run(self) -> Result<Proof, Error> {
         let Self { prover, model, .. } = self;
         let folder = &model.folder;
-        let spec = self.pending.into_permitted_spec(folder)?;
-        let host = prover.reporter.host();
-        if let Some(cluster) = &prover.cluster {
-            let name = &cluster.client_name;
-            let done = cluster.jobs.run(host, folder, &spec, name, self.priority)?;
-            return Ok(Proof::new(model, done.proved, &spec, self.mode).of_job(done.job));
-        }
         let new_cache = || {
             let open = || products::for_inference(&folder.registered, &folder.path);
-            prover.retains_products.then(open).flatten()
+            (prover.retains_products && prover.cluster.is_none())
+                .then(open)
+                .flatten()
         };
         let folder = &folder
             .clone()
             .with_products(self.products.or_else(new_cache));
-        let proved = if let Some((extension, home)) = prover.local_nodes()? {
-            extension.prove_on_nodes(host, &home.folder, folder, &spec, prover.nodes)
-        } else {
-            let devices = DevicePlan {
-                gpus: std::mem::take(&mut prover.gpus),
-                gpus_per_segment: self.gpus_per_segment,
-                gpu_only: prover.gpu_only,
-            };
-            prove::prove_in_process(host, folder, &spec, devices)
+        let host = prover.reporter.host();
+        let devices = |gpus: &mut Vec<Gpu>| DevicePlan {
+            gpus: std::mem::take(gpus),
+            gpus_per_segment: self.gpus_per_segment,
+            gpu_only: prover.gpu_only,
+        };
+        let mut proof = match self.pending {
+            Pending::Continued(job) => {
+                let devices = devices(&mut prover.gpus);
+                let (proved, chain) = job.prove(host, folder, devices, &mut prover.states)?;
+                Proof::continued(proved, chain, job.token_ids().to_vec(), self.mode)
+            }
+            Pending::Whole(job) => {
+                let spec = job.into_permitted_spec(folder)?;
+                if let Some(cluster) = &prover.cluster {
+                    let name = &cluster.client_name;
+                    let done = cluster.jobs.run(host, folder, &spec, name, self.priority)?;
+                    return Ok(Proof::new(model, done.proved, &spec, self.mode).of_job(done.job));
+                }
+                let proved = if let Some((extension, home)) = prover.local_nodes()? {
+                    extension.prove_on_nodes(host, &home.folder, folder, &spec, prover.nodes)
+                } else {
+                    prove::prove_in_process(host, folder, &spec, devices(&mut prover.gpus))
+                };
+                Proof::new(model, proved?, &spec, self.mode)
+            }
         };
         let layers = folder.registered.descriptor.layer_count();
-        let times = (folder.product_cache()).map(|cache| cache.take_times_multiplied(layers));
-        let mut proof = Proof::new(model, proved?, &spec, self.mode);
-        proof.times_multiplied = times;
+        let cache = folder.product_cache();
+        proof.times_multiplied = cache.map(|cache| cache.take_times_multiplied(layers));
         Ok(proof)
     }
 
@@ -188,7 +242,10 @@ impl Job<'_> {
         if self.hides_text {
             return Err(RequestError::DetachHiddenText.into());
         }
-        let spec = self.pending.into_permitted_spec(&self.model.folder)?;
+        let Pending::Whole(job) = self.pending else {
+            return Err(Conflict::Cluster.into());
+        };
+        let spec = job.into_permitted_spec(&self.model.folder)?;
         let host = self.prover.reporter.host();
         cluster
             .jobs

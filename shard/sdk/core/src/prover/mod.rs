@@ -10,6 +10,7 @@ mod home;
 mod inference;
 mod job;
 mod model;
+mod parent;
 mod proof;
 mod register;
 mod request;
@@ -19,6 +20,7 @@ pub use cluster_jobs::{FetchedProof, JobId};
 pub use compress::CompressedProof;
 pub use inference::Inference;
 pub use job::Job;
+pub use parent::Parent;
 pub use proof::{Proof, ProveOptions};
 pub use request::Request;
 
@@ -28,12 +30,16 @@ use crate::{DeviceChoice, Error, Home};
 use obelysk_cuda::gpu::Gpu;
 use obelysk_runtime::cluster::remote::ClusterClient;
 use obelysk_runtime::extension::Extension;
+use obelysk_runtime::proving::chain_job::RetainedStates;
 use obelysk_runtime::proving::device;
 use std::path::PathBuf;
 
 /// Generates, scores and proves on the CPU, on GPUs or on a cluster, with the same results on each.
 /// The `obelysk` command uses it, and the methods of [`Model`](crate::Model) and [`Cluster`] are
 /// shortcuts for it. With a cluster or nodes, its methods panic in an async task.
+///
+/// It retains the keys and values of its last continued proof and of that proof's parent. Any other
+/// [parent](crate::ProveOptions::parent) costs a forward pass over its text.
 ///
 /// ```no_run
 /// use obelysk_sdk::{DeviceChoice, Home, ProveOptions, Request};
@@ -62,6 +68,7 @@ pub struct Prover {
     /// The number of node processes that each proof starts.
     nodes: u32,
     home: Option<Home>,
+    states: RetainedStates,
 }
 
 impl std::fmt::Debug for Prover {
@@ -94,6 +101,7 @@ impl Prover {
             cluster: None,
             nodes: 0,
             home: home.cloned(),
+            states: RetainedStates::default(),
         })
     }
 

@@ -1,12 +1,14 @@
 //! Defines a proof and the options for making one.
 
 use crate::{
-    Classification, DeviceChoice, Error, HiddenParts, JobId, Model, PhaseTime, TextOpening,
+    Checkpoint, Classification, DeviceChoice, Error, HiddenParts, JobId, Model, Parent, PhaseTime,
+    TextOpening,
 };
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_runtime::earlier_formats::modes::JobMode;
 use obelysk_runtime::models::home::write_atomic;
+use obelysk_runtime::proving::chain_job::ChainSummary;
 use obelysk_runtime::proving::job_bytes::JobSpec;
 use obelysk_runtime::proving::prove::ProofWithCost;
 use obelysk_runtime::text::hidden_text;
@@ -35,6 +37,9 @@ pub struct ProveOptions {
     pub(crate) hide: Option<HiddenParts>,
     pub(crate) device: DeviceChoice,
     pub(crate) priority: u8,
+    continuable: bool,
+    pub(crate) parent: Option<Parent>,
+    pub(crate) link_tokens: Option<usize>,
 }
 
 impl Default for ProveOptions {
@@ -44,6 +49,9 @@ impl Default for ProveOptions {
             hide: None,
             device: DeviceChoice::Cpu,
             priority: DEFAULT_PRIORITY,
+            continuable: false,
+            parent: None,
+            link_tokens: None,
         }
     }
 }
@@ -72,6 +80,54 @@ impl ProveOptions {
         self.priority = priority.min(MAX_PRIORITY);
         self
     }
+
+    /// Makes a *continued proof*: one that a later proof can continue, and that is cut into *links* to
+    /// fit the memory. It needs one answer of an int16 decoder with public weights and layer groups, and
+    /// is made in this process. Verifiers before release 0.2.2 reject it.
+    ///
+    /// ```no_run
+    /// use obelysk_sdk::{DeviceChoice, Home, ProveOptions, Request};
+    ///
+    /// let home = Home::find()?;
+    /// let model = home.open("smollm2")?;
+    /// let mut prover = home.prover(DeviceChoice::Cpu)?;
+    /// let mut options = ProveOptions::default().continuable(true);
+    /// let mut text = String::new();
+    /// for line in ["Q: One and one?\nA:", "\nQ: Two and two?\nA:"] {
+    ///     text += line;
+    ///     let answer = prover.generate(&model, &Request::new(text.as_str()))?;
+    ///     let proof = prover.prove(&model, &answer, &options)?;
+    ///     text += answer.completion();
+    ///     options = proof.checkpoint().into_iter().fold(options, ProveOptions::parent);
+    /// }
+    /// # Ok::<(), obelysk_sdk::Error>(())
+    /// ```
+    #[must_use]
+    pub fn continuable(mut self, continuable: bool) -> Self {
+        self.continuable = continuable;
+        self
+    }
+
+    /// Makes a [continued proof](Self::continuable) that inherits the tokens which its prompt shares
+    /// with the beginning of the parent's text, and proves only the rest. Its verifier needs the
+    /// parent's checkpoint.
+    #[must_use]
+    pub fn parent(mut self, parent: impl Into<Parent>) -> Self {
+        self.parent = Some(parent.into());
+        self
+    }
+
+    /// Limits the new tokens in each link of a continued proof. The default is as many as fit the
+    /// memory, up to 4,096. The cuts change neither the verdict nor the checkpoint.
+    #[must_use]
+    pub fn link_tokens(mut self, max_tokens: usize) -> Self {
+        self.link_tokens = Some(max_tokens);
+        self
+    }
+
+    pub(crate) const fn is_continued(&self) -> bool {
+        self.continuable || self.parent.is_some()
+    }
 }
 
 /// A proof that has passed verification.
@@ -96,6 +152,7 @@ pub struct Proof {
     classification: Option<Classification>,
     job: Option<JobId>,
     pub(super) times_multiplied: Option<Vec<f64>>,
+    chain: Option<ChainSummary>,
 }
 
 impl std::fmt::Debug for Proof {
@@ -118,6 +175,25 @@ impl Proof {
             opening: spec.text().cloned(),
             job: None,
             times_multiplied: None,
+            chain: None,
+        }
+    }
+
+    pub(super) const fn continued(
+        proved: ProofWithCost,
+        chain: ChainSummary,
+        token_ids: Vec<u32>,
+        mode: JobMode,
+    ) -> Self {
+        Self {
+            proved,
+            opening: None,
+            mode,
+            token_ids,
+            classification: None,
+            job: None,
+            times_multiplied: None,
+            chain: Some(chain),
         }
     }
 
@@ -188,6 +264,40 @@ impl Proof {
     #[must_use]
     pub fn token_ids(&self) -> &[u32] {
         &self.token_ids
+    }
+
+    /// Returns the checkpoint of a continued proof, which can be the next one's
+    /// [parent](ProveOptions::parent).
+    #[must_use]
+    pub fn checkpoint(&self) -> Option<&Checkpoint> {
+        self.chain.as_ref().map(|chain| &chain.checkpoint)
+    }
+
+    /// Returns the number of the prompt's tokens that the proof inherits from its parent.
+    #[must_use]
+    pub fn inherited_tokens(&self) -> usize {
+        self.chain
+            .as_ref()
+            .map_or(0, |chain| chain.inherited_tokens)
+    }
+
+    /// Returns the number of tokens that a continued proof proves itself. The answer's last token does
+    /// not count, because it never passes through the model.
+    #[must_use]
+    pub fn new_tokens(&self) -> Option<usize> {
+        self.chain.as_ref().map(|chain| chain.new_tokens)
+    }
+
+    /// Returns the number of links of a continued proof.
+    #[must_use]
+    pub fn links(&self) -> Option<usize> {
+        self.chain.as_ref().map(|chain| chain.links)
+    }
+
+    /// Returns the reason why a continued proof inherits nothing, for display.
+    #[must_use]
+    pub fn why_not_inherited(&self) -> Option<&str> {
+        self.chain.as_ref()?.why_not_inherited
     }
 
     /// Returns the label and scores of a classifier or a reranker.

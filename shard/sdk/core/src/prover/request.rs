@@ -21,6 +21,7 @@ pub struct Request {
     pub(crate) decoding: Decoding,
     pub(crate) constraint: Option<Constraint>,
     pub(crate) ignore_eos: bool,
+    pub(crate) long_answer: bool,
     pub(crate) device: DeviceChoice,
 }
 
@@ -40,6 +41,7 @@ impl Request {
             decoding: Decoding::default(),
             constraint: None,
             ignore_eos: false,
+            long_answer: false,
             device: DeviceChoice::Cpu,
         }
     }
@@ -105,6 +107,14 @@ impl Request {
     #[must_use]
     pub fn ignore_eos(mut self, ignore_eos: bool) -> Self {
         self.ignore_eos = ignore_eos;
+        self
+    }
+
+    /// Lets an answer exceed the 4,096 tokens and the masks of one proof, up to 16,384 tokens with its
+    /// prompt. Only a [continued proof](crate::ProveOptions::continuable) can then prove it.
+    #[must_use]
+    pub fn long_answer(mut self, long_answer: bool) -> Self {
+        self.long_answer = long_answer;
         self
     }
 
