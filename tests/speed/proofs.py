@@ -9,6 +9,10 @@ from results import Cost, Estimate
 TOKEN_IDS = range(1001, 2001)
 
 
+def prompt_ids(tokens: int) -> str:
+    return ",".join(str(TOKEN_IDS[position % len(TOKEN_IDS)]) for position in range(tokens))
+
+
 @dataclass(frozen=True)
 class Answer:
     """The proof of one generated answer."""
@@ -30,9 +34,8 @@ class Answer:
         prompt_tokens = self.tokens - generated_tokens
         # The estimate is for one process, and depends on the caches that the proof will find.
         estimate = None if self.nodes else program.estimate(self.model, prompt_tokens, self.tokens)
-        prompt = ",".join(str(TOKEN_IDS[position % len(TOKEN_IDS)]) for position in range(prompt_tokens))
         options = f"--max-tokens {generated_tokens} --ignore-eos --nodes {self.nodes} --out p.obk"
-        finished = program.run(f"prove --model {self.model} {options} --ids {prompt}")
+        finished = program.run(f"prove --model {self.model} {options} --ids {prompt_ids(prompt_tokens)}")
         proof = finished.output
         return Cost(
             core_seconds=proof["core_seconds"],
@@ -42,6 +45,40 @@ class Answer:
             proof_bytes=proof["proof_bytes"],
             verify_seconds=program.run(f"verify p.obk --model {self.model}").output["seconds"],
             estimate=estimate,
+        )
+
+
+@dataclass(frozen=True)
+class Step:
+    """The continued proof of a text's last tokens, of which one is generated."""
+
+    model: str
+    tokens: int
+    new_tokens: int
+    """The tokens that are not inherited. If these are all, the proof has no parent."""
+
+    def measure(self, program: Program) -> Cost:
+        program.warm_up(self.model)
+        prove = f"prove --model {self.model} --max-tokens 1 --ignore-eos"
+        inherited = self.tokens - self.new_tokens
+        parent = f"{self.model}-{inherited}.obc"
+        if inherited and not (program.home / parent).exists():
+            program.run(f"{prove} --continuable --out p.obk --ids {prompt_ids(inherited)}")
+            program.run(f"verify p.obk --model {self.model} --save-checkpoint {parent}")
+        start = f"--continue {parent}" if inherited else "--continuable"
+        finished = program.run(f"{prove} {start} --out p.obk --ids {prompt_ids(self.tokens - 1)}")
+        proof = finished.output
+        # A server retains the parent's keys and values, so computing them again counts only in the total.
+        restoring = [phase for phase in proof["phases"] if phase["name"] == "restore"]
+        checkpoint = f"--checkpoint {parent}" if inherited else ""
+        return Cost(
+            core_seconds=proof["core_seconds"] - sum(phase["core_seconds"] for phase in restoring),
+            seconds=proof["seconds"] - sum(phase["seconds"] for phase in restoring),
+            total_core_seconds=finished.core_seconds,
+            peak_memory_bytes=proof["peak_memory_bytes"],
+            proof_bytes=proof["proof_bytes"],
+            verify_seconds=program.run(f"verify p.obk --model {self.model} {checkpoint}").output["seconds"],
+            details={"inherited tokens": proof["inherited_tokens"], "links": proof["links"]},
         )
 
 

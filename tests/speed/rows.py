@@ -3,9 +3,9 @@
 from dataclasses import dataclass, replace
 
 from chats import Chat
-from proofs import Answer, Layers, RunningNodes, Sample
+from proofs import Answer, Layers, RunningNodes, Sample, Step
 
-Work = Answer | Layers | RunningNodes | Sample | Chat
+Work = Answer | Layers | RunningNodes | Sample | Step | Chat
 
 SMALL = "smollm2"
 LARGE = "smollm3"
@@ -38,6 +38,9 @@ ROWS = {
     "4096": Row("one of its layers, 4,096 tokens", Layers(SMALL, 1, 4096)),
     "8192": Row("one of its layers, 8,192 tokens", Layers(SMALL, 1, 8192)),
     "3500": Row("SmolLM2-135M, 3,500 tokens", Answer(SMALL, 3500, generated_tokens=1)),
+    "8192-whole": Row("SmolLM2-135M, 8,192 tokens", Answer(SMALL, 8192, generated_tokens=1)),
+    "8192-chain": Row("the same in a continued proof", Step(SMALL, 8192, 8192), baseline="8192-whole", needs_this_release=True),
+    "8192-step": Row("only its last 256 tokens", Step(SMALL, 8192, 256), baseline="8192-whole", needs_this_release=True),
     "3b-64": Row("SmolLM3-3B, 64 tokens, first proof", Answer(LARGE, 64, is_first=True)),
     "3b-271": Row("SmolLM3-3B, 271 tokens, first proof", Answer(LARGE, 271, is_first=True)),
     "8b-layer": Row("one layer of Llama 3 8B, 256 tokens", Layers("llama3-8b", 1, 256), is_quick=True),
@@ -63,6 +66,9 @@ def as_toy(work: Work) -> Work:
     match work:
         case Answer() | RunningNodes():
             return replace(work, model=TOY_MODEL, tokens=work.tokens // TOY_DIVISOR)
+        case Step():
+            # The toy model has int8 weights, whose proofs cannot be continued.
+            return Step(work.model, work.tokens // TOY_DIVISOR, work.new_tokens // TOY_DIVISOR)
         case Layers():
             return Layers(TOY_SHAPE, min(work.layers, 2), work.tokens // TOY_DIVISOR)
         case Chat():

@@ -19,6 +19,7 @@ mod cluster_register;
 mod commands;
 mod compat;
 mod compressing;
+mod continued;
 mod conversations;
 mod credentials;
 mod decoding;

@@ -56,6 +56,7 @@ pub fn run(choices: &[Choice]) {
     let model = journey.prove(&model_id);
     journey.check_bill();
     journey.submit();
+    journey.continue_a_proof();
     journey.serve_and_audit(&model);
     if journey.has(Conversation) {
         journey.converse(&model);
@@ -358,6 +359,35 @@ impl<'a> Journey<'a> {
             assert!(self.owner.home.read("local.obk") == client.home.read("p.obk"));
         }
         model
+    }
+
+    /// Proves and verifies two steps in the owner's process, or is told why that cannot be done.
+    fn continue_a_proof(&self) {
+        let flags = format!("--model tiny {}", self.sampling_flags());
+        let first = format!("prove {flags} --prompt Hi --max-tokens 2 --continuable --out a.obk");
+        if self.cluster.is_some() {
+            let refused = self
+                .client()
+                .try_run(&format!("{first} {}", self.prover_flags));
+            assert!(refused.expect(2).stderr.contains("made in one process"));
+        }
+        let reasons = [
+            (Hidden, "hidden weights cannot be continued"),
+            (Poseidon, "a contract cannot verify continued proofs"),
+            (Ungrouped, "need a registration with layer groups"),
+        ];
+        if let Some((_, reason)) = reasons.iter().find(|(choice, _)| self.has(*choice)) {
+            let message = self.owner.try_run(&first).expect(2).stderr;
+            assert!(message.contains(reason), "{message}");
+            return;
+        }
+        self.owner.run(&first);
+        let second = format!("{flags} --prompt Hint");
+        self.owner.run(&format!(
+            "prove {second} --max-tokens 2 --continue a.obk --out b.obk"
+        ));
+        let verdict = self.owner.run(&format!("verify a.obk b.obk {second}"));
+        assert!(verdict["inherited_tokens"].as_u64() >= Some(2), "{verdict}");
     }
 
     /// Proves an answer that ends just after a whole block of tokens.
