@@ -11,7 +11,7 @@ use obelysk_protocol::verifier::{Checkpoint, needed_checkpoint};
 use obelysk_sdk::error::RequestError;
 use obelysk_sdk::{
     Constraint, Decoding, DeviceChoice, Error, Home, Model, Parent, Proof, ProveOptions, Rejection,
-    Request, Verifier,
+    Request, ResponseOptions, ResponseVerifier, Verifier,
 };
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
@@ -364,6 +364,47 @@ fn a_response_verifies_from_earlier_proofs_or_from_a_checkpoint() {
     assert_eq!(verdict["trusted_checkpoints"], json!([a["checkpoint"]]));
     // A parent's own answer does not count, even if it is the response.
     run(&home, &format!("{verify} a.obk b.obk a.obk")).expect(1);
+
+    // The SDK downloads the parent only until it has that checkpoint.
+    let files = [home.read("a.obk"), home.read("b.obk")];
+    let parent = json!({ "id": "prf_parent", "checkpoint": a["checkpoint"] });
+    let chains = [
+        json!({ "checkpoint": a["checkpoint"] }),
+        json!({ "checkpoint": b["checkpoint"], "parent": parent }),
+    ];
+    let server = MockServer::start(move |request| {
+        let index = usize::from(!request.target.contains("prf_parent"));
+        let file = &files[index];
+        let state = json!({
+            "state": "proved", "continued": chains[index],
+            "file_blake3": blake3::hash(file).to_string(), "file_bytes": file.len(),
+        });
+        if request.target.contains("proof.obk") {
+            Response::new(200, file.clone())
+        } else {
+            Response::new(200, state.to_string())
+        }
+    });
+    let mut options = ResponseOptions::default();
+    options.continued_proofs = true;
+    let verifier = ResponseVerifier::new(Model::open(home.path("model")).unwrap().id())
+        .files(home.path("model"))
+        .server(&server.url())
+        .options(options);
+    let mut checkpoints = Vec::new();
+    for _ in 0..2 {
+        let verified = verifier.verify_from(request.to_string(), &response.body, &mut checkpoints);
+        assert_eq!(
+            b["inherited_tokens"],
+            verified.unwrap().choices[0].inherited_tokens
+        );
+        assert_eq!(checkpoints.len(), 2);
+    }
+    let requests = server.requests();
+    let downloads = requests
+        .iter()
+        .filter(|it| it.target.contains("prf_parent/proof.obk"));
+    assert_eq!(downloads.count(), 1);
 }
 
 #[test]
