@@ -1,6 +1,6 @@
 """Proves with z3 that every gadget of the exported circuits has at most one witness: python3 tests/smt CIRCUITS.jsonl.
 
-It also shows that lean layers and short blocks admit the values of those circuits.
+It also shows that lean layers, short blocks and the layers of links admit the values of those circuits.
 
 Exits with 1 if a gadget has two witnesses or exceeds its bound, the solver gives no answer, a column belongs to no gadget, a
 variant differs from its original, or a control passes.
@@ -19,9 +19,10 @@ from pathlib import Path
 import circuits
 import gadgets
 import lean
+import links
 import short_block
 import z3
-from circuits import Circuit, Equation, Interval, Variant
+from circuits import Circuit, Equation, Interval, Link, Variant
 from gadgets import Gadget
 from query import Query, UnsupportedError, Witness
 from variants import MismatchError
@@ -31,6 +32,8 @@ MAX_WORK = 500_000_000
 MAX_FAILURES = 20
 # The control of short blocks drops a real row, so it must differ from its original.
 TOO_SHORT = "too short"
+LINK = "link"
+FALSE_LINK = "false link"
 COMPARISONS = {"lean": lean.check, "short": short_block.check, TOO_SHORT: short_block.check}
 
 
@@ -189,10 +192,23 @@ class Checker:
             if variant.change == TOO_SHORT:
                 self.failures.append("a short block that drops a real row equals its original")
 
-    def check(self, exported: Iterable[Circuit | Variant]) -> None:
+    def check_link(self, link: Link) -> None:
+        self.variants[FALSE_LINK if link.control else LINK] += 1
+        try:
+            links.check(link)
+        except MismatchError as error:
+            if not link.control:
+                self.failures.append(f"{LINK}: {error}, for {link.own}")
+        else:
+            if link.control:
+                self.failures.append(f"a control of links passes: {link.own}")
+
+    def check(self, exported: Iterable[Circuit | Variant | Link]) -> None:
         for item in exported:
             if isinstance(item, Variant):
                 self.check_variant(item)
+            elif isinstance(item, Link):
+                self.check_link(item)
             else:
                 self.check_circuit(item)
             if len(self.failures) >= MAX_FAILURES:
@@ -200,7 +216,7 @@ class Checker:
         self.check_stated_tokens()
         listed = gadgets.EMBEDDING + gadgets.LAYER + gadgets.HEAD + gadgets.HEAD_WITH_HIDDEN_TEXT
         self.failures += [f"{name}: nothing was proved" for name in sorted({g.name for g in listed} - self.proved.keys())]
-        self.failures += [f"no variant is {change}" for change in COMPARISONS if change not in self.variants]
+        self.failures += [f"no variant is {change}" for change in [*COMPARISONS, LINK, FALSE_LINK] if change not in self.variants]
         if self.ambiguous_in_control != gadgets.AMBIGUOUS_IN_CONTROL:
             expected = sorted(gadgets.AMBIGUOUS_IN_CONTROL)
             self.failures.append(f"the control has two witnesses in {sorted(self.ambiguous_in_control)}, expected {expected}")

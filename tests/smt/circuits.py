@@ -198,7 +198,27 @@ class Variant:
         self.max_keys: int = exported.get("max_keys", 0)
 
 
-def read(lines: Iterable[str]) -> Iterator[Circuit | Variant]:
+class Link:
+    """The layer of a link of a continued proof, whose own rows lie in one token block."""
+
+    def __init__(self, exported: dict[str, Any], tables: list[Table]) -> None:
+        self.own = Circuit(exported["own"]["circuit"], tables)
+        self.block_log: int = exported["own"]["block_log"]
+        # The layer of one proof of the whole text, if that has one token block too.
+        original = exported["original"]
+        self.original = Circuit(original["circuit"], tables) if original else None
+        self.original_block_log: int = original["block_log"] if original else 0
+        # The own rows are those from `inherited` to before `end`.
+        self.inherited: int = exported["inherited"]
+        self.end: int = exported["end"]
+        self.window: int = exported["window"]
+        self.heads_log: int = exported["heads_log"]
+        # For each block of a page, log2 of its channels.
+        self.block_logs: list[int] = exported["block_logs"]
+        self.control: bool = exported["control"]
+
+
+def read(lines: Iterable[str]) -> Iterator[Circuit | Variant | Link]:
     tables: list[Table] = []
     for line in lines:
         exported = json.loads(line)
@@ -206,5 +226,7 @@ def read(lines: Iterable[str]) -> Iterator[Circuit | Variant]:
             tables.append(Table(exported["table"]))
         elif "variant" in exported:
             yield Variant(exported["variant"], tables)
+        elif "link" in exported:
+            yield Link(exported["link"], tables)
         else:
             yield Circuit(exported["circuit"], tables)

@@ -1,15 +1,17 @@
 //! Prints the circuits of small int16 decoders as JSON lines, for the SMT check in `tests/smt`,
 //! which tests that each circuit has only one witness per input.
 //!
-//! Each line is a lookup table, a circuit, or a variant of a circuit together with its original.
+//! Each line is a lookup table, a circuit, or a variant or a link together with its original.
 //! Circuits refer to tables by their order in the output.
 
 mod features;
+mod links;
 mod models;
 mod tables;
 mod unroll;
 mod variants;
 
+use links::LinkCase;
 use models::{Case, CircuitVariant};
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::segment::Sum;
@@ -18,7 +20,7 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::io::{BufWriter, Write};
 use tables::TableContents;
-use unroll::{Detail, Equations, Variable};
+use unroll::{Detail, Equations, TokenRows, Variable};
 use variants::{Change, Variant};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -36,6 +38,7 @@ fn main() -> Result<()> {
         }
     }
     variants::for_each_variant(&mut |variant| printer.print_variant(variant))?;
+    links::for_each_link(&mut |link| printer.print_link(link))?;
     Ok(printer.out.flush()?)
 }
 
@@ -74,6 +77,43 @@ impl<W: Write> Printer<W> {
         Ok(writeln!(
             self.out,
             r#"{{"variant":{{{change},"dropped":{dropped:?},"original":{original},"changed":{changed}}}}}"#
+        )?)
+    }
+
+    fn print_link(&mut self, link: LinkCase) -> Result<()> {
+        let mut json = |circuit: Circuit| -> Result<String> {
+            let block_log = circuit.token_log;
+            let detail = Detail::Exact {
+                rows: TokenRows {
+                    block_log,
+                    count: 1 << block_log,
+                },
+                dropped: &vec![DroppedVariables::default(); circuit.columns.len()],
+            };
+            let case = Case {
+                model: link.model.clone(),
+                stated_token: None,
+                circuit,
+            };
+            let circuit = self.circuit_json(CircuitVariant::OneWitness, &case, detail)?;
+            Ok(format!(
+                r#"{{"block_log":{block_log},"circuit":{circuit}}}"#
+            ))
+        };
+        let original = link.original.map(&mut json).transpose()?;
+        let fields = [
+            format!(r#""own":{}"#, json(link.own)?),
+            format!(r#""original":{}"#, original.as_deref().unwrap_or("null")),
+            format!(r#""inherited":{},"end":{}"#, link.rows.start, link.rows.end),
+            format!(r#""window":{}"#, link.window),
+            format!(r#""heads_log":{}"#, link.heads_log),
+            format!(r#""block_logs":{:?}"#, link.block_logs),
+            format!(r#""control":{}"#, link.is_control),
+        ];
+        Ok(writeln!(
+            self.out,
+            r#"{{"link":{{{}}}}}"#,
+            fields.join(",")
         )?)
     }
 

@@ -2,6 +2,7 @@
 //! cover every combination of rescaling shifts that the verifier admits in a gadget.
 
 use crate::Result;
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{
     Descriptor, Int16Head, Int16Layer, Int16Model, NormSpec, ResidualProjection, Sections,
 };
@@ -29,14 +30,14 @@ pub fn build_circuit(
     input: &PublicInput,
     segment: usize,
 ) -> std::result::Result<Circuit, BuildError> {
-    build_with_form(variant, model, input, segment, LayerForm::Plain)
+    build_with_form(variant, model, input.into(), segment, LayerForm::Plain)
 }
 
 /// Builds a circuit under test. No other function selects the circuit variant.
 pub fn build_with_form(
     variant: CircuitVariant,
     model: &Int16Model,
-    input: &PublicInput,
+    text: Text<'_>,
     segment: usize,
     form: LayerForm,
 ) -> std::result::Result<Circuit, BuildError> {
@@ -46,7 +47,7 @@ pub fn build_with_form(
             .set_sections(&Sections::default().with_one_witness())
             .expect("a 16-bit decoder can have this section");
     }
-    circuit::build_with_form(&descriptor, &circuit::exp_tables(), input, segment, form)
+    circuit::build_for_text(&descriptor, &circuit::exp_tables(), text, segment, form)
 }
 
 /// Builds the circuit of a model's only layer.

@@ -86,10 +86,16 @@ fn build(model: &Int16Model, rows: usize, segment: usize, form: LayerForm) -> Re
         output: Vec::new(),
     };
     let variant = CircuitVariant::OneWitness;
-    Ok(build_with_form(variant, &model, &input, segment, form)?)
+    Ok(build_with_form(
+        variant,
+        &model,
+        (&input).into(),
+        segment,
+        form,
+    )?)
 }
 
-fn describe(model: &Int16Model) -> String {
+pub fn describe(model: &Int16Model) -> String {
     let layer = &model.layers[0];
     let shifts = (layer.score_shift, layer.gated);
     format!("shifts {shifts:?}, {:?}", layer.features())

@@ -6,7 +6,10 @@ use obelysk_protocol::circuit::descriptor::{Descriptor, EmbedSpec, Encoder, Norm
 use obelysk_protocol::circuit::encode::{decode, encode};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _};
+use obelysk_protocol::verifier::Checkpoint;
 use obelysk_protocol::verifier::aggregate::{verify_bytes, verify_reduced};
+use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::continued::LinkHeader;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
@@ -168,10 +171,33 @@ fn patched_proof(data: &[u8]) -> bool {
     accepted.is_ok()
 }
 
+/// Parses the bytes as a link's header and as a checkpoint, whose magic and format replace the first
+/// eight. A parsed value must re-encode to the same bytes.
+fn parse_continued(data: &[u8]) {
+    let fields = data.get(8..).unwrap_or_default();
+    let link = [b"OBKP\x05\0\0\0", fields].concat();
+    let mut reader = Reader::new(&link);
+    if let Ok(header) = LinkHeader::read(&mut reader) {
+        let mut written = Vec::new();
+        header.write(&mut written);
+        assert_eq!(written, link[..link.len() - reader.remaining()]);
+        let claimed = header.claimed_checkpoint();
+        // The header's text may be longer than any valid link's.
+        if let Ok(read) = Checkpoint::read(&claimed.write()) {
+            assert_eq!(read, claimed);
+        }
+    }
+    let file = [b"OBKK\x01\0\0\0", fields].concat();
+    if let Ok(checkpoint) = Checkpoint::read(&file) {
+        assert_eq!(checkpoint.write(), file);
+    }
+}
+
 /// Verifies the bytes in three ways: as a proof, behind a well-formed header of each mode (to reach
 /// the segments), and as a patch to a valid proof. Returns true only if the patched proof still
-/// verifies.
+/// verifies. The bytes also go to the parsers of continued proofs.
 pub fn proof(data: &[u8]) -> bool {
+    parse_continued(data);
     assert!(verify_bytes::<Blake2s>(&MODEL, data).is_err());
     if let Some((first, rest)) = data.split_first() {
         let model: &Registered = match first & JOINT_CHOICE {

@@ -1,0 +1,91 @@
+//! Provides the model under attack, and the verdicts on its proofs.
+
+use crate::common::at_half_rate;
+use crate::groups::grouped;
+use crate::int16::toys::toys;
+use crate::joint::JointModel;
+use obelysk_model::toy::{self, Int16Toy};
+use obelysk_protocol::transcript::Blake2s;
+use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::continued::{LinkHeader, check_link};
+use obelysk_protocol::verifier::registered::SecurityParams;
+use obelysk_protocol::verifier::{
+    Checkpoint, Registration, Rejection, Verdict, VerifyError, VerifyOptions, verify,
+};
+use obelysk_test_support::SplitMix64;
+use std::sync::LazyLock;
+
+pub const VOCAB: u32 = 70;
+/// The layers share one span, so their states share its oracles.
+pub const LAYERS: usize = 2;
+
+pub static MODEL: LazyLock<JointModel> = LazyLock::new(|| model(0));
+
+/// Registers a toy whose second group has only the head, and so no state.
+pub fn model(seed: u64) -> JointModel {
+    let model = toy::int16(&Int16Toy {
+        seed,
+        layers: LAYERS,
+        vocab: VOCAB,
+        positions: 1024,
+        fraction: Some(24),
+        ..toys()[0]
+    });
+    let security = SecurityParams::standard(1);
+    grouped::<Blake2s>(at_half_rate(model, 13), &[LAYERS + 1, 1], security)
+}
+
+pub fn random_ids(count: usize, seed: u64) -> Vec<u32> {
+    let mut random = SplitMix64::new(seed);
+    (0..count)
+        .map(|_| random.below(VOCAB.into()) as u32)
+        .collect()
+}
+
+/// Returns the verdict of a caller that trusts these checkpoints, and accepts any decoding and masks.
+pub fn verdict(proof: &[u8], checkpoints: &[&Checkpoint]) -> Result<Verdict, Rejection> {
+    let options = VerifyOptions::any_statement()
+        .any_decoding(true)
+        .any_masks(true);
+    let checkpoints = checkpoints.iter().copied();
+    let options = checkpoints.fold(options, VerifyOptions::checkpoint);
+    verify(&MODEL.registered, proof, &options)
+}
+
+/// Returns the error for which a proof is invalid.
+#[track_caller]
+pub fn error(proof: &[u8], checkpoints: &[&Checkpoint]) -> VerifyError {
+    match verdict(proof, checkpoints) {
+        Err(Rejection::Proof(error)) => error,
+        Err(other) => panic!("{other}"),
+        Ok(_) => panic!("the forgery was accepted"),
+    }
+}
+
+/// Asserts that a check of the statement rejects the proof, with these words.
+#[track_caller]
+pub fn assert_refused(proof: &[u8], checkpoints: &[&Checkpoint], words: &str) {
+    let error = error(proof, checkpoints);
+    let is_expected = matches!(&error, VerifyError::Input(reason) if reason.contains(words));
+    assert!(is_expected, "expected {words:?}: {error}");
+}
+
+/// Asserts that a link is valid by itself, so that only a rule of chains can reject it.
+#[track_caller]
+pub fn assert_valid_alone(link: &[u8], parent: &Checkpoint) {
+    let reader = &mut Reader::new(link);
+    let header = LinkHeader::read(reader).unwrap();
+    let model = Registration::from(&MODEL.registered);
+    check_link(&model, &header, reader, Some(parent), None).unwrap();
+}
+
+/// Returns the proof with another header in its first link.
+pub fn with_header(proof: &[u8], change: impl FnOnce(&mut LinkHeader)) -> Vec<u8> {
+    let reader = &mut Reader::new(proof);
+    let mut header = LinkHeader::read(reader).unwrap();
+    change(&mut header);
+    let mut bytes = Vec::new();
+    header.write(&mut bytes);
+    bytes.extend(reader.rest());
+    bytes
+}
