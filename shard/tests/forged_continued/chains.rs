@@ -1,11 +1,9 @@
 //! Forges chains from links that are valid by themselves, moves an answer's start, and damages the
 //! bytes of a chain and of a checkpoint.
 
-use super::fixture::{
-    MODEL, VOCAB, assert_refused, assert_valid_alone, error, random_ids, verdict,
-};
+use super::fixture::{MODEL, VOCAB, assert_refused, assert_valid_alone, error, verdict};
 use super::forger::{ForgedLink, Witness};
-use obelysk_model::infer::BatchGenerator;
+use crate::continued::{self, random_ids};
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_protocol::circuit::continued::{Answer, Prefix, prompt_link};
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
@@ -43,11 +41,7 @@ static LINKS: LazyLock<Vec<ForgedLink>> = LazyLock::new(|| {
 });
 
 fn generate(prompt: &[u32], decoding: Decoding, tokens: usize) -> Answer {
-    let model = &MODEL.model;
-    let mut generator = BatchGenerator::new(&model.descriptor).unwrap();
-    generator.join_with(prompt, &decoding).unwrap();
-    let next = |_| generator.step(&model.weights).unwrap()[0].id;
-    measured(prompt, &Vec::from_iter((0..tokens).map(next)), decoding)
+    continued::generate(&MODEL, prompt, decoding, &vec![TokenMask::free(); tokens])
 }
 
 /// Returns an answer with the token lists that it has under this decoding.

@@ -1,18 +1,13 @@
 //! Provides the model under attack, and the verdicts on its proofs.
 
-use crate::common::at_half_rate;
-use crate::groups::grouped;
-use crate::int16::toys::toys;
+use crate::continued::{register, toy};
 use crate::joint::JointModel;
-use obelysk_model::toy::{self, Int16Toy};
-use obelysk_protocol::transcript::Blake2s;
+use obelysk_model::toy::{Int16Toy, int16};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::continued::{LinkHeader, check_link};
-use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_protocol::verifier::{
     Checkpoint, Registration, Rejection, Verdict, VerifyError, VerifyOptions, verify,
 };
-use obelysk_test_support::SplitMix64;
 use std::sync::LazyLock;
 
 pub const VOCAB: u32 = 70;
@@ -23,23 +18,13 @@ pub static MODEL: LazyLock<JointModel> = LazyLock::new(|| model(0));
 
 /// Registers a toy whose second group has only the head, and so no state.
 pub fn model(seed: u64) -> JointModel {
-    let model = toy::int16(&Int16Toy {
+    let toy = Int16Toy {
         seed,
         layers: LAYERS,
         vocab: VOCAB,
-        positions: 1024,
-        fraction: Some(24),
-        ..toys()[0]
-    });
-    let security = SecurityParams::standard(1);
-    grouped::<Blake2s>(at_half_rate(model, 13), &[LAYERS + 1, 1], security)
-}
-
-pub fn random_ids(count: usize, seed: u64) -> Vec<u32> {
-    let mut random = SplitMix64::new(seed);
-    (0..count)
-        .map(|_| random.below(VOCAB.into()) as u32)
-        .collect()
+        ..toy(0)
+    };
+    register(int16(&toy), &[LAYERS + 1, 1], 1)
 }
 
 /// Returns the verdict of a caller that trusts these checkpoints, and accepts any decoding and masks.

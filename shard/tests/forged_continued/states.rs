@@ -1,9 +1,8 @@
 //! Forges what a link inherits, and the state that it leaves.
 
-use super::fixture::{
-    self, LAYERS, MODEL, VOCAB, assert_refused, error, random_ids, verdict, with_header,
-};
+use super::fixture::{self, LAYERS, MODEL, VOCAB, assert_refused, error, verdict, with_header};
 use super::forger::{ForgedLink, Parent, StateCell, Witness};
+use crate::continued::{random_ids, state_of};
 use crate::joint::JointModel;
 use obelysk_model::infer::int16::LayerState;
 use obelysk_protocol::circuit::PublicInput;
@@ -15,7 +14,7 @@ use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::continued::{Link, LinkHeader, StateTree};
 use obelysk_protocol::verifier::opening::OpeningError;
 use obelysk_protocol::verifier::{Checkpoint, Registration, Rejection, VerifyError};
-use obelysk_shard::continued::{TextState, prove_chain};
+use obelysk_shard::continued::prove_chain;
 use obelysk_shard::group::ProofSeed;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::local::ProverDevice;
@@ -33,10 +32,6 @@ const EARLY: usize = 7;
 static HISTORY: LazyLock<Vec<u32>> = LazyLock::new(|| random_ids(PARENT_ROWS, 1));
 static PARENT: LazyLock<Parent> = LazyLock::new(|| parent_of(&MODEL, &HISTORY));
 static HONEST: LazyLock<ForgedLink> = LazyLock::new(|| honest_step().prove(Some(&PARENT)));
-
-fn state_of(model: &JointModel, ids: &[u32]) -> TextState {
-    TextState::compute(&Simd::default(), &model.load::<Blake2s, _>(), ids).unwrap()
-}
 
 fn parent_of(model: &JointModel, ids: &[u32]) -> Parent {
     let state = state_of(model, ids);
