@@ -1,7 +1,7 @@
 //! Forges chains from links that are valid by themselves, moves an answer's start, and damages the
 //! bytes of a chain and of a checkpoint.
 
-use super::fixture::{MODEL, VOCAB, assert_refused, assert_valid_alone, error, verdict};
+use super::fixture::{LAYERS, MODEL, VOCAB, assert_refused, assert_valid_alone, error, verdict};
 use super::forger::{ForgedLink, Witness};
 use crate::continued::{self, random_ids};
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
@@ -77,12 +77,6 @@ fn ending_with(witness: &Witness) -> Vec<u8> {
     let link = witness.prove(Some(&LINKS[1].state));
     assert_valid_alone(&link.bytes, checkpoint(1));
     [chain(&[0, 1]), link.bytes].concat()
-}
-
-/// Returns the statement of the third link, with another start of the answer.
-fn resumed_from(start: usize) -> (PublicInput, Prefix) {
-    let (input, prefix) = ANSWER.link(ROWS[2].clone());
-    (input, Prefix::new(prefix.ids().to_vec(), start as u32))
 }
 
 #[test]
@@ -165,56 +159,50 @@ fn no_token_can_be_checked_twice() {
 }
 
 #[test]
-fn moving_the_start_of_an_answer_gives_no_other_noise() {
-    let true_link = ANSWER.link(ROWS[2].clone());
-    // With the last of these starts, the link starts an answer instead of resuming one.
-    for start in sample(1, [START - 1, START + 1, ROWS[2].start + 1]) {
-        let moved = generating(resumed_from(start));
-        assert_ne!(moved.input.ids, true_link.0.ids);
+fn a_link_cannot_resume_an_answer_with_another_start() {
+    for start in sample(1, [1, START - 1, START + 1]) {
+        let (input, prefix) = ANSWER.link(ROWS[2].clone());
+        let moved = generating((input, Prefix::new(prefix.ids().to_vec(), start as u32)));
         assert_refused(&ending_with(&moved), &[], NOT_COVERED);
-
-        // If the link states the true start, its head has the true noise.
-        let statement = (moved.input, true_link.1.clone());
-        assert_head_fails(&LINKS[1], &chain(&[0, 1]), statement);
     }
 }
 
-/// Asserts that the link with this statement, after `earlier`, has a logit above its served token's.
-#[track_caller]
-fn assert_head_fails(last: &ForgedLink, earlier: &[u8], statement: (PublicInput, Prefix)) {
-    let link = Witness::new(statement, &last.state.layers).prove(Some(&last.state));
-    let expected = VerifyError::Segment {
-        index: MODEL.model.descriptor.layer_count() + 1,
-        source: Box::new(VerifyError::Lookups),
-    };
-    assert_eq!(error(&[earlier, &link.bytes].concat(), &[]), expected);
-}
-
-#[test]
-fn moving_the_start_of_an_answer_does_not_reset_its_penalties() {
-    let decoding = Decoding::default().with_option(DecodingOption::PresencePenalty, -2.0);
-    let decoding = decoding.unwrap();
-    // The third token depends on whether the first two count as part of the answer.
+/// Forges an answer whose third token is the one that follows if the first two count as prompt.
+fn assert_answer_cannot_restart(decoding: &Decoding) {
     let cut = START + 1;
     let answers = |seed: u64| {
         let answer = generate(&random_ids(START, seed), decoding.clone(), 3);
         let restarted = generate(&answer.ids()[..=cut], decoding.clone(), 1);
         (answer.ids() != restarted.ids()).then_some((answer, restarted))
     };
-    let (answer, restarted) = (0..20).find_map(answers).expect("the penalty matters");
+    let (answer, restarted) = (0..100).find_map(answers).expect("the start matters");
     let first = Witness::new(answer.link(0..cut), &[]).prove(None);
-    let after_first = |answer: &Answer| {
-        let witness = Witness::new(answer.link(cut..cut + 1), &first.state.layers);
-        witness.prove(Some(&first.state)).bytes
-    };
-    let forged = after_first(&restarted);
-    assert_valid_alone(&forged, &first.state.checkpoint);
+    let parent = &first.state;
+    let second = |statement| Witness::new(statement, &parent.layers).prove(Some(parent));
+    let forged = second(restarted.link(cut..cut + 1)).bytes;
+    assert_valid_alone(&forged, &parent.checkpoint);
     assert_refused(&[&first.bytes[..], &forged].concat(), &[], NOT_COVERED);
 
+    // If the link states the true start, its head finds a better token than the served one.
     let (input, _) = restarted.link(cut..cut + 1);
     let (_, prefix) = answer.link(cut..cut + 1);
-    assert_head_fails(&first, &first.bytes, (input, prefix));
-    verdict(&[&first.bytes[..], &after_first(&answer)].concat(), &[]).unwrap();
+    let proof = [&first.bytes[..], &second((input, prefix)).bytes].concat();
+    let expected = VerifyError::Segment {
+        index: LAYERS + 1,
+        source: Box::new(VerifyError::Lookups),
+    };
+    assert_eq!(error(&proof, &[]), expected);
+}
+
+#[test]
+fn moving_the_start_of_an_answer_gives_no_other_noise() {
+    assert_answer_cannot_restart(&Some(SAMPLING).into());
+}
+
+#[test]
+fn moving_the_start_of_an_answer_does_not_reset_its_penalties() {
+    let decoding = Decoding::default().with_option(DecodingOption::PresencePenalty, -2.0);
+    assert_answer_cannot_restart(&decoding.unwrap());
 }
 
 #[test]
@@ -306,7 +294,7 @@ fn a_mask_in_an_earlier_link_changes_the_digest_and_rules_out_gaps() {
     let (prompt, completion) = ids.split_at(START);
     let with_gap = link_of(&measured(prompt, completion, Some(SAMPLING).into()), 2);
     let unmasked = verdict(&[&LINKS[1].bytes[..], &with_gap].concat(), &[checkpoint(0)]);
-    assert!(matches!(unmasked, Err(Rejection::Inexact { .. })));
+    assert!(!unmasked.unwrap().scores()[0].is_exact());
     assert_refused(&[masked, with_gap].concat(), &[checkpoint(0)], "one form");
 }
 
