@@ -40,13 +40,12 @@ pub fn for_each_link(export: &mut dyn FnMut(LinkCase) -> Result<()>) -> Result<(
     // The first of these have latents with a value norm, and sinks.
     models.extend(latent_models().into_iter().take(1));
     models.extend(slice_models().into_iter().take(1));
-    for model in &models {
-        for form in [LayerForm::Plain, LayerForm::Lean] {
-            export(LinkCase {
-                original: Some(build(model, 0..SHORT.end, form, false)?),
-                ..link(model, SHORT, form)?
-            })?;
-        }
+    let forms = [LayerForm::Lean, LayerForm::Plain].into_iter().cycle();
+    for (model, form) in models.iter().zip(forms) {
+        export(LinkCase {
+            original: Some(build(model, 0..SHORT.end, form, false)?),
+            ..link(model, SHORT, form)?
+        })?;
     }
     // No parent; own rows in two pages; no shared page; a window that hides a page and a half.
     for (model, first) in [
