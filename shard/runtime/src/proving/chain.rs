@@ -7,7 +7,8 @@ use crate::error::{Error, ProofFault, RequestError};
 use crate::machine::MemoryBudget;
 use crate::models::model_folder::ModelFolder;
 use obelysk_model::cuts::plan_links;
-use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
+use obelysk_model::validate::internal::link_limits;
+use obelysk_protocol::circuit::descriptor::Int16Model;
 use obelysk_protocol::verifier::continued::{MAX_LINKS, check_model};
 use obelysk_protocol::verifier::{self, Checkpoint, CompletionScore, VerifyError, VerifyOptions};
 use obelysk_shard::local::Progress;
@@ -17,10 +18,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub use obelysk_model::cuts::LinkLimits;
 pub use obelysk_protocol::circuit::continued::Answer;
 pub use obelysk_shard::continued::TextState;
-
-/// A link may use the process's memory divided by this number. That is what the budgets for weights,
-/// waiting groups, products and the reserve leave.
-const LINK_MEMORY_DIVISOR: u64 = 3;
 
 /// A verified continued proof.
 #[non_exhaustive]
@@ -43,10 +40,7 @@ pub struct ProvedAnswer {
 /// Returns the limits under which a link fits the memory of this process.
 #[must_use]
 pub fn default_limits() -> LinkLimits {
-    LinkLimits {
-        memory_bytes: MemoryBudget::of_node(1).total_bytes() as u64 / LINK_MEMORY_DIVISOR,
-        max_rows: MAX_TOKENS,
-    }
+    link_limits(MemoryBudget::of_node(1).total_bytes() as u64)
 }
 
 /// Checks that this model's proofs can be continued, and returns its decoder.
