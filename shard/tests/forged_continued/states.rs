@@ -88,8 +88,8 @@ fn a_forger_that_does_not_cheat_writes_the_provers_bytes() {
         model: &MODEL.load::<Blake2s, _>(),
     };
     let parent = state_of(&MODEL, &HISTORY);
-    let links = Vec::from_iter(std::iter::once(INHERITED..END));
-    let proved = prove_chain(&[device], &answer, Some(&parent), &links, &|_, _, _| ());
+    let links = std::slice::from_ref(&(INHERITED..END));
+    let proved = prove_chain(&[device], &answer, Some(&parent), links, &|_, _, _| ());
     assert!(proved.unwrap().proof == HONEST.bytes);
 }
 
