@@ -159,7 +159,7 @@ impl<'a> Ancestors<'a> {
                  --save-checkpoint, or prove with --continuable",
             )
         })?;
-        Ok(write_atomic(path, &checkpoint.write())?)
+        write_atomic(path, &checkpoint.write())
     }
 
     /// Prints what an accepted proof rests on, and its own checkpoint.

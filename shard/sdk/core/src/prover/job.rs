@@ -27,7 +27,7 @@ pub struct Job<'a> {
 }
 
 enum Pending {
-    Whole(PendingJob),
+    Whole(Box<PendingJob>),
     Continued(Box<ChainJob>),
 }
 
@@ -130,13 +130,13 @@ impl Prover {
             Pending::Continued(Box::new(job))
         } else {
             let tokens = inference.measured.tokens.clone();
-            Pending::Whole(PendingJob::new(
+            Pending::Whole(Box::new(PendingJob::new(
                 folder,
                 tokens,
                 &measured.lists,
                 mode,
                 options.hide,
-            )?)
+            )?))
         };
         self.link_gpus()?;
         let gpus_per_segment = match &pending {
