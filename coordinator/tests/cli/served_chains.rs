@@ -184,8 +184,8 @@ fn strict_and_sampled_steps_cost_their_new_tokens_and_released_clients_get_forma
     assert_eq!(counts(), [1, 0, 8]);
     drop(server);
     save(&home, &turns);
-    operator_audit(&home, &[]).expect(0);
-    auditor_check(&home, &["--receipts", "receipts.jsonl"]).expect(0);
+    operator_audit(&home, &["--prove", "--sample", "1"]).expect(0);
+    auditor_check(&home, &["--receipts", "receipts.jsonl", "--sample", "1"]).expect(0);
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn tenants_inherit_only_the_public_prompt() {
     let home = grouped_home();
     let public = json!({ "model": "tiny", "prompt": first_prompt() });
     home.write("public.json", public.to_string().as_bytes());
-    let args = ["--public-prompt", "public.json", "--batch-wait", "0s"];
+    let args = ["--public-prompt", "public.json"];
     let server = Server::start(&home, &args);
     let prompt = [first_prompt(), (100..120).collect()].concat();
     let mut client = Client::new(&home);
