@@ -253,6 +253,9 @@ def row(program: list[str], folder: Path, case: Case) -> Json:
     said = result.stderr if result.returncode > 1 else verdict["reason"] or " ".join(verdict["warnings"])
     if result.returncode != case.code or not re.search(case.says, said):
         sys.exit(f"{case.name}, {case.request}: exit code {result.returncode}, expected {case.code} and /{case.says}/\n{said}")
+    # These are about the command's own files. The packages have a checkpoint for each choice.
+    for key in ("checkpoint", "inherited_tokens", "trusted_checkpoints"):
+        verdict.pop(key, None)
     return asdict(case) | {"verdict": verdict}
 
 
