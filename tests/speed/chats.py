@@ -1,9 +1,10 @@
-"""Measures conversations. OpenAI's client holds them, and the Python package verifies every turn after the last."""
+"""Measures conversations. OpenAI's client holds them, and the Python package verifies every turn."""
 
 import importlib
 import itertools
 import random
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -63,6 +64,8 @@ class Chat:
     """The most tokens of each turn's answer."""
     nodes: int = 0
     """The nodes of a cluster, which loses one halfway. Without any, `serve` works alone."""
+    verify_each: bool = False
+    """Whether each turn is verified before the next, from the checkpoint of the one before. Otherwise all are verified last."""
 
     def measure(self, program: Program) -> Cost:
         openai, obelysk = clients()
@@ -75,11 +78,14 @@ class Chat:
             deployment.wait_until_idle()
             core_seconds_before = deployment.core_seconds()
             started = time.monotonic()
-            turns = self.hold(client, deployment)
-            answered = deployment.core_seconds() - core_seconds_before
-            verdicts = [
-                obelysk.verify_response(turn.request, turn.response, model_id, server=client, timeout=TIMEOUT_S) for turn in turns
-            ]
+            conversation = self.hold(client, deployment)
+            turns: list[Turn] = []
+            verdicts: list[Any] = []
+            for turn in conversation if self.verify_each else list(conversation):
+                checkpoints = [verdict.choices[0].checkpoint for verdict in verdicts if verdict.choices[0].checkpoint]
+                options = {"server": client, "timeout": TIMEOUT_S, "checkpoints": checkpoints}
+                verdicts.append(obelysk.verify_response(turn.request, turn.response, model_id, **options))
+                turns.append(turn)
             seconds = time.monotonic() - started
             core_seconds = deployment.core_seconds() - core_seconds_before
             peak_memory_bytes = deployment.peak_memory_bytes()
@@ -90,7 +96,8 @@ class Chat:
             "tokens": tokens,
             "verified turns": len(verdicts),
             "proofs": len({verdict.choices[0].digest for verdict in verdicts}),
-            "core-s of answering": answered,
+            "inherited tokens": sum(verdict.choices[0].inherited_tokens for verdict in verdicts),
+            "core-s of answering": sum(turn.core_seconds for turn in turns),
             "second turn over the first": turns[1].core_seconds / max(turns[0].core_seconds, 0.01),
         }
         # The estimate is for one proof of the whole text, without generation.
@@ -99,11 +106,10 @@ class Chat:
             core_seconds, seconds, core_seconds, peak_memory_bytes, estimate=Estimate(proof.core_seconds), details=details
         )
 
-    def hold(self, client: Any, deployment: Deployment) -> list[Turn]:
+    def hold(self, client: Any, deployment: Deployment) -> Iterator[Turn]:
         rng = random.Random(1)
         messages = [{"role": "system", "content": filler(self.system_tokens - SYSTEM_TOKENS, rng).strip()}]
         tokens = self.system_tokens
-        turns = []
         for index, (max_tokens, topic) in enumerate(zip(self.answer_tokens, itertools.cycle(TOPICS))):
             if deployment.nodes and index == len(self.answer_tokens) // 2:
                 # The busiest node has the conversation's prefix cache.
@@ -112,11 +118,13 @@ class Chat:
             # The second turn stays short, so that its time shows whether the history was computed again.
             padding_tokens = 0 if index == 1 else end - tokens - QUESTION_TOKENS - max_tokens
             messages.append({"role": "user", "content": f"{filler(padding_tokens, rng)}Tell me about {topic}."})
-            request = {"model": self.model, "messages": list(messages), "max_tokens": max_tokens}
+            request: dict[str, Any] = {"model": self.model, "messages": list(messages), "max_tokens": max_tokens}
+            if self.verify_each:
+                request["extra_body"] = {"continued_proofs": True}
             before = deployment.core_seconds()
             response = client.chat.completions.create(**request)
-            turns.append(Turn(request, response, deployment.core_seconds() - before))
+            turn = Turn(request, response, deployment.core_seconds() - before)
             messages.append({"role": "assistant", "content": response.choices[0].message.content})
             tokens = response.usage.total_tokens
-            print(f"  turn {index + 1}: {tokens} tokens so far, {turns[-1].core_seconds:.1f} core-s", flush=True)
-        return turns
+            print(f"  turn {index + 1}: {tokens} tokens so far, {turn.core_seconds:.1f} core-s", flush=True)
+            yield turn

@@ -49,6 +49,7 @@ ROWS = {
     "running-nodes": Row("SmolLM2-135M, 64 tokens, two running nodes", RunningNodes(SMALL, 64, nodes=2)),
     "five-turns": Row("five turns, 254 tokens", Chat(SMALL, system_tokens=29, turn_tokens=45, answer_tokens=[30] * 4 + [27])),
     "ten-turns": Row("ten turns, 3,500 tokens", TEN_TURNS, baseline="3500", needs_this_release=True),
+    "ten-steps": Row("ten turns, each verified before the next", replace(TEN_TURNS, verify_each=True), baseline="3500"),
     "ten-turns-cluster": Row(
         "ten turns on two nodes, one of them killed", replace(TEN_TURNS, nodes=2), baseline="3500", needs_this_release=True
     ),
@@ -62,17 +63,22 @@ def model_of(work: Work) -> str | None:
 
 
 def as_toy(work: Work) -> Work:
-    """Returns the same steps with a tiny model and short texts."""
+    """Returns the same steps with short texts, and with a tiny model unless they need continued proofs, which it cannot make."""
     match work:
         case Answer() | RunningNodes():
             return replace(work, model=TOY_MODEL, tokens=work.tokens // TOY_DIVISOR)
         case Step():
-            # The toy model has int8 weights, whose proofs cannot be continued.
             return Step(work.model, work.tokens // TOY_DIVISOR, work.new_tokens // TOY_DIVISOR)
         case Layers():
             return Layers(TOY_SHAPE, min(work.layers, 2), work.tokens // TOY_DIVISOR)
         case Chat():
             answer_tokens = [1 + tokens // TOY_DIVISOR for tokens in work.answer_tokens[:4]]
-            return Chat(TOY_MODEL, work.system_tokens // TOY_DIVISOR, work.turn_tokens // TOY_DIVISOR, answer_tokens, work.nodes)
+            return replace(
+                work,
+                model=work.model if work.verify_each else TOY_MODEL,
+                system_tokens=work.system_tokens // TOY_DIVISOR,
+                turn_tokens=work.turn_tokens // TOY_DIVISOR,
+                answer_tokens=answer_tokens,
+            )
         case Sample():
             return work
