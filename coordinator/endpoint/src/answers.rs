@@ -71,7 +71,7 @@ pub struct AnswerRecorder {
     pub proofs: Arc<Proofs>,
 }
 
-/// What the server has decided about all answers to a request.
+/// The server's decisions about all answers to a request.
 #[derive(Clone)]
 pub struct AnswerOptions {
     pub requester: Requester,

@@ -58,7 +58,7 @@ impl Scope {
     }
 }
 
-/// What decides how a client's answer is proved, apart from the answer itself.
+/// The facts about a client that decide how its answer is proved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Requester {
     pub scope: Scope,

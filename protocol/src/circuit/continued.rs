@@ -54,7 +54,7 @@ impl Prefix {
 pub struct Text<'a> {
     /// The proof's own rows.
     pub input: &'a PublicInput,
-    /// What precedes them.
+    /// The ids before them, and the start of the answer.
     pub prefix: Option<&'a Prefix>,
 }
 

@@ -248,7 +248,7 @@ pub fn expected_group_bytes(
         } as u64)
     };
     registration
-        .layout(statement.input().tokens())
+        .layout_of(statement.text())
         .groups()
         .iter()
         .map(group_bytes)

@@ -25,7 +25,7 @@ pub const MAX_LINKS: usize = 1024;
 pub struct VerifiedLink {
     /// The link's own rows. The security level is that of the weakest link up to this one.
     pub accepted: Accepted,
-    /// What precedes its rows.
+    /// The ids before its rows, and the start of the answer.
     pub prefix: Prefix,
     /// The state that later links may inherit.
     pub checkpoint: Checkpoint,
@@ -70,7 +70,7 @@ fn broken(reason: &str) -> VerifyError {
     VerifyError::Input(reason.to_owned())
 }
 
-/// What the links of one proof establish together.
+/// The statement that the links of one proof establish together.
 pub(in crate::verifier) struct VerifiedChain {
     /// The whole text as one sequence, and the digest of all links.
     pub accepted: Accepted,

@@ -74,7 +74,7 @@ pub(in crate::verifier) fn check_prefix(
     require(is_valid, "the answer's start does not fit the checked rows")
 }
 
-/// What a link's statement has besides its own rows.
+/// The part of a link's statement that other proofs lack.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
     prefix: Prefix,

@@ -16,7 +16,7 @@ pub(super) use claims::{GroupClaims, no_claims, verify_aggregated_in};
 pub(super) use layout::SpanCircuit;
 pub use layout::{Group, ProofLayout};
 pub(super) use piece::round_values;
-pub use piece::{AssembleError, GroupProof, SpanProof, join_pieces};
+pub use piece::{AssembleError, GroupProof, SpanProof, join_link, join_pieces};
 pub use registration::{Groups, GroupsError};
 pub use verify::{GroupInstance, VerifiedGroup, opening_fork};
 pub(super) use verify::{verify_groups, verify_opening, verify_spans};

@@ -3,9 +3,11 @@
 //! boundaries, and then the group's bytes as they appear in the proof.
 
 use super::Group;
+use crate::circuit::continued::Text;
 use crate::circuit::{Circuit, PublicInput};
 use crate::field::QM31;
 use crate::verifier::bytes::{BytesError, Reader, put_felts};
+use crate::verifier::continued::LinkHeader;
 use crate::verifier::hiding::PadsProof;
 use crate::verifier::opening::{CombinedProof, OpeningParams, OpeningProof};
 use crate::verifier::proof::{
@@ -176,31 +178,79 @@ pub fn join_pieces(
     mut header: Header,
     pieces: &[&[u8]],
 ) -> Result<Vec<u8>, AssembleError> {
-    let input = header.input();
-    let layout = model.layout(input.tokens());
-    let count = layout.groups().len();
-    if pieces.len() != count {
-        return Err(AssembleError::Piece(pieces.len().min(count)));
-    }
-    let mut boundaries = Vec::new();
-    let mut bodies = Vec::new();
-    for (group, piece) in layout.groups().iter().zip(pieces) {
-        let mut reader = Reader::new(piece);
-        let values = group.read_boundaries(&mut reader, model, &input);
-        boundaries.push(values.map_err(|_| AssembleError::Piece(group.index()))?);
-        bodies.push(&piece[piece.len() - reader.remaining()..]);
-    }
-    let differs = |&next: &usize| boundaries[next - 1].last() != boundaries[next % count].first();
-    if let Some(next) = (1..=count).find(differs) {
-        return Err(AssembleError::Boundary(next % count));
-    }
-    let outgoing = boundaries
-        .into_iter()
-        .flat_map(|group| group.into_iter().skip(1));
-    header.boundaries = outgoing.flatten().collect();
+    let pieces = SplitPieces::new(model, (&header.input()).into(), pieces)?;
+    header.boundaries = pieces.boundaries;
     let mut out = Vec::new();
     header.write(&mut out);
-    out.reserve_exact(bodies.iter().map(|body| body.len()).sum());
-    bodies.iter().for_each(|body| out.extend_from_slice(body));
-    Ok(out)
+    Ok(append(out, &pieces.bodies))
+}
+
+/// Like [`join_pieces`], for a link of a continued proof.
+///
+/// # Errors
+/// As [`join_pieces`].
+#[doc(hidden)]
+pub fn join_link(
+    model: &Registration<'_>,
+    mut link: LinkHeader,
+    pieces: &[&[u8]],
+) -> Result<Vec<u8>, AssembleError> {
+    let text = Text {
+        input: &link.header.input(),
+        prefix: Some(&link.prefix),
+    };
+    let pieces = SplitPieces::new(model, text, pieces)?;
+    link.header.boundaries = pieces.boundaries;
+    let mut out = Vec::new();
+    link.write(&mut out);
+    Ok(append(out, &pieces.bodies))
+}
+
+fn append(mut header: Vec<u8>, bodies: &[&[u8]]) -> Vec<u8> {
+    header.reserve_exact(bodies.iter().map(|body| body.len()).sum());
+    for body in bodies {
+        header.extend_from_slice(body);
+    }
+    header
+}
+
+/// The pieces of all groups, divided into what goes into the header and what follows it.
+struct SplitPieces<'a> {
+    boundaries: Vec<QM31>,
+    bodies: Vec<&'a [u8]>,
+}
+
+impl<'a> SplitPieces<'a> {
+    /// Reads each piece's boundaries, and requires that neighbours agree about theirs.
+    fn new(
+        model: &Registration<'_>,
+        text: Text<'_>,
+        pieces: &[&'a [u8]],
+    ) -> Result<Self, AssembleError> {
+        let layout = model.layout_of(text);
+        let count = layout.groups().len();
+        if pieces.len() != count {
+            return Err(AssembleError::Piece(pieces.len().min(count)));
+        }
+        let mut boundaries = Vec::new();
+        let mut bodies = Vec::new();
+        for (group, piece) in layout.groups().iter().zip(pieces) {
+            let mut reader = Reader::new(piece);
+            let values = group.read_boundaries(&mut reader, model, text.input);
+            boundaries.push(values.map_err(|_| AssembleError::Piece(group.index()))?);
+            bodies.push(&piece[piece.len() - reader.remaining()..]);
+        }
+        let differs =
+            |&next: &usize| boundaries[next - 1].last() != boundaries[next % count].first();
+        if let Some(next) = (1..=count).find(differs) {
+            return Err(AssembleError::Boundary(next % count));
+        }
+        let outgoing = boundaries
+            .into_iter()
+            .flat_map(|group| group.into_iter().skip(1));
+        Ok(Self {
+            boundaries: outgoing.flatten().collect(),
+            bodies,
+        })
+    }
 }

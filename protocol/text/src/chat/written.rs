@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// Maximum nesting of lists and objects. It is that of `serde_json`, and bounds the recursion.
 const MAX_DEPTH: usize = 128;
 
-/// What a template value keeps of the text that it was read from.
+/// How much of its original text a template value retains.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
     /// The order of keys.

@@ -27,7 +27,7 @@ pub struct MeasuredBatch {
     pub scores: Vec<CompletionScore>,
 }
 
-/// What was measured about one completion. Unlike [`Measured`], it need not fit one statement.
+/// The measurements of one completion. Unlike [`Measured`], it need not fit one statement.
 pub(super) struct ListsAndScore {
     pub lists: SequenceLists,
     pub score: CompletionScore,
