@@ -7,6 +7,7 @@
 
 use crate::{Admissions, Coordinator, Handle, JobResult, LocalConfig, Progress, SuiteChecker};
 use obelysk_model::infer::products::ProductCache;
+use obelysk_node::group_job::GroupJobSpec;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::{ModelFolder, Token, usage};
 use obelysk_protocol::wire::Event;
@@ -174,8 +175,14 @@ impl LocalCluster {
 
     /// Proves one input.
     pub fn prove(&self, host: &dyn Host, spec: &JobSpec) -> Result<JobResult, Error> {
+        self.prove_job(host, &spec.clone().into())
+    }
+
+    /// Like [`Self::prove`], also for a link of a continued proof.
+    #[doc(hidden)]
+    pub fn prove_job(&self, host: &dyn Host, job: &GroupJobSpec) -> Result<JobResult, Error> {
         let mut watcher = None;
-        self.prove_with_progress(spec, |segments, progress| {
+        self.prove_job_with_progress(job, |segments, progress| {
             let text = match &progress.node {
                 Some(node) if !progress.text.is_empty() => format!("{node} {}", progress.text),
                 _ => progress.text.clone(),
@@ -197,6 +204,16 @@ impl LocalCluster {
     pub fn prove_with_progress(
         &self,
         spec: &JobSpec,
+        on_progress: impl FnMut(usize, &Progress),
+    ) -> Result<JobResult, Error> {
+        self.prove_job_with_progress(&spec.clone().into(), on_progress)
+    }
+
+    /// Like [`Self::prove_with_progress`], also for a link of a continued proof.
+    #[doc(hidden)]
+    pub fn prove_job_with_progress(
+        &self,
+        spec: &GroupJobSpec,
         mut on_progress: impl FnMut(usize, &Progress),
     ) -> Result<JobResult, Error> {
         let Self {
@@ -206,7 +223,7 @@ impl LocalCluster {
             ..
         } = self;
         runtime.block_on(async {
-            let mut job = handle.submit(spec.encode(), spec.model).await.map_err(|refusal| RequestError::RefusedByNodes(refusal.to_string()))?;
+            let mut job = handle.submit(spec.encode(), spec.own.model).await.map_err(|refusal| RequestError::RefusedByNodes(refusal.to_string()))?;
             let segments = job.segments() as usize;
             loop {
                 tokio::select! {
@@ -221,6 +238,12 @@ impl LocalCluster {
                 }
             }
         })
+    }
+
+    /// Returns the memory to which the links of a model's continued proofs are cut.
+    #[doc(hidden)]
+    pub fn link_memory(&self, model: [u8; 32]) -> Result<u64, Error> {
+        (self.runtime.block_on(self.handle.link_memory(model))).map_err(failure)
     }
 
     /// Returns the CPU time used so far by the nodes that are still running.

@@ -11,8 +11,9 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use obelysk_node::job_bytes::JobSpec;
+use obelysk_node::group_job::GroupJobSpec;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
+use obelysk_protocol::verifier::continued::is_continued;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_sdk::CompressOptions;
@@ -31,6 +32,9 @@ use obelysk_starknet::submit::compressed::is_compressible;
 use compressor::Compressor;
 pub use obelysk_coordinator_server::SubmitSettings;
 use obelysk_coordinator_server::{Checkpoints, Delivery, Destination};
+
+/// The reason why the link of a continued proof is not submitted.
+const NOT_CONTINUED: &str = "a contract cannot verify continued proofs";
 
 /// Keeps a submission's journals in the coordinators' replicated state.
 struct LedgerCheckpoints(Checkpoints);
@@ -199,6 +203,9 @@ impl Submitter {
                     .to_owned(),
             );
         };
+        if is_continued(&proof) {
+            return Delivery::Never(NOT_CONTINUED.to_owned());
+        }
         match self.submit(&model, proof, checkpoints).await {
             Ok(report) => Delivery::Done(summary(&report)),
             Err(ChainError::FeeAboveBound { need, bound }) => Delivery::Later(format!(
@@ -271,7 +278,11 @@ impl Destination for Submitter {
         let Some(model) = self.model(model) else {
             return Ok(None);
         };
-        let spec = JobSpec::decode(spec).map_err(|error| error.to_string())?;
+        let job = GroupJobSpec::decode(spec).map_err(|error| error.to_string())?;
+        if job.link.is_some() {
+            return Err(NOT_CONTINUED.to_owned());
+        }
+        let spec = job.own;
         let cost = if self.compressor_of(&model).is_some() {
             JobCost::compressed(&spec.input(), compressor::forecast_gas(&model, &spec)?)
         } else {

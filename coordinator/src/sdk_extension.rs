@@ -10,6 +10,7 @@ use obelysk_runtime::cluster::blocking::Runtime;
 use obelysk_runtime::extension::{Extension, LinkSigner};
 use obelysk_runtime::host::Host;
 use obelysk_runtime::models::home::HomeFolder;
+use obelysk_runtime::proving::chain_job::{ChainJob, ChainSummary};
 use obelysk_runtime::proving::prove::ProofWithCost;
 #[cfg(feature = "starknet")]
 use obelysk_runtime::register::CHAIN_RATE;
@@ -50,6 +51,25 @@ impl SdkExtension {
         self.program = path.into();
         self
     }
+
+    /// Calls `prove` with new node processes, and adds this process's CPU time to the proof's.
+    fn on_nodes<T>(
+        &self,
+        host: &dyn Host,
+        home: &HomeFolder,
+        model: &ModelFolder,
+        nodes: u32,
+        prove: impl FnOnce(&LocalCluster) -> Result<(ProofWithCost, T), Error>,
+    ) -> Result<(ProofWithCost, T), Error> {
+        obelysk_runtime::proving::caches::before_proof(host, model);
+        let cpu_before = usage::cpu_time();
+        let cluster = LocalCluster::start(host, &self.program, home, model, nodes, false)?;
+        let result = prove(&cluster);
+        cluster.stop();
+        let (mut proved, rest) = result?;
+        proved.core_seconds += (usage::cpu_time() - cpu_before).as_secs_f64();
+        Ok((proved, rest))
+    }
 }
 
 impl Extension for SdkExtension {
@@ -61,15 +81,23 @@ impl Extension for SdkExtension {
         spec: &JobSpec,
         nodes: u32,
     ) -> Result<ProofWithCost, Error> {
-        obelysk_runtime::proving::caches::before_proof(host, model);
-        let cpu_before = usage::cpu_time();
-        let cluster = LocalCluster::start(host, &self.program, home, model, nodes, false)?;
         // The coordinator runs in this process, and verifies the proof.
-        let result = cluster.prove(host, spec);
-        cluster.stop();
-        let mut proved = ProofWithCost::from(result?);
-        proved.core_seconds += (usage::cpu_time() - cpu_before).as_secs_f64();
-        Ok(proved)
+        let prove = |cluster: &LocalCluster| Ok((cluster.prove(host, spec)?.into(), ()));
+        Ok(self.on_nodes(host, home, model, nodes, prove)?.0)
+    }
+
+    fn prove_chain_on_nodes(
+        &self,
+        host: &dyn Host,
+        home: &HomeFolder,
+        model: &ModelFolder,
+        chain: &ChainJob,
+        nodes: u32,
+    ) -> Result<(ProofWithCost, ChainSummary), Error> {
+        self.on_nodes(host, home, model, nodes, |cluster| {
+            let memory_bytes = cluster.link_memory(model.id)?;
+            chain.prove_on_nodes(model, memory_bytes, |link| cluster.prove_job(host, link))
+        })
     }
 
     #[cfg(feature = "starknet")]

@@ -1,7 +1,10 @@
 //! Estimates the memory of a layer group's work items. A node streams a group, so it needs little
 //! more than for the group's largest span.
 
+use crate::group_job::GroupJobSpec;
+use obelysk_model::cuts::LinkSize;
 use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
+use obelysk_protocol::circuit::continued::{PAGE_TOKENS, StateLayout, layers_with_state};
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::verifier::groups::{Group, ProofLayout};
 use obelysk_protocol::verifier::registered::Registered;
@@ -46,6 +49,30 @@ pub fn largest_item_bytes(model: &Registered, tokens: usize, segment_bytes: u64)
     }
     let groups = peak_bytes(model, tokens, &|_| segment_bytes);
     groups.into_iter().fold(segment_bytes, u64::max)
+}
+
+/// Returns the memory that a link of a continued proof needs for its largest segment, and for the keys
+/// and values of its largest group and of the parent's. It is 0 for another job.
+#[doc(hidden)]
+#[must_use]
+pub fn link_bytes(model: &Registered, job: &GroupJobSpec) -> u64 {
+    let Some(decoder) = model.descriptor.int16().filter(|_| job.link.is_some()) else {
+        return 0;
+    };
+    let input = job.own.input();
+    let text = job.text(&input);
+    let segment = LinkSize::new(
+        decoder,
+        &(text.inherited()..text.end()),
+        text.checked().len(),
+    );
+    let groups = model.groups();
+    let layers = groups.ranges().iter();
+    let layers = layers.map(|segments| layers_with_state(decoder, segments.clone()).len());
+    let parent_rows = job.parent().map_or(0, |parent| parent.ids().len());
+    let pages = text.end().div_ceil(PAGE_TOKENS) + parent_rows.div_ceil(PAGE_TOKENS);
+    let cells = StateLayout::new(decoder).page_cells() * (pages * layers.max().unwrap_or(0)) as u64;
+    segment.memory_bytes + size_of::<i16>() as u64 * cells
 }
 
 /// Returns the memory that one more layer adds to a span.

@@ -4,7 +4,8 @@
 //!
 //! Every work item is self-contained. Committed values are cached until they are proved, so the
 //! node that committed to a layer group can prove it without committing again. Values that were
-//! evicted, or committed on another node, are recomputed with identical results.
+//! evicted, or committed on another node, are recomputed with identical results. Only the link of a
+//! continued proof may rely on what a node has retained, as `links` describes.
 
 pub(crate) mod errors;
 mod gpu_memory;
@@ -12,6 +13,8 @@ mod group_cache;
 mod groups;
 mod host_caches;
 mod limits;
+mod links;
+mod state_cache;
 
 #[doc(hidden)]
 pub use limits::largest_item_for_size;
@@ -25,14 +28,17 @@ use crate::usage;
 use gpu_memory::{GroupWeights, MAX_RECENT_GROUPS};
 use group_cache::GroupCache;
 use limits::{EffectiveLimits, WitnessBudget};
+use links::RetainedState;
 use obelysk_cuda::SharedGpus;
 use obelysk_cuda::budget::GroupMemory;
 use obelysk_model::bounded_cache::BoundedCache;
+use obelysk_model::machine::CacheMemory;
 use obelysk_model::validate::internal::ProofSize;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_runtime::inference::products::attach_for_node;
 use obelysk_shard::job::{Backend, LoadedModel};
+use state_cache::StateCache;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -63,6 +69,8 @@ pub(crate) struct Caches<B: Backend> {
     groups: GroupCache<B>,
     /// Starts the thread that watches the memory for `groups`.
     watcher: Once,
+    /// The keys and values of recent links. They are in host memory, also with a GPU.
+    states: StateCache<RetainedState>,
     /// The latest results of prove items of layer groups.
     pieces: BoundedCache<Vec<u8>>,
     pub(crate) segments: SegmentCaches<B>,
@@ -78,6 +86,7 @@ impl<B: Backend> Caches<B> {
             recent_groups: BoundedCache::new(MAX_RECENT_GROUPS),
             groups: GroupCache::new(),
             watcher: Once::new(),
+            states: StateCache::new(CacheMemory::of_process(), limits.state_bytes()),
             pieces: BoundedCache::new(PIECE_CACHE_BYTES),
             segments: SegmentCaches::new(limits),
             commit_count: AtomicU64::new(0),
@@ -216,6 +225,7 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
     /// Drops all cached data, including loaded models.
     pub fn forget_all(&self) {
         self.forget_values();
+        self.caches.states.clear();
         self.folders().values().for_each(forget_products);
         self.loaded_models.clear();
     }
@@ -419,6 +429,7 @@ impl<S: HashSuite, B: Backend + 'static> Engine for ProverEngine<S, B> {
         if outcome.as_ref().is_err_and(EngineError::is_out_of_memory) {
             // The next attempt has the caches' memory too, and sets their limits again.
             self.forget_values();
+            self.caches.states.clear();
             for loaded in self.loaded_models.values() {
                 loaded.model.set_cache_limit(0);
             }

@@ -28,7 +28,9 @@ pub use crate::earlier_formats::segment::{
 };
 pub use committed::{CachedSegment, Committed};
 pub(crate) use early_start::{EarlyStart, start_early};
-pub(crate) use link::{JobInput, LinkRun};
+pub(crate) use link::JobInput;
+#[doc(hidden)]
+pub use link::LinkRun;
 pub(crate) use memo::WitnessMemo;
 pub use opening::Reduction;
 pub(crate) use opening::{answer_at, opening_error, reduce_in_fork, with_opening_inputs};

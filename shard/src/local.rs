@@ -72,7 +72,7 @@ pub fn prove_across_devices<S: HashSuite, B: Backend>(
 pub(crate) fn prove_link<S: HashSuite, B: Backend>(
     devices: &[ProverDevice<'_, S, B>],
     input: &PublicInput,
-    link: &LinkRun<'_>,
+    link: &LinkRun,
     progress: &Progress<'_>,
 ) -> Result<(Vec<u8>, Phases), JobError> {
     let provers = Provers::on_devices(devices, Some(link))?;
@@ -112,13 +112,13 @@ struct Provers<'a, S: HashSuite, B: Backend> {
     masking: Option<&'a dyn MaskedSteps<S, B>>,
     /// The commitment to any hidden tokens, which follows the groups' roots.
     text_root: Option<Digest>,
-    link: Option<&'a LinkRun<'a>>,
+    link: Option<&'a LinkRun>,
 }
 
 impl<'a, S: HashSuite, B: Backend> Provers<'a, S, B> {
     fn on_devices(
         devices: &'a [ProverDevice<'a, S, B>],
-        link: Option<&'a LinkRun<'a>>,
+        link: Option<&'a LinkRun>,
     ) -> Result<Self, JobError> {
         let first_device = devices.first().ok_or(JobError::Place)?;
         Ok(Self {
@@ -228,7 +228,7 @@ struct Worker<'a, S: HashSuite, B: Backend> {
     backend: &'a B,
     devices: &'a [ProverDevice<'a, S, B>],
     masking: Option<&'a dyn MaskedSteps<S, B>>,
-    link: Option<&'a LinkRun<'a>>,
+    link: Option<&'a LinkRun>,
     registration: &'a Registration<'a>,
     groups: Vec<&'a Group>,
     /// The groups that are committed and not yet proved.

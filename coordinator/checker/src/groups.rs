@@ -4,18 +4,20 @@
 
 use std::sync::Arc;
 
-use obelysk_node::admission::admit;
+use obelysk_node::admission::admit_group_job;
+use obelysk_node::engine::links::LinkStates;
 use obelysk_node::engine::{CheckError, GroupChecker, GroupWork, Verdict};
+use obelysk_node::group_job::{GroupChallenge, GroupCommit};
 use obelysk_node::group_memory;
 use obelysk_node::hidden::GroupShare;
-use obelysk_node::job_bytes::{Challenge, CommitBlob, OpenJob};
+use obelysk_node::job_bytes::{JobBytesError, OpenJob};
+use obelysk_node::prover_engine::largest_item_of;
+use obelysk_protocol::circuit::continued::layers_with_state;
 use obelysk_protocol::field::QM31;
 use obelysk_protocol::transcript::{Digest, HashSuite};
 use obelysk_protocol::verifier::boundary::boundary_point;
 use obelysk_protocol::verifier::bytes::Reader;
-use obelysk_protocol::verifier::groups::{
-    AssembleError, Group, ProofLayout, VerifiedGroup, join_pieces,
-};
+use obelysk_protocol::verifier::groups::{AssembleError, Group, ProofLayout, VerifiedGroup};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registration::Registration;
 use obelysk_protocol::verifier::size::expected_group_bytes;
@@ -43,17 +45,36 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
     fn plan(&self) -> Result<u32, CheckError> {
         let Job { model, spec } = &self.job;
         self.checker.refuse_calibration(&self.job)?;
-        checked_permit(model, spec, |permit| has_all_grants(model, permit)).or_else(spec_error)?;
-        admit::<S>(model, spec)?;
+        let has_grants = |permit: &_| has_all_grants(model, permit);
+        checked_permit(model, &spec.own, has_grants).or_else(spec_error)?;
+        admit_group_job::<S>(model, spec)?;
         u32::try_from(self.registration().groups().len()).or_else(spec_error)
     }
 
     fn peak_bytes(&self) -> Vec<u64> {
         let Job { model, spec } = &self.job;
+        if spec.link.is_some() {
+            // A link is cut to leave room for its weights, which are most of a short proof's memory.
+            let bytes = group_memory::link_bytes(model, spec).max(largest_item_of(model, 1) as u64);
+            return vec![bytes; self.registration().groups().len()];
+        }
         let bytes = segment_peak_bytes(&self.job);
-        group_memory::peak_bytes(model, spec.input().tokens(), &|segment| {
+        group_memory::peak_bytes(model, spec.own.input().tokens(), &|segment| {
             bytes.get(segment).copied().unwrap_or(0)
         })
+    }
+
+    fn link(&self) -> Option<LinkStates> {
+        self.job.spec.link_states()
+    }
+
+    fn link_state_bytes(&self) -> u64 {
+        if self.job.spec.link.is_none() {
+            return 0;
+        }
+        let layout = self.layout();
+        let sizes = layout.groups().iter().map(|it| self.forward_bytes(it));
+        sizes.max().unwrap_or(0)
     }
 
     fn share(&self, group: u32) -> Option<Vec<u8>> {
@@ -61,7 +82,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
         let Some(group) = self.group(group) else {
             return Some(Vec::new());
         };
-        GroupShare::for_group(&self.job.spec, group.registered()).map(|share| share.encode())
+        GroupShare::for_group(&self.job.spec.own, group.registered()).map(|share| share.encode())
     }
 
     fn is_oversized(&self, work: GroupWork, group: u32, bytes: u64) -> bool {
@@ -69,9 +90,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
         let expected_bytes = || {
             let group = self.group(group)?;
             match work {
-                GroupWork::Forward => {
-                    Some((size_of::<i32>() * job.hidden_len(group.segments().end - 1)) as u64)
-                }
+                GroupWork::Forward => Some(self.forward_bytes(&group)),
                 GroupWork::Commit => Some(0),
                 GroupWork::Prove => {
                     let output = vec![0; job.output_channels(job.segment_count() - 1)];
@@ -120,17 +139,22 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
             )));
         };
         // Only the last group's commit can have an output.
-        let mut roots = Vec::new();
-        for commit in others {
-            roots.push(CommitBlob::decode(commit, 0).map_err(results_error)?.root);
-        }
         let channels = job.output_channels(job.segment_count() - 1);
-        let last = CommitBlob::decode(last, channels).map_err(results_error)?;
-        roots.push(last.root);
-        Ok(self
-            .checker
-            .draw_challenge(job, roots, last.output)?
-            .encode())
+        let others = others
+            .iter()
+            .map(|commit| job.spec.decode_commit(commit, 0));
+        let commits = others.chain([job.spec.decode_commit(last, channels)]);
+        let mut roots = Vec::new();
+        let mut state_roots = Vec::new();
+        let mut output = Vec::new();
+        for commit in commits {
+            let commit = commit.map_err(results_error)?;
+            roots.push(commit.values.root);
+            state_roots.extend(commit.state_root);
+            output = commit.values.output;
+        }
+        let challenge = self.checker.draw_challenge(job, roots, output, state_roots);
+        Ok(challenge?.encode())
     }
 
     /// Applies the rules that a verifier adds to those of the pieces. It verifies only the pieces
@@ -145,7 +169,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
         {
             return Err(results_error(VerifyError::Hiding));
         }
-        let challenge = Challenge::decode(challenge).map_err(results_error)?;
+        let challenge = self.decode_challenge(challenge).map_err(results_error)?;
         for (group, piece) in self.layout().groups().iter().zip(pieces) {
             let verified = self
                 .verify_piece_cached(group, &challenge, piece)
@@ -156,8 +180,8 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
             }
         }
         // The header is the job's own, so its sampling and token lists need no policy.
-        let proof = join_pieces(&model, self.header(&challenge), pieces).map_err(results_error)?;
-        if let Some(opening) = self.job.spec.text() {
+        let proof = self.join(&challenge, pieces).map_err(results_error)?;
+        if let Some(opening) = self.job.spec.own.text() {
             let header = Header::read(&mut Reader::new(&proof)).map_err(results_error)?;
             text::open(&self.job.model, &header, opening).map_err(results_error)?;
         }
@@ -165,8 +189,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
     }
 
     fn contested_boundary(&self, challenge: &[u8], pieces: &[&[u8]]) -> Option<u32> {
-        let header = self.header(&Challenge::decode(challenge).ok()?);
-        match join_pieces(&self.registration(), header, pieces) {
+        match self.join(&self.decode_challenge(challenge).ok()?, pieces) {
             Err(AssembleError::Boundary(group)) => u32::try_from(group).ok(),
             _ => None,
         }
@@ -183,24 +206,42 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
     }
 
     fn layout(&self) -> ProofLayout {
-        self.registration().layout(self.job.spec.input().tokens())
+        self.job.spec.layout(&self.registration())
     }
 
     pub(super) fn group(&self, index: u32) -> Option<Group> {
         self.layout().groups().get(index as usize).cloned()
     }
 
-    /// Returns the proof's header without its boundary values, which the pieces supply.
-    fn header(&self, challenge: &Challenge) -> Header {
-        challenge.header_for::<S>(&self.job.model, &self.job.spec, Vec::new())
+    /// Returns the size of a group's forward result, without any salt.
+    fn forward_bytes(&self, group: &Group) -> u64 {
+        let last = group.segments().end - 1;
+        (size_of::<i32>() * (self.job.history_len(last) + self.job.hidden_len(last))) as u64
+    }
+
+    fn decode_challenge(&self, challenge: &[u8]) -> Result<GroupChallenge, JobBytesError> {
+        self.job.spec.decode_challenge(&self.job.model, challenge)
+    }
+
+    fn join(&self, challenge: &GroupChallenge, pieces: &[&[u8]]) -> Result<Vec<u8>, AssembleError> {
+        self.job.spec.join::<S>(&self.job.model, challenge, pieces)
     }
 
     /// Checks a group's commit. It must not be able to make the statement invalid, because the
     /// other groups' nodes would then fail.
     fn check_commit(&self, group: &Group, after: &[u8], output: &[u8]) -> Result<(), Verdict> {
         let channels = self.job.output_channels(group.segments().end - 1);
-        let commit = CommitBlob::decode(output, channels).map_err(reject)?;
+        let GroupCommit {
+            values: commit,
+            state_root,
+        } = (self.job.spec.decode_commit(output, channels)).map_err(reject)?;
         let model = self.registration();
+        let has_state = |decoder| !layers_with_state(decoder, group.registered()).is_empty();
+        if state_root.is_some_and(|root| root != Digest::default())
+            && !model.descriptor().int16().is_some_and(has_state)
+        {
+            return Err(reject("a group without attention has no state"));
+        }
         let weight_roots = model.groups().iter().map(|group| group.weight_root());
         let mut registered_roots = weight_roots.chain([model.tables()]);
         if !S::is_canonical(&commit.root) || registered_roots.any(|root| root == Some(commit.root))
@@ -227,7 +268,7 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
         challenge: &[u8],
         piece: &[u8],
     ) -> Result<(), Verdict> {
-        let challenge = Challenge::decode(challenge).map_err(reject)?;
+        let challenge = self.decode_challenge(challenge).map_err(reject)?;
         let piece = self
             .verify_piece_cached(group, &challenge, piece)
             .map_err(reject)?;
@@ -260,7 +301,13 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
         claimed: &[QM31],
     ) -> Result<(), Verdict> {
         let OpenJob { statement, seed } = open_job;
-        let keys = self.job.spec.permit.as_ref().map(|permit| &permit.shared);
+        let keys = self
+            .job
+            .spec
+            .own
+            .permit
+            .as_ref()
+            .map(|permit| &permit.shared);
         let mismatch =
             || Verdict::Dispute("the boundary values do not match the hidden states".to_owned());
         let state = if segment + 1 == self.job.segment_count() {
@@ -280,13 +327,15 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
             }
             None => {
                 let point = boundary_point::<S>(seed, statement, &self.registration(), segment);
-                hidden_state::proved_boundary(
-                    &self.job.model,
-                    statement.input.tokens(),
-                    segment,
-                    &state,
-                    &point,
-                )
+                let Job { model, spec } = &self.job;
+                let tokens = statement.input.tokens();
+                match spec.link {
+                    None => hidden_state::proved_boundary(model, tokens, segment, &state, &point),
+                    // A link has no short block.
+                    Some(_) => {
+                        hidden_state::boundary(&model.descriptor, tokens, segment, &state, &point)
+                    }
+                }
             }
         };
         if state.map(evaluate).is_none_or(|values| values == claimed) {
@@ -299,7 +348,7 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
     fn verify_piece_cached(
         &self,
         group: &Group,
-        challenge: &Challenge,
+        challenge: &GroupChallenge,
         piece: &[u8],
     ) -> Result<Arc<VerifiedGroup>, VerifyError> {
         let Self { checker, job } = self;
@@ -310,7 +359,12 @@ impl<'a, S: HashSuite, B: Backend> GroupJob<'a, S, B> {
         );
         checker.verified_pieces.get_or_compute(key, || {
             let open_job = checker.open_job(job, challenge)?;
-            let root = challenge.roots.get(index).copied().unwrap_or_default();
+            let root = challenge
+                .values
+                .roots
+                .get(index)
+                .copied()
+                .unwrap_or_default();
             let verified = group.verify_piece::<S>(
                 &self.registration(),
                 &open_job.statement,

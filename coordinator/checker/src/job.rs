@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use obelysk_model::bounded_cache::Key;
 use obelysk_node::engine::Verdict;
-use obelysk_node::job_bytes::{JobSpec, hidden_from_bytes, strip_salt};
+use obelysk_node::group_job::GroupJobSpec;
+use obelysk_node::job_bytes::{hidden_from_bytes, strip_salt};
 use obelysk_protocol::circuit::Segments;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::HashSuite;
@@ -17,7 +18,7 @@ use crate::error::reject;
 
 /// A job specification together with its registered model.
 pub(super) struct Job {
-    pub(super) spec: JobSpec,
+    pub(super) spec: GroupJobSpec,
     pub(super) model: Arc<Registered>,
 }
 
@@ -25,9 +26,10 @@ impl Job {
     pub(super) fn segments(&self) -> Segments {
         let tokens = self
             .spec
+            .own
             .token_ids()
             .len()
-            .saturating_sub(self.spec.sequences.len());
+            .saturating_sub(self.spec.own.sequences.len());
         Segments::new(&self.model.descriptor, tokens)
     }
 
@@ -37,10 +39,17 @@ impl Job {
 
     /// Returns the number of values in the hidden state after a segment, which is 0 after the head.
     pub(super) fn hidden_len(&self, segment: usize) -> usize {
-        hidden_state::state_len(&self.model.descriptor, &self.spec.input(), segment + 1)
+        hidden_state::state_len(&self.model.descriptor, &self.spec.own.input(), segment + 1)
     }
 
-    /// Decodes the hidden state that follows a segment.
+    /// Returns the number of values that precede those in a forward result: the hidden state of the
+    /// parent's rows, if the job restores its states.
+    pub(super) fn history_len(&self, segment: usize) -> usize {
+        let history = self.spec.history();
+        history.map_or(0, |it| it.state_len(&self.model.descriptor, segment + 1))
+    }
+
+    /// Decodes the hidden state of the own rows that follows a segment.
     pub(super) fn decode_hidden_state(
         &self,
         segment: usize,
@@ -50,15 +59,22 @@ impl Job {
         // head's ends with a salt that is derived from its boundary's key.
         let salting_permit = self
             .spec
+            .own
             .permit
             .as_ref()
             .filter(|permit| !permit.grants.is_empty() && segment + 1 < self.segment_count());
         let key = salting_permit.map(|permit| permit.shared.key.boundary(segment as u32));
         let state = strip_salt(blob.copied().unwrap_or_default(), key.as_ref()).map_err(reject)?;
         let descriptor = &self.model.descriptor;
-        let state =
-            hidden_from_bytes(descriptor, state, self.hidden_len(segment)).map_err(reject)?;
-        if hidden_state::is_in_range(descriptor, &self.spec.input(), &state) {
+        let history_len = self.history_len(segment);
+        let len = history_len + self.hidden_len(segment);
+        let mut state = hidden_from_bytes(descriptor, state, len).map_err(reject)?;
+        if let Some(history) = self.spec.history() {
+            let parts = history.split(descriptor, segment + 1, &state[..history_len]);
+            parts.map_err(reject)?;
+            state.drain(..history_len);
+        }
+        if hidden_state::is_in_range(descriptor, &self.spec.own.input(), &state) {
             Ok(state)
         } else {
             Err(reject(
@@ -77,16 +93,15 @@ impl Job {
         }
     }
 
-    /// Returns the job's statement, given an encoder's pooled output.
+    /// Returns the job's statement, given an encoder's pooled output. A link's has no roots of states yet.
     pub(super) fn statement<S: HashSuite>(
         &self,
         output: &[i64],
     ) -> Result<LazyStatement, VerifyError> {
-        LazyStatement::new::<S>(
-            &self.model,
-            self.spec.input_with_output(output),
-            self.spec.mode,
-        )
+        match self.spec.link {
+            None => self.spec.statement::<S>(&self.model, output, &[]),
+            Some(_) => self.spec.uncommitted_link(&self.model),
+        }
     }
 }
 

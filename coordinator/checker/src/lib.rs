@@ -23,9 +23,11 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use obelysk_model::bounded_cache::BoundedCache;
 use obelysk_node::engine::CheckError;
-use obelysk_node::job_bytes::{Challenge, JobSpec, OpenJob};
+use obelysk_node::group_job::{GroupChallenge, GroupJobSpec};
+use obelysk_node::job_bytes::{Challenge, OpenJob};
 use obelysk_node::machine;
 use obelysk_protocol::transcript::{Digest, HashSuite};
+use obelysk_protocol::verifier::continued::check_model;
 use obelysk_protocol::verifier::groups::VerifiedGroup;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::text::TextOpening;
@@ -112,14 +114,19 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     }
 
     fn decode_job(&self, spec: &[u8]) -> Result<Job, CheckError> {
-        let spec = JobSpec::decode(spec).or_else(spec_error)?;
-        let registered = self.models().get(&spec.model).cloned();
+        let spec = GroupJobSpec::decode(spec).or_else(spec_error)?;
+        let registered = self.models().get(&spec.own.model).cloned();
         match registered {
-            Some(model) => Ok(Job { model, spec }),
+            Some(model) => {
+                if spec.link.is_some() {
+                    check_model(&(&*model).into()).or_else(spec_error)?;
+                }
+                Ok(Job { model, spec })
+            }
             None => spec_error(format!(
                 "model {} is not registered at this coordinator; push it with `obelysk model \
                  push`, or register it on every coordinator",
-                hex::encode(spec.model)
+                hex::encode(spec.own.model)
             )),
         }
     }
@@ -136,7 +143,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
 
     /// Fails for a job that is only for calibration trials, so that clients cannot submit it.
     fn refuse_calibration(&self, job: &Job) -> Result<(), CheckError> {
-        if self.calibration_model == Some(job.spec.model) {
+        if self.calibration_model == Some(job.spec.own.model) {
             return spec_error("the calibration model takes no jobs");
         }
         Ok(())
@@ -149,22 +156,27 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         job: &Job,
         mut roots: Vec<Digest>,
         output: Vec<i64>,
-    ) -> Result<Challenge, CheckError> {
-        roots.extend(job.spec.text().map(TextOpening::root));
-        let statement = job.statement::<S>(&output).map_err(results_error)?;
+        state_roots: Vec<Digest>,
+    ) -> Result<GroupChallenge, CheckError> {
+        roots.extend(job.spec.own.text().map(TextOpening::root));
+        let statement = job.spec.statement::<S>(&job.model, &output, &state_roots);
+        let statement = statement.map_err(results_error)?;
         let (_, seed_nonce) = draw_seed::<S, B>(&self.backend, &job.model, &statement, &roots);
-        Ok(Challenge {
-            output,
-            roots,
-            seed_nonce,
+        Ok(GroupChallenge {
+            values: Challenge {
+                output,
+                roots,
+                seed_nonce,
+            },
+            state_roots,
         })
     }
 
     /// Returns the statement and seed for a challenge that this checker derived.
-    fn open_job(&self, job: &Job, challenge: &Challenge) -> Result<Arc<OpenJob>, VerifyError> {
+    fn open_job(&self, job: &Job, challenge: &GroupChallenge) -> Result<Arc<OpenJob>, VerifyError> {
         let key = cache_key(job, &[&challenge.encode()]);
         self.statements.get_or_compute(key, || {
-            let mut open_job = challenge.open::<S>(&job.model, &job.spec)?;
+            let mut open_job = job.spec.open::<S>(&job.model, challenge)?;
             open_job.statement = open_job.statement.with_cache(Some(&self.verifier_cache));
             Ok((open_job, 1))
         })

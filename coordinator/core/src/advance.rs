@@ -49,6 +49,9 @@ impl State {
             self.record_job_requirements(job, effects);
             // Generating the job's text may already have produced its forward results.
             self.accept_offered_forwards(job, effects);
+            if let Some((_, link)) = self.next_link.take().filter(|(id, _)| *id == job) {
+                self.mark_link(job, link);
+            }
         }
         effects.push(Effect::Opened { job });
     }
@@ -114,6 +117,7 @@ impl State {
                     report: report.clone(),
                 }));
                 self.record_cost_estimates(model, effects);
+                self.record_holders(id);
                 self.close_job(id, effects);
                 effects.push(Effect::Publish {
                     job: id,

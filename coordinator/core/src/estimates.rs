@@ -1,7 +1,7 @@
 //! Updates the [`Fleet`](crate::fleet::Fleet)'s estimates of node speed and work cost from the
 //! scheduler's inputs, and drops those that are no longer needed.
 
-use obelysk_net::engine::Verdict;
+use obelysk_net::engine::{Verdict, WorkKind};
 
 use crate::fleet::{CostSample, MAX_COSTS};
 use crate::job::Item;
@@ -74,8 +74,8 @@ impl State {
                 node,
                 epoch,
                 disagrees: false,
-                ..
-            } if self.is_fault_of_node(*node, *epoch) => {
+                reason,
+            } if self.is_fault_of_node(*node, *epoch, reason) => {
                 self.fleet.record_fault(*node, now);
                 self.members.touch(*node);
             }
@@ -85,7 +85,7 @@ impl State {
 
     /// Returns whether a failure counts towards the node's suspension. It does not if the job is
     /// the likelier cause, or one unprovable job would suspend healthy nodes for all others.
-    fn is_fault_of_node(&self, node: NodeId, epoch: u64) -> bool {
+    fn is_fault_of_node(&self, node: NodeId, epoch: u64, reason: &str) -> bool {
         let is_own = |lease: &&Lease| lease.node == node && node != NodeId::REFEREE;
         let Some(lease) = self.leases.get(epoch).filter(is_own) else {
             return false;
@@ -95,6 +95,9 @@ impl State {
                 |item: &Item| item.failures.iter().any(|(other, _)| *other != node);
             // A node also fails if it cannot fetch an input that was lost.
             job.has_inputs(lease.work)
+                && !job.lacks_state(reason)
+                // A client's false checkpoint fails every commit that compares restored states with it.
+                && (lease.work.kind == WorkKind::Forward || !job.restores_states())
                 && !job.awaits_cross_check(lease.work)
                 && !job.items.get(&lease.work).is_some_and(has_failed_elsewhere)
         })

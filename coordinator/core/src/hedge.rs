@@ -81,6 +81,11 @@ impl State {
             if lease.is_loading() {
                 return elapsed_ms > self.max_timeout_ms(job);
             }
+            // A link's time follows its history, which recent items say nothing about. And a late node
+            // loses all links that rely on its states.
+            if job.link.is_some() {
+                return elapsed_ms > self.lease_periods_ms(job, LATE_LEASES);
+            }
             let timeout_ms = self.straggler_timeout_ms(job, lease.work, self.speed(lease.node), 0);
             // The node may have taken over the segment, or evicted its committed values.
             let redo_ms = self.redo_ms(job, lease.work, lease.node).saturating_mul(2);
@@ -199,7 +204,8 @@ impl State {
             .iter()
             .filter_map(|epoch| Some(self.leases.get(*epoch)?.node))
             .collect();
-        if !job.has_inputs(work) {
+        // A node without the parent's states would end the link, which only a late holder justifies.
+        if !job.has_inputs(work) || (job.relies_on_states() && !first_lease.is_late) {
             return None;
         }
         let is_eligible = |node: NodeId| {

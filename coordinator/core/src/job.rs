@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use obelysk_net::engine::WorkKind;
+use obelysk_net::engine::links::LinkStates;
 use obelysk_protocol::wire::BlobRef;
 
 use crate::agenda::Agenda;
@@ -187,7 +188,7 @@ pub(super) enum ForwardSource {
     /// The results come from ordinary forward items.
     WorkItems,
     /// The results came from the stages. Each stage commits to its own segments, so a stage that
-    /// lies consistently is never contradicted.
+    /// lies consistently is never contradicted. The nodes that restore a link's states count as stages.
     Stages,
     /// The results came from the stages, the head segment rejected the text, and every segment is
     /// being committed again by another node.
@@ -239,6 +240,8 @@ pub(super) struct Job {
     pub(super) excluded_nodes: BTreeSet<NodeId>,
     /// Whether nodes of earlier releases cannot read the specification.
     pub(super) needs_upgraded_nodes: bool,
+    /// The states that the job reads and leaves, if it is a link of a continued proof.
+    pub(super) link: Option<LinkStates>,
     /// Number of disputes that no third party could settle.
     pub(super) unresolved_disputes: u32,
     pub(super) forward_source: ForwardSource,
@@ -301,6 +304,7 @@ impl Job {
             assigned_nodes: BTreeMap::new(),
             excluded_nodes: BTreeSet::new(),
             needs_upgraded_nodes: false,
+            link: None,
             unresolved_disputes: 0,
             forward_source: ForwardSource::WorkItems,
             text_source: None,

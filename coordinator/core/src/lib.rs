@@ -54,6 +54,7 @@ mod job_plan;
 mod leases;
 pub mod ledger;
 mod limits;
+mod links;
 #[cfg(test)]
 mod lying_stage_tests;
 mod member_table;

@@ -128,6 +128,7 @@ impl State {
     /// have crashed it.
     pub(super) fn on_node_restarted(&mut self, node: NodeId, effects: &mut Vec<Effect>) {
         const REASON: &str = "its process was restarted";
+        self.state_holders.forget_node(node);
         for epoch in self.leases.of_node(node) {
             let Some(lease) = self.leases.remove(epoch) else {
                 continue;

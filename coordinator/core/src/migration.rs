@@ -95,6 +95,10 @@ impl State {
         node: NodeId,
         assigned_node: NodeId,
     ) -> bool {
+        // No other node has the keys and values that the link inherits.
+        if job.relies_on_states() {
+            return false;
+        }
         if self.may_relieve(job, work, node) {
             return true;
         }

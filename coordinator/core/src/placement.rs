@@ -27,10 +27,17 @@ impl Job {
     }
 
     /// Returns whether the item is the commit of the head segment for a text that stages generated.
-    /// It fails on an honest node if one of them lied.
+    /// It fails on an honest node if one of them lied. So does every commit that compares restored
+    /// states with a checkpoint.
     fn checks_text_of_stages(&self, work: Work) -> bool {
         self.forward_source != ForwardSource::WorkItems
-            && work == Work::new(WorkKind::Commit, self.segments - 1)
+            && work.kind == WorkKind::Commit
+            && (work.segment == self.segments - 1 || self.restores_states())
+    }
+
+    /// Returns whether the commits of all segments before this item's are accepted.
+    fn has_commits_before(&self, work: Work) -> bool {
+        (0..work.segment).all(|segment| self.accepted(WorkKind::Commit, segment).is_some())
     }
 
     /// Returns the node that is contradicted if another disagrees with the item's inputs.
@@ -48,8 +55,7 @@ impl Job {
     /// Returns whether a failure of this item starts the cross-check or falls within it.
     pub(super) fn awaits_cross_check(&self, work: Work) -> bool {
         self.checks_text_of_stages(work)
-            && (self.forward_source == ForwardSource::Stages
-                || self.accepted_count(WorkKind::Commit) < work.segment)
+            && (self.forward_source == ForwardSource::Stages || !self.has_commits_before(work))
     }
 
     /// Returns whether a result is a stage's commit to its own segment that was under way when the
@@ -60,7 +66,7 @@ impl Job {
         };
         work.kind == WorkKind::Commit
             && epoch < first_epoch
-            && !self.checks_text_of_stages(work)
+            && work.segment + 1 < self.segments
             && self
                 .suspect_result(work)
                 .is_some_and(|(_, stage)| stage == node)
@@ -123,15 +129,20 @@ impl State {
         let Some(job) = self.jobs.get_mut(&id).filter(is_head) else {
             return false;
         };
-        if job.forward_source == ForwardSource::Stages {
+        let is_first = job.forward_source == ForwardSource::Stages;
+        // The author of a segment's forward result is the stage that ran it. A link's commit may fail
+        // before later groups have one, so each failure looks for stages that are not yet checked.
+        let commits = (0..work.segment).map(|segment| Work::new(WorkKind::Commit, segment));
+        let is_unchecked = |(commit, stage): &(Work, NodeId)| {
+            is_first || (job.restores_states() && !job.items[commit].avoided_nodes.contains(stage))
+        };
+        let stages = commits.filter_map(|commit| Some((commit, job.suspect_result(commit)?.1)));
+        let unchecked: Vec<(Work, NodeId)> = stages.filter(is_unchecked).collect();
+        if is_first || !unchecked.is_empty() {
             job.forward_source = ForwardSource::CrossCheckedStages {
                 first_epoch: self.next_epoch,
             };
-            for commit in (0..work.segment).map(|segment| Work::new(WorkKind::Commit, segment)) {
-                // The author of the segment's forward result is the stage that ran it.
-                let Some((_, stage)) = job.suspect_result(commit) else {
-                    continue;
-                };
+            for (commit, stage) in unchecked {
                 if job
                     .accepted(commit.kind, commit.segment)
                     .is_some_and(|record| record.node == stage)
@@ -148,7 +159,7 @@ impl State {
                 }
             }
         }
-        let in_progress = job.accepted_count(WorkKind::Commit) < work.segment;
+        let in_progress = !job.has_commits_before(work);
         if let Some(item) = job.item_mut(work).filter(|_| in_progress) {
             item.not_before_ms = retry_at_ms;
         }

@@ -229,6 +229,10 @@ impl State {
         if job.item_inputs(lease.work).as_ref() != Some(&lease.needs) {
             return;
         }
+        if job.lacks_state(&reason) {
+            let failure = self.give_up_states(lease.job);
+            return self.fail_job(lease.job, failure, out);
+        }
         job.drop_stale_dispute(lease.work);
         let blames_other = disagrees
             && job

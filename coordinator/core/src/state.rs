@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use obelysk_net::engine::links::LinkStates;
 use obelysk_protocol::wire::BlobRef;
 
 use crate::agenda::Entry;
 use crate::fleet::Fleet;
 use crate::job::Job;
 use crate::leases::Leases;
+use crate::links::StateHolders;
 use crate::member_table::Members;
 use crate::share_table::Shares;
 use crate::ticket_table::TicketChallenges;
@@ -64,6 +66,10 @@ pub struct State {
     pub(super) attributed_job: Option<JobId>,
     /// That job, if only upgraded nodes can read it.
     pub(super) job_for_upgraded_nodes: Option<JobId>,
+    /// That job, if it is a link of a continued proof.
+    pub(super) next_link: Option<(JobId, LinkStates)>,
+    /// The nodes that retain the keys and values of recent links.
+    pub(super) state_holders: StateHolders,
 }
 
 impl State {
@@ -95,6 +101,8 @@ impl State {
             offered_forwards: None,
             attributed_job: None,
             job_for_upgraded_nodes: None,
+            next_link: None,
+            state_holders: StateHolders::default(),
         }
     }
 

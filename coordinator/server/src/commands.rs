@@ -7,6 +7,7 @@ use std::time::Instant;
 use obelysk_coordinator_core::ledger::MAX_KNOWN;
 use obelysk_coordinator_core::view::View;
 use obelysk_coordinator_core::{Input, JobId, NodeId};
+use obelysk_net::engine::links::LinkStates;
 use obelysk_net::identity::NodeKeyId;
 use obelysk_net::service::gpu::GpuReport;
 use obelysk_net::service::jobs::JobState;
@@ -64,6 +65,8 @@ pub(super) enum Command {
         requirements: (u8, Vec<u64>),
         /// Whether nodes before release 0.2.2 cannot read the specification.
         needs_upgraded_nodes: bool,
+        /// The states that it reads and leaves, if it is a link of a continued proof.
+        link: Option<LinkStates>,
         /// The first forward results and their authors, if generation already computed them.
         forward_results: ForwardResults,
         watcher: Watcher,
@@ -86,6 +89,22 @@ pub(super) enum Command {
     /// Nodes before release 0.2.2 cannot read a job that this leader took over.
     RequireUpgradedNodes {
         job: JobId,
+    },
+    /// A job that this leader took over is a link of a continued proof.
+    MarkLink {
+        job: JobId,
+        link: LinkStates,
+    },
+    /// Asks whether a link should rely on the nodes' states of a text.
+    CanContinue {
+        model: [u8; 32],
+        text: [u8; 32],
+        reply: oneshot::Sender<bool>,
+    },
+    /// Requests the memory to which a model's links are cut, or the reason why there can be none.
+    GetLinkMemory {
+        model: [u8; 32],
+        reply: oneshot::Sender<Result<u64, String>>,
     },
     /// A job's pieces cannot be assembled, because this group's does not continue from the one
     /// before it.

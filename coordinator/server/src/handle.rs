@@ -194,6 +194,15 @@ impl Handle {
         self.shared.submit(request).await
     }
 
+    /// Returns the memory to which the links of a model's continued proofs are cut, or 0 if it is unknown.
+    ///
+    /// # Errors
+    /// [`CoordinatorError`] if a node cannot prove links, or the coordinator does not lead.
+    #[doc(hidden)]
+    pub async fn link_memory(&self, model: [u8; 32]) -> Result<u64, CoordinatorError> {
+        (self.shared.link_memory(model).await?).map_err(CoordinatorError::Job)
+    }
+
     /// Says goodbye to all nodes and stops. Jobs in progress end with
     /// [`CoordinatorError::Stopped`].
     pub async fn shutdown(self) {

@@ -15,7 +15,7 @@ use crate::generation::uploads;
 use crate::progress::{Progress, Watcher};
 use crate::shared::Shared;
 use crate::store::StoreError;
-use crate::{delivery, long_jobs, model_format, write_health};
+use crate::{delivery, links, long_jobs, model_format, write_health};
 
 /// A job to open.
 pub(super) struct JobRequest<'a> {
@@ -97,9 +97,12 @@ impl Shared {
             ledger.ended(job).is_some() || ledger.open(job).is_some()
         };
         let input = self.checker.public_input(&model, &spec);
-        let needs_upgraded_nodes = input
-            .as_ref()
-            .is_some_and(model_format::needs_upgraded_nodes);
+        let link = links::states_of(&*self.checker, &spec, owner);
+        if let Some(link) = link.filter(|_| !already_submitted) {
+            self.require_states(model, link).await?;
+        }
+        let needs_upgraded_nodes =
+            link.is_some() || (input.as_ref()).is_some_and(model_format::needs_upgraded_nodes);
         let new_job = NewJob {
             id: job,
             owner,
@@ -132,7 +135,10 @@ impl Shared {
                     &|| true,
                 )
                 .await?;
-            forward_results = uploads::forward_results(self, owner, job, model, &spec).await;
+            // Stages save the hidden states of whole texts, which a link cannot use.
+            if link.is_none() {
+                forward_results = uploads::forward_results(self, owner, job, model, &spec).await;
+            }
         }
         // No later leader may find the job without its owner.
         let recorded = self.records.commit().await;
@@ -146,6 +152,7 @@ impl Shared {
             segments,
             requirements,
             needs_upgraded_nodes,
+            link,
             forward_results,
             watcher,
             opened,

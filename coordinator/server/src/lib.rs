@@ -46,6 +46,7 @@ mod jobs;
 mod large_specs;
 mod leadership;
 mod limits;
+mod links;
 mod long_jobs;
 mod memory_budget;
 mod model_format;

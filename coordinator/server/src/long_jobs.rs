@@ -53,7 +53,11 @@ pub(super) fn check_state_size(
             .map(|pass| (pass.input_len(decoder) * size_of::<i32>()) as u64)
             .max()
     };
-    match largest() {
+    let link_bytes = shared
+        .checker
+        .groups(spec)
+        .map(|job| job.link_state_bytes());
+    match largest().max(link_bytes) {
         Some(bytes) if bytes > shared.config.max_blob_bytes => Err(CheckError::Spec(format!(
             "its hidden states have up to {bytes} bytes; raise max_blob_bytes on the coordinator and \
              the nodes, or shorten the text"

@@ -384,6 +384,13 @@ impl Scheduler {
                 }
             }
             Command::RequireUpgradedNodes { job } => self.state.require_upgraded_nodes(job),
+            Command::MarkLink { job, link } => self.state.mark_link(job, link),
+            Command::CanContinue { model, text, reply } => {
+                let _ = reply.send(self.state.can_continue(&model, &text));
+            }
+            Command::GetLinkMemory { model, reply } => {
+                let _ = reply.send(self.link_memory(&model));
+            }
             Command::Supply(command) => self.handle_supply_command(command),
             Command::Gpu(command) => self.handle_gpu_command(command),
             Command::ContestBoundary { job, group, reason } => {
@@ -452,6 +459,7 @@ impl Scheduler {
                 segments,
                 requirements: (priority, peak_bytes),
                 needs_upgraded_nodes,
+                link,
                 forward_results,
                 watcher,
                 opened,
@@ -480,6 +488,9 @@ impl Scheduler {
                 }
                 if needs_upgraded_nodes {
                     self.state.require_upgraded_nodes(job);
+                }
+                if let Some(link) = link {
+                    self.state.mark_link(job, link);
                 }
                 self.feed(Input::JobSubmitted {
                     job,

@@ -54,7 +54,7 @@ async fn dispatch(
         return service::refuse(send, &error.to_string(), true).await;
     }
     match (name, caller.owner()) {
-        (supply::SERVICE, _) => {
+        (supply::SERVICE | supply::LINKS_SERVICE, _) => {
             return crate::supply::service::serve(shared, &caller, send, recv).await;
         }
         (jobs::SERVICE | jobs::LARGE_SPEC_SERVICE, Some(owner)) => {

@@ -99,6 +99,10 @@ fn steps_and_branches_verify_from_earlier_proofs_or_from_a_checkpoint() {
     )
     .expect(0);
     assert!(home.read("same.obk") == home.read("c.obk"));
+    // New nodes restore the parent's keys and values.
+    let on_nodes = format!("prove {prompt} {SHORT} --continue b.obc --nodes 2 --out nodes.obk");
+    assert_eq!(json_of(&home, &on_nodes)["inherited_tokens"], 7);
+    assert!(home.read("nodes.obk") == home.read("c.obk"));
     // The parent need not be the file just before.
     let accepted = run(&home, "verify a.obk b.obk a.obk c.obk").expect(0);
     assert_says(
@@ -237,12 +241,8 @@ fn what_cannot_be_continued_is_refused_with_what_to_do_instead() {
     let address = url.trim_start_matches("http://");
     for (line, remedy) in [
         (
-            format!("{next} --continuable --nodes 2"),
-            "remove --coordinator and --nodes",
-        ),
-        (
-            format!("{next} --continuable --coordinator {address}"),
-            "remove --coordinator",
+            format!("{prove} --continuable --coordinator {address} --detach"),
+            "remove --detach",
         ),
         (
             format!("{next} --continue a.obk --hide prompt"),
@@ -324,6 +324,24 @@ fn what_cannot_be_continued_is_refused_with_what_to_do_instead() {
             remedy,
         );
     }
+}
+
+#[test]
+fn a_benchmark_proves_only_the_tokens_that_it_does_not_inherit() {
+    let home = TestHome::empty();
+    let bench = |flags: &str| {
+        let line = format!("bench layer --shape 64,2,1,32,128 --inherited-tokens 70 {flags}");
+        home.run(&Vec::from_iter(line.split(' ')))
+    };
+    let result = bench("--weights int16 --tokens 80 --json").expect(0).json();
+    let row = &result["models"][0]["rows"][0];
+    assert_eq!([&row["inherited_tokens"], &row["links"]], [70, 1]);
+    assert!(row["proof_bytes"].as_u64() > Some(0));
+    assert_says(&bench("--tokens 80").expect(2), "add --weights int16");
+    assert_says(
+        &bench("--weights int16 --tokens 70").expect(2),
+        "must exceed",
+    );
 }
 
 #[test]

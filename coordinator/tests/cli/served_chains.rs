@@ -4,6 +4,7 @@
 use crate::agents::{scripted_home, tools};
 use crate::endpoint::{Server, download};
 use crate::engine_server::Dialect;
+use crate::journeys::cluster::{Cluster, Machine};
 use crate::receipts::{CHAT, auditor_check, exchange, operator_audit, save, with};
 use crate::seeds::{copy_private_folder, golden_path};
 use crate::toy::{TestHome, folder_contents};
@@ -186,6 +187,40 @@ fn strict_and_sampled_steps_cost_their_new_tokens_and_released_clients_get_forma
     save(&home, &turns);
     operator_audit(&home, &["--prove", "--sample", "1"]).expect(0);
     auditor_check(&home, &["--receipts", "receipts.jsonl", "--sample", "1"]).expect(0);
+}
+
+#[test]
+fn a_chain_on_a_cluster_outlives_a_node_a_leader_and_the_server() {
+    let mut cluster = Cluster::start(3, "auto", "");
+    cluster.add_nodes(2, None);
+    let owner = Machine::new("auto", None);
+    let stored = golden_path("c9cbc35e/home/models/grouped");
+    copy_private_folder(&stored, &owner.home.path("home/models/tiny"));
+    owner.run(&format!("model push tiny {}", cluster.admin));
+    let flags = cluster.client_flags(&owner);
+    let serve = format!("serve --model tiny --port 0 --batch-wait 1h {flags}");
+    let start = || Server::spawn(&mut owner.command(&serve));
+    let mut client = Client::new(&owner.home);
+    let mut prompt = first_prompt();
+    let mut proved_rows = 0;
+    let mut step = |server: &Server| {
+        let turn = complete(server, &prompt, json!({ "temperature": 0.7 }));
+        assert_eq!(
+            client.verify(server, &turn)["inherited_tokens"],
+            proved_rows
+        );
+        proved_rows = text(&turn).len() - 1;
+        prompt = next_prompt(&turn);
+    };
+    let server = start();
+    step(&server);
+    step(&server);
+    cluster.nodes[0].process.as_mut().unwrap().kill();
+    step(&server);
+    cluster.kill_leader();
+    step(&server);
+    drop(server);
+    step(&start());
 }
 
 #[test]

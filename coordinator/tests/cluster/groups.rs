@@ -46,7 +46,7 @@ fn encoder<S: HashSuite>(security: SecurityParams) -> Fixture {
 }
 
 /// Registers a model with groups of these sizes, and proves a text in one process.
-fn fixture<S: HashSuite>(
+pub fn fixture<S: HashSuite>(
     model: &IntegerModel,
     sizes: &[usize],
     security: SecurityParams,
@@ -107,7 +107,7 @@ fn counting_engine(fixture: &Fixture) -> Arc<ProverEngine<NodeSuite, NodeBackend
 }
 
 /// Starts nodes one by one, so that the node named `n{i}` gets group `i`.
-async fn join_in_order(handle: &Handle, engines: Vec<Arc<dyn Engine>>) -> Vec<RunningNode> {
+pub async fn join_in_order(handle: &Handle, engines: Vec<Arc<dyn Engine>>) -> Vec<RunningNode> {
     let mut nodes = Vec::new();
     for engine in engines {
         nodes.push(node(handle, &format!("n{}", nodes.len()), engine));
@@ -217,7 +217,7 @@ async fn assert_liar_is_named(group: usize, liar: Arc<dyn Engine>, reason: &str)
     honest.commit_count()
 }
 
-fn assert_only_quarantined(events: &[Progress], group: usize, reason: &str) {
+pub fn assert_only_quarantined(events: &[Progress], group: usize, reason: &str) {
     let quarantines: Vec<_> = events
         .iter()
         .filter(|event| event.text.starts_with("quarantined"))

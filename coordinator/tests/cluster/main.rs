@@ -11,6 +11,7 @@ mod hidden_groups;
 mod joining;
 mod joint_trees;
 mod leadership;
+mod links;
 mod loopback;
 mod members;
 mod observability;

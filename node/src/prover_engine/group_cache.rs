@@ -4,11 +4,11 @@
 use obelysk_model::bounded_cache::Key;
 use obelysk_model::machine::{CacheMemory, MemoryUse};
 use obelysk_shard::group::CommittedGroup;
-use obelysk_shard::job::Backend;
+use obelysk_shard::job::{Backend, LinkRun};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::job_bytes::CommitBlob;
+use crate::group_job::GroupCommit;
 
 /// Maximum number of waiting groups: four for each job of a busy coordinator.
 const MAX_GROUPS: usize = 256;
@@ -17,8 +17,10 @@ const MAX_GROUPS: usize = 256;
 pub(super) struct WaitingGroup<B: Backend> {
     pub key: Key,
     pub job: Key,
-    pub commit: CommitBlob,
+    pub commit: GroupCommit,
     pub committed: CommittedGroup<B>,
+    /// The group's keys and values and those of its parent, in a link of a continued proof.
+    pub link: Option<LinkRun>,
     /// The host memory that remains without witnesses: the tree of values and the spans' inputs.
     pub base_bytes: usize,
 }

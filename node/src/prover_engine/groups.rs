@@ -5,23 +5,25 @@ use super::ProverEngine;
 use super::errors::{check_root, engine_error, job_error, malformed};
 use super::group_cache::WaitingGroup;
 use super::limits::WitnessBudget;
+use super::links::LinkItem;
 use crate::earlier_formats;
 use crate::engine::{EngineError, GroupWork, WorkRequest};
+use crate::group_job::{GroupChallenge, GroupCommit, GroupJobSpec};
+use crate::group_memory;
 use crate::hidden::{GroupPermit, GroupShare, HiddenError};
-use crate::job_bytes::{
-    Challenge, CommitBlob, JobSpec, hidden_from_bytes, hidden_to_bytes, state_salt, strip_salt,
-};
+use crate::job_bytes::{CommitBlob, hidden_from_bytes, hidden_to_bytes, state_salt, strip_salt};
 use crate::local_prover::TILE_MEMORY_DIVISOR;
 use obelysk_model::bounded_cache::Key;
 use obelysk_parallel::WorkMeter;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::VerifyError;
-use obelysk_protocol::verifier::aggregate::{LazyStatement, check_input};
-use obelysk_protocol::verifier::groups::{Group, ProofLayout};
+use obelysk_protocol::verifier::groups::Group;
+use obelysk_protocol::verifier::statement::check_text;
+use obelysk_shard::continued::GroupState;
 use obelysk_shard::group::{GroupProver, HiddenState, ProofSeed, ProverDevice, weight_cache_bytes};
 use obelysk_shard::hidden_state;
-use obelysk_shard::job::{Backend, JobError, LoadedModel};
+use obelysk_shard::job::{Backend, JobError, LinkRun, LoadedModel};
 use obelysk_shard::prover::group_tree::GroupTree;
 use std::panic::resume_unwind;
 use std::sync::atomic::Ordering;
@@ -43,13 +45,14 @@ struct GroupItem<'a, S: HashSuite, B: Backend> {
     engine: &'a ProverEngine<S, B>,
     model: &'a LoadedModel<S, B>,
     request: &'a WorkRequest,
-    spec: JobSpec,
+    spec: GroupJobSpec,
     input: PublicInput,
     group: Group,
     /// The group's keys, if the model has hidden weights.
     share: Option<GroupShare>,
     permit: Option<GroupPermit>,
-    /// The encoded hidden state that enters the group; empty for the first.
+    link: Option<LinkItem<'a, S, B>>,
+    /// The encoded hidden state of the own rows that enters the group; empty for the first.
     input_blob: &'a [u8],
     /// A digest of the specification, the group's index and that state.
     cache_key: Key,
@@ -68,15 +71,15 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
         let Some(work) = GroupWork::from_kind(request.kind) else {
             return earlier_formats::group_opening(request.kind);
         };
-        relay_progress(
-            item.group.segments().len(),
-            progress,
-            &|on_span| match work {
-                GroupWork::Forward => item.forward(on_span),
-                GroupWork::Commit => item.commit(on_span),
-                GroupWork::Prove => item.prove(on_span),
-            },
-        )
+        self.caches.states.trim();
+        // The rows of a parent that is restored pass through each segment too.
+        let parts = 1 + item.link.as_ref().map_or(0, LinkItem::restored_parts);
+        let steps = parts * item.group.segments().len();
+        relay_progress(steps, progress, &|on_span| match work {
+            GroupWork::Forward => item.forward(on_span),
+            GroupWork::Commit => item.commit(on_span),
+            GroupWork::Prove => item.prove(on_span),
+        })
     }
 
     /// Returns the keys for a layer group, or `None` if its weights are public. Every item needs
@@ -109,25 +112,29 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
     ) -> Result<Self, EngineError> {
         let share = GroupShare::decode(&request.spec).map_err(malformed)?;
         let spec = match &share {
-            Some(share) => share.job().clone(),
-            None => JobSpec::decode(&request.spec).map_err(malformed)?,
+            Some(share) => share.job().clone().into(),
+            None => GroupJobSpec::decode(&request.spec).map_err(malformed)?,
         };
-        let input = spec.input();
-        check_input(&model.registered.descriptor, &input).map_err(invalid_statement)?;
+        let input = spec.own.input();
+        let is_valid = match spec.link {
+            None => check_text(&model.registered.descriptor, (&input).into()),
+            Some(_) => spec.uncommitted_link(&model.registered).map(drop),
+        };
+        is_valid.map_err(invalid_statement)?;
         let index = request.segment as usize;
-        let layout = ProofLayout::new(&model.registered, &input);
+        let layout = spec.layout(&(&model.registered).into());
         let Some(group) = layout
             .groups()
             .get(index)
-            .filter(|_| spec.model == request.model)
+            .filter(|_| spec.own.model == request.model)
         else {
             return Err(EngineError::Malformed(format!(
                 "group {index} of a job for another model"
             )));
         };
         // The coordinator's own engine gets the whole permit.
-        let share = share.or_else(|| GroupShare::for_group(&spec, group.registered()));
-        let input_blob = inputs
+        let share = share.or_else(|| GroupShare::for_group(&spec.own, group.registered()));
+        let mut input_blob = inputs
             .first()
             .filter(|_| index > 0)
             .map_or(&[][..], Vec::as_slice);
@@ -136,6 +143,15 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             .update(&request.segment.to_le_bytes())
             .update(input_blob)
             .finalize();
+        let link = LinkItem::split_off(
+            engine.backend(),
+            model,
+            &engine.caches.states,
+            &spec,
+            &request.job,
+            group,
+            &mut input_blob,
+        );
         Ok(Self {
             permit: engine.group_permit(model, share.as_ref(), group)?,
             group: group.clone(),
@@ -146,6 +162,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             spec,
             input,
             share,
+            link,
             input_blob,
         })
     }
@@ -190,10 +207,16 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         } = self;
         let mut state = self.input_state()?;
         let Some(permit) = &self.permit else {
-            let output = self.with_prover(on_span, |prover| {
+            let start = |link: &LinkItem<'_, S, B>| link.start_forward(&|| on_span(1));
+            let (link, before) = self.link.as_ref().map(start).transpose()?.unzip();
+            let output = self.with_prover(link.as_ref(), on_span, |prover| {
                 prover.forward(input, HiddenState::new(state))
             });
-            return Ok(self.state_blob(output.map_err(job_error)?.values()));
+            let own = self.state_blob(output.map_err(job_error)?.values());
+            return Ok(match before.filter(|blob| !blob.is_empty()) {
+                Some(before) => [before, own].concat(),
+                None => own,
+            });
         };
         self.fit_caches();
         let masking = permit.masking(&*engine.hidden_backend, &model.registered, &*model.model);
@@ -208,7 +231,8 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
     fn fit_caches(&self) -> WitnessBudget {
         let Self { engine, model, .. } = *self;
         if engine.backend().own_memory().is_none() {
-            return engine.fit_host_caches(model, &self.input, self.request);
+            let link_bytes = group_memory::link_bytes(&model.registered, &self.spec) as usize;
+            return engine.fit_host_caches(model, &self.input, link_bytes, self.request);
         }
         // Hidden weights use only the first GPU, and are never kept there.
         let on_gpus = match self.permit {
@@ -225,6 +249,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
     /// Runs a step with a prover whose witnesses fit beside those of the waiting groups.
     fn with_prover<T>(
         &self,
+        link: Option<&LinkRun>,
         on_span: &OnSpan<'_>,
         step: impl FnOnce(GroupProver<'_, S, B>) -> Result<T, JobError>,
     ) -> Result<T, JobError> {
@@ -239,7 +264,7 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         });
         let mut prover = match &masking {
             Some(masking) => GroupProver::masked(masking, &self.group),
-            None => GroupProver::new(&devices, &self.group)?,
+            None => GroupProver::new(&devices, &self.group)?.with_link(link),
         };
         // On a GPU, the prover measures the free memory itself.
         if engine.backend().own_memory().is_none() {
@@ -259,12 +284,15 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             return Ok(waiting);
         }
         let input_state = HiddenState::new(self.input_state()?);
+        let start = |link: &LinkItem<'_, S, B>| link.start_commit(&|| on_span(1));
+        let (link, before) = self.link.as_ref().map(start).transpose()?.unzip();
         let after = OnceLock::new();
         let on_output = |state: HiddenState<B>| {
-            after.get_or_init(|| blake3::hash(&self.state_blob(state.values())));
+            let mut hasher = before.clone().unwrap_or_default();
+            after.get_or_init(|| hasher.update(&self.state_blob(state.values())).finalize());
         };
         let committed = self
-            .with_prover(on_span, |prover| {
+            .with_prover(link.as_ref(), on_span, |prover| {
                 prover.commit(&self.input, input_state, &on_output)
             })
             .map_err(|error| match error {
@@ -283,17 +311,25 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         let states = self.group.spans().len().min(self.group.registered().len());
         let state_bytes =
             size_of::<i32>() * hidden_state::hidden_len(&registered.descriptor, &self.input);
+        let own_state =
+            (self.link.as_ref().zip(link.as_ref())).map(|(item, run)| item.own_state(run));
         Ok(WaitingGroup {
             key: self.cache_key,
             job: self.request.job,
-            commit: CommitBlob {
-                root,
-                after: after.into(),
-                output: committed.output().unwrap_or_default().to_vec(),
+            commit: GroupCommit {
+                values: CommitBlob {
+                    root,
+                    after: after.into(),
+                    output: committed.output().unwrap_or_default().to_vec(),
+                },
+                state_root: own_state.as_ref().map(GroupState::root),
             },
             committed,
             base_bytes: GroupTree::bytes(registered.opening().log_n()) as usize
-                + states * state_bytes,
+                + states * state_bytes
+                + own_state.as_ref().map_or(0, GroupState::bytes)
+                + link.as_ref().map_or(0, LinkRun::inherited_bytes),
+            link,
         })
     }
 
@@ -325,10 +361,14 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
 
     fn compute_piece(&self, on_span: &OnSpan<'_>) -> Result<Vec<u8>, EngineError> {
         let registered = &self.model.registered;
-        let challenge = Challenge::decode(&self.request.extra).map_err(malformed)?;
-        let input = self.spec.input_with_output(&challenge.output);
-        let statement = LazyStatement::new::<S>(registered, input, self.spec.mode)
-            .map_err(invalid_statement)?;
+        let GroupChallenge {
+            values: challenge,
+            state_roots,
+        } = (self.spec.decode_challenge(registered, &self.request.extra)).map_err(malformed)?;
+        let statement = (self
+            .spec
+            .statement::<S>(registered, &challenge.output, &state_roots))
+        .map_err(invalid_statement)?;
         let seed = ProofSeed::<S>::from_nonce(
             registered,
             &statement,
@@ -337,13 +377,17 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
         )
         .map_err(invalid_statement)?;
         let WaitingGroup {
-            commit, committed, ..
+            commit,
+            committed,
+            link,
+            ..
         } = self.take_or_commit(on_span)?;
-        check_root(
-            challenge.roots.get(self.group.index()).copied(),
-            commit.root,
-        )?;
-        if self.is_last() && commit.output != challenge.output {
+        let index = self.group.index();
+        check_root(challenge.roots.get(index).copied(), commit.values.root)?;
+        if let Some(root) = commit.state_root {
+            check_root(state_roots.get(index).copied(), root)?;
+        }
+        if self.is_last() && commit.values.output != challenge.output {
             return Err(EngineError::Disagrees(
                 "the pooled output does not match".to_owned(),
             ));
@@ -352,7 +396,12 @@ impl<'a, S: HashSuite, B: Backend> GroupItem<'a, S, B> {
             permit.bind_seed(seed.seed()).map_err(engine_error)?;
         }
         self.engine.cache_codewords(self.model, &self.group);
-        let proved = self.with_prover(on_span, |prover| prover.prove(&statement, &seed, committed));
+        let proved = self.with_prover(link.as_ref(), on_span, |prover| {
+            prover.prove(&statement, &seed, committed)
+        });
+        if let Some((item, run)) = self.link.as_ref().zip(link).filter(|_| proved.is_ok()) {
+            item.finish(&run);
+        }
         // A failed item may be retried here.
         if let Some(products) = self.model.model.products().filter(|_| proved.is_ok()) {
             products.release_proved(&self.input, self.group.registered());
@@ -385,7 +434,7 @@ type ItemWork<'a> = dyn Fn(&OnSpan<'_>) -> Result<Vec<u8>, EngineError> + Sync +
 /// Runs `work` on another thread, because only this one may call `progress`. If that unwinds to
 /// cancel the item, the work stops too.
 fn relay_progress(
-    segments: usize,
+    steps: usize,
     progress: &dyn Fn(u32),
     work: &ItemWork<'_>,
 ) -> Result<Vec<u8>, EngineError> {
@@ -407,7 +456,7 @@ fn relay_progress(
         let mut done = 0;
         for finished in reports.into_iter().filter(|finished| *finished > 0) {
             done += finished;
-            progress((START_PERMILLE + PASS_PERMILLE * done / segments) as u32);
+            progress((START_PERMILLE + PASS_PERMILLE * done / steps) as u32);
         }
         worker.join().unwrap_or_else(|panic| resume_unwind(panic))
     })

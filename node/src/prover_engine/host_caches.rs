@@ -10,7 +10,7 @@ use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::verifier::groups::Group;
 use obelysk_runtime::proving::caches::before_group;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The time between two checks of the memory while groups wait.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -18,15 +18,16 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 const SHORT_MEMORY_DIVISOR: u64 = 8;
 
 impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
-    /// Shrinks the caches so that this item fits.
+    /// Shrinks the caches so that this item fits. A link of a continued proof needs `link_bytes`.
     pub(super) fn fit_host_caches(
         &self,
         model: &LoadedModel<S, B>,
         input: &PublicInput,
+        link_bytes: usize,
         request: &WorkRequest,
     ) -> WitnessBudget {
         let groups = &self.caches.groups;
-        let item_bytes = self.item_bytes(model, input);
+        let item_bytes = self.item_bytes(model, input).max(link_bytes);
         let host = self.limit_weights(model, item_bytes, None);
         let limit_bytes =
             (self.limits).witness_limit(item_bytes.saturating_add(groups.base_bytes()));
@@ -54,12 +55,11 @@ impl<S: HashSuite, B: Backend> ProverEngine<S, B> {
 }
 
 impl<S: HashSuite, B: Backend + 'static> ProverEngine<S, B> {
-    /// Starts a thread that evicts waiting groups' witnesses when memory gets short. Generation or
-    /// another process may need it while no item runs. The thread ends with the engine.
+    /// Starts a thread that evicts a CPU's waiting witnesses, and the states of continued proofs, when
+    /// memory gets short. Generation or another process may need it while no item runs. The thread ends
+    /// with the engine.
     pub(super) fn watch_memory(&self) {
-        if self.backend.own_memory().is_some() {
-            return;
-        }
+        let is_on_cpu = self.backend.own_memory().is_none();
         let caches = Arc::downgrade(&self.caches);
         let retained_bytes = self.limits.waiting_group_bytes() / 2;
         let is_short = || {
@@ -68,10 +68,12 @@ impl<S: HashSuite, B: Backend + 'static> ProverEngine<S, B> {
         };
         let watch = move || {
             while let Some(caches) = caches.upgrade() {
-                if caches.groups.witness_bytes() > retained_bytes && is_short() {
+                if is_on_cpu && caches.groups.witness_bytes() > retained_bytes && is_short() {
                     caches.groups.limit_witnesses(retained_bytes);
                     release_memory();
                 }
+                caches.states.expire(Instant::now());
+                caches.states.trim();
                 drop(caches);
                 std::thread::sleep(WATCH_INTERVAL);
             }

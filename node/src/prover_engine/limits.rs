@@ -167,6 +167,11 @@ impl CacheLimits {
         self.budget.committed_bytes()
     }
 
+    /// Returns the host memory for the keys and values of continued proofs.
+    pub(super) const fn state_bytes(&self) -> usize {
+        self.budget.committed_bytes()
+    }
+
     /// Sets the limit for one model's weights and their tiles together.
     #[must_use]
     pub fn with_weight_bytes(self, weight_bytes: usize) -> Self {

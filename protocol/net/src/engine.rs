@@ -11,6 +11,8 @@
 
 mod checker;
 mod earlier_formats;
+#[doc(hidden)]
+pub mod links;
 
 use crate::service::gpu::GpuReport;
 
@@ -199,6 +201,18 @@ pub trait GroupChecker {
 
     /// Estimates each group's peak memory in bytes. A group is not assigned to a node with less.
     fn peak_bytes(&self) -> Vec<u64>;
+
+    /// Returns the states that the job reads and leaves, if it is a link of a continued proof.
+    #[doc(hidden)]
+    fn link(&self) -> Option<links::LinkStates> {
+        None
+    }
+
+    /// Returns the size of the largest hidden state of a link of a continued proof, and otherwise 0.
+    #[doc(hidden)]
+    fn link_state_bytes(&self) -> u64 {
+        0
+    }
 
     /// Returns the part of the specification that a group's node may see. `None` means all of it.
     fn share(&self, group: u32) -> Option<Vec<u8>>;

@@ -2,9 +2,11 @@
 //! coordinator, a Starknet client and an S3 client only if it needs them.
 
 use crate::Error;
+use crate::error::RequestError;
 use crate::host::Host;
 use crate::models::home::HomeFolder;
 use crate::models::model_folder::ModelFolder;
+use crate::proving::chain_job::{ChainJob, ChainSummary};
 use crate::proving::job_bytes::JobSpec;
 use crate::proving::prove::ProofWithCost;
 use crate::register::limits::ContractCost;
@@ -26,6 +28,21 @@ pub trait Extension: std::fmt::Debug + Send + Sync {
         spec: &JobSpec,
         nodes: u32,
     ) -> Result<ProofWithCost, Error>;
+
+    /// Like [`Self::prove_on_nodes`], for a continued proof.
+    #[doc(hidden)]
+    fn prove_chain_on_nodes(
+        &self,
+        _host: &dyn Host,
+        _home: &HomeFolder,
+        _model: &ModelFolder,
+        _chain: &ChainJob,
+        _nodes: u32,
+    ) -> Result<(ProofWithCost, ChainSummary), Error> {
+        let reason =
+            "this extension starts no nodes for a continued proof: prove it in this process";
+        Err(RequestError::NotContinuable(reason.to_owned()).into())
+    }
 
     /// Estimates the gas of the proof of this input, or fails with the reason why it cannot be sent.
     fn check_contract(&self, model: &Registered, input: &PublicInput) -> Result<u64, String>;

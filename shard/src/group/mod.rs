@@ -163,7 +163,7 @@ pub struct GroupProver<'a, S: HashSuite, B: Backend> {
     pub(crate) registration: Registration<'a>,
     pub(crate) group: &'a Group,
     /// The rest of the input, in a link of a continued proof.
-    pub(crate) link: Option<&'a LinkRun<'a>>,
+    pub(crate) link: Option<&'a LinkRun>,
     next_group: Option<&'a Group>,
     cache_bytes: Option<usize>,
     reserved_bytes: usize,
@@ -210,7 +210,9 @@ impl<'a, S: HashSuite, B: Backend> GroupProver<'a, S, B> {
     }
 
     /// Makes the group part of a link of a continued proof, whose own rows are the steps' input.
-    pub(crate) fn with_link(self, link: Option<&'a LinkRun<'a>>) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_link(self, link: Option<&'a LinkRun>) -> Self {
         Self { link, ..self }
     }
 

@@ -311,7 +311,8 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                 .on_device
                 .and_then(|state| self.backend.receiving(&state));
             let backend = with_input.as_ref().unwrap_or(self.backend);
-            let run = || job::span_output(backend, self.model, input, span.clone(), &state.values);
+            let job = self.prover.job_input(input);
+            let run = || job::span_output(backend, self.model, job, span.clone(), &state.values);
             let next_span = self.next_span(index + 1);
             let output = self
                 .model

@@ -67,7 +67,7 @@ pub(crate) fn commit_layers<S: HashSuite, B: Backend>(
 pub(super) fn load_oracles<B: Backend>(
     backend: &B,
     descriptor: &Descriptor,
-    link: Option<&LinkRun<'_>>,
+    link: Option<&LinkRun>,
     oracles: &[StateOracle],
 ) -> Vec<CommittedValues<B>> {
     let load = |oracle: &StateOracle| {

@@ -1,81 +1,89 @@
 //! Carries what the steps of a link of a continued proof need besides its own rows.
 
-use crate::continued::TextState;
+use crate::continued::GroupState;
 use crate::prover::group_tree::GroupTree;
 use obelysk_model::infer::int16::LayerState;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::continued::{Prefix, Text};
 use obelysk_protocol::verifier::continued::{Link, StateTree};
-use std::sync::OnceLock;
+use obelysk_protocol::verifier::{Checkpoint, Registration};
+use std::sync::{Arc, OnceLock};
 
 /// The state of a layer without attention, and that of the parent of a first link.
 static NO_STATE: LayerState = LayerState::new(Vec::new());
 
 /// A link while it is proved. Its groups fill in their parts of its state as they are committed.
-pub(crate) struct LinkRun<'a> {
-    prefix: &'a Prefix,
-    parent: Option<&'a TextState>,
+pub struct LinkRun {
+    prefix: Prefix,
+    parent: Option<Checkpoint>,
+    /// The parent's states of the groups that are proved here.
+    inherited: Vec<GroupState>,
     layers: Vec<OnceLock<LayerState>>,
-    trees: Vec<OnceLock<GroupTree>>,
+    trees: Vec<OnceLock<Arc<GroupTree>>>,
 }
 
-impl<'a> LinkRun<'a> {
+impl LinkRun {
+    /// Starts a link. With a parent, `inherited` must have its state of each group that is proved.
+    #[must_use]
     pub fn new(
-        prefix: &'a Prefix,
-        parent: Option<&'a TextState>,
-        layers: usize,
-        groups: usize,
+        model: &Registration<'_>,
+        prefix: Prefix,
+        parent: Option<Checkpoint>,
+        inherited: Vec<GroupState>,
     ) -> Self {
+        let layers = model.descriptor().layer_count();
         Self {
             prefix,
             parent,
+            inherited,
             layers: (0..layers).map(|_| OnceLock::new()).collect(),
-            trees: (0..groups).map(|_| OnceLock::new()).collect(),
+            trees: model.groups().iter().map(|_| OnceLock::new()).collect(),
         }
     }
 
     /// Returns a layer's keys and values. Its own exist once its witness has been computed.
-    pub fn layer(&self, tree: StateTree, layer: usize) -> &LayerState {
+    pub(crate) fn layer(&self, tree: StateTree, layer: usize) -> &LayerState {
         let state = match tree {
             StateTree::Own => self.layers[layer].get(),
-            StateTree::Parent => self.parent.map(|parent| &parent.layers[layer]),
+            StateTree::Parent => self.inherited.iter().find_map(|group| group.layer(layer)),
         };
         state.unwrap_or(&NO_STATE)
     }
 
     /// Retains a layer's keys and values. A witness that is computed again gives the same ones.
-    pub fn set_layer(&self, layer: usize, state: &LayerState) {
+    pub(crate) fn set_layer(&self, layer: usize, state: &LayerState) {
         self.layers[layer].get_or_init(|| state.clone());
     }
 
-    pub fn set_tree(&self, group: usize, tree: GroupTree) {
-        self.trees[group].get_or_init(|| tree);
+    pub(crate) fn set_tree(&self, group: usize, tree: GroupTree) {
+        self.trees[group].get_or_init(|| Arc::new(tree));
     }
 
     /// Returns a committed group's tree of its own state and that of the parent, if it has them.
-    pub fn trees(&self, group: usize) -> impl Iterator<Item = &GroupTree> {
-        let parent = self.parent.and_then(|parent| parent.trees[group].as_ref());
-        self.trees[group].get().into_iter().chain(parent)
+    pub(crate) fn trees(&self, group: usize) -> impl Iterator<Item = &GroupTree> {
+        let parent = self.inherited.iter().find(|state| state.group() == group);
+        let own = self.trees[group].get().map(Arc::as_ref);
+        own.into_iter().chain(parent.and_then(GroupState::tree))
     }
 
     /// Returns the link's part of the statement, once all groups are committed.
-    pub fn statement(&self) -> Link {
-        let root = |tree: &OnceLock<GroupTree>| tree.get().map(GroupTree::root).unwrap_or_default();
-        Link::new(
-            self.prefix.clone(),
-            self.parent.map(|parent| parent.checkpoint.clone()),
-            self.trees.iter().map(root).collect(),
-        )
+    pub(crate) fn statement(&self) -> Link {
+        let trees = self.trees.iter().map(OnceLock::get);
+        let roots = trees.map(|tree| tree.map(|it| it.root()).unwrap_or_default());
+        Link::new(self.prefix.clone(), self.parent.clone(), roots.collect())
     }
 
-    /// Returns the state of each layer, and the tree of each group.
-    pub fn into_state(self) -> (Vec<LayerState>, Vec<Option<GroupTree>>) {
-        let layers = self.layers.into_iter().map(OnceLock::into_inner);
-        let trees = self.trees.into_iter().map(OnceLock::into_inner);
-        (
-            layers.map(Option::unwrap_or_default).collect(),
-            trees.collect(),
-        )
+    /// Returns the memory of the parent's states, which stays in use as long as this link.
+    #[must_use]
+    pub fn inherited_bytes(&self) -> usize {
+        self.inherited.iter().map(GroupState::bytes).sum()
+    }
+
+    /// Returns the link's own state of a committed group.
+    #[must_use]
+    pub fn own_state(&self, model: &Registration<'_>, group: usize) -> GroupState {
+        let layer = |layer: usize| self.layer(StateTree::Own, layer).clone();
+        GroupState::new(model, group, layer, self.trees[group].get().cloned())
     }
 }
 
@@ -83,7 +91,7 @@ impl<'a> LinkRun<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct JobInput<'a> {
     pub input: &'a PublicInput,
-    pub link: Option<&'a LinkRun<'a>>,
+    pub link: Option<&'a LinkRun>,
 }
 
 impl<'a> From<&'a PublicInput> for JobInput<'a> {
@@ -96,7 +104,7 @@ impl<'a> JobInput<'a> {
     pub fn text(self) -> Text<'a> {
         Text {
             input: self.input,
-            prefix: self.link.map(|link| link.prefix),
+            prefix: self.link.map(|link| &link.prefix),
         }
     }
 }

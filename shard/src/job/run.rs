@@ -87,7 +87,7 @@ pub(crate) struct SegmentRun<'a> {
     /// zeros in the dropped rows.
     pub short_block: Option<ShortBlock>,
     /// The keys and values before the input's rows, in a link of a continued proof.
-    pub link: Option<&'a LinkRun<'a>>,
+    pub link: Option<&'a LinkRun>,
 }
 
 /// A segment's witness in host memory.

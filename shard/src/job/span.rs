@@ -16,7 +16,7 @@ use obelysk_model::weights::segment_shapes;
 use obelysk_model::{Matrix, WeightSource};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::merge::{MergedCircuit, merge};
-use obelysk_protocol::circuit::{Circuit, PublicInput, Segments};
+use obelysk_protocol::circuit::{Circuit, Segments};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::HashSuite;
 use std::ops::Range;
@@ -151,21 +151,22 @@ pub(crate) struct SpanOutput<B: Backend> {
 pub(crate) fn span_output<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
-    input: &PublicInput,
+    job: JobInput<'_>,
     mut span: Range<usize>,
     input_state: &[i32],
 ) -> Result<SpanOutput<B>, JobError> {
-    if backend.span_kernels().is_some() {
-        // These kernels write the witness in any case.
+    if backend.span_kernels().is_some() && job.link.is_none() {
+        // These kernels write the witness in any case. They know no inherited keys.
         let memo = &mut WitnessMemo::default();
-        let witness = compute_witness(backend, model, input.into(), span, input_state, memo)?;
+        let witness = compute_witness(backend, model, job, span, input_state, memo)?;
         return Ok(SpanOutput {
             values: witness.output_state.unwrap_or_default(),
             on_device: witness.device_state,
         });
     }
     let values = span.try_fold(input_state.to_vec(), |state, segment| {
-        values::hidden_after(backend, model, input, segment, &state).map(Option::unwrap_or_default)
+        values::job_hidden_after(backend, model, job, segment, &state)
+            .map(Option::unwrap_or_default)
     })?;
     Ok(SpanOutput {
         values,

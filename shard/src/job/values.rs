@@ -123,9 +123,20 @@ pub fn hidden_after<S: HashSuite, B: Backend>(
     segment: usize,
     input_state: &[i32],
 ) -> Result<Option<Vec<i32>>, JobError> {
+    job_hidden_after(backend, model, input.into(), segment, input_state)
+}
+
+/// Like [`hidden_after`], also for a link of a continued proof.
+pub(super) fn job_hidden_after<S: HashSuite, B: Backend>(
+    backend: &B,
+    model: &LoadedModel<S, B>,
+    job: JobInput<'_>,
+    segment: usize,
+    input_state: &[i32],
+) -> Result<Option<Vec<i32>>, JobError> {
     let run = SegmentRun {
         form: LayerForm::Plain,
-        ..SegmentRun::new(model, input.into(), segment, input_state)
+        ..SegmentRun::new(model, job, segment, input_state)
     };
     let Some(circuit) = run.circuit_for(backend) else {
         return run.state_on_cpu(backend, None);

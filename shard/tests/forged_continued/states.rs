@@ -37,7 +37,9 @@ fn parent_of(model: &JointModel, ids: &[u32]) -> Parent {
     let state = state_of(model, ids);
     Parent {
         checkpoint: state.checkpoint().clone(),
-        layers: state.layers().to_vec(),
+        layers: (0..model.registered.descriptor.layer_count())
+            .map(|layer| state.layer(layer).cloned().unwrap_or_default())
+            .collect(),
     }
 }
 

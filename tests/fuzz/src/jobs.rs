@@ -5,6 +5,7 @@ use obelysk_coordinator::ProofChecker;
 use obelysk_model::IntegerModel;
 use obelysk_model::toy::{self, DecoderToy};
 use obelysk_node::engine::{Checker as _, Pieces, Verdict, WorkKind};
+use obelysk_node::group_job::GroupJobSpec;
 use obelysk_node::job_bytes::{Challenge, CommitBlob, JobSpec};
 use obelysk_node::{NodeBackend, NodeSuite};
 use obelysk_protocol::circuit::{Sequence, segment_count};
@@ -103,7 +104,7 @@ pub fn jobs(data: &[u8]) -> bool {
     };
     match choice % 4 {
         0 => {
-            let spec = JobSpec::decode(blob);
+            let spec = GroupJobSpec::decode(blob);
             // The checker must return an error for any specification, because these models'
             // security parameters are too weak for any job.
             let accepted =
@@ -111,6 +112,7 @@ pub fn jobs(data: &[u8]) -> bool {
             assert_eq!(accepted, [false; 2]);
             let Ok(spec) = spec else { return false };
             assert_eq!(spec.encode(), blob);
+            assert_eq!(spec.link_states().is_some(), spec.link.is_some());
             true
         }
         1 => {

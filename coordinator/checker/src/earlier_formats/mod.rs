@@ -17,6 +17,7 @@ use std::sync::Arc;
 use obelysk_model::bounded_cache::BoundedCache;
 use obelysk_node::admission::admit_with_circuits;
 use obelysk_node::engine::{CheckError, LoadPart, Verdict, WorkKind};
+use obelysk_node::group_job::GroupChallenge;
 use obelysk_node::job_bytes::{OpenJob, Permit};
 use obelysk_node::joint_trees::{JobChallenge, split_commit};
 use obelysk_protocol::circuit::segment::Circuit;
@@ -92,13 +93,13 @@ struct SegmentResults<'a> {
 impl Job {
     /// Returns whether all segments are opened together, in aggregated steps.
     fn has_aggregated_opening(&self) -> bool {
-        self.spec.mode == MODE_AGGREGATED || self.model.is_joint()
+        self.spec.own.mode == MODE_AGGREGATED || self.model.is_joint()
     }
 
     /// Returns the job's permit, if it needs one. Permits from earlier releases have no grants.
     fn segment_permit(&self) -> Result<Option<&Permit>, PermitError> {
-        checked_permit(&self.model, &self.spec, |permit| {
-            self.spec.mode == MODE_FORKED
+        checked_permit(&self.model, &self.spec.own, |permit| {
+            self.spec.own.mode == MODE_FORKED
                 && (permit.grants.is_empty() || has_all_grants(&self.model, permit))
         })
     }
@@ -118,14 +119,14 @@ impl Job {
         let challenge = JobChallenge::decode(challenge, &self.model, self.segment_count())?;
         Ok(challenge
             .challenge()
-            .header_for::<S>(&self.model, &self.spec, boundaries))
+            .header_for::<S>(&self.model, &self.spec.own, boundaries))
     }
 
     /// Returns the number of values at each segment boundary.
     fn boundary_columns(&self) -> usize {
         self.model
             .descriptor
-            .boundary_columns(self.spec.input().tokens())
+            .boundary_columns(self.spec.own.input().tokens())
     }
 }
 
@@ -133,10 +134,10 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     /// Admits a job, and returns its number of segments.
     pub(crate) fn plan_segments(&self, job: &Job) -> Result<u32, CheckError> {
         self.refuse_calibration(job)?;
-        if !matches!(job.spec.mode, MODE_FORKED | MODE_AGGREGATED) {
+        if !matches!(job.spec.own.mode, MODE_FORKED | MODE_AGGREGATED) {
             return spec_error("without layer groups, a cluster proves only in modes 1 and 2");
         }
-        if job.model.epoch.is_some() && (job.model.is_joint() || job.spec.mode != MODE_FORKED) {
+        if job.model.epoch.is_some() && (job.model.is_joint() || job.spec.own.mode != MODE_FORKED) {
             return spec_error(
                 "without layer groups, nodes prove hidden weights only in mode 1 with separate trees",
             );
@@ -151,7 +152,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             ));
         }
         job.segment_permit().or_else(spec_error)?;
-        admit_with_circuits::<S>(&job.model, &job.spec, &|statement, segment| {
+        admit_with_circuits::<S>(&job.model, &job.spec.own, &|statement, segment| {
             self.circuit(job, statement, segment)
         })?;
         u32::try_from(job.segment_count()).or_else(spec_error)
@@ -222,7 +223,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             None => (commit_roots, Vec::new()),
         };
         let output = commits.pop().map(|head| head.output).unwrap_or_default();
-        let challenge = self.draw_challenge(job, roots, output)?;
+        let challenge = self.draw_challenge(job, roots, output, Vec::new())?.values;
         Ok(JobChallenge::new(challenge, value_digests).encode())
     }
 
@@ -244,6 +245,10 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
     /// Returns the statement and seed for a challenge that this checker derived.
     fn open_segments(&self, job: &Job, challenge: &[u8]) -> Result<Arc<OpenJob>, SegmentError> {
         let challenge = JobChallenge::decode(challenge, &job.model, job.segment_count())?;
-        Ok(self.open_job(job, challenge.challenge())?)
+        let challenge = GroupChallenge {
+            values: challenge.challenge().clone(),
+            state_roots: Vec::new(),
+        };
+        Ok(self.open_job(job, &challenge)?)
     }
 }

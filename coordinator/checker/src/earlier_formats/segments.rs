@@ -58,7 +58,7 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
         if job.output_channels(segment) > 0 {
             let before = job.decode_hidden_state(segment - 1, inputs.first())?;
             if commit.output
-                != hidden_state::output(&job.model.descriptor, &job.spec.input(), &before)
+                != hidden_state::output(&job.model.descriptor, &job.spec.own.input(), &before)
             {
                 return Err(reject("the pooled output does not match the hidden state"));
             }
@@ -285,8 +285,8 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             opening_bytes,
         } = results;
         // In other modes a segment's transcript does not start from the seed.
-        if !matches!(job.spec.mode, MODE_FORKED | MODE_AGGREGATED) {
-            return Err(SegmentError::Mode(job.spec.mode));
+        if !matches!(job.spec.own.mode, MODE_FORKED | MODE_AGGREGATED) {
+            return Err(SegmentError::Mode(job.spec.own.mode));
         }
         let open_job = self.open_segments(job, challenge_bytes)?;
         let circuit = &*self.circuit(job, &open_job.statement, segment)?;

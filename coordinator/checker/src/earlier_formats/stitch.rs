@@ -83,12 +83,12 @@ impl<S: HashSuite, B: Backend> ProofChecker<S, B> {
             opening,
         }
         .write();
-        match job.spec.text() {
+        match job.spec.own.text() {
             Some(opening) => {
                 text::verify_opened(&job.model, &bytes, opening).map_err(results_error)?
             }
             // The header is the job's own, so its token lists need no policy.
-            None if job.spec.has_lists() => {
+            None if job.spec.own.has_lists() => {
                 verify_secure::<S>(&job.model, &bytes).map_err(results_error)?
             }
             None => verify_bytes::<S>(&job.model, &bytes).map_err(results_error)?,
@@ -109,7 +109,7 @@ fn decode_segment_proof(
         return decode_segment(
             claims,
             &job.model,
-            job.spec.input().tokens(),
+            job.spec.own.input().tokens(),
             segment,
             circuit,
         )
@@ -118,7 +118,7 @@ fn decode_segment_proof(
     let (boundaries, claims) = decode_claims(
         claims,
         &job.model,
-        job.spec.input().tokens(),
+        job.spec.own.input().tokens(),
         segment,
         circuit,
     )?;

@@ -23,6 +23,22 @@ pub struct ContinuedProof {
     pub checkpoint: Checkpoint,
 }
 
+/// The reason why a prover returned no continued proof.
+#[doc(hidden)]
+#[derive(Debug)]
+pub enum ContinueError {
+    /// It cannot make any now, for a reason that clients see. The answer gets a proof of format 4.
+    Unsupported(String),
+    /// It is unavailable, or proving failed.
+    Prove(ProveError),
+}
+
+impl From<ProveError> for ContinueError {
+    fn from(error: ProveError) -> Self {
+        Self::Prove(error)
+    }
+}
+
 impl Batch {
     /// Returns the statement of a measured batch that has one sequence.
     fn only_answer(&self) -> Option<Answer> {
@@ -66,7 +82,14 @@ impl Proofs {
         let parent = self.inner().choose_parent(queued).cloned();
         let checkpoint = parent.as_ref().ok().map(|parent| &parent.checkpoint);
         let on_progress = |percent: u8| self.set_progress(batch, percent);
-        let proved = prover.prove_continued(model, &answer, checkpoint, &on_progress)?;
+        let proved = match prover.prove_continued(model, &answer, checkpoint, &on_progress) {
+            Ok(proved) => proved,
+            Err(ContinueError::Prove(error)) => return Err(error),
+            Err(ContinueError::Unsupported(reason)) => {
+                self.fall_back(batch, reason);
+                return Ok(());
+            }
+        };
         let _files_guard = self.lock_files();
         let event = self.store_proof(batch.variant, &proved.proof)?;
         self.end_backoff();

@@ -20,7 +20,7 @@ mod worker;
 
 pub use batch::{Batch, Batching};
 #[doc(hidden)]
-pub use continued::ContinuedProof;
+pub use continued::{ContinueError, ContinuedProof};
 pub use forget::forget_texts;
 pub(crate) use record::Variant;
 pub use worker::{ProveError, Prover, work};

@@ -2,7 +2,7 @@
 //! before it is stored.
 
 use super::batch::{self, Batch, Batching, QueuedAnswer};
-use super::continued::ContinuedProof;
+use super::continued::{ContinueError, ContinuedProof};
 use super::lineage::Lineage;
 use super::outcome::{Event, Outcome};
 use super::record::{Progress, StoredProof};
@@ -48,6 +48,13 @@ pub enum ProveError {
     Failed(String),
 }
 
+impl std::fmt::Display for ProveError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (Self::Away(reason) | Self::Failed(reason)) = self;
+        f.write_str(reason)
+    }
+}
+
 /// A proving backend: local processes or a cluster.
 pub trait Prover: Send {
     /// Proves a batch. `on_progress` receives the progress in percent.
@@ -79,7 +86,7 @@ pub trait Prover: Send {
     /// Makes and verifies a continued proof that inherits all it can from `parent`.
     ///
     /// # Errors
-    /// As [`Self::prove`].
+    /// As [`Self::prove`], or the prover cannot make any now.
     #[doc(hidden)]
     fn prove_continued(
         &mut self,
@@ -87,8 +94,8 @@ pub trait Prover: Send {
         _answer: &Answer,
         _parent: Option<&Checkpoint>,
         _on_progress: &dyn Fn(u8),
-    ) -> Result<ContinuedProof, ProveError> {
-        Err(ProveError::Failed(CANNOT_CONTINUE.to_owned()))
+    ) -> Result<ContinuedProof, ContinueError> {
+        Err(ContinueError::Unsupported(CANNOT_CONTINUE.to_owned()))
     }
 }
 

@@ -27,6 +27,7 @@ use obelysk_protocol::wire::{BlobRef, MAX_TEXT_BYTES};
 use tracing::Span;
 
 use crate::accounts::Accounts;
+use crate::accounts::is_cancellation;
 use crate::overview::storage::PeerStorage;
 use crate::replies::clip;
 pub use journal::{
@@ -591,7 +592,7 @@ impl Observer {
         let is_proved = outcome.is_ok();
         let label = match &outcome {
             Ok(_) => "done",
-            Err(JobFailure::Cancelled) => "cancelled",
+            Err(failure) if is_cancellation(&failure.to_string()) => "cancelled",
             Err(_) => "failed",
         };
         self.metrics

@@ -1,12 +1,13 @@
-//! Finds the jobs whose token lists nodes before release 0.2.2 cannot read, and tells their clients
-//! which nodes to upgrade.
+//! Finds the jobs that nodes before release 0.2.2 cannot read, for their token lists or because they are
+//! links of continued proofs, and tells their clients which nodes to upgrade.
 
-use obelysk_coordinator_core::JobId;
+use obelysk_coordinator_core::{JobId, NodeId};
 use obelysk_protocol::wire::BlobRef;
 
 use super::Scheduler;
 use super::membership::display_name;
 use crate::commands::Command;
+use crate::links;
 use crate::model_format::needs_upgraded_nodes;
 
 /// Maximum number of nodes that a message names.
@@ -23,12 +24,18 @@ impl Scheduler {
         let store = self.store.clone();
         let checker = self.checker.clone();
         let commands = self.commands.clone();
+        let accounts = self.accounts.clone();
         tokio::task::spawn_blocking(move || {
             for (job, spec) in jobs {
-                let spec = store.get(spec).ok();
-                let input = spec.and_then(|spec| checker.public_input(&model, &spec));
-                if input.as_ref().is_some_and(needs_upgraded_nodes) {
+                let Ok(spec) = store.get(spec) else { continue };
+                let input = checker.public_input(&model, &spec);
+                let owner = accounts.owner_of(job);
+                let link = owner.and_then(|owner| links::states_of(&*checker, &spec, owner));
+                if link.is_some() || input.as_ref().is_some_and(needs_upgraded_nodes) {
                     let _ = commands.blocking_send(Command::RequireUpgradedNodes { job });
+                }
+                if let Some(link) = link {
+                    let _ = commands.blocking_send(Command::MarkLink { job, link });
                 }
             }
         });
@@ -36,16 +43,29 @@ impl Scheduler {
 
     /// Names the nodes that have a job's model, but are too old for the job.
     pub(super) fn upgrade_advice(&self, job: JobId) -> Option<String> {
-        let outdated = self.state.outdated_nodes(job).into_iter().take(MAX_NAMES);
-        let names: Vec<String> = outdated
-            .map(|node| display_name(&self.nodes, node))
-            .collect();
-        (!names.is_empty()).then(|| {
+        let outdated = self.state.outdated_nodes(job);
+        (!outdated.is_empty()).then(|| {
             format!(
                 "nodes before release 0.2.2 cannot prove this job's decoding or its long token \
                  lists; upgrade {}",
-                names.join(", ")
+                self.names(&outdated)
             )
         })
+    }
+
+    /// Returns the memory to which a model's links are cut, or names the nodes that cannot prove any.
+    pub(super) fn link_memory(&self, model: &[u8; 32]) -> Result<u64, String> {
+        self.state.link_memory(model).map_err(|outdated| {
+            format!(
+                "nodes before release 0.2.2 cannot make continued proofs; upgrade {}",
+                self.names(&outdated)
+            )
+        })
+    }
+
+    fn names(&self, nodes: &[NodeId]) -> String {
+        let names = nodes.iter().take(MAX_NAMES);
+        let names: Vec<String> = names.map(|node| display_name(&self.nodes, *node)).collect();
+        names.join(", ")
     }
 }

@@ -54,6 +54,13 @@ pub(crate) async fn serve(
             let cause = shared.observer.failure_cause(job).filter(|_| is_own);
             return supply::answer(send, &cause).await;
         }
+        (Request::LinkMemory { model }, _) if caller.owner().is_some() => {
+            return match shared.link_memory(model.0).await {
+                Ok(memory) => supply::answer(send, &memory).await,
+                // Without an answer, the client asks the next leader.
+                Err(_) => Ok(()),
+            };
+        }
         _ => return supply::refuse(send, &AdmissionError::NotAdmin.to_string()).await,
     };
     if shared.send_command(Command::Supply(command)).await.is_err() {

@@ -76,10 +76,7 @@ pub fn read_earlier(args: &ProveArgs) -> Result<Option<Earlier>, Failure> {
         return Ok(None);
     }
     let conflicts = [
-        (
-            args.nodes > 0 || args.coordinator.is_some(),
-            Conflict::Cluster,
-        ),
+        (args.detach, Conflict::Detach),
         (args.batch.is_some(), Conflict::Batch),
         (!args.hide.is_empty(), Conflict::HiddenText),
         (args.device.gpu_only, Conflict::GpuOnly),

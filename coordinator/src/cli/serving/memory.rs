@@ -11,7 +11,7 @@ use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_runtime::inference::generation_devices::GenerationDevices;
 use obelysk_runtime::machine::MemoryBudget;
-use obelysk_runtime::proving::chain::default_limits;
+use obelysk_runtime::proving::chain::node_limits;
 
 /// By default, the prefix caches take the memory divided by this number.
 const PREFIX_CACHE_DIVISOR: usize = 8;
@@ -62,9 +62,11 @@ impl Workload<'_> {
             }),
         };
         let model = &model.registered;
+        let node_bytes = MemoryBudget::of_node(self.provers.max(1)).total_bytes();
         MemoryTokens {
             whole: memory.max_tokens(model, proving_bytes),
-            continued: memory.max_tokens(model, link_bytes),
+            continued: memory
+                .max_tokens(model, |model, tokens| link_bytes(model, tokens, node_bytes)),
         }
     }
 }
@@ -80,7 +82,7 @@ impl Memory {
     fn max_tokens(
         &self,
         model: &Registered,
-        needed_bytes: fn(&Registered, usize) -> Option<usize>,
+        needed_bytes: impl Fn(&Registered, usize) -> Option<usize>,
     ) -> usize {
         let descriptor = &model.descriptor;
         let longest = model.max_tokens().min(descriptor.positions() as usize);
@@ -99,13 +101,13 @@ impl Memory {
     }
 }
 
-/// Estimates the memory with which this process proves any text of this length in links: that of the
+/// Estimates the memory with which a local process proves any text of this length in links: that of the
 /// last link, and the keys and values of the text and of its parent. Returns `None` if even the
 /// shortest link exceeds what a link may use.
-fn link_bytes(model: &Registered, tokens: usize) -> Option<usize> {
+fn link_bytes(model: &Registered, tokens: usize, node_bytes: usize) -> Option<usize> {
     let rows = tokens.saturating_sub(MIN_LINK_ROWS)..tokens;
     let shortest = LinkSize::new(model.descriptor.int16()?, &rows, MIN_LINK_ROWS);
-    let limit = default_limits().memory_bytes;
+    let limit = node_limits(node_bytes as u64).memory_bytes;
     let states = 2 * tokens * kv_bytes_per_token(&model.descriptor);
     let limit = usize::try_from(limit)
         .ok()

@@ -5,7 +5,6 @@ pub mod args;
 pub mod audit;
 pub mod audit_check;
 pub mod calibrate;
-mod chain_prover;
 pub mod home_key;
 pub mod keys;
 pub mod log;

@@ -2,29 +2,27 @@
 //! model with hidden weights (one whose registration has an `epoch`) also needs a permit, the
 //! owner's authorisation for one proof. `ProveError::Away` marks a failure as retryable.
 
-use super::chain_prover::ChainProver;
 use crate::cli::cluster::local_cluster::{LocalCluster, permit, runtime, start_nodes};
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::job_progress::StepCounter;
 use crate::cli::common::output::Out;
-use obelysk_coordinator::{CoordinatorError, Progress, Submitter, submit_remote_as};
-use obelysk_endpoint::proofs::{Batch, ContinuedProof, ProveError, Prover};
+use obelysk_coordinator::{CoordinatorError, JobResult, Progress, Submitter, submit_remote_as};
+use obelysk_endpoint::proofs::{Batch, ContinueError, ContinuedProof, ProveError, Prover};
 use obelysk_endpoint::{Model, ServedModel};
+use obelysk_node::engine::links::is_state_missing;
+use obelysk_node::group_job::GroupJobSpec;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_node::job_bytes::items_per_kind;
-use obelysk_node::service::Dialer;
-use obelysk_node::service::supply::{FailureCause, failure_cause};
-use obelysk_node::transport::ClientIdentity;
+use obelysk_node::service::supply::{FailureCause, failure_cause, link_memory};
 use obelysk_node::{CoordinatorAddress, ModelFolder};
 use obelysk_protocol::transcript::Digest;
-use obelysk_protocol::verifier::continued::check_model;
-use obelysk_protocol::verifier::{Checkpoint, VerifyError};
+use obelysk_protocol::verifier::Checkpoint;
 use obelysk_protocol::wire::Event;
 use obelysk_runtime::cluster::credentials::{Client, find_credential};
 use obelysk_runtime::earlier_formats::modes::JobMode;
 use obelysk_runtime::inference::products;
-use obelysk_runtime::proving::chain::Answer;
+use obelysk_runtime::proving::chain::{Answer, Chain, node_limits, require_continuable};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -48,8 +46,6 @@ pub struct BatchProver {
     max_proving: u32,
     /// The local node processes, with the id of the model that they serve.
     cluster: Option<(Digest, LocalCluster)>,
-    /// The threads that make continued proofs, from the first such proof on.
-    chains: Option<ChainProver>,
     /// For each model with hidden weights: the last job that used a permit (unless it failed), and
     /// whether the cluster has returned its proof.
     last_permitted_job: BTreeMap<Digest, (JobSpec, bool)>,
@@ -66,7 +62,6 @@ impl BatchProver {
             mode,
             max_proving: 1,
             cluster: None,
-            chains: None,
             last_permitted_job: BTreeMap::new(),
         }
     }
@@ -139,54 +134,83 @@ impl BatchProver {
         spec: &JobSpec,
         on_progress: &dyn Fn(u8),
     ) -> Result<Vec<u8>, ProveError> {
-        let outcome = match &*self.location {
-            &ProvingLocation::Local(nodes) => self.prove_locally(model, spec, nodes, on_progress),
-            ProvingLocation::Remote(address, client) => {
-                let mut steps = StepCounter::default();
-                let segments = items_per_kind(&model.about.registered, spec.input().tokens());
-                let on_event = |event: &Event| {
-                    on_progress(steps.percent(segments, &event.phase, event.done, event.total))
-                };
-                prove_remotely(address, client.as_ref(), spec, on_event)
-            }
-        };
+        let outcome = self.run_job(model, &spec.clone().into(), on_progress);
         if spec.permit.is_some() && !matches!(outcome, Err(ProveError::Failed(_))) {
             self.last_permitted_job
                 .insert(model.id, (spec.clone(), outcome.is_ok()));
         }
-        outcome
+        outcome.map(|result| result.proof)
+    }
+
+    fn run_job(
+        &mut self,
+        model: &Model,
+        job: &GroupJobSpec,
+        on_progress: &dyn Fn(u8),
+    ) -> Result<JobResult, ProveError> {
+        match &*self.location {
+            &ProvingLocation::Local(nodes) => self.prove_locally(model, job, nodes, on_progress),
+            ProvingLocation::Remote(address, client) => {
+                let mut steps = StepCounter::default();
+                let segments = items_per_kind(&model.about.registered, job.own.input().tokens());
+                let on_event = |event: &Event| {
+                    on_progress(steps.percent(segments, &event.phase, event.done, event.total))
+                };
+                prove_remotely(address, client.as_ref(), job, on_event)
+            }
+        }
     }
 
     fn prove_locally(
         &mut self,
         model: &Model,
-        spec: &JobSpec,
+        job: &GroupJobSpec,
         nodes: u32,
         on_progress: &dyn Fn(u8),
-    ) -> Result<Vec<u8>, ProveError> {
+    ) -> Result<JobResult, ProveError> {
         // A shortage of processes or memory is temporary, so the error is retryable.
-        let cluster = self
-            .local_cluster(model, nodes)
-            .map_err(|failure| ProveError::Away(failure.error.to_string()))?;
+        let cluster = self.local_cluster(model, nodes).map_err(retryable)?;
         let mut steps = StepCounter::default();
         let on_event = |segments, event: &Progress| {
             on_progress(steps.percent(segments, event.phase, event.done, event.total))
         };
-        let result = cluster.prove_with_progress(spec, on_event);
+        let result = cluster.prove_job_with_progress(job, on_event);
         log_products();
-        result
-            .map_err(Failure::from)
-            .map(|result| result.proof)
-            .map_err(|failure| {
-                // After any failure, start the next proof with fresh processes.
-                self.cluster
-                    .take()
-                    .into_iter()
-                    .for_each(|(_, cluster)| cluster.stop());
+        result.map_err(|error| {
+            let reason = Failure::from(error).error.to_string();
+            // After a failure, start the next proof with fresh processes. An evicted state is none.
+            if !is_state_missing(&reason) {
+                if let Some((_, cluster)) = self.cluster.take() {
+                    cluster.stop();
+                }
                 clear_products(model);
-                ProveError::Failed(failure.error.to_string())
-            })
+            }
+            ProveError::Failed(reason)
+        })
     }
+
+    /// Returns the memory of the nodes, to which links are cut.
+    fn link_memory(&mut self, model: &Model) -> Result<u64, ContinueError> {
+        match &*self.location {
+            &ProvingLocation::Local(nodes) => {
+                let cluster = self.local_cluster(model, nodes).map_err(retryable)?;
+                let memory = cluster.link_memory(model.id);
+                Ok(memory.map_err(|error| ProveError::Failed(error.to_string()))?)
+            }
+            ProvingLocation::Remote(address, client) => {
+                let query = async {
+                    link_memory(&mut submitter(client.as_ref()).dialer(address), model.id).await
+                };
+                let answer = runtime().map_err(retryable)?.block_on(query);
+                let memory = answer.map_err(|error| ProveError::Away(error.to_string()))?;
+                memory.map_err(ContinueError::Unsupported)
+            }
+        }
+    }
+}
+
+fn retryable(failure: Failure) -> ProveError {
+    ProveError::Away(failure.error.to_string())
 }
 
 impl Prover for BatchProver {
@@ -229,18 +253,8 @@ impl Prover for BatchProver {
     }
 
     fn check_continued(&self, model: &ServedModel) -> Result<(), String> {
-        check_model(&(&model.registered).into()).map_err(|error| match error {
-            VerifyError::Input(reason) => reason,
-            error => error.to_string(),
-        })?;
-        match *self.location {
-            ProvingLocation::Local(_) => Ok(()),
-            ProvingLocation::Remote(..) => {
-                Err("this server proves on a cluster, and only a server \
-                without --coordinator makes continued proofs"
-                    .to_owned())
-            }
-        }
+        let decoder = require_continuable(&model.registered);
+        decoder.map(drop).map_err(|error| error.to_string())
     }
 
     fn prove_continued(
@@ -249,16 +263,22 @@ impl Prover for BatchProver {
         answer: &Answer,
         parent: Option<&Checkpoint>,
         on_progress: &dyn Fn(u8),
-    ) -> Result<ContinuedProof, ProveError> {
-        // After a failure, the next proof starts with fresh weights and states.
-        let chains = self.chains.take().map_or_else(ChainProver::start, Ok)?;
-        let outcome = chains.prove(&model.about.folder, answer, parent, on_progress);
-        log_products();
-        match outcome {
-            Ok(_) => self.chains = Some(chains),
-            Err(_) => clear_products(model),
-        }
-        outcome
+    ) -> Result<ContinuedProof, ContinueError> {
+        let limits = node_limits(self.link_memory(model)?);
+        let chain = Chain::plan(&model.about.registered, answer, parent, limits)
+            .map_err(|error| ContinueError::Unsupported(error.to_string()))?;
+        let links = chain.links().len();
+        let result = chain.run_jobs(|index, link| {
+            let on_progress = |percent: u8| {
+                on_progress(((100 * index + usize::from(percent)) / links) as u8);
+            };
+            self.run_job(model, link, &on_progress)
+        })?;
+        let verified = (chain.accept(result)).map_err(|it| ProveError::Failed(it.to_string()))?;
+        Ok(ContinuedProof {
+            proof: verified.proved.proof,
+            checkpoint: verified.checkpoint,
+        })
     }
 }
 
@@ -283,22 +303,22 @@ fn log_products() {
     );
 }
 
+fn submitter(client: Option<&Client>) -> Submitter<'_> {
+    Submitter {
+        name: obelysk_coordinator_server::SERVE_CLIENT,
+        identity: client.map(|client| &client.identity),
+        others: client.map_or(&[], |client| &client.addresses),
+        priority: PRIORITY,
+    }
+}
+
 fn prove_remotely(
     address: &CoordinatorAddress,
     client: Option<&Client>,
-    spec: &JobSpec,
+    spec: &GroupJobSpec,
     mut on_event: impl FnMut(&Event),
-) -> Result<Vec<u8>, ProveError> {
-    let (identity, other_addresses) = client.map_or((None, &[][..]), |client| {
-        (Some(&client.identity), &client.addresses)
-    });
-    let submitter = Submitter {
-        name: obelysk_coordinator_server::SERVE_CLIENT,
-        identity,
-        others: other_addresses,
-        priority: PRIORITY,
-    };
-    let retryable = |failure: Failure| ProveError::Away(failure.error.to_string());
+) -> Result<JobResult, ProveError> {
+    let submitter = submitter(client);
     runtime().map_err(retryable)?.block_on(async {
         let mut job = None;
         let on_event = |event: &Event| {
@@ -306,20 +326,15 @@ fn prove_remotely(
             job = job.or(Some(event.job).filter(|id| *id != [0; 32]));
             on_event(event);
         };
-        match submit_remote_as(submitter, address, &spec.encode(), spec.model, on_event).await {
-            Ok(result) => Ok(result.proof),
+        match submit_remote_as(submitter, address, &spec.encode(), spec.own.model, on_event).await {
+            Ok(result) => Ok(result),
             Err(CoordinatorError::Job(reason)) => {
-                let addresses = std::iter::once(address).chain(other_addresses).cloned();
-                let identity = identity.map(|identity| ClientIdentity {
-                    certificate: identity.certificate.clone(),
-                    key: identity.key.clone(),
-                });
-                let mut dialer = Dialer::new(addresses, identity);
+                let mut dialer = submitter.dialer(address);
                 let cause = match job {
                     Some(job) => failure_cause(&mut dialer, job).await.ok().flatten(),
                     None => None,
                 };
-                Err(job_error(reason, cause, spec.sequences.len()))
+                Err(job_error(reason, cause, spec.own.sequences.len()))
             }
             Err(error) => Err(ProveError::Away(error.to_string())),
         }

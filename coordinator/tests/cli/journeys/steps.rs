@@ -361,33 +361,41 @@ impl<'a> Journey<'a> {
         model
     }
 
-    /// Proves and verifies two steps in the owner's process, or is told why that cannot be done.
+    /// Proves and verifies two steps, or is told why that cannot be done. A cluster's must be those of a
+    /// single process.
     fn continue_a_proof(&self) {
+        let client = self.client();
+        // One process with a GPU refuses `--gpu-only` for a continued proof.
+        let cluster_flags = self.cluster.as_ref().map_or("", |_| &self.prover_flags);
         let flags = format!("--model tiny {}", self.sampling_flags());
         let first = format!("prove {flags} --prompt Hi --max-tokens 2 --continuable --out a.obk");
-        if self.cluster.is_some() {
-            let refused = self
-                .client()
-                .try_run(&format!("{first} {}", self.prover_flags));
-            assert!(refused.expect(2).stderr.contains("made in one process"));
-        }
         let reasons = [
             (Hidden, "hidden weights cannot be continued"),
             (Poseidon, "a contract cannot verify continued proofs"),
             (Ungrouped, "need a registration with layer groups"),
         ];
         if let Some((_, reason)) = reasons.iter().find(|(choice, _)| self.has(*choice)) {
-            let message = self.owner.try_run(&first).expect(2).stderr;
+            let refused = client.try_run(&format!("{first} {cluster_flags}"));
+            let message = refused.expect(2).stderr;
             assert!(message.contains(reason), "{message}");
             return;
         }
+        let request = format!("{flags} --prompt Hint");
+        let second = format!("prove {request} --max-tokens 2 --continue a.obk --out b.obk");
         self.owner.run(&first);
-        let second = format!("{flags} --prompt Hint");
-        self.owner.run(&format!(
-            "prove {second} --max-tokens 2 --continue a.obk --out b.obk"
-        ));
-        let verdict = self.owner.run(&format!("verify a.obk b.obk {second}"));
+        self.owner.run(&second);
+        let verdict = self.owner.run(&format!("verify a.obk b.obk {request}"));
         assert!(verdict["inherited_tokens"].as_u64() >= Some(2), "{verdict}");
+        if self.cluster.is_some() {
+            // The stand-in GPU would take long for two proofs, so it restores the first one's state.
+            if self.has(Gpu) {
+                client.home.write("a.obk", &self.owner.home.read("a.obk"));
+            } else {
+                client.run(&format!("{first} {cluster_flags}"));
+            }
+            client.run(&format!("{second} {cluster_flags}"));
+            assert!(client.home.read("b.obk") == self.owner.home.read("b.obk"));
+        }
     }
 
     /// Proves an answer that ends just after a whole block of tokens.

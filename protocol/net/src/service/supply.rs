@@ -16,6 +16,9 @@ use crate::identity::{Id, NodeKeyId};
 
 /// The service's name.
 pub const SERVICE: &str = "supply/1";
+/// The name of the same service for [`link_memory`]. A coordinator without continued proofs refuses it.
+#[doc(hidden)]
+pub const LINKS_SERVICE: &str = "supply/2";
 /// Maximum size of an answer: enough for an obstacle of every node to every published model.
 const MAX_ANSWER_BYTES: u64 = 512 << 20;
 
@@ -429,6 +432,12 @@ pub enum Request {
         /// The job's id.
         job: Id<32>,
     },
+    /// From a client: asks for the [`link_memory`] of a model.
+    #[doc(hidden)]
+    LinkMemory {
+        /// The model's id.
+        model: Id<32>,
+    },
 }
 
 /// Sends a node's request, and waits until the scheduler has queued it. It therefore takes effect
@@ -463,6 +472,31 @@ pub async fn failure_cause(
     query(dialer, &Request::Failure { job: Id(job) }).await
 }
 
+/// Returns the memory of a typical node, to which the links of a model's continued proofs are cut. It
+/// is 0 if no node has reported any. The inner error says why the cluster cannot prove links.
+///
+/// # Errors
+/// [`ServiceError`] if no leader answers.
+#[doc(hidden)]
+pub async fn link_memory(
+    dialer: &mut Dialer,
+    model: [u8; 32],
+) -> Result<Result<u64, String>, ServiceError> {
+    let request = Request::LinkMemory { model: Id(model) };
+    let mut retries = 0..crate::leader::MAX_FAILOVER_RETRIES;
+    loop {
+        match query_service(dialer, LINKS_SERVICE, &request).await {
+            Err(ServiceError::Unsupported(_)) => {
+                let reason = "coordinators before release 0.2.2 cannot make continued proofs; \
+                              upgrade them";
+                return Ok(Err(reason.to_owned()));
+            }
+            Err(error) if error.is_temporary() && retries.next().is_some() => {}
+            answer => return answer,
+        }
+    }
+}
+
 /// Sends the coordinator's answer to a request.
 ///
 /// # Errors
@@ -484,7 +518,15 @@ async fn query<T: DeserializeOwned>(
     dialer: &mut Dialer,
     request: &Request,
 ) -> Result<T, ServiceError> {
-    let mut stream = dialer.open(SERVICE).await?;
+    query_service(dialer, SERVICE, request).await
+}
+
+async fn query_service<T: DeserializeOwned>(
+    dialer: &mut Dialer,
+    service: &str,
+    request: &Request,
+) -> Result<T, ServiceError> {
+    let mut stream = dialer.open(service).await?;
     let answer = exchange(&mut stream.send, &mut stream.recv, request).await;
     stream.close().await;
     answer

@@ -1,16 +1,18 @@
 //! Submits proof jobs to a running cluster.
 
 use super::credentials::{Client, block_on, find_credential};
-use crate::error::{ClusterError, Error};
+use crate::error::{ClusterError, Error, RequestError};
 use crate::host::Host;
 use crate::models::home::HomeFolder;
 use crate::models::model_folder::ModelFolder;
+use crate::proving::chain_job::{ChainJob, ChainSummary};
+use crate::proving::group_job::GroupJobSpec;
 use crate::proving::job_bytes::{JobSpec, items_per_kind};
 use crate::proving::prove::{ProofWithCost, accept_from_cluster};
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::identity::Id;
-use obelysk_net::service::{Dialer, jobs};
-use obelysk_net::submit::{Submitter, Update, submission_key, submit_or_join};
+use obelysk_net::service::{Dialer, jobs, supply};
+use obelysk_net::submit::{JobResult, Submitter, Update, submission_key, submit_or_join};
 use obelysk_protocol::wire::Event;
 use std::path::Path;
 use std::time::Duration;
@@ -105,8 +107,55 @@ impl JobClient {
         name: &str,
         priority: u8,
     ) -> Result<ProvedJob, Error> {
+        let result = self.wait_for(host, model, &spec.clone().into(), name, priority)?;
+        Ok(ProvedJob {
+            job: Id(result.job),
+            proved: accept_from_cluster(model, spec, result)?,
+        })
+    }
+
+    /// Like [`Self::run`], for a continued proof. Each of its links is a job.
+    ///
+    /// # Errors
+    /// As [`Self::run`], and [`RequestError::NotContinuable`] if a member of the cluster is too old.
+    #[doc(hidden)]
+    pub fn run_chain(
+        &self,
+        host: &dyn Host,
+        model: &ModelFolder,
+        chain: &ChainJob,
+        name: &str,
+        priority: u8,
+    ) -> Result<(ProofWithCost, ChainSummary), Error> {
+        chain.prove_on_nodes(model, self.link_memory(model)?, |link| {
+            self.wait_for(host, model, link, name, priority)
+        })
+    }
+
+    /// Returns the memory to which the cluster's links of this model are cut.
+    ///
+    /// # Errors
+    /// [`Error::Cluster`] if no leader answers, and [`RequestError::NotContinuable`] if a member of the
+    /// cluster is too old.
+    #[doc(hidden)]
+    pub fn link_memory(&self, model: &ModelFolder) -> Result<u64, Error> {
+        let answer = block_on(supply::link_memory(&mut self.dialer(), model.id))?;
+        let memory = answer.map_err(ClusterError::Service)?;
+        Ok(memory.map_err(RequestError::NotContinuable)?)
+    }
+
+    /// Submits or joins a job, and waits for its result.
+    fn wait_for(
+        &self,
+        host: &dyn Host,
+        model: &ModelFolder,
+        job: &GroupJobSpec,
+        name: &str,
+        priority: u8,
+    ) -> Result<JobResult, Error> {
         let submitter = self.submitter(name, priority);
-        let bytes = spec.encode();
+        let bytes = job.encode();
+        let spec = &job.own;
         let mut on_event = host.watch_job(items_per_kind(&model.registered, spec.input().tokens()));
         let on_update = move |update: Update<'_>| match update {
             Update::Accepted { job, joined } => on_event(&acceptance(job, joined)),
@@ -123,11 +172,8 @@ impl JobClient {
             // Closing the connection cancels the job, so the close must reach the coordinator.
             tokio::time::sleep(CLOSE_DELAY).await;
             Err(ClusterError::Interrupted)
-        })??;
-        Ok(ProvedJob {
-            job: Id(result.job),
-            proved: accept_from_cluster(model, spec, result)?,
-        })
+        })?;
+        Ok(result?)
     }
 
     /// Submits or joins a job as [`Self::run`] does, but returns as soon as it is durable.

@@ -1,5 +1,6 @@
 //! Checks that a job can be proved with enough security, before any work starts.
 
+use super::group_job::GroupJobSpec;
 use super::job_bytes::JobSpec;
 use crate::earlier_formats::modes;
 use obelysk_net::engine::CheckError;
@@ -10,7 +11,7 @@ use obelysk_protocol::transcript::{Blake2s, HashSuite, Poseidon252};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
 use obelysk_protocol::verifier::groups::{Group, ProofLayout, span_circuit};
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{VerifyError, soundness};
+use obelysk_protocol::verifier::{Registration, VerifyError, soundness};
 use std::ops::Range;
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -26,10 +27,34 @@ const MAX_THREADS: usize = 16;
 /// Returns [`CheckError::Spec`] with the reason why the job is rejected.
 pub fn admit<S: HashSuite>(model: &Registered, spec: &JobSpec) -> Result<(), CheckError> {
     admit_with_circuits::<S>(model, spec, &|statement, segment| {
-        statement
-            .circuit(model, segment)
-            .map(|circuit| Arc::new(circuit.into_owned()))
+        build_circuit(model, statement, segment)
     })
+}
+
+/// Like [`admit`], also for a link of a continued proof.
+///
+/// # Errors
+/// Same as [`admit`].
+#[doc(hidden)]
+pub fn admit_group_job<S: HashSuite>(
+    model: &Registered,
+    job: &GroupJobSpec,
+) -> Result<(), CheckError> {
+    if job.link.is_none() {
+        return admit::<S>(model, &job.own);
+    }
+    let statement = job.uncommitted_link(model).or_else(spec_error)?;
+    admit_statement(model, &statement, &|statement, segment| {
+        build_circuit(model, statement, segment)
+    })
+}
+
+fn build_circuit(
+    model: &Registered,
+    statement: &LazyStatement,
+    segment: usize,
+) -> Result<Arc<Circuit>, VerifyError> {
+    Ok(Arc::new(statement.circuit(model, segment)?.into_owned()))
 }
 
 /// Calls [`admit`] with the hash suite that the model is registered for.
@@ -60,11 +85,20 @@ pub fn admit_with_circuits<S: HashSuite>(
         ..spec.input()
     };
     let statement = LazyStatement::new::<S>(model, input, spec.mode).or_else(spec_error)?;
+    admit_statement(model, &statement, circuit_source)
+}
+
+/// Rejects a valid statement whose circuits cannot be built, or give too little security.
+fn admit_statement(
+    model: &Registered,
+    statement: &LazyStatement,
+    circuit_source: &CircuitSource<'_>,
+) -> Result<(), CheckError> {
     let segments = model.segments(&statement.input);
     let span_bits = |span: Range<usize>| {
         let circuit = match span.len() {
-            1 => circuit_source(&statement, span.start),
-            _ => span_circuit(model, &statement, span).map(|merged| Arc::new(merged.into_owned())),
+            1 => circuit_source(statement, span.start),
+            _ => span_circuit(model, statement, span).map(|merged| Arc::new(merged.into_owned())),
         };
         let circuit = circuit.or_else(spec_error)?;
         modes::check_mode_0(model, statement.mode, &circuit).or_else(spec_error)?;
@@ -74,7 +108,8 @@ pub fn admit_with_circuits<S: HashSuite>(
         let budget = soundness::budget(model, statement.mode, slice::from_ref(&*circuit));
         Ok(soundness::minimum(&budget))
     };
-    let span_bits = weakest_span(&ProofLayout::new(model, &statement.input), &span_bits)?;
+    let layout = Registration::from(model).layout_of(statement.text());
+    let span_bits = weakest_span(&layout, &span_bits)?;
     let opening_bits = soundness::minimum(&soundness::aggregated_budget_for(model, segments));
     let opening_bits = modes::unless_opened_separately(model, statement.mode, opening_bits);
     let security_bits = soundness::weaker(span_bits, opening_bits);

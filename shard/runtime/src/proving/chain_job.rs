@@ -1,9 +1,10 @@
-//! Runs one continued proof for the SDK: refuses what cannot be proved, finds or restores the parent's
-//! state, and falls back from GPUs to the CPU.
+//! Runs one continued proof for the SDK, and refuses what cannot be proved. In this process, it finds or
+//! restores the parent's state, and falls back from GPUs to the CPU.
 
 use super::admission::admit_registered;
-use super::chain::{self, Answer, LinkLimits, TextState};
+use super::chain::{self, Answer, Chain, LinkLimits, TextState, VerifiedChain};
 use super::gpu_fault;
+use super::group_job::GroupJobSpec;
 use super::job_bytes::JobSpec;
 use super::local_prover::Prover;
 use super::prove::{DevicePlan, PhaseTime, ProofWithCost, Stopwatch, clear_products, on_devices};
@@ -13,6 +14,7 @@ use crate::inference::score::MeasuredBatch;
 use crate::models::model_folder::ModelFolder;
 use obelysk_cuda::Device as _;
 use obelysk_model::infer::InferError;
+use obelysk_net::submit::JobResult;
 use obelysk_protocol::circuit::{PublicInput, Sequence, lists};
 use obelysk_protocol::verifier::Checkpoint;
 
@@ -22,12 +24,12 @@ const GPU_MEMORY_DIVISOR: usize = 2;
 /// An option that cannot be combined with a continued proof.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum Conflict {
-    /// A cluster or local nodes.
+    /// A job that outlives its client.
     #[error(
-        "a continued proof is made in one process: remove --coordinator and --nodes, or prove the \
-         whole text without --continue and --continuable"
+        "each link of a continued proof is a job that its client submits: remove --detach, or prove \
+         the whole text without --continue and --continuable"
     )]
-    Cluster,
+    Detach,
     /// Several sequences.
     #[error(
         "a continued proof has one prompt and its answer: give --prompt or --ids instead of \
@@ -68,7 +70,7 @@ impl From<Conflict> for Error {
 /// # Errors
 /// [`RequestError::NotContinuable`].
 pub fn check(model: &ModelFolder, parent: Option<&Checkpoint>) -> Result<(), RequestError> {
-    chain::require_continuable(model)?;
+    chain::require_continuable(&model.registered)?;
     match parent.map(Checkpoint::model_id) {
         Some(id) if *id != model.id => Err(RequestError::NotContinuable(format!(
             "the earlier proof is of model {}: give that model, or start again with --continuable",
@@ -78,7 +80,7 @@ pub fn check(model: &ModelFolder, parent: Option<&Checkpoint>) -> Result<(), Req
     }
 }
 
-/// What a continued proof inherited and proved.
+/// The checkpoint of a continued proof, and the numbers of rows that it inherited and proved.
 #[derive(Clone, Debug)]
 pub struct ChainSummary {
     /// The checkpoint from which a later proof can start.
@@ -111,7 +113,7 @@ impl ChainJob {
     /// Creates the job that proves this answer, in links of at most `max_link_rows` new rows.
     ///
     /// # Errors
-    /// As [`check`] and [`chain::plan`]; also fails for a batch, and for a registration that is too weak.
+    /// As [`check`] and [`Chain::plan`]; also fails for a batch, and for a registration that is too weak.
     pub fn new(
         model: &ModelFolder,
         measured: &MeasuredBatch,
@@ -140,8 +142,7 @@ impl ChainJob {
             why_not_inherited,
             max_link_rows,
         };
-        let limits = job.limits(&DevicePlan::default());
-        chain::plan(model, &job.answer, job.parent.as_ref(), limits)?;
+        job.plan(model, chain::default_limits())?;
         // A registration that is too weak for the shortest text is too weak for every link.
         let shortest = JobSpec {
             model: model.id,
@@ -170,21 +171,51 @@ impl ChainJob {
         }
     }
 
-    /// Returns the limits under which a link fits both this process and the GPUs of a segment.
-    fn limits(&self, devices: &DevicePlan) -> LinkLimits {
-        let mut limits = chain::default_limits();
+    fn plan<'a>(
+        &'a self,
+        model: &'a ModelFolder,
+        mut limits: LinkLimits,
+    ) -> Result<Chain<'a>, RequestError> {
         limits.max_rows = self.max_link_rows.unwrap_or(limits.max_rows);
-        if let Some(budget) = devices.gpus.iter().map(|gpu| gpu.facts().budget).min() {
-            let bytes = budget / GPU_MEMORY_DIVISOR * devices.gpus_per_segment.max(1);
-            limits.memory_bytes = limits.memory_bytes.min(bytes as u64);
-        }
-        limits
+        Chain::plan(
+            &model.registered,
+            &self.answer,
+            self.parent.as_ref(),
+            limits,
+        )
+    }
+
+    fn summarize(&self, chain: &Chain<'_>, proof: VerifiedChain) -> (ProofWithCost, ChainSummary) {
+        let summary = ChainSummary {
+            checkpoint: proof.checkpoint,
+            inherited_tokens: chain.inherited_rows(),
+            new_tokens: self.answer.rows() - chain.inherited_rows(),
+            links: chain.links().len(),
+            why_not_inherited: self.why_not_inherited,
+        };
+        (proof.proved, summary)
+    }
+
+    /// Proves the answer on nodes that have this much memory, and verifies the result. `run` proves one
+    /// link.
+    ///
+    /// # Errors
+    /// As [`Chain::plan`], `run` and [`Chain::accept`].
+    pub fn prove_on_nodes(
+        &self,
+        model: &ModelFolder,
+        node_memory_bytes: u64,
+        mut run: impl FnMut(&GroupJobSpec) -> Result<JobResult, Error>,
+    ) -> Result<(ProofWithCost, ChainSummary), Error> {
+        let chain = self.plan(model, chain::node_limits(node_memory_bytes))?;
+        let result = chain.run_jobs(|_, link| run(link))?;
+        Ok(self.summarize(&chain, chain.accept(result)?))
     }
 
     /// Proves the answer in this process, verifies the result, and retains its state.
     ///
     /// # Errors
-    /// As [`chain::prove_answer`]; also fails if the weights cannot be loaded, or do not give the
+    /// As [`Chain::prove_in_process`]; also fails if the weights cannot be loaded, or do not give the
     /// parent's checkpoint.
     pub fn prove(
         &self,
@@ -193,7 +224,7 @@ impl ChainJob {
         devices: DevicePlan,
         retained: &mut RetainedStates,
     ) -> Result<(ProofWithCost, ChainSummary), Error> {
-        let limits = self.limits(&devices);
+        let chain = self.plan(model, limits_on(&devices))?;
         let parent_id = self.parent.as_ref().map(Checkpoint::id);
         let states = &mut retained.0;
         states.retain(|state| Some(state.checkpoint().id()) == parent_id);
@@ -212,30 +243,31 @@ impl ChainJob {
                 bar.set_message(phase);
                 bar.inc(1);
             };
-            let parent = states.first();
-            let proved =
-                chain::prove_answer(prover, model, &self.answer, parent, limits, &progress);
+            let proved = chain.prove_in_process(prover, states.first(), &progress);
             bar.finish();
             clear_products(model);
             proved
         };
-        let chain = on_devices(host, model, devices, gpu_fault::diagnose_link, prove)?;
-        states.push(chain.state);
-        let mut proved = chain.proved;
+        let (proof, state) = on_devices(host, model, devices, gpu_fault::diagnose_link, prove)?;
+        states.push(state);
+        let (mut proved, summary) = self.summarize(&chain, proof);
         if let Some(time) = restoring {
             proved.seconds += time.seconds;
             proved.core_seconds += time.core_seconds.unwrap_or(0.0);
             proved.phases.insert(0, time);
         }
-        let summary = ChainSummary {
-            checkpoint: chain.checkpoint,
-            inherited_tokens: chain.inherited_tokens,
-            new_tokens: chain.new_tokens,
-            links: chain.links,
-            why_not_inherited: self.why_not_inherited,
-        };
         Ok((proved, summary))
     }
+}
+
+/// Returns the limits under which a link fits both this process and the GPUs of a segment.
+fn limits_on(devices: &DevicePlan) -> LinkLimits {
+    let mut limits = chain::default_limits();
+    if let Some(budget) = devices.gpus.iter().map(|gpu| gpu.facts().budget).min() {
+        let bytes = budget / GPU_MEMORY_DIVISOR * devices.gpus_per_segment.max(1);
+        limits.memory_bytes = limits.memory_bytes.min(bytes as u64);
+    }
+    limits
 }
 
 /// Computes a checkpoint's keys and values again, and returns them with the time that this took.

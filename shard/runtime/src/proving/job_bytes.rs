@@ -10,7 +10,8 @@
 //! as `i64` |
 //! | prove | the group's piece of the proof |
 //!
-//! `earlier_formats/job_bytes.rs` has the blobs of jobs without groups.
+//! `group_job.rs` has the blobs of a continued proof's links, and `earlier_formats/job_bytes.rs` those
+//! of jobs without groups.
 
 use crate::earlier_formats::{job_bytes::segment_items, modes::JobMode};
 use obelysk_protocol::PROTOCOL_VERSION;
@@ -237,9 +238,13 @@ impl JobSpec {
 
     /// Returns this job with the token lists of its sequences, one entry for each.
     #[must_use]
-    pub fn with_lists(mut self, lists: &[SequenceLists]) -> Self {
+    pub fn with_lists(self, lists: &[SequenceLists]) -> Self {
+        self.with_list_values(&lists::encode(lists))
+    }
+
+    /// Like [`Self::with_lists`], for the lists as a statement's output has them.
+    pub(super) fn with_list_values(mut self, values: &[i64]) -> Self {
         self.ids.truncate(self.token_ids().len());
-        let values = lists::encode(lists);
         if !values.is_empty() {
             self.ids.push(LISTS_MARKER);
             self.ids

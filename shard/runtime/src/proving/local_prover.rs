@@ -89,6 +89,15 @@ pub trait Prover {
     fn restore_state(&self, _checkpoint: &Checkpoint) -> Result<TextState, JobError> {
         Err(cannot_continue())
     }
+
+    /// Computes the keys and values of rows that nobody has proved, for a benchmark.
+    ///
+    /// # Errors
+    /// Fails if the ids do not suit the model, or its proofs cannot be continued.
+    #[doc(hidden)]
+    fn compute_state(&self, _ids: &[u32]) -> Result<TextState, JobError> {
+        Err(cannot_continue())
+    }
 }
 
 fn cannot_continue() -> JobError {
@@ -130,6 +139,11 @@ impl<S: HashSuite, B: Backend> Prover for LocalProver<S, B> {
     fn restore_state(&self, checkpoint: &Checkpoint) -> Result<TextState, JobError> {
         let (backend, model) = self.0.first().ok_or(JobError::Place)?;
         TextState::restore(backend, model, checkpoint)
+    }
+
+    fn compute_state(&self, ids: &[u32]) -> Result<TextState, JobError> {
+        let (backend, model) = self.0.first().ok_or(JobError::Place)?;
+        TextState::compute(backend, model, ids)
     }
 }
 

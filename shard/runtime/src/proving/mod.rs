@@ -9,6 +9,8 @@ pub mod chain;
 pub mod chain_job;
 pub mod device;
 mod gpu_fault;
+#[doc(hidden)]
+pub mod group_job;
 pub mod hidden;
 pub mod job_bytes;
 #[doc(hidden)]

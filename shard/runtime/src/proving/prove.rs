@@ -26,6 +26,7 @@ use obelysk_net::submit::JobResult;
 use obelysk_net::usage;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::lists::SequenceLists;
+use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
 use obelysk_protocol::verifier::{self, CompletionScore, Verdict, VerifyOptions};
 use obelysk_shard::local::Phases;
@@ -408,7 +409,7 @@ fn check_proof(model: &ModelFolder, spec: &JobSpec, proof: &[u8]) -> Result<(), 
         None => spec.input(),
     };
     let scores = CompletionScore::claimed(&model.registered.descriptor, &input).ok();
-    if is_for_statement(model, &verdict, &input.ids, &input.sequences, scores) {
+    if is_for_statement(&model.id, &verdict, &input.ids, &input.sequences, scores) {
         Ok(())
     } else {
         Err(ProofFault::OtherInput)
@@ -424,14 +425,14 @@ pub(super) fn own_proof_options() -> VerifyOptions {
 
 /// Returns whether a verdict has exactly this statement. The scores hold decodings and masks.
 pub(super) fn is_for_statement(
-    model: &ModelFolder,
+    model_id: &Digest,
     verdict: &Verdict,
     ids: &[u32],
     sequences: &[Sequence],
     scores: Option<Vec<CompletionScore>>,
 ) -> bool {
     let accepted = verdict.accepted();
-    *verdict.model_id() == model.id
+    verdict.model_id() == model_id
         && scores.is_some_and(|scores| scores == verdict.scores())
         && accepted.ids == ids
         && accepted.sequences == sequences

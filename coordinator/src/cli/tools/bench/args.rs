@@ -204,6 +204,10 @@ pub struct LayerArgs {
     /// Token counts to benchmark, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "1,8,64", value_parser = parse_token_count)]
     pub tokens: Vec<usize>,
+    /// Measure a continued proof that inherits this many of the tokens, or none with 0. Needs
+    /// `--weights int16`.
+    #[arg(long, value_name = "N", conflicts_with_all = ["device", "estimate", "peer"])]
+    pub inherited_tokens: Option<usize>,
     /// Layer counts to benchmark, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "1", value_parser = clap::value_parser!(u32).range(1..=128))]
     pub layers: Vec<u32>,

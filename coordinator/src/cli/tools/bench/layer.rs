@@ -7,6 +7,7 @@
 //! bandwidth.
 
 use super::args::LayerArgs;
+use super::continued::{self, ContinuedRow};
 use super::layout;
 use super::{Model, Row, bytes_per_weight, measure, measure_peak_rates, on_threads, print_row};
 use crate::cli::args::Weights;
@@ -52,10 +53,14 @@ struct ModelResult {
 
 /// Results for one token count.
 #[derive(Debug, Serialize)]
-struct LayerRow {
-    #[serde(flatten)]
-    row: Row,
-    reads: Vec<WeightRead>,
+#[serde(untagged)]
+enum LayerRow {
+    Whole {
+        #[serde(flatten)]
+        row: Box<Row>,
+        reads: Vec<WeightRead>,
+    },
+    Continued(ContinuedRow),
 }
 
 /// Statistics for one proving step that reads the weights.
@@ -73,6 +78,18 @@ struct WeightRead {
 /// Runs `bench layer`.
 pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
     let shape = layout::parse_shape(&args.shape, None)?;
+    if let Some(inherited) = args.inherited_tokens {
+        if matches!(args.weights, Weights::Int8) {
+            return Err(Failure::input(
+                "only the proofs of int16 weights can be continued: add --weights int16",
+            ));
+        }
+        if args.tokens.iter().any(|&tokens| tokens <= inherited) {
+            return Err(Failure::input(
+                "--tokens counts the inherited tokens too, so it must exceed --inherited-tokens",
+            ));
+        }
+    }
     let is_on_gpu = args
         .device
         .as_ref()
@@ -154,10 +171,16 @@ fn measure_model(
     caches::cache_codewords(out, &folder);
     // Load one segment at a time, as a node with little memory does.
     let products = products::for_inference(&folder.registered, dir.path());
+    let folder = folder.with_products(products.clone());
     let stored = StoredModel::open(dir.path(), 0)?.with_products(products);
     let weights = stored.cells()?;
     let weight_bytes = weights * bytes_per_weight(stored.descriptor());
-    let model = Model::with_tile_limit(folder.registered, stored, dir.path().to_path_buf(), 0);
+    let model = Model::with_tile_limit(
+        folder.registered.clone(),
+        stored,
+        dir.path().to_path_buf(),
+        0,
+    );
     out.heading(&format!(
         "{} layers, {:.1} M weights, {}",
         shape.layers,
@@ -173,11 +196,17 @@ fn measure_model(
     );
     let mut rows = Vec::new();
     for &tokens in &args.tokens {
-        let row = measure(out, &model, peak, tokens, cores)?;
+        if let Some(inherited) = args.inherited_tokens {
+            let row = continued::measure(out, &folder, &model, tokens, inherited, cores)?;
+            continued::print(out, &row);
+            rows.push(LayerRow::Continued(row));
+            continue;
+        }
+        let row = Box::new(measure(out, &model, peak, tokens, cores)?);
         print_row(out, &row);
         let reads = weight_reads(&row, weight_bytes, &model);
         print_reads(out, &reads, stream_rate);
-        rows.push(LayerRow { row, reads });
+        rows.push(LayerRow::Whole { row, reads });
     }
     Ok(ModelResult {
         layers: shape.layers,

@@ -8,6 +8,7 @@
 
 pub mod args;
 mod cluster;
+mod continued;
 mod coordinator_cost;
 mod earlier_formats;
 mod estimate;

@@ -144,7 +144,7 @@ impl Prover {
     fn tokenise(&self, model: &Model, request: &Request) -> Result<Vec<Prompt>, Error> {
         require_decoder(&model.folder)?;
         if request.long_answer {
-            require_continuable(&model.folder)?;
+            require_continuable(&model.folder.registered)?;
         }
         if request.prompts.is_empty() {
             return Err(RequestError::EmptyPrompt.into());

@@ -67,6 +67,9 @@ impl Prover {
         is_sampled: bool,
     ) -> Result<crate::Mode, Error> {
         let mode = self.check_options(model, options, is_sampled)?;
+        if let Some(cluster) = self.cluster.as_ref().filter(|_| options.is_continued()) {
+            cluster.jobs.link_memory(&model.folder)?;
+        }
         // An encoder runs only inside its proof. For a decoder, generating gives the remedy.
         if self.cluster.is_none() && !model.is_decoder() {
             remote::require_weights(self.reporter.host(), &model.folder, usize::MAX)?;
@@ -85,7 +88,6 @@ impl Prover {
         if options.is_continued() {
             chain_job::check(&model.folder, options.parent.as_ref().map(|it| &it.0))?;
             let conflicts = [
-                (self.proves_on_nodes(), Conflict::Cluster),
                 (options.hide.is_some(), Conflict::HiddenText),
                 (self.gpu_only, Conflict::GpuOnly),
                 (
@@ -204,8 +206,20 @@ impl Job<'_> {
         };
         let mut proof = match self.pending {
             Pending::Continued(job) => {
-                let devices = devices(&mut prover.gpus);
-                let (proved, chain) = job.prove(host, folder, devices, &mut prover.states)?;
+                let (proved, chain) = if let Some(cluster) = &prover.cluster {
+                    let name = &cluster.client_name;
+                    (cluster.jobs).run_chain(host, folder, &job, name, self.priority)?
+                } else if let Some((extension, home)) = prover.local_nodes()? {
+                    extension.prove_chain_on_nodes(
+                        host,
+                        &home.folder,
+                        folder,
+                        &job,
+                        prover.nodes,
+                    )?
+                } else {
+                    job.prove(host, folder, devices(&mut prover.gpus), &mut prover.states)?
+                };
                 Proof::continued(proved, chain, job.token_ids().to_vec(), self.mode)
             }
             Pending::Whole(job) => {
@@ -233,7 +247,7 @@ impl Job<'_> {
     /// without this process. [`Cluster::fetch`](crate::Cluster::fetch) gets its proof.
     ///
     /// # Errors
-    /// [`Error::Request`] without a cluster or with hidden text, and [`Error::Cluster`] if the
+    /// [`Error::Request`] without a cluster, with hidden text or for a continued proof, and [`Error::Cluster`] if the
     /// coordinator cannot be reached or refuses the job.
     pub fn detach(self) -> Result<DetachedJob, Error> {
         let Some(cluster) = &self.prover.cluster else {
@@ -243,7 +257,7 @@ impl Job<'_> {
             return Err(RequestError::DetachHiddenText.into());
         }
         let Pending::Whole(job) = self.pending else {
-            return Err(Conflict::Cluster.into());
+            return Err(Conflict::Detach.into());
         };
         let spec = job.into_permitted_spec(&self.model.folder)?;
         let host = self.prover.reporter.host();

@@ -82,8 +82,8 @@ impl ProveOptions {
     }
 
     /// Makes a *continued proof*: one that a later proof can continue, and that is cut into *links* to
-    /// fit the memory. It needs one answer of an int16 decoder with public weights and layer groups, and
-    /// is made in this process. Verifiers before release 0.2.2 reject it.
+    /// fit the memory. It needs one answer of an int16 decoder with public weights and layer groups.
+    /// On a cluster, each link is a job. Verifiers before release 0.2.2 reject it.
     ///
     /// ```no_run
     /// use obelysk_sdk::{DeviceChoice, Home, ProveOptions, Request};

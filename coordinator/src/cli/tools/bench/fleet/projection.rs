@@ -14,8 +14,8 @@ use obelysk_protocol::verifier::continued::check_model;
 use rayon::prelude::*;
 
 /// The warning that goes with every figure for continued proofs.
-pub const CAVEAT: &str =
-    "the times of continued proofs are a projection, because a cluster cannot make them yet";
+pub const CAVEAT: &str = "the times of continued proofs are a projection: a link's witness is computed on the CPU, which \
+     takes longer than assumed for a GPU";
 
 /// The part of a run that does not depend on the fleet.
 pub struct Projection<'a> {

@@ -1,0 +1,103 @@
+//! Measures a continued proof for `obelysk bench layer`. A forward pass gives its parent's keys and
+//! values, so that a step after a long history can be timed without proving that history.
+
+use super::{Model, PHASES, PHASES_WITHOUT_CEILING, bench_input, on_threads, spans};
+use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
+use crate::cli::common::output::{Out, format_size, plural};
+use obelysk_node::{ModelFolder, local_prover, usage};
+use obelysk_protocol::circuit::lists::SequenceLists;
+use obelysk_protocol::verifier::{VerifyOptions, verify};
+use obelysk_runtime::proving::chain::{Answer, Chain, TextState, default_limits};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+/// Results for one token count.
+#[derive(Debug, Serialize)]
+pub(super) struct ContinuedRow {
+    tokens: usize,
+    inherited_tokens: usize,
+    links: usize,
+    /// Wall time of all links, and of verifying them once.
+    seconds: f64,
+    core_seconds: f64,
+    /// CPU time of generating the text and computing the parent's state, which `core_seconds` excludes.
+    generation_core_seconds: f64,
+    verify_seconds: f64,
+    proof_bytes: usize,
+    peak_memory_bytes: u64,
+    /// CPU time by phase.
+    phases: BTreeMap<&'static str, f64>,
+}
+
+/// Proves and verifies `tokens` tokens, of which the first `inherited` are not proved. `folder` and
+/// `model` must share their cache of products.
+pub(super) fn measure(
+    out: &Out,
+    folder: &ModelFolder,
+    model: &Model,
+    tokens: usize,
+    inherited: usize,
+    threads: usize,
+) -> Result<ContinuedRow, Failure> {
+    let cpu_before = usage::cpu_time();
+    let input = bench_input(model, tokens)?;
+    let (prompt, completion) = input.ids.split_at(tokens);
+    let answer = Answer::new(prompt, completion, None, SequenceLists::default())
+        .ok_or_else(|| Failure::input("the model generated no token"))?;
+    let spinner = out.spinner(format!("proving {} new tokens", tokens - inherited));
+    let prove = || {
+        let prover = local_prover::load(folder, Vec::new())?;
+        let parent = (inherited > 0).then(|| prover.compute_state(&prompt[..inherited]));
+        let parent = parent.transpose()?;
+        let generation = usage::cpu_time() - cpu_before;
+        let checkpoint = parent.as_ref().map(TextState::checkpoint);
+        let chain = Chain::plan(&folder.registered, &answer, checkpoint, default_limits())
+            .map_err(obelysk_sdk::Error::from)?;
+        let (outcome, spans) =
+            spans::record(|| chain.prove_in_process(&*prover, parent.as_ref(), &|_, _, _| ()));
+        let proved = outcome?.0.proved;
+        let options =
+            (checkpoint.into_iter()).fold(VerifyOptions::default(), VerifyOptions::checkpoint);
+        let start = Instant::now();
+        verify(&folder.registered, &proved.proof, &options).code(Code::Internal)?;
+        let phases = PHASES.into_iter().chain(PHASES_WITHOUT_CEILING);
+        Ok::<_, Failure>(ContinuedRow {
+            tokens,
+            inherited_tokens: chain.inherited_rows(),
+            links: chain.links().len(),
+            seconds: proved.seconds,
+            core_seconds: proved.core_seconds,
+            generation_core_seconds: generation.as_secs_f64(),
+            verify_seconds: start.elapsed().as_secs_f64(),
+            proof_bytes: proved.proof.len(),
+            peak_memory_bytes: proved.peak_memory_bytes,
+            phases: (phases.map(|phase| (phase, spans.phase_core_seconds(phase)))).collect(),
+        })
+    };
+    let row = on_threads(threads, prove)?;
+    spinner.finish_and_clear();
+    if let Some(products) = model.model.products() {
+        products.clear();
+    }
+    row
+}
+
+pub(super) fn print(out: &Out, row: &ContinuedRow) {
+    out.heading(&format!(
+        "{} after {} inherited, in {}",
+        plural(row.tokens - row.inherited_tokens, "token"),
+        row.inherited_tokens,
+        plural(row.links, "link")
+    ));
+    out.field(
+        "proved",
+        format_args!("{:.2} s, {:.2} core-s", row.seconds, row.core_seconds),
+    );
+    for (phase, core_seconds) in &row.phases {
+        out.field(phase, format_args!("{core_seconds:.2} core-s"));
+    }
+    out.field("proof", format_size(row.proof_bytes as u64));
+    out.field("verified", format_args!("{:.3} s", row.verify_seconds));
+    out.field("peak memory", format_size(row.peak_memory_bytes));
+}
