@@ -78,6 +78,7 @@ mod share_table;
 mod shares;
 mod spare_nodes;
 mod state;
+mod state_holders;
 mod ticket_table;
 mod tickets;
 mod types;

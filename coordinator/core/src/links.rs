@@ -16,50 +16,12 @@ use crate::job::{ForwardSource, Job};
 use crate::member_table::Member;
 use crate::outcome::JobFailure;
 use crate::state::State;
+use crate::state_holders::TextKey;
 use crate::types::{JobId, NodeId};
 
-/// Maximum number of texts whose holders are remembered. Nodes have the memory for fewer.
-const MAX_TEXTS: usize = 16_384;
-/// Nodes drop a state that is unused for an hour, so a link no longer relies on it after this time.
-const MAX_IDLE_MS: u64 = 55 * 60 * 1000;
 /// A holder with this many jobs hands its groups of a link to an idle node. Otherwise all conversations
 /// with one system prompt would stay on the nodes that proved it.
 const MAX_JOBS_AT_HOLDER: usize = 4;
-
-/// A digest of an owner, a model and a text.
-type TextKey = [u8; 32];
-
-/// The holder of each group, for the texts that were proved or continued last.
-#[derive(Debug, Clone, Default)]
-pub(super) struct StateHolders(BTreeMap<TextKey, Holders>);
-
-#[derive(Debug, Clone)]
-struct Holders {
-    nodes: Vec<NodeId>,
-    since_ms: u64,
-}
-
-impl StateHolders {
-    fn get(&self, text: &TextKey, now_ms: u64) -> Option<&[NodeId]> {
-        let holders = self.0.get(text)?;
-        (now_ms - holders.since_ms < MAX_IDLE_MS).then_some(&holders.nodes)
-    }
-
-    fn insert(&mut self, text: TextKey, nodes: Vec<NodeId>, now_ms: u64) {
-        if self.0.len() >= MAX_TEXTS
-            && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, holders)| holders.since_ms)
-        {
-            self.0.remove(&oldest);
-        }
-        let since_ms = now_ms;
-        self.0.insert(text, Holders { nodes, since_ms });
-    }
-
-    /// Forgets the texts that a node held, because its process has ended.
-    pub(super) fn forget_node(&mut self, node: NodeId) {
-        self.0.retain(|_, holders| !holders.nodes.contains(&node));
-    }
-}
 
 impl Job {
     /// Returns whether only the holders of its parent's states can do this job's items.
@@ -200,7 +162,7 @@ impl State {
     /// as cancelled, which the log shows only by the first words of the reason.
     pub(super) fn give_up_states(&mut self, id: JobId) -> JobFailure {
         if let Some(text) = self.jobs.get(&id).and_then(|job| job.link?.required()) {
-            self.state_holders.0.remove(&text);
+            self.state_holders.remove(&text);
         }
         JobFailure::Pieces(format!(
             "the job was cancelled, because {STATE_MISSING}; its client submits it again with a \

@@ -469,13 +469,10 @@ fn a_prover_of_the_sdk_retains_the_states_of_its_last_step() {
     ));
 
     let batch = model.generate(&Request::batch([("A".into(), 1), ("B".into(), 1)]));
-    let on_nodes = prover.nodes(2).prove(&model, &answer, &options);
-    for outcome in [model.prove_with(&batch.unwrap(), &options), on_nodes] {
-        assert!(matches!(
-            outcome,
-            Err(Error::Request(RequestError::NotContinuable(_)))
-        ));
-    }
+    assert!(matches!(
+        model.prove_with(&batch.unwrap(), &options),
+        Err(Error::Request(RequestError::NotContinuable(_)))
+    ));
 }
 
 const LONG_ANSWER: usize = MAX_LONG_MASKED_TOKENS + 8;

@@ -7,9 +7,10 @@ use obelysk_net::engine::{Verdict, WorkKind};
 use obelysk_protocol::wire::BlobRef;
 use obelysk_test_support::SplitMix64;
 
-use super::{MAX_IDLE_MS, MAX_JOBS_AT_HOLDER};
+use super::MAX_JOBS_AT_HOLDER;
 use crate::messages::{Effect, Input};
 use crate::state::State;
+use crate::state_holders::MAX_IDLE_MS;
 use crate::types::{JobId, Needs, NodeId, Policy, Work};
 
 const MODEL: [u8; 32] = [7; 32];
@@ -256,7 +257,8 @@ impl Cluster {
     }
 
     fn holder(&self, text: u8, group: usize) -> NodeId {
-        self.state.state_holders.0[&[text; 32]].nodes[group]
+        let holders = self.state.state_holders.get(&[text; 32], self.state.now_ms);
+        holders.unwrap()[group]
     }
 }
 
