@@ -84,7 +84,10 @@ class Chat:
             for turn in conversation if self.verify_each else list(conversation):
                 checkpoints = [verdict.choices[0].checkpoint for verdict in verdicts if verdict.choices[0].checkpoint]
                 options = {"server": client, "timeout": TIMEOUT_S, "checkpoints": checkpoints}
+                before = deployment.core_seconds()
                 verdicts.append(obelysk.verify_response(turn.request, turn.response, model_id, **options))
+                if self.verify_each:
+                    print(f"  verified after {deployment.core_seconds() - before:.1f} more core-s", flush=True)
                 turns.append(turn)
             seconds = time.monotonic() - started
             core_seconds = deployment.core_seconds() - core_seconds_before
@@ -111,9 +114,8 @@ class Chat:
         messages = [{"role": "system", "content": filler(self.system_tokens - SYSTEM_TOKENS, rng).strip()}]
         tokens = self.system_tokens
         for index, (max_tokens, topic) in enumerate(zip(self.answer_tokens, itertools.cycle(TOPICS))):
-            if deployment.nodes and index == len(self.answer_tokens) // 2:
-                # The busiest node has the conversation's prefix cache.
-                max(deployment.nodes, key=lambda node: node.core_seconds()).kill()
+            if self.nodes and index == len(self.answer_tokens) // 2:
+                deployment.kill_busiest_node()
             end = self.system_tokens + self.turn_tokens * (index + 1)
             # The second turn stays short, so that its time shows whether the history was computed again.
             padding_tokens = 0 if index == 1 else end - tokens - QUESTION_TOKENS - max_tokens

@@ -90,13 +90,17 @@ class Server:
 
     def address(self) -> str:
         """Waits until the server listens."""
+        return str(self.announcement()["address"])
+
+    def announcement(self) -> Any:
+        """Waits for the JSON that the server prints once it listens."""
 
         def first_line() -> str:
             self.check_running()
             line, newline, _ = self._output.read_text().partition("\n")
             return newline and line
 
-        return str(json.loads(wait_until(f"{self._log.stem} listens", first_line))["address"])
+        return json.loads(wait_until(f"{self._log.stem} listens", first_line))
 
     def kill(self) -> None:
         """Ends the process and its children without warning. Their usage until then still counts."""

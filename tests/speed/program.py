@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,9 @@ class Program:
     def run(self, line: str, *paths: Path, codes: tuple[int, ...] = (0,)) -> Finished:
         self.home.mkdir(parents=True, exist_ok=True)
         return run(self.command(line, *paths), self.home, codes)
+
+    def succeeds(self, line: str, *paths: Path) -> bool:
+        return subprocess.run(self.command(line, *paths), capture_output=True, check=False).returncode == 0
 
     def folder(self, model: str) -> Path:
         return self.home / "models" / model

@@ -89,9 +89,13 @@ class Layers:
     shape: str
     layers: int
     tokens: int
+    inherited_tokens: int | None = None
+    """With a number, even 0, it is a continued proof. A forward pass gives its parent's keys and values."""
 
     def measure(self, program: Program) -> Cost:
         line = f"bench layer --weights int16 --shape {self.shape} --layers {self.layers} --tokens {self.tokens}"
+        if self.inherited_tokens is not None:
+            line += f" --inherited-tokens {self.inherited_tokens}"
         row = program.run(line).output["models"][0]["rows"][0]
         estimate = row.get("estimate")
         return Cost(

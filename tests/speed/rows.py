@@ -2,10 +2,11 @@
 
 from dataclasses import dataclass, replace
 
+from agent_steps import Agent
 from chats import Chat
 from proofs import Answer, Layers, RunningNodes, Sample, Step
 
-Work = Answer | Layers | RunningNodes | Sample | Step | Chat
+Work = Answer | Layers | RunningNodes | Sample | Step | Chat | Agent
 
 SMALL = "smollm2"
 LARGE = "smollm3"
@@ -37,6 +38,12 @@ ROWS = {
     "1024": Row("four of its layers, 1,024 tokens", Layers(SMALL, 4, 1024), is_quick=True),
     "4096": Row("one of its layers, 4,096 tokens", Layers(SMALL, 1, 4096)),
     "8192": Row("one of its layers, 8,192 tokens", Layers(SMALL, 1, 8192)),
+    "8192-layer-chain": Row(
+        "that layer in a continued proof", Layers(SMALL, 1, 8192, 0), baseline="8192", needs_this_release=True
+    ),
+    "8192-layer-step": Row(
+        "only its last 256 tokens in that layer", Layers(SMALL, 1, 8192, 7936), baseline="8192", needs_this_release=True
+    ),
     "3500": Row("SmolLM2-135M, 3,500 tokens", Answer(SMALL, 3500, generated_tokens=1)),
     "8192-whole": Row("SmolLM2-135M, 8,192 tokens", Answer(SMALL, 8192, generated_tokens=1)),
     "8192-chain": Row("the same in a continued proof", Step(SMALL, 8192, 8192), baseline="8192-whole", needs_this_release=True),
@@ -44,6 +51,10 @@ ROWS = {
     "3b-64": Row("SmolLM3-3B, 64 tokens, first proof", Answer(LARGE, 64, is_first=True)),
     "3b-271": Row("SmolLM3-3B, 271 tokens, first proof", Answer(LARGE, 271, is_first=True)),
     "8b-layer": Row("one layer of Llama 3 8B, 256 tokens", Layers("llama3-8b", 1, 256), is_quick=True),
+    "8b-12288": Row("one layer of Llama 3 8B, 12,288 tokens", Layers("llama3-8b", 1, 12288)),
+    "8b-step": Row(
+        "only the last 256 of those tokens", Layers("llama3-8b", 1, 12288, 12032), baseline="8b-12288", needs_this_release=True
+    ),
     "8b-16-layers": Row("16 layers of Llama 3 8B, 1,024 tokens", Layers("llama3-8b", 16, 1024)),
     "nodes": Row("SmolLM2-135M, 64 tokens, two new nodes", Answer(SMALL, 64, nodes=2), baseline="64"),
     "running-nodes": Row("SmolLM2-135M, 64 tokens, two running nodes", RunningNodes(SMALL, 64, nodes=2)),
@@ -53,6 +64,10 @@ ROWS = {
     "ten-turns-cluster": Row(
         "ten turns on two nodes, one of them killed", replace(TEN_TURNS, nodes=2), baseline="3500", needs_this_release=True
     ),
+    "agent-cluster": Row(
+        "five steps with a schema, on a cluster that fails", Agent(SMALL, has_tools=False, nodes=2), needs_this_release=True
+    ),
+    "agent-3b": Row("five steps of SmolLM3-3B with reasoning and tools", Agent(LARGE, has_tools=True), needs_this_release=True),
     "sample": Row("the proof of `model validate --measure`", Sample(), needs_this_release=True),
 }
 
@@ -70,7 +85,11 @@ def as_toy(work: Work) -> Work:
         case Step():
             return Step(work.model, work.tokens // TOY_DIVISOR, work.new_tokens // TOY_DIVISOR)
         case Layers():
-            return Layers(TOY_SHAPE, min(work.layers, 2), work.tokens // TOY_DIVISOR)
+            inherited_tokens = work.inherited_tokens and work.inherited_tokens // TOY_DIVISOR
+            return Layers(TOY_SHAPE, min(work.layers, 2), work.tokens // TOY_DIVISOR, inherited_tokens)
+        case Agent():
+            # No toy model reasons and calls tools here.
+            return Agent(SMALL, has_tools=False, nodes=work.nodes)
         case Chat():
             answer_tokens = [1 + tokens // TOY_DIVISOR for tokens in work.answer_tokens[:4]]
             return replace(
