@@ -1,5 +1,6 @@
 """Measures an agent that samples under constraints, and verifies each step before it acts. Only its new tokens may be proved."""
 
+import itertools
 import json
 import time
 from dataclasses import dataclass
@@ -105,10 +106,10 @@ def count_tokens(steps: list[Any], usages: list[Any]) -> dict[str, float]:
     # An answer's last token is not proved as a row.
     new_tokens = sum(usage.total_tokens - 1 - step.inherited_tokens for step, usage in zip(steps, usages, strict=True))
     dropped = 0
-    for usage, next_usage in zip(usages, usages[1:], strict=False):
+    for usage, next_usage in itertools.pairwise(usages):
         reasoning = getattr(usage.completion_tokens_details, "reasoning_tokens", None) or 0
         dropped += reasoning if next_usage.prompt_tokens < usage.total_tokens else 0
     final_tokens = usages[-1].total_tokens
     if new_tokens > MAX_NEW_TOKENS * final_tokens + dropped:
-        raise MeasurementError(f"{new_tokens} tokens were proved for a text of {final_tokens}, and {dropped} of dropped reasoning")
+        raise MeasurementError(f"proved {new_tokens} tokens for a text of {final_tokens} and dropped reasoning of {dropped}")
     return {"new tokens": new_tokens, "final text": final_tokens, "dropped reasoning": dropped}
