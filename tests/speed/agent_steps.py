@@ -16,7 +16,7 @@ CITIES = ["Oslo", "Rome", "Lima", "Cairo", "Tokyo"]
 SAMPLING = {"temperature": 0.6, "seed": 1}
 # The proofs' new tokens may be this multiple of the final text, plus any reasoning that the template has dropped.
 MAX_NEW_TOKENS = 1.3
-MAX_ANSWER_TOKENS = 1000
+MAX_ANSWER_TOKENS = 500
 
 
 def one_string(name: str) -> dict[str, Any]:
@@ -26,7 +26,8 @@ def one_string(name: str) -> dict[str, Any]:
 
 
 WEATHER = {"name": "weather", "description": "Returns a city's weather.", "parameters": one_string("city"), "strict": True}
-WITH_TOOLS = {"tools": [{"type": "function", "function": WEATHER}], "tool_choice": "required", "parallel_tool_calls": False}
+# A model does not reason if `tool_choice` demands a call.
+WITH_TOOLS = {"tools": [{"type": "function", "function": WEATHER}], "parallel_tool_calls": False}
 WITH_SCHEMA = {
     "response_format": {"type": "json_schema", "json_schema": {"name": "answer", "schema": one_string("country"), "strict": True}}
 }
@@ -38,7 +39,7 @@ class Agent:
 
     model: str
     has_tools: bool
-    """Whether the model reasons and calls a strict tool in each step. Otherwise its answers follow a schema."""
+    """Whether the model reasons and calls a strict tool. Otherwise its answers follow a schema."""
     nodes: int = 0
     """The nodes of a cluster of three coordinators. It loses a node, then its leader, and then `serve` is killed."""
 
@@ -67,18 +68,23 @@ class Agent:
                 steps.append(step)
                 usages.append(response.usage)
                 tokens = f"{step.inherited_tokens} of {response.usage.total_tokens} tokens inherited"
-                print(f"  step {index + 1}: {tokens}, {deployment.core_seconds() - before:.1f} core-s", flush=True)
+                print(f"  step {index + 1}: {tokens}, {deployment.core_seconds() - before:.1f} core-s: {step.message}", flush=True)
             seconds = time.monotonic() - started
             core_seconds = deployment.core_seconds() - core_seconds_before
             peak_memory_bytes = deployment.peak_memory_bytes()
-        return Cost(core_seconds, seconds, core_seconds, peak_memory_bytes, details=count_tokens(steps, usages))
+        details = count_tokens(steps, usages) | (count_actions(steps) if self.has_tools else {})
+        return Cost(core_seconds, seconds, core_seconds, peak_memory_bytes, details=details)
 
     def first_messages(self) -> list[Any]:
         if self.has_tools:
-            system, task = "Call the tool once for the city that was named last. Think briefly.", "Look up the weather in"
+            system = "Think in one or two sentences. Then call the tool once, for the city that was named last."
         else:
-            system, task = "You are a geographer. Name the country of each city, in JSON.", "In which country is"
-        return [{"role": "system", "content": system}, {"role": "user", "content": f"{task} {CITIES[0]}."}]
+            system = "You are a geographer. Name the country of each city, in JSON."
+        return [{"role": "system", "content": system}, self.question(CITIES[0])]
+
+    def question(self, city: str) -> dict[str, str]:
+        task = "Look up the weather in" if self.has_tools else "In which country is"
+        return {"role": "user", "content": f"{task} {city}."}
 
     def inject_fault(self, deployment: Deployment, step: int) -> None:
         """The second step is undisturbed, so it shows what a step costs on nodes that retain the first one's state."""
@@ -88,14 +94,17 @@ class Agent:
 
     def act(self, messages: list[Any], message: Any, step: Any, next_city: str) -> None:
         """Adds a verified step to the history, with its tool's result or the next question."""
-        if not (step.exact and step.constrained and step.checkpoint):
-            raise MeasurementError("a step has no continued proof of an exact, constrained answer")
+        if not (step.exact and step.checkpoint):
+            raise MeasurementError("a step has no continued proof of an exact answer")
+        if not step.constrained and (step.message.tool_calls or not self.has_tools):
+            raise MeasurementError("a step's proof does not cover its schema")
         messages.append(message.model_dump(exclude_none=True))
-        if not self.has_tools:
-            messages.append({"role": "user", "content": f"In which country is {next_city}."})
+        if step.message.reasoning:
+            # SmolLM3's template prints only the content. If earlier turns seem to have no reasoning, the model loses its format.
+            messages[-1]["content"] = f"<think>\n{step.message.reasoning}\n</think>\n\n{step.message.content or ''}"
+        if not step.message.tool_calls:
+            messages.append(self.question(next_city))
             return
-        if not (step.message.reasoning and step.message.tool_calls):
-            raise MeasurementError(f"the model did not both reason and call its tool: {step.message}")
         city = json.loads(step.message.tool_calls[0].arguments)["city"]
         result = f"Result of weather: it rains in {city}. Now look up the weather in {next_city}."
         messages.append({"role": "tool", "tool_call_id": message.tool_calls[0].id, "content": result})
@@ -113,3 +122,14 @@ def count_tokens(steps: list[Any], usages: list[Any]) -> dict[str, float]:
     if new_tokens > MAX_NEW_TOKENS * final_tokens + dropped:
         raise MeasurementError(f"proved {new_tokens} tokens for a text of {final_tokens} and dropped reasoning of {dropped}")
     return {"new tokens": new_tokens, "final text": final_tokens, "dropped reasoning": dropped}
+
+
+def count_actions(steps: list[Any]) -> dict[str, float]:
+    """Returns how often the model reasoned and called its tool. That varies, because its prompt contains the date."""
+    messages = [step.message for step in steps]
+    if not any(message.reasoning and message.tool_calls for message in messages):
+        raise MeasurementError(f"in no step did the model both reason and call its tool: {messages}")
+    return {
+        "steps with reasoning": sum(bool(message.reasoning) for message in messages),
+        "steps with a call": sum(bool(message.tool_calls) for message in messages),
+    }

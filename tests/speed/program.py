@@ -3,7 +3,7 @@
 import os
 import shutil
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +19,16 @@ VALIDATE_CODES = (0, 1)
 class Program:
     binary: Path
     home: Path
+    memory_bytes: int | None = None
+    """A limit on each command's memory, which the program reads as it would a smaller machine's size."""
+
+    def with_memory(self, memory_bytes: int | None) -> "Program":
+        return replace(self, memory_bytes=memory_bytes)
 
     def command(self, line: str, *paths: Path) -> list[str]:
         """Returns the command for these words, followed by `paths`, which may have spaces."""
-        return [str(self.binary), "--home", str(self.home), "--json", *line.split(), *map(str, paths)]
+        limit = ["prlimit", f"--data={self.memory_bytes}"] if self.memory_bytes else []
+        return [*limit, str(self.binary), "--home", str(self.home), "--json", *line.split(), *map(str, paths)]
 
     def run(self, line: str, *paths: Path, codes: tuple[int, ...] = (0,)) -> Finished:
         self.home.mkdir(parents=True, exist_ok=True)

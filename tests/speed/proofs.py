@@ -9,8 +9,11 @@ from results import Cost, Estimate
 TOKEN_IDS = range(1001, 2001)
 
 
-def prompt_ids(tokens: int) -> str:
-    return ",".join(str(TOKEN_IDS[position % len(TOKEN_IDS)]) for position in range(tokens))
+def prompt_ids(tokens: int, differ_from: int | None = None) -> str:
+    """Returns the start of one endless text, or a text that shares only its first `differ_from` ids with it."""
+    shared = tokens if differ_from is None else differ_from
+    indices = (position + (position >= shared) for position in range(tokens))
+    return ",".join(str(TOKEN_IDS[index % len(TOKEN_IDS)]) for index in indices)
 
 
 @dataclass(frozen=True)
@@ -56,21 +59,23 @@ class Step:
     tokens: int
     new_tokens: int
     """The tokens that are not inherited. If these are all, the proof has no parent."""
+    memory_bytes: int | None = None
 
     def measure(self, program: Program) -> Cost:
         program.warm_up(self.model)
-        prove = f"prove --model {self.model} --max-tokens 1 --ignore-eos"
         inherited = self.tokens - self.new_tokens
-        parent = f"{self.model}-{inherited}.obc"
+        # Any prefix can be inherited, so the checkpoint of the whole text is the parent, and is made only once.
+        parent = f"{self.model}-{self.tokens}.obc"
         if inherited and not (program.home / parent).exists():
-            program.run(f"{prove} --continuable --out p.obk --ids {prompt_ids(inherited)}")
-            program.run(f"verify p.obk --model {self.model} --save-checkpoint {parent}")
+            Step(self.model, self.tokens, self.tokens).measure(program)
         start = f"--continue {parent}" if inherited else "--continuable"
-        finished = program.run(f"{prove} {start} --out p.obk --ids {prompt_ids(self.tokens - 1)}")
+        ids = prompt_ids(self.tokens - 1, differ_from=inherited or None)
+        line = f"prove --model {self.model} --max-tokens 1 --ignore-eos {start} --out p.obk --ids {ids}"
+        finished = program.with_memory(self.memory_bytes).run(line)
         proof = finished.output
         # A server retains the parent's keys and values, so computing them again counts only in the total.
         restoring = [phase for phase in proof["phases"] if phase["name"] == "restore"]
-        checkpoint = f"--checkpoint {parent}" if inherited else ""
+        checkpoint = f"--checkpoint {parent}" if inherited else f"--save-checkpoint {parent}"
         return Cost(
             core_seconds=proof["core_seconds"] - sum(phase["core_seconds"] for phase in restoring),
             seconds=proof["seconds"] - sum(phase["seconds"] for phase in restoring),
@@ -91,12 +96,13 @@ class Layers:
     tokens: int
     inherited_tokens: int | None = None
     """With a number, even 0, it is a continued proof. A forward pass gives its parent's keys and values."""
+    memory_bytes: int | None = None
 
     def measure(self, program: Program) -> Cost:
         line = f"bench layer --weights int16 --shape {self.shape} --layers {self.layers} --tokens {self.tokens}"
         if self.inherited_tokens is not None:
             line += f" --inherited-tokens {self.inherited_tokens}"
-        row = program.run(line).output["models"][0]["rows"][0]
+        row = program.with_memory(self.memory_bytes).run(line).output["models"][0]["rows"][0]
         estimate = row.get("estimate")
         return Cost(
             core_seconds=row["core_seconds"],

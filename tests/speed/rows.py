@@ -11,6 +11,8 @@ Work = Answer | Layers | RunningNodes | Sample | Step | Chat | Agent
 SMALL = "smollm2"
 LARGE = "smollm3"
 TEN_TURNS = Chat(SMALL, system_tokens=2000, turn_tokens=150, answer_tokens=[16, 16] + [100] * 8)
+# A long text must also be provable on a small machine.
+SMALL_MEMORY_BYTES = 8 * 10**9
 
 TOY_MODEL = "pocket"
 TOY_SHAPE = "128,4,2,32,320"
@@ -39,14 +41,22 @@ ROWS = {
     "4096": Row("one of its layers, 4,096 tokens", Layers(SMALL, 1, 4096)),
     "8192": Row("one of its layers, 8,192 tokens", Layers(SMALL, 1, 8192)),
     "8192-layer-chain": Row(
-        "that layer in a continued proof", Layers(SMALL, 1, 8192, 0), baseline="8192", needs_this_release=True
+        "that layer in a continued proof, within 8 GB",
+        Layers(SMALL, 1, 8192, 0, SMALL_MEMORY_BYTES),
+        baseline="8192",
+        needs_this_release=True,
     ),
     "8192-layer-step": Row(
         "only its last 256 tokens in that layer", Layers(SMALL, 1, 8192, 7936), baseline="8192", needs_this_release=True
     ),
     "3500": Row("SmolLM2-135M, 3,500 tokens", Answer(SMALL, 3500, generated_tokens=1)),
     "8192-whole": Row("SmolLM2-135M, 8,192 tokens", Answer(SMALL, 8192, generated_tokens=1)),
-    "8192-chain": Row("the same in a continued proof", Step(SMALL, 8192, 8192), baseline="8192-whole", needs_this_release=True),
+    "8192-chain": Row(
+        "the same in a continued proof, within 8 GB",
+        Step(SMALL, 8192, 8192, SMALL_MEMORY_BYTES),
+        baseline="8192-whole",
+        needs_this_release=True,
+    ),
     "8192-step": Row("only its last 256 tokens", Step(SMALL, 8192, 256), baseline="8192-whole", needs_this_release=True),
     "3b-64": Row("SmolLM3-3B, 64 tokens, first proof", Answer(LARGE, 64, is_first=True)),
     "3b-271": Row("SmolLM3-3B, 271 tokens, first proof", Answer(LARGE, 271, is_first=True)),
@@ -83,10 +93,10 @@ def as_toy(work: Work) -> Work:
         case Answer() | RunningNodes():
             return replace(work, model=TOY_MODEL, tokens=work.tokens // TOY_DIVISOR)
         case Step():
-            return Step(work.model, work.tokens // TOY_DIVISOR, work.new_tokens // TOY_DIVISOR)
+            return replace(work, tokens=work.tokens // TOY_DIVISOR, new_tokens=work.new_tokens // TOY_DIVISOR)
         case Layers():
             inherited_tokens = work.inherited_tokens and work.inherited_tokens // TOY_DIVISOR
-            return Layers(TOY_SHAPE, min(work.layers, 2), work.tokens // TOY_DIVISOR, inherited_tokens)
+            return Layers(TOY_SHAPE, min(work.layers, 2), work.tokens // TOY_DIVISOR, inherited_tokens, work.memory_bytes)
         case Agent():
             # No toy model reasons and calls tools here.
             return Agent(SMALL, has_tools=False, nodes=work.nodes)

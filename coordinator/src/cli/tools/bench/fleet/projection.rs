@@ -1,5 +1,5 @@
-//! Projects a run of steps onto a fleet. No cluster makes continued proofs yet, so each link is
-//! simulated as a job of its own, on nodes that already hold their groups' keys and values.
+//! Projects a run of steps onto a fleet. Each link is simulated as a job of its own, on nodes that
+//! already hold their groups' keys and values.
 
 use super::job::Job;
 use super::plan::Plan;
