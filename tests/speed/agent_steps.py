@@ -68,7 +68,7 @@ class Agent:
                 steps.append(step)
                 usages.append(response.usage)
                 tokens = f"{step.inherited_tokens} of {response.usage.total_tokens} tokens inherited"
-                print(f"  step {index + 1}: {tokens}, {deployment.core_seconds() - before:.1f} core-s: {step.message}", flush=True)
+                print(f"  step {index + 1}: {tokens}, {deployment.core_seconds() - before:.1f} core-s", flush=True)
             seconds = time.monotonic() - started
             core_seconds = deployment.core_seconds() - core_seconds_before
             peak_memory_bytes = deployment.peak_memory_bytes()
