@@ -1,5 +1,6 @@
 // Draws a question with its answer, and the badge that shows a verdict.
 import { element } from "./dom.js";
+import { AnswerText } from "./text.js";
 
 /** A verdict's label, which opens to its details. */
 export class Badge {
@@ -18,15 +19,17 @@ export class Badge {
 
 /** A question and its answer. */
 export class Exchange {
-  text = element("p", { className: "text" });
+  #text;
   #note = element("p", { className: "note", hidden: true });
   #reasoningLabel = element("summary");
   #reasoningText = element("p");
   #reasoning = element("details", { className: "reasoning", hidden: true, open: true }, this.#reasoningLabel, this.#reasoningText);
   #hasAnswer = false;
-  reply = element("div", { className: "reply" }, this.#reasoning, this.text, this.#note);
 
-  constructor(question) {
+  constructor(question, { isMarkdown = false } = {}) {
+    this.#text = new AnswerText(isMarkdown);
+    this.text = this.#text.node;
+    this.reply = element("div", { className: "reply" }, this.#reasoning, this.text, this.#note, this.#text.button);
     this.node = element("article", { className: "turn" }, element("p", { className: "question", hidden: !question }, question), this.reply);
   }
 
@@ -34,7 +37,7 @@ export class Exchange {
   append(reasoning, text) {
     if (reasoning) this.#reasoningText.append(reasoning);
     if (reasoning.trim()) this.#reasoning.hidden = false;
-    if (text) this.text.append(text);
+    if (text) this.#text.append(text);
     if (text.trim() && !this.#hasAnswer) {
       this.#hasAnswer = true;
       this.#reasoning.open = false;
@@ -44,7 +47,7 @@ export class Exchange {
 
   /** Shows the answer. A span with a title is marked. */
   show(spans, note) {
-    this.text.replaceChildren(...spans.map(({ text, title }) => (title ? element("mark", { title }, text) : text)));
+    this.#text.show(spans);
     this.#reasoningLabel.textContent = "Reasoning";
     this.#note.textContent = note ?? "";
     this.#note.hidden = !note;

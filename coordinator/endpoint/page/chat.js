@@ -25,7 +25,7 @@ class TurnView {
 
   constructor(turn) {
     this.turn = turn;
-    this.exchange = new Exchange(turn.question);
+    this.exchange = new Exchange(turn.question, { isMarkdown: Boolean(turn.request.messages) });
     this.exchange.append(reasoningOf(turn.chunks), textOf(turn.chunks));
     this.exchange.reply.append(this.#badge.node);
     this.#show(pending("Answering …", "The proof is made when the answer is complete."));

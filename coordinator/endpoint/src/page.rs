@@ -31,16 +31,18 @@ macro_rules! file {
 const INDEX_PAGE: &[u8] = include_bytes!("../page/index.html");
 const CLUSTER_PAGE: &[u8] = include_bytes!("../page/cluster.html");
 /// Name, content type and bytes of each asset.
-const FILES: [(&str, &str, &[u8]); 16] = [
+const FILES: [(&str, &str, &[u8]); 18] = [
     file!("answer.js", SCRIPT, "../page/answer.js"),
     file!("chat.js", SCRIPT, "../page/chat.js"),
     file!("cluster.css", STYLE, "../page/cluster.css"),
     file!("cluster.js", SCRIPT, "../page/cluster.js"),
     file!("dom.js", SCRIPT, "../page/dom.js"),
     file!("icon.svg", "image/svg+xml", "../page/icon.svg"),
+    file!("markdown.js", SCRIPT, "../page/markdown.js"),
     file!("page.css", STYLE, "../page/page.css"),
     file!("page.js", SCRIPT, "../page/page.js"),
     file!("server.js", SCRIPT, "../page/server.js"),
+    file!("text.js", SCRIPT, "../page/text.js"),
     file!("timeline.js", SCRIPT, "../page/timeline.js"),
     file!("verdict.js", SCRIPT, "../page/verdict.js"),
     file!("verifier.js", SCRIPT, "../page/verifier.js"),
