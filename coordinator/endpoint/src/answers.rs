@@ -149,7 +149,8 @@ pub fn start_generation(
             recorder: recorder.clone(),
             max_tokens: request.max_tokens,
             cached_tokens: 0,
-            decoder: ReplyDecoder::new(&prompt.format, &prompt.ids, &request.stops),
+            decoder: ReplyDecoder::new(&prompt.format, &prompt.ids, &request.stops)
+                .for_choice(answer_index, request.sampling_of(answer_index)),
             is_streamed: request.stream,
         };
         let sender = sender.clone();
@@ -372,9 +373,7 @@ impl Generation {
                 && !text.is_empty()
             {
                 self.answer.text += &text;
-                let ids = std::mem::take(&mut ids);
-                let held_back = sender.send((answer_index, Chunk::Text { reply, ids }));
-                let _ = tokio::time::timeout(STALL_TIMEOUT, held_back).await;
+                send_text(sender, answer_index, reply, std::mem::take(&mut ids)).await;
             }
             let token = token.inspect_err(|_| {
                 // The log and the proof must not have tokens that the client never receives.
@@ -402,14 +401,7 @@ impl Generation {
             if step != Step::default() {
                 let delivered_length = self.answer.text.len();
                 self.answer.text += &step.text;
-                let chunk = Chunk::Text {
-                    reply: step.reply,
-                    ids: std::mem::take(&mut ids),
-                };
-                if tokio::time::timeout(STALL_TIMEOUT, sender.send((answer_index, chunk)))
-                    .await
-                    .is_err()
-                {
+                if !send_text(sender, answer_index, step.reply, std::mem::take(&mut ids)).await {
                     // The log must have the text that the receipt covers.
                     self.answer.text.truncate(delivered_length);
                     self.answer.finish = CANCELLED;
@@ -421,4 +413,21 @@ impl Generation {
             }
         }
     }
+}
+
+/// Sends a piece of a reply, with the tokens that gave it. Returns false if the client has stalled.
+async fn send_text(
+    sender: &Sender<(usize, Chunk)>,
+    answer_index: usize,
+    reply: Reply,
+    mut ids: Vec<u32>,
+) -> bool {
+    for reply in reply.into_chunks() {
+        let ids = std::mem::take(&mut ids);
+        let sending = sender.send((answer_index, Chunk::Text { reply, ids }));
+        if tokio::time::timeout(STALL_TIMEOUT, sending).await.is_err() {
+            return false;
+        }
+    }
+    true
 }

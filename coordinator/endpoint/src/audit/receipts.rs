@@ -129,7 +129,14 @@ pub(super) fn compare(
             let Some(encoded) = reading.encode(exchange, request, signed.index, entry) else {
                 continue;
             };
-            let (mut reply, mut end) = replay(request, encoded, entry, tokenizer, decoded.ending)?;
+            let (mut reply, mut end) = replay(
+                request,
+                &encoded,
+                signed.index,
+                entry,
+                tokenizer,
+                decoded.ending,
+            )?;
             // A stream can also fail after its answer was logged as complete.
             if exchange.failed.contains(&signed.index) {
                 end = End::Error;
@@ -234,7 +241,8 @@ fn check_date(
 /// request's `max_tokens` and `stop`.
 fn replay(
     request: &Request,
-    mut encoded: EncodedPrompt,
+    encoded: &EncodedPrompt,
+    index: usize,
     entry: &CheckedEntry<'_>,
     tokenizer: &TextTokenizer,
     ending: Ending,
@@ -252,14 +260,16 @@ fn replay(
         return Err(Mismatch::Other("max_tokens"));
     }
     let logged_end = End::of(&line.finish);
+    let decoder = || {
+        ReplyDecoder::new(&encoded.format, prompt, &request.stops)
+            .for_choice(index, entry.decoding.sampling())
+    };
     let reply = if [CANCELLED, FAILED].contains(&line.finish.as_str()) {
-        let decoder = ReplyDecoder::new(&encoded.format, prompt, &request.stops);
-        let sent = decoder.replay_interrupted(tokenizer, completion, body.text.len());
+        let sent = decoder().replay_interrupted(tokenizer, completion, body.text.len());
         (sent.text == body.text).then_some((sent.reply, logged_end))
     } else {
-        prompt.clone_into(&mut encoded.ids);
         let read = |end_token: Option<u32>| {
-            let sent = encoded.read(tokenizer, completion, end_token.as_slice(), &request.stops);
+            let sent = decoder().read(tokenizer, completion, end_token.as_slice());
             let end = match logged_end {
                 // The client gets `length` for an answer that ends before its JSON does.
                 End::Stop => sent.has_ended.then(|| End::of(sent.finish_reason))?,

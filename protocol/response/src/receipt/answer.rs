@@ -35,6 +35,9 @@ impl End {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Call {
+    /// An id that derives from the answer's tokens, which a receipt's reader does not have.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<String>,
     name: String,
     arguments: String,
 }
@@ -67,6 +70,7 @@ impl DeliveredAnswer {
         if api != Api::Responses || end != End::Error {
             let calls = reply.calls.into_iter();
             answer.calls.extend(calls.map(|call| Call {
+                id: call.id,
                 name: call.name,
                 arguments: call.arguments,
             }));

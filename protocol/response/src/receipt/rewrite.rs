@@ -67,6 +67,13 @@ impl<'a> Rewriter<'a> {
         outcome.map_err(|_| ReceiptError::Unsigned)
     }
 
+    /// Returns a call's received id if the answer's digest covers it. Below that level, the id must
+    /// follow from the response's.
+    fn signed_id(&self, received: String) -> Option<String> {
+        let level = self.receipt.terms().level.unwrap_or_default();
+        level.derives_call_ids().then_some(received)
+    }
+
     /// Writes a chat or text completion with these replies. Also returns its answers.
     fn write(&self, replies: Vec<(Reply, End)>) -> (Value, Answers) {
         let api = self.receipt.api;
@@ -103,13 +110,14 @@ impl<'a> Rewriter<'a> {
         let read = |choice: &Value| {
             let message = VerifiedMessage::of_choice(choice);
             let calls = message.tool_calls.into_iter().map(|call| ToolCall {
-                name: call.name,
-                arguments: call.arguments,
+                id: self.signed_id(call.id),
+                ..ToolCall::new(call.name, call.arguments)
             });
             let reply = Reply {
                 reasoning: message.reasoning.unwrap_or_default(),
                 content: message.content.unwrap_or_default(),
                 calls: calls.collect(),
+                ..Reply::default()
             };
             (
                 reply,
@@ -145,8 +153,8 @@ impl<'a> Rewriter<'a> {
                 Some("reasoning") => reply.reasoning = text(&item["content"][0]["text"]),
                 Some("message") => reply.content = text(&item["content"][0]["text"]),
                 _ => reply.calls.push(ToolCall {
-                    name: text(&item["name"]),
-                    arguments: text(&item["arguments"]),
+                    id: self.signed_id(text(&item["call_id"])),
+                    ..ToolCall::new(text(&item["name"]), text(&item["arguments"]))
                 }),
             }
         }

@@ -93,18 +93,62 @@ fn add_piece(choices: &mut [Value], piece: &Value) -> Result<(), Mismatch> {
             // A program may stop reading at any finish reason that is not null.
             "finish_reason" if !value.is_null() && is_empty(value) => return Err(conflict(name)),
             "delta" => {
-                let mut calls = value["tool_calls"].as_array().into_iter().flatten();
-                if calls.any(|call| !call["index"].is_u64()) {
-                    return Err(malformed("a streamed tool call has no index"));
-                }
                 for (name, value) in object(value)? {
-                    add_field(&mut choice["message"], name, value)?;
+                    match value.as_array().filter(|_| name == "tool_calls") {
+                        Some(pieces) => add_calls(&mut choice["message"][name], pieces)?,
+                        None => add_field(&mut choice["message"], name, value)?,
+                    }
                 }
             }
             _ => add_field(choice, name, value)?,
         }
     }
     Ok(())
+}
+
+/// Adds pieces of calls to `calls`, which is a list or null. A piece begins a call, or continues the
+/// last one's arguments. Clients would join or replace anything else in different ways.
+fn add_calls(calls: &mut Value, pieces: &[Value]) -> Result<(), Mismatch> {
+    if calls.is_null() {
+        *calls = json!([]);
+    }
+    let calls = calls.as_array_mut().ok_or_else(|| conflict("tool_calls"))?;
+    let earlier_calls = calls.len();
+    for piece in pieces {
+        if !piece["index"].is_u64() {
+            return Err(malformed("a streamed tool call has no index"));
+        }
+        // Python's client does not join two pieces of a chunk that begins their call.
+        let is_earlier = calls.len() == earlier_calls;
+        let last = calls.last_mut().filter(|_| is_earlier);
+        let Some(call) = last.filter(|call| call["index"] == piece["index"]) else {
+            calls.push(piece.clone());
+            continue;
+        };
+        for (name, value) in object(piece)?.iter().filter(|(name, _)| *name != "index") {
+            if name != "function" || !call[name].is_object() {
+                add_null(call, name, value)?;
+                continue;
+            }
+            for (name, value) in object(value)? {
+                match (&mut call["function"][name], value) {
+                    (Value::String(text), Value::String(more)) if name == "arguments" => {
+                        text.push_str(more);
+                    }
+                    _ => add_null(&mut call["function"], name, value)?,
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Adds a field that must be null. Its key is kept, so that it is judged with the others.
+fn add_null(owner: &mut Value, name: &str, value: &Value) -> Result<(), Mismatch> {
+    match value {
+        Value::Null => add_field(owner, name, value),
+        _ => Err(conflict(name)),
+    }
 }
 
 /// Adds a piece of a field to `owner`, which is an object or null.
@@ -134,47 +178,20 @@ pub fn cut_to_received(proved: &mut Value, received: &Value) {
             {
                 text.truncate(start.len());
             }
-            (Value::Array(list), Value::Array(start)) if is_joined => list.truncate(start.len()),
+            (Value::Array(list), Value::Array(start)) if is_joined => {
+                list.truncate(start.len());
+                let path = "/function/arguments";
+                if let Some(Value::String(text)) =
+                    list.last_mut().and_then(|it| it.pointer_mut(path))
+                    && let Some(Value::String(start)) = start.last().and_then(|it| it.pointer(path))
+                    && text.starts_with(start.as_str())
+                {
+                    text.truncate(start.len());
+                }
+            }
             _ => {}
         }
     }
-}
-
-/// Splits a chat completion into chunks whose texts are the deltas of `events`. These are its own
-/// texts if they lead to the same last event, which has the whole response.
-pub(super) fn split_like(mut last: Value, events: &[Value]) -> Vec<Value> {
-    let mut first = last.clone();
-    if let Some(fields) = first.as_object_mut() {
-        let late_fields = ["choices", "usage", "obelysk", "error"];
-        fields.retain(|name, _| !late_fields.contains(&name.as_str()));
-    }
-    let choice = &mut last["choices"][0];
-    choice["message"] = json!({ "tool_calls": choice["message"]["tool_calls"] });
-    let mut chunks = vec![first];
-    let mut has_content = false;
-    for event in events {
-        let text = &event["delta"];
-        let delta = match event["type"].as_str() {
-            Some("response.output_text.delta") => {
-                has_content = true;
-                json!({ "content": text })
-            }
-            Some("response.reasoning_text.delta") if !has_content => {
-                json!({ "reasoning": text, "reasoning_content": text })
-            }
-            _ => continue,
-        };
-        let logprobs = (!is_empty(&event["logprobs"])).then(|| choice["logprobs"].take());
-        chunks.push(json!({ "choices": [{ "delta": delta, "logprobs": logprobs }] }));
-    }
-    chunks.push(last);
-    chunks
-}
-
-/// Joins the deltas of one type of event of the Responses API.
-pub fn delta_text(events: &[Value], event_type: &str) -> String {
-    let events = events.iter().filter(|event| event["type"] == event_type);
-    events.filter_map(|event| event["delta"].as_str()).collect()
 }
 
 fn object(value: &Value) -> Result<&Map<String, Value>, Mismatch> {

@@ -2,8 +2,6 @@
 //! a receipt. Every received field is compared, rejected or reported as unverified.
 
 use super::added::{Unverified, is_parsed_copy, wraps_answer};
-use super::chunks::split_like;
-use crate::reply::{ResponseContext, ResponseWriter};
 use crate::verify::{Mismatch, printable, quoted};
 use serde_json::{Map, Number, Value, json};
 
@@ -104,41 +102,6 @@ fn is_inside(path: &str, fields: &[&str]) -> bool {
 }
 
 impl Comparison {
-    /// Compares a response of the Responses API, and its events, with the translation of a chat
-    /// completion.
-    pub fn compare_translated(
-        &mut self,
-        context: &ResponseContext,
-        received: &Value,
-        events: Option<&[Value]>,
-        chat: Value,
-    ) -> Result<(), Mismatch> {
-        // A stream that failed has no other output than its deltas.
-        if chat["error"].is_null() {
-            let object = ResponseWriter::new(context.clone()).response(&chat);
-            self.compare("", received, &object)?;
-        }
-        let Some(events) = events else {
-            return Ok(());
-        };
-        let mut writer = ResponseWriter::new(context.clone());
-        let chunks = split_like(chat, events);
-        let proved = chunks.iter().flat_map(|chunk| writer.events(chunk));
-        let mut proved: Vec<Value> = proved.collect();
-        // The stream helpers of OpenAI's clients give each delta the text so far.
-        let mut snapshot = String::new();
-        for (proved, received) in proved.iter_mut().zip(events) {
-            match proved["delta"].as_str() {
-                Some(delta) => snapshot.push_str(delta),
-                None => snapshot.clear(),
-            }
-            if received["snapshot"] == snapshot {
-                proved["snapshot"] = json!(snapshot);
-            }
-        }
-        self.compare("events", &json!(events), &proved.into())
-    }
-
     /// Compares the values at `path`. The depth of `proved` bounds the recursion.
     pub fn compare(
         &mut self,

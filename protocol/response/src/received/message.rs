@@ -15,7 +15,7 @@ pub struct VerifiedMessage {
     pub reasoning: Option<String>,
     /// The `refusal` of OpenAI's API. `serve` has none: a model that declines does so in `content`.
     pub refusal: Option<String>,
-    /// The complete calls.
+    /// The calls.
     pub tool_calls: Vec<VerifiedCall>,
     /// `stop`, `tool_calls` or `length`; `None` for an encoder and for an unfinished stream.
     pub finish_reason: Option<String>,
@@ -34,11 +34,13 @@ impl Eq for VerifiedMessage {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct VerifiedCall {
-    /// The id by which the tool's result refers to it. It follows from the response's id.
+    /// The id by which the tool's result refers to it. From level 0.2.2 on, the proof fixes it. Below, it
+    /// follows from the response's id, which the server chooses.
     pub id: String,
     /// The tool's name.
     pub name: String,
-    /// The text of a JSON object.
+    /// The text of a JSON object. From level 0.2.2 on, it may be cut off or malformed, unless the
+    /// tool is strict and the finish reason is `tool_calls`.
     pub arguments: String,
 }
 

@@ -10,12 +10,14 @@ mod compare;
 mod events;
 mod message;
 mod strict;
+mod translated;
 
 pub(crate) use added::Unverified;
-pub(crate) use chunks::{cut_to_received, delta_text};
+pub(crate) use chunks::cut_to_received;
 pub(crate) use compare::{Comparison, Coverage};
 pub use events::event_data;
 pub use message::{VerifiedCall, VerifiedMessage};
+pub(crate) use translated::delta_text;
 
 use crate::reply::Request;
 use crate::verify::{Mismatch, ResponseError, malformed};

@@ -6,9 +6,10 @@
 //! <|start|>assistant<|channel|>commentary to=functions.clock<|message|>{}<|call|>
 //! ```
 
-use super::markers::{Trimmer, take_section};
+use super::calls::CallWriter;
+use super::markers::{Section, Trimmer, take_section};
 use super::output::{Reply, ToolCall};
-use super::tools::{CallRules, is_json_object};
+use super::tools::{ArgumentReader, CallRules, is_json_object};
 use obelysk_text::tokenizer::Tokenize;
 
 const CHANNEL: &str = "<|channel|>";
@@ -55,12 +56,14 @@ enum State {
     Final,
     /// In any other message, with the name of the function that it addresses.
     Commentary(Option<String>),
+    /// In the message of an announced call.
+    Call,
 }
 
 /// Parses one answer.
 #[derive(Default)]
 pub struct ChannelParser {
-    rules: CallRules,
+    pub calls: CallWriter,
     /// Whether the final message is JSON, in whose strings markers mean nothing.
     is_structured: bool,
     state: State,
@@ -77,7 +80,7 @@ impl ChannelParser {
     /// Starts an answer.
     pub fn new(rules: CallRules, is_structured: bool) -> Self {
         Self {
-            rules,
+            calls: CallWriter::new(rules),
             is_structured,
             ..Self::default()
         }
@@ -94,8 +97,12 @@ impl ChannelParser {
             self.state = next;
         }
         if self.has_final || is_last {
-            reply.content = std::mem::take(&mut self.held_content);
+            self.release_content(reply);
         }
+    }
+
+    fn release_content(&mut self, reply: &mut Reply) {
+        *self.calls.text(&mut reply.content) += &std::mem::take(&mut self.held_content);
     }
 
     /// Reads in the current state, and returns the next one if it has ended.
@@ -126,7 +133,19 @@ impl ChannelParser {
             _ => {
                 let section = take_section(rest, &ENDS, is_last);
                 match &self.state {
-                    State::Analysis => self.reasoning.write(&section, &mut reply.reasoning),
+                    State::Analysis => {
+                        let reasoning = self.calls.text(&mut reply.reasoning);
+                        self.reasoning.write(&section, reasoning);
+                    }
+                    State::Commentary(Some(name)) if self.begins_call(name, section.text) => {
+                        let name = name.clone();
+                        self.release_content(reply);
+                        self.commentary.clear();
+                        self.calls.announce(&name, ArgumentReader::json(), reply);
+                        self.state = State::Call;
+                        self.read_arguments(section.text.trim_start(), &section, is_last, reply);
+                    }
+                    State::Call => self.read_arguments(section.text, &section, is_last, reply),
                     State::Commentary(function) => {
                         self.commentary += section.text;
                         if section.marker.is_some() || is_last {
@@ -140,15 +159,32 @@ impl ChannelParser {
         }
     }
 
+    /// Whether the next text of a message to this function begins its arguments.
+    fn begins_call(&self, name: &str, text: &str) -> bool {
+        text.trim_start().starts_with('{')
+            && self.commentary.trim_start().is_empty()
+            && self.calls.rules.may_announce(name, true)
+    }
+
+    /// Reads the `text` of a section in a call's message. Whatever follows the arguments is dropped.
+    fn read_arguments(
+        &mut self,
+        mut text: &str,
+        section: &Section<'_>,
+        is_last: bool,
+        reply: &mut Reply,
+    ) {
+        let ends_message = is_last || section.marker.is_some();
+        self.calls.read_arguments(&mut text, ends_message, reply);
+    }
+
     fn end_commentary(&mut self, function: Option<String>, reply: &mut Reply) {
         let text = std::mem::take(&mut self.commentary);
         let arguments = text.trim().to_owned();
         let call = function
             .filter(|_| is_json_object(&arguments))
-            .map(|name| ToolCall { name, arguments });
-        if self.rules.admit(call.as_slice()) {
-            reply.calls.extend(call);
-        } else if !text.is_empty() {
+            .map(|name| ToolCall::new(name, arguments));
+        if !self.calls.admit(Vec::from_iter(call), reply) && !text.is_empty() {
             self.start_content();
             self.held_content += &text;
         }

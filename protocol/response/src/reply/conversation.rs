@@ -102,6 +102,7 @@ pub fn take(
             conversation,
             rules: offer.rules,
             structured: is_structured.then_some(preamble),
+            level,
         })
     } else {
         Prompt::Messages(messages::read(&sent, Roles::Standard).map_err(invalid_message)?)

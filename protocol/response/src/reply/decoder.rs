@@ -1,13 +1,18 @@
 //! Turns the tokens of a completion into a reply, as they are generated. The reply does not depend
 //! on how its text is divided among tokens.
 
+use super::call_ids::CallIds;
+use super::calls::CallWriter;
 use super::channels::{self, ChannelParser};
-use super::output::Reply;
+use super::output::{Reply, finish_reason};
+use super::prompt::Completion;
 use super::tags::{TagParser, TagSyntax};
 use super::text::{Detokeniser, StopMatcher, Symbol, special_name};
 use super::tools::CallRules;
 use crate::schema::{CallFormat, Reasoning, Validator, Vocabulary};
+use obelysk_protocol::circuit::Sampling;
 use obelysk_text::tokenizer::Tokenize;
+use std::collections::BTreeSet;
 
 /// The way in which a model marks the parts of a reply.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +47,8 @@ pub struct ReplyFormat {
     pub(super) reasoning: Option<Reasoning>,
     /// The schema of the content, once the request is constrained.
     pub(super) content: Option<Validator>,
+    /// The ids of the history's calls, if new ids derive from the answer.
+    pub(super) earlier_call_ids: Option<BTreeSet<String>>,
 }
 
 impl ReplyFormat {
@@ -84,6 +91,16 @@ enum Parser {
     Channels(ChannelParser),
 }
 
+impl Parser {
+    const fn calls(&self) -> Option<&CallWriter> {
+        match self {
+            Self::Plain => None,
+            Self::Tags(parser) => Some(&parser.calls),
+            Self::Channels(parser) => Some(&parser.calls),
+        }
+    }
+}
+
 /// Decodes one answer.
 pub struct ReplyDecoder {
     syntax: Syntax,
@@ -99,6 +116,7 @@ pub struct ReplyDecoder {
     has_calls: bool,
     /// The notation of calls, if the masks let a token of other text follow them.
     tagged_calls: Option<CallFormat>,
+    call_ids: Option<CallIds>,
 }
 
 impl ReplyDecoder {
@@ -125,12 +143,27 @@ impl ReplyDecoder {
             structured: format.content.clone().map(|schema| (schema, String::new())),
             has_calls: false,
             tagged_calls: format.notation().filter(|calls| calls.closing().is_some()),
+            call_ids: (format.earlier_call_ids.clone()).map(|taken| CallIds::new(prompt, taken)),
         }
+    }
+
+    /// States the answer's index in its response and its sampling, from which the ids of its calls
+    /// derive. By default, it is the first and is greedy.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn for_choice(mut self, index: usize, sampling: Option<Sampling>) -> Self {
+        if let Some(call_ids) = &mut self.call_ids {
+            call_ids.set_choice(index, sampling);
+        }
+        self
     }
 
     /// Adds a token, which must not be an end-of-sequence token.
     pub fn push(&mut self, tokenizer: &dyn Tokenize, id: u32) -> Step {
         self.tokens += 1;
+        if let Some(call_ids) = &mut self.call_ids {
+            call_ids.push(id);
+        }
         let text = self.detokeniser.push(tokenizer, id);
         let special = text
             .is_empty()
@@ -166,17 +199,52 @@ impl ReplyDecoder {
     }
 
     /// Whether a [finished](Self::finish) answer with a schema is neither calls nor valid content,
-    /// because a stop sequence cut it off or it ended inside its reasoning. Its finish reason is
-    /// then `length`, so that `stop` always means valid.
+    /// because a stop sequence cut it off or it ended inside its reasoning, or whether it has a call
+    /// that is cut off. Its finish reason is then `length`, so that `stop` always means valid.
     #[must_use]
     pub fn is_incomplete(&self) -> bool {
-        self.structured
-            .as_ref()
-            .is_some_and(|(schema, content)| match self.tagged_calls {
-                _ if !self.has_calls => !schema.accepts(content),
-                Some(calls) => content.contains(calls.opening()),
-                None => !content.is_empty(),
-            })
+        let calls = self.parser.calls();
+        let trailing = calls.map_or("", CallWriter::trailing_text);
+        let is_invalid = |(schema, content): &(Validator, String)| match self.tagged_calls {
+            _ if !self.has_calls => !schema.accepts(content),
+            Some(tags) => content.contains(tags.opening()) || trailing.contains(tags.opening()),
+            None => !content.is_empty() || !trailing.is_empty(),
+        };
+        calls.is_some_and(CallWriter::has_broken_call)
+            || self.structured.as_ref().is_some_and(is_invalid)
+    }
+
+    /// Reads a whole completion, up to its first end token or stop sequence.
+    #[doc(hidden)]
+    pub fn read(
+        mut self,
+        tokenizer: &dyn Tokenize,
+        completion: &[u32],
+        eos_ids: &[u32],
+    ) -> Completion {
+        let mut whole = Step::default();
+        let last = completion.iter().position(|&id| {
+            if eos_ids.contains(&id) {
+                return true;
+            }
+            whole.append(&self.push(tokenizer, id));
+            self.has_stopped()
+        });
+        whole.append(&self.finish(tokenizer));
+        let has_ended = last.is_some() || self.has_stopped();
+        let finish = if has_ended && !self.is_incomplete() {
+            "stop"
+        } else {
+            "length"
+        };
+        Completion {
+            finish_reason: finish_reason(finish, whole.reply.calls.len()),
+            has_ended,
+            text: whole.text,
+            reply: whole.reply,
+            tokens: last.map_or(completion.len(), |last| last + 1),
+            reasoning_tokens: self.reasoning_tokens(),
+        }
     }
 
     /// Returns the number of tokens up to the last one that gave reasoning.
@@ -233,6 +301,9 @@ impl ReplyDecoder {
             self.reasoning_tokens = self.tokens;
         }
         self.has_calls |= !step.reply.calls.is_empty();
+        for call in &mut step.reply.calls {
+            call.id = self.call_ids.as_mut().map(CallIds::next_id);
+        }
         if let Some((_, content)) = &mut self.structured {
             *content += &step.reply.content;
             // The text that ended the calls is no valid content, so the client does not get it.

@@ -90,6 +90,18 @@ impl VerifierLevel {
         self >= Self::V0_2_2
     }
 
+    /// Whether a call's id derives from the answer, instead of from the response's id.
+    #[must_use]
+    pub fn derives_call_ids(self) -> bool {
+        self >= Self::V0_2_2
+    }
+
+    /// Whether a call begins with its name, so that its arguments can be sent as they are written.
+    #[must_use]
+    pub fn streams_arguments(self) -> bool {
+        self >= Self::V0_2_2
+    }
+
     /// Whether responses and receipts name the level. Earlier verifiers know no such field.
     #[must_use]
     pub fn is_announced(self) -> bool {

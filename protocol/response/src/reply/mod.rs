@@ -5,6 +5,8 @@
 //! [`ReplyDecoder`] reads the completion token by token. Audits and verifiers repeat these steps.
 
 mod abilities;
+mod call_ids;
+mod calls;
 pub(crate) mod channels;
 mod constrain;
 mod conversation;
@@ -35,6 +37,7 @@ mod text;
 mod tools;
 
 pub use abilities::Abilities;
+pub use call_ids::call_id;
 pub use decoder::{ReplyDecoder, ReplyFormat, Step};
 #[doc(hidden)]
 pub use decoding::{AnswerDecoding, options_json, parameters_json};
@@ -50,7 +53,7 @@ pub use fields::{Fields, Kind, MAX_BODY_BYTES, SeedSource, TokenOptions};
 pub use level::{OLDEST_VERIFIER, UnknownLevel, VerifierLevel};
 pub use logprobs::LogprobWriter;
 pub use output::{
-    CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX, Reply, ToolCall, call_id, finish_reason, usage,
+    CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX, Reply, ToolCall, finish_reason, usage,
 };
 pub use pair::TextPair;
 pub use prompt::{Chat, Completion, EncodedPrompt, Prompt};

@@ -1,5 +1,6 @@
 //! Defines the parts of a reply, and writes them in the JSON of Chat Completions.
 
+use super::call_ids::call_id;
 use serde_json::{Value, json};
 
 /// Prefix of a chat completion's id. A response's id ends with the digits of its first proof id.
@@ -8,8 +9,6 @@ pub const CHAT_PREFIX: &str = "chatcmpl-";
 pub const COMPLETION_PREFIX: &str = "cmpl-";
 /// Prefix of an id in the Responses API.
 pub const RESPONSE_PREFIX: &str = "resp_";
-/// Length of a call's id. Mistral's templates accept only nine letters or digits.
-const CALL_ID_LENGTH: usize = 9;
 
 /// One call of a tool.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,8 +16,23 @@ const CALL_ID_LENGTH: usize = 9;
 pub struct ToolCall {
     /// The tool's name.
     pub name: String,
-    /// A JSON object. If the model writes JSON, this is exactly its text.
+    /// A JSON object. If the model writes JSON, this is exactly its text. From level 0.2.2 on, that
+    /// may be cut off or malformed.
     pub arguments: String,
+    /// Its id, at the levels that derive one from the answer. Otherwise [`call_id`] gives it.
+    #[doc(hidden)]
+    pub id: Option<String>,
+}
+
+impl ToolCall {
+    /// Creates a call that has no id of its own.
+    pub(crate) fn new(name: impl Into<String>, arguments: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            arguments: arguments.into(),
+            id: None,
+        }
+    }
 }
 
 /// An answer as the client receives it, or the next piece of one.
@@ -29,8 +43,11 @@ pub struct Reply {
     pub reasoning: String,
     /// The text outside reasoning and calls.
     pub content: String,
-    /// The complete calls.
+    /// The calls. A later piece may continue the last one.
     pub calls: Vec<ToolCall>,
+    /// In a piece, the text that continues the arguments of an earlier piece's call.
+    #[doc(hidden)]
+    pub more_arguments: String,
 }
 
 impl Reply {
@@ -38,7 +55,37 @@ impl Reply {
     pub fn append(&mut self, piece: &Self) {
         self.reasoning += &piece.reasoning;
         self.content += &piece.content;
+        self.continue_call(&piece.more_arguments);
         self.calls.extend_from_slice(&piece.calls);
+    }
+
+    /// Adds to the arguments of the last call, which an earlier piece may have.
+    pub(super) fn continue_call(&mut self, arguments: &str) {
+        match self.calls.last_mut() {
+            Some(call) => call.arguments += arguments,
+            None => self.more_arguments += arguments,
+        }
+    }
+
+    /// Divides a piece into those that get a chunk each. As at OpenAI, a call with an id of its own
+    /// is announced without arguments.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_chunks(mut self) -> Vec<Self> {
+        if self.calls.iter().all(|call| call.id.is_none()) {
+            return vec![self];
+        }
+        let calls = std::mem::take(&mut self.calls);
+        let mut chunks = vec![self];
+        for mut call in calls {
+            let mut announcement = Self::default();
+            let mut rest = Self::default();
+            rest.continue_call(&std::mem::take(&mut call.arguments));
+            announcement.calls.push(call);
+            chunks.extend([announcement, rest]);
+        }
+        chunks.retain(|chunk| *chunk != Self::default());
+        chunks
     }
 
     /// Returns the `message` of a choice of the chat response with this id.
@@ -53,7 +100,11 @@ impl Reply {
     /// Returns the `delta` of a streamed choice that has already sent `earlier_calls` calls.
     #[must_use]
     pub fn delta(&self, response_id: &str, choice: usize, earlier_calls: usize) -> Value {
-        self.fields(response_id, choice, Some(earlier_calls))
+        if self.more_arguments.is_empty() {
+            return self.fields(response_id, choice, Some(earlier_calls));
+        }
+        let function = json!({ "arguments": self.more_arguments });
+        json!({ "tool_calls": [{ "index": earlier_calls.saturating_sub(1), "function": function }] })
     }
 
     fn fields(&self, response_id: &str, choice: usize, earlier_calls: Option<usize>) -> Value {
@@ -65,8 +116,10 @@ impl Reply {
             fields["reasoning_content"] = json!(self.reasoning);
         }
         let write_call = |(position, call): (usize, &ToolCall)| {
+            let id = call.id.clone();
+            let id = id.unwrap_or_else(|| call_id(response_id, choice, position));
             let mut written = json!({
-                "id": call_id(response_id, choice, position), "type": "function",
+                "id": id, "type": "function",
                 "function": { "name": call.name, "arguments": call.arguments },
             });
             if earlier_calls.is_some() {
@@ -80,13 +133,6 @@ impl Reply {
         }
         fields
     }
-}
-
-/// Derives a call's id from the id of its chat response, so that a receipt covers both.
-#[must_use]
-pub fn call_id(response_id: &str, choice: usize, call: usize) -> String {
-    let digest = blake3::hash(format!("\"{response_id}\" {choice} {call}").as_bytes());
-    digest.to_hex()[..CALL_ID_LENGTH].to_owned()
 }
 
 /// Returns the finish reason that a client gets for an answer that is logged with `finish`.

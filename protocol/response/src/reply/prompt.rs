@@ -1,11 +1,12 @@
 //! Renders and tokenises a prompt, and determines from its end how the answers are read.
 
 use super::channels;
-use super::decoder::{ReplyDecoder, ReplyFormat, Step, Syntax};
+use super::decoder::{ReplyDecoder, ReplyFormat, Syntax};
 use super::dialect::Dialect;
 use super::error::RequestError;
+use super::level::VerifierLevel;
 use super::messages::is_about_tools;
-use super::output::{Reply, finish_reason};
+use super::output::Reply;
 use super::pair::TextPair;
 use super::probe::Probe;
 use super::tags::TagSyntax;
@@ -15,6 +16,7 @@ use crate::schema::{Block, Reasoning};
 use obelysk_text::chat::{ChatError, Conversation, Message, PromptEnd, Template};
 use obelysk_text::tokenizer::Tokenize;
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 /// One input to a model.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +40,17 @@ pub struct Chat {
     pub(super) rules: CallRules,
     /// What may precede the content, if that is JSON.
     pub(super) structured: Option<Preamble>,
+    pub(super) level: VerifierLevel,
+}
+
+impl Chat {
+    /// Returns the ids of the calls in the history.
+    pub(super) fn call_ids(&self) -> BTreeSet<String> {
+        let messages = self.conversation.messages.iter();
+        let calls = messages.filter_map(|message| message["tool_calls"].as_array());
+        let ids = calls.flatten().filter_map(|call| call["id"].as_str());
+        ids.map(str::to_owned).collect()
+    }
 }
 
 /// Whether a model may reason before it answers in JSON.
@@ -229,30 +242,7 @@ impl EncodedPrompt {
         eos_ids: &[u32],
         stops: &[String],
     ) -> Completion {
-        let mut decoder = ReplyDecoder::new(&self.format, &self.ids, stops);
-        let mut whole = Step::default();
-        let last = completion.iter().position(|&id| {
-            if eos_ids.contains(&id) {
-                return true;
-            }
-            whole.append(&decoder.push(tokenizer, id));
-            decoder.has_stopped()
-        });
-        whole.append(&decoder.finish(tokenizer));
-        let has_ended = last.is_some() || decoder.has_stopped();
-        let finish = if has_ended && !decoder.is_incomplete() {
-            "stop"
-        } else {
-            "length"
-        };
-        Completion {
-            finish_reason: finish_reason(finish, whole.reply.calls.len()),
-            has_ended,
-            text: whole.text,
-            reply: whole.reply,
-            tokens: last.map_or(completion.len(), |last| last + 1),
-            reasoning_tokens: decoder.reasoning_tokens(),
-        }
+        ReplyDecoder::new(&self.format, &self.ids, stops).read(tokenizer, completion, eos_ids)
     }
 }
 
@@ -295,6 +285,7 @@ fn render(
         if offers_tools {
             format.syntax = syntax;
             format.rules = chat.rules.clone();
+            format.earlier_call_ids = chat.level.derives_call_ids().then(|| chat.call_ids());
         }
     }
     template.render_conversation(&conversation).map_err(refused)

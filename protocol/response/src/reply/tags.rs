@@ -2,8 +2,9 @@
 //! gpt-oss.
 //!
 //! Whatever is neither reasoning nor a complete call of an offered tool is content, so only tags
-//! and the white space around them are lost.
+//! and the white space around them are lost. [`CallWriter`] has the exceptions of level 0.2.2.
 
+use super::calls::CallWriter;
 use super::markers::{Trimmer, take_section};
 use super::output::Reply;
 use super::tools::{CallRules, NoCall, Notation};
@@ -37,7 +38,9 @@ impl TagSyntax {
 /// Parses one answer.
 pub struct TagParser {
     notation: Option<&'static Notation>,
-    rules: CallRules,
+    pub calls: CallWriter,
+    /// Until the end of an announced call is read, whether it began with a tag.
+    announced: Option<bool>,
     is_inline: bool,
     /// Whether the content is JSON, in whose strings tags mean nothing.
     is_structured: bool,
@@ -53,7 +56,8 @@ impl TagParser {
     pub fn new(syntax: &TagSyntax, rules: CallRules, is_structured: bool) -> Self {
         Self {
             notation: syntax.notation,
-            rules,
+            calls: CallWriter::new(rules),
+            announced: None,
             is_inline: syntax.is_inline,
             is_structured,
             open_block: syntax.open_block,
@@ -70,16 +74,19 @@ impl TagParser {
     /// Moves what is certain from `rest` to `reply`. Of the last text, that is everything.
     pub fn read(&mut self, rest: &mut &str, is_last: bool, reply: &mut Reply) {
         loop {
+            if !self.finish_call(rest, is_last, reply) {
+                return;
+            }
             if let Some(tags) = self.open_block {
                 let section = take_section(rest, &[tags.closing()], is_last);
                 // A tag inside the content may be a quotation, so its block stays there. It is
                 // still not searched for calls.
                 if self.has_content {
-                    reply
-                        .content
-                        .extend([section.text].into_iter().chain(section.marker));
+                    let content = self.calls.text(&mut reply.content);
+                    content.extend([section.text].into_iter().chain(section.marker));
                 } else {
-                    self.reasoning.write(&section, &mut reply.reasoning);
+                    let reasoning = self.calls.text(&mut reply.reasoning);
+                    self.reasoning.write(&section, reasoning);
                     self.follows_tag = true;
                 }
                 if section.marker.is_none() {
@@ -108,11 +115,30 @@ impl TagParser {
                 Err(NoCall::Text) if self.notation.is_none() => rest.len(),
                 Err(NoCall::Text) => text_length(rest),
             };
-            reply.content += &rest[..content_length];
+            *self.calls.text(&mut reply.content) += &rest[..content_length];
             *rest = &rest[content_length..];
             self.has_content = true;
             self.follows_tag = false;
         }
+    }
+
+    /// Reads the rest of an announced call. Returns false if that needs more text.
+    fn finish_call(&mut self, rest: &mut &str, is_last: bool, reply: &mut Reply) -> bool {
+        let Some((notation, has_tag)) = self.notation.zip(self.announced) else {
+            return true;
+        };
+        self.calls.read_arguments(rest, is_last, reply);
+        if self.calls.is_open() {
+            return false;
+        }
+        match notation.read_closing(rest, has_tag) {
+            Ok(()) => {}
+            Err(NoCall::Incomplete) if !is_last => return false,
+            // The arguments may only seem to have ended, and quote another call.
+            Err(_) => self.calls.rules.forbid_calls(),
+        }
+        self.announced = None;
+        true
     }
 
     /// Removes the calls or the opening tag of reasoning with which `text` begins. Returns false if
@@ -138,11 +164,21 @@ impl TagParser {
         }
         let notation = self.notation.ok_or(NoCall::Text)?;
         let may_be_bare = !(self.has_content || (self.is_structured && notation.is_tagged()));
-        let calls = notation.read(text, &self.rules, may_be_bare, is_last)?;
-        self.follows_tag = self.rules.admit(&calls);
-        if self.follows_tag {
-            reply.calls.extend(calls);
+        if self.calls.rules.streams_arguments() {
+            match notation.read_header(text, may_be_bare) {
+                Ok(header) if self.calls.rules.may_announce(header.name, header.has_tag) => {
+                    self.calls.announce(header.name, header.reader, reply);
+                    self.announced = Some(header.has_tag);
+                    self.follows_tag = true;
+                    *text = header.rest;
+                    return Ok(true);
+                }
+                Err(NoCall::Incomplete) if !is_last => return Err(NoCall::Incomplete),
+                _ => {}
+            }
         }
+        let calls = notation.read(text, &self.calls.rules, may_be_bare, is_last)?;
+        self.follows_tag = self.calls.admit(calls, reply);
         Ok(self.follows_tag)
     }
 }

@@ -5,7 +5,7 @@ use super::conversation::{Conversation, TurnDecoding, greedy_tokens};
 use super::error::Mismatch;
 use super::exchange::Exchange;
 use super::replay::Replay;
-use crate::reply::{Completion, EncodedPrompt, SeedSource};
+use crate::reply::{Completion, EncodedPrompt, ReplyDecoder, SeedSource};
 use crate::seed::{Derivation, SeedSignature};
 use obelysk_protocol::circuit::decoding::DecodingOption;
 use obelysk_protocol::circuit::lists::SequenceLists;
@@ -40,6 +40,7 @@ pub(super) struct Answer<'a> {
     /// The scores of those tokens, after those of the prompt if the request echoes them.
     pub scores: &'a [TokenScore],
     pub completion: Completion,
+    pub sampling: Option<Sampling>,
     /// The verified signature from which its seed follows.
     pub seed_signature: Option<SeedSignature>,
     pub server_chose_seed: bool,
@@ -96,11 +97,12 @@ impl<'a> Replay<'a> {
         &self.prompts[index / self.request.choices_per_prompt]
     }
 
-    /// Decodes the generated tokens of a choice.
-    pub fn read(&self, index: usize, ids: &[u32]) -> Completion {
-        let model = self.model;
-        self.prompt(index)
-            .read(&model.tokenizer, ids, &model.eos_ids, &self.request.stops)
+    /// Decodes the generated tokens of a choice that was sampled in this way.
+    pub fn read(&self, index: usize, sampling: Option<Sampling>, ids: &[u32]) -> Completion {
+        let prompt = self.prompt(index);
+        ReplyDecoder::new(&prompt.format, &prompt.ids, &self.request.stops)
+            .for_choice(index, sampling)
+            .read(&self.model.tokenizer, ids, &self.model.eos_ids)
     }
 
     /// Returns the proved answer that reads as the received choice.
@@ -176,7 +178,7 @@ impl<'a> Replay<'a> {
         let limit = rest
             .len()
             .min(self.request.max_tokens.unwrap_or(usize::MAX));
-        let requested = self.read(index, &rest[..limit]).tokens;
+        let requested = self.read(index, resampled, &rest[..limit]).tokens;
         let descriptor = &self.model.registered.descriptor;
         let first_row = prompt.len() - whole.sequence.prompt as usize;
         let decoding = TurnDecoding::new(&self.request.decoding.sampled(resampled));
@@ -350,7 +352,8 @@ impl<'a> Replay<'a> {
                 least,
             });
         }
-        let completion = self.read(index, ids);
+        let sampling = candidate.sequence.sampling.or(candidate.resampled);
+        let completion = self.read(index, sampling, ids);
         if completion.tokens < ids.len()
             || self.request.max_tokens.is_some_and(|max| ids.len() > max)
         {
@@ -367,7 +370,6 @@ impl<'a> Replay<'a> {
                 return Err(Mismatch::Logprobs(index));
             }
         }
-        let sampling = candidate.sequence.sampling.or(candidate.resampled);
         let seed = sampling.map(|sampling| sampling.seed);
         // Only an exact greedy answer stays the same when all logits are scaled.
         let uses_scale = seed.is_some()
@@ -380,6 +382,7 @@ impl<'a> Replay<'a> {
             ids,
             scores,
             completion,
+            sampling,
             seed_signature: required.signature,
             server_chose_seed: seed != required.seed,
             summary: VerifiedChoice {

@@ -281,7 +281,8 @@ impl<'a> Replay<'a> {
             }
         }
         let has_same_calls = |answer: &Answer<'_>| {
-            current.read(answer.index, answer.ids).reply.calls == answer.completion.reply.calls
+            let completion = current.read(answer.index, answer.sampling, answer.ids);
+            completion.reply.calls == answer.completion.reply.calls
         };
         if answers.iter().all(has_same_calls) {
             Ok(())

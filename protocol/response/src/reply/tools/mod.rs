@@ -1,6 +1,7 @@
 //! Tool calling. The model's own chat template describes the tools, and calls are read from the
 //! tokens of the answer, so a call is as proved as any answer.
 
+mod arguments;
 mod cursor;
 mod key_order;
 mod literal;
@@ -9,6 +10,7 @@ mod offer;
 mod rules;
 mod spacing;
 
+pub use arguments::ArgumentReader;
 pub use cursor::{NoCall, is_json_object};
 pub use key_order::{WrittenTools, attach as attach_key_order};
 pub use notation::{NOTATIONS, Notation};

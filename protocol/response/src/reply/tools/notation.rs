@@ -1,5 +1,6 @@
 //! Lists and reads the notations in which model families write tool calls.
 
+use super::arguments::{ArgumentReader, ArgumentTags};
 use super::cursor::{Cursor, NoCall, is_json_object};
 use super::literal::{self, GEMMA_QUOTE};
 use super::rules::CallRules;
@@ -72,6 +73,15 @@ pub static NOTATIONS: [Notation; 9] = [
     bare("<tool_call>", Body::Json, "</tool_call>"),
     bare("<|python_start|>", Body::Python, "<|python_end|>"),
 ];
+
+/// The beginning of a call.
+pub struct Header<'a> {
+    pub name: &'a str,
+    pub has_tag: bool,
+    pub reader: ArgumentReader,
+    /// The text from its arguments on.
+    pub rest: &'a str,
+}
 
 #[derive(Deserialize)]
 struct JsonCall<'a> {
@@ -180,15 +190,7 @@ impl Notation {
         is_last: bool,
     ) -> Result<Vec<ToolCall>, NoCall> {
         let mut cursor = Cursor(text);
-        let has_tag = cursor.accept(self.opening)?;
-        let may_be_bare = is_first && matches!(self.body, Body::Json | Body::Python);
-        if !has_tag && !may_be_bare {
-            return Err(NoCall::Text);
-        }
-        // Llama 3 separates parallel calls by semicolons.
-        if !has_tag && !self.is_tagged {
-            cursor.accept(";")?;
-        }
+        let has_tag = self.read_opening(&mut cursor, is_first)?;
         let calls = self.read_body(&mut cursor, rules).and_then(|calls| {
             // Models sometimes end the answer without the closing tag.
             let is_at_end = is_last && cursor.0.trim_start().is_empty();
@@ -204,6 +206,58 @@ impl Notation {
         }
     }
 
+    /// Consumes what precedes the body of calls, and returns whether that is a tag.
+    fn read_opening(&self, cursor: &mut Cursor<'_>, is_first: bool) -> Result<bool, NoCall> {
+        let has_tag = cursor.accept(self.opening)?;
+        let may_be_bare = is_first && matches!(self.body, Body::Json | Body::Python);
+        if !has_tag && !may_be_bare {
+            return Err(NoCall::Text);
+        }
+        // Llama 3 separates parallel calls by semicolons.
+        if !has_tag && !self.is_tagged {
+            cursor.accept(";")?;
+        }
+        Ok(has_tag)
+    }
+
+    /// Reads a call up to its arguments, with `is_first` as in [`Self::read`]. A list of calls, and
+    /// arguments that precede the name or are not JSON's literals, can only be read whole.
+    pub fn read_header<'a>(&self, text: &'a str, is_first: bool) -> Result<Header<'a>, NoCall> {
+        let mut cursor = Cursor(text);
+        let has_tag = self.read_opening(&mut cursor, is_first)?;
+        let (name, tags) = match self.body {
+            Body::Json => (read_json_name(&mut cursor)?, None),
+            Body::Args => (read_args_name(&mut cursor)?, None),
+            Body::Xml => (read_xml_name(&mut cursor)?, Some(ArgumentTags::Xml)),
+            Body::Pairs => (cursor.word()?, Some(ArgumentTags::Pairs)),
+            Body::Braces | Body::Python => return Err(NoCall::Text),
+        };
+        let mut rest = cursor.0;
+        if tags.is_none() {
+            rest = rest.trim_start();
+            cursor.require("{")?;
+        }
+        Ok(Header {
+            name,
+            has_tag,
+            reader: tags.map_or_else(ArgumentReader::json, ArgumentReader::tagged),
+            rest,
+        })
+    }
+
+    /// Removes what follows the arguments of a call that began with a [`Header`].
+    pub fn read_closing(&self, text: &mut &str, has_tag: bool) -> Result<(), NoCall> {
+        let mut cursor = Cursor(text);
+        if self.body == Body::Json {
+            cursor.require("}")?;
+        }
+        if has_tag && !self.closing.is_empty() {
+            cursor.require(self.closing)?;
+        }
+        *text = cursor.0;
+        Ok(())
+    }
+
     fn read_body(
         &self,
         cursor: &mut Cursor<'_>,
@@ -211,8 +265,14 @@ impl Notation {
     ) -> Result<Vec<ToolCall>, NoCall> {
         let calls = match self.body {
             Body::Json => read_json(cursor)?,
-            Body::Xml => vec![read_xml(cursor, rules)?],
-            Body::Pairs => vec![read_pairs(cursor, rules)?],
+            Body::Xml => {
+                let name = read_xml_name(cursor)?;
+                vec![ArgumentTags::Xml.read_call(cursor, name, rules)?]
+            }
+            Body::Pairs => {
+                let name = cursor.word()?;
+                vec![ArgumentTags::Pairs.read_call(cursor, name, rules)?]
+            }
             Body::Args => vec![read_args(cursor)?],
             Body::Braces => {
                 cursor.require("call:")?;
@@ -227,13 +287,6 @@ impl Notation {
     }
 }
 
-fn call(name: &str, arguments: impl Into<String>) -> ToolCall {
-    ToolCall {
-        name: name.to_owned(),
-        arguments: arguments.into(),
-    }
-}
-
 /// Returns no calls for JSON of another shape.
 fn read_json(cursor: &mut Cursor<'_>) -> Result<Vec<ToolCall>, NoCall> {
     let value = cursor.json()?;
@@ -241,57 +294,47 @@ fn read_json(cursor: &mut Cursor<'_>) -> Result<Vec<ToolCall>, NoCall> {
     let read = |object: &RawValue| {
         let JsonCall { name, arguments } = serde_json::from_str(object.get()).ok()?;
         let are_objects = is_json_object(object.get()) && is_json_object(arguments.get());
-        are_objects.then(|| call(&name, arguments.get()))
+        are_objects.then(|| ToolCall::new(name, arguments.get()))
     };
     let calls: Option<_> = objects.into_iter().map(read).collect();
     Ok(calls.unwrap_or_default())
 }
 
-fn read_xml(cursor: &mut Cursor<'_>, rules: &CallRules) -> Result<ToolCall, NoCall> {
+/// Consumes the object of a call up to the value of its arguments.
+fn read_json_name<'a>(cursor: &mut Cursor<'a>) -> Result<&'a str, NoCall> {
+    for token in ["{", "\"name\"", ":", "\""] {
+        cursor.require(token)?;
+    }
+    let name = cursor.until("\"")?;
+    cursor.require(",")?;
+    if !cursor.accept("\"arguments\"")? {
+        cursor.require("\"parameters\"")?;
+    }
+    cursor.require(":")?;
+    Ok(name)
+}
+
+fn read_xml_name<'a>(cursor: &mut Cursor<'a>) -> Result<&'a str, NoCall> {
     cursor.require("<function=")?;
     let name = cursor.word()?;
     cursor.require(">")?;
-    let mut members = Vec::new();
-    while cursor.accept("<parameter=")? {
-        let key = cursor.until(">")?;
-        // The tags are on lines of their own. Any other white space belongs to the value.
-        let text = cursor.until("</parameter>")?;
-        let text = text.strip_prefix('\n').unwrap_or(text);
-        let text = text.strip_suffix('\n').unwrap_or(text);
-        members.push(literal::member(
-            key,
-            &literal::unquoted(text, &rules.types_of(name, key)),
-        ));
-    }
-    cursor.require("</function>")?;
-    Ok(call(name, literal::object(&members)))
+    Ok(name)
 }
 
-/// At the end of the text this is always incomplete, because another argument could follow.
-fn read_pairs(cursor: &mut Cursor<'_>, rules: &CallRules) -> Result<ToolCall, NoCall> {
-    let name = cursor.word()?;
-    let mut members = Vec::new();
-    while cursor.accept("<arg_key>")? {
-        let key = cursor.until("</arg_key>")?;
-        cursor.require("<arg_value>")?;
-        let text = cursor.until("</arg_value>")?;
-        members.push(literal::member(
-            key,
-            &literal::unquoted(text, &rules.types_of(name, key)),
-        ));
-    }
-    Ok(call(name, literal::object(&members)))
-}
-
-fn read_args(cursor: &mut Cursor<'_>) -> Result<ToolCall, NoCall> {
+fn read_args_name<'a>(cursor: &mut Cursor<'a>) -> Result<&'a str, NoCall> {
     let name = cursor.word()?;
     if cursor.accept("[CALL_ID]")? {
         cursor.word()?;
     }
     cursor.require("[ARGS]")?;
+    Ok(name)
+}
+
+fn read_args(cursor: &mut Cursor<'_>) -> Result<ToolCall, NoCall> {
+    let name = read_args_name(cursor)?;
     let arguments = cursor.json()?.get();
     is_json_object(arguments)
-        .then(|| call(name, arguments))
+        .then(|| ToolCall::new(name, arguments))
         .ok_or(NoCall::Text)
 }
 
@@ -303,5 +346,8 @@ fn read_literals(
 ) -> Result<ToolCall, NoCall> {
     let name = cursor.word()?;
     cursor.require(start)?;
-    Ok(call(name, literal::members(cursor, separator, end, 0)?))
+    Ok(ToolCall::new(
+        name,
+        literal::members(cursor, separator, end, 0)?,
+    ))
 }

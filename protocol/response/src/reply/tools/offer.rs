@@ -48,11 +48,7 @@ pub fn take_offer(fields: &mut Fields, level: VerifierLevel) -> Result<ToolOffer
         return Err(RequestError::invalid_value("tool_choice", problem));
     }
     let mut offer = ToolOffer::default();
-    if sent.is_empty() && !demands_call {
-        return Ok(offer);
-    }
-    if choice == "none" {
-        offer.ignored.push("tools".to_owned());
+    if choice == "none" || (sent.is_empty() && !demands_call) {
         return Ok(offer);
     }
     if sent.len() > MAX_TOOLS {
@@ -97,6 +93,7 @@ pub fn take_offer(fields: &mut Fields, level: VerifierLevel) -> Result<ToolOffer
         ));
     }
     offer.rules = CallRules::of(&allowed);
+    offer.rules.level = level;
     offer.rules.demands_call = demands_call;
     offer.rules.asks_for_several = allows_several == Some(true);
     let named_tools = sent.iter().zip(names).enumerate();

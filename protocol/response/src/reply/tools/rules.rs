@@ -1,6 +1,7 @@
 //! Decides which calls an answer may make, and what types their arguments have.
 
 use crate::grammar::{is_same_schema, parse_exactly};
+use crate::reply::level::VerifierLevel;
 use crate::reply::output::ToolCall;
 use crate::schema::Validator;
 use serde_json::Value;
@@ -23,6 +24,7 @@ pub struct CallRules {
     pub(super) strict: Arc<[(usize, String)]>,
     /// The schemas of the tools whose calls count only with valid arguments.
     validator: Option<Validator>,
+    pub(super) level: VerifierLevel,
 }
 
 impl CallRules {
@@ -95,14 +97,41 @@ impl CallRules {
         (self.schemas.len() == 1).then_some(first)
     }
 
+    /// Whether calls are announced before their arguments.
+    pub fn streams_arguments(&self) -> bool {
+        self.level.streams_arguments()
+    }
+
+    /// Whether a call of this tool counts before its arguments are known. If they must be valid, only
+    /// masks can promise that, and those begin at a tag.
+    pub fn may_announce(&self, name: &str, has_tag: bool) -> bool {
+        let is_checked = self.validator.is_some() && self.strict.iter().any(|(_, it)| it == name);
+        self.streams_arguments()
+            && self.remaining_calls > 0
+            && self.schemas.contains_key(name)
+            && (has_tag || !is_checked)
+    }
+
+    /// Counts an announced call.
+    pub const fn count_call(&mut self) {
+        self.remaining_calls = self.remaining_calls.saturating_sub(1);
+    }
+
+    /// Allows no further calls.
+    pub const fn forbid_calls(&mut self) {
+        self.remaining_calls = 0;
+    }
+
+    /// Whether a call's arguments follow its tool's schema, or need not.
+    pub fn accepts_arguments(&self, call: &ToolCall) -> bool {
+        let validator = self.validator.as_ref();
+        validator.is_none_or(|validator| validator.accepts_call(&call.name, &call.arguments))
+    }
+
     /// Returns whether there are calls and all are allowed. If so, they are counted.
     pub fn admit(&mut self, calls: &[ToolCall]) -> bool {
-        let is_valid = |call: &ToolCall| {
-            let validator = self.validator.as_ref();
-            self.schemas.contains_key(&call.name)
-                && validator
-                    .is_none_or(|validator| validator.accepts_call(&call.name, &call.arguments))
-        };
+        let is_valid =
+            |call: &ToolCall| self.schemas.contains_key(&call.name) && self.accepts_arguments(call);
         let is_allowed =
             (1..=self.remaining_calls).contains(&calls.len()) && calls.iter().all(is_valid);
         if is_allowed {
