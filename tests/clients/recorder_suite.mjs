@@ -1,7 +1,7 @@
 // Tests that the recorder's `fetch` misses no answer of OpenAI's client or of Vercel's AI SDK.
 // Usage: node recorder_suite.mjs BASE_URL MODEL_ID LOG_KEY   (the id of `planner`; see planner_model.py)
 import assert from "node:assert/strict";
-import { chmodSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { chmodSync, mkdtempSync, readFileSync, realpathSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
@@ -95,12 +95,27 @@ test("failed attempts that gave the client no answer are left out", async () => 
 test("no answer that a client may have used passes unverified", async () => {
   const changed = (body, response) => new Response(body.replace('"O"', '"N"'), response);
   const redirect = (body) => new Response(body, { status: 303 });
-  for (const fault of [changed, broken, redirect, () => new Response(""), () => new Response(null)]) {
+  for (const fault of [changed, broken, redirect, (_, response) => new Response("", response), (_, response) => new Response(null, response)]) {
     const { recorder, client } = recordedClient([undefined, fault]);
     await client.chat.completions.create(chat);
     await drain(client.chat.completions.create({ ...chat, stream: true })).catch(() => undefined);
     await assert.rejects(recorder.verify(), /: exchange 2 of 2: /);
   }
+});
+
+test("a type with another reading is rejected, also if the recorder is not strict", async () => {
+  const { accepted, rejected } = JSON.parse(readFileSync(join(realpathSync(new URL("node_modules/@obelysk/verify", import.meta.url)), "../tests/content_types.json")));
+  const url = `${baseURL}/chat/completions`;
+  const init = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(chat) };
+  const body = await (await fetch(url, init)).arrayBuffer();
+  async function verify(values) {
+    const send = async () => new Response(body, { headers: values.map((value) => ["content-type", value]) });
+    const recorder = new Recorder(modelId, { strict: false, addFields: false, fetch: send });
+    await (await recorder.fetch(url, init)).text();
+    return contents(recorder);
+  }
+  for (const values of accepted) assert.deepEqual(await verify(values), ["Ok."]);
+  for (const values of rejected) await assert.rejects(verify(values), { name: "Rejected", message: /Content-Type/ });
 });
 
 test("a warning is a rejection unless it is allowed", async () => {

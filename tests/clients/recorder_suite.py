@@ -13,6 +13,7 @@ import threading
 import time
 import unittest
 import urllib.request
+import zlib
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -26,6 +27,7 @@ import openai
 
 BASE, MODEL_ID, *TESTS = sys.argv[1:]
 CHAT: dict[str, Any] = {"model": "planner", "messages": [{"role": "user", "content": "Hi"}]}
+CONTENT_TYPES = json.loads((Path(__file__).resolve().parents[2] / "protocol/bindings/tests/content_types.json").read_bytes())
 
 
 class Proxy(BaseHTTPRequestHandler):
@@ -101,6 +103,13 @@ def recorded_client(*faults: str, http_client: Any = None, **options: Any) -> tu
     )
 
 
+def replaying_client(*responses: httpx.Response, **options: Any) -> tuple[obelysk.Recorder, httpx.Client]:
+    """Returns a recorder and its client, which gets these responses."""
+    recorder = obelysk.Recorder(MODEL_ID, weights_checked=True, add_fields=False, **options)
+    upcoming = iter(responses)
+    return recorder, recorder.attach(httpx.Client(transport=httpx.MockTransport(lambda _: next(upcoming))))
+
+
 def contents(recorder: obelysk.Recorder) -> list[str | None]:
     """Returns the proved texts."""
     return [step.choices[0].message.content for step in recorder.verify()]
@@ -173,6 +182,28 @@ class Failures(unittest.TestCase):
         recorder, client = recorded_client("redirect")
         self.assertEqual(client.chat.completions.create(**CHAT).choices[0].message.content, "No.")
         self.assertRaisesRegex(obelysk.RequestFailed, "redirects", recorder.verify)
+
+    def test_a_type_with_another_reading_is_rejected(self) -> None:
+        """The body is the true answer, and the recorder is not strict."""
+        body = httpx.post(f"{BASE}/chat/completions", json=CHAT).content
+        for outcome, cases in CONTENT_TYPES.items():
+            for values in cases:
+                response = httpx.Response(200, headers=[("content-type", value) for value in values], content=body)
+                recorder, client = replaying_client(response, strict=False)
+                client.post(f"{BASE}/chat/completions", json=CHAT)
+                if outcome == "accepted":
+                    self.assertEqual(contents(recorder), ["Ok."])
+                else:
+                    self.assertRaisesRegex(obelysk.Rejected, "Content-Type", recorder.verify)
+
+    def test_a_stream_is_decompressed_as_the_client_did(self) -> None:
+        """After a first chunk of one byte, httpx expects zlib's format. It would take the whole body for raw deflate."""
+        request = CHAT | {"stream": True}
+        deflated = zlib.compress(httpx.post(f"{BASE}/chat/completions", json=request).content)[2:-4]
+        headers = {"content-type": "text/event-stream", "content-encoding": "deflate"}
+        recorder, client = replaying_client(httpx.Response(200, headers=headers, content=iter([deflated[:1], deflated[1:]])))
+        self.assertRaises(httpx.DecodingError, client.post, f"{BASE}/chat/completions", json=request)
+        self.assertRaises(httpx.DecodingError, recorder.verify)
 
     def test_a_warning_is_a_rejection_unless_it_is_allowed(self) -> None:
         """The server cannot obey `typical_p`."""

@@ -5,6 +5,8 @@ const KEY = "obelysk-key";
 const POLL_SECONDS = 2;
 /** The proofs that this page can check. Without these parameters, the server would also prove for earlier verifiers. */
 const PROOF_FORMS = "scope=conversation&grammar=2&continued=true";
+/** Matches any charset that is not plainly UTF-8, in which this page reads everything. */
+const OTHER_CHARSET = /charset(?!=(utf-?8|"utf-?8")[ \t]*([;,]|$))/i;
 
 /** A failed request, with its HTTP status (0 if there was no response) and a message for the user. */
 export class RequestError extends Error {
@@ -32,6 +34,9 @@ async function request(path, options = {}) {
   } catch (error) {
     if (options.signal?.aborted) throw error;
     throw new RequestError(0, "Cannot reach the server. Is `obelysk serve` still running?");
+  }
+  if (response.ok && OTHER_CHARSET.test(response.headers.get("content-type") ?? "")) {
+    throw new RequestError(response.status, "The server's response names another charset than UTF-8.");
   }
   if (response.ok) return response;
   const failure = await response.json().catch(() => ({}));

@@ -51,6 +51,11 @@ const TIMEOUT_S = 600;
 const MAX_ERROR_BYTES = 64 << 10;
 const MAX_MESSAGE_CHARACTERS = 200;
 
+// With `Content-Type`, a server could make a client read another text than the verifier. `python/obelysk/_content_type.py` has the same rules.
+/** Matches any charset that is not plainly UTF-8, because parsers differ on which of several counts. */
+const OTHER_CHARSET = /charset(?!=(utf-?8|"utf-?8")[ \t]*([;,]|$))/i;
+const ANSWER_TYPE = /^(application\/json|text\/event-stream)(; *charset=(utf-?8|"utf-?8"))?$/i;
+
 /** The values of `oldest_verifier` that a recorder may name, the highest first. Only these get a server's default sampling. */
 const LEVELS = ["0.2.2"];
 const GENERATION_ROUTE = /\/(chat\/completions|completions|responses)$/;
@@ -278,6 +283,7 @@ export class Recorder {
     if (response.status >= 400) return response;
     const key = headers.get("authorization")?.replace(/^\S+ /, "");
     const recording = { url: request.url.replace(/[?#].*/, ""), sentAt, request: body, key, chunks: [], hasEnded: !response.body, isOk: response.ok };
+    recording.contentType = contentTypeOf(response);
     if (this.#verifyEach) {
       try {
         const received = new Uint8Array(await response.arrayBuffer());
@@ -336,9 +342,12 @@ export class Recorder {
   }
 
   async #verify(recording, mayWait) {
-    const { url, sentAt, request, key, chunks, isOk } = recording;
+    const { url, sentAt, request, key, chunks, isOk, contentType } = recording;
     // The client may take its answer from the target, with a GET request that is not recorded.
     if (!isOk) throw new RequestFailed(`${url} redirects, so use the final address as the base URL`);
+    if (!isAnswerType(contentType, asksForStream(request))) {
+      throw new Rejected(`the response's Content-Type is '${printable(contentType)}', so a client may not read it as JSON in UTF-8`);
+    }
     const { length } = chunks;
     if (recording.verifiedChunks === length) return;
     // A request's API key goes only to the server that has already received it.
@@ -403,7 +412,8 @@ async function readListing(send, url, { body, duplex, ...init }) {
     // No redirect may take the credentials elsewhere.
     const response = await send(url, { ...init, method: "GET", headers, redirect: "manual", signal: controller.signal });
     if (response.status >= 500 || [408, 429].includes(response.status)) throw new RequestFailed(`${url}: ${response.status}`);
-    return response.status === 200 ? readJson(await readAtMost(response, MAX_LISTING_BYTES)).fields : undefined;
+    if (response.status !== 200 || OTHER_CHARSET.test(contentTypeOf(response))) return undefined;
+    return readJson(await readAtMost(response, MAX_LISTING_BYTES)).fields;
   } finally {
     clearTimeout(timer);
     controller.abort();
@@ -480,6 +490,17 @@ function withFields(text, fields) {
   });
 }
 
+/** Repeated headers are joined by commas. */
+const contentTypeOf = (response) => response.headers.get("content-type") ?? "";
+
+/** Some clients return the body as a string unless its type is `application/json`, in lower case. None does so for a stream. */
+function isAnswerType(contentType, isStream) {
+  const mediaType = ANSWER_TYPE.exec(contentType)?.[1];
+  return mediaType === "application/json" || (isStream && mediaType === "text/event-stream");
+}
+
+const printable = (text) => text.slice(0, MAX_MESSAGE_CHARACTERS).replace(/\p{C}/gu, "\ufffd");
+
 function asksForStream(body) {
   try {
     return Boolean(JSON.parse(new TextDecoder().decode(body)).stream);
@@ -551,13 +572,15 @@ async function download({ baseUrl, key }, file, deadline) {
     if (file.method === "POST") headers["content-type"] = "application/json";
     // A server must not direct its client's requests elsewhere.
     const response = await fetch(url, { method: file.method, headers, redirect: "manual", signal: controller.signal });
-    if (response.status === 200) return await readAtMost(response, file.max_bytes);
+    if (response.status === 200) {
+      if (OTHER_CHARSET.test(contentTypeOf(response))) throw new Error("its Content-Type names another charset than UTF-8");
+      return await readAtMost(response, file.max_bytes);
+    }
     status = response.status;
     const message = readAtMost(response, MAX_ERROR_BYTES).then((body) => JSON.parse(new TextDecoder().decode(body)).error.message);
     throw new Error(`${status} ${await message.catch(() => response.statusText)}`);
   } catch (error) {
-    const message = (error.cause?.message || error.message).slice(0, MAX_MESSAGE_CHARACTERS).replace(/\p{C}/gu, "\ufffd");
-    throw Object.assign(new RequestFailed(`${url}: ${message}`), { status });
+    throw Object.assign(new RequestFailed(`${url}: ${printable(error.cause?.message || error.message)}`), { status });
   } finally {
     clearTimeout(timer);
     controller.abort();

@@ -16,6 +16,7 @@ FILES = ("manifest.json", "registered.obr", "tokenizer.json", "state.json", "pro
 MESSAGES = {
     **{f"{fault}/{file}": "larger than the limit" for fault in ("endless", "huge") for file in FILES},
     **{f"wrong/{file}": "is not the|invalid proof state" for file in FILES},
+    "charset/state.json": "another charset",
     "redirect/manifest.json": "307",
     "refusal/manifest.json": r"401 [^\x1b]+no key",
     "oversized/state.json": "would exceed",
@@ -41,6 +42,8 @@ class Handler(BaseHTTPRequestHandler):
         match fault:
             case "huge":
                 head += f"\r\nContent-Length: {1 << 40}"
+            case "charset":
+                head += "\r\nContent-Type: application/json; charset=utf-8\r\nContent-Type: application/json; charset=utf-7"
             case "wrong":
                 body = body[::-1]
             case "redirect":

@@ -9,6 +9,8 @@ import urllib.parse
 import urllib.request
 from collections.abc import Iterable, Mapping
 
+from ._content_type import names_other_charset
+
 _POLL_S = 60
 """How long the server may hold a long-poll request for an unfinished proof."""
 _SOCKET_TIMEOUT_S = 90
@@ -107,6 +109,7 @@ class Client:
             request.add_unredirected_header("Authorization", f"Bearer {self._key}")
         try:
             with urllib.request.urlopen(request, timeout=_SOCKET_TIMEOUT_S) as response:
+                check_charset(path, response)
                 body: bytes = response.read(_MAX_BYTES + 1)
         except urllib.error.HTTPError as error:
             with error:
@@ -116,6 +119,12 @@ class Client:
         if len(body) > _MAX_BYTES:
             raise RequestFailed(f"{path} is larger than the limit of {_MAX_BYTES} bytes", 200)
         return body
+
+
+def check_charset(url: str, response: http.client.HTTPResponse) -> None:
+    """Raise RequestFailed if a download names another charset than UTF-8."""
+    if names_other_charset(response.headers.get_all("content-type", [])):
+        raise RequestFailed(f"{url}: its Content-Type names another charset than UTF-8", response.status)
 
 
 def proof_ids(response: object) -> list[str]:

@@ -10,7 +10,7 @@ import urllib.parse
 import urllib.request
 from typing import Any
 
-from ._client import RequestFailed
+from ._client import RequestFailed, check_charset
 
 _BLOCK_BYTES = 64 << 10
 _MAX_MESSAGE_CHARACTERS = 200
@@ -143,6 +143,7 @@ def _download(method: str, url: str, key: str | None, max_bytes: int, deadline: 
         with opener.open(request, timeout=_time_left(deadline)) as response:
             if response.status != 200:
                 raise RequestFailed(f"{url}: {response.status} {_printable(_explanation(response))}", response.status)
+            check_charset(url, response)
             return _read_at_most(response, max_bytes)
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise RequestFailed(f"{url}: {_printable(str(error))}") from error

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from ._checkpoints import CheckpointStore
 from ._client import NotProved, RequestFailed
+from ._content_type import is_answer_type
 from ._download import Downloader, ProofPending
 from ._library import NeedsCheckpoint, Rejected
 from ._response import VerifiedResponse, verify_response
@@ -21,6 +22,7 @@ from ._sender import Sender
 _Client = TypeVar("_Client")
 _SENT_AT = "obelysk_sent_at"
 """The extension of an httpx request in which the recorder notes its time."""
+_MAX_SHOWN_CHARACTERS = 200
 _ROUTE = re.compile(r"(/chat)?/[^/]*$")
 _PROOF_ROUTE = re.compile(r"/proofs/[^/]+$")
 
@@ -42,7 +44,8 @@ class _Recording:
     def __init__(self, response: Any) -> None:
         self.request = response.request
         self.status: int = response.status_code
-        self.received = bytearray()
+        self.content_type: str = response.headers.get("content-type", "")
+        self.chunks: list[bytes] = []
         self.has_ended = False
         """Whether the client has finished reading, without an error."""
         self.verified: RecordedExchange | None = None
@@ -51,7 +54,7 @@ class _Recording:
         self._encoding = ""
         if response.is_stream_consumed:
             # An earlier hook, or a transport with a cache, has read and decompressed the body.
-            self.received += response.content
+            self.chunks.append(response.content)
             self.has_ended = True
         else:
             self._encoding = response.headers.get("content-encoding", "")
@@ -59,10 +62,11 @@ class _Recording:
 
     def may_have_been_used(self) -> bool:
         """A client retries after a broken response, but may have acted on any part of a stream."""
-        return self.has_ended or self.status >= 300 or (bool(self.received) and _asks_for_stream(self.request.content))
+        return self.has_ended or self.status >= 300 or (any(self.chunks) and _asks_for_stream(self.request.content))
 
     def exchange(self) -> RecordedExchange:
-        body = self._httpx.Response(200, headers={"content-encoding": self._encoding}, content=bytes(self.received)).content
+        # httpx takes `deflate` for one of two formats, depending on the first chunk. So it must get the client's chunks again.
+        body = self._httpx.Response(200, headers={"content-encoding": self._encoding}, content=iter(self.chunks.copy())).read()
         url = str(self.request.url.copy_with(query=None))
         return RecordedExchange(url, self.request.extensions[_SENT_AT], self.request.content, body)
 
@@ -91,7 +95,7 @@ def _recording_stream(httpx: Any) -> Any:
         def __iter__(self) -> Iterator[bytes]:
             self._is_reading = True
             for chunk in self._stream:
-                self._recording.received += chunk
+                self._recording.chunks.append(bytes(chunk))
                 self._is_reading = False
                 yield chunk
                 self._is_reading = True
@@ -100,7 +104,7 @@ def _recording_stream(httpx: Any) -> Any:
         async def __aiter__(self) -> AsyncIterator[bytes]:
             self._is_reading = True
             async for chunk in self._stream:
-                self._recording.received += chunk
+                self._recording.chunks.append(bytes(chunk))
                 self._is_reading = False
                 yield chunk
                 self._is_reading = True
@@ -221,6 +225,9 @@ class Recorder:
         if recording.status >= 300:
             # The client takes its answer from the target, perhaps with a GET request that is not recorded.
             raise RequestFailed(f"{exchange.url} redirects, so use the final address as the base URL", recording.status)
+        if not is_answer_type(recording.content_type, is_stream=_asks_for_stream(exchange.request)):
+            shown = ascii(recording.content_type[:_MAX_SHOWN_CHARACTERS])
+            raise Rejected(f"the response's Content-Type is {shown}, so a client may not read it as JSON in UTF-8")
         if recording.verified != exchange:
             downloader = self._downloader(exchange.url, recording)
             downloader.may_wait = may_wait

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ._additions import Fields, continuation_fields, find_offer, level_fields, needs_seed, read_object, seed_fields, with_fields
+from ._content_type import names_other_charset
 
 _GENERATION_ROUTE = re.compile(r"/(chat/completions|completions|responses)$")
 _BODY_HEADERS = ("content-length", "transfer-encoding")
@@ -28,8 +29,9 @@ class _Listing:
     fields: Fields = field(default_factory=dict)
     attempts_left: int = _MAX_LISTING_ATTEMPTS
 
-    def store(self, status: int, body: bytearray) -> None:
-        if status == 200:
+    def store(self, response: Any, body: bytearray) -> None:
+        status = response.status_code
+        if status == 200 and not names_other_charset(response.headers.get_list("content-type")):
             self.fields = read_object(bytes(body))
         if status < 500 and status not in _TRANSIENT:
             self.attempts_left = 0
@@ -151,7 +153,7 @@ def _read_listing(listing: _Listing, send: Callable[..., Any], request: Any, opt
             body += chunk
             if len(body) > _MAX_LISTING_BYTES:
                 break
-        listing.store(response.status_code, body)
+        listing.store(response, body)
 
 
 async def _read_listing_async(listing: _Listing, send: Callable[..., Any], request: Any, options: dict[str, Any]) -> None:
@@ -162,4 +164,4 @@ async def _read_listing_async(listing: _Listing, send: Callable[..., Any], reque
                 body += chunk
                 if len(body) > _MAX_LISTING_BYTES:
                     break
-            listing.store(response.status_code, body)
+            listing.store(response, body)
