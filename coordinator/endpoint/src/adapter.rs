@@ -1,61 +1,48 @@
 //! Converts what [`ResponseBuilder`](crate::response::ResponseBuilder) builds to the API that the
 //! client called.
 
-use crate::responses::ResponseStore;
 use axum::response::sse::Event;
 use obelysk_response::received::event_data;
-use obelysk_response::reply::ResponseWriter;
+use obelysk_response::reply::{ApiWriter, ResponseStore};
 use serde_json::Value;
 
-/// Converts one response.
-pub enum Adapter {
-    /// A chat or text completion passes unchanged.
-    Unchanged,
-    /// A response of the Responses API is translated, and stored for the API key with the id `key`.
-    Responses {
-        writer: Box<ResponseWriter>,
-        store: ResponseStore,
-        key: String,
-    },
-}
-
-/// Copies the number of cached tokens into `obelysk`. The Responses API has a field for it in
-/// `usage`, but the verifiers of release 0.2.0 reject any value there but 0.
-fn with_cached_tokens(mut response: Value) -> Value {
-    if let Some(count) = response.pointer("/usage/prompt_tokens_details/cached_tokens") {
-        response["obelysk"]["cached_tokens"] = count.clone();
-    }
-    response
+/// Converts one response, and stores what later requests may refer to.
+pub struct Adapter {
+    pub writer: ApiWriter,
+    pub store: ResponseStore,
+    /// The id of the request's API key.
+    pub key: String,
 }
 
 impl Adapter {
-    /// Converts a non-streaming response.
-    pub fn response(mut self, response: Value) -> Value {
-        let Self::Responses { writer, store, key } = &mut self else {
-            return response;
-        };
-        let response = writer.response(&with_cached_tokens(response));
-        store.save(key, writer);
-        response
+    /// Converts a non-streaming response to its body.
+    pub fn body(mut self, response: &Value) -> String {
+        let body = self.writer.body(response);
+        self.store_items();
+        body
     }
 
     /// Converts the next chunk of a stream to events.
-    pub fn events(&mut self, chunk: Value) -> Vec<Event> {
-        let Self::Responses { writer, store, key } = self else {
-            return vec![Event::default().data(event_data(&chunk))];
+    pub fn events(&mut self, chunk: &Value) -> Vec<Event> {
+        let events = self.writer.events(chunk);
+        self.store_items();
+        let to_sse = |event: &Value| match event["type"].as_str() {
+            Some(name) => Event::default().event(name).data(event_data(event)),
+            None => Event::default().data(event_data(event)),
         };
-        let named = |event: &Value| {
-            Event::default()
-                .event(event["type"].as_str().unwrap_or_default())
-                .data(event_data(event))
-        };
-        let events = writer.events(&with_cached_tokens(chunk));
-        store.save(key, writer);
-        events.iter().map(named).collect()
+        events.iter().map(to_sse).collect()
     }
 
     /// Returns the event that ends a complete stream, if the API has one.
     pub fn last_event(&self) -> Option<Event> {
-        matches!(self, Self::Unchanged).then(|| Event::default().data("[DONE]"))
+        (self.writer.ends_with_done()).then(|| Event::default().data("[DONE]"))
+    }
+
+    fn store_items(&mut self) {
+        let items = self.writer.take_stored_items();
+        if !items.is_empty() {
+            // The ids are random, so no earlier response has one of them.
+            self.store.save(&self.key, items);
+        }
     }
 }

@@ -21,6 +21,9 @@ use std::time::{Duration, Instant, SystemTime};
 /// still accepted.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The header in which Anthropic's clients send their key.
+const API_KEY: &str = "x-api-key";
+
 /// The client of a request, identified by its API key if the server has keys.
 #[derive(Clone, Debug)]
 pub struct Caller(Option<Arc<KeyEntry>>);
@@ -114,8 +117,8 @@ impl Authenticator {
         Ok(cache)
     }
 
-    /// Identifies the client from the `Authorization` header. `rate_limited` is set for inference
-    /// requests; fetching proofs does not count against the limit.
+    /// Identifies the client from its API key. `rate_limited` is set for inference requests;
+    /// fetching proofs does not count against the limit.
     fn authenticate(&self, headers: &HeaderMap, rate_limited: bool) -> Result<Caller, ApiError> {
         let unauthorised = |text: &str| {
             Err(ApiError::new(
@@ -128,18 +131,16 @@ impl Authenticator {
         if !cache.auth_required {
             return Ok(Caller(None));
         }
-        let token = bearer(headers);
-        let Some(token) = token else {
+        // Anthropic's clients may send both headers, of which only one has a key of this server.
+        let api_key = headers.get(API_KEY).and_then(|key| key.to_str().ok());
+        let tokens = [bearer(headers), api_key];
+        if tokens == [None, None] {
             return unauthorised(
                 "No key was given: send the header `Authorization: Bearer obk-…`.",
             );
-        };
-        let Some(key) = cache
-            .keys
-            .get(&hash(token))
-            .filter(|key| key.is_active())
-            .cloned()
-        else {
+        }
+        let active_key = |token| cache.keys.get(&hash(token)).filter(|key| key.is_active());
+        let Some(key) = tokens.into_iter().flatten().find_map(active_key).cloned() else {
             return unauthorised(
                 "Incorrect API key provided: it is unknown here, revoked, or has expired.",
             );
@@ -295,14 +296,16 @@ fn with_cors_headers(mut response: Response, origin: Option<HeaderValue>) -> Res
             ACCESS_CONTROL_ALLOW_METHODS,
             HeaderValue::from_static("GET, POST, OPTIONS"),
         );
-        // The headers that OpenAI's client sends from a browser.
+        // The headers that the clients of OpenAI and Anthropic send from a browser.
         headers.insert(
             ACCESS_CONTROL_ALLOW_HEADERS,
             HeaderValue::from_static(
                 "authorization, content-type, openai-organization, openai-project, \
                  x-stainless-arch, x-stainless-lang, x-stainless-os, x-stainless-package-version, \
                  x-stainless-retry-count, x-stainless-runtime, x-stainless-runtime-version, \
-                 x-stainless-timeout, x-stainless-helper-method",
+                 x-stainless-timeout, x-stainless-helper-method, x-stainless-helper, \
+                 x-api-key, anthropic-version, anthropic-beta, \
+                 anthropic-dangerous-direct-browser-access",
             ),
         );
         headers.insert(

@@ -47,6 +47,8 @@ pub enum Chunk {
     End {
         /// The finish reason.
         finish: &'static str,
+        /// The stop sequence that ended it, if its response names that.
+        stop_sequence: Option<String>,
         /// Trailing tokens that produced no text.
         ids: Vec<u32>,
         /// Total number of completion tokens.
@@ -150,6 +152,7 @@ pub fn start_generation(
             max_tokens: request.max_tokens,
             cached_tokens: 0,
             decoder: ReplyDecoder::new(&prompt.format, &prompt.ids, &request.stops)
+                .for_request(request)
                 .for_choice(answer_index, request.sampling_of(answer_index)),
             is_streamed: request.stream,
         };
@@ -276,6 +279,7 @@ impl Generation {
         };
         let chunk = outcome.map_or_else(Chunk::Failed, |(ids, logprobs)| Chunk::End {
             finish,
+            stop_sequence: (self.decoder.stop_sequence()).filter(|_| finish == Finish::Stop.name()),
             ids,
             tokens,
             reasoning_tokens: self.decoder.reasoning_tokens(),

@@ -116,6 +116,8 @@ impl IntoResponse for ApiError {
                 .headers_mut()
                 .insert(SHOULD_RETRY, HeaderValue::from_static("false"));
         }
+        // With this, a route of another API can restate the error.
+        response.extensions_mut().insert(self);
         response
     }
 }
@@ -123,7 +125,12 @@ impl IntoResponse for ApiError {
 /// Builds a JSON response.
 #[must_use]
 pub fn json_response(value: &Value) -> Response<Body> {
-    let mut response = Response::new(Body::from(value.to_string()));
+    json_text_response(value.to_string())
+}
+
+/// Builds a response from a text of JSON.
+pub(crate) fn json_text_response(text: String) -> Response<Body> {
+    let mut response = Response::new(Body::from(text));
     response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));

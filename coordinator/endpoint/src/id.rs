@@ -1,6 +1,8 @@
 //! Provides unguessable proof ids, random bytes and strict hexadecimal decoding.
 
-pub use obelysk_response::reply::{CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX};
+pub use obelysk_response::reply::{
+    CHAT_PREFIX, COMPLETION_PREFIX, MESSAGE_PREFIX, RESPONSE_PREFIX,
+};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use std::fmt;
 use std::str::FromStr;
@@ -74,9 +76,15 @@ impl ProofId {
     /// dot and another answer's index follow.
     pub(crate) fn from_any_id(text: &str) -> Option<Self> {
         let (id, index) = text.split_once('.').unwrap_or((text, "0"));
-        let digits = [PREFIX, CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX]
-            .iter()
-            .find_map(|prefix| id.strip_prefix(prefix))?;
+        let digits = [
+            PREFIX,
+            CHAT_PREFIX,
+            COMPLETION_PREFIX,
+            RESPONSE_PREFIX,
+            MESSAGE_PREFIX,
+        ]
+        .iter()
+        .find_map(|prefix| id.strip_prefix(prefix))?;
         Some(Self(parse_hex(digits)?).nth(index.parse().ok()?))
     }
 }
@@ -106,7 +114,7 @@ mod tests {
     fn a_response_id_names_its_proofs() {
         let digits = "ff".repeat(16);
         let find = |id: String| ProofId::from_any_id(&id);
-        for prefix in ["prf_", "chatcmpl-", "cmpl-", "resp_"] {
+        for prefix in ["prf_", "chatcmpl-", "cmpl-", "resp_", "msg_"] {
             assert_eq!(find(format!("{prefix}{digits}")), Some(ProofId([0xff; 16])));
         }
         assert_eq!(find(format!("cmpl-{digits}.1")), Some(ProofId([0; 16])));

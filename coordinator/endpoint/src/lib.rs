@@ -29,7 +29,6 @@ pub mod proofs;
 mod rebuild;
 pub mod receipt;
 mod response;
-mod responses;
 mod routes;
 mod sampling_json;
 mod scope;

@@ -227,7 +227,12 @@ impl ResponseBuilder {
                     json!({ "index": index, "text": text, "logprobs": logprobs, "finish_reason": finish })
                 }
             };
-            self.with_ids(index, choice, ids, true)
+            self.with_ids(
+                index,
+                with_stop(choice, reply.stop_sequence.as_deref()),
+                ids,
+                true,
+            )
         };
         let object = if self.kind == Kind::Chat {
             "chat.completion"
@@ -322,9 +327,13 @@ impl ResponseBuilder {
             }
         };
         self.call_counts[index] += reply.calls.len();
-        let logprobs = match event {
-            Chunk::End { logprobs, .. } => logprobs,
-            _ => &Value::Null,
+        let (logprobs, stop_sequence) = match event {
+            Chunk::End {
+                logprobs,
+                stop_sequence,
+                ..
+            } => (logprobs, stop_sequence.as_deref()),
+            _ => (&Value::Null, None),
         };
         let choice = match self.kind {
             Kind::Chat => {
@@ -339,6 +348,7 @@ impl ResponseBuilder {
                 json!({ "index": index, "text": reply.content, "logprobs": logprobs, "finish_reason": finish })
             }
         };
+        let choice = with_stop(choice, stop_sequence);
         let mut chunk = self.chunk(vec![self.with_ids(index, choice, ids, false)]);
         if finish.is_some() {
             chunk.insert("obelysk".to_owned(), self.proofs.clone());
@@ -353,4 +363,12 @@ impl ResponseBuilder {
         self.add_totals(&mut chunk);
         self.include_usage.then_some(Value::Object(chunk))
     }
+}
+
+/// Adds the stop sequence that ended a choice, in the field that vLLM uses.
+fn with_stop(mut choice: Value, stop_sequence: Option<&str>) -> Value {
+    if let Some(text) = stop_sequence {
+        choice["stop_reason"] = json!(text);
+    }
+    choice
 }

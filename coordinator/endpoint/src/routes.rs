@@ -12,12 +12,14 @@ use axum::body::Body;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Extension, Path, Query, Request, State};
 use axum::http::header::{
-    ACCEPT_RANGES, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_NONE_MATCH, RANGE,
+    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, HeaderValue,
+    IF_NONE_MATCH, RANGE,
 };
 use axum::http::{HeaderMap, Response, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
+use obelysk_response::reply::error_body;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -55,6 +57,8 @@ pub fn router(service: Arc<Service>) -> Router {
         .route("/v1/chat/completions", post(chat))
         .route("/v1/completions", post(completions))
         .route("/v1/responses", post(responses))
+        .route("/v1/messages", post(messages))
+        .route("/v1/messages/count_tokens", post(count_tokens))
         .route("/v1/embeddings", post(embeddings))
         .route("/classify", post(classify))
         .route("/rerank", post(rerank))
@@ -74,7 +78,20 @@ pub fn router(service: Arc<Service>) -> Router {
     public_routes
         .merge(authenticated_routes)
         .with_state(service)
+        .layer(from_fn(with_errors_of_api))
         .layer(from_fn(with_request_id))
+}
+
+/// Gives an error the form that the clients of the request's route read.
+async fn with_errors_of_api(request: Request, next: Next) -> Response<Body> {
+    let api = Api::of_route(request.uri().path()).filter(|api| api.is_translated());
+    let mut response = next.run(request).await;
+    if let Some((api, error)) = api.zip(response.extensions_mut().remove::<ApiError>()) {
+        let body = error_body(api, error.status.as_u16(), &error.json());
+        response.headers_mut().remove(CONTENT_LENGTH);
+        *response.body_mut() = Body::from(body.to_string());
+    }
+    response
 }
 
 /// Logs each request and adds an `x-request-id` header, so that a response can be matched with the
@@ -96,7 +113,8 @@ async fn not_found() -> ApiError {
     ApiError::new(
         StatusCode::NOT_FOUND,
         "unknown_url",
-        "unknown route: the base URL ends with /v1, and docs/reference/http-api.md lists the routes",
+        "unknown route: the base URL ends with /v1 for OpenAI's clients but not for Anthropic's, and \
+         docs/reference/http-api.md lists the routes",
     )
 }
 
@@ -176,7 +194,24 @@ async fn responses(
     Extension(caller): CallerExtension,
     body: Body,
 ) -> HandlerResult {
-    service.handle_responses(&caller, body).await
+    service.handle_request(&caller, Api::Responses, body).await
+}
+
+async fn messages(
+    State(service): ServiceState,
+    Extension(caller): CallerExtension,
+    body: Body,
+) -> HandlerResult {
+    service.handle_request(&caller, Api::Messages, body).await
+}
+
+async fn count_tokens(
+    State(service): ServiceState,
+    Extension(caller): CallerExtension,
+    body: Body,
+) -> HandlerResult {
+    let count = service.count_tokens(&caller, body).await?;
+    Ok(json_response(&json!({ "input_tokens": count })))
 }
 
 async fn embeddings(

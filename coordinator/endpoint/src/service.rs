@@ -18,7 +18,6 @@ use crate::log::Kind;
 use crate::model::Model;
 use crate::receipt::{Api, DeliveredAnswer, ReceiptIssuer};
 use crate::response::{FinishedAnswer, ResponseBuilder};
-use crate::responses::ResponseStore;
 use crate::scope::{Requester, Scope};
 use crate::seed::{Derivation, HiddenSampling, SeedSigner};
 use crate::slots::{SlotGuard, Slots};
@@ -32,9 +31,8 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
 use obelysk_response::reply::{
-    Abilities, DefaultSampling, EncodedPrompt, Fields, MAX_BODY_BYTES, Prompt, Request,
-    RequestRules, ResponseWriter, VerifierLevel, is_truncation, max_pair_tokens, read_request,
-    to_chat_request,
+    Abilities, DefaultSampling, EncodedPrompt, MAX_BODY_BYTES, Prompt, Request, RequestRules,
+    ResponseStore, VerifierLevel, is_truncation, max_pair_tokens, read_request, translate,
 };
 use obelysk_text::classifier::Classifier;
 use serde_json::{Value, json};
@@ -144,6 +142,7 @@ impl Service {
         let supports_sampling = self.logit_fraction(model).is_some();
         let mut json = json!({
             "id": model.about.name, "object": "model", "created": self.started_unix_s, "owned_by": "obelysk",
+            "max_model_len": model.longest,
             "obelysk": {
                 "model_id": hex::encode(model.id), "kind": kind, "max_tokens": model.longest,
                 "upstream": model.upstream_name(), "log_key": self.recorder.log.signer().key().to_string(),
@@ -266,6 +265,10 @@ impl Service {
         if self.should_prove(request) {
             self.check_proof_queue(answers)?;
         }
+        self.acquire_slots(caller, slots)
+    }
+
+    fn acquire_slots(&self, caller: &Caller, slots: usize) -> Result<SlotGuard, ApiError> {
         let busy = || {
             ApiError::too_many_requests(
                 "server_busy",
@@ -298,7 +301,58 @@ impl Service {
         }
     }
 
-    /// Handles a chat or completion request, or one to an encoder.
+    /// Parses a request, whose body is translated if its API is, and finds its model.
+    fn read(
+        &self,
+        caller: &Caller,
+        api: Api,
+        body: &[u8],
+    ) -> Result<(Request, Arc<Model>), ApiError> {
+        let abilities = |name: &str| {
+            // An unknown model is refused below, and must not be blamed on another parameter.
+            let model = self.model(name, caller);
+            model.map_or(Abilities::ALL, |model| self.abilities(model))
+        };
+        let mut rules = self.request_rules;
+        // No release answered a request of these APIs that it could not obey.
+        rules.strict_parameters |= api.is_translated();
+        let seed = random().ok_or_else(|| ApiError::internal("the system has no randomness"))?;
+        rules.random_seed = u64::from_le_bytes(seed);
+        let request = match api.encoder_task() {
+            Some(task) => task.read(body, rules)?,
+            None => read_request(api.kind(), body, rules, abilities)?,
+        };
+        let model = self.model(&request.model, caller)?.clone();
+        model.check_task(api.encoder_task(), self.classifiers.get(&model.about.name))?;
+        Ok((request, model))
+    }
+
+    /// Returns the number of tokens in the prompt of a request to the Messages API, even if they
+    /// are too many for the model.
+    ///
+    /// # Errors
+    /// The request is invalid.
+    pub async fn count_tokens(&self, caller: &Caller, body: Body) -> Result<usize, ApiError> {
+        let (body, _) = translate(Api::Messages, &read_body(body).await?, &|_| None)?;
+        let (request, model) = self.read(caller, Api::Messages, &body)?;
+        // This limits the prompts that are tokenised at once.
+        let _slot = self.acquire_slots(caller, 1)?;
+        let count = move || -> Result<usize, ApiError> {
+            let template = model.about.template.clone();
+            let template = template.map(|template| template.at_time(unix_now()));
+            let count = |(prompt, _): &(Prompt, Value)| {
+                let template = template.as_ref().map(AsRef::as_ref);
+                let encoded = prompt.encode(&model.about.tokenizer, template, request.dialect)?;
+                Ok(encoded.ids.len())
+            };
+            request.prompts.iter().map(count).sum()
+        };
+        tokio::task::spawn_blocking(count)
+            .await
+            .map_err(ApiError::internal)?
+    }
+
+    /// Handles an inference request.
     ///
     /// # Errors
     /// [`ApiError`], if the request fails before the response starts.
@@ -308,72 +362,21 @@ impl Service {
         api: Api,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
-        let sent = read_body(body).await?;
-        self.answer(caller, api, &sent, &sent, Adapter::Unchanged)
-            .await
-    }
-
-    /// Handles a request to the Responses API, as a chat request.
-    ///
-    /// # Errors
-    /// [`ApiError`], if the request fails before the response starts.
-    pub async fn handle_responses(
-        &self,
-        caller: &Caller,
-        body: Body,
-    ) -> Result<Response<Body>, ApiError> {
-        let sent = read_body(body).await?;
-        let mut fields = Fields::read(&sent)?;
-        let context = to_chat_request(&mut fields, &|id| self.responses.get(caller.id(), id))?;
-        let adapter = Adapter::Responses {
-            writer: Box::new(ResponseWriter::new(context)),
-            store: self.responses.clone(),
-            key: caller.id().to_owned(),
-        };
-        let response = self
-            .answer(caller, Api::Responses, &sent, &fields.into_body(), adapter)
-            .await;
-        response.map_err(|mut error| {
-            match error.param.as_deref() {
-                Some("messages") => error.param = Some("input".to_owned()),
-                Some("response_format") => error.param = Some("text.format".to_owned()),
-                _ => {}
-            }
-            error
-        })
-    }
-
-    /// Answers the request `body`, which the client sent as `sent`.
-    async fn answer(
-        &self,
-        caller: &Caller,
-        api: Api,
-        sent: &[u8],
-        body: &[u8],
-        adapter: Adapter,
-    ) -> Result<Response<Body>, ApiError> {
         let kind = api.kind();
-        let abilities = |name: &str| {
-            // An unknown model is refused below, and must not be blamed on another parameter.
-            let model = self.model(name, caller);
-            model.map_or(Abilities::ALL, |model| self.abilities(model))
+        let sent = read_body(body).await?;
+        let (body, translation) = translate(api, &sent, &|id| self.responses.get(caller.id(), id))?;
+        let (mut request, model) = self.read(caller, api, &body)?;
+        let parse = |body: &[u8]| serde_json::from_slice::<Value>(body).map_err(ApiError::internal);
+        let sent = parse(&sent)?;
+        let scope = match api {
+            // This API names the end user in another field.
+            Api::Messages => Scope::of_request(caller.id(), &parse(&body)?),
+            _ => Scope::of_request(caller.id(), &sent),
         };
-        let mut rules = self.request_rules;
-        // No release answered a request of the Responses API that it could not obey.
-        rules.strict_parameters |= api == Api::Responses;
-        let seed = random().ok_or_else(|| ApiError::internal("the system has no randomness"))?;
-        rules.random_seed = u64::from_le_bytes(seed);
-        let mut request = match api.encoder_task() {
-            Some(task) => task.read(body, rules)?,
-            None => read_request(kind, body, rules, abilities)?,
-        };
-        let model = self.model(&request.model, caller)?.clone();
-        model.check_task(api.encoder_task(), self.classifiers.get(&model.about.name))?;
-        let sent: Value = serde_json::from_slice(sent).map_err(ApiError::internal)?;
         if request.prove == Some(true) && !self.should_prove(&request) {
             request.ignored.push("prove".to_owned());
         }
-        let options = self.answer_options(&model, &request, Scope::of_request(caller.id(), &sent));
+        let options = self.answer_options(&model, &request, scope);
         let slot = self.reserve_slots(caller, &request)?;
         let request = crate::structured::select_grammar(request).await?;
         let request = limit_truncation(&model, request, &sent).await?;
@@ -392,6 +395,11 @@ impl Service {
                 .await
         } else {
             request.derivations = self.derive_seeds(&model, &request, &prompts).await?;
+            let adapter = Adapter {
+                writer: translation.writer(),
+                store: self.responses.clone(),
+                key: caller.id().to_owned(),
+            };
             self.handle_completions(&model, &options, &request, prompts, slot, adapter, issuer)
                 .await
         }
@@ -439,7 +447,7 @@ impl Service {
             ))
         } else {
             let response = collect_response(builder, issuer, chunks, proofs.len()).await?;
-            error::json_response(&adapter.response(response))
+            error::json_text_response(adapter.body(&response))
         };
         add_proof_id_header(&mut response, &proofs);
         Ok(response)
@@ -638,10 +646,12 @@ async fn collect_response(
             }
             Chunk::End {
                 finish,
+                stop_sequence,
                 ids,
                 logprobs,
                 ..
             } => {
+                choices[i].reply.stop_sequence = stop_sequence;
                 choices[i].logprobs = logprobs;
                 choices[i].ids.extend(ids);
                 choices[i].finish = finish;
@@ -677,7 +687,7 @@ impl ResponseStream {
         let ready = builder
             .opening_chunks()
             .into_iter()
-            .flat_map(|chunk| adapter.events(chunk))
+            .flat_map(|chunk| adapter.events(&chunk))
             .collect();
         Self {
             builder,
@@ -714,7 +724,7 @@ impl ResponseStream {
                 self.builder.set_receipt(self.issuer.sign(&self.builder));
             }
             self.ready_events
-                .extend(self.adapter.events(self.builder.stream_chunk(i, &chunk)));
+                .extend(self.adapter.events(&self.builder.stream_chunk(i, &chunk)));
             match chunk {
                 Chunk::Text { .. } => {}
                 // Clients raise the error and stop reading.
@@ -724,7 +734,7 @@ impl ResponseStream {
                     self.remaining_answers -= 1;
                     if self.remaining_answers == 0 {
                         if let Some(usage) = self.builder.usage_chunk() {
-                            self.ready_events.extend(self.adapter.events(usage));
+                            self.ready_events.extend(self.adapter.events(&usage));
                         }
                         self.ready_events.extend(self.adapter.last_event());
                     }

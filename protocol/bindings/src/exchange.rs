@@ -6,7 +6,7 @@ use crate::{checkpoints, respond, slice_from_raw};
 use obelysk_protocol::verifier::Tolerance;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_response::known::ExpectedModel;
-use obelysk_response::receipt::verify_receipt;
+use obelysk_response::receipt::{Api, verify_receipt_after};
 use obelysk_response::verify::{
     DefaultSampling, Evidence, Exchange, Mismatch, ResponseError, ResponseOptions,
 };
@@ -39,8 +39,12 @@ struct ReceiptCall {
     options: Map<String, Value>,
 }
 
+/// The option with what the verdicts on earlier responses have under the same name.
+const STORED_ITEMS: &str = "stored_items";
 /// The options that apply without a proof.
-const RECEIPT_OPTIONS: [&str; 6] = [
+const RECEIPT_OPTIONS: [&str; 8] = [
+    "api",
+    STORED_ITEMS,
     "log_key",
     "sent_at",
     "raw",
@@ -57,6 +61,9 @@ const RECEIPT_OPTIONS: [&str; 6] = [
 ///
 /// The result has `verified`, the `reason` for a rejection, an `unusable` or `unavailable` message,
 /// or `not_proved`. If it has `downloads`, add them to the files and call again.
+///
+/// The option `api` names the request's API. The option `stored_items` takes what the verdicts on
+/// earlier responses have under that name, and resolves the request's references to those.
 ///
 /// Only a call with a list of `checkpoints` downloads continued proofs. Each has a trusted `id`, and
 /// its `data` in hexadecimal. The result then lists the new ones, which the next call needs too. An
@@ -146,11 +153,12 @@ fn check_receipt(call: &[u8], request: &[u8], response: &[u8]) -> Result<Value, 
     }
     let model = call.model_id.map(|id| id.parse::<ExpectedModel>());
     let model = model.transpose().map_err(unusable)?;
-    let verified = verify_receipt(
+    let verified = verify_receipt_after(
         request,
         response,
         model.as_ref(),
         &read_options(&call.options)?,
+        &|id| stored_items(&call.options, id),
     )?;
     Ok(json!({ "verified": verified }))
 }
@@ -177,7 +185,9 @@ fn verify(
         .filter(|_| model.has_several_ids());
     let registered_id = registration.and_then(|bytes| Some(Registered::read(bytes).ok()?.id()));
     let options = read_options(&call.options)?;
-    let exchange = Exchange::read_for(request, response, &model, registered_id, options)?;
+    let lookup = |id: &str| stored_items(&call.options, id);
+    let exchange =
+        Exchange::read_after(request, response, &model, registered_id, options, &lookup)?;
     let evidence = Evidence { files, proofs };
     if call.checkpoints.is_none() && evidence.proofs.is_empty() {
         return Ok(json!(exchange.verify(&evidence)?));
@@ -222,6 +232,17 @@ fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseE
                 let expected = DefaultSampling::from_json(value).map_err(unusable)?;
                 options.default_sampling = Some(expected);
             }
+            "api" => {
+                let kind = "`chat`, `completions`, `responses` or `messages`";
+                let api = value.as_str().and_then(|_| Api::deserialize(value).ok());
+                options.api = Some(api.ok_or_else(|| invalid(kind))?);
+            }
+            STORED_ITEMS => {
+                let items = value.as_object();
+                if !items.is_some_and(|items| items.values().all(Value::is_string)) {
+                    return Err(unusable(format!("{name} must be an object of texts")));
+                }
+            }
             "raw" => options.raw = flag()?,
             "unfinished" => options.unfinished = flag()?,
             "weights_checked" => {
@@ -233,6 +254,10 @@ fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseE
     }
     options.warnings = WarningPolicy::parse(strict, &allow).map_err(unusable)?;
     Ok(options)
+}
+
+fn stored_items(options: &Map<String, Value>, id: &str) -> Option<String> {
+    Some(options.get(STORED_ITEMS)?[id].as_str()?.to_owned())
 }
 
 fn unusable(error: impl ToString) -> ResponseError {

@@ -4,6 +4,8 @@
 //! string. Other parsers keep the object, so a server could show text to the verifier alone.
 
 use serde::de::Error as _;
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
 
 const MARKER_PREFIX: &str = "$serde_json::private::";
 
@@ -36,6 +38,23 @@ pub fn check_keys(mut bytes: &[u8]) -> serde_json::Result<()> {
 pub(crate) fn parse(bytes: &[u8]) -> serde_json::Result<serde_json::Value> {
     check_keys(bytes)?;
     serde_json::from_slice(bytes)
+}
+
+/// Returns the text of each member of an object. Any other text has none.
+pub(crate) fn members(object: &str) -> BTreeMap<String, &RawValue> {
+    serde_json::from_str(object).unwrap_or_default()
+}
+
+/// Returns the text of one member of an object.
+pub(crate) fn member<'a>(object: &'a str, name: &str) -> Option<&'a str> {
+    members(object).remove(name).map(RawValue::get)
+}
+
+/// Returns the text of each item in the list that is a member of an object.
+pub(crate) fn member_items<'a>(object: &'a str, name: &str) -> Vec<&'a str> {
+    let items = member(object, name).and_then(|list| serde_json::from_str(list).ok());
+    let items: Vec<&RawValue> = items.unwrap_or_default();
+    items.into_iter().map(RawValue::get).collect()
 }
 
 #[cfg(test)]

@@ -262,6 +262,7 @@ fn replay(
     let logged_end = End::of(&line.finish);
     let decoder = || {
         ReplyDecoder::new(&encoded.format, prompt, &request.stops)
+            .for_request(request)
             .for_choice(index, entry.decoding.sampling())
     };
     let reply = if [CANCELLED, FAILED].contains(&line.finish.as_str()) {

@@ -5,7 +5,7 @@
 use super::error::{InvalidRequest, RequestsError};
 use super::seeds::SeedStatus;
 use super::texts::AuditedModel;
-use crate::log::{Body, Kind, Line};
+use crate::log::{Body, Line};
 use crate::receipt::ClientReceipts;
 use crate::seed::{Derivation, Nonce, SeedKey, SeedSource};
 use crate::service::MODEL_ID_PREFIX;
@@ -13,8 +13,9 @@ use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_response::reply::{
-    Abilities, Dialect, EncodedPrompt, Fields, OLDEST_VERIFIER, Prompt, Request, RequestError,
-    RequestRules, VerifierLevel, read_request, to_chat_request,
+    Abilities, Api, Dialect, EncodedPrompt, OLDEST_VERIFIER, Prompt, Request, RequestError,
+    RequestRules, VerifierLevel, has_one_reading, is_only_for_messages, read_request,
+    translate_saved,
 };
 use obelysk_response::schema::Constraint;
 use obelysk_response::warnings::{WarningCode, Warnings};
@@ -575,20 +576,18 @@ fn parse_request(text: &[u8], body: &Value) -> Result<Option<RecordedRequest>, I
     if body["seed"].is_null() && body["seed_nonce"].is_null() {
         return Ok(None);
     }
-    let kind = if body["messages"].is_null() && body["input"].is_null() {
-        Kind::Completion
-    } else {
-        Kind::Chat
+    let api = match ["messages", "input"].map(|name| !body[name].is_null()) {
+        [true, _] if is_only_for_messages(text) => Api::Messages,
+        [true, _] => Api::Chat,
+        [false, true] => Api::Responses,
+        [false, false] => Api::Completions,
     };
+    let kind = api.kind();
     let refused = |error: RequestError| InvalidRequest::Refused(error.message);
-    let mut text = text.to_vec();
-    if body["messages"].is_null() && kind == Kind::Chat {
-        // A lenient reading would drop the constraints that only some levels obey.
-        let fields = Fields::read(&text).or_else(|_| Fields::read_leniently(&text, false));
-        let mut fields = fields.map_err(refused)?;
-        to_chat_request(&mut fields, &|_| None).map_err(refused)?;
-        text = fields.into_body();
-    }
+    // A saved request does not name its route, and may suit both APIs that have `messages`.
+    let as_message = (api == Api::Chat && has_one_reading(text))
+        .then(|| translate_saved(Api::Messages, text).ok());
+    let text = translate_saved(api, text).map_err(refused)?;
     let read = |level: VerifierLevel, abilities: Abilities| {
         let rules = RequestRules {
             level,
@@ -612,6 +611,9 @@ fn parse_request(text: &[u8], body: &Value) -> Result<Option<RecordedRequest>, I
     let others = [Abilities::ALL, without_new_options, without_options]
         .into_iter()
         .filter_map(|abilities| read(VerifierLevel::NEWEST, abilities).ok());
+    let read_message =
+        |text: Vec<u8>| read_request(kind, &text, RequestRules::default(), |_| Abilities::ALL).ok();
+    let others = others.chain(as_message.flatten().and_then(read_message));
     let differs = |other: &Request| {
         other.decoding != request.decoding
             || other.has_strict_tools != request.has_strict_tools

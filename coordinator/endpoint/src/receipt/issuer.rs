@@ -59,7 +59,14 @@ impl ReceiptIssuer {
         };
         let end = match chunk {
             Chunk::Text { reply, .. } => return open.reply.append(reply),
-            Chunk::End { finish, .. } => End::of(finish),
+            Chunk::End {
+                finish,
+                stop_sequence,
+                ..
+            } => {
+                open.reply.stop_sequence.clone_from(stop_sequence);
+                End::of(finish)
+            }
             Chunk::Failed(_) => End::Error,
         };
         let id = open.id;

@@ -3,7 +3,8 @@
 
 use super::Api;
 use super::statement::digest;
-use crate::reply::{EncoderAnswer, Reply};
+use crate::reply::anthropic::arguments::{to_input, tokens};
+use crate::reply::{EncoderAnswer, Reply, ToolCall};
 use data_encoding::BASE64;
 use obelysk_protocol::transcript::Digest;
 use serde::Serialize;
@@ -53,6 +54,8 @@ pub struct DeliveredAnswer {
     /// The text outside reasoning and tool calls, or an embedding or scores in base64.
     text: String,
     calls: Vec<Call>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stop_sequence: Option<String>,
     /// The way it ends.
     pub end: End,
 }
@@ -60,22 +63,34 @@ pub struct DeliveredAnswer {
 impl DeliveredAnswer {
     /// Returns what a client receives of a reply, whose content includes any echoed prompt.
     pub fn of_reply(api: Api, reply: Reply, end: End) -> Self {
-        let mut answer = Self {
-            reasoning: reply.reasoning,
-            text: reply.content,
-            end,
-            ..Self::default()
+        // The Responses API sends a call that is not streamed only with the end of the answer.
+        let is_sent =
+            |call: &ToolCall| api != Api::Responses || end != End::Error || call.id.is_some();
+        let as_received = |call: ToolCall| Call {
+            id: call.id,
+            name: call.name,
+            arguments: match api {
+                // A client parses the input, and may print it differently.
+                Api::Messages => tokens(&to_input(&call.arguments)).concat(),
+                _ => call.arguments,
+            },
         };
-        // The Responses API sends calls only with the end of the answer.
-        if api != Api::Responses || end != End::Error {
-            let calls = reply.calls.into_iter();
-            answer.calls.extend(calls.map(|call| Call {
-                id: call.id,
-                name: call.name,
-                arguments: call.arguments,
-            }));
+        Self {
+            reasoning: reply.reasoning,
+            label: String::new(),
+            text: reply.content,
+            calls: reply
+                .calls
+                .into_iter()
+                .filter(is_sent)
+                .map(as_received)
+                .collect(),
+            // That API has no field for it either.
+            stop_sequence: reply
+                .stop_sequence
+                .filter(|_| api != Api::Responses && end == End::Stop),
+            end,
         }
-        answer
     }
 
     /// Returns what a client receives of an embedding.

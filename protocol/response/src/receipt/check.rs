@@ -5,7 +5,7 @@ use super::statement::{FORMAT, digest};
 use super::{Api, End, LogKey, Receipt};
 use crate::received::{Form, Received, VerifiedMessage};
 use crate::reply::{
-    Abilities, Dialect, Fields, Request, RequestError, RequestRules, Terms, to_chat_request,
+    Abilities, Dialect, Request, RequestError, RequestRules, Terms, has_one_reading, translate,
 };
 use crate::verify::MAX_SKEW_SECONDS;
 use crate::warnings::Warnings;
@@ -63,6 +63,9 @@ pub enum ReceiptError {
     /// Answers were withheld or added.
     #[error("it does not have exactly the {0} requested answers")]
     AnswerCount(usize),
+    /// The receipt names another API than the caller, or the request would fit two.
+    #[error("its receipt may be for another API: state the `api` to which the request was sent")]
+    Api,
 }
 
 /// The last party that may have changed a response.
@@ -98,21 +101,23 @@ pub struct SignedResponse {
 
 impl SignedResponse {
     /// Checks the response to the request `text`, whose value is `body`. `lookup` returns the
-    /// [`Self::stored_items`] of earlier ones.
+    /// [`Self::stored_items`] of earlier ones. `api` is the request's, if the caller knows it.
     pub(crate) fn check(
         (text, body): (&[u8], &Value),
         received: &Received,
         key: &LogKey,
         origin: Origin,
+        api: Option<Api>,
         lookup: &dyn Fn(&str) -> Option<String>,
     ) -> Result<Self, ReceiptError> {
         let extension = &received.last()["obelysk"];
         let receipt = Receipt::verify(&extension["receipt"], key)?;
         check_request(&receipt, body, extension)?;
-        let mut items = Vec::new();
-        let body_of_api = translate(receipt.api, text, lookup, &mut items);
+        check_api(receipt.api, api, text)?;
+        // This needs the request's text, because doubles can drift each time that they are parsed.
+        let translated = translate(receipt.api, text, lookup);
         let read_with = |is_ignored: &dyn Fn(&str) -> bool| {
-            let body = body_of_api.as_ref().map_err(Clone::clone)?;
+            let (body, _) = translated.as_ref().map_err(Clone::clone)?;
             read(&receipt, body, is_ignored)
         };
         let request = read_with(&|_| false);
@@ -138,7 +143,7 @@ impl SignedResponse {
             return Err(ReceiptError::AnswerCount(count));
         }
         let mut rewriter = Rewriter::new(&receipt, received, origin);
-        let answers = rewriter.read_answers(request.as_ref().ok(), count)?;
+        let answers = rewriter.read_answers(body, request.as_ref().ok(), count)?;
         let mut warnings = received.warnings.clone();
         warnings.append(&rewriter.comparison.unverified.warnings());
         let unread = Form {
@@ -164,8 +169,8 @@ impl SignedResponse {
                 _ => return Err(ReceiptError::Answer(index)),
             }
         }
-        let has_items = receipt.api == Api::Responses && request.is_ok();
-        let stored_items = has_items.then(|| stored_items(received.last(), items));
+        let translation = translated.ok().filter(|_| request.is_ok());
+        let stored_items = translation.map(|(_, it)| it.stored_items(received.last()));
         Ok(Self {
             receipt,
             request,
@@ -195,13 +200,7 @@ fn check_request(
     extension: &Value,
 ) -> Result<(), ReceiptError> {
     // The server chooses the receipt's API, and must not answer in the form of another.
-    let input = match receipt.api {
-        Api::Chat => "messages",
-        Api::Completions => "prompt",
-        Api::Rerank => "documents",
-        Api::Embeddings | Api::Responses | Api::Classify => "input",
-    };
-    if digest(request) != receipt.request || request[input].is_null() {
+    if digest(request) != receipt.request || request[receipt.api.input_field()].is_null() {
         return Err(ReceiptError::Request);
     }
     let model_id = hex::encode(receipt.model_id);
@@ -220,21 +219,14 @@ fn check_request(
     Ok(())
 }
 
-/// Turns a request of the Responses API into a chat request, and gives its `items`. This needs the
-/// request's text, because doubles can drift each time that they are parsed.
-fn translate(
-    api: Api,
-    body: &[u8],
-    lookup: &dyn Fn(&str) -> Option<String>,
-    items: &mut Vec<Value>,
-) -> Result<Vec<u8>, RequestError> {
-    if api != Api::Responses {
-        return Ok(body.to_vec());
+/// Checks that the API which the server has `signed` is the `stated` one, or else that it cannot
+/// have chosen a prompt with it.
+fn check_api(signed: Api, stated: Option<Api>, request: &[u8]) -> Result<(), ReceiptError> {
+    match stated {
+        Some(stated) if stated != signed => Err(ReceiptError::Api),
+        None if signed == Api::Messages && !has_one_reading(request) => Err(ReceiptError::Api),
+        _ => Ok(()),
     }
-    // The Responses API skips no parameter.
-    let mut fields = Fields::read(body)?;
-    *items = to_chat_request(&mut fields, lookup)?.items;
-    Ok(fields.into_body())
 }
 
 /// Parses a translated request as the server of a receipt does, if it ignores these parameters.
@@ -249,16 +241,4 @@ fn read(
     let (kind, terms) = (receipt.api.kind(), receipt.terms());
     let served = terms.read_as_served(kind, body, Dialect::Current, Abilities::ALL, is_ignored);
     Ok(served?.request)
-}
-
-/// Returns what the server stores of a response to a conversation with these items.
-fn stored_items(response: &Value, mut items: Vec<Value>) -> BTreeMap<String, String> {
-    let id = |owner: &Value| owner["id"].as_str().unwrap_or_default().to_owned();
-    let mut stored = BTreeMap::new();
-    for item in response["output"].as_array().into_iter().flatten() {
-        stored.insert(id(item), json!([item]).to_string());
-        items.push(item.clone());
-    }
-    stored.insert(id(response), json!(items).to_string());
-    stored
 }

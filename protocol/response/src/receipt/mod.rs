@@ -9,9 +9,12 @@ mod rewrite;
 mod saved;
 mod statement;
 
+pub use crate::reply::Api;
 pub use answer::{DeliveredAnswer, End};
 pub(crate) use check::Origin;
 pub use check::{ReceiptError, SignedResponse};
 pub use key::{InvalidLogKey, LogKey, TEXT_SIGNATURE};
+#[doc(hidden)]
+pub use saved::verify_receipt_after;
 pub use saved::{SavedExchange, SignedChoice, VerifiedReceipt, verify_receipt};
-pub use statement::{Api, Receipt, SignedAnswer};
+pub use statement::{Receipt, SignedAnswer};

@@ -6,9 +6,10 @@
 use super::check::Origin;
 use super::{Api, DeliveredAnswer, End, Receipt, ReceiptError};
 use crate::received::{Comparison, Coverage, Joined, Received, VerifiedMessage, delta_text};
+use crate::reply::anthropic::arguments::from_input;
 use crate::reply::{
     CHAT_PREFIX, COMPLETION_PREFIX, EncoderAnswer, EncoderResponse, EncoderTask, Reply, Request,
-    ResponseContext, ToolCall, finish_reason,
+    ToolCall, ToolNames, Translation, finish_reason,
 };
 use data_encoding::BASE64;
 use serde::Deserialize as _;
@@ -45,17 +46,20 @@ impl<'a> Rewriter<'a> {
         }
     }
 
-    /// Returns the answers of a response that should have `count`.
+    /// Returns the answers of a response that should have `count`. `body` is the request as it was
+    /// sent.
     pub fn read_answers(
         &mut self,
+        body: &Value,
         request: Option<&Request>,
         count: usize,
     ) -> Result<Answers, ReceiptError> {
         let api = self.receipt.api;
         if let Some(task) = api.encoder_task() {
             self.read_encoder(task, request.ok_or(ReceiptError::Response)?)
-        } else if api == Api::Responses {
-            self.read_output(&self.received.join_events())
+        } else if api.is_translated() {
+            let joined = self.received.join_events(api);
+            self.read_translated(body, &joined.map_err(|_| ReceiptError::Response)?)
         } else {
             let joined = self.received.join_chunks(count);
             self.read_choices(&joined.map_err(|_| ReceiptError::Response)?)
@@ -86,7 +90,11 @@ impl<'a> Rewriter<'a> {
         let id = format!("{prefix}{}", self.receipt.id);
         let mut choices = Vec::new();
         let mut answers = Answers::new();
-        for (index, (reply, end)) in replies.into_iter().enumerate() {
+        for (index, (mut reply, end)) in replies.into_iter().enumerate() {
+            // The digest covers it only then.
+            reply
+                .stop_sequence
+                .take_if(|_| end != End::Stop || !is_chat);
             let finish = match end {
                 End::Stop => Some(finish_reason("stop", reply.calls.len())),
                 End::Length => Some("length"),
@@ -95,6 +103,7 @@ impl<'a> Rewriter<'a> {
             let mut choice = json!({ "index": index, "finish_reason": finish });
             if is_chat {
                 choice["message"] = reply.message(&id, index);
+                choice["stop_reason"] = json!(reply.stop_sequence);
             } else {
                 choice["text"] = json!(reply.content);
             }
@@ -117,6 +126,7 @@ impl<'a> Rewriter<'a> {
                 reasoning: message.reasoning.unwrap_or_default(),
                 content: message.content.unwrap_or_default(),
                 calls: calls.collect(),
+                stop_sequence: choice["stop_reason"].as_str().map(str::to_owned),
                 ..Reply::default()
             };
             (
@@ -143,50 +153,86 @@ impl<'a> Rewriter<'a> {
         Ok(answers)
     }
 
-    /// Reads the one answer of the Responses API.
-    fn read_output(&mut self, joined: &Joined) -> Result<Answers, ReceiptError> {
+    /// Reads the one answer of an API that is translated.
+    fn read_translated(&mut self, body: &Value, joined: &Joined) -> Result<Answers, ReceiptError> {
+        let api = self.receipt.api;
         let response = &joined.response;
         let events = joined.events.as_deref();
+        let reply = match api {
+            Api::Messages => self.read_content(response),
+            _ => self.read_output(&ToolNames::of(&body["tools"]), joined),
+        };
+        let end = if joined.has_failed {
+            End::Error
+        } else if response["status"] == "incomplete" || response["stop_reason"] == "max_tokens" {
+            End::Length
+        } else {
+            End::Stop
+        };
+        let (mut chat, answers) = self.write(vec![(reply, end)]);
+        match events.filter(|_| joined.has_failed) {
+            Some([.., failure]) if api == Api::Messages => {
+                let error = &failure["error"];
+                chat["error"] =
+                    json!({ "message": error["message"], "code": error["details"]["error_code"] });
+            }
+            Some([.., failure, _]) => {
+                let error = &failure["error"];
+                chat["error"] = json!({
+                    "message": error["message"], "type": error["type"], "param": error["param"], "code": error["code"],
+                });
+            }
+            // The chunk with the token counts ends a response.
+            _ => chat["usage"] = json!({}),
+        }
+        let translation = Translation::for_receipt(api, body, response);
+        let level = self.receipt.terms().level.unwrap_or_default();
+        self.comparison
+            .compare_translated(&translation, response, events, chat, level)
+            .map_err(|_| ReceiptError::Unsigned)?;
+        Ok(answers)
+    }
+
+    /// Reads the output of the Responses API.
+    fn read_output(&self, names: &ToolNames, joined: &Joined) -> Reply {
         let mut reply = Reply::default();
-        for item in items(&response["output"]) {
+        for item in items(&joined.response["output"]) {
             match item["type"].as_str() {
                 Some("reasoning") => reply.reasoning = text(&item["content"][0]["text"]),
                 Some("message") => reply.content = text(&item["content"][0]["text"]),
+                _ => {
+                    let name = names.chat_name(&item["namespace"], &text(&item["name"]));
+                    reply.calls.push(ToolCall {
+                        id: self.signed_id(text(&item["call_id"])),
+                        ..ToolCall::new(name, text(&item["arguments"]))
+                    });
+                }
+            }
+        }
+        if let Some(events) = joined.events.as_deref().filter(|_| joined.has_failed) {
+            reply.reasoning = delta_text(events, "response.reasoning_text.delta");
+            reply.content = delta_text(events, "response.output_text.delta");
+        }
+        reply
+    }
+
+    /// Reads a message of the Messages API.
+    fn read_content(&self, message: &Value) -> Reply {
+        let mut reply = Reply {
+            stop_sequence: message["stop_sequence"].as_str().map(str::to_owned),
+            ..Reply::default()
+        };
+        for block in items(&message["content"]) {
+            match block["type"].as_str() {
+                Some("thinking") => reply.reasoning += &text(&block["thinking"]),
+                Some("text") => reply.content += &text(&block["text"]),
                 _ => reply.calls.push(ToolCall {
-                    id: self.signed_id(text(&item["call_id"])),
-                    ..ToolCall::new(text(&item["name"]), text(&item["arguments"]))
+                    id: self.signed_id(text(&block["id"])),
+                    ..ToolCall::new(text(&block["name"]), from_input(&text(&block["input"])))
                 }),
             }
         }
-        let end = match events {
-            Some(events) if joined.has_failed => {
-                reply.reasoning = delta_text(events, "response.reasoning_text.delta");
-                reply.content = delta_text(events, "response.output_text.delta");
-                End::Error
-            }
-            _ if response["status"] == "incomplete" => End::Length,
-            _ => End::Stop,
-        };
-        let (mut chat, answers) = self.write(vec![(reply, end)]);
-        if let Some([.., failure, _]) = events.filter(|_| joined.has_failed) {
-            let error = &failure["error"];
-            chat["error"] = json!({
-                "message": error["message"], "type": error["type"], "param": error["param"], "code": error["code"],
-            });
-        } else {
-            // The chunk with the token counts ends a response.
-            chat["usage"] = json!({});
-        }
-        // A receipt does not cover the parameters that a response repeats. Only this one has the
-        // name of an answer's field.
-        let context = ResponseContext {
-            settings: json!({ "text": response["text"] }),
-            items: Vec::new(),
-        };
-        self.comparison
-            .compare_translated(&context, response, events, chat)
-            .map_err(|_| ReceiptError::Unsigned)?;
-        Ok(answers)
+        reply
     }
 
     fn read_encoder(

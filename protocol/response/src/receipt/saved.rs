@@ -1,13 +1,16 @@
 //! Checks receipts without proofs: that of one response, or those in a client's file.
 
 use super::check::Origin;
-use super::{LogKey, ReceiptError, SignedAnswer, SignedResponse};
+use super::{Api, LogKey, ReceiptError, SignedAnswer, SignedResponse};
 use crate::known::ExpectedModel;
 use crate::received::{Received, VerifiedMessage};
-use crate::verify::{Mismatch, ResponseError, ResponseOptions, printable, unusable_request};
+use crate::verify::{
+    Mismatch, ResponseError, ResponseOptions, check_new_ids, printable, unusable_request,
+};
 use crate::warnings::WarningCode;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use std::collections::BTreeMap;
 
 /// One line of a client's file.
 #[derive(Deserialize)]
@@ -19,6 +22,8 @@ pub struct SavedExchange<'a> {
     response: &'a RawValue,
     /// The Unix time at which the client sent the request, in seconds.
     pub time: Option<f64>,
+    /// The API to which the client sent the request.
+    api: Option<Api>,
 }
 
 impl SavedExchange<'_> {
@@ -37,8 +42,14 @@ impl SavedExchange<'_> {
             .map_err(|error| ReceiptError::Unreadable(error.to_string()))?;
         let text = self.request.get().as_bytes();
         let request = crate::json::parse(text).map_err(|_| ReceiptError::Request)?;
-        let signed =
-            SignedResponse::check((text, &request), &received, key, Origin::Server, lookup)?;
+        let signed = SignedResponse::check(
+            (text, &request),
+            &received,
+            key,
+            Origin::Server,
+            self.api,
+            lookup,
+        )?;
         signed.check_time(self.time)?;
         Ok(signed)
     }
@@ -58,6 +69,9 @@ pub struct VerifiedReceipt {
     pub warnings: Vec<String>,
     /// The code of each warning.
     pub warning_codes: Vec<WarningCode>,
+    /// What later requests to the Responses API may refer to, by id. It is signed, but not proved.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub stored_items: BTreeMap<String, String>,
 }
 
 /// One answer that the server signed.
@@ -73,7 +87,7 @@ pub struct SignedChoice {
 }
 
 /// Verifies that the server signed `response` as its answer to `request`, and as that of `model` if
-/// one is given. Of the options, it uses `log_key`, `sent_at`, `raw`, `default_sampling`
+/// one is given. Of the options, it uses `log_key`, `sent_at`, `raw`, `api`, `default_sampling`
 /// and `warnings`.
 ///
 /// # Errors
@@ -84,15 +98,42 @@ pub fn verify_receipt(
     model: Option<&ExpectedModel>,
     options: &ResponseOptions,
 ) -> Result<VerifiedReceipt, ResponseError> {
+    verify_receipt_after(request, response, model, options, &|_| None)
+}
+
+/// Like [`verify_receipt`], for a request that may refer to earlier responses. `lookup` returns their
+/// [`VerifiedReceipt::stored_items`], by id.
+///
+/// # Errors
+/// As [`verify_receipt`]. A response that reuses an id which `lookup` knows is rejected.
+#[doc(hidden)]
+pub fn verify_receipt_after(
+    request: &[u8],
+    response: &[u8],
+    model: Option<&ExpectedModel>,
+    options: &ResponseOptions,
+    lookup: &dyn Fn(&str) -> Option<String>,
+) -> Result<VerifiedReceipt, ResponseError> {
     let no_key = || ResponseError::Unusable("a receipt needs the server's log_key".to_owned());
     let key = options.log_key.ok_or_else(no_key)?;
     let body = crate::json::parse(request).map_err(unusable_request)?;
     let received = Received::parse(response, options.raw)?;
-    let signed =
-        SignedResponse::check((request, &body), &received, &key, Origin::Server, &|_| None)
-            .map_err(Mismatch::Receipt)?;
+    let signed = SignedResponse::check(
+        (request, &body),
+        &received,
+        &key,
+        Origin::Server,
+        options.api,
+        lookup,
+    )
+    .map_err(Mismatch::Receipt)?;
     let sent_at = options.sent_at.map(|time| time as f64);
     signed.check_time(sent_at).map_err(Mismatch::Receipt)?;
+    let mut stored_items = signed.stored_items;
+    if body["store"] == false {
+        stored_items.clear();
+    }
+    check_new_ids(&stored_items, lookup)?;
     let receipt = signed.receipt;
     let mut warnings = signed.warnings;
     if let Some(model) = model {
@@ -144,5 +185,6 @@ pub fn verify_receipt(
             .collect(),
         warnings: warnings.to_vec(),
         warning_codes: warnings.codes().to_vec(),
+        stored_items,
     })
 }

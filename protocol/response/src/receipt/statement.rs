@@ -1,7 +1,7 @@
 //! Defines the statement that a receipt signs, and its digest.
 
 use super::{LogKey, ReceiptError};
-use crate::reply::{DefaultSampling, EncoderTask, Kind, Terms, VerifierLevel};
+use crate::reply::{Api, DefaultSampling, Terms, VerifierLevel};
 use obelysk_protocol::transcript::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -10,45 +10,6 @@ use std::collections::BTreeMap;
 
 /// Format identifier of receipts. It begins the signed message, which therefore is no checkpoint.
 pub(super) const FORMAT: &str = "obelysk.receipt/1";
-
-/// The API that a request was sent to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Api {
-    /// `/v1/chat/completions`.
-    Chat,
-    /// `/v1/completions`.
-    Completions,
-    /// `/v1/embeddings`.
-    Embeddings,
-    /// `/v1/responses`.
-    Responses,
-    /// `/classify`.
-    Classify,
-    /// `/v1/rerank`.
-    Rerank,
-}
-
-impl Api {
-    /// Returns the kind of its log entries.
-    pub const fn kind(self) -> Kind {
-        match self {
-            Self::Chat | Self::Responses => Kind::Chat,
-            Self::Completions => Kind::Completion,
-            Self::Embeddings | Self::Classify | Self::Rerank => Kind::Embedding,
-        }
-    }
-
-    /// Returns its task, if it is an API of encoders.
-    pub const fn encoder_task(self) -> Option<EncoderTask> {
-        match self {
-            Self::Chat | Self::Completions | Self::Responses => None,
-            Self::Embeddings => Some(EncoderTask::Embed),
-            Self::Classify => Some(EncoderTask::Classify),
-            Self::Rerank => Some(EncoderTask::Rerank),
-        }
-    }
-}
 
 /// The signed fields of a receipt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,7 +7,17 @@ use serde_json::{Map, Number, Value, json};
 
 /// The fields that contain answers. Programs act on anything in them, such as an added
 /// `function_call`, so nothing may be added.
-const ANSWER_FIELDS: [&str; 6] = ["choices", "output", "item", "part", "data", "results"];
+const ANSWER_FIELDS: [&str; 9] = [
+    "choices",
+    "output",
+    "item",
+    "part",
+    "data",
+    "results",
+    "content",
+    "content_block",
+    "delta",
+];
 /// The fields in which programs look for an answer of any API. None may be added anywhere.
 const CONTENT_FIELDS: [&str; 9] = [
     "arguments",

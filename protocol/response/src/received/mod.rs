@@ -5,6 +5,7 @@
 //! with the response that the server must have written (`compare`).
 
 mod added;
+mod anthropic;
 mod chunks;
 mod compare;
 mod events;
@@ -19,7 +20,7 @@ pub use events::event_data;
 pub use message::{VerifiedCall, VerifiedMessage};
 pub(crate) use translated::delta_text;
 
-use crate::reply::Request;
+use crate::reply::{Api, Request};
 use crate::verify::{Mismatch, ResponseError, malformed};
 use crate::warnings::{WarningCode, Warnings};
 use serde_json::Value;
@@ -110,7 +111,7 @@ impl Received {
             }
             Value::Array(stream.events)
         } else {
-            strict::parse(text)?.ok_or_else(no_response)?
+            strict::parse(&anthropic::with_inputs_as_texts(text))?.ok_or_else(no_response)?
         };
         match &json {
             Value::Array(events) if events.is_empty() => Err(unusable(
@@ -157,10 +158,15 @@ impl Received {
     pub fn last(&self) -> &Value {
         match self.json.as_array().and_then(|events| events.last()) {
             // An event of the Responses API wraps the response object.
-            Some(event) if event["type"].is_string() => &event["response"],
+            Some(event) if event["type"].is_string() && !self.is_message() => &event["response"],
             Some(chunk) => chunk,
             None => &self.json,
         }
+    }
+
+    /// Whether it has the form of Anthropic's Messages API.
+    pub fn is_message(&self) -> bool {
+        self.json["type"] == "message" || self.json[0]["type"] == "message_start"
     }
 
     /// Returns the model id that the server claims.
@@ -190,13 +196,17 @@ impl Received {
         })
     }
 
-    /// Returns a response of the Responses API, whose last event has all of it.
-    pub fn join_events(&self) -> Joined {
-        let events = self.json.as_array().cloned();
-        Joined {
-            response: self.last().clone(),
-            has_failed: events.is_some() && self.last()["status"] == "failed",
-            events,
+    /// Joins a response of an API that is translated.
+    pub fn join_events(&self, api: Api) -> Result<Joined, Mismatch> {
+        match self.json.as_array() {
+            None => Ok(self.whole()),
+            Some(events) if api == Api::Messages => anthropic::join(events),
+            // In the Responses API, the last event has the whole response.
+            Some(events) => Ok(Joined {
+                response: self.last().clone(),
+                events: Some(events.clone()),
+                has_failed: self.last()["status"] == "failed",
+            }),
         }
     }
 

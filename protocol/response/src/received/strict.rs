@@ -19,7 +19,8 @@ const KNOWN_KEYS: &str = "annotations answers api arguments audio bytes cached_t
     relevance_score request response results role root sampling scores seed seed_signature \
     sequence_number signature state status summary system_fingerprint temperature text text_offset \
     token token_ids token_logprobs tokens tool_calls tool_choice tools top_k top_logprobs top_p \
-    total_tokens type upstream url usage version";
+    total_tokens type upstream url usage version \
+    content_block partial_json stop_reason stop_sequence thinking";
 /// The fields whose keys are a client's or the model's, and may differ only in case.
 const FREE_FIELDS: [&str; 7] = [
     "metadata",

@@ -4,8 +4,10 @@
 use super::call_ids::CallIds;
 use super::calls::CallWriter;
 use super::channels::{self, ChannelParser};
+use super::fields::Kind;
 use super::output::{Reply, finish_reason};
 use super::prompt::Completion;
+use super::request::Request;
 use super::tags::{TagParser, TagSyntax};
 use super::text::{Detokeniser, StopMatcher, Symbol, special_name};
 use super::tools::CallRules;
@@ -117,6 +119,7 @@ pub struct ReplyDecoder {
     /// The notation of calls, if the masks let a token of other text follow them.
     tagged_calls: Option<CallFormat>,
     call_ids: Option<CallIds>,
+    names_stop_sequence: bool,
 }
 
 impl ReplyDecoder {
@@ -144,7 +147,28 @@ impl ReplyDecoder {
             has_calls: false,
             tagged_calls: format.notation().filter(|calls| calls.closing().is_some()),
             call_ids: (format.earlier_call_ids.clone()).map(|taken| CallIds::new(prompt, taken)),
+            names_stop_sequence: false,
         }
+    }
+
+    /// Makes the decoder name the stop sequence, if the response to this request does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_request(mut self, request: &Request) -> Self {
+        self.names_stop_sequence =
+            request.kind == Kind::Chat && request.level.names_stop_sequence();
+        self
+    }
+
+    /// Returns the `stop_reason` of an answer whose finish reason is `stop`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stop_sequence(&self) -> Option<String> {
+        let is_named = self.names_stop_sequence && !self.has_calls;
+        self.stop_matcher
+            .matched()
+            .filter(|_| is_named)
+            .map(str::to_owned)
     }
 
     /// States the answer's index in its response and its sampling, from which the ids of its calls
@@ -237,6 +261,7 @@ impl ReplyDecoder {
         } else {
             "length"
         };
+        whole.reply.stop_sequence = self.stop_sequence().filter(|_| finish == "stop");
         Completion {
             finish_reason: finish_reason(finish, whole.reply.calls.len()),
             has_ended,

@@ -8,7 +8,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 
-/// The member in which a tool's schema passes, as text, from the Responses API to a chat request.
+/// The member in which a tool's schema passes, as text, from another API to a chat request.
 const ATTACHED: &str = "exact_parameters";
 
 /// The fields of vLLM and llama.cpp that may have a schema.
@@ -20,11 +20,27 @@ pub struct ExactSchemas {
     pub written_tools: WrittenTools,
 }
 
+/// Attaches the exact form of a translated tool's schema, which the client wrote as `text`.
+pub fn attach_exact_schema(tool: &mut Value, text: &str) {
+    if let Ok(schema) = parse_exactly(text)
+        && schema != tool["function"]["parameters"]
+    {
+        tool[ATTACHED] = schema.to_string().into();
+    }
+}
+
 impl ExactSchemas {
     pub fn read(body: &[u8]) -> Self {
         let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).unwrap_or_default();
         let read = |name: &str| Some((name.into(), parse_exactly(fields.get(name)?.get()).ok()?));
-        let names = ["response_format", "text", "tools"].into_iter();
+        let names = [
+            "output_config",
+            "output_format",
+            "response_format",
+            "text",
+            "tools",
+        ]
+        .into_iter();
         let tools = fields.get("tools").copied();
         Self {
             fields: names.chain(VLLM_SCHEMAS).filter_map(read).collect(),
@@ -35,17 +51,6 @@ impl ExactSchemas {
     /// Takes the exact form of a field that was read as `value`.
     pub fn field(&mut self, name: &str, value: Value) -> Value {
         self.fields.remove(name).unwrap_or(value)
-    }
-
-    /// Attaches the exact schemas to tools that were translated from the Responses API.
-    pub fn attach_parameters(&mut self, tools: &mut [Value]) {
-        let exact = self.field("tools", Value::Null);
-        for (index, tool) in tools.iter_mut().enumerate() {
-            let schema = &exact[index]["parameters"];
-            if *schema != tool["function"]["parameters"] {
-                tool[ATTACHED] = schema.to_string().into();
-            }
-        }
     }
 
     /// Gives the definitions of the tools that were `sent` their exact schemas.

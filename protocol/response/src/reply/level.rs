@@ -102,6 +102,18 @@ impl VerifierLevel {
         self >= Self::V0_2_2
     }
 
+    /// Whether a chat's choice names the stop sequence that ended it.
+    #[must_use]
+    pub fn names_stop_sequence(self) -> bool {
+        self >= Self::V0_2_2
+    }
+
+    /// Whether `reasoning`, as the Responses API has it, is obeyed.
+    #[must_use]
+    pub fn obeys_reasoning(self) -> bool {
+        self >= Self::V0_2_2
+    }
+
     /// Whether responses and receipts name the level. Earlier verifiers know no such field.
     #[must_use]
     pub fn is_announced(self) -> bool {
@@ -114,6 +126,14 @@ impl VerifierLevel {
         let unknown =
             |error: UnknownLevel| RequestError::invalid_value(OLDEST_VERIFIER, &error.to_string());
         named.map(|name| name.parse().map_err(unknown)).transpose()
+    }
+
+    /// Makes a translated request name at least this level, which its `parameter` needs.
+    pub(super) fn require(self, fields: &mut Fields, parameter: &str) -> Result<(), RequestError> {
+        let named = Self::take(fields)?;
+        let level = self.required_by(parameter, named)?;
+        fields.set(OLDEST_VERIFIER, named.unwrap_or(level).into());
+        Ok(())
     }
 
     /// Returns the level for a request that needs `self`, because earlier releases refuse its

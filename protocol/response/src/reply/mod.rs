@@ -5,6 +5,8 @@
 //! [`ReplyDecoder`] reads the completion token by token. Audits and verifiers repeat these steps.
 
 mod abilities;
+pub(crate) mod anthropic;
+mod api;
 mod call_ids;
 mod calls;
 pub(crate) mod channels;
@@ -23,6 +25,7 @@ mod logprobs;
 mod markers;
 pub mod messages;
 mod output;
+mod overlap;
 mod pair;
 mod parameters;
 mod probe;
@@ -31,12 +34,18 @@ mod rebuild;
 mod request;
 mod response_format;
 mod responses;
+mod store;
 mod tags;
 mod terms;
 mod text;
 mod tools;
+mod translation;
 
 pub use abilities::Abilities;
+#[doc(hidden)]
+pub use anthropic::MESSAGE_PREFIX;
+#[doc(hidden)]
+pub use api::Api;
 pub use call_ids::call_id;
 pub use decoder::{ReplyDecoder, ReplyFormat, Step};
 #[doc(hidden)]
@@ -55,14 +64,22 @@ pub use logprobs::LogprobWriter;
 pub use output::{
     CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX, Reply, ToolCall, finish_reason, usage,
 };
+#[doc(hidden)]
+pub use overlap::{has_one_reading, is_only_for_messages};
 pub use pair::TextPair;
 pub use prompt::{Chat, Completion, EncodedPrompt, Prompt};
 pub use rebuild::{rebuild_prompt, skipped_parameters};
 pub use request::{MAX_ANSWERS, Request, RequestRules, read_request};
+pub(crate) use responses::ToolNames;
 pub use responses::{ResponseContext, ResponseWriter, to_chat_request};
+#[doc(hidden)]
+pub use store::ResponseStore;
 #[doc(hidden)]
 pub use terms::Terms;
 pub use text::decode_as_served;
 pub(crate) use text::special_name;
 pub use tools::STRICT;
 pub(crate) use tools::{MAX_NAME_BYTES, MAX_TOOLS};
+pub(crate) use translation::Context;
+#[doc(hidden)]
+pub use translation::{ApiWriter, Translation, error_body, translate, translate_saved};

@@ -48,6 +48,9 @@ pub struct Reply {
     /// In a piece, the text that continues the arguments of an earlier piece's call.
     #[doc(hidden)]
     pub more_arguments: String,
+    /// The stop sequence that ended a whole answer without calls, if its response names that.
+    #[doc(hidden)]
+    pub stop_sequence: Option<String>,
 }
 
 impl Reply {

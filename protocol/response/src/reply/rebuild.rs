@@ -1,15 +1,17 @@
 //! Rebuilds the prompt of an API request, so that a verifier need not trust the server's.
 
+use super::api::Api;
 use super::dialect::Dialect;
 use super::error::RequestError;
 use super::request::{self, LeveledFields, RequestRules};
-use super::{conversation, responses};
+use super::translation::translate_saved;
+use super::{conversation, overlap};
 use obelysk_text::chat::Template;
 use obelysk_text::tokenizer::Tokenize;
 
-/// Returns the token ids of the prompt in a request body for the Chat Completions, Completions or
-/// Responses API. Only the parameters that determine the prompt are used. A verifier should warn
-/// of the [`skipped_parameters`].
+/// Returns the token ids of the prompt in a request body for any API of generated text. One that
+/// is valid for both Chat Completions and Messages counts as a chat request. Only the parameters
+/// that determine the prompt are used. A verifier should warn of the [`skipped_parameters`].
 ///
 /// # Errors
 /// The server would refuse the prompt, or the request has several prompts, or it refers to an
@@ -20,12 +22,16 @@ pub fn rebuild_prompt(
     template: Option<&Template>,
     dialect: Dialect,
 ) -> Result<Vec<u32>, RequestError> {
+    let api = if read_fields(body)?.fields.get("input").is_some() {
+        Api::Responses
+    } else if overlap::is_only_for_messages(body) {
+        Api::Messages
+    } else {
+        Api::Chat
+    };
     let LeveledFields {
         mut fields, level, ..
-    } = read_fields(body)?;
-    if fields.get("input").is_some() {
-        responses::to_chat_request(&mut fields, &|_| None)?;
-    }
+    } = read_fields(&translate_saved(api, body)?)?;
     let prompt = if fields.get("prompt").is_some() && fields.get("messages").is_none() {
         let several = |_| {
             RequestError::invalid_field(

@@ -234,6 +234,9 @@ impl LeveledFields {
         if let Some(parameter) = level::refused_by_0_2_1(&fields, rules.strict_parameters) {
             level = level.max(VerifierLevel::V0_2_2.required_by(parameter, named)?);
         }
+        if level.obeys_reasoning() {
+            super::responses::restate_parameters(&mut fields);
+        }
         if !rules.strict_parameters {
             let obeyed = level.composes_options().then_some(&VLLM_PARAMETERS[..]);
             fields = fields.skip_unusable(rules.strict_sampling, obeyed.unwrap_or_default());

@@ -91,7 +91,8 @@ impl Detokeniser {
 pub struct StopMatcher {
     stops: Vec<String>,
     buffer: Vec<Symbol>,
-    has_matched: bool,
+    /// The position in `stops` of the one that was found.
+    matched: Option<usize>,
 }
 
 impl StopMatcher {
@@ -100,18 +101,23 @@ impl StopMatcher {
         Self {
             stops: stops.to_vec(),
             buffer: Vec::new(),
-            has_matched: false,
+            matched: None,
         }
     }
 
     /// Whether a stop sequence was found.
     pub const fn has_matched(&self) -> bool {
-        self.has_matched
+        self.matched.is_some()
+    }
+
+    /// Returns the stop sequence that was found. Of several, it is the one that begins first.
+    pub fn matched(&self) -> Option<&str> {
+        Some(self.stops.get(self.matched?)?)
     }
 
     /// Adds symbols, and returns those that certainly precede every stop sequence.
     pub fn push(&mut self, symbols: impl Iterator<Item = Symbol>) -> Vec<Symbol> {
-        if self.has_matched {
+        if self.has_matched() {
             return Vec::new();
         }
         let searched = self.buffer.len();
@@ -120,10 +126,13 @@ impl StopMatcher {
             let symbols = &self.buffer[..=last];
             self.stops
                 .iter()
-                .filter_map(move |stop| start_of_suffix(symbols, stop))
+                .enumerate()
+                .filter_map(move |(index, stop)| {
+                    Some((start_of_suffix(symbols, stop)?, last, index))
+                })
         });
-        if let Some(start) = starts.min() {
-            self.has_matched = true;
+        if let Some((start, _, index)) = starts.min() {
+            self.matched = Some(index);
             self.buffer.truncate(start);
             return self.flush();
         }

@@ -101,6 +101,7 @@ impl<'a> Replay<'a> {
     pub fn read(&self, index: usize, sampling: Option<Sampling>, ids: &[u32]) -> Completion {
         let prompt = self.prompt(index);
         ReplyDecoder::new(&prompt.format, &prompt.ids, &self.request.stops)
+            .for_request(&self.request)
             .for_choice(index, sampling)
             .read(&self.model.tokenizer, ids, &self.model.eos_ids)
     }

@@ -7,12 +7,13 @@ use crate::known::ExpectedModel;
 use crate::receipt::{LogKey, Origin, ReceiptError, SignedResponse};
 use crate::received::{Form, Received};
 use crate::reply::{
-    Abilities, CHAT_PREFIX, COMPLETION_PREFIX, Dialect, Fields, Kind, RESPONSE_PREFIX, Request,
-    ResponseContext, Terms, to_chat_request,
+    Abilities, Api, CHAT_PREFIX, COMPLETION_PREFIX, Dialect, Fields, Kind, MESSAGE_PREFIX,
+    RESPONSE_PREFIX, Request, Terms, Translation, has_one_reading, is_only_for_messages, translate,
 };
 use crate::warnings::{WarningCode, Warnings};
 use obelysk_protocol::transcript::Digest;
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 /// Maximum time between sending a request and its response's `created`. It allows for clock skew,
 /// the upload and tokenising.
@@ -23,10 +24,13 @@ pub struct Exchange {
     pub(super) model_id: Digest,
     pub(super) options: ResponseOptions,
     pub(super) kind: Kind,
-    /// The request's body. One of the Responses API is translated to a chat request.
+    pub(super) api: Api,
+    /// The request's body, which is that of a chat request if its API is translated.
     pub(super) body: Vec<u8>,
-    /// The rest of a request to the Responses API.
-    pub(super) context: Option<ResponseContext>,
+    /// The rest of the request, if its API is translated.
+    pub(super) translation: Option<Translation>,
+    /// What later requests may refer to, if the response is verified.
+    pub(super) stored_items: BTreeMap<String, String>,
     /// The terms that the response names, or all that it may have had if it has no `obelysk`.
     pub(super) terms: Vec<Terms>,
     pub(super) choice_count: usize,
@@ -71,6 +75,26 @@ impl Exchange {
         registered_id: Option<Digest>,
         options: ResponseOptions,
     ) -> Result<Self, ResponseError> {
+        Self::read_after(request, response, model, registered_id, options, &|_| None)
+    }
+
+    /// Like [`Self::read_for`], for a request that may refer to earlier responses. `lookup` returns
+    /// their [stored items](super::VerifiedResponse::stored_items), by id.
+    ///
+    /// # Errors
+    /// As [`Self::read`]. A response that reuses an id which `lookup` knows is rejected.
+    ///
+    /// # Soundness
+    /// The items must come from verdicts, and not from the server.
+    #[doc(hidden)]
+    pub fn read_after(
+        request: &[u8],
+        response: &[u8],
+        model: &ExpectedModel,
+        registered_id: Option<Digest>,
+        options: ResponseOptions,
+        lookup: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<Self, ResponseError> {
         let received = Received::parse(response, options.raw)?;
         let model_id = model.select(registered_id.or_else(|| received.claimed_model()));
         let mut warnings = received.warnings.clone();
@@ -79,8 +103,10 @@ impl Exchange {
             model_id,
             options,
             kind: Kind::Embedding,
+            api: Api::Embeddings,
             body: request.to_vec(),
-            context: None,
+            translation: None,
+            stored_items: BTreeMap::new(),
             terms: Vec::new(),
             choice_count: 0,
             response: Value::Null,
@@ -91,35 +117,54 @@ impl Exchange {
             warnings,
         };
         let fields = Fields::read_leniently(request, false).map_err(unusable_request)?;
-        if is_for_encoder(&fields, &received.json) {
+        let may_be_encoder = options.api.is_none_or(|api| api.kind() == Kind::Embedding);
+        if may_be_encoder && is_for_encoder(&fields, &received.json) {
             exchange.read_encoder(&received)?;
         } else {
-            exchange.kind = kind_of(&fields)?;
+            check_previous_response(&fields, lookup)?;
+            exchange.api = api_of(request, &fields, &received, options.api)?;
+            exchange.kind = exchange.api.kind();
             exchange.read_terms(&received.last()["obelysk"])?;
-            let form = exchange.read_request(&fields)?;
+            let form = exchange.read_request(lookup)?;
             received.check_form(form, &mut exchange.warnings)?;
             exchange.join_stream(&received)?;
             // The last chunk of an unfinished stream may lack the claims of an earlier one.
             exchange.read_terms(&exchange.claims().clone())?;
             exchange.check_level()?;
             exchange.read_envelope()?;
+            exchange.read_stored_items(lookup)?;
         }
         if let Some(key) = &options.log_key {
-            exchange.check_receipt(request, &received, key)?;
+            exchange.check_receipt(request, &received, key, lookup)?;
         }
         Ok(exchange)
     }
 
-    fn read_request(&mut self, fields: &Fields) -> Result<Form, ResponseError> {
-        if fields.get("input").is_some() {
-            // The Responses API skips no invalid parameter.
-            let mut fields = Fields::read(&self.body).map_err(unusable_request)?;
-            self.context = Some(to_chat_request(&mut fields, &|_| None).map_err(unusable_request)?);
-            self.body = fields.into_body();
+    fn read_request(
+        &mut self,
+        lookup: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<Form, ResponseError> {
+        if self.api.is_translated() {
+            let (body, translation) =
+                translate(self.api, &self.body, lookup).map_err(unusable_request)?;
+            self.body = body;
+            self.translation = Some(translation);
         }
         let request = self.request()?;
         self.choice_count = request.answer_prompts().count();
         Ok(Form::from(&request))
+    }
+
+    fn read_stored_items(
+        &mut self,
+        lookup: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<(), Mismatch> {
+        if let Some(translation) = &self.translation
+            && self.response["store"] == true
+        {
+            self.stored_items = translation.stored_items(&self.response);
+        }
+        check_new_ids(&self.stored_items, lookup)
     }
 
     fn read_terms(&mut self, claims: &Value) -> Result<(), Mismatch> {
@@ -153,20 +198,22 @@ impl Exchange {
     }
 
     fn join_stream(&mut self, received: &Received) -> Result<(), Mismatch> {
-        let joined = match self.context {
-            Some(_) => received.join_events(),
-            None => received.join_chunks(self.choice_count)?,
+        let is_translated = self.api.is_translated();
+        let joined = if is_translated {
+            received.join_events(self.api)?
+        } else {
+            received.join_chunks(self.choice_count)?
         };
         self.response = joined.response;
         self.events = joined.events;
-        // The helpers add to the events of the Responses API, but not to chunks.
-        self.is_from_server |= self.events.is_some() && self.context.is_none();
+        // The helpers add to the events of other APIs, but not to chunks.
+        self.is_from_server |= self.events.is_some() && !is_translated;
         let is_finished = |index| !self.choice(index)["finish_reason"].is_null();
-        let is_complete = match self.context {
-            _ if self.events.is_none() => true,
-            Some(_) => self.response["usage"].is_object(),
-            None if self.options.unfinished => true,
-            None => !joined.has_failed && (0..self.choice_count).all(is_finished),
+        let is_complete = match self.events {
+            None => true,
+            Some(_) if is_translated => self.response["usage"].is_object(),
+            Some(_) if self.options.unfinished => true,
+            Some(_) => !joined.has_failed && (0..self.choice_count).all(is_finished),
         };
         if is_complete {
             Ok(())
@@ -180,6 +227,7 @@ impl Exchange {
         request: &[u8],
         received: &Received,
         key: &LogKey,
+        lookup: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(), ResponseError> {
         let body = crate::json::parse(request).map_err(unusable_request)?;
         // What clients' helpers add is reported later, as unverified.
@@ -188,7 +236,8 @@ impl Exchange {
         } else {
             Origin::Client
         };
-        let signed = SignedResponse::check((request, &body), received, key, origin, &|_| None);
+        let api = (self.kind != Kind::Embedding).then_some(self.api);
+        let signed = SignedResponse::check((request, &body), received, key, origin, api, lookup);
         if signed.map_err(Mismatch::Receipt)?.receipt.model_id != self.model_id {
             return Err(Mismatch::Receipt(ReceiptError::Model).into());
         }
@@ -197,10 +246,15 @@ impl Exchange {
 
     fn read_envelope(&mut self) -> Result<(), Mismatch> {
         let id = self.response["id"].as_str().unwrap_or_default();
-        self.id = [CHAT_PREFIX, COMPLETION_PREFIX, RESPONSE_PREFIX]
-            .iter()
-            .find_map(|prefix| u128::from_str_radix(id.strip_prefix(prefix)?, 16).ok())
-            .ok_or_else(|| malformed("its `id` names no proof"))?;
+        self.id = [
+            CHAT_PREFIX,
+            COMPLETION_PREFIX,
+            RESPONSE_PREFIX,
+            MESSAGE_PREFIX,
+        ]
+        .iter()
+        .find_map(|prefix| u128::from_str_radix(id.strip_prefix(prefix)?, 16).ok())
+        .ok_or_else(|| malformed("its `id` names no proof"))?;
         self.read_time()?;
         self.check_named_model()
     }
@@ -228,7 +282,7 @@ impl Exchange {
 
     /// Returns the name of the field with the response's time.
     pub(super) const fn time_field(&self) -> &'static str {
-        if self.context.is_some() {
+        if matches!(self.api, Api::Responses) {
             "created_at"
         } else {
             "created"
@@ -247,7 +301,7 @@ impl Exchange {
 
     /// Whether only the beginning of this choice was received, which the caller has allowed.
     pub(super) fn is_unfinished(&self, index: usize) -> bool {
-        let has_chunks = self.events.is_some() && self.context.is_none();
+        let has_chunks = self.events.is_some() && !self.api.is_translated();
         self.options.unfinished && has_chunks && self.choice(index)["finish_reason"].is_null()
     }
 
@@ -260,19 +314,62 @@ impl Exchange {
     }
 }
 
-/// Tells the API from the request alone, so that the server cannot choose which prompt counts.
-fn kind_of(fields: &Fields) -> Result<Kind, ResponseError> {
-    if fields.get("previous_response_id").is_some() {
-        return Err(unusable_request(
-            "only the server knows the text of `previous_response_id`: repeat the earlier items \
-             in `input` instead",
-        ));
+/// Checks that no id of a response stands for other items already. The server could otherwise choose
+/// what a later reference means.
+pub(crate) fn check_new_ids(
+    stored_items: &BTreeMap<String, String>,
+    lookup: &dyn Fn(&str) -> Option<String>,
+) -> Result<(), Mismatch> {
+    let is_taken = |(id, items): (&String, &String)| lookup(id).is_some_and(|it| it != *items);
+    if stored_items.iter().any(is_taken) {
+        return Err(malformed("it has the `id` of an earlier response"));
     }
-    match ["messages", "input", "prompt"].map(|name| fields.get(name).is_some()) {
-        [true, false, false] | [false, true, false] => Ok(Kind::Chat),
-        [false, false, true] => Ok(Kind::Completion),
+    Ok(())
+}
+
+fn check_previous_response(
+    fields: &Fields,
+    lookup: &dyn Fn(&str) -> Option<String>,
+) -> Result<(), ResponseError> {
+    let is_known =
+        |id: &Value| fields.get("input").is_some() && id.as_str().and_then(lookup).is_some();
+    if fields.get("previous_response_id").is_none_or(is_known) {
+        return Ok(());
+    }
+    Err(unusable_request(
+        "only the server knows the text of `previous_response_id`: give the stored items of that \
+         response's verdict, or repeat the earlier items in `input`",
+    ))
+}
+
+/// Tells the API from the caller or the request, so that the server cannot choose which prompt
+/// counts. The response's form counts only where it leaves no such choice.
+fn api_of(
+    request: &[u8],
+    fields: &Fields,
+    received: &Received,
+    stated: Option<Api>,
+) -> Result<Api, ResponseError> {
+    let api = match ["messages", "input", "prompt"].map(|name| fields.get(name).is_some()) {
+        [true, false, false] => Api::Chat,
+        [false, true, false] => Api::Responses,
+        [false, false, true] => Api::Completions,
+        _ => {
+            let problem = "it needs exactly one of `messages`, `input` and `prompt`";
+            return Err(unusable_request(problem));
+        }
+    };
+    match (api, stated) {
+        (Api::Chat, Some(Api::Messages)) => Ok(Api::Messages),
+        (Api::Chat, None) if received.is_message() && has_one_reading(request) => Ok(Api::Messages),
+        (Api::Chat, None) if received.is_message() => Err(unusable_request(
+            "it has another prompt in Chat Completions than in the Messages API, whose form the \
+             response has: state its `api`",
+        )),
+        (Api::Chat, None) if is_only_for_messages(request) => Ok(Api::Messages),
+        _ if stated.is_none_or(|stated| stated == api) => Ok(api),
         _ => Err(unusable_request(
-            "it needs exactly one of `messages`, `input` and `prompt`",
+            "it and its response are not of the stated `api`",
         )),
     }
 }

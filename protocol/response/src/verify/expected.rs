@@ -36,7 +36,7 @@ impl Replay<'_> {
             is_raw: self.exchange.is_from_server,
             ..Comparison::default()
         };
-        let Some(context) = &self.exchange.context else {
+        let Some(translation) = &self.exchange.translation else {
             // A stream has token counts only on request. A client's helper may have joined it.
             let may_lack_usage = !self.request.include_usage || self.exchange.options.unfinished;
             if received["usage"].is_null() && may_lack_usage {
@@ -49,7 +49,7 @@ impl Replay<'_> {
             return Ok(comparison.unverified);
         };
         let events = self.exchange.events.as_deref();
-        comparison.compare_translated(context, received, events, proved)?;
+        comparison.compare_translated(translation, received, events, proved, self.request.level)?;
         Ok(comparison.unverified)
     }
 
@@ -131,6 +131,7 @@ impl Replay<'_> {
         };
         choice["index"] = json!(index);
         choice["finish_reason"] = json!(completion.finish_reason);
+        choice["stop_reason"] = json!(completion.reply.stop_sequence);
         choice["token_ids"] = json!(request.return_ids.then_some(answer.ids));
         if self.exchange.is_unfinished(index) {
             cut_to_received(&mut choice, self.exchange.choice(index));

@@ -21,12 +21,13 @@ pub use crate::reply::{DefaultSampling, DefaultSamplingError};
 pub use error::{Mismatch, ResponseError, printable};
 pub(crate) use error::{malformed, quoted, unusable_request};
 pub use evidence::{Download, Evidence, model_files};
+pub(crate) use exchange::check_new_ids;
 pub use exchange::{Exchange, MAX_SKEW_SECONDS};
 pub use verdict::{VerifiedChoice, VerifiedResponse};
 
 use crate::known::is_known;
 use crate::receipt::LogKey;
-use crate::reply::{Dialect, Kind, Terms};
+use crate::reply::{Api, Dialect, Kind, Terms};
 use crate::warnings::WarningPolicy;
 use evidence::Collector;
 use obelysk_protocol::verifier::registered::Registered;
@@ -70,6 +71,9 @@ pub struct ResponseOptions {
     pub default_sampling: Option<DefaultSampling>,
     /// Asks the server for continued proofs even if the request lacks `"continued_proofs": true`.
     pub continued_proofs: bool,
+    /// The API to which the request was sent. Without it, the request must leave no doubt whether it
+    /// is for Chat Completions or for the Messages API.
+    pub api: Option<Api>,
 }
 
 impl Default for ResponseOptions {
@@ -86,6 +90,7 @@ impl Default for ResponseOptions {
             raw: false,
             default_sampling: None,
             continued_proofs: false,
+            api: None,
         }
     }
 }

@@ -5,6 +5,7 @@ use super::{Exchange, Progress, VerifiedMessage};
 use crate::received::Unverified;
 use crate::warnings::{WarningCode, Warnings};
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 /// The verdict on an accepted response.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -28,6 +29,9 @@ pub struct VerifiedResponse {
     pub ignored: Vec<String>,
     /// Whether the response's receipt was checked too.
     pub receipt: bool,
+    /// What later requests to the Responses API may refer to, by id. Their verification needs it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub stored_items: BTreeMap<String, String>,
 }
 
 /// The proved answer behind one choice of a response.
@@ -102,6 +106,7 @@ impl Exchange {
             waived: findings.waived,
             ignored: findings.ignored,
             receipt,
+            stored_items: self.stored_items.clone(),
         }))
     }
 }

@@ -12,6 +12,7 @@ mod prompts;
 mod published;
 mod reasoning;
 mod requests;
+mod responses;
 mod stray_calls;
 mod text;
 mod vllm;

@@ -1,8 +1,9 @@
 //! Translates a request of the Responses API to a chat request.
 
+use super::tools::{self, ToolNames, is_call};
 use crate::reply::error::RequestError;
 use crate::reply::fields::{Fields, MAX_BODY_BYTES};
-use crate::reply::tools;
+use crate::reply::level::VerifierLevel;
 use serde_json::{Value, json};
 
 /// Parameters that are refused on this route, each with a hint.
@@ -75,6 +76,7 @@ pub fn to_chat_request(
     let instructions: Option<String> = fields.take("instructions", "a text")?;
     let mut history = History {
         lookup,
+        names: ToolNames::of(&settings["tools"]),
         stored_bytes: 0,
         reasoning: Vec::new(),
         items: Vec::new(),
@@ -102,6 +104,14 @@ pub fn to_chat_request(
         }
     }
     fields.set("messages", Value::Array(history.messages));
+    if history
+        .items
+        .iter()
+        .any(|item| item["type"] == "custom_tool_call")
+    {
+        VerifierLevel::V0_2_2.require(fields, "input")?;
+    }
+    tools::translate(fields)?;
     translate_options(fields)?;
     Ok(ResponseContext {
         settings,
@@ -109,23 +119,28 @@ pub fn to_chat_request(
     })
 }
 
+/// Restates the parameters that earlier levels report as ignored. This is not a part of
+/// [`to_chat_request`], which does not know the level.
+pub fn restate_parameters(fields: &mut Fields) {
+    // Codex describes itself here.
+    fields.remove(["client_metadata"]);
+    let Some(Value::Object(mut reasoning)) = fields.get("reasoning").cloned() else {
+        return;
+    };
+    // A response has the whole reasoning in place of a summary.
+    let is_summary = |name: &str| matches!(name, "summary" | "generate_summary");
+    reasoning.retain(|name, value| !value.is_null() && !is_summary(name));
+    if fields.get("reasoning_effort").is_none()
+        && let Some(effort) = reasoning.remove("effort")
+    {
+        fields.set("reasoning_effort", effort);
+    }
+    fields.set("reasoning", reasoning.into());
+}
+
 fn translate_options(fields: &mut Fields) -> Result<(), RequestError> {
     if let Some(limit) = fields.take("max_output_tokens", "a number")? {
         fields.set("max_completion_tokens", limit);
-    }
-    if let Some(tools) = fields.take::<Vec<Value>>("tools", "a list")? {
-        let nested = |tool: &Value| json!({ "type": tool["type"], "function": tool });
-        let mut tools: Vec<Value> = tools.iter().map(nested).collect();
-        fields.schemas.attach_parameters(&mut tools);
-        fields.schemas.written_tools.attach_all(&mut tools);
-        fields.set("tools", tools.into());
-    }
-    if let Some(choice) = fields
-        .get("tool_choice")
-        .filter(|choice| choice["name"].is_string())
-    {
-        let nested = json!({ "type": choice["type"], "function": { "name": choice["name"] } });
-        fields.set("tool_choice", nested);
     }
     crate::reply::response_format::restore_vllm_numbers(fields);
     let text: Value = fields.take("text", "an object")?.unwrap_or_default();
@@ -159,6 +174,7 @@ fn translate_options(fields: &mut Fields) -> Result<(), RequestError> {
 /// A conversation, both as items and as chat messages.
 struct History<'a> {
     lookup: &'a Lookup<'a>,
+    names: ToolNames,
     /// The size of the stored items that were inserted. A short request could otherwise name a long
     /// item thousands of times.
     stored_bytes: usize,
@@ -236,22 +252,25 @@ impl History<'_> {
                 self.messages
                     .push(json!({ "role": role, "content": content("content")? }));
             }
-            "function_call" => {
-                tools::read_arguments(&item["arguments"], &format!("{path}.arguments"))?;
-                let function =
-                    json!({ "name": text_field("name")?, "arguments": item["arguments"] });
+            kind @ ("function_call" | "custom_tool_call") => {
+                let arguments = match &item["arguments"] {
+                    written if kind == "custom_tool_call" => {
+                        tools::custom_arguments(text_field("input")?, written).into()
+                    }
+                    arguments @ (Value::String(_) | Value::Object(_)) => arguments.clone(),
+                    _ => return Err(invalid("arguments", "must be a text")),
+                };
+                let name = self
+                    .names
+                    .chat_name(&item["namespace"], text_field("name")?);
+                let function = json!({ "name": name, "arguments": arguments });
                 self.push_call(json!({ "id": text_field("call_id")?, "type": "function", "function": function }));
             }
-            "function_call_output" => {
+            "function_call_output" | "custom_tool_call_output" => {
                 let id = text_field("call_id")?;
-                let is_call = |earlier: &Value| {
-                    earlier["type"] == "function_call" && earlier["call_id"] == id
-                };
+                let is_call = |earlier: &Value| is_call(earlier) && earlier["call_id"] == id;
                 if !self.items.iter().rev().any(is_call) {
-                    return Err(invalid(
-                        "call_id",
-                        "must be that of an earlier `function_call`",
-                    ));
+                    return Err(invalid("call_id", "must be that of an earlier call"));
                 }
                 self.messages.push(
                     json!({ "role": "tool", "tool_call_id": id, "content": content("output")? }),
@@ -260,8 +279,8 @@ impl History<'_> {
             _ => {
                 return Err(invalid(
                     "type",
-                    "must be `message`, `reasoning`, `function_call`, `function_call_output` or \
-                     `item_reference`",
+                    "must be `message`, `reasoning`, `function_call`, `custom_tool_call`, the \
+                     output of such a call, or `item_reference`",
                 ));
             }
         }

@@ -3,6 +3,8 @@
 
 mod input;
 mod output;
+mod tools;
 
-pub use input::{ResponseContext, to_chat_request};
-pub use output::ResponseWriter;
+pub use input::{ResponseContext, restate_parameters, to_chat_request};
+pub use output::{ResponseWriter, stored_items};
+pub use tools::ToolNames;

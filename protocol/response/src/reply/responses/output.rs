@@ -2,7 +2,9 @@
 //! The output has any reasoning, then a message, then any tool calls.
 
 use super::input::ResponseContext;
+use super::tools::{ToolNames, custom_input};
 use crate::reply::output::{CHAT_PREFIX, RESPONSE_PREFIX};
+use crate::reply::tools::CallPiece;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -23,17 +25,48 @@ pub struct ResponseWriter {
     /// The message's text, once its item has been announced.
     text: Option<String>,
     logprobs: Vec<Value>,
-    /// The tool calls, in the chat format.
-    calls: Vec<Value>,
+    names: ToolNames,
+    /// The calls that arrived whole, in the chat format. They wait for the end, because content may
+    /// follow them.
+    whole_calls: Vec<Value>,
+    /// The call whose item is open.
+    call: Option<OpenCall>,
     token_ids: Vec<Value>,
     is_cut_off: bool,
     events: Vec<Value>,
     event_count: u64,
 }
 
+struct OpenCall {
+    /// Its item, without the arguments and the status.
+    item: Value,
+    arguments: String,
+}
+
+impl OpenCall {
+    fn is_custom(&self) -> bool {
+        self.item["type"] == "custom_tool_call"
+    }
+
+    /// Returns its item. That of a custom tool also has the arguments from which its input comes,
+    /// because a receipt signs those.
+    fn item(&self, status: &str) -> Value {
+        let mut fields = json!({ "arguments": self.arguments, "status": status });
+        if self.is_custom() {
+            fields["input"] = custom_input(&self.arguments).into();
+        }
+        merged(self.item.clone(), fields)
+    }
+}
+
 impl ResponseWriter {
     /// Starts a response.
     pub fn new(context: ResponseContext) -> Self {
+        let names = ToolNames::of(&context.settings["tools"]);
+        Self::with_names(context, names)
+    }
+
+    pub(crate) fn with_names(context: ResponseContext, names: ToolNames) -> Self {
         Self {
             response: context.settings,
             items: context.items,
@@ -43,7 +76,9 @@ impl ResponseWriter {
             digits: String::new(),
             text: None,
             logprobs: Vec::new(),
-            calls: Vec::new(),
+            names,
+            whole_calls: Vec::new(),
+            call: None,
             token_ids: Vec::new(),
             is_cut_off: false,
             events: Vec::new(),
@@ -92,13 +127,29 @@ impl ResponseWriter {
             );
         }
         self.logprobs.extend(logprobs);
-        self.calls.extend(list(&message["tool_calls"]));
+        for call in list(&message["tool_calls"]) {
+            let piece = CallPiece::of(&call);
+            let is_whole = piece.is_first && !piece.arguments.is_empty();
+            if is_whole || choice.get("delta").is_none() {
+                self.whole_calls.push(call);
+            } else {
+                self.stream_call(&piece);
+            }
+        }
         self.token_ids.extend(list(&choice["token_ids"]));
         self.is_cut_off |= choice["finish_reason"] == "length";
         if chunk["usage"].is_object() {
             self.finish(&chunk["usage"]);
         }
         std::mem::take(&mut self.events)
+    }
+
+    /// Repeats the event `response.in_progress`, if the response has begun and not ended.
+    pub(crate) fn keep_alive(&mut self) -> Option<Value> {
+        if self.response["status"] == "in_progress" {
+            self.emit_response("in_progress");
+        }
+        self.events.pop()
     }
 
     fn emit(&mut self, name: &str, mut event: Value) {
@@ -213,27 +264,75 @@ impl ResponseWriter {
         self.close_item(item);
     }
 
-    fn write_call(&mut self, call: &Value) {
-        let index = self.output.len();
-        let id = format!("fc_{}_{index}", self.digits);
-        let name = &call["function"]["name"];
-        let arguments = &call["function"]["arguments"];
-        let item = json!({
-            "id": id, "type": "function_call", "call_id": call["id"], "name": name, "arguments": "", "status": "in_progress",
+    /// Writes a piece of a call at once. The first one ends the reasoning and the message.
+    fn stream_call(&mut self, piece: &CallPiece<'_>) {
+        if piece.is_first && self.call.is_none() {
+            self.close_reasoning();
+            if self.text.is_some() {
+                self.close_message("completed");
+            }
+        }
+        self.write_call(piece);
+    }
+
+    fn write_call(&mut self, piece: &CallPiece<'_>) {
+        if piece.is_first {
+            self.close_call(false);
+            let mut call = OpenCall {
+                item: self.names.call_item(piece.name),
+                arguments: String::new(),
+            };
+            let prefix = if call.is_custom() { "ctc" } else { "fc" };
+            call.item["id"] = format!("{prefix}_{}_{}", self.digits, self.output.len()).into();
+            call.item["call_id"] = piece.id.into();
+            self.emit_item("added", &call.item("in_progress"));
+            self.call = Some(call);
+        }
+        let Some(mut call) = self.call.take() else {
+            return;
+        };
+        call.arguments += piece.arguments;
+        if !call.is_custom() && !piece.arguments.is_empty() {
+            let delta = json!({ "delta": piece.arguments });
+            self.emit_for_call(&call, "function_call_arguments.delta", delta);
+        }
+        self.call = Some(call);
+    }
+
+    fn emit_for_call(&mut self, call: &OpenCall, name: &str, event: Value) {
+        let place = json!({ "item_id": call.item["id"], "output_index": self.output.len() });
+        self.emit(&format!("response.{name}"), merged(event, place));
+    }
+
+    /// Ends the open call, if there is one. `is_cut_off` says that the token limit came after it or
+    /// inside it.
+    fn close_call(&mut self, is_cut_off: bool) {
+        let Some(call) = self.call.take() else {
+            return;
+        };
+        let is_incomplete = is_cut_off && !crate::reply::tools::is_json_object(&call.arguments);
+        let item = call.item(if is_incomplete {
+            "incomplete"
+        } else {
+            "completed"
         });
-        self.emit_item("added", &item);
-        self.emit(
-            "response.function_call_arguments.delta",
-            json!({ "item_id": id, "output_index": index, "delta": arguments }),
-        );
-        self.emit(
-            "response.function_call_arguments.done",
-            json!({ "item_id": id, "output_index": index, "name": name, "arguments": arguments }),
-        );
-        let item = merged(
-            item,
-            json!({ "arguments": arguments, "status": "completed" }),
-        );
+        if call.is_custom() {
+            // Only complete arguments show whether they wrap the input or are the input.
+            let input = &item["input"];
+            self.emit_for_call(
+                &call,
+                "custom_tool_call_input.delta",
+                json!({ "delta": input }),
+            );
+            self.emit_for_call(
+                &call,
+                "custom_tool_call_input.done",
+                json!({ "input": input }),
+            );
+        } else {
+            let event = json!({ "name": item["name"], "arguments": call.arguments });
+            self.emit_for_call(&call, "function_call_arguments.done", event);
+        }
         self.close_item(item);
     }
 
@@ -244,12 +343,24 @@ impl ResponseWriter {
             "completed"
         };
         self.close_reasoning();
-        if self.text.is_some() || self.calls.is_empty() {
+        if self.call.is_some() {
+            // The message was closed before its status and its log-probabilities were known.
+            let part = text_part(self.text.as_deref().unwrap_or_default(), &self.logprobs);
+            let message = self.message(status, &[part]);
+            if let Some(closed) = self
+                .output
+                .iter_mut()
+                .find(|item| item["type"] == "message")
+            {
+                *closed = message;
+            }
+        } else if self.text.is_some() || self.whole_calls.is_empty() {
             self.close_message(status);
         }
-        for call in std::mem::take(&mut self.calls) {
-            self.write_call(&call);
+        for call in std::mem::take(&mut self.whole_calls) {
+            self.write_call(&CallPiece::of(&call));
         }
+        self.close_call(self.is_cut_off);
         let output = std::mem::take(&mut self.output);
         let reasoning_tokens = usage["completion_tokens_details"]["reasoning_tokens"].as_u64();
         self.update(json!({
@@ -265,28 +376,35 @@ impl ResponseWriter {
             self.response["token_ids"] = json!(self.token_ids);
         }
         if self.response["store"] == true {
-            self.store_output(output);
+            self.stored_items = stored_items(&self.items, &self.response);
         }
         self.emit_response(status);
-    }
-
-    fn store_output(&mut self, output: Vec<Value>) {
-        let mut insert = |owner: &Value, items: Value| {
-            let id = owner["id"].as_str().unwrap_or_default();
-            self.stored_items.insert(id.to_owned(), items.to_string());
-        };
-        output.iter().for_each(|item| insert(item, json!([item])));
-        self.items.extend(output);
-        insert(&self.response, json!(self.items));
     }
 
     /// Ends the stream with an error. OpenAI's schema has its fields at the top of the event, but
     /// clients look for them under `error`.
     fn fail(&mut self, error: &Value) {
+        // A receipt signs the calls that the client has begun to get.
+        if let Some(call) = self.call.take() {
+            self.output.push(call.item("incomplete"));
+            self.response["output"] = std::mem::take(&mut self.output).into();
+        }
         self.emit("error", merged(error.clone(), json!({ "error": error })));
         self.update(json!({ "status": "failed", "error": { "code": "server_error", "message": error["message"] } }));
         self.emit_response("failed");
     }
+}
+
+/// Returns the JSON lists of items that the ids in a response stand for. `earlier` is the
+/// conversation before it.
+pub fn stored_items(earlier: &[Value], response: &Value) -> BTreeMap<String, String> {
+    let id = |owner: &Value| owner["id"].as_str().unwrap_or_default().to_owned();
+    let output = response["output"].as_array().into_iter().flatten();
+    let alone = |item: &Value| (id(item), json!([item]).to_string());
+    let mut stored: BTreeMap<_, _> = output.clone().map(alone).collect();
+    let conversation: Vec<&Value> = earlier.iter().chain(output).collect();
+    stored.insert(id(response), json!(conversation).to_string());
+    stored
 }
 
 fn reasoning_part(text: &str) -> Value {

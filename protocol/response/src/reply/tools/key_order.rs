@@ -1,11 +1,11 @@
 //! Finds the text of each tool's schema as the client sent it, since a parsed value has sorted keys.
 
 use crate::grammar::is_same_schema;
+use crate::json::member;
 use serde_json::Value;
 use serde_json::value::RawValue;
-use std::collections::BTreeMap;
 
-/// The member in which that text passes through a parsed value: from the Responses API to a chat
+/// The member in which that text passes through a parsed value: from another API to a chat
 /// request, and into the log.
 const ATTACHED: &str = "written_parameters";
 /// The schema of a tool that has none.
@@ -14,11 +14,6 @@ const NO_PARAMETERS: &str = r#"{"type":"object","properties":{}}"#;
 /// The text of each tool in a request.
 #[derive(Default)]
 pub struct WrittenTools(Vec<Box<RawValue>>);
-
-fn member<'a>(object: &'a RawValue, name: &str) -> Option<&'a RawValue> {
-    let members: BTreeMap<String, &RawValue> = serde_json::from_str(object.get()).ok()?;
-    members.get(name).copied()
-}
 
 /// Attaches the text of a tool's schema, unless printing the tool gives that text anyway.
 pub fn attach(tool: &mut Value, text: &str) {
@@ -34,13 +29,9 @@ impl WrittenTools {
         Self(serde_json::from_str(tools.get()).unwrap_or_default())
     }
 
-    /// Attaches the texts to tools that were translated from the Responses API.
-    pub fn attach_all(&self, translated: &mut [Value]) {
-        for (tool, written) in translated.iter_mut().zip(&self.0) {
-            if let Some(schema) = member(written, "parameters") {
-                attach(tool, schema.get());
-            }
-        }
+    /// Returns the text of the tool with this index, or an empty one.
+    pub fn text(&self, index: usize) -> &str {
+        self.0.get(index).map_or("", |tool| tool.get())
     }
 
     /// Returns the text of the schema of a chat request's `tool`, which has this index.
@@ -50,7 +41,7 @@ impl WrittenTools {
             return NO_PARAMETERS.to_owned();
         }
         let printed = schema.to_string();
-        let sent = || Some(member(member(self.0.get(index)?, "function")?, "parameters")?.get());
+        let sent = || member(member(self.text(index), "function")?, "parameters");
         // A client could attach another schema than the one that the masks follow.
         let mut texts = tool[ATTACHED].as_str().into_iter().chain(sent());
         let text = texts.find(|text| is_same_schema(text, &printed));

@@ -9,6 +9,7 @@ mod notation;
 mod offer;
 mod rules;
 mod spacing;
+mod translated;
 
 pub use arguments::ArgumentReader;
 pub use cursor::{NoCall, is_json_object};
@@ -17,3 +18,4 @@ pub use notation::{NOTATIONS, Notation};
 pub use offer::{MAX_NAME_BYTES, MAX_TOOLS, STRICT, read_arguments, take_offer};
 pub use rules::CallRules;
 pub use spacing::restore_spaces;
+pub use translated::{CallPiece, FORMAT, chat_tool, leave_out, leave_out_built_in, left_out};

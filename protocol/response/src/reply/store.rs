@@ -1,7 +1,6 @@
 //! Keeps recent responses in memory, for requests that refer to them by id. Vercel's AI SDK does so
 //! by default in every conversation.
 
-use obelysk_response::reply::ResponseWriter;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -48,27 +47,37 @@ impl ResponseStore {
         self.entries().items.get(&OwnedId::new(key, id)).cloned()
     }
 
-    /// Stores what later requests may refer to, if the response is complete.
-    pub fn save(&self, key: &str, writer: &mut ResponseWriter) {
-        for (id, items) in writer.take_stored_items() {
-            self.insert(key, &id, items);
-        }
-    }
-
-    /// Stores items under a new id.
-    pub fn insert(&self, key: &str, id: &str, items: String) {
+    /// Stores the items of one response by their ids. Stores nothing and returns `false` if an id
+    /// already has other items, since a reference to it would have two meanings.
+    pub fn save(&self, key: &str, stored_items: BTreeMap<String, String>) -> bool {
         let mut entries = self.entries();
-        entries.bytes += items.len() + ENTRY_BYTES;
-        entries.oldest_first.push_back(OwnedId::new(key, id));
-        entries.items.insert(OwnedId::new(key, id), items);
-        while entries.bytes > MAX_BYTES
-            && let Some(oldest) = entries.oldest_first.pop_front()
-        {
-            let dropped = entries.items.remove(&oldest).unwrap_or_default();
-            entries.bytes -= dropped.len() + ENTRY_BYTES;
+        let conflicts = |(id, items): (&String, &String)| {
+            let earlier = entries.items.get(&OwnedId::new(key, id));
+            earlier.is_some_and(|earlier| earlier != items)
+        };
+        if stored_items.iter().any(conflicts) {
+            return false;
         }
+        for (id, items) in stored_items {
+            entries.insert(OwnedId::new(key, &id), items);
+        }
+        true
     }
 }
 
-#[cfg(test)]
-mod tests;
+impl Entries {
+    fn insert(&mut self, id: OwnedId, items: String) {
+        if self.items.contains_key(&id) {
+            return;
+        }
+        self.bytes += items.len() + ENTRY_BYTES;
+        self.oldest_first.push_back(id.clone());
+        self.items.insert(id, items);
+        while self.bytes > MAX_BYTES
+            && let Some(oldest) = self.oldest_first.pop_front()
+        {
+            let dropped = self.items.remove(&oldest).unwrap_or_default();
+            self.bytes -= dropped.len() + ENTRY_BYTES;
+        }
+    }
+}

@@ -1,8 +1,6 @@
 //! Tests the translation of the Responses API. `tests/clients` tests it with real clients.
 
-use super::*;
-use crate::error::ApiError;
-use obelysk_response::reply::{Fields, to_chat_request};
+use obelysk_response::reply::{Api, ApiWriter, RequestError, ResponseStore};
 use serde_json::{Value, json};
 
 const KEY: &str = "alice";
@@ -12,11 +10,11 @@ fn translate(
     store: &ResponseStore,
     key: &str,
     body: &Value,
-) -> Result<(Value, ResponseWriter), ApiError> {
-    let mut fields = Fields::read(body.to_string().as_bytes())?;
-    let context = to_chat_request(&mut fields, &|id| store.get(key, id))?;
-    let chat = serde_json::from_slice(&fields.into_body()).unwrap();
-    Ok((chat, ResponseWriter::new(context)))
+) -> Result<(Value, ApiWriter), RequestError> {
+    let body = body.to_string().into_bytes();
+    let (chat, translation) =
+        obelysk_response::reply::translate(Api::Responses, &body, &|id| store.get(key, id))?;
+    Ok((serde_json::from_slice(&chat).unwrap(), translation.writer()))
 }
 
 fn call() -> Value {
@@ -37,9 +35,9 @@ fn a_conversation_is_the_same_whether_it_is_repeated_or_referred_to() {
     let first = json!({ "instructions": "Be brief.", "input": "Time?" });
     let answer = |body: &Value, digits| {
         let mut writer = translate(&store, KEY, body).unwrap().1;
-        let response = writer.response(&chat_response(digits));
-        store.save(KEY, &mut writer);
-        response
+        let response = writer.body(&chat_response(digits));
+        assert!(store.save(KEY, writer.take_stored_items()));
+        response.parse::<Value>().unwrap()
     };
     let response = answer(&first, "ab");
     let [message, function_call] = [0, 1].map(|index| &response["output"][index]);
@@ -82,7 +80,7 @@ fn a_conversation_is_the_same_whether_it_is_repeated_or_referred_to() {
 fn the_store_drops_its_oldest_entries() {
     let store = ResponseStore::default();
     for id in 0..40 {
-        store.insert(KEY, &id.to_string(), " ".repeat(1 << 20));
+        store.save(KEY, [(id.to_string(), " ".repeat(1 << 20))].into());
     }
     assert_eq!(
         ["0", "20", "39"].map(|id| store.get(KEY, id).is_some()),
@@ -91,12 +89,32 @@ fn the_store_drops_its_oldest_entries() {
 }
 
 #[test]
+fn the_store_keeps_the_first_meaning_of_an_id() {
+    let store = ResponseStore::default();
+    let items = |ids: &[&str], text: &str| {
+        ids.iter()
+            .map(|id| (id.to_string(), text.repeat(1 << 20)))
+            .collect()
+    };
+    // Repetitions take no room, or this many would push the entry out.
+    for _ in 0..40 {
+        assert!(store.save(KEY, items(&["a"], "1")));
+    }
+    assert!(!store.save(KEY, items(&["a", "b"], "2")));
+    assert!(store.get(KEY, "a").unwrap().starts_with('1'));
+    assert_eq!(store.get(KEY, "b"), None);
+    assert!(store.save("bob", items(&["a"], "2")));
+}
+
+#[test]
 fn a_stream_that_fails_ends_with_the_error() {
     let (_, mut writer) =
         translate(&ResponseStore::default(), KEY, &json!({ "input": "Hi" })).unwrap();
     let mut events =
         writer.events(&json!({ "id": "chatcmpl-ab", "choices": [{ "delta": { "content": "" } }] }));
-    events.extend(writer.events(&ApiError::log_unavailable().json()));
+    events.extend(
+        writer.events(&json!({ "error": { "message": "No log.", "code": "log_unavailable" } })),
+    );
     let names: Vec<_> = events
         .iter()
         .map(|event| event["type"].as_str().unwrap())
@@ -138,7 +156,7 @@ fn errors_name_the_parameters_of_this_api() {
         body[name] = value;
         let error = translate(&ResponseStore::default(), KEY, &body).err();
         assert_eq!(
-            error.and_then(|error| error.param).as_deref(),
+            error.map(|error| error.param).as_deref(),
             Some(param),
             "{body}"
         );
