@@ -57,6 +57,7 @@ mod levels;
 mod live_audit;
 mod logit_scale;
 mod manual;
+mod messages;
 mod model_check;
 mod model_formats;
 mod models;

@@ -165,6 +165,17 @@ fn a_response_gives_its_message_and_a_receipt_passes_alone() {
         verified["warning_codes"]
     );
     assert!(verify(&id, json!({ "log_key": key }))["reason"].is_string());
+    assert_eq!(
+        verify(&id, json!({ "api": "chat", "stored_items": { "a": "[]" } }))["verified"],
+        verified
+    );
+    for invalid in [
+        json!({ "api": "messages" }),
+        json!({ "api": "other" }),
+        json!({ "stored_items": { "a": [] } }),
+    ] {
+        assert!(verify(&id, invalid)["unusable"].is_string());
+    }
     assert!(verify(&json!("smollm2"), json!({}))["reason"].is_string());
 
     let saved = golden("receipt-1/receipts.jsonl");

@@ -15,5 +15,6 @@ mod requests;
 mod responses;
 mod stray_calls;
 mod text;
+mod translations;
 mod vllm;
 mod written_json;

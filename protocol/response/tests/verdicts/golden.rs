@@ -28,6 +28,16 @@ pub fn verify_with(
     body: &str,
     options: ResponseOptions,
 ) -> Result<VerifiedResponse, ResponseError> {
+    verify_after(request, body, options, &|_| None)
+}
+
+/// Like [`verify_with`], with the stored items of earlier responses.
+pub fn verify_after(
+    request: &Value,
+    body: &str,
+    options: ResponseOptions,
+    lookup: &dyn Fn(&str) -> Option<String>,
+) -> Result<VerifiedResponse, ResponseError> {
     let file = |name| Some((name, std::fs::read(format!("{FOLDER}/{name}")).ok()?));
     let files: Vec<_> = model_files().filter_map(file).collect();
     let (_, proof) = file("proof.obk").unwrap();
@@ -41,7 +51,9 @@ pub fn verify_with(
     let id = Registered::read(evidence.files["registered.obr"])
         .unwrap()
         .id();
-    let exchange = Exchange::read(request.to_string().as_bytes(), body.as_bytes(), id, options)?;
+    let request = request.to_string().into_bytes();
+    let exchange =
+        Exchange::read_after(&request, body.as_bytes(), &id.into(), None, options, lookup)?;
     match exchange.verify(&evidence)? {
         Progress::Verified(verified) => Ok(verified),
         Progress::Downloads(missing) => panic!("{missing:?}"),

@@ -7,4 +7,5 @@ mod mutations;
 mod parents;
 mod readings;
 mod receipts;
+mod translated;
 mod warnings;

@@ -36,7 +36,7 @@ pub use obelysk_protocol::verifier::{
     Warning,
 };
 pub use obelysk_response::receipt::{
-    InvalidLogKey, LogKey, ReceiptError, SignedChoice, VerifiedReceipt,
+    Api, InvalidLogKey, LogKey, ReceiptError, SignedChoice, VerifiedReceipt,
 };
 pub use obelysk_response::verify::{
     DefaultSampling, DefaultSamplingError, Mismatch, ResponseError, ResponseOptions, VerifiedCall,

@@ -2,7 +2,7 @@
 
 use crate::{Checkpoint, ModelId};
 use obelysk_model::fetch::root_certificates;
-use obelysk_response::receipt::{LogKey, VerifiedReceipt, verify_receipt};
+use obelysk_response::receipt::{LogKey, VerifiedReceipt, verify_receipt_after};
 use obelysk_response::verify::{
     Download, Evidence, Exchange, Progress, ResponseError, ResponseOptions, VerifiedResponse,
     model_files, printable,
@@ -69,6 +69,7 @@ pub struct ResponseVerifier {
     folder: Option<PathBuf>,
     registration: Option<Vec<u8>>,
     proofs: Vec<Vec<u8>>,
+    stored_items: BTreeMap<String, String>,
 }
 
 impl ResponseVerifier {
@@ -85,6 +86,7 @@ impl ResponseVerifier {
             folder: None,
             registration: None,
             proofs: Vec::new(),
+            stored_items: BTreeMap::new(),
         }
     }
 
@@ -143,6 +145,15 @@ impl ResponseVerifier {
         self
     }
 
+    /// Adds the [`VerifiedResponse::stored_items`] of an earlier verdict, to which a request to the
+    /// Responses API may refer. An id keeps its first items.
+    pub fn stored_items(mut self, items: BTreeMap<String, String>) -> Self {
+        for (id, items) in items {
+            self.stored_items.entry(id).or_insert(items);
+        }
+        self
+    }
+
     /// Verifies a response, after waiting for its proofs. `request` is the JSON body that was sent.
     /// `response` is the body that was received, or a JSON list of a stream's chunks.
     ///
@@ -171,11 +182,13 @@ impl ResponseVerifier {
         response: impl AsRef<[u8]>,
         checkpoints: &mut Vec<Checkpoint>,
     ) -> Result<VerifiedResponse, ResponseError> {
-        let exchange = Exchange::read(
+        let exchange = Exchange::read_after(
             request.as_ref(),
             response.as_ref(),
-            self.model_id,
+            &self.model_id.into(),
+            None,
             self.all_options(),
+            &|id| self.stored_items.get(id).cloned(),
         )?;
         let mut files = self
             .folder
@@ -249,11 +262,12 @@ impl ResponseVerifier {
         response: impl AsRef<[u8]>,
     ) -> Result<VerifiedReceipt, ResponseError> {
         let model = Some(self.model_id.into());
-        verify_receipt(
+        verify_receipt_after(
             request.as_ref(),
             response.as_ref(),
             model.as_ref(),
             &self.all_options(),
+            &|id| self.stored_items.get(id).cloned(),
         )
     }
 

@@ -166,7 +166,11 @@ fn translate_thinking(fields: &mut Fields) -> Result<(), RequestError> {
     };
     let name = "chat_template_kwargs";
     let mut variables: Map<String, Value> = fields.take(name, "an object")?.unwrap_or_default();
-    variables.entry("enable_thinking").or_insert(is_on.into());
+    // Templates have either name for their switch, and a client may have set one itself.
+    let switches = ["enable_thinking", "thinking"];
+    if !switches.iter().any(|name| variables.contains_key(*name)) {
+        variables.extend(switches.map(|name| (name.to_owned(), is_on.into())));
+    }
     fields.set(name, variables.into());
     Ok(())
 }
