@@ -9,7 +9,7 @@ mod rewrite;
 mod saved;
 mod statement;
 
-pub use crate::reply::Api;
+pub use crate::reply::api::Api;
 pub use answer::{DeliveredAnswer, End};
 pub(crate) use check::Origin;
 pub use check::{ReceiptError, SignedResponse};

@@ -6,7 +6,7 @@
 
 mod abilities;
 pub(crate) mod anthropic;
-mod api;
+pub(crate) mod api;
 mod call_ids;
 mod calls;
 pub(crate) mod channels;

@@ -240,7 +240,7 @@ fn an_input_reaches_the_client_and_the_next_prompt_as_the_model_wrote_it() {
     let hi = r#"{"role": "user", "content": "Hi"}"#;
     let result = r#"{"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c1"}]}"#;
     for arguments in [
-        r#"{"to": "Zo\u00eb", "euros": 5.10, "id": 123456789012345678901234567890}"#,
+        r#"{"to": "Zoë", "euros": 5.10, "id": 123456789012345678901234567890}"#,
         r#"{"euros": "#,
         r#"{"INVALID_JSON": "x"}"#,
     ] {
@@ -254,10 +254,16 @@ fn an_input_reaches_the_client_and_the_next_prompt_as_the_model_wrote_it() {
         let next = format!(
             r#"{{"model": "m", "tools": [{{"name": "pay", "input_schema": {SCHEMA}}}], "messages": [{hi}, {message}, {result}]}}"#
         );
-        let chat: Value =
-            serde_json::from_slice(&try_translate(Api::Messages, &next).unwrap().0).unwrap();
-        assert_eq!(chat["messages"][1]["tool_calls"][0], call("pay", arguments));
-        if input["to"].is_string() {
+        if input["to"].is_null() {
+            let chat = chat_body(Api::Messages, &next.parse().unwrap());
+            assert_eq!(chat["messages"][1]["tool_calls"][0], call("pay", arguments));
+        } else {
+            // Another library prints the same request with other spaces and escapes.
+            let reprinted = next.replace('ë', r"\u00eb").replace(": ", " :\n");
+            assert_eq!(
+                prompt(Api::Messages, &reprinted),
+                prompt(Api::Messages, &next)
+            );
             let prompt = prompt(Api::Messages, &next);
             assert!(prompt.contains(arguments), "{prompt}");
             assert!(

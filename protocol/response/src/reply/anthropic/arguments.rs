@@ -30,9 +30,19 @@ pub fn from_input(input: &str) -> String {
     unwrap_invalid(input).unwrap_or_else(|| input.to_owned())
 }
 
+/// Prints valid JSON without white space and needless escapes. A prompt then does not depend on the
+/// library that sent or saved its request, and has what a model most likely wrote.
+pub fn compact(json: &str) -> String {
+    split(json).into_iter().map(respell_string).collect()
+}
+
 /// Splits valid JSON into its tokens, each in one spelling. What remains is what a client keeps of
 /// an input: the order of the keys, the values, and whether a number is an integer.
-pub fn tokens(mut json: &str) -> Vec<String> {
+pub fn tokens(json: &str) -> Vec<String> {
+    split(json).into_iter().map(respell).collect()
+}
+
+fn split(mut json: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     loop {
         json = json.trim_ascii_start();
@@ -52,18 +62,23 @@ pub fn tokens(mut json: &str) -> Vec<String> {
         if token.is_empty() {
             return tokens;
         }
-        tokens.push(respell(token));
+        tokens.push(token);
         json = rest;
     }
 }
 
+fn respell_string(token: &str) -> String {
+    let text = token
+        .starts_with('"')
+        .then(|| serde_json::from_str(token).ok());
+    text.flatten()
+        .map_or_else(|| token.to_owned(), |text| Value::String(text).to_string())
+}
+
 fn respell(token: &str) -> String {
-    if let Ok(text) = serde_json::from_str::<String>(token) {
-        return Value::String(text).to_string();
-    }
     match token.parse::<f64>() {
         Ok(number) if token.contains(['.', 'e', 'E']) => format!("{number:?}"),
         _ if token == "-0" => "0".to_owned(),
-        _ => token.to_owned(),
+        _ => respell_string(token),
     }
 }

@@ -1,6 +1,6 @@
 //! Translates the messages of a request to Anthropic's API to those of a chat request.
 
-use super::arguments::from_input;
+use super::arguments::{compact, from_input};
 use crate::json::{member, member_items};
 use crate::reply::error::RequestError;
 use serde_json::{Value, json};
@@ -90,8 +90,7 @@ impl History {
                 let input = member(text, "input").filter(|_| block["input"].is_object());
                 let input = input.ok_or_else(|| invalid("input", "must be an object"))?;
                 let id = text_field("id")?;
-                let function =
-                    json!({ "name": text_field("name")?, "arguments": from_input(input) });
+                let function = json!({ "name": text_field("name")?, "arguments": from_input(&compact(input)) });
                 let call = json!({ "id": id, "type": "function", "function": function });
                 self.call_ids.insert(id.to_owned());
                 match &mut self.turn(role)["tool_calls"] {

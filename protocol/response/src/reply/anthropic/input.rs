@@ -1,5 +1,6 @@
 //! Translates a request of Anthropic's Messages API to a chat request.
 
+use super::arguments::compact;
 use super::history::{History, read_text};
 use super::output::NO_THREADS;
 use crate::json::{member, member_items};
@@ -116,6 +117,7 @@ fn translate_tools(fields: &mut Fields) -> Result<(), RequestError> {
         });
         // Templates have no place for examples.
         let examples = member_items(text, "input_examples");
+        let examples: Vec<String> = examples.into_iter().map(compact).collect();
         if !examples.is_empty() {
             let description = tool["description"].as_str().unwrap_or_default();
             let text = format!(
@@ -182,12 +184,12 @@ fn translate_output_config(fields: &mut Fields) -> Result<(), RequestError> {
         Ok(sent.map(|sent| fields.schemas.field(name, sent.into())))
     };
     // This is the format's earlier name.
-    let earlier_format = take_object("output_format")?;
+    let older_spelling = take_object("output_format")?;
     let config = take_object("output_config")?;
     let config = config.as_ref().and_then(Value::as_object);
     let mut config = config.cloned().unwrap_or_default();
     config.retain(|_, value| !value.is_null());
-    if let Some(format) = config.remove("format").or(earlier_format) {
+    if let Some(format) = config.remove("format").or(older_spelling) {
         if format["type"] != "json_schema" || format["schema"].is_null() {
             let problem = "must have the `type` `json_schema` and a `schema`";
             return Err(RequestError::invalid_value("output_config.format", problem));

@@ -188,9 +188,9 @@ impl History<'_> {
     fn push_stored(&mut self, id: &str, path: &str) -> Result<(), RequestError> {
         let text = (self.lookup)(id).ok_or_else(|| {
             let text = format!(
-                "`{path}` refers to a response that is not stored here: repeat the whole \
-                 conversation in `input`. With Vercel's AI SDK, set the provider option `store` \
-                 to false"
+                "`{path}` refers to `{}`, which is not stored here: repeat the whole conversation \
+                 in `input`. With Vercel's AI SDK, set the provider option `store` to false",
+                crate::verify::printable(id)
             );
             RequestError::invalid_field("previous_response_not_found", path, text)
         })?;
