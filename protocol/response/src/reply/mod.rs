@@ -79,6 +79,8 @@ pub use terms::Terms;
 pub use text::decode_as_served;
 pub(crate) use text::special_name;
 pub use tools::STRICT;
+#[doc(hidden)]
+pub use tools::call_openings;
 pub(crate) use tools::{MAX_NAME_BYTES, MAX_TOOLS};
 pub(crate) use translation::Context;
 #[doc(hidden)]

@@ -7,6 +7,7 @@ use super::error::{ResponseError, printable, quoted};
 use super::exchange::Exchange;
 use super::parents::ChainVerifier;
 use crate::reply::SeedSource;
+use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_text::files::{ENCODER_FILES, FileError};
 use obelysk_text::{chat, eos};
@@ -95,7 +96,9 @@ impl Download {
 
 /// Takes files from the evidence, and notes those that it lacks.
 pub(super) struct Collector<'a> {
-    exchange: &'a Exchange,
+    model_id: Digest,
+    /// The limit on the size of all files together.
+    max_bytes: u64,
     evidence: &'a Evidence<'a>,
     pub missing: Vec<Download>,
     /// The names of the proofs that have been compared with their announced digests.
@@ -105,9 +108,10 @@ pub(super) struct Collector<'a> {
 }
 
 impl<'a> Collector<'a> {
-    pub const fn new(exchange: &'a Exchange, evidence: &'a Evidence<'a>) -> Self {
+    pub const fn new(model_id: Digest, max_bytes: u64, evidence: &'a Evidence<'a>) -> Self {
         Self {
-            exchange,
+            model_id,
+            max_bytes,
             evidence,
             missing: Vec::new(),
             hashed: BTreeSet::new(),
@@ -123,7 +127,7 @@ impl<'a> Collector<'a> {
         let planned = self.missing.iter().map(|download| download.max_bytes);
         present
             .chain(planned)
-            .fold(self.exchange.options.max_bytes, u64::saturating_sub)
+            .fold(self.max_bytes, u64::saturating_sub)
     }
 
     /// Returns a file, or else plans its download.
@@ -134,7 +138,7 @@ impl<'a> Collector<'a> {
                 return Err(ResponseError::Unavailable(format!(
                     "with {} the files would exceed {} bytes: raise that limit if the model is so \
                      large",
-                    download.path, self.exchange.options.max_bytes
+                    download.path, self.max_bytes
                 )));
             }
             self.missing.push(download);
@@ -147,7 +151,7 @@ impl<'a> Collector<'a> {
         name: &str,
         max_bytes: u64,
     ) -> Result<Option<&'a [u8]>, ResponseError> {
-        let path = format!("models/obk:{}/{name}", hex::encode(self.exchange.model_id));
+        let path = format!("models/obk:{}/{name}", hex::encode(self.model_id));
         self.take(Download::get(name, path, max_bytes))
     }
 
@@ -161,7 +165,7 @@ impl<'a> Collector<'a> {
         };
         let registered = Registered::read(registration)
             .ok()
-            .filter(|registered| registered.id() == self.exchange.model_id)
+            .filter(|registered| registered.id() == self.model_id)
             .ok_or_else(|| {
                 ResponseError::Unavailable(format!(
                     "{REGISTRATION_FILE} is not the registration that the model id names, or needs \
@@ -184,6 +188,7 @@ impl<'a> Collector<'a> {
     /// for continued proofs, and first verifies those that they need.
     pub fn proofs(
         &mut self,
+        exchange: &Exchange,
         verifier: &mut ChainVerifier<'_>,
         continued: bool,
     ) -> Result<Option<Vec<&'a [u8]>>, ResponseError> {
@@ -192,9 +197,9 @@ impl<'a> Collector<'a> {
         }
         let mut states = Vec::new();
         let mut queries = Vec::new();
-        for index in 0..self.exchange.choice_count {
-            let id = self.exchange.proof_id(index);
-            let preferred = (!self.needs_own_proof(index)).then_some(PREFERRED_PROOF);
+        for index in 0..exchange.choice_count {
+            let id = exchange.proof_id(index);
+            let preferred = (!exchange.needs_own_proof(index)).then_some(PREFERRED_PROOF);
             let parameters = preferred
                 .into_iter()
                 .chain(continued.then_some(CONTINUED_PROOF));
@@ -253,20 +258,6 @@ impl<'a> Collector<'a> {
         self.missing
     }
 
-    /// Whether a choice's seed is only in its own proof: the server chose it, and the client did not
-    /// keep the field that names it.
-    fn needs_own_proof(&self, index: usize) -> bool {
-        self.exchange.claimed_seed(index).is_none()
-            && self.exchange.claims()["sampling"] != "greedy"
-            && self.exchange.request().is_ok_and(|request| {
-                // A default sampling may have top-k or top-p too.
-                let may_have_default = request.sampling().is_none()
-                    && self.exchange.options.default_sampling.is_some();
-                (request.decoding.parameters.truncation().is_some() || may_have_default)
-                    && !matches!(request.seed_source, SeedSource::Client)
-            })
-    }
-
     /// Returns the size of the states that have been downloaded for a proof.
     pub fn state_bytes(&self, id: &str) -> usize {
         let size = |name: &str| self.evidence.files.get(name).map_or(0, |state| state.len());
@@ -312,6 +303,22 @@ impl<'a> Collector<'a> {
             _ => return Err(invalid_state(&state)),
         }
         Ok(None)
+    }
+}
+
+impl Exchange {
+    /// Whether a choice's seed is only in its own proof: the server chose it, and the client did not
+    /// keep the field that names it.
+    fn needs_own_proof(&self, index: usize) -> bool {
+        self.claimed_seed(index).is_none()
+            && self.claims()["sampling"] != "greedy"
+            && self.request().is_ok_and(|request| {
+                // A default sampling may have top-k or top-p too.
+                let may_have_default =
+                    request.sampling().is_none() && self.options.default_sampling.is_some();
+                (request.decoding.parameters.truncation().is_some() || may_have_default)
+                    && !matches!(request.seed_source, SeedSource::Client)
+            })
     }
 }
 

@@ -7,6 +7,8 @@
 
 mod answer;
 pub mod conversation;
+#[doc(hidden)]
+pub mod download;
 mod encoders;
 mod error;
 mod evidence;
@@ -148,7 +150,7 @@ impl Exchange {
         checkpoints: &mut Vec<Checkpoint>,
         continued: bool,
     ) -> Result<Progress, ResponseError> {
-        let mut collector = Collector::new(self, evidence);
+        let mut collector = Collector::new(self.model_id, self.options.max_bytes, evidence);
         let Some(registered) = collector.model()? else {
             return Ok(Progress::Downloads(collector.into_downloads()));
         };
@@ -172,7 +174,7 @@ impl Exchange {
             options,
             checkpoints,
         };
-        let Some(proofs) = collector.proofs(&mut verifier, continued)? else {
+        let Some(proofs) = collector.proofs(self, &mut verifier, continued)? else {
             return Ok(Progress::Downloads(collector.into_downloads()));
         };
         let files = authenticate(&registered, evidence)?;

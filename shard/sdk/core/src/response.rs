@@ -3,9 +3,10 @@
 use crate::{Checkpoint, ModelId};
 use obelysk_model::fetch::root_certificates;
 use obelysk_response::receipt::{LogKey, VerifiedReceipt, verify_receipt_after};
+use obelysk_response::verify::download::{Downloader, TimeLimit};
 use obelysk_response::verify::{
-    Download, Evidence, Exchange, Progress, ResponseError, ResponseOptions, VerifiedResponse,
-    model_files, printable,
+    Download, Evidence, Exchange, ResponseError, ResponseOptions, VerifiedResponse, model_files,
+    printable,
 };
 use obelysk_response::warnings::{WarningCode, WarningPolicy};
 use serde_json::Value;
@@ -17,10 +18,8 @@ use std::time::{Duration, Instant};
 use ureq::Agent;
 use ureq::tls::TlsConfig;
 
-/// The default time for proving and all downloads. It starts again whenever the server makes progress.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The time after which progress no longer counts, because a server can report it for ever.
-const MAX_EXTENDED_TIME: Duration = Duration::from_secs(24 * 3600);
+/// The default time for proving and all downloads.
+const DEFAULT_TIME_LIMIT: TimeLimit = TimeLimit::WithoutProgress(Duration::from_secs(600));
 /// The limit on the body of an error response.
 const MAX_ERROR_BYTES: u64 = 64 << 10;
 
@@ -201,54 +200,20 @@ impl ResponseVerifier {
                 .clone()
                 .map(|bytes| ("registered.obr".to_owned(), bytes)),
         );
-        let mut deadline = Deadline::new(self.timeout);
-        let mut agent = None;
-        loop {
-            let evidence = Evidence {
-                files: files
-                    .iter()
-                    .map(|(name, bytes)| (name.as_str(), bytes.as_slice()))
-                    .collect(),
-                proofs: self.proofs.iter().map(Vec::as_slice).collect(),
-            };
-            let known = checkpoints.len();
-            let downloads = match exchange.verify_from(&evidence, checkpoints)? {
-                Progress::Verified(verified) => return Ok(verified),
-                Progress::Downloads(downloads) => downloads,
-            };
-            if checkpoints.len() > known {
-                deadline.extend();
-            }
-            for download in downloads {
-                if let Some(name) = &download.discard {
-                    files.remove(name);
-                }
-                deadline.follow(&download);
-                let Some(base_url) = &self.base_url else {
-                    return Err(ResponseError::Unusable(format!(
-                        "{} is missing: copy it from the server's /v1/{}",
-                        download.name, download.path
-                    )));
-                };
-                std::thread::sleep(Duration::from_secs(download.delay_s));
-                let url = format!("{base_url}/{}", download.path);
-                let time_left = deadline.time_left();
-                let bytes = self
-                    .download(
-                        agent.get_or_insert_with(new_agent),
-                        &url,
-                        &download,
-                        time_left,
-                    )
-                    .map_err(|error| {
-                        ResponseError::Unavailable(format!(
-                            "{url}: {}",
-                            printable(&error.to_string())
-                        ))
-                    })?;
-                files.insert(download.name, bytes);
-            }
-        }
+        let given = Evidence {
+            files: files
+                .iter()
+                .map(|(name, bytes)| (name.as_str(), bytes.as_slice()))
+                .collect(),
+            proofs: self.proofs.iter().map(Vec::as_slice).collect(),
+        };
+        let limit = self.timeout.map_or(DEFAULT_TIME_LIMIT, TimeLimit::Total);
+        let mut connection = Connection {
+            verifier: self,
+            agent: None,
+            started: Instant::now(),
+        };
+        exchange.verify_with(&given, checkpoints, limit, &mut connection)
     }
 
     /// Verifies only the response's receipt under [`Self::log_key`], without proofs or downloads. It
@@ -328,43 +293,38 @@ impl ResponseVerifier {
     }
 }
 
-/// The time that is left for proving and downloading.
-struct Deadline {
-    /// The caller's limit, which nothing extends.
-    timeout: Option<Duration>,
+/// Downloads from a verifier's server.
+struct Connection<'a> {
+    verifier: &'a ResponseVerifier,
+    agent: Option<Agent>,
     started: Instant,
-    last_progress: Instant,
-    /// The server's highest count so far, for each download's name.
-    progress: BTreeMap<String, u64>,
 }
 
-impl Deadline {
-    fn new(timeout: Option<Duration>) -> Self {
-        let now = Instant::now();
-        Self {
-            timeout,
-            started: now,
-            last_progress: now,
-            progress: BTreeMap::new(),
-        }
+impl Downloader for Connection<'_> {
+    fn now(&self) -> Duration {
+        self.started.elapsed()
     }
 
-    fn extend(&mut self) {
-        if self.timeout.is_none() && self.started.elapsed() < MAX_EXTENDED_TIME {
-            self.last_progress = Instant::now();
-        }
-    }
-
-    fn follow(&mut self, download: &Download) {
-        if download.progress > self.progress.get(&download.name).copied().unwrap_or(0) {
-            self.progress
-                .insert(download.name.clone(), download.progress);
-            self.extend();
-        }
-    }
-
-    fn time_left(&self) -> Duration {
-        (self.timeout.unwrap_or(DEFAULT_TIMEOUT)).saturating_sub(self.last_progress.elapsed())
+    fn download(
+        &mut self,
+        download: &Download,
+        time_left: Duration,
+    ) -> Result<Vec<u8>, ResponseError> {
+        let Some(base_url) = &self.verifier.base_url else {
+            return Err(ResponseError::Unusable(format!(
+                "{} is missing: copy it from the server's /v1/{}",
+                download.name, download.path
+            )));
+        };
+        let delay = Duration::from_secs(download.delay_s);
+        std::thread::sleep(delay);
+        let url = format!("{base_url}/{}", download.path);
+        let agent = self.agent.get_or_insert_with(new_agent);
+        self.verifier
+            .download(agent, &url, download, time_left.saturating_sub(delay))
+            .map_err(|error| {
+                ResponseError::Unavailable(format!("{url}: {}", printable(&error.to_string())))
+            })
     }
 }
 

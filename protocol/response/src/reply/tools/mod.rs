@@ -14,7 +14,7 @@ mod translated;
 pub use arguments::ArgumentReader;
 pub use cursor::{NoCall, is_json_object};
 pub use key_order::{WrittenTools, attach as attach_key_order};
-pub use notation::{NOTATIONS, Notation};
+pub use notation::{NOTATIONS, Notation, call_openings};
 pub use offer::{MAX_NAME_BYTES, MAX_TOOLS, STRICT, read_arguments, take_offer};
 pub use rules::CallRules;
 pub use spacing::restore_spaces;

@@ -83,6 +83,14 @@ pub struct Header<'a> {
     pub rest: &'a str,
 }
 
+/// Returns the texts at which a program that parses an answer's text could find a call.
+pub fn call_openings() -> impl Iterator<Item = &'static str> {
+    // Harmony's markers and Llama's `<|python_tag|>` begin like other special tokens, and models
+    // often leave out the tag around a call in XML.
+    let others = ["<|", "to=functions", "<function"];
+    NOTATIONS.iter().map(|it| it.opening).chain(others)
+}
+
 #[derive(Deserialize)]
 struct JsonCall<'a> {
     name: String,

@@ -1,0 +1,66 @@
+//! Defines the proxy's command-line arguments.
+
+use clap::{Args, value_parser};
+use obelysk_response::verify::DefaultSampling;
+use obelysk_response::warnings::WarningCode;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// A day. Longer times could overflow a clock.
+const MAX_SECONDS: u64 = 24 * 3600;
+
+/// Arguments of `proxy`.
+#[derive(Debug, Args)]
+#[non_exhaustive]
+pub struct ProxyArgs {
+    /// Base URL of the server, such as `https://llm.example.com/v1`.
+    pub url: String,
+    /// The model that must give every answer: a known name such as smollm2, or a model id. `obelysk
+    /// proxy` also takes a registered name or folder. Never take it from the server.
+    #[arg(long)]
+    pub model: String,
+    /// Loopback address to listen on.
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8100")]
+    pub listen: SocketAddr,
+    /// File with the server's API key [default: $OBELYSK_API_KEY].
+    #[arg(long, value_name = "FILE")]
+    pub key_file: Option<PathBuf>,
+    /// Hold back all text until the turn is proved, not only calls.
+    #[arg(long)]
+    pub hold_text: bool,
+    /// Code of a warning that does not reject a response, such as `unchecked_weights`. Can be
+    /// repeated, or be a list with commas.
+    #[arg(long, value_name = "CODE", value_delimiter = ',')]
+    pub allow: Vec<WarningCode>,
+    /// Keep each request with its response and proofs in this folder, for `obelysk verify`.
+    #[arg(long, value_name = "DIR")]
+    pub evidence: Option<PathBuf>,
+    /// Sampling of requests without a temperature, such as temperature=0.6,top_p=0.95 [default:
+    /// greedy].
+    #[arg(long, value_name = "SAMPLING")]
+    pub default_sampling: Option<DefaultSampling>,
+    /// Limit on the tokens of each answer [default: the most that one proof covers].
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    pub max_tokens: Option<u32>,
+    /// Give up a request after this time without a new token or progress of its proof.
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = value_parser!(u64).range(1..=MAX_SECONDS))]
+    pub timeout: u64,
+    /// Time between the keep-alives that a waiting client gets.
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = value_parser!(u64).range(1..=MAX_SECONDS))]
+    pub keep_alive: u64,
+    /// Folder for checkpoints and the model's tokenizer [default: `proxy` in the home folder; for
+    /// `obelysk-proxy`, ~/.cache/obelysk/proxy].
+    #[arg(long, value_name = "DIR")]
+    pub state: Option<PathBuf>,
+}
+
+impl ProxyArgs {
+    pub(crate) fn allows(&self, code: WarningCode) -> bool {
+        self.allow.contains(&code)
+    }
+
+    pub(crate) const fn idle_timeout(&self) -> Duration {
+        Duration::from_secs(self.timeout)
+    }
+}

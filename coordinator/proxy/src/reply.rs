@@ -1,0 +1,231 @@
+//! Writes the client's response in the format of Chat Completions or Completions. Its id and every
+//! other field are the proxy's own or verified, apart from the text that precedes the proof.
+
+use crate::error::{ClientError, TurnError};
+use crate::hold::Part;
+use crate::prepare::Prepared;
+use crate::proxy::Proxy;
+use crate::seeds::random;
+use crate::stream::{Piece, ReceivedChoice, ReceivedStream};
+use obelysk_response::reply::{CHAT_PREFIX, COMPLETION_PREFIX, Kind, usage};
+use obelysk_response::verify::{VerifiedCall, VerifiedMessage, VerifiedResponse};
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+/// Mistral's templates accept only nine letters or digits.
+const CALL_ID_LENGTH: usize = 9;
+
+/// Builds the chunks or the body of one response.
+pub struct ReplyWriter {
+    prepared: Arc<Prepared>,
+    /// The fields that all chunks have.
+    envelope: Value,
+}
+
+fn text_of(message: &VerifiedMessage, part: Part) -> &str {
+    let text = match part {
+        Part::Reasoning => &message.reasoning,
+        Part::Content => &message.content,
+    };
+    text.as_deref().unwrap_or_default()
+}
+
+fn write_call(call: &VerifiedCall) -> Value {
+    json!({ "id": call.id, "type": "function", "function": { "name": call.name, "arguments": call.arguments } })
+}
+
+/// Gives each call an id that follows from the request. An older server derives the ids from its
+/// response's, and so could steer the prompts that repeat them.
+pub fn replace_call_ids(verified: &mut VerifiedResponse, prepared: &Prepared) {
+    let prompts: Vec<_> = prepared.prompts.iter().map(|prompt| &prompt.ids).collect();
+    for (index, choice) in verified.choices.iter_mut().enumerate() {
+        for (position, call) in choice.message.tool_calls.iter_mut().enumerate() {
+            let origin = json!([
+                prompts,
+                choice.seed,
+                index,
+                position,
+                call.name,
+                call.arguments
+            ]);
+            let digest = blake3::hash(origin.to_string().as_bytes());
+            call.id = digest.to_hex()[..CALL_ID_LENGTH].to_owned();
+        }
+    }
+}
+
+impl ReplyWriter {
+    pub fn new(proxy: &Proxy, prepared: Arc<Prepared>) -> Result<Self, ClientError> {
+        let (prefix, object) = match (prepared.request.kind, prepared.request.stream) {
+            (Kind::Chat, true) => (CHAT_PREFIX, "chat.completion.chunk"),
+            (Kind::Chat, false) => (CHAT_PREFIX, "chat.completion"),
+            _ => (COMPLETION_PREFIX, "text_completion"),
+        };
+        let digits = hex::encode(random::<16>().map_err(ClientError::internal)?);
+        let envelope = json!({
+            "id": format!("{prefix}{digits}"), "object": object, "created": prepared.sent_at,
+            "model": proxy.args.model,
+            "system_fingerprint": format!("obk_{}", hex::encode(&proxy.model.id[..8])),
+        });
+        Ok(Self { prepared, envelope })
+    }
+
+    fn is_chat(&self) -> bool {
+        self.prepared.request.kind == Kind::Chat
+    }
+
+    fn with_choices(&self, choices: Vec<Value>) -> Value {
+        let mut chunk = self.envelope.clone();
+        chunk["choices"] = choices.into();
+        chunk
+    }
+
+    fn choice_piece(&self, index: usize, delta: Value) -> Value {
+        let mut choice = json!({ "index": index, "logprobs": null, "finish_reason": null });
+        if self.is_chat() {
+            choice["delta"] = delta;
+        } else {
+            choice["text"] = json!(delta["content"].as_str().unwrap_or_default());
+        }
+        choice
+    }
+
+    fn chunk(&self, index: usize, delta: Value) -> Value {
+        self.with_choices(vec![self.choice_piece(index, delta)])
+    }
+
+    /// Returns the chunks with which a stream begins.
+    pub fn opening_chunks(&self) -> Vec<Value> {
+        let choices = (0..self.prepared.choice_count()).filter(|_| self.is_chat());
+        let opening = |index| self.chunk(index, json!({ "role": "assistant", "content": "" }));
+        choices.map(opening).collect()
+    }
+
+    pub fn empty_chunk(&self) -> Value {
+        self.chunk(0, json!({}))
+    }
+
+    pub fn text_chunk(&self, piece: &Piece) -> Value {
+        let delta = match piece.part {
+            Part::Reasoning => json!({ "reasoning": piece.text, "reasoning_content": piece.text }),
+            Part::Content => json!({ "content": piece.text }),
+        };
+        self.chunk(piece.choice, delta)
+    }
+
+    /// Returns the chunks that complete a stream.
+    pub fn last_chunks(
+        &self,
+        verified: &VerifiedResponse,
+        stream: &ReceivedStream,
+    ) -> Result<Vec<Value>, TurnError> {
+        let mut chunks = Vec::new();
+        for (choice, (proved, received)) in verified.choices.iter().zip(&stream.choices).enumerate()
+        {
+            let message = &proved.message;
+            for part in [Part::Reasoning, Part::Content] {
+                let rest = text_of(message, part).strip_prefix(received.text.released(part));
+                let differs = || TurnError::Rejected("its text is not the proved one".to_owned());
+                let text = rest.ok_or_else(differs)?.to_owned();
+                if !text.is_empty() {
+                    chunks.push(self.text_chunk(&Piece { choice, part, text }));
+                }
+            }
+            for (position, call) in message.tool_calls.iter().enumerate() {
+                let mut call = write_call(call);
+                call["index"] = json!(position);
+                chunks.push(self.chunk(choice, json!({ "tool_calls": [call] })));
+            }
+            let mut last = self.choice_piece(choice, json!({}));
+            self.add_ending(&mut last, choice, message, received);
+            let mut chunk = self.with_choices(vec![last]);
+            self.add_verdict(&mut chunk, verified);
+            chunks.push(chunk);
+        }
+        if self.prepared.request.include_usage {
+            chunks.push(self.with_totals(Vec::new(), verified, stream));
+        }
+        Ok(chunks)
+    }
+
+    /// Returns a response that is not streamed.
+    pub fn whole(&self, verified: &VerifiedResponse, stream: &ReceivedStream) -> Value {
+        let mut choices = Vec::new();
+        for (index, (proved, received)) in verified.choices.iter().zip(&stream.choices).enumerate()
+        {
+            let message = &proved.message;
+            let mut choice = json!({ "index": index });
+            if self.is_chat() {
+                choice["message"] = write_message(message);
+            } else {
+                choice["text"] = json!(text_of(message, Part::Content));
+            }
+            self.add_ending(&mut choice, index, message, received);
+            choices.push(choice);
+        }
+        self.with_totals(choices, verified, stream)
+    }
+
+    /// Adds the finish reason, and the other fields that the verifier has compared with the proof.
+    fn add_ending(
+        &self,
+        choice: &mut Value,
+        index: usize,
+        message: &VerifiedMessage,
+        received: &ReceivedChoice,
+    ) {
+        let request = &self.prepared.request;
+        let logprobs = request.token_options.logprobs.map(|_| &received.logprobs);
+        choice["finish_reason"] = json!(message.finish_reason);
+        choice["logprobs"] = json!(logprobs);
+        if let Some(stop) = &received.stop_sequence {
+            choice["stop_reason"] = json!(stop);
+        }
+        if request.return_ids {
+            choice["token_ids"] = json!(received.token_ids);
+        }
+        if request.return_ids && !self.is_chat() {
+            let prompt = &self.prepared.prompts[index / request.choices_per_prompt];
+            choice["prompt_token_ids"] = json!(prompt.ids);
+        }
+    }
+
+    fn add_verdict(&self, response: &mut Value, verified: &VerifiedResponse) {
+        response["obelysk"] = json!({
+            "verified": true, "model_id": verified.model_id, "warning_codes": verified.warning_codes,
+        });
+        if self.prepared.request.return_ids && self.is_chat() {
+            response["prompt_token_ids"] = json!(self.prepared.prompts.first().map(|it| &it.ids));
+        }
+    }
+
+    fn with_totals(
+        &self,
+        choices: Vec<Value>,
+        verified: &VerifiedResponse,
+        stream: &ReceivedStream,
+    ) -> Value {
+        let proved = || verified.choices.iter();
+        let prompts = proved().step_by(self.prepared.request.choices_per_prompt);
+        let mut response = self.with_choices(choices);
+        response["usage"] = usage(
+            prompts.map(|choice| choice.prompt_tokens).sum(),
+            proved().map(|choice| choice.completion_tokens).sum(),
+            stream.reasoning_tokens,
+        );
+        self.add_verdict(&mut response, verified);
+        response
+    }
+}
+
+fn write_message(message: &VerifiedMessage) -> Value {
+    let mut written = json!({ "role": "assistant", "content": message.content, "refusal": null });
+    if let Some(reasoning) = &message.reasoning {
+        written["reasoning"] = json!(reasoning);
+        written["reasoning_content"] = json!(reasoning);
+    }
+    if !message.tool_calls.is_empty() {
+        written["tool_calls"] = message.tool_calls.iter().map(write_call).collect();
+    }
+    written
+}

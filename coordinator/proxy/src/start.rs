@@ -1,0 +1,160 @@
+//! Starts the proxy, and accepts connections until a signal stops it.
+
+use crate::args::ProxyArgs;
+use crate::error::StartError;
+use crate::model::{Model, TrustedModel};
+use crate::proxy::{Proxy, Severity};
+use crate::seeds::Seeds;
+use crate::state::{CheckpointStore, private_folder};
+use crate::upstream::Upstream;
+use crate::{evidence, routes};
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use obelysk_net::http::{BoundedListener, server};
+use serde_json::{Value, json};
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{Semaphore, watch};
+
+/// An agent has a few requests at a time. Each may hold a proof in memory.
+const MAX_REQUESTS: usize = 16;
+const MAX_CONNECTIONS: usize = 256;
+/// Clients close an idle connection sooner, so they never reuse one that is being closed.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(120);
+const MAX_HEADER_BYTES: usize = 64 << 10;
+
+/// A proxy that has its model and its port.
+pub struct Listening {
+    proxy: Arc<Proxy>,
+    listener: TcpListener,
+    address: SocketAddr,
+    interrupt: Signal,
+    terminate: Signal,
+    runtime: Runtime,
+}
+
+/// Finds the model at the server, and starts to listen. `default_state` applies without `--state`,
+/// and `report` gets the lines for the user.
+///
+/// # Errors
+/// An argument or a folder is unusable, or the server lacks the model.
+pub fn start(
+    args: ProxyArgs,
+    trusted: &TrustedModel,
+    default_state: Option<PathBuf>,
+    report: fn(Severity, &str),
+) -> Result<Listening, StartError> {
+    if !args.listen.ip().is_loopback() {
+        let text = "--listen must be a loopback address such as 127.0.0.1:8100, because whoever \
+                    reaches the proxy can use its API key";
+        return Err(StartError::Input(text.to_owned()));
+    }
+    let cannot_listen = |error: io::Error| {
+        let address = args.listen;
+        StartError::Input(format!(
+            "cannot listen on {address}: {error}. Change --listen"
+        ))
+    };
+    // One thread passes tokens on with the least delay. Tokenising and verifying run on others.
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().build().map_err(cannot_listen)?;
+    let upstream = Upstream::new(&args)?;
+    if upstream.exposes_key() {
+        let text = "the API key crosses the network without encryption: use an https:// URL";
+        report(Severity::Warning, text);
+    }
+    let listener = runtime.block_on(TcpListener::bind(args.listen));
+    let listener = listener.map_err(cannot_listen)?;
+    let state = args.state.clone().or(default_state);
+    let no_state = || StartError::Input("there is no home folder: add --state".to_owned());
+    let state = private_folder(&state.ok_or_else(no_state)?)?;
+    let model = Model::load(&args, trusted, &upstream, &runtime, &state.join("models"))?;
+    if model.offer.level.is_none() {
+        let text = "the server is older than this proxy, so some requests cannot be verified";
+        report(Severity::Warning, text);
+    }
+    // With checkpoints of its own, the evidence gets every proof on which a verdict rests.
+    let checkpoints = match &args.evidence {
+        Some(folder) => CheckpointStore::open(&evidence::open(folder, &model)?)?,
+        None => CheckpointStore::open(&state)?,
+    };
+    let listen_for = |kind| runtime.block_on(async { signal(kind) });
+    Ok(Listening {
+        address: listener.local_addr().map_err(cannot_listen)?,
+        listener,
+        interrupt: listen_for(SignalKind::interrupt()).map_err(cannot_listen)?,
+        terminate: listen_for(SignalKind::terminate()).map_err(cannot_listen)?,
+        runtime,
+        proxy: Arc::new(Proxy {
+            args,
+            upstream,
+            model,
+            seeds: Seeds::open(&state)?,
+            checkpoints,
+            responses: Default::default(),
+            slots: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            request_count: Default::default(),
+            rejection: watch::Sender::new(None),
+            notices: Default::default(),
+            report,
+        }),
+    })
+}
+
+impl Listening {
+    /// Returns the base URL for OpenAI's clients.
+    #[must_use]
+    pub fn address(&self) -> String {
+        format!("http://{}/v1", self.address)
+    }
+
+    /// Returns the result that `--json` prints.
+    #[must_use]
+    pub fn summary(&self) -> Value {
+        let proxy = &self.proxy;
+        json!({
+            "address": self.address(), "server": proxy.upstream.base, "model": proxy.args.model,
+            "model_id": hex::encode(proxy.model.id),
+            "oldest_verifier": proxy.model.offer.level.unwrap_or_default(),
+        })
+    }
+
+    /// Serves until SIGINT or SIGTERM. Requests in progress then fail.
+    pub fn serve(mut self) {
+        let listener = BoundedListener::new(self.listener, MAX_CONNECTIONS);
+        self.runtime.block_on(async {
+            tokio::select! {
+                () = accept(&listener, &self.proxy) => {}
+                _ = self.interrupt.recv() => {}
+                _ = self.terminate.recv() => {}
+            }
+        });
+        self.runtime.shutdown_background();
+    }
+}
+
+async fn accept(listener: &BoundedListener, proxy: &Arc<Proxy>) {
+    loop {
+        let (stream, slot) = listener.accept().await;
+        // Otherwise a token would wait until the previous one is acknowledged.
+        let _ = stream.set_nodelay(true);
+        let proxy = proxy.clone();
+        let service = service_fn(move |request| {
+            let proxy = proxy.clone();
+            async move { Ok::<_, Infallible>(routes::respond(proxy, request).await) }
+        });
+        tokio::spawn(async move {
+            let server = server(HEADER_TIMEOUT, MAX_HEADER_BYTES);
+            // A connection's error affects only its client.
+            let _ = server.serve_connection(TokioIo::new(stream), service).await;
+            drop(slot);
+        });
+    }
+}
