@@ -18,6 +18,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-text",
         "obelysk-response",
         "obelysk-verify",
+        "obelysk-proxy",
         "obelysk-parallel",
         "obelysk-poseidon",
         "obelysk-notes",
@@ -50,6 +51,7 @@ const ORDERS: [&[&str]; 2] = [
         "obelysk-files",
         "obelysk-protocol",
         "obelysk-net",
+        "obelysk-proxy",
         "obelysk-pool",
         "obelysk-runtime",
         "obelysk-sdk-core",
@@ -243,6 +245,19 @@ fn the_sdk_always_has_the_prover_and_its_core_alone_does_not() {
             assert_eq!(line_of(name).is_some(), has_prover, "{package}: {name}");
         }
     }
+}
+
+#[test]
+fn the_proxy_builds_without_a_prover_a_model_or_the_server() {
+    let tree = run_cargo("tree -p obelysk-proxy -e normal,build --prefix none --format {p}");
+    let names = tree.lines().filter_map(|line| line.split(' ').next());
+    let mut own: Vec<_> = names.filter(|name| is_workspace_crate(name)).collect();
+    own.sort_unstable();
+    own.dedup();
+    assert_eq!(
+        own.join(" "),
+        "obelysk-files obelysk-net obelysk-protocol obelysk-proxy obelysk-response obelysk-text"
+    );
 }
 
 #[test]

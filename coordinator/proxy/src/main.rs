@@ -6,8 +6,9 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// The exit code of `obelysk` for invalid input.
+/// The exit codes of `obelysk`.
 const INPUT_ERROR: u8 = 2;
+const NETWORK_ERROR: u8 = 3;
 
 /// Verify a server's responses for any client, and hold back tool calls until they are proved.
 #[derive(Parser)]
@@ -54,7 +55,10 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             report(Severity::Error, &error.to_string());
-            ExitCode::from(INPUT_ERROR)
+            ExitCode::from(match error {
+                StartError::Server(_) => NETWORK_ERROR,
+                _ => INPUT_ERROR,
+            })
         }
     }
 }

@@ -115,6 +115,12 @@ impl Listening {
         format!("http://{}/v1", self.address)
     }
 
+    /// Returns the id of the model that gives every answer.
+    #[must_use]
+    pub fn model_id(&self) -> [u8; 32] {
+        self.proxy.model.id
+    }
+
     /// Returns the result that `--json` prints.
     #[must_use]
     pub fn summary(&self) -> Value {

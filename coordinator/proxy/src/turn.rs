@@ -126,8 +126,8 @@ fn describe(verified: &VerifiedResponse) -> String {
     if !names.is_empty() {
         text += &format!(", calling {}", printable(&names.join(", ")));
     }
-    if let Some(inherited @ 1..) = choices().map(|choice| choice.inherited_tokens).max() {
-        text += &format!(", after {inherited} tokens of earlier proofs");
-    }
-    text
+    let inherited: usize = choices().map(|choice| choice.inherited_tokens).sum();
+    let prompts: usize = choices().map(|choice| choice.prompt_tokens).sum();
+    let new = (prompts + tokens).saturating_sub(inherited);
+    format!("{text} (new_tokens={new} inherited_tokens={inherited})")
 }

@@ -90,6 +90,9 @@ pub enum Command {
     /// Serve an OpenAI-compatible API and prove each answer.
     #[cfg(feature = "serve")]
     Serve(EndpointArgs),
+    /// Verify a server's responses for any client, and hold back tool calls until they are proved.
+    #[cfg(feature = "serve")]
+    Proxy(Box<obelysk_proxy::ProxyArgs>),
     /// Manage API keys for `serve`.
     #[cfg(feature = "serve")]
     #[command(subcommand)]

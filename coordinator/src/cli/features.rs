@@ -32,6 +32,7 @@ const FEATURES: [Feature; 3] = [
         is_built: cfg!(feature = "serve"),
         commands: &[
             "serve",
+            "proxy",
             "key",
             "log",
             "audit",

@@ -59,7 +59,7 @@ pub fn main() -> ExitCode {
         | Command::Cluster(ClusterCommand::Autoscale(_))
         | Command::Node(NodeCommand::Join(_)) => "info",
         #[cfg(feature = "serve")]
-        Command::Relay(RelayCommand::Serve { .. }) => "info",
+        Command::Relay(RelayCommand::Serve { .. }) | Command::Proxy(_) => "info",
         // The GPU backend warns when it falls back to something slower, which must not be silent.
         #[cfg(feature = "tools")]
         Command::Bench(_) => "error,obelysk_cuda=warn",
@@ -108,7 +108,10 @@ fn fills_home_while_running(command: &Command) -> bool {
         | Command::Model(args::ModelCommand::Fetch { out: None, .. })
         | Command::Demo(_) => true,
         #[cfg(feature = "serve")]
-        Command::Relay(RelayCommand::Serve { .. }) | Command::Serve(_) | Command::Run(_) => true,
+        Command::Relay(RelayCommand::Serve { .. })
+        | Command::Serve(_)
+        | Command::Proxy(_)
+        | Command::Run(_) => true,
         #[cfg(feature = "tools")]
         Command::Bench(_) => true,
         _ => false,
@@ -143,6 +146,8 @@ fn run_command(out: &Out, home: &Home, command: Command) -> Result<(), Failure> 
         Command::Tokenize(args) => proving::tokenize::run(out, home, &args),
         #[cfg(feature = "serve")]
         Command::Serve(args) => serving::serve::run(out, home, &args),
+        #[cfg(feature = "serve")]
+        Command::Proxy(args) => serving::proxy::run(out, home, *args),
         #[cfg(feature = "serve")]
         Command::Key(command) => serving::keys::run(out, home, command),
         #[cfg(feature = "serve")]

@@ -71,6 +71,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         ],
     ),
     (
+        &["proxy"],
+        &[("Requests", "default-sampling max-tokens timeout keep-alive")],
+    ),
+    (
         &["score"],
         &[
             (

@@ -29,7 +29,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Serve and audit",
-        &["serve", "key", "log", "audit", "relay", "run"],
+        &["serve", "proxy", "key", "log", "audit", "relay", "run"],
     ),
     ("Run a cluster", &["coordinator", "node", "cluster"]),
     ("Starknet", &["chain", "submit", "pool"]),

@@ -1,5 +1,5 @@
-//! Implements the commands that serve and audit answers: `serve`, `key`, `log`, `audit` and
-//! `relay`.
+//! Implements the commands that serve and audit answers: `serve`, `proxy`, `key`, `log`, `audit`
+//! and `relay`.
 
 pub mod args;
 pub mod audit;
@@ -11,6 +11,7 @@ pub mod log;
 pub mod log_key;
 mod memory;
 pub mod prover;
+pub mod proxy;
 pub mod randomness;
 pub mod receipts;
 pub mod relay;
