@@ -18,7 +18,8 @@ fn messages_have_receipts_that_pass_an_audit() {
     let call = r#"<tool_call>{"name": "H", "arguments": {"a": 1.50}}</tool_call>"#;
     register_model_that_says(&home, &format!("<think>Hm.</think> So. {call}"));
     let line = "serve --json --model tools --listen 127.0.0.1:0 --prove none";
-    let server = Server::spawn(&mut home.command(&line.split(' ').collect::<Vec<_>>()));
+    let mut command = home.command(&line.split(' ').collect::<Vec<_>>());
+    let server = Server::spawn(command.env("OBELYSK_DEFAULTS", "0.2.0"));
     let tools = json!([{ "name": "H", "input_schema": { "type": "object" } }]);
     let request = with(&request("tools"), json!({ "tools": tools }));
 
