@@ -53,6 +53,8 @@ pub use model::{Model, ServedModel};
 #[doc(hidden)]
 pub use obelysk_response::reply::{DefaultSampling, VerifierLevel};
 pub use obelysk_response::reply::{Dialect, messages};
+#[doc(hidden)]
+pub use rebuild::prompt_warnings;
 pub use rebuild::{RebuildError, rebuild_prompt, rebuild_prompt_with, skipped_parameters};
 pub use sampling_json::SamplingJson;
 pub use server::{Endpoint, EndpointOptions};

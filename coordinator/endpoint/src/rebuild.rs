@@ -3,6 +3,7 @@
 use obelysk_model::chat::ChatTemplate;
 use obelysk_model::import::TextTokenizer;
 use obelysk_response::reply::{self, Dialect, RequestError};
+use obelysk_response::warnings::Warnings;
 
 /// The reason why a request's prompt cannot be rebuilt.
 #[derive(Debug, thiserror::Error)]
@@ -51,4 +52,16 @@ pub fn rebuild_prompt_with(
 ) -> Result<Vec<u32>, RebuildError> {
     let template = template.map(AsRef::as_ref);
     Ok(reply::rebuild_prompt(body, tokenizer, template, dialect)?)
+}
+
+/// Returns the ways in which a chat's rebuilt prompt may not be what the request's author meant.
+///
+/// # Errors
+/// As [`rebuild_prompt`].
+pub fn prompt_warnings(
+    body: &[u8],
+    tokenizer: &TextTokenizer,
+    template: &ChatTemplate,
+) -> Result<Warnings, RebuildError> {
+    Ok(reply::prompt_warnings(body, tokenizer, template.as_ref())?)
 }

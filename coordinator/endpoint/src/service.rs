@@ -30,6 +30,7 @@ use axum::response::IntoResponse as _;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use obelysk_net::identity::unix_now;
 use obelysk_protocol::transcript::Digest;
+use obelysk_response::json::repair_surrogates;
 use obelysk_response::reply::{
     Abilities, DefaultSampling, EncodedPrompt, MAX_BODY_BYTES, Prompt, Request, RequestRules,
     ResponseStore, VerifierLevel, is_truncation, max_pair_tokens, read_request, translate,
@@ -366,7 +367,9 @@ impl Service {
         let sent = read_body(body).await?;
         let (body, translation) = translate(api, &sent, &|id| self.responses.get(caller.id(), id))?;
         let (mut request, model) = self.read(caller, api, &body)?;
-        let parse = |body: &[u8]| serde_json::from_slice::<Value>(body).map_err(ApiError::internal);
+        let parse = |body: &[u8]| {
+            serde_json::from_slice::<Value>(&repair_surrogates(body)).map_err(ApiError::internal)
+        };
         let sent = parse(&sent)?;
         let scope = match api {
             // This API names the end user in another field.

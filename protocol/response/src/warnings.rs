@@ -85,6 +85,12 @@ codes! {
     UNCOMPARED_DECODING = "uncompared_decoding";
     /// The server chose the sampling of a request that has no temperature.
     DEFAULT_SAMPLING = "default_sampling";
+    /// The chat template leaves out a message of the request.
+    LOST_MESSAGE = "lost_message";
+    /// A message's text became a control token.
+    CONTROL_TOKEN = "control_token";
+    /// The prompt has the id of a call, which the server chose.
+    SERVER_CALL_ID = "server_call_id";
 }
 
 // A policy has one bit for each code.

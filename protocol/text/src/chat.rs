@@ -237,6 +237,15 @@ impl Template {
         self
     }
 
+    /// Whether the source of the template, or of the one for tools, has this text.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has(&self, text: &str) -> bool {
+        let own = self.environment.get_template(TEMPLATE_NAME);
+        own.is_ok_and(|template| template.source().contains(text))
+            || self.tool_use.as_ref().is_some_and(|other| other.has(text))
+    }
+
     /// Renders a conversation up to the point where the model's reply begins.
     ///
     /// # Errors

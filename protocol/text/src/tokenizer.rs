@@ -2,10 +2,22 @@
 
 pub mod format_v2;
 
-use tokenizers::Tokenizer;
+use std::ops::Range;
+use tokenizers::{OffsetReferential, OffsetType, Tokenizer};
 
 /// The id of a token of type 1 is the token plus this number, as in a classifier's statement.
 pub const SECOND_TYPE_OFFSET: u32 = 1_000_000_000;
+
+/// A token that the tokenizer finds in a text before it splits that into words.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct AddedToken {
+    /// Its bytes in the text, which may spell it in another way.
+    pub range: Range<usize>,
+    pub name: String,
+    pub is_special: bool,
+}
 
 /// Converts between text and token ids. The methods return `None` if the tokenizer fails.
 pub trait Tokenize {
@@ -25,6 +37,12 @@ pub trait Tokenize {
     /// Returns a token as the vocabulary spells it, such as `Ġthe` or `<0xC3>`, if that is known.
     fn spelling(&self, _id: u32) -> Option<String> {
         None
+    }
+
+    /// Returns the added tokens in a text, in order.
+    #[doc(hidden)]
+    fn added_tokens(&self, _text: &str) -> Vec<AddedToken> {
+        Vec::new()
     }
 }
 
@@ -51,6 +69,22 @@ impl Tokenize for Tokenizer {
 
     fn spelling(&self, id: u32) -> Option<String> {
         self.id_to_token(id)
+    }
+
+    fn added_tokens(&self, text: &str) -> Vec<AddedToken> {
+        let vocabulary = self.get_added_vocabulary();
+        let pieces = vocabulary.extract_and_normalize(self.get_normalizer(), text);
+        let pieces = pieces.get_splits(OffsetReferential::Original, OffsetType::Byte);
+        let found = pieces.into_iter().filter_map(|(_, (start, end), tokens)| {
+            let id = tokens.as_ref()?.first()?.id;
+            let token = vocabulary.get_added_tokens_decoder().get(&id)?;
+            Some(AddedToken {
+                range: start..end,
+                name: token.content.clone(),
+                is_special: token.special,
+            })
+        });
+        found.collect()
     }
 }
 

@@ -56,14 +56,19 @@ impl RecordedRequest {
 
     /// Returns the reading that gives an entry's parameters and constraint, if one does.
     fn reading_of(&self, entry: &CheckedEntry<'_>) -> Option<&Request> {
-        // A logged prompt names its level if it depends on that.
+        self.readings_of(entry).next()
+    }
+
+    /// Returns all such readings. They may differ in their prompts.
+    fn readings_of(&self, entry: &CheckedEntry<'_>) -> impl Iterator<Item = &Request> {
+        // A logged prompt with tools names its level.
         let has_level = |request: &&Request| {
             let mut originals = request.prompts.iter().map(|(_, original)| original);
             originals.all(|it| it.get(OLDEST_VERIFIER) == entry.body.asked.get(OLDEST_VERIFIER))
         };
         self.readings()
             .filter(has_level)
-            .find(|request| entry.difference(request).is_none() && entry.has_content_of(request))
+            .filter(|request| entry.difference(request).is_none() && entry.has_content_of(request))
     }
 }
 
@@ -174,7 +179,8 @@ impl ClientRequests {
             // Each request is read from its text, because doubles can drift when they are parsed.
             for text in serde_json::from_str(value.get()).unwrap_or_else(|_| vec![value]) {
                 number += 1;
-                let body = serde_json::from_str(text.get()).map_err(RequestsError::NotJson)?;
+                let repaired = obelysk_response::json::repair_surrogates(text.get().as_bytes());
+                let body = serde_json::from_slice(&repaired).map_err(RequestsError::NotJson)?;
                 self.add_one(text.get().as_bytes(), &body)
                     .map_err(|reason| RequestsError::Request { number, reason })?;
             }
@@ -340,9 +346,12 @@ impl ClientRequests {
         let CheckedEntry {
             model, line, body, ..
         } = *entry;
-        if model.gives_tokens(prompt, line, body)
-            || self.dialect_warning(requested, entry).is_some()
-        {
+        let gives_tokens = |request: &Request| {
+            let found = request.answer_prompts().nth(requested.answer_index);
+            found.is_some_and(|(prompt, _)| model.gives_tokens(prompt, line, body))
+        };
+        let mut readings = self.requests[requested.request_index].readings_of(entry);
+        if readings.any(gives_tokens) || self.dialect_warning(requested, entry).is_some() {
             Comparison::Same
         } else if model.has_files_for(prompt) {
             Comparison::Different

@@ -11,7 +11,8 @@ use obelysk_model::import::TextTokenizer;
 use obelysk_protocol::circuit::lists::TokenMask;
 use obelysk_protocol::transcript::Digest;
 use obelysk_response::reply::{
-    Abilities, Dialect, EncodedPrompt, Prompt, RequestRules, decode_as_served, read_request,
+    Abilities, Dialect, EncodedPrompt, Prompt, RequestRules, VerifierLevel, decode_as_served,
+    read_request,
 };
 use obelysk_response::schema::{Constraint, SchemaError, Vocabulary};
 use obelysk_text::classifier::Classification;
@@ -172,6 +173,16 @@ pub(super) fn logged_request(line: &Line, body: &Body) -> Option<Prompt> {
 
 /// Parses a prompt or messages in the form in which the log has them.
 fn parse_prompt(kind: Kind, original: &Value, dialect: Dialect) -> Option<Prompt> {
+    parse_at(kind, original, dialect, VerifierLevel::default())
+}
+
+/// Like [`parse_prompt`], at this level unless the log names one.
+fn parse_at(
+    kind: Kind,
+    original: &Value,
+    dialect: Dialect,
+    level: VerifierLevel,
+) -> Option<Prompt> {
     if kind == Kind::Embedding && original.get("pair").is_some() {
         return serde_json::from_value(original.clone())
             .ok()
@@ -194,6 +205,7 @@ fn parse_prompt(kind: Kind, original: &Value, dialect: Dialect) -> Option<Prompt
     let rules = RequestRules {
         strict_parameters: true,
         dialect,
+        level,
         ..RequestRules::default()
     };
     let abilities = Abilities {
@@ -354,7 +366,21 @@ impl AuditedModel {
             .earlier_prompt(&body.asked, line, body)
             .map(|earlier| earlier.prompt)
             .or_else(|| logged_request(line, body));
-        for request_prompt in served.into_iter().chain(raw_messages) {
+        // The log names the level only of a chat with tools. Another chat may have had merged system
+        // messages, or control tokens as text.
+        let whole = (line.kind == Kind::Chat).then(|| {
+            parse_at(
+                line.kind,
+                &body.asked,
+                Dialect::Current,
+                VerifierLevel::NEWEST,
+            )
+        });
+        for request_prompt in served
+            .into_iter()
+            .chain(raw_messages)
+            .chain(whole.flatten())
+        {
             if !self.has_files_for(&request_prompt) {
                 result = PromptMatch::NotCompared;
             } else if self.gives_tokens(&request_prompt, line, body) {

@@ -43,6 +43,10 @@ pub fn read(model: &ModelFolder, file: &Path) -> Result<RequestPrompt, Failure> 
         )
     });
     warnings.add_all(WarningCode::IGNORED_PARAMETER, warning);
+    if let Some(template) = template {
+        let found = obelysk_endpoint::prompt_warnings(body.as_bytes(), &tokenizer, template);
+        warnings.append(&found.map_err(invalid)?);
+    }
     Ok(RequestPrompt {
         warnings,
         earlier_ids: Dialect::ALL

@@ -63,6 +63,9 @@ pub enum ReceiptError {
     /// Answers were withheld or added.
     #[error("it does not have exactly the {0} requested answers")]
     AnswerCount(usize),
+    /// A call has the id of one in the request's history, or of another in its answer.
+    #[error("it gives a second call the id of an earlier one")]
+    RepeatedCallId,
     /// The receipt names another API than the caller, or the request would fit two.
     #[error("its receipt may be for another API: state the `api` to which the request was sent")]
     Api,
@@ -162,6 +165,11 @@ impl SignedResponse {
             let is_cut = answer.end == End::Error;
             match is_signed(index).map(|position| &receipt.answers[position]) {
                 Ok(signed) if signed.digest == answer.digest() && (has_failed || !is_cut) => {
+                    let ids = message.tool_calls.iter().map(|call| call.id.as_str());
+                    let prompt = (request.iter()).find_map(|it| it.answer_prompts().nth(index));
+                    if prompt.is_some_and(|(prompt, _)| prompt.repeated_call_id(ids).is_some()) {
+                        return Err(ReceiptError::RepeatedCallId);
+                    }
                     messages.push(message);
                     failed.extend(is_cut.then_some(index));
                 }

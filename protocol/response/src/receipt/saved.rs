@@ -41,7 +41,7 @@ impl SavedExchange<'_> {
         let received = Received::parse(body.as_deref().unwrap_or(json).as_bytes(), body.is_ok())
             .map_err(|error| ReceiptError::Unreadable(error.to_string()))?;
         let text = self.request.get().as_bytes();
-        let request = crate::json::parse(text).map_err(|_| ReceiptError::Request)?;
+        let request = crate::json::parse_request(text).map_err(|_| ReceiptError::Request)?;
         let signed = SignedResponse::check(
             (text, &request),
             &received,
@@ -116,7 +116,7 @@ pub fn verify_receipt_after(
 ) -> Result<VerifiedReceipt, ResponseError> {
     let no_key = || ResponseError::Unusable("a receipt needs the server's log_key".to_owned());
     let key = options.log_key.ok_or_else(no_key)?;
-    let body = crate::json::parse(request).map_err(unusable_request)?;
+    let body = crate::json::parse_request(request).map_err(unusable_request)?;
     let received = Received::parse(response, options.raw)?;
     let signed = SignedResponse::check(
         (request, &body),

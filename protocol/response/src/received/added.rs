@@ -1,6 +1,7 @@
 //! Judges the fields of a response that `serve` does not send. No list can name every field that some
 //! client reads, so each one that is not empty and not known to be harmless gives a warning.
 
+use super::alphabet::is_harmless;
 use crate::warnings::{WarningCode, Warnings};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -79,7 +80,9 @@ fn is_same(a: &Value, b: &Value) -> bool {
             a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_same(a, b))
         }
         (Value::Object(left), Value::Object(right)) => {
-            left.iter().all(|(name, value)| is_same(value, &b[name]))
+            let is_known = |name: &str| right.contains_key(name) || is_harmless(name);
+            left.iter()
+                .all(|(name, value)| is_known(name) && is_same(value, &b[name]))
                 && right
                     .iter()
                     .all(|(name, value)| value.is_null() || left.contains_key(name))

@@ -62,15 +62,15 @@ pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Misma
                 }
             }
         }
-        for (name, value) in chunk.into_iter().filter(|(_, value)| !value.is_null()) {
-            // A program may add up the counts of all chunks.
-            if response
-                .get(&name)
-                .is_some_and(|earlier| *earlier != value || name == "usage")
-            {
-                return Err(conflict(&name));
+        for (name, value) in chunk {
+            // The key of a null is kept too, so that it is judged with the others.
+            match response.entry(&name).or_insert(Value::Null) {
+                _ if value.is_null() => {}
+                earlier @ Value::Null => *earlier = value,
+                // A program may add up the counts of all chunks.
+                earlier if *earlier == value && name != "usage" => {}
+                _ => return Err(conflict(&name)),
             }
-            response.insert(name, value);
         }
     }
     if let Some(Value::Object(extension)) = response.get_mut("obelysk") {

@@ -2,6 +2,7 @@
 //! a receipt. Every received field is compared, rejected or reported as unverified.
 
 use super::added::{Unverified, is_parsed_copy, wraps_answer};
+use super::alphabet::FreeBytes;
 use crate::verify::{Mismatch, printable, quoted};
 use serde_json::{Map, Number, Value, json};
 
@@ -84,6 +85,7 @@ pub struct Comparison {
     pub unverified: Unverified,
     /// Whether the response is as the server sent it, so that no client has added to it.
     pub is_raw: bool,
+    pub free_bytes: FreeBytes,
 }
 
 /// Whether a value is null, an empty text or an empty list.
@@ -179,8 +181,22 @@ impl Comparison {
             |name: &str| is_receipt && is_response && UNSIGNED_SETTINGS.contains(&name);
         for (name, value) in received {
             let is_added = is_covered(name) && !is_setting(name) && !proved.contains_key(name);
-            if is_added && !is_absent(&path_of(name), value) {
+            if !is_added {
+                continue;
+            }
+            // LiteLLM adds this field, with the message's `refusal` or with nothing.
+            let is_blank = !self.is_raw
+                && name == "provider_specific_fields"
+                && (value.as_object()).is_some_and(|it| it.values().all(Value::is_null));
+            if !is_blank && !is_absent(&path_of(name), value) {
                 self.compare_added(path, name, value, proved)?;
+            }
+            // A client's parsed copy of an answer is no choice of the server.
+            let is_chosen = !CLIENT_FIELDS.contains(&name.as_str()) && name != "output_text";
+            let free = &mut self.free_bytes;
+            if is_chosen && !(free.admit_text(name) && free.admit_value(value)) {
+                self.unverified.paths.insert(printable(&path_of(name)));
+                self.unverified.added.insert(printable(&path_of(name)));
             }
         }
         Ok(())

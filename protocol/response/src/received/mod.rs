@@ -5,6 +5,7 @@
 //! with the response that the server must have written (`compare`).
 
 mod added;
+mod alphabet;
 mod anthropic;
 mod chunks;
 mod compare;
@@ -14,6 +15,7 @@ mod strict;
 mod translated;
 
 pub(crate) use added::Unverified;
+pub(crate) use alphabet::FreeBytes;
 pub(crate) use chunks::cut_to_received;
 pub(crate) use compare::{Comparison, Coverage};
 pub use events::event_data;

@@ -20,6 +20,12 @@ pub fn call_id(response_id: &str, choice: usize, call: usize) -> String {
     digest.to_hex()[..LENGTH].to_owned()
 }
 
+/// Whether an id has the form that [`call_id`] gives, so that a server may have chosen it.
+pub(super) fn is_from_response_id(id: &str) -> bool {
+    let is_digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    id.len() == LENGTH && id.bytes().all(is_digit)
+}
+
 /// Derives the ids of one answer's calls from what its proof fixes.
 pub(super) struct CallIds {
     /// The hash of the prompt's length, and of all tokens so far.

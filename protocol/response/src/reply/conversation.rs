@@ -13,6 +13,11 @@ use std::collections::BTreeMap;
 
 /// Template variables that come from other parameters of the request.
 const RESERVED_VARIABLES: [&str; 3] = ["messages", "tools", "add_generation_prompt"];
+/// The variables with which templates turn reasoning on and off.
+const SWITCHES: [&str; 2] = ["enable_thinking", "thinking"];
+const EFFORT: &str = "reasoning_effort";
+/// The key under which a template gets an earlier call's arguments, if they are no JSON object.
+const INVALID_ARGUMENTS: &str = "invalid_arguments";
 
 /// The prompt of a chat request.
 pub struct ChatPrompt {
@@ -40,7 +45,7 @@ pub fn take(
     let offer = tools::take_offer(fields, level)?;
     let mut conversation = Conversation::default();
     conversation.tools = offer.tools;
-    conversation.variables = take_variables(fields)?;
+    conversation.variables = take_variables(fields, level)?;
     conversation.end = take_end(fields)?;
     let mut original = json!(sent);
     if dialect == Dialect::ConcatenatedParts {
@@ -85,7 +90,7 @@ pub fn take(
     conversation.keeps_trailing_space =
         !is_current && conversation.end == PromptEnd::InsideLastMessage;
     let has_reasoning = is_current && sent.iter().find_map(messages::reasoning).is_some();
-    let is_plain = !has_options && !has_reasoning && !has_tools;
+    let is_plain = !has_options && !has_reasoning && !has_tools && !level.keeps_whole_request();
     let prompt = if !sent.is_empty() && !is_plain {
         conversation.messages = read_messages(&sent, conversation.has_json_texts)?;
         if has_reasoning {
@@ -117,9 +122,9 @@ pub fn take(
 
 /// Returns whether the template's variables turn reasoning on or off, if they do either.
 fn turns_reasoning_on(variables: &BTreeMap<String, Value>) -> Option<bool> {
-    let mut switches = ["enable_thinking", "thinking"].into_iter();
+    let mut switches = SWITCHES.into_iter();
     let switch = switches.find_map(|name| variables.get(name)?.as_bool());
-    switch.or_else(|| Some(variables.get("reasoning_effort")?.as_str()? != "none"))
+    switch.or_else(|| Some(variables.get(EFFORT)?.as_str()? != "none"))
 }
 
 /// Copies the reasoning of each sent message, under every name that templates use.
@@ -137,9 +142,22 @@ fn add_reasoning(sent: &[Map<String, Value>], converted: &mut [Value]) {
     }
 }
 
-fn take_variables(fields: &mut Fields) -> Result<BTreeMap<String, Value>, RequestError> {
+fn take_variables(
+    fields: &mut Fields,
+    level: VerifierLevel,
+) -> Result<BTreeMap<String, Value>, RequestError> {
     let name = "chat_template_kwargs";
-    let variables: BTreeMap<String, Value> = fields.take(name, "an object")?.unwrap_or_default();
+    let mut variables: BTreeMap<String, Value> =
+        fields.take(name, "an object")?.unwrap_or_default();
+    if level.obeys_reasoning()
+        && let Some(effort) = fields.take::<String>(EFFORT, "a text")?
+    {
+        // Most templates only have a switch. Whatever the request sets for the template comes first.
+        if turns_reasoning_on(&variables).is_none() {
+            variables.extend(SWITCHES.map(|name| (name.to_owned(), json!(effort != "none"))));
+        }
+        variables.entry(EFFORT.to_owned()).or_insert(effort.into());
+    }
     match RESERVED_VARIABLES
         .iter()
         .find(|reserved| variables.contains_key(**reserved))
@@ -168,6 +186,27 @@ fn take_end(fields: &mut Fields) -> Result<PromptEnd, RequestError> {
 
 fn invalid_message(error: MessageError) -> RequestError {
     RequestError::invalid_field("invalid_value", error.field(), error.to_string())
+}
+
+/// Whether the history has a call whose arguments are no JSON object.
+pub(super) fn has_malformed_call(fields: &Fields) -> bool {
+    let messages = fields.get("messages").and_then(Value::as_array);
+    let lists = (messages.into_iter().flatten()).filter_map(|it| it["tool_calls"].as_array());
+    let mut arguments = lists.flatten().map(|call| &call["function"]["arguments"]);
+    arguments.any(|arguments| tools::read_arguments(arguments, "").is_err())
+}
+
+/// Returns an earlier call's arguments as an object, or with `keeps_text` as the text of one. A
+/// client repeats a malformed call in every request, so refusing it would end the conversation.
+fn read_arguments(sent: &Value, keeps_text: bool) -> Value {
+    let text = sent.as_str().map(str::trim);
+    match tools::read_arguments(sent, "") {
+        Ok(object) => {
+            (text.filter(|text| keeps_text && !text.is_empty())).map_or(object, Value::from)
+        }
+        Err(_) if sent.is_null() => json!({}),
+        Err(_) => json!({ INVALID_ARGUMENTS: sent }),
+    }
 }
 
 /// Converts OpenAI's messages to the form that chat templates expect. With `keeps_texts`, the
@@ -204,9 +243,7 @@ fn read_messages(
                     let (Some(id), Some(name)) = (call["id"].as_str(), function["name"].as_str()) else {
                         return Err(RequestError::invalid_value(&path, "must have an `id` and a `function` with a `name`"));
                     };
-                    let arguments = tools::read_arguments(&function["arguments"], &format!("{path}.function.arguments"))?;
-                    let text = function["arguments"].as_str().map(str::trim).filter(|text| keeps_texts && !text.is_empty());
-                    let arguments = text.map_or(arguments, Value::from);
+                    let arguments = read_arguments(&function["arguments"], keeps_texts);
                     tool_names.insert(id, name);
                     calls.push(json!({ "id": id, "type": "function", "function": { "name": name, "arguments": arguments } }));
                 }

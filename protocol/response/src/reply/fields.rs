@@ -62,6 +62,8 @@ pub struct Fields {
     pub(super) schemas: super::exact_schemas::ExactSchemas,
     /// The names of the fields that [`Self::read_leniently`] removed.
     ignored: Vec<String>,
+    /// Whether half of a surrogate pair was replaced.
+    pub(super) has_lone_surrogate: bool,
 }
 
 impl Fields {
@@ -116,6 +118,9 @@ impl Fields {
                 format!("the body is not a JSON object: {error}"),
             )
         };
+        let repaired = crate::json::repair_surrogates(body);
+        let has_lone_surrogate = *repaired != *body;
+        let body = &*repaired;
         match serde_json::from_slice(body).map_err(|error| invalid(error.to_string()))? {
             Value::Object(mut values) => {
                 values.retain(|_, value| !value.is_null());
@@ -123,6 +128,7 @@ impl Fields {
                     values,
                     schemas: super::exact_schemas::ExactSchemas::read(body),
                     ignored: Vec::new(),
+                    has_lone_surrogate,
                 })
             }
             other => Err(invalid(format!(

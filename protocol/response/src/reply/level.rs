@@ -4,6 +4,7 @@
 //! Code asks one of the level's questions, such as [`VerifierLevel::has_grammar_2`], so that this
 //! file lists what each release added.
 
+use super::conversation::has_malformed_call;
 use super::decoding::parameter_names;
 use super::error::RequestError;
 use super::fields::Fields;
@@ -108,9 +109,15 @@ impl VerifierLevel {
         self >= Self::V0_2_2
     }
 
-    /// Whether `reasoning`, as the Responses API has it, is obeyed.
+    /// Whether `reasoning_effort` reaches the chat template, also as the other APIs state it.
     #[must_use]
     pub fn obeys_reasoning(self) -> bool {
+        self >= Self::V0_2_2
+    }
+
+    /// Whether a prompt has every message, with control tokens as text, or the request is refused.
+    #[must_use]
+    pub fn keeps_whole_request(self) -> bool {
         self >= Self::V0_2_2
     }
 
@@ -167,7 +174,10 @@ pub(super) fn refused_by_0_2_1(fields: &Fields, strict_parameters: bool) -> Opti
     let beside_schema = response_format::has_format(fields).then_some("logprobs");
     let unless_skipped = VLLM_PARAMETERS.into_iter().filter(|_| strict_parameters);
     let mut names = parameter_names().chain(beside_schema).chain(unless_skipped);
-    names.find(is_refused)
+    let is_malformed = fields.has_lone_surrogate || has_malformed_call(fields);
+    names
+        .find(is_refused)
+        .or(is_malformed.then_some("messages"))
 }
 
 impl fmt::Display for VerifierLevel {

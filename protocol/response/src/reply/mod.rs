@@ -11,6 +11,7 @@ mod call_ids;
 mod calls;
 pub(crate) mod channels;
 mod constrain;
+mod control_tokens;
 mod conversation;
 mod decoder;
 mod decoding;
@@ -35,6 +36,7 @@ mod request;
 mod response_format;
 mod responses;
 mod store;
+mod survey;
 mod tags;
 mod terms;
 mod text;
@@ -68,6 +70,8 @@ pub use output::{
 pub use overlap::{has_one_reading, is_only_for_messages};
 pub use pair::TextPair;
 pub use prompt::{Chat, Completion, EncodedPrompt, Prompt};
+#[doc(hidden)]
+pub use rebuild::prompt_warnings;
 pub use rebuild::{rebuild_prompt, skipped_parameters};
 pub use request::{MAX_ANSWERS, Request, RequestRules, read_request};
 pub(crate) use responses::ToolNames;

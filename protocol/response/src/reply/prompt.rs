@@ -1,6 +1,7 @@
 //! Renders and tokenises a prompt, and determines from its end how the answers are read.
 
 use super::channels;
+use super::control_tokens::{ControlTokens, encode_marked};
 use super::decoder::{ReplyDecoder, ReplyFormat, Syntax};
 use super::dialect::Dialect;
 use super::error::RequestError;
@@ -9,13 +10,15 @@ use super::messages::is_about_tools;
 use super::output::Reply;
 use super::pair::TextPair;
 use super::probe::Probe;
+use super::survey::{self, WholeChat};
 use super::tags::TagSyntax;
 use super::tools::{CallRules, restore_spaces};
 use crate::grammar::is_same_schema;
 use crate::schema::{Block, Reasoning};
+use crate::warnings::Warnings;
 use obelysk_text::chat::{ChatError, Conversation, Message, PromptEnd, Template};
 use obelysk_text::tokenizer::Tokenize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 /// One input to a model.
@@ -34,7 +37,7 @@ pub enum Prompt {
 }
 
 /// The inputs of a chat template, with the calls that an answer may make.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chat {
     pub(super) conversation: Conversation,
     pub(super) rules: CallRules,
@@ -105,11 +108,8 @@ impl Prompt {
         template: Option<&Template>,
         dialect: Dialect,
     ) -> Result<EncodedPrompt, RequestError> {
-        let tokenise = |param: &str, text: &str, add_special: bool| {
-            tokenizer.to_ids(text, add_special).ok_or_else(|| {
-                RequestError::invalid_value(param, "is refused by the model's tokenizer")
-            })
-        };
+        let untokenisable =
+            |param| RequestError::invalid_value(param, "is refused by the model's tokenizer");
         let template = template.ok_or_else(|| {
             RequestError::invalid_field(
                 "unsupported_value",
@@ -122,9 +122,13 @@ impl Prompt {
             ..ReplyFormat::default()
         };
         let mut continued = None;
+        let mut whole = None;
         let mut text = match self {
             Self::Ids(ids) => return Ok(ids.clone().into()),
-            Self::Text(text) => return Ok(tokenise("prompt", text, true)?.into()),
+            Self::Text(text) => {
+                let ids = tokenizer.to_ids(text, true);
+                return Ok(ids.ok_or_else(|| untokenisable("prompt"))?.into());
+            }
             Self::Pair(pair) => {
                 let refused = || {
                     let problem =
@@ -135,14 +139,32 @@ impl Prompt {
             }
             Self::Messages(messages) => template?.render(messages).map_err(refused)?,
             Self::Conversation(chat) => {
+                let template = template?;
+                if chat.level.keeps_whole_request() {
+                    whole = Some(WholeChat::new(
+                        chat,
+                        ControlTokens {
+                            tokenizer,
+                            template,
+                        },
+                    )?);
+                }
+                let chat = whole.as_ref().map_or(chat, |whole| &whole.chat);
                 continued = chat
                     .conversation
                     .messages
                     .last()
                     .filter(|_| chat.conversation.end == PromptEnd::InsideLastMessage)
                     .and_then(|last| last["content"].as_str());
-                render(chat, tokenizer, template?, &mut format)?
+                render(chat, tokenizer, template, &mut format)?
             }
+        };
+        let tokenise = |text: &str| {
+            let ids = match &whole {
+                Some(whole) => encode_marked(tokenizer, text, &whole.mark),
+                None => tokenizer.to_ids(text, false),
+            };
+            ids.ok_or_else(|| untokenisable("messages"))
         };
         let preamble = match self {
             Self::Conversation(chat) => chat.structured,
@@ -150,7 +172,7 @@ impl Prompt {
         };
         if preamble == Some(Preamble::Skipped) && !format.rules.has_tools() {
             begin_content(&mut text, tokenizer);
-            return Ok(tokenise("messages", &text, false)?.into());
+            return Ok(tokenise(&text)?.into());
         }
         let is_inline = dialect != Dialect::Current;
         if !format.rules.has_tools() {
@@ -170,8 +192,39 @@ impl Prompt {
             format.reasoning = begin_reasoning(&mut text, &mut format.syntax, preamble, tokenizer);
         }
         format.is_structured = preamble.is_some();
-        let ids = tokenise("messages", &text, false)?;
+        let ids = tokenise(&text)?;
         Ok(EncodedPrompt { ids, format })
+    }
+
+    /// Returns the ways in which the tokens of a chat may not be what its author meant.
+    #[doc(hidden)]
+    pub fn warnings(&self, tokenizer: &dyn Tokenize, template: &Template) -> Warnings {
+        let tokens = ControlTokens {
+            tokenizer,
+            template,
+        };
+        match self {
+            Self::Conversation(chat) => survey::warnings(chat, tokens),
+            Self::Messages(messages) => {
+                let mut chat = Chat::default();
+                chat.conversation.messages = messages.iter().map(|it| json!(it)).collect();
+                survey::warnings(&chat, tokens)
+            }
+            Self::Text(_) | Self::Pair(_) | Self::Ids(_) => Warnings::default(),
+        }
+    }
+
+    /// Returns the first of an answer's call ids that it repeats, or that the history has. A program
+    /// could take that call for one that it has approved.
+    pub(crate) fn repeated_call_id<'a>(
+        &self,
+        mut ids: impl Iterator<Item = &'a str>,
+    ) -> Option<&'a str> {
+        let Self::Conversation(chat) = self else {
+            return None;
+        };
+        let mut taken = chat.call_ids();
+        ids.find(|&id| !taken.insert(id.to_owned()))
     }
 
     /// Makes a model skip its reasoning before JSON, as release 0.2.0 always does. Returns whether
@@ -251,7 +304,7 @@ fn refused(error: ChatError) -> RequestError {
 }
 
 /// Renders a chat. If it offers tools, sets the syntax and the rules of their calls in `format`.
-fn render(
+pub(super) fn render(
     chat: &Chat,
     tokenizer: &dyn Tokenize,
     template: &Template,

@@ -3,9 +3,11 @@
 use super::api::Api;
 use super::dialect::Dialect;
 use super::error::RequestError;
+use super::prompt::Prompt;
 use super::request::{self, LeveledFields, RequestRules};
 use super::translation::translate_saved;
 use super::{conversation, overlap};
+use crate::warnings::Warnings;
 use obelysk_text::chat::Template;
 use obelysk_text::tokenizer::Tokenize;
 
@@ -22,6 +24,25 @@ pub fn rebuild_prompt(
     template: Option<&Template>,
     dialect: Dialect,
 ) -> Result<Vec<u32>, RequestError> {
+    Ok(read_prompt(body, dialect)?
+        .encode(tokenizer, template, dialect)?
+        .ids)
+}
+
+/// Returns the ways in which the prompt of [`rebuild_prompt`] may not be what the request's author
+/// meant.
+///
+/// # Errors
+/// As [`rebuild_prompt`].
+pub fn prompt_warnings(
+    body: &[u8],
+    tokenizer: &dyn Tokenize,
+    template: &Template,
+) -> Result<Warnings, RequestError> {
+    Ok(read_prompt(body, Dialect::Current)?.warnings(tokenizer, template))
+}
+
+fn read_prompt(body: &[u8], dialect: Dialect) -> Result<Prompt, RequestError> {
     let api = if read_fields(body)?.fields.get("input").is_some() {
         Api::Responses
     } else if overlap::is_only_for_messages(body) {
@@ -32,7 +53,7 @@ pub fn rebuild_prompt(
     let LeveledFields {
         mut fields, level, ..
     } = read_fields(&translate_saved(api, body)?)?;
-    let prompt = if fields.get("prompt").is_some() && fields.get("messages").is_none() {
+    if fields.get("prompt").is_some() && fields.get("messages").is_none() {
         let several = |_| {
             RequestError::invalid_field(
                 "invalid_value",
@@ -42,11 +63,10 @@ pub fn rebuild_prompt(
         };
         let prompts = request::parse_prompts("prompt", &mut fields)?;
         let [(prompt, _)] = <[_; 1]>::try_from(prompts).map_err(several)?;
-        prompt
+        Ok(prompt)
     } else {
-        conversation::take(&mut fields, dialect, level)?.prompt
-    };
-    Ok(prompt.encode(tokenizer, template, dialect)?.ids)
+        Ok(conversation::take(&mut fields, dialect, level)?.prompt)
+    }
 }
 
 /// Returns the names of the parameters that [`rebuild_prompt`] leaves out, as the server does,

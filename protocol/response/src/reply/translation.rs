@@ -6,7 +6,7 @@ use super::api::Api;
 use super::error::RequestError;
 use super::fields::Fields;
 use super::responses::{self, ResponseContext, ResponseWriter, ToolNames};
-use crate::json::members;
+use crate::json::{members, repair_surrogates};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -63,7 +63,7 @@ fn translate_fields(
     lookup: &dyn Fn(&str) -> Option<String>,
 ) -> Result<(Vec<u8>, Translation), RequestError> {
     let context = if api == Api::Messages {
-        anthropic::to_chat_request(&mut fields, body)?;
+        anthropic::to_chat_request(&mut fields, &repair_surrogates(body))?;
         Context::Messages
     } else {
         let context = responses::to_chat_request(&mut fields, lookup)?;

@@ -5,7 +5,7 @@ use super::error::{Mismatch, ResponseError, malformed, unusable_request};
 use super::replay::ProvedModel;
 use super::verdict::Findings;
 use super::{Exchange, VerifiedChoice, VerifiedMessage};
-use crate::received::{Comparison, Received};
+use crate::received::{Comparison, FreeBytes, Received};
 use crate::reply::{
     Dialect, EncoderAnswer, EncoderResponse, EncoderTask, Fields, Kind, Prompt, Request,
     RequestRules, is_truncation, max_pair_tokens,
@@ -106,6 +106,7 @@ impl Exchange {
         let proved = response.write(&request, &answers);
         let mut comparison = Comparison {
             is_raw: true,
+            free_bytes: FreeBytes::new(answers.len(), &request.ignored),
             ..Comparison::default()
         };
         comparison.compare("", &self.response, &proved)?;

@@ -229,7 +229,7 @@ impl Exchange {
         key: &LogKey,
         lookup: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(), ResponseError> {
-        let body = crate::json::parse(request).map_err(unusable_request)?;
+        let body = crate::json::parse_request(request).map_err(unusable_request)?;
         // What clients' helpers add is reported later, as unverified.
         let origin = if self.is_from_server {
             Origin::Server

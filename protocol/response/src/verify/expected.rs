@@ -3,7 +3,7 @@
 use super::answer::Answer;
 use super::error::Mismatch;
 use super::replay::Replay;
-use crate::received::{Comparison, Unverified, cut_to_received};
+use crate::received::{Comparison, FreeBytes, Unverified, cut_to_received};
 use crate::reply::{CHAT_PREFIX, COMPLETION_PREFIX, Kind, LogprobWriter, options_json, usage};
 use obelysk_protocol::circuit::decoding::DecodingOption;
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
@@ -34,6 +34,7 @@ impl Replay<'_> {
                 .as_u64()
                 .unwrap_or_default(),
             is_raw: self.exchange.is_from_server,
+            free_bytes: FreeBytes::new(answers.len(), &self.request.ignored),
             ..Comparison::default()
         };
         let Some(translation) = &self.exchange.translation else {

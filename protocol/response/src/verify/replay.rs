@@ -250,11 +250,18 @@ impl<'a> Replay<'a> {
             message: VerifiedMessage::of_choice(&self.choice(answer)),
             ..answer.summary.clone()
         };
+        let choices: Vec<_> = answers.iter().map(choice).collect();
+        for (choice, (prompt, _)) in choices.iter().zip(self.request.answer_prompts()) {
+            let ids = choice.message.tool_calls.iter().map(|it| it.id.as_str());
+            if let Some(id) = prompt.repeated_call_id(ids) {
+                return Err(malformed(&format!("it gives a second call the id {id}")).into());
+            }
+        }
         let (ignored, waived) =
             (self.request.ignored.iter().cloned()).partition(|name| self.unobeyable.contains(name));
         Ok(Findings {
             security_bits: bits.fold(f64::INFINITY, f64::min),
-            choices: answers.iter().map(choice).collect(),
+            choices,
             unverified,
             waived,
             ignored,
@@ -340,14 +347,45 @@ impl<'a> Replay<'a> {
         );
         let constraint = self.request.decoding.constraint.as_ref();
         warn(
+            WarningCode::DEFAULT_SAMPLING,
+            self.lacks_default_sampling(),
+            "the server chose not to apply the default sampling that you expect: send a temperature",
+        );
+        warn(
             WarningCode::GRAMMAR_1,
             constraint.is_some_and(Constraint::is_released),
             "the answer follows grammar 1, which forbids some valid JSON, so a value may differ \
              from the one that the model meant",
         );
         warnings.add_all(WarningCode::EARLIER_DIALECT, self.request.dialect.warning());
+        if let Some(template) = &self.model.template {
+            let template = template.clone().at_time(self.exchange.created);
+            for (prompt, _) in &self.request.prompts {
+                warnings.append(&prompt.warnings(&self.model.tokenizer, &template));
+            }
+        }
         warnings.append(&self.request.terms().warnings(options.default_sampling));
         warnings
+    }
+
+    /// Whether the answer is greedy, although the sampling that the caller expects would apply.
+    fn lacks_default_sampling(&self) -> bool {
+        let exchange = self.exchange;
+        let mut expected = self.terms;
+        expected.default_sampling = exchange.options.default_sampling;
+        let can_sample = self.model.registered.descriptor.logit_fraction().is_some();
+        let read = || {
+            expected.read(
+                exchange.kind,
+                &exchange.body,
+                Dialect::Current,
+                Abilities::ALL,
+            )
+        };
+        can_sample
+            && self.terms.default_sampling.is_none()
+            && expected.default_sampling.is_some()
+            && read().is_ok_and(|request| request.default_sampling.is_some())
     }
 
     fn was_cut_early(&self, answer: &Answer<'_>) -> bool {

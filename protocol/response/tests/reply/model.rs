@@ -160,11 +160,12 @@ impl Model {
         for size in [1, 2, 7, usize::MAX] {
             let pieces = Pieces(letters.chunks(size).map(String::from_iter).collect());
             let ids: Vec<u32> = (0..pieces.0.len() as u32).collect();
-            assert_eq!(
-                prompt.read(&pieces, &ids, &[], &[]).reply,
-                reply,
-                "{answer:?} by {size}"
-            );
+            let mut other = prompt.read(&pieces, &ids, &[], &[]).reply;
+            // Only the ids of calls may depend on the tokens.
+            for (call, own) in other.calls.iter_mut().zip(&reply.calls) {
+                call.id.clone_from(&own.id);
+            }
+            assert_eq!(other, reply, "{answer:?} by {size}");
         }
         reply
     }

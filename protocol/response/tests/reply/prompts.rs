@@ -43,7 +43,7 @@ fn the_request_and_the_logged_copy_give_the_prompt_that_the_template_describes()
             "tool_choice",
             json!("none"),
             format!("{turns};[assistant]"),
-            "tools",
+            "",
         ),
         (
             "add_generation_prompt",
@@ -69,7 +69,7 @@ fn the_request_and_the_logged_copy_give_the_prompt_that_the_template_describes()
         let request = model.request(&body).unwrap();
         assert_eq!(model.prompt(&body), expected);
         assert_eq!(model.prompt(&chat(request.prompts[0].1.clone())), expected);
-        assert_eq!(request.ignored, [ignored]);
+        assert_eq!(request.ignored.concat(), ignored);
     }
 }
 

@@ -8,4 +8,5 @@ mod parents;
 mod readings;
 mod receipts;
 mod translated;
+mod uniqueness;
 mod warnings;

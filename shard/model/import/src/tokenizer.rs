@@ -277,4 +277,8 @@ impl Tokenize for TextTokenizer {
     fn spelling(&self, id: u32) -> Option<String> {
         self.inner.id_to_token(id)
     }
+
+    fn added_tokens(&self, text: &str) -> Vec<obelysk_text::tokenizer::AddedToken> {
+        self.inner.added_tokens(text)
+    }
 }
