@@ -144,9 +144,9 @@ fn invalid_tools_and_tool_messages_are_refused_by_name() {
         ("/tools/0/function/name", json!("a\"b"), "tools[0]"),
         ("/messages/1/role", json!("user"), "messages[1].tool_calls"),
         (
-            "/messages/1/tool_calls/0/function/arguments",
-            json!("{"),
-            "messages[1].tool_calls[0].function.arguments",
+            "/messages/1/tool_calls/0/id",
+            json!(1),
+            "messages[1].tool_calls[0]",
         ),
         (
             "/messages/2/tool_call_id",
