@@ -1,0 +1,105 @@
+"""Measures the delay that the proxy adds to a streamed token, and its memory over many steps. It needs Linux.
+
+Usage: proxy_bench.py BASE_URL MODEL_ID STEPS PROXY...
+The server has the model of planner_model.py. PROXY is `obelysk-proxy --json`, or `obelysk --json proxy`.
+"""
+
+import json
+import os
+import re
+import statistics
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+from proxy_rig import Proxy, Relay, running
+
+TOKENS = 1000
+STEPS_PER_CONVERSATION = 10
+MESSAGES = [{"role": "user", "content": "Hi"}]
+REQUESTS: dict[str, dict[str, Any]] = {
+    "chat/completions": {"messages": MESSAGES},
+    "responses": {"input": "Hi"},
+    "messages": {"messages": MESSAGES, "max_tokens": TOKENS},
+}
+
+
+def cpu_seconds(proxy: Proxy) -> float:
+    """Return the CPU time of all of a process's threads."""
+    fields = Path(f"/proc/{proxy.pid}/stat").read_text().rsplit(")", 1)[1].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def resident_mib(proxy: Proxy) -> float:
+    """Return the resident memory."""
+    return int(re.findall(r"VmRSS:\s*(\d+)", Path(f"/proc/{proxy.pid}/status").read_text())[0]) / 1024
+
+
+def token_delays_ms(relay: Relay, url: str, request: dict[str, Any]) -> list[float]:
+    """Return the time from the relay's write to the client's read, for tokens that are sent one at a time."""
+    arrived = threading.Semaphore(0)
+    chunk = {"id": "chatcmpl-" + "0" * 32, "object": "chat.completion.chunk", "choices": [{"index": 0, "delta": {"content": "@"}}]}
+    event = f"data: {json.dumps(chunk)}\n\n".encode()
+    sent: list[float] = []
+
+    def answer(_: bytes) -> Iterator[bytes]:
+        for _token in range(TOKENS):
+            time.sleep(0.002)
+            sent.append(time.perf_counter())
+            yield event
+            arrived.acquire()
+
+    relay.answer = answer
+    delays: list[float] = []
+    with httpx.stream("POST", url, json={"model": "any", "stream": True, **request}, timeout=60) as response:
+        for line in response.iter_lines():
+            if '"@"' in line:
+                delays.append(1000 * (time.perf_counter() - sent[-1]))
+                arrived.release()
+            if len(delays) == TOKENS:
+                break
+    return delays
+
+
+def describe(delays: list[float]) -> str:
+    """Return the median and the 99th percentile."""
+    return f"median {statistics.median(delays):.2f} ms, 99% {statistics.quantiles(delays, n=100)[-1]:.2f} ms"
+
+
+def measure_delay(relay: Relay, proxy: Proxy) -> None:
+    """Print the delay without the proxy, and through it in each API."""
+    print(f"direct: {describe(token_delays_ms(relay, f'{relay.url}/chat/completions', {}))}")
+    for route, request in REQUESTS.items():
+        started = cpu_seconds(proxy)
+        delays = token_delays_ms(relay, f"{proxy.address}/{route}", request)
+        print(f"{route}: {describe(delays)}, CPU {1000 * (cpu_seconds(proxy) - started) / TOKENS:.2f} ms per token", flush=True)
+
+
+def measure_memory(proxy: Proxy, steps: int) -> None:
+    """Run conversations whose steps refer to the previous response, each with a new proof, and print the memory."""
+    previous = None
+    with httpx.Client(timeout=600) as client:
+        for step in range(1, steps + 1):
+            request = {"model": "any", "input": f"Step {step}", "previous_response_id": previous}
+            response = client.post(f"{proxy.address}/responses", json=request).raise_for_status().json()
+            previous = response["id"] if step % STEPS_PER_CONVERSATION else None
+            if step % 100 == 0:
+                print(f"{step} steps: {resident_mib(proxy):.1f} MiB, CPU {cpu_seconds(proxy) / step:.3f} s per step", flush=True)
+
+
+def main(address: str, model_id: str, steps: str, *program: str) -> None:
+    """Take each measurement with a new proxy."""
+    with tempfile.TemporaryDirectory() as folder, Relay(address) as relay:
+        with running([*program, relay.url, "--model", model_id], Path(folder)) as proxy:
+            measure_delay(relay, proxy)
+        with running([*program, address, "--model", model_id], Path(folder)) as proxy:
+            measure_memory(proxy, int(steps))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
