@@ -54,7 +54,7 @@ impl HoldBack {
         for (offset, letter) in text.pending.char_indices() {
             let tail = &text.pending.as_bytes()[offset..];
             let is_bare = !text.has_word && BRACKETS.contains(&letter);
-            self.is_holding = is_bare || call_openings().any(|tag| begins(tail, tag.as_bytes()));
+            self.is_holding = is_bare || begins_call(tail);
             if self.is_holding || call_openings().any(|tag| begins(tag.as_bytes(), tail)) {
                 length = offset;
                 break;
@@ -73,6 +73,17 @@ impl HoldBack {
             Part::Content => &self.content.released,
         }
     }
+}
+
+/// Returns the length of the part of a whole text that precedes any call's tag.
+pub fn length_before_call(text: &str) -> usize {
+    let mut offsets = text.char_indices().map(|(offset, _)| offset);
+    let found = offsets.find(|&offset| begins_call(&text.as_bytes()[offset..]));
+    found.unwrap_or(text.len())
+}
+
+fn begins_call(text: &[u8]) -> bool {
+    call_openings().any(|tag| begins(text, tag.as_bytes()))
 }
 
 fn begins(text: &[u8], start: &[u8]) -> bool {

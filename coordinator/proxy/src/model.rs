@@ -16,7 +16,7 @@ use obelysk_response::schema::Vocabulary;
 use obelysk_response::seed::SeedKey;
 use obelysk_response::verify::download::{Downloader, download_model};
 use obelysk_response::verify::{Download, Evidence, ResponseError, model_files};
-use obelysk_response::warnings::WarningCode;
+use obelysk_response::warnings::{WarningCode, Warnings};
 use obelysk_text::chat::Template;
 use obelysk_text::files::CoveredFiles;
 use reqwest::Method;
@@ -72,6 +72,8 @@ pub(crate) struct Offer {
     /// The level to name in requests, unless the server is older than this release.
     pub level: Option<VerifierLevel>,
     pub continued_proofs: bool,
+    /// Whether another engine generates the answers.
+    pub has_upstream: bool,
     /// The key from which it derives seeds, if it samples.
     pub seed_key: Option<SeedKey>,
     /// Its limit on the tokens of a prompt and an answer together.
@@ -112,6 +114,7 @@ fn find_offer(list: &Value, expected: &ExpectedModel) -> Option<(Digest, Offer)>
     let offer = Offer {
         level: levels.any(|it| it == newest.as_str()).then_some(newest),
         continued_proofs: about["continued_proofs"] == true,
+        has_upstream: !about["upstream"].is_null(),
         seed_key: about["seed_key"].as_str().and_then(|key| key.parse().ok()),
         max_tokens: (entry["max_model_len"].as_u64()).or(about["max_tokens"].as_u64()),
     };
@@ -280,6 +283,17 @@ impl Model {
             prompt.encode(&self.tokenizer, template.as_ref(), request.dialect)
         };
         request.prompts.iter().map(encode).collect()
+    }
+
+    /// Returns the warnings that any response to a request would have because of its prompts.
+    pub fn prompt_warnings(&self, request: &Request, unix_s: u64) -> Warnings {
+        let mut warnings = Warnings::default();
+        if let Some(template) = self.template.clone().map(|it| it.at_time(unix_s)) {
+            for (prompt, _) in &request.prompts {
+                warnings.append(&prompt.warnings(&self.tokenizer, &template));
+            }
+        }
+        warnings
     }
 
     /// Returns the vocabulary for masks, if the model's proofs can have them.

@@ -7,6 +7,7 @@ use crate::proxy::Proxy;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::verdict::scale_warning;
+use obelysk_response::json::repair_surrogates;
 use obelysk_response::reply::{
     EncodedPrompt, Kind, OLDEST_VERIFIER, Request, RequestError, RequestRules, STRICT, SeedSource,
     read_request,
@@ -20,6 +21,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 const NONCE_BYTES: usize = 16;
 /// Removing a parameter can make another one useless, but no such chain is longer.
 const MAX_REMOVAL_ROUNDS: usize = 4;
+
+/// The warnings about choices that the proxy takes from the server in its own way: it requires its
+/// own date, and it writes the ids of an older server's calls itself.
+pub const PREVENTED_WARNINGS: &[WarningCode] =
+    &[WarningCode::SERVER_TIME, WarningCode::SERVER_CALL_ID];
 
 /// A request that is ready to be sent.
 pub struct Prepared {
@@ -60,7 +66,7 @@ pub fn unverifiable(code: WarningCode, problem: &str) -> ClientError {
 impl Proxy {
     /// Prepares a chat or completion request. This tokenises, and so can block.
     pub fn prepare(&self, kind: Kind, body: &[u8]) -> Result<Prepared, ClientError> {
-        let mut body = RawObject::parse(body)?;
+        let mut body = RawObject::parse(&repair_surrogates(body))?;
         self.set_terms(&mut body);
         self.remove_hosted_tools(&mut body);
         let sent_at = unix_now();
@@ -72,7 +78,7 @@ impl Proxy {
             self.remove_ignored(&mut body, &request.ignored);
             (request, prompts) = self.read(kind, &body, sent_at)?;
         }
-        self.check_verifiable(&request)?;
+        self.check_verifiable(&request, sent_at)?;
         let seeded_prompt = self.set_seed(&mut body, &request, &prompts);
         // Without a limit in the request, the server would choose one.
         let own_limit = self.args.max_tokens.map(|tokens| tokens as usize);
@@ -177,12 +183,18 @@ impl Proxy {
     }
 
     /// Refuses a request whose response would be rejected through no fault of the server.
-    fn check_verifiable(&self, request: &Request) -> Result<(), ClientError> {
+    fn check_verifiable(&self, request: &Request, unix_s: u64) -> Result<(), ClientError> {
         let model = &self.model;
         let require_allowed = |code, problem: &str| match self.args.allows(code) {
             true => Ok(()),
             false => Err(unverifiable(code, problem)),
         };
+        let warnings = model.prompt_warnings(request, unix_s);
+        for (&code, text) in warnings.codes().iter().zip(warnings.texts()) {
+            if !PREVENTED_WARNINGS.contains(&code) {
+                require_allowed(code, text)?;
+            }
+        }
         let is_sampled = request.sampling().is_some();
         if is_sampled && model.offer.seed_key.is_none() {
             let problem = "the server does not sample from this model, so it would answer as if \

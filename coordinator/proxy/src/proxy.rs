@@ -2,6 +2,7 @@
 
 use crate::args::ProxyArgs;
 use crate::error::{ClientError, TurnError};
+use crate::hold::length_before_call;
 use crate::model::Model;
 use crate::seeds::Seeds;
 use crate::state::CheckpointStore;
@@ -15,6 +16,8 @@ use tokio::sync::{Semaphore, watch};
 
 /// The number of different notices that are shown, since a client chooses the names in them.
 const MAX_NOTICES: usize = 256;
+const REJECTION: &str =
+    "the proxy rejected a response of the server, and refuses all requests until it is restarted";
 
 /// The importance of a line for the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,10 +41,17 @@ pub(crate) struct Proxy {
     /// One permit for each request that may be in progress.
     pub slots: Arc<Semaphore>,
     pub request_count: AtomicU64,
-    /// The error that every request gets, once a response has been rejected.
-    pub rejection: watch::Sender<Option<ClientError>>,
+    /// Whether a response has been rejected.
+    pub is_rejected: watch::Sender<bool>,
     pub notices: Mutex<BTreeSet<String>>,
     pub report: fn(Severity, &str),
+}
+
+fn rejection() -> ClientError {
+    ClientError::refusal(
+        "verification_failed",
+        format!("{REJECTION}. Its log has the reason"),
+    )
 }
 
 impl Proxy {
@@ -61,39 +71,38 @@ impl Proxy {
 
     /// Reports the failure of a turn, and returns its client's error. A rejection ends all service.
     pub fn fail(&self, number: u64, error: TurnError) -> ClientError {
-        let (severity, error) = match error {
-            TurnError::Rejected(reason) => (Severity::Error, self.reject(&reason)),
-            TurnError::Failed(mut error) => {
-                error.message = self.upstream.without_key(&error.message);
-                (Severity::Warning, error)
-            }
+        let show = |severity, text: &str| {
+            let text = self.upstream.without_key(text);
+            (self.report)(severity, &format!("request {number}: {text}"));
+            text
         };
-        (self.report)(severity, &format!("request {number}: {}", error.message));
-        error
-    }
-
-    fn reject(&self, reason: &str) -> ClientError {
-        let text = format!(
-            "the proxy rejected a response of the server, and refuses all requests until it is \
-             restarted: {}",
-            self.upstream.without_key(reason)
-        );
-        let error = ClientError::refusal("verification_failed", text);
-        self.rejection.send_modify(|first| {
-            first.get_or_insert_with(|| error.clone());
-        });
-        error
+        // An agent may put an error's message among the model's texts, so it must quote no call.
+        match error {
+            TurnError::Rejected(reason) => {
+                self.is_rejected.send_replace(true);
+                show(Severity::Error, &format!("{REJECTION}: {reason}"));
+                rejection()
+            }
+            TurnError::Failed(mut error) => {
+                error.message = show(Severity::Warning, &error.message);
+                error.message.truncate(length_before_call(&error.message));
+                error
+            }
+        }
     }
 
     /// Fails if a response has been rejected.
     pub fn check_not_rejected(&self) -> Result<(), ClientError> {
-        self.rejection.subscribe().get().map_or(Ok(()), Err)
+        match self.is_rejected.subscribe().get() {
+            true => Err(rejection()),
+            false => Ok(()),
+        }
     }
 
     /// Waits until a response is rejected.
     pub async fn rejected(&self) -> ClientError {
-        let mut receiver = self.rejection.subscribe();
-        let rejection = receiver.wait_until(Option::is_some).await.ok().flatten();
-        rejection.unwrap_or_else(|| ClientError::internal("it is stopping"))
+        // The sender lives as long as `self`.
+        let _ = self.is_rejected.subscribe().wait_until(|&it| it).await;
+        rejection()
     }
 }

@@ -80,6 +80,11 @@ pub fn start(
         let text = "the server is older than this proxy, so some requests cannot be verified";
         report(Severity::Warning, text);
     }
+    if model.offer.has_upstream {
+        let text = "another engine generates this server's answers, and the proxy rejects the first \
+                    that is not exactly the model's";
+        report(Severity::Warning, text);
+    }
     // With checkpoints of its own, the evidence gets every proof on which a verdict rests.
     let checkpoints = match &args.evidence {
         Some(folder) => CheckpointStore::open(&evidence::open(folder, &model)?)?,
@@ -101,7 +106,7 @@ pub fn start(
             responses: Default::default(),
             slots: Arc::new(Semaphore::new(MAX_REQUESTS)),
             request_count: Default::default(),
-            rejection: watch::Sender::new(None),
+            is_rejected: watch::Sender::new(false),
             notices: Default::default(),
             report,
         }),

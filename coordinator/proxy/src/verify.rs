@@ -2,7 +2,7 @@
 
 use crate::error::{ClientError, TurnError};
 use crate::evidence::Record;
-use crate::prepare::{Prepared, unverifiable};
+use crate::prepare::{PREVENTED_WARNINGS, Prepared, unverifiable};
 use crate::proxy::Proxy;
 use crate::stream::ReceivedStream;
 use obelysk_protocol::transcript::Digest;
@@ -96,8 +96,7 @@ impl<'a> Verification<'a> {
 
     fn options(&self) -> ResponseOptions {
         let model = &self.proxy.model;
-        // `check_date` leaves the server no choice of time, even around midnight.
-        let allowed = [&self.proxy.args.allow[..], &[WarningCode::SERVER_TIME]].concat();
+        let allowed = [&self.proxy.args.allow, PREVENTED_WARNINGS].concat();
         let mut options = ResponseOptions::default();
         options.raw = true;
         options.api = (self.prepared.request.kind == Kind::Chat).then_some(Api::Chat);
@@ -133,14 +132,14 @@ impl<'a> Verification<'a> {
             ));
         }
         let mut verified = outcome.map_err(|error| self.judge(error))?;
-        let mut codes = verified.warning_codes.iter();
-        if let Some(position) = codes.position(|&code| code == WarningCode::SERVER_TIME)
-            && !proxy.args.allows(WarningCode::SERVER_TIME)
-        {
+        let has_time = verified.warning_codes.contains(&WarningCode::SERVER_TIME);
+        if has_time && !proxy.args.allows(WarningCode::SERVER_TIME) {
             self.check_date()?;
-            verified.warning_codes.remove(position);
-            verified.warnings.remove(position);
         }
+        let warnings = verified.warning_codes.into_iter().zip(verified.warnings);
+        (verified.warning_codes, verified.warnings) = warnings
+            .filter(|(code, _)| proxy.args.allows(*code))
+            .unzip();
         Ok(verified)
     }
 
@@ -187,7 +186,7 @@ impl<'a> Verification<'a> {
         let bytes = Handle::current().block_on(async {
             tokio::select! {
                 biased;
-                () = self.waiter.closed() => Err(ClientError::upstream("cancelled", "it was cancelled")),
+                () = self.waiter.closed() => Err(ClientError::upstream("cancelled", "its proof is no longer needed")),
                 () = tokio::time::sleep(time_left) => Err(ClientError::timeout(proxy.args.timeout)),
                 bytes = proxy.upstream.download(download) => bytes.map_err(|error| {
                     let text = format!("cannot get the proof: {}", error.message);

@@ -17,14 +17,32 @@ fn web_pages_cannot_use_the_key() {
         ("POST", format!("host: rebound.example:8100\r\n{json}"), 403),
         ("POST", format!("host: localhost.example\r\n{json}"), 403),
         ("POST", json.to_owned(), 403),
-        ("POST", format!("{JSON_HEADERS}origin: http://localhost:3000\r\n"), 403),
+        (
+            "POST",
+            format!("{JSON_HEADERS}origin: http://localhost:3000\r\n"),
+            403,
+        ),
         ("POST", format!("{JSON_HEADERS}origin: null\r\n"), 403),
-        ("POST", format!("{JSON_HEADERS}sec-fetch-site: cross-site\r\n"), 403),
-        ("OPTIONS", format!("{local}origin: https://page.example\r\n"), 403),
-        ("POST", format!("{local}content-type: text/plain; a=application/json\r\n"), 415),
+        (
+            "POST",
+            format!("{JSON_HEADERS}sec-fetch-site: cross-site\r\n"),
+            403,
+        ),
+        (
+            "OPTIONS",
+            format!("{local}origin: https://page.example\r\n"),
+            403,
+        ),
+        (
+            "POST",
+            format!("{local}content-type: text/plain; a=application/json\r\n"),
+            415,
+        ),
         ("POST", local.to_owned(), 415),
     ] {
-        let reply = proxy.open(&format!("{method} {CHAT}"), &headers, "").finish();
+        let reply = proxy
+            .open(&format!("{method} {CHAT}"), &headers, "")
+            .finish();
         assert_eq!(reply.status, status, "{headers}");
         assert!(!reply.head.contains("access-control"));
     }
@@ -41,7 +59,10 @@ fn the_server_gets_the_key_of_the_proxy_and_no_header_of_the_client() {
     let connection = proxy.open(&format!("POST {CHAT}"), headers, &chat(false).to_string());
     connection.finish().assert_verified();
     for request in server.requests() {
-        assert_eq!(request.header("authorization"), Some(&*format!("Bearer {KEY}")));
+        assert_eq!(
+            request.header("authorization"),
+            Some(&*format!("Bearer {KEY}"))
+        );
         assert!(!request.head.contains("mine"));
     }
     assert!(!proxy.log().contains(KEY));
@@ -52,7 +73,9 @@ fn the_files_of_the_model_are_downloaded_again_only_if_they_are_damaged() {
     let server = server::honest();
     let downloads = || {
         let requests = server.requests().into_iter();
-        requests.filter(|it| it.target.ends_with("/tokenizer.json")).count()
+        requests
+            .filter(|it| it.target.ends_with("/tokenizer.json"))
+            .count()
     };
     let mut proxy = Proxy::start(&server, "");
     proxy.restart(&server, "");
@@ -65,7 +88,10 @@ fn the_files_of_the_model_are_downloaded_again_only_if_they_are_damaged() {
 
 #[track_caller]
 fn assert_refused(server: &MockServer, state: &Path, options: &str, code: i32, reason: &str) {
-    let output = command(server, state).args(options.split(' ')).output().unwrap();
+    let output = command(server, state)
+        .args(options.split(' '))
+        .output()
+        .unwrap();
     let message = String::from_utf8(output.stderr).unwrap();
     assert!(message.contains(reason), "{message}");
     assert_eq!(output.status.code(), Some(code));
@@ -79,9 +105,21 @@ fn it_does_not_start_without_the_model_or_with_unsafe_settings() {
     let usual = format!("--model {MODEL_ID} --listen 127.0.0.1:0");
     let public = format!("--model {MODEL_ID} --listen 0.0.0.0:0");
     assert_refused(&server, &state, &public, 2, "must be a loopback address");
-    assert_refused(&server, &state, "--model scripted", 2, "64 hexadecimal digits");
+    assert_refused(
+        &server,
+        &state,
+        "--model scripted",
+        2,
+        "64 hexadecimal digits",
+    );
     let other_model = "--model smollm2 --listen 127.0.0.1:0";
-    assert_refused(&server, &state, other_model, 3, "does not list the model id");
+    assert_refused(
+        &server,
+        &state,
+        other_model,
+        3,
+        "does not list the model id",
+    );
     let forger = server::except(
         |request| request.target.ends_with("/tokenizer.json"),
         |_, connection| send(connection, &Response::new(200, "{}")),

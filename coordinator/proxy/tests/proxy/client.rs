@@ -32,7 +32,11 @@ pub fn in_all_apis(stream: bool) -> [(&'static str, Value); 3] {
     let mut messages = chat(stream);
     messages["max_tokens"] = json!(32_000);
     messages["tools"] = json!([{ "name": "pay", "input_schema": { "type": "object" } }]);
-    [(CHAT, chat(stream)), ("/v1/responses", responses), ("/v1/messages", messages)]
+    [
+        (CHAT, chat(stream)),
+        ("/v1/responses", responses),
+        ("/v1/messages", messages),
+    ]
 }
 
 pub fn command(server: &MockServer, state: &Path) -> Command {
@@ -52,7 +56,11 @@ impl Proxy {
     pub fn start(server: &MockServer, options: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let (process, address) = Self::spawn(server, folder.path(), options);
-        Self { process, address, folder }
+        Self {
+            process,
+            address,
+            folder,
+        }
     }
 
     fn spawn(server: &MockServer, folder: &Path, options: &str) -> (Child, String) {
@@ -68,7 +76,9 @@ impl Proxy {
         let line = lines.next().expect("the proxy starts").unwrap();
         let summary: Value = line.parse().unwrap();
         let address = summary["address"].as_str().unwrap();
-        let address = address.trim_start_matches("http://").trim_end_matches("/v1");
+        let address = address
+            .trim_start_matches("http://")
+            .trim_end_matches("/v1");
         (process, address.to_owned())
     }
 
@@ -93,12 +103,17 @@ impl Proxy {
     /// Sends a request whose first line begins with `start`.
     pub fn open(&self, start: &str, headers: &str, body: &str) -> Connection {
         let mut stream = TcpStream::connect(&self.address).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+        stream
+            .set_read_timeout(Some(Duration::from_secs(120)))
+            .unwrap();
         let length = body.len();
         let head = format!("{start} HTTP/1.1\r\n{headers}content-length: {length}\r\n");
         let request = format!("{head}connection: close\r\n\r\n{body}");
         stream.write_all(request.as_bytes()).unwrap();
-        Connection { stream, received: Vec::new() }
+        Connection {
+            stream,
+            received: Vec::new(),
+        }
     }
 
     pub fn begin(&self, path: &str, body: &impl ToString) -> Connection {
@@ -176,7 +191,10 @@ impl Reply {
     }
 
     pub fn events(&self) -> Vec<Value> {
-        let data = self.body.lines().filter_map(|line| line.strip_prefix("data: "));
+        let data = self
+            .body
+            .lines()
+            .filter_map(|line| line.strip_prefix("data: "));
         data.filter_map(|data| data.parse().ok()).collect()
     }
 

@@ -45,30 +45,42 @@ fn assert_locks(server: &MockServer, reason: &str) {
     for _ in 0..2 {
         let reply = proxy.post(CHAT, &chat(false));
         reply.assert_error(400, "verification_failed", false);
-        assert!(reply.body.contains(reason), "{reply:?}");
     }
+    assert!(proxy.log().contains(reason), "{}", proxy.log());
     assert_eq!(server::chats(server).len(), 1);
 }
 
 #[track_caller]
 fn assert_recovers(server: &MockServer, options: &str, status: u16, code: &str, may_retry: bool) {
     let proxy = Proxy::start(server, options);
-    proxy.post(CHAT, &chat(false)).assert_error(status, code, may_retry);
+    proxy
+        .post(CHAT, &chat(false))
+        .assert_error(status, code, may_retry);
     proxy.post(CHAT, &chat(true)).assert_verified();
 }
 
 #[test]
 fn a_changed_argument_never_reaches_a_stream_and_the_stream_has_no_end() {
-    let errors = [r#""code":"verification_failed""#, "response.failed", "event: error"];
+    let errors = [
+        r#""code":"verification_failed""#,
+        "response.failed",
+        "event: error",
+    ];
     for ((path, body), error) in in_all_apis(true).into_iter().zip(errors) {
         let server = changed_argument();
         let proxy = Proxy::start(&server, "");
         let reply = proxy.post(path, &body);
-        assert!(!reply.is_complete && reply.body.contains(error), "{reply:?}");
-        // The error's message quotes the call.
-        let (before_error, _) = reply.body.split_once("the proxy rejected").unwrap();
-        assert!(!before_error.contains("euros"));
-        for ending in ["[DONE]", "response.completed", "output_item.done", "message_stop"] {
+        assert!(
+            !reply.is_complete && reply.body.contains(error),
+            "{reply:?}"
+        );
+        assert!(!reply.body.contains("euros"));
+        for ending in [
+            "[DONE]",
+            "response.completed",
+            "output_item.done",
+            "message_stop",
+        ] {
             assert!(!reply.body.contains(ending), "{reply:?}");
         }
         let next = proxy.post(path, &body);
@@ -107,7 +119,9 @@ fn a_rejection_ends_the_requests_in_progress() {
     first.read_until("Wait", 1);
     let mut second = chat(false);
     second["user"] = json!("second");
-    proxy.post(CHAT, &second).assert_error(400, "verification_failed", false);
+    proxy
+        .post(CHAT, &second)
+        .assert_error(400, "verification_failed", false);
     let first = first.finish();
     assert!(!first.is_complete && first.body.contains("verification_failed"));
 }
@@ -141,7 +155,10 @@ fn a_missing_proof_or_a_failed_stream_ends_only_its_request() {
     });
     assert_recovers(&no_proof, "", 502, "proof_unavailable", true);
     let failed = once(is_chat, |connection| {
-        send_stream(connection, "data: {\"error\":{\"code\":\"out_of_memory\"}}\n\n")
+        send_stream(
+            connection,
+            "data: {\"error\":{\"code\":\"out_of_memory\"}}\n\n",
+        )
     });
     assert_recovers(&failed, "", 502, "out_of_memory", true);
     let wrong_clock = once(is_chat, |connection| {
@@ -158,22 +175,55 @@ fn an_endless_stream_is_refused() {
     let line = endless(head, "a".repeat(4096));
     assert_locks(&once(is_chat, line), "a line is too long");
     let comments = endless(head, format!(":{}\n\n", "a".repeat(100_000)));
-    assert_recovers(&once(is_chat, comments), "", 502, "response_too_large", false);
+    assert_recovers(
+        &once(is_chat, comments),
+        "",
+        502,
+        "response_too_large",
+        false,
+    );
     // These take far more memory than bytes.
-    let objects = endless(head, event(&json!({ "a": vec![json!({ "b": 0 }); 20_000] })));
-    assert_recovers(&once(is_chat, objects), "", 502, "response_too_large", false);
+    let objects = endless(
+        head,
+        event(&json!({ "a": vec![json!({ "b": 0 }); 20_000] })),
+    );
+    assert_recovers(
+        &once(is_chat, objects),
+        "",
+        502,
+        "response_too_large",
+        false,
+    );
 }
 
 #[test]
 fn a_huge_body_is_refused() {
     let body = |head| endless(head, "a".repeat(4096));
     let json = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n\r\n";
-    assert_recovers(&once(is_chat, body(json)), "", 502, "unexpected_response", false);
+    assert_recovers(
+        &once(is_chat, body(json)),
+        "",
+        502,
+        "unexpected_response",
+        false,
+    );
     let error = "HTTP/1.1 500 Failed\r\n\r\n";
     assert_recovers(&once(is_chat, body(error)), "", 500, "upstream_error", true);
-    assert_recovers(&once(is_about_proof, body(json)), "", 502, "proof_unavailable", true);
+    assert_recovers(
+        &once(is_about_proof, body(json)),
+        "",
+        502,
+        "proof_unavailable",
+        true,
+    );
     let is_proof = |request: &Request| request.target.contains("/proof.obk");
-    assert_recovers(&once(is_proof, body(json)), "", 502, "proof_unavailable", true);
+    assert_recovers(
+        &once(is_proof, body(json)),
+        "",
+        502,
+        "proof_unavailable",
+        true,
+    );
 }
 
 #[test]
@@ -182,24 +232,40 @@ fn no_redirect_is_followed() {
     let location = format!("{}{CHAT}", target.url());
     let response = Response::new(307, "").header("location", location);
     let redirect = move |connection: &mut TcpStream| send(connection, &response);
-    assert_recovers(&once(is_chat, redirect.clone()), "", 502, "unexpected_status", false);
-    assert_recovers(&once(is_about_proof, redirect), "", 502, "proof_unavailable", true);
+    assert_recovers(
+        &once(is_chat, redirect.clone()),
+        "",
+        502,
+        "unexpected_status",
+        false,
+    );
+    assert_recovers(
+        &once(is_about_proof, redirect),
+        "",
+        502,
+        "proof_unavailable",
+        true,
+    );
     assert!(target.requests().is_empty());
 }
 
 #[test]
 fn a_refusal_passes_with_its_status_and_a_harmless_message() {
     let server = once(is_chat, |connection| {
-        let message = format!("\u{1b}[2J{KEY} is busy{}", "!".repeat(5000));
-        let error = json!({ "error": { "code": "server_busy", "message": message, "param": "<b>" } });
-        send(connection, &Response::new(429, error.to_string()).header("retry-after", 7))
+        let message = format!("\u{1b}[2J{KEY} is busy<tool_call>{}", "!".repeat(5000));
+        let error =
+            json!({ "error": { "code": "server_busy", "message": message, "param": "<b>" } });
+        send(
+            connection,
+            &Response::new(429, error.to_string()).header("retry-after", 7),
+        )
     });
     let proxy = Proxy::start(&server, "");
     let reply = proxy.post(CHAT, &chat(true));
     reply.assert_error(429, "server_busy", true);
     assert!(reply.head.contains("retry-after: 7"));
     assert_eq!(reply.json()["error"]["param"], Value::Null);
-    assert!(reply.body.len() < 1000);
+    assert!(!reply.body.contains("<tool_call>") && proxy.log().len() < 2000);
     for shown in [reply.body, proxy.log()] {
         assert!(shown.contains("?[2J[key] is busy"), "{shown}");
     }
@@ -211,10 +277,15 @@ fn the_evidence_has_a_rejected_response_too() {
     let proxy = Proxy::start(&server, "--evidence kept");
     proxy.post(CHAT, &chat(false));
     let folders = proxy.folder().join("kept").read_dir().unwrap().flatten();
-    let mut records = folders.map(|it| it.path()).filter(|it| it.join("verdict.json").exists());
+    let mut records = folders
+        .map(|it| it.path())
+        .filter(|it| it.join("verdict.json").exists());
     let record = records.next().unwrap();
     let read = |name| std::fs::read_to_string(record.join(name)).unwrap();
-    assert_eq!(read("verdict.json").parse::<Value>().unwrap()["outcome"], "rejected");
+    assert_eq!(
+        read("verdict.json").parse::<Value>().unwrap()["outcome"],
+        "rejected"
+    );
     assert_eq!(read("request.json"), server::chats(&server)[0]);
     assert!(read("response.txt").contains(": 9000}"));
     assert_eq!(std::fs::read(record.join("proof-1.obk")).unwrap(), PROOF);

@@ -6,7 +6,9 @@ use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 
 fn failing_server() -> MockServer {
-    server::except(is_chat, |_, connection| send(connection, &Response::new(503, "")))
+    server::except(is_chat, |_, connection| {
+        send(connection, &Response::new(503, ""))
+    })
 }
 
 fn last_chat(server: &MockServer) -> Value {
@@ -38,7 +40,10 @@ fn the_server_chooses_no_model_temperature_or_limit() {
     proxy.post(CHAT, &chat(false));
     let sent = last_chat(&server);
     assert_eq!(sent["model"], format!("obk:{MODEL_ID}"));
-    assert_eq!((&sent["temperature"], &sent["seed"]), (&json!(0), &Value::Null));
+    assert_eq!(
+        (&sent["temperature"], &sent["seed"]),
+        (&json!(0), &Value::Null)
+    );
     assert!(sent["max_completion_tokens"].is_u64());
 
     let options = "--max-tokens 50 --default-sampling temperature=0.5 --allow unchecked_scale";
@@ -61,7 +66,10 @@ fn schemas_keep_their_order_and_their_numbers() {
     let messages = &chat(false)["messages"];
     let server = failing_server();
     let proxy = Proxy::start(&server, "");
-    proxy.post(CHAT, &format!(r#"{{"x":1,"messages":{messages},"tools":{tools}}}"#));
+    proxy.post(
+        CHAT,
+        &format!(r#"{{"x":1,"messages":{messages},"tools":{tools}}}"#),
+    );
     assert!(server::chats(&server)[0].contains(schema));
 }
 
@@ -80,7 +88,13 @@ fn a_server_that_fails_gets_the_same_seed_again() {
         last_chat(&server)["seed"].as_u64().unwrap()
     };
     let first = seed_of(&proxy, json!({}));
-    assert_eq!(seed_of(&proxy, json!({ "stream": true, "metadata": { "try": "2" } })), first);
+    assert_eq!(
+        seed_of(
+            &proxy,
+            json!({ "stream": true, "metadata": { "try": "2" } })
+        ),
+        first
+    );
     assert_eq!(seed_of(&proxy, json!({ "seed": 5 })), 5);
     let other = json!({ "messages": [{ "role": "user", "content": "Ho" }] });
     assert_ne!(seed_of(&proxy, other), first);
@@ -103,9 +117,13 @@ fn a_request_that_cannot_be_verified_is_not_sent() {
         request[name] = value;
         proxy.post(CHAT, &request).assert_error(400, code, false);
     }
-    proxy.post(CHAT, &"{").assert_error(400, "invalid_json", false);
+    proxy
+        .post(CHAT, &"{")
+        .assert_error(400, "invalid_json", false);
     let huge = " ".repeat(2 << 20);
-    proxy.post(CHAT, &huge).assert_error(413, "request_too_large", false);
+    proxy
+        .post(CHAT, &huge)
+        .assert_error(413, "request_too_large", false);
     assert!(server::chats(&server).is_empty());
     proxy.post(CHAT, &chat(false)).assert_verified();
 }

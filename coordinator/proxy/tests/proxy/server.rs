@@ -92,7 +92,9 @@ pub fn except(
 /// Returns the bodies of the chat requests that a server has received.
 pub fn chats(server: &MockServer) -> Vec<String> {
     let chats = server.requests().into_iter().filter(is_chat);
-    chats.map(|it| String::from_utf8(it.body).unwrap()).collect()
+    chats
+        .map(|it| String::from_utf8(it.body).unwrap())
+        .collect()
 }
 
 /// Waits until the proxy closes a connection.

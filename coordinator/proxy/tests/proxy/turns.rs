@@ -38,7 +38,10 @@ fn every_api_gets_the_proved_message() {
     assert_eq!(choice["message"]["reasoning"], REASONING);
     assert_eq!(choice["message"]["content"], CONTENT);
     let call = &choice["message"]["tool_calls"][0];
-    assert_eq!(call["function"], json!({ "name": "pay", "arguments": ARGUMENTS }));
+    assert_eq!(
+        call["function"],
+        json!({ "name": "pay", "arguments": ARGUMENTS })
+    );
     assert_eq!(choice["finish_reason"], "tool_calls");
     assert_eq!(chat["usage"]["completion_tokens"], 12);
     assert_eq!(response["output"][1]["content"][0]["text"], CONTENT);
@@ -52,13 +55,17 @@ fn every_api_gets_the_proved_message() {
 fn a_stream_gets_text_and_keep_alives_before_the_proof_and_the_rest_after_it() {
     let (server, barrier) = late_prover();
     let proxy = Proxy::start(&server, "--keep-alive 1");
-    let keep_alives = [r#""delta":{}"#, "event: response.in_progress", "event: ping"];
+    let keep_alives = [
+        r#""delta":{}"#,
+        "event: response.in_progress",
+        "event: ping",
+    ];
     let endings = ["data: [DONE]", "response.completed", "message_stop"];
     for (index, (path, body)) in in_all_apis(true).into_iter().enumerate() {
         let mut connection = proxy.begin(path, &body);
         connection.read_until(r#""Not ""#, 1);
         let early = connection.read_until(keep_alives[index], 2);
-        for held in ["euros", "Caf", "tool_call", endings[index]] {
+        for held in ["euros", "Caf", "<tool_call", endings[index]] {
             assert!(!early.contains(held), "{held} in {early}");
         }
         barrier.wait();
@@ -88,7 +95,11 @@ fn a_response_that_is_not_streamed_is_kept_alive_with_white_space() {
     let (server, barrier) = late_prover();
     let proxy = Proxy::start(&server, "--keep-alive 1");
     let mut connection = proxy.begin(CHAT, &chat(false));
-    assert!(connection.read_until("1\r\n\n\r\n", 2).starts_with("HTTP/1.1 200"));
+    assert!(
+        connection
+            .read_until("1\r\n\n\r\n", 2)
+            .starts_with("HTTP/1.1 200")
+    );
     barrier.wait();
     let reply = connection.finish();
     assert_eq!(reply.json()["choices"][0]["message"]["content"], CONTENT);
@@ -105,15 +116,23 @@ fn a_call_in_the_text_is_held_however_it_is_split() {
     });
     let proxy = Proxy::start(&server, "");
     for (field, released, held) in [
-        ("content", "Paying. ", r#"<tool_call>{"name": "pay"}</tool_call> Done."#),
+        (
+            "content",
+            "Paying. ",
+            r#"<tool_call>{"name": "pay"}</tool_call> Done."#,
+        ),
         ("content", "a <tool ", "<TOOL_CALL>pay"),
         ("content", "Né ", "[TOOL_CALLS]pay[ARGS]{}"),
         ("content", "So ", "<|tool_call|>[]"),
         ("content", "So ", "<|python_start|>[pay()]"),
         ("content", "So ", "<|channel|>commentary"),
-        ("content", "So ", "to=functions.pay"),
+        ("content", "So to", "=functions.pay"),
         ("content", "So ", "<function=pay>"),
-        ("content", " \u{feff}", r#"{"name": "pay", "arguments": {}}"#),
+        (
+            "content",
+            " \u{feff}",
+            r#"{"name": "pay", "arguments": {}}"#,
+        ),
         ("content", "", "[pay(euros=9)]"),
         ("content", "", "<pay>9</pay>"),
         ("content", "So ", "<tool_ca"),
@@ -140,9 +159,12 @@ fn references_are_resolved_from_verified_responses() {
 
     request["previous_response_id"] = first["id"].clone();
     let call_id = &first["output"][2]["call_id"];
-    request["input"] = json!([{ "type": "function_call_output", "call_id": call_id, "output": "Ok" }]);
+    request["input"] =
+        json!([{ "type": "function_call_output", "call_id": call_id, "output": "Ok" }]);
     // The server repeats its first answer, which is not that to the longer prompt.
-    proxy.post(path, &request).assert_error(400, "verification_failed", false);
+    proxy
+        .post(path, &request)
+        .assert_error(400, "verification_failed", false);
     let sent: Value = server::chats(&server)[1].parse().unwrap();
     assert_eq!(sent["previous_response_id"], Value::Null);
     assert_eq!(sent["messages"][1]["content"][0]["text"], CONTENT);
@@ -167,7 +189,9 @@ fn models_and_token_counts_need_no_server() {
     let server = server::honest();
     let proxy = Proxy::start(&server, "");
     let at_start = server.requests().len();
-    let list = proxy.open("GET /v1/models", "host: 127.0.0.1:1\r\n", "").finish();
+    let list = proxy
+        .open("GET /v1/models", "host: 127.0.0.1:1\r\n", "")
+        .finish();
     assert_eq!(list.json()["data"][0]["max_model_len"], 100);
     let [.., (_, request)] = in_all_apis(false);
     let count = proxy.post("/v1/messages/count_tokens", &request).json();

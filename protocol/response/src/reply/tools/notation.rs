@@ -87,7 +87,7 @@ pub struct Header<'a> {
 pub fn call_openings() -> impl Iterator<Item = &'static str> {
     // Harmony's markers and Llama's `<|python_tag|>` begin like other special tokens, and models
     // often leave out the tag around a call in XML.
-    let others = ["<|", "to=functions", "<function"];
+    let others = ["<|", "=functions.", "<function"];
     NOTATIONS.iter().map(|it| it.opening).chain(others)
 }
 
