@@ -43,7 +43,11 @@ def resident_mib(proxy: Proxy) -> float:
 def token_delays_ms(relay: Relay, url: str, request: dict[str, Any]) -> list[float]:
     """Return the time from the relay's write to the client's read, for tokens that are sent one at a time."""
     arrived = threading.Semaphore(0)
-    chunk = {"id": "chatcmpl-" + "0" * 32, "object": "chat.completion.chunk", "choices": [{"index": 0, "delta": {"content": "@"}}]}
+    chunk = {
+        "id": "chatcmpl-" + "0" * 32,
+        "object": "chat.completion.chunk",
+        "choices": [{"index": 0, "delta": {"content": "@"}}],
+    }
     event = f"data: {json.dumps(chunk)}\n\n".encode()
     sent: list[float] = []
 

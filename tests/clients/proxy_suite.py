@@ -21,7 +21,7 @@ ADDRESS, OBELYSK, HOME = sys.argv[1:4]
 PROGRAM = [OBELYSK, "--home", HOME, "--json"]
 SCHEMA = {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"], "additionalProperties": False}
 FUNCTION = {"name": "weather", "parameters": SCHEMA}
-TOOLS: Any = [{"type": "function", "function": FUNCTION}]
+TOOLS: Any = [{"type": "function", "function": FUNCTION | {"strict": True}}]
 QUESTION: Any = {"role": "user", "content": "Do I need an umbrella?"}
 ARGUMENTS = '{"city": "Oslo"}'
 
@@ -38,6 +38,7 @@ class ProxySuite(unittest.TestCase):
         """Start the relay."""
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.relay = self.enterContext(Relay(ADDRESS))
+        self.addCleanup(self.relay.client.close)
         self.addCleanup(self.relay.shutdown)
 
     def proxy(self, *options: str) -> AbstractContextManager[Proxy]:
@@ -49,19 +50,23 @@ class ProxySuite(unittest.TestCase):
         evidence = self.folder / "evidence"
         messages = [QUESTION]
         for _ in range(2):
+            self.relay.proof_downloads = 0
             with (
                 self.proxy("--evidence", str(evidence)) as proxy,
                 client_of(proxy) as client,
-                client.chat.completions.stream(model="gpt", messages=messages, tools=self.strict_tools(), max_tokens=32_000) as stream,
+                client.chat.completions.stream(model="gpt", messages=messages, tools=TOOLS, max_tokens=32_000) as stream,
             ):
                 message = stream.get_final_completion().choices[0].message
             for call in message.tool_calls or []:
                 self.assertEqual(call.function.arguments, ARGUMENTS)
                 sent = {"id": call.id, "type": "function", "function": {"name": "weather", "arguments": ARGUMENTS}}
-                messages += [{"role": "assistant", "tool_calls": [sent]}, {"role": "tool", "tool_call_id": call.id, "content": "Rain"}]
+                messages += [
+                    {"role": "assistant", "tool_calls": [sent]},
+                    {"role": "tool", "tool_call_id": call.id, "content": "Rain"},
+                ]
         self.assertIn("umbrella", message.content or "")
         self.assertRegex(proxy.log.read_text(), r"inherited_tokens=[1-9]")
-        self.assertEqual(self.relay.proof_downloads, 2)
+        self.assertEqual(self.relay.proof_downloads, 1)
 
         first, second = sorted(evidence.glob("*/verdict.json"), key=lambda path: path.stat().st_mtime_ns)
         for path in (first, second):
@@ -70,11 +75,6 @@ class ProxySuite(unittest.TestCase):
             verdict = json.loads(subprocess.run(command, cwd=path.parent, stdout=subprocess.PIPE, check=True).stdout)
             self.assertEqual(verdict["choices"], record["verdict"]["choices"])
         self.assertEqual(verdict["trusted_checkpoints"], [json.loads(first.read_text())["verdict"]["choices"][0]["checkpoint"]])
-
-    @staticmethod
-    def strict_tools() -> Any:
-        """Return the tools in the form that OpenAI's helpers parse."""
-        return [{"type": "function", "function": FUNCTION | {"strict": True}}]
 
     def test_responses_with_a_reference_and_a_web_search(self) -> None:
         """The server sees neither."""
@@ -100,10 +100,13 @@ class ProxySuite(unittest.TestCase):
         """A seed changes once its answer is verified."""
         with self.proxy() as proxy, client_of(proxy) as client:
             for count in (2, 1):
-                completion = client.chat.completions.create(model="gpt", messages=[QUESTION], temperature=0.2, n=count, logprobs=True)
+                completion = client.chat.completions.create(
+                    model="gpt", messages=[QUESTION], temperature=0.2, n=count, logprobs=True
+                )
                 tokens = [[it.token for it in choice.logprobs.content or []] for choice in completion.choices if choice.logprobs]
                 self.assertEqual([found[:3] for found in tokens], [["O", "k", "."]] * count)
-            self.assertEqual(client.completions.create(model="gpt", prompt="Hi ", echo=True).choices[0].text, "Hi Ok.")
+            text = httpx.post(f"{proxy.address}/completions", json={"prompt": "Hi ", "echo": True}, timeout=120).json()
+        self.assertEqual(text["choices"][0]["text"], "Hi Ok.")
         self.assertEqual(len({chat["seed"] for chat in self.relay.chats}), 2)
 
     def test_an_answer_that_the_server_cuts_off_is_an_error_of_that_request(self) -> None:
@@ -123,7 +126,7 @@ class ProxySuite(unittest.TestCase):
             with self.assertRaisesRegex(openai.APIError, "the proxy rejected"):
                 for chunk in client.chat.completions.create(model="gpt", messages=[QUESTION], tools=TOOLS, stream=True):
                     self.assertEqual((chunk.choices[0].delta.tool_calls, chunk.choices[0].finish_reason), (None, None))
-            with self.assertRaisesRegex(openai.BadRequestError, "verification_failed"):
+            with self.assertRaisesRegex(openai.BadRequestError, "refuses all requests"):
                 client.chat.completions.create(model="gpt", messages=[QUESTION])
         self.assertEqual(len(self.relay.chats), 1)
 
