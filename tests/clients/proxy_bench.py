@@ -29,6 +29,23 @@ REQUESTS: dict[str, dict[str, Any]] = {
 }
 
 
+class Replayer(Relay):
+    """Asks the server only once for each answer and proof, because proving takes far longer than verifying."""
+
+    def __init__(self, address: str) -> None:
+        """Start without any response."""
+        super().__init__(address)
+        self.responses: dict[tuple[str, bytes], httpx.Response] = {}
+        self.answer = lambda body: [re.sub(rb'"created":\d+', b'"created":%d' % time.time(), self.ask(body))]
+
+    def forward(self, method: str, path: str, body: bytes) -> httpx.Response:
+        """Repeat any response but the state of an unfinished proof."""
+        response = self.responses.get((path, body)) or super().forward(method, path, body)
+        if not path.startswith("/v1/proofs/") or "/proof.obk" in path or response.json()["state"] == "proved":
+            self.responses[path, body] = response
+        return response
+
+
 def cpu_seconds(proxy: Proxy) -> float:
     """Return the CPU time of all of a process's threads."""
     fields = Path(f"/proc/{proxy.pid}/stat").read_text().rsplit(")", 1)[1].split()
@@ -85,11 +102,11 @@ def measure_delay(relay: Relay, proxy: Proxy) -> None:
 
 
 def measure_memory(proxy: Proxy, steps: int) -> None:
-    """Run conversations whose steps refer to the previous response, each with a new proof, and print the memory."""
+    """Repeat a conversation whose steps refer to the previous response, and print the memory."""
     previous = None
     with httpx.Client(timeout=600) as client:
         for step in range(1, steps + 1):
-            request = {"model": "any", "input": f"Step {step}", "previous_response_id": previous}
+            request = {"model": "any", "input": f"Step {step % STEPS_PER_CONVERSATION}", "previous_response_id": previous}
             response = client.post(f"{proxy.address}/responses", json=request).raise_for_status().json()
             previous = response["id"] if step % STEPS_PER_CONVERSATION else None
             if step % 100 == 0:
@@ -98,10 +115,10 @@ def measure_memory(proxy: Proxy, steps: int) -> None:
 
 def main(address: str, model_id: str, steps: str, *program: str) -> None:
     """Take each measurement with a new proxy."""
-    with tempfile.TemporaryDirectory() as folder, Relay(address) as relay:
-        with running([*program, relay.url, "--model", model_id], Path(folder)) as proxy:
+    with tempfile.TemporaryDirectory() as folder:
+        with Relay(address) as relay, running([*program, relay.url, "--model", model_id], Path(folder)) as proxy:
             measure_delay(relay, proxy)
-        with running([*program, address, "--model", model_id], Path(folder)) as proxy:
+        with Replayer(address) as relay, running([*program, relay.url, "--model", model_id], Path(folder)) as proxy:
             measure_memory(proxy, int(steps))
 
 

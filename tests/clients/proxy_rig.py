@@ -30,7 +30,11 @@ class Relay(ThreadingHTTPServer):
 
     def ask(self, body: bytes) -> bytes:
         """Return the server's own stream for a chat request."""
-        return self.client.post(CHAT, content=body, headers={"content-type": "application/json"}).raise_for_status().content
+        return self.forward("POST", CHAT, body).raise_for_status().content
+
+    def forward(self, method: str, path: str, body: bytes) -> httpx.Response:
+        """Return the server's response to any request."""
+        return self.client.request(method, path, content=body, headers={"content-type": "application/json"})
 
 
 class Forwarder(BaseHTTPRequestHandler):
@@ -47,7 +51,7 @@ class Forwarder(BaseHTTPRequestHandler):
             self.respond(200, "text/event-stream", self.server.answer(body))
             return
         self.server.proof_downloads += "/proof.obk" in self.path
-        response = self.server.client.request(self.command, self.path, content=body, headers={"content-type": "application/json"})
+        response = self.server.forward(self.command, self.path, body)
         self.respond(response.status_code, response.headers["content-type"], [response.content])
 
     def do_GET(self) -> None:
