@@ -4,6 +4,7 @@ Usage: proxy_bench.py BASE_URL MODEL_ID STEPS PROXY...
 The server has the model of planner_model.py. PROXY is `obelysk-proxy --json`, or `obelysk --json proxy`.
 """
 
+import itertools
 import json
 import os
 import re
@@ -52,9 +53,9 @@ def cpu_seconds(proxy: Proxy) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def resident_mib(proxy: Proxy) -> float:
-    """Return the resident memory."""
-    return int(re.findall(r"VmRSS:\s*(\d+)", Path(f"/proc/{proxy.pid}/status").read_text())[0]) / 1024
+def resident_mib(proxy: Proxy, field: str = "VmRSS") -> float:
+    """Return the resident memory, or with `VmHWM` its peak."""
+    return int(re.findall(rf"{field}:\s*(\d+)", Path(f"/proc/{proxy.pid}/status").read_text())[0]) / 1024
 
 
 def token_delays_ms(relay: Relay, url: str, request: dict[str, Any]) -> list[float]:
@@ -101,6 +102,17 @@ def measure_delay(relay: Relay, proxy: Proxy) -> None:
         print(f"{route}: {describe(delays)}, CPU {1000 * (cpu_seconds(proxy) - started) / TOKENS:.2f} ms per token", flush=True)
 
 
+def measure_endless_stream(relay: Relay, proxy: Proxy) -> None:
+    """Print the cost of refusing a stream that has as much text as the limits allow."""
+    chunk = {"choices": [{"index": 0, "delta": {"content": "word " * 1000}}]}
+    relay.answer = lambda _: itertools.repeat(f"data: {json.dumps(chunk)}\n\n".encode())
+    started = time.perf_counter()
+    error = httpx.post(f"{proxy.address}/chat/completions", json={"messages": MESSAGES}, timeout=60).json()["error"]
+    print(
+        f"endless stream: {error['code']} after {time.perf_counter() - started:.1f} s, peak {resident_mib(proxy, 'VmHWM'):.1f} MiB"
+    )
+
+
 def measure_memory(proxy: Proxy, steps: int) -> None:
     """Repeat a conversation whose steps refer to the previous response, and print the memory."""
     previous = None
@@ -118,6 +130,7 @@ def main(address: str, model_id: str, steps: str, *program: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         with Relay(address) as relay, running([*program, relay.url, "--model", model_id], Path(folder)) as proxy:
             measure_delay(relay, proxy)
+            measure_endless_stream(relay, proxy)
         with Replayer(address) as relay, running([*program, relay.url, "--model", model_id], Path(folder)) as proxy:
             measure_memory(proxy, int(steps))
 

@@ -178,7 +178,8 @@ impl ReplyWriter {
         let logprobs = request.token_options.logprobs.map(|_| &received.logprobs);
         choice["finish_reason"] = json!(message.finish_reason);
         choice["logprobs"] = json!(logprobs);
-        if let Some(stop) = &received.stop_sequence {
+        let stop = received.stop_sequence.as_ref();
+        if let Some(stop) = stop.filter(|stop| request.stops.contains(stop)) {
             choice["stop_reason"] = json!(stop);
         }
         if request.return_ids {
