@@ -108,9 +108,8 @@ def measure_endless_stream(relay: Relay, proxy: Proxy) -> None:
     relay.answer = lambda _: itertools.repeat(f"data: {json.dumps(chunk)}\n\n".encode())
     started = time.perf_counter()
     error = httpx.post(f"{proxy.address}/chat/completions", json={"messages": MESSAGES}, timeout=60).json()["error"]
-    print(
-        f"endless stream: {error['code']} after {time.perf_counter() - started:.1f} s, peak {resident_mib(proxy, 'VmHWM'):.1f} MiB"
-    )
+    seconds = time.perf_counter() - started
+    print(f"endless stream: {error['code']} after {seconds:.1f} s, peak {resident_mib(proxy, 'VmHWM'):.1f} MiB")
 
 
 def measure_memory(proxy: Proxy, steps: int) -> None:

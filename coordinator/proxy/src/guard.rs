@@ -23,12 +23,13 @@ fn header(headers: &HeaderMap, name: HeaderName) -> &str {
     value.unwrap_or_default()
 }
 
-/// Whether a message's `Content-Type` is this one, with any parameters.
+/// Whether a message's `Content-Type` is this one, and names no charset but UTF-8.
 pub fn has_content_type(headers: &HeaderMap, expected: &str) -> bool {
-    let mut parts = header(headers, CONTENT_TYPE).split(';');
-    parts
-        .next()
-        .is_some_and(|it| it.trim().eq_ignore_ascii_case(expected))
+    let value = header(headers, CONTENT_TYPE).to_ascii_lowercase();
+    let mut parts = value.split(';').map(str::trim);
+    parts.next() == Some(expected)
+        && (parts.filter_map(|part| part.strip_prefix("charset=")))
+            .all(|charset| charset.trim_matches('"') == "utf-8")
 }
 
 /// Checks a request before its body is read.

@@ -167,6 +167,10 @@ impl Proxy {
                 self.notice_removal(name);
             }
         }
+        // The server would decode greedily, but without a temperature it may sample as it likes.
+        if body.get("temperature").is_null() {
+            body.set("temperature", 0);
+        }
         let names_tool = |name: &String| name.starts_with("tools[");
         let are_all_ignored =
             ignored.iter().any(|name| name == STRICT) && !ignored.iter().any(names_tool);

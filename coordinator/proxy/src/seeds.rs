@@ -1,8 +1,8 @@
 //! Chooses the seeds of sampled requests.
 //!
 //! A server could withhold the proof of an answer that it dislikes, and hope that the client's retry
-//! has another seed. So a prompt keeps its seed until an answer to it has been verified, also across
-//! a restart.
+//! has another seed. So a prompt keeps its seed until an answer to it has been verified. After a
+//! restart its seeds begin again with the first, which gives the server no new sample.
 
 use crate::error::StartError;
 use obelysk_files::{Access, FileLock};

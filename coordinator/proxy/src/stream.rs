@@ -24,6 +24,7 @@ const OBJECT_BYTES: usize = 640;
 const MAX_CHUNKS_PER_TOKEN: usize = 4;
 const MAX_OTHER_CHUNKS: usize = 16;
 const DATA: &[u8] = b"data: ";
+const KEEP_ALIVE: &[u8] = b":";
 const DONE: &[u8] = b"[DONE]";
 
 /// Text that may be sent before the proof.
@@ -52,6 +53,8 @@ pub struct ReceivedStream {
     pub created: u64,
     pub names_level: bool,
     pub reasoning_tokens: usize,
+    /// Whether a chunk has `obelysk`. Without that, the verifier accepts an answer at any level.
+    has_claims: bool,
     kind: Kind,
     line_start: usize,
     /// An estimate of the memory that the verifier will need for the chunks so far.
@@ -112,6 +115,7 @@ impl ReceivedStream {
             created: 0,
             names_level: false,
             reasoning_tokens: 0,
+            has_claims: false,
             kind: request.kind,
             line_start: 0,
             parsed_bytes: 0,
@@ -140,14 +144,17 @@ impl ReceivedStream {
                 break;
             }
             self.line_start = self.bytes.len();
-            match line.trim_ascii_end().strip_prefix(DATA) {
-                None => {}
+            let line = line.trim_ascii_end();
+            self.parsed_bytes += VALUE_BYTES + parsed_size(line);
+            if self.parsed_bytes > MAX_PARSED_BYTES {
+                return Err(too_large());
+            }
+            match line.strip_prefix(DATA) {
+                None if line.is_empty() || line == KEEP_ALIVE => {}
+                None => return Err(dishonest("a line is not an event's data")),
+                Some(DONE) if !self.has_claims => return Err(dishonest("it lacks `obelysk`")),
                 Some(DONE) => self.is_done = true,
                 Some(json) => {
-                    self.parsed_bytes += parsed_size(json);
-                    if self.parsed_bytes > MAX_PARSED_BYTES {
-                        return Err(too_large());
-                    }
                     let chunk = serde_json::from_slice(json);
                     let chunk = chunk.map_err(|_| dishonest("a chunk is not JSON"))?;
                     self.add_chunk(&chunk, upstream, &mut pieces)?;
@@ -172,6 +179,7 @@ impl ReceivedStream {
             return Err(error.into());
         }
         self.created = chunk["created"].as_u64().unwrap_or(self.created);
+        self.has_claims |= chunk["obelysk"].is_object();
         self.names_level |= !chunk["obelysk"][OLDEST_VERIFIER].is_null();
         let details = &chunk["usage"]["completion_tokens_details"];
         if let Some(tokens) = details["reasoning_tokens"].as_u64() {

@@ -66,7 +66,7 @@ impl Turn {
         let request = upstream.send(Method::POST, path, self.prepared.body.clone());
         let mut response = timeout_at(deadline, request).await.map_err(timed_out)??;
         if !has_content_type(response.headers(), "text/event-stream") {
-            let text = "the server's response is not the requested stream";
+            let text = "the server's response is not the requested stream in UTF-8";
             return Err(ClientError::upstream("unexpected_response", text).into());
         }
         // The receiver outlives this future.

@@ -103,6 +103,13 @@ fn a_response_that_differs_from_its_proof_ends_all_service() {
         send_stream(connection, &honest_stream().replace(r#""delta":{}"#, added))
     });
     assert_locks(&added_field, "function_call");
+    let any_level = once(is_chat, |connection| {
+        send_stream(
+            connection,
+            &honest_stream().replace(r#""obelysk":"#, r#""other":"#),
+        )
+    });
+    assert_locks(&any_level, "it lacks `obelysk`");
 }
 
 #[test]
@@ -161,6 +168,14 @@ fn a_missing_proof_or_a_failed_stream_ends_only_its_request() {
         )
     });
     assert_recovers(&failed, "", 502, "out_of_memory", true);
+    let other_charset = once(is_chat, |connection| {
+        let response = Response::new(200, honest_stream());
+        send(
+            connection,
+            &response.header("content-type", "text/event-stream; charset=utf-7"),
+        )
+    });
+    assert_recovers(&other_charset, "", 502, "unexpected_response", false);
     let wrong_clock = once(is_chat, |connection| {
         send_stream(connection, &server::stream_at(1000))
     });
@@ -174,7 +189,7 @@ fn an_endless_stream_is_refused() {
     assert_locks(&once(is_chat, tokens), "beyond the request's token limit");
     let line = endless(head, "a".repeat(4096));
     assert_locks(&once(is_chat, line), "a line is too long");
-    let comments = endless(head, format!(":{}\n\n", "a".repeat(100_000)));
+    let comments = endless(head, ":\n\n".repeat(1000));
     assert_recovers(
         &once(is_chat, comments),
         "",
@@ -183,6 +198,8 @@ fn an_endless_stream_is_refused() {
         false,
     );
     // These take far more memory than bytes.
+    let list = endless(head, format!("[{}\n", r#"{"":0},"#.repeat(10_000)));
+    assert_locks(&once(is_chat, list), "not an event's data");
     let objects = endless(
         head,
         event(&json!({ "a": vec![json!({ "b": 0 }); 20_000] })),

@@ -128,6 +128,9 @@ fn a_call_in_the_text_is_held_however_it_is_split() {
         ("content", "So ", "<|channel|>commentary"),
         ("content", "So to", "=functions.pay"),
         ("content", "So ", "<function=pay>"),
+        ("content", "Ok. ", r#"<invoke name="pay">"#),
+        ("content", "Ok. ", "<｜tool▁calls▁begin｜>"),
+        ("content", "Ok:\n", "```json\n{}"),
         (
             "content",
             " \u{feff}",

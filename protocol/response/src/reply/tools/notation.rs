@@ -85,9 +85,21 @@ pub struct Header<'a> {
 
 /// Returns the texts at which a program that parses an answer's text could find a call.
 pub fn call_openings() -> impl Iterator<Item = &'static str> {
-    // Harmony's markers and Llama's `<|python_tag|>` begin like other special tokens, and models
-    // often leave out the tag around a call in XML.
-    let others = ["<|", "=functions.", "<function"];
+    let others = [
+        // The special tokens of Harmony, Llama and DeepSeek, and Harmony's recipient.
+        "<|",
+        "<\u{ff5c}",
+        "=functions.",
+        // Calls in XML, with or without a tag around them.
+        "<function",
+        "<invoke",
+        "<minimax:",
+        "<seed:",
+        "<tool_",
+        // Calls in a code block.
+        "```json",
+        "```tool",
+    ];
     NOTATIONS.iter().map(|it| it.opening).chain(others)
 }
 
