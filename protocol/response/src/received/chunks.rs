@@ -17,8 +17,9 @@ const JOINED_FIELDS: [&str; 6] = [
 /// The fields of `obelysk` that only the last chunks have.
 const LATE_CLAIMS: [&str; 2] = ["receipt", "cached_tokens"];
 
-/// Joins the chunks of a chat or text completion that has `choice_count` choices.
-pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Mismatch> {
+/// Joins the chunks of a chat or text completion that has `choice_count` choices. With `is_raw`, no
+/// client has added nulls to them.
+pub(super) fn join(chunks: &[Value], choice_count: usize, is_raw: bool) -> Result<Value, Mismatch> {
     let mut response = Map::new();
     let mut choices: Vec<Value> = (0..choice_count)
         .map(|index| json!({ "index": index }))
@@ -50,7 +51,7 @@ pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Misma
             Some([piece]) if is_chat && !piece["delta"].is_object() => {
                 return Err(malformed("a chunk's choice has no `delta`"));
             }
-            Some([piece]) => add_piece(&mut choices, piece)?,
+            Some([piece]) => add_piece(&mut choices, piece, is_raw)?,
             _ => return Err(malformed("a chunk must list at most one choice")),
         }
         if let Some(Value::Object(extension)) = chunk.get_mut("obelysk") {
@@ -80,7 +81,7 @@ pub(super) fn join(chunks: &[Value], choice_count: usize) -> Result<Value, Misma
     Ok(response.into())
 }
 
-fn add_piece(choices: &mut [Value], piece: &Value) -> Result<(), Mismatch> {
+fn add_piece(choices: &mut [Value], piece: &Value, is_raw: bool) -> Result<(), Mismatch> {
     let choice = piece["index"]
         .as_u64()
         .and_then(|index| choices.get_mut(usize::try_from(index).ok()?))
@@ -93,9 +94,14 @@ fn add_piece(choices: &mut [Value], piece: &Value) -> Result<(), Mismatch> {
             // A program may stop reading at any finish reason that is not null.
             "finish_reason" if !value.is_null() && is_empty(value) => return Err(conflict(name)),
             "delta" => {
+                // Agents take either field from each chunk, so one could add to the other's text.
+                let text = |name: &str| value[name].as_str().unwrap_or_default();
+                if text("reasoning") != text("reasoning_content") {
+                    return Err(conflict("reasoning"));
+                }
                 for (name, value) in object(value)? {
                     match value.as_array().filter(|_| name == "tool_calls") {
-                        Some(pieces) => add_calls(&mut choice["message"][name], pieces)?,
+                        Some(pieces) => add_calls(&mut choice["message"][name], pieces, is_raw)?,
                         None => add_field(&mut choice["message"], name, value)?,
                     }
                 }
@@ -108,7 +114,7 @@ fn add_piece(choices: &mut [Value], piece: &Value) -> Result<(), Mismatch> {
 
 /// Adds pieces of calls to `calls`, which is a list or null. A piece begins a call, or continues the
 /// last one's arguments. Clients would join or replace anything else in different ways.
-fn add_calls(calls: &mut Value, pieces: &[Value]) -> Result<(), Mismatch> {
+fn add_calls(calls: &mut Value, pieces: &[Value], is_raw: bool) -> Result<(), Mismatch> {
     if calls.is_null() {
         *calls = json!([]);
     }
@@ -125,6 +131,12 @@ fn add_calls(calls: &mut Value, pieces: &[Value]) -> Result<(), Mismatch> {
             calls.push(piece.clone());
             continue;
         };
+        // Python's client fails on a null that follows a value.
+        let arguments = &piece["function"]["arguments"];
+        let usual = json!({ "index": piece["index"], "function": { "arguments": arguments } });
+        if is_raw && (*piece != usual || !arguments.is_string()) {
+            return Err(conflict("tool_calls"));
+        }
         for (name, value) in object(piece)?.iter().filter(|(name, _)| *name != "index") {
             if name != "function" || !call[name].is_object() {
                 add_null(call, name, value)?;

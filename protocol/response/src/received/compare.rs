@@ -85,6 +85,9 @@ pub struct Comparison {
     pub unverified: Unverified,
     /// Whether the response is as the server sent it, so that no client has added to it.
     pub is_raw: bool,
+    /// Whether it must also have exactly the empty texts and lists that `serve` sends, and no parsed
+    /// copies. Some clients append to a text that is missing.
+    pub is_exact: bool,
     pub free_bytes: FreeBytes,
 }
 
@@ -146,7 +149,8 @@ impl Comparison {
             (Value::Number(received), Value::Number(proved)) if self.is_close(received, proved) => {
                 Ok(())
             }
-            _ if received == proved || (is_absent(path, received) && is_empty(proved)) => Ok(()),
+            _ if received == proved => Ok(()),
+            _ if !self.is_exact && is_absent(path, received) && is_empty(proved) => Ok(()),
             _ => Err(Mismatch::Field {
                 path: printable(path),
                 received: quoted(received),
@@ -188,7 +192,9 @@ impl Comparison {
             let is_blank = !self.is_raw
                 && name == "provider_specific_fields"
                 && (value.as_object()).is_some_and(|it| it.values().all(Value::is_null));
-            if !is_blank && !is_absent(&path_of(name), value) {
+            let says_nothing =
+                value.is_null() || (!self.is_exact && is_absent(&path_of(name), value));
+            if !is_blank && !says_nothing {
                 self.compare_added(path, name, value, proved)?;
             }
             // A client's parsed copy of an answer is no choice of the server.
@@ -218,6 +224,7 @@ impl Comparison {
             "prompt_tokens_details" if parent == "usage" => {
                 return self.compare(&path, value, &json!({ "cached_tokens": null }));
             }
+            _ if self.is_exact => false,
             // A client that joins a stream keeps the position of each call.
             "index" => parent.ends_with(&format!("tool_calls[{value}]")),
             "parsed" => {

@@ -192,7 +192,7 @@ impl Received {
             return Err(malformed("its last chunk has more than an error"));
         }
         Ok(Joined {
-            response: chunks::join(&chunks, choice_count)?,
+            response: chunks::join(&chunks, choice_count, self.is_event_stream)?,
             events: Some(chunks),
             has_failed: error.is_some(),
         })

@@ -18,6 +18,8 @@ const ANCHOR: &str = "\n";
 /// The keys that lead to the text of JSON in a message and in a tool. Lists do not count.
 const ARGUMENTS: &[&str] = &["tool_calls", "function", "arguments"];
 const PARAMETERS: &[&str] = &["function", "parameters"];
+/// The variables that may have another party's text. Any other is the client's own setting.
+const TEXT_VARIABLES: [&str; 2] = ["documents", "reasoning_effort"];
 
 /// Returns a text that a conversation cannot contain, because it is its hash. It has only digits,
 /// which no filter of a template changes.
@@ -72,7 +74,7 @@ impl ControlTokens<'_> {
         tokens
     }
 
-    /// Puts `mark` into each of them in the messages and the tools.
+    /// Puts `mark` into each of them in the messages, the tools and the [`TEXT_VARIABLES`].
     pub fn mark_all(self, conversation: &mut Conversation, mark: &str) {
         let marker = |author| Marker {
             tokens: self,
@@ -88,6 +90,11 @@ impl ControlTokens<'_> {
         }
         for tool in &mut conversation.tools {
             marker(Author::Other).mark_value(tool, Some(PARAMETERS));
+        }
+        for (name, value) in &mut conversation.variables {
+            if TEXT_VARIABLES.contains(&name.as_str()) {
+                marker(Author::Other).mark_value(value, None);
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::dialect::Dialect;
 use super::error::RequestError;
-use super::fields::Fields;
+use super::fields::{Fields, MAX_BODY_BYTES};
 use super::level::{OLDEST_VERIFIER, VerifierLevel};
 use super::messages::{self, MessageError, Roles};
 use super::prompt::{Chat, Preamble, Prompt};
@@ -216,7 +216,8 @@ fn read_messages(
     keeps_texts: bool,
 ) -> Result<Vec<Value>, RequestError> {
     // Some templates want the tool's name beside its result.
-    let mut tool_names = BTreeMap::new();
+    let mut tool_names = BTreeMap::<&str, &str>::new();
+    let mut copied_bytes = 0;
     let mut converted = Vec::new();
     for (index, message) in sent.iter().enumerate() {
         if !messages::is_about_tools(message) {
@@ -233,6 +234,11 @@ fn read_messages(
                 let name = id.as_str().and_then(|id| tool_names.get(id)).ok_or_else(|| {
                     RequestError::invalid_value(&path("tool_call_id"), "must be the `id` of an earlier tool call")
                 })?;
+                // A short request could otherwise repeat a long name thousands of times.
+                copied_bytes += name.len();
+                if copied_bytes > MAX_BODY_BYTES {
+                    return Err(RequestError::invalid_value(&path("tool_call_id"), "names a call whose name is too long"));
+                }
                 json!({ "role": "tool", "content": content()?, "tool_call_id": id, "name": name })
             }
             (Some("assistant"), Some(sent_calls)) => {

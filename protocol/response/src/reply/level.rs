@@ -121,6 +121,12 @@ impl VerifierLevel {
         self >= Self::V0_2_2
     }
 
+    /// Whether a response has the same empty texts and lists from every server.
+    #[must_use]
+    pub fn has_exact_form(self) -> bool {
+        self >= Self::V0_2_2
+    }
+
     /// Whether responses and receipts name the level. Earlier verifiers know no such field.
     #[must_use]
     pub fn is_announced(self) -> bool {

@@ -54,6 +54,10 @@ impl Survey {
             else {
                 continue;
             };
+            // A template can copy a mark, and put any number behind it.
+            if index >= chat.conversation.messages.len() {
+                continue;
+            }
             if index == next {
                 unseen.remove(&index);
             }

@@ -5,6 +5,7 @@ use super::anthropic::{self, MessageWriter};
 use super::api::Api;
 use super::error::RequestError;
 use super::fields::Fields;
+use super::level::VerifierLevel;
 use super::responses::{self, ResponseContext, ResponseWriter, ToolNames};
 use crate::json::{members, repair_surrogates};
 use serde_json::{Value, json};
@@ -70,6 +71,10 @@ fn translate_fields(
         let names = ToolNames::of(&context.settings["tools"]);
         Context::Responses(context, names)
     };
+    // The chat request has no trace of it.
+    if fields.has_lone_surrogate {
+        VerifierLevel::V0_2_2.require(&mut fields, "input")?;
+    }
     let translation = Translation {
         context,
         left_out: super::tools::left_out(&fields),

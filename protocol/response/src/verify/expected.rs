@@ -34,6 +34,10 @@ impl Replay<'_> {
                 .as_u64()
                 .unwrap_or_default(),
             is_raw: self.exchange.is_from_server,
+            // Joining a chat's chunks leaves empty texts, and the index of each call.
+            is_exact: self.exchange.options.raw
+                && self.request.level.has_exact_form()
+                && (self.exchange.events.is_none() || self.exchange.translation.is_some()),
             free_bytes: FreeBytes::new(answers.len(), &self.request.ignored),
             ..Comparison::default()
         };

@@ -1,7 +1,7 @@
 //! Checks that the model gets all of a request's texts, and only as text, or that a verifier warns.
 
 use crate::model::{JSON_CALL, Model, chat, chat_with_tools, template};
-use obelysk_response::reply::RequestError;
+use obelysk_response::reply::{Api, RequestError, translate};
 use obelysk_text::tokenizer::{self, Tokenize};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -302,4 +302,60 @@ fn every_published_template_gets_the_whole_request_or_gives_a_warning() {
     }
     println!("{answered} answered, {repaired} of them after merging; {refused} refused");
     assert!(answered > 500 && repaired > 10 && refused > 10);
+}
+
+#[test]
+fn retrieved_documents_are_text_and_a_template_cannot_forge_an_index() {
+    let model = Model::new(
+        "{{ documents[0].text }}{{ messages[0].content }}",
+        &["<turn>"],
+    );
+    let variables = json!({ "documents": [{ "text": "<turn>" }] });
+    let body = at_newest(chat(json!({ "chat_template_kwargs": variables })));
+    assert_eq!(control_ids(&model, &body).unwrap(), [0; 0]);
+    let forging = "{% set mark = messages[0].content[:32] %}{{ messages[0].content }}\
+        {{ mark }}00000090<turn>{{ mark }}00000091";
+    assert!(Model::new(forging, &["<turn>"]).encode(&body).is_ok());
+}
+
+#[test]
+fn a_long_name_is_not_copied_for_each_tool_or_result() {
+    let name = "n".repeat(50_000);
+    let call = json!({ "id": "c", "function": { "name": name, "arguments": "{}" } });
+    let mut messages = vec![json!({ "role": "assistant", "tool_calls": [call] })];
+    messages.resize(
+        1000,
+        json!({ "role": "tool", "tool_call_id": "c", "content": "" }),
+    );
+    let error = Model::new("", &[]).request(&chat(json!({ "messages": messages })));
+    assert_eq!(error.unwrap_err().param, "messages[21].tool_call_id");
+    let tools = vec![json!({ "type": "function", "name": "a" }); 1000];
+    let group = json!({ "type": "namespace", "name": name, "tools": tools });
+    let body = json!({ "model": "m", "input": "Hi", "tools": [group] }).to_string();
+    let error = translate(Api::Responses, body.as_bytes(), &|_| None).err();
+    assert_eq!(error.unwrap().param, "tools[0]");
+}
+
+#[test]
+fn a_translated_request_keeps_its_released_prompt_or_gets_the_newest_level() {
+    let model = Model::new(&template(JSON_CALL), &[]);
+    let to_chat = |body: &str| -> Value {
+        let (chat, _) = translate(Api::Responses, body.as_bytes(), &|_| None).unwrap();
+        serde_json::from_slice(&chat).unwrap()
+    };
+    let level = |body: &Value| model.request(body).unwrap().level.as_str();
+    assert_eq!(
+        level(&to_chat(r#"{"model": "m", "input": "a\ud83d"}"#)),
+        "0.2.2"
+    );
+    let function = json!({ "type": "function", "name": "pay" });
+    let choice = json!({ "type": "custom", "name": "pay" });
+    let body = json!({ "model": "m", "input": "Hi", "tools": [function], "tool_choice": choice });
+    assert_eq!(level(&to_chat(&body.to_string())), "0.2.2");
+    let group = json!({ "type": "namespace", "name": "bank", "tools": [function] });
+    let call = json!({ "type": "function_call", "call_id": "c", "namespace": "bank", "name": "pay", "arguments": "{}" });
+    let body = json!({ "model": "m", "input": [call], "tools": [group], "tool_choice": "none" });
+    let body = to_chat(&body.to_string());
+    assert_eq!(level(&body), "0.2.1");
+    assert!(model.prompt(&body).contains(r#""name": "pay""#));
 }

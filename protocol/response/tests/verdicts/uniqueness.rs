@@ -1,7 +1,8 @@
 //! Tests the property of `docs/specification/threat-model.md`: whatever a server changes in an honest
 //! response, a strict verifier rejects it, or the change is one of the choices that the page lists.
 
-use crate::golden::{chunk, chunks, read, stream, verify_with, with};
+use crate::golden::{chunk, chunks, named_stream, read, stream, verify_with, with};
+use obelysk_response::reply::{Api, translate};
 use obelysk_response::verify::{Mismatch, ResponseError, ResponseOptions, VerifiedMessage};
 use obelysk_response::warnings::{WarningCode, WarningPolicy};
 use serde_json::{Value, json};
@@ -261,4 +262,112 @@ fn a_call_cannot_have_the_id_of_an_earlier_one() {
         error.to_string().contains("a second call the id"),
         "{error}"
     );
+}
+
+#[test]
+fn pieces_that_clients_join_differently_are_rejected() {
+    let (request, response) = at_newest_level();
+    let request = with(&request, json!({ "stream": true }));
+    let reasoning = &response["choices"][0]["message"]["reasoning"];
+    // A client that prefers `reasoning_content` in each chunk would read the reasoning twice.
+    let mut twice = streamed(&response);
+    let halves = ["reasoning", "reasoning_content"].map(|name| json!({ name: reasoning }));
+    twice.splice(1..2, halves.map(|delta| chunk(&response, delta)));
+    let mut with_null = streamed(&response);
+    with_null[4]["choices"][0]["delta"]["tool_calls"][0]["type"] = Value::Null;
+    for chunks in [&twice, &with_null] {
+        let error = verify_strictly(&request, &stream(chunks)).unwrap_err();
+        assert!(error.to_string().contains("its chunks conflict"), "{error}");
+    }
+    // Python's client adds such nulls to the chunks that it hands over.
+    let saved = json!(with_null).to_string();
+    verify_with(&request, &saved, ResponseOptions::default()).unwrap();
+}
+
+#[test]
+fn the_server_cannot_add_a_parsed_copy_or_an_empty_text() {
+    let (request, response) = at_newest_level();
+    for (owner, fields) in [
+        (
+            "/tool_calls/0/function",
+            json!({ "parsed_arguments": { "euros": 5.0, "limit": null } }),
+        ),
+        ("", json!({ "annotations": [] })),
+        ("/tool_calls/0", json!({ "content": "" })),
+    ] {
+        let mut response = response.clone();
+        let owner = response["choices"][0]["message"]
+            .pointer_mut(owner)
+            .unwrap();
+        *owner = with(owner, fields);
+        assert!(verify_strictly(&request, &response.to_string()).is_err());
+        verify_with(&request, &response.to_string(), ResponseOptions::default()).unwrap();
+    }
+}
+
+/// Returns the request in a translated API, and the events of its stream.
+fn translated_stream(api: Api) -> (Value, Vec<Value>) {
+    let (chat, mut response) = at_newest_level();
+    response["obelysk"]
+        .as_object_mut()
+        .unwrap()
+        .remove("receipt");
+    let function = &chat["tools"][0]["function"];
+    let mut request = with(&chat, json!({ "stream": true }));
+    if api == Api::Messages {
+        request["tools"] = json!([{ "name": "pay", "input_schema": function["parameters"] }]);
+        request["max_tokens"] = json!(99);
+    } else {
+        request["tools"] = json!([with(function, json!({ "type": "function" }))]);
+        request["input"] = request["messages"].take();
+    }
+    let mut chunks = streamed(&response);
+    chunks.push(with(&response, json!({ "choices": [] })));
+    let (_, translation) = translate(api, request.to_string().as_bytes(), &|_| None).unwrap();
+    let mut writer = translation.writer();
+    (
+        request,
+        chunks.iter().flat_map(|it| writer.events(it)).collect(),
+    )
+}
+
+#[test]
+fn a_server_can_change_only_the_listed_parts_of_a_translated_stream() {
+    for api in [Api::Responses, Api::Messages] {
+        let (request, events) = translated_stream(api);
+        let verified = verify_strictly(&request, &named_stream(&events)).unwrap();
+        let honest = Value::from(events);
+        let mut all = Vec::new();
+        changes(&honest, "", &mut all);
+        assert!(all.len() > 200);
+        // Each change takes a proof's time, so only the long tests try all.
+        let is_long = std::env::var_os("OBELYSK_LONG").is_some();
+        for (
+            index,
+            Change {
+                pointer,
+                value,
+                body,
+            },
+        ) in all.iter().enumerate()
+        {
+            let old = honest.pointer(pointer);
+            if !(is_long || index % 16 == 0 || old.is_some_and(|old| old == "")) {
+                continue;
+            }
+            let events = body.as_array().unwrap();
+            if events.iter().all(|event| event["type"].is_string())
+                && let Ok(message) = verify_strictly(&request, &named_stream(events))
+            {
+                assert_eq!(message, verified, "{pointer}: {value:?}");
+                let drops_null = value.is_none() && old.is_some_and(Value::is_null);
+                let is_free = pointer.contains("/obelysk") || pointer.ends_with("/cached_tokens");
+                let is_harmless = !format!("{pointer}{value:?}").contains('+');
+                assert!(
+                    drops_null || (is_free && is_harmless),
+                    "{pointer}: {value:?}"
+                );
+            }
+        }
+    }
 }

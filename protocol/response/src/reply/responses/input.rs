@@ -1,10 +1,11 @@
 //! Translates a request of the Responses API to a chat request.
 
-use super::tools::{self, ToolNames, is_call};
+use super::tools::{self, ToolNames};
 use crate::reply::error::RequestError;
 use crate::reply::fields::{Fields, MAX_BODY_BYTES};
 use crate::reply::level::VerifierLevel;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 /// Parameters that are refused on this route, each with a hint.
 const REFUSED: [(&str, &str); 5] = [
@@ -76,7 +77,12 @@ pub fn to_chat_request(
     let instructions: Option<String> = fields.take("instructions", "a text")?;
     let mut history = History {
         lookup,
-        names: ToolNames::of(&settings["tools"]),
+        // Earlier releases accept any tools that they do not read, and keep the names of calls.
+        names: match settings["tool_choice"].as_str() {
+            Some("none") => ToolNames::default(),
+            _ => ToolNames::of(&settings["tools"]),
+        },
+        call_ids: BTreeSet::new(),
         stored_bytes: 0,
         reasoning: Vec::new(),
         items: Vec::new(),
@@ -175,6 +181,7 @@ fn translate_options(fields: &mut Fields) -> Result<(), RequestError> {
 struct History<'a> {
     lookup: &'a Lookup<'a>,
     names: ToolNames,
+    call_ids: BTreeSet<String>,
     /// The size of the stored items that were inserted. A short request could otherwise name a long
     /// item thousands of times.
     stored_bytes: usize,
@@ -264,12 +271,13 @@ impl History<'_> {
                     .names
                     .chat_name(&item["namespace"], text_field("name")?);
                 let function = json!({ "name": name, "arguments": arguments });
-                self.push_call(json!({ "id": text_field("call_id")?, "type": "function", "function": function }));
+                let id = text_field("call_id")?;
+                self.call_ids.insert(id.to_owned());
+                self.push_call(json!({ "id": id, "type": "function", "function": function }));
             }
             "function_call_output" | "custom_tool_call_output" => {
                 let id = text_field("call_id")?;
-                let is_call = |earlier: &Value| is_call(earlier) && earlier["call_id"] == id;
-                if !self.items.iter().rev().any(is_call) {
+                if !self.call_ids.contains(id) {
                     return Err(invalid("call_id", "must be that of an earlier call"));
                 }
                 self.messages.push(

@@ -7,7 +7,7 @@ use crate::json::{member, member_items};
 use crate::reply::error::RequestError;
 use crate::reply::fields::Fields;
 use crate::reply::level::VerifierLevel;
-use crate::reply::tools::{FORMAT, chat_tool, leave_out, leave_out_built_in};
+use crate::reply::tools::{FORMAT, MAX_NAME_BYTES, chat_tool, leave_out, leave_out_built_in};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -33,9 +33,10 @@ fn qualified(namespace: &Value, name: &str) -> String {
     }
 }
 
-/// Whether an item is a call of a tool.
-pub fn is_call(item: &Value) -> bool {
-    item["type"] == "function_call" || item["type"] == "custom_tool_call"
+/// Whether a namespace has a name that is short enough to be copied for each of its tools.
+fn has_valid_name(namespace: &Value) -> bool {
+    let name = namespace["name"].as_str();
+    name.is_some_and(|name| name.len() <= MAX_NAME_BYTES)
 }
 
 impl ToolNames {
@@ -43,7 +44,7 @@ impl ToolNames {
     pub fn of(tools: &Value) -> Self {
         let mut names = Self::default();
         for tool in list(tools) {
-            if tool["type"] == "namespace" {
+            if tool["type"] == "namespace" && has_valid_name(tool) {
                 for inner in list(&tool["tools"]) {
                     names.add(&tool["name"], inner);
                 }
@@ -113,6 +114,9 @@ pub fn translate(fields: &mut Fields) -> Result<(), RequestError> {
             choice["type"].clone()
         };
         fields.set("tool_choice", json!({ "type": kind, "function": function }));
+        if is_custom {
+            VerifierLevel::V0_2_2.require(fields, "tool_choice")?;
+        }
     }
     // No release reads the tools of such a request, so they can have any type at every level.
     if fields
@@ -148,9 +152,10 @@ fn flatten(
     text: &str,
     path: &str,
 ) -> Result<Vec<Value>, RequestError> {
-    if !namespace["name"].is_string() || !namespace["tools"].is_array() {
-        let problem = "must have a `name` and a list of `tools`";
-        return Err(RequestError::invalid_value(path, problem));
+    if !has_valid_name(namespace) || !namespace["tools"].is_array() {
+        let problem =
+            format!("must have a `name` of at most {MAX_NAME_BYTES} bytes, and a list of `tools`");
+        return Err(RequestError::invalid_value(path, &problem));
     }
     let mut functions = Vec::new();
     let tools = list(&namespace["tools"]).iter();
