@@ -49,12 +49,16 @@ class ProxySuite(unittest.TestCase):
         """The second step continues the first one's checkpoint."""
         evidence = self.folder / "evidence"
         messages = [QUESTION]
+        # A new user inherits nothing from other tests' proofs.
+        user = self.folder.name
         for _ in range(2):
             self.relay.proof_downloads = 0
             with (
                 self.proxy("--evidence", str(evidence)) as proxy,
                 client_of(proxy) as client,
-                client.chat.completions.stream(model="gpt", messages=messages, tools=TOOLS, max_tokens=32_000) as stream,
+                client.chat.completions.stream(
+                    model="gpt", messages=messages, tools=TOOLS, max_tokens=32_000, user=user
+                ) as stream,
             ):
                 message = stream.get_final_completion().choices[0].message
             for call in message.tool_calls or []:
