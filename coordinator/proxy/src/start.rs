@@ -77,7 +77,7 @@ pub fn start(
     let state = private_folder(&state.ok_or_else(no_state)?)?;
     let model = Model::load(&args, trusted, &upstream, &runtime, &state.join("models"))?;
     if model.offer.level.is_none() {
-        let text = "the server is older than this proxy, so some requests cannot be verified";
+        let text = "the server has an older release: requests that it would misread are refused";
         report(Severity::Warning, text);
     }
     if model.offer.has_upstream {
