@@ -79,8 +79,9 @@ impl Proxy {
         // An agent may put an error's message among the model's texts, so it must quote no call.
         match error {
             TurnError::Rejected(reason) => {
-                self.is_rejected.send_replace(true);
+                // The log must have the reason before any client is referred to it.
                 show(Severity::Error, &format!("{REJECTION}: {reason}"));
+                self.is_rejected.send_replace(true);
                 rejection()
             }
             TurnError::Failed(mut error) => {
