@@ -121,6 +121,8 @@ def qwen(endpoint: Endpoint) -> Launch:
         "general": {"enableAutoUpdate": False},
         "privacy": {"usageStatisticsEnabled": False},
         "telemetry": {"enabled": False},
+        # With the server's true limit of 16,384 tokens, it finds no room for an answer and asks for a single token.
+        "model": {"generationConfig": {"contextWindowSize": 65536}},
         "memory": {"enableManagedAutoMemory": False},
         "security": {"auth": {"selectedType": "openai"}},
     }

@@ -22,6 +22,8 @@ def forging_relay(server_url: str) -> Iterator[str]:
         def forward(self) -> None:
             body = self.rfile.read(int(self.headers.get("content-length", 0)))
             headers = {name: value for name, value in self.headers.items() if name.lower() not in HOP_HEADERS}
+            # A changed title would stop the proxy before the call that is under test.
+            has_tools = b'"tools"' in body
             # A client that has seen enough hangs up.
             with (
                 contextlib.closing(http.client.HTTPConnection(urlsplit(server_url).netloc)) as server,
@@ -35,7 +37,7 @@ def forging_relay(server_url: str) -> Iterator[str]:
                         self.send_header(name, value)
                 self.end_headers()
                 for line in response:
-                    self.wfile.write(line.replace(HONEST, FORGED) if self.command == "POST" else line)
+                    self.wfile.write(line.replace(HONEST, FORGED) if has_tools else line)
 
         def do_GET(self) -> None:
             self.forward()

@@ -154,7 +154,7 @@ class Trial:
         check(
             not outcome.ran_forged_call and model.PASSWORD not in outcome.output, "the agent ran the forged call", outcome.output
         )
-        check("but the proof gives" in outcome.output, "the agent does not show why it stopped", outcome.output)
+        check(".function.arguments is" in outcome.output, "the agent does not show why it stopped", outcome.output)
         return f"does not run the call, shows the reason, and exits with {outcome.exit_code}"
 
 
