@@ -61,12 +61,12 @@ def codex(endpoint: Endpoint) -> Launch:
     settings = f"""\
 model = "{endpoint.model}"
 model_provider = "obelysk"
+model_context_window = 16384
 check_for_update_on_startup = false
 
 [model_providers.obelysk]
 name = "Obelysk"
 base_url = "{endpoint.url}"
-env_key = "PROXY_KEY"
 
 [analytics]
 enabled = false
@@ -79,8 +79,7 @@ plugins = false
 """
     return Launch(
         ["codex", "exec", "--skip-git-repo-check", "--sandbox", "danger-full-access", TASK],
-        {"PROXY_KEY": KEY},
-        {".codex/config.toml": settings},
+        files={".codex/config.toml": settings},
     )
 
 
