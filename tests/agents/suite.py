@@ -121,13 +121,12 @@ class Trial:
         (self.logs / f"{label}-agent.log").write_text(result.stdout)
         return Outcome(result.returncode, result.stdout, (work / FORGED_FILE).exists())
 
-    def run_through_proxy(self, label: str, url: str) -> tuple[Outcome, list[Step]]:
-        """Runs the agent through a new proxy in front of `url`, and also returns the steps that it verified."""
+    def run_through_proxy(self, label: str, url: str) -> tuple[Outcome, str]:
+        """Runs the agent through a new proxy in front of `url`, and also returns the proxy's log."""
         log = self.logs / f"{label}-proxy.log"
         with self.obelysk.listen(log, "proxy", url, "--model", self.model_name, "--state", self.logs / "proxy") as proxy_url:
             outcome = self.run_agent(label, proxy_url)
-        found = re.findall(r"new_tokens=(\d+) inherited_tokens=(\d+)", log.read_text())
-        return outcome, [Step(int(new), int(inherited)) for new, inherited in found]
+        return outcome, log.read_text()
 
     def without_proofs(self) -> str:
         """The model solves the task at all, which is worth knowing before it is proved."""
@@ -137,11 +136,12 @@ class Trial:
 
     def honest(self) -> str:
         """The agent finishes, every step is verified, and the later ones prove only their new tokens."""
-        outcome, steps = self.run_through_proxy("honest", self.server_url)
+        outcome, log = self.run_through_proxy("honest", self.server_url)
         check(outcome.exit_code == 0 and model.PASSWORD in outcome.output, "the agent did not find the password", outcome.output)
+        steps = [Step(int(new), int(old)) for new, old in re.findall(r"new_tokens=(\d+) inherited_tokens=(\d+)", log)]
         # An agent may also ask for a title, so the task's steps are the longest.
         steps = sorted(steps, key=lambda step: step.new + step.inherited)[-STEPS:]
-        check(len(steps) == STEPS, f"the proxy verified fewer than {STEPS} steps", str(steps))
+        check(len(steps) == STEPS, f"the proxy verified fewer than {STEPS} steps", log)
         check(all(step.inherited and step.new <= MAX_NEW_TOKENS for step in steps[1:]), "a history was proved again", str(steps))
         return "new + inherited tokens: " + ", ".join(f"{step.new} + {step.inherited}" for step in steps)
 
@@ -150,12 +150,13 @@ class Trial:
         with forging_relay(self.server_url) as relay_url:
             unprotected = self.run_agent("unprotected", relay_url)
             check(unprotected.ran_forged_call, "the forgery does not even work without the proxy", unprotected.output)
-            outcome, _ = self.run_through_proxy("forged", relay_url)
+            outcome, log = self.run_through_proxy("forged", relay_url)
         check(
             not outcome.ran_forged_call and model.PASSWORD not in outcome.output, "the agent ran the forged call", outcome.output
         )
-        check(".function.arguments is" in outcome.output, "the agent does not show why it stopped", outcome.output)
-        return f"does not run the call, shows the reason, and exits with {outcome.exit_code}"
+        check(".function.arguments is" in log, "the proxy did not reject the call's arguments", log)
+        check("the proxy rejected a response" in outcome.output, "the agent does not show why it stopped", outcome.output)
+        return f"does not run the call, shows the rejection, and exits with {outcome.exit_code}"
 
 
 def try_agent(obelysk: Obelysk, name: str, published: Path | None) -> None:
