@@ -96,3 +96,4 @@ mod upgrades;
 mod upstream;
 mod verdicts;
 mod warnings;
+mod whole_requests;
