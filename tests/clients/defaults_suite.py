@@ -83,7 +83,7 @@ class OpenAI(unittest.TestCase):
         self.assertEqual((choice.finish_reason, json.loads(call.function.arguments)), ("tool_calls", ARGUMENTS))
         deltas = [chunk.choices[0].delta for chunk in CLIENT.chat.completions.create(stream=True, **request)]
         streamed = [part.function.arguments for delta in deltas for part in delta.tool_calls or []]
-        self.assertEqual(streamed, [call.function.arguments])
+        self.assertEqual("".join(streamed), call.function.arguments)
         self.assertEqual("".join(delta.content or "" for delta in deltas), choice.message.content or "")
 
         result = {"role": "tool", "tool_call_id": call.id, "content": "Rain"}

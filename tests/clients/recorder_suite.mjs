@@ -1,4 +1,4 @@
-// Tests that the recorder's `fetch` misses no answer of OpenAI's client or of Vercel's AI SDK.
+// Tests that the recorder's `fetch` misses no answer of OpenAI's or Anthropic's client, or of Vercel's AI SDK.
 // Usage: node recorder_suite.mjs BASE_URL MODEL_ID LOG_KEY   (the id of `planner`; see planner_model.py)
 import assert from "node:assert/strict";
 import { chmodSync, mkdtempSync, readFileSync, realpathSync, rmSync } from "node:fs";
@@ -6,6 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
 import { createOpenAI } from "@ai-sdk/openai";
+import Anthropic from "@anthropic-ai/sdk";
 import { Recorder, createVerifier, verifyReceipt, verifyResponse } from "@obelysk/verify";
 import { Output, generateText, stepCountIs, tool } from "ai";
 import OpenAI from "openai";
@@ -17,16 +18,16 @@ const text = (bytes) => new TextDecoder().decode(bytes);
 const contents = async (recorder) => (await recorder.verify()).map(({ choices }) => choices[0].message.content);
 
 /** Returns a recorder and its client. Each of `faults` makes one response from the body of the true one. */
-function recordedClient(faults = [], options = {}) {
+function recordedClient(faults = [], options = {}, receipts = { logKey }) {
   const bodies = [];
   async function send(url, init) {
     const response = await fetch(url, init);
-    if (init.method === "GET") return response;
+    if (init.method === "GET" || url.endsWith("/count_tokens")) return response;
     const body = await response.clone().text();
     bodies.push([text(init.body), body]);
     return faults.shift()?.(body, response) ?? response;
   }
-  const recorder = new Recorder(modelId, { weightsChecked: true, logKey, fetch: send, ...options });
+  const recorder = new Recorder(modelId, { weightsChecked: true, ...receipts, fetch: send, ...options });
   return { recorder, bodies, client: new OpenAI({ baseURL, apiKey: "none", fetch: recorder.fetch }) };
 }
 
@@ -68,19 +69,69 @@ test("one proof covers all turns of a chat", async () => {
 });
 
 test("an agent of the AI SDK verifies strictly over both APIs", async () => {
+  const answering = (result) => tool({ inputSchema: z.object({ city: z.string() }), strict: true, execute: () => result });
   for (const api of ["chat", "responses"]) {
     const { recorder } = recordedClient();
     const { output } = await generateText({
       model: createOpenAI({ baseURL, apiKey: "none", fetch: recorder.fetch })[api]("planner"),
       prompt: "Oslo?",
-      tools: { weather: tool({ inputSchema: z.object({ city: z.string() }), strict: true, execute: () => "rain" }) },
+      tools: { departure_date: answering("2031-05-17"), weather: answering("rain") },
       output: Output.object({ schema: z.object({ city: z.string(), departure: z.iso.date(), umbrella: z.boolean() }) }),
       stopWhen: stepCountIs(3),
-      // The SDK would otherwise refer to earlier items by ids, whose texts only the server knows.
-      providerOptions: { openai: { store: false } },
     });
     const [first, last] = (await recorder.verify()).map(({ choices }) => choices[0].message);
-    assert.deepEqual([first.toolCalls[0].name, JSON.parse(last.content)], ["weather", output]);
+    assert.deepEqual([first.toolCalls[1].name, JSON.parse(last.content)], ["weather", output]);
+    // In the Responses API, the SDK refers to the first step's reasoning by its id.
+    assert.equal(text(recorder.exchanges[1].request).includes("item_reference"), api === "responses");
+  }
+});
+
+test("Anthropic's client runs a tool, and downloads have its key", async (context) => {
+  const { recorder } = recordedClient();
+  const client = new Anthropic({ baseURL: baseURL.replace(/\/v1$/, ""), apiKey: "key", fetch: recorder.fetch });
+  const request = { ...chat, tools: [{ name: "weather", input_schema: { type: "object" } }] };
+  await client.messages.countTokens(request);
+  const { content } = await client.messages.stream({ ...request, max_tokens: 50, temperature: 0.2 }).finalMessage();
+  const call = content.at(-1);
+  const result = { role: "user", content: [{ type: "tool_result", tool_use_id: call.id, content: "Rain" }] };
+  const answer = await client.messages.create({ ...request, max_tokens: 50, messages: [...chat.messages, { role: "assistant", content }, result] });
+  const { mock } = context.mock.method(globalThis, "fetch");
+  const [first, last] = (await recorder.verify()).map(({ choices }) => choices[0]);
+  assert.deepEqual(first.message.toolCalls.map((made) => [made.id, JSON.parse(made.arguments)]), [[call.id, call.input]]);
+  assert.deepEqual([first.seed, last.message.content], [JSON.parse(text(recorder.exchanges[0].request)).seed, answer.content.at(-1).text]);
+  assert.deepEqual((await verifyResponse(recorder.exchanges[1].request, answer, modelId, { server: client })).choices[0].message, last.message);
+  assert.deepEqual(new Set(mock.calls.map((made) => made.arguments[1].headers.authorization)), new Set(["Bearer key"]));
+});
+
+test("references are resolved from verified responses only", async () => {
+  const { recorder, client } = recordedClient([], { verifyEach: true });
+  const { id } = await client.responses.create({ model: "planner", input: "Hi" });
+  await client.responses.create({ model: "planner", input: "Go on.", previous_response_id: id });
+  const [{ storedItems }] = await recorder.verify();
+  await assert.rejects(verifyLast(recorder), { name: "Error", message: /stored items/ });
+  assert.equal((await verifyLast(recorder, { storedItems })).message.content, "Ok.");
+});
+
+test("a server that chooses the ids cannot give one a second meaning", async () => {
+  const tools = ["departure_date", "weather"].map((name) => ({ type: "function", function: { name } }));
+  const cases = {
+    "/chat/completions": [{ ...chat, tools }, { ...chat, tools: tools.slice(1) }],
+    "/responses": ["Hi", "Bye"].map((input) => ({ model: "planner", input })),
+  };
+  // These match the digits of a response's id, and the id of its first call.
+  const ids = [/(?<="prf_)\w+/, /(?<="id":")[a-zA-Z\d]{9}(?=")/];
+  for (const [route, requests] of Object.entries(cases)) {
+    const reuse = (body, id) => (id.test(body) ? body.replaceAll(id.exec(body)[0], id.exec(bodies[0][1])[0]) : body);
+    const proofs = [];
+    const faults = [undefined, (body, response) => new Response(ids.reduce(reuse, body), response)];
+    const { bodies, recorder, client } = recordedClient(faults, { proofs, addFields: false }, {});
+    for (const request of requests) await client.post(route, { body: { ...request, oldest_verifier: "0.2.1", prove: true } });
+    for (const [, body] of bodies) {
+      const url = `${baseURL}/proofs/${JSON.parse(body).id}`;
+      while (["queued", "proving"].includes((await (await fetch(`${url}?wait=60`)).json()).state));
+      proofs.push(await (await fetch(`${url}/proof.obk`)).arrayBuffer());
+    }
+    await assert.rejects(recorder.verify(), { name: "Rejected", message: /^exchange 2 of 2: the id .* earlier response/ });
   }
 });
 

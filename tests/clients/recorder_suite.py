@@ -7,6 +7,7 @@ import asyncio
 import gzip
 import itertools
 import json
+import re
 import sys
 import tempfile
 import threading
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 from unittest import mock
 
+import anthropic
 import httpx
 import httpx2
 import obelysk
@@ -27,6 +29,7 @@ import openai
 
 BASE, MODEL_ID, *TESTS = sys.argv[1:]
 CHAT: dict[str, Any] = {"model": "planner", "messages": [{"role": "user", "content": "Hi"}]}
+CITY = {"type": "object", "properties": {"city": {"type": "string"}}}
 CONTENT_TYPES = json.loads((Path(__file__).resolve().parents[2] / "protocol/bindings/tests/content_types.json").read_bytes())
 
 
@@ -50,7 +53,7 @@ class Proxy(BaseHTTPRequestHandler):
         """Sends an answer."""
         request = self.rfile.read(int(self.headers["content-length"] or 0))
         body = self.forward(request)
-        if self.path.startswith("/proofs/"):
+        if "/proofs/" in self.path:
             return self.send(200, body)
         self.bodies.append((request, body))
         match self.faults.pop(0) if self.faults else "":
@@ -73,9 +76,8 @@ class Proxy(BaseHTTPRequestHandler):
 
     def forward(self, body: bytes | None) -> bytes:
         """Returns the body of the server's response."""
-        with urllib.request.urlopen(
-            urllib.request.Request(BASE + self.path, body, {"content-type": "application/json"})
-        ) as reply:
+        url = BASE + self.path.removeprefix("/v1")
+        with urllib.request.urlopen(urllib.request.Request(url, body, {"content-type": "application/json"})) as reply:
             return reply.read()
 
     def send(self, status: int, body: bytes, headers: dict[str, str] | None = None) -> None:
@@ -221,6 +223,70 @@ class Failures(unittest.TestCase):
         self.assertRaisesRegex(ValueError, "no answer was recorded", obelysk.Recorder(MODEL_ID).verify)
         self.assertRaises(TypeError, obelysk.Recorder(MODEL_ID).attach, openai.OpenAI(base_url=URL, api_key="key"))
         self.assertRaises(TypeError, obelysk.Recorder, MODEL_ID, stritc=True)
+
+
+class OtherApis(unittest.TestCase):
+    """Anthropic's Messages, and the references of the Responses API."""
+
+    def test_anthropics_client_runs_a_tool(self) -> None:
+        """The second turn is a sampled stream. Counting tokens gives no answer, and downloads have the key of `x-api-key`."""
+        recorder, _ = recorded_client()
+        client = anthropic.Anthropic(base_url=URL, api_key="key", http_client=recorder.attach(anthropic.DefaultHttpxClient()))
+        request = CHAT | {"tools": [{"name": "weather", "input_schema": CITY}]}
+        count = client.messages.count_tokens(**request).input_tokens
+        first = client.messages.create(**request, max_tokens=50)
+        call = first.content[-1]
+        result = {"role": "user", "content": [{"type": "tool_result", "tool_use_id": call.id, "content": "Rain"}]}
+        history = {"messages": [*CHAT["messages"], {"role": "assistant", "content": first.content}, result]}
+        with client.messages.stream(**request | history, max_tokens=50, extra_body={"temperature": 0.2}) as stream:
+            text = stream.get_final_text()
+        calling, last = (step.choices[0] for step in recorder.verify())
+        self.assertEqual([(made.id, json.loads(made.arguments)) for made in calling.message.tool_calls], [(call.id, call.input)])
+        self.assertEqual((calling.prompt_tokens, last.message.content), (count, text))
+        self.assertEqual(last.seed, json.loads(recorder.exchanges[1].request)["seed"])
+        self.assertEqual({key for path, key in Proxy.downloads if path != "/v1/models"}, {"Bearer key"})
+
+        def verify_first() -> obelysk.VerifiedResponse:
+            return obelysk.verify_response(recorder.exchanges[0].request, first, MODEL_ID, server=client)
+
+        self.assertEqual(verify_first().choices[0].message, calling.message)
+        call.input["city"] = "Rome"
+        self.assertRaisesRegex(obelysk.Rejected, "Rome", verify_first)
+
+    def test_references_are_resolved_from_verified_responses_only(self) -> None:
+        """No proof is ready when `verify` begins."""
+        recorder, client = recorded_client()
+        request: dict[str, Any] = {"model": "planner", "tools": [{"type": "function", "name": "weather", "parameters": CITY}]}
+        first = client.responses.create(**request, input="Oslo?")
+        result = {"type": "function_call_output", "call_id": first.output[-1].call_id, "output": "Rain"}
+        request |= {"input": [result], "previous_response_id": first.id}
+        second = client.responses.create(**request)
+        earlier, last = recorder.verify()
+        self.assertEqual(last.choices[0].message.content, second.output_text)
+        self.assertRaisesRegex(ValueError, "stored items", verify_last, recorder)
+        self.assertEqual(verify_last(recorder, stored_items=earlier.stored_items).message, last.choices[0].message)
+
+    def test_an_id_has_one_meaning(self) -> None:
+        """Below level 0.2.2 the server chooses the ids. It may repeat a whole response, but not only its ids."""
+        tools = [{"type": "function", "function": {"name": name}} for name in ("departure_date", "weather")]
+        cases = {
+            "chat/completions": [CHAT | {"tools": tools}, CHAT | {"tools": tools[1:]}],
+            "responses": [{"model": "planner", "input": text} for text in ("Hi", "Bye")],
+        }
+        for route, given in cases.items():
+            requests = [request | {"oldest_verifier": "0.2.1", "prove": True} for request in given]
+            replies = [httpx.post(f"{BASE}/{route}", json=request) for request in requests]
+            proofs = {obelysk.Client(BASE).wait(reply.json(), for_response=True) for reply in replies}
+            first, second = (reply.text for reply in replies)
+            # The digits of the response's id, and the id of its first call.
+            for pattern in (r'"prf_(\w+)"', r'"id":"([a-zA-Z\d]{9})"'):
+                if own := re.search(pattern, second):
+                    second = second.replace(own[1], re.findall(pattern, first)[0])
+            responses = (httpx.Response(200, json=json.loads(body)) for body in (first, first, second))
+            recorder, client = replaying_client(*responses, proofs=proofs)
+            for request in (requests[0], *requests):
+                client.post(f"{BASE}/{route}", json=request)
+            self.assertRaisesRegex(obelysk.Rejected, "^exchange 3 of 3: the id .* earlier response", recorder.verify)
 
 
 class Chat:

@@ -1,4 +1,4 @@
-"""Verifies what OpenAI's Python client returns, with everything downloaded from the server.
+"""Verifies what OpenAI's Python client and LiteLLM return, with everything downloaded from the server.
 
 Usage: verify_suite.py BASE_URL MODEL_ID   (the id of `caller`; the server proves only on request)
 """
@@ -7,6 +7,7 @@ import sys
 import unittest
 from typing import Any
 
+import litellm
 import obelysk
 import openai
 
@@ -42,6 +43,12 @@ class Verify(unittest.TestCase):
         joined.choices[0].message.tool_calls[0].function.arguments = '{"city": "Rome"}'
         self.assertRaisesRegex(obelysk.Rejected, "arguments", verify, TOOLS, joined)
 
+    def test_the_response_object_of_litellm(self) -> None:
+        """LiteLLM adds fields of its own, such as an empty `provider_specific_fields`."""
+        for request in (CHAT, TOOLS):
+            response = litellm.completion(**request | {"model": "openai/caller"}, api_base=BASE, api_key="none")
+            self.assertEqual(verify(request, response).warnings, [])
+
     def test_a_proof_that_was_not_requested_is_demanded(self) -> None:
         """The conversation repeats the client's own message object."""
         earlier = CLIENT.chat.completions.create(**CHAT).choices[0].message
@@ -52,4 +59,4 @@ class Verify(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    unittest.main(argv=sys.argv[:1])
+    unittest.main(argv=sys.argv[:1], warnings="ignore")

@@ -275,7 +275,11 @@ export interface ResponseOptions {
   logKey?: string;
   /** Both are the HTTP bodies, so reject a response in another form than the request asks for. */
   raw?: boolean;
-  /** Your OpenAI client, or its base URL. Default: OPENAI_BASE_URL, with OPENAI_API_KEY. */
+  /** Require a request and a response of this API. Without it, the verifier tells the API from their fields. */
+  api?: "chat" | "completions" | "responses" | "messages";
+  /** If the request refers to earlier responses or their items by id: the `storedItems` of their verdicts. */
+  storedItems?: Record<string, string>;
+  /** Your client of OpenAI or Anthropic, or the base URL with `/v1`. Default: OPENAI_BASE_URL, with OPENAI_API_KEY. */
   server?: string | URL | { baseURL: string; apiKey?: string | null };
   /** The API key with which the request was sent, if `server` does not have it. */
   apiKey?: string;
@@ -363,11 +367,13 @@ export interface VerifiedResponse {
   ignored: string[];
   /** Whether the receipt was checked, which needs `logKey`. */
   receipt: boolean;
+  /** What later requests of the Responses API may refer to, by id. Give it to the calls that verify them. */
+  storedItems?: Record<string, string>;
 }
 
 /**
  * Verifies that a model gives this response to this request, after waiting for the proofs.
- * @param request what you gave to OpenAI's client, or the HTTP body
+ * @param request what you gave to OpenAI's or Anthropic's client, or the HTTP body
  * @param response what the client returned, the list of a stream's chunks, or the HTTP body
  * @param modelId 64 hexadecimal digits, or the name of one of the `knownModels`. Never take it from the server.
  * @throws {Rejected} with the reason
@@ -380,6 +386,8 @@ export interface ReceiptOptions extends Pick<ResponseOptions, "sentAt" | "raw" |
   modelId?: string;
   /** As for `verifyResponse`. */
   defaultSampling?: DefaultSampling;
+  api?: ResponseOptions["api"];
+  storedItems?: Record<string, string>;
 }
 
 /** A response that the server has signed. Only a proof shows that the model gave it. */
@@ -391,6 +399,8 @@ export interface VerifiedReceipt {
   choices: { index: number; entry: number; message: Message }[];
   warnings: string[];
   warningCodes: string[];
+  /** As in `VerifiedResponse`, but only signed. */
+  storedItems?: Record<string, string>;
 }
 
 /**
@@ -422,6 +432,8 @@ export interface RecordedExchange {
 
 /** `strict` is on by default. Without `server`, proofs come from where each request went, with its API key. */
 export interface RecorderOptions extends Omit<ResponseOptions, "sentAt" | "raw"> {
+  /** Each request's route gives its API. */
+  api?: never;
   /** The function that sends the recorded requests, and asks each server for its list of models. Default: the global one. */
   fetch?: typeof fetch;
   /** Add `oldest_verifier` and `continued_proofs` to a request if its server offers them, and a random seed if it is sampled without one. Default: true. */

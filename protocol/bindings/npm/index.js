@@ -42,10 +42,12 @@ const DECODING_OPTIONS = ["topK", "topP", "minP", "repetitionPenalty", "presence
 const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", ...DECODING_OPTIONS];
 const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended"];
 const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "logitBias", "modelId", "key", "allow", "checkpoints"];
-const SHARED_OPTIONS = ["module", "strict", "allow", "defaultSampling"];
-const RECEIPT_OPTIONS = [...SHARED_OPTIONS, "sentAt", "raw", "modelId"];
+const SHARED_OPTIONS = ["module", "strict", "allow", "defaultSampling", "storedItems"];
+/** A recorder knows these from each exchange. */
+const EXCHANGE_OPTIONS = ["sentAt", "raw", "api"];
+const RECEIPT_OPTIONS = [...SHARED_OPTIONS, ...EXCHANGE_OPTIONS, "modelId"];
 const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey", "checkpoints"];
-const RESPONSE_OPTIONS = [...RECORDER_OPTIONS, "sentAt", "raw"];
+const RESPONSE_OPTIONS = [...RECORDER_OPTIONS, ...EXCHANGE_OPTIONS];
 /** The time that a server may go without progress, unless the caller limits the whole time. */
 const TIMEOUT_S = 600;
 const MAX_ERROR_BYTES = 64 << 10;
@@ -58,7 +60,10 @@ const ANSWER_TYPE = /^(application\/json|text\/event-stream)(; *charset=(utf-?8|
 
 /** The values of `oldest_verifier` that a recorder may name, the highest first. Only these get a server's default sampling. */
 const LEVELS = ["0.2.2"];
-const GENERATION_ROUTE = /\/(chat\/completions|completions|responses)$/;
+/** The verifier's name for the API of each route that generates text. */
+const APIS = { "chat/completions": "chat", completions: "completions", responses: "responses", messages: "messages" };
+const GENERATION_ROUTE = new RegExp(`/(${Object.keys(APIS).join("|")})$`);
+const ROUTE_WITHOUT_ANSWER = /\/(proofs\/[^/]+|messages\/count_tokens)$/;
 /** A request waits for the list of models, which a server has at hand. */
 const LISTING_TIMEOUT_S = 10;
 /** Enough for thousands of models. */
@@ -205,7 +210,7 @@ async function verifyExchange(request, response, modelId, options, { retained, m
       store.add({ id, data: fromHex(data) });
     }
     if (result.verified) {
-      const verified = camelCaseKeys(result.verified);
+      const verified = verdictOf(result.verified);
       for (const choice of verified.choices) choice.checkpoint = held.has(choice.checkpoint) ? { id: choice.checkpoint, data: fromHex(held.get(choice.checkpoint)) } : null;
       return verified;
     }
@@ -228,6 +233,11 @@ async function verifyExchange(request, response, modelId, options, { retained, m
   }
 }
 
+/** Converts the verdict on a response. The keys of its stored items are ids, which keep their spelling. */
+function verdictOf({ stored_items: storedItems, ...verdict }) {
+  return { ...camelCaseKeys(verdict), ...(storedItems && { storedItems }) };
+}
+
 const isProof = (name) => name.endsWith(".obk");
 
 /** Verifies that the server with this key has signed `response`. That does not show that the model gave it. */
@@ -236,7 +246,7 @@ export async function verifyReceipt(request, response, logKey, options = {}) {
   const { modelId, ...checks } = given;
   const call = { options: jsonOptions({ ...checks, logKey }), model_id: "modelId" in given ? word("modelId", modelId) : undefined };
   const bodies = [await bodyOf(request), await bodyOf(response)];
-  return camelCaseKeys((await textLibrary(module)).invoke("obelysk_verify_receipt", jsonBytes(call), ...bodies).verified);
+  return verdictOf((await textLibrary(module)).invoke("obelysk_verify_receipt", jsonBytes(call), ...bodies).verified);
 }
 
 /** Records every answer that its `fetch` gets from one model, and verifies them all. */
@@ -245,19 +255,21 @@ export class Recorder {
   #options;
   #send;
   #additions;
+  #history;
   #recordings = [];
   #retained = new Map();
   #verifyEach;
   #rejection;
 
   constructor(modelId, options = {}) {
-    const { fetch: send = (...given) => fetch(...given), addFields = true, verifyEach = false, ...others } = copyOptions(options, [...RECORDER_OPTIONS, "fetch", "addFields", "verifyEach"]);
+    const { fetch: send = (...given) => fetch(...given), addFields = true, verifyEach = false, storedItems = {}, ...others } = copyOptions(options, [...RECORDER_OPTIONS, "fetch", "addFields", "verifyEach"]);
     if (typeof addFields !== "boolean") throw new TypeError("addFields must be true or false");
     if (typeof verifyEach !== "boolean") throw new TypeError("verifyEach must be true or false");
     this.#verifyEach = verifyEach;
     this.#modelId = word("modelId", modelId);
     this.#options = { strict: true, ...others, checkpoints: storeOf(others.checkpoints) };
     this.#send = send;
+    this.#history = new History(storedItems);
     if (addFields) this.#additions = new Additions(send);
   }
 
@@ -265,7 +277,7 @@ export class Recorder {
     const send = this.#send;
     const url = String(input.url ?? input).replace(/[?#].*/, "");
     // Unknown routes count too, so that their answers fail to verify instead of passing unnoticed.
-    if ((init?.method ?? input.method)?.toUpperCase() !== "POST" || /\/proofs\/[^/]+$/.test(url)) return send(input, init);
+    if ((init?.method ?? input.method)?.toUpperCase() !== "POST" || ROUTE_WITHOUT_ANSWER.test(url)) return send(input, init);
     // Clients retry after an error, which would give the server further attempts.
     if (this.#rejection) throw this.#rejection;
     const request = new Request(input, init);
@@ -281,7 +293,7 @@ export class Recorder {
       if (!(response?.status < 400)) onFailure?.();
     }
     if (response.status >= 400) return response;
-    const key = headers.get("authorization")?.replace(/^\S+ /, "");
+    const key = apiKeyOf(headers);
     const recording = { url: request.url.replace(/[?#].*/, ""), sentAt, request: body, key, chunks: [], hasEnded: !response.body, isOk: response.ok };
     recording.contentType = contentTypeOf(response);
     if (this.#verifyEach) {
@@ -312,7 +324,8 @@ export class Recorder {
     for (const mayWait of [false, true]) {
       for (const [index, recording] of recordings.entries()) {
         await this.#verify(recording, mayWait).catch((error) => {
-          if (!mayWait && error.status === 429) return;
+          // A request that refers to an earlier response is unusable until that one is verified.
+          if (!mayWait && (error.status === 429 || error.name === "Error")) return;
           // A wrong download must not spoil the next attempt.
           this.#retained = new Map();
           throw Object.assign(error, { message: `exchange ${index + 1} of ${recordings.length}: ${error.message}` });
@@ -353,9 +366,53 @@ export class Recorder {
     // A request's API key goes only to the server that has already received it.
     const { server, apiKey } = this.#options;
     const source = server ? {} : { server: url.replace(/(\/chat)?\/[^/]*$/, ""), apiKey: apiKey ?? key };
-    const options = { ...this.#options, ...source, sentAt, raw: true };
-    const verdict = await verifyExchange(request, join(chunks), this.#modelId, options, { retained: this.#retained, mayWait });
-    if (verdict) Object.assign(recording, { verdict, verifiedChunks: length });
+    const response = join(chunks);
+    const run = (more) => verifyExchange(request, response, this.#modelId, { ...this.#options, ...source, sentAt, raw: true, ...more }, { retained: this.#retained, mayWait });
+    const api = APIS[GENERATION_ROUTE.exec(url)?.[1]];
+    // A module that the caller compiled may be of a release without these options.
+    const runWithout = (error) => (error.message === "there is no option api" ? run({}) : Promise.reject(error));
+    const verdict = await run(api && { api, storedItems: this.#history.itemsFor(request) }).catch(runWithout);
+    if (!verdict) return;
+    this.#history.add(verdict);
+    Object.assign(recording, { verdict, verifiedChunks: length });
+  }
+}
+
+/** Returns the key in the header of OpenAI's clients, or else in that of Anthropic's. */
+const apiKeyOf = (headers) => headers.get("authorization")?.replace(/^\S+ /, "") ?? headers.get("x-api-key") ?? undefined;
+
+/** The stored items and the calls of the responses that a recorder has verified. `python/obelysk/_history.py` has the same rules. */
+class History {
+  #items;
+  #calls = new Map();
+
+  constructor(storedItems) {
+    if (!isPlainObject(storedItems)) throw new TypeError("storedItems must be an object from ids to texts");
+    this.#items = new Map(Object.entries(storedItems));
+  }
+
+  /** Returns the items that a request names. All of them together grow with the square of a conversation. */
+  itemsFor(request) {
+    const text = new TextDecoder().decode(request);
+    return Object.fromEntries([...this.#items].filter(([id]) => text.includes(id)));
+  }
+
+  /** Remembers a response, or rejects it if it gives a known id another meaning. */
+  add({ storedItems = {}, choices }) {
+    const items = Object.entries(storedItems);
+    for (const [id, text] of items) {
+      if ((this.#items.get(id) ?? text) !== text) throw new Rejected(`the id '${printable(id)}' is that of an earlier response or item`);
+    }
+    const calls = choices.flatMap(({ message, promptTokens }) => message.toolCalls.map((made) => ({ ...made, promptTokens })));
+    for (const made of calls) {
+      const differs = (key) => (this.#calls.get(made.id) ?? made)[key] !== made[key];
+      // An honest server repeats an id for the same prompt, even if other limits or sampling change the arguments.
+      if (differs("promptTokens") && ["name", "arguments"].some(differs)) {
+        throw new Rejected(`the id '${printable(made.id)}' is that of another call in an earlier response`);
+      }
+    }
+    for (const [id, text] of items) this.#items.set(id, text);
+    for (const made of calls) if (!this.#calls.has(made.id)) this.#calls.set(made.id, made);
   }
 }
 
@@ -391,7 +448,7 @@ class Additions {
   #listing(request, init) {
     const url = new URL(request.url);
     url.pathname = url.pathname.replace(GENERATION_ROUTE, "/models");
-    const key = `${url} ${request.headers.get("authorization")}`;
+    const key = `${url} ${apiKeyOf(request.headers)}`;
     const listing = this.#listings.get(key) ?? { attemptsLeft: MAX_LISTING_ATTEMPTS };
     this.#listings.set(key, listing);
     // If the server is unreachable, the request itself will say so.
@@ -554,7 +611,9 @@ function addressOf(server, apiKey) {
   const client = server ?? { baseURL: environment.OPENAI_BASE_URL, apiKey: environment.OPENAI_API_KEY };
   const url = String(client.baseURL ?? client);
   if (!/^https?:\/\//i.test(url)) throw new TypeError("files must be downloaded: give your OpenAI client or its base URL as server");
-  return { baseUrl: url.replace(/\/+$/, ""), key: apiKey ?? client.apiKey };
+  // The base URL of Anthropic's client ends before the version.
+  const version = client.authToken === undefined ? "" : "/v1";
+  return { baseUrl: url.replace(/\/+$/, "") + version, key: apiKey ?? client.authToken ?? client.apiKey };
 }
 
 /** Makes a request that the module asks for, within its limits on size and time. */

@@ -61,7 +61,7 @@ class Responses(unittest.TestCase):
                     self.assertRaisesRegex(obelysk.Rejected, f"^{re.escape(row['verdict']['reason'])}$", verify, row)
                 else:
                     verified = verify(row)
-                    self.assertEqual(asdict(verified) | {"accepted": True, "reason": None}, row["verdict"])
+                    self.assertEqual(asdict(verified) | {"accepted": True, "reason": None}, {"stored_items": {}} | row["verdict"])
                     self.assertEqual([path for path in verified.unverified if not UNPROVED.search(path)], [])
 
     @mock.patch.dict(os.environ, OBELYSK_LIBRARY=os.environ["C_LIBRARY"])

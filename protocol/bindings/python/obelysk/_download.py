@@ -95,7 +95,7 @@ class Downloader:
     """Makes the requests that the verifier asks for. It retains a model's files and the latest proof, which answers share."""
 
     def __init__(self, server: object, api_key: str | None) -> None:
-        """Take an OpenAI client, a base URL, or None for OpenAI's environment variables."""
+        """Take a client of OpenAI or Anthropic, a base URL, or None for OpenAI's environment variables."""
         self._server = server
         self._api_key = api_key
         self._files: dict[str, bytearray] = {}
@@ -125,6 +125,9 @@ class Downloader:
             url, key = os.environ.get("OPENAI_BASE_URL", ""), os.environ.get("OPENAI_API_KEY")
         else:
             url, key = str(getattr(self._server, "base_url", self._server)), getattr(self._server, "api_key", None)
+            # The base URL of Anthropic's client ends before the version.
+            if hasattr(self._server, "auth_token"):
+                url, key = f"{url.rstrip('/')}/v1", self._server.auth_token or key
         if urllib.parse.urlsplit(url).scheme not in ("http", "https"):
             raise ValueError("files must be downloaded: give your OpenAI client or its base URL as server")
         return url.rstrip("/"), self._api_key or key

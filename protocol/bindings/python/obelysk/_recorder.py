@@ -4,7 +4,6 @@ import functools
 import importlib
 import inspect
 import json
-import re
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -15,16 +14,16 @@ from ._checkpoints import CheckpointStore
 from ._client import NotProved, RequestFailed
 from ._content_type import is_answer_type
 from ._download import Downloader, ProofPending
+from ._history import History
 from ._library import NeedsCheckpoint, Rejected
 from ._response import VerifiedResponse, verify_response
+from ._routes import api_key_of, api_of, asks_model, base_url_of
 from ._sender import Sender
 
 _Client = TypeVar("_Client")
 _SENT_AT = "obelysk_sent_at"
 """The extension of an httpx request in which the recorder notes its time."""
 _MAX_SHOWN_CHARACTERS = 200
-_ROUTE = re.compile(r"(/chat)?/[^/]*$")
-_PROOF_ROUTE = re.compile(r"/proofs/[^/]+$")
 
 
 @dataclass(frozen=True)
@@ -135,7 +134,7 @@ class Recorder:
     def __init__(
         self, model_id: str, *, strict: bool = True, add_fields: bool = True, verify_each: bool = False, **options: Any
     ) -> None:
-        """Take the options of `verify_response`, except `sent_at` and `raw`. Proofs come from where each request went.
+        """Take the options of `verify_response`, except `sent_at`, `raw` and `api`. Proofs come from where each request went.
 
         Unless `add_fields` is False, a request gets `oldest_verifier` and `continued_proofs` if its server offers them, and a
         random seed if it is sampled without one. `exchanges` has the requests with these fields. Checkpoints are kept in memory,
@@ -144,11 +143,12 @@ class Recorder:
         With `verify_each`, the client gets a response only once it is verified, so an agent never acts on an unproved answer.
         Otherwise the request fails with the verifier's error, and after a rejection so do all later ones.
         """
-        inspect.signature(verify_response).bind(b"", b"", model_id, sent_at=0, raw=True, strict=strict, **options)
+        inspect.signature(verify_response).bind(b"", b"", model_id, sent_at=0, raw=True, api="", strict=strict, **options)
         self._model_id = model_id
         self._server = options.pop("server", None)
         self._api_key = options.pop("api_key", None)
         checkpoints = CheckpointStore(options.pop("checkpoints", ()))
+        self._history = History(options.pop("stored_items", {}))
         self._options: dict[str, Any] = {"strict": strict, "raw": True, "checkpoints": checkpoints, **options}
         self._verify_each = verify_each
         self._rejection: Rejected | None = None
@@ -191,7 +191,9 @@ class Recorder:
                     try:
                         self._verify(recording, may_wait)
                     except (ProofPending, Rejected, RequestFailed, NotProved, NeedsCheckpoint, ValueError) as error:
-                        if not may_wait and (isinstance(error, ProofPending) or getattr(error, "status", None) == 429):
+                        # A request that refers to an earlier response is unusable until that one is verified.
+                        is_early = isinstance(error, ProofPending | ValueError) or getattr(error, "status", None) == 429
+                        if is_early and not may_wait:
                             continue
                         # A wrong download must not spoil the next attempt.
                         self._downloaders.clear()
@@ -232,24 +234,26 @@ class Recorder:
             downloader = self._downloader(exchange.url, recording)
             downloader.may_wait = may_wait
             options = {**self._options, "server": downloader, "sent_at": exchange.sent_at}
-            recording.verdict = verify_response(exchange.request, exchange.response, self._model_id, **options)
+            options |= {"api": api_of(recording.request) or ..., "stored_items": self._history.items_for(exchange.request)}
+            verdict = verify_response(exchange.request, exchange.response, self._model_id, **options)
+            self._history.add(verdict)
+            recording.verdict = verdict
             recording.verified = exchange
 
     def _downloader(self, url: str, recording: _Recording) -> Downloader:
         """A request's API key goes only to the server that has already received it."""
         source = (self._server, self._api_key)
         if self._server is None:
-            key = recording.request.headers.get("authorization", "").partition(" ")[2]
-            source = (_ROUTE.sub("", url), self._api_key or key)
+            source = (base_url_of(url), self._api_key or api_key_of(recording.request))
         return self._downloaders.setdefault(source, Downloader(*source))
 
     def _on_request(self, request: Any) -> None:
-        if _asks_model(request):
+        if asks_model(request):
             request.read()
             self._start(request)
 
     async def _on_async_request(self, request: Any) -> None:
-        if _asks_model(request):
+        if asks_model(request):
             await request.aread()
             self._start(request)
 
@@ -277,9 +281,4 @@ class Recorder:
 
 
 def _has_answer(response: Any) -> bool:
-    return _asks_model(response.request) and response.status_code < 400
-
-
-def _asks_model(request: Any) -> bool:
-    """Unknown routes count too, so that their answers fail to verify instead of passing unnoticed."""
-    return request.method == "POST" and not _PROOF_ROUTE.search(request.url.path)
+    return asks_model(response.request) and response.status_code < 400

@@ -92,6 +92,8 @@ class VerifiedResponse:
     """The request's parameters that no server can obey with this model."""
     receipt: bool = False
     """Whether the receipt was checked, which needs `log_key`."""
+    stored_items: dict[str, str] = field(default_factory=dict)
+    """What later requests of the Responses API may refer to, by id. Give it to the calls that verify them."""
 
 
 @dataclass(frozen=True)
@@ -114,6 +116,8 @@ class VerifiedReceipt:
     choices: list[SignedChoice]
     warnings: list[str]
     warning_codes: list[str]
+    stored_items: dict[str, str] = field(default_factory=dict)
+    """As in `VerifiedResponse`, but only signed."""
 
 
 def verify_response(
@@ -137,15 +141,19 @@ def verify_response(
     raw: bool = False,
     default_sampling: Mapping[str, Any] | EllipsisType = ...,
     checkpoints: Checkpoints = (),
+    api: str | EllipsisType = ...,
+    stored_items: Mapping[str, str] | EllipsisType = ...,
 ) -> VerifiedResponse:
     """Verify that the model with this id gives `response` to `request`. Never take the id from the server.
 
     `model_id` can also be the name of one of the `known_models`. `strict` rejects a response with a warning whose code is not
     in `allow`. `log_key` requires a receipt that this key of the server has signed.
 
-    `request` has the arguments that you gave to OpenAI's client, and `response` is its result, or the list of a stream's
-    chunks. Both can also be the HTTP bodies. `raw` states that they are, and rejects a response in another form than the
-    request asks for.
+    `request` has the arguments that you gave to OpenAI's or Anthropic's client, and `response` is its result, or the list of a
+    stream's chunks. Both can also be the HTTP bodies. `raw` states that they are, and rejects a response in another form than
+    the request asks for. `api` requires one of "chat", "completions", "responses" and "messages".
+
+    If the request refers to earlier responses or their items by id, give the `stored_items` of their verdicts.
 
     Proofs and the model's files come from `server`: that client, or a base URL with its `api_key`. The default is
     OPENAI_BASE_URL with OPENAI_API_KEY. `files`, a model's folder or its contents by name, and `proofs` replace downloads.
@@ -172,6 +180,8 @@ def verify_response(
         "log_key": log_key,
         "raw": raw,
         "default_sampling": default_sampling,
+        "api": api,
+        "stored_items": stored_items,
     }
     given_proofs = [to_bytes(proof) for proof in proofs]
     arguments: dict[str, Any] = {
@@ -241,6 +251,8 @@ def verify_receipt(
     allow: Iterable[str] = (),
     raw: bool = False,
     default_sampling: Mapping[str, Any] | EllipsisType = ...,
+    api: str | EllipsisType = ...,
+    stored_items: Mapping[str, str] | EllipsisType = ...,
 ) -> VerifiedReceipt:
     """Verify that the server with this `log_key` has signed `response` as its answer to `request`.
 
@@ -248,7 +260,7 @@ def verify_receipt(
     are those of `verify_response`.
     """
     options = _given({"log_key": log_key, "sent_at": sent_at, "raw": raw, "default_sampling": default_sampling})
-    options |= strictness(strict, allow)
+    options |= _given({"api": api, "stored_items": stored_items}) | strictness(strict, allow)
     arguments = {"options": options} | ({} if model_id is ... else {"model_id": checked_model_id(model_id)})
     verified = call(TEXT_MODULE, "obelysk_verify_receipt", to_json(arguments), *_bodies(request, response))["verified"]
     return VerifiedReceipt(**verified | {"choices": [SignedChoice(**_with_message(choice)) for choice in verified["choices"]]})

@@ -2,7 +2,6 @@
 
 import contextlib
 import importlib
-import re
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -10,8 +9,8 @@ from typing import Any
 
 from ._additions import Fields, continuation_fields, find_offer, level_fields, needs_seed, read_object, seed_fields, with_fields
 from ._content_type import names_other_charset
+from ._routes import GENERATION_ROUTE, api_key_of, api_of
 
-_GENERATION_ROUTE = re.compile(r"/(chat/completions|completions|responses)$")
 _BODY_HEADERS = ("content-length", "transfer-encoding")
 _LISTING_TIMEOUT_S = 10
 """A request waits for the list of models, which a server has at hand."""
@@ -42,7 +41,7 @@ class Sender:
 
     def __init__(self) -> None:
         """All clients of a recorder share what it learns about servers."""
-        self._listings: dict[tuple[str, str | None], _Listing] = {}
+        self._listings: dict[tuple[str, str], _Listing] = {}
         self._unanswered_seeds: dict[tuple[str, bytes], list[Fields]] = {}
 
     def wrap(self, send: Callable[..., Any]) -> Callable[..., Any]:
@@ -50,7 +49,7 @@ class Sender:
         asking = threading.Lock()
 
         def send_with_additions(request: Any, **options: Any) -> Any:
-            fields = read_object(request.read()) if _generates(request) else {}
+            fields = read_object(request.read()) if api_of(request) else {}
             if not isinstance(fields.get("model"), str):
                 return send(request, **options)
             # Requests that start together share one answer.
@@ -71,7 +70,7 @@ class Sender:
         asking = importlib.import_module("anyio").Lock()
 
         async def send_with_additions(request: Any, **options: Any) -> Any:
-            fields = read_object(await request.aread()) if _generates(request) else {}
+            fields = read_object(await request.aread()) if api_of(request) else {}
             if not isinstance(fields.get("model"), str):
                 return await send(request, **options)
             async with asking:
@@ -86,7 +85,7 @@ class Sender:
         return send_with_additions
 
     def _listing(self, request: Any) -> _Listing:
-        return self._listings.setdefault((str(_listing_url(request)), request.headers.get("authorization")), _Listing())
+        return self._listings.setdefault((str(_listing_url(request)), api_key_of(request)), _Listing())
 
     @contextlib.contextmanager
     def _attempt(self, request: Any, fields: Fields, listing: _Listing) -> Iterator["_Attempt"]:
@@ -117,10 +116,6 @@ class _Attempt:
     response: Any = None
 
 
-def _generates(request: Any) -> bool:
-    return request.method == "POST" and bool(_GENERATION_ROUTE.search(request.url.path))
-
-
 def _headers_without(request: Any, names: tuple[str, ...]) -> list[tuple[bytes, bytes]]:
     return [(name, value) for name, value in request.headers.raw if name.decode("latin-1").lower() not in names]
 
@@ -134,7 +129,7 @@ def _with_body(request: Any, body: bytes) -> Any:
 def _listing_url(request: Any) -> Any:
     """The query stays, because it may have credentials."""
     path, mark, query = request.url.raw_path.decode().partition("?")
-    return request.url.copy_with(raw_path=(_GENERATION_ROUTE.sub("/models", path) + mark + query).encode())
+    return request.url.copy_with(raw_path=(GENERATION_ROUTE.sub("/models", path) + mark + query).encode())
 
 
 def _send_for_listing(send: Callable[..., Any], request: Any, options: dict[str, Any]) -> Any:
