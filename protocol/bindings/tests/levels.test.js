@@ -22,7 +22,7 @@ const RELEASED_MASKS = 1024;
 const LONG_ANSWER = 1040;
 
 const object = (properties, others) => ({ type: "object", properties, ...others });
-const chat = (script, fields) => ({ model: "scripted", messages: [{ role: "user", content: `<|${script}|>` }], max_tokens: 24, ...fields });
+const chat = (script, fields) => ({ model: "scripted", messages: [{ role: "user", content: `@${script}` }], max_tokens: 24, ...fields });
 const format = (schema) => ({ response_format: { type: "json_schema", json_schema: { name: "answer", schema } } });
 const TEXT = { type: "string" };
 const PAY = { name: "pay", strict: true, parameters: object({ euros: { type: "integer" } }, { required: ["euros"], additionalProperties: false }) };
@@ -131,7 +131,7 @@ async function checkRecorder(server) {
   const requests = {
     "chat/completions": STRICT_TOOL,
     responses: { model: "scripted", input, tools: [{ type: "function", ...PAY }] },
-    completions: { model: "scripted", prompt: "<|talk|>" },
+    completions: { model: "scripted", prompt: "@talk" },
   };
   for (const [route, request] of Object.entries(requests)) await post(recorder.fetch, `${server}/${route}`, { ...request, ...RECOMMENDED });
   const choices = (await recorder.verify()).map((verdict) => verdict.choices[0]);

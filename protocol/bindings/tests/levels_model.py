@@ -8,7 +8,7 @@ from pathlib import Path
 
 from scripted_model import CALL, END, TURN, Model, write
 
-TALK, PAY, CONTACT, COUNT = STARTS = (b"<|talk|>", b"<|pay|>", b"<|contact|>", b"<|count|>")
+TALK, PAY, CONTACT, COUNT = STARTS = (b"@talk", b"@pay", b"@contact", b"@count")
 TEMPLATE = (
     "{% for tool in tools or [] %}{{ tool.function.name }}{% endfor %}{% for m in messages %}<|turn|>{{ m.content }}"
     "{% for call in m.tool_calls or [] %}<tool_call>{{ call.function | tojson }}</tool_call>{% endfor %}{% endfor %}"
@@ -23,4 +23,4 @@ SCRIPTS = (
 )
 
 if __name__ == "__main__":
-    write(Path(sys.argv[1]), Model(SCRIPTS, TEMPLATE, (END, TURN, *STARTS), added=(), positions=2048))
+    write(Path(sys.argv[1]), Model(SCRIPTS, TEMPLATE, (END, TURN), added=STARTS, positions=2048))
