@@ -13,9 +13,10 @@ const BASE_BYTES: usize = 2048;
 /// A receipt has three digests and two numbers for each answer, and a reranker a score.
 const BYTES_PER_ANSWER: usize = 512;
 
-/// Whether a text is short, and has only letters, digits and the punctuation of names and paths.
+/// Whether a text is short, and has only letters, digits and the punctuation of names, paths and a
+/// receipt's default sampling.
 pub(super) fn is_harmless(text: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-./:[]".contains(&byte);
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-./:[]=,".contains(&byte);
     text.len() <= MAX_TEXT_BYTES && text.bytes().all(is_allowed)
 }
 
