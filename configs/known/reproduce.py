@@ -19,6 +19,8 @@ RELEASES: Final = ("4107a5c", "7ca264fa", "0.2.0")
 FILES: Final = ("registered.obr", "manifest.json", "fidelity.json", "sentence.json")
 # Larger presets take hours, so they are added only when they are named.
 MAX_ADDED_PARAMETERS: Final = 500_000_000
+# Ends the name of a preset's conversion to fine attention, which has an id but no files of its own.
+FINE_SUFFIX: Final = "-fine"
 
 
 @dataclass(frozen=True)
@@ -106,6 +108,18 @@ def reproduce(program: str, home: Path, shipped: Shipped, preset: str, releases:
         else:
             outcome, passed = "FAILED", False
         print(outcome, preset, release, entry.model_id, flush=True)
+        passed &= reproduce_conversion(program, home, shipped, entry)
+    return passed
+
+
+def reproduce_conversion(program: str, home: Path, shipped: Shipped, original: Entry) -> bool:
+    """Convert a model that was just registered, if its twin has a shipped id. Return whether it gets that id."""
+    name = original.preset + FINE_SUFFIX
+    if not any((entry.preset, entry.release) == (name, original.release) for entry in shipped.entries):
+        return True
+    model = run(program, home, ["convert", original.preset, "--replace"], original.release)
+    passed = Entry(name, original.release, original.source, model["model_id"]) in shipped.entries
+    print("reproduced" if passed else "FAILED", name, original.release, model["model_id"], flush=True)
     return passed
 
 
@@ -132,7 +146,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder:
         if args.avx2:
             hide_avx512(Path(folder))
-        presets = {entry.preset for entry in shipped.entries}
+        presets = {entry.preset.removesuffix(FINE_SUFFIX) for entry in shipped.entries}
         addable: set[str] = set()
         if args.add:
             listed = run(args.program, Path(folder), ["list"])["presets"]

@@ -10,6 +10,7 @@ mod end_to_end;
 #[path = "../../tests/soundness/equations.rs"]
 mod equations;
 mod families;
+mod fine_attention;
 mod forged_continued;
 mod golden;
 mod groups;

@@ -63,6 +63,10 @@ const DISPATCH_POINTS: &[(&str, usize)] = &[
     ("shard/src/hiding/link.rs", 1),
     ("shard/src/hiding/weights.rs", 2),
     ("shard/src/registration.rs", 1),
+    // Fine attention needs layer groups, so earlier formats are refused it and not told to convert.
+    ("coordinator/endpoint/src/token_limit.rs", 1),
+    ("shard/runtime/src/register/attention.rs", 1),
+    ("shard/runtime/src/register/options.rs", 1),
     // Limits, estimates, checks and reports that cover every format.
     ("coordinator/src/cli/serving/memory.rs", 1),
     ("coordinator/src/cli/tools/bench/mod.rs", 1),

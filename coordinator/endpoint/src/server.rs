@@ -178,20 +178,28 @@ impl Endpoint {
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
-        let limit = |model: &ServedModel, memory_tokens: Option<&usize>| {
-            TokenLimit::new(
+        let own_limit = |model: &ServedModel| {
+            let memory = memory_tokens.get(&model.name).copied();
+            TokenLimit::new(model, config.max_tokens, memory, upstreams.get(&model.name))
+                .with_full_default_answers(full_default_answers)
+        };
+        let continued_limit = |model: &ServedModel| {
+            let name = &model.name;
+            let memory = continued_memory_tokens
+                .get(name)
+                .max(memory_tokens.get(name));
+            TokenLimit::continued(
                 model,
                 config.max_tokens,
-                memory_tokens.copied(),
-                upstreams.get(&model.name),
+                memory.copied(),
+                upstreams.get(name),
             )
             .with_full_default_answers(full_default_answers)
         };
-        let own_limit = |model: &ServedModel| limit(model, memory_tokens.get(&model.name));
-        let limits: Vec<TokenLimit> = models.iter().map(own_limit).collect();
+        let mut limits: Vec<TokenLimit> = models.iter().map(own_limit).collect();
         let mut continued_limits = BTreeMap::new();
         let mut refusals = BTreeMap::new();
-        for model in &models {
+        for (model, limit) in models.iter().zip(&mut limits) {
             let id = model.registered.id();
             let checked = match config.prove {
                 Prove::None => Err("this server makes no proofs: remove --prove none".to_owned()),
@@ -200,14 +208,18 @@ impl Endpoint {
             if let Err(reason) = checked {
                 refusals.insert(id, reason);
             } else {
-                let tokens = continued_memory_tokens.get(&model.name);
-                continued_limits
-                    .insert(id, limit(model, tokens.max(memory_tokens.get(&model.name))));
+                let continued = continued_limit(model);
+                *limit = limit.beside(continued);
+                continued_limits.insert(id, continued);
             }
         }
         let model_limits = || models.iter().zip(limits.iter().copied());
         let mut notes: Vec<String> = model_limits()
-            .filter_map(|(model, limit)| limit.warning(&model.name))
+            .filter_map(|(model, limit)| {
+                let continued = continued_limits.get(&model.registered.id());
+                let longest = continued.filter(|_| limit.is_whole_proof());
+                longest.unwrap_or(&limit).warning(&model.name)
+            })
             .collect();
         let decoder_limits = model_limits()
             .filter(|(model, _)| model.registered.descriptor.generates())

@@ -150,6 +150,7 @@ impl Service {
                 "seed_key": supports_sampling.then(|| self.seed_signer.key()), "accepts_raw_seed": supports_sampling && self.accepts_raw_seed(model),
                 "oldest_verifier": self.request_rules.level, "verifier_levels": VerifierLevel::ALL,
                 "continued_proofs": self.continued_limits.contains_key(&model.id),
+                "max_continued_tokens": self.continued_limits.get(&model.id).map(|limit| limit.tokens),
             },
         });
         if let Some(sampling) = self.abilities(model).default_sampling {

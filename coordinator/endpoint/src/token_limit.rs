@@ -3,7 +3,10 @@
 use crate::log::AnswerDecoding;
 use crate::model::ServedModel;
 use crate::upstream::Upstream;
+use obelysk_protocol::circuit::continued::CONVERSION_ADVICE;
 use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
+use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
+use obelysk_protocol::verifier::registered::Registered;
 use std::fmt;
 
 /// The default of `max_tokens` and `batch_tokens` in earlier releases, whose settings files state it.
@@ -16,6 +19,10 @@ const DEFAULT_ANSWER_TOKENS: usize = 1024;
 enum Cause {
     Context,
     Format,
+    /// The registration could be converted to one that takes more.
+    StandardAttention,
+    /// A continued proof would take more.
+    WholeProof,
     ScoredPrompt,
     Upstream,
     Setting,
@@ -44,6 +51,38 @@ impl TokenLimit {
         memory_tokens: Option<usize>,
         upstream: Option<&Upstream>,
     ) -> Self {
+        let registered = &served.registered;
+        let format = (registered.max_tokens(), format_cause(registered));
+        Self::within(format, served, max_tokens, memory_tokens, upstream)
+    }
+
+    /// Makes a refusal point to continued proofs, if those have a higher limit than a proof's format.
+    pub fn beside(mut self, continued: Self) -> Self {
+        if matches!(self.cause, Cause::Format) && continued.tokens > self.tokens {
+            self.cause = Cause::WholeProof;
+        }
+        self
+    }
+
+    /// Like [`Self::new`], for answers that get a continued proof.
+    pub fn continued(
+        served: &ServedModel,
+        max_tokens: usize,
+        memory_tokens: Option<usize>,
+        upstream: Option<&Upstream>,
+    ) -> Self {
+        let registered = &served.registered;
+        let format = (registered.max_text_tokens(), format_cause(registered));
+        Self::within(format, served, max_tokens, memory_tokens, upstream)
+    }
+
+    fn within(
+        (format_tokens, format_cause): (usize, Cause),
+        served: &ServedModel,
+        max_tokens: usize,
+        memory_tokens: Option<usize>,
+        upstream: Option<&Upstream>,
+    ) -> Self {
         let descriptor = &served.registered.descriptor;
         let positions = descriptor.positions() as usize;
         let context = positions.min(served.sentence.longest.unwrap_or(positions));
@@ -59,7 +98,7 @@ impl TokenLimit {
             counts_prompt: true,
         };
         for (tokens, cause) in [
-            (Some(served.registered.max_tokens()), Cause::Format),
+            (Some(format_tokens), format_cause),
             (upstream.map(Upstream::max_tokens), Cause::Upstream),
             (setting, Cause::Setting),
             (memory, Cause::Memory),
@@ -94,9 +133,15 @@ impl TokenLimit {
         self.cause == Cause::Context
     }
 
-    /// Whether the server's memory sets the limit, and a text of this length exceeds it.
-    pub fn lacks_memory_for(&self, tokens: usize) -> bool {
-        self.cause == Cause::Memory && tokens > self.tokens
+    /// Whether a continued proof may cover more than the longest proof of a whole text, which sets
+    /// this limit.
+    pub fn is_whole_proof(&self) -> bool {
+        self.cause == Cause::WholeProof
+    }
+
+    /// Whether a text of this length can be proved only in links.
+    pub fn needs_links_for(&self, tokens: usize) -> bool {
+        (self.cause == Cause::Memory || self.is_whole_proof()) && tokens > self.tokens
     }
 
     /// Returns a warning if the operator would expect more: the limit is below the setting, or memory
@@ -136,12 +181,27 @@ impl TokenLimit {
     }
 }
 
+/// Returns the reason why no proof of this registration covers a longer text.
+fn format_cause(registered: &Registered) -> Cause {
+    if registered.is_grouped() && registered.max_text_tokens() == MAX_LONG_TOKENS {
+        Cause::StandardAttention
+    } else {
+        Cause::Format
+    }
+}
+
 /// Names the limit, and the setting that changes it.
 impl fmt::Display for TokenLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const FORMAT: &str = "the most that a proof of this registration covers";
         f.write_str(match self.cause {
             Cause::Context => "the model's context length",
-            Cause::Format => "the most that a proof of this registration covers",
+            Cause::Format => FORMAT,
+            Cause::StandardAttention => return write!(f, "{FORMAT} ({CONVERSION_ADVICE})"),
+            Cause::WholeProof => {
+                "the most that a proof of a whole text covers (a request with `continued_proofs`, \
+                 as `obelysk proxy` sends it, may be longer)"
+            }
             Cause::ScoredPrompt => "the most for which a proof has log-probabilities, with `echo`",
             Cause::Upstream => "the context length that the upstream engine was started with",
             Cause::Setting => "the server's --max-tokens, or `max_tokens` in its settings file",

@@ -116,7 +116,13 @@ fn find_offer(list: &Value, expected: &ExpectedModel) -> Option<(Digest, Offer)>
         continued_proofs: about["continued_proofs"] == true,
         has_upstream: !about["upstream"].is_null(),
         seed_key: about["seed_key"].as_str().and_then(|key| key.parse().ok()),
-        max_tokens: (entry["max_model_len"].as_u64()).or(about["max_tokens"].as_u64()),
+        max_tokens: [
+            &about["max_continued_tokens"],
+            &entry["max_model_len"],
+            &about["max_tokens"],
+        ]
+        .into_iter()
+        .find_map(Value::as_u64),
     };
     Some((id, offer))
 }

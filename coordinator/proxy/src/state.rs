@@ -10,7 +10,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// A checkpoint has 64 KiB at most. A missing one costs only the download of earlier proofs.
+/// A checkpoint has 128 KiB at most. A missing one costs only the download of earlier proofs.
 const MAX_CHECKPOINTS: usize = 4096;
 /// The number of new checkpoints after which the oldest are removed again.
 const PRUNE_INTERVAL: usize = 256;

@@ -186,9 +186,20 @@ pub struct DemoArgs {
     pub test_text: Option<crate::cli::model::register::TestText>,
 }
 
-/// Parses a token count from 1 to the protocol's maximum.
+/// Parses a token count from 1 to the maximum of a proof of a whole text.
 pub fn parse_token_count(text: &str) -> Result<usize, String> {
-    let max = obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
+    parse_tokens_up_to(obelysk_protocol::circuit::passes::MAX_LONG_TOKENS, text)
+}
+
+/// Parses a token count from 1 to the maximum of a continued proof.
+pub fn parse_text_length(text: &str) -> Result<usize, String> {
+    parse_tokens_up_to(
+        obelysk_protocol::circuit::continued::MAX_CONTINUED_TOKENS,
+        text,
+    )
+}
+
+fn parse_tokens_up_to(max: usize, text: &str) -> Result<usize, String> {
     text.parse()
         .ok()
         .filter(|t| (1..=max).contains(t))
@@ -341,8 +352,11 @@ pub enum ModelCommand {
     },
     /// Prepare a model for proving: quantise it, commit to its weights, and save it under a name.
     Register(RegisterArgs),
+    /// Give a registered model fine attention, for texts of up to 32,768 tokens. The result has the
+    /// same weights, and a new name and id.
+    Convert(crate::cli::model::register::ConvertArgs),
     /// Check that a registration matches a published model: same weights, tokenizer and chat
-    /// template.
+    /// template. With --tokens, measure its fidelity on a long text instead.
     Check(crate::cli::model::check::CheckArgs),
     /// Measure how far a llama.cpp, vLLM or SGLang server is from a registered model, and suggest a
     /// tolerance for its answers.
@@ -431,6 +445,10 @@ pub struct RegisterArgs {
     /// layer features, such as experts].
     #[arg(long, value_enum)]
     pub precision: Option<crate::cli::model::register::Precision>,
+    /// Precision of an int16 decoder's attention weights. Choose fine for texts beyond 4,096 tokens.
+    /// It changes the model id [default: standard].
+    #[arg(long, value_enum)]
+    pub attention: Option<obelysk_sdk::Attention>,
     /// Cut each layer of an int16 decoder into slices of at most N weights, so that no machine
     /// needs a whole layer. It changes the model id [default: 1073741824].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]

@@ -56,6 +56,7 @@ mod known;
 mod levels;
 mod live_audit;
 mod logit_scale;
+mod long_texts;
 mod manual;
 mod messages;
 mod model_check;

@@ -677,6 +677,12 @@ impl Builder {
         self.circuit.relations.push(relation);
     }
 
+    /// Adds a relation that the windows of its columns alone do not keep from wrapping mod p. The
+    /// call site must justify that it holds over the integers.
+    pub(super) fn relate_by_argument(&mut self, relation: Relation) {
+        self.circuit.relations.push(relation);
+    }
+
     fn fail_unbound(&mut self, equation: &str, col: Option<u32>) {
         let column = col.map_or_else(String::new, |c| {
             self.circuit.columns[c as usize].name.clone()

@@ -5,9 +5,10 @@
 //! Its [`PublicInput`] has only its own rows, so blocks, boundaries and hidden states have the sizes
 //! of any other proof. Its [`Prefix`] adds what depends on the rows before.
 
-use super::descriptor::{Bias, Int16Model};
+use super::descriptor::{Bias, Descriptor, Int16Model};
 use super::input::{CheckedRow, PublicInput, Sequence, TokenBlocks, TokenRow};
 use super::lists::{self, HeadRow, ListsError, SequenceLists};
+use super::passes::MAX_LONG_TOKENS;
 use super::sampling::Sampling;
 use super::shape::Blocks;
 use std::ops::Range;
@@ -20,6 +21,38 @@ pub const PAGE_TOKENS: usize = 1 << PAGE_LOG;
 pub const INHERITED_SUFFIX: &str = ".inherited";
 /// The end of the name of a column that holds a page with new rows.
 pub const STATE_SUFFIX: &str = ".state";
+
+/// Maximum number of rows in the text of a model with fine attention. A row's two slacks sum to at
+/// most 1,025 more than its keys, so they still have 16 bits.
+pub const MAX_CONTINUED_TOKENS: usize = 32_768;
+/// What a user can do about a text that is too long for standard attention.
+#[doc(hidden)]
+pub const CONVERSION_ADVICE: &str =
+    "`obelysk model convert MODEL` gives the model fine attention, which takes 32768 tokens";
+
+impl Descriptor {
+    /// Returns the most rows that a continued proof's text can have, whatever the model's context
+    /// length. Beyond [`MAX_LONG_TOKENS`] that needs fine attention.
+    #[must_use]
+    pub fn max_continued_tokens(&self) -> usize {
+        match self.int16() {
+            Some(model) => model.max_continued_tokens(),
+            None => MAX_LONG_TOKENS,
+        }
+    }
+}
+
+impl Int16Model {
+    /// See [`Descriptor::max_continued_tokens`].
+    #[must_use]
+    pub fn max_continued_tokens(&self) -> usize {
+        if self.has_fine_attention() {
+            MAX_CONTINUED_TOKENS
+        } else {
+            MAX_LONG_TOKENS
+        }
+    }
+}
 
 /// The part of a link's statement that precedes its own rows.
 #[derive(Clone, Debug, PartialEq, Eq)]

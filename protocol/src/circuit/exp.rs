@@ -1,7 +1,7 @@
 //! Computes the softmax's exponential table, `E(i) = round(2^18 e^(-i / 4096))`. It uses only
 //! integer arithmetic, so the table is the same on every machine.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock};
 
 use super::attention::ExpTables;
 use super::int16::RopeCache;
@@ -43,15 +43,15 @@ fn step_factor() -> u128 {
 const EXP_AT_MINUS_ONE: i32 = 262_208;
 /// `E(-1)` for int16 decoders: `round(2^15 e^(1/1024))`.
 const INT16_EXP_AT_MINUS_ONE: i32 = 32_800;
+/// `E(-1)` for fine attention: `round(2^20 e^(1/1024))`.
+const FINE_EXP_AT_MINUS_ONE: i32 = 1_049_601;
 
 /// Returns the tables `E(i)` and `E(i - 1)` of both exponentials, with empty rotary caches.
 /// Encoders and int8 decoders use `i` in `[0, 2^16)`; int16 decoders use
 /// `E(i) = round(2^15 e^(-i / 1024))` with `i` in `[0, 2^14)`.
 #[must_use]
 pub fn exp_tables() -> ExpTables {
-    // The tables are constants, so they are computed once per process.
-    static COLUMNS: OnceLock<[[Arc<Vec<i32>>; 2]; 2]> = OnceLock::new();
-    let [[at, before], int16] = COLUMNS.get_or_init(compute_columns).clone();
+    let [[at, before], int16, _] = COLUMNS.clone();
     ExpTables {
         at,
         before,
@@ -61,12 +61,22 @@ pub fn exp_tables() -> ExpTables {
     }
 }
 
-/// Computes `[E(i), E(i - 1)]`, first for encoders and int8 decoders and then for int16 decoders.
-fn compute_columns() -> [[Arc<Vec<i32>>; 2]; 2] {
+/// Returns `E(i)` and `E(i - 1)` of fine attention, where `E(i) = round(2^20 e^(-i / 1024))`.
+pub(super) fn fine_exp_columns() -> [Arc<Vec<i32>>; 2] {
+    COLUMNS[2].clone()
+}
+
+/// The tables are constants, so they are computed once per process.
+static COLUMNS: LazyLock<[[Arc<Vec<i32>>; 2]; 3]> = LazyLock::new(compute_columns);
+
+/// Computes `[E(i), E(i - 1)]` for encoders and int8 decoders, for int16 decoders, and for fine
+/// attention.
+fn compute_columns() -> [[Arc<Vec<i32>>; 2]; 3] {
     let step = step_factor();
     let mut value = 1u128 << FRACTION_BITS;
     let mut at = Vec::with_capacity(ROWS);
     let mut int16 = Vec::with_capacity(ROWS / 4);
+    let mut fine = Vec::with_capacity(ROWS / 4);
     let rounded =
         |value: u128, bits: u32| (((value >> (FRACTION_BITS - 1 - bits)) + 1) >> 1) as i32;
     for i in 0..ROWS {
@@ -74,10 +84,16 @@ fn compute_columns() -> [[Arc<Vec<i32>>; 2]; 2] {
         // One step of the int16 table equals four steps of this table.
         if i % 4 == 0 {
             int16.push(rounded(value, 15));
+            fine.push(rounded(value, 20));
         }
         value = fixed_mul(value, step);
     }
-    [(at, EXP_AT_MINUS_ONE), (int16, INT16_EXP_AT_MINUS_ONE)].map(|(at, first)| {
+    [
+        (at, EXP_AT_MINUS_ONE),
+        (int16, INT16_EXP_AT_MINUS_ONE),
+        (fine, FINE_EXP_AT_MINUS_ONE),
+    ]
+    .map(|(at, first)| {
         let before = std::iter::once(first)
             .chain(at[..at.len() - 1].iter().copied())
             .collect();
@@ -125,5 +141,20 @@ mod tests {
             (1 << 14, 1 << 14, true)
         );
         assert_eq!(at.iter().rposition(|&v| v > 0), Some(11_356));
+    }
+
+    #[test]
+    fn fine_table_matches_its_exponential_and_its_steps_bound_its_entries() {
+        let [at, before] = fine_exp_columns();
+        let exact = |i: f64| (1_048_576.0 * (-i / 1024.0).exp()).round() as i32;
+        for (i, (&at, &before)) in at.iter().zip(before.iter()).enumerate() {
+            assert_eq!([at, before], [i as f64, i as f64 - 1.0].map(exact), "{i}");
+            // These bounds keep a row's sums from wrapping, and its slacks within 16 bits.
+            let step = before - at;
+            assert!((0..=1025).contains(&step) && at <= 1024 * (step + 1), "{i}");
+            assert!(1023 * (step - 1) <= at, "{i}");
+        }
+        assert_eq!(at.len(), 1 << 14);
+        assert_eq!(at.iter().rposition(|&v| v > 0), Some(14_905));
     }
 }

@@ -153,7 +153,7 @@ extern "C" __global__ void route_tokens(const i32* acc, const i32* bias, const i
             put(cells, cell_kinds, 8, cell_log, cell, is_unused ? (row.last_key - key - 1) >> 16 : 0);
         }
         if (has_sink) put_weight(tokens, token_kinds, 4, token_log, i, lambda, exp_at, exp_before, mass, mass_before);
-        put_normaliser(tokens, token_kinds, token_log, i, lambda, mass, mass_before);
+        put_normaliser(tokens, token_kinds, token_log, i, lambda, WHOLE_MASS, mass, mass_before);
 #pragma unroll 1
         for (u32 slot = 0; slot < slots; slot++) {
             u32 e = experts[slot * n + i];

@@ -110,21 +110,21 @@ __device__ __forceinline__ i32 put_weight(const u64* at, u32 kinds, u32 kind, u3
 }
 
 // Writes the first four columns of a softmax row: lambda in two parts, and its two margins.
-__device__ __forceinline__ void put_normaliser(const u64* at, u32 kinds, u32 log, u64 row, i32 lambda, i32 mass, i32 mass_before) {
+__device__ __forceinline__ void put_normaliser(const u64* at, u32 kinds, u32 log, u64 row, i32 lambda, i32 whole, i32 mass, i32 mass_before) {
     put(at, kinds, 0, log, row, lambda & 65535);
     put(at, kinds, 1, log, row, lambda >> 16);
-    put(at, kinds, 2, log, row, WHOLE_MASS - mass);
-    put(at, kinds, 3, log, row, mass_before - WHOLE_MASS - 1);
+    put(at, kinds, 2, log, row, whole - mass);
+    put(at, kinds, 3, log, row, mass_before - whole - 1);
 }
 
 // Computes the softmax witness of one block of queries, and overwrites the scores with their
 // weights p. For every score, it writes the columns index (lambda minus the shifted score), beyond
 // (1 if that is outside the tables), p and before (the entries of `exp_at` and `exp_before`) and
-// sum (the score). For every query, it writes lambda (two parts) and the margins WHOLE_MASS - sum p
-// and sum before - WHOLE_MASS - 1.
+// sum (the score). For every query, it writes lambda (two parts) and the margins M - sum p
+// and sum before - M - 1, where M is `exp_at[0]`.
 //
 // Lambda is the smallest value, at least the largest visible shifted score, for which the weights
-// sum to at most 2^15. A row is one query of one head, and there are `n` of them. Up to 32 threads
+// sum to at most M. A row is one query of one head, and there are `n` of them. Up to 32 threads
 // share a row's keys. `visible` starts at the block's first query, and `first_key` is the number of
 // the block's first key. `shift` is at least 1, so lambda and the indices fit in 32 bits.
 //
@@ -147,7 +147,7 @@ extern "C" __global__ void block_softmax(i32* scores, const i32* uncapped, const
     }
     lambda = across_row<true>(lambda, shared);
     // The mass falls as lambda grows, and is zero at the tables' last row.
-    NormaliserSearch search((1 << WEIGHT_LOG) - 1);
+    NormaliserSearch search((1 << WEIGHT_LOG) - 1, (u32)exp_at[0]);
 #pragma unroll 1
     while (in_any_row(!search.is_done())) {
         u32 probe = (u32)lambda + (u32)search.probe;
@@ -156,7 +156,8 @@ extern "C" __global__ void block_softmax(i32* scores, const i32* uncapped, const
             u32 index = probe - (u32)(own[(u64)j * apart] >> shift);
             if (index >> WEIGHT_LOG == 0) mass += exp_at[index];
         }
-        // Capping the share of each of up to 32 threads keeps the total from overflowing.
+        // A thread has at most 513 keys. Capping the share of each of up to 32 threads keeps the total
+        // from overflowing too.
         mass = across_row<false>((i32)smaller((u32)mass, 1u << 25), shared);
         if (!search.is_done()) search.record((u32)mass);
     }
@@ -182,7 +183,7 @@ extern "C" __global__ void block_softmax(i32* scores, const i32* uncapped, const
         put(sums, kinds, kinds - 1, row_log, i, mass_before >> FAR_MARK_LOG);
         mass_before &= (1 << FAR_MARK_LOG) - 1;
     }
-    put_normaliser(sums, kinds, row_log, i, lambda, mass, mass_before);
+    put_normaliser(sums, kinds, row_log, i, lambda, (i32)search.whole, mass, mass_before);
 }
 
 // Computes the output of SIDE consecutive queries in SIDE consecutive channels of one head, in
@@ -222,5 +223,26 @@ extern "C" __global__ void block_mix(const u32* weights, const u32* v, u64 rows,
     for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
         if (side == 4) mix_square<4>(weights, v, shape, i, out);
         else mix_square<1>(weights, v, shape, i, out);
+    }
+}
+
+// Computes one of the two parts of the values in fine attention: their FINE_BITS low bits if `limb`
+// is 0, and otherwise the rest.
+extern "C" __global__ void value_limbs(const i32* v, u32 limb, u64 n, i32* out) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) out[i] = part_of(v[i], FINE_BITS, limb, 2);
+}
+
+// Joins the weighted sums of those parts to the sum with 15 fractional bits. Writes the columns sum
+// (of the whole values), coarse, and the carry's limb of `carry_bits` bits and its rest.
+extern "C" __global__ void join_limb_sums(const i32* low, const i32* coarse, u64 rows, u32 token_log, u32 carry_bits, const u64* at, u32 log, u64 n, i32* out) {
+    u64 step = (u64)gridDim.x * blockDim.x;
+    for (u64 i = (u64)blockIdx.x * blockDim.x + threadIdx.x; i < n; i += step) {
+        u64 cell = by_blocks(i, n, rows, token_log);
+        i32 carry = low[i] >> FINE_BITS;
+        put(at, 4, 0, log, cell, (i64)coarse[i] * (1 << FINE_BITS) + low[i]);
+        put(at, 4, 1, log, cell, coarse[i]);
+        for (u32 l = 0; l < 2; l++) put(at, 4, 2 + l, log, cell, part_of(carry, carry_bits, l, 2));
+        out[i] = coarse[i] + carry;
     }
 }

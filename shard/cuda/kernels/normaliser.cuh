@@ -1,7 +1,9 @@
 // The search for a softmax's normaliser lambda, which generation and the witness share.
 
-// The weights of a query sum to at most WHOLE_MASS.
+// The weights of a query sum to at most WHOLE_MASS. Those of fine attention have FINE_BITS more bits.
+// Either total is the first entry of its exponential table.
 #define WHOLE_MASS (1 << 15)
+#define FINE_BITS 5
 
 // Returns about 1024 ln(mass / WHOLE_MASS), because logits have 10 fractional bits. Each squaring
 // gives one more bit of the binary logarithm.
@@ -19,24 +21,25 @@ __device__ __forceinline__ u32 log_of_mass(u64 mass) {
 }
 
 // Finds the smallest offset of lambda from the largest logit at which the mass, the sum of the
-// weights, is at most WHOLE_MASS. The mass at offset 0 gives an estimate, which affects only the
+// weights, is at most `whole`. The mass at offset 0 gives an estimate, which affects only the
 // number of probes. From there, steps double until the offset is bracketed, and then bisect.
 struct NormaliserSearch {
     // The offset is in [low, high].
     i32 high, low = 0, probe = 0, step = 1;
+    u32 whole;
 
-    __device__ __forceinline__ NormaliserSearch(i32 largest_offset) : high(largest_offset) {}
+    __device__ __forceinline__ NormaliserSearch(i32 largest_offset, u32 total) : high(largest_offset), whole(total) {}
 
     __device__ __forceinline__ bool is_done() const { return low >= high; }
 
     // Takes the mass at `probe`, and chooses the next probe.
     __device__ __forceinline__ void record(u64 mass) {
-        if (mass <= WHOLE_MASS) high = probe;
+        if (mass <= whole) high = probe;
         else low = probe + 1;
         if (probe == 0) {
-            probe = (i32)log_of_mass(mass) + 1;
+            probe = (i32)log_of_mass(whole > WHOLE_MASS ? mass >> FINE_BITS : mass) + 1;
         } else {
-            probe += mass <= WHOLE_MASS ? -step : step;
+            probe += mass <= whole ? -step : step;
             if (step < high) step *= 2;
         }
         if (probe < low || probe >= high) probe = (low + high) / 2;

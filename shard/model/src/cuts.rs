@@ -18,6 +18,8 @@ const CHANNEL_BYTES: u64 = 100;
 const LOGIT_BYTES: u64 = 32;
 /// The same for a key or value, which is a column, a committed row and part of two oracles.
 const STATE_BYTES: u64 = 24;
+/// The same for the coarse column of a value in fine attention, with its two lookups.
+const COARSE_VALUE_BYTES: u64 = 56;
 /// The most scores or logits in one segment, whose lookups must stay fewer than p.
 const MAX_CELLS: u64 = 1 << 29;
 
@@ -60,7 +62,12 @@ impl LinkSize {
         let channels =
             u64::from(model.width) + u64::from(model.heads) * head_dim + inner.max().unwrap_or(0);
         let state = 2 * u64::from(model.kv_heads) * head_dim * (inherited + own);
-        let layer = SCORE_BYTES * scores + CHANNEL_BYTES * channels * own + STATE_BYTES * state;
+        let is_fine = (model.layers.iter()).any(|layer| layer.features().fine_attention);
+        let coarse_values = if is_fine { state / 2 } else { 0 };
+        let layer = SCORE_BYTES * scores
+            + CHANNEL_BYTES * channels * own
+            + STATE_BYTES * state
+            + COARSE_VALUE_BYTES * coarse_values;
         let logits = TokenBlocks::of_head(head_rows).rows() as u64 * model.head_outputs() as u64;
         Self {
             scores,

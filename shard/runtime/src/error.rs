@@ -10,6 +10,7 @@ use obelysk_model::fidelity::LowFidelity;
 use obelysk_model::quantise::QuantiseError;
 use obelysk_model::steps::StepError;
 use obelysk_protocol::circuit::decoding::DecodingError;
+use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::{self, VerifyError};
@@ -418,7 +419,8 @@ pub enum RequestError {
     /// that the model reads.
     #[error(
         "prompts and completions need up to {rows} rows, one proof of this model holds \
-         {max_rows}: shorten them, lower --max-tokens, or split the batch"
+         {max_rows}: shorten them, lower --max-tokens, or split the batch{}",
+        advice_for_long_text(*max_rows)
     )]
     TooManyRows {
         /// Rows that are needed.
@@ -591,6 +593,12 @@ pub enum RegistrationError {
     /// Extended precision was requested for format 2.
     #[error("format 2 does not support extended precision: use --format 3 or --precision standard")]
     UnsupportedPrecision,
+    /// Fine attention was requested for a model whose proofs cannot be continued.
+    #[error(
+        "fine attention needs an int16 decoder with public weights, layer groups and the blake2s \
+         suite: register the float model with `--attention fine` and no other advanced option"
+    )]
+    UnsupportedAttention,
     /// Slices were requested for an encoder, for int8 weights or for an integer model.
     #[error("--slice-weights applies only when a float decoder is quantised to int16: remove it")]
     SlicesNeedFloatDecoder,
@@ -764,4 +772,15 @@ pub enum ProofFault {
         /// The check that the proof failed.
         cause: String,
     },
+}
+
+/// Returns how to prove a text that has more rows than one proof, if there is a way.
+const fn advice_for_long_text(max_rows: usize) -> &'static str {
+    match max_rows {
+        MAX_LONG_TOKENS => {
+            ". A longer text needs --continuable, and fine attention, which `obelysk model convert \
+             MODEL` gives"
+        }
+        _ => "",
+    }
 }

@@ -73,6 +73,7 @@ fn each_feature_verifies_alone() {
         only(|f| f.stream_shift = 8),
         only(|f| f.mix_fraction = 1),
         only(|f| f.mix_fraction = 4),
+        only(|f| f.fine_attention = true),
         only(|f| f.frequencies = all.frequencies),
         only(|f| f.qk_norm = all.qk_norm),
         only(|f| f.qk_norm = Some(QkNorm::new(false, [1 << 14, 1 << 40]))),

@@ -6,6 +6,7 @@ mod end_to_end;
 mod feature_layer;
 mod features;
 mod forged_features;
+mod forged_fine;
 mod forged_lean;
 mod forged_short_block;
 mod forged_slices;

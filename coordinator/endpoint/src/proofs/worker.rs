@@ -27,7 +27,7 @@ const MAX_CONTINUED_TRIES: u32 = 2;
 /// The reason why a prover that does not say otherwise makes no continued proofs.
 const CANNOT_CONTINUE: &str = "this server's prover makes no continued proofs";
 /// The reason why an answer has only its continued proof.
-const NEEDS_LINKS: &str = "this server has the memory to prove so long a text only in links: use a \
+const NEEDS_LINKS: &str = "this server can prove so long a text only in links: use a \
     verifier that keeps checkpoints, which asks for the proof with `continued=true`";
 /// The reason why an answer has no released proof.
 const NEEDS_NEW_VERIFIER: &str = "this answer follows a newer grammar than your verifier knows: \
@@ -135,7 +135,7 @@ pub fn work(
             continue;
         };
         let needs_links = |answer: &QueuedAnswer| {
-            answer.keeps_checkpoints && model.limit().lacks_memory_for(answer.ids.len())
+            answer.keeps_checkpoints && model.limit().needs_links_for(answer.ids.len())
         };
         let outcome = if batch.variant == Variant::Continued {
             proofs.prove_continued(model, prover, &mut batch)

@@ -57,7 +57,7 @@ impl ModelShape {
                     })
                 })
                 .collect(),
-            proof_rows: registered.max_tokens(),
+            proof_rows: registered.max_text_tokens(),
             stream_bits: int16.map_or(32, |model| model.stream_log),
             vocab_size: descriptor.vocab(),
             context_length: descriptor.positions() as usize,

@@ -141,8 +141,8 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             DEVICE,
             (
                 "Advanced",
-                "weights basis precision slice-weights accept-low-fidelity suite hidden \
-                 security groups",
+                "weights basis precision attention slice-weights accept-low-fidelity suite \
+                 hidden security groups",
             ),
         ],
     ),

@@ -1,9 +1,14 @@
 //! Implements `obelysk model check`, which compares a registration with a published model.
 
+use super::register;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, hex};
+use crate::cli::proving::batch::read_text;
+use obelysk_model::fidelity::by_length::Distance;
+use obelysk_runtime::register::long_text::{self, LongText};
 use obelysk_sdk::check::{Check, CheckReport, Outcome, SourceKind};
+use std::path::PathBuf;
 
 /// Arguments of `model check`.
 #[derive(Debug, clap::Args)]
@@ -15,10 +20,25 @@ pub struct CheckArgs {
     /// that the registration guarantees one answer per prompt, which requires format 3.
     #[arg(long)]
     source: Option<String>,
+    /// Check nothing else, but measure the fidelity on a text of this many tokens, with standard and
+    /// with fine attention. Without --source, the first is compared with the second.
+    #[arg(long, value_name = "N", requires = "text_file")]
+    tokens: Option<usize>,
+    /// File with the text to measure on, of which the first --tokens tokens are used.
+    #[arg(long, value_name = "FILE", requires = "tokens")]
+    text_file: Option<PathBuf>,
 }
 
 /// Runs `model check`.
 pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
+    if let Some((tokens, file)) = args.tokens.zip(args.text_file.as_ref()) {
+        let request = LongText {
+            text: &read_text(file)?,
+            tokens,
+            source: args.source.as_deref(),
+        };
+        return measure(out, home, &args.registration, request);
+    }
     let model = home.open_registered(out, &args.registration)?;
     let report = home.sdk(out).check(&model, args.source.as_deref())?;
     let passed = report.passed();
@@ -66,6 +86,41 @@ pub fn run(out: &Out, home: &Home, args: &CheckArgs) -> Result<(), Failure> {
             error: anyhow::anyhow!("the check failed"),
         })
     }
+}
+
+/// Prints a model's fidelity at several lengths of a text.
+fn measure(out: &Out, home: &Home, model: &str, request: LongText<'_>) -> Result<(), Failure> {
+    let model = register::with_weights(register::open(out, home, model)?)?;
+    let lengths = long_text::measure(out, home, &model, request)?;
+    out.json(&serde_json::json!({
+        "model_id": hex(&model.id), "source": request.source, "lengths": lengths,
+    }));
+    out.heading(match request.source {
+        Some(_) => "Same next token as the float model, and divergence from it in nats",
+        None => "Same next token as with fine attention, and divergence from that in nats",
+    });
+    let cell = |distance: Distance| {
+        let percent = 100.0 * distance.top1_agreement;
+        format!("{percent:>6.1} %  {:.6}", distance.divergence)
+    };
+    let fine_title = request.source.map_or("", |_| "fine attention");
+    out.row(
+        format!(
+            "{:>15}  {:>20}  {fine_title:>20}",
+            "positions", "standard attention"
+        )
+        .trim_end(),
+    );
+    for length in lengths {
+        let positions = format!(
+            "{} to {}",
+            length.tokens - length.positions,
+            length.tokens - 1
+        );
+        let fine = length.fine.map(cell).unwrap_or_default();
+        out.row(format!("{positions:>15}  {:>20}  {fine:>20}", cell(length.standard)).trim_end());
+    }
+    Ok(())
 }
 
 /// Returns the end of the sentence "this registration ...". It claims no more than was checked.

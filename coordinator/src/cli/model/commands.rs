@@ -12,6 +12,7 @@ use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::earlier_formats;
 use crate::cli::proving::inspect::suite_name;
 use crate::cli::proving::verify::MAX_PROOF_BYTES;
+use obelysk_model::fidelity::by_length::TEST_TEXT_TOKENS;
 use obelysk_model::preset;
 use obelysk_node::ModelFolder;
 use obelysk_node::hidden::ProofCounter;
@@ -78,6 +79,7 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
         }
         ModelCommand::Withdraw { id, admin } => admin_client::withdraw(out, home, &id, &admin),
         ModelCommand::Register(args) => register::run(out, home, args),
+        ModelCommand::Convert(args) => register::convert(out, home, args),
         ModelCommand::Check(args) => super::check::run(out, home, &args),
         #[cfg(feature = "serve")]
         ModelCommand::Calibrate(args) => crate::cli::serving::calibrate::run(out, home, &args),
@@ -657,6 +659,13 @@ fn print_decoder_fidelity(out: &Out, number: &dyn Fn(&str) -> f64) {
     out.field(
         "divergence",
         format_args!("{:.6} nats", number("/divergence")),
+    );
+    out.field(
+        "length",
+        format_args!(
+            "holds for texts of up to {TEST_TEXT_TOKENS} tokens; `obelysk model check --tokens` \
+             measures longer ones"
+        ),
     );
     out.field(
         "logits",

@@ -5,11 +5,12 @@ use super::register_cluster;
 use crate::cli::args::{DeviceArgs, RegisterArgs, SourceArgs};
 use crate::cli::common::device;
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::Home;
+use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::Out;
 use obelysk_model::fetch::Source;
 use obelysk_model::preset::{self, Preset};
 use obelysk_node::ModelFolder;
+use obelysk_runtime::models::known::FINE_SUFFIX;
 pub use obelysk_runtime::models::local_source::{LocalSource, is_model_file};
 pub use obelysk_runtime::models::sources::{cache_folder, default_name, find_preset};
 use obelysk_runtime::models::{resolve, sources};
@@ -38,6 +39,7 @@ pub fn run(out: &Out, home: &Home, args: RegisterArgs) -> Result<(), Failure> {
         .test_text(args.test_text)
         .basis(args.basis)
         .precision(args.precision)
+        .attention(args.attention)
         .slice_weights(args.slice_weights)
         .format(args.format)
         .security(args.security)
@@ -60,6 +62,37 @@ pub fn run(out: &Out, home: &Home, args: RegisterArgs) -> Result<(), Failure> {
             .transpose()?;
         print_registered(out, &name, &model, limits.as_ref());
     }
+    Ok(())
+}
+
+/// Arguments of `model convert`.
+#[derive(Debug, clap::Args)]
+pub struct ConvertArgs {
+    /// A registered model's name or folder, a preset, or hf:OWNER/NAME.
+    model: String,
+    /// Name to register the result under [default: the model's name, followed by -fine].
+    #[arg(long)]
+    name: Option<String>,
+    /// Replace an existing model with the same name.
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    encoder: EncoderArgs,
+}
+
+/// Runs `model convert`, which registers the folder of a model again.
+pub fn convert(out: &Out, home: &Home, args: ConvertArgs) -> Result<(), Failure> {
+    let options = args.encoder.into_options()?;
+    let original = with_weights(open_with(out, home, &args.model, options)?)?;
+    let name = (args.name).unwrap_or_else(|| format!("{}{FINE_SUFFIX}", name_of(&original)));
+    let options = options
+        .converting(&original.registered)
+        .replace(args.replace);
+    let folder = std::path::absolute(&original.path).map_err(obelysk_sdk::Error::from)?;
+    let model = home
+        .sdk(out)
+        .register(&folder.to_string_lossy(), &name, &options)?;
+    print_registered(out, &name, &model, None);
     Ok(())
 }
 

@@ -291,7 +291,7 @@ pub fn usable_prompts(
         ));
     }
     if scope == ProofScope::Chain {
-        generate::require_one_chain(&parsed.prompts[0].prompt)?;
+        generate::require_one_chain(&model.registered.descriptor, &parsed.prompts[0].prompt)?;
     } else if !has_proof_per_prompt {
         generate::require_one_proof(model, parsed.prompts.iter().map(|line| &line.prompt))?;
     }

@@ -79,7 +79,7 @@ pub struct EndpointArgs {
     #[arg(long, value_enum, value_name = "POLICY", default_value_t)]
     pub hidden_sampling: HiddenSamplingArg,
     /// Maximum number of tokens in a prompt and its answer combined. Proving memory grows with this
-    /// limit [default: what the model, its proofs and the memory allow, up to 16384].
+    /// limit [default: what the model, its proofs and the memory allow, up to 32768].
     #[arg(long, value_name = "TOKENS")]
     pub max_tokens: Option<usize>,
     /// Memory for the prefix cache, which keeps the KV caches of finished answers, so that a later

@@ -64,9 +64,10 @@ impl Workload<'_> {
         let model = &model.registered;
         let node_bytes = MemoryBudget::of_node(self.provers.max(1)).total_bytes();
         MemoryTokens {
-            whole: memory.max_tokens(model, proving_bytes),
-            continued: memory
-                .max_tokens(model, |model, tokens| link_bytes(model, tokens, node_bytes)),
+            whole: memory.max_tokens(model, model.max_tokens(), proving_bytes),
+            continued: memory.max_tokens(model, model.max_text_tokens(), |model, tokens| {
+                link_bytes(model, tokens, node_bytes)
+            }),
         }
     }
 }
@@ -78,14 +79,15 @@ struct Memory {
 }
 
 impl Memory {
-    /// Doubles the earlier default for as long as the text fits.
+    /// Doubles the earlier default for as long as the text fits, up to `limit`.
     fn max_tokens(
         &self,
         model: &Registered,
+        limit: usize,
         needed_bytes: impl Fn(&Registered, usize) -> Option<usize>,
     ) -> usize {
         let descriptor = &model.descriptor;
-        let longest = model.max_tokens().min(descriptor.positions() as usize);
+        let longest = limit.min(descriptor.positions() as usize);
         let fits = |tokens: usize| {
             let kv_bytes = tokens * kv_bytes_per_token(descriptor);
             self.kv_bytes.is_none_or(|bytes| kv_bytes <= bytes)

@@ -48,6 +48,9 @@ enum Choice {
     DefaultLevel,
     /// `serve --oldest-verifier 0.2.2`, at which constraints come with sampling options and a bias.
     NewestLevel,
+    /// The attention that `model register` gives by default.
+    Standard,
+    Fine,
 }
 
 /// A journey takes one choice from each row.
@@ -65,6 +68,7 @@ const CHOICES: &[&[Choice]] = &[
     &[OneTurn, Conversation],
     &[Attached, Detached],
     &[DefaultLevel, NewestLevel],
+    &[Standard, Fine],
 ];
 
 /// Choices that do not arise in one process.
@@ -88,6 +92,9 @@ const REFUSED: &[([Choice; 2], &str)] = &[
     ([Upstream, Hidden], "hidden weights"),
     ([Upstream, Poseidon], "registered for a contract"),
     ([Hidden, Poseidon], "hidden"),
+    ([Hidden, Fine], "fine attention needs"),
+    ([Poseidon, Fine], "fine attention needs"),
+    ([Ungrouped, Fine], "fine attention needs"),
 ];
 
 macro_rules! journeys {
@@ -105,28 +112,30 @@ macro_rules! journeys {
 
 journeys! {
     #[ignore = "ci: Poseidon hashes slowly"]
-    local_poseidon:      OneProcess                                      DefaultLevel Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
-    local_sampled:       OneProcess                                      NewestLevel  Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
-    local_upstream:      OneProcess                                      DefaultLevel Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
+    local_poseidon:      OneProcess                                      DefaultLevel Standard Cpu Greedy   Plain  Experts Poseidon Ungrouped Conversation;
+    local_sampled:       OneProcess                                      NewestLevel  Standard Cpu Sampled  Plain  Experts Blake2s  Ungrouped Conversation;
+    local_upstream:      OneProcess                                      DefaultLevel Standard Cpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn;
+    local_fine:          OneProcess                                      NewestLevel  Fine     Cpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
-    local_gpu:           OneProcess                                      DefaultLevel Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
+    local_gpu:           OneProcess                                      DefaultLevel Standard Gpu Greedy   Hidden Experts Blake2s  Grouped   Conversation;
     #[ignore = "long: Poseidon hashes slowly"]
-    registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn      Detached;
-    registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
-    registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket DefaultLevel Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation Detached;
-    pushed_upstream:     OneCoordinator    Pushed            Quic Folder DefaultLevel Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation Attached;
-    pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket DefaultLevel Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn      Attached;
-    replicated:          ThreeCoordinators ClusterRegistered Quic Folder NewestLevel  Cpu Greedy   Plain  Dense   Blake2s  Grouped   Conversation Attached;
-    pushed_experts:      OneCoordinator    Pushed            Tcp  Folder DefaultLevel Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn      Attached;
-    replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket NewestLevel  Cpu Sampled  Hidden Experts Blake2s  Grouped   OneTurn      Detached;
+    registered_on_chain: OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Standard Cpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn      Detached;
+    registered_gpu:      OneCoordinator    ClusterRegistered Quic Folder DefaultLevel Standard Gpu Sampled  Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
+    registered_upstream: OneCoordinator    ClusterRegistered Tcp  Bucket DefaultLevel Fine     Cpu Upstream Plain  Experts Blake2s  Grouped   Conversation Detached;
+    pushed_upstream:     OneCoordinator    Pushed            Quic Folder DefaultLevel Standard Cpu Upstream Plain  Dense   Blake2s  Ungrouped Conversation Attached;
+    pushed_fine:         OneCoordinator    Pushed            Quic Folder DefaultLevel Fine     Cpu Greedy   Plain  Dense   Blake2s  Grouped   OneTurn      Attached;
+    pushed_hidden:       OneCoordinator    Pushed            Tcp  Bucket DefaultLevel Standard Cpu Greedy   Hidden Dense   Blake2s  Grouped   OneTurn      Attached;
+    replicated:          ThreeCoordinators ClusterRegistered Quic Folder NewestLevel  Standard Cpu Greedy   Plain  Dense   Blake2s  Grouped   Conversation Attached;
+    pushed_experts:      OneCoordinator    Pushed            Tcp  Folder DefaultLevel Standard Cpu Sampled  Hidden Experts Blake2s  Ungrouped OneTurn      Attached;
+    replicated_hidden:   ThreeCoordinators Pushed            Quic Bucket NewestLevel  Standard Cpu Sampled  Hidden Experts Blake2s  Grouped   OneTurn      Detached;
     #[ignore = "long: the stand-in GPU interprets several proofs"]
-    replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket NewestLevel  Gpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn      Detached;
+    replicated_gpu:      ThreeCoordinators Pushed            Tcp  Bucket NewestLevel  Fine     Gpu Upstream Plain  Dense   Blake2s  Grouped   OneTurn      Detached;
     #[ignore = "long: Poseidon hashes slowly"]
-    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket DefaultLevel Cpu Sampled  Plain  Dense   Poseidon Ungrouped OneTurn      Attached;
+    replicated_poseidon: ThreeCoordinators Pushed            Tcp  Bucket DefaultLevel Standard Cpu Sampled  Plain  Dense   Poseidon Ungrouped OneTurn      Attached;
     #[ignore = "long: Poseidon hashes slowly"]
-    poseidon_groups:     OneCoordinator    Pushed            Quic Folder NewestLevel  Cpu Greedy   Plain  Dense   Poseidon Grouped   OneTurn      Attached;
+    poseidon_groups:     OneCoordinator    Pushed            Quic Folder NewestLevel  Standard Cpu Greedy   Plain  Dense   Poseidon Grouped   OneTurn      Attached;
     #[ignore = "long: the stand-in GPU interprets every Poseidon hash"]
-    local_gpu_poseidon:  OneProcess                                      DefaultLevel Gpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn;
+    local_gpu_poseidon:  OneProcess                                      DefaultLevel Standard Gpu Greedy   Plain  Dense   Poseidon Ungrouped OneTurn;
 }
 
 #[test]

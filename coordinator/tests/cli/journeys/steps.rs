@@ -104,6 +104,7 @@ pub fn refusal(pair: &[Choice; 2]) -> String {
 fn registration_flags(choices: &[Choice]) -> String {
     let flags = choices.iter().map(|choice| match choice {
         Hidden => " --hidden",
+        Fine => " --attention fine",
         // This suite prefers int8 weights, which nodes neither register nor generate with.
         Poseidon => " --suite poseidon252 --weights int16",
         Grouped if choices.contains(&Hidden) || choices.contains(&Poseidon) => " --trees groups",
@@ -266,6 +267,8 @@ impl<'a> Journey<'a> {
         let file = "home/models/tiny/registered.obr";
         let mut registered = Registered::read(&self.owner.home.read(file)).unwrap();
         assert_eq!(registered.is_grouped(), self.has(Grouped));
+        let decoder = registered.descriptor.int16().unwrap();
+        assert_eq!(decoder.has_fine_attention(), self.has(Fine));
         // Grinding would be most of a slow journey, so more queries replace it where the
         // registration can be edited.
         if self.hashes_slowly() && self.has(Plain) && !self.has(ClusterRegistered) {

@@ -8,7 +8,6 @@ use crate::reply::{Abilities, Dialect, EncodedPrompt, Kind, Request, RequestErro
 use crate::schema::{Constraint, Vocabulary};
 use crate::warnings::{WarningCode, Warnings};
 use obelysk_protocol::circuit::lists::{TokenMask, check_model, supports_decoding};
-use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Verdict, Warning};
 use obelysk_text::chat::Template;
@@ -391,10 +390,14 @@ impl<'a> Replay<'a> {
     fn was_cut_early(&self, answer: &Answer<'_>) -> bool {
         let registered = &self.model.registered;
         let descriptor = &registered.descriptor;
-        let context = registered.max_tokens().min(descriptor.positions() as usize);
         let tokens = answer.summary.prompt_tokens + answer.ids.len();
         // A continued proof can pass the limits of other proofs, which then excuse no later end.
         let is_continued = answer.verdict.checkpoint().is_some();
+        let positions = descriptor.positions() as usize;
+        let context = match is_continued {
+            true => registered.max_text_tokens().min(positions),
+            false => registered.max_tokens().min(positions),
+        };
         let ends_at =
             |count: usize, limit: usize| count == limit || (count > limit && !is_continued);
         let has_no_more_masks = |constraint: &Constraint| {
@@ -409,7 +412,7 @@ impl<'a> Replay<'a> {
             && Some(answer.ids.len()) != self.request.max_tokens
             && !ends_at(answer.ids.len(), descriptor.max_tokens())
             && !ends_at(tokens, context)
-            && tokens < MAX_LONG_TOKENS.min(descriptor.positions() as usize)
+            && tokens < descriptor.max_continued_tokens().min(positions)
             && !constraint.is_some_and(has_no_more_masks)
     }
 

@@ -42,6 +42,9 @@ pub struct LayerFeatures {
     pub latents: Option<Latents>,
     /// Routing by sigmoids in place of the experts' logits.
     pub sigmoid_routing: Option<SigmoidRouting>,
+    /// Whether attention's weights sum to 2^20 in place of 2^15. A long text has many keys whose
+    /// weights would otherwise round to zero.
+    pub fine_attention: bool,
 }
 
 /// RMSNorms of the queries and keys. Their gains are weights.
@@ -249,7 +252,7 @@ impl LayerFeatures {
     pub const MAX_MIX_FRACTION: u8 = 4;
 
     /// Returns the number of bits that are rounded off a weighted sum of values to get the mix.
-    /// Attention weights have 15 fractional bits.
+    /// That sum has 15 fractional bits.
     #[must_use]
     pub const fn mix_shift(&self) -> u8 {
         15u8.saturating_sub(self.mix_fraction)
@@ -284,10 +287,30 @@ impl Int16Model {
                 any(|f| f.mix_fraction != 0 || f.stream_shift != 0),
                 "extended precision",
             ),
+            (any(|f| f.fine_attention), "fine attention"),
             (self.has_layer_features(), "layer features"),
         ]
         .into_iter()
         .find_map(|(is_present, name)| is_present.then_some(name))
+    }
+
+    /// Returns whether the model has attention, which is [fine](LayerFeatures::fine_attention) in
+    /// every layer.
+    #[must_use]
+    pub fn has_fine_attention(&self) -> bool {
+        let with_attention = || self.layers.iter().filter(|layer| layer.has_attention());
+        with_attention().next().is_some()
+            && with_attention().all(|layer| layer.features().fine_attention)
+    }
+
+    /// Switches [fine attention](LayerFeatures::fine_attention) on or off in every layer with
+    /// attention. That changes the model's function and id, but none of its weights.
+    pub fn set_fine_attention(&mut self, is_fine: bool) {
+        for layer in self.layers.iter_mut().filter(|layer| layer.has_attention()) {
+            let mut features = layer.features();
+            features.fine_attention = is_fine;
+            layer.set_features(&features);
+        }
     }
 
     /// Returns the soft cap on the logits, if it is part of the proved function.

@@ -25,6 +25,7 @@ const MIX_FRACTION_TAG: u32 = 17;
 const VALUE_NORM_TAG: u32 = 18;
 const LATENTS_TAG: u32 = 19;
 const SIGMOID_ROUTING_TAG: u32 = 20;
+const FINE_ATTENTION_TAG: u32 = 21;
 
 /// Maximum number of words of one layer, most of which are frequencies and biases.
 pub(super) const MAX_WORDS: usize = 1 << 15;
@@ -149,6 +150,7 @@ impl LayerFeatures {
             words.push(routing.bias.len() as u32);
             words.extend(routing.bias.iter().map(|bias| bias.cast_unsigned()));
         }
+        words.extend(self.fine_attention.then_some(FINE_ATTENTION_TAG));
         words.into_iter().map(u32::cast_signed).collect()
     }
 
@@ -216,6 +218,7 @@ impl LayerFeatures {
                     let routing = SigmoidRouting::new(words.word()?, words.word()?, words.list()?);
                     features.sigmoid_routing = Some(routing);
                 }
+                FINE_ATTENTION_TAG => features.fine_attention = true,
                 _ => return None,
             }
         }

@@ -22,8 +22,8 @@ use super::mix::{self, MixFormat};
 use super::projection::Projection;
 use super::residual::BranchInput;
 use super::rope::apply_rope;
-use super::softmax::Softmax;
-use super::{Context, claim_input, latents, qk_norm, soft_cap, state};
+use super::softmax::{Softmax, SoftmaxForm};
+use super::{Context, claim_input, fine_mix, latents, qk_norm, soft_cap, state};
 use std::sync::Arc;
 
 /// Returns the largest magnitude of a score, which registration proves for every head. The
@@ -90,6 +90,8 @@ struct AttentionShape {
     qk_part_log: usize,
     /// Number of parts in a query or key head.
     qk_parts: usize,
+    /// Whether the weights are those of fine attention.
+    is_fine: bool,
 }
 
 /// A token block or an inherited page, as the queries see it.
@@ -102,8 +104,15 @@ struct KeyBlock<'a> {
     visible: &'a [(u32, u32)],
     /// Claims on the keys, by block of heads. A page that no query sees has none.
     keys: Vec<Factor>,
-    /// Claims on the values, by block of channels.
-    values: Vec<Factor>,
+    values: ValueClaims,
+}
+
+/// Claims on the values of a [`KeyBlock`], by block of channels.
+#[derive(Default)]
+struct ValueClaims {
+    whole: Vec<Factor>,
+    /// The values without their low bits. Only fine attention has them.
+    coarse: Vec<Factor>,
 }
 
 /// The attention weights of one pair of token blocks, for one block of heads.
@@ -136,6 +145,7 @@ pub(super) fn build(
         value_parts: order.parts(),
         qk_part_log: model.qk_part_log(),
         qk_parts: model.qk_parts(),
+        is_fine: layer.features.fine_attention,
     };
     let latents = latents::build(builder, context, declared, u);
     let u = latents.as_deref().unwrap_or(u);
@@ -179,12 +189,16 @@ pub(super) fn build(
     };
     let k = claim_heads("k", &k, key_tokens(row_log));
     let q = claim_heads("q", &q, rho(0, row_log));
-    let own_block = |(index, (key_claims, values)): (usize, (Vec<Factor>, &Vec<u32>))| KeyBlock {
-        log: row_log,
-        index,
-        visible: &keys.ranges,
-        keys: key_claims,
-        values: value_claims(builder, &format!("v.{index}"), values, &shape, row_log),
+    let own_block = |(index, (key_claims, values)): (usize, (Vec<Factor>, &Vec<u32>))| {
+        let coarse_name = |i: usize| format!("v.{}.coarse", index * values.len() + i);
+        let name = format!("v.{index}");
+        KeyBlock {
+            log: row_log,
+            index,
+            visible: &keys.ranges,
+            keys: key_claims,
+            values: add_values(builder, &name, &coarse_name, values, &shape, row_log),
+        }
     };
     let mut blocks: Vec<_> = k.into_iter().zip(&v).enumerate().map(own_block).collect();
     let inherited = context.text.inherited_keys(layer.window);
@@ -194,16 +208,17 @@ pub(super) fn build(
             index,
             visible: &inherited,
             keys: Vec::new(),
-            values: Vec::new(),
+            values: ValueClaims::default(),
         };
         // No product would read the claims on a page that has left the window.
         if visible_in_block(&inherited, PAGE_LOG, index).is_some() {
             let name = format!("page.{index}");
             let tokens = key_tokens(PAGE_LOG);
             block.keys = head_claims(builder, &format!("{name}.k"), &page.keys, &shape, &tokens);
-            block.values = value_claims(
+            block.values = add_values(
                 builder,
                 &format!("{name}.v"),
+                &|i| format!("{name}.v.{i}.coarse"),
                 &page.values,
                 &shape,
                 PAGE_LOG,
@@ -247,6 +262,29 @@ fn head_claims(
         builder.claim(&format!("{name}.{i}"), all.at(&point))
     };
     (0..heads).map(claim).collect()
+}
+
+/// Adds the claims on a block of `2^log` values. Fine attention then adds their coarse columns, which
+/// `coarse_name` names, and the claims on those.
+fn add_values(
+    builder: &mut Builder,
+    name: &str,
+    coarse_name: &dyn Fn(usize) -> String,
+    columns: &[u32],
+    shape: &AttentionShape,
+    log: usize,
+) -> ValueClaims {
+    let mut claims = ValueClaims {
+        whole: value_claims(builder, name, columns, shape, log),
+        coarse: Vec::new(),
+    };
+    if shape.is_fine {
+        let add_column =
+            |(i, &values): (usize, &u32)| fine_mix::coarse_values(builder, &coarse_name(i), values);
+        let coarse: Vec<u32> = columns.iter().enumerate().map(add_column).collect();
+        claims.coarse = value_claims(builder, &format!("{name}.coarse"), &coarse, shape, log);
+    }
+    claims
 }
 
 /// Adds a claim on each column of a block of `2^log` values.
@@ -342,7 +380,7 @@ fn add_softmax(
             let mut softmax = Softmax::new(
                 builder,
                 context.tables,
-                context.form,
+                SoftmaxForm::of_attention(features, context.form),
                 &name,
                 shift,
                 rows,
@@ -416,26 +454,25 @@ fn mix_values(
     for part in 0..shape.value_parts {
         for (i, weights) in weights.iter().enumerate() {
             let name = format!("mix.{}", (t * shape.value_parts + part) * scores.len() + i);
-            let product = |(s, weight): &(usize, Factor)| {
-                let head = Factor::Eq {
-                    offset: 0,
-                    coords: rho(shape.row_log, shape.heads_log),
+            let column = part * shape.head_blocks + i % shape.head_blocks;
+            let products = |claims: fn(&ValueClaims) -> &[Factor]| -> fine_mix::Products {
+                let product = |(s, weight): &(usize, Factor)| {
+                    let head = Factor::Eq {
+                        offset: 0,
+                        coords: rho(shape.row_log, shape.heads_log),
+                    };
+                    let values = claims(&blocks[*s].values)[column].clone();
+                    (vars(*s), vec![head, weight.clone(), values])
                 };
-                (
-                    vars(*s),
-                    vec![
-                        head,
-                        weight.clone(),
-                        blocks[*s].values[part * shape.head_blocks + i % shape.head_blocks].clone(),
-                    ],
-                )
+                weights.iter().map(product).collect()
             };
-            let total = builder.sum(
-                &format!("{name}.sum"),
-                weights.iter().map(product).collect(),
-                n,
-                mix::SUM_WINDOW,
-            );
+            let whole = products(|claims| &claims.whole);
+            let total = if shape.is_fine {
+                let coarse = products(|claims| &claims.coarse);
+                fine_mix::weighted_sum(builder, &name, [whole, coarse], n)
+            } else {
+                builder.sum(&format!("{name}.sum"), whole, n, mix::SUM_WINDOW)
+            };
             let [low, high] = format.round(builder, &name, total, n);
             limbs[0].push(low);
             limbs[1].push(high);

@@ -35,6 +35,9 @@ pub(super) fn check(
     if features.mix_fraction > LayerFeatures::MAX_MIX_FRACTION {
         return Err("attention's output keeps more than 4 fractional bits");
     }
+    if features.fine_attention && model.hidden_weights {
+        return Err("a model with hidden weights cannot have fine attention");
+    }
     if (features.frequencies.as_ref())
         .is_some_and(|own| !model.rotates() || own.len() != model.frequencies.len())
     {
@@ -115,6 +118,7 @@ fn check_slice(
                 || features.mix_fraction != 0
                 || features.value_norm.is_some()
                 || features.latents.is_some()
+                || features.fine_attention
         }
     };
     if has_unused_features {

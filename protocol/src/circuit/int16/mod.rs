@@ -13,6 +13,7 @@ mod embed;
 mod experts;
 mod features;
 mod feed_forward;
+mod fine_mix;
 mod head;
 mod hidden_text;
 mod latents;
@@ -52,6 +53,11 @@ pub use scale::{EXACT, INDEX, SIGMA, reciprocals};
 pub use sigmoid::SigmoidTable;
 pub use soft_cap::{CAPPED_LOGIT_BOUND, CappedScore, ScoreCapTable};
 pub use softmax::{EXP_LOG, MASS_LOG, OVER_LOG};
+#[doc(hidden)]
+pub use {
+    fine_mix::CARRY_LOW_BITS,
+    softmax::{FINE_BITS, Mass},
+};
 
 use super::attention::ExpTables;
 use super::builder::{BuildError, Builder, Window};

@@ -7,10 +7,9 @@ use super::super::descriptor::{Experts, LayerFeatures};
 use super::super::expr::Expr;
 use super::super::segment::{Factor, log2_ceil};
 use super::features::DeclaredMatrix;
-use super::lean::LayerForm;
 use super::ranking::{Choice, Ranking};
 use super::sigmoid::SigmoidRouter;
-use super::softmax::{MASS_LOG, Softmax};
+use super::softmax::{MASS_LOG, Softmax, SoftmaxForm};
 use super::{Context, projection};
 
 /// Number of bits of a logit's low limb. The high limb has 16.
@@ -92,7 +91,7 @@ impl Router {
         let mut softmax = Softmax::new(
             builder,
             context.tables,
-            LayerForm::Plain,
+            SoftmaxForm::Plain,
             &format!("{name}.lambda"),
             self.experts.logit_shift,
             self.token_log,

@@ -4,10 +4,12 @@
 //! shifted score, and Lambda is the least integer for which the weights `E(index)` sum to at most
 //! 2^15. For each (row, key) four values are committed: the index into the exponential table, a
 //! flag that the index is beyond the table, and the table's values `E(index)` and `E(index - 1)`.
-//! The [`lean`] form does without the flag.
+//! The [`lean`] form does without the flag. With [`Mass::Fine`], the weights sum to at most 2^20.
 
 use super::super::attention::ExpTables;
 use super::super::builder::Builder;
+use super::super::descriptor::LayerFeatures;
+use super::super::exp::{exp_tables, fine_exp_columns};
 use super::super::expr::{Expr, Source};
 use super::super::segment::{Coord, Eval, Relation};
 use super::super::shape::{join, rho};
@@ -17,6 +19,9 @@ use std::sync::Arc;
 
 /// log2 of the total to which a row of attention weights is normalised.
 pub const MASS_LOG: usize = 15;
+/// Number of further bits in the weights of fine attention.
+#[doc(hidden)]
+pub const FINE_BITS: usize = 5;
 /// log2 of the number of rows of the exponential table, `E(i) = round(2^15 e^(-i / 1024))`. E
 /// reaches zero well before the last row.
 pub const EXP_LOG: usize = 14;
@@ -27,12 +32,81 @@ pub const OVER_LOG: usize = 15;
 pub(super) const MAX_SCORE_SHIFT: u8 = 12;
 /// Tag that separates the exponential table's lookups from those of other tables.
 const TAG_EXP: u32 = 322;
+/// Tag of the exponential table of fine attention.
+const TAG_FINE_EXP: u32 = 455;
 /// Base tag of the overflow tables; the score shift g is added to it.
 const TAG_OVERFLOW: u32 = 400;
 
+/// The total to which a softmax normalises the weights of a row.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mass {
+    /// 2^15, which routers have too.
+    Standard,
+    /// 2^20.
+    Fine,
+}
+
+impl Mass {
+    /// Returns the mass of a layer's attention.
+    #[must_use]
+    pub const fn of_attention(features: &LayerFeatures) -> Self {
+        if features.fine_attention {
+            Self::Fine
+        } else {
+            Self::Standard
+        }
+    }
+
+    /// Returns log2 of the total.
+    #[must_use]
+    pub const fn log(self) -> usize {
+        match self {
+            Self::Standard => MASS_LOG,
+            Self::Fine => MASS_LOG + FINE_BITS,
+        }
+    }
+
+    /// Returns the tables `E(i)` and `E(i - 1)`, where `E(0)` is the total.
+    #[must_use]
+    pub fn exponentials(self) -> [Arc<Vec<i32>>; 2] {
+        match self {
+            Self::Standard => exp_tables().language,
+            Self::Fine => fine_exp_columns(),
+        }
+    }
+}
+
+/// The tables and columns with which a softmax is proved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SoftmaxForm {
+    Plain,
+    Lean,
+    /// The plain columns, with [`Mass::Fine`]. It has no lean form, because marks would hide the
+    /// steps of the table, which [`Softmax::finish`] relies on.
+    Fine,
+}
+
+impl SoftmaxForm {
+    pub const fn of_attention(features: &LayerFeatures, form: LayerForm) -> Self {
+        match (Mass::of_attention(features), form) {
+            (Mass::Fine, _) => Self::Fine,
+            (Mass::Standard, LayerForm::Plain) => Self::Plain,
+            (Mass::Standard, LayerForm::Lean) => Self::Lean,
+        }
+    }
+
+    const fn mass(self) -> Mass {
+        match self {
+            Self::Plain | Self::Lean => Mass::Standard,
+            Self::Fine => Mass::Fine,
+        }
+    }
+}
+
 /// The softmax of a column of rows, over keys that are added in blocks.
 pub(super) struct Softmax {
-    form: LayerForm,
+    form: SoftmaxForm,
     exp_table: usize,
     overflow_table: usize,
     shift: u8,
@@ -51,15 +125,16 @@ impl Softmax {
     pub fn new(
         builder: &mut Builder,
         tables: &ExpTables,
-        form: LayerForm,
+        form: SoftmaxForm,
         name: &str,
         shift: u8,
         row_log: usize,
         key_log: usize,
     ) -> Self {
         let (exp_table, overflow_table) = match form {
-            LayerForm::Plain => (exp_table(builder, tables), overflow_table(builder, shift)),
-            LayerForm::Lean => (
+            SoftmaxForm::Plain => (exp_table(builder, tables), overflow_table(builder, shift)),
+            SoftmaxForm::Fine => (fine_exp_table(builder), overflow_table(builder, shift)),
+            SoftmaxForm::Lean => (
                 lean::exp_table(builder, tables),
                 lean::overflow_table(builder, shift),
             ),
@@ -111,7 +186,7 @@ impl Softmax {
         let n = self.row_log + key_log;
         let mut column = |suffix| builder.column(&format!("{name}.{suffix}"), n);
         let index = column("index");
-        let beyond = (self.form == LayerForm::Plain).then(|| column("beyond"));
+        let beyond = (self.form != SoftmaxForm::Lean).then(|| column("beyond"));
         let p = column("p");
         let before = column("before");
         let row = [index].into_iter().chain(beyond).chain([p, before]);
@@ -144,10 +219,16 @@ impl Softmax {
         p
     }
 
-    /// Proves that Lambda is minimal: the sum at Lambda is at most 2^15 (the relation "below"), and
-    /// the sum at Lambda - 1 is larger ("above").
+    /// Proves that Lambda is minimal: the sum at Lambda is at most the mass (the relation "below"),
+    /// and the sum at Lambda - 1 is larger ("above").
+    ///
+    /// # Soundness
+    /// Either sum of fine weights could exceed p alone, but not when both relations hold. Their
+    /// difference is the sum D of the steps `E(i - 1) - E(i)`, each at most 1,025. For fewer than
+    /// 2^19 keys that cannot wrap, so `D = below + above + 1 < 2^17`. And `E(i)` is at most 1,024
+    /// times one more than its step, so the weights sum to less than `2^10 (2^17 + 2^19) < 2^30`.
     pub fn finish(mut self, builder: &mut Builder, name: &str) {
-        if self.form == LayerForm::Lean {
+        if self.form == SoftmaxForm::Lean {
             // Take the marks of far keys out of the sum. A false count changes it by more than the
             // slack can make up.
             let window = (0, (1 << FAR_COUNT_BITS) - 1);
@@ -155,7 +236,7 @@ impl Softmax {
             let (_, count) = row_sum(count, self.row_log, 0);
             self.previous_weights.push((-(1 << FAR_MARK_LOG), count));
         }
-        let mass = 1i64 << MASS_LOG;
+        let mass = 1i64 << self.form.mass().log();
         for (side, sign, constant, sums) in [
             ("below", 1, -mass, self.weights),
             ("above", -1, -mass - 1, self.previous_weights),
@@ -172,7 +253,10 @@ impl Softmax {
                 constant: Some((constant, 1, Vec::new())),
                 values: Vec::new(),
             };
-            builder.relate(relation, 0);
+            match self.form {
+                SoftmaxForm::Plain | SoftmaxForm::Lean => builder.relate(relation, 0),
+                SoftmaxForm::Fine => builder.relate_by_argument(relation),
+            }
         }
     }
 }
@@ -191,10 +275,23 @@ pub(super) fn row_sum(column: u32, row_log: usize, key_log: usize) -> (i64, Eval
 /// Returns the table of `E(i)` and `E(i - 1)` for i in `[0, 2^14)`. Both are zero in the rows whose
 /// "beyond" flag is set.
 pub(super) fn exp_table(builder: &mut Builder, tables: &ExpTables) -> usize {
-    let [at, before] = tables.language.clone();
+    flagged_table(builder, "language.exp", TAG_EXP, tables.language.clone())
+}
+
+/// Like [`exp_table`], for [`Mass::Fine`].
+fn fine_exp_table(builder: &mut Builder) -> usize {
+    flagged_table(builder, "fine.exp", TAG_FINE_EXP, fine_exp_columns())
+}
+
+fn flagged_table(
+    builder: &mut Builder,
+    name: &str,
+    tag: u32,
+    [at, before]: [Arc<Vec<i32>>; 2],
+) -> usize {
     builder.table(
-        "language.exp",
-        TAG_EXP,
+        name,
+        tag,
         EXP_LOG + 1,
         RowIndex::Split { low: EXP_LOG as u8 },
         || {

@@ -254,6 +254,18 @@ impl Registered {
         Registration::from(self).max_tokens()
     }
 
+    /// Like [`Self::max_tokens`], for a text that may need a continued proof.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn max_text_tokens(&self) -> usize {
+        let is_fine = (self.descriptor.int16()).is_some_and(|model| model.has_fine_attention());
+        if is_fine && self.is_grouped() && self.tables.is_none() {
+            self.descriptor.max_continued_tokens()
+        } else {
+            self.max_tokens()
+        }
+    }
+
     /// Returns the opening parameters, which are the same for every segment.
     #[must_use]
     pub fn opening(&self) -> OpeningParams {

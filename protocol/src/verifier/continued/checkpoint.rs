@@ -1,6 +1,7 @@
 //! Defines what a verifier remembers of a continued proof, and its file.
 
-use crate::circuit::passes::{MAX_LONG_TOKENS, MAX_SEGMENTS};
+use crate::circuit::continued::MAX_CONTINUED_TOKENS;
+use crate::circuit::passes::MAX_SEGMENTS;
 use crate::transcript::{Blake2s, Digest, Transcript};
 use crate::verifier::bytes::{BytesError, Reader, put_count};
 use crate::verifier::error::VerifyError;
@@ -127,7 +128,7 @@ impl Checkpoint {
 
     fn read_fields(reader: &mut Reader<'_>) -> Result<Self, BytesError> {
         let model_id = reader.digest()?;
-        let count = reader.count(MAX_LONG_TOKENS)?;
+        let count = reader.count(MAX_CONTINUED_TOKENS)?;
         let ids = reader.many(count, Reader::u32)?;
         let count = reader.count(MAX_SEGMENTS)?;
         let state_roots = reader.many(count, Reader::digest)?;

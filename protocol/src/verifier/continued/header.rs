@@ -1,8 +1,7 @@
 //! Reads and writes the header of a link: that of format 4 for its own rows, and then the rest.
 
 use super::{CONTINUED_PROOF_VERSION, Checkpoint, Link};
-use crate::circuit::continued::Prefix;
-use crate::circuit::passes::MAX_LONG_TOKENS;
+use crate::circuit::continued::{MAX_CONTINUED_TOKENS, Prefix};
 use crate::transcript::Digest;
 use crate::verifier::bytes::{BytesError, Reader, put_count};
 use crate::verifier::error::VerifyError;
@@ -79,7 +78,7 @@ impl LinkHeader {
 
     fn read_fields(reader: &mut Reader<'_>) -> Result<Self, BytesError> {
         let header = Header::read_fields(reader, CONTINUED_PROOF_VERSION)?;
-        let inherited = reader.count(MAX_LONG_TOKENS)?;
+        let inherited = reader.count(MAX_CONTINUED_TOKENS)?;
         let ids = reader.many(inherited, Reader::u32)?;
         Ok(Self {
             prefix: Prefix::new(ids, reader.u32()?),

@@ -3,7 +3,6 @@
 use super::Checkpoint;
 use crate::circuit::continued::{Prefix, Text, layers_with_state};
 use crate::circuit::descriptor::{Descriptor, Int16Model, MAX_TOKENS};
-use crate::circuit::passes::MAX_LONG_TOKENS;
 use crate::transcript::{Digest, Machine, Transcript};
 use crate::verifier::error::VerifyError;
 use crate::verifier::registration::Registration;
@@ -57,7 +56,7 @@ pub(in crate::verifier) fn check_prefix(
         return Err(VerifyError::Input(reason));
     }
     let length = text.end() + 1;
-    let limit = (descriptor.positions() as usize).min(MAX_LONG_TOKENS + 1);
+    let limit = (descriptor.positions() as usize).min(descriptor.max_continued_tokens() + 1);
     if length > limit {
         let reason = format!("a sequence of {length} tokens; this model takes up to {limit}");
         return Err(VerifyError::Input(reason));

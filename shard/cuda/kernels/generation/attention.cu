@@ -17,10 +17,10 @@ struct Heads {
 };
 
 // Rounds and rotates the query, key and value projections, stores the keys and values in the
-// caches, and clears `mix`. A thread handles one of the `n` padded channels. `sources` gives each
+// caches, and clears `mix` and any `low_mix`. A thread handles one of the `n` padded channels. `sources` gives each
 // channel's index in a row of `acc`. `rotations` has the cosine and sine of each row and pair of
 // channels, with 14 fractional bits, and is null without RoPE.
-extern "C" __global__ void store_heads(const u32* acc, const u32* bias, const u32* sources, const short* rotations, const Row* rows, const u64* pages, u32 kv_heads, u32 group, u32 padded_dim, u32 layer, u32 dim, u32 n, short* queries, u32* mix) {
+extern "C" __global__ void store_heads(const u32* acc, const u32* bias, const u32* sources, const short* rotations, const Row* rows, const u64* pages, u32 kv_heads, u32 group, u32 padded_dim, u32 layer, u32 dim, u32 n, short* queries, u32* mix, u32* low_mix) {
     Heads heads{kv_heads, group, padded_dim, layer};
     u32 i = thread_index(), query_heads = kv_heads * group, all_heads = query_heads + 2 * kv_heads;
     if (i >= n) return;
@@ -42,6 +42,7 @@ extern "C" __global__ void store_heads(const u32* acc, const u32* bias, const u3
         u64 at = ((u64)row * query_heads + head) * padded_dim + c;
         queries[at] = (short)v;
         mix[at] = 0;
+        if (low_mix) low_mix[at] = 0;
         return;
     }
     u32 position = rows[row].position, slot = position % PAGE_POSITIONS, kv_head = (head - query_heads) % kv_heads;
@@ -186,13 +187,13 @@ struct Logits {
 };
 
 // Returns the smallest lambda, not below any logit of the block, at which the exponentials at
-// lambda - logit sum to at most WHOLE_MASS.
+// lambda - logit sum to at most the first of them.
 __device__ __forceinline__ i64 softmax_normaliser(const u32* exponentials, Logits logits) {
     u64* shared = shared_array<u64>();
     u64 least = logits.has_sink ? descending((u32)logits.sink) : ~0u;
     logits.for_each([&](u32, i32 logit, u32) { least = smaller((u32)least, descending((u32)logit)); });
     i64 largest = (i32)descending((u32)block_reduce(least, Least(), shared));
-    NormaliserSearch search(EXPONENTIALS);
+    NormaliserSearch search(EXPONENTIALS, exponentials[0]);
 #pragma unroll 1
     while (!search.is_done()) {
         i64 lambda = largest + search.probe;
@@ -218,18 +219,24 @@ extern "C" __global__ void attention_weights(const Row* rows, u32 query_heads, u
 
 // Adds a page's weighted values to `mix`, for HEADS query heads at a time. A thread handles two
 // channels.
+//
+// The sums of fine attention, which has a `low_mix`, exceed 32 bits. Its weights are therefore taken
+// in two rounds: without their FINE_BITS low bits, and then only those. The second round's sums are
+// split at the same bit, so that the whole sum is `2^FINE_BITS mix + low_mix`.
 template <u32 HEADS>
-__device__ __forceinline__ void page_mix(const PageTask& task, Heads heads, const u32* weights, u32* mix) {
+__device__ __forceinline__ void page_mix(const PageTask& task, Heads heads, const u32* weights, u32* mix, u32* low_mix) {
     Factors<HEADS>* factors = shared_array<Factors<HEADS>>();
     const u32* values = (const u32*)heads.values(task.page, task.kv_head);
     bool is_visible = threadIdx.x >= task.first_slot && threadIdx.x < task.end_slot;
-    u32 pairs = heads.padded_dim / 2;
+    u32 pairs = heads.padded_dim / 2, is_fine = low_mix != 0, low_bits = (1u << FINE_BITS) - 1;
 #pragma unroll 1
-    for (u32 head = 0; head < task.heads; head += HEADS) {
+    for (u32 round = 0; (round >> is_fine) * HEADS < task.heads; round++) {
+        u32 head = (round >> is_fine) * HEADS, is_low = round & is_fine;
+        u32 shift = is_fine && !is_low ? FINE_BITS : 0, mask = is_low ? low_bits : ~0u;
         Factors<HEADS> own = {};
         if (is_visible) {
 #pragma unroll
-            for (u32 h = 0; h < HEADS; h++) own.of[h] = weights[task.scores + (u64)smaller(head + h, task.heads - 1) * task.score_stride + threadIdx.x];
+            for (u32 h = 0; h < HEADS; h++) own.of[h] = weights[task.scores + (u64)smaller(head + h, task.heads - 1) * task.score_stride + threadIdx.x] >> shift & mask;
         }
         __syncthreads();
         factors[threadIdx.x] = own;
@@ -242,22 +249,25 @@ __device__ __forceinline__ void page_mix(const PageTask& task, Heads heads, cons
 #pragma unroll
             for (u32 h = 0; h < HEADS; h++) {
                 if (head + h >= task.heads) continue;
-                u32* out = mix + task.channels + (u64)(head + h) * heads.padded_dim + 2 * pair;
-                atomicAdd(out, even[h]);
-                atomicAdd(out + 1, odd[h]);
+                u64 at = task.channels + (u64)(head + h) * heads.padded_dim + 2 * pair;
+                atomicAdd(mix + at, (u32)((i32)even[h] >> is_low * FINE_BITS));
+                atomicAdd(mix + at + 1, (u32)((i32)odd[h] >> is_low * FINE_BITS));
+                if (!is_low) continue;
+                atomicAdd(low_mix + at, even[h] & low_bits);
+                atomicAdd(low_mix + at + 1, odd[h] & low_bits);
             }
         }
     }
 }
 
 // Adds the weighted values to `mix`. A block of PAGE_POSITIONS threads handles one `PageTask`.
-extern "C" __global__ void attention_mix(const Row* rows, const u64* pages, u32 kv_heads, u32 group, u32 padded_dim, u32 layer, u32 window, u32 pages_per_row, u32 block_heads, const u32* weights, u32* mix) {
+extern "C" __global__ void attention_mix(const Row* rows, const u64* pages, u32 kv_heads, u32 group, u32 padded_dim, u32 layer, u32 window, u32 pages_per_row, u32 block_heads, const u32* weights, u32* mix, u32* low_mix) {
     Heads heads{kv_heads, group, padded_dim, layer};
     PageTask task = page_task(rows, pages, heads, window, pages_per_row, block_heads);
     if (task.end_slot == 0) return;
-    if (block_heads <= FEW_HEADS) page_mix<FEW_HEADS>(task, heads, weights, mix);
-    else if (block_heads <= HEADS_AT_ONCE / 2) page_mix<HEADS_AT_ONCE / 2>(task, heads, weights, mix);
-    else page_mix<HEADS_AT_ONCE>(task, heads, weights, mix);
+    if (block_heads <= FEW_HEADS) page_mix<FEW_HEADS>(task, heads, weights, mix, low_mix);
+    else if (block_heads <= HEADS_AT_ONCE / 2) page_mix<HEADS_AT_ONCE / 2>(task, heads, weights, mix, low_mix);
+    else page_mix<HEADS_AT_ONCE>(task, heads, weights, mix, low_mix);
 }
 
 // Copies the first `slots` positions of a page of `n` vectors.

@@ -323,7 +323,13 @@ impl Pass<'_> {
         };
         self.push(blocks, over_pages);
         self.launch(SOFTMAX, rows * kv_heads * group, visible);
-        self.push(blocks, over_pages);
+        // Fine weights take a second round, which reads the values from the cache.
+        let rounds = 1 + usize::from(features.fine_attention);
+        let mix = Launch {
+            memory_bytes: over_pages.memory_bytes,
+            ..self.work(PAGE, blocks, rounds * heads.next_power_of_two() * head_dim)
+        };
+        self.push(blocks, mix);
         self.elementwise(rows * query_width);
         self.multiply(Matrix::new(query_width, self.width), 2 * rows);
     }

@@ -67,6 +67,7 @@ pub(super) fn layer_features<D: Device>(gpu: &CudaBackend<D>) -> Result<(), Chec
     let latent = toy::latent_features(&shape);
     first.latents = latent.latents;
     first.value_norm = latent.value_norm;
+    first.fine_attention = true;
     first.experts = Some(Experts::new(4, 2, true, 11));
     first.sigmoid_routing = Some(SigmoidRouting::new(2, 1, vec![0, 900, 70, 5]));
     let features = [first, clamped, scaled];

@@ -12,7 +12,7 @@ use obelysk_model::infer::int16::accelerator::{GenerationError, Offload};
 use obelysk_model::infer::int16::score::{GivenCompletion, MAX_TOP_LOGPROBS, ScoreError};
 use obelysk_model::infer::int16::stage::{Chunk, Prefix, Stage};
 use obelysk_model::toy::{self, Int16Toy};
-use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, QkNorm};
+use obelysk_protocol::circuit::descriptor::{Int16Layer, Int16Model, LayerFeatures, QkNorm};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::circuit::{Sampling, segment_count};
 use std::sync::Arc;
@@ -36,6 +36,7 @@ pub(super) enum Check {
     Experts,
     /// Latents, norms of values and of whole vectors, and sigmoid routing.
     Latents,
+    FineAttention,
     /// The sums of tensor parallelism. A GPU that fails only this check may still run a stage.
     Sums,
     /// Layers in several segments, whose shared norms pass from stage to stage.
@@ -44,11 +45,12 @@ pub(super) enum Check {
 
 impl Check {
     /// The checks whose outcome a GPU remembers.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Plain,
         Self::DenseFeatures,
         Self::Experts,
         Self::Latents,
+        Self::FineAttention,
         Self::Sums,
     ];
 
@@ -64,6 +66,7 @@ impl Check {
                     || f.sigmoid_routing.is_some()
                     || f.qk_norm.is_some_and(|norm| !norm.per_head)
             }),
+            Self::FineAttention => features.any(|f| f.fine_attention),
             Self::Sums | Self::SharedNorms => false,
         }
     }
@@ -71,7 +74,9 @@ impl Check {
     const fn prompt_rows(self) -> usize {
         match self {
             Self::Plain => PROMPT_ROWS,
-            Self::DenseFeatures | Self::Experts | Self::Latents => FEATURE_PROMPT_ROWS,
+            Self::DenseFeatures | Self::Experts | Self::Latents | Self::FineAttention => {
+                FEATURE_PROMPT_ROWS
+            }
             Self::Sums | Self::SharedNorms => GROUP_PROMPT_ROWS,
         }
     }
@@ -113,6 +118,11 @@ impl Check {
                     },
                     &[features],
                 )
+            }
+            Self::FineAttention => {
+                let mut features = LayerFeatures::default();
+                features.fine_attention = true;
+                toy::int16_with_features(&shape, &[features])
             }
             Self::DenseFeatures => {
                 let mut features = toy::all_features(&shape);

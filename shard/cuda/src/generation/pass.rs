@@ -476,8 +476,15 @@ impl Launcher<'_> {
                 &count,
                 &self.at(work.queries),
                 &self.at(work.mix),
+                &self.low_mix(layer),
             ],
         )
+    }
+
+    /// Returns the array for the low bits of the weighted sums, or null if the layer has none.
+    fn low_mix(&self, layer: &Layer<'_>) -> Address {
+        let is_fine = layer.spec.features.fine_attention;
+        (self.buffer).at_or_null(is_fine.then_some(self.workspace.low_mix))
     }
 
     /// Computes the attention output of all rows from their queries and caches.
@@ -519,6 +526,11 @@ impl Launcher<'_> {
             "attention_logits",
             &[&self.at(work.queries), &cap, &spec.score_shift, &scores],
         )?;
+        let exponentials = if spec.features.fine_attention {
+            self.tables.fine_exponentials
+        } else {
+            self.tables.exponentials
+        };
         self.launch(
             "attention_weights",
             Grid::for_reductions(work.row_count * self.size.query_heads, visible),
@@ -527,11 +539,14 @@ impl Launcher<'_> {
                 &self.size.query_heads,
                 &spec.window,
                 &layer.weights.at_or_null(layout.sinks),
-                &self.table_buffer.at(self.tables.exponentials),
+                &self.table_buffer.at(exponentials),
                 &scores,
             ],
         )?;
-        for_pages("attention_mix", &[&scores, &self.at(work.mix)])
+        for_pages(
+            "attention_mix",
+            &[&scores, &self.at(work.mix), &self.low_mix(layer)],
+        )
     }
 
     fn split_mix(&self, layer: &Layer<'_>) -> Result<(), DeviceError> {
@@ -542,6 +557,7 @@ impl Launcher<'_> {
             Grid::for_elements(count),
             &[
                 &self.at(self.workspace.mix),
+                &self.low_mix(layer),
                 &(self.size.query_heads * self.size.padded_dim),
                 &self.table_buffer.at(self.tables.mix_sources),
                 &self.size.query_width(),

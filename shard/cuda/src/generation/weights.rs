@@ -14,7 +14,7 @@ use obelysk_model::biases::Biases;
 use obelysk_model::infer::int16::decode::channel_orders;
 use obelysk_protocol::circuit::descriptor::{Bias, Int16Model, SoftCap};
 use obelysk_protocol::circuit::exp_tables;
-use obelysk_protocol::circuit::int16::{ScoreCapTable, reciprocals};
+use obelysk_protocol::circuit::int16::{Mass, ScoreCapTable, reciprocals};
 use obelysk_protocol::circuit::sampling::gumbel_tables;
 use std::ops::Range;
 
@@ -236,6 +236,7 @@ impl HeadChannels {
 pub(super) struct Tables {
     pub reciprocals: usize,
     pub exponentials: usize,
+    pub fine_exponentials: usize,
     pub gumbel: usize,
     /// For each channel of the query, key and value heads, its output of the stacked projection.
     pub head_sources: usize,
@@ -258,6 +259,7 @@ impl Tables {
         Self {
             reciprocals: upload.add(&reciprocals().1),
             exponentials: upload.add(&exp_tables().language[0]),
+            fine_exponentials: upload.add(&Mass::Fine.exponentials()[0]),
             gumbel: upload.add(&gumbel_tables().concat()),
             head_sources: upload.add(&head_sources),
             mix_sources: upload.add(&mix_sources),

@@ -88,6 +88,8 @@ pub(super) struct Workspace<'a> {
     pub queries: usize,
     /// The attention output, before rounding.
     pub mix: usize,
+    /// The part of it that lies below its unit. It is empty without fine attention.
+    pub low_mix: usize,
     pub routing: Routing,
     /// This array comes last, because its size is not part of the pass's shape.
     pub scores: usize,
@@ -110,6 +112,7 @@ impl<'a> Workspace<'a> {
         let digits = (rows * row_sizes.digits).max(shape.requests * stride(size.width));
         let accumulators = (rows * row_sizes.accumulators).max(shape.requests * size.tokens);
         let query_values = rows * size.query_heads * size.padded_dim;
+        let is_fine = inputs.layers.iter().any(|it| it.features.fine_attention);
         let mut offsets = Offsets {
             bytes: inputs.bytes,
         };
@@ -122,6 +125,7 @@ impl<'a> Workspace<'a> {
             head_squares: offsets.add::<u32>(rows * 2 * SQUARE_LIMBS),
             queries: offsets.add::<i16>(query_values),
             mix: offsets.add::<i32>(query_values),
+            low_mix: offsets.add::<i32>(if is_fine { query_values } else { 0 }),
             routing: Routing {
                 counts: inputs.expert_counts,
                 routes: offsets.add::<[u32; 2]>(rows * row_sizes.routes),

@@ -128,6 +128,7 @@ fn varied_features(shape: &Int16Toy) -> [LayerFeatures; 2] {
     let mut second = toy::all_features(shape);
     second.frequencies = None;
     second.mix_fraction = 4;
+    second.fine_attention = true;
     second.qk_norm = Some(QkNorm::new(false, [1 << 33, 1 << 14]));
     second.sinks.clone_from(&toy::slices(shape)[0].sinks);
     second.experts = Some(Experts::new(5, 3, false, 9));
@@ -167,7 +168,9 @@ fn lean_layers_match_the_cpu() {
     let shape = Int16Toy::default();
     let [_, mut sinks] = varied_features(&shape);
     sinks.sinks[0] = -30_000;
-    let mut model = model_with(shape, &[LayerFeatures::default(), sinks]);
+    let fine = sinks.clone();
+    sinks.fine_attention = false;
+    let mut model = model_with(shape, &[LayerFeatures::default(), sinks, fine]);
     let Descriptor::Language(descriptor) = &mut model.descriptor else {
         unreachable!("the toy is an int16 decoder");
     };

@@ -58,8 +58,8 @@ pub enum RunError {
     },
     /// The last step has this many tokens.
     #[error(
-        "the text grows to {0} tokens, but a proof has at most {MAX_LONG_TOKENS}: use fewer or \
-         shorter steps"
+        "the text grows to {0} tokens, but an estimate covers at most {MAX_LONG_TOKENS}: use fewer \
+         or shorter steps"
     )]
     TooLong(usize),
 }

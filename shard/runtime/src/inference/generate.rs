@@ -12,9 +12,9 @@ use obelysk_model::infer::int16::accelerator::Offload;
 use obelysk_model::{StoredModel, WeightSource};
 use obelysk_net::service::generate::{NextMask, Prompt as RemotePrompt, Request};
 use obelysk_protocol::circuit::Sequence;
+use obelysk_protocol::circuit::continued::{CONVERSION_ADVICE, MAX_CONTINUED_TOKENS};
 use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
-use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 
 /// The tokens that a proof covers.
 #[derive(Clone, Debug, Default)]
@@ -156,14 +156,20 @@ pub fn require_one_proof<'a>(
 
 /// Checks that a continued proof holds this prompt with its longest completion.
 #[doc(hidden)]
-pub fn require_one_chain(prompt: &Prompt) -> Result<(), RequestError> {
-    match prompt.rows() {
-        ..=MAX_LONG_TOKENS => Ok(()),
-        rows => Err(RequestError::NotContinuable(format!(
-            "the prompt and its completion need up to {rows} rows, and a continued proof holds \
-             {MAX_LONG_TOKENS}: shorten the prompt, or lower --max-tokens"
-        ))),
+pub fn require_one_chain(descriptor: &Descriptor, prompt: &Prompt) -> Result<(), RequestError> {
+    let rows = prompt.rows();
+    let max_rows = descriptor.max_continued_tokens();
+    if rows <= max_rows {
+        return Ok(());
     }
+    let conversion = match max_rows {
+        MAX_CONTINUED_TOKENS => String::new(),
+        _ => format!(". {CONVERSION_ADVICE}"),
+    };
+    Err(RequestError::NotContinuable(format!(
+        "the prompt and its completion need up to {rows} rows, and a continued proof holds \
+         {max_rows}: shorten the prompt, or lower --max-tokens{conversion}"
+    )))
 }
 
 /// Opens the weights of a model that generates on `devices`, with a cache of `cache_bytes`.

@@ -10,7 +10,9 @@ use crate::Error;
 use crate::host::Host;
 use obelysk_model::import::TextTokenizer;
 use obelysk_model::manifest::write_generation_files;
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::registered::Registered;
 use serde::{Deserialize, Serialize};
 use std::io::{Cursor, Read as _};
 use std::path::Path;
@@ -20,6 +22,10 @@ const IDS: &str = include_str!("../../../../configs/known/ids.json");
 /// The files that registering computes, as `ID/NAME`. A preset's registrations differ in few
 /// bytes, so each is stored as its XOR with the entry that has the preset's name.
 const ARCHIVE: &[u8] = include_bytes!("../../../../configs/known/registrations.zip");
+
+/// The end of the name of a preset's twin with fine attention. Its files are those of the preset.
+#[doc(hidden)]
+pub const FINE_SUFFIX: &str = "-fine";
 
 /// The id that one release gives a preset.
 #[derive(Debug, Deserialize, Serialize)]
@@ -94,10 +100,18 @@ impl KnownModel {
         Ok(model)
     }
 
+    /// Returns the model whose files are shipped: this one, or the one that it is converted from.
+    fn shipped(&self) -> &Self {
+        let preset = self.preset.strip_suffix(FINE_SUFFIX);
+        let is_origin =
+            |known: &&Self| Some(known.preset) == preset && known.release == self.release;
+        all().iter().find(is_origin).unwrap_or(self)
+    }
+
     /// Returns the shipped fidelity report, which has passed the fidelity gate.
     pub(super) fn fidelity_report(&self) -> Option<serde_json::Value> {
         let mut archive = zip::ZipArchive::new(Cursor::new(ARCHIVE)).ok()?;
-        let name = format!("{}/{FIDELITY_FILE}", self.model_id);
+        let name = format!("{}/{FIDELITY_FILE}", self.shipped().model_id);
         let file = archive.by_name(&name).ok()?;
         serde_json::from_reader(file).ok()
     }
@@ -106,15 +120,16 @@ impl KnownModel {
     fn unpack(&self, folder: &Path) -> Result<(), Error> {
         let mut archive =
             zip::ZipArchive::new(Cursor::new(ARCHIVE)).map_err(std::io::Error::other)?;
+        let shipped = self.shipped();
         let mut base = Vec::new();
         archive
-            .by_name(self.preset)
+            .by_name(shipped.preset)
             .map_err(std::io::Error::other)?
             .read_to_end(&mut base)?;
         for index in 0..archive.len() {
             let mut file = archive.by_index(index).map_err(std::io::Error::other)?;
             let entry = file.enclosed_name().unwrap_or_default();
-            let Ok(name) = entry.strip_prefix(self.model_id) else {
+            let Ok(name) = entry.strip_prefix(shipped.model_id) else {
                 continue;
             };
             let mut bytes = Vec::new();
@@ -124,6 +139,9 @@ impl KnownModel {
                     .iter_mut()
                     .zip(&base)
                     .for_each(|(byte, base)| *byte ^= base);
+                if shipped.model_id != self.model_id {
+                    bytes = with_fine_attention(&bytes)?;
+                }
             }
             let path = folder.join(name);
             if !std::fs::read(&path).is_ok_and(|found| found == bytes) {
@@ -140,7 +158,7 @@ impl KnownModel {
         home: &HomeFolder,
         model: &ModelFolder,
     ) -> Result<(), Error> {
-        if let Ok(source) = sources::parse_source(self.preset)
+        if let Ok(source) = sources::parse_source(self.shipped().preset)
             && copy_text_files(&sources::cache_folder(home, &source), model).is_ok()
         {
             return Ok(());
@@ -151,6 +169,15 @@ impl KnownModel {
             None => copy_text_files(&sources::local_folder(host, home, self.source)?, model),
         }
     }
+}
+
+/// Converts a shipped registration, whose roots and parameters stay as they are.
+fn with_fine_attention(registration: &[u8]) -> Result<Vec<u8>, Error> {
+    let mut model = Registered::read(registration).map_err(std::io::Error::other)?;
+    if let Descriptor::Language(decoder) = &mut model.descriptor {
+        decoder.set_fine_attention(true);
+    }
+    Ok(model.write())
 }
 
 /// Stores the text files of `source` as registering does, if the model id covers them. Fails unless

@@ -131,6 +131,14 @@ pub fn for_proof(
             }
         });
     }
+    let twin = format!("{model}{}", known::FINE_SUFFIX);
+    if known::with_id(&target.id).any(|known| known.preset == twin) {
+        host.note(&format!(
+            "the proof is of `{twin}`, which is `{model}` with fine attention: name that model to \
+             verify it"
+        ));
+        return Ok(None);
+    }
     if known::find(home, model, None).is_some() {
         host.note(&format!(
             "the proof has no known id of `{model}`, so it is compared with the published weights; \

@@ -1,10 +1,11 @@
 //! Opens models by name. Built-in names and `hf:` names are downloaded and registered on first use.
 
 use super::home::HomeFolder;
+use super::known::FINE_SUFFIX;
 use super::local_source::LocalSource;
 use super::model_folder::ModelFolder;
 use super::pocket::POCKET;
-use super::sources::{default_name, parse_source};
+use super::sources::{default_name, find_preset, parse_source};
 use crate::Error;
 use crate::host::Host;
 use crate::register::{RegisterOptions, Weights, open_encoder, register_with_encoder};
@@ -15,7 +16,8 @@ use std::path::Path;
 /// that order of precedence.
 ///
 /// The last two are registered here from their published weights, so the result is always a
-/// registration that this home folder made or that the caller named by its path.
+/// registration that this home folder made or that the caller named by its path. A preset's name with
+/// `-fine` at its end stands for its conversion to fine attention.
 pub fn open(host: &dyn Host, home: &HomeFolder, model: &str) -> Result<ModelFolder, Error> {
     open_with(host, home, model, RegisterOptions::default())
 }
@@ -31,7 +33,20 @@ pub fn open_with(
     let names = home.names();
     let is_registered = |name: &str| names.iter().any(|known| known == name);
     let Some(name) = default_name(model).filter(|_| !is_registered(model)) else {
-        return home.open(model);
+        let is_new = !is_registered(model) && !Path::new(model).exists();
+        let preset = model.strip_suffix(FINE_SUFFIX).filter(|_| is_new);
+        return match preset.filter(|preset| find_preset(preset).is_some()) {
+            Some(preset) => {
+                let original = open_with(host, home, preset, options)?;
+                host.note(&format!(
+                    "{model} is not registered yet: converting {preset} (first use only)"
+                ));
+                let folder = std::path::absolute(&original.path)?;
+                let options = options.converting(&original.registered);
+                fetch_and_register(host, home, &folder.to_string_lossy(), model, &options)
+            }
+            None => home.open(model),
+        };
     };
     if Path::new(model).exists() {
         // The folder may have come from a prover, and must not pass for the published model.

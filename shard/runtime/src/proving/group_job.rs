@@ -11,8 +11,9 @@
 use super::job_bytes::{Challenge, CommitBlob, JobBytesError, JobSpec, OpenJob, decode_error};
 use obelysk_net::engine::links::LinkStates;
 use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::circuit::continued::MAX_CONTINUED_TOKENS;
 use obelysk_protocol::circuit::continued::{Answer, Prefix, Text};
-use obelysk_protocol::circuit::passes::{MAX_LONG_TOKENS, MAX_SEGMENTS};
+use obelysk_protocol::circuit::passes::MAX_SEGMENTS;
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite};
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::bytes::{BytesError, Reader};
@@ -372,11 +373,11 @@ impl LinkFields {
     fn read(reader: &mut Reader<'_>) -> Result<Self, BytesError> {
         let mut fields = Self {
             answer_start: reader.u32()?,
-            inherited: reader.count(MAX_LONG_TOKENS)?,
+            inherited: reader.count(MAX_CONTINUED_TOKENS)?,
             ..Self::default()
         };
         if fields.inherited > 0 {
-            let count = reader.count(MAX_LONG_TOKENS)?;
+            let count = reader.count(MAX_CONTINUED_TOKENS)?;
             fields.parent_ids = reader.many(count, Reader::u32)?;
             let count = reader.count(MAX_SEGMENTS)?;
             fields.parent_roots = reader.many(count, Reader::digest)?;

@@ -225,7 +225,11 @@ pub fn check_registration(
     })
 }
 
-fn open_source(host: &dyn Host, home: &HomeFolder, source: &str) -> Result<LocalSource, Error> {
+pub(super) fn open_source(
+    host: &dyn Host,
+    home: &HomeFolder,
+    source: &str,
+) -> Result<LocalSource, Error> {
     // A folder supplied by the registrar must not shadow the published model of the same name.
     if Path::new(source).exists() && (source.starts_with("hf:") || default_name(source).is_some()) {
         return Err(RegistrationError::Uncheckable(format!(

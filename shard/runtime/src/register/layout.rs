@@ -2,7 +2,7 @@
 //! Registration on one machine and by a cluster, estimates and benchmarks all decide it here.
 
 use super::purpose::Purpose;
-use super::{Recipe, RegisterOptions, Security, Trees, has_hidden_weights};
+use super::{Attention, Recipe, RegisterOptions, Security, Trees, has_hidden_weights};
 use crate::earlier_formats::choice::TreeChoice;
 use crate::earlier_formats::trees::EarlierTrees;
 use crate::error::{Error, RegistrationError};
@@ -40,6 +40,8 @@ pub struct LayoutRequest {
     blowup_log: Option<u8>,
     /// Whether new groups leave the code rate of a large model unchanged.
     keeps_rate: bool,
+    /// Replaces the descriptor's attention.
+    attention: Option<Attention>,
 }
 
 /// The layout of one model's commitments.
@@ -99,6 +101,7 @@ impl LayoutRequest {
         let suite = options.suite.id();
         let existing = named.into_iter().chain(source);
         let TreeChoice { trees, precedent } = TreeChoice::new(options, recipe, existing)?;
+        options.check_attention(trees)?;
         let mut request = precedent.map_or(
             Self {
                 trees,
@@ -109,12 +112,18 @@ impl LayoutRequest {
                 row_log: None,
                 blowup_log: None,
                 keeps_rate: options.is_for(Purpose::Starknet),
+                attention: None,
             },
             Self::like,
         );
         request.suite = suite;
         request.security = options.security;
         request.row_log = options.row_log.or(request.row_log);
+        // A source with fine attention keeps it, whatever the name held before.
+        let attention = |model: &Registered| Attention::of(&model.descriptor);
+        let of_source = source.map(attention).filter(|&it| it == Attention::Fine);
+        let kept_attention = of_source.or(named.map(attention));
+        request.attention = options.attention.or(kept_attention);
         // A conversion must give the id that the float model would get.
         let has_group_rate =
             |model: &&Registered| model.descriptor.int16().is_some() && has_chosen_rate(model);
@@ -140,6 +149,7 @@ impl LayoutRequest {
             row_log,
             blowup_log: Some(model.descriptor.blowup_log()),
             keeps_rate: false,
+            attention: Some(Attention::of(&model.descriptor)),
         };
         match request.trees.earlier() {
             None => request,
@@ -166,6 +176,10 @@ impl LayoutRequest {
         if let Some(blowup_log) = self.blowup_log {
             *CodeFields::of(&mut descriptor).blowup_log = blowup_log;
         }
+        // The layout must not depend on the attention, so that a conversion gives the id that the
+        // float model would get.
+        let attention = self.attention.unwrap_or_else(|| Attention::of(&descriptor));
+        Attention::Standard.apply(&mut descriptor)?;
         let (commitments, chosen_row_log) = match self.trees.earlier() {
             None => self.choose_groups(&mut descriptor, layers)?,
             Some(trees) => (
@@ -174,6 +188,12 @@ impl LayoutRequest {
             ),
         };
         self.set_row_log(&mut descriptor, chosen_row_log)?;
+        let is_continuable =
+            matches!(commitments, Commitments::Groups(_)) && self.suite != Poseidon252::ID;
+        if attention == Attention::Fine && !is_continuable {
+            return Err(RegistrationError::UnsupportedAttention.into());
+        }
+        attention.apply(&mut descriptor)?;
         Ok(Layout {
             descriptor,
             commitments,

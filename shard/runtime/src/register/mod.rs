@@ -1,6 +1,7 @@
 //! Turns a model source into a registered model by quantising and committing it. Each
 //! step runs separately and reports its progress.
 
+mod attention;
 mod basis;
 pub mod check;
 pub mod contract;
@@ -10,6 +11,8 @@ mod format;
 pub(crate) mod groups;
 mod layout;
 pub mod limits;
+#[doc(hidden)]
+pub mod long_text;
 pub mod needs;
 pub mod on_cluster;
 mod options;
@@ -27,6 +30,7 @@ pub mod tasks;
 mod test_text;
 mod trees;
 
+pub use attention::Attention;
 pub use basis::{Basis, BasisGuess};
 pub use features::FeaturePolicy;
 pub use format::Format;

@@ -1,7 +1,7 @@
 //! Defines the options for registering a model.
 
 use super::purpose::Purpose;
-use super::{Basis, Format, Precision, Security, TestText, Trees};
+use super::{Attention, Basis, Format, Precision, Security, TestText, Trees};
 use crate::Error;
 use crate::NodeSuite;
 use crate::error::RegistrationError;
@@ -75,6 +75,7 @@ pub struct RegisterOptions {
     pub(crate) test_text: Option<TestText>,
     pub(crate) basis: Option<Basis>,
     pub(crate) precision: Option<Precision>,
+    pub(crate) attention: Option<Attention>,
     pub(crate) slice_weights: Option<u64>,
     pub(crate) format: Option<Format>,
     pub(crate) security: Security,
@@ -99,6 +100,7 @@ impl Default for RegisterOptions {
             test_text: None,
             basis: None,
             precision: None,
+            attention: None,
             slice_weights: None,
             format: None,
             security: Security::default(),
@@ -209,6 +211,15 @@ impl RegisterOptions {
         self
     }
 
+    /// Sets the precision of a 16-bit decoder's attention weights, which is part of the model id.
+    /// It changes no weight, so the source may be the folder of a registered model. Without this
+    /// option, a registered name or source keeps its attention, and others get the standard one.
+    #[must_use]
+    pub fn attention(mut self, attention: impl Into<Option<Attention>>) -> Self {
+        self.attention = attention.into();
+        self
+    }
+
     /// Sets the registration format of an int16 decoder. An integer model keeps its own format, and
     /// therefore its id.
     #[must_use]
@@ -260,6 +271,8 @@ impl RegisterOptions {
     /// Refuses options with which no float model can be registered, before any download.
     pub(crate) fn check_for_float_model(&self) -> Result<(), Error> {
         let trees = self.likely_trees()?;
+        // Only the model's shape decides whether it gets layer groups, so that is checked again later.
+        self.check_attention(self.chosen_trees(Some(Trees::Groups))?)?;
         let for_contract = self.suite == Suite::Poseidon252;
         let is_int8 = self.weights == Some(Weights::Int8);
         let is_extended = self.precision == Some(Precision::Extended);

@@ -66,7 +66,8 @@ pub use {
     obelysk_runtime::register::limits::{ContractCost, Limits},
     obelysk_runtime::register::on_cluster::{ClusterRegisterOptions, PublishedModel},
     obelysk_runtime::register::{
-        Basis, Format, Precision, RegisterOptions, Security, Suite, TestText, Trees, Weights,
+        Attention, Basis, Format, Precision, RegisterOptions, Security, Suite, TestText, Trees,
+        Weights,
     },
     obelysk_runtime::register::{output_folder::Download, purpose::Purpose},
     obelysk_shard::registration::Codewords,

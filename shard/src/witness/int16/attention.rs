@@ -4,10 +4,11 @@
 
 use super::super::ColumnBuilder;
 use super::features::{fill_latents, fill_projection_norm, fill_qk_norm};
-use super::row_blocks::TraceRows;
+use super::row_blocks::{Run, TraceRows, narrowed, runs};
 use super::{fill_branch_input, fill_projection, scores, state};
 use obelysk_model::infer::int16::{FeatureTrace, Int16LayerTrace};
 use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
+use obelysk_protocol::circuit::int16::{CARRY_LOW_BITS, FINE_BITS};
 use obelysk_protocol::circuit::passes::VisibleKeys;
 
 pub(super) fn fill(
@@ -65,5 +66,47 @@ pub(super) fn fill(
         &trace.rounded_mix(features),
         spec.o.low,
     );
-    builder.set_cells(rows, "mix", ".sum", &trace.mix_acc);
+    let Some(low_sums) = &feature_trace.low_sums else {
+        return builder.set_cells(rows, "mix", ".sum", &trace.mix_acc);
+    };
+    let value_norm = feature_trace.value_norm.as_ref();
+    let values = value_norm.map_or(&trace.qkv[2].y, |norm| &norm.u);
+    builder.set_mapped(key_rows, "v", ".coarse", values, |v| v >> FINE_BITS);
+    fill_fine_sums(builder, rows, &trace.mix_acc, low_sums);
+}
+
+/// Fills the two sums and the carry of fine attention. `sums` lacks five low bits, which are those
+/// of `low_sums`.
+fn fill_fine_sums(
+    builder: &mut ColumnBuilder<'_>,
+    rows: TraceRows,
+    sums: &[i32],
+    low_sums: &[i32],
+) {
+    let pairs = |run: Run| run.of(sums).iter().zip(run.of(low_sums));
+    let low_mask = (1 << FINE_BITS) - 1;
+    let whole = |(&sum, &low): (&i32, &i32)| {
+        narrowed(i64::from(sum) << FINE_BITS | i64::from(low & low_mask))
+    };
+    builder.set_cells_with(
+        rows,
+        "mix",
+        ".sum",
+        sums.len(),
+        &runs(|run| pairs(run).map(whole)),
+    );
+    let coarse = |(&sum, &low): (&i32, &i32)| sum - (low >> FINE_BITS);
+    builder.set_cells_with(
+        rows,
+        "mix",
+        ".coarse",
+        sums.len(),
+        &runs(|run| pairs(run).map(coarse)),
+    );
+    builder.set_mapped(rows, "mix", ".carry.0", low_sums, |low| {
+        low >> FINE_BITS & ((1 << CARRY_LOW_BITS) - 1)
+    });
+    builder.set_mapped(rows, "mix", ".carry.1", low_sums, |low| {
+        low >> (FINE_BITS + CARRY_LOW_BITS)
+    });
 }

@@ -6,7 +6,7 @@ use super::{ColumnBuilder, fill_branch_input, fill_projection};
 use obelysk_model::infer::int16::ExpertsTrace;
 use obelysk_protocol::circuit::descriptor::{Experts, LayerParams, SigmoidRouting};
 use obelysk_protocol::circuit::int16::{
-    EXCLUDED_OFFSET, LOGIT_LOW_LOG, SigmoidTable, WEIGHTED_FRACTION_LOG, coarse_activation,
+    EXCLUDED_OFFSET, LOGIT_LOW_LOG, Mass, SigmoidTable, WEIGHTED_FRACTION_LOG, coarse_activation,
     expert_key,
 };
 
@@ -257,7 +257,7 @@ impl RouterBlock<'_> {
 
     fn fill_softmax(&self, builder: &mut ColumnBuilder<'_>) {
         let experts = self.spec.padded_count();
-        let tables = SoftmaxTables::new(false);
+        let tables = SoftmaxTables::new(Mass::Standard, false);
         let cell = |t: usize, e: usize| -> SoftmaxCell {
             let is_excluded = !self.exists(e) || (self.spec.renormalise && self.is_unused(t, e));
             let score = self.score(t, e) - i64::from(is_excluded) * EXCLUDED_OFFSET;
@@ -281,6 +281,7 @@ impl RouterBlock<'_> {
         }
         fill_normaliser(
             builder,
+            tables,
             &self.name("lambda"),
             &self.name("mass"),
             lambda,

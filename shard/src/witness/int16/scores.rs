@@ -15,7 +15,7 @@ use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::continued::PAGE_LOG;
 use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
-use obelysk_protocol::circuit::int16::ScoreCapTable;
+use obelysk_protocol::circuit::int16::{Mass, ScoreCapTable};
 use obelysk_protocol::circuit::passes::VisibleKeys;
 use obelysk_protocol::field::M31;
 use std::ops::Range;
@@ -60,7 +60,10 @@ pub(super) fn fill(
         heads: 1 << model.order().low_log(),
         sinks: &spec.features.sinks,
         shift: spec.score_shift,
-        tables: SoftmaxTables::new(builder.has_column("mass.0.far")),
+        tables: SoftmaxTables::new(
+            Mass::of_attention(&spec.features),
+            builder.has_column("mass.0.far"),
+        ),
         cap,
     };
     let groups = model.heads as usize / inputs.heads;
@@ -307,7 +310,7 @@ impl ScoreInputs<'_> {
             self.tables.fill_sink(builder, &name, &distance, &mut sums);
         }
         let [name, slack_name] = ["lambda", "mass"].map(|name| format!("{name}.{number}"));
-        fill_normaliser(builder, &name, &slack_name, &lambda, &sums);
+        fill_normaliser(builder, self.tables, &name, &slack_name, &lambda, &sums);
     }
 }
 

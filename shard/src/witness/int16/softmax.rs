@@ -7,8 +7,7 @@
 use super::super::multiplicity::add_values;
 use super::ColumnBuilder;
 use obelysk_model::wide;
-use obelysk_protocol::circuit::exp_tables;
-use obelysk_protocol::circuit::int16::{EXP_LOG, FAR_MARK_LOG, MASS_LOG, OVER_LOG};
+use obelysk_protocol::circuit::int16::{EXP_LOG, FAR_MARK_LOG, Mass, OVER_LOG};
 use std::sync::LazyLock;
 
 /// The last row of the exponential table, whose entries are zero.
@@ -16,16 +15,31 @@ const LAST_ROW: u32 = (1 << EXP_LOG) - 1;
 /// Number of rows of the lookup table, whose second half is for far keys.
 const LOOKUP_ROWS: usize = 2 << EXP_LOG;
 
-/// The exponential table, with `p` in the low half of an entry and `before` in the high half.
-static ENTRIES: LazyLock<[u32; 1 << EXP_LOG]> = LazyLock::new(|| {
-    let [at, before] = exp_tables().language;
-    std::array::from_fn(|row| (at[row] | before[row] << 16).cast_unsigned())
-});
+/// Number of bits that `p` takes in an entry. The step `before - p` has the others.
+const WEIGHT_BITS: usize = Mass::Fine.log() + 1;
+
+type Entries = [u32; 1 << EXP_LOG];
+
+/// Returns an exponential table, with `p` and the step to `before` packed in one entry.
+fn entries(mass: Mass) -> &'static Entries {
+    fn pack(mass: Mass) -> Entries {
+        let [at, before] = mass.exponentials();
+        let step = |row: usize| (before[row] - at[row]).cast_unsigned();
+        std::array::from_fn(|row| at[row].cast_unsigned() | step(row) << WEIGHT_BITS)
+    }
+    static STANDARD: LazyLock<Entries> = LazyLock::new(|| pack(Mass::Standard));
+    static FINE: LazyLock<Entries> = LazyLock::new(|| pack(Mass::Fine));
+    match mass {
+        Mass::Standard => &STANDARD,
+        Mass::Fine => &FINE,
+    }
+}
 
 /// The exponential tables for the columns `p` and `before`.
 #[derive(Clone, Copy)]
 pub(super) struct SoftmaxTables {
-    entries: &'static [u32; 1 << EXP_LOG],
+    entries: &'static Entries,
+    mass: Mass,
     /// Whether a far key is marked in `index` and `before`, and has no flag.
     is_lean: bool,
 }
@@ -87,9 +101,10 @@ impl SoftmaxTables {
     /// The names of a key's committed columns.
     pub const COLUMNS: [&str; 4] = ["index", "beyond", "p", "before"];
 
-    pub fn new(is_lean: bool) -> Self {
+    pub fn new(mass: Mass, is_lean: bool) -> Self {
         Self {
-            entries: &ENTRIES,
+            entries: entries(mass),
+            mass,
             is_lean,
         }
     }
@@ -121,11 +136,12 @@ impl SoftmaxTables {
     fn cells(self, row: u32, entry: u32) -> [u32; 4] {
         let beyond = row >> EXP_LOG;
         let mark = beyond & u32::from(self.is_lean);
+        let p = entry & ((1 << WEIGHT_BITS) - 1);
         [
             row & LAST_ROW | mark << EXP_LOG,
             beyond,
-            entry & 0xffff,
-            entry >> 16 | mark << FAR_MARK_LOG,
+            p,
+            (p + (entry >> WEIGHT_BITS)) | mark << FAR_MARK_LOG,
         ]
     }
 
@@ -203,7 +219,7 @@ impl SoftmaxTables {
             distance_bits |= distance;
             let units = distance >> EXP_LOG;
             let score = score.cast_unsigned();
-            let step = (entry >> 16).wrapping_sub(entry & 0xffff);
+            let step = entry >> WEIGHT_BITS;
             *row = if !self.is_lean {
                 score & dropped | units << shift
             } else if units == 0 {
@@ -265,15 +281,16 @@ fn add_hits(counts: &mut [u32], rows: &[u32]) {
 }
 
 /// Fills the normalisers `lambda` and their two slacks. `sums` holds each row's sums of `p` and of
-/// `before`: the first is at most `2^MASS_LOG`, and the second exceeds it even without any marks.
+/// `before`: the first is at most the mass, and the second exceeds it even without any marks.
 pub(super) fn fill_normaliser(
     builder: &mut ColumnBuilder<'_>,
+    tables: SoftmaxTables,
     name: &str,
     slack_name: &str,
     lambda: &[i32],
     sums: &[[i64; 2]],
 ) {
-    let mass = 1 << MASS_LOG;
+    let mass = 1 << tables.mass.log();
     builder.set(
         &format!("{name}.0"),
         lambda.iter().map(|&v| (v & 0xffff).into()),

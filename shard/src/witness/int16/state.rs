@@ -7,6 +7,7 @@ use obelysk_protocol::circuit::continued::{
     INHERITED_SUFFIX, PAGE_LOG, PAGE_TOKENS, STATE_SUFFIX, StateLayout,
 };
 use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_protocol::circuit::int16::FINE_BITS;
 use obelysk_protocol::field::M31;
 
 /// Returns keys or values as the cells that are committed.
@@ -34,6 +35,7 @@ pub(super) fn fill(
     };
     set_pages(&trace.inherited, 0, INHERITED_SUFFIX);
     set_pages(&trace.state, trace.rows.start / PAGE_TOKENS, STATE_SUFFIX);
+    fill_coarse_values(builder, &layout, &trace.inherited);
 
     if !builder.parts.has_sums {
         return;
@@ -56,6 +58,22 @@ pub(super) fn fill(
             let name = format!("placed.{t}.{block}.sum");
             builder.set_elements(&name, state_cells(&cells).collect());
             first += 1 << log;
+        }
+    }
+}
+
+/// Fills the inherited values without their low bits. Only fine attention has those columns, and
+/// only for the pages that it sees.
+fn fill_coarse_values(builder: &mut ColumnBuilder<'_>, layout: &StateLayout, state: &LayerState) {
+    for (page, cells) in state.pages().iter().enumerate() {
+        let mut rest = &cells[cells.len() / 2..];
+        for (block, log) in layout.block_logs().skip(layout.key_blocks()).enumerate() {
+            let values = rest.split_off(..PAGE_TOKENS << log).unwrap_or_default();
+            let name = format!("page.{page}.v.{block}.coarse");
+            if builder.has_column(&name) {
+                let coarse = |&value: &i16| element(i32::from(value) >> FINE_BITS);
+                builder.set_elements(&name, values.iter().map(coarse).collect());
+            }
         }
     }
 }

@@ -24,6 +24,10 @@ use obelysk_protocol::verifier::{CompletionScore, Rejection, Tolerance, VerifyOp
 use obelysk_runtime::cluster::remote::{self, ClusterClient};
 use obelysk_runtime::cluster::submit::JobClient;
 use obelysk_runtime::earlier_formats::modes::{JobMode, smallest_proof_bytes};
+use obelysk_runtime::inference::generate::Tokens;
+use obelysk_runtime::inference::score::MeasuredBatch;
+use obelysk_runtime::proving::chain_job::ChainJob;
+use obelysk_runtime::proving::prove::ProofWithCost;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -309,7 +313,11 @@ impl<'a> ModelAnswers<'a> {
             return Ok(());
         }
         let prover = match self.remote.and(args.coordinator.as_deref()) {
-            Some(address) => Prover::Coordinator(address),
+            Some(address) => Prover::Coordinator(Box::new(JobClient::new(
+                home,
+                address,
+                args.client.as_deref(),
+            )?)),
             None => Prover::Local(Box::new(start_nodes(
                 out, home, self.model, args.nodes, false,
             )?)),
@@ -346,21 +354,12 @@ impl<'a> ModelAnswers<'a> {
                 measured.map_or_else(SequenceLists::default, |measured| measured.lists.clone())
             };
             let lists: Vec<SequenceLists> = group.iter().map(lists_of).collect();
-            let mut spec = JobSpec {
-                model: self.model.id,
-                mode: JobMode::smallest_on_nodes(&self.model.registered).id(),
-                ids,
-                sequences,
-                permit: None,
-            }
-            .with_lists(&lists);
-            let proved = permit(self.model, &mut spec).and_then(|()| match &prover {
-                Prover::Local(cluster) => Ok(cluster.prove(out, &spec)?.into()),
-                Prover::Coordinator(address) => {
-                    let client = JobClient::new(home, address, args.client.as_deref())?;
-                    Ok(client.prove(out, self.model, &spec, AUDIT_CLIENT, DEFAULT_PRIORITY)?)
-                }
-            });
+            let batch = MeasuredBatch {
+                tokens: Tokens { ids, sequences },
+                lists,
+                scores: Vec::new(),
+            };
+            let proved = prover.prove(out, self.model, batch);
             outcome = proved.and_then(|result| {
                 let file = format!("{}.obk", blake3::hash(&result.proof).to_hex());
                 write_atomic(&folder.join(&file), &result.proof)?;
@@ -378,8 +377,49 @@ impl<'a> ModelAnswers<'a> {
 }
 
 /// The prover of a model's answers.
-enum Prover<'a> {
+enum Prover {
     Local(Box<LocalCluster>),
-    /// The running cluster with this address.
-    Coordinator(&'a str),
+    /// The client of a running cluster.
+    Coordinator(Box<JobClient>),
+}
+
+impl Prover {
+    /// Proves a batch, or in links an answer that is too long for that. Neither needs a checkpoint.
+    fn prove(
+        &self,
+        out: &Out,
+        model: &ModelFolder,
+        batch: MeasuredBatch,
+    ) -> Result<ProofWithCost, Failure> {
+        let rows = batch.tokens.ids.len() - batch.tokens.sequences.len();
+        if rows > model.registered.max_tokens() {
+            let chain = ChainJob::new(model, &batch, None, None)?;
+            let (proved, _) = match self {
+                Self::Local(cluster) => {
+                    let memory_bytes = cluster.link_memory(model.id)?;
+                    chain
+                        .prove_on_nodes(model, memory_bytes, |link| cluster.prove_job(out, link))?
+                }
+                Self::Coordinator(client) => {
+                    client.run_chain(out, model, &chain, AUDIT_CLIENT, DEFAULT_PRIORITY)?
+                }
+            };
+            return Ok(proved);
+        }
+        let mut spec = JobSpec {
+            model: model.id,
+            mode: JobMode::smallest_on_nodes(&model.registered).id(),
+            ids: batch.tokens.ids,
+            sequences: batch.tokens.sequences,
+            permit: None,
+        }
+        .with_lists(&batch.lists);
+        permit(model, &mut spec)?;
+        Ok(match self {
+            Self::Local(cluster) => cluster.prove(out, &spec)?.into(),
+            Self::Coordinator(client) => {
+                client.prove(out, model, &spec, AUDIT_CLIENT, DEFAULT_PRIORITY)?
+            }
+        })
+    }
 }

@@ -1,6 +1,6 @@
 //! Defines the arguments of `obelysk bench` and its subcommands.
 
-use crate::cli::args::{CodewordStorage, Weights, parse_token_count};
+use crate::cli::args::{CodewordStorage, Weights, parse_text_length, parse_token_count};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use std::ffi::OsStr;
@@ -202,12 +202,16 @@ pub struct LayerArgs {
     #[arg(long)]
     pub shape: String,
     /// Token counts to benchmark, separated by commas.
-    #[arg(long, value_delimiter = ',', default_value = "1,8,64", value_parser = parse_token_count)]
+    #[arg(long, value_delimiter = ',', default_value = "1,8,64", value_parser = parse_text_length)]
     pub tokens: Vec<usize>,
     /// Measure a continued proof that inherits this many of the tokens, or none with 0. Needs
     /// `--weights int16`.
     #[arg(long, value_name = "N", conflicts_with_all = ["device", "estimate", "peer"])]
     pub inherited_tokens: Option<usize>,
+    /// Precision of the attention weights, as for `model register`. A continued proof with fine ones
+    /// can have 32,768 tokens [default: standard].
+    #[arg(long, value_enum, conflicts_with_all = ["device", "estimate", "peer"])]
+    pub attention: Option<obelysk_sdk::Attention>,
     /// Layer counts to benchmark, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "1", value_parser = clap::value_parser!(u32).range(1..=128))]
     pub layers: Vec<u32>,

@@ -11,16 +11,18 @@ use super::continued::{self, ContinuedRow};
 use super::layout;
 use super::{Model, Row, bytes_per_weight, measure, measure_peak_rates, on_threads, print_row};
 use crate::cli::args::Weights;
-use crate::cli::common::exit::Failure;
+use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size};
 use obelysk_model::random_model::{RandomModel, Shape};
 use obelysk_model::{StoredModel, WeightSource as _, store};
 use obelysk_node::usage;
+use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::verifier::groups::ProofLayout;
 use obelysk_runtime::earlier_formats::trees::trees_name;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::proving::caches;
+use obelysk_sdk::{Attention, Format};
 use obelysk_shard::ceilings;
 use obelysk_shard::peak::Operations;
 use serde::Serialize;
@@ -89,6 +91,14 @@ pub fn run(out: &Out, home: &Home, args: &LayerArgs) -> Result<(), Failure> {
                 "--tokens counts the inherited tokens too, so it must exceed --inherited-tokens",
             ));
         }
+    }
+    let is_fine = args.attention == Some(Attention::Fine);
+    let is_long = args.tokens.iter().any(|&tokens| tokens > MAX_LONG_TOKENS);
+    if is_long && !(is_fine && args.inherited_tokens.is_some()) {
+        return Err(Failure::input(format!(
+            "give token counts from 1 to {MAX_LONG_TOKENS}, or add --attention fine and \
+             --inherited-tokens"
+        )));
     }
     let is_on_gpu = args
         .device
@@ -163,8 +173,15 @@ fn measure_model(
     ));
     let source = random_model(shape, args);
     store::save(&source, dir.path())?;
+    if args.attention.is_some() && source.descriptor().int16().is_some() {
+        // Layer features need registration format 3. Both kinds get it, so that they compare fairly.
+        let mut descriptor = source.descriptor().clone();
+        (descriptor.set_sections(&Format::V3.sections())).code(Code::Internal)?;
+        store::write_descriptor(dir.path(), &descriptor)?;
+    }
     spinner.finish_and_clear();
     let options = args.layout().options().codewords(args.codewords.into());
+    let options = options.attention(args.attention);
     let start = Instant::now();
     let folder = layout::register(out, home, &options, dir.path())?;
     let register_seconds = start.elapsed().as_secs_f64();

@@ -57,7 +57,9 @@ fn unused_experts_cost_only_their_router_cells() {
 fn features_outside_their_ranges_are_rejected() {
     let check = |layers: &[LayerFeatures]| dimensions(model(layers).int16().unwrap());
     assert_eq!(check(&[all_features(), LayerFeatures::default()]), Ok(()));
-    let changes: [fn(&mut LayerFeatures); 12] = [
+    let changes: [fn(&mut LayerFeatures); 13] = [
+        // This model's weights are hidden.
+        |f| f.fine_attention = true,
         |f| f.stream_shift = 9,
         |f| f.mix_fraction = 5,
         |f| f.frequencies = Some(vec![0; 63]),
@@ -123,7 +125,8 @@ fn inconsistent_slices_sinks_and_caps_are_rejected() {
             .unwrap_err()
             .contains("hidden")
     );
-    let changes: [fn(&mut [LayerFeatures; 3]); 13] = [
+    let changes: [fn(&mut [LayerFeatures; 3]); 14] = [
+        |f| f[2].fine_attention = true,
         |f| f.swap(0, 2),
         |f| f.swap(1, 2),
         |f| f[2].slice = feed_forward(0, true),

@@ -40,6 +40,7 @@ pub fn dense(shape: &Int16Toy) -> IntegerModel {
     let mut last = first.clone();
     let [attention, ..] = toy::slices(shape);
     last.frequencies = None;
+    last.fine_attention = !shape.hidden_weights;
     last.sinks = attention.sinks;
     last.v_bias = attention.v_bias;
     last.qk_norm = Some(QkNorm::new(false, [1 << 33, 1 << 14]));
@@ -86,6 +87,23 @@ fn dense_features_match_the_cpu() {
     assert_pipeline_matches(&gpus, &dense(&hidden), &[2, 3, 4], 3);
     assert_pipeline_matches(&gpus, &make_extreme(dense(&llama())), &[4], 3);
     assert_batch_matches(&gpus, &dense(&llama()));
+}
+
+#[test]
+fn fine_attention_matches_the_cpu_over_several_pages_and_rounds_of_heads() {
+    let Some(host) = devices::host() else { return };
+    let shape = Int16Toy {
+        layers: 1,
+        group: 9,
+        kv_heads: 1,
+        ..llama()
+    };
+    let mut features = LayerFeatures::default();
+    features.fine_attention = true;
+    let model = toy::int16_with_features(&shape, &[features]);
+    // This GPU also runs its own check of these kernels.
+    let gpus = [GenerationGpu::new(Arc::new(host))];
+    assert_pipeline_matches(&gpus, &model, &[3], 70);
 }
 
 #[test]

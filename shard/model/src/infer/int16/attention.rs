@@ -1,11 +1,12 @@
 //! Computes the int16 decoder's attention for all rows (tokens) of a trace at once.
 
-use super::attention_tiles::{KeyChunk, TiledAttention, chunk_len};
+use super::attention_tiles::{KeyChunk, Tile, TiledAttention, chunk_len};
 use super::features::ScoreScale;
 use super::scores::row_chunks;
 use crate::vector::panels::Panels;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_protocol::circuit::int16::{FINE_BITS, Mass};
 use std::ops::Range;
 
 /// Maps the channels of each attention head to their indices in proof order, the channel layout
@@ -80,6 +81,8 @@ impl<'d> HeadLayout<'d> {
 pub(super) struct Attended {
     pub lambda: Vec<i32>,
     pub mix_acc: Vec<i32>,
+    /// See [`FeatureTrace::low_sums`](super::FeatureTrace::low_sums).
+    pub low_sums: Option<Vec<i32>>,
 }
 
 /// Computes attention from queries, keys and values. Query `i` attends to the half-open range of
@@ -102,14 +105,21 @@ pub(super) fn attention(
 
     let key_rows = k_layout.row_count(k);
     let chunk_len = chunk_len(key_rows);
+    let has_low_bits = scale.mass == Mass::Fine;
     let chunks_of = |head: usize| -> Vec<KeyChunk> {
-        let chunk = |keys: Range<usize>| KeyChunk {
-            keys: k_layout.token_panels(k, head, keys.clone()),
-            values: Panels::from_vectors(
-                &v_layout.channel_rows(v, head, keys.clone()),
-                keys.len(),
-                chunk_len,
-            ),
+        let chunk = |keys: Range<usize>| {
+            let mut values = v_layout.channel_rows(v, head, keys.clone());
+            if has_low_bits {
+                let len = values.len();
+                values.extend_from_within(..);
+                for value in &mut values[len..] {
+                    *value &= (1 << FINE_BITS) - 1;
+                }
+            }
+            KeyChunk {
+                values: Panels::from_vectors(&values, keys.len(), chunk_len),
+                keys: k_layout.token_panels(k, head, keys),
+            }
         };
         row_chunks(key_rows, chunk_len).map(chunk).collect()
     };
@@ -118,28 +128,40 @@ pub(super) fn attention(
         scale,
         chunks: (0..kv_heads).into_par_iter().map(chunks_of).collect(),
         chunk_len,
+        has_low_bits,
         visible,
     };
     let mut tiles = attention.attend(&|head, rows| q_layout.token_rows(q, head, rows));
     tiles.par_iter_mut().for_each(|tile| {
-        let mut by_channel = Vec::with_capacity(tile.mix.len());
-        for c in 0..dim {
-            by_channel.extend(tile.mix.chunks_exact(dim).map(|row| row[c]));
+        for sums in [&mut tile.mix, &mut tile.low_sums] {
+            let mut by_channel = Vec::with_capacity(sums.len());
+            for c in 0..dim {
+                by_channel.extend(sums.chunks_exact(dim).map(|row| row[c]));
+            }
+            *sums = by_channel;
         }
-        tile.mix = by_channel;
     });
 
-    let mut lambda = Vec::with_capacity(heads * rows);
-    let mut mix_acc = vec![0; heads * dim * rows];
-    for tiles in tiles.chunk_by(|a, b| a.head == b.head) {
-        lambda.extend(tiles.iter().flat_map(|tile| &tile.lambda));
-        for c in 0..dim {
-            let channel = &mut mix_acc[mix_layout.channel(tiles[0].head, c) * rows..];
-            for tile in tiles {
-                let count = tile.rows.len();
-                channel[tile.rows.clone()].copy_from_slice(&tile.mix[c * count..][..count]);
+    let gather = |sums: fn(&Tile) -> &[i32]| {
+        let mut all = vec![0; heads * dim * rows];
+        for tiles in tiles.chunk_by(|a, b| a.head == b.head) {
+            for c in 0..dim {
+                let channel = &mut all[mix_layout.channel(tiles[0].head, c) * rows..];
+                for tile in tiles {
+                    let count = tile.rows.len();
+                    channel[tile.rows.clone()].copy_from_slice(&sums(tile)[c * count..][..count]);
+                }
             }
         }
+        all
+    };
+    Attended {
+        lambda: tiles
+            .iter()
+            .flat_map(|tile| &tile.lambda)
+            .copied()
+            .collect(),
+        mix_acc: gather(|tile| &tile.mix),
+        low_sums: has_low_bits.then(|| gather(|tile| &tile.low_sums)),
     }
-    Attended { lambda, mix_acc }
 }

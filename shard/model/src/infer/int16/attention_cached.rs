@@ -6,13 +6,14 @@
 use super::attention_tiles::{KeyChunk, TiledAttention, chunk_len};
 use super::decode::min_rows_per_task;
 use super::features::ScoreScale;
-use super::softmax::Softmax;
+use super::softmax::{Softmax, Weight};
+use super::weighted_sums::{row_sums, standard_sum};
 use crate::infer::sequences::{InputToken, KvHeadCache};
 use crate::vector::dot_products;
 use crate::vector::panels::Panels;
-use crate::wide;
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::{Int16Model, LayerParams};
+use obelysk_protocol::circuit::int16::Mass;
 use std::ops::Range;
 
 /// Number of consecutive rows of a sequence from which rearranging its cache for tiles pays off.
@@ -46,13 +47,17 @@ impl CachedAttention<'_> {
             }
         }
         let longest_context = self.positions.iter().max().map_or(1, |&last| last + 1);
+        let attend_group = match scale.mass {
+            Mass::Standard => Self::attend_group::<u16>,
+            Mass::Fine => Self::attend_group::<u32>,
+        };
         out.par_chunks_exact_mut(group_len)
             .zip(queries.par_chunks_exact(group_len))
             .enumerate()
             .with_min_len(min_rows_per_task(longest_context as usize * group_len))
             .for_each(|(i, (out, queries))| {
                 if !is_tiled[i / kv_heads] {
-                    self.attend_group(&scale, i / kv_heads, i % kv_heads, queries, out);
+                    attend_group(self, &scale, i / kv_heads, i % kv_heads, queries, out);
                 }
             });
         out
@@ -103,6 +108,7 @@ impl CachedAttention<'_> {
             scale,
             chunks: cache.par_iter().map(chunks_of).collect(),
             chunk_len,
+            has_low_bits: false,
             visible: &visible,
         };
         // Tiles number the heads in proof order, where the key head varies fastest.
@@ -126,7 +132,7 @@ impl CachedAttention<'_> {
     }
 
     /// Computes the attention of one row's query heads that share `kv_head`.
-    fn attend_group(
+    fn attend_group<W: Weight>(
         &self,
         scale: &ScoreScale,
         row: usize,
@@ -142,7 +148,7 @@ impl CachedAttention<'_> {
             [&cache.keys, &cache.values].map(|all| &all[visible.start * dim..visible.end * dim]);
         let mut scores = vec![0; visible.len() * members];
         dot_products(keys, queries, dim, &mut scores, members);
-        let mut softmax = Softmax::default();
+        let mut softmax = Softmax::<W>::default();
         let mut logits = Vec::with_capacity(visible.len() + 1);
         for (member, sums) in out.chunks_exact_mut(dim).enumerate() {
             logits.clear();
@@ -151,15 +157,9 @@ impl CachedAttention<'_> {
             logits.extend(scale.sink(member * self.descriptor.kv_heads as usize + kv_head));
             softmax.normalise(&logits);
             let weights = softmax.weights(0..visible.len());
-            wide!(
-                for (weight, values) in weights.zip(values.chunks_exact(dim)) {
-                    if weight != 0 {
-                        for (sum, &v) in sums.iter_mut().zip(values) {
-                            *sum = sum.wrapping_add(i32::from(weight) * i32::from(v));
-                        }
-                    }
-                }
-            );
+            for (out, sum) in sums.iter_mut().zip(row_sums(weights, values, dim)) {
+                *out = standard_sum::<W>(sum);
+            }
         }
     }
 }

@@ -7,9 +7,11 @@
 use super::features::ScoreScale;
 use super::scores::row_chunks;
 use super::softmax::Softmax;
+use super::weighted_sums::{TileShape, TileWeight, standard_sum};
 use crate::vector::panels::{Panels, Products};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::descriptor::Int16Model;
+use obelysk_protocol::circuit::int16::Mass;
 use std::ops::Range;
 
 /// Number of queries in a tile, which share one pass over the keys and values.
@@ -26,7 +28,8 @@ pub(super) fn chunk_len(keys: usize) -> usize {
 pub(super) struct KeyChunk {
     /// One vector for each key, padded to an even length.
     pub keys: Panels,
-    /// One vector for each channel, padded to the length of a chunk.
+    /// One vector for each channel, padded to the length of a chunk. With
+    /// [`TiledAttention::has_low_bits`], the same channels' low bits follow.
     pub values: Panels,
 }
 
@@ -37,8 +40,10 @@ pub(super) struct Tile {
     pub rows: Range<usize>,
     /// The normaliser of each query.
     pub lambda: Vec<i32>,
-    /// The weighted sums of values, indexed by `[query][channel]`.
+    /// The weighted sums of values with 15 fractional bits, indexed by `[query][channel]`.
     pub mix: Vec<i32>,
+    /// The weighted sums of the values' low bits in the same layout, if the chunks have those.
+    pub low_sums: Vec<i32>,
 }
 
 /// The keys and values to which some rows attend.
@@ -48,25 +53,38 @@ pub(super) struct TiledAttention<'a> {
     /// The chunks of each key head.
     pub chunks: Vec<Vec<KeyChunk>>,
     pub chunk_len: usize,
+    /// Whether the chunks also have the low bits of the values, which a fine layer's witness needs.
+    pub has_low_bits: bool,
     /// The keys `[first, end)` of each row. Neither end is below that of the row before.
     pub visible: &'a [(u32, u32)],
 }
 
+/// Returns a head's queries for some rows, each padded like a key.
+type TileQueries<'a> = dyn Fn(usize, Range<usize>) -> Vec<i16> + Sync + 'a;
+
 impl TiledAttention<'_> {
-    /// Returns the tiles of one head after another. `queries` returns a head's queries for some
-    /// rows, each padded like a key.
-    pub fn attend(&self, queries: &(dyn Fn(usize, Range<usize>) -> Vec<i16> + Sync)) -> Vec<Tile> {
+    /// Returns the tiles of one head after another.
+    pub fn attend(&self, queries: &TileQueries<'_>) -> Vec<Tile> {
         let tiles_of = |head: usize| {
             row_chunks(self.visible.len(), QUERIES_PER_TILE).map(move |rows| Tile {
                 head,
                 rows,
                 lambda: Vec::new(),
                 mix: Vec::new(),
+                low_sums: Vec::new(),
             })
         };
         let heads = 0..self.descriptor.heads as usize;
         let mut tiles: Vec<Tile> = heads.flat_map(tiles_of).collect();
-        let new_buffers = || TileBuffers {
+        match self.scale.mass {
+            Mass::Standard => self.fill::<u16>(queries, &mut tiles),
+            Mass::Fine => self.fill::<u32>(queries, &mut tiles),
+        }
+        tiles
+    }
+
+    fn fill<W: TileWeight>(&self, queries: &TileQueries<'_>, tiles: &mut [Tile]) {
+        let new_buffers = || TileBuffers::<W> {
             attention: self,
             softmax: Softmax::default(),
             scores: Vec::new(),
@@ -78,23 +96,22 @@ impl TiledAttention<'_> {
             .for_each_init(new_buffers, |buffers, tile| {
                 buffers.attend(&queries(tile.head, tile.rows.clone()), tile);
             });
-        tiles
     }
 }
 
 /// The working memory in which one tile after another is computed.
-struct TileBuffers<'a> {
+struct TileBuffers<'a, W: TileWeight> {
     attention: &'a TiledAttention<'a>,
-    softmax: Softmax,
+    softmax: Softmax<W>,
     /// The tile's scores, indexed by `[chunk][query][key]`.
     scores: Vec<i32>,
     /// The logits of one query.
     logits: Vec<i32>,
-    /// The weights in the same layout as the scores. They are negated, so that 2^15 fits.
-    weights: Vec<i16>,
+    /// The weights in the same layout as the scores.
+    weights: Vec<W::Stored>,
 }
 
-impl TileBuffers<'_> {
+impl<W: TileWeight> TileBuffers<'_, W> {
     /// Computes the results of a tile.
     fn attend(&mut self, queries: &[i16], tile: &mut Tile) {
         let attention = self.attention;
@@ -117,7 +134,7 @@ impl TileBuffers<'_> {
         }
 
         self.weights.clear();
-        self.weights.resize(self.scores.len(), 0);
+        self.weights.resize(self.scores.len(), W::Stored::default());
         let first_key = first_chunk * chunk_len;
         let weigh = |(query, &(first, end)): (usize, &(u32, u32))| {
             let keys = first as usize - first_key..end as usize - first_key;
@@ -125,13 +142,17 @@ impl TileBuffers<'_> {
         };
         tile.lambda = visible.iter().enumerate().map(weigh).collect();
 
-        let mut negated = vec![0; count * dim];
-        for (chunk, weights) in chunks.iter().zip(self.weights.chunks_exact(area)) {
-            chunk
-                .values
-                .add_products(weights, &mut by_query(&mut negated, dim));
+        let shape = TileShape {
+            queries: count,
+            chunk_len,
+            width: dim << usize::from(attention.has_low_bits),
+        };
+        for sums in W::weighted_sums(shape, chunks, &self.weights).chunks_exact(shape.width) {
+            let (whole, low) = sums.split_at(dim);
+            tile.mix
+                .extend(whole.iter().copied().map(standard_sum::<W>));
+            tile.low_sums.extend(low.iter().map(|&sum| sum as i32));
         }
-        tile.mix = negated.into_iter().map(i32::wrapping_neg).collect();
     }
 
     /// Writes one query's weights for `keys`, and returns its normaliser. The query's scores start
@@ -157,7 +178,7 @@ impl TileBuffers<'_> {
             let weights = self.softmax.weights(done..done + run.len());
             done += run.len();
             for (out, weight) in self.weights[run].iter_mut().zip(weights) {
-                *out = weight.wrapping_neg().cast_signed();
+                *out = weight.stored();
             }
         }
         lambda
@@ -165,7 +186,7 @@ impl TileBuffers<'_> {
 }
 
 /// Returns the destination of a product with a row of `width` values for each query.
-const fn by_query(values: &mut [i32], width: usize) -> Products<'_> {
+pub(super) const fn by_query(values: &mut [i32], width: usize) -> Products<'_> {
     Products {
         values,
         row_stride: width,

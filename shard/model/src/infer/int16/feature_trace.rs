@@ -30,6 +30,9 @@ pub struct FeatureTrace {
     /// The keys and values of the whole text, in a link of a continued proof.
     #[doc(hidden)]
     pub state: Option<StateTrace>,
+    /// In fine attention, the weighted sums of the values' five low bits, laid out like the mix.
+    #[doc(hidden)]
+    pub low_sums: Option<Vec<i32>>,
 }
 
 /// Trace of the latents.

@@ -10,7 +10,7 @@ use crate::gains;
 use obelysk_protocol::circuit::descriptor::{
     Int16Model, LayerParams, NormSpec, PostNorm, QkNorm, SoftCap,
 };
-use obelysk_protocol::circuit::int16::ScoreCapTable;
+use obelysk_protocol::circuit::int16::{Mass, ScoreCapTable};
 use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
 
@@ -30,6 +30,7 @@ pub(super) struct ScoreScale {
     cap: Option<Arc<ScoreCapTable>>,
     shift: u8,
     sinks: Vec<i32>,
+    pub mass: Mass,
 }
 
 impl ScoreScale {
@@ -38,6 +39,7 @@ impl ScoreScale {
             cap: layer.features.score_cap.map(cap_table),
             shift: layer.score_shift,
             sinks: layer.features.sinks.clone(),
+            mass: Mass::of_attention(&layer.features),
         }
     }
 

@@ -422,7 +422,11 @@ impl LayerPass<'_> {
         let value_norm = self.feature_trace.value_norm.as_ref();
         let v = value_norm.map_or(&trace.qkv[2].y, |norm| &norm.u);
         let visible = &keys.ranges[..self.rows];
-        let Attended { lambda, mix_acc } = if text.prefix.is_some() {
+        let Attended {
+            lambda,
+            mix_acc,
+            low_sums,
+        } = if text.prefix.is_some() {
             let (attended, state) =
                 attend_after(descriptor, self.spec, text, self.parent, [q, k, v], visible);
             self.feature_trace.state = Some(state);
@@ -434,6 +438,7 @@ impl LayerPass<'_> {
         trace.mix = mix_acc.iter().map(|&acc| coarsen(acc, 15) as i16).collect();
         trace.lambda = lambda;
         trace.mix_acc = mix_acc;
+        self.feature_trace.low_sums = low_sums;
         let mix = trace.rounded_mix(&self.spec.features);
         self.project_limbs(self.spec.o, self.matrices.o(), Bias::O, &mix)
     }

@@ -31,6 +31,7 @@ mod softmax;
 pub mod stage;
 mod state;
 mod trace;
+mod weighted_sums;
 
 use super::InferError;
 use crate::weights::{IntegerModel, SegmentWeights};

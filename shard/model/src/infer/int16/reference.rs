@@ -6,7 +6,7 @@
 //!
 //! A row is one token, and `u` is a norm's output. A softmax input `z` has the weight
 //! `E(Lambda - z)`, where `Lambda` is the normaliser and `E` is a table of decaying exponentials in
-//! which `2^15` stands for 1.
+//! which `2^15` stands for 1, or `2^20` in fine attention.
 
 mod features;
 
@@ -24,10 +24,10 @@ use obelysk_protocol::circuit::descriptor::{
     Bias, FeatureMatrix, Int16Model, LayerParams, NormSpec, ResidualProjection,
 };
 use obelysk_protocol::circuit::int16::{
-    EXACT, INDEX, SIGMA, ScoreCapTable, StreamBits, reciprocals, visible,
+    EXACT, INDEX, Mass, SIGMA, ScoreCapTable, StreamBits, reciprocals, visible,
 };
 use obelysk_protocol::circuit::rotary::{coefficients, cos_sin};
-use obelysk_protocol::circuit::{Pass, PublicInput, TokenBlocks, exp_tables};
+use obelysk_protocol::circuit::{Pass, PublicInput, TokenBlocks};
 use std::sync::{Arc, OnceLock};
 
 /// Runs the embedding segment.
@@ -130,7 +130,7 @@ pub fn layer_with_features(
         });
         let value_norm = feature_trace.value_norm.as_ref();
         let v = value_norm.map_or(&trace.qkv[2].y, |norm| &norm.u).clone();
-        attend(descriptor, spec, qk, &v, input, &mut trace);
+        feature_trace.low_sums = attend(descriptor, spec, qk, &v, input, &mut trace);
         let mix: Vec<i32> = trace
             .mix_acc
             .iter()
@@ -225,6 +225,7 @@ fn project_qkv(
 }
 
 /// Rotates the queries and keys `qk`, and fills in the trace up to the attention output.
+/// Returns [`FeatureTrace::low_sums`].
 fn attend(
     descriptor: &Int16Model,
     spec: &LayerParams<'_>,
@@ -232,7 +233,7 @@ fn attend(
     v: &[i16],
     input: &PublicInput,
     trace: &mut Int16LayerTrace,
-) {
+) -> Option<Vec<i32>> {
     let options = &spec.features;
     if descriptor.rotates() {
         let frequencies = spec.frequencies(descriptor);
@@ -249,13 +250,22 @@ fn attend(
             .for_each(|score| *score = table.apply(*score));
     }
     trace.lambda = normalisers(descriptor, spec, &capped, &visible_rows);
-    trace.mix_acc = mix(descriptor, spec, &capped, &trace.lambda, v, &visible_rows);
+    let sums =
+        |v: &[i16]| mix(descriptor, spec, &capped, &trace.lambda, v, &visible_rows).into_iter();
+    // Fine weights have five more fractional bits, which are dropped without rounding.
+    let extra_bits = if options.fine_attention { 5 } else { 0 };
+    let low_sums = options.fine_attention.then(|| {
+        let low_bits: Vec<i16> = v.iter().map(|v| v.rem_euclid(32)).collect();
+        sums(&low_bits).map(|sum| sum as i32).collect()
+    });
+    trace.mix_acc = sums(v).map(|sum| (sum >> extra_bits) as i32).collect();
     // Drop the attention weights' 15 fractional bits.
     trace.mix = trace
         .mix_acc
         .iter()
         .map(|&acc| rounded(acc.into(), 15) as i16)
         .collect();
+    low_sums
 }
 
 /// Fills in the trace of a dense feed-forward block, and returns the two accumulators of its down
@@ -566,9 +576,9 @@ fn scores(
 
 /// Returns the table exponential `E(i)`. `E(-1)` exceeds the total softmax mass, so Lambda cannot
 /// be below any softmax input.
-fn exponential(i: i64) -> i64 {
-    static TABLES: OnceLock<[Arc<Vec<i32>>; 2]> = OnceLock::new();
-    let [table, shifted_table] = TABLES.get_or_init(|| exp_tables().language);
+fn exponential(mass: Mass, i: i64) -> i64 {
+    static TABLES: [OnceLock<[Arc<Vec<i32>>; 2]>; 2] = [const { OnceLock::new() }; 2];
+    let [table, shifted_table] = TABLES[mass as usize].get_or_init(|| mass.exponentials());
     if i < 0 {
         i64::from(shifted_table[0])
     } else {
@@ -589,14 +599,14 @@ fn softmax_inputs<'a>(
 }
 
 /// Finds the normaliser of one softmax by linear search.
-fn normaliser(logits: &[i64]) -> i64 {
+fn normaliser(mass: Mass, logits: &[i64]) -> i64 {
     let max_logit = logits.iter().copied().max().unwrap_or(0);
     let fits = |lambda: &i64| {
         logits
             .iter()
-            .map(|logit| exponential(lambda - logit))
+            .map(|logit| exponential(mass, lambda - logit))
             .sum::<i64>()
-            <= 1 << 15
+            <= 1 << mass.log()
     };
     (max_logit..).find(fits).unwrap_or(0)
 }
@@ -614,7 +624,7 @@ fn normalisers(
         for (i, &(first, end)) in visible_rows.iter().enumerate() {
             let logit = softmax_inputs(spec, scores, head, i, visible_rows.len());
             let logits: Vec<i64> = (first..end).map(logit).chain(sink).collect();
-            out.push(normaliser(&logits) as i32);
+            out.push(normaliser(Mass::of_attention(&spec.features), &logits) as i32);
         }
     }
     out
@@ -628,12 +638,13 @@ fn mix(
     lambda: &[i32],
     v: &[i16],
     visible_rows: &[(u32, u32)],
-) -> Vec<i32> {
+) -> Vec<i64> {
+    let mass = Mass::of_attention(&spec.features);
     let heads = descriptor.heads as usize;
     let kv_heads = descriptor.kv_heads as usize;
     let part = descriptor.order().part_log();
     let rows = visible_rows.len();
-    let mut out = vec![0i32; heads * descriptor.head_dim as usize * rows];
+    let mut out = vec![0; heads * descriptor.head_dim as usize * rows];
     for head in 0..heads {
         for (i, &(first, end)) in visible_rows.iter().enumerate() {
             let logit = softmax_inputs(spec, scores, head, i, rows);
@@ -644,10 +655,11 @@ fn mix(
                             + j as usize],
                     )
                 };
-                let weighted =
-                    |j: u32| exponential(i64::from(lambda[head * rows + i]) - logit(j)) * value(j);
+                let weighted = |j: u32| {
+                    exponential(mass, i64::from(lambda[head * rows + i]) - logit(j)) * value(j)
+                };
                 out[channel_index(descriptor, heads, part, head, c) * rows + i] =
-                    (first..end).map(weighted).sum::<i64>() as i32;
+                    (first..end).map(weighted).sum();
             }
         }
     }

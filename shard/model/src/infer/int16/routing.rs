@@ -47,7 +47,7 @@ pub(super) fn route(
         // A sigmoid is the softmax of its argument against zero.
         .chain(experts.scales_input.then_some(0))
         .collect();
-    let mut softmax = Softmax::default();
+    let mut softmax = Softmax::<u16>::default();
     let lambda = softmax.normalise(&scores);
     ranking.truncate(active);
     TokenRoutes {

@@ -8,7 +8,6 @@ use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{
     Experts, Int16Model, LayerFeatures, LayerParams, MAX_TOKENS,
 };
-use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::circuit::{Pass, PublicInput};
 
 type ShapeResult = Result<(), InferError>;
@@ -26,10 +25,11 @@ pub(super) fn check_input(descriptor: &Int16Model, input: &PublicInput) -> Shape
             .map(|s| s.prompt as usize + s.completion as usize)
     };
     check_size("ids of all sequences", input.ids.len(), lengths().sum())?;
-    if input.tokens() > MAX_LONG_TOKENS {
+    let max = descriptor.max_continued_tokens();
+    if input.tokens() > max {
         return Err(InferError::TooLong {
             tokens: input.tokens(),
-            max: MAX_LONG_TOKENS,
+            max,
         });
     }
     if let Some(tokens) = lengths().find(|&tokens| tokens > descriptor.positions as usize) {

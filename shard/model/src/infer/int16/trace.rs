@@ -71,9 +71,9 @@ pub struct Int16LayerTrace {
     pub scores: Vec<i32>,
     /// Softmax normaliser, indexed by `[head][query]`: the smallest Lambda with
     /// `sum_j E(Lambda - z_j) <= 2^15`, where `E` is the exponential table and `z_j` are the
-    /// shifted scores of the visible keys.
+    /// shifted scores of the visible keys. Fine attention has 2^20 in place of 2^15.
     pub lambda: Vec<i32>,
-    /// Attention-weighted sum of values, `sum_j p v`.
+    /// Attention-weighted sum of values, `sum_j p v`. In fine attention, it lacks five low bits.
     pub mix_acc: Vec<i32>,
     /// Attention output: `floor((mix_acc + 2^14) / 2^15)`. See also [`Self::rounded_mix`].
     pub mix: Vec<i16>,

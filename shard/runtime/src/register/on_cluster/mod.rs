@@ -176,16 +176,8 @@ pub fn register_on_cluster(
     options.supported_suite()?;
     // This many different nodes must agree on each result.
     let replicas = if cluster.trust_nodes { 1 } else { 2 };
-    let cache_for = |options| {
-        CachedResult::new(
-            home,
-            &source,
-            folder.path(),
-            options,
-            is_for_starknet,
-            replicas,
-        )
-    };
+    let cache_for =
+        |options| CachedResult::new(home, &source, folder.path(), options, &switches, replicas);
     let cached = cache_for(options)?;
     if let Ok(model) = published
         && !options.replace

@@ -4,8 +4,9 @@
 use super::Options;
 use crate::Error;
 use crate::models::home::HomeFolder;
-use crate::register::Trees;
 use crate::register::output_folder::digests;
+use crate::register::purpose::Purpose;
+use crate::register::{Attention, RegisterOptions, Trees};
 use obelysk_files::Access;
 use obelysk_model::fetch::remote::PinnedCheckpoint;
 use obelysk_protocol::wire::BlobRef;
@@ -22,7 +23,7 @@ impl CachedResult {
         source: &PinnedCheckpoint,
         small_files: &Path,
         options: Options<'_>,
-        is_for_starknet: bool,
+        switches: &RegisterOptions,
         replicas: usize,
     ) -> Result<Self, Error> {
         let options = Options {
@@ -36,14 +37,18 @@ impl CachedResult {
             .collect();
         // With groups, this purpose also chooses the precision and the code rate.
         let has_groups = options.trees == Some(Trees::Groups);
-        let purpose = if is_for_starknet && has_groups {
+        let purpose = if switches.is_for(Purpose::Starknet) && has_groups {
             " starknet"
         } else {
             ""
         };
+        let attention = match switches.attention {
+            Some(Attention::Fine) => " fine",
+            _ => "",
+        };
         // A change of the debug format causes a cache miss, after which `--replace` is needed.
         let key = format!(
-            "{options:?}{purpose} {replicas} {versions:?} {:?}",
+            "{options:?}{purpose}{attention} {replicas} {versions:?} {:?}",
             digests(small_files)?
         );
         let name = format!(

@@ -165,7 +165,7 @@ impl Prover {
             };
             let prompt = validate_prompt(descriptor, ids, *max_tokens)?;
             if request.long_answer {
-                require_one_chain(&prompt)?;
+                require_one_chain(descriptor, &prompt)?;
             } else {
                 require_one_proof(&model.folder, [&prompt])?;
             }

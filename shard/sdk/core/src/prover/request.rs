@@ -110,7 +110,7 @@ impl Request {
         self
     }
 
-    /// Lets an answer exceed the 4,096 tokens and the masks of one proof, up to 16,384 tokens with its
+    /// Lets an answer exceed the 4,096 tokens and the masks of one proof, up to the model's limit with its
     /// prompt. Only a [continued proof](crate::ProveOptions::continuable) can then prove it.
     #[must_use]
     pub fn long_answer(mut self, long_answer: bool) -> Self {

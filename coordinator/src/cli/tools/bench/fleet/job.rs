@@ -45,7 +45,7 @@ impl<'a> Job<'a> {
         let rows = (args.prompt_tokens + args.max_tokens - 1) as usize;
         if rows > MAX_LONG_TOKENS {
             return Err(Failure::input(format!(
-                "texts of up to {MAX_LONG_TOKENS} tokens can be proved: lower --prompt-tokens or \
+                "estimates cover texts of up to {MAX_LONG_TOKENS} tokens: lower --prompt-tokens or \
                  --max-tokens"
             )));
         }

@@ -8,6 +8,7 @@ use crate::device::{Arg, Device};
 use bytemuck::cast_slice;
 use obelysk_protocol::circuit::Pass;
 use obelysk_protocol::circuit::descriptor::{FeatureMatrix, Latents, LayerParams};
+use obelysk_protocol::circuit::int16::{CARRY_LOW_BITS, Mass};
 use std::ops::Range;
 
 /// Column suffixes for a key of a softmax: its index into the exponential table, a flag that the
@@ -23,7 +24,7 @@ const SOFTMAX_ROWS: usize = 8;
 const SOFTMAX_KEYS_PER_WARP: usize = 32;
 
 /// Returns the columns of a softmax's rows, whose parts are named by `name`. Lambda is the least
-/// offset for which a row's weights sum to at most `2^15`. `below` and `above` are the margins that
+/// offset for which a row's weights sum to at most their mass. `below` and `above` are the margins that
 /// prove this: of the sum at lambda, and of the sum at lambda minus one.
 pub(super) fn softmax_row_columns(name: impl Fn(&str) -> String, has_sink: bool) -> Vec<String> {
     let mut columns = vec![
@@ -42,14 +43,21 @@ pub(super) fn softmax_row_columns(name: impl Fn(&str) -> String, has_sink: bool)
 struct Attention<D: Device> {
     q: Cells<D>,
     k: Cells<D>,
-    v: Cells<D>,
-    /// Number of rows of `k` and `v`.
+    /// The values, or their low bits and their rest in fine attention.
+    values: Vec<WeightedValues<D>>,
+    /// Number of rows of `k` and of the values.
     key_rows: usize,
     /// The first and the end of each query's keys.
     visible: Buffer<D>,
     score_shift: u8,
     cap: Option<CapTable<D>>,
     sinks: Option<Buffer<D>>,
+    mass: Mass,
+}
+
+/// An array that attention's weights are multiplied by.
+struct WeightedValues<D: Device> {
+    values: Cells<D>,
     /// Receives the weighted sums of values.
     sums: Cells<D>,
     /// Whether `sums` was retained, and is therefore complete already.
@@ -75,16 +83,17 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             self.queries_keys_values(spec, &keys.blocks, latents.as_ref().unwrap_or(normed))?;
         drop(latents);
         let visible: Vec<[u32; 2]> = keys.ranges.iter().map(|&range| range.into()).collect();
-        let retained_sums = self.pass.retained.as_ref().and_then(RetainedSteps::reuse);
+        let mass = Mass::of_attention(features);
+        let values = match mass {
+            Mass::Standard => vec![v],
+            Mass::Fine => self.over(&keys.blocks).value_limbs(&v)?.into(),
+        };
+        let with_sums = |values| self.with_sums(values, q.len);
         let attention = Attention {
-            has_sums: retained_sums.is_some(),
-            sums: retained_sums.map_or_else(
-                || self.pass.allocate_cells(q.len),
-                |data| Cells { data, len: q.len },
-            ),
+            values: values.into_iter().map(with_sums).collect(),
             q,
             k,
-            v,
+            mass,
             key_rows: pass.rows_of(&keys.blocks).len(),
             visible: self.pass.backend.constant(cast_slice(&visible)),
             score_shift: spec.score_shift,
@@ -96,14 +105,58 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             let end = pass.blocks.start - keys.blocks.start + block + 1;
             self.attend(&attention, block, &(first..end))?;
         }
-        if let Some(retained) = self.pass.retained.as_ref().filter(|_| !attention.has_sums) {
-            retained.retain(&attention.sums.data);
+        if let Some(retained) = &self.pass.retained {
+            for weighted in attention.values.iter().filter(|it| !it.has_sums) {
+                retained.retain(&weighted.sums.data);
+            }
         }
-        let mix = self.coarsen(&attention.sums, None, features.mix_shift().into());
-        self.write_column(&attention.sums, "mix", ".sum")?;
+        let mix = self.round_mix(&attention.values, features.mix_shift().into())?;
         drop(attention);
         self.write_two_limbs(&mix, "mix", spec.o.low)?;
         self.multiply_next(1, &mix, 2, spec.o.low)
+    }
+
+    /// Splits the values of fine attention into their low bits and the rest, which is a column.
+    fn value_limbs(&mut self, v: &Cells<D>) -> Option<[Cells<D>; 2]> {
+        let limbs =
+            [0, 1].map(|limb| self.compute_cells("value_limbs", v.len, &[v.arg(), Arg::U32(limb)]));
+        self.write_column(&limbs[1], "v", ".coarse")?;
+        Some(limbs)
+    }
+
+    /// Pairs `values` with their `len` retained sums, or with room for those.
+    fn with_sums(&self, values: Cells<D>, len: usize) -> WeightedValues<D> {
+        let retained = self.pass.retained.as_ref().and_then(RetainedSteps::reuse);
+        WeightedValues {
+            values,
+            has_sums: retained.is_some(),
+            sums: retained
+                .map_or_else(|| self.pass.allocate_cells(len), |data| Cells { data, len }),
+        }
+    }
+
+    /// Writes the columns of the weighted sums, and rounds `shift` bits off them.
+    fn round_mix(&mut self, values: &[WeightedValues<D>], shift: usize) -> Option<Cells<D>> {
+        let [low, coarse] = values else {
+            let sums = &values.first()?.sums;
+            let mix = self.coarsen(sums, None, shift);
+            return self.write_column(sums, "mix", ".sum").map(|()| mix);
+        };
+        let blocks = self.existing_blocks("mix", ".sum");
+        let suffixes = [".sum", ".coarse", ".carry.0", ".carry.1"];
+        let targets = self.take_targets(&blocks, &suffixes, low.sums.len)?;
+        let [addresses, log] = targets.args();
+        let args = [
+            low.sums.arg(),
+            coarse.sums.arg(),
+            self.rows_arg(),
+            self.token_arg(),
+            u32_arg(CARRY_LOW_BITS),
+            addresses,
+            log,
+        ];
+        let sums = self.compute_cells("join_limb_sums", low.sums.len, &args);
+        Some(self.coarsen(&sums, None, shift))
     }
 
     /// Computes the latents of the current rows. Like `normed`, the result has all rows of the text,
@@ -219,21 +272,19 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             .launch_over("block_scores", squares as u64, &args);
 
         let weights = self.softmax(attention, block, key_blocks, scores)?;
-        if attention.has_sums {
-            return Some(());
+        for weighted in attention.values.iter().filter(|it| !it.has_sums) {
+            let squares = weighted.sums.len / self.blocks.count / (side * side);
+            let inputs = [weights.arg(), weighted.values.arg_at(first_key)];
+            let other_args = [
+                u32_arg(order.part_log()),
+                u64_arg(squares),
+                weighted.sums.arg_at(first_query),
+            ];
+            let args = [&inputs[..], &shape, &other_args].concat();
+            self.pass
+                .backend
+                .launch_over("block_mix", squares as u64, &args);
         }
-
-        let squares = attention.sums.len / self.blocks.count / (side * side);
-        let inputs = [weights.arg(), attention.v.arg_at(first_key)];
-        let other_args = [
-            u32_arg(order.part_log()),
-            u64_arg(squares),
-            attention.sums.arg_at(first_query),
-        ];
-        let args = [&inputs[..], &shape, &other_args].concat();
-        self.pass
-            .backend
-            .launch_over("block_mix", squares as u64, &args);
         Some(())
     }
 
@@ -284,7 +335,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             .pass
             .store
             .take_targets(&names, names.len() / groups, queries)?;
-        let [exp_at, exp_before] = self.exp_tables();
+        let [exp_at, exp_before] = self.exp_tables(attention.mass);
         let args = [
             scores.arg(),
             uncapped.as_ref().map_or(NULL, Cells::arg),

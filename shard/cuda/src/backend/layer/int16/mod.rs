@@ -21,6 +21,7 @@ use crate::device::{Arg, Device};
 use obelysk_model::weights::int16_segment_shapes;
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::descriptor::FeatureMatrix;
+use obelysk_protocol::circuit::int16::Mass;
 use obelysk_shard::kernels::layer::Int16Input;
 use std::ops::Range;
 
@@ -227,9 +228,8 @@ impl<'r, 'a, D: Device> Int16Pass<'r, 'a, D> {
     }
 
     /// Uploads the two exponential tables of a softmax.
-    fn exp_tables(&self) -> [Buffer<D>; 2] {
-        let tables = self.input.tables.language.each_ref();
-        tables.map(|table| self.pass.upload_integers(table))
+    fn exp_tables(&self, mass: Mass) -> [Buffer<D>; 2] {
+        (mass.exponentials()).map(|table| self.pass.upload_integers(&table))
     }
 
     /// Rounds a projection of a norm's output, and writes the columns of both the accumulator and

@@ -8,7 +8,7 @@ use super::{Cells, Int16Pass, NULL};
 use crate::backend::multiply::ROUTED_COLUMNS;
 use crate::device::{Arg, Device};
 use obelysk_protocol::circuit::descriptor::{Experts, FeatureMatrix, LayerFeatures};
-use obelysk_protocol::circuit::int16::{EXCLUDED_OFFSET, LOGIT_LOW_LOG};
+use obelysk_protocol::circuit::int16::{EXCLUDED_OFFSET, LOGIT_LOW_LOG, Mass};
 
 // `experts.cu` repeats these constants.
 const _: () = assert!(Experts::LOGIT_DROP_LOG == 10 && Experts::LOGIT_SCALE_LOG == 4);
@@ -108,7 +108,7 @@ impl<D: Device> Int16Pass<'_, '_, D> {
             Some(routing) => Some(self.sigmoid_routing(spec, routing, &acc, bias)?),
             None => None,
         };
-        let [exp_at, exp_before] = self.exp_tables();
+        let [exp_at, exp_before] = self.exp_tables(Mass::Standard);
         let experts = self.pass.allocate_cells(spec.active as usize * rows);
         let weights = self.pass.allocate_cells(experts.len);
         let args = [

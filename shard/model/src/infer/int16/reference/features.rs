@@ -11,7 +11,7 @@ use obelysk_protocol::circuit::descriptor::{
     Experts, FeatureMatrix, Int16Model, LayerFeatures, LayerParams, NormSpec, PostNorm,
     SigmoidRouting,
 };
-use obelysk_protocol::circuit::int16::SigmoidTable;
+use obelysk_protocol::circuit::int16::{Mass, SigmoidTable};
 
 /// Returns one limb of a channel's gain.
 fn gain_limb(gains: &Matrix, channel: usize, limb: usize) -> i64 {
@@ -226,12 +226,13 @@ fn route(
             .map(z)
             .chain(spec.scales_input.then_some(0))
             .collect();
-        let lambda = normaliser(&scores);
+        let lambda = normaliser(Mass::Standard, &scores);
         trace.lambda.push(lambda as i32);
         for e in all().filter(is_chosen) {
             let slot = &mut trace.slots[rank(e)];
             slot.expert.push(e as u32);
-            slot.weight.push(exponential(lambda - z(e)) as i32);
+            slot.weight
+                .push(exponential(Mass::Standard, lambda - z(e)) as i32);
         }
     }
     trace

@@ -51,7 +51,15 @@ fn models() -> Vec<IntegerModel> {
         };
         toy::int16_with_features(&toy, &toy::slices(&toy))
     });
-    sliced.into_iter().chain(toys.iter().map(model)).collect()
+    let mut models: Vec<_> = sliced.into_iter().chain(toys.iter().map(model)).collect();
+    // The first model has sinks, and the third every other feature of attention.
+    for mut model in [models[0].clone(), models[2].clone()] {
+        if let Descriptor::Language(descriptor) = &mut model.descriptor {
+            descriptor.set_fine_attention(true);
+        }
+        models.insert(0, model);
+    }
+    models
 }
 
 #[test]
