@@ -11,12 +11,14 @@ from comparison.cases import Case, forged_cases, golden_cases, out_of_scope_case
 from comparison.compressed import compressed_cases
 from comparison.continued import continued_cases
 from comparison.damage import damaged_cases
-from comparison.inputs import decoding_cases, feature_cases, list_cases, mask_cases
+from comparison.inputs import decoding_cases, feature_cases, fine_tag_cases, list_cases, mask_cases
 
 # A short run damages only this proof, which has several groups and is quick to verify.
 SHORT_RUN_PROOF = "reference-1/gpt2/greedy.obk"
 # A short run changes the features of these proofs' models. They have the tags of experts and latents, and few rows.
 SHORT_RUN_FEATURES = ("features-3/proofs/features-2.obk", "groups-1/proofs/features-2.obk")
+# This proof has many rows, so a short run changes only its model's tags of fine attention.
+FINE_PROOF = "fine-1/whole.obk"
 # This proof has one greedy sequence.
 MASKED_PROOF = "reference-2/lists/format-2.obk"
 
@@ -35,8 +37,10 @@ def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case
         random = Random(f"{seed} inputs of {name}")
         yield from list_cases(honest, random, long=long)
         yield from decoding_cases(honest, random)
-        if name in SHORT_RUN_FEATURES or (long and name.startswith("reference-2")):
+        if name in SHORT_RUN_FEATURES or (long and name.startswith(("reference-2", FINE_PROOF))):
             yield from feature_cases(honest, random, long=long)
+        if name in (*SHORT_RUN_FEATURES, FINE_PROOF):
+            yield from fine_tag_cases(honest)
         if name == MASKED_PROOF:
             yield from mask_cases(honest, random, long=long)
 

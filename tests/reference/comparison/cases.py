@@ -27,7 +27,7 @@ from .verdicts import (
 GOLDEN = Path(__file__).resolve().parents[2] / "golden"
 
 # Proofs beside their registrations.
-IN_SCOPE = ("reference-*/*/*.obk", "features-[23]/proofs/*.obk", "groups-1/proofs/*.obk")
+IN_SCOPE = ("reference-*/*/*.obk", "features-[23]/proofs/*.obk", "groups-1/proofs/*.obk", "fine-1/whole.obk")
 # One valid proof for each way in which a decoder's registration can be out of scope.
 OUT_OF_SCOPE = {
     "b880065/proofs/decoder-2.obk": "b880065/home/models/decoder",
@@ -44,6 +44,9 @@ class Kind(StrEnum):
     FORGED = "forged"
     DAMAGED = "damaged"
     CONTINUED = "continued"  # names the verdict that it expects
+    # No link of these two kinds is valid, but only the second must be refused for its length.
+    LONGEST = "longest text"
+    TOO_LONG = "too long a text"
     # Only the inputs of these two kinds are checked, and not their proofs.
     STATEMENT = "changed token lists"
     MODEL = "changed features"
@@ -93,6 +96,9 @@ class Case:
                 assert self.expected is not None
                 as_expected = reference.confirms(self.expected) and self.expected.reason in reference.reason
                 return as_expected and replace(reference, outcome=reference.outcome.by_exit_code).confirms(binary)
+            case Kind.LONGEST | Kind.TOO_LONG:
+                for_length = {"text is too long" in reference.reason, "this model takes up to" in binary.reason}
+                return reference.outcome is binary.outcome is Outcome.REJECTED and for_length == {self.kind is Kind.TOO_LONG}
             case Kind.STATEMENT | Kind.MODEL:
                 return reference.confirms(binary)
 
@@ -111,8 +117,12 @@ def parse_header(case: Case) -> ParsedHeader:
     return ParsedHeader(registration.fields, proof.fields, header.sequences)
 
 
+def name_of(proof: Path) -> str:
+    return "/".join(proof.parts[-3:]).removeprefix(f"{GOLDEN.name}/")
+
+
 def read_case(kind: Kind, proof: Path, model_folder: Path) -> Case:
-    case = Case(kind, "/".join(proof.parts[-3:]), (model_folder / "registered.obr").read_bytes(), proof.read_bytes())
+    case = Case(kind, name_of(proof), (model_folder / "registered.obr").read_bytes(), proof.read_bytes())
     if kind is Kind.OUT_OF_SCOPE:
         return case
     if is_continued(case.proof):

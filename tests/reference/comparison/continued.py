@@ -1,23 +1,27 @@
-"""Continued proofs: the golden ones, their links in other orders, other checkpoints, and damage."""
+"""Continued proofs: the golden ones, their links in other orders, other checkpoints, the longest texts, and damage."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from pathlib import Path
 from random import Random
 
 from verifier.continued.chain import ChainEntry, read_chain
 from verifier.continued.checkpoint import Checkpoint, read_checkpoint
 from verifier.continued.link import Role
-from verifier.inputs.reader import Reader
+from verifier.inputs.reader import Field, Reader
 from verifier.inputs.registration import read_registration
+from verifier.inputs.segments import divide
 from verifier.outcomes import BadCheckpoint, BadRegistration, Rejected
 from verifier.primitives.integers import u32
 
-from .cases import GOLDEN, Case, Kind, any_has_lists
-from .damage import damage_bytes, damage_lists, overwrite
+from .cases import GOLDEN, Case, Kind, any_has_lists, name_of
+from .damage import ENTRY_BYTES, damage_bytes, damage_lists, overwrite, with_entries, with_registration
+from .inputs import with_fine_tag_toggled
 from .verdicts import Outcome, Report, Verdict
 
 FOLDER = GOLDEN / "continued-1"
+FINE_FOLDER = GOLDEN / "fine-1"
 LINK_FIELDS = ("format", "mode", "number of inherited ids", "inherited ids", "answer start", "id of the parent", "state root")
 NEEDS_CHECKPOINT = Verdict(Outcome.NEEDS_CHECKPOINT)
 
@@ -48,36 +52,50 @@ def rejected(reason: str) -> Verdict:
 
 
 def continued_cases(seed: int, *, long: bool) -> Iterator[Case]:
-    cut = read_vector("dense", "cut-answer.obk", [])
+    cut = read_vector(FOLDER / "dense/cut-answer.obk", [])
     yield replace(cut.case, expected=valid({"inherited_tokens": 0}))
     yield from rearranged_cases(cut, long=long)
     yield from disagreeing_cases(cut)
 
-    parent_file = (FOLDER / "features/parent.obc").read_bytes()
-    parent = read_checkpoint(Reader(parent_file, BadCheckpoint))
-    step = read_vector("features", "step.obk", [parent])
-    yield replace(step.case, expected=valid({"checkpoint_file": (FOLDER / "features/step.obc").read_bytes().hex()}))
+    step, parent = read_step(FOLDER / "features")
+    yield step.case
     yield from parent_cases(step, parent)
+    yield from length_cases(step, parent, step.case.registration, 16_384)
+
+    fine_step, fine_parent = read_step(FINE_FOLDER)
+    yield fine_step.case
+    yield from length_cases(fine_step, fine_parent, fine_step.case.registration, 32_768)
+    # One layer with standard attention brings back the shorter limit.
+    yield from length_cases(fine_step, fine_parent, next(with_fine_tag_toggled(fine_step.case.registration)), 16_384)
+    yield from checkpoint_length_cases(fine_step, fine_parent, 32_768)
 
     random = Random(f"{seed} continued")
-    checkpoint_reader = Reader(parent_file, BadCheckpoint)
+    checkpoint_reader = Reader(parent.encode(), BadCheckpoint)
     read_checkpoint(checkpoint_reader)
     # The id does not cover the security level.
     checkpoint_reader.fields = [field for field in checkpoint_reader.fields if field.name != "security level"]
     for damage, file in damage_bytes(checkpoint_reader, random):
         name = f"{step.case.name}, checkpoint: {damage}"
         yield replace(step.case, name=name, expected=Verdict(Outcome.BAD_CHECKPOINT), checkpoints=(file,))
-    for vector in (step, cut) if long else (step,):
+    for vector in (step, cut, fine_step) if long else (step,):
         yield from damaged_links(vector, random, long=long)
 
 
-def read_vector(folder: str, name: str, checkpoints: list[Checkpoint]) -> Vector:
-    registration = (FOLDER / folder / "registered.obr").read_bytes()
-    reader = Reader((FOLDER / folder / name).read_bytes(), Rejected)
+def read_step(folder: Path) -> tuple[Vector, Checkpoint]:
+    """Returns a proof that must give the stored checkpoint, and its parent."""
+    parent = read_checkpoint(Reader((folder / "parent.obc").read_bytes(), BadCheckpoint))
+    step = read_vector(folder / "step.obk", [parent])
+    expected = valid({"checkpoint_file": (folder / "step.obc").read_bytes().hex()})
+    return replace(step, case=replace(step.case, expected=expected)), parent
+
+
+def read_vector(proof: Path, checkpoints: list[Checkpoint]) -> Vector:
+    registration = (proof.parent / "registered.obr").read_bytes()
+    reader = Reader(proof.read_bytes(), Rejected)
     chain = read_chain(reader, read_registration(Reader(registration, BadRegistration)), checkpoints)
     case = Case(
         Kind.CONTINUED,
-        f"{FOLDER.name}/{folder}/{name}",
+        name_of(proof),
         registration,
         reader.data,
         has_lists=any(any_has_lists(entry.proof.header.sequences) for entry in chain),
@@ -141,6 +159,44 @@ def parent_cases(step: Vector, parent: Checkpoint) -> Iterator[Case]:
     }
     for flaw, impostor in impostors.items():
         yield step.variant(f"a parent that {flaw}", rejected(flaw), proof.replace(parent.id, impostor.id, 1), impostor)
+
+
+def length_cases(step: Vector, parent: Checkpoint, registration: bytes, limit: int) -> Iterator[Case]:
+    for kind, rows in ((Kind.LONGEST, limit), (Kind.TOO_LONG, limit + 1)):
+        yield replace(lengthened(step, parent, registration, rows), kind=kind)
+
+
+def lengthened(step: Vector, parent: Checkpoint, file: bytes, rows: int) -> Case:
+    """Lets the first link inherit more ids, from a made-up parent. The registration in `file` gets enough positions."""
+    reader = Reader(file, BadRegistration)
+    read_registration(reader)
+    file = overwrite(file, first_field(reader, "positions").start, u32(2 * rows))
+    registration = read_registration(Reader(file, BadRegistration))
+
+    link = step.chain[0].link
+    added = [0] * (rows - link.rows)
+    inherited = link.text[: link.inherited] + added
+    parent = replace(parent, model_id=registration.model_id, ids=inherited)
+    proof = step.links[0]
+    fields = u32(len(inherited), *inherited, link.answer_start + len(added)) + parent.id
+    start = first_field(step.reader, "number of inherited ids").start
+    proof = proof[:start] + fields + proof[first_field(step.reader, "id of the parent").end :]
+
+    # A longer text has shorter spans, and the binary counts their boundaries before it checks the length.
+    layout = replace(step.chain[0].proof.rows, inherited=len(inherited))
+    values = 2 * len(layout.blocks) * (sum(map(len, divide(registration, layout))) - 1)
+    proof = with_entries(proof, first_field(step.reader, "boundary values"), bytes(values * ENTRY_BYTES["boundary values"]))
+    return with_registration(step.variant(f"length: {rows} rows", rejected(""), proof, parent), file)
+
+
+def first_field(reader: Reader, name: str) -> Field:
+    return next(field for field in reader.fields if field.name == name)
+
+
+def checkpoint_length_cases(step: Vector, parent: Checkpoint, limit: int) -> Iterator[Case]:
+    """Neither checkpoint is the parent, but only the shorter one parses."""
+    for count, expected in ((limit, NEEDS_CHECKPOINT), (limit + 1, Verdict(Outcome.BAD_CHECKPOINT))):
+        yield step.variant(f"length: a checkpoint of {count} ids", expected, step.case.proof, replace(parent, ids=[0] * count))
 
 
 def damaged_links(vector: Vector, random: Random, *, long: bool) -> Iterator[Case]:

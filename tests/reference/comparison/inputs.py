@@ -9,12 +9,15 @@ from random import Random
 
 from verifier.decoding.choice import MAX_BIAS, MAX_LOGIT
 from verifier.decoding.parsing import OPTIONS
-from verifier.inputs.reader import Field
+from verifier.inputs.reader import Field, Reader
+from verifier.inputs.registration import read_registration
+from verifier.outcomes import BadRegistration
 from verifier.primitives.integers import u32
 
 from .cases import Case, Kind, parse_header
 from .damage import one_of_each, overwrite, with_registration
 
+FINE_TAG = 21
 # Both sides of the limits of the specification.
 LIMITS = (1, 2, 4, 12, 16, 64, 100, 127, 256, 2**14, 2**15 - 1, 7 * 2**17, 10**6, 2**29 - 1, 2**30 - 1, -(2**15) - 1, -(2**29))
 EDGES = [limit + step for limit in LIMITS for step in (0, 1)]
@@ -64,6 +67,33 @@ def feature_cases(honest: Case, random: Random, *, long: bool) -> Iterator[Case]
     changes = list(changed_words(honest.registration, fields, random, edges=4 if long else 1))
     for change, registration in changes if long else random.sample(changes, len(changes) // 2):
         yield replace(with_registration(honest, registration), kind=Kind.MODEL, name=f"{honest.name}, features: {change}")
+
+
+def with_fine_tag_toggled(registration: bytes) -> Iterator[bytes]:
+    """For each layer in turn, adds the tag of fine attention or removes it. It is the last tag, and has no fields."""
+    reader = Reader(registration, BadRegistration)
+    layers = read_registration(reader).model.layers
+    counts = [field for field in reader.fields if field.name == "number of feature words"]
+    # Section 2 is a decoder's last section.
+    lengths = {field.name: field for field in reader.fields if field.name.endswith(("descriptor bytes", "section bytes"))}
+
+    def value(field: Field) -> int:
+        return int.from_bytes(registration[field.start : field.end], "little")
+
+    for layer, count in zip(layers, counts, strict=True):
+        end = count.end + 4 * value(count)
+        is_fine = layer.features.fine_attention
+        changed = (registration[: end - 4] if is_fine else registration[:end] + u32(FINE_TAG)) + registration[end:]
+        added = len(changed) - len(registration)
+        for field in lengths.values():
+            changed = overwrite(changed, field.start, u32(value(field) + added))
+        yield overwrite(changed, count.start, u32(value(count) + added // 4))
+
+
+def fine_tag_cases(honest: Case) -> Iterator[Case]:
+    for layer, registration in enumerate(with_fine_tag_toggled(honest.registration)):
+        name = f"{honest.name}, features: tag {FINE_TAG} toggled in layer {layer}"
+        yield replace(with_registration(honest, registration), kind=Kind.MODEL, name=name)
 
 
 def mask_cases(honest: Case, random: Random, *, long: bool) -> Iterator[Case]:

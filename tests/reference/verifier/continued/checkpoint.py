@@ -9,7 +9,7 @@ from ..primitives.transcript import Transcript
 
 MAGIC = b"OBKK"
 FORMAT = 1
-MAX_TEXT_ROWS = 16_384
+MAX_TEXT_ROWS = 32_768
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import groupby
 
+from ..inputs.model import Model
 from ..inputs.reader import Reader
 from ..inputs.registration import Registration
 from ..inputs.sequence import Sequence
@@ -14,6 +15,7 @@ from .checkpoint import MAX_TEXT_ROWS, Checkpoint
 LINK_FORMAT = 5
 LINK_MODE = 2
 MAX_OWN_ROWS = 4096
+MAX_STANDARD_TEXT_ROWS = 16_384  # unless the model has attention, and all of it is fine
 ZERO_DIGEST = bytes(32)
 
 
@@ -57,11 +59,16 @@ def read_link(reader: Reader, registration: Registration, mode: int, sequences: 
     link = Link(sequence.text, len(sequence.inherited), sequence.answer_start, role, parent_id, state_roots)
 
     require(link.rows - link.inherited <= MAX_OWN_ROWS, "a link has too many rows of its own")
-    require(link.rows <= MAX_TEXT_ROWS and len(link.text) <= model.positions, "a link's text is too long")
+    require(link.rows <= max_text_rows(model) and len(link.text) <= model.positions, "a link's text is too long")
     require(max(link.text) < model.vocabulary, "a token is outside the vocabulary")
     for root, has_state in zip(state_roots, with_state, strict=True):
         require(has_state or root == ZERO_DIGEST, "a group without attention has a state root")
     return link
+
+
+def max_text_rows(model: Model) -> int:
+    kinds = {layer.features.fine_attention for layer in model.layers if layer.features.has_attention}
+    return MAX_TEXT_ROWS if kinds == {True} else MAX_STANDARD_TEXT_ROWS
 
 
 def groups_with_attention(registration: Registration) -> list[bool]:

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from ..constraints.circuit import Circuit
-from ..constraints.expression import Column, Public, Sent, Total
+from ..constraints.circuit import Circuit, Scope
+from ..constraints.expression import Column, Expression, Public, Sent, Total
 from ..constraints.interval import signed, unsigned
 from ..constraints.items import KAPPA, RHO, Equal, Point
 from ..continued.pages import add_pages
@@ -16,7 +16,7 @@ from .boundary import Received
 from .latents import claim_latents
 from .projection_norm import WHOLE, normalise_projection
 from .rotation import rotate
-from .softmax import Softmax, attention_masks, page_masks
+from .softmax import Form, Softmax, attention_masks, page_masks
 from .weights import LayerWeights, SplitInput, claim_input, gain, project
 
 
@@ -27,6 +27,7 @@ class KeyBlock:
     variables: int  # of its tokens
     keys: list[Sent]
     values: list[Sent]
+    coarse_values: list[Sent]  # empty without fine attention
 
 
 @dataclass(frozen=True)
@@ -58,7 +59,7 @@ class Attention:
 
         k = {t: self._claim_keys(keys[t], tau) for t in key_blocks}
         q = {t: self._claim_head_sets(queries[t], RHO[:tau] + KAPPA) for t in own_blocks}
-        own = {t: KeyBlock(tau, k[t], self._claim_values(values[t], tau)) for t in key_blocks}
+        own = {t: self._key_block(tau, k[t], values[t]) for t in key_blocks}
         # The first block sees furthest back.
         inherited = {j: self._claim_page(pages[j]) for j in self.rows.pages_met(0, layer.window)}
 
@@ -92,9 +93,20 @@ class Attention:
         point = KAPPA[eta : eta + token_variables] + KAPPA[:eta] + RHO[self.circuit.tau + eta :]
         return [self.circuit.claim([block], point) for block in blocks]
 
+    def _key_block(self, token_variables: int, keys: list[Sent], values: list[Column]) -> KeyBlock:
+        claims = self._claim_values(values, token_variables)
+        coarse = [self._coarse_values(block) for block in values] if self.layer.features.fine_attention else []
+        return KeyBlock(token_variables, keys, claims, self._claim_values(coarse, token_variables))
+
+    def _coarse_values(self, values: Column) -> Column:
+        over = self.circuit.over(values.variables)
+        coarse = over.column(signed(11))
+        over.in_range(values - 32 * coarse, 5)
+        return coarse
+
     def _claim_page(self, blocks: list[Column]) -> KeyBlock:
         count = self.circuit.model.k_blocks.count
-        return KeyBlock(PAGE_LOG, self._claim_keys(blocks[:count], PAGE_LOG), self._claim_values(blocks[count:], PAGE_LOG))
+        return self._key_block(PAGE_LOG, self._claim_keys(blocks[:count], PAGE_LOG), blocks[count:])
 
     def _product_per_head(self, variables: int, left: Sent, right: Sent) -> Sent:
         tau = self.circuit.tau
@@ -107,9 +119,10 @@ class Attention:
         features = self.layer.features
         tau = self.circuit.tau
         eta = model.key_sets.log
+        form = Form.FINE if features.fine_attention else Form.LEAN if self.rows.lean else Form.PLAIN
         result = []
         for i, query in enumerate(q):
-            softmax = Softmax(self.circuit.over(tau + eta), self.layer.score_shift, lean=self.rows.lean)
+            softmax = Softmax(self.circuit.over(tau + eta), self.layer.score_shift, form)
             weights = []
             for block, mask in met:
                 score = self._product_per_head(lg(model.head_width), query, block.keys[i % model.key_sets.count])
@@ -119,6 +132,16 @@ class Attention:
             softmax.finish()
             result.append(weights)
         return result
+
+    def _weighted_sum(self, over: Scope, terms: list[tuple[Sent, KeyBlock]], j: int) -> Expression:
+        """Returns what the mix rounds, for block j of the values. With fine attention, that is a 32nd of the whole sum."""
+        whole = Total(self._product_per_head(block.variables, w, block.values[j]) for w, block in terms)
+        if not self.layer.features.fine_attention:
+            return whole
+        coarse = Total(self._product_per_head(block.variables, w, block.coarse_values[j]) for w, block in terms)
+        total = coarse + over.column(unsigned(15)) + 2**15 * over.column(unsigned(5))
+        over.in_range(whole - 32 * total, 5)
+        return total
 
     def _mix(self, attention_weights: list[list[Column]], met: list[KeyBlock]) -> SplitInput:
         circuit = self.circuit
@@ -133,8 +156,7 @@ class Attention:
         for part in range(model.value_parts.count):
             for i, head_set in enumerate(claims):
                 value_block = part * model.key_sets.count + i % model.key_sets.count
-                terms = zip(head_set, met, strict=True)
-                total = Total(self._product_per_head(block.variables, w, block.values[value_block]) for w, block in terms)
+                total = self._weighted_sum(over, list(zip(head_set, met, strict=True)), value_block)
                 low, high = over.columns(2)
                 if fraction_bits == 0:
                     over.lookup(lookup.two_bytes(), low, high + 128)

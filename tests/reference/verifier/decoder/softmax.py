@@ -1,5 +1,7 @@
 """The weights of attention or of a router, from scores and a normaliser that two inequalities determine."""
 
+from enum import Enum, auto
+
 import numpy as np
 
 from ..constraints.circuit import Scope
@@ -34,15 +36,25 @@ def page_masks(rows: Rows, t: int, window: int, eta: int) -> dict[int, Public]:
     return masks
 
 
+class Form(Enum):
+    PLAIN = auto()
+    LEAN = auto()
+    FINE = auto()
+
+
+EXP_TABLES = {Form.PLAIN: lookup.exp, Form.LEAN: lookup.lean_exp, Form.FINE: lookup.fine_exp}
+
+
 class Softmax:
     """One softmax for each row of `per_row`. Creating it appends the tables and the normaliser."""
 
-    def __init__(self, per_row: Scope, g: int, *, lean: bool) -> None:
+    def __init__(self, per_row: Scope, g: int, form: Form) -> None:
         self.per_row = per_row
         self.g = g
-        self.lean = lean
-        self.exp_table = lookup.lean_exp() if lean else lookup.exp()
-        self.over_table = lookup.lean_over(g) if lean else lookup.over(g)
+        self.lean = form is Form.LEAN
+        self.unit = 2**20 if form is Form.FINE else 2**15
+        self.exp_table = EXP_TABLES[form]()
+        self.over_table = lookup.lean_over(g) if self.lean else lookup.over(g)
         per_row.circuit.declare(self.exp_table)
         per_row.circuit.declare(self.over_table)
         self.normaliser = per_row.column(unsigned(16)) + 2**16 * per_row.column(signed(14 - g))
@@ -70,12 +82,12 @@ class Softmax:
         return weight
 
     def finish(self) -> None:
-        """The weights sum to at most 2^15, and would sum to more if the normaliser were smaller by one."""
+        """The weights sum to at most the unit, and would sum to more if the normaliser were smaller by one."""
         circuit = self.per_row.circuit
         if self.lean:
             far = self.per_row.column(unsigned(13))
             self.sum_before.append(Evaluation([far], RHO, -lookup.FAR_MARK))
         below = self.per_row.column(unsigned(16))
-        circuit.relate([*self.sum_at, Evaluation([below], RHO)], 2**15)
+        circuit.relate([*self.sum_at, Evaluation([below], RHO)], self.unit)
         above = self.per_row.column(unsigned(16))
-        circuit.relate([*self.sum_before, Evaluation([above], RHO, -1)], 2**15 + 1)
+        circuit.relate([*self.sum_before, Evaluation([above], RHO, -1)], self.unit + 1)

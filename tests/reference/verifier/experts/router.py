@@ -8,7 +8,7 @@ from ..constraints.circuit import Circuit
 from ..constraints.expression import Column, Expression, Public, Sent
 from ..constraints.interval import Interval, unsigned
 from ..constraints.items import Matrix
-from ..decoder.softmax import Softmax
+from ..decoder.softmax import Form, Softmax
 from ..decoder.weights import times
 from ..inputs.features import Experts, Features, SigmoidRouting
 from ..primitives.integers import Array, lg
@@ -42,7 +42,7 @@ def route(circuit: Circuit, features: Features, experts: Experts, router: Matrix
     if experts.renormalise:
         excluded += choice.unused
 
-    softmax = Softmax(circuit.over(circuit.tau), experts.shift, lean=False)
+    softmax = Softmax(circuit.over(circuit.tau), experts.shift, Form.PLAIN)
     weights = softmax.add_keys(experts.log, score - 2**27 * excluded)
     if experts.scale_input:
         softmax.add_keys(0, 0)

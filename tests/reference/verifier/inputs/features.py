@@ -82,6 +82,7 @@ class Features:
     value_norm_epsilon: int | None = None
     latents: Latents | None = None
     sigmoid_routing: SigmoidRouting | None = None
+    fine_attention: bool = False
 
 
 def read_features(reader: Reader) -> Features:
@@ -152,6 +153,8 @@ def read_feature(reader: Reader, tag: int, features: Features) -> None:
             features.sigmoid_routing = SigmoidRouting(
                 reader.u32("groups of experts"), reader.u32("active groups"), reader.vector("biases of sigmoids")
             )
+        case 21:
+            features.fine_attention = True
         case _:
             raise reader.error(f"feature {tag} is unknown, or lacks its experts")
 

@@ -85,7 +85,7 @@ def check_features(model: Model, index: int) -> None:
     if features.slice_width is not None:
         within("slice width", features.slice_width, 1, 2**17)
         check_inner_width(model, features.slice_width)
-        require(features.tags.isdisjoint({2, 3, 4, 12, 13, 17, 18, 19}), "a feed-forward slice has features of attention")
+        require(features.tags.isdisjoint({2, 3, 4, 12, 13, 17, 18, 19, 21}), "a feed-forward slice has features of attention")
     if features.shares_norm:
         require(index > 0 and not model.layers[index - 1].features.has_attention, "only feed-forward slices share a norm")
     if features.sinks is not None:

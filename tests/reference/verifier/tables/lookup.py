@@ -56,13 +56,22 @@ def two_bytes() -> Table:
     return table(321, bit_field(i, 0, 8), bit_field(i, 8, 16))
 
 
+def exponentials(tag: int, unit: int) -> Table:
+    i = indices(15)
+    # With either unit, no value is within 10^-6 of a tie, so double precision rounds them all correctly.
+    values = [round(unit * math.exp(-j / 1024)) for j in range(-1, 2**14)]
+    zeros = [0] * 2**14
+    return table(tag, bit_field(i, 0, 14), bit_field(i, 14, 15), values[1:] + zeros, values[:-1] + zeros)
+
+
 @cache
 def exp() -> Table:
-    i = indices(15)
-    # No value is within 10^-6 of a tie, so double precision rounds them all correctly.
-    values = [round(2**15 * math.exp(-j / 1024)) for j in range(-1, 2**14)]
-    zeros = [0] * 2**14
-    return table(322, bit_field(i, 0, 14), bit_field(i, 14, 15), values[1:] + zeros, values[:-1] + zeros)
+    return exponentials(322, 2**15)
+
+
+@cache
+def fine_exp() -> Table:
+    return exponentials(455, 2**20)
 
 
 @cache
