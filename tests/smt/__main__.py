@@ -1,6 +1,7 @@
 """Proves with z3 that every gadget of the exported circuits has at most one witness: python3 tests/smt CIRCUITS.jsonl.
 
-It also shows that lean layers, short blocks and the layers of links admit the values of those circuits.
+It also shows that lean layers, short blocks and the layers of links admit the values of those circuits, and that the sums of fine
+attention do not wrap.
 
 Exits with 1 if a gadget has two witnesses or exceeds its bound, the solver gives no answer, a column belongs to no gadget, a
 variant differs from its original, or a control passes.
@@ -17,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import circuits
+import fine
 import gadgets
 import lean
 import links
@@ -30,11 +32,14 @@ from variants import MismatchError
 # The limit of one query, in z3's own units of work. Unlike a time limit, it gives the same result on a busy machine.
 MAX_WORK = 500_000_000
 MAX_FAILURES = 20
+LEAN = "lean"
+SHORT = "short"
 # The control of short blocks drops a real row, so it must differ from its original.
 TOO_SHORT = "too short"
 LINK = "link"
 FALSE_LINK = "false link"
-COMPARISONS = {"lean": lean.check, "short": short_block.check, TOO_SHORT: short_block.check}
+FINE = "with fine attention"
+COMPARISONS = {LEAN: lean.check, SHORT: short_block.check, TOO_SHORT: short_block.check}
 
 
 @dataclass(frozen=True)
@@ -149,9 +154,9 @@ class Checker:
             columns = matching(circuit, gadget.columns) - fixed
             scratch = matching(circuit, gadget.scratch)
             padded = matching(circuit, gadget.padded)
-            own = columns | scratch
-            if not own:
+            if not columns | scratch:
                 continue
+            own = columns | scratch | (matching(circuit, gadget.reused) & fixed)
             cells = {
                 v for v, cell in enumerate(circuit.variables) if cell.column in own and (v in read or cell.column not in padded)
             }
@@ -191,6 +196,11 @@ class Checker:
         else:
             if variant.change == TOO_SHORT:
                 self.failures.append("a short block that drops a real row equals its original")
+        if fine.is_fine(variant.changed):
+            self.variants[f"{variant.change} {FINE}"] += 1
+            # A short block's sums are columns, and the comparison has just shown that they are the original's.
+            if variant.change == LEAN:
+                self.check_fine_sums(variant.changed)
 
     def check_link(self, link: Link) -> None:
         self.variants[FALSE_LINK if link.control else LINK] += 1
@@ -202,6 +212,15 @@ class Checker:
         else:
             if link.control:
                 self.failures.append(f"a control of links passes: {link.own}")
+        if fine.is_fine(link.own):
+            self.variants[f"{LINK} {FINE}"] += 1
+            self.check_fine_sums(link.own)
+
+    def check_fine_sums(self, circuit: Circuit) -> None:
+        try:
+            fine.check(circuit)
+        except MismatchError as error:
+            self.failures.append(f"fine attention: {error}, for {circuit}")
 
     def check(self, exported: Iterable[Circuit | Variant | Link]) -> None:
         for item in exported:
@@ -216,7 +235,8 @@ class Checker:
         self.check_stated_tokens()
         listed = gadgets.EMBEDDING + gadgets.LAYER + gadgets.HEAD + gadgets.HEAD_WITH_HIDDEN_TEXT
         self.failures += [f"{name}: nothing was proved" for name in sorted({g.name for g in listed} - self.proved.keys())]
-        self.failures += [f"no variant is {change}" for change in [*COMPARISONS, LINK, FALSE_LINK] if change not in self.variants]
+        changes = [*COMPARISONS, LINK, FALSE_LINK, *(f"{change} {FINE}" for change in (LEAN, SHORT, LINK))]
+        self.failures += [f"no variant is {change}" for change in changes if change not in self.variants]
         if self.ambiguous_in_control != gadgets.AMBIGUOUS_IN_CONTROL:
             expected = sorted(gadgets.AMBIGUOUS_IN_CONTROL)
             self.failures.append(f"the control has two witnesses in {sorted(self.ambiguous_in_control)}, expected {expected}")

@@ -166,6 +166,13 @@ class Circuit:
         return f"{self.segment} of {'the control ' if self.control else ''}model ({self.model})"
 
     @cached_property
+    def coarse_sums(self) -> dict[int, int]:
+        """Maps each row of a weighted sum of fine attention to the same row of its sum over the coarse values."""
+        sums = {(variable.name, variable.row): v for v, variable in enumerate(self.variables) if variable.column is None}
+        coarse = ((name.removesuffix(".coarse"), row, v) for (name, row), v in sums.items() if name.endswith(".coarse"))
+        return {sums[f"{mix}.sum", row]: v for mix, row, v in coarse}
+
+    @cached_property
     def intervals(self) -> dict[int, Interval]:
         """For each cell that one equation bounds by itself, an interval that holds a representative of its value mod p."""
         found: dict[int, Interval] = {}

@@ -11,7 +11,7 @@ from circuits import Interval
 
 @dataclass(frozen=True)
 class Gadget:
-    """`columns`, `scratch` and `padded` are regular expressions for whole column names."""
+    """`columns`, `scratch`, `padded` and `reused` are regular expressions for whole column names."""
 
     name: str
     columns: str
@@ -19,6 +19,8 @@ class Gadget:
     scratch: str = ""
     # Columns that may have cells which no equation reads.
     padded: str = ""
+    # Columns of an earlier gadget whose equations the argument needs again.
+    reused: str = ""
     # Whether the argument needs the bounds of the gadget's inputs. Otherwise an input may be any residue mod p.
     bounded_inputs: bool = False
     # Whether it also needs the constraints among those inputs, such as that one of several bits is set.
@@ -27,9 +29,15 @@ class Gadget:
     bound: Interval | None = None
 
 
-# The only fact that is assumed instead of exported. A mix is sum_j p_j v_j, where the attention weights p_j are not negative
-# and add up to at most 2^15, and the values v_j have 16 bits.
-ASSUMED_SUMS: dict[str, Interval] = {r"mix\.\d+\.sum": (-(2**30), 2**30 - 2**15)}
+# The solver sees no products, so it assumes these bounds of attention's sums, and nothing else. Only the gadget "mix" uses them.
+# A mix is sum_j p_j v_j, where the weights p_j are not negative and add up to at most 2^15, and the values v_j have 16 bits.
+ASSUMED_MIX: Interval = (-(2**30), 2**30 - 2**15)
+# With fine attention that sum wraps, and has no bound. It is 32 times the sum over coarse values, plus a rest.
+# fine.py derives the bounds of those two from exported equations.
+COARSE_UNIT = 32
+ASSUMED_COARSE_MIX: Interval = (-(2**30), 2**30 - 2**20)
+ASSUMED_REST: Interval = (0, 31 * 2**20)
+CARRY = r"mix\.\d+\.carry\.[01]"
 
 # In the control circuits the solver must find a second witness for exactly these gadgets.
 AMBIGUOUS_IN_CONTROL = {"projection", "residual stream", "next token", "hidden next token"}
@@ -122,7 +130,10 @@ LAYER = [
         # Nothing is looked up for a masked key.
         padded=r"score\.\d+\.\d+\.\d+\.(index|beyond)",
     ),
-    Gadget("mix", r"mix\.\d+\.[01]", bounded_inputs=True),
+    Gadget("fine attention: coarse values", r"v\.\d+\.coarse"),
+    Gadget("fine attention: carry", CARRY),
+    # The carry's range alone would let the total reach the one residue that has two roundings.
+    Gadget("mix", r"mix\.\d+\.[01]", reused=CARRY, bounded_inputs=True),
     *branch("attn"),
     *norm("ffn_norm"),
     Gadget("projection", r"(gate|up)\.\d+\.y"),

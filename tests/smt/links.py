@@ -4,6 +4,7 @@ Such a layer has many witnesses, because the cells of its pages after the text a
 
 - The equations that read a new page say exactly that it has the inherited rows, and then the own keys and values.
 - Each real row has a softmax over exactly the inherited keys in its window. All other cells of a page have the weight 0.
+- With fine attention, every value of a page that is seen has exactly the equations that split an own value.
 - In a short text, the real rows have exactly the equations of one proof of the whole text, if the inherited pages hold that
   proof's keys and values. So no free cell affects them, and they have one witness if that proof has.
 """
@@ -11,12 +12,15 @@ Such a layer has many witnesses, because the cells of its pages after the text a
 import re
 
 from circuits import Link
-from short_block import without
+from short_block import substitute, without
 from variants import Cell, Fact, collect, facts, linear, require
 
 PAGE_LOG = 9
 PAGE = 1 << PAGE_LOG
 PAGE_COLUMN = re.compile(r"page\.(\d+)\.(\d+)\.(inherited|state)")
+# Their groups are the page, if any, and the block of values.
+OWN_COARSE_COLUMN = re.compile(r"v\.(\d+)\.coarse")
+PAGE_COARSE_COLUMN = re.compile(r"page\.(\d+)\.v\.(\d+)\.coarse")
 # Its groups are the block of keys, the block of heads and the kind of column.
 SCORE_COLUMN = re.compile(r"score\.0\.(\d+)\.(\d+)\.(.+)")
 
@@ -53,6 +57,31 @@ def check_state(link: Link, given: list[Fact]) -> list[str]:
     for fact in found ^ expected:
         require(False, f"the state {'has' if fact in found else 'lacks'} {fact}")
     return sources
+
+
+def splits(fact: Fact, column: re.Pattern[str]) -> bool:
+    """Returns whether the equation reads such a column of coarse values, and is not one of the mix."""
+    names = [cell.name for cell in fact.cells]
+    return any(map(column.fullmatch, names)) and not any(name.startswith("mix.") for name in names)
+
+
+def check_splits(link: Link, sources: list[str], given: list[Fact]) -> None:
+    """The solver shows that an own value has one split, whatever the value is. So has any cell with the same equations."""
+    own_splits = [fact for fact in given if splits(fact, OWN_COARSE_COLUMN)]
+    expected = set()
+    for column in filter(None, map(PAGE_COARSE_COLUMN.fullmatch, link.own.columns)):
+        coarse = Cell(f"v.{column[2]}.coarse", 0)
+        own = [fact for fact in own_splits if coarse in fact.cells]
+        values = set[Cell]().union(*(fact.cells for fact in own)) - {coarse}
+        require(len(values) == 1 and min(values).name in sources, f"{coarse} does not split one value of the state")
+        (value,) = values
+        block = sources.index(value.name)
+        for row in range(PAGE << link.block_logs[block]):
+            cells = {coarse: Cell(column[0], row), value: Cell(f"page.{column[1]}.{block}.inherited", row)}
+            expected |= {substitute(fact, {old: linear({new: 1}) for old, new in cells.items()}) for fact in own}
+    found = {fact for fact in given if splits(fact, PAGE_COARSE_COLUMN)}
+    for fact in found ^ expected:
+        require(False, f"the split of a page {'has' if fact in found else 'lacks'} {fact}")
 
 
 def zero_cells(given: list[Fact]) -> set[Cell]:
@@ -106,10 +135,11 @@ def in_whole_text(link: Link, sources: list[str], cell: Cell) -> Cell:
     """Returns the cell of the original that a cell of a real row, or of an inherited one, stands for."""
     if not has_tokens(cell):
         return cell
-    if page := PAGE_COLUMN.fullmatch(cell.name):
+    if page := PAGE_COLUMN.fullmatch(cell.name) or PAGE_COARSE_COLUMN.fullmatch(cell.name):
         channel, token = divmod(cell.row, PAGE)
         require(token < link.inherited, f"a real row reads the free cell {cell}")
-        return Cell(sources[int(page[2])], token + (channel << link.original_block_log))
+        name = sources[int(page[2])] if page.re is PAGE_COLUMN else f"v.{page[2]}.coarse"
+        return Cell(name, token + (channel << link.original_block_log))
     name = cell.name
     rest, token = divmod(cell.row, 1 << link.block_log)
     if score := SCORE_COLUMN.fullmatch(name):
@@ -121,7 +151,7 @@ def in_whole_text(link: Link, sources: list[str], cell: Cell) -> Cell:
 
 def compare(link: Link, sources: list[str], given: list[Fact], original: list[Fact]) -> None:
     def is_real(fact: Fact) -> bool:
-        own_cells = (cell for cell in fact.cells if has_tokens(cell) and not PAGE_COLUMN.fullmatch(cell.name))
+        own_cells = (cell for cell in fact.cells if has_tokens(cell) and not cell.name.startswith("page."))
         return all(link.inherited + cell.row % (1 << link.block_log) < link.end for cell in own_cells)
 
     def renamed(fact: Fact) -> Fact:
@@ -131,7 +161,8 @@ def compare(link: Link, sources: list[str], given: list[Fact], original: list[Fa
         )
         return Fact(fact.table, tuple(entries))
 
-    found = {renamed(fact) for fact in unmasked(given) if is_real(fact) and not reads_new_page(fact)}
+    unchecked = (fact for fact in unmasked(given) if not reads_new_page(fact) and not splits(fact, PAGE_COARSE_COLUMN))
+    found = {renamed(fact) for fact in unchecked if is_real(fact)}
     expected = {fact for fact in unmasked(original) if link.inherited <= last_token(fact, link.original_block_log) < link.end}
     require(bool(expected), "the original has no equations")
     for fact in found ^ expected:
@@ -141,6 +172,7 @@ def compare(link: Link, sources: list[str], given: list[Fact], original: list[Fa
 def check(link: Link) -> None:
     given = facts(link.own)
     sources = check_state(link, given)
+    check_splits(link, sources, given)
     check_masks(link, given)
     if link.original:
         compare(link, sources, given, facts(link.original))

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from circuits import Circuit, Equation, Interval, P, Polynomial, Table
-from gadgets import ASSUMED_SUMS
+from gadgets import ASSUMED_COARSE_MIX, ASSUMED_MIX, ASSUMED_REST, COARSE_UNIT
 
 RESIDUE: Interval = (0, P - 1)
 # Up to this many multiples of p are listed as cases; more take a variable.
@@ -260,13 +260,18 @@ class Witness:
     def variable(self, v: int) -> Term:
         if v in self.cells:
             return self.cells[v]
-        return self.query.shared_integer(self.circuit.variables[v], self.input_interval(v))
+        variable = self.circuit.variables[v]
+        if (coarse := self.circuit.coarse_sums.get(v)) is not None:
+            return total([self.variable(coarse).times(COARSE_UNIT), self.query.shared_integer(("rest", variable), ASSUMED_REST)])
+        return self.query.shared_integer(variable, self.input_interval(v))
 
     def input_interval(self, v: int) -> Interval:
         variable = self.circuit.variables[v]
-        if variable.column is None:
-            return next((interval for name, interval in ASSUMED_SUMS.items() if re.fullmatch(name, variable.name)), RESIDUE)
-        return self.circuit.intervals.get(v, RESIDUE)
+        if variable.column is not None:
+            return self.circuit.intervals.get(v, RESIDUE)
+        if re.fullmatch(r"mix\.\d+\.coarse", variable.name):
+            return ASSUMED_COARSE_MIX
+        return ASSUMED_MIX if re.fullmatch(r"mix\.\d+\.sum", variable.name) and v not in self.circuit.coarse_sums else RESIDUE
 
 
 def without(key: tuple[int, ...], factor: int) -> tuple[int, ...]:

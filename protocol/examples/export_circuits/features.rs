@@ -64,6 +64,8 @@ pub fn for_each_case(export: &mut dyn FnMut(Case) -> Result<()>) -> Result<()> {
         .chain(slice_models())
         .chain(mix_models())
         .chain(latent_models())
+        .chain(fine_models())
+        .chain(fine_slices())
     {
         add(
             format!("{} heads, {:?}", model.heads, model.layers[0].features()),
@@ -225,6 +227,47 @@ fn mix_models() -> impl Iterator<Item = Int16Model> {
     };
     (1..=LayerFeatures::MAX_MIX_FRACTION)
         .flat_map(move |fraction| LIMB_BITS.map(move |low_bits| model(fraction, low_bits)))
+}
+
+/// Returns whole layers with fine attention. The second has grouped heads, and every feature that
+/// changes the scores or the values.
+pub fn fine_models() -> [Int16Model; 2] {
+    let plain = with_features(tiny_model(GATED, 1000), |features| {
+        features.fine_attention = true;
+    });
+    let mut grouped = Int16Model {
+        heads: 2,
+        ..tiny_model(GATED, 1000)
+    };
+    grouped.layers[0].window = 2;
+    let with_others = with_features(grouped, |features| {
+        features.fine_attention = true;
+        features.score_cap = Some(SoftCap::new(SoftCap::MAX_CAP, u64::MAX << 53));
+        features.sinks = vec![LayerFeatures::MAX_SINK.cast_signed(), -1];
+        features.value_norm = Some(EPS);
+        features.mix_fraction = 2;
+    });
+    [plain, with_others]
+}
+
+/// Returns [`mix_models`] with fine attention. They also cover every score shift, with and without
+/// sinks.
+fn fine_slices() -> impl Iterator<Item = Int16Model> {
+    let softmaxes = SCORE_SHIFTS.flat_map(|shift| [(shift, false), (shift, true)]);
+    mix_models()
+        .zip(softmaxes.cycle())
+        .map(|(mut model, (score_shift, has_sinks))| {
+            let mix_fraction = model.layers[0].features().mix_fraction;
+            model.layers[0].score_shift = score_shift;
+            with_features(model, |features| {
+                features.slice = Some(Slice::Attention);
+                features.mix_fraction = mix_fraction;
+                features.fine_attention = true;
+                if has_sinks {
+                    features.sinks = vec![LayerFeatures::MAX_SINK.cast_signed()];
+                }
+            })
+        })
 }
 
 /// Fails if the verifier admits a shift just outside the exported ranges.

@@ -2,7 +2,7 @@
 //! comes with its *original*, the layer of one proof of the whole text.
 
 use crate::Result;
-use crate::features::{attention_models, latent_models, slice_models};
+use crate::features::{attention_models, fine_models, latent_models, slice_models};
 use crate::models::{CircuitVariant, GATED, LAYER, build_with_form, tiny_model};
 use crate::variants::describe;
 use obelysk_protocol::circuit::continued::{PAGE_TOKENS, StateLayout, Text, prompt_link};
@@ -40,6 +40,8 @@ pub fn for_each_link(export: &mut dyn FnMut(LinkCase) -> Result<()>) -> Result<(
     // The first of these have latents with a value norm, and sinks.
     models.extend(latent_models().into_iter().take(1));
     models.extend(slice_models().into_iter().take(1));
+    let [fine, fine_with_others] = fine_models();
+    models.extend([fine.clone(), fine_with_others]);
     let forms = [LayerForm::Lean, LayerForm::Plain].into_iter().cycle();
     for (model, form) in models.iter().zip(forms) {
         export(LinkCase {
@@ -47,12 +49,14 @@ pub fn for_each_link(export: &mut dyn FnMut(LinkCase) -> Result<()>) -> Result<(
             ..link(model, SHORT, form)?
         })?;
     }
-    // No parent; own rows in two pages; no shared page; a window that hides a page and a half.
+    // No parent; own rows in two pages; no shared page; a window that hides a page and a half;
+    // the coarse values of two pages.
     for (model, first) in [
         (&plain, 0),
         (&plain, PAGE_TOKENS - 1),
         (&plain, PAGE_TOKENS),
         (&with_window(PAGE_TOKENS / 2), 2 * PAGE_TOKENS + 1),
+        (&fine, PAGE_TOKENS + 1),
     ] {
         export(link(model, first..first + 3, LayerForm::Plain)?)?;
     }
