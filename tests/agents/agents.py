@@ -91,6 +91,12 @@ def anthropic(endpoint: Endpoint) -> Launch:
     )
 
 
+def long_anthropic(endpoint: Endpoint) -> Launch:
+    """The same with a system prompt of 30,000 tokens, which only fine attention takes."""
+    launch = anthropic(endpoint)
+    return replace(launch, command=[*launch.command, "30000"])
+
+
 def pi(endpoint: Endpoint) -> Launch:
     """pi, with Chat Completions."""
     models = [{"id": endpoint.model, "contextWindow": 16384, "maxTokens": 256}]
@@ -146,6 +152,7 @@ class Agent:
 
     launch: Callable[[Endpoint], Launch]
     tool: Tool
+    needs_fine_attention: bool = False
 
 
 BASH = Tool(("bash",), "command")
@@ -154,6 +161,7 @@ AGENTS = {
     "opencode": Agent(opencode, BASH),
     "codex": Agent(codex, Tool(("exec", "_command"), "cmd")),
     "anthropic": Agent(anthropic, BASH),
+    "long-anthropic": Agent(long_anthropic, BASH, needs_fine_attention=True),
     "pi": Agent(pi, BASH),
     "small-pi": Agent(small_pi, READ),
     "qwen": Agent(qwen, Tool(("run", "_shell", "_command"), "command")),

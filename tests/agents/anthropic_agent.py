@@ -1,6 +1,6 @@
 """An agent with one tool, written with Anthropic's SDK. It knows nothing about proofs.
 
-Usage: anthropic_agent.py MODEL TASK   (with ANTHROPIC_BASE_URL and ANTHROPIC_API_KEY)
+Usage: anthropic_agent.py MODEL TASK [WORDS_TO_ADD]   (with ANTHROPIC_BASE_URL and ANTHROPIC_API_KEY)
 """
 
 import subprocess
@@ -15,10 +15,11 @@ def bash(command: str) -> str:
     return subprocess.run(command, shell=True, capture_output=True, text=True, timeout=60).stdout
 
 
+added_words = int(sys.argv[3]) if len(sys.argv) > 3 else 0
 runner = Anthropic().beta.messages.tool_runner(
     model=sys.argv[1],
     max_tokens=256,
-    system="You are a careful assistant.",
+    system="You are a careful assistant." + " note" * added_words,
     messages=[{"role": "user", "content": sys.argv[2]}],
     tools=[bash],
     stream=True,

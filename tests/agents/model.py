@@ -90,7 +90,7 @@ def weights(tool: Tool, ids: dict[str, int]) -> dict[str, "array[float]"]:
         embedding[ids[token] * WIDTH] = 0
         embedding[ids[token] * WIDTH + state] = 1
     query, key, value, output = (array("f", [0]) * (WIDTH * WIDTH) for _ in range(4))
-    # The query is the same in every state. A clue scores 16 above the one before, which outweighs 16,384 other tokens.
+    # The query is the same in every state. A clue scores 16 above the one before, which outweighs 32,768 other tokens.
     for state in range(min(marks.values())):
         query[state] = 2
     for rank, (clue, mark) in enumerate(marks.items(), 1):
@@ -135,7 +135,7 @@ def write(folder: Path, tool: Tool, tokenizer_folder: Path) -> None:
         # Without rotation, a clue's score does not depend on its distance.
         "no_rope_layers": [0],
         "vocab_size": VOCABULARY,
-        "max_position_embeddings": 16384,
+        "max_position_embeddings": 65536,
         "rms_norm_eps": 1e-6,
         "tie_word_embeddings": False,
         "eos_token_id": ids[END],

@@ -78,6 +78,12 @@ class Obelysk:
                 check(result.returncode == 0, "the model was not registered", result.stdout + result.stderr)
         return registered
 
+    def convert(self, registered: Path) -> Path:
+        """Returns the folder of a model's twin with fine attention."""
+        result = subprocess.run(self.command("model", "convert", registered), capture_output=True, text=True)
+        check(result.returncode == 0, "the model was not converted", result.stdout + result.stderr)
+        return Path(json.loads(result.stdout)["folder"])
+
     @contextlib.contextmanager
     def listen(self, log: Path, *arguments: str | Path) -> Iterator[str]:
         """Runs a server or a proxy on a free port, and yields its base URL."""
@@ -163,6 +169,8 @@ def try_agent(obelysk: Obelysk, name: str, published: Path | None) -> None:
     """Runs an agent's checks against a new server, and prints a line for each."""
     agent = agents.AGENTS[name]
     registered = published or obelysk.register(agent.tool)
+    if agent.needs_fine_attention:
+        registered = obelysk.convert(registered)
     logs = obelysk.folder / "logs" / name
     shutil.rmtree(logs, ignore_errors=True)
     logs.mkdir(parents=True)
@@ -173,7 +181,9 @@ def try_agent(obelysk: Obelysk, name: str, published: Path | None) -> None:
     ):
         timeout_s = PUBLISHED_TIMEOUT_S if published else SCRIPTED_TIMEOUT_S
         trial = Trial(obelysk, agent, registered.name, url, logs, Path(scratch), timeout_s)
-        for part in (trial.honest, trial.forged) if agent.tool.is_shell else (trial.without_proofs, trial.honest):
+        parts = [trial.honest, trial.forged] if agent.tool.is_shell else [trial.without_proofs, trial.honest]
+        # The other checks also run the agent without the proxy, and the server then refuses so long a prompt.
+        for part in [trial.honest] if agent.needs_fine_attention else parts:
             started = time.monotonic()
             summary = part()
             print(f"ok     {name}, {part.__name__} ({time.monotonic() - started:.0f} s): {summary}", flush=True)

@@ -97,11 +97,14 @@ class Layers:
     inherited_tokens: int | None = None
     """With a number, even 0, it is a continued proof. A forward pass gives its parent's keys and values."""
     memory_bytes: int | None = None
+    has_fine_attention: bool = False
 
     def measure(self, program: Program) -> Cost:
         line = f"bench layer --weights int16 --shape {self.shape} --layers {self.layers} --tokens {self.tokens}"
         if self.inherited_tokens is not None:
             line += f" --inherited-tokens {self.inherited_tokens}"
+        if self.has_fine_attention:
+            line += " --attention fine"
         row = program.with_memory(self.memory_bytes).run(line).output["models"][0]["rows"][0]
         estimate = row.get("estimate")
         return Cost(

@@ -65,6 +65,11 @@ ROWS = {
     "8b-step": Row(
         "only the last 256 of those tokens", Layers("llama3-8b", 1, 12288, 12032), baseline="8b-12288", needs_this_release=True
     ),
+    "8b-fine-step": Row(
+        "the last 256 of 30,000 tokens, with fine attention",
+        Layers("llama3-8b", 1, 30000, 29744, has_fine_attention=True),
+        needs_this_release=True,
+    ),
     "8b-16-layers": Row("16 layers of Llama 3 8B, 1,024 tokens", Layers("llama3-8b", 16, 1024)),
     "nodes": Row("SmolLM2-135M, 64 tokens, two new nodes", Answer(SMALL, 64, nodes=2), baseline="64"),
     "running-nodes": Row("SmolLM2-135M, 64 tokens, two running nodes", RunningNodes(SMALL, 64, nodes=2)),
@@ -96,7 +101,8 @@ def as_toy(work: Work) -> Work:
             return replace(work, tokens=work.tokens // TOY_DIVISOR, new_tokens=work.new_tokens // TOY_DIVISOR)
         case Layers():
             inherited_tokens = work.inherited_tokens and work.inherited_tokens // TOY_DIVISOR
-            return Layers(TOY_SHAPE, min(work.layers, 2), work.tokens // TOY_DIVISOR, inherited_tokens, work.memory_bytes)
+            tokens = work.tokens // TOY_DIVISOR
+            return replace(work, shape=TOY_SHAPE, layers=min(work.layers, 2), tokens=tokens, inherited_tokens=inherited_tokens)
         case Agent():
             # No toy model reasons and calls tools here.
             return Agent(SMALL, has_tools=False, nodes=work.nodes)
