@@ -116,7 +116,7 @@ class OpenAI(unittest.TestCase):
         answer = CLIENT.chat.completions.create(
             model="pocket", messages=MESSAGES, tools=CHAT_TOOLS, tool_choice="none", max_tokens=1
         )
-        self.assertEqual(answer.obelysk["ignored"], ["tools"])
+        self.assertEqual(answer.obelysk["ignored"], [])
 
 
 class LangChain(unittest.TestCase):
