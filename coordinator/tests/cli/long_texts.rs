@@ -225,7 +225,9 @@ fn an_audit_proves_a_longer_answer_in_links() {
     });
     exchange(&server, "/v1/completions", &request);
     drop(server);
-    audit(&home, "home/serve", &["--prove"]).expect(0);
-    let checked = auditor_check(&home, &["--json"]).expect(0).json();
+    audit(&home, "home/serve", &["--prove", "--allow-seeds", "any"]).expect(0);
+    let checked = auditor_check(&home, &["--json", "--allow-seeds", "any"])
+        .expect(0)
+        .json();
     assert_eq!(checked["proved"], 1, "{checked}");
 }
