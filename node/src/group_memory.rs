@@ -2,7 +2,7 @@
 //! more than for the group's largest span.
 
 use crate::group_job::GroupJobSpec;
-use obelysk_model::cuts::LinkSize;
+use obelysk_model::cuts::{LinkModel, LinkSize};
 use obelysk_model::validate::{DEFAULT_RATE, ResourceEstimate};
 use obelysk_protocol::circuit::continued::{PAGE_TOKENS, StateLayout, layers_with_state};
 use obelysk_protocol::field::QM31;
@@ -56,13 +56,17 @@ pub fn largest_item_bytes(model: &Registered, tokens: usize, segment_bytes: u64)
 #[doc(hidden)]
 #[must_use]
 pub fn link_bytes(model: &Registered, job: &GroupJobSpec) -> u64 {
-    let Some(decoder) = model.descriptor.int16().filter(|_| job.link.is_some()) else {
+    let link_model = job
+        .link
+        .as_ref()
+        .and_then(|_| LinkModel::new(&model.into()).ok());
+    let Some((decoder, link_model)) = model.descriptor.int16().zip(link_model) else {
         return 0;
     };
     let input = job.own.input();
     let text = job.text(&input);
     let segment = LinkSize::new(
-        decoder,
+        link_model,
         &(text.inherited()..text.end()),
         text.checked().len(),
     );

@@ -9,7 +9,7 @@ use crate::kernels::{CodeShape, CommitKernels};
 use crate::packed::{PackedM31, PackedQM31, Registers, cast_packs, cast_packs_mut, vectorised};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::segment::Circuit;
-use obelysk_protocol::field::{M31, QM31};
+use obelysk_protocol::field::{M31, ONE, QM31};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::points::weight_rows;
@@ -185,10 +185,11 @@ fn measure_logup(clock: Clock<'_>) -> f64 {
     let pack =
         |i: usize| PackedQM31::from_array(std::array::from_fn(|l| sample_qm31(1 + 16 * i + l)));
     let denominators: Vec<PackedQM31> = (0..1usize << (log - 4)).map(pack).collect();
+    let numerators = vec![PackedQM31::broadcast(ONE); denominators.len()];
     let challenges: Vec<QM31> = (0..log).map(sample_qm31).collect();
     best_rate((RUNS << log) as f64, clock, || {
         for _ in 0..RUNS {
-            let mut layers = vec![Fractions::from_denominators(denominators.clone())];
+            let mut layers = vec![Fractions::from_packs(&numerators, &denominators)];
             for _ in 1..log {
                 layers.extend(layers.last().map(|layer| simd.next_layer(layer)));
             }

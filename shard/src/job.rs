@@ -44,6 +44,7 @@ pub use values::hidden_after;
 use crate::codeword_cache::{CodewordCache, WeightSymbols};
 use crate::earlier_formats::int8_decoder;
 use crate::earlier_formats::segment::OwnTree;
+use crate::group::histogram::CommittedHistogram;
 use crate::hidden_state::state_len;
 use crate::kernels::CommitKernels;
 use crate::kernels::layer::LayerKernels;
@@ -53,6 +54,7 @@ use crate::prover::blinder::Blinder;
 use crate::prover::commitment::{CommittedTree, CommittedValues, RegisteredOracle};
 use crate::prover::final_sumcheck::Grinder;
 use crate::prover::group_tree::{GroupTree, QueryPositions};
+use crate::prover::histogram::HistogramProver;
 use crate::prover::segment;
 use crate::registration::{RegisterError, code_shape, open_group_tree};
 use crate::witness::WitnessError;
@@ -77,6 +79,7 @@ use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::aggregate::{ForkSeeds, SegmentBoundaries, StatementView};
 use obelysk_protocol::verifier::boundary::input_for_span;
+use obelysk_protocol::verifier::continued::histogram::{HistogramProof, indexed_scores};
 use obelysk_protocol::verifier::continued::state_claims;
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::opening::OracleClaim;
@@ -643,6 +646,8 @@ pub struct SegmentClaims {
 pub(crate) struct Fork<S: HashSuite> {
     pub(crate) transcript: Transcript<S>,
     pub(crate) oracle_claims: Vec<OracleClaim>,
+    /// The proof of a link's indexed scores, and the last of those oracles.
+    pub(crate) histogram: Option<(HistogramProof, CommittedHistogram)>,
 }
 
 /// Proves the span that starts at `segment` up to its opening, and returns the fork in which the
@@ -700,6 +705,24 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
         leaves,
         before_planning: start_next,
     };
+    let scores = indexed_scores(registration, statement, &committed.span(segment), &circuit)?;
+    let code = code_shape(registration.descriptor());
+    let mut histogram = None;
+    let mut commit_histogram = |rows: &[QM31]| {
+        let committed = CommittedHistogram::new::<S, B>(backend, code, rows);
+        histogram.insert(committed).tree.root()
+    };
+    let mut histogram_prover = None;
+    if let Some(scores) = &scores {
+        let kernels = backend.index_kernels().ok_or(JobError::Place)?;
+        let bits = registration.params().seed_grinding_for(&circuit);
+        histogram_prover = Some(HistogramProver::new(
+            kernels,
+            scores,
+            bits,
+            &mut commit_histogram,
+        ));
+    }
     let prove = |weights: Weights<'_, B>| {
         segment::prove_overlapped(
             &mut transcript,
@@ -710,6 +733,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
             weights,
             &grinder,
             overlap,
+            histogram_prover.as_mut(),
         )
     };
     let (proof, proved) = match weight_oracle.as_deref().and_then(Option::as_ref) {
@@ -754,6 +778,11 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
         proved.claims,
     );
     oracles.extend(states);
+    let proved_scores = histogram_prover.and_then(HistogramProver::finish);
+    let histogram_proof = proved_scores.map(|(proof, leaf)| {
+        oracles.push(proof.oracle.claim(S::default(), input.shape.h, &leaf));
+        proof
+    });
     Ok((
         SegmentClaims {
             boundaries: (before, after),
@@ -762,6 +791,7 @@ pub(crate) fn prove_forked<S: HashSuite, B: Backend>(
         Fork {
             transcript,
             oracle_claims: oracles,
+            histogram: histogram_proof.zip(histogram),
         },
     ))
 }

@@ -8,7 +8,10 @@
 use crate::ceilings::{Clock, best_rate, measure_memory_read, measure_products, sample_m31};
 use crate::packed::blake2s::{Word, compress};
 use crate::packed::{N_LANES, PackedM31, Registers, cast_packs, cast_packs_mut, vectorised};
+use obelysk_protocol::circuit::int16::IndexedScores;
 use obelysk_protocol::circuit::segment::Circuit;
+use obelysk_protocol::verifier::continued::histogram::HistogramOracle;
+use obelysk_protocol::verifier::continued::{StateOracle, StateTree};
 use obelysk_protocol::verifier::final_sumcheck::value_rows;
 use obelysk_protocol::verifier::joint::MAX_PACKED_ROWS;
 use obelysk_protocol::verifier::segment::registered_rows;
@@ -151,6 +154,52 @@ pub fn count_joint(
         ..opening
     };
     [encoding, lookups, matrix_products, final_sumcheck, opening]
+}
+
+/// Counts what a link of a continued proof adds to a span: to its encoding, in proving the weights of
+/// any indexed scores, and to its opening.
+#[doc(hidden)]
+#[must_use]
+pub fn count_link(
+    states: &[StateOracle],
+    scores: Option<&IndexedScores>,
+    row_log: usize,
+    blowup_log: usize,
+) -> [Operations; 3] {
+    let size = |log: usize| (1u64 << log) as f64;
+    let positions = size(row_log + blowup_log);
+    let mut encoding = Operations::default();
+    let mut encode = |rows: f64, inner_nodes: f64| {
+        encoding.base_products += rows * positions * row_log as f64 / 2.0;
+        encoding.compressions +=
+            positions * ((rows * CELL_BYTES + PART_BYTES) / BLOCK_BYTES + inner_nodes);
+    };
+    let mut opened_rows = 0.0;
+    for state in states {
+        let rows = state.shape().rows as f64;
+        opened_rows += rows;
+        // The parent's state was encoded by an earlier link.
+        if state.tree == StateTree::Own {
+            encode(rows, 0.0);
+        }
+    }
+    let mut weights = Operations::default();
+    if let Some(scores) = scores {
+        let histogram = HistogramOracle::typical();
+        let rows = histogram.shape(row_log).rows as f64;
+        opened_rows += rows;
+        encode(rows, 1.0);
+        // A score is a fraction, with one product for its weight in the histogram, and one for the
+        // weights in its tree.
+        let fractions = scores.count() as f64 + size(histogram.index_log.into());
+        weights.extension_products = fractions * (PRODUCTS_PER_FRACTION + 2.0);
+    }
+    let opening = Operations {
+        base_products: DEGREE * opened_rows * size(row_log),
+        bytes: CELL_BYTES * opened_rows * size(row_log),
+        ..Operations::default()
+    };
+    [encoding, weights, opening]
 }
 
 /// Measures the peak rates of this thread's core, which takes under a second. `clock` must return

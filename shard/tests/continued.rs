@@ -5,11 +5,11 @@ use crate::groups::grouped;
 use crate::int16::toys::toys;
 use crate::joint::JointModel;
 use obelysk_model::IntegerModel;
-use obelysk_model::cuts::{LinkLimits, LinkSize, plan_links};
+use obelysk_model::cuts::{LinkLimits, LinkModel, LinkSize, plan_links};
 use obelysk_model::infer::BatchGenerator;
 use obelysk_model::infer::int16::score::{GivenCompletion, measure};
 use obelysk_model::toy::{
-    Int16Toy, Prng, all_features, int16_of, int16_with_features, latent_features, slices,
+    Int16Toy, Prng, all_features, int16_with_features, latent_features, slices,
 };
 use obelysk_protocol::circuit::Sampling;
 use obelysk_protocol::circuit::continued::Answer;
@@ -19,7 +19,8 @@ use obelysk_protocol::circuit::lists::{SequenceLists, TokenMask, Truncation};
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::registered::SecurityParams;
 use obelysk_protocol::verifier::{
-    Checkpoint, CompletionScore, Rejection, Verdict, VerifyOptions, needed_checkpoint, verify,
+    Checkpoint, CompletionScore, Registration, Rejection, Verdict, VerifyOptions,
+    needed_checkpoint, verify,
 };
 use obelysk_shard::continued::{ProvedChain, TextState, prove_chain};
 use obelysk_shard::job::{Backend, JobError};
@@ -104,7 +105,7 @@ fn links(answer: &Answer, starts: &[usize]) -> Vec<Range<usize>> {
     pairs.map(|(&start, end)| start..end).collect()
 }
 
-fn prove_on<B: Backend>(
+pub fn prove_on<B: Backend>(
     backends: &[B],
     model: &JointModel,
     answer: &Answer,
@@ -316,8 +317,8 @@ fn a_prover_refuses_links_and_parents_that_do_not_fit() {
 
 #[test]
 fn planned_links_cover_the_new_rows_within_the_memory() {
-    let model = int16_with_features(&toy(0), &[LayerFeatures::default()]);
-    let model = int16_of(&model);
+    let model = smallest_model(1);
+    let model = LinkModel::new(&Registration::from(&model.registered)).unwrap();
     let answer = Answer::new(&[1; 9000], &[2; 5000], None, SequenceLists::default()).unwrap();
     for (inherited, memory_bytes) in [(0, u64::MAX), (0, 1 << 28), (8999, 1 << 28), (77, 0)] {
         let limits = LinkLimits {

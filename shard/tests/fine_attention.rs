@@ -21,7 +21,7 @@ use std::path::Path;
 
 const GOLDEN: &str = "../../tests/golden";
 
-fn with_fine_attention(mut model: IntegerModel) -> IntegerModel {
+pub fn with_fine_attention(mut model: IntegerModel) -> IntegerModel {
     let Descriptor::Language(descriptor) = &mut model.descriptor else {
         unreachable!("the toy is an int16 decoder");
     };

@@ -14,6 +14,7 @@ mod fine_attention;
 mod forged_continued;
 mod golden;
 mod groups;
+mod indexed_scores;
 mod int16;
 mod joint;
 mod products;

@@ -20,7 +20,7 @@ use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::groups::{AssembleError, Group, ProofLayout, VerifiedGroup};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registration::Registration;
-use obelysk_protocol::verifier::size::expected_group_bytes;
+use obelysk_protocol::verifier::size::largest_group_bytes;
 use obelysk_protocol::verifier::{VerifyError, soundness, text};
 use obelysk_shard::hidden_state;
 use obelysk_shard::job::Backend;
@@ -95,7 +95,7 @@ impl<S: HashSuite, B: Backend> GroupChecker for GroupJob<'_, S, B> {
                 GroupWork::Prove => {
                     let output = vec![0; job.output_channels(job.segment_count() - 1)];
                     let statement = job.statement::<S>(&output).ok()?;
-                    let sizes = expected_group_bytes(&job.model, &statement).ok()?;
+                    let sizes = largest_group_bytes(&job.model, &statement).ok()?;
                     sizes.get(group.index()).copied()
                 }
             }

@@ -138,6 +138,8 @@ pub struct Builder {
     sum_windows: Vec<Window>,
     /// Matrices that [`Self::finish`] appends after all the others.
     trailing_matrices: Vec<MatrixShape>,
+    /// The claims that are on a function of their column, and have no relation.
+    function_claims: Vec<usize>,
     error: Option<BuildError>,
 }
 
@@ -163,6 +165,7 @@ impl Builder {
             public_windows: Vec::new(),
             sum_windows: Vec::new(),
             trailing_matrices: Vec::new(),
+            function_claims: Vec::new(),
             error: None,
         }
     }
@@ -242,7 +245,7 @@ impl Builder {
         if let Some(error) = self.error {
             return Err(error);
         }
-        wiring::check(&self.circuit)?;
+        wiring::check_with(&self.circuit, &self.function_claims)?;
         Ok(self.circuit)
     }
 
@@ -640,6 +643,17 @@ impl Builder {
             values: vec![(1, Value::Claim(i))],
         });
         Factor::Claim(i)
+    }
+
+    /// Adds the claims on the two entries of the exponential table at a column of indices. No relation
+    /// ties them to it, so the verifier must prove them as [`super::int16::indexed`] scores.
+    pub(super) fn claim_entries(&mut self, eval: &Eval) -> [Factor; 2] {
+        std::array::from_fn(|_| {
+            let claim = self.circuit.claims.len();
+            self.circuit.claims.push(eval.clone());
+            self.function_claims.push(claim);
+            Factor::Claim(claim)
+        })
     }
 
     /// Adds a relation, and checks that it cannot wrap mod p. The caller must have proved that the

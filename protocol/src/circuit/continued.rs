@@ -25,7 +25,7 @@ pub const STATE_SUFFIX: &str = ".state";
 /// Maximum number of rows in the text of a model with fine attention. A row's two slacks sum to at
 /// most 1,025 more than its keys, so they still have 16 bits.
 pub const MAX_CONTINUED_TOKENS: usize = 32_768;
-/// What a user can do about a text that is too long for standard attention.
+/// The advice for a text that is too long for standard attention.
 #[doc(hidden)]
 pub const CONVERSION_ADVICE: &str =
     "`obelysk model convert MODEL` gives the model fine attention, which takes 32768 tokens";

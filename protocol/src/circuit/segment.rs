@@ -384,6 +384,19 @@ impl PublicColumn {
 }
 
 impl Circuit {
+    /// Returns the claims that no relation ties to a column. Only indexed scores have any.
+    pub(crate) fn untied_claims(&self) -> Vec<usize> {
+        let mut is_tied = vec![false; self.claims.len()];
+        for (_, value) in self.relations.iter().flat_map(|it| &it.values) {
+            if let Value::Claim(claim) = *value
+                && let Some(is_tied) = is_tied.get_mut(claim)
+            {
+                *is_tied = true;
+            }
+        }
+        (0..is_tied.len()).filter(|&it| !is_tied[it]).collect()
+    }
+
     /// Returns the number of tiles along a matrix's input and output axes.
     #[must_use]
     pub const fn tile_grid(&self, m: &MatrixShape) -> (usize, usize) {

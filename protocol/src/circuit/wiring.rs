@@ -23,6 +23,11 @@ type WiringResult = Result<(), &'static str>;
 /// # Errors
 /// Returns [`BuildError::Arity`] or [`BuildError::Dangling`] for the first check that fails.
 pub(super) fn check(circuit: &Circuit) -> Result<(), BuildError> {
+    check_with(circuit, &[])
+}
+
+/// Like [`check`], for a circuit in which another step than a relation proves these claims.
+pub(super) fn check_with(circuit: &Circuit, untied_claims: &[usize]) -> Result<(), BuildError> {
     check_arities(circuit)?;
     let dangling = |location: &str, reason| BuildError::Dangling {
         segment: circuit.name.clone(),
@@ -45,7 +50,7 @@ pub(super) fn check(circuit: &Circuit) -> Result<(), BuildError> {
             .try_for_each(|&product| check_sum(circuit, product, s.log_size))
             .map_err(|reason| dangling(&s.name, reason))?;
     }
-    check_sizes(circuit).map_err(|reason| dangling("sizes", reason))?;
+    check_sizes(circuit, untied_claims).map_err(|reason| dangling("sizes", reason))?;
     check_public_data(circuit).map_err(|reason| dangling("public data", reason))
 }
 
@@ -285,7 +290,7 @@ fn check_selection(circuit: &Circuit, selection: &Selection, vars: usize) -> Wir
 }
 
 /// Checks the sizes and references that concern the circuit as a whole.
-fn check_sizes(circuit: &Circuit) -> WiringResult {
+fn check_sizes(circuit: &Circuit, untied_claims: &[usize]) -> WiringResult {
     let widest = circuit.max_log();
     let rows = circuit
         .constraints
@@ -306,6 +311,7 @@ fn check_sizes(circuit: &Circuit) -> WiringResult {
             Value::Claim(i) => Some(*i),
             _ => None,
         })
+        .chain(untied_claims.iter().copied())
         .collect();
     require(
         (0..circuit.claims.len()).all(|i| tied.contains(&i)),

@@ -87,30 +87,73 @@ pub(super) fn verify_compact<M: Machine>(
     transcript: &mut Transcript<M>,
     layers: &mut [GkrLayer],
 ) -> Result<LeafClaim<M::Element, M::Element>, VerifyError> {
-    let machine = transcript.machine();
     let mut claim = LeafClaim::root();
-    for GkrLayer { rounds, mask } in layers {
-        claim = verify_layer(
-            transcript,
-            claim,
-            mask.map(|value| machine.hint(value)),
-            &mut Unmasked,
-            |transcript, point, mut sum| {
-                let mut x = Vec::with_capacity(rounds.len());
-                for (RoundPoly([s0, s2, derived]), &z) in rounds.iter_mut().zip(point) {
-                    let sent = [*s0, *s2].map(|value| machine.hint(value));
-                    let s3 = value_at_three(sent, sum, z).ok_or(VerifyError::Lookups)?;
-                    *derived = s3.known().unwrap_or_default();
-                    let poly = RoundPoly([sent[0], sent[1], s3]);
-                    let challenge = sumcheck::round(transcript, ROUND, &poly);
-                    sum = poly.eval_at(sum, challenge);
-                    x.push(challenge);
-                }
-                Ok((x, sum))
-            },
-        )?;
+    for layer in layers {
+        claim = verify_compact_layer(transcript, claim, layer)?;
     }
     Ok(claim)
+}
+
+/// Like [`verify_compact`], for a tree whose root may be any fraction, which it also returns.
+///
+/// If there are `odd_weights`, one for each level from the leaves up, a node is its even child plus
+/// that weight times its odd one. The proof has the odd numerators times their weight, so that the
+/// sumchecks are those of any other tree.
+///
+/// # Soundness
+/// The machine must not record gates, because this makes second hints of the children.
+pub(super) fn verify_sum<M: Machine>(
+    transcript: &mut Transcript<M>,
+    layers: &mut [GkrLayer],
+    odd_weights: &[M::Element],
+) -> Result<(M::Element, LeafClaim<M::Element, M::Element>), VerifyError> {
+    let machine = transcript.machine();
+    let children = layers.first().ok_or(VerifyError::Lookups)?.mask;
+    let [n0, n1, d0, d1] = children.map(|value| machine.hint(value));
+    let mut claim = LeafClaim::<M::Element, M::Element> {
+        numerator: n0 * d1 + n1 * d0,
+        ..LeafClaim::root()
+    };
+    let sum = claim.numerator * (d0 * d1).require_inverse().ok_or(VerifyError::Lookups)?;
+    let mut weights = odd_weights.iter().rev();
+    for layer in layers {
+        claim = verify_compact_layer(transcript, claim, layer)?;
+        if let Some(weight) = weights.next() {
+            // The claim on the layer below is about its numerators without the weight.
+            let [n0, weighted, ..] = layer.mask.map(|value| machine.hint(value));
+            let n1 = weighted * weight.require_inverse().ok_or(VerifyError::Lookups)?;
+            claim.numerator = interpolate(n0, n1, claim.point[0]);
+        }
+    }
+    Ok((sum, claim))
+}
+
+/// Runs [`verify_layer`] on a layer whose rounds lack their value at 3.
+fn verify_compact_layer<M: Machine>(
+    transcript: &mut Transcript<M>,
+    claim: LeafClaim<M::Element, M::Element>,
+    GkrLayer { rounds, mask }: &mut GkrLayer,
+) -> Result<LeafClaim<M::Element, M::Element>, VerifyError> {
+    let machine = transcript.machine();
+    verify_layer(
+        transcript,
+        claim,
+        mask.map(|value| machine.hint(value)),
+        &mut Unmasked,
+        |transcript, point, mut sum| {
+            let mut x = Vec::with_capacity(rounds.len());
+            for (RoundPoly([s0, s2, derived]), &z) in rounds.iter_mut().zip(point) {
+                let sent = [*s0, *s2].map(|value| machine.hint(value));
+                let s3 = value_at_three(sent, sum, z).ok_or(VerifyError::Lookups)?;
+                *derived = s3.known().unwrap_or_default();
+                let poly = RoundPoly([sent[0], sent[1], s3]);
+                let challenge = sumcheck::round(transcript, ROUND, &poly);
+                sum = poly.eval_at(sum, challenge);
+                x.push(challenge);
+            }
+            Ok((x, sum))
+        },
+    )
 }
 
 /// Returns `s(3)` for a round polynomial `s(X) = eq(z, X) t(X)` with `s(0) + s(1) = sum`. Since `t`

@@ -19,6 +19,7 @@ use crate::circuit::segment::{self, Circuit, LeafKind};
 use crate::field::mle::{eq_vector, mle_eval_ints};
 use crate::field::{BlockWeights, Element, QM31, multiply, signed, signed_ext};
 use std::collections::btree_map::{BTreeMap, Entry};
+use std::ops::AddAssign;
 
 /// The linear terms that share one point: `sum_x eq(point, x) sum_i coef_i column_i(x)`.
 #[derive(Clone, Debug)]
@@ -51,6 +52,30 @@ pub struct Plan<F = QM31, E = QM31> {
     pub linear: Vec<LinearGroup<E>>,
     /// Non-linear terms, grouped by size.
     pub chips: Vec<ChipGroup<E>>,
+}
+
+/// A claim that a step outside the circuit leaves: the terms of all groups add up to `value`.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ColumnClaims<E = QM31> {
+    /// The columns, with their points and coefficients.
+    pub groups: Vec<LinearGroup<E>>,
+    /// The claimed sum.
+    pub value: E,
+}
+
+impl<E: Element> ColumnClaims<E> {
+    /// Adds the claim to a plan's first item. Its coefficients must have been drawn after that item
+    /// was fixed.
+    pub fn add_to<F: From<E> + AddAssign>(self, plan: &mut Plan<F, E>) {
+        if self.groups.is_empty() {
+            return;
+        }
+        plan.claim += self.value.into();
+        plan.linear.extend(self.groups);
+        plan.linear.sort_by_key(|group| group.point.len());
+    }
 }
 
 /// The challenges and claimed values from which a plan is built.

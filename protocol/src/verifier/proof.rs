@@ -245,13 +245,7 @@ pub fn write_claims(proof: &ClaimsProof, out: &mut Vec<u8>) {
 
 /// Like [`write_claims`], with only the first `round_values` values of each LogUp round.
 pub(super) fn write_claims_with(proof: &ClaimsProof, round_values: usize, out: &mut Vec<u8>) {
-    for layer in &proof.logup {
-        layer
-            .rounds
-            .iter()
-            .for_each(|round| put_felts(out, round.0.iter().take(round_values)));
-        put_felts(out, &layer.mask);
-    }
+    write_tree(&proof.logup, round_values, out);
     put_felts(out, &proof.tables);
     put_felts(out, &proof.product.accumulators);
     proof
@@ -293,17 +287,7 @@ pub(super) fn read_claims_with(
     row_log: usize,
     round_values: usize,
 ) -> Result<ClaimsProof, BytesError> {
-    let mut logup = Vec::new();
-    for depth in 0..circuit.tree_log() {
-        let rounds = reader.many(depth, |reader| read_round_values(reader, round_values))?;
-        let mask = [
-            reader.felt()?,
-            reader.felt()?,
-            reader.felt()?,
-            reader.felt()?,
-        ];
-        logup.push(GkrLayer { rounds, mask });
-    }
+    let logup = read_tree(reader, circuit.tree_log(), round_values)?;
     let tables = reader.many(circuit.function_claims(), Reader::felt)?;
     let product = ProductProof {
         accumulators: reader.many(circuit.products.len(), Reader::felt)?,
@@ -325,6 +309,37 @@ pub(super) fn read_claims_with(
         product,
         last: final_sumcheck,
     })
+}
+
+/// Appends the layers of a tree of fractions, with the first `round_values` values of each round.
+pub(super) fn write_tree(layers: &[GkrLayer], round_values: usize, out: &mut Vec<u8>) {
+    for layer in layers {
+        layer
+            .rounds
+            .iter()
+            .for_each(|round| put_felts(out, round.0.iter().take(round_values)));
+        put_felts(out, &layer.mask);
+    }
+}
+
+/// Reads what [`write_tree`] wrote for a tree of this depth.
+pub(super) fn read_tree(
+    reader: &mut Reader<'_>,
+    depth: usize,
+    round_values: usize,
+) -> Result<Vec<GkrLayer>, BytesError> {
+    let mut layers = Vec::new();
+    for level in 0..depth {
+        let rounds = reader.many(level, |reader| read_round_values(reader, round_values))?;
+        let mask = [
+            reader.felt()?,
+            reader.felt()?,
+            reader.felt()?,
+            reader.felt()?,
+        ];
+        layers.push(GkrLayer { rounds, mask });
+    }
+    Ok(layers)
 }
 
 fn read_round_poly<const D: usize>(reader: &mut Reader<'_>) -> Result<RoundPoly<D>, BytesError> {

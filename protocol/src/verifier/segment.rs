@@ -10,7 +10,7 @@
 use super::error::VerifyError;
 use super::final_sumcheck::{self, FinalProof, RowShape, closing_columns, point_len};
 use super::logup::{self, GkrLayer, LeafClaim};
-use super::plan::{PlanInput, item_count, plan_with};
+use super::plan::{ColumnClaims, PlanInput, item_count, plan_with};
 use super::points::{Points, tile_point, tile_weights, weight_rows};
 use super::product::{self, ProductProof};
 use super::statement_data::{InCircuit, StatementData};
@@ -328,13 +328,39 @@ fn reduce_with<M: Machine, V: Value<M::Element>>(
     // Later steps zip lists, so a list that is too short would silently drop an equation.
     check_counts(input.circuit, input.shape.h, proof)?;
     check_boundaries(input)?;
+    check_all_tied(input.circuit)?;
     // Lookups: sum 1 / (beta - row) = sum multiplicity / (beta - table row), where alpha compresses
     // a row to one element. They enforce all ranges and non-linear functions.
     let alpha_beta = open_fork(transcript, input);
     let leaf = logup::verify(transcript, &proof.logup, checks)?;
+    let lookups = ReducedLookups { alpha_beta, leaf };
+    let no_step = &mut |_: &mut _, _: &_, _: &_| Ok(ColumnClaims::default());
     reduce_after_lookups(
-        transcript, input, proof, checks, alpha_beta, &leaf, statement,
+        transcript, input, proof, checks, &lookups, statement, no_step,
     )
+}
+
+/// Rejects a circuit with indexed scores, where nothing would prove their weights.
+pub(super) fn check_all_tied(circuit: &Circuit) -> Result<(), VerifyError> {
+    if circuit.untied_claims().is_empty() {
+        return Ok(());
+    }
+    let reason = "a circuit with indexed scores can be verified only as part of a link";
+    Err(VerifyError::Input(reason.to_owned()))
+}
+
+/// A step between the product sumcheck and the final one. It receives the products' points and claims.
+pub(super) type AfterProducts<'a, M, V> = dyn FnMut(
+        &mut Transcript<M>,
+        &Points<<M as Machine>::Element>,
+        &[V],
+    ) -> Result<ColumnClaims<<M as Machine>::Element>, VerifyError>
+    + 'a;
+
+/// The challenges and the result of LogUp.
+struct ReducedLookups<F, E> {
+    alpha_beta: (E, E),
+    leaf: LeafClaim<F, E>,
 }
 
 /// Like [`verify_with`], for claims that were read without their derivable values, which it fills in.
@@ -343,6 +369,7 @@ pub(super) fn verify_compact<M: Machine>(
     input: &InputOn<'_, M>,
     proof: &mut ClaimsProof,
     statement: &dyn StatementData<M::Element>,
+    after_products: &mut AfterProducts<'_, M, M::Element>,
 ) -> Result<ClaimsOn<M>, VerifyError> {
     check_counts(input.circuit, input.shape.h, proof)?;
     check_boundaries(input)?;
@@ -354,20 +381,27 @@ pub(super) fn verify_compact<M: Machine>(
     let leaf = logup::verify_compact(transcript, &mut layers)?;
     proof.logup = layers;
     let checks = &mut Unmasked;
+    let lookups = ReducedLookups { alpha_beta, leaf };
     reduce_after_lookups(
-        transcript, input, &rest, checks, alpha_beta, &leaf, statement,
+        transcript,
+        input,
+        &rest,
+        checks,
+        &lookups,
+        statement,
+        after_products,
     )
 }
 
-/// Runs the steps that follow LogUp, whose result is `leaf`.
+/// Runs the steps that follow LogUp.
 fn reduce_after_lookups<M: Machine, V: Value<M::Element>>(
     transcript: &mut Transcript<M>,
     input: &SegmentInput<'_, V::Form, M::Element>,
     proof: &ClaimsProof<V>,
     checks: &mut impl Checks<V, M::Element>,
-    alpha_beta: (M::Element, M::Element),
-    leaf: &LeafClaim<V::Form, M::Element>,
+    ReducedLookups { alpha_beta, leaf }: &ReducedLookups<V::Form, M::Element>,
     statement: &dyn StatementData<M::Element>,
+    after_products: &mut AfterProducts<'_, M, V>,
 ) -> Result<OpeningClaims<V::Form, M::Element>, VerifyError> {
     let circuit = input.circuit;
     // Lookups, constraints and products are all claimed at one point rho, so that each column needs
@@ -397,15 +431,17 @@ fn reduce_after_lookups<M: Machine, V: Value<M::Element>>(
         checks,
         statement,
     )?;
+    // In a link, the claims on attention weights that have no column become claims on their indices.
+    let further_claims = after_products(transcript, &points, &proof.product.claims)?;
     // Every claim on a column is now absorbed: lookup leaves, constraints, both ends of each
     // product, and boundaries. If one is false, so is sum_i lambda^i claim_i, except for fewer
     // values of lambda than there are claims.
     let lambda = transcript.draw_with_degree("final.lambda", item_count(circuit));
-    let plan = plan_with(
+    let mut plan = plan_with(
         circuit,
         &points,
         &PlanInput::of(
-            alpha_beta,
+            *alpha_beta,
             lambda,
             leaf,
             input,
@@ -414,6 +450,7 @@ fn reduce_after_lookups<M: Machine, V: Value<M::Element>>(
         ),
         statement,
     )?;
+    further_claims.add_to(&mut plan);
     // One sumcheck reduces that sum to P(r) = v, where P is the stack of all columns.
     let values = final_sumcheck::verify_with(
         transcript,

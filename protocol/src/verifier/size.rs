@@ -4,6 +4,8 @@
 //! Only the number of distinct query positions and of Merkle nodes is random. The floats here use
 //! no library function, so every machine chooses the same row length.
 
+use super::continued::StateOracle;
+use super::continued::histogram::{HistogramOracle, indexed_scores};
 use super::error::VerifyError;
 use super::groups::{Group, round_values, span_circuit};
 use super::opening::{FRESH_ROWS, OpeningParams, STEP, row_vars};
@@ -13,9 +15,11 @@ use super::registration::Registration;
 use super::statement::StatementView;
 use super::{boundary, segment};
 use crate::circuit::descriptor::Descriptor;
+use crate::circuit::int16::{IndexedScores, ScoreTree};
 use crate::circuit::{self, BuildError, Circuit, PublicInput, exp_tables, segment_count};
 use crate::field::QM31_BYTES;
-use std::ops::{Range, RangeInclusive};
+use crate::transcript::Digest;
+use std::ops::RangeInclusive;
 
 const FELT: usize = QM31_BYTES;
 const DIGEST: usize = 32;
@@ -196,6 +200,42 @@ pub(super) fn body_bytes(params: &OpeningParams, spans: &[SegmentSize]) -> f64 {
     claims as f64 + opening_bytes(params, oracles, trees, symbols)
 }
 
+/// The counts that determine what a link adds to a group's bytes.
+#[derive(Default)]
+struct LinkSize {
+    state_trees: usize,
+    histograms: usize,
+    /// The rows of all further oracles.
+    rows: usize,
+    /// The felts of the histograms' trees of fractions.
+    felts: usize,
+}
+
+impl LinkSize {
+    fn add_states(&mut self, states: &[StateOracle]) {
+        self.state_trees = self.state_trees.max(states.len());
+        self.rows += states.iter().map(|state| state.shape().rows).sum::<usize>();
+    }
+
+    fn add_histogram(&mut self, params: &OpeningParams, scores: &IndexedScores, index_log: u8) {
+        let oracle = HistogramOracle::new(index_log, Digest::default());
+        self.histograms += 1;
+        self.rows += oracle.shape(params.h as usize).rows;
+        let depths = scores.trees.iter().map(ScoreTree::depth);
+        // Layer j of a tree has j rounds of two felts, and four children.
+        let felts = depths
+            .chain([oracle.index_log.into()])
+            .map(|depth| depth * (depth + 3));
+        self.felts += felts.sum::<usize>();
+    }
+
+    fn bytes(&self, params: &OpeningParams) -> f64 {
+        (self.felts * FELT) as f64
+            + opened_leaves(params, params.log_n()) * (self.rows as f64) * SYMBOL as f64
+            + (self.state_trees + self.histograms) as f64 * multiproof_bytes(params, params.log_n())
+    }
+}
+
 fn header_bytes(model: &Registration<'_>, input: &PublicInput) -> usize {
     // The magic, the version, the suite, the mode, the model id, five counts and the seed's nonce.
     const FIXED: usize = 4 + 4 + 2 + DIGEST + 5 * COUNT + NONCE;
@@ -228,30 +268,61 @@ pub fn expected_group_bytes(
     model: &Registered,
     statement: &impl StatementView,
 ) -> Result<Vec<u64>, VerifyError> {
+    group_bytes(model, statement, |_| HistogramOracle::typical().index_log)
+}
+
+/// Like [`expected_group_bytes`], if every histogram of indexed scores has its largest size. That
+/// size depends on the witness, so a limit on an honest proof must allow for it.
+///
+/// # Errors
+/// As [`expected_bytes`].
+#[doc(hidden)]
+pub fn largest_group_bytes(
+    model: &Registered,
+    statement: &impl StatementView,
+) -> Result<Vec<u64>, VerifyError> {
+    group_bytes(model, statement, |scores| scores.max_index_log as u8)
+}
+
+fn group_bytes(
+    model: &Registered,
+    statement: &impl StatementView,
+    index_log: fn(&IndexedScores) -> u8,
+) -> Result<Vec<u64>, VerifyError> {
     let registration = Registration::from(model);
     let params = registration.opening();
     params
         .validate()
         .map_err(|error| VerifyError::Opening(error.to_string()))?;
     let segments = model.segments(statement.input());
-    let span_size = |span: &Range<usize>| {
-        Ok(SegmentSize {
-            repeats_weights: segments.first_pass(span.start) < span.start,
-            ..SegmentSize::of(&*span_circuit(model, statement, span.clone())?)
-        })
-    };
-    let group_bytes = |group: &Group| {
-        let spans: Result<Vec<_>, VerifyError> = group.spans().iter().map(span_size).collect();
+    let bytes = |group: &Group| {
+        let mut spans = Vec::new();
+        let mut link = LinkSize::default();
+        for span in group.spans() {
+            let circuit = span_circuit(model, statement, span.clone())?;
+            spans.push(SegmentSize {
+                repeats_weights: segments.first_pass(span.start) < span.start,
+                ..SegmentSize::of(&circuit)
+            });
+            link.add_states(&StateOracle::of_span(
+                &registration,
+                statement,
+                span.clone(),
+            ));
+            if let Some(scores) = indexed_scores(&registration, statement, span, &circuit)? {
+                link.add_histogram(&params, &scores, index_log(&scores));
+            }
+        }
         Ok(match registration.earlier_format() {
-            None => body_bytes(&params, &spans?),
-            Some(format) => format.body_bytes(&params, &spans?, statement.mode()),
+            None => body_bytes(&params, &spans) + link.bytes(&params),
+            Some(format) => format.body_bytes(&params, &spans, statement.mode()),
         } as u64)
     };
     registration
         .layout_of(statement.text())
         .groups()
         .iter()
-        .map(group_bytes)
+        .map(bytes)
         .collect()
 }
 

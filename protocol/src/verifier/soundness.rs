@@ -158,9 +158,9 @@ pub fn opening_budget(model: &Registration<'_>, segments: Segments) -> Vec<Entry
 }
 
 /// Like [`opening_budget`], also for a link of a continued proof, in which each layer adds at most
-/// two oracles. Their row challenges and their γ are stronger than θ.
+/// three oracles. Their row challenges and their γ are stronger than θ.
 pub(super) fn opening_budget_of(model: &Registration<'_>, text: Text<'_>) -> Vec<Entry> {
-    let states = 2 * model.descriptor.layer_count() * usize::from(text.prefix.is_some());
+    let states = 3 * model.descriptor.layer_count() * usize::from(text.prefix.is_some());
     opening_budget_with(model, model.segments(text.input), states)
 }
 

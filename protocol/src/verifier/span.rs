@@ -3,7 +3,7 @@
 //! segment.
 
 use super::boundary::input_for_span;
-use super::continued::state_claims;
+use super::continued::{histogram, state_claims};
 use super::error::VerifyError;
 use super::final_sumcheck::value_rows;
 use super::groups::SpanProof;
@@ -11,14 +11,17 @@ use super::hiding::{PadsProof, opening_error};
 use super::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 use super::masks::StatementMasks;
 use super::opening::{
-    Claim, OracleClaim, OracleClaimOn, ReducedOracle, ReducedOracleOn, verify_row_step,
+    Claim, MAX_ROWS, OracleClaim, OracleClaimOn, ReducedOracle, ReducedOracleOn, verify_row_step,
 };
+use super::plan::ColumnClaims;
+use super::points::Points;
 use super::registration::Registration;
 use super::segment::{self, ClaimsOn, OpeningClaims, TileClaim, registered_rows};
 use super::statement::{LazyStatement, StatementView};
 use super::statement_data::StatementData;
 use super::stretching;
 use crate::PROTOCOL_VERSION;
+use crate::circuit::int16::IndexedScores;
 use crate::circuit::segment::Circuit;
 use crate::transcript::{Digest, ForkKind, Machine, Seed, Transcript, fork};
 
@@ -41,6 +44,8 @@ pub(super) struct SpanInstance<'a, M: Machine> {
     pub boundaries: SegmentBoundaries<'a, M::Element>,
     /// The token ids and the output, if they are on wires.
     pub wires: Option<&'a dyn StatementData<M::Element>>,
+    /// The circuit's indexed scores, which only a link can have.
+    pub scores: Option<&'a IndexedScores>,
 }
 
 /// Verifies a span with public weights, and returns its closing digest. If it `is_compact`, as when
@@ -73,8 +78,28 @@ pub(super) fn verify_span<M: Machine>(
     );
     let masks = StatementMasks::for_circuit(circuit, model.descriptor, statement.text())?;
     let data = span.wires.unwrap_or(&masks);
-    let claims = if is_compact {
-        segment::verify_compact(&mut transcript, &input, &mut proof.claims, data)?
+    let mut histogram_leaf = None;
+    let mut verify_scores = |transcript: &mut _, points: &Points<_>, claims: &[_]| {
+        let Some(scores) = span.scores else {
+            return segment::check_all_tied(circuit).map(|()| ColumnClaims::default());
+        };
+        let proof = proof.histogram.as_mut().ok_or(VerifyError::Count {
+            step: "histograms",
+            found: 0,
+            expected: 1,
+        })?;
+        if proof.oracle.shape(input.shape.h).rows > MAX_ROWS {
+            let reason = "the model's rows are too short for a histogram of this size";
+            return Err(VerifyError::Malformed(reason.to_owned()));
+        }
+        let bits = model.params.seed_grinding_for(circuit);
+        let left = histogram::verify::<M>(transcript, scores, points, claims, proof, bits)?;
+        histogram_leaf = Some((proof.oracle, left.histogram));
+        Ok(left.indices)
+    };
+    let claims = if is_compact || span.scores.is_some() {
+        let claims = &mut proof.claims;
+        segment::verify_compact(&mut transcript, &input, claims, data, &mut verify_scores)?
     } else {
         let machine = transcript.machine();
         let hints = proof.claims.map(|value| machine.hint(value));
@@ -92,6 +117,9 @@ pub(super) fn verify_span<M: Machine>(
     )?;
     let mut oracles = checked_oracles(model, statement, &transcript, segment, claims)?;
     oracles.extend(states);
+    if let Some((histogram, leaf)) = histogram_leaf {
+        oracles.push(histogram.claim(transcript.machine(), input.shape.h, &leaf));
+    }
     // Each claim becomes <F, K> = v, for one combination F of the oracle's rows and a public K.
     // The group's opening then handles one row per oracle.
     let rows = verify_row_step(&mut transcript, &model.opening(), &oracles, &proof.opening);

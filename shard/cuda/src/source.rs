@@ -49,6 +49,7 @@ const FILES: &[&str] = &[
     include_str!("../kernels/logup.cu"),
     include_str!("../kernels/gkr.cu"),
     include_str!("../kernels/range_checks.cu"),
+    include_str!("../kernels/indices.cu"),
     include_str!("../kernels/chip.cu"),
     include_str!("../kernels/ceilings.cu"),
 ];

@@ -4,14 +4,18 @@
 use obelysk_protocol::circuit::TokenBlocks;
 use obelysk_protocol::circuit::continued::{Answer, PAGE_TOKENS};
 use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
+use obelysk_protocol::circuit::int16::indexed;
 use obelysk_protocol::circuit::lists::MAX_OUTPUT_VALUES;
-use obelysk_protocol::verifier::continued::MAX_LINKS;
+use obelysk_protocol::verifier::continued::{MAX_LINKS, check_model};
+use obelysk_protocol::verifier::{Registration, VerifyError};
 use std::ops::Range;
 
 /// Links are shortened in steps of the smallest token block, and never below one.
 const ROW_STEP: usize = 64;
 /// The peak bytes for an attention score: its cells, its sum and its part of the LogUp tree.
 const SCORE_BYTES: u64 = 70;
+/// The same for an indexed score, beyond those that fill one of their own trees.
+const INDEXED_SCORE_BYTES: u64 = 24;
 /// The same for one row and one channel of the stream, the queries or the feed-forward block.
 const CHANNEL_BYTES: u64 = 100;
 /// The same for one row and one logit of the head.
@@ -32,6 +36,28 @@ pub struct LinkLimits {
     pub max_rows: usize,
 }
 
+/// The properties of a registration on which the size of its links depends.
+#[derive(Clone, Copy, Debug)]
+pub struct LinkModel<'a> {
+    decoder: &'a Int16Model,
+    /// The most scores of a layer that take [`SCORE_BYTES`].
+    max_costly_scores: u64,
+}
+
+impl<'a> LinkModel<'a> {
+    /// Describes a registration whose proofs can be continued.
+    ///
+    /// # Errors
+    /// As [`check_model`].
+    pub fn new(model: &Registration<'a>) -> Result<Self, VerifyError> {
+        let indexed_from = model.min_indexed_scores().unwrap_or(u64::MAX);
+        Ok(Self {
+            decoder: check_model(model)?,
+            max_costly_scores: indexed_from.max(1 << indexed::MAX_TREE_LOG),
+        })
+    }
+}
+
 /// The size of the largest segments of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -47,13 +73,15 @@ pub struct LinkSize {
 impl LinkSize {
     /// Returns the size of the link that proves `rows`, and whose head has `head_rows` rows.
     #[must_use]
-    pub fn new(model: &Int16Model, rows: &Range<usize>, head_rows: usize) -> Self {
-        let blocks = TokenBlocks::blocks(rows.len());
-        let own = blocks.rows() as u64;
+    pub fn new(model: LinkModel<'_>, rows: &Range<usize>, head_rows: usize) -> Self {
+        let LinkModel {
+            decoder: model,
+            max_costly_scores,
+        } = model;
+        let own = TokenBlocks::blocks(rows.len()).rows() as u64;
         let inherited = rows.start.next_multiple_of(PAGE_TOKENS) as u64;
-        // A block of queries meets the blocks up to itself, and every inherited page.
-        let own_keys = (own + (1 << blocks.log)) / 2;
-        let scores = u64::from(model.heads) * own * (own_keys + inherited);
+        let scores = indexed::score_count(model, rows.start, rows.len());
+        let costly_scores = scores.min(max_costly_scores);
         let inner = model.layers.iter().map(|layer| {
             let active = layer.features().experts.map_or(1, |experts| experts.active);
             u64::from(active) * u64::from(model.inner_width(layer))
@@ -64,7 +92,8 @@ impl LinkSize {
         let state = 2 * u64::from(model.kv_heads) * head_dim * (inherited + own);
         let is_fine = (model.layers.iter()).any(|layer| layer.features().fine_attention);
         let coarse_values = if is_fine { state / 2 } else { 0 };
-        let layer = SCORE_BYTES * scores
+        let layer = SCORE_BYTES * costly_scores
+            + INDEXED_SCORE_BYTES * (scores - costly_scores)
             + CHANNEL_BYTES * channels * own
             + STATE_BYTES * state
             + COARSE_VALUE_BYTES * coarse_values;
@@ -85,7 +114,7 @@ impl LinkSize {
 /// as the limits allow. One of a single token block is used even if it exceeds the memory.
 #[must_use]
 pub fn plan_links(
-    model: &Int16Model,
+    model: LinkModel<'_>,
     answer: &Answer,
     inherited: usize,
     limits: LinkLimits,

@@ -322,5 +322,6 @@ pub(super) fn replay_fork<S: HashSuite, B: Backend>(
     Ok(Fork {
         transcript,
         oracle_claims: oracles,
+        histogram: None,
     })
 }

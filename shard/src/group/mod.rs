@@ -10,6 +10,7 @@
 
 pub(crate) mod device_memory;
 mod handover;
+pub(crate) mod histogram;
 mod host_memory;
 pub(crate) mod masking;
 pub(crate) mod opening;

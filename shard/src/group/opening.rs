@@ -4,7 +4,7 @@
 //! folded row and `K_o` is public. The opening reduces them all to queries into one combination of
 //! the `F_o`, so a group pays for one set of folds and Merkle paths, however many spans it has.
 
-use super::pipeline::{Pipeline, RECOMMIT_PHASE, ReducedSpan};
+use super::pipeline::{AssignedSpan, Pipeline, RECOMMIT_PHASE, ReducedSpan};
 use super::{GroupProver, GroupTrees, Phases, interleave, run_in_parallel};
 use crate::job::{self, Backend, JobError, SegmentClaims};
 use crate::prover::aggregate::{Segment, open_group};
@@ -44,9 +44,13 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
         let fork = opening_fork(registration, seed, self.group.index());
         let assigned = pipelines.iter().map(|pipeline| {
             let spans = pipeline.spans.iter();
-            spans.map(|span| span.states.clone()).collect()
+            let histogram = |span: &AssignedSpan<B>| Some(span.histogram.as_ref()?.tree.clone());
+            spans
+                .map(|span| (span.states.clone(), histogram(span)))
+                .collect()
         });
-        let states = interleave(assigned.collect());
+        let (states, histograms): (Vec<_>, Vec<_>) =
+            interleave(assigned.collect()).into_iter().unzip();
         self.open_with(
             pipelines,
             input,
@@ -55,8 +59,8 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
             phases,
             |fork, spans, answers| {
                 let mut oracles = GroupOracles::of(registration, segments);
-                let own_spans = self.group.spans().iter().zip(&states);
-                for ((span, states), (_, claims)) in own_spans.zip(&spans) {
+                let own_spans = self.group.spans().iter().zip(&states).zip(&histograms);
+                for (((span, states), histogram), (_, claims)) in own_spans.zip(&spans) {
                     let weights = job::registered_span(segments, span);
                     let rows = job::weight_rows(registration.descriptor(), weights);
                     let opens_tables = claims
@@ -65,6 +69,9 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
                         .any(|oracle| Some(oracle.root) == registration.tables());
                     oracles.push_span(span.start, rows, opens_tables);
                     states.iter().for_each(|state| oracles.push_state(state));
+                    if histogram.is_some() {
+                        oracles.push_histogram();
+                    }
                 }
                 let layout = TreeLayout::Group(&oracles);
                 let mut trees = vec![&trees.weights, &trees.values];
@@ -73,6 +80,7 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
                         .iter()
                         .flat_map(|link| link.trees(self.group.index())),
                 );
+                trees.extend(histograms.iter().filter_map(Option::as_deref));
                 open_group(
                     fork,
                     &registration.opening(),
@@ -108,6 +116,9 @@ impl<S: HashSuite, B: Backend> GroupProver<'_, S, B> {
             // The challenges that combine the claims must depend on all of them.
             absorb_closing(&mut transcript, &span.closing);
             push_span(&mut proof, span.claims, span.rows);
+            if let Some(last) = proof.spans.last_mut() {
+                last.histogram = span.histogram;
+            }
             spans.push((device.backend, span.folded));
         }
         // Time spent recomputing witnesses to answer the queries is a phase of its own.

@@ -3,6 +3,7 @@
 //! Fiat-Shamir transcript, derived from the proof seed.
 
 use super::device_memory::{DEVICE_MEMORY_DIVISOR, SpanNeeds, WORKING_MEMORY_FACTOR};
+use super::histogram::CommittedHistogram;
 use super::phases::Phases;
 use super::settings::PipelineSettings;
 use super::state::load_oracles;
@@ -15,16 +16,18 @@ use crate::job::{
 };
 use crate::prover::aggregate::Segment;
 use crate::prover::aggregate::part::answer as answer_oracles;
-use crate::prover::commitment::{CommittedTree, Oracle, RegisteredWords};
+use crate::prover::commitment::{CommittedTree, CommittedValues, Oracle, RegisteredWords};
 use crate::prover::group_tree::QueryPositions;
 use crate::registration::code_shape;
 use obelysk_model::machine::{CacheMemory, MemoryClaim, MemoryUse};
 use obelysk_model::weights::segment_shapes;
+use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Segments};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite, Seed};
 use obelysk_protocol::verifier::aggregate::{ForkSeeds, LazyStatement};
 use obelysk_protocol::verifier::continued::StateOracle;
+use obelysk_protocol::verifier::continued::histogram::HistogramProof;
 use obelysk_protocol::verifier::opening::{OpeningProof, TreeOpening};
 use std::borrow::Cow;
 use std::ops::Range;
@@ -77,11 +80,14 @@ pub(crate) struct AssignedSpan<B: Backend> {
     weight_codewords: Option<RegisteredWords>,
     /// The oracles of the span's keys and values in a link, once its statement is known.
     pub(super) states: Vec<StateOracle>,
+    /// The histogram of its indexed scores, once it is proved.
+    pub(super) histogram: Option<CommittedHistogram>,
 }
 
 /// A span's result before the opening of its group.
 pub(crate) struct ReducedSpan<B: Backend> {
     pub claims: SegmentClaims,
+    pub histogram: Option<HistogramProof>,
     /// The row step of the opening.
     pub rows: OpeningProof,
     /// The final digest of the span's fork.
@@ -109,6 +115,7 @@ pub(crate) fn assign<B: Backend>(
         tree: None,
         weight_codewords: None,
         states: Vec::new(),
+        histogram: None,
     };
     (0..devices)
         .map(|device| {
@@ -662,13 +669,15 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         let assigned = &mut earlier[index];
         let span = assigned.span.clone();
         let phases = &mut self.phases;
+        let mut histogram = None;
         let prove_and_reduce = || -> Result<_, JobError> {
             let mut committed =
                 assigned.take_or_recompute(backend, model, job_input, settings, phases)?;
-            let (claims, fork) = prove(&mut committed, following, phases)?;
+            let (claims, mut fork) = prove(&mut committed, following, phases)?;
+            (histogram, assigned.histogram) = fork.histogram.take().unzip();
             let run_reduce = || {
                 let descriptor = &model.registered.descriptor;
-                let states = load_oracles(backend, descriptor, job_input.link, &assigned.states);
+                let states = assigned.link_oracles(backend, descriptor, job_input);
                 job::reduce_in_fork(backend, model, &committed, &states, fork)
             };
             let reduction = phases.time("open", run_reduce)?;
@@ -694,6 +703,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
         (self.prover.progress)(span.len());
         Ok(ReducedSpan {
             claims,
+            histogram,
             rows,
             closing,
             folded: segment,
@@ -747,8 +757,7 @@ impl<S: HashSuite, B: Backend> Pipeline<'_, S, B> {
                     positions,
                 )?;
                 let registered = &model.registered;
-                let states = &assigned.states;
-                let states = load_oracles(backend, &registered.descriptor, job_input.link, states);
+                let states = assigned.link_oracles(backend, &registered.descriptor, job_input);
                 let states: Vec<_> = states.iter().map(|it| it as &dyn Oracle<B>).collect();
                 let params = registered.opening();
                 symbols.extend(answer_oracles(backend, &params, &states, positions.wide()));
@@ -775,6 +784,18 @@ impl<B: Backend> AssignedSpan<B> {
         (self.span.start == segment).then(|| self.input_state.values())
     }
 
+    /// Returns the rows of the oracles that only a link has: its states, and then any histogram.
+    fn link_oracles(
+        &self,
+        backend: &B,
+        descriptor: &Descriptor,
+        input: JobInput<'_>,
+    ) -> Vec<CommittedValues<B>> {
+        let mut oracles = load_oracles(backend, descriptor, input.link, &self.states);
+        oracles.extend(self.histogram.as_ref().map(|it| it.load(backend)));
+        oracles
+    }
+
     /// Returns the handle to the device's `backend` that computes this span's witness.
     fn backend<'a>(&'a self, backend: &'a B) -> &'a B {
         (self.backend_with_input.as_ref())
@@ -790,6 +811,7 @@ impl<B: Backend> AssignedSpan<B> {
         };
         state_bytes
             + self.memo.bytes()
+            + self.histogram.as_ref().map_or(0, CommittedHistogram::bytes)
             + self.retaining_backend.as_ref().map_or(0, B::retained_bytes)
             + self.cached.as_ref().map_or(0, CachedSegment::bytes)
             + self.tree.as_ref().map_or(0, CommittedTree::bytes)

@@ -4,7 +4,7 @@
 
 use super::value_tree::{SpanParts, ValueTreeBuilder};
 use crate::job::{Backend, LinkRun};
-use crate::kernels::CommitKernels;
+use crate::kernels::{CodeShape, CommitKernels};
 use crate::prover::commitment::CommittedValues;
 use crate::prover::group_tree::GroupTree;
 use crate::prover::joint_tree::JointTree;
@@ -41,26 +41,31 @@ pub(crate) fn commit_layers<S: HashSuite, B: Backend>(
     descriptor: &Descriptor,
     layers: &[&LayerState],
 ) -> Option<GroupTree> {
-    if layers.is_empty() {
-        return None;
-    }
-    let _span = tracing::info_span!("encode").entered();
-    let code = code_shape(descriptor);
     let oracles = layers.iter().map(|&it| lay_out(backend, descriptor, &[it]));
-    // The CPU hashes all layers in one pass. A GPU holds one at a time.
+    (!layers.is_empty()).then(|| commit_oracles::<S, B>(backend, code_shape(descriptor), oracles))
+}
+
+/// Returns the joint tree with one part for each oracle. There must be at least one.
+pub(super) fn commit_oracles<S: HashSuite, B: Backend>(
+    backend: &B,
+    code: CodeShape,
+    oracles: impl ExactSizeIterator<Item = CommittedValues<B>> + Clone,
+) -> GroupTree {
+    let _span = tracing::info_span!("encode").entered();
+    // The CPU hashes all oracles in one pass. A GPU holds one at a time.
     if backend.own_memory().is_none() {
         let oracles: Vec<_> = oracles.clone().collect();
         let rows: Vec<&<B as CommitKernels>::Base> =
             oracles.iter().map(CommittedValues::values).collect();
         if let Some(tree) = backend.pruned_joint_tree::<S>(&rows, code) {
-            return Some(GroupTree::from_upper(JointTree::in_memory(tree)));
+            return GroupTree::from_upper(JointTree::in_memory(tree));
         }
     }
-    let mut builder = ValueTreeBuilder::new(code.log_n(), layers.len());
+    let mut builder = ValueTreeBuilder::new(code.log_n(), oracles.len());
     for oracle in oracles {
         builder.push::<S>(backend, SpanParts::of::<S>(backend, &oracle));
     }
-    Some(builder.finish_group::<S>(backend))
+    builder.finish_group::<S>(backend)
 }
 
 /// Returns the rows of a span's oracles of keys and values.

@@ -30,7 +30,7 @@ pub struct Reduction<B: Backend> {
 }
 
 /// Reduces a span's claims to one row per oracle, in the fork that produced them. `states` are the
-/// oracles of its keys and values, which only a link of a continued proof has.
+/// oracles of its keys and values and any histogram, which only a link of a continued proof has.
 pub(crate) fn reduce_in_fork<S: HashSuite, B: Backend>(
     backend: &B,
     model: &LoadedModel<S, B>,
@@ -135,6 +135,7 @@ pub(crate) fn with_opening_inputs<S: HashSuite, B: Backend, T>(
     Fork {
         mut transcript,
         oracle_claims: oracles,
+        ..
     }: Fork<S>,
     step: impl FnOnce(&mut Transcript<S>, &[OpeningInput<'_, B>]) -> Result<T, JobError>,
 ) -> Result<T, JobError> {

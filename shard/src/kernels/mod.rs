@@ -11,6 +11,8 @@
 
 pub mod compact;
 pub mod groups;
+#[doc(hidden)]
+pub mod indices;
 pub mod layer;
 pub mod proof;
 pub mod reference;

@@ -8,6 +8,7 @@
 //! weight matrix. A parameter `rest` is the eq vector of the variables after the current one, `X`.
 //! A weight matrix `W` has `N` outputs, indexed by `n`, and `K` inputs, indexed by `k`.
 
+use super::indices::IndexKernels;
 use obelysk_protocol::circuit::expr::Source;
 use obelysk_protocol::circuit::segment::{Circuit, Eval, MatrixShape, log2_ceil};
 use obelysk_protocol::field::{M31, ONE, QM31, ZERO, eq_vector};
@@ -347,6 +348,15 @@ pub trait ProofKernels: Send + Sync + 'static {
     fn gkr_round(&self, layer: &mut Self::Layer, bind: Option<QM31>) -> [QM31; 2];
     /// Binds the last challenge and returns the children's values n0, n1, d0, d1.
     fn gkr_end(&self, layer: Self::Layer, bind: QM31) -> [QM31; 4];
+
+    /// Returns the kernels for indexed scores. A backend without them cannot prove long links.
+    #[doc(hidden)]
+    fn index_kernels(&self) -> Option<&dyn IndexKernels<Self>>
+    where
+        Self: Sized,
+    {
+        None
+    }
 
     /// Returns a claim's vector over the summed variables. Fixed coordinates are contracted, and
     /// the summed (`Coord::Kappa`) coordinates stay free.

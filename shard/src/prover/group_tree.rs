@@ -8,8 +8,7 @@ use super::joint_tree::{JointTree, TreePaths};
 use crate::kernels::{Hasher, PRUNED_LEVELS};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{Digest, HashSuite};
-use obelysk_protocol::verifier::continued::StateTree;
-use obelysk_protocol::verifier::joint::{self, TreeLayout};
+use obelysk_protocol::verifier::joint::{self, LinkTree, TreeLayout};
 use obelysk_protocol::verifier::merkle::{flat_index, proof_nodes};
 use obelysk_protocol::verifier::opening::{OpeningParams, TreeOpening};
 use std::path::Path;
@@ -138,10 +137,10 @@ impl GroupTree {
         self.restore_as::<S>(None, params, layout, roots, positions, openings)
     }
 
-    /// Like [`Self::restore`], also for a tree of keys and values.
+    /// Like [`Self::restore`], also for a tree that only a link has.
     pub(crate) fn restore_as<'a, S: HashSuite>(
         &'a self,
-        state: Option<StateTree>,
+        link_tree: Option<LinkTree>,
         params: &OpeningParams,
         layout: TreeLayout,
         roots: &[Digest],
@@ -150,7 +149,7 @@ impl GroupTree {
     ) -> RestoredTree<'a> {
         let mut parts = Vec::new();
         let is_own =
-            |&oracle: &usize| roots[oracle] == self.root() && layout.state_tree(oracle) == state;
+            |&oracle: &usize| roots[oracle] == self.root() && layout.link_tree(oracle) == link_tree;
         for oracle in (0..roots.len()).filter(is_own) {
             let symbols = &mut openings[oracle].symbols;
             let width = symbols.len() / positions.wide.len();

@@ -297,7 +297,7 @@ pub fn attach_paths<S: HashSuite>(
     }
     for (first, root) in roots.iter().enumerate() {
         let is_in_tree =
-            |i: usize| roots[i] == *root && layout.state_tree(i) == layout.state_tree(first);
+            |i: usize| roots[i] == *root && layout.link_tree(i) == layout.link_tree(first);
         if (0..first).any(is_in_tree) {
             continue;
         }

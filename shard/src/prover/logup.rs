@@ -56,13 +56,8 @@ pub(super) fn prove_tree<S: HashSuite, K: ProofKernels>(
     leaves: impl FnOnce() -> K::Fractions,
     blinder: &mut Blinder<'_>,
 ) -> (Vec<GkrLayer>, LeafClaim) {
-    let mut claim = LeafClaim {
-        point: Vec::new(),
-        numerator: ZERO,
-        denominator: ONE,
-    };
     if circuit.tree_log() == 0 {
-        return (Vec::new(), claim);
+        return prove_layers(transcript, backend, Vec::new(), &[], blinder);
     }
     let leaves = leaves();
     // The layer above the leaves is as large as all higher layers together. If the backend computes
@@ -78,6 +73,24 @@ pub(super) fn prove_tree<S: HashSuite, K: ProofKernels>(
         }
         tree.push(layer);
     }
+    prove_layers(transcript, backend, tree, &[], blinder)
+}
+
+/// Proves a tree whose layers are listed from the leaves up, without the root. A missing layer is
+/// computed from the one below. Only a [weighted tree](crate::kernels::indices::IndexKernels::weighted_tree)
+/// has `odd_weights`, and it has all its layers.
+pub(crate) fn prove_layers<S: HashSuite, K: ProofKernels>(
+    transcript: &mut Transcript<S>,
+    backend: &K,
+    mut tree: Vec<Option<K::Fractions>>,
+    odd_weights: &[QM31],
+    blinder: &mut Blinder<'_>,
+) -> (Vec<GkrLayer>, LeafClaim) {
+    let mut claim = LeafClaim {
+        point: Vec::new(),
+        numerator: ZERO,
+        denominator: ONE,
+    };
     let mut layers = Vec::new();
     let mut children = [ZERO; 4];
     while let Some(layer) = tree.pop() {
@@ -106,6 +119,11 @@ pub(super) fn prove_tree<S: HashSuite, K: ProofKernels>(
         // The challenge `y` merges the claims about the even and the odd child into one. A layer's
         // `mask` is GKR's name for these four sent values, not a zero-knowledge mask.
         let y = absorb_mask(transcript, &sent);
+        // The layer below adds up to these numerators without their weight. A weight is zero with
+        // probability 2^-124, and the proof is then merely invalid.
+        if let Some(weight) = odd_weights.get(tree.len()).filter(|&&it| it != ZERO) {
+            children[1] *= weight.inverse();
+        }
         claim.point = point;
         claim.point.insert(0, y);
         claim.numerator = children[0] + y * (children[1] - children[0]);

@@ -105,7 +105,33 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
     matrices: impl Into<Weights<'a, K>>,
     blinder: &mut Blinder<'_>,
 ) -> Result<(ProductProof, Option<Vec<QM31>>), VerifyError> {
-    let mut vectors = build_vectors(backend, circuit, points, columns, &matrices.into())?;
+    let witness = ProductWitness {
+        columns,
+        matrices: matrices.into(),
+        claim_vectors: Vec::new(),
+    };
+    prove_witness(transcript, backend, circuit, points, witness, blinder)
+}
+
+/// The data from which the factors are computed.
+pub(super) struct ProductWitness<'a, 'w, K: ProofKernels> {
+    pub columns: &'a [K::Base],
+    pub matrices: Weights<'w, K>,
+    /// The vectors of the claims that are not on a column, each with its index.
+    pub claim_vectors: Vec<(usize, K::Ext)>,
+}
+
+/// Like [`prove_blinded`], also for a circuit with indexed scores.
+pub(super) fn prove_witness<S: HashSuite, K: ProofKernels>(
+    transcript: &mut Transcript<S>,
+    backend: &K,
+    circuit: &Circuit,
+    points: &mut Points,
+    witness: ProductWitness<'_, '_, K>,
+    blinder: &mut Blinder<'_>,
+) -> Result<(ProductProof, Option<Vec<QM31>>), VerifyError> {
+    let columns = witness.columns;
+    let mut vectors = build_vectors(backend, circuit, points, witness)?;
     // Each product's polynomial for the current round. The first round is computed up front.
     let mut evals: Vec<Evals> = vec![[ZERO; 4]; circuit.products.len()];
     compute_round_evals(backend, circuit, &vectors, 0, None, false, &mut evals);
@@ -348,11 +374,12 @@ fn build_vectors<'a, K: ProofKernels>(
     backend: &K,
     circuit: &'a Circuit,
     points: &Points,
-    columns: &'a [K::Base],
-    matrices: &Weights<'_, K>,
+    witness: ProductWitness<'a, '_, K>,
 ) -> Result<FactorVectors<'a, K::Ext>, VerifyError> {
+    let columns = witness.columns;
+    let mut given: BTreeMap<usize, K::Ext> = witness.claim_vectors.into_iter().collect();
     // The weights come first, so that a GPU folds them while the host prepares the claims.
-    let folded = fold_weights(backend, circuit, points, matrices)?;
+    let folded = fold_weights(backend, circuit, points, &witness.matrices)?;
     let sparse: Vec<_> = circuit
         .products
         .iter()
@@ -389,12 +416,15 @@ fn build_vectors<'a, K: ProofKernels>(
         .claims
         .iter()
         .enumerate()
-        .filter(|(i, _)| !sparse_claims.contains(i));
+        .filter(|(i, _)| !sparse_claims.contains(i) && !given.contains_key(i));
     let dense: Vec<_> = dense.map(|(i, e)| (e, claim_vars[i])).collect();
-    let mut claims = backend.claim_vectors(&dense, columns, points)?;
-    sparse_claims
-        .into_iter()
-        .for_each(|i| claims.insert(i, backend.vector(&[ZERO])));
+    let mut dense = backend.claim_vectors(&dense, columns, points)?.into_iter();
+    let claim_vector = |i: usize| match given.remove(&i) {
+        None if sparse_claims.contains(&i) => Some(backend.vector(&[ZERO])),
+        None => dense.next(),
+        vector => vector,
+    };
+    let mut claims: Vec<_> = (0..circuit.claims.len()).filter_map(claim_vector).collect();
     let mut eq_factors = EqFactors::default();
     let mut public = Vec::new();
     let mut terms = Vec::with_capacity(circuit.products.len());

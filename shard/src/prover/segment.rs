@@ -4,7 +4,9 @@
 
 use super::blinder::Blinder;
 use super::final_sumcheck::{self, Grinder};
-use super::{logup, product};
+use super::histogram::HistogramProver;
+use super::logup;
+use super::product::{self, ProductWitness};
 use crate::kernels::proof::{ProofKernels, Weights};
 use obelysk_protocol::circuit::segment::{Circuit, PublicColumn};
 use obelysk_protocol::field::QM31;
@@ -83,6 +85,31 @@ pub fn prove_blinded<'a, S: HashSuite, K: ProofKernels + 'a>(
         matrices.into(),
         grinder,
         overlap,
+        None,
+    )
+}
+
+/// Like [`prove`], also for a circuit with indexed scores.
+///
+/// # Errors
+/// As [`prove`].
+#[doc(hidden)]
+pub fn prove_indexed<S: HashSuite, K: ProofKernels>(
+    transcript: &mut Transcript<S>,
+    backend: &K,
+    input: &SegmentInput<'_>,
+    columns: &[K::Base],
+    matrices: Weights<'_, K>,
+    grinder: &dyn Grinder<S>,
+    scores: Option<&mut HistogramProver<'_, K>>,
+) -> Result<(ClaimsProof, PendingOpening), VerifyError> {
+    let overlap = Overlap {
+        leaves: None,
+        before_planning: &mut || (),
+    };
+    let blinder = Blinder::Clear;
+    prove_overlapped(
+        transcript, blinder, backend, input, columns, matrices, grinder, overlap, scores,
     )
 }
 
@@ -94,7 +121,7 @@ pub(crate) struct Overlap<'a, K: ProofKernels> {
     pub before_planning: &'a mut dyn FnMut(),
 }
 
-/// Like [`prove_blinded`], with an overlap.
+/// Like [`prove_blinded`], with an overlap, and with the steps of any indexed scores.
 pub(crate) fn prove_overlapped<S: HashSuite, K: ProofKernels>(
     transcript: &mut Transcript<S>,
     mut blinder: Blinder<'_>,
@@ -104,6 +131,7 @@ pub(crate) fn prove_overlapped<S: HashSuite, K: ProofKernels>(
     matrices: Weights<'_, K>,
     grinder: &dyn Grinder<S>,
     overlap: Overlap<'_, K>,
+    scores: Option<&mut HistogramProver<'_, K>>,
 ) -> Result<(ClaimsProof, PendingOpening), VerifyError> {
     let circuit = input.circuit;
     // `alpha` compresses a lookup tuple into a fingerprint; `beta` is LogUp's evaluation point.
@@ -124,20 +152,28 @@ pub(crate) fn prove_overlapped<S: HashSuite, K: ProofKernels>(
     let table_values = blinder.values(&tables::values(circuit, &points)?);
     tables::absorb(transcript, circuit, &table_values);
     let (product, partials) = tracing::info_span!("products").in_scope(|| {
-        product::prove_blinded(
+        let claim_vectors = scores.as_ref().map(|it| it.claim_vectors(columns, &points));
+        let witness = ProductWitness {
+            columns,
+            matrices,
+            claim_vectors: claim_vectors.transpose()?.unwrap_or_default(),
+        };
+        product::prove_witness(
             transcript,
             backend,
             circuit,
             &mut points,
-            columns,
-            matrices,
+            witness,
             &mut blinder,
         )
     })?;
+    // The claims on attention weights that have no column become claims on their indices.
+    let index_claims = scores.map(|it| it.prove(transcript, backend, columns, &points, grinder));
+    let index_claims = index_claims.transpose()?.unwrap_or_default();
     (overlap.before_planning)();
     let _span = tracing::info_span!("final").entered();
     let lambda = transcript.draw_with_degree("final.lambda", item_count(circuit));
-    let plan = plan(
+    let mut plan = plan(
         &without_noise(circuit),
         &points,
         &collect_plan_input(
@@ -149,6 +185,7 @@ pub(crate) fn prove_overlapped<S: HashSuite, K: ProofKernels>(
             &product,
         ),
     )?;
+    index_claims.add_to(&mut plan);
     let (final_proof, r) = final_sumcheck::prove_blinded(
         transcript,
         blinder,

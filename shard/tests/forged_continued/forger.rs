@@ -10,12 +10,13 @@ use obelysk_protocol::circuit::attention::ExpTables;
 use obelysk_protocol::circuit::continued::{PAGE_TOKENS, Prefix, StateLayout, Text};
 use obelysk_protocol::circuit::merge::merge;
 use obelysk_protocol::circuit::{Circuit, PublicInput, build_for_text, exp_tables};
-use obelysk_protocol::field::{M31, ONE, inner, signed};
+use obelysk_protocol::field::{M31, ONE, QM31, inner, signed};
 use obelysk_protocol::transcript::{Blake2s, Digest, Seed};
 use obelysk_protocol::verifier::aggregate::{
     SegmentBoundaries, StatementView, absorb_closing, boundary_point, input_for_span,
     oracle_claims, segment_fork,
 };
+use obelysk_protocol::verifier::continued::histogram::{HistogramProof, indexed_scores};
 use obelysk_protocol::verifier::continued::{
     Link, LinkHeader, StateOracle, StateTree, state_claims,
 };
@@ -30,12 +31,14 @@ use obelysk_shard::group::ProofSeed;
 use obelysk_shard::hidden_state;
 use obelysk_shard::job::{JobError, SpanWeights, merge_columns};
 use obelysk_shard::kernels::CommitKernels;
+use obelysk_shard::kernels::indices::IndexKernels;
 use obelysk_shard::kernels::proof::ProofKernels;
 use obelysk_shard::kernels::simd::Simd;
 use obelysk_shard::prover::aggregate::part::{SegmentPart, answer};
 use obelysk_shard::prover::aggregate::{Segment, open_group};
 use obelysk_shard::prover::commitment::{CommittedValues, Oracle, RegisteredOracle};
 use obelysk_shard::prover::group_tree::{GroupTree, QueryPositions};
+use obelysk_shard::prover::histogram::HistogramProver;
 use obelysk_shard::prover::joint_tree::JointTreeBuilder;
 use obelysk_shard::prover::opening::{OpeningInput, kernel, prove_rows};
 use obelysk_shard::prover::segment;
@@ -106,12 +109,37 @@ pub struct ForgedLink {
     pub false_claims: Vec<StateTree>,
 }
 
+/// How a forger proves the indexed scores of the first layer.
+#[derive(Clone, Copy)]
+pub struct ScoreCheat<'a> {
+    pub kernels: &'a dyn IndexKernels<Simd>,
+    /// The root that it states in place of its histogram's.
+    pub root: Option<Digest>,
+    pub grinds: bool,
+    /// Changes the messages once they are proved.
+    pub tamper: fn(&mut HistogramProof),
+}
+
+impl Default for ScoreCheat<'_> {
+    fn default() -> Self {
+        Self {
+            kernels: &*BACKEND,
+            root: None,
+            grinds: true,
+            tamper: |_| {},
+        }
+    }
+}
+
 /// A link's statement and witness, which a test may change before they are committed.
+#[derive(Clone)]
 pub struct Witness {
     pub input: PublicInput,
     prefix: Prefix,
     /// The keys and values to which the link commits.
     pub state: Vec<LayerState>,
+    /// Whether the columns have their final multiplicities.
+    is_counted: bool,
     /// One for each segment, like the next two.
     circuits: Vec<Circuit>,
     columns: Vec<Columns>,
@@ -166,6 +194,7 @@ impl Witness {
             input,
             prefix,
             state,
+            is_counted: false,
             circuits,
             columns,
             outputs,
@@ -232,6 +261,11 @@ impl Witness {
 
     /// Proves the link, which names the parent's checkpoint and opens the parent's layers.
     pub fn prove(&self, parent: Option<&Parent>) -> ForgedLink {
+        self.prove_with(parent, ScoreCheat::default())
+    }
+
+    /// Like [`Self::prove`], and cheats in the proof of indexed scores.
+    pub fn prove_with(&self, parent: Option<&Parent>, cheat: ScoreCheat<'_>) -> ForgedLink {
         let registered = &MODEL.registered;
         let layout = registration().layout_of(self.text());
         let commit = |group: &Group| CommittedGroup::new(self, group, parent);
@@ -242,6 +276,7 @@ impl Witness {
             .map(|it| state_root(it).unwrap_or_default());
         let statement = UncheckedStatement {
             witness: self,
+            cheat,
             model_id: registration().id(),
             link: Link::new(
                 self.prefix.clone(),
@@ -267,21 +302,37 @@ impl Witness {
         }
     }
 
-    /// Returns the circuit of a span, and its columns with as many lookups counted as can be.
-    fn span(&self, span: &Range<usize>) -> (Circuit, Columns) {
-        let counted = |segment: usize| {
-            let circuit = &self.circuits[segment];
-            let mut columns = self.columns[segment].clone();
-            match count(circuit, &columns) {
-                Ok(counts) => {
-                    for (table, counts) in circuit.tables.iter().zip(counts) {
-                        columns[table.multiplicity as usize] = counts;
-                    }
+    /// Returns a copy whose multiplicities stay as they are when a test changes its columns.
+    pub fn counted(&self) -> Self {
+        let segments = 0..self.circuits.len();
+        Self {
+            columns: segments.map(|it| self.counted_columns(it)).collect(),
+            is_counted: true,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a segment's columns, with as many lookups counted as can be.
+    fn counted_columns(&self, segment: usize) -> Columns {
+        let circuit = &self.circuits[segment];
+        let mut columns = self.columns[segment].clone();
+        if self.is_counted {
+            return columns;
+        }
+        match count(circuit, &columns) {
+            Ok(counts) => {
+                for (table, counts) in circuit.tables.iter().zip(counts) {
+                    columns[table.multiplicity as usize] = counts;
                 }
-                Err(_) => recount(circuit, &mut columns),
             }
-            columns
-        };
+            Err(_) => recount(circuit, &mut columns),
+        }
+        columns
+    }
+
+    /// Returns the circuit of a span, and its columns.
+    fn span(&self, span: &Range<usize>) -> (Circuit, Columns) {
+        let counted = |segment: usize| self.counted_columns(segment);
         if span.len() == 1 {
             return (self.circuits[span.start].clone(), counted(span.start));
         }
@@ -302,6 +353,7 @@ fn row_log() -> usize {
 /// A statement that the verifier may refuse.
 struct UncheckedStatement<'a> {
     witness: &'a Witness,
+    cheat: ScoreCheat<'a>,
     model_id: Digest,
     link: Link,
 }
@@ -358,6 +410,14 @@ fn state_rows(layers: &[LayerState]) -> Vec<Vec<M31>> {
     layers.iter().map(rows).collect()
 }
 
+/// Returns a histogram's planes as whole rows.
+fn histogram_rows(histogram: &[QM31]) -> Vec<M31> {
+    let plane = |plane: usize| histogram.iter().map(move |row| row.to_m31_array()[plane]);
+    let mut cells: Vec<_> = (0..4).flat_map(plane).collect();
+    cells.resize(cells.len().next_multiple_of(1 << row_log()), signed(0));
+    cells
+}
+
 /// Returns a span's committed columns as whole rows.
 fn stack((circuit, columns): &(Circuit, Columns)) -> Vec<M31> {
     let mut cells = vec![signed(0); value_rows(circuit, row_log()) << row_log()];
@@ -380,6 +440,7 @@ struct CommittedGroup {
 struct ProvedSpan {
     closing: Digest,
     states: Vec<StateOracle>,
+    histogram: Option<GroupTree>,
     oracles: Vec<Box<dyn Oracle<Simd>>>,
     folded: Segment<Simd>,
 }
@@ -422,12 +483,18 @@ impl CommittedGroup {
         let mut layout = GroupOracles::of(&model, model.segments(statement.input()));
         let mut folded = Vec::new();
         let mut oracles = Vec::new();
+        let mut histograms = Vec::new();
         for (index, span) in self.group.spans().iter().enumerate() {
             let proved = self.prove_span(index, statement, seed, &mut proof, false_claims);
             absorb_closing(&mut fork, &proved.closing);
             let rows = span.clone().filter_map(weight_rows).collect();
             layout.push_span(span.start, rows, false);
             proved.states.iter().for_each(|it| layout.push_state(it));
+            proved
+                .histogram
+                .iter()
+                .for_each(|_| layout.push_histogram());
+            histograms.extend(proved.histogram);
             folded.push((backend, proved.folded));
             oracles.push(proved.oracles);
         }
@@ -438,7 +505,7 @@ impl CommittedGroup {
             };
             Ok::<_, JobError>(oracles.iter().map(of_span).collect())
         };
-        let trees: Vec<_> = self.trees.iter().collect();
+        let trees: Vec<_> = self.trees.iter().chain(&histograms).collect();
         let layout = TreeLayout::Group(&layout);
         proof.opening = Some(open_group(fork, &params, layout, folded, &trees, answers).unwrap());
         proof
@@ -485,9 +552,34 @@ impl CommittedGroup {
         let weights = SpanWeights::read(&MODEL.model, span.clone()).unwrap();
         let columns: Vec<_> = columns.iter().map(|it| backend.column(it)).collect();
         let matrices = weights.matrix_rows(circuit);
-        let (claims, pending) =
-            segment::prove(fork, backend, &input, &columns, &matrices, &SimdGrinder).unwrap();
         let model = &registration();
+        let cheat = if span.start == 1 {
+            statement.cheat
+        } else {
+            ScoreCheat::default()
+        };
+        let scores = indexed_scores(model, statement, span, circuit).unwrap();
+        let mut histogram = None;
+        let mut commit = |rows: &[QM31]| {
+            let cells = histogram_rows(rows);
+            let (_, tree) = histogram.insert((cells.clone(), tree(vec![cells])));
+            cheat.root.unwrap_or(tree.root())
+        };
+        let bits = u32::from(cheat.grinds) * model.params().seed_grinding_for(circuit);
+        let mut prover =
+            (scores.as_ref()).map(|it| HistogramProver::new(cheat.kernels, it, bits, &mut commit));
+        let matrices = (&matrices).into();
+        let (claims, pending) = segment::prove_indexed(
+            fork,
+            backend,
+            &input,
+            &columns,
+            matrices,
+            &SimdGrinder,
+            prover.as_mut(),
+        )
+        .unwrap();
+        let (histogram_proof, histogram_leaf) = prover.and_then(HistogramProver::finish).unzip();
         let r = &pending.claims.values.0;
         let values = &claims.last.columns;
         let on_states = state_claims(fork, model, statement, span.clone(), circuit, r, values);
@@ -507,8 +599,15 @@ impl CommittedGroup {
         ];
         let states = StateOracle::of_span(model, statement, span.clone());
         for (state, rows) in states.iter().zip(&self.states) {
-            assert_eq!(state.layers.len(), LAYERS, "the layers share one span");
+            let rows = &rows[state.layers[0]..][..state.layers.len()];
             oracles.push(Box::new(oracle(rows.concat(), state.root)));
+        }
+        let (histogram_cells, histogram) = histogram.unzip();
+        if let (Some(proof), Some(leaf), Some(cells)) =
+            (&histogram_proof, histogram_leaf, histogram_cells)
+        {
+            claimed.push(proof.oracle.claim(Blake2s, row_log(), &leaf));
+            oracles.push(Box::new(oracle(cells, proof.oracle.root)));
         }
         let inputs = oracles.iter().zip(claimed);
         let inputs: Vec<_> = inputs
@@ -523,13 +622,14 @@ impl CommittedGroup {
         // The aggregator stops at a false claim or a false root. It absorbs neither, so it gets the
         // true ones, and the verifier is left to notice the difference.
         let opened = inputs.iter().zip(&mut residuals).skip(2);
-        for ((input, residual), state) in opened.zip(&states) {
+        for (index, (input, residual)) in opened.enumerate() {
             let row = input.oracle.combine(backend, &residual.coefficients);
             let value = inner(&row.to_host(), &kernel(backend, residual, ONE).to_host());
-            false_claims.extend((value != residual.value).then_some(state.tree));
+            let state = states.get(index).filter(|_| value != residual.value);
+            false_claims.extend(state.map(|state| state.tree));
             residual.value = value;
         }
-        let reduced = residuals.iter().zip(&self.trees);
+        let reduced = residuals.iter().zip(self.trees.iter().chain(&histogram));
         let reduced = reduced.map(|(residual, tree)| ReducedOracle {
             root: tree.root(),
             residual: residual.clone(),
@@ -542,10 +642,14 @@ impl CommittedGroup {
             rows,
             combined: None,
         };
-        proof.push(incoming, SpanProof::new(claims, opening), outgoing);
+        let mut span_proof = SpanProof::new(claims, opening);
+        span_proof.histogram = histogram_proof;
+        span_proof.histogram.iter_mut().for_each(cheat.tamper);
+        proof.push(incoming, span_proof, outgoing);
         ProvedSpan {
             closing: fork.digest(),
             states,
+            histogram,
             oracles,
             folded,
         }

@@ -4,4 +4,5 @@
 mod chains;
 mod fixture;
 mod forger;
+mod scores;
 mod states;

@@ -33,7 +33,7 @@ static HISTORY: LazyLock<Vec<u32>> = LazyLock::new(|| random_ids(PARENT_ROWS, 1)
 static PARENT: LazyLock<Parent> = LazyLock::new(|| parent_of(&MODEL, &HISTORY));
 static HONEST: LazyLock<ForgedLink> = LazyLock::new(|| honest_step().prove(Some(&PARENT)));
 
-fn parent_of(model: &JointModel, ids: &[u32]) -> Parent {
+pub fn parent_of(model: &JointModel, ids: &[u32]) -> Parent {
     let state = state_of(model, ids);
     Parent {
         checkpoint: state.checkpoint().clone(),

@@ -2,7 +2,7 @@
 //! memory to generate and prove.
 
 use obelysk_endpoint::{EARLIER_DEFAULT_TOKENS, EndpointOptions, ServedModel};
-use obelysk_model::cuts::LinkSize;
+use obelysk_model::cuts::{LinkModel, LinkSize};
 use obelysk_model::infer::kv_bytes_per_token;
 use obelysk_model::validate::segment_memory_bytes;
 use obelysk_node::group_memory::largest_item_bytes;
@@ -108,7 +108,7 @@ impl Memory {
 /// shortest link exceeds what a link may use.
 fn link_bytes(model: &Registered, tokens: usize, node_bytes: usize) -> Option<usize> {
     let rows = tokens.saturating_sub(MIN_LINK_ROWS)..tokens;
-    let shortest = LinkSize::new(model.descriptor.int16()?, &rows, MIN_LINK_ROWS);
+    let shortest = LinkSize::new(LinkModel::new(&model.into()).ok()?, &rows, MIN_LINK_ROWS);
     let limit = node_limits(node_bytes as u64).memory_bytes;
     let states = 2 * tokens * kv_bytes_per_token(&model.descriptor);
     let limit = usize::try_from(limit)

@@ -18,6 +18,8 @@ use super::super::passes::{Pass, VisibleKeys};
 use super::super::segment::{Coord, Eval, Factor, PublicColumn, log2_ceil};
 use super::super::shape::{Logical, join, kappa, rho};
 use super::features::DeclaredLayer;
+use super::indexed::{self, MIN_BLOCK_LOG};
+use super::lean::LayerForm;
 use super::mix::{self, MixFormat};
 use super::projection::Projection;
 use super::residual::BranchInput;
@@ -107,6 +109,14 @@ struct KeyBlock<'a> {
     values: ValueClaims,
 }
 
+impl KeyBlock<'_> {
+    /// Returns the keys that each query of token block `t` sees, or `None` if none sees any.
+    fn seen_by(&self, t: usize, row_log: usize) -> Option<Vec<(u32, u32)>> {
+        let queries = &self.visible[t << row_log..(t + 1) << row_log];
+        visible_in_block(queries, self.log, self.index)
+    }
+}
+
 /// Claims on the values of a [`KeyBlock`], by block of channels.
 #[derive(Default)]
 struct ValueClaims {
@@ -119,8 +129,14 @@ struct ValueClaims {
 struct PairWeights {
     /// Index of the [`KeyBlock`].
     key_block: usize,
-    /// Column of the weights `E(index)`.
-    weight: u32,
+    weights: Weights,
+}
+
+/// The weights `E(index)` of a block of scores.
+enum Weights {
+    Column(u32),
+    /// An indexed block has only a claim on them.
+    Claim(Factor),
 }
 
 /// Adds attention, and returns the output projection's inputs for each token block of the pass. `u`
@@ -228,16 +244,30 @@ pub(super) fn build(
     }
     let mix = MixFormat::new(layer);
     let mut masks = Vec::new();
+    // Only the verifier of a link proves the claims of indexed blocks.
+    let is_indexed = context.form == LayerForm::Indexed
+        && context.text.prefix.is_some()
+        && indexed::is_indexed(model, layer, score_count(context, q.len(), &blocks));
     let attend = |(t, q): (usize, &Vec<Factor>)| {
         let queries = QueryBlock {
             index: t,
             q,
             keys: &blocks,
+            is_indexed,
         };
         let scores = add_softmax(builder, context, layer, &shape, &mut masks, queries);
         mix_values(builder, &shape, mix, t, &scores, &blocks)
     };
     q.iter().enumerate().map(attend).collect()
+}
+
+/// Returns the number of scores in all pairs of blocks that have columns.
+fn score_count(context: &Context<'_>, query_blocks: usize, keys: &[KeyBlock<'_>]) -> u64 {
+    let row_log = context.tokens.log;
+    let pairs = (0..query_blocks).flat_map(|t| keys.iter().map(move |block| (t, block)));
+    let seen = pairs.filter(|(t, block)| block.seen_by(*t, row_log).is_some());
+    let scores: u64 = seen.map(|(_, block)| 1 << (row_log + block.log)).sum();
+    scores * u64::from(context.model.heads)
 }
 
 /// Adds the claims on one block of queries or keys, whose tokens are at `tokens`. There is one for
@@ -347,6 +377,8 @@ struct QueryBlock<'a> {
     /// Claims on the queries, by block of heads.
     q: &'a [Factor],
     keys: &'a [KeyBlock<'a>],
+    /// Whether the layer's scores are [`indexed`], in all blocks that are large enough.
+    is_indexed: bool,
 }
 
 /// Adds the scores and softmax of a block of queries against every block that it sees. The result
@@ -359,14 +391,18 @@ fn add_softmax(
     masks: &mut MaskCache,
     block: QueryBlock<'_>,
 ) -> Vec<Vec<PairWeights>> {
-    let QueryBlock { index: t, q, keys } = block;
+    let QueryBlock {
+        index: t,
+        q,
+        keys,
+        is_indexed,
+    } = block;
     let shift = layer.score_shift;
     let heads = shape.group_size * shape.head_blocks;
     let rows = shape.row_log + shape.heads_log;
     // `t` is the queries' token block, and `s` runs over the key blocks.
     let with_mask = |(s, block): (usize, &KeyBlock<'_>)| {
-        let queries = &block.visible[t << shape.row_log..(t + 1) << shape.row_log];
-        let ranges = visible_in_block(queries, block.log, block.index)?;
+        let ranges = block.seen_by(t, shape.row_log)?;
         Some((s, attention_mask(builder, shape, ranges, block.log, masks)))
     };
     let key_blocks: Vec<(usize, Option<Source>)> =
@@ -390,7 +426,7 @@ fn add_softmax(
                 let name = format!("score.{t}.{s}.{i}");
                 let block = &keys[s];
                 let n = rows + block.log;
-                let weight = softmax.add_block(builder, &name, block.log, mask, |builder| {
+                let add_scores = |builder: &mut Builder| {
                     let head = Factor::Eq {
                         offset: 0,
                         coords: rho(shape.row_log, shape.heads_log),
@@ -404,10 +440,16 @@ fn add_softmax(
                         Some(cap) => soft_cap::apply(builder, &name, cap, score, n),
                         None => score,
                     }
-                });
+                };
+                let log = block.log;
+                let weights = if is_indexed && n >= MIN_BLOCK_LOG {
+                    Weights::Claim(softmax.add_indexed_block(builder, &name, log, mask, add_scores))
+                } else {
+                    Weights::Column(softmax.add_block(builder, &name, log, mask, add_scores))
+                };
                 PairWeights {
                     key_block: s,
-                    weight,
+                    weights,
                 }
             };
             let columns = key_blocks.iter().map(add_pair).collect();
@@ -437,8 +479,12 @@ fn mix_values(
         .enumerate()
         .map(|(i, pairs)| {
             let claim = |s: &PairWeights| {
+                let column = match &s.weights {
+                    Weights::Column(column) => *column,
+                    Weights::Claim(claim) => return (s.key_block, claim.clone()),
+                };
                 let eval = Eval {
-                    blocks: vec![s.weight],
+                    blocks: vec![column],
                     lo: join(&[rho(0, shape.row_log), kappa(0, vars(s.key_block))]),
                     hi: Vec::new(),
                 };

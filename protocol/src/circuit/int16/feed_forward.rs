@@ -34,7 +34,7 @@ pub(super) fn build(
         Projection::new(builder, width, blocks, layer.gate_bias)
     };
     let mut activation = activation_columns(layer);
-    if context.form == LayerForm::Lean {
+    if context.form != LayerForm::Plain {
         // The activation's lookup admits the same values of the gate as its range check would.
         gate.omit_output_bounds();
         activation = builder.distinct(activation);

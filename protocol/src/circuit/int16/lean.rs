@@ -24,7 +24,7 @@ const TAG_EXP: u32 = 459;
 /// Base tag of the overflow tables; the score shift g is added to it.
 const TAG_OVERFLOW: u32 = 460;
 
-/// One of two sets of equations for a layer of an int16 decoder. Both admit the same outputs.
+/// A set of equations for a layer of an int16 decoder. All admit the same outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LayerForm {
@@ -32,6 +32,10 @@ pub enum LayerForm {
     Plain,
     /// Three cells for each score, and one lookup fewer for each gate, but a larger table.
     Lean,
+    /// The lean gate, and one cell for each score of a layer that has enough of them. Only a link of
+    /// a continued proof has such [scores](super::indexed).
+    #[doc(hidden)]
+    Indexed,
 }
 
 impl LayerForm {

@@ -16,6 +16,8 @@ mod feed_forward;
 mod fine_mix;
 mod head;
 mod hidden_text;
+#[doc(hidden)]
+pub mod indexed;
 mod latents;
 mod layer;
 mod lean;
@@ -56,6 +58,7 @@ pub use softmax::{EXP_LOG, MASS_LOG, OVER_LOG};
 #[doc(hidden)]
 pub use {
     fine_mix::CARRY_LOW_BITS,
+    indexed::{IndexedScores, MASKED_INDEX, ScoreTree},
     softmax::{FINE_BITS, Mass},
 };
 

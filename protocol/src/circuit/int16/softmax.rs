@@ -4,16 +4,18 @@
 //! shifted score, and Lambda is the least integer for which the weights `E(index)` sum to at most
 //! 2^15. For each (row, key) four values are committed: the index into the exponential table, a
 //! flag that the index is beyond the table, and the table's values `E(index)` and `E(index - 1)`.
-//! The [`lean`] form does without the flag. With [`Mass::Fine`], the weights sum to at most 2^20.
+//! The [`lean`] form does without the flag, and an [`indexed`] block has only the index. With
+//! [`Mass::Fine`], the weights sum to at most 2^20.
 
 use super::super::attention::ExpTables;
 use super::super::builder::Builder;
 use super::super::descriptor::LayerFeatures;
 use super::super::exp::{exp_tables, fine_exp_columns};
 use super::super::expr::{Expr, Source};
-use super::super::segment::{Coord, Eval, Relation};
-use super::super::shape::{join, rho};
+use super::super::segment::{Coord, Eval, Factor, Relation, Value};
+use super::super::shape::{join, kappa, rho};
 use super::super::table::{Field, RowIndex, TableColumn};
+use super::indexed::{self, MASKED_INDEX};
 use super::lean::{self, FAR_COUNT_BITS, FAR_MARK_LOG, LayerForm};
 use std::sync::Arc;
 
@@ -91,7 +93,7 @@ impl SoftmaxForm {
     pub const fn of_attention(features: &LayerFeatures, form: LayerForm) -> Self {
         match (Mass::of_attention(features), form) {
             (Mass::Fine, _) => Self::Fine,
-            (Mass::Standard, LayerForm::Plain) => Self::Plain,
+            (Mass::Standard, LayerForm::Plain | LayerForm::Indexed) => Self::Plain,
             (Mass::Standard, LayerForm::Lean) => Self::Lean,
         }
     }
@@ -118,6 +120,10 @@ pub(super) struct Softmax {
     weights: Vec<(i64, Eval)>,
     /// The row sums of `E(index - 1)`: the weights that the normaliser Lambda - 1 would give.
     previous_weights: Vec<(i64, Eval)>,
+    /// The products that give both row sums of each indexed block.
+    indexed_sums: Vec<[usize; 2]>,
+    /// The number of keys in those blocks.
+    indexed_keys: i64,
 }
 
 impl Softmax {
@@ -152,6 +158,8 @@ impl Softmax {
             lambda: Expr::weighted([(low, 1), (high, 1 << 16)]),
             weights: Vec::new(),
             previous_weights: Vec::new(),
+            indexed_sums: Vec::new(),
+            indexed_keys: 0,
         }
     }
 
@@ -219,6 +227,54 @@ impl Softmax {
         p
     }
 
+    /// Like [`Self::add_block`], with the whole index as the only column. Returns the claim on the
+    /// weights, at the queries of rho and at the heads and keys of kappa.
+    pub fn add_indexed_block(
+        &mut self,
+        builder: &mut Builder,
+        name: &str,
+        key_log: usize,
+        mask: Option<Source>,
+        add_scores: impl FnOnce(&mut Builder) -> Expr,
+    ) -> Factor {
+        let n = self.row_log + key_log;
+        let index = builder.column(&format!("{name}.index"), n);
+        // Every index, masked or not, is a row of the histogram, which has at most so many.
+        builder.assume_window(index, (0, (1 << indexed::max_index_log(self.shift)) - 1));
+        // The index is `Lambda - floor(score / 2^g)` exactly if this lies in `[0, 2^g)`.
+        let unit = 1 << self.shift;
+        let remainder = (self.lambda.clone() - Expr::col(index)).scale(unit)
+            + Expr::constant(unit - 1)
+            - add_scores(builder);
+        let range = builder.range_table(self.shift.into());
+        let rest = format!("{name}.rest");
+        builder.lookup_over_integers(&rest, range, vec![remainder], n, mask, &[]);
+        if let Some(mask) = mask {
+            let is_masked = Expr::constant(1) - Expr::source(mask);
+            let excess = Expr::col(index) - Expr::constant(MASKED_INDEX.into());
+            builder.force_zero(&format!("{name}.masked"), is_masked * excess, n);
+        }
+        let query_log = builder.circuit().token_log;
+        let vars = n - query_log;
+        let claims = builder.claim_entries(&Eval {
+            blocks: vec![index],
+            lo: join(&[rho(0, query_log), kappa(0, vars)]),
+            hi: Vec::new(),
+        });
+        // The row sums are products too, so that all claims on a block have one point.
+        let [weights, previous] = claims;
+        let sums = [("p", weights.clone()), ("before", previous)].map(|(suffix, claim)| {
+            let head = Factor::Eq {
+                offset: 0,
+                coords: rho(query_log, self.row_log - query_log),
+            };
+            builder.product(&format!("{name}.{suffix}"), vars, vec![head, claim])
+        });
+        self.indexed_sums.push(sums);
+        self.indexed_keys += 1 << key_log;
+        weights
+    }
+
     /// Proves that Lambda is minimal: the sum at Lambda is at most the mass (the relation "below"),
     /// and the sum at Lambda - 1 is larger ("above").
     ///
@@ -237,10 +293,13 @@ impl Softmax {
             self.previous_weights.push((-(1 << FAR_MARK_LOG), count));
         }
         let mass = 1i64 << self.form.mass().log();
-        for (side, sign, constant, sums) in [
-            ("below", 1, -mass, self.weights),
-            ("above", -1, -mass - 1, self.previous_weights),
+        // The largest entry of the table is `E(-1)`.
+        let indexed_bound = self.indexed_keys * i64::from(self.form.mass().exponentials()[1][0]);
+        for (side, entry, sign, constant, sums) in [
+            ("below", 0, 1, -mass, self.weights),
+            ("above", 1, -1, -mass - 1, self.previous_weights),
         ] {
+            let indexed_sum = |products: &[usize; 2]| (-1, Value::Accumulator(products[entry]));
             let name = format!("{name}.{side}");
             let slack = Eval {
                 blocks: vec![builder.bound_column(&name, self.row_log, (0, 65_535))],
@@ -251,10 +310,10 @@ impl Softmax {
                 name,
                 terms: sums.into_iter().chain([(sign, slack)]).collect(),
                 constant: Some((constant, 1, Vec::new())),
-                values: Vec::new(),
+                values: self.indexed_sums.iter().map(indexed_sum).collect(),
             };
             match self.form {
-                SoftmaxForm::Plain | SoftmaxForm::Lean => builder.relate(relation, 0),
+                SoftmaxForm::Plain | SoftmaxForm::Lean => builder.relate(relation, indexed_bound),
                 SoftmaxForm::Fine => builder.relate_by_argument(relation),
             }
         }

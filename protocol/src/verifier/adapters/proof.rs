@@ -29,17 +29,20 @@ impl From<SegmentProof> for SpanProof {
             pads,
             sigma,
             opening,
+            histogram: None,
         }
     }
 }
 
 impl From<SpanProof> for SegmentProof {
     fn from(span: SpanProof) -> Self {
+        // Only a link has a histogram, and the released types cannot hold a link.
         let SpanProof {
             claims,
             mut pads,
             sigma,
             opening,
+            histogram: _,
         } = span;
         if let Some(pads) = &mut pads {
             pads.line.masked.extend(sigma);

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | reading a link's statement and commitments | `header` |
 //! | comparing them with the parent, and absorbing them | `link` |
+//! | proving attention weights from their indices | `histogram` |
 //! | tying a span's columns to both states | `claims` |
 //! | requiring that the links cover one answer | `chain` |
 
@@ -17,6 +18,7 @@ mod checkpoint;
 mod claims;
 #[deny(clippy::arithmetic_side_effects)]
 mod header;
+pub mod histogram;
 mod link;
 
 pub use chain::{MAX_LINKS, VerifiedLink, check_link};

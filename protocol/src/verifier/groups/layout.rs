@@ -4,6 +4,7 @@
 
 use crate::circuit::continued::{PAGE_TOKENS, Text};
 use crate::circuit::descriptor::{Descriptor, Int16Layer, Int16Model};
+use crate::circuit::int16::indexed::{all_indexed_from, has_enough_scores};
 use crate::circuit::lists::MaskStorage;
 use crate::circuit::merge::merge;
 use crate::circuit::short_block::ShortBlock;
@@ -71,8 +72,23 @@ impl Registration<'_> {
     pub fn layer_form_of(&self, text: Text<'_>) -> LayerForm {
         let model = self.descriptor.int16().filter(|_| self.merges_layers());
         model.map_or(LayerForm::Plain, |model| {
+            // A stretched registration would have to grind for each histogram as for its seed.
+            if !self.params.is_stretched && has_enough_scores(model, text) {
+                return LayerForm::Indexed;
+            }
             LayerForm::after_inherited(model, text.inherited(), text.input.tokens())
         })
+    }
+
+    /// Returns a number of scores from which any layer of a link is indexed, if there is one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn min_indexed_scores(&self) -> Option<u64> {
+        let model = self
+            .descriptor
+            .int16()
+            .filter(|_| !self.params.is_stretched);
+        model.and_then(all_indexed_from)
     }
 
     /// Like [`Self::short_block`]. A link has none.

@@ -8,6 +8,7 @@ use crate::circuit::{Circuit, PublicInput};
 use crate::field::QM31;
 use crate::verifier::bytes::{BytesError, Reader, put_felts};
 use crate::verifier::continued::LinkHeader;
+use crate::verifier::continued::histogram::HistogramProof;
 use crate::verifier::hiding::PadsProof;
 use crate::verifier::opening::{CombinedProof, OpeningParams, OpeningProof};
 use crate::verifier::proof::{
@@ -28,6 +29,9 @@ pub struct SpanProof {
     pub sigma: Option<QM31>,
     /// The row step of the opening. The group's opening has the other steps.
     pub opening: OpeningProof,
+    /// With indexed scores: the proof of the attention weights.
+    #[doc(hidden)]
+    pub histogram: Option<HistogramProof>,
 }
 
 /// Returns how many values of a LogUp round are written. The verifier derives the last one before
@@ -49,11 +53,15 @@ impl SpanProof {
             pads: None,
             sigma: None,
             opening,
+            histogram: None,
         }
     }
 
     /// Appends the canonical encoding (`docs/specification/proof-format.md`).
     pub fn write(&self, out: &mut Vec<u8>) {
+        if let Some(histogram) = &self.histogram {
+            histogram.write(out);
+        }
         write_claims_with(&self.claims, round_values(self.pads.is_some()), out);
         if let Some(pads) = &self.pads {
             pads.write_with(self.sigma, out);
@@ -81,6 +89,7 @@ impl SpanProof {
             sigma: pads.as_mut().and_then(|pads| pads.line.masked.pop()),
             pads,
             opening: OpeningProof::read_rows(reader, &opening_shape(circuit, params))?,
+            histogram: None,
         })
     }
 }

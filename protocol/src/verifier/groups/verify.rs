@@ -7,6 +7,7 @@ use crate::field::QM31;
 use crate::transcript::{Digest, HashSuite, Machine, Seed, Transcript};
 use crate::verifier::bytes::Reader;
 use crate::verifier::continued::StateOracle;
+use crate::verifier::continued::histogram::{HistogramProof, indexed_scores};
 use crate::verifier::error::VerifyError;
 use crate::verifier::instance::{ForkSeeds, SegmentBoundaries, SegmentInstance};
 use crate::verifier::joint::{GroupOracles, TreeLayout};
@@ -200,14 +201,24 @@ pub(in crate::verifier) fn verify_spans<M: Machine>(
         // In a link of a continued proof, the span also opens its layers' keys and values.
         let states = StateOracle::of_span(model, statement, span.clone());
         states.iter().for_each(|state| oracles.push_state(state));
-        let state_shape = OpeningShape {
-            params,
-            oracles: states.iter().map(StateOracle::shape).collect(),
-        };
+        // With indexed scores, it opens their histogram too.
+        let scores = indexed_scores(model, statement, span, circuit)?;
+        if scores.is_some() {
+            oracles.push_histogram();
+        }
         let mut proof = parts.span(&|reader| {
+            let histogram = scores.as_ref().map(|it| HistogramProof::read(reader, it));
+            let histogram = histogram.transpose()?;
             let mut proof = SpanProof::read(reader, circuit, &params)?;
-            let state_rounds = OpeningProof::read_rows(reader, &state_shape)?.rows;
-            proof.opening.rows.extend(state_rounds);
+            let last_shape = (histogram.as_ref()).map(|it| it.oracle.shape(params.h as usize));
+            let shapes = states.iter().map(StateOracle::shape).chain(last_shape);
+            let link_shape = OpeningShape {
+                params,
+                oracles: shapes.collect(),
+            };
+            let link_rounds = OpeningProof::read_rows(reader, &link_shape)?.rows;
+            proof.opening.rows.extend(link_rounds);
+            proof.histogram = histogram;
             Ok(proof)
         })?;
         let own = SpanInstance {
@@ -217,6 +228,7 @@ pub(in crate::verifier) fn verify_spans<M: Machine>(
             segment: SegmentInstance::of_span(span.clone(), circuit, instance.root),
             boundaries: instance.boundaries[position],
             wires: instance.wires.get(position).copied(),
+            scores: scores.as_ref(),
         };
         let in_span = |error| VerifyError::Segment {
             index: span.start,

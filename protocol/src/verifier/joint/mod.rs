@@ -9,7 +9,7 @@
 mod oracles;
 mod tree;
 
-pub use oracles::GroupOracles;
+pub use oracles::{GroupOracles, LinkTree};
 pub(super) use tree::verify_oracles;
 pub use tree::{MAX_PACKED_ROWS, TreeLayout, is_packed, leaves, part, parts, verify_tree};
 

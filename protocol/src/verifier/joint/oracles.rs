@@ -25,6 +25,19 @@ pub(super) enum GroupOracle {
     Whole,
     /// The keys and values of a span's layers, with the rows of each layer, like its weights.
     State(StateTree, Vec<usize>),
+    /// The histogram of a span's indexed scores.
+    Histogram,
+}
+
+/// A tree that only a link of a continued proof has. Its root may equal that of another tree, so the
+/// place of its oracles tells it apart.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkTree {
+    /// The keys and values of all layers of the group.
+    State(StateTree),
+    /// The histogram that is the oracle with this index.
+    Histogram(usize),
 }
 
 impl GroupOracles {
@@ -59,5 +72,11 @@ impl GroupOracles {
     pub fn push_state(&mut self, state: &StateOracle) {
         let rows = vec![state.layer_rows; state.layers.len()];
         self.oracles.push(GroupOracle::State(state.tree, rows));
+    }
+
+    /// Adds the histogram of the last span's indexed scores.
+    #[doc(hidden)]
+    pub fn push_histogram(&mut self) {
+        self.oracles.push(GroupOracle::Histogram);
     }
 }

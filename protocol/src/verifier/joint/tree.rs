@@ -1,10 +1,9 @@
 //! Computes the parts and leaves of joint trees, and checks opened symbols against their roots.
 
-use super::oracles::{GroupOracle, GroupOracles};
+use super::oracles::{GroupOracle, GroupOracles, LinkTree};
 use crate::circuit::Segments;
 use crate::field::M31;
 use crate::transcript::{Digest, HashSuite};
-use crate::verifier::continued::StateTree;
 use crate::verifier::merkle::{self, MerkleError};
 use crate::verifier::opening::{OpeningError, OpeningParams, TreeOpening};
 use std::ops::Range;
@@ -47,17 +46,19 @@ impl TreeLayout<'_> {
         }
     }
 
-    /// Returns the tree of an oracle of keys and values. Two oracles share a tree only if this and
+    /// Returns the tree of an oracle that only a link has. Two oracles share a tree only if this and
     /// their roots are equal.
     #[doc(hidden)]
     #[must_use]
-    pub fn state_tree(self, oracle: usize) -> Option<StateTree> {
-        if let Self::Group(group) = self
-            && let Some(&GroupOracle::State(tree, _)) = group.oracles.get(oracle)
-        {
-            return Some(tree);
+    pub fn link_tree(self, oracle: usize) -> Option<LinkTree> {
+        let Self::Group(group) = self else {
+            return None;
+        };
+        match group.oracles.get(oracle)? {
+            GroupOracle::State(tree, _) => Some(LinkTree::State(*tree)),
+            GroupOracle::Histogram => Some(LinkTree::Histogram(oracle)),
+            _ => None,
         }
-        None
     }
 
     /// Returns the root of the function tables if all segments share their opening.
@@ -214,9 +215,9 @@ pub(in crate::verifier) fn verify_oracles<'a, S: HashSuite>(
     let mut all_symbols = Vec::with_capacity(oracles.len());
     for (oracle, (&(root, rows), opening)) in oracles.iter().zip(openings).enumerate() {
         let reject = |source| Err(OpeningError::Oracle { oracle, source });
-        let state = layout.state_tree(oracle);
+        let link_tree = layout.link_tree(oracle);
         let known_tree = (trees.iter())
-            .position(|tree| tree.root == root && layout.state_tree(tree.first) == state);
+            .position(|tree| tree.root == root && layout.link_tree(tree.first) == link_tree);
         let index = known_tree.unwrap_or_else(|| {
             trees.push(OpenedTree {
                 root,

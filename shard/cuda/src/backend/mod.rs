@@ -17,6 +17,7 @@ mod fractions;
 mod gathered_weights;
 mod gkr;
 mod grind;
+mod indices;
 mod jobs;
 mod joint_tree;
 mod key_stream;

@@ -21,6 +21,7 @@ use obelysk_protocol::field::{M31, ONE, QM31, signed_ext};
 use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::points::Points;
 use obelysk_shard::kernels::CommitKernels as _;
+use obelysk_shard::kernels::indices::IndexKernels;
 use obelysk_shard::kernels::proof::{
     Combination, EqVector, Evals, FoldedWeights, MatrixLocation, ProofKernels, ResidentWeights,
     Sum, join_all_digits,
@@ -260,6 +261,10 @@ impl<D: Device> ProofKernels for CudaBackend<D> {
 
     fn gkr_end(&self, layer: Layer<D>, challenge: QM31) -> [QM31; 4] {
         self.layer_final_values(layer, challenge)
+    }
+
+    fn index_kernels(&self) -> Option<&dyn IndexKernels<Self>> {
+        Some(self)
     }
 
     fn claim_vector(

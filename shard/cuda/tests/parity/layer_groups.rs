@@ -37,6 +37,7 @@ use obelysk_shard::prover::commitment::CommittedValues;
 use obelysk_shard::prover::group_tree::{GroupTree, QueryPositions};
 use obelysk_shard::prover::joint_tree::JointTreeBuilder;
 use obelysk_shard::registration::register_groups;
+use std::ops::Range;
 use std::sync::Mutex;
 use tempfile::TempDir;
 
@@ -274,19 +275,48 @@ fn proof_with_a_short_block_matches_the_cpu() {
 /// queries, and opens both states.
 #[test]
 fn continued_proof_matches_the_cpu() {
-    fn prove<B: Backend>(backend: &B, job: &GroupedJob) -> Vec<u8> {
-        let (prompt, completion) = job.input.ids.split_at(6);
-        let lists = lists::SequenceLists::default();
-        let answer = Answer::new(prompt, completion, None, lists).unwrap();
-        let model = &job.load::<Blake2s, B>();
-        let devices = [ProverDevice { backend, model }];
-        let proved = attempt(|| prove_chain(&devices, &answer, None, &[0..3, 3..7], &|_, _, _| ()));
-        proved.unwrap().unwrap().proof
-    }
     let Some(host) = host() else { return };
     let mut job = GroupedJob::two_layers(&[3, 1], false);
     job.input = input_with_lengths(&job.model, &[(6, 2)]);
-    assert!(prove(&CudaBackend::new(host), &job) == prove(&Simd::default(), &job));
+    let links = [0..3, 3..7];
+    assert!(
+        prove_links(&CudaBackend::new(host), &job, &links)
+            == prove_links(&Simd::default(), &job, &links)
+    );
+}
+
+#[test]
+#[ignore = "long: interprets a proof of two million scores"]
+fn link_with_indexed_scores_matches_the_cpu() {
+    let Some(host) = host() else { return };
+    let shape = Int16Toy {
+        layers: 1,
+        group: 8,
+        positions: 1024,
+        ..Int16Toy::default()
+    };
+    let mut model = toy::int16(&shape);
+    set_code(&mut model.descriptor, 12, 1);
+    let input = input_with_lengths(&model, &[(700, 2)]);
+    let job = GroupedJob::new::<Blake2s>(model, input, &[2, 1]);
+    let links = std::slice::from_ref(&(0..701));
+    let on_cpu = prove_links(&Simd::default(), &job, links);
+    let backend = CudaBackend::new(host.with_budget(4 << 30));
+    assert!(prove_links(&backend, &job, links) == on_cpu);
+    assert!(backend.device().launched().contains("index_histogram"));
+}
+
+/// Returns the continued proof of a job's only sequence.
+fn prove_links<B: Backend>(backend: &B, job: &GroupedJob, links: &[Range<usize>]) -> Vec<u8> {
+    let (prompt, completion) = job
+        .input
+        .ids
+        .split_at(job.input.sequences[0].prompt as usize);
+    let answer = Answer::new(prompt, completion, None, lists::SequenceLists::default()).unwrap();
+    let model = &job.load::<Blake2s, B>();
+    let devices = [ProverDevice { backend, model }];
+    let proved = attempt(|| prove_chain(&devices, &answer, None, links, &|_, _, _| ()));
+    proved.unwrap().unwrap().proof
 }
 
 #[test]

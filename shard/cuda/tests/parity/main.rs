@@ -26,6 +26,7 @@ mod gathering;
 mod generation;
 mod hashing;
 mod hidden;
+mod indices;
 mod layer_groups;
 mod layers;
 #[cfg(target_os = "linux")]
@@ -93,6 +94,7 @@ mod kernel_parity {
     checks!(commit: words_and_trees, masked, int8_words, combinations, extension_vectors, nonces);
     checks!(hashing: poseidon_leaves, poseidon_blocks, poseidon_nonces, foreign_suite);
     checks!(layer_groups: joint_trees, neighbouring_symbols, symbols_of_long_rows; long: merged_witness);
+    checks!(indices: kernels);
     checks!(weights: registration_trees);
     checks!(real_chips: llama_chips);
     checks!(ceilings: rates);

@@ -180,6 +180,7 @@ fn parity_tests_launch_every_kernel() {
         proof::lookups,
         proof::chips,
         proof::claims,
+        crate::indices::kernels,
         layers::int16_layers,
         layers::compressed_upload,
     ] {

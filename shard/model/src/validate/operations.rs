@@ -3,9 +3,11 @@
 use crate::weights::segment_shapes;
 use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, Slice};
+use obelysk_protocol::circuit::int16::IndexedScores;
 use obelysk_protocol::circuit::{Circuit, Pass, PublicInput};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
+use obelysk_protocol::verifier::continued::histogram::{HistogramOracle, indexed_scores};
 use obelysk_protocol::verifier::continued::{StateOracle, StateTree};
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Registration, VerifyError};
@@ -126,7 +128,10 @@ impl OperationCounts {
                     Some((_, counts)) => counts.clone(),
                     None => {
                         let circuit = statement.span_circuit(&model, span.clone())?;
-                        let counts = Self::of_span(model.descriptor(), &circuit, &kinds);
+                        let mut counts = Self::of_span(model.descriptor(), &circuit, &kinds);
+                        if let Some(scores) = indexed_scores(&model, statement, span, &circuit)? {
+                            counts.add_indexed(model.descriptor(), &scores, leaves);
+                        }
                         known.push((kinds, counts.clone()));
                         counts
                     }
@@ -162,6 +167,23 @@ impl OperationCounts {
                 self.add(Operation::SpanLeaf, leaves * oracle.layers.len() as f64);
             }
         }
+    }
+
+    /// Adds the steps that prove attention weights from their indices.
+    fn add_indexed(&mut self, descriptor: &Descriptor, scores: &IndexedScores, leaves: f64) {
+        // A weighted fraction takes about as long as the lookup of a tuple.
+        let oracle = HistogramOracle::typical();
+        let rows = 2f64.powi(oracle.index_log.into());
+        self.add(Operation::TupleLookup, scores.count() as f64 + rows);
+        // The histogram is committed and opened like a state, but in a tree of its own.
+        let row_log = usize::from(descriptor.row_log());
+        let committed_rows = oracle.shape(row_log).rows as f64;
+        self.add(
+            Operation::Weight,
+            committed_rows * 2f64.powi(row_log as i32),
+        );
+        self.add(Operation::Symbol, committed_rows * leaves);
+        self.add(Operation::SpanLeaf, 2.0 * leaves);
     }
 
     fn of_span(descriptor: &Descriptor, circuit: &Circuit, segments: &[SegmentKind]) -> Self {

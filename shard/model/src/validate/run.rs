@@ -2,7 +2,7 @@
 //! A step has either a continued proof, or a proof of its whole history.
 
 use super::operations::{Caches, OperationCounts};
-use crate::cuts::{LinkLimits, plan_links};
+use crate::cuts::{LinkLimits, LinkModel, plan_links};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::circuit::continued::{Answer, PAGE_TOKENS, StateLayout, layers_with_state};
 use obelysk_protocol::circuit::descriptor::{Int16Model, MAX_TOKENS};
@@ -11,7 +11,7 @@ use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::aggregate::LazyStatement;
-use obelysk_protocol::verifier::continued::{Link, check_model};
+use obelysk_protocol::verifier::continued::Link;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Checkpoint, Registration, VerifyError};
 use std::ops::Range;
@@ -109,7 +109,7 @@ impl Step {
         limits: LinkLimits,
     ) -> Result<Vec<LazyStatement>, VerifyError> {
         let model = Registration::from(model);
-        let decoder = check_model(&model)?;
+        let link_model = LinkModel::new(&model)?;
         let [prompt, completion] =
             [self.sequence.prompt, self.sequence.completion].map(|count| vec![0; count as usize]);
         let answer = Answer::new(&prompt, &completion, None, SequenceLists::default())
@@ -122,7 +122,7 @@ impl Step {
             let parent = has_parent.then(|| Checkpoint::claimed(model_id, prefix.ids(), &roots));
             LazyStatement::for_link(&model, input, Link::new(prefix, parent, roots.clone()))
         };
-        let links = plan_links(decoder, &answer, self.inherited_tokens, limits);
+        let links = plan_links(link_model, &answer, self.inherited_tokens, limits);
         links.into_iter().map(statement).collect()
     }
 

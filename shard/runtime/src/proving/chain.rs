@@ -6,7 +6,7 @@ use super::local_prover::Prover;
 use super::prove::{ProofWithCost, Stopwatch, is_for_statement, own_proof_options};
 use crate::error::{ClusterError, Error, ProofFault, RequestError};
 use crate::machine::MemoryBudget;
-use obelysk_model::cuts::plan_links;
+use obelysk_model::cuts::{LinkModel, plan_links};
 use obelysk_model::validate::internal::link_limits;
 use obelysk_net::engine::links::is_state_missing;
 use obelysk_net::submit::{JobResult, Phase};
@@ -48,11 +48,13 @@ pub const fn node_limits(memory_bytes: u64) -> LinkLimits {
 /// # Errors
 /// [`RequestError::NotContinuable`] with what to do instead.
 pub fn require_continuable(model: &Registered) -> Result<&Int16Model, RequestError> {
-    check_model(&model.into()).map_err(|error| {
-        RequestError::NotContinuable(match error {
-            VerifyError::Input(reason) => reason,
-            error => error.to_string(),
-        })
+    check_model(&model.into()).map_err(not_continuable)
+}
+
+fn not_continuable(error: VerifyError) -> RequestError {
+    RequestError::NotContinuable(match error {
+        VerifyError::Input(reason) => reason,
+        error => error.to_string(),
     })
 }
 
@@ -80,7 +82,8 @@ impl<'a> Chain<'a> {
         limits: LinkLimits,
     ) -> Result<Self, RequestError> {
         let inherited = parent.map_or(0, |parent| answer.inheritable(parent.ids()));
-        let links = plan_links(require_continuable(model)?, answer, inherited, limits);
+        let link_model = LinkModel::new(&model.into()).map_err(not_continuable)?;
+        let links = plan_links(link_model, answer, inherited, limits);
         if links.len() > MAX_LINKS {
             return Err(RequestError::NotContinuable(format!(
                 "the text needs {} links, and one proof holds {MAX_LINKS}: raise --link-tokens",

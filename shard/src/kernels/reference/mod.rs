@@ -3,6 +3,7 @@
 
 pub(crate) mod code;
 mod commit;
+mod indices;
 mod proof;
 
 #[doc(hidden)]

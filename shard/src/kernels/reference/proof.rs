@@ -2,6 +2,7 @@
 //! results define the correct output of each kernel.
 
 use super::Reference;
+use crate::kernels::indices::IndexKernels;
 use crate::kernels::proof::{Evals, MatrixLocation, ProofKernels};
 use crate::kernels::rows::{derived_rows, split_index_bits};
 use obelysk_protocol::circuit::expr::{Expr, Source};
@@ -244,6 +245,10 @@ impl ProofKernels for Reference {
 
     fn read_column<'a>(&self, column: &'a Vec<M31>, len: usize) -> Cow<'a, [M31]> {
         column[..len].into()
+    }
+
+    fn index_kernels(&self) -> Option<&dyn IndexKernels<Self>> {
+        Some(self)
     }
 
     fn claim_vector(

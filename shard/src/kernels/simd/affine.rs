@@ -34,6 +34,8 @@ pub(super) struct AffineChunk<'a> {
     /// The constant term, and then the coefficient of each input.
     pub num: Vec<QM31>,
     pub den: Vec<QM31>,
+    /// The factor of the odd numerators, in the leaves of a weighted tree.
+    pub odd_weight: Option<QM31>,
 }
 
 /// A factor of the summand: an affine function of the even or the odd child's inputs.
@@ -66,6 +68,7 @@ impl<'a> AffineChunk<'a> {
             level: 0,
             num,
             den,
+            odd_weight: None,
         }
     }
 
@@ -189,7 +192,15 @@ impl<'a> AffineChunk<'a> {
 
     /// Writes lines of [`Form::Fractions`].
     pub fn write_fractions(&self, out: &mut [PackedQM31]) {
-        self.write_lines(&self.factors(&self.num), &[], false, out);
+        self.write_lines(&self.factors(&self.odd_num()), &[], false, out);
+    }
+
+    /// Returns the coefficients of an odd fraction's numerator.
+    fn odd_num(&self) -> Cow<'_, [QM31]> {
+        match self.odd_weight {
+            Some(weight) => self.num.iter().map(|&it| multiply(it, weight)).collect(),
+            None => Cow::Borrowed(&self.num),
+        }
     }
 
     fn factors<'b>(&'b self, second: &'b [QM31]) -> [Factor<'b>; 4] {
@@ -208,8 +219,8 @@ impl<'a> AffineChunk<'a> {
     /// Returns the summand's factors with the first variables bound. They are valid at `points`.
     pub fn bound(&self, challenges: &[QM31], batching: Batching, points: &[At]) -> Lines {
         let len = (self.packs * N_LANES) >> (LINE_LOG + self.level + challenges.len());
-        let batched = self
-            .num
+        let odd_num = self.odd_num();
+        let batched = odd_num
             .iter()
             .zip(&self.den)
             .map(|(&n, &d)| n + multiply(batching.mu, d));
@@ -271,7 +282,51 @@ impl<'a> AffineChunk<'a> {
         });
     }
 
-    /// Writes the parents of leaves, as lines of [`Form::Fractions`].
+    /// Writes the parents of the leaves of a weighted tree, if all their numerators are 1. Those of
+    /// the parents are then affine too: `d1 + t d0`, and the odd ones times `parent_weight`.
+    pub fn write_weighted_parents(&self, parent_weight: QM31, out: &mut [PackedQM31]) {
+        const WIDTH: usize = 8;
+        let mut buffer = self.buffer(WIDTH);
+        let weight = self.odd_weight.unwrap_or(ONE);
+        let numerator = |factor: QM31| {
+            let factors = [multiply(weight, factor), factor];
+            let mut terms = Vec::new();
+            for (input, &coefficient) in self.den[1..].iter().enumerate() {
+                let term = |child| {
+                    (
+                        self.place(WIDTH, child, input),
+                        multiply(coefficient, factors[child]),
+                    )
+                };
+                terms.extend([0, 1].map(term));
+            }
+            (multiply(self.den[0], factors[0] + factors[1]), terms)
+        };
+        let [even, odd] = [ONE, parent_weight].map(numerator);
+        vectorised!(self.registers, U => {
+            let buffer = cast_packs_mut::<_, U>(&mut buffer);
+            let map = self.map::<U>(WIDTH, &Factor { child: 0, coefficients: &self.den }, &[ONE]);
+            let numerators = [AffineMap::<U>::new(even.0, &even.1), AffineMap::<U>::new(odd.0, &odd.1)];
+            let mut den = [PackedQM31::<U>::broadcast(ZERO); 2];
+            for (step, line) in cast_packs_mut::<_, U>(out).as_chunks_mut::<LINE_PACKS>().0.iter_mut().enumerate() {
+                self.load(step, WIDTH, buffer);
+                for parent in 0..WIDTH / 2 {
+                    let inputs = &buffer[2 * parent..];
+                    let side = &mut line[parent / 2 * 4..];
+                    for (child, den) in den.iter_mut().enumerate() {
+                        map.write(&inputs[child..], true, den);
+                    }
+                    side[DENOMINATORS[parent % 2]].set_product(&den[0], &den[1]);
+                    numerators[parent % 2].write(inputs, true, &mut side[NUMERATORS[parent % 2]]);
+                }
+                for f in 0..4 {
+                    line[4 + f] = line[4 + f] - line[f];
+                }
+            }
+        });
+    }
+
+    /// Writes the parents of leaves without weights, as lines of [`Form::Fractions`].
     pub fn write_parents(&self, out: &mut [PackedQM31]) {
         const WIDTH: usize = 8;
         let mut buffer = self.buffer(WIDTH);

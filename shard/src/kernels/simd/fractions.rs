@@ -59,12 +59,14 @@ pub(super) struct StoredLayer {
 
 impl StoredLayer {
     /// Computes one chunk of the layer above.
-    fn parents(&self, registers: Registers, lines: Range<usize>) -> Lines {
+    fn parents(&self, registers: Registers, lines: Range<usize>, weight: Option<QM31>) -> Lines {
         let mut out = Lines::unfilled(Form::Fractions, lines.len());
         let len = self.chunk_lines / 2;
         for (index, part) in (lines.start / len..).zip(out.packs.chunks_mut(len * LINE_PACKS)) {
             match (self.chunks.get(index), &self.lazy) {
-                (Some(Some(children)), _) => write_parents(registers, &children.packs, part),
+                (Some(Some(children)), _) => {
+                    write_parents(registers, &children.packs, weight, part)
+                }
                 (_, Some(lazy)) => lazy.write_fractions(
                     registers,
                     lazy.level + 1,
@@ -86,6 +88,8 @@ pub struct Fractions {
     /// Maximum number of lines in a layer that is stored whole. It is at least 1, and the whole tree
     /// or a sumcheck may store twice as many.
     pub(super) max_stored_lines: usize,
+    /// In a weighted tree, the factor of the odd numerators in each layer above this one.
+    higher_weights: Vec<QM31>,
 }
 
 impl Fractions {
@@ -93,6 +97,7 @@ impl Fractions {
     pub(super) fn from_leaves(mut leaves: Leaves, max_stored_packs: Option<usize>) -> Self {
         let log_len = leaves.log_len();
         let leaf_packs = leaves.pack_count();
+        let higher_weights = leaves.odd_weights.iter().skip(1).copied().collect();
         let entry_bytes =
             leaves.store_entries(MAX_ENTRY_BYTES.min(ENTRY_BYTES_PER_LEAF * N_LANES * leaf_packs));
         let max_stored_packs =
@@ -115,35 +120,36 @@ impl Fractions {
             nodes,
             log_len,
             max_stored_lines: max_stored_packs.div_ceil(LEAF_PACKS_PER_LINE).max(1),
+            higher_weights,
         }
     }
 
-    /// Creates leaves whose numerators are all 1. The number of packs must be a power of two and at
-    /// least 8.
-    pub(crate) fn from_denominators(den: Vec<PackedQM31>) -> Self {
-        let chunk = |den: &[PackedQM31]| {
+    /// Creates a layer with these fractions. The number of packs must be a power of two and at least 8.
+    pub(crate) fn from_packs(num: &[PackedQM31], den: &[PackedQM31]) -> Self {
+        let chunk = |(num, den): (&[PackedQM31], &[PackedQM31])| {
             let mut lines = Lines::unfilled(Form::Fractions, den.len() / LEAF_PACKS_PER_LINE);
             vectorised!(Registers::best(), U => {
-                let one = PackedQM31::<U>::broadcast(ONE);
-                let zero = PackedQM31::<U>::broadcast(ZERO);
                 let out = cast_packs_mut::<_, U>(&mut lines.packs).as_chunks_mut::<LINE_PACKS>().0;
-                for (line, &[a, b, c, d]) in out.iter_mut().zip(cast_packs::<_, U>(den).as_chunks().0) {
-                    let [low, high] = [a.deinterleave(b), c.deinterleave(d)];
-                    let [even, odd] = [low.0.deinterleave(high.0), low.1.deinterleave(high.1)];
-                    *line = [even.0, one, one, odd.0, even.1 - even.0, zero, zero, odd.1 - odd.0];
+                for (packs, places) in [(num, NUMERATORS), (den, DENOMINATORS)] {
+                    for (line, &[a, b, c, d]) in out.iter_mut().zip(cast_packs::<_, U>(packs).as_chunks().0) {
+                        let [low, high] = [a.deinterleave(b), c.deinterleave(d)];
+                        let (at_zero, slopes) = line.split_at_mut(LINE_PACKS / 2);
+                        low.0.write_line(&high.0, &mut at_zero[places[0]], &mut slopes[places[0]]);
+                        low.1.write_line(&high.1, &mut at_zero[places[1]], &mut slopes[places[1]]);
+                    }
                 }
             });
             Some(lines)
         };
+        let chunk_packs = CHUNK_LINES * LEAF_PACKS_PER_LINE;
+        let chunks = num.par_chunks(chunk_packs).zip(den.par_chunks(chunk_packs));
         Self {
             nodes: Nodes::Stored(StoredLayer {
                 chunk_lines: CHUNK_LINES.min(den.len() / LEAF_PACKS_PER_LINE),
-                chunks: den
-                    .chunks(CHUNK_LINES * LEAF_PACKS_PER_LINE)
-                    .map(chunk)
-                    .collect(),
+                chunks: chunks.map(chunk).into_vec(),
                 lazy: None,
             }),
+            higher_weights: Vec::new(),
             log_len: (den.len() * N_LANES).ilog2() as usize,
             max_stored_lines: LOGUP_BYTES / 2 / PACK_BYTES / LEAF_PACKS_PER_LINE,
         }
@@ -173,6 +179,7 @@ impl Fractions {
     /// Computes the parent layer.
     pub(super) fn parents(&self, registers: Registers) -> Self {
         let log_len = self.log_len - 1;
+        let weight = self.higher_weights.first().copied();
         // The layers above a layer are together as long as it is.
         let spare_lines =
             |line_count: usize| (2 * self.max_stored_lines).saturating_sub(line_count);
@@ -203,12 +210,16 @@ impl Fractions {
         let nodes = match &self.nodes {
             Nodes::Host([n, d]) => {
                 let add = |(n, d): (&[QM31], &[QM31])| (n[0] * d[1] + n[1] * d[0], d[0] * d[1]);
-                let (num, den) = n.chunks_exact(2).zip(d.chunks_exact(2)).map(add).unzip();
+                let (mut num, den): (Vec<_>, _) =
+                    n.chunks_exact(2).zip(d.chunks_exact(2)).map(add).unzip();
+                for odd in num.iter_mut().skip(1).step_by(2) {
+                    *odd *= weight.unwrap_or(ONE);
+                }
                 Nodes::Host([num, den])
             }
             Nodes::Stored(below) => {
                 store(below.chunks.len() * below.chunk_lines / 2, None, &|lines| {
-                    below.parents(registers, lines)
+                    below.parents(registers, lines, weight)
                 })
             }
             Nodes::Lazy(below) => {
@@ -231,6 +242,7 @@ impl Fractions {
             nodes,
             log_len,
             max_stored_lines: self.max_stored_lines,
+            higher_weights: self.higher_weights.iter().skip(1).copied().collect(),
         }
     }
 }

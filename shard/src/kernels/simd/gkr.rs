@@ -142,6 +142,11 @@ impl Layer {
         mu: QM31,
         first_values: Option<[QM31; 2]>,
     ) -> Self {
+        // Only leaves can be one product, so the weights of higher layers do not matter here.
+        let odd_numerator = match &source.nodes {
+            Nodes::Lazy(lazy) => lazy.leaves.odd_weight(0),
+            _ => None,
+        };
         let mut layer = Self {
             chunks: Vec::new(),
             host: Default::default(),
@@ -151,7 +156,7 @@ impl Layer {
             max_stored_packs: 2 * source.max_stored_lines * LINE_PACKS,
             point: point.to_vec(),
             challenges: Vec::new(),
-            batching: Batching::new(mu),
+            batching: Batching::new(mu, odd_numerator.unwrap_or(ONE)),
             first_values,
             previous: None,
         };
@@ -296,7 +301,7 @@ impl Layer {
                 let [at_zero, at_one, leading] =
                     lines.round(registers, r, self.batching.mu, points, weights);
                 let excess = if lines.form == Form::OneProduct {
-                    multiply(total, self.batching.inverse)
+                    multiply(total, self.batching.excess)
                 } else {
                     ZERO
                 };

@@ -125,6 +125,7 @@ impl LazyLayer {
     ) {
         let packs = leaf_packs(&lines, level);
         let is_uniform = self.leaves.is_uniform(&packs);
+        let weight = self.leaves.odd_weight(level);
         if packs.start >= self.leaves.pack_count() {
             write_padding(out, ZERO);
         } else if self.is_affine(level, &packs) {
@@ -132,8 +133,12 @@ impl LazyLayer {
                 .chunk(packs)
                 .at_level(level)
                 .write_fractions(out);
-        } else if level == 1 && is_uniform {
+        } else if level == 1 && is_uniform && weight.is_none() {
             self.leaves.chunk(packs).write_parents(out);
+        } else if let Some(weight) =
+            weight.filter(|_| level == 1 && self.leaves.are_unmasked(&packs))
+        {
+            self.leaves.chunk(packs).write_weighted_parents(weight, out);
         } else if lines.len() > PARENT_LINES || (level <= MAX_AFFINE_LEVEL && !is_uniform) {
             for (half, out) in halves(&lines)
                 .into_iter()
@@ -149,7 +154,7 @@ impl LazyLayer {
                 2 * lines.start..2 * lines.end,
                 &mut children,
             );
-            write_parents(registers, &children, out);
+            write_parents(registers, &children, weight, out);
         }
     }
 

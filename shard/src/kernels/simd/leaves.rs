@@ -40,6 +40,8 @@ pub(super) struct Leaves {
     pack_count: usize,
     /// log2 of the number of leaves, including the padding.
     log_len: usize,
+    /// In a weighted tree, the factor of the odd numerators in each layer, from the leaves up.
+    pub(super) odd_weights: Vec<QM31>,
 }
 
 /// The leaves of a lookup or a table.
@@ -278,7 +280,38 @@ impl Leaves {
             ),
             pack_count: end + dens.len() / N_LANES,
             log_len: circuit.tree_log(),
+            odd_weights: Vec::new(),
         }
+    }
+
+    /// Creates the leaves `1 / (beta - index)` of a weighted tree. The columns have one length.
+    pub(super) fn of_indices(
+        registers: Registers,
+        columns: &[&Column],
+        beta: QM31,
+        odd_weights: &[QM31],
+    ) -> Self {
+        let block = |(i, column): (usize, &&Column)| Block {
+            end: (i + 1) * column.packs.len(),
+            pack_count: column.packs.len(),
+            numerators: None,
+            constant: beta,
+            tuple: vec![(-ONE, Entry::Rows(Rows(column.packs.clone())))],
+        };
+        let blocks: Vec<Block> = columns.iter().enumerate().map(block).collect();
+        Self {
+            registers,
+            pack_count: blocks.last().map_or(0, |block| block.end),
+            blocks,
+            small_blocks: Default::default(),
+            log_len: odd_weights.len(),
+            odd_weights: odd_weights.to_vec(),
+        }
+    }
+
+    /// Returns the factor of the odd numerators in this layer, if the tree is weighted.
+    pub(super) fn odd_weight(&self, level: usize) -> Option<QM31> {
+        self.odd_weights.get(level).copied()
     }
 
     /// Returns log2 of the number of leaves, including the padding.
@@ -346,21 +379,26 @@ impl Leaves {
             .is_some_and(|block| block.numerators.is_none())
     }
 
-    /// Returns whether these packs lie within an unmasked lookup of one entry.
+    /// Returns whether these packs lie within an unmasked lookup of one entry. Weights would break
+    /// the symmetry that the layers above such leaves rely on.
     pub(super) fn are_range_checks(&self, packs: &Range<usize>) -> bool {
-        self.are_unmasked(packs) && self.input_count(packs) == Some(1)
+        self.odd_weights.is_empty()
+            && self.are_unmasked(packs)
+            && self.input_count(packs) == Some(1)
     }
 
     /// Reads packs that [are uniform](Self::is_uniform). They may be padding.
     pub(super) fn chunk(&self, packs: Range<usize>) -> AffineChunk<'_> {
-        match self.block(&packs) {
+        let mut chunk = match self.block(&packs) {
             Some(block) => block.read(
                 self.registers,
                 packs.start + block.pack_count - block.end,
                 packs.len(),
             ),
             None => self.mixed_chunk(self.blocks_from(packs.start), packs.start, packs.len()),
-        }
+        };
+        chunk.odd_weight = self.odd_weight(0);
+        chunk
     }
 
     /// Returns the block that has this pack, and all later ones.

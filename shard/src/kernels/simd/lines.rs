@@ -27,12 +27,18 @@ pub(super) struct Batching {
     pub mu: QM31,
     /// `1 / mu`, or zero if `mu` is zero. In that case no chunk has [`Form::OneProduct`].
     pub inverse: QM31,
+    /// `t / mu`, where t is the numerator of the odd leaves of that form.
+    pub excess: QM31,
 }
 
 impl Batching {
-    pub fn new(mu: QM31) -> Self {
+    pub fn new(mu: QM31, odd_numerator: QM31) -> Self {
         let inverse = if mu == ZERO { ZERO } else { mu.inverse() };
-        Self { mu, inverse }
+        Self {
+            mu,
+            inverse,
+            excess: odd_numerator * inverse,
+        }
     }
 }
 
@@ -59,7 +65,8 @@ pub(super) enum Form {
     Fractions,
     /// `d0`, `n1 + mu d1`, `n0` and `d1`.
     TwoProducts,
-    /// `d0 + 1/mu` and `1 + mu d1`, whose product exceeds the summand by `1/mu`.
+    /// `d0 + 1/mu` and `t + mu d1`, whose product exceeds the summand by `t/mu`. The odd numerator t
+    /// is 1, unless the tree is weighted.
     OneProduct,
 }
 
@@ -264,7 +271,8 @@ fn write_two_products(
         for (i, (&[first, second], out)) in sides.enumerate() {
             // Constants do not change a slope.
             let offset = PackedQM31::broadcast([batching.inverse, ZERO][i % 2]);
-            *out = [first - offset, second, PackedQM31::broadcast([ONE, ZERO][i % 2]), second * inverse - offset];
+            let excess = PackedQM31::broadcast([batching.excess, ZERO][i % 2]);
+            *out = [first - offset, second, PackedQM31::broadcast([ONE, ZERO][i % 2]), second * inverse - excess];
         }
     });
 }
@@ -274,9 +282,16 @@ pub(super) const NUMERATORS: [usize; 2] = [2, 1];
 /// The places of their denominators.
 pub(super) const DENOMINATORS: [usize; 2] = [0, 3];
 
-/// Adds the fractions of `lines` in pairs, which gives half as many lines.
-pub(super) fn write_parents(registers: Registers, lines: &[PackedQM31], out: &mut [PackedQM31]) {
+/// Adds the fractions of `lines` in pairs, which gives half as many lines. In a weighted tree, the
+/// numerators of the odd sums are multiplied by `odd_weight`.
+pub(super) fn write_parents(
+    registers: Registers,
+    lines: &[PackedQM31],
+    odd_weight: Option<QM31>,
+    out: &mut [PackedQM31],
+) {
     vectorised!(registers, U => {
+        let weight = Multiplier::<U>::new(odd_weight.unwrap_or(ONE));
         let lines = cast_packs::<_, U>(lines);
         let out = cast_packs_mut::<_, U>(out);
         let mut at_one = [PackedQM31::<U>::broadcast(ZERO); 4];
@@ -297,6 +312,11 @@ pub(super) fn write_parents(registers: Registers, lines: &[PackedQM31], out: &mu
                 prefetch(lines, &mut next_input, 2);
                 prefetch(out, &mut next_output, 2);
                 parents[side / 2][DENOMINATORS[side % 2]].set_product(d0, d1);
+            }
+            if odd_weight.is_some() {
+                for parents in &mut parents {
+                    parents[NUMERATORS[1]] = parents[NUMERATORS[1]] * weight;
+                }
             }
             write_line(parents.as_flattened(), &mut out[LINE_PACKS * i..][..LINE_PACKS]);
         }

@@ -17,6 +17,7 @@ mod fractions;
 mod gkr;
 mod group_tree;
 mod hash;
+mod indices;
 mod int16;
 pub(crate) mod int8;
 mod joint;

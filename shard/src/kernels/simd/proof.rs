@@ -10,6 +10,7 @@ use super::leaves::Leaves;
 use super::products::product_evals;
 use super::shared::{SharedPacks, StackedRows};
 use super::{Simd, SimdExt, ext, int8, int16};
+use crate::kernels::indices::IndexKernels;
 use crate::kernels::proof::{Evals, FoldedWeights, MatrixLocation, ProofKernels, Sum};
 use crate::kernels::reference::Reference;
 use crate::kernels::rows::split_index_bits;
@@ -228,6 +229,10 @@ impl ProofKernels for Simd {
 
     fn gkr_end(&self, layer: Layer, bind: QM31) -> [QM31; 4] {
         layer.end(self.registers, bind)
+    }
+
+    fn index_kernels(&self) -> Option<&dyn IndexKernels<Self>> {
+        Some(self)
     }
 
     fn claim_vector(

@@ -51,7 +51,10 @@ pub(super) fn grid(
         multiply(chunk.num[i], chunk.den[j]) + multiply(chunk.den[i], batched)
     };
     let mut grid = [ZERO; POINTS];
-    grid[..FINITE_POINTS].fill(coefficient(0, 0) * total_weight);
+    // The odd leaves of a weighted tree have the numerator t for 1, which adds `(t - 1) d0`.
+    let asymmetry = chunk.odd_weight.map(|weight| weight - ONE);
+    let even_coefficient = |i: usize| multiply(asymmetry.unwrap_or(ZERO), chunk.den[i]);
+    grid[..FINITE_POINTS].fill((coefficient(0, 0) + even_coefficient(0)) * total_weight);
     let mut buffer = chunk.buffer(WIDTH);
     let mut values: Vec<PackedM31> = crate::unfilled::vec(inputs * 2 * POINTS * TILE);
     vectorised!(chunk.registers, U => {
@@ -60,6 +63,7 @@ pub(super) fn grid(
         let values: &mut [[[[PackedM31<U>; TILE]; POINTS]; 2]] = bytemuck::cast_slice_mut(&mut values);
         let mut bilinear = vec![[WideSum::<U>::zero(); POINTS]; pairs.len()];
         let mut linear = vec![[WideSum::<U>::zero(); FINITE_POINTS]; inputs];
+        let mut even_only = vec![[WideSum::<U>::zero(); FINITE_POINTS]; asymmetry.map_or(0, |_| inputs)];
         let mut terms = [PackedM31::<U>::broadcast(signed(0)); TILE];
         for (tile, weights) in cast_packs::<_, U>(weights).chunks_exact(TILE).enumerate() {
             // Evaluate every input at the points.
@@ -93,10 +97,16 @@ pub(super) fn grid(
                     sum.add_inner_product(weights, &terms);
                 }
             }
+            for ([even, _], sums) in values.iter().zip(&mut even_only) {
+                for (sum, terms) in sums.iter_mut().zip(even) {
+                    sum.add_inner_product(weights, terms);
+                }
+            }
         }
         let bilinear = pairs.iter().zip(&bilinear).map(|(&(i, j), sums)| (coefficient(i + 1, j + 1), &sums[..]));
         let linear = linear.iter().enumerate().map(|(i, sums)| (coefficient(0, i + 1), &sums[..]));
-        for (coefficient, sums) in bilinear.chain(linear) {
+        let even_only = even_only.iter().enumerate().map(|(i, sums)| (even_coefficient(i + 1), &sums[..]));
+        for (coefficient, sums) in bilinear.chain(linear).chain(even_only) {
             for (out, sum) in grid.iter_mut().zip(sums) {
                 *out += multiply(coefficient, sum.total());
             }

@@ -22,7 +22,6 @@ use join::{AggregateError, AggregatorQueries, AggregatorRounds};
 use obelysk_parallel::prelude::*;
 use obelysk_protocol::field::M31;
 use obelysk_protocol::transcript::{HashSuite, Transcript};
-use obelysk_protocol::verifier::continued::StateTree;
 use obelysk_protocol::verifier::joint::TreeLayout;
 use obelysk_protocol::verifier::opening::{
     CombinedProof, OpeningError, OpeningParams, ReducedOracle, TreeOpening,
@@ -40,8 +39,8 @@ pub struct Segment<B: CommitKernels> {
 /// Opens the spans of one layer group, each on the backend that it is paired with. The first span's
 /// backend also aggregates. `transcript` is the group's fork, with every closing digest absorbed.
 /// `answers` must open the oracles of `trees` at the [wide positions](QueryPositions::wide). Those
-/// are the trees of weights and of values, and in a link of a continued proof then those of its state
-/// and of its parent's.
+/// are the trees of weights and of values, and in a link of a continued proof then those of its state,
+/// of its parent's, and of its spans' histograms.
 ///
 /// # Errors
 /// [`AggregateError`] converted into `E`, or the error from `answers`.
@@ -59,9 +58,13 @@ pub fn open_group<S: HashSuite, B: CommitKernels, E: From<AggregateError>>(
     let positions = QueryPositions::for_group_trees(params.log_n(), aggregator.positions());
     let mut answers = answers(&positions)?;
     let mut openings: Vec<_> = answers.iter_mut().flatten().collect();
-    let states = [None, None, Some(StateTree::Own), Some(StateTree::Parent)];
-    let trees = trees.iter().zip(states).map(|(tree, state)| {
-        tree.restore_as::<S>(state, params, layout, &roots, &positions, &mut openings)
+    // The further trees of a link are in the order of their first oracles.
+    let mut kinds = vec![None, None];
+    for kind in (0..roots.len()).map(|oracle| layout.link_tree(oracle)) {
+        kinds.extend((!kinds.contains(&kind)).then_some(kind));
+    }
+    let trees = trees.iter().zip(kinds).map(|(tree, kind)| {
+        tree.restore_as::<S>(kind, params, layout, &roots, &positions, &mut openings)
     });
     let trees: Vec<_> = trees.collect();
     let trees: Vec<_> = trees.iter().collect();

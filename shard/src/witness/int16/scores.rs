@@ -71,14 +71,18 @@ pub(super) fn fill(
     for block in 0..rows.count {
         for group in 0..groups {
             let all = (0..key_blocks).map(|keys| BlockPair::new(block, group, keys));
-            pairs.extend(all.filter(|pair| builder.has_column(&pair.column_name("p"))));
+            pairs.extend(all.filter(|pair| builder.has_column(&pair.column_name("index"))));
         }
     }
     for pair in &mut pairs {
         let sum = builder.column_indices.get(pair.column_name("sum").as_str());
         pair.needs_scores = sum.is_some_and(|&sum| builder.needs(sum));
+        pair.is_indexed = !builder.has_column(&pair.column_name("p"));
     }
-    inputs.fill_pairs(builder, &mut pairs);
+    let (mut indexed, mut others): (Vec<_>, Vec<_>) =
+        pairs.iter_mut().partition(|it| it.is_indexed);
+    inputs.fill_pairs(builder, inputs.tables, &mut others);
+    inputs.fill_pairs(builder, inputs.tables.indexed(), &mut indexed);
     for pairs in pairs.chunk_by_mut(|a, b| a.block == b.block && a.group == b.group) {
         let number = pairs[0].block * groups + pairs[0].group;
         inputs.finish_queries(builder, number, pairs);
@@ -93,8 +97,9 @@ struct BlockPair {
     group: usize,
     /// The inherited pages are numbered after the token blocks.
     key_block: usize,
-    /// The columns [`SoftmaxTables::COLUMNS`]. A lean layer's `beyond` is empty.
+    /// The columns [`SoftmaxTables::COLUMNS`]. Those that the circuit lacks are empty.
     cells: [Vec<M31>; 4],
+    is_indexed: bool,
     /// The scores, unless they are not needed.
     scores: Vec<M31>,
     needs_scores: bool,
@@ -151,7 +156,12 @@ impl ScoreInputs<'_> {
     }
 
     /// Computes the cells of all pairs in parallel, and reports their lookups to the builder.
-    fn fill_pairs(&self, builder: &mut ColumnBuilder<'_>, pairs: &mut [BlockPair]) {
+    fn fill_pairs(
+        &self,
+        builder: &mut ColumnBuilder<'_>,
+        tables: SoftmaxTables,
+        pairs: &mut [&mut BlockPair],
+    ) {
         // A lookup that is shorter than a token block repeats its rows, and is counted later. Only
         // a short block's pair with itself can be that small.
         let is_counted = |pair: &BlockPair| {
@@ -160,12 +170,16 @@ impl ScoreInputs<'_> {
         };
         let counted = pairs.iter().filter(|pair| is_counted(pair));
         let lookups = builder.lookups_to_count(counted.map(|pair| pair.column_name("index")));
-        // Each pair has one lookup of its exponentials, and then one of its remainders.
-        let Some(&[exp, overflow]) = lookups.first_chunk() else {
-            return (pairs.par_iter_mut()).for_each(|pair| self.fill_pair(pair, None));
-        };
+        // Each pair has one lookup of its exponentials, unless it is indexed, and then one of its
+        // remainders.
         let circuit = builder.circuit;
-        let [exp, overflow] = [exp, overflow].map(|lookup| circuit.lookups[lookup].table);
+        let mut lookup_tables = lookups.iter().map(|&lookup| circuit.lookups[lookup].table);
+        let exp = (!tables.is_indexed())
+            .then(|| lookup_tables.next())
+            .flatten();
+        let Some(overflow) = lookup_tables.next() else {
+            return (pairs.par_iter_mut()).for_each(|pair| self.fill_pair(tables, pair, None));
+        };
         let overflow_log = circuit.tables[overflow].log_size;
         // Each task counts into its own tables, so it should have more scores than those have rows.
         let longest = pairs.iter().map(|pair| self.keys_of(pair).1.len()).max();
@@ -173,9 +187,9 @@ impl ScoreInputs<'_> {
         let min_pairs = ((2 << overflow_log) / scores_per_pair)
             .max(pairs.len() / (4 * rayon::current_num_threads()));
         let new_counts = || SoftmaxCounts::new(overflow_log);
-        let fill_pair = |mut counts: SoftmaxCounts, pair: &mut BlockPair| {
+        let fill_pair = |mut counts: SoftmaxCounts, pair: &mut &mut BlockPair| {
             let counts_of_pair = is_counted(pair).then_some(&mut counts);
-            self.fill_pair(pair, counts_of_pair);
+            self.fill_pair(tables, pair, counts_of_pair);
             counts
         };
         let tasks = pairs.par_iter_mut().with_min_len(min_pairs);
@@ -183,23 +197,27 @@ impl ScoreInputs<'_> {
         // Otherwise the lookups stay uncounted, and counting them later names the false one.
         if let Some(counts) = counts.filter(|counts| counts.are_valid(self.shift)) {
             builder.counted.lookups.extend(lookups);
-            builder.counted.hits.insert(exp, counts.exp);
+            builder
+                .counted
+                .hits
+                .extend(exp.map(|exp| (exp, counts.exp)));
             builder.counted.hits.insert(overflow, counts.overflow);
         }
     }
 
-    /// Computes the cells of a pair. Where a query does not see a key, only the score is not zero.
-    fn fill_pair(&self, pair: &mut BlockPair, mut counts: Option<&mut SoftmaxCounts>) {
+    /// Computes the cells of a pair. Where a query does not see a key, only the score is not constant.
+    fn fill_pair(
+        &self,
+        tables: SoftmaxTables,
+        pair: &mut BlockPair,
+        mut counts: Option<&mut SoftmaxCounts>,
+    ) {
         let queries = self.rows.rows_of(pair.block);
         let (key_set, keys) = self.keys_of(pair);
         let width = self.heads * queries.len();
         let new_column = || crate::unfilled::vec(width * keys.len());
-        pair.cells = SoftmaxTables::COLUMNS.map(|name| {
-            self.tables
-                .has_column(name)
-                .then(new_column)
-                .unwrap_or_default()
-        });
+        pair.cells = SoftmaxTables::COLUMNS
+            .map(|name| tables.has_column(name).then(new_column).unwrap_or_default());
         pair.scores = pair.needs_scores.then(new_column).unwrap_or_default();
         pair.sums = [vec![0; width], vec![0; width]];
         let lambda = self.normalisers(pair);
@@ -227,7 +245,9 @@ impl ScoreInputs<'_> {
                         let column: &mut [u32] = cast_slice_mut(column);
                         let at = (key - keys.start) * width + start;
                         match column.get_mut(at..at + queries.len()) {
-                            Some(cells) => clear_outside(cells, first..end.max(first)),
+                            Some(cells) => {
+                                fill_outside(cells, first..end.max(first), tables.masked_cell())
+                            }
                             None => &mut [],
                         }
                     });
@@ -239,8 +259,7 @@ impl ScoreInputs<'_> {
                         cells,
                         sums,
                     };
-                    self.tables
-                        .fill_run(run, &mut scratch, counts.as_deref_mut());
+                    tables.fill_run(run, &mut scratch, counts.as_deref_mut());
                 }
             }
         }
@@ -314,11 +333,11 @@ impl ScoreInputs<'_> {
     }
 }
 
-/// Clears the cells outside `range`, and returns those inside it.
+/// Sets the cells outside `range` to `value`, and returns those inside it.
 #[inline]
-fn clear_outside(cells: &mut [u32], range: Range<usize>) -> &mut [u32] {
+fn fill_outside(cells: &mut [u32], range: Range<usize>, value: u32) -> &mut [u32] {
     if range.len() < cells.len() {
-        cells.fill(0);
+        cells.fill(value);
     }
     &mut cells[range]
 }

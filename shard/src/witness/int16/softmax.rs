@@ -7,7 +7,7 @@
 use super::super::multiplicity::add_values;
 use super::ColumnBuilder;
 use obelysk_model::wide;
-use obelysk_protocol::circuit::int16::{EXP_LOG, FAR_MARK_LOG, Mass, OVER_LOG};
+use obelysk_protocol::circuit::int16::{EXP_LOG, FAR_MARK_LOG, MASKED_INDEX, Mass, OVER_LOG};
 use std::sync::LazyLock;
 
 /// The last row of the exponential table, whose entries are zero.
@@ -20,8 +20,25 @@ const WEIGHT_BITS: usize = Mass::Fine.log() + 1;
 
 type Entries = [u32; 1 << EXP_LOG];
 
-/// Returns an exponential table, with `p` and the step to `before` packed in one entry.
-fn entries(mass: Mass) -> &'static Entries {
+/// An exponential table, with `p` and the step to `before` packed in one entry.
+#[derive(Clone, Copy)]
+pub(crate) struct ExpEntries(&'static Entries);
+
+impl ExpEntries {
+    /// Returns `p` and `before` at any distance.
+    #[inline(always)]
+    pub fn at(self, distance: u32) -> [u32; 2] {
+        unpack(self.0[distance.min(LAST_ROW) as usize])
+    }
+}
+
+#[inline(always)]
+const fn unpack(entry: u32) -> [u32; 2] {
+    let p = entry & ((1 << WEIGHT_BITS) - 1);
+    [p, p + (entry >> WEIGHT_BITS)]
+}
+
+pub(crate) fn exp_entries(mass: Mass) -> ExpEntries {
     fn pack(mass: Mass) -> Entries {
         let [at, before] = mass.exponentials();
         let step = |row: usize| (before[row] - at[row]).cast_unsigned();
@@ -29,19 +46,21 @@ fn entries(mass: Mass) -> &'static Entries {
     }
     static STANDARD: LazyLock<Entries> = LazyLock::new(|| pack(Mass::Standard));
     static FINE: LazyLock<Entries> = LazyLock::new(|| pack(Mass::Fine));
-    match mass {
+    ExpEntries(match mass {
         Mass::Standard => &STANDARD,
         Mass::Fine => &FINE,
-    }
+    })
 }
 
 /// The exponential tables for the columns `p` and `before`.
 #[derive(Clone, Copy)]
 pub(super) struct SoftmaxTables {
-    entries: &'static Entries,
+    entries: ExpEntries,
     mass: Mass,
     /// Whether a far key is marked in `index` and `before`, and has no flag.
     is_lean: bool,
+    /// Whether `index` is the whole distance, and the only column.
+    is_indexed: bool,
 }
 
 /// The committed values of one key.
@@ -70,6 +89,7 @@ pub(super) struct ScoreRun<'a> {
 /// The number of times that scores look up each row of their two tables.
 pub(super) struct SoftmaxCounts {
     pub exp: Vec<u32>,
+    /// The rows of the overflow table, or of the range check that indexed scores have in its place.
     pub overflow: Vec<u32>,
     /// The bitwise OR of all distances.
     distance_bits: u32,
@@ -103,14 +123,35 @@ impl SoftmaxTables {
 
     pub fn new(mass: Mass, is_lean: bool) -> Self {
         Self {
-            entries: entries(mass),
+            entries: exp_entries(mass),
             mass,
             is_lean,
+            is_indexed: false,
         }
     }
 
+    /// Returns the same tables for indexed scores.
+    pub const fn indexed(self) -> Self {
+        Self {
+            is_indexed: true,
+            ..self
+        }
+    }
+
+    pub const fn is_indexed(self) -> bool {
+        self.is_indexed
+    }
+
     pub fn has_column(self, name: &str) -> bool {
+        if self.is_indexed {
+            return name == "index";
+        }
         !(self.is_lean && name == "beyond")
+    }
+
+    /// Returns the value of every cell of a key that its query does not see.
+    pub const fn masked_cell(self) -> u32 {
+        if self.is_indexed { MASKED_INDEX } else { 0 }
     }
 
     /// Returns the cell of a key at this distance.
@@ -128,7 +169,7 @@ impl SoftmaxTables {
 
     #[inline(always)]
     fn entry(self, row: u32) -> u32 {
-        self.entries[row.min(LAST_ROW) as usize]
+        self.entries.0[row.min(LAST_ROW) as usize]
     }
 
     /// Returns the values of [`Self::COLUMNS`] for a row of the lookup table and its entry.
@@ -136,12 +177,12 @@ impl SoftmaxTables {
     fn cells(self, row: u32, entry: u32) -> [u32; 4] {
         let beyond = row >> EXP_LOG;
         let mark = beyond & u32::from(self.is_lean);
-        let p = entry & ((1 << WEIGHT_BITS) - 1);
+        let [p, before] = unpack(entry);
         [
             row & LAST_ROW | mark << EXP_LOG,
             beyond,
             p,
-            (p + (entry >> WEIGHT_BITS)) | mark << FAR_MARK_LOG,
+            before | mark << FAR_MARK_LOG,
         ]
     }
 
@@ -155,6 +196,9 @@ impl SoftmaxTables {
         scratch: &mut [u32],
         counts: Option<&mut SoftmaxCounts>,
     ) {
+        if self.is_indexed {
+            return self.fill_indexed_run(run, scratch, counts);
+        }
         let ScoreRun {
             scores,
             lambda,
@@ -178,6 +222,45 @@ impl SoftmaxTables {
                 counts.distance_bits |=
                     self.write_overflow_rows(scores, lambda, shift, far_half, entries, rows);
                 add_hits(&mut counts.overflow, rows);
+            }
+        });
+    }
+
+    /// Like [`Self::fill_run`]. The only lookup is that of the dropped bits, which count downwards.
+    #[inline(always)]
+    fn fill_indexed_run(
+        self,
+        run: ScoreRun<'_>,
+        scratch: &mut [u32],
+        counts: Option<&mut SoftmaxCounts>,
+    ) {
+        let ScoreRun {
+            scores,
+            lambda,
+            shift,
+            cells: [index, ..],
+            sums: [p_sums, before_sums],
+        } = run;
+        let entries = &mut scratch[..scores.len()];
+        wide!({
+            let mut distance_bits = 0;
+            for (index, (&score, &lambda)) in index.iter_mut().zip(scores.iter().zip(lambda)) {
+                *index = distance(score, lambda, shift);
+                distance_bits |= *index;
+            }
+            self.write_entries(index, entries);
+            for ((p_sum, before_sum), &entry) in p_sums.iter_mut().zip(before_sums).zip(&*entries) {
+                let [p, before] = unpack(entry);
+                *p_sum += p;
+                *before_sum += before;
+            }
+            if let Some(counts) = counts {
+                counts.distance_bits |= distance_bits;
+                let last_row = counts.overflow.len() - 1;
+                let hits = &mut counts.overflow[..=last_row];
+                for &score in scores {
+                    hits[!score.cast_unsigned() as usize & last_row] += 1;
+                }
             }
         });
     }

@@ -1,15 +1,19 @@
 //! Measures a continued proof for `obelysk bench layer`. A forward pass gives its parent's keys and
 //! values, so that a step after a long history can be timed without proving that history.
 
-use super::{Model, PHASES, PHASES_WITHOUT_CEILING, bench_input, on_threads, spans};
+use super::{
+    HISTOGRAM_PHASE, Model, PHASES, PhaseRow, bench_input, on_threads, phase_rows, print_phases,
+    spans, work_by_phase,
+};
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::output::{Out, format_size, plural};
+use obelysk_model::validate::internal::Step;
 use obelysk_node::{ModelFolder, local_prover, usage};
 use obelysk_protocol::circuit::lists::SequenceLists;
 use obelysk_protocol::verifier::{VerifyOptions, verify};
 use obelysk_runtime::proving::chain::{Answer, Chain, TextState, default_limits};
+use obelysk_shard::peak::Operations;
 use serde::Serialize;
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 /// Results for one token count.
@@ -26,8 +30,7 @@ pub(super) struct ContinuedRow {
     verify_seconds: f64,
     proof_bytes: usize,
     peak_memory_bytes: u64,
-    /// CPU time by phase.
-    phases: BTreeMap<&'static str, f64>,
+    phases: Vec<PhaseRow>,
 }
 
 /// Proves and verifies `tokens` tokens, of which the first `inherited` are not proved. `folder` and
@@ -36,6 +39,7 @@ pub(super) fn measure(
     out: &Out,
     folder: &ModelFolder,
     model: &Model,
+    peak: &Operations,
     tokens: usize,
     inherited: usize,
     threads: usize,
@@ -52,7 +56,8 @@ pub(super) fn measure(
         let parent = parent.transpose()?;
         let generation = usage::cpu_time() - cpu_before;
         let checkpoint = parent.as_ref().map(TextState::checkpoint);
-        let chain = Chain::plan(&folder.registered, &answer, checkpoint, default_limits())
+        let limits = default_limits();
+        let chain = Chain::plan(&folder.registered, &answer, checkpoint, limits)
             .map_err(obelysk_sdk::Error::from)?;
         let (outcome, spans) =
             spans::record(|| chain.prove_in_process(&*prover, parent.as_ref(), &|_, _, _| ()));
@@ -61,7 +66,19 @@ pub(super) fn measure(
             (checkpoint.into_iter()).fold(VerifyOptions::default(), VerifyOptions::checkpoint);
         let start = Instant::now();
         verify(&folder.registered, &proved.proof, &options).code(Code::Internal)?;
-        let phases = PHASES.into_iter().chain(PHASES_WITHOUT_CEILING);
+        let verify_seconds = start.elapsed().as_secs_f64();
+        // The work depends only on the lengths of the links.
+        let step = Step {
+            sequence: answer.sequence(),
+            inherited_tokens: chain.inherited_rows(),
+        };
+        let work = work_by_phase(model, &step.links(&folder.registered, limits)?)?;
+        // Short links have no indexed scores.
+        let has_histograms = spans.time_of(HISTOGRAM_PHASE).count > 0;
+        let phases: Vec<_> = PHASES
+            .into_iter()
+            .chain(has_histograms.then_some(HISTOGRAM_PHASE))
+            .collect();
         Ok::<_, Failure>(ContinuedRow {
             tokens,
             inherited_tokens: chain.inherited_rows(),
@@ -69,10 +86,10 @@ pub(super) fn measure(
             seconds: proved.seconds,
             core_seconds: proved.core_seconds,
             generation_core_seconds: generation.as_secs_f64(),
-            verify_seconds: start.elapsed().as_secs_f64(),
+            verify_seconds,
             proof_bytes: proved.proof.len(),
             peak_memory_bytes: proved.peak_memory_bytes,
-            phases: (phases.map(|phase| (phase, spans.phase_core_seconds(phase)))).collect(),
+            phases: phase_rows(&spans, &phases, &work, peak),
         })
     };
     let row = on_threads(threads, prove)?;
@@ -94,9 +111,7 @@ pub(super) fn print(out: &Out, row: &ContinuedRow) {
         "proved",
         format_args!("{:.2} s, {:.2} core-s", row.seconds, row.core_seconds),
     );
-    for (phase, core_seconds) in &row.phases {
-        out.field(phase, format_args!("{core_seconds:.2} core-s"));
-    }
+    print_phases(out, &row.phases);
     out.field("proof", format_size(row.proof_bytes as u64));
     out.field("verified", format_args!("{:.3} s", row.verify_seconds));
     out.field("peak memory", format_size(row.peak_memory_bytes));

@@ -214,7 +214,7 @@ fn measure_model(
     let mut rows = Vec::new();
     for &tokens in &args.tokens {
         if let Some(inherited) = args.inherited_tokens {
-            let row = continued::measure(out, &folder, &model, tokens, inherited, cores)?;
+            let row = continued::measure(out, &folder, &model, peak, tokens, inherited, cores)?;
             continued::print(out, &row);
             rows.push(LayerRow::Continued(row));
             continue;

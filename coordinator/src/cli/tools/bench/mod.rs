@@ -42,9 +42,11 @@ use obelysk_node::machine::MemoryBudget;
 use obelysk_node::{DeviceChoice, NodeBackend, NodeSuite, local_prover, usage};
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
-use obelysk_protocol::verifier::aggregate::LazyStatement;
-use obelysk_protocol::verifier::groups::{ProofLayout, span_circuit};
-use obelysk_protocol::verifier::{VerifierCache, VerifyOptions, verify};
+use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
+use obelysk_protocol::verifier::continued::StateOracle;
+use obelysk_protocol::verifier::continued::histogram::indexed_scores;
+use obelysk_protocol::verifier::groups::span_circuit;
+use obelysk_protocol::verifier::{Registration, VerifierCache, VerifyOptions, verify};
 use obelysk_runtime::earlier_formats::trees::trees_name;
 use obelysk_runtime::inference::products;
 use obelysk_runtime::proving::caches;
@@ -58,6 +60,8 @@ use std::time::Instant;
 /// Phases whose work has a ceiling, in order: encoding and hashing the activations, the LogUp
 /// lookup argument, the matrix products, the final sumcheck, and opening the commitments.
 const PHASES: [&str; 5] = ["encode", "logup", "products", "final", "open"];
+/// The phase in which a long link proves the weights of its indexed scores. It has a ceiling too.
+const HISTOGRAM_PHASE: &str = "histogram";
 /// Phases that are reported without a ceiling: the forward pass, building the witness columns, and
 /// grinding.
 const PHASES_WITHOUT_CEILING: [&str; 3] = ["forward", "witness", "grind"];
@@ -234,24 +238,10 @@ fn measure(
     };
     let (verdict, verify_seconds) = timed_verification()?;
     let (_, verify_further_seconds) = timed_verification()?;
-    let work = work_by_phase(model, &input)?;
+    let mode = model.registered.default_mode() as u8;
+    let statement = LazyStatement::for_registered_suite(&model.registered, input.clone(), mode)?;
+    let work = work_by_phase(model, &[statement])?;
     let phase_core_seconds = |phase: &str| spans.phase_core_seconds(phase);
-    let with_ceiling = PHASES.iter().zip(&work).map(|(&phase, phase_work)| {
-        let min_seconds = phase_work.seconds(peak);
-        let core_seconds = phase_core_seconds(phase);
-        PhaseRow {
-            phase,
-            core_seconds,
-            work_seconds: Some(min_seconds),
-            fraction: Some(min_seconds / core_seconds),
-        }
-    });
-    let without_ceiling = PHASES_WITHOUT_CEILING.iter().map(|&phase| PhaseRow {
-        phase,
-        core_seconds: phase_core_seconds(phase),
-        work_seconds: None,
-        fraction: None,
-    });
     let work_seconds = work
         .iter()
         .map(|phase_work| phase_work.seconds(peak))
@@ -287,7 +277,7 @@ fn measure(
         peak_memory_bytes: usage::peak_memory_bytes(),
         security_bits: verdict.accepted().security_bits,
         parameter_tokens_per_core_second: (model.model.cells()? * tokens) as f64 / core_seconds,
-        phases: with_ceiling.chain(without_ceiling).collect(),
+        phases: phase_rows(&spans, &PHASES, &work, peak),
         spans,
     })
 }
@@ -318,30 +308,63 @@ fn input_variant(model: &Model, tokens: usize, number: u32) -> Result<PublicInpu
     })
 }
 
-/// Sums the work of all segments by phase, in the order of [`PHASES`].
-fn work_by_phase(model: &Model, input: &PublicInput) -> Result<Vec<Operations>, Failure> {
+/// Sums the work of all segments of these statements by phase, in the order of [`PHASES`]. The last entry
+/// is that of [`HISTOGRAM_PHASE`].
+fn work_by_phase(model: &Model, statements: &[LazyStatement]) -> Result<[Operations; 6], Failure> {
+    let registration = Registration::from(&model.registered);
     let descriptor = &model.registered.descriptor;
-    let mode = model.registered.default_mode() as u8;
-    let statement = LazyStatement::for_registered_suite(&model.registered, input.clone(), mode)?;
-    let mut sums = vec![Operations::default(); PHASES.len()];
+    let mut sums = [Operations::default(); 6];
     let row_log = usize::from(descriptor.row_log());
     let blowup_log = usize::from(descriptor.blowup_log());
     let weight_bytes = bytes_per_weight(descriptor);
-    for group in ProofLayout::new(&model.registered, input).groups() {
-        let spans = group.spans();
-        for span in spans {
-            let circuit = span_circuit(&model.registered, &statement, span.clone())?;
-            let counts = if model.registered.is_joint() {
-                peak::count_joint(&circuit, row_log, blowup_log, weight_bytes, spans.len())
-            } else {
-                peak::count(&circuit, row_log, blowup_log, weight_bytes)
-            };
-            for (sum, count) in sums.iter_mut().zip(counts) {
-                *sum += count;
+    for statement in statements {
+        for group in registration.layout_of(statement.text()).groups() {
+            let spans = group.spans();
+            for span in spans {
+                let circuit = span_circuit(&model.registered, statement, span.clone())?;
+                let counts = if model.registered.is_joint() {
+                    peak::count_joint(&circuit, row_log, blowup_log, weight_bytes, spans.len())
+                } else {
+                    peak::count(&circuit, row_log, blowup_log, weight_bytes)
+                };
+                for (sum, count) in sums.iter_mut().zip(counts) {
+                    *sum += count;
+                }
+                let states = StateOracle::of_span(&registration, statement, span.clone());
+                let scores = indexed_scores(&registration, statement, span, &circuit)?;
+                let added = peak::count_link(&states, scores.as_ref(), row_log, blowup_log);
+                let [encode, .., open, histogram] = &mut sums;
+                for (sum, count) in [encode, histogram, open].into_iter().zip(added) {
+                    *sum += count;
+                }
             }
         }
     }
     Ok(sums)
+}
+
+/// Compares the time of each phase with that of its work at the peak rates.
+fn phase_rows(
+    spans: &Spans,
+    phases: &[&'static str],
+    work: &[Operations],
+    peak: &Operations,
+) -> Vec<PhaseRow> {
+    let with_ceiling = phases
+        .iter()
+        .zip(work)
+        .map(|(&phase, work)| (phase, Some(work.seconds(peak))));
+    let without_ceiling = PHASES_WITHOUT_CEILING.map(|phase| (phase, None));
+    let row = |(phase, work_seconds): (&'static str, Option<f64>)| {
+        let core_seconds = spans.phase_core_seconds(phase);
+        PhaseRow {
+            phase,
+            core_seconds,
+            work_seconds,
+            fraction: work_seconds.map(|seconds| seconds / core_seconds),
+        }
+    };
+    with_ceiling.chain(without_ceiling).map(row).collect()
 }
 
 /// Returns the bytes that a weight takes in memory while it is proved.
@@ -416,10 +439,9 @@ fn print_kernel_rates(out: &Out, kernels: &Ceilings) {
     out.field("Merkle", millions(kernels.merkle, "cells"));
 }
 
-fn print_row(out: &Out, row: &Row) {
-    out.heading(&format!("{} tokens, {} threads", row.tokens, row.threads));
+fn print_phases(out: &Out, phases: &[PhaseRow]) {
     out.line("  phase       core-s   at ceiling   fraction");
-    for phase in &row.phases {
+    for phase in phases {
         let work = phase
             .work_seconds
             .map_or_else(|| "         -".into(), |seconds| format!("{seconds:>10.3}"));
@@ -431,6 +453,11 @@ fn print_row(out: &Out, row: &Row) {
             phase.phase, phase.core_seconds
         ));
     }
+}
+
+fn print_row(out: &Out, row: &Row) {
+    out.heading(&format!("{} tokens, {} threads", row.tokens, row.threads));
+    print_phases(out, &row.phases);
     out.field(
         "proving",
         format_args!(
