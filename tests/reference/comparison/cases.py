@@ -47,6 +47,9 @@ class Kind(StrEnum):
     # No link of these two kinds is valid, but only the second must be refused for its length.
     LONGEST = "longest text"
     TOO_LONG = "too long a text"
+    # Nor is any of these two, but only the second must be refused for the size of its histogram.
+    HISTOGRAM_AT_LIMIT = "histogram at a limit"
+    HISTOGRAM_BEYOND_LIMIT = "histogram beyond a limit"
     # Only the inputs of these two kinds are checked, and not their proofs.
     STATEMENT = "changed token lists"
     MODEL = "changed features"
@@ -99,6 +102,10 @@ class Case:
             case Kind.LONGEST | Kind.TOO_LONG:
                 for_length = {"text is too long" in reference.reason, "this model takes up to" in binary.reason}
                 return reference.outcome is binary.outcome is Outcome.REJECTED and for_length == {self.kind is Kind.TOO_LONG}
+            case Kind.HISTOGRAM_AT_LIMIT | Kind.HISTOGRAM_BEYOND_LIMIT:
+                for_size = {"too few or too many variables" in reference.reason, "malformed proof" in binary.reason}
+                is_beyond = self.kind is Kind.HISTOGRAM_BEYOND_LIMIT
+                return reference.outcome is binary.outcome is Outcome.REJECTED and for_size == {is_beyond}
             case Kind.STATEMENT | Kind.MODEL:
                 return reference.confirms(binary)
 

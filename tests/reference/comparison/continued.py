@@ -78,7 +78,11 @@ def continued_cases(seed: int, *, long: bool) -> Iterator[Case]:
         name = f"{step.case.name}, checkpoint: {damage}"
         yield replace(step.case, name=name, expected=Verdict(Outcome.BAD_CHECKPOINT), checkpoints=(file,))
     for vector in (step, cut, fine_step) if long else (step,):
-        yield from damaged_links(vector, random, long=long)
+        # A short run damages only what format 5 changes in a header, and one field of the states.
+        fields = vector.reader.fields
+        of_states = [field for field in fields if field.name.endswith(("state row round", "state symbols"))]
+        of_header = [field for field in fields if field.name in LINK_FIELDS]
+        yield from damaged_links(vector, [*of_header, random.choice(of_states)], random, long=long)
 
 
 def read_step(folder: Path) -> tuple[Vector, Checkpoint]:
@@ -199,12 +203,9 @@ def checkpoint_length_cases(step: Vector, parent: Checkpoint, limit: int) -> Ite
         yield step.variant(f"length: a checkpoint of {count} ids", expected, step.case.proof, replace(parent, ids=[0] * count))
 
 
-def damaged_links(vector: Vector, random: Random, *, long: bool) -> Iterator[Case]:
-    """A short run damages only what format 5 changes in a header, and one field of the states."""
+def damaged_links(vector: Vector, short_run_fields: list[Field], random: Random, *, long: bool) -> Iterator[Case]:
     reader = Reader(vector.case.proof, Rejected)
-    fields = vector.reader.fields
-    of_states = [field for field in fields if field.name.endswith(("state row round", "state symbols"))]
-    reader.fields = fields if long else [*(field for field in fields if field.name in LINK_FIELDS), random.choice(of_states)]
+    reader.fields = vector.reader.fields if long else short_run_fields
     damages = [*damage_bytes(reader, random), *(damage_lists(reader, random) if long else ())]
     for damage, proof in damages:
         yield replace(vector.case, kind=Kind.DAMAGED, name=f"{vector.case.name}, proof: {damage}", proof=proof)

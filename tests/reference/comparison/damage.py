@@ -28,6 +28,8 @@ ENTRY_BYTES = {
     "own state digests": 32,
     "parent state symbols": 4,
     "parent state digests": 32,
+    "histogram symbols": 4,
+    "histogram digests": 32,
     "witness symbols": 4,
     "witness digests": 32,
     "fixed symbols": 4,

@@ -13,7 +13,7 @@ from ..primitives.integers import ceil_div, lg
 from ..tables.lookup import Table, unsigned_range
 from .expression import Column, Expression, Sent, expression
 from .interval import Interval
-from .items import Z_IN, Constraint, Evaluation, Factor, Lookup, Matrix, Point, Product, Relation
+from .items import Z_IN, Constraint, Evaluation, Factor, IndexedBlock, Lookup, Matrix, Point, Product, Relation
 from .system import ConstraintSystem
 
 # The columns that stand for the leading blocks of a layer's state.
@@ -47,6 +47,7 @@ class Circuit(ConstraintSystem):
         # In a link, both have an entry for each layer with attention.
         self.own_states: list[StateColumns] = []
         self.parent_states: list[StateColumns] = []
+        self.indexed_blocks: list[IndexedBlock] = []
         self.segment = SegmentItems()
         self._tiles = 0
 
@@ -72,11 +73,16 @@ class Circuit(ConstraintSystem):
     def matrix_blocks(self, inputs: int, outputs: Blocks) -> list[Matrix]:
         return [self.matrix(inputs, 1 << outputs.log) for _ in range(outputs.count)]
 
-    def claim(self, blocks: list[Column], point: Point, *, padding: int = 0) -> Sent:
+    def entry(self) -> Sent:
+        """Appends a claim without a relation. Something else must prove it."""
         self.claims.append(Sent("claims", len(self.claims)))
-        evaluation = self.segment.claimed[self.claims[-1]] = Evaluation(blocks, point, padding=padding)
-        self.relate([evaluation], self.claims[-1])
         return self.claims[-1]
+
+    def claim(self, blocks: list[Column], point: Point, *, padding: int = 0) -> Sent:
+        claim = self.entry()
+        evaluation = self.segment.claimed[claim] = Evaluation(blocks, point, padding=padding)
+        self.relate([evaluation], claim)
+        return claim
 
     def product(self, variables: int, *factors: Factor) -> Sent:
         self.products.append(Product(variables, factors))
@@ -145,8 +151,8 @@ class Scope:
         assert len(entries) == len(table.columns)
         self.circuit.lookups.append(Lookup(self.circuit.declare(table), self.variables, entries, expression(mask)))
 
-    def in_range(self, value: Expression, bits: int) -> None:
-        self.lookup(unsigned_range(bits), value)
+    def in_range(self, value: Expression, bits: int, *, mask: Expression | int = 1) -> None:
+        self.lookup(unsigned_range(bits), value, mask=mask)
 
     def bound(self, value: Expression, interval: Interval) -> None:
         size = interval.high - interval.low + 1

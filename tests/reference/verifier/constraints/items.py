@@ -4,9 +4,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 from ..primitives.integers import lg
+from ..tables.lookup import Table
 from .expression import Column, Expression, Operand, Sent, operands
 
-PointName = Literal["rho", "kappa", "z_in", "z_out", "halves"]
+# A number j names the point at which tree j of indexed scores ends.
+PointName = Literal["rho", "kappa", "z_in", "z_out", "halves"] | int
 Coordinate = tuple[PointName, int]
 Point = tuple[Coordinate, ...]
 
@@ -101,3 +103,13 @@ class Evaluation:
 class Relation:
     left: list[Evaluation]
     right: Expression
+
+
+@dataclass(frozen=True)
+class IndexedBlock:
+    """The two claims are the extensions of what the table has for each row's index."""
+
+    index: Column
+    exponentials: Table
+    weight: Sent
+    before: Sent

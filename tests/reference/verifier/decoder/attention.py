@@ -8,6 +8,8 @@ from ..constraints.expression import Column, Expression, Public, Sent, Total
 from ..constraints.interval import signed, unsigned
 from ..constraints.items import KAPPA, RHO, Equal, Point
 from ..continued.pages import add_pages
+from ..indexed_scores.block import add_indexed_block
+from ..indexed_scores.selection import MIN_BLOCK_VARIABLES, is_indexed_layer
 from ..inputs.model import Layer
 from ..inputs.rows import PAGE_LOG, Rows
 from ..primitives.integers import lg
@@ -108,25 +110,35 @@ class Attention:
         count = self.circuit.model.k_blocks.count
         return self._key_block(PAGE_LOG, self._claim_keys(blocks[:count], PAGE_LOG), blocks[count:])
 
-    def _product_per_head(self, variables: int, left: Sent, right: Sent) -> Sent:
+    def _product_per_head(self, variables: int, *claims: Sent) -> Sent:
         tau = self.circuit.tau
         eta = self.circuit.model.key_sets.log
-        return self.circuit.product(eta + variables, Equal(KAPPA[:eta], RHO[tau : tau + eta]), left, right)
+        return self.circuit.product(eta + variables, Equal(KAPPA[:eta], RHO[tau : tau + eta]), *claims)
 
-    def _attention_weights(self, q: list[Sent], met: list[tuple[KeyBlock, Public]]) -> list[list[Column]]:
-        """Returns the weights of a token block's queries, by head set and block of keys. `met` has those with their masks."""
+    def _attention_weights(self, q: list[Sent], met: list[tuple[KeyBlock, Public]]) -> list[list[Column | Sent]]:
+        """Returns the weights of a token block's queries, by head set and block of keys. `met` has those with their masks.
+
+        An indexed block has an entry in place of a column.
+        """
         model = self.circuit.model
         features = self.layer.features
         tau = self.circuit.tau
         eta = model.key_sets.log
-        form = Form.FINE if features.fine_attention else Form.LEAN if self.rows.lean else Form.PLAIN
+        form = Form.FINE if features.fine_attention else Form.LEAN if self.rows.lean_softmax else Form.PLAIN
+        indexed = is_indexed_layer(model, self.rows, self.layer)
         result = []
         for i, query in enumerate(q):
             softmax = Softmax(self.circuit.over(tau + eta), self.layer.score_shift, form)
-            weights = []
+            weights: list[Column | Sent] = []
             for block, mask in met:
                 score = self._product_per_head(lg(model.head_width), query, block.keys[i % model.key_sets.count])
-                weights.append(softmax.add_keys(block.variables, score, mask, features.score_cap))
+                if indexed and tau + eta + block.variables >= MIN_BLOCK_VARIABLES:
+                    entries = add_indexed_block(softmax, block.variables, score, mask, features.score_cap)
+                    softmax.accumulators_at.append(self._product_per_head(block.variables, entries.weight))
+                    softmax.accumulators_before.append(self._product_per_head(block.variables, entries.before))
+                    weights.append(entries.weight)
+                else:
+                    weights.append(softmax.add_keys(block.variables, score, mask, features.score_cap))
             if features.sinks is not None:
                 softmax.add_keys(0, Public(features.sinks[i << eta : (i + 1) << eta], tau, eta) << self.layer.score_shift)
             softmax.finish()
@@ -143,14 +155,14 @@ class Attention:
         over.in_range(whole - 32 * total, 5)
         return total
 
-    def _mix(self, attention_weights: list[list[Column]], met: list[KeyBlock]) -> SplitInput:
+    def _mix(self, attention_weights: list[list[Column | Sent]], met: list[KeyBlock]) -> SplitInput:
         circuit = self.circuit
         model = circuit.model
         fraction_bits = self.layer.features.mix_fraction_bits
         a = self.layer.o.limb_bits
         over = circuit.over(circuit.tau + model.v_blocks.log)
 
-        claims = [[claim_input(circuit, [p]) for p in head_set] for head_set in attention_weights]
+        claims = [[p if isinstance(p, Sent) else claim_input(circuit, [p]) for p in head_set] for head_set in attention_weights]
         lows = []
         highs = []
         for part in range(model.value_parts.count):

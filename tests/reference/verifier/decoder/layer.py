@@ -46,7 +46,7 @@ def add_layer(circuit: Circuit, rows: Rows, segment: Segment) -> None:
         if experts := layer.features.experts:
             inner = {t: Mixture(circuit, layer, experts, weights).apply(norm, claim) for t, (norm, claim) in claimed.items()}
         else:
-            inner = {t: feed_forward(circuit, layer, weights, claim, lean=rows.lean) for t, (_, claim) in claimed.items()}
+            inner = {t: feed_forward(circuit, layer, weights, claim, lean=rows.lean_gate) for t, (_, claim) in claimed.items()}
         down = Branch(circuit, layer, weights, "down")
         for t in own:
             send_on(t, down.add_to(stream[t], inner[t]))

@@ -5,7 +5,7 @@ from enum import Enum, auto
 import numpy as np
 
 from ..constraints.circuit import Scope
-from ..constraints.expression import Column, Expression, Public, expression
+from ..constraints.expression import Column, Expression, Public, Sent, add_up, expression
 from ..constraints.interval import signed, unsigned
 from ..constraints.items import HALVES, RHO, Evaluation
 from ..inputs.features import SoftCap
@@ -60,6 +60,9 @@ class Softmax:
         self.normaliser = per_row.column(unsigned(16)) + 2**16 * per_row.column(signed(14 - g))
         self.sum_at: list[Evaluation] = []
         self.sum_before: list[Evaluation] = []
+        # Indexed blocks have no columns to evaluate, so products add up their entries.
+        self.accumulators_at: list[Sent] = []
+        self.accumulators_before: list[Sent] = []
 
     def add_keys(
         self, key_variables: int, score: Expression | int, mask: Public | None = None, cap: SoftCap | None = None
@@ -88,6 +91,6 @@ class Softmax:
             far = self.per_row.column(unsigned(13))
             self.sum_before.append(Evaluation([far], RHO, -lookup.FAR_MARK))
         below = self.per_row.column(unsigned(16))
-        circuit.relate([*self.sum_at, Evaluation([below], RHO)], self.unit)
+        circuit.relate([*self.sum_at, Evaluation([below], RHO)], self.unit - add_up(self.accumulators_at))
         above = self.per_row.column(unsigned(16))
-        circuit.relate([*self.sum_before, Evaluation([above], RHO, -1)], self.unit + 1)
+        circuit.relate([*self.sum_before, Evaluation([above], RHO, -1)], self.unit + 1 - add_up(self.accumulators_before))

@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from ..constraints.layout import Stack
 from ..inputs.reader import Reader
 from ..primitives.integers import lg
-from ..protocol.proof import FinalMessages, Opening, TreeLayer, read_final_messages, read_opening, read_tree_layer
+from ..protocol.proof import FinalMessages, Opening, read_final_messages, read_opening
+from ..protocol.tree import TreeLayer, read_tree
 from .circuit import GateCircuit
 
 
@@ -25,7 +26,7 @@ def read_gate_proof(reader: Reader, circuit: GateCircuit) -> GateProof:
     return GateProof(
         witness_root=reader.take("witness root", 32),
         nonce=reader.u64("nonce of the bus"),
-        tree=[read_tree_layer(reader, j, felts_per_round=3) for j in range(depth)],
+        tree=read_tree(reader, "tree", depth, felts_per_round=3),
         final=read_final_messages(reader, circuit.columns, rows),
         opening=read_opening(reader, circuit.parameters.row_log, ["witness", "fixed"]),
     )

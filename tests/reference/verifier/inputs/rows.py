@@ -59,6 +59,7 @@ class Rows:
     lean: bool  # whether all layers are lean
     in_link: bool
     inherited: int  # the rows of the text before these: n in a link, else 0
+    indexed: bool = False  # whether the link is indexed, which overrides `lean`
 
     @property
     def tau(self) -> int:
@@ -67,6 +68,14 @@ class Rows:
     @property
     def checked_tau(self) -> int:
         return lg(len(self.checked_blocks[0]))
+
+    @property
+    def lean_gate(self) -> bool:
+        return self.lean or self.indexed
+
+    @property
+    def lean_softmax(self) -> bool:
+        return self.lean and not self.indexed
 
     @property
     def proved_count(self) -> int:

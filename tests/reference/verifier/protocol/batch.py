@@ -7,6 +7,7 @@ from ..constraints.expression import Column, Expression, Operand, Public, Sent, 
 from ..constraints.items import RHO, Point, Relation
 from ..constraints.layout import Stack
 from ..constraints.system import ConstraintSystem
+from ..indexed_scores.histogram import IndexClaim
 from ..primitives.field import ONE, ZERO, Felt, powers, total
 from ..primitives.multilinear import eq_index, integer_extension
 from .bindings import Bindings
@@ -35,6 +36,12 @@ class Batch:
             self._add_expression(next(weights), constraint.expression, constraint.variables)
         for relation in circuit.relations:
             self._add_relation(next(weights), relation)
+
+    def add_indices(self, weight: Felt, claim: IndexClaim) -> None:
+        """Adds to item 0, which itself has the weight 1."""
+        for coefficient, column in zip(claim.coefficients, claim.columns, strict=True):
+            self.terms[claim.point].append(Term(weight * coefficient, (column,)))
+        self.known -= weight * claim.value
 
     def _add_numerators(self, weight: Felt, circuit: ConstraintSystem, leaves: LeafClaim, places: list[Felt]) -> None:
         numerators = [lookup.mask for lookup in circuit.lookups] + [0 - column for column in circuit.multiplicities]

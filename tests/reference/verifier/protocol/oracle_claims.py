@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from ..constraints.items import KAPPA, RHO
 from ..continued.state import batch_columns
+from ..indexed_scores.oracle import batch_planes
 from ..inputs.registration import Registration
 from ..primitives.field import ZERO, Felt, Felts, dot, encode
 from ..primitives.integers import lg, u64
@@ -14,6 +15,7 @@ from ..primitives.transcript import Transcript
 from .bindings import Bindings
 from .parameters import parameters_of
 from .proof import GroupProof, SpanProof
+from .tree import TreeClaim
 
 
 @dataclass(frozen=True)
@@ -65,7 +67,13 @@ def claim_stack(transcript: Transcript, root: bytes, rows: int, row_log: int, po
 
 
 def claim_oracles(
-    transcript: Transcript, registration: Registration, group: GroupProof, span: SpanProof, bindings: Bindings, r: Felts
+    transcript: Transcript,
+    registration: Registration,
+    group: GroupProof,
+    span: SpanProof,
+    bindings: Bindings,
+    r: Felts,
+    histogram_leaves: TreeClaim | None,
 ) -> list[OracleClaim]:
     model = registration.model
     layout = span.layout
@@ -75,20 +83,22 @@ def claim_oracles(
     tile_point = bindings.point(KAPPA[: model.tile_inputs_log] + RHO[span.circuit.tau :][: model.tile_outputs_log])
     stack_value = dot(layout.values.places(r), span.final.column_values)
     weights = TileClaim(group.weight_root, layout.weight_rows, tiles, tile_point, weight_value)
-    states = [
+    further = [
         TileClaim(state.tree.root, state.rows, *batch_columns(transcript, model, state, span.final.column_values, r))
         for state in span.states
     ]
+    if (histogram := span.histogram) and histogram_leaves:
+        further.append(TileClaim(histogram.root, histogram.rows, *batch_planes(histogram, histogram_leaves, model.row_log)))
 
-    transcript.absorb("opening", parameters_of(registration).encode(2 + len(states)))
+    transcript.absorb("opening", parameters_of(registration).encode(2 + len(further)))
     weights.absorb(transcript)
     values = claim_stack(transcript, group.value_root, layout.value_rows, model.row_log, r, stack_value)
-    for claim in states:
+    for claim in further:
         claim.absorb(transcript)
 
     fold_bits = registration.security.fold_bits
     claims = [weights.combine_rows(transcript, span.row_rounds, fold_bits), values]
-    for claim, rounds in zip(states, span.state_row_rounds, strict=True):
+    for claim, rounds in zip(further, span.further_row_rounds, strict=True):
         claims.append(claim.combine_rows(transcript, rounds, fold_bits))
     return claims
 

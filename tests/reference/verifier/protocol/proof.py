@@ -1,6 +1,6 @@
 """Parses `proof.obk`. Most lengths follow from the circuits, which are therefore built here."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ..constraints.circuit import Circuit
 from ..constraints.expression import Column
@@ -9,6 +9,8 @@ from ..continued.checkpoint import Checkpoint
 from ..continued.link import Link
 from ..continued.state import StateOracle, StateTree, state_oracles
 from ..decoder.build import build_circuit
+from ..indexed_scores.proof import Histogram, read_histogram
+from ..indexed_scores.selection import is_indexed_link
 from ..inputs.header import Header, read_header
 from ..inputs.ranges import check_ranges
 from ..inputs.reader import Reader
@@ -19,14 +21,9 @@ from ..outcomes import require
 from ..primitives.field import Felts
 from ..primitives.integers import Array, ceil_div, lg
 from ..primitives.sumcheck import GrindingRound
+from .tree import TreeLayer, read_tree
 
 FOLDS_PER_WORD = 3
-
-
-@dataclass(frozen=True)
-class TreeLayer:
-    rounds: list[Felts]
-    children: Felts  # n_0, n_1, d_0, d_1
 
 
 @dataclass(frozen=True)
@@ -41,6 +38,7 @@ class SpanProof:
     segments: Span
     circuit: Circuit
     layout: Layout
+    histogram: Histogram | None
     tree: list[TreeLayer]
     accumulators: Felts
     product_rounds: list[Felts]
@@ -49,11 +47,11 @@ class SpanProof:
     final: FinalMessages
     row_rounds: list[GrindingRound]
     states: list[StateOracle]
-    state_row_rounds: list[list[GrindingRound]]  # by state
+    further_row_rounds: list[list[GrindingRound]]  # of each state, and then of the histogram
 
     @property
     def oracle_names(self) -> list[str]:
-        return ["weight", "value", *(state.tree.name for state in self.states)]
+        return ["weight", "value", *(state.tree.name for state in self.states), *(["histogram"] if self.histogram else [])]
 
 
 @dataclass(frozen=True)
@@ -112,6 +110,7 @@ def read_groups(reader: Reader, registration: Registration, header: Header, pare
     """Reads what follows a header. In a link, some lengths depend on the size of the parent's state."""
     model = registration.model
     rows = lay_out_rows(model, header.sequences, format_4=registration.several_groups, link=header.link)
+    rows = replace(rows, indexed=is_indexed_link(model, rows, stretched=registration.stretched))
     groups = divide(registration, rows)
     boundaries = sum(len(group) for group in groups) - 1
     require(len(header.value_roots) == len(groups), "the number of value roots is wrong")
@@ -136,11 +135,19 @@ def state_trees(link: Link | None, parent: Checkpoint | None, group: int) -> lis
 def read_span(reader: Reader, segments: Span, circuit: Circuit, trees: list[StateTree]) -> SpanProof:
     layout = Layout(circuit)
     states = state_oracles(circuit, trees)
+    further = [(state.tree.name, state.rows) for state in states]
+    histogram = None
+    if circuit.indexed_blocks:
+        # An indexed layer is a span of its own.
+        (segment,) = segments
+        histogram = read_histogram(reader, circuit, circuit.model.layers[segment.layer].score_shift)
+        further.append(("histogram", histogram.rows))
     return SpanProof(
         segments,
         circuit,
         layout,
-        tree=[read_tree_layer(reader, j) for j in range(layout.tree_depth)],
+        histogram,
+        tree=read_tree(reader, "tree", layout.tree_depth),
         accumulators=reader.felts("accumulators", len(circuit.products)),
         product_rounds=[reader.felts("product round", 3) for _ in range(layout.product_rounds)],
         claims=reader.felts("claims", len(circuit.claims)),
@@ -148,7 +155,7 @@ def read_span(reader: Reader, segments: Span, circuit: Circuit, trees: list[Stat
         final=read_final_messages(reader, circuit.columns, layout.value_rows),
         row_rounds=read_grinding_rounds(reader, "row round", lg(layout.weight_rows)),
         states=states,
-        state_row_rounds=[read_grinding_rounds(reader, f"{state.tree.name} row round", lg(state.rows)) for state in states],
+        further_row_rounds=[read_grinding_rounds(reader, f"{name} row round", lg(rows)) for name, rows in further],
     )
 
 
@@ -174,10 +181,6 @@ def read_opening(reader: Reader, row_log: int, oracles: list[str]) -> Opening:
         oracles=[read_oracle(reader, name) for name in oracles],
         words=[read_word(reader) for _ in range(words)],
     )
-
-
-def read_tree_layer(reader: Reader, rounds: int, felts_per_round: int = 2) -> TreeLayer:
-    return TreeLayer([reader.felts("tree round", felts_per_round) for _ in range(rounds)], reader.felts("tree children", 4))
 
 
 def read_grinding_rounds(reader: Reader, name: str, count: int) -> list[GrindingRound]:

@@ -39,7 +39,8 @@ def check_security_level(registration: Registration, proof: Proof) -> float:
 
     oracles = 2 * sum(len(span.segments) for span in proof.spans)
     if proof.header.link:
-        oracles += 2 * len(registration.model.layers)
+        # A layer may have two states and a histogram.
+        oracles += 3 * len(registration.model.layers)
     bad_thetas = word_length + 5 if registration.stretched else (word_length + 1) * lg(oracles)
     levels.append(FIELD_BITS - log2(bad_thetas) + security.fold_bits)
 

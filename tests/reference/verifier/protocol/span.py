@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from ..indexed_scores.histogram import check_histogram
 from ..inputs.registration import Registration
 from ..primitives.field import Felts, encode
 from ..primitives.transcript import Transcript
@@ -24,7 +25,7 @@ class Boundary:
 def check_span(
     fork: Transcript, registration: Registration, group: GroupProof, span: SpanProof, boundaries: dict[int, Boundary]
 ) -> list[OracleClaim]:
-    """Returns the claims on weights, values and any states, which the group's opening must still prove."""
+    """Returns the claims on weights, values and any states and histogram, which the group's opening must still prove."""
     incoming = boundaries[span.segments[0].index - 1]
     outgoing = boundaries[span.segments[-1].index]
     bindings = Bindings(
@@ -45,7 +46,13 @@ def check_span(
 
     check_products(fork, span, bindings)
 
+    scores = None
+    if span.histogram:
+        scores = check_histogram(fork, span.histogram, bindings, span.circuit.tau, registration.security.seed_bits)
+
     batch = Batch(span.circuit, bindings, leaves, fork.draw("final.lambda", degree=span.circuit.final_items))
+    for weight, claim in scores.indices if scores else []:
+        batch.add_indices(weight, claim)
     r = check_final_sumcheck(fork, span.circuit.columns, span.final, batch, parameters_of(registration))
 
-    return claim_oracles(fork, registration, group, span, bindings, r)
+    return claim_oracles(fork, registration, group, span, bindings, r, scores.leaves if scores else None)
