@@ -1,7 +1,7 @@
 """Proves with z3 that every gadget of the exported circuits has at most one witness: python3 tests/smt CIRCUITS.jsonl.
 
-It also shows that lean layers, short blocks and the layers of links admit the values of those circuits, and that the sums of fine
-attention do not wrap.
+It also shows that lean layers, short blocks, the layers of links and indexed scores admit the values of those circuits, and that
+the sums of fine attention do not wrap.
 
 Exits with 1 if a gadget has two witnesses or exceeds its bound, the solver gives no answer, a column belongs to no gadget, a
 variant differs from its original, or a control passes.
@@ -20,11 +20,12 @@ from pathlib import Path
 import circuits
 import fine
 import gadgets
+import indexed
 import lean
 import links
 import short_block
 import z3
-from circuits import Circuit, Equation, Interval, Link, Variant
+from circuits import Circuit, Equation, IndexedLayer, Interval, Link, Variant
 from gadgets import Gadget
 from query import Query, UnsupportedError, Witness
 from variants import MismatchError
@@ -38,6 +39,7 @@ SHORT = "short"
 TOO_SHORT = "too short"
 LINK = "link"
 FALSE_LINK = "false link"
+INDEXED = "indexed"
 FINE = "with fine attention"
 COMPARISONS = {LEAN: lean.check, SHORT: short_block.check, TOO_SHORT: short_block.check}
 
@@ -102,6 +104,7 @@ class Checker:
         self.ambiguous_in_control: set[str] = set()
         self.stated_tokens: dict[str, list[Instance]] = collections.defaultdict(list)
         self.variants: collections.Counter[str] = collections.Counter()
+        self.indexed_shifts: set[tuple[int, bool]] = set()
 
     def solve(self, query: Query) -> str:
         text = query.text()
@@ -216,18 +219,27 @@ class Checker:
             self.variants[f"{LINK} {FINE}"] += 1
             self.check_fine_sums(link.own)
 
+    def check_indexed(self, layer: IndexedLayer) -> None:
+        self.variants[INDEXED] += 1
+        try:
+            self.indexed_shifts.add((indexed.check(layer), fine.is_fine(layer.changed)))
+        except MismatchError as error:
+            self.failures.append(f"{INDEXED}: {error}, for {layer.changed}")
+
     def check_fine_sums(self, circuit: Circuit) -> None:
         try:
             fine.check(circuit)
         except MismatchError as error:
             self.failures.append(f"fine attention: {error}, for {circuit}")
 
-    def check(self, exported: Iterable[Circuit | Variant | Link]) -> None:
+    def check(self, exported: Iterable[Circuit | Variant | Link | IndexedLayer]) -> None:
         for item in exported:
             if isinstance(item, Variant):
                 self.check_variant(item)
             elif isinstance(item, Link):
                 self.check_link(item)
+            elif isinstance(item, IndexedLayer):
+                self.check_indexed(item)
             else:
                 self.check_circuit(item)
             if len(self.failures) >= MAX_FAILURES:
@@ -237,6 +249,8 @@ class Checker:
         self.failures += [f"{name}: nothing was proved" for name in sorted({g.name for g in listed} - self.proved.keys())]
         changes = [*COMPARISONS, LINK, FALSE_LINK, *(f"{change} {FINE}" for change in (LEAN, SHORT, LINK))]
         self.failures += [f"no variant is {change}" for change in changes if change not in self.variants]
+        if self.indexed_shifts != set(itertools.product(indexed.SHIFTS, (False, True))):
+            self.failures.append(f"{INDEXED}: the proved pairs of a shift and fine attention are {sorted(self.indexed_shifts)}")
         if self.ambiguous_in_control != gadgets.AMBIGUOUS_IN_CONTROL:
             expected = sorted(gadgets.AMBIGUOUS_IN_CONTROL)
             self.failures.append(f"the control has two witnesses in {sorted(self.ambiguous_in_control)}, expected {expected}")

@@ -225,7 +225,20 @@ class Link:
         self.control: bool = exported["control"]
 
 
-def read(lines: Iterable[str]) -> Iterator[Circuit | Variant | Link]:
+class IndexedLayer:
+    """The first rows of a layer with indexed scores, and of the plain layer of the same link. Neither has its relations."""
+
+    def __init__(self, exported: dict[str, Any], tables: list[Table]) -> None:
+        self.original = Circuit(exported["original"], tables)
+        self.changed = Circuit(exported["changed"], tables)
+        # The columns of indices that the histogram counts, and the most variables that the verifier lets it have.
+        self.columns: list[int] = exported["columns"]
+        self.max_index_log: int = exported["max_index_log"]
+        # The p and before of each index. Both are 0 for larger ones.
+        self.entries: tuple[tuple[int, int], ...] = tuple(zip(*exported["entries"], strict=True))
+
+
+def read(lines: Iterable[str]) -> Iterator[Circuit | Variant | Link | IndexedLayer]:
     tables: list[Table] = []
     for line in lines:
         exported = json.loads(line)
@@ -235,5 +248,7 @@ def read(lines: Iterable[str]) -> Iterator[Circuit | Variant | Link]:
             yield Variant(exported["variant"], tables)
         elif "link" in exported:
             yield Link(exported["link"], tables)
+        elif "indexed" in exported:
+            yield IndexedLayer(exported["indexed"], tables)
         else:
             yield Circuit(exported["circuit"], tables)

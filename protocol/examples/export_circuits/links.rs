@@ -92,7 +92,7 @@ fn link(model: &Int16Model, rows: Range<usize>, form: LayerForm) -> Result<LinkC
 }
 
 /// Builds the layer for these rows of a text.
-fn build(
+pub fn build(
     model: &Int16Model,
     rows: Range<usize>,
     form: LayerForm,

@@ -1,16 +1,18 @@
 //! Prints the circuits of small int16 decoders as JSON lines, for the SMT check in `tests/smt`,
 //! which tests that each circuit has only one witness per input.
 //!
-//! Each line is a lookup table, a circuit, or a variant or a link together with its original.
-//! Circuits refer to tables by their order in the output.
+//! Each line is a lookup table, a circuit, or a variant, a link or an indexed layer together with
+//! its original. Circuits refer to tables by their order in the output.
 
 mod features;
+mod indexed;
 mod links;
 mod models;
 mod tables;
 mod unroll;
 mod variants;
 
+use indexed::IndexedCase;
 use links::LinkCase;
 use models::{Case, CircuitVariant};
 use obelysk_protocol::circuit::Circuit;
@@ -39,6 +41,7 @@ fn main() -> Result<()> {
     }
     variants::for_each_variant(&mut |variant| printer.print_variant(variant))?;
     links::for_each_link(&mut |link| printer.print_link(link))?;
+    indexed::for_each_layer(&mut |layer| printer.print_indexed(layer))?;
     Ok(printer.out.flush()?)
 }
 
@@ -113,6 +116,31 @@ impl<W: Write> Printer<W> {
         Ok(writeln!(
             self.out,
             r#"{{"link":{{{}}}}}"#,
+            fields.join(",")
+        )?)
+    }
+
+    fn print_indexed(&mut self, layer: IndexedCase) -> Result<()> {
+        let mut json = |circuit: Circuit| {
+            let case = Case {
+                model: layer.model.clone(),
+                stated_token: None,
+                circuit,
+            };
+            self.circuit_json(CircuitVariant::OneWitness, &case, Detail::FirstRows)
+        };
+        let blocks = layer.scores.trees.iter().flat_map(|tree| &tree.blocks);
+        let columns: Vec<_> = blocks.map(|block| block.column).collect();
+        let fields = [
+            format!(r#""original":{}"#, json(layer.original)?),
+            format!(r#""changed":{}"#, json(layer.changed)?),
+            format!(r#""columns":{columns:?}"#),
+            format!(r#""max_index_log":{}"#, layer.scores.max_index_log),
+            format!(r#""entries":{:?}"#, layer.scores.mass.exponentials()),
+        ];
+        Ok(writeln!(
+            self.out,
+            r#"{{"indexed":{{{}}}}}"#,
             fields.join(",")
         )?)
     }
