@@ -16,6 +16,7 @@ use quinn::{
     VarInt, default_runtime,
 };
 
+use super::congestion::LossTolerantConfig;
 use crate::error::TransportError;
 
 /// The link rate that windows are sized for: 10 Gbit/s.
@@ -55,7 +56,7 @@ pub(super) fn tune(config: &mut TransportConfig) {
         .receive_window(to_varint(MIN_WINDOW))
         .send_window(MIN_WINDOW)
         .ack_frequency_config(Some(acks))
-        .congestion_controller_factory(Arc::new(congestion));
+        .congestion_controller_factory(Arc::new(LossTolerantConfig(Arc::new(congestion))));
 }
 
 /// Lets MTU discovery try the largest packet size. On an ordinary path, a dozen probes are lost

@@ -7,6 +7,7 @@
 mod bucket;
 mod bulk;
 mod choice;
+mod congestion;
 mod dial;
 mod frames;
 mod link;

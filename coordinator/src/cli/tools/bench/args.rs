@@ -69,6 +69,10 @@ pub struct TransferArgs {
     /// measurement.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(0..=100_000))]
     pub rate_mbit: u32,
+    /// Also measure the rate-limited link while it loses this percentage of its packets, such as
+    /// 0.1,1. The TCP copy loses nothing.
+    #[arg(long, value_name = "PERCENT", value_delimiter = ',', value_parser = parse_loss)]
+    pub loss: Vec<f64>,
     /// Role of this child process.
     #[arg(long, hide = true)]
     pub side: Option<TransferSide>,
@@ -78,6 +82,13 @@ pub struct TransferArgs {
     /// Addresses of the serving process, as JSON, for the measuring process.
     #[arg(long, hide = true)]
     pub at: Option<String>,
+}
+
+fn parse_loss(text: &str) -> Result<f64, String> {
+    let percent = text.trim_end_matches('%').parse().ok();
+    percent
+        .filter(|percent| (0.01..=20.0).contains(percent))
+        .ok_or_else(|| "must be a percentage from 0.01 to 20".to_owned())
 }
 
 /// The role of a child process of `bench transfer`.

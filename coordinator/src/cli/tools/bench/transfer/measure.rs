@@ -35,6 +35,7 @@ struct Link {
     delay_ms: u32,
     /// Bandwidth limit; 0 means unlimited.
     rate_mbit: u32,
+    loss_percent: f64,
 }
 
 /// Measures every simulated link in both directions, and prints the results as one line of JSON.
@@ -47,24 +48,22 @@ pub(super) async fn measure(args: &TransferArgs) -> Result<(), Failure> {
     };
     let address: CoordinatorAddress = addresses.address.parse()?;
     let server: SocketAddr = format!("{}:{}", address.host, address.port).parse()?;
-    let mut links = vec![
-        Link::default(),
-        Link {
-            delay_ms: args.delay_ms,
-            rate_mbit: 0,
-        },
-    ];
+    let delayed = |rate_mbit, loss_percent| Link {
+        delay_ms: args.delay_ms,
+        rate_mbit,
+        loss_percent,
+    };
+    let mut links = vec![Link::default(), delayed(0, 0.0)];
     if args.rate_mbit > 0 {
-        links.push(Link {
-            delay_ms: args.delay_ms,
-            rate_mbit: args.rate_mbit,
-        });
+        links.push(delayed(args.rate_mbit, 0.0));
     }
+    links.extend(args.loss.iter().map(|&loss| delayed(args.rate_mbit, loss)));
     let mut rows = Vec::new();
     for link in links {
         let delay = Duration::from_millis(link.delay_ms.into());
         let faults = Faults {
             rate: u64::from(link.rate_mbit) * BYTES_PER_MBIT,
+            lost: (link.loss_percent * 100.0).round() as u32,
             ..Faults::delayed(delay)
         };
         let is_direct = faults == Faults::default();
@@ -137,6 +136,7 @@ async fn measure_direction(
     Ok(Row {
         delay_ms: link.delay_ms,
         rate_mbit: link.rate_mbit,
+        loss_percent: link.loss_percent,
         direction: match direction {
             Direction::Fetch => "fetch".to_owned(),
             Direction::Offer => "offer".to_owned(),

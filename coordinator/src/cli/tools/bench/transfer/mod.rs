@@ -41,6 +41,8 @@ struct Row {
     delay_ms: u32,
     /// Bandwidth limit of the link; 0 means unlimited.
     rate_mbit: u32,
+    /// The share of packets that the link loses at random.
+    loss_percent: f64,
     /// `fetch` or `offer`, from the node's point of view.
     direction: String,
     tcp_gbit_per_s: f64,
@@ -62,6 +64,10 @@ pub fn run(out: &Out, args: &TransferArgs) -> Result<(), Failure> {
         Some(TransferSide::Serve) => return runtime()?.block_on(serve::serve(args)),
         Some(TransferSide::Measure) => return runtime()?.block_on(measure::measure(args)),
         None => {}
+    }
+    if !args.loss.is_empty() && measured_transport() == Transport::Tcp {
+        let reason = "--loss needs UDP, because the simulated link cannot drop TCP's packets";
+        return Err(anyhow!(reason)).code(Code::Input);
     }
     let veth = VethPair::create();
     let setup = if veth.is_some() {
@@ -99,7 +105,7 @@ pub fn run(out: &Out, args: &TransferArgs) -> Result<(), Failure> {
         args.runs
     ));
     out.line(
-        "  each way   link        direction  TCP Gbit/s  blobs Gbit/s  fraction  first  packet",
+        "  each way   link        direction  TCP Gbit/s  blobs Gbit/s  fraction  first  packet  loss",
     );
     for row in &rows {
         let link = if row.rate_mbit == 0 {
@@ -108,14 +114,15 @@ pub fn run(out: &Out, args: &TransferArgs) -> Result<(), Failure> {
             format!("{} Mbit/s", row.rate_mbit)
         };
         out.line(format_args!(
-            "  {:>5} ms   {link:<11} {:<9} {:>11.2} {:>13.2} {:>8.0}% {:>6.2} {:>7}",
+            "  {:>5} ms   {link:<11} {:<9} {:>11.2} {:>13.2} {:>8.0}% {:>6.2} {:>7} {:>4}%",
             row.delay_ms,
             row.direction,
             row.tcp_gbit_per_s,
             row.gbit_per_s,
             row.fraction * 100.0,
             row.first_gbit_per_s,
-            row.packet_bytes
+            row.packet_bytes,
+            row.loss_percent
         ));
     }
     let min_fraction = rows
@@ -260,6 +267,7 @@ impl ChildProcess {
         command.args(["--transport", &measured_transport().to_string()]);
         command
             .args(common_args)
+            .args(args.loss.iter().map(|percent| format!("--loss={percent}")))
             .args(role_args)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
