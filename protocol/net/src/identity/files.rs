@@ -1,9 +1,9 @@
 //! Reads and writes secret files. They have mode 0600 from creation, are replaced atomically, and
 //! are synced to disk before a write returns.
 
-use std::fs::{DirBuilder, File};
+use std::fs::{DirBuilder, File, Metadata, OpenOptions};
 use std::io::{ErrorKind, Read as _};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -51,10 +51,31 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), IdentityError> {
     })
 }
 
+/// Returns whether new files in a folder are open to other users whatever mode they are given, as on
+/// some network volumes.
+#[doc(hidden)]
+#[must_use]
+pub fn ignores_modes(folder: &Path) -> bool {
+    let path = folder.join(format!(".mode-{}", std::process::id()));
+    let mut options = OpenOptions::new();
+    let Ok(probe) = options.write(true).create_new(true).mode(0o600).open(&path) else {
+        return false;
+    };
+    let is_open = probe.metadata().is_ok_and(|it| is_open_to_others(&it));
+    // A probe that stays behind is empty, and harms nothing.
+    let _ = std::fs::remove_file(path);
+    is_open
+}
+
+fn is_open_to_others(metadata: &Metadata) -> bool {
+    metadata.permissions().mode() & 0o077 != 0
+}
+
 /// Reads a secret file of at most `limit` bytes. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// [`IdentityError::File`]: the file is unreadable, too long, or accessible to other users.
+/// [`IdentityError::File`]: the file is unreadable, too long, or accessible to other users although
+/// its volume could prevent that.
 pub fn read_private(path: &Path, limit: u64) -> Result<Option<Zeroizing<Vec<u8>>>, IdentityError> {
     let unreadable =
         |e: std::io::Error| file_error(path, format_args!("cannot be read: {e}; check its owner"));
@@ -67,13 +88,20 @@ pub fn read_private(path: &Path, limit: u64) -> Result<Option<Zeroizing<Vec<u8>>
     if !metadata.is_file() {
         return Err(file_error(path, "is not a file; remove it"));
     }
-    let mode = metadata.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
+    if is_open_to_others(&metadata) {
+        let mode = metadata.permissions().mode() & 0o777;
         let path_text = path.display();
-        return Err(file_error(
-            path,
-            format_args!("holds a secret and has mode {mode:04o}; run `chmod 600 {path_text}`"),
-        ));
+        if !path.parent().is_some_and(ignores_modes) {
+            return Err(file_error(
+                path,
+                format_args!("holds a secret and has mode {mode:04o}; run `chmod 600 {path_text}`"),
+            ));
+        }
+        // No command can change that mode, and refusing the file would not make it private.
+        tracing::warn!(
+            "{path_text} holds a secret, on a volume that ignores file modes; whoever can mount \
+             that volume can read it"
+        );
     }
     let mut bytes = Zeroizing::new(Vec::new());
     file.take(limit + 1)

@@ -18,7 +18,7 @@ mod token;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use credential::{Credential, MAX_CREDENTIAL_BYTES};
-pub use files::{FolderLock, private_folder, read_private, write_private};
+pub use files::{FolderLock, ignores_modes, private_folder, read_private, write_private};
 pub use id::{ClusterId, Id, NodeKeyId, TokenId};
 pub use join::{
     check_token, confirm, coordinators, enrol, merge_addresses, new_admin, new_client, probe,

@@ -3,6 +3,7 @@
 use super::Check;
 use crate::cli::common::home::{Home, name_of};
 use crate::cli::common::output::format_size;
+use obelysk_node::identity::ignores_modes;
 use obelysk_node::resources::node_memory_needed;
 use obelysk_node::{ModelFolder, machine};
 use obelysk_protocol::circuit::BuildError;
@@ -50,6 +51,12 @@ pub fn check_disk_space(root: &Path) -> Check {
 pub fn check_writable(state: &Path) -> Check {
     let existing = nearest_existing(state);
     match tempfile::tempfile_in(existing) {
+        Ok(_) if ignores_modes(existing) => Check::warned(
+            "writable",
+            format_args!("{}, but its volume ignores file modes", existing.display()),
+            "whoever can mount that volume can read the node's key; if that matters, pass a \
+             --state on another disk",
+        ),
         Ok(_) => Check::passed("writable", existing.display()),
         Err(error) => {
             let remedy = "check owner, mode and mount of the folder, or pass another --state";
