@@ -2,6 +2,7 @@
 //! error type.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use crate::store::StoreError;
 pub struct CoordinatorConfig {
     /// Address to listen on, for UDP and TCP.
     pub listen: SocketAddr,
-    /// Host name or address to print for nodes; empty means the listening address.
+    /// Host name or address to print for nodes; empty means the listening address. It may end with the
+    /// port under which `listen` is reached from outside.
     pub advertise: String,
     /// UDP address for other coordinators, as `host:port`; empty means that this is the only
     /// coordinator.
@@ -167,8 +169,42 @@ impl CoordinatorConfig {
         if self.scale_min > self.scale_max {
             return invalid("scale_min", "must be at most scale_max");
         }
+        if self
+            .advertised_parts()
+            .1
+            .is_some_and(|port| port.parse::<NonZeroU16>().is_err())
+        {
+            let cause = "must be a host, with or without a port from 1 to 65535; put an IPv6 address in brackets";
+            return invalid("advertise", cause);
+        }
         self.replica_addresses()?;
         self.metrics_listen().map(|_| ())
+    }
+
+    /// Returns the host of `advertise`, and its port if it has one.
+    fn advertised_parts(&self) -> (&str, Option<&str>) {
+        // The colons of an IPv6 address without a port separate nothing.
+        let is_host = |host: &str| host.ends_with(']') || !host.contains(':');
+        match self.advertise.rsplit_once(':') {
+            Some((host, port)) if !host.is_empty() && is_host(host) => (host, Some(port)),
+            _ => (&self.advertise, None),
+        }
+    }
+
+    /// Returns the `host:port` at which other machines reach a socket whose port is not mapped.
+    pub(super) fn advertised(&self, bound: SocketAddr) -> String {
+        match self.advertised_parts().0 {
+            "" => bound.to_string(),
+            host => format!("{host}:{}", bound.port()),
+        }
+    }
+
+    /// Like [`Self::advertised`], for the socket of `listen`, whose port may be mapped.
+    pub(super) fn advertised_service(&self, bound: SocketAddr) -> String {
+        match self.advertised_parts().1 {
+            Some(_) => self.advertise.clone(),
+            None => self.advertised(bound),
+        }
     }
 
     /// Returns the address for metrics, or `None` if they are disabled.
@@ -202,23 +238,21 @@ impl CoordinatorConfig {
             .parse()
             .map_err(|_| invalid("peer_listen", cause))?;
         let needs_fixed_port = "must have a fixed port, because the other coordinators store it";
-        let advertised = |field, address: SocketAddr| match (
-            address.port(),
-            address.ip().is_unspecified(),
-            self.advertise.is_empty(),
-        ) {
-            (0, _, _) => Err(invalid(field, needs_fixed_port)),
-            (_, true, true) => Err(invalid(
-                "advertise",
-                "must name this machine when a coordinator with peers listens on all interfaces",
-            )),
-            (_, false, true) => Ok(address.to_string()),
-            (port, _, false) => Ok(format!("{}:{port}", self.advertise)),
-        };
+        for (field, address) in [("peer_listen", listen), ("listen", self.listen)] {
+            if address.port() == 0 {
+                return Err(invalid(field, needs_fixed_port));
+            }
+            if address.ip().is_unspecified() && self.advertise.is_empty() {
+                return Err(invalid(
+                    "advertise",
+                    "must name this machine when a coordinator with peers listens on all interfaces",
+                ));
+            }
+        }
         Ok(Some(ReplicaAddresses {
             listen,
-            peer: advertised("peer_listen", listen)?,
-            service: advertised("listen", self.listen)?,
+            peer: self.advertised(listen),
+            service: self.advertised_service(self.listen),
         }))
     }
 
@@ -482,6 +516,37 @@ mod tests {
                 .expect_err("unusable")
                 .to_string();
             assert!(error.contains(&format!("`{field}`")), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_advertised_port_replaces_only_that_of_the_service() {
+        let config = |advertise: &str| CoordinatorConfig {
+            advertise: advertise.to_owned(),
+            ..CoordinatorConfig::default()
+        };
+        let bound = "10.0.0.1:7450".parse().expect("an address");
+        for (advertise, service, other) in [
+            ("", "10.0.0.1:7450", "10.0.0.1:7450"),
+            ("c1.example", "c1.example:7450", "c1.example:7450"),
+            ("c1.example:40", "c1.example:40", "c1.example:7450"),
+            ("[2001:db8::1]", "[2001:db8::1]:7450", "[2001:db8::1]:7450"),
+            ("[2001:db8::1]:40", "[2001:db8::1]:40", "[2001:db8::1]:7450"),
+            ("2001:db8::1", "2001:db8::1:7450", "2001:db8::1:7450"),
+        ] {
+            let config = config(advertise);
+            config.validate().expect("valid");
+            assert_eq!(config.advertised_service(bound), service);
+            assert_eq!(config.advertised(bound), other);
+        }
+        for advertise in [
+            "c1.example:",
+            "c1.example:0",
+            "c1.example:70000",
+            "https://c1.example",
+        ] {
+            let error = config(advertise).validate().expect_err("no port");
+            assert!(error.to_string().contains("`advertise`"), "{error}");
         }
     }
 

@@ -232,12 +232,7 @@ impl Handle {
             .into());
         }
         let bound = self.endpoint.bind_fallback(address).await?;
-        let host = &self.shared.config.advertise;
-        let advertised = if host.is_empty() {
-            bound.to_string()
-        } else {
-            format!("{host}:{}", bound.port())
-        };
+        let advertised = self.shared.config.advertised(bound);
         Ok(self.shared.fallback.get_or_init(|| advertised))
     }
 

@@ -131,11 +131,7 @@ impl Coordinator {
             observer: observer.clone(),
         };
         let scheduler = tokio::spawn(leadership::run(context, gate_sender, stopped));
-        let advertised = if config.advertise.is_empty() {
-            local_address.to_string()
-        } else {
-            format!("{}:{}", config.advertise, local_address.port())
-        };
+        let advertised = config.advertised_service(local_address);
         let address = format!("{advertised}#{}", admissions.pin());
         let generation = start_generation(
             &config,

@@ -104,8 +104,8 @@ pub struct ServeArgs {
     /// New tokens include both.
     #[arg(long, value_name = "ADDRESS")]
     pub fallback_listen: Option<std::net::SocketAddr>,
-    /// Public host name or address, without a port. It is written into tokens and printed for
-    /// clients [default: the address of `--listen`].
+    /// Public host name or address. It is written into tokens and printed for clients. Add `:PORT` if
+    /// the port of `--listen` has another number outside [default: the address of `--listen`].
     #[arg(long)]
     pub advertise: Option<String>,
     /// UDP address for traffic between coordinators. Without it, this coordinator runs standalone.
