@@ -43,6 +43,11 @@ impl State {
                     peak_bytes: *peak_bytes,
                     wall_ms,
                 };
+                // The node gets its next item before this result is checked, so the share cannot wait for that.
+                let cores = self.members.get(*node).map_or(1, |member| member.cores);
+                let measured_us = self.fleet.measured_cost(&sample, cores);
+                self.shares
+                    .correct(lease.job, lease.charged_us, measured_us);
                 self.fleet.pending_samples.insert(*epoch, sample);
             }
             Input::CheckResult { epoch, verdict, .. } => {

@@ -255,23 +255,28 @@ impl Fleet {
         }
     }
 
+    /// Returns the cost of a result in reference core-microseconds.
+    pub(super) fn measured_cost(&self, sample: &CostSample, cores: u32) -> u64 {
+        // A GPU node's CPU time is a share of its process's, much of which is spent waiting.
+        let scaled_us = match self.gpu_speed(sample.node) {
+            Some(speed) => max_core_us(sample.wall_ms, 1).saturating_mul(speed),
+            None => (sample.core_us)
+                .clamp(1, max_core_us(sample.wall_ms, cores))
+                .saturating_mul(self.core_speed(sample.node)),
+        };
+        scaled_us / REFERENCE_CORE_SPEED
+    }
+
     /// Updates the item's cost and its kind's durations from an accepted result.
     pub(super) fn record_sample(&mut self, sample: CostSample, cores: u32) {
         let CostSample {
             key,
             node,
-            core_us,
             peak_bytes,
             wall_ms,
+            ..
         } = sample;
-        // A GPU node's CPU time is a share of its process's, much of which is spent waiting.
-        let scaled_us = match self.gpu_speed(node) {
-            Some(speed) => max_core_us(wall_ms, 1).saturating_mul(speed),
-            None => core_us
-                .clamp(1, max_core_us(wall_ms, cores))
-                .saturating_mul(self.core_speed(node)),
-        };
-        let core_us = scaled_us / REFERENCE_CORE_SPEED;
+        let core_us = self.measured_cost(&sample, cores);
         if self.costs.len() < MAX_COSTS || self.costs.contains_key(&key) {
             let previous = self.costs.get(&key).copied().unwrap_or(Cost {
                 core_us,

@@ -30,7 +30,7 @@ impl State {
             .map_or(0, |machine| machine.gpu_bytes)
     }
 
-    fn exceeds_gpu(&self, id: JobId, job: &Job, work: Work, node: NodeId) -> bool {
+    pub(super) fn exceeds_gpu(&self, id: JobId, job: &Job, work: Work, node: NodeId) -> bool {
         let bytes = self.gpu_memory(node);
         bytes > 0 && bytes < self.fleet.required_memory(id, job.model, work)
     }

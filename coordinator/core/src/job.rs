@@ -261,6 +261,8 @@ pub(super) struct Job {
     pub(super) needs_planning: bool,
     /// Set if some segments were left without an assigned node.
     pub(super) has_unassigned_segments: bool,
+    /// Set if the model's placement has changed, and some layer groups may have yet to follow it.
+    pub(super) is_behind_placement: bool,
     /// Set if the job has changed since the last check for steps that need no node.
     pub(super) needs_advance: bool,
     /// Whether a ready item is waiting for a node that is merely busy. Valid only if
@@ -315,6 +317,7 @@ impl Job {
             workers: WorkerSet::default(),
             needs_planning: true,
             has_unassigned_segments: true,
+            is_behind_placement: false,
             needs_advance: true,
             awaits_busy_node: false,
             is_awaits_cache_valid: false,

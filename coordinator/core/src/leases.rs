@@ -29,6 +29,8 @@ pub(super) struct Lease {
     pub(super) is_expired: bool,
     /// Set if the lease has run far longer than expected. Items no longer wait for its node.
     pub(super) is_late: bool,
+    /// The estimated cost with which the job's share was charged, in reference core-microseconds.
+    pub(super) charged_us: u64,
 }
 
 impl Lease {

@@ -74,14 +74,18 @@ impl Job {
 }
 
 impl State {
-    /// Sets the node that holds each segment of a model. Later jobs start from this assignment. It
-    /// affects only scheduling, never correctness.
+    /// Sets the node that holds each segment of a model. Later jobs start from this assignment, and
+    /// waiting layer groups follow it. It affects only scheduling, never correctness.
     pub fn place_model(&mut self, model: [u8; 32], nodes: Vec<NodeId>) {
         if self.placements.len() < MAX_PLACED_MODELS || self.placements.contains_key(&model) {
             for (segment, node) in (0..).zip(&nodes) {
                 self.fleet.weights.mark_resident(*node, model, segment);
             }
             self.placements.insert(model, nodes);
+            for job in self.jobs.values_mut().filter(|job| job.model == model) {
+                job.is_behind_placement = true;
+                job.needs_planning = true;
+            }
         }
     }
 

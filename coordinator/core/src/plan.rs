@@ -3,6 +3,7 @@
 
 use obelysk_net::engine::WorkKind;
 
+use crate::job::Item;
 use crate::partition::{Load, Machine, fits_in_memory, partition};
 use crate::state::State;
 use crate::types::{JobId, NodeId, Work};
@@ -12,6 +13,7 @@ impl State {
     /// theirs. A new job reuses the assignment of its model's previous job, whose nodes hold the
     /// weights, unless that is more than 25 % slower.
     pub(super) fn plan_assignments(&mut self, id: JobId) {
+        self.follow_placement(id);
         let Some(job) = self.jobs.get_mut(&id).filter(|job| job.needs_planning) else {
             return;
         };
@@ -38,6 +40,35 @@ impl State {
             if let Some(node) = assignment.and_then(|i| nodes.get(i)) {
                 job.assign_segment(segment, *node);
             }
+        }
+    }
+
+    /// Moves each layer group that waits for its commit to the node that now holds its weights. A
+    /// commit leaves its witness on its node, so such a group stays.
+    fn follow_placement(&mut self, id: JobId) {
+        let Some(job) = self.jobs.get(&id).filter(|job| job.is_behind_placement) else {
+            return;
+        };
+        // A link is better off where its parent's keys and values are.
+        let can_move = job.plan.stays_with_weights && job.link.is_none_or(|it| it.parent.is_none());
+        let placement = self.placements.get(&job.model).filter(|_| can_move);
+        let should_move = |&(group, node): &(u32, NodeId)| {
+            let commit = Work::new(WorkKind::Commit, group);
+            job.items.get(&commit).is_some_and(Item::is_open)
+                && !self.exceeds_gpu(id, job, commit, node)
+                && self.fleet.has_memory_for(id, job.model, commit, node)
+        };
+        let placed = (0..job.segments).zip(placement.into_iter().flatten().copied());
+        // A node may be placed before it can take items. Its groups follow then.
+        let (moves, later): (Vec<_>, Vec<_>) = placed
+            .filter(should_move)
+            .partition(|(_, node)| job.workers.usable().contains(node));
+        let Some(job) = self.jobs.get_mut(&id) else {
+            return;
+        };
+        job.is_behind_placement = !later.is_empty();
+        for (group, node) in moves {
+            job.assign_segment(group, node);
         }
     }
 

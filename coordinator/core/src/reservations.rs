@@ -15,8 +15,8 @@ impl State {
     pub(super) fn reserve(&mut self, node: NodeId, job: JobId) {
         let owner = self.shares.owner(job);
         let others = (self.queue.iter()).filter(|other| self.shares.owner(**other) != owner);
-        let lowest_usage = others.map(|other| self.shares.owner_usage(*other)).min();
-        if lowest_usage.is_some_and(|usage| self.shares.owner_usage(job) < usage) {
+        let lowest_rank = others.map(|other| self.shares.owner_rank(*other)).min();
+        if lowest_rank.is_some_and(|rank| self.shares.owner_rank(job) < rank) {
             let until_ms = self.now_ms + MAX_RESERVATION_MS;
             self.reservations
                 .insert(node, Reservation { job, until_ms });

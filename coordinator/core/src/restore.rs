@@ -222,6 +222,7 @@ impl State {
             download_permille: 0,
             is_expired: expired,
             is_late: false,
+            charged_us: 0,
         };
         self.leases.insert(epoch, lease);
         true

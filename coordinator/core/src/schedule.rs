@@ -243,6 +243,7 @@ impl State {
         let deadline_ms = now + self.policy.lease_ms;
         let adopted = false;
         let lease_dependencies = dependencies.clone();
+        let charged_us = self.fleet.cost(job.model, work);
         let lease = Lease {
             job: id,
             work,
@@ -255,11 +256,12 @@ impl State {
             download_permille: 0,
             is_expired: false,
             is_late: false,
+            charged_us,
         };
         self.leases.insert(epoch, lease);
         let model = job.model;
         let spec = job.spec;
-        self.shares.charge(id, self.fleet.cost(model, work));
+        self.shares.charge(id, charged_us);
         // Items of other jobs that are queued for this node may now be taken by other nodes.
         let other_jobs = self
             .jobs

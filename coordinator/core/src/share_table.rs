@@ -1,7 +1,8 @@
 //! The weighted usage of each job and of each owner of jobs, for fair queuing.
 //!
 //! Both levels work alike: a lease adds its cost, divided by a weight, and the lowest usage goes
-//! next. The owner is chosen first, so that submitting more jobs gains nothing.
+//! next. The owner is chosen first, so that submitting more jobs gains nothing. A cost is estimated when
+//! its item starts. In the owner's usage, the measured one replaces it when the item ends.
 
 use std::collections::BTreeMap;
 
@@ -95,11 +96,27 @@ impl Shares {
 
     /// Returns the weighted usage of a job's owner. It trails the others' by at most its credit, so
     /// an owner that was idle goes first for a short job, but cannot crowd them out.
-    pub(super) fn owner_usage(&self, job: JobId) -> i128 {
-        let Owner { id, weight } = self.share(job).owner;
-        let credit = weighted(self.credit_us, obelysk_protocol::wire::MAX_PRIORITY, weight);
-        let lowest = self.served_usage - credit;
-        self.owner_usage.get(&id).map_or(lowest, |u| lowest.max(*u))
+    fn owner_usage(&self, job: JobId) -> i128 {
+        let owner = self.share(job).owner;
+        let lowest = self.lowest_usage(owner);
+        (self.owner_usage.get(&owner.id)).map_or(lowest, |u| lowest.max(*u))
+    }
+
+    /// Returns the usage of an owner that has saved up its whole credit.
+    fn lowest_usage(&self, owner: Owner) -> i128 {
+        let priority = obelysk_protocol::wire::MAX_PRIORITY;
+        self.served_usage - weighted(self.credit_us, priority, owner.weight)
+    }
+
+    /// Returns the place of a job's owner in the order of service. The lowest goes next.
+    pub(super) fn owner_rank(&self, job: JobId) -> (bool, i128) {
+        let usage = self.owner_usage(job);
+        if usage >= self.served_usage {
+            return (true, usage);
+        }
+        // Owners with credit go first, and spend it in proportion to their weights. Their usages would
+        // put the one with the least weight far ahead, because its credit is divided by less.
+        (false, usage - self.lowest_usage(self.share(job).owner))
     }
 
     /// Adds the cost of a leased item to the usage of its job and of that job's owner.
@@ -111,6 +128,18 @@ impl Shares {
         *share.usage.get_or_insert(0) += weighted(cost, share.priority, 1);
         let after = before + weighted(cost, share.priority, share.owner.weight);
         self.owner_usage.insert(share.owner.id, after);
+    }
+
+    /// Replaces the estimate with which a job's owner was charged for an item by its measured cost. The
+    /// estimate is a mean over all jobs of a model, so alone it would give long texts far more than their share.
+    pub(super) fn correct(&mut self, job: JobId, charged: u64, measured: u64) {
+        let JobShare {
+            priority, owner, ..
+        } = self.share(job);
+        if let Some(usage) = self.owner_usage.get_mut(&owner.id) {
+            *usage += weighted(measured, priority, owner.weight)
+                - weighted(charged, priority, owner.weight);
+        }
     }
 
     /// Starts a new job at the lowest usage of its owner's jobs, because starting at zero would let
@@ -178,7 +207,7 @@ mod tests {
             let mut count = 0;
             for _ in 0..items {
                 let order =
-                    |job: &&JobId| (self.shares.owner_usage(**job), self.shares.usage(**job));
+                    |job: &&JobId| (self.shares.owner_rank(**job), self.shares.usage(**job));
                 let job = *self.jobs.iter().min_by_key(order).unwrap();
                 self.shares.charge(job, ITEM_US);
                 count += usize::from(self.shares.owner(job) == [owner; 32]);
@@ -195,6 +224,14 @@ mod tests {
             queue.submit(2, weight, priority);
             assert!(queue.serve(1200, 2).abs_diff(expected) <= 1);
         }
+    }
+
+    #[test]
+    fn owners_that_arrive_together_spend_their_credit_by_weight() {
+        let mut queue = Queue::new(600);
+        queue.submit(1, 1, 9);
+        queue.submit(2, 3, 9);
+        assert!(queue.serve(400, 2).abs_diff(300) <= 1);
     }
 
     #[test]

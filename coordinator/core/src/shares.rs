@@ -87,8 +87,8 @@ impl State {
             .iter()
             .filter(has_hot_items)
             .min_by_key(|id| {
-                let owner_usage = self.shares.owner_usage(**id);
-                (owner_usage, !is_proving_groups(id), self.shares.usage(**id))
+                let owner_rank = self.shares.owner_rank(**id);
+                (owner_rank, !is_proving_groups(id), self.shares.usage(**id))
             })
             .copied()
     }

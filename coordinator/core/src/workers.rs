@@ -191,7 +191,9 @@ impl Job {
         } else if change.node_changed || has_new_capacity {
             // An unassigned segment may now find a node, and a segment whose node left needs a new
             // one. A node that already failed at an item may now be the only candidate.
-            self.needs_planning |= self.agenda.has_unfinished(node) || self.has_unassigned_segments;
+            self.needs_planning |= self.agenda.has_unfinished(node)
+                || self.has_unassigned_segments
+                || self.is_behind_placement;
             self.agenda.mark_unpinned_hot();
         }
         if change.set_switched {

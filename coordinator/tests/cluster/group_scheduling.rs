@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use obelysk_coordinator::core::{Effect, Fact, Input, JobId, NodeId, Policy, State, Work};
 use obelysk_node::{Verdict, WorkKind};
 use obelysk_protocol::wire::BlobRef;
+use obelysk_test_support::SplitMix64;
 
 const MODEL: [u8; 32] = [7; 32];
 const JOB: JobId = JobId([1; 32]);
@@ -41,6 +42,8 @@ struct Cluster {
     now_ms: u64,
     /// The owners of the jobs that do not have the default one.
     owners: BTreeMap<JobId, [u8; 32]>,
+    /// The weights of the owners that do not have 1.
+    weights: BTreeMap<[u8; 32], u32>,
 }
 
 /// Returns a scheduler with one node for each of these GPU sizes, and the groups on the first two.
@@ -69,6 +72,7 @@ fn cluster(gpu_bytes: &[u64]) -> Cluster {
         state,
         now_ms: 0,
         owners: BTreeMap::new(),
+        weights: BTreeMap::new(),
     }
 }
 
@@ -86,6 +90,37 @@ fn run_jobs(
     cluster: &mut Cluster,
     jobs: impl IntoIterator<Item = JobId>,
     mut fault: impl FnMut(NodeId, u64, Work) -> Option<Vec<Input>>,
+) -> Vec<Effect> {
+    run_leases(cluster, jobs, |_, lease| {
+        fault(lease.node, lease.epoch, lease.work)
+    })
+}
+
+struct Lease {
+    job: JobId,
+    work: Work,
+    node: NodeId,
+    epoch: u64,
+    now_ms: u64,
+}
+
+impl Lease {
+    fn done_after(&self, ms: u64) -> Input {
+        Input::WorkDone {
+            node: self.node,
+            epoch: self.epoch,
+            output: result_of(self.work),
+            core_us: 1000 * ms,
+            peak_bytes: 1,
+        }
+    }
+}
+
+/// Like [`run_jobs`]. `answer` may also change the scheduler.
+fn run_leases(
+    cluster: &mut Cluster,
+    jobs: impl IntoIterator<Item = JobId>,
+    mut answer: impl FnMut(&mut State, Lease) -> Option<Vec<Input>>,
 ) -> Vec<Effect> {
     let states = [0, 1].map(|group| (NODES[0], result_of(Work::new(WorkKind::Forward, group))));
     let blob = BlobRef::of(b"any");
@@ -108,6 +143,7 @@ fn run_jobs(
         state,
         now_ms,
         owners,
+        weights,
     } = cluster;
     let mut inputs: VecDeque<_> = jobs.into_iter().flat_map(submit).collect();
     let mut later: BTreeMap<u64, VecDeque<Input>> = BTreeMap::new();
@@ -119,16 +155,27 @@ fn run_jobs(
         if let Input::JobSubmitted { job, .. } = input {
             state.offer_forward_results(job, states.into());
             if let Some(owner) = owners.get(&job) {
-                state.set_job_owner(job, *owner, 1);
+                state.set_job_owner(job, *owner, weights.get(owner).copied().unwrap_or(1));
             }
         }
         for effect in state.apply(*now_ms, input) {
             match effect.clone() {
                 Effect::Assign {
-                    node, epoch, work, ..
+                    node,
+                    epoch,
+                    job,
+                    work,
+                    ..
                 } => {
                     let honest = || vec![done(node, epoch, result_of(work))];
-                    for answer in fault(node, epoch, work).unwrap_or_else(honest) {
+                    let lease = Lease {
+                        job,
+                        work,
+                        node,
+                        epoch,
+                        now_ms: *now_ms,
+                    };
+                    for answer in answer(state, lease).unwrap_or_else(honest) {
                         let queue = match answer {
                             Input::WorkDone { core_us, .. } if core_us >= 1000 => {
                                 later.entry(*now_ms + core_us / 1000).or_default()
@@ -164,7 +211,10 @@ fn run_jobs(
             }
             effects.push(effect);
         }
-        assert_eq!(state.audit(), Ok(()));
+        // A new placement takes effect at the next input.
+        if !matches!(inputs.front(), Some(Input::Tick)) {
+            assert_eq!(state.audit(), Ok(()));
+        }
     }
     effects
 }
@@ -393,5 +443,76 @@ fn several_owners_leave_no_node_idle_without_a_reservation_and_all_finish() {
             }])
         });
         assert_eq!(history(&effects).matches("proved").count(), 8, "{seed}");
+    }
+}
+
+#[test]
+fn a_waiting_queue_follows_a_node_that_arrives() {
+    const LATE_NODE: NodeId = NodeId(2);
+    // The node may be placed before or after it can take items.
+    for (placed_at, joins_at) in [(8, 5), (5, 8)] {
+        let mut cluster = cluster(&[0]);
+        cluster.state.place_model(MODEL, vec![NODES[0]; 2]);
+        let mut items = Vec::new();
+        let jobs = (0..24).map(|number| JobId([number; 32]));
+        let effects = run_leases(&mut cluster, jobs, |state, lease| {
+            items.push(lease.node);
+            let mut inputs = vec![lease.done_after(100)];
+            if items.len() == placed_at {
+                state.place_model(MODEL, NODES.into());
+                inputs.push(Input::Tick);
+            }
+            if items.len() == joins_at {
+                inputs.push(Input::NodeJoined {
+                    node: LATE_NODE,
+                    models: BTreeSet::from([MODEL]),
+                    cores: 1,
+                    held: BTreeSet::new(),
+                });
+            }
+            Some(inputs)
+        });
+        assert_eq!(history(&effects).matches("proved").count(), 24);
+        let later = &items[8..];
+        let taken = later.iter().filter(|node| **node == LATE_NODE).count();
+        assert!(
+            100 * taken >= 40 * later.len(),
+            "{taken} of {}",
+            later.len()
+        );
+    }
+}
+
+#[test]
+fn owners_share_the_nodes_time_by_weight_whatever_their_jobs_cost() {
+    let mut random = SplitMix64::new(96);
+    for case in 0..12 {
+        let mut cluster = cluster(&vec![0; 1 + case % 2]);
+        let weights = [0, 1].map(|_| 1 + random.below(3));
+        let item_ms = [20 + random.below(20), 100 + random.below(200)];
+        // The owner of the cheap jobs needs more of them to stay busy. Either may submit first.
+        let mut jobs: Vec<_> = (0..72).map(|number| JobId([number; 32])).collect();
+        let owner_of = |job: JobId| usize::from(job.0[0] < 12);
+        if case % 4 < 2 {
+            jobs.reverse();
+        }
+        let id = |owner: usize| [owner as u8; 32];
+        cluster.owners = jobs.iter().map(|&job| (job, id(owner_of(job)))).collect();
+        cluster.weights = [0, 1].map(|it| (id(it), weights[it] as u32)).into();
+        let mut leases = Vec::new();
+        run_leases(&mut cluster, jobs, |_, lease| {
+            let owner = owner_of(lease.job);
+            leases.push((owner, lease.now_ms));
+            Some(vec![lease.done_after(item_ms[owner])])
+        });
+        // Shares apply while both owners have work, so until the first has begun its last item.
+        let last_ms = |owner| leases.iter().rfind(|it| it.0 == owner).unwrap().1;
+        let end_ms = last_ms(0).min(last_ms(1));
+        let [cheap, costly] = [0, 1].map(|owner| {
+            let items = leases.iter().filter(|it| it.0 == owner && it.1 <= end_ms);
+            (items.count() as u64 * item_ms[owner]) as f64 / weights[owner] as f64
+        });
+        let ratio = (cheap / costly).max(costly / cheap);
+        assert!(ratio <= 1.25, "case {case}: {cheap} and {costly}");
     }
 }

@@ -402,7 +402,12 @@ impl Deployment {
     pub(super) fn take_changed_placement(&mut self) -> Option<Vec<Hop>> {
         let provers = self.layout.provers();
         let covered: usize = provers.iter().map(|hop| hop.segments.len()).sum();
-        let changed = covered == self.shape.segment_bytes.len() && provers != self.provers;
+        // While a new node downloads, the earlier ones go on proving. Otherwise every job would wait.
+        let awaits_weights = !self.provers.is_empty()
+            && self.provers.iter().all(|hop| self.layout.has(hop.host))
+            && !self.layout.has_loaded_shares();
+        let changed =
+            covered == self.shape.segment_bytes.len() && provers != self.provers && !awaits_weights;
         changed.then(|| {
             self.provers.clone_from(&provers);
             provers

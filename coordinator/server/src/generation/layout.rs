@@ -479,6 +479,21 @@ impl Layout {
         provers
     }
 
+    pub(super) fn has(&self, host: HostId) -> bool {
+        self.assignments.contains_key(&host)
+    }
+
+    /// Returns whether every node has the weights that it is to prove.
+    pub(super) fn has_loaded_shares(&self) -> bool {
+        self.assignments
+            .values()
+            .all(|Assignment { share, stage, .. }| {
+                let is_in_stage =
+                    overlap(&share.segments, &stage.segments).len() == share.segments.len();
+                share.is_loaded() || (stage.is_loaded() && is_in_stage)
+            })
+    }
+
     pub(super) fn routes(&self) -> &[Route] {
         &self.routes
     }

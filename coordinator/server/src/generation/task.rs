@@ -175,9 +175,14 @@ impl GenerationTask {
                 else {
                     return;
                 };
+                let is_loading = matches!(frame, FromNode::Loading { .. });
                 if let Some(deployment) = self.deployments.get_mut(&model.0) {
                     deployment.handle_frame(host, frame, &payload, &self.hosts);
                     deployment.advance(&self.hosts);
+                }
+                // A text that these weights generate may be submitted before the next tick.
+                if is_loading {
+                    self.announce_placements();
                 }
             }
             Event::Generate {
@@ -409,6 +414,30 @@ impl GenerationTask {
         occupied
     }
 
+    /// Tells the scheduler of each placement that has changed.
+    fn announce_placements(&mut self) {
+        for (model, deployment) in &mut self.deployments {
+            let Some(route) = deployment.take_changed_placement() else {
+                continue;
+            };
+            // List the node that proves each segment, in segment order.
+            let holders = route.iter().filter_map(|hop| {
+                Some(vec![
+                    self.hosts.get(&hop.host)?.caller.node;
+                    hop.segments.len()
+                ])
+            });
+            if let SchedulerGate::Open(commands) = self.gate.get() {
+                // This is only a hint to the scheduler, so it may be dropped when the queue is
+                // full.
+                let _ = commands.try_send(Command::PlaceModel {
+                    model: *model,
+                    nodes: holders.flatten().collect(),
+                });
+            }
+        }
+    }
+
     fn tick(&mut self) {
         self.hosts.values_mut().for_each(Host::measure_round_trip);
         self.dismiss_drained_hosts();
@@ -443,25 +472,8 @@ impl GenerationTask {
             }
             deployment.layout.replan(&self.hosts);
             deployment.advance(&self.hosts);
-            let Some(route) = deployment.take_changed_placement() else {
-                continue;
-            };
-            // List the node that proves each segment, in segment order.
-            let holders = route.iter().filter_map(|hop| {
-                Some(vec![
-                    self.hosts.get(&hop.host)?.caller.node;
-                    hop.segments.len()
-                ])
-            });
-            if let SchedulerGate::Open(commands) = self.gate.get() {
-                // This is only a hint to the scheduler, so it may be dropped when the queue is
-                // full.
-                let _ = commands.try_send(Command::PlaceModel {
-                    model: *model,
-                    nodes: holders.flatten().collect(),
-                });
-            }
         }
+        self.announce_placements();
         let nodes_needed = self
             .deployments
             .values()

@@ -1,7 +1,7 @@
 //! Prepares the scheduler for models with layer groups, and tells clients which nodes their job
 //! cannot use.
 
-use obelysk_coordinator_core::NodeId;
+use obelysk_coordinator_core::{Input, NodeId};
 use obelysk_protocol::verifier::groups::Groups;
 
 use super::Scheduler;
@@ -25,6 +25,8 @@ impl Scheduler {
             nodes = holders.collect();
         }
         self.state.place_model(model, nodes);
+        // Waiting items may have moved to idle nodes.
+        self.feed(Input::Tick);
     }
 
     /// Marks the models of the jobs that this leader took over, once their registrations are loaded.
