@@ -152,10 +152,10 @@ fn a_late_step_pays_for_its_new_tokens_and_for_both_states() {
     let estimate = estimate_step(&model, late, caches);
     assert_eq!(estimate.links, 1);
     let count = |operation| estimate.continued.count(operation);
-    // Each of 32 heads has 4 cells for a score of 256 rows with 12,288 inherited and 160 own keys,
+    // Each of 32 heads has one cell for a score of 256 rows with 12,288 inherited and 160 own keys,
     // padding included. A token has 149,000 more, and 25 pages are copied.
     let state_cells = 12_288.0 * 2048.0;
-    let cells = 32.0 * 4.0 * 256.0 * 12_448.0 + 256.0 * 149_000.0 + state_cells * 25.0 / 24.0;
+    let cells = 32.0 * 256.0 * 12_448.0 + 256.0 * 149_000.0 + state_cells * 25.0 / 24.0;
     let ratio = count(Operation::Cell) / cells;
     assert!((0.97..1.05).contains(&ratio), "{ratio}");
     let whole_history = estimate.whole_history.as_ref().unwrap();
