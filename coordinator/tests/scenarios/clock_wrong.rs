@@ -14,10 +14,11 @@ fn a_leader_whose_clock_jumps_steps_down_and_no_node_is_lost() {
     else {
         return;
     };
-    let local_proof = cluster.prove_locally();
     // The first jump exceeds the lifetime of a node's certificate, and the second that of the
     // coordinators' certificates.
     for ahead in [30 * HOUR_SECONDS, -400 * HOUR_SECONDS] {
+        cluster.change_text();
+        let local_proof = cluster.prove_locally();
         let mut client = cluster.submit();
         cluster.wait_for_accepted(4);
         let leader = cluster.leader();

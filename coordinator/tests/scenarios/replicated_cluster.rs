@@ -22,6 +22,8 @@ pub struct ReplicatedCluster {
     client_machine: Machine,
     /// Number of results accepted by all coordinators together when the last job was submitted.
     accepted_before_submit: usize,
+    /// The text of every job.
+    token_ids: String,
     pub lab: Lab,
     disks: Vec<Disk>,
     clocks: Option<Clocks>,
@@ -127,6 +129,7 @@ impl ReplicatedCluster {
             start_count: 0,
             client_machine: Machine(machines),
             accepted_before_submit: 0,
+            token_ids: crate::fleet::TOKEN_IDS.to_owned(),
             lab,
             disks,
             clocks,
@@ -362,7 +365,7 @@ impl ReplicatedCluster {
                 "--model",
                 "toy",
                 "--ids",
-                crate::fleet::TOKEN_IDS,
+                &self.token_ids,
                 "--out",
                 "alone.obk",
             ])
@@ -374,6 +377,13 @@ impl ReplicatedCluster {
             String::from_utf8_lossy(&out.stderr)
         );
         std::fs::read(self.folder.path().join("alone.obk")).expect("a proof")
+    }
+
+    /// Gives later jobs another text. A leader that hands over just after delivering a proof may not have
+    /// recorded that, and its successor would answer the same submission without proving it again.
+    pub fn change_text(&mut self) {
+        let (first, rest) = self.token_ids.split_once(',').expect("several ids");
+        self.token_ids = format!("{rest},{first}");
     }
 
     /// Submits the same job as `prove_locally` to the first coordinator's address, regardless of
@@ -394,7 +404,7 @@ impl ReplicatedCluster {
             "--model",
             "toy",
             "--ids",
-            crate::fleet::TOKEN_IDS,
+            &self.token_ids,
             "--out",
             "several.obk",
             "--coordinator",
