@@ -94,6 +94,9 @@ pub(super) fn verify_compact<M: Machine>(
     Ok(claim)
 }
 
+/// The sum of a tree's fractions, and the claim on its leaves.
+type SumAndLeaves<E> = (E, LeafClaim<E, E>);
+
 /// Like [`verify_compact`], for a tree whose root may be any fraction, which it also returns.
 ///
 /// If there are `odd_weights`, one for each level from the leaves up, a node is its even child plus
@@ -106,7 +109,7 @@ pub(super) fn verify_sum<M: Machine>(
     transcript: &mut Transcript<M>,
     layers: &mut [GkrLayer],
     odd_weights: &[M::Element],
-) -> Result<(M::Element, LeafClaim<M::Element, M::Element>), VerifyError> {
+) -> Result<SumAndLeaves<M::Element>, VerifyError> {
     let machine = transcript.machine();
     let children = layers.first().ok_or(VerifyError::Lookups)?.mask;
     let [n0, n1, d0, d1] = children.map(|value| machine.hint(value));
