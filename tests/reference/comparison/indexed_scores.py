@@ -18,7 +18,7 @@ ROW_ROUND_BYTES = 2 * FELT_BYTES + 8
 def indexed_cases(seed: int, *, long: bool) -> Iterator[Case]:
     prompt = read_vector(FOLDER / "dense/prompt.obk", [])
     yield replace(prompt.case, expected=valid({"inherited_tokens": 0}))
-    yield read_vector(FOLDER / "window/prompt.obk", []).case
+    yield replace(read_vector(FOLDER / "window/prompt.obk", []).case, expected=valid({"inherited_tokens": 0}))
     step, _ = read_step(FOLDER / "sinks")
     yield step.case
     yield from size_cases(step)
