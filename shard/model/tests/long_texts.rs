@@ -165,7 +165,9 @@ fn a_late_step_pays_for_its_new_tokens_and_for_both_states() {
     assert_eq!(count(Operation::EncodedWeight), state_cells);
     let weights = ResourceEstimate::estimate(&model.descriptor, 1, 1, DEFAULT_RATE).unwrap();
     let opened = count(Operation::Weight) - weights.parameters as f64;
-    assert_eq!(opened, 2.0 * state_cells);
+    // The histogram of the scores takes one row.
+    let row_cells = f64::from(1u32 << model.descriptor.row_log());
+    assert_eq!(opened, 2.0 * state_cells + row_cells);
     let decoder = model.descriptor.int16().unwrap();
     assert_eq!(late.state_bytes(decoder), 12_288 * 4096);
 }
