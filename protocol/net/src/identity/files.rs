@@ -99,8 +99,8 @@ pub fn read_private(path: &Path, limit: u64) -> Result<Option<Zeroizing<Vec<u8>>
         }
         // No command can change that mode, and refusing the file would not make it private.
         tracing::warn!(
-            "{path_text} holds a secret, on a volume that ignores file modes; whoever can mount \
-             that volume can read it"
+            "{path_text} holds a secret, on a volume that ignores file modes; anyone who can \
+             mount that volume can read it"
         );
     }
     let mut bytes = Zeroizing::new(Vec::new());

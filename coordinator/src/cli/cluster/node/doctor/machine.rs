@@ -54,7 +54,7 @@ pub fn check_writable(state: &Path) -> Check {
         Ok(_) if ignores_modes(existing) => Check::warned(
             "writable",
             format_args!("{}, but its volume ignores file modes", existing.display()),
-            "whoever can mount that volume can read the node's key; if that matters, pass a \
+            "anyone who can mount that volume can read the node's key; if that matters, pass a \
              --state on another disk",
         ),
         Ok(_) => Check::passed("writable", existing.display()),
