@@ -165,7 +165,12 @@ impl Bucket {
 
     /// Writes an object only if the precondition in `mode` is met (the object is absent, or its
     /// ETag is unchanged). Returns whether it was written.
-    async fn put_if(&self, key: &str, bytes: Vec<u8>, mode: PutMode) -> Result<bool, Fault> {
+    pub(super) async fn put_if(
+        &self,
+        key: &str,
+        bytes: Vec<u8>,
+        mode: PutMode,
+    ) -> Result<bool, Fault> {
         let options = PutOptions {
             mode,
             ..PutOptions::default()
@@ -285,7 +290,7 @@ impl Bucket {
         )))
     }
 
-    async fn delete_object(&self, key: &str) -> Result<(), Fault> {
+    pub(super) async fn delete_object(&self, key: &str) -> Result<(), Fault> {
         match self
             .store
             .delete(&self.key(key)?)
@@ -420,6 +425,15 @@ impl Bucket {
 
     /// Returns a small text object and the ETag needed to replace it conditionally.
     async fn read_with_etag(&self, key: &str) -> Result<(String, Option<String>), Fault> {
+        let (bytes, e_tag) = self.read_versioned(key).await?;
+        Ok((String::from_utf8_lossy(&bytes).into_owned(), e_tag))
+    }
+
+    /// Reads an object in one request, and returns it with its ETag.
+    pub(super) async fn read_versioned(
+        &self,
+        key: &str,
+    ) -> Result<(Vec<u8>, Option<String>), Fault> {
         let response = self
             .store
             .get_opts(&self.key(key)?, GetOptions::default())
@@ -430,7 +444,7 @@ impl Bucket {
             .bytes()
             .await
             .map_err(|e| self.classify_error(&e))?;
-        Ok((String::from_utf8_lossy(&bytes).into_owned(), e_tag))
+        Ok((bytes.to_vec(), e_tag))
     }
 
     fn deletion_marker_key(&self) -> String {

@@ -1,11 +1,12 @@
-//! Reads and writes files in an S3 bucket under names that the caller chooses, for others to
-//! download. Nothing is listed, garbage-collected or deleted.
+//! Reads and writes files in an S3 bucket under names that the caller chooses. Nothing is
+//! garbage-collected.
 
 use std::io::Read;
 use std::sync::Arc;
+use std::time::SystemTime;
 
-use object_store::PutPayload;
 use object_store::multipart::MultipartStore as _;
+use object_store::{PutMode, PutPayload, UpdateVersion};
 use zeroize::Zeroizing;
 
 use super::bucket::Bucket;
@@ -134,6 +135,62 @@ impl FileBucket {
         self.upload_parts(name, source, length)
             .await
             .map_err(|fault| fault.into_error(&self.location, length, 0))
+    }
+
+    /// Returns a small file with its version, for [`Self::put_if`].
+    ///
+    /// # Errors
+    /// Same as [`Self::get`].
+    #[doc(hidden)]
+    pub async fn get_versioned(&self, name: &str) -> Result<Option<(Vec<u8>, String)>, BlobError> {
+        match self.bucket.read_versioned(name).await {
+            Ok((bytes, e_tag)) => Ok(Some((bytes, e_tag.unwrap_or_default()))),
+            Err(Fault::Missing) => Ok(None),
+            Err(fault) => Err(fault.into_error(&self.location, 0, 0)),
+        }
+    }
+
+    /// Writes a file if it has this version, or without one if it is absent. Returns whether it did.
+    ///
+    /// # Errors
+    /// Same as [`Self::put`].
+    #[doc(hidden)]
+    pub async fn put_if(
+        &self,
+        name: &str,
+        bytes: Vec<u8>,
+        version: Option<String>,
+    ) -> Result<bool, BlobError> {
+        let mode = version.map_or(PutMode::Create, |e_tag| {
+            PutMode::Update(UpdateVersion {
+                e_tag: Some(e_tag),
+                version: None,
+            })
+        });
+        let length = bytes.len() as u64;
+        let written = self.bucket.put_if(name, bytes, mode).await;
+        written.map_err(|fault| fault.into_error(&self.location, length, 0))
+    }
+
+    /// Deletes a file if it exists.
+    ///
+    /// # Errors
+    /// Same as [`Self::get`].
+    #[doc(hidden)]
+    pub async fn delete(&self, name: &str) -> Result<(), BlobError> {
+        let deleted = self.bucket.delete_object(name).await;
+        deleted.map_err(|fault| fault.into_error(&self.location, 0, 0))
+    }
+
+    /// Returns the names of all files below a folder, with the times when they were written.
+    ///
+    /// # Errors
+    /// Same as [`Self::get`].
+    #[doc(hidden)]
+    pub async fn list(&self, folder: &str) -> Result<Vec<(String, SystemTime)>, BlobError> {
+        let listed = self.bucket.list_all(folder).await;
+        let listed = listed.map_err(|fault| fault.into_error(&self.location, 0, 0))?;
+        Ok(listed.into_iter().map(|it| (it.key, it.modified)).collect())
     }
 
     async fn upload_parts(

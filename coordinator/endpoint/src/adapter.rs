@@ -1,15 +1,17 @@
 //! Converts what [`ResponseBuilder`](crate::response::ResponseBuilder) builds to the API that the
 //! client called.
 
+use crate::shared::Responses;
 use axum::response::sse::Event;
 use obelysk_response::received::event_data;
-use obelysk_response::reply::{ApiWriter, ResponseStore};
+use obelysk_response::reply::ApiWriter;
 use serde_json::Value;
+use std::sync::Arc;
 
 /// Converts one response, and stores what later requests may refer to.
 pub struct Adapter {
     pub writer: ApiWriter,
-    pub store: ResponseStore,
+    pub store: Arc<Responses>,
     /// The id of the request's API key.
     pub key: String,
 }
@@ -41,7 +43,6 @@ impl Adapter {
     fn store_items(&mut self) {
         let items = self.writer.take_stored_items();
         if !items.is_empty() {
-            // The ids are random, so no earlier response has one of them.
             self.store.save(&self.key, items);
         }
     }

@@ -11,6 +11,7 @@ use crate::model::Model;
 use crate::proofs::Proofs;
 use crate::scope::Requester;
 use crate::seed::Derivation;
+use crate::shared::Replica;
 use crate::slots::SlotGuard;
 use crate::structured::{self, MaskFailure};
 use crate::token_limit::TokenLimit;
@@ -29,6 +30,9 @@ const CHUNK_BUFFER: usize = 64;
 
 /// A client that reads nothing for this long counts as disconnected, and its slot is released.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time for which a request waits for the shared state.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Finish reason of an answer whose client has disconnected.
 pub const CANCELLED: &str = "cancelled";
@@ -76,6 +80,8 @@ pub struct AnswerRecorder {
     pub proofs: Arc<Proofs>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) usage: Arc<MonthlyUsage>,
+    /// Set if several servers share the log.
+    pub(crate) shared: Option<Arc<Replica>>,
 }
 
 /// The server's decisions about all answers to a request.
@@ -144,6 +150,9 @@ pub fn start_generation(
         let id = first_id.nth(answer_index);
         proofs.push(id);
         recorder.proofs.announce(id, key_id, model.id);
+        if request.stream {
+            recorder.proofs.note_streamed(id);
+        }
         let generation = Generation {
             answer: Answer {
                 sampling: request.sampling_of(answer_index),
@@ -214,6 +223,23 @@ impl AnswerRecorder {
         self.log.entry(self.proofs.archived_number(id)?)
     }
 
+    /// Learns what the other servers have logged and proved until now, if there are any. Returns whether
+    /// this server is up to date.
+    pub(crate) async fn catch_up(&self) -> bool {
+        let Some(replica) = self.shared.clone() else {
+            return true;
+        };
+        // Requests must not pile up behind a bucket that is down.
+        if !replica.is_current() {
+            return false;
+        }
+        let reading = tokio::task::spawn_blocking(move || replica.catch_up());
+        matches!(
+            tokio::time::timeout(CATCH_UP_TIMEOUT, reading).await,
+            Ok(Ok(Ok(())))
+        )
+    }
+
     /// Reads the records of those answers from the log that have left memory.
     pub(crate) async fn recall(&self, ids: &[ProofId]) {
         self.proofs.keep_in_memory(ids);
@@ -253,13 +279,16 @@ impl AnswerRecorder {
             .await
         {
             Ok(entry) => {
-                let tokens = size.prompt_tokens + size.completion_tokens;
-                self.usage.add(requester.scope.key(), unix_now(), tokens);
                 if let Some(metrics) = self.metrics.model(&model) {
                     metrics.count(&size);
                 }
-                self.proofs
-                    .mark_logged_with(id, entry, ids, sequence, decoding, prove, requester);
+                // A shared log has shown the answer to every server alike, also to this one.
+                if self.shared.is_none() {
+                    let tokens = size.prompt_tokens + size.completion_tokens;
+                    self.usage.add(requester.scope.key(), unix_now(), tokens);
+                    self.proofs
+                        .mark_logged_with(id, entry, ids, sequence, decoding, prove, requester);
+                }
                 Ok(())
             }
             Err(_) => {

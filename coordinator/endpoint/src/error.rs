@@ -66,7 +66,7 @@ impl ApiError {
     #[must_use]
     pub fn log_unavailable() -> Self {
         let text = "answers cannot be written to the log, so none are given: free some space on \
-                    the server's disk";
+                    the server's disk, or see its log";
         Self {
             retry_after_s: Some(30),
             ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "log_unavailable", text)

@@ -23,7 +23,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A dependency's failure. The details can contain private addresses, so they are only logged.
 #[derive(Clone, Copy)]
-struct Outage {
+pub(crate) struct Outage {
     code: &'static str,
     message: &'static str,
 }
@@ -39,6 +39,10 @@ const UPSTREAM: Outage = Outage {
 const PROVER: Outage = Outage {
     code: "prover_unavailable",
     message: "answers wait for a proof, and no prover takes them; see the server's log",
+};
+pub(crate) const SHARED_STATE: Outage = Outage {
+    code: "shared_state_unavailable",
+    message: "this server cannot read what the other servers have done; see the server's log",
 };
 const STORAGE: Outage = Outage {
     code: "proof_storage_full",
@@ -101,6 +105,9 @@ async fn ready(State(service): State<Arc<Service>>) -> Result<Response<Body>, Ap
 async fn check_health(service: &Arc<Service>) -> Result<(), ApiError> {
     if !service.recorder.log.is_healthy() {
         return Err(ApiError::log_unavailable());
+    }
+    if (service.recorder.shared.as_ref()).is_some_and(|replica| !replica.is_current()) {
+        return Err(SHARED_STATE.into());
     }
     let probed = service.clone();
     recent_or(

@@ -2,6 +2,7 @@
 //! its hash.
 
 use crate::id::random;
+use crate::shared::{KEYS_OBJECT, Store};
 use obelysk_files::{Access, FileLock};
 use obelysk_net::identity::{IdentityError, private_folder, read_private, unix_now, write_private};
 use ring::digest::{SHA256, digest};
@@ -15,6 +16,8 @@ const FILE_NAME: &str = "keys.toml";
 const FORMAT: &str = "obelysk.keys/1";
 /// Size limit of the key file, enough for a few thousand keys.
 const MAX_BYTES: u64 = 1 << 20;
+/// Number of attempts to change shared keys, each of which fails only if another command succeeds.
+const MAX_UPDATE_TRIES: usize = 32;
 /// Maximum length of a key's name, in characters.
 const MAX_NAME_CHARS: usize = 64;
 
@@ -113,19 +116,33 @@ pub struct NewKey {
 
 /// The API key file in a server's state folder.
 #[derive(Clone, Debug)]
-pub struct KeyFile(PathBuf);
+pub struct KeyFile {
+    path: PathBuf,
+    /// Set if the keys are read and changed in a bucket, from which servers copy them to `path`.
+    shared: Option<Store>,
+}
 
 impl KeyFile {
     /// Returns the key file in this folder.
     #[must_use]
     pub fn in_folder(folder: &Path) -> Self {
-        Self(folder.join(FILE_NAME))
+        Self {
+            path: folder.join(FILE_NAME),
+            shared: None,
+        }
+    }
+
+    pub(crate) fn in_store(folder: &Path, store: Store) -> Self {
+        Self {
+            shared: Some(store),
+            ..Self::in_folder(folder)
+        }
     }
 
     /// Returns the file's path.
     #[must_use]
     pub fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 
     /// Reads all keys. A missing file gives an empty list.
@@ -155,34 +172,48 @@ impl KeyFile {
         id_or_name: &str,
         quota: Option<u64>,
     ) -> Result<KeyEntry, KeysError> {
-        let _lock = self.lock()?;
-        let mut content = self.read_content()?;
-        let key = content.find(id_or_name)?.clone();
-        match quota {
-            // TOML has no larger integers.
-            Some(quota) => {
-                (content.monthly_tokens).insert(key.id.clone(), quota.min(i64::MAX as u64))
-            }
-            None => content.monthly_tokens.remove(&key.id),
-        };
-        self.write(&content)?;
-        Ok(key)
+        self.update(|content| {
+            let key = content.find(id_or_name)?.clone();
+            match quota {
+                // TOML has no larger integers.
+                Some(quota) => {
+                    (content.monthly_tokens).insert(key.id.clone(), quota.min(i64::MAX as u64))
+                }
+                None => content.monthly_tokens.remove(&key.id),
+            };
+            Ok(key)
+        })
     }
 
     pub(crate) fn read_content(&self) -> Result<KeyFileContent, KeysError> {
-        let Some(bytes) = read_private(&self.0, MAX_BYTES)? else {
-            return Ok(KeyFileContent {
+        Ok(self.read_versioned()?.0)
+    }
+
+    /// Returns the keys, and the version of their object if they are shared.
+    fn read_versioned(&self) -> Result<(KeyFileContent, Option<String>), KeysError> {
+        if let Some(store) = &self.shared {
+            let object = store.get_versioned(KEYS_OBJECT);
+            let (bytes, version) = object.map_err(|error| store_error(store, &error))?;
+            return Ok((self.parse(&bytes)?, Some(version)));
+        }
+        let content = match read_private(&self.path, MAX_BYTES)? {
+            Some(bytes) => self.parse(&bytes)?,
+            None => KeyFileContent {
                 format: FORMAT.to_owned(),
                 keys: Vec::new(),
                 monthly_tokens: BTreeMap::new(),
-            });
+            },
         };
+        Ok((content, None))
+    }
+
+    fn parse(&self, bytes: &[u8]) -> Result<KeyFileContent, KeysError> {
         let invalid = |reason: String| KeysError::Content {
-            path: self.0.clone(),
+            path: self.path.clone(),
             reason,
         };
         let content: KeyFileContent =
-            toml::from_slice(&bytes).map_err(|error| invalid(error.message().to_owned()))?;
+            toml::from_slice(bytes).map_err(|error| invalid(error.message().to_owned()))?;
         if content.format == FORMAT {
             Ok(content)
         } else {
@@ -195,42 +226,7 @@ impl KeyFile {
     /// # Errors
     /// The name is invalid or in use, the system has no randomness, or the file cannot be updated.
     pub fn create(&self, options: NewKey) -> Result<(String, KeyEntry), KeysError> {
-        let _lock = self.lock()?;
-        let mut content = self.read_content()?;
-        let keys = &mut content.keys;
-        let name_taken = keys
-            .iter()
-            .any(|key| key.name == options.name && key.is_active());
-        if name_taken
-            || options.name.is_empty()
-            || options.name.chars().count() > MAX_NAME_CHARS
-            || options.name.chars().any(char::is_control)
-        {
-            return Err(KeysError::Name(options.name));
-        }
-        let secret = generate_secret()?;
-        // The id names the owner of proofs and reports, and is short enough to repeat by chance.
-        let id = loop {
-            let id = hex::encode(random::<4>().ok_or(KeysError::Randomness)?);
-            if keys.iter().all(|key| key.id != id) {
-                break id;
-            }
-        };
-        let entry = KeyEntry {
-            id,
-            name: options.name,
-            sha256: hash(&secret),
-            created_unix_s: unix_now(),
-            expires_unix_s: options
-                .ttl_s
-                .map_or(0, |ttl| unix_now().saturating_add(ttl)),
-            models: options.models,
-            per_minute: options.per_minute,
-            revoked: false,
-        };
-        keys.push(entry.clone());
-        self.write(&content)?;
-        Ok((secret, entry))
+        self.update(|content| add_key(&mut content.keys, options.clone()))
     }
 
     /// Revokes a key by its id or name. A running server applies this within a second.
@@ -263,20 +259,46 @@ impl KeyFile {
     fn change(
         &self,
         id_or_name: &str,
-        change: impl FnOnce(&mut KeyEntry) -> Result<(), KeysError>,
+        mut change: impl FnMut(&mut KeyEntry) -> Result<(), KeysError>,
     ) -> Result<KeyEntry, KeysError> {
+        self.update(|content| {
+            let key = content.find(id_or_name)?;
+            change(key)?;
+            Ok(key.clone())
+        })
+    }
+
+    /// Reads, changes and writes the keys. Shared keys are read again if another machine was faster.
+    fn update<T>(
+        &self,
+        mut change: impl FnMut(&mut KeyFileContent) -> Result<T, KeysError>,
+    ) -> Result<T, KeysError> {
         let _lock = self.lock()?;
-        let mut content = self.read_content()?;
-        let key = content.find(id_or_name)?;
-        change(key)?;
-        let key = key.clone();
-        self.write(&content)?;
-        Ok(key)
+        for _ in 0..MAX_UPDATE_TRIES {
+            let (mut content, version) = self.read_versioned()?;
+            let outcome = change(&mut content)?;
+            let text = self.encode(&content)?;
+            let Some(store) = &self.shared else {
+                write_private(&self.path, text.as_bytes())?;
+                return Ok(outcome);
+            };
+            let written = store.put_if(KEYS_OBJECT, text.as_bytes(), version.as_deref());
+            // A repeated request reports a conflict with its own first attempt.
+            let is_stored =
+                || (store.get_versioned(KEYS_OBJECT)).is_ok_and(|it| it.0 == text.as_bytes());
+            if written.map_err(|error| store_error(store, &error))? || is_stored() {
+                return Ok(outcome);
+            }
+        }
+        Err(KeysError::File(IdentityError::File {
+            path: self.path.display().to_string(),
+            cause: "other commands keep changing the shared keys; try again".to_owned(),
+        }))
     }
 
     /// Locks the key file, so that concurrent commands do not overwrite each other's changes.
     fn lock(&self) -> Result<FileLock, KeysError> {
-        let folder = self.0.parent().unwrap_or(Path::new("."));
+        let folder = self.path.parent().unwrap_or(Path::new("."));
         private_folder(folder)?;
         let path = folder.join("keys.lock");
         FileLock::acquire(&path, Access::Umask).map_err(|error| KeysError::Content {
@@ -285,23 +307,66 @@ impl KeyFile {
         })
     }
 
-    fn write(&self, content: &KeyFileContent) -> Result<(), KeysError> {
+    pub(crate) fn encode(&self, content: &KeyFileContent) -> Result<String, KeysError> {
         let text = toml::to_string(content).map_err(|error| KeysError::Content {
-            path: self.0.clone(),
+            path: self.path.clone(),
             reason: error.to_string(),
         })?;
         // A larger file could not be read again, so the server would reject every key.
         if text.len() as u64 > MAX_BYTES {
             return Err(KeysError::File(IdentityError::File {
-                path: self.0.display().to_string(),
+                path: self.path.display().to_string(),
                 cause: format!(
                     "it would exceed its limit of {MAX_BYTES} bytes, so nothing was changed; \
                      delete the entries of revoked and expired keys from it"
                 ),
             }));
         }
-        Ok(write_private(&self.0, text.as_bytes())?)
+        Ok(text)
     }
+}
+
+/// Adds a key, and returns it with its secret.
+fn add_key(keys: &mut Vec<KeyEntry>, options: NewKey) -> Result<(String, KeyEntry), KeysError> {
+    let name_taken = keys
+        .iter()
+        .any(|key| key.name == options.name && key.is_active());
+    if name_taken
+        || options.name.is_empty()
+        || options.name.chars().count() > MAX_NAME_CHARS
+        || options.name.chars().any(char::is_control)
+    {
+        return Err(KeysError::Name(options.name));
+    }
+    let secret = generate_secret()?;
+    // The id names the owner of proofs and reports, and is short enough to repeat by chance.
+    let id = loop {
+        let id = hex::encode(random::<4>().ok_or(KeysError::Randomness)?);
+        if keys.iter().all(|key| key.id != id) {
+            break id;
+        }
+    };
+    let entry = KeyEntry {
+        id,
+        name: options.name,
+        sha256: hash(&secret),
+        created_unix_s: unix_now(),
+        expires_unix_s: options
+            .ttl_s
+            .map_or(0, |ttl| unix_now().saturating_add(ttl)),
+        models: options.models,
+        per_minute: options.per_minute,
+        revoked: false,
+    };
+    keys.push(entry.clone());
+    Ok((secret, entry))
+}
+
+fn store_error(store: &Store, cause: &dyn std::fmt::Display) -> KeysError {
+    KeysError::File(IdentityError::File {
+        path: format!("the keys in {}", store.url()),
+        cause: cause.to_string(),
+    })
 }
 
 fn generate_secret() -> Result<String, KeysError> {

@@ -38,6 +38,8 @@ pub mod seed;
 mod server;
 mod service;
 mod settings;
+#[doc(hidden)]
+pub mod shared;
 mod slots;
 mod structured;
 mod token_limit;

@@ -184,6 +184,7 @@ pub(crate) struct Metrics {
     oldest_unproved: Gauge,
     proof_bytes: Gauge,
     ready: Gauge,
+    proving: Gauge,
 }
 
 impl Metrics {
@@ -203,6 +204,10 @@ impl Metrics {
             ),
             proof_bytes: gauge("proof_bytes", "Size of the stored proofs"),
             ready: gauge("ready", "1 if /ready succeeds"),
+            proving: gauge(
+                "proving",
+                "1 unless another server with the same state proves",
+            ),
             errors: add(own, "errors", "Refused requests", Family::default()),
             proofs: add(
                 own,
@@ -272,6 +277,7 @@ async fn render(State(service): State<Arc<Service>>) -> Response {
         (&metrics.oldest_unproved, proofs.oldest_unproved_s),
         (&metrics.proof_bytes, proofs.stored_bytes),
         (&metrics.ready, is_ready.into()),
+        (&metrics.proving, service.recorder.proofs.is_prover().into()),
     ] {
         gauge.set(value.try_into().unwrap_or(i64::MAX));
     }

@@ -28,6 +28,9 @@ use std::time::Duration;
 
 /// Maximum long-poll time for a proof. Clients and proxies time out soon after this.
 const MAX_WAIT_S: u64 = 60;
+/// The number and the length of the pauses after which an unknown proof id is looked for again.
+const ANNOUNCEMENT_PAUSES: u32 = 4;
+const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(250);
 /// Model files that verifiers can download. They need not be trusted, because the model id covers
 /// them all.
 const MODEL_FILES: [&str; 9] = [
@@ -242,6 +245,7 @@ async fn rerank(
 
 /// Returns the tokens that the caller's key has used in this month, and its quota.
 async fn usage(State(service): ServiceState, Extension(caller): CallerExtension) -> Response<Body> {
+    service.recorder.catch_up().await;
     json_response(&json!({
         "object": "obelysk.usage",
         "month": crate::usage::month(unix_now()),
@@ -258,6 +262,7 @@ async fn proofs(
     // No release refused a list for its query.
     let wanted = query.map_or(Variant::Released, |query| query.variant());
     let proofs = &service.recorder.proofs;
+    service.recorder.catch_up().await;
     let ids = proofs.latest_ids(caller.id(), MAX_LISTED_PROOFS);
     service.recorder.recall(&ids).await;
     // An answer that cannot be read is logged, and must not hide the others.
@@ -313,7 +318,23 @@ fn proof_not_found() -> ApiError {
 /// Parses an id from a path, and makes sure that the answer's record is in memory.
 async fn recall(service: &Service, id: &str) -> Result<ProofId, ApiError> {
     let id = ProofId::from_any_id(id).ok_or_else(proof_not_found)?;
-    service.recorder.recall(&[id]).await;
+    let recorder = &service.recorder;
+    // Another server may be generating the answer, and says so within a moment.
+    let pauses = if recorder.shared.is_some() {
+        ANNOUNCEMENT_PAUSES
+    } else {
+        0
+    };
+    for pause in 0..=pauses {
+        let is_current = recorder.catch_up().await;
+        recorder.recall(&[id]).await;
+        if recorder.proofs.is_known(id) || is_current && pause == pauses {
+            break;
+        } else if !is_current {
+            return Err(crate::health::SHARED_STATE.into());
+        }
+        tokio::time::sleep(ANNOUNCEMENT_PAUSE).await;
+    }
     Ok(id)
 }
 

@@ -5,16 +5,17 @@ use crate::admission::Authenticator;
 use crate::answers::AnswerRecorder;
 use crate::cluster::ClusterGeneration;
 use crate::config::{EndpointConfig, EndpointError, Prove, Sampling};
-use crate::erase;
+use crate::erase::{self, LOG_FOLDER};
 use crate::health::Probes;
 use crate::keys::KeyFile;
-use crate::log::Log;
+use crate::log::{DataKey, Log};
 use crate::metrics::{self, Metrics};
 use crate::model::{Model, Placement, ServedModel};
 use crate::proofs::{Batching, ProofQueue, Proofs, Prover, work};
 use crate::routes::router;
 use crate::seed::{HiddenSampling, SeedSigner};
 use crate::service::{PublicPrompts, Service};
+use crate::shared::{Follower, OpenLog, Responses, SharedState};
 use crate::slots::Slots;
 use crate::token_limit::{self, TokenLimit};
 use crate::usage::MonthlyUsage;
@@ -27,7 +28,6 @@ use obelysk_net::http::{self, BoundedListener};
 use obelysk_net::identity::{FolderLock, unix_now};
 use obelysk_net::service::Dialer;
 use obelysk_net::watch::WatchExt as _;
-use obelysk_response::reply::ResponseStore;
 use obelysk_response::reply::{DefaultSampling, Dialect, RequestRules, VerifierLevel};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -53,8 +53,6 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_HEADER_BYTES: usize = 16 << 10;
 /// Time that running answers get to finish at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
-/// Name of the log's subfolder.
-const LOG_FOLDER: &str = "log";
 
 /// Server options that are not in the settings file.
 #[derive(Default)]
@@ -71,7 +69,7 @@ pub struct EndpointOptions {
     /// The conventions for chats.
     pub dialect: Dialect,
     /// The key of a log that is encrypted at rest.
-    pub data_key: Option<crate::log::DataKey>,
+    pub data_key: Option<DataKey>,
     /// The engines that generate in place of Obelysk's own, by model name.
     pub upstreams: BTreeMap<String, crate::upstream::Upstream>,
     /// The heads of the classifiers, by model name.
@@ -108,6 +106,9 @@ pub struct EndpointOptions {
     /// The cluster on which the prover depends.
     #[doc(hidden)]
     pub proving_cluster: Option<Dialer>,
+    /// The state that the folder has joined, if several servers share one.
+    #[doc(hidden)]
+    pub shared: Option<SharedState>,
 }
 
 /// A running API server.
@@ -120,6 +121,7 @@ pub struct Endpoint {
     renewal_task: JoinHandle<()>,
     proofs: Arc<Proofs>,
     notes: Vec<String>,
+    follower: Option<Follower>,
     /// Held for the server's lifetime, so that only one process uses the folder.
     _folder_lock: FolderLock,
 }
@@ -196,6 +198,7 @@ impl Endpoint {
             metrics_listen,
             max_proof_bytes,
             proving_cluster,
+            shared,
         } = options;
         let keys = KeyFile::in_folder(folder);
         config.validate(!keys.read()?.is_empty())?;
@@ -258,8 +261,14 @@ impl Endpoint {
             wait: Duration::from_secs(config.batch_wait_s),
             rows: token_limit::batch_tokens(config.batch_tokens, decoder_limits),
         };
-        let (log, lines) = Log::open_with_key(&folder.join(LOG_FOLDER), data_key.as_ref())?;
-        erase::finish(folder)?;
+        let OpenLog {
+            log,
+            lines,
+            replica,
+        } = match &shared {
+            Some(shared) => shared.open_log(data_key.as_ref())?,
+            None => open_own_log(folder, data_key.as_ref())?,
+        };
         let seed_signer = Arc::new(SeedSigner::open(folder)?);
         let model_ids: Vec<_> = models.iter().map(|model| model.registered.id()).collect();
         let proofs = Proofs::restore_with_key(
@@ -271,7 +280,7 @@ impl Endpoint {
             batching,
             released_proofs || !oldest_verifier.defers_own_proofs(),
         )?;
-        let usage = MonthlyUsage::of_log(lines.iter().map(|(line, _)| line));
+        let usage = Arc::new(MonthlyUsage::of_log(lines.iter().map(|(line, _)| line)));
         drop(lines);
         proofs.start_archiving();
         proofs.set_max_bytes(max_proof_bytes);
@@ -279,6 +288,17 @@ impl Endpoint {
         if let Some(limit) = max_in_flight {
             ProofQueue(proofs.clone()).set_max_in_flight(limit);
         }
+        let responses = Arc::new(Responses::new(replica.as_ref().map(|it| it.store.clone())));
+        let follow = |replica| {
+            Follower::start(
+                replica,
+                proofs.clone(),
+                usage.clone(),
+                &responses,
+                config.max_unproved,
+            )
+        };
+        let follower = replica.clone().map(follow).transpose()?;
         let start = |(served, limit): (ServedModel, TokenLimit)| {
             let placement = Placement {
                 upstream: upstreams.get(&served.name).cloned(),
@@ -310,7 +330,8 @@ impl Endpoint {
             log,
             proofs: proofs.clone(),
             metrics: Arc::new(Metrics::new(names)),
-            usage: Arc::new(usage),
+            usage,
+            shared: replica,
         };
         let keys = Authenticator::new(keys);
         let service = Service {
@@ -330,7 +351,7 @@ impl Endpoint {
             },
             default_sampling,
             continued_limits,
-            responses: ResponseStore::default(),
+            responses,
             demand_lock: Arc::default(),
             probes: Probes::new(proving_cluster.filter(|_| config.prove != Prove::None)),
             started_unix_s: unix_now(),
@@ -355,6 +376,7 @@ impl Endpoint {
             renewal_task: tokio::spawn(public_prompts.renew()),
             proofs,
             notes,
+            follower,
             _folder_lock: lock,
         })
     }
@@ -399,8 +421,22 @@ impl Endpoint {
         // Clients that are long-polling a proof receive its current state.
         self.proofs.stop();
         self.stop.send_replace(true);
+        if let Some(follower) = &self.follower {
+            follower.resign().await;
+        }
         let _ = self.accept_task.await;
     }
+}
+
+/// Opens the log of a single server.
+fn open_own_log(folder: &Path, key: Option<&DataKey>) -> Result<OpenLog, EndpointError> {
+    let (log, lines) = Log::open_with_key(&folder.join(LOG_FOLDER), key)?;
+    erase::finish(folder)?;
+    Ok(OpenLog {
+        log,
+        lines,
+        replica: None,
+    })
 }
 
 /// Opens a port, and returns it with its actual address.

@@ -21,6 +21,7 @@ use crate::receipt::{Api, DeliveredAnswer, ReceiptIssuer};
 use crate::response::{FinishedAnswer, ResponseBuilder};
 use crate::scope::{Requester, Scope};
 use crate::seed::{Derivation, HiddenSampling, SeedSigner};
+use crate::shared::Responses;
 use crate::slots::{SlotGuard, Slots};
 use crate::token_limit::TokenLimit;
 use crate::upstream::Upstream;
@@ -34,7 +35,7 @@ use obelysk_protocol::transcript::Digest;
 use obelysk_response::json::repair_surrogates;
 use obelysk_response::reply::{
     Abilities, DefaultSampling, EncodedPrompt, MAX_BODY_BYTES, Prompt, Request, RequestRules,
-    ResponseStore, VerifierLevel, is_truncation, max_pair_tokens, read_request, translate,
+    VerifierLevel, is_truncation, max_pair_tokens, read_request, translate,
 };
 use obelysk_text::classifier::Classifier;
 use serde_json::{Value, json};
@@ -85,7 +86,7 @@ pub struct Service {
     /// The models whose proofs this server can continue, each with its limit for such answers.
     pub continued_limits: BTreeMap<Digest, TokenLimit>,
     /// Recent responses of the Responses API.
-    pub responses: ResponseStore,
+    pub responses: Arc<Responses>,
     /// Serialises demands for proofs, each of which scans the log.
     pub demand_lock: Arc<tokio::sync::Mutex<()>>,
     /// The latest results of the health checks.
@@ -266,7 +267,8 @@ impl Service {
         }
         let quota = self.authenticator.monthly_tokens(caller.id());
         self.recorder.usage.check_quota(caller.id(), quota)?;
-        if !self.recorder.log.can_try_append() {
+        let is_behind = (self.recorder.shared.as_ref()).is_some_and(|it| !it.is_current());
+        if is_behind || !self.recorder.log.can_try_append() {
             return Err(ApiError::log_unavailable());
         }
         if self.should_prove(request) {
@@ -372,7 +374,15 @@ impl Service {
     ) -> Result<Response<Body>, ApiError> {
         let kind = api.kind();
         let sent = read_body(body).await?;
-        let (body, translation) = translate(api, &sent, &|id| self.responses.get(caller.id(), id))?;
+        let (responses, key, body) = (self.responses.clone(), caller.id().to_owned(), sent.clone());
+        let read = move || translate(api, &body, &|id| responses.get(&key, id));
+        let (body, translation) = match api {
+            // The response that it refers to may be another server's.
+            Api::Responses => {
+                (tokio::task::spawn_blocking(read).await).map_err(ApiError::internal)?
+            }
+            _ => read(),
+        }?;
         let (mut request, model) = self.read(caller, api, &body)?;
         let parse = |body: &[u8]| {
             serde_json::from_slice::<Value>(&repair_surrogates(body)).map_err(ApiError::internal)

@@ -25,6 +25,10 @@ pub struct EndpointSettings {
     pub max_proof_bytes: u64,
     /// The address of the port for monitoring; empty for none.
     pub metrics_listen: String,
+    /// The bucket in which several servers share their state; empty for none.
+    pub shared: String,
+    /// The file with the key of that state.
+    pub shared_key: std::path::PathBuf,
 }
 
 /// The operator's choice of a default sampling.
@@ -82,6 +86,8 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for ConfigKeys<'_, A> {
                 "max_proof_delay_s" => self.settings.max_proof_delay_s = self.file.next_value()?,
                 "max_proof_bytes" => self.settings.max_proof_bytes = self.file.next_value()?,
                 "metrics_listen" => self.settings.metrics_listen = self.file.next_value()?,
+                "shared" => self.settings.shared = self.file.next_value()?,
+                "shared_key" => self.settings.shared_key = self.file.next_value()?,
                 _ => return seed.deserialize(key.into_deserializer()).map(Some),
             }
         }

@@ -25,11 +25,13 @@ pub(crate) struct MonthlyUsage(Mutex<BTreeMap<(String, String), u64>>);
 impl MonthlyUsage {
     pub(crate) fn of_log<'a>(lines: impl Iterator<Item = &'a Line>) -> Self {
         let usage = Self::default();
-        for line in lines {
-            let tokens = u64::from(line.prompt_tokens) + u64::from(line.completion_tokens);
-            usage.add(&line.key, line.t / 1000, tokens);
-        }
+        lines.for_each(|line| usage.add_line(line));
         usage
+    }
+
+    pub(crate) fn add_line(&self, line: &Line) {
+        let tokens = u64::from(line.prompt_tokens) + u64::from(line.completion_tokens);
+        self.add(&line.key, line.t / 1000, tokens);
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), u64>> {

@@ -86,6 +86,7 @@ mod security;
 mod seeds;
 mod serve_operations;
 mod served_chains;
+mod shared_state;
 mod signals;
 mod stand_in;
 mod strict;

@@ -13,27 +13,27 @@ use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Checkpoint, VerifyOptions, needed_checkpoint, verify};
 use serde_json::{Value, json};
 
-const COMPLETIONS: &str = "/v1/completions";
-const CONTINUED: &str = "scope=conversation&grammar=2&continued=true";
+pub const COMPLETIONS: &str = "/v1/completions";
+pub const CONTINUED: &str = "scope=conversation&grammar=2&continued=true";
 /// With this delay, only a waiting client starts a proof that others could still share.
-const PATIENT: [&str; 2] = ["--batch-wait", "1h"];
+pub const PATIENT: [&str; 2] = ["--batch-wait", "1h"];
 
 /// Returns a home whose model `tiny` has layer groups, and was registered by release 0.2.0.
-fn grouped_home() -> TestHome {
+pub fn grouped_home() -> TestHome {
     let home = TestHome::empty();
     let stored = golden_path("c9cbc35e/home/models/grouped");
     copy_private_folder(&stored, &home.path("home/models/tiny"));
     home
 }
 
-fn id(turn: &Value) -> &str {
+pub fn id(turn: &Value) -> &str {
     turn["response"]["obelysk"]["proofs"][0]["id"]
         .as_str()
         .unwrap()
 }
 
 /// Returns the tokens of a turn's prompt and answer.
-fn text(turn: &Value) -> Vec<u32> {
+pub fn text(turn: &Value) -> Vec<u32> {
     let response = &turn["response"];
     let choice = &response["choices"][0];
     let parts = [&response["prompt_token_ids"], &choice["prompt_token_ids"]];
@@ -42,26 +42,26 @@ fn text(turn: &Value) -> Vec<u32> {
     [ids(prompt), ids(&choice["token_ids"])].concat()
 }
 
-fn first_prompt() -> Vec<u32> {
+pub fn first_prompt() -> Vec<u32> {
     (10..40).collect()
 }
 
-fn next_prompt(turn: &Value) -> Vec<u32> {
+pub fn next_prompt(turn: &Value) -> Vec<u32> {
     [text(turn), vec![70, 80]].concat()
 }
 
-fn request(prompt: &[u32], fields: Value) -> Value {
+pub fn request(prompt: &[u32], fields: Value) -> Value {
     let request = json!({
         "model": "tiny", "prompt": prompt, "max_tokens": 2, "return_token_ids": true, "continued_proofs": true,
     });
     with(&request, fields)
 }
 
-fn complete(server: &Server, prompt: &[u32], fields: Value) -> Value {
+pub fn complete(server: &Server, prompt: &[u32], fields: Value) -> Value {
     exchange(server, COMPLETIONS, &request(prompt, fields))
 }
 
-fn state(server: &Server, id: &str, headers: &[&str]) -> Value {
+pub fn state(server: &Server, id: &str, headers: &[&str]) -> Value {
     let path = format!("/v1/proofs/{id}?wait=60&{CONTINUED}");
     let mut states = std::iter::repeat_with(|| server.get(&path, headers).json()).take(5);
     states.find(|state| state["progress"].is_null()).unwrap()
@@ -72,13 +72,13 @@ fn file_count(home: &TestHome, folder: &str) -> usize {
 }
 
 /// A client that verifies continued proofs, and keeps their checkpoints.
-struct Client<'a> {
+pub struct Client<'a> {
     home: &'a TestHome,
     checkpoints: Vec<Checkpoint>,
 }
 
 impl<'a> Client<'a> {
-    fn new(home: &'a TestHome) -> Self {
+    pub fn new(home: &'a TestHome) -> Self {
         Self {
             home,
             checkpoints: Vec::new(),
@@ -86,7 +86,7 @@ impl<'a> Client<'a> {
     }
 
     /// Verifies a turn, and returns the field `continued` of its proof's state.
-    fn verify(&mut self, server: &Server, turn: &Value) -> Value {
+    pub fn verify(&mut self, server: &Server, turn: &Value) -> Value {
         let (continued, ids) = self.verify_proof(server, id(turn));
         assert_eq!(ids, text(turn));
         continued

@@ -118,7 +118,7 @@ fn read_meta(folder: &Path) -> Result<Option<Meta>, LogError> {
         .map_err(|_| LogError::Format(path))
 }
 
-fn folder_error(folder: &Path, cause: &str) -> LogError {
+pub(super) fn folder_error(folder: &Path, cause: &str) -> LogError {
     LogError::Folder(IdentityError::File {
         path: folder.display().to_string(),
         cause: cause.to_owned(),

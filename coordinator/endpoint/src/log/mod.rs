@@ -8,6 +8,7 @@
 //! | `bodies/NNNNNN.jsonl` | 1,024 of their [`Body`]s each: token ids and texts |
 //! | `erased.jsonl` | the numbers of the answers whose bodies were erased |
 //! | `checkpoint`, `key.pub`, `signing.key` | its length and root, signed ([`crate::checkpoint`]) |
+//! | `shared.json` | in place of `signing.key`, if this is a replica of a [shared](crate::shared) log |
 //!
 //! An answer is committed once its line is on disk, and the client does not see it finish before
 //! that. The chain alone cannot reveal entries removed from the end.
@@ -16,6 +17,7 @@ mod decoding;
 mod encryption;
 mod erased;
 pub mod excerpt;
+mod files;
 mod line;
 mod reader;
 mod requester;
@@ -29,14 +31,17 @@ pub(crate) use encryption::require_key;
 pub use encryption::{DataKey, create_encrypted, wrapped_key};
 use erased::erased_line;
 pub use erased::{erased, mark_for_erasure, overwrite};
+pub(crate) use files::{Appender, LogFiles};
 pub use line::{Answer, Body, Kind, Line, body_hash, leaf};
 pub(crate) use line::{BodyExtension, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED};
 #[doc(hidden)]
 pub use obelysk_response::reply::AnswerDecoding;
-pub(crate) use reader::{WholeBody, line_of, texts_with_key, whole_bodies};
+pub(crate) use reader::{WholeBody, for_each_stored, line_of, texts_with_key, whole_bodies};
 pub use reader::{bodies, complete_lines, texts};
 pub use signed::{Inclusion, key, read as checkpoint, read_verified as signed};
+pub(crate) use signed::{SIGNING_KEY_FILE, load_or_create_signer};
 pub use writer::Entry;
+pub(crate) use writer::{Record, StoredEntry};
 
 use crate::checkpoint::Signer;
 use crate::scope::Requester;
@@ -44,26 +49,26 @@ use crate::seed::Derivation;
 use obelysk_net::identity::{private_folder, unix_now};
 use obelysk_protocol::transcript::Digest;
 use requester::StoredRequester;
-use signed::{Checkpointer, History};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use writer::{CommittedLengths, Record, Writer};
 
 #[doc(hidden)]
 pub use crate::compat::log::*;
 
 /// File that holds the hash chain.
 const CHAIN_FILE: &str = "log.jsonl";
+/// The file in which a log that several servers share says where.
+pub(crate) const SHARED_FILE: &str = "shared.json";
 /// Folder of the bodies.
 const BODIES_FOLDER: &str = "bodies";
 /// Number of bodies per file.
 const BODIES_PER_FILE: u64 = 1024;
 /// File that identifies the folder's format.
-const META_FILE: &str = "meta.json";
+pub(crate) const META_FILE: &str = "meta.json";
 const FORMAT: &str = "obelysk.log/1";
 /// Format of a log whose bodies and proofs are encrypted.
 const ENCRYPTED_FORMAT: &str = "obelysk.log/2";
@@ -161,9 +166,7 @@ pub struct Log {
     answers: SyncSender<PendingAppend>,
     /// Unix time in seconds of the last failed write; 0 if the latest write succeeded.
     last_failure: Arc<AtomicU64>,
-    /// The Merkle tree and latest signed checkpoint, for inclusion proofs.
-    history: Arc<History>,
-    signer: Arc<Signer>,
+    files: Arc<LogFiles>,
 }
 
 impl Log {
@@ -184,62 +187,55 @@ impl Log {
         folder: &Path,
         key: Option<&DataKey>,
     ) -> Result<(Self, Vec<(Line, Digest)>), LogError> {
+        // Another server may sign another root for the same size.
+        if folder.join(SHARED_FILE).exists() {
+            return Err(encryption::folder_error(
+                folder,
+                "is a replica of a log that several servers share: start `obelysk serve` with \
+                 --shared, or use another folder",
+            ));
+        }
         private_folder(folder)?;
         let key = require_key(folder, key)?.cloned();
         check_or_create_meta(&folder.join(META_FILE))?;
-        let chain = reader::read(folder, 0)?;
-        let next_number = chain.lines.len() as u64;
-        let last_hash = chain.lines.last().map_or([0; 32], |(_, hash)| *hash);
-        let lengths = CommittedLengths {
-            lines: chain.length,
-            bodies: reader::bodies_length(folder, next_number)?,
-        };
-        // Check against the checkpoint before the writer truncates anything, so that a shortened
-        // log can still be restored.
-        let checkpointer = Checkpointer::open(folder, chain.lines.iter().map(|(_, hash)| *hash))?;
-        let writer = Writer::open(folder, next_number, last_hash, lengths, key);
-        let writer = writer.map_err(|source| LogError::File {
-            path: folder.join(CHAIN_FILE),
-            source,
-        })?;
+        let (files, lines) = LogFiles::open(folder, key, load_or_create_signer(folder)?.0)?;
+        let files = Arc::new(files);
+        Ok((Self::start(files.clone(), files), lines))
+    }
+
+    /// Starts the thread that passes answers to `appender`, which must add them to `files`.
+    pub(crate) fn start(files: Arc<LogFiles>, appender: Arc<dyn Appender>) -> Self {
         let (answers, pending) = sync_channel(MAX_GROUP_SIZE);
-        let last_failure = Arc::new(AtomicU64::new(0));
-        let writer_failure = last_failure.clone();
-        let history = checkpointer.history.clone();
-        let signer = checkpointer.signer.clone();
-        std::thread::spawn(move || run_writer(writer, checkpointer, &pending, &writer_failure));
-        Ok((
-            Self {
-                answers,
-                last_failure,
-                history,
-                signer,
-            },
-            chain.lines,
-        ))
+        let log = Self {
+            answers,
+            last_failure: Arc::default(),
+            files: files.clone(),
+        };
+        let last_failure = log.last_failure.clone();
+        std::thread::spawn(move || run_writer(&files, &*appender, &pending, &last_failure));
+        log
     }
 
     /// Returns an answer's inclusion proof for the latest checkpoint, or `None` if that does not
     /// cover it yet.
     #[must_use]
     pub fn inclusion(&self, number: u64) -> Option<Inclusion> {
-        self.history.inclusion(number)
+        self.files.history.inclusion(number)
     }
 
     /// Returns the entry with this number.
     pub(crate) fn entry(&self, number: u64) -> Option<Entry> {
-        let hash = self.history.leaf(number)?;
-        Some(Entry { number, hash })
+        self.files.entry(number)
     }
 
     /// Returns the root of the log that ends with this answer.
     pub(crate) fn root_after(&self, number: u64) -> Option<Digest> {
-        self.history.root_after(number)
+        self.files.history.root_after(number)
     }
 
     /// Returns the key that signs checkpoints and receipts.
     pub(crate) fn signer(&self) -> &Signer {
-        &self.signer
+        &self.files.signer
     }
 
     /// Whether the latest write succeeded.
@@ -357,34 +353,29 @@ fn check_bodies(
 
 /// Runs the writer thread until every [`Log`] handle has been dropped.
 fn run_writer(
-    mut writer: Writer,
-    mut checkpointer: Checkpointer,
+    files: &LogFiles,
+    appender: &dyn Appender,
     pending: &Receiver<PendingAppend>,
     last_failure: &AtomicU64,
 ) {
     loop {
-        // After a failed write, probe the disk periodically, so that health checks recover and
+        // After a failed write, probe periodically, so that health checks recover and
         // traffic returns.
         let is_healthy = last_failure.load(Ordering::Relaxed) == 0;
         let retry_after = (!is_healthy).then_some(Duration::from_secs(RETRY_INTERVAL_S));
         let wait = retry_after
             .into_iter()
-            .chain(checkpointer.time_to_next_checkpoint())
+            .chain(files.time_to_next_checkpoint())
             .min()
             .unwrap_or(Duration::MAX);
         let first = match pending.recv_timeout(wait) {
             Ok(first) => first,
             Err(RecvTimeoutError::Disconnected) => return,
             Err(RecvTimeoutError::Timeout) => {
-                if !is_healthy && writer.has_disk_space() {
+                if !is_healthy && appender.has_recovered() {
                     last_failure.store(0, Ordering::Relaxed);
                 }
-                if checkpointer
-                    .time_to_next_checkpoint()
-                    .is_some_and(|remaining| remaining.is_zero())
-                {
-                    checkpointer.sign();
-                }
+                files.sign_if_due();
                 continue;
             }
         };
@@ -393,9 +384,9 @@ fn run_writer(
             .collect();
         while !group.is_empty() {
             let (records, reply_senders): (Vec<_>, Vec<_>) = group
-                .drain(..writer.remaining_in_file().min(group.len()))
+                .drain(..files.remaining_in_file().min(group.len()))
                 .unzip();
-            let outcome = writer.append(&records);
+            let outcome = appender.append(&records);
             last_failure.store(
                 if outcome.is_ok() { 0 } else { unix_now() },
                 Ordering::Relaxed,
@@ -403,15 +394,11 @@ fn run_writer(
             match outcome {
                 // The answer stays in the log even if its caller has stopped waiting.
                 Ok(entries) => {
-                    // A receipt needs the new root as soon as the append returns.
-                    entries
-                        .iter()
-                        .for_each(|entry| checkpointer.push(entry.hash));
                     entries
                         .into_iter()
                         .zip(reply_senders)
                         .for_each(|(entry, reply)| drop(reply.send(Ok(entry))));
-                    checkpointer.sign_if_due();
+                    files.sign_if_due();
                 }
                 Err(error) => {
                     tracing::error!(%error, "answers cannot be written to the log");
@@ -433,7 +420,7 @@ fn body_file(folder: &Path, number: u64) -> PathBuf {
 }
 
 /// Checks the format in `meta.json`, or creates the file if it is missing.
-fn check_or_create_meta(path: &Path) -> Result<(), LogError> {
+pub(crate) fn check_or_create_meta(path: &Path) -> Result<(), LogError> {
     let file_error = |source| LogError::File {
         path: path.to_owned(),
         source,

@@ -7,7 +7,7 @@
 use super::encryption::{DataKey, body_context, require_key};
 use super::line::{Body, Line, VERSION, VERSION_DECODING, VERSION_DERIVED_SEED, body_hash, leaf};
 use super::requester::requester_of;
-use super::{AnswerDecoding, BODIES_PER_FILE, CHAIN_FILE, Entry, LogError, body_file};
+use super::{AnswerDecoding, BODIES_PER_FILE, CHAIN_FILE, Entry, LogError, StoredEntry, body_file};
 use crate::scope::Requester;
 use obelysk_protocol::transcript::Digest;
 use std::borrow::Cow;
@@ -211,23 +211,51 @@ pub struct WholeBody {
     pub requester: Requester,
 }
 
+impl WholeBody {
+    fn parse(line: &Line, text: &str) -> serde_json::Result<Self> {
+        let body = serde_json::from_str(text)?;
+        Ok(Self {
+            decoding: super::decoding_of(line.v, text)?,
+            requester: requester_of(line, &body, text)?,
+            body,
+        })
+    }
+
+    /// Reads a body as its file has it. Returns `None` if it is erased or changed.
+    pub fn of_stored(key: Option<&DataKey>, line: &Line, stored: &str) -> Option<Self> {
+        let text = Some(decrypt_body(key, line.n, stored)).filter(|it| body_hash(it) == line.body);
+        Self::parse(line, &text?).ok()
+    }
+}
+
+/// Passes every entry to `visit` as the files have it, in order.
+///
+/// # Errors
+/// A body is missing, or `visit` fails.
+pub fn for_each_stored<E: From<LogError>>(
+    folder: &Path,
+    mut visit: impl FnMut(StoredEntry) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut bodies = Vec::new().into_iter();
+    for (number, (line, _)) in (0..).zip(complete_lines(&folder.join(CHAIN_FILE))?) {
+        if number % BODIES_PER_FILE == 0 {
+            bodies = complete_lines(&body_file(folder, number))?.into_iter();
+        }
+        let (body, _) = bodies.next().ok_or(LogError::Changed { number })?;
+        visit(StoredEntry { line, body })?;
+    }
+    Ok(())
+}
+
 /// As [`bodies_with_key`], with the decoding and the requester of each answer.
 pub fn whole_bodies<'l>(
     folder: &Path,
     key: Option<&DataKey>,
     lines: impl Iterator<Item = &'l Line>,
 ) -> Result<BTreeMap<u64, WholeBody>, LogError> {
-    let parse = |line: &Line, text: &str| -> serde_json::Result<WholeBody> {
-        let body = serde_json::from_str(text)?;
-        Ok(WholeBody {
-            decoding: super::decoding_of(line.v, text)?,
-            requester: requester_of(line, &body, text)?,
-            body,
-        })
-    };
     let mut parsed = Vec::new();
     for_each_body(folder, key, lines, |line, text| {
-        parsed.push((line.n, parse(line, text)))
+        parsed.push((line.n, WholeBody::parse(line, text)))
     })?;
     parsed
         .into_iter()

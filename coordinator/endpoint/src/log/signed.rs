@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// File that holds the latest checkpoint.
 const CHECKPOINT_FILE: &str = "checkpoint";
-const SIGNING_KEY_FILE: &str = "signing.key";
+pub const SIGNING_KEY_FILE: &str = "signing.key";
 const PUBLIC_KEY_FILE: &str = "key.pub";
 /// Size limit, far above any of these files.
 const MAX_BYTES: u64 = 64 << 10;
@@ -57,6 +57,10 @@ impl History {
         }
     }
 
+    pub fn size(&self) -> u64 {
+        self.lock().0.size()
+    }
+
     /// Returns the hash of this answer's line.
     pub fn leaf(&self, number: u64) -> Option<Digest> {
         self.lock().0.leaf(number.try_into().ok()?)
@@ -90,12 +94,17 @@ pub struct Checkpointer {
 }
 
 impl Checkpointer {
-    /// Resumes signing at the log's current size. Generates the signing key on first use.
+    /// Resumes signing at the log's current size.
     ///
     /// # Errors
-    /// The key is missing or different, or the log does not extend its last checkpoint.
-    pub fn open(folder: &Path, leaves: impl Iterator<Item = Digest>) -> Result<Self, LogError> {
-        let signer = Arc::new(load_or_create_signer(folder)?);
+    /// The key is different, or the log does not extend its last checkpoint.
+    pub fn open(
+        folder: &Path,
+        signer: Signer,
+        leaves: impl Iterator<Item = Digest>,
+    ) -> Result<Self, LogError> {
+        write_public_key(folder, &signer)?;
+        let signer = Arc::new(signer);
         let (text, previous) = read(folder)?.unzip();
         let mut tree = Tree::default();
         let mut consistent = previous.is_none();
@@ -131,9 +140,11 @@ impl Checkpointer {
         self.unsigned_since.get_or_insert_with(Instant::now);
     }
 
-    /// Signs a checkpoint if enough answers wait for one.
+    /// Signs a checkpoint if enough answers wait for one, or one has waited long enough.
     pub fn sign_if_due(&mut self) {
-        if self.history.state().unsigned_count >= ANSWERS_PER_CHECKPOINT {
+        if self.history.state().unsigned_count >= ANSWERS_PER_CHECKPOINT
+            || self.time_to_next_checkpoint() == Some(Duration::ZERO)
+        {
             self.sign();
         }
     }
@@ -165,26 +176,29 @@ impl Checkpointer {
     }
 }
 
-/// Loads the log's signing key, or generates it on first use.
-fn load_or_create_signer(folder: &Path) -> Result<Signer, LogError> {
+/// Loads the log's signing key with its PKCS#8 encoding, or generates it on first use.
+pub fn load_or_create_signer(folder: &Path) -> Result<(Signer, Vec<u8>), LogError> {
     let path = folder.join(SIGNING_KEY_FILE);
-    let public_key_path = folder.join(PUBLIC_KEY_FILE);
     let damaged = || LogError::Format(path.clone());
-    let signer = match read_private(&path, MAX_BYTES)? {
-        Some(pkcs8) => Signer::open(&pkcs8).ok_or_else(damaged)?,
+    match read_private(&path, MAX_BYTES)? {
+        Some(pkcs8) => Ok((Signer::open(&pkcs8).ok_or_else(damaged)?, pkcs8.to_vec())),
         // With a new key, the earlier checkpoints would be indistinguishable from forgeries.
-        None if folder.join(CHECKPOINT_FILE).exists() => return Err(LogError::Key(path)),
+        None if folder.join(CHECKPOINT_FILE).exists() => Err(LogError::Key(path)),
         None => {
             let (signer, pkcs8) = Signer::generate().ok_or_else(damaged)?;
             write_private(&path, &pkcs8)?;
-            signer
+            Ok((signer, pkcs8))
         }
-    };
-    let text = format!("{}\n", signer.key());
-    if std::fs::read_to_string(&public_key_path).ok().as_ref() != Some(&text) {
-        write_private(&public_key_path, text.as_bytes())?;
     }
-    Ok(signer)
+}
+
+fn write_public_key(folder: &Path, signer: &Signer) -> Result<(), LogError> {
+    let path = folder.join(PUBLIC_KEY_FILE);
+    let text = format!("{}\n", signer.key());
+    if std::fs::read_to_string(&path).ok().as_ref() != Some(&text) {
+        write_private(&path, text.as_bytes())?;
+    }
+    Ok(())
 }
 
 /// Reads the log's public key, if it has one.

@@ -12,7 +12,7 @@ use crate::id::random;
 use crate::sampling_json::SamplingJson;
 use crate::seed::Derivation;
 use obelysk_protocol::transcript::Digest;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -74,6 +74,20 @@ struct StoredBody {
     decoding: AnswerDecoding,
     #[serde(skip_serializing_if = "Option::is_none")]
     requester: Option<StoredRequester>,
+}
+
+/// An answer's two lines as the log's files have them, without their newlines.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StoredEntry {
+    pub line: String,
+    /// The body, which is sealed in an encrypted log, and blank once it is erased.
+    pub body: String,
+}
+
+impl StoredEntry {
+    pub fn is_erased(&self) -> bool {
+        self.body.trim().is_empty()
+    }
 }
 
 /// The committed sizes of a log's files, in bytes.
@@ -145,13 +159,18 @@ impl Writer {
         (BODIES_PER_FILE - self.next_number % BODIES_PER_FILE) as usize
     }
 
-    /// Writes and syncs all of the answers, or none of them. They must fit in the current body
-    /// file.
-    pub fn append(&mut self, answers: &[Record]) -> Result<Vec<Entry>> {
+    /// Returns whether a line continues the chain.
+    pub fn is_next(&self, line: &Line) -> bool {
+        line.n == self.next_number && line.prev == hex::encode(self.last_hash)
+    }
+
+    /// Writes and syncs all of the entries, or none of them. They must continue the chain, and fit in
+    /// the current body file.
+    pub fn append(&mut self, entries: &[StoredEntry]) -> Result<Vec<Entry>> {
         if self.next_number > 0 && self.next_number.is_multiple_of(BODIES_PER_FILE) {
             self.bodies = AppendFile::open(&body_file(&self.folder, self.next_number), 0)?;
         }
-        let written = self.write(answers);
+        let written = self.write(entries);
         if written.is_err() {
             self.lines.roll_back();
             self.bodies.roll_back();
@@ -159,19 +178,38 @@ impl Writer {
         written
     }
 
-    fn write(&mut self, answers: &[Record]) -> Result<Vec<Entry>> {
-        let mut number = self.next_number;
-        let mut previous_hash = self.last_hash;
+    fn write(&mut self, stored: &[StoredEntry]) -> Result<Vec<Entry>> {
         let mut offset = self.bodies.length;
         let mut text = String::new();
         let mut entries = Vec::new();
-        for Record {
-            answer,
-            derivation,
-            decoding,
-            requester,
-        } in answers
-        {
+        for (number, StoredEntry { line, body }) in (self.next_number..).zip(stored) {
+            offset = self.bodies.write_at(offset, &format!("{body}\n"))?;
+            let hash = leaf(line);
+            entries.push(Entry { number, hash });
+            text += line;
+            text.push('\n');
+        }
+        self.bodies.file.sync_data()?;
+        let length = self.lines.write_at(self.lines.length, &text)?;
+        self.lines.file.sync_data()?;
+        self.lines.length = length;
+        self.bodies.length = offset;
+        self.next_number += entries.len() as u64;
+        self.last_hash = entries.last().map_or(self.last_hash, |entry| entry.hash);
+        Ok(entries)
+    }
+
+    /// Returns the entries with which these answers would continue the chain now.
+    pub fn encode(&self, answers: &[Record]) -> Result<Vec<StoredEntry>> {
+        let mut previous_hash = self.last_hash;
+        let mut entries = Vec::new();
+        for (number, record) in (self.next_number..).zip(answers) {
+            let Record {
+                answer,
+                derivation,
+                decoding,
+                requester,
+            } = record;
             let extension = derivation
                 .clone()
                 .map(|seed_derivation| BodyExtension { seed_derivation });
@@ -188,31 +226,17 @@ impl Writer {
                 decoding: decoding.clone(),
                 requester: requester.clone(),
             })?;
-            let stored = match &self.key {
-                Some(key) => key.seal_line(&body_context(number), &body)? + "\n",
-                None => format!("{body}\n"),
-            };
-            offset = self.bodies.write_at(offset, &stored)?;
             let line = to_json(&Line {
                 v: version,
                 ..build_line(answer, number, &previous_hash, &body)
             })?;
+            let body = match &self.key {
+                Some(key) => key.seal_line(&body_context(number), &body)?,
+                None => body,
+            };
             previous_hash = leaf(&line);
-            entries.push(Entry {
-                number,
-                hash: previous_hash,
-            });
-            text += &line;
-            text.push('\n');
-            number += 1;
+            entries.push(StoredEntry { line, body });
         }
-        self.bodies.file.sync_data()?;
-        let length = self.lines.write_at(self.lines.length, &text)?;
-        self.lines.file.sync_data()?;
-        self.lines.length = length;
-        self.bodies.length = offset;
-        self.next_number = number;
-        self.last_hash = previous_hash;
         Ok(entries)
     }
 }

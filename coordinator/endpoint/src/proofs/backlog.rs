@@ -74,6 +74,10 @@ pub(super) struct Load {
 }
 
 impl Load {
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
     pub(super) fn is_full(&self) -> bool {
         (self.max_in_flight).is_some_and(|limit| self.in_flight.len() >= limit)
     }
@@ -124,7 +128,8 @@ impl Inner {
 impl Proofs {
     /// Returns by how much a new answer's proof would be too late, if it would.
     pub(crate) fn excess_delay(&self) -> Option<Duration> {
-        self.inner().load.excess_delay
+        let inner = self.inner();
+        (inner.sharing.other_prover()).map_or(inner.load.excess_delay, |it| it.excess_delay)
     }
 }
 

@@ -40,6 +40,14 @@ impl Proofs {
     /// now, for [`Self::demand`].
     pub(crate) fn note_request(&self, key: &str, ids: &[ProofId], wanted: Variant) -> Vec<ProofId> {
         let mut inner = self.inner();
+        if inner.sharing.is_follower {
+            for &id in ids {
+                if inner.record_of(id, key).is_some() {
+                    inner.forward_request(id, wanted, false);
+                }
+            }
+            return Vec::new();
+        }
         if wanted == Variant::Released {
             inner.note_released_request(key);
             self.wake.notify_all();
@@ -53,7 +61,12 @@ impl Proofs {
 
     /// Ends the batching delay of a proof for which a client waits.
     pub(crate) fn hurry(&self, id: ProofId, wanted: Variant) {
-        self.inner().hurry(id, wanted);
+        let mut inner = self.inner();
+        if inner.sharing.is_follower {
+            return inner.forward_request(id, wanted, true);
+        }
+        inner.hurry(id, wanted);
+        drop(inner);
         self.wake.notify_all();
     }
 
@@ -65,10 +78,11 @@ impl Proofs {
         self.wake.notify_all();
     }
 
-    /// Whether an answer's released proof was put off, because of its conversation or grammar.
+    /// Whether an answer's released proof was put off, because of its conversation or grammar. If
+    /// another server proves, it may have been.
     pub(crate) fn is_late(&self, id: ProofId) -> bool {
         let inner = self.inner();
-        inner.records.get(&id).is_some_and(|record| record.is_late)
+        inner.sharing.is_follower || inner.records.get(&id).is_some_and(|record| record.is_late)
     }
 
     /// Whether an answer's proof was never requested, or has expired.
@@ -86,6 +100,9 @@ impl Proofs {
         wanted: Variant,
         max_unproved: usize,
     ) -> Result<(), LogError> {
+        if self.forward_demands(ids, wanted) {
+            return Ok(());
+        }
         let entries = self.entries_to_read(ids, wanted, max_unproved);
         if entries.is_empty() {
             return Ok(());

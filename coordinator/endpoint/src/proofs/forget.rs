@@ -4,12 +4,12 @@
 
 use super::outcome::{Event, Outcome, OutcomeLog};
 use super::record::ERASED;
-use super::{State, Variant, file_name};
+use super::{State, Variant, file_name, file_path};
 use crate::log::LogError;
 use obelysk_protocol::transcript::Digest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Deletes every proof that contains one of the answers with these log entry numbers, and cancels
 /// the pending proofs of those in `to_be_proved`. Returns the number of other answers that lost
@@ -22,9 +22,42 @@ pub fn forget_texts(
     numbers: &BTreeSet<u64>,
     to_be_proved: &BTreeSet<u64>,
 ) -> Result<usize, LogError> {
+    let plan = plan_erasure(folder, numbers, to_be_proved)?;
+    // Delete the files first: after a crash here they are still recorded, so the next run finishes
+    // the job.
+    for file in &plan.files {
+        delete(file)?;
+    }
+    for (variant, outcome) in &plan.outcomes {
+        let (mut outcomes, _) = OutcomeLog::open(folder, *variant)?;
+        outcomes.append(outcome).map_err(file_error(folder))?;
+    }
+    Ok(plan.lost_proofs)
+}
+
+/// The changes to the proofs that an erasure needs.
+#[derive(Default)]
+pub(crate) struct ErasurePlan {
+    /// The files to delete.
+    pub(crate) files: Vec<PathBuf>,
+    /// The files that stay.
+    pub(crate) kept: Vec<PathBuf>,
+    /// The outcomes to record.
+    pub(crate) outcomes: Vec<(Variant, Outcome)>,
+    /// Number of other answers that lose their proof.
+    pub(crate) lost_proofs: usize,
+}
+
+/// Plans [`forget_texts`], and deletes only the files that nothing refers to.
+pub(crate) fn plan_erasure(
+    folder: &Path,
+    numbers: &BTreeSet<u64>,
+    to_be_proved: &BTreeSet<u64>,
+) -> Result<ErasurePlan, LogError> {
+    let mut plan = ErasurePlan::default();
     let mut other_answers = BTreeSet::new();
     for variant in Variant::ALL {
-        let (mut outcomes, recorded) = OutcomeLog::open(folder, variant)?;
+        let (_, recorded) = OutcomeLog::open(folder, variant)?;
         let History { states, files } = History::replay(recorded, numbers);
         delete_unreferenced(&folder.join(variant.folder()), &states)?;
         // An outcome lists each answer's entry number with the index of its sequence in the proof.
@@ -41,24 +74,22 @@ pub fn forget_texts(
             .map(|number| (*number, 0))
             .collect();
         other_answers.extend(expired.iter().map(|(number, _)| *number));
-        // Delete the files first: after a crash here they are still recorded, so the next run
-        // finishes the job.
-        for file in files {
-            delete(&folder.join(variant.folder()).join(file_name(&file)))?;
-        }
+        (plan.files).extend(files.iter().map(|file| file_path(folder, variant, file)));
+        let kept = states.values().filter_map(State::file);
+        let kept = kept.filter(|file| !files.contains(file));
+        (plan.kept).extend(kept.map(|file| file_path(folder, variant, &file)));
         let reason = ERASED.to_owned();
         for (entries, event) in [
             (expired, Event::Expired),
             (cancelled, Event::Failed { reason }),
         ] {
             if !entries.is_empty() {
-                outcomes
-                    .append(&Outcome::new(variant, entries, event))
-                    .map_err(file_error(folder))?;
+                (plan.outcomes).push((variant, Outcome::new(variant, entries, event)));
             }
         }
     }
-    Ok(other_answers.difference(numbers).count())
+    plan.lost_proofs = other_answers.difference(numbers).count();
+    Ok(plan)
 }
 
 /// Deletes the files in a variant's folder that no answer's state refers to. A crash or a full disk
@@ -80,6 +111,12 @@ pub(super) fn delete_unreferenced(
         }
     }
     Ok(())
+}
+
+/// Deletes all proof files of a folder, once they are in the bucket.
+pub(crate) fn delete_local_files(folder: &Path) -> Result<(), LogError> {
+    let delete = |it: Variant| delete_unreferenced(&folder.join(it.folder()), &BTreeMap::new());
+    Variant::ALL.into_iter().try_for_each(delete)
 }
 
 fn delete(path: &Path) -> Result<(), LogError> {

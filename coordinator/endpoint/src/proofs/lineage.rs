@@ -38,7 +38,6 @@ pub struct Lineage {
 /// The answer whose proof is continued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parent {
-    #[serde(with = "crate::id::as_text")]
     pub id: ProofId,
     /// Its number in the log.
     pub entry: u64,

@@ -11,12 +11,14 @@ mod batch;
 mod continued;
 mod conversation;
 mod demand;
+mod files;
 mod forget;
 mod lineage;
 mod outcome;
 mod parents;
 mod queue;
 mod record;
+mod sharing;
 mod statement;
 mod status;
 mod storage;
@@ -29,23 +31,26 @@ pub use batch::{Batch, Batching};
 #[doc(hidden)]
 pub use continued::{ContinueError, ContinuedProof};
 pub use forget::forget_texts;
+pub(crate) use forget::{delete_local_files, plan_erasure};
+pub(crate) use outcome::{Outcome, OutcomeLog};
 pub(crate) use record::Variant;
+pub(crate) use sharing::{Generating, ProofRequest, ProverStatus, RecordCopy};
 pub(crate) use storage::URGENT_SWEEP_INTERVAL;
 pub use worker::{ProveError, Prover, work};
 
 use crate::id::{ProofId, parse_hex};
 use crate::log::{AnswerDecoding, DataKey, Entry, Line, LogError, VERSION_DECODING};
 use crate::scope::{PUBLIC_KEY, Requester};
+use crate::shared::Replica;
 use batch::QueuedAnswer;
 use obelysk_net::backoff::Backoff;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::transcript::Digest;
-use outcome::{Outcome, OutcomeLog};
 use record::{Progress, Record, State, StoredProof};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -103,6 +108,7 @@ struct Inner {
     /// The outcomes since the last sample of the metrics.
     proved_answers: u64,
     failed_answers: u64,
+    sharing: sharing::Sharing,
     stopped: bool,
 }
 
@@ -126,6 +132,8 @@ pub struct Proofs {
     batching: Batching,
     /// The key of an encrypted log, which also encrypts the proof files.
     data_key: Option<DataKey>,
+    /// Set if outcomes and proof files go to a bucket that several servers share.
+    shared: OnceLock<Arc<Replica>>,
 }
 
 impl Inner {
@@ -277,6 +285,7 @@ impl Proofs {
             log_folder: log.to_owned(),
             data_key: data_key.cloned(),
             batching,
+            shared: OnceLock::new(),
         }))
     }
 
@@ -287,7 +296,8 @@ impl Proofs {
     /// Returns the number of answers that are queued or being proved.
     #[must_use]
     pub fn unproved(&self) -> usize {
-        self.inner().unproved()
+        let inner = self.inner();
+        (inner.sharing.other_prover()).map_or_else(|| inner.unproved(), |status| status.unproved)
     }
 
     /// Registers the proof id of an answer whose generation is starting.
@@ -478,20 +488,14 @@ impl Proofs {
         Some((path, proof.hash(self.data_key.as_ref())?))
     }
 
-    /// Reads a file that [`Self::file`] named, and decrypts it if the log is encrypted.
-    pub(crate) fn read_file(&self, path: &Path) -> std::io::Result<Vec<u8>> {
-        let bytes = std::fs::read(path)?;
-        let Some(key) = &self.data_key else {
-            return Ok(bytes);
-        };
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        key.open(&name, bytes)
-            .ok_or_else(|| std::io::Error::other("it is damaged"))
-    }
-
     fn path(&self, variant: Variant, digest: &Digest) -> PathBuf {
-        self.folder.join(variant.folder()).join(file_name(digest))
+        file_path(&self.folder, variant, digest)
     }
+}
+
+/// Returns the path of a proof in a state folder.
+pub(crate) fn file_path(folder: &Path, variant: Variant, digest: &Digest) -> PathBuf {
+    folder.join(variant.folder()).join(file_name(digest))
 }
 
 fn file_name(digest: &Digest) -> String {

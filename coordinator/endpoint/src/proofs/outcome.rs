@@ -91,6 +91,15 @@ impl Outcome {
         Self { continued, ..self }
     }
 
+    pub fn is_expiry(&self) -> bool {
+        self.event == Event::Expired
+    }
+
+    /// Returns the answers' numbers in the log.
+    pub fn numbers(&self) -> impl Iterator<Item = u64> {
+        self.entries.iter().map(|(number, _)| *number)
+    }
+
     /// Returns the resulting state of each answer.
     pub fn states(self) -> impl Iterator<Item = (u64, State)> {
         let Self {
@@ -170,7 +179,16 @@ impl OutcomeLog {
 
     /// Appends an outcome and syncs it to disk.
     pub fn append(&mut self, outcome: &Outcome) -> std::io::Result<()> {
-        let text = serde_json::to_string(outcome).map_err(std::io::Error::other)? + "\n";
+        self.append_all(&[outcome])
+    }
+
+    /// Appends all of the outcomes or none, with one sync.
+    pub fn append_all(&mut self, outcomes: &[&Outcome]) -> std::io::Result<()> {
+        let mut text = String::new();
+        for outcome in outcomes {
+            text += &serde_json::to_string(outcome)?;
+            text.push('\n');
+        }
         let written = self
             .file
             .write_all_at(text.as_bytes(), self.length)

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 
 /// Maximum number of checkpoints that are remembered, at up to 64 KB each.
-const MAX_CANDIDATES: usize = 2048;
+pub(super) const MAX_CANDIDATES: usize = 2048;
 /// Maximum number of proofs in a chain, all of which a new client must fetch.
 const MAX_DEPTH: u32 = 1024;
 /// A client must verify the whole parent. So that must save it a block of this many tokens, or else
@@ -53,6 +53,10 @@ impl Parents {
             model == checkpoint.model_id() && ids == checkpoint.ids()
         };
         candidate.scope.is_public() && self.public.values().any(is_its_prompt)
+    }
+
+    pub fn clear(&mut self) {
+        self.candidates.clear();
     }
 
     /// Adds a proof, or marks it as the most recently used.

@@ -112,6 +112,9 @@ impl Inner {
 
     /// Puts an answer or a conversation into the queue, and joins it with its waiting turns.
     pub(super) fn push(&mut self, mut answer: QueuedAnswer) {
+        if self.sharing.is_follower {
+            return;
+        }
         answer.turn.can_join &= !self.wants_released(answer.key());
         // Generations may have ended while the answer was out of the queue.
         let is_generating = |id: &ProofId| {
@@ -158,6 +161,9 @@ impl Inner {
 
     /// Gives turns of a conversation their own proofs instead.
     pub(super) fn separate(&mut self, turns: Vec<QueuedAnswer>, is_urgent: bool) {
+        if self.sharing.is_follower {
+            return;
+        }
         for mut turn in turns {
             self.proving.remove(&(turn.id, Variant::Preferred));
             let Some(record) = self.records.get_mut(&turn.id) else {

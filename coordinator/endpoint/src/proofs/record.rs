@@ -3,9 +3,10 @@
 
 use super::HASH_CONTEXT;
 use super::lineage::Lineage;
-use crate::id::ProofId;
+use crate::id::{ProofId, in_hex};
 use crate::log::{DataKey, Entry};
 use obelysk_protocol::transcript::Digest;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,7 +16,8 @@ pub const ERASED: &str = "its text was erased";
 
 /// One of an answer's proofs. Each variant has its own files, so that a program that reads
 /// those of a release finds only proofs that this release accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Variant {
     /// The answer's own proof, as release 0.2.0 makes it.
     Released,
@@ -48,7 +50,8 @@ impl Variant {
 }
 
 /// The state of an answer's proof.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum State {
     /// The answer is still being generated.
     Answering,
@@ -103,9 +106,10 @@ impl State {
 }
 
 /// A stored proof.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredProof {
     /// The name of the file: its BLAKE3 hash, which is keyed if the log is encrypted.
+    #[serde(with = "in_hex")]
     pub digest: Digest,
     /// In an encrypted log: the proof's own hash, encrypted.
     pub encrypted_hash: Option<String>,

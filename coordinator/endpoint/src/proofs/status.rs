@@ -34,6 +34,9 @@ impl Proofs {
     /// Returns whether answers wait, and no prover was available at the latest attempt.
     pub(crate) fn is_prover_away(&self) -> bool {
         let inner = self.inner();
-        inner.is_prover_away && inner.unproved() > 0
+        match inner.sharing.other_prover() {
+            Some(status) => status.is_prover_away || status.lacks_any(&self.models),
+            None => inner.is_prover_away && inner.unproved() > 0,
+        }
     }
 }

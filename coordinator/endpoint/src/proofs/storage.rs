@@ -72,11 +72,18 @@ impl Proofs {
 
     /// Returns whether the last sweep left the proofs over their limit.
     pub(crate) fn is_storage_full(&self) -> bool {
-        self.inner().is_storage_full
+        let inner = self.inner();
+        (inner.sharing.other_prover()).map_or(inner.is_storage_full, |it| it.is_storage_full)
     }
 
     /// Deletes the proofs that are older than `retention`, or for which there is no room.
     pub(super) fn sweep(&self, retention: Option<Duration>) {
+        if !self.is_prover() {
+            return;
+        }
+        if let Err(error) = self.clean_bucket() {
+            tracing::warn!(%error, "cannot delete unused objects");
+        }
         let within_limit = self.inner().retention_within_limit();
         let mut retention = retention.into_iter().chain(within_limit).min();
         loop {

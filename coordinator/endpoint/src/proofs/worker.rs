@@ -7,10 +7,11 @@ use super::lineage::Lineage;
 use super::outcome::{Event, Outcome};
 use super::record::{Progress, StoredProof};
 use super::statement::{has_statement, is_generated, measure_batch, verify_batch_proof};
-use super::{HASH_CONTEXT, Inner, Pause, Proofs, State, Variant, conversation, file_name};
+use super::{Inner, Pause, Proofs, State, Variant, conversation};
+use crate::id::ProofId;
 use crate::model::{Model, ServedModel};
 use obelysk_net::backoff::Backoff;
-use obelysk_net::identity::{unix_now, write_private};
+use obelysk_net::identity::unix_now;
 use obelysk_protocol::circuit::continued::Answer;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::Checkpoint;
@@ -147,18 +148,20 @@ pub fn work(
             proofs.prove(model, prover, &mut batch)
         };
         let is_proved = outcome.is_ok() && !batch.answers().any(|answer| answer.is_unchecked);
-        // This prover takes the next batch itself, so no other needs waking.
-        proofs.inner().load.end(batch.attempt, is_proved);
+        let attempt = batch.attempt;
         proofs.inner().is_prover_away = matches!(outcome, Err(ProveError::Away(_)));
         if let Err(error) = outcome {
             proofs.retry(batch, error);
         }
+        // This prover takes the next batch itself, so no other needs waking.
+        proofs.inner().load.end(attempt, is_proved);
     }
 }
 
 impl Inner {
     fn is_sweep_overdue(&self) -> bool {
-        (self.swept_at).is_some_and(|at| at.elapsed() >= self.storage.sweep_interval())
+        self.sharing.needs_sweep
+            || (self.swept_at).is_some_and(|at| at.elapsed() >= self.storage.sweep_interval())
     }
 
     /// Returns whether the calling prover is to scan for expired proofs now.
@@ -166,6 +169,7 @@ impl Inner {
         let is_due = self.swept_at.is_none() || self.is_sweep_overdue();
         if is_due {
             self.swept_at = Some(Instant::now());
+            self.sharing.needs_sweep = false;
         }
         is_due
     }
@@ -409,38 +413,6 @@ impl Proofs {
         self.notify();
     }
 
-    /// Writes a proof's file.
-    pub(super) fn store_proof(&self, variant: Variant, proof: &[u8]) -> Result<Event, ProveError> {
-        // A full disk must not count as a failed attempt for the answers.
-        let retry_later = |error: &dyn std::fmt::Display| ProveError::Away(error.to_string());
-        let hash = *blake3::hash(proof).as_bytes();
-        let mut file = hash;
-        let mut encrypted_proof = None;
-        let mut encrypted_hash = None;
-        if let Some(key) = &self.data_key {
-            file = key.file_digest(&hash);
-            encrypted_proof = Some(
-                key.seal(&file_name(&file), proof)
-                    .map_err(|error| retry_later(&error))?,
-            );
-            encrypted_hash = Some(
-                key.seal_line(HASH_CONTEXT, &hex::encode(hash))
-                    .map_err(|error| retry_later(&error))?,
-            );
-        }
-        write_private(
-            &self.path(variant, &file),
-            encrypted_proof.as_deref().unwrap_or(proof),
-        )
-        .map_err(|error| retry_later(&error))?;
-        self.inner().storage.bytes += proof.len() as u64;
-        Ok(Event::Proved {
-            file,
-            bytes: proof.len() as u64,
-            encrypted_hash,
-        })
-    }
-
     /// Records the outcome of a batch, in memory and on disk, and notifies waiters.
     pub(super) fn finish_batch(&self, batch: &Batch, event: &Event) {
         self.record_outcome(batch.variant, &batch.members, event, None);
@@ -469,8 +441,14 @@ impl Proofs {
         event.trace(answers.iter().map(|(id, _)| id));
         let outcome = Outcome::new(variant, entries, event.clone()).with_lineage(lineage);
         // If the write fails, the next process proves these answers again.
-        let is_written = self.append_outcome(variant, &outcome).is_ok();
+        let ids: Vec<ProofId> = answers.iter().map(|(id, _)| *id).collect();
+        let term = self.inner().sharing.term;
+        let is_written = self.append_outcome(variant, &ids, &outcome);
         let mut inner = self.inner();
+        // Servers that share their state must all show the same.
+        if self.shared.get().is_some() && (!is_written || inner.sharing.term != term) {
+            return false;
+        }
         match event {
             Event::Proved { .. } => inner.proved_answers += answers.len() as u64,
             Event::Failed { .. } => inner.failed_answers += answers.len() as u64,
@@ -488,11 +466,14 @@ impl Proofs {
         is_written
     }
 
-    fn append_outcome(&self, variant: Variant, outcome: &Outcome) -> std::io::Result<()> {
-        self.outcomes[variant as usize]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .append(outcome)
+    /// Makes the outcome of these answers durable, and returns whether it is.
+    fn append_outcome(&self, variant: Variant, ids: &[ProofId], outcome: &Outcome) -> bool {
+        if let Some(shared) = self.shared.get() {
+            return self.share_outcome(shared, variant, ids, outcome);
+        }
+        let outcomes = self.outcomes[variant as usize].lock();
+        let mut outcomes = outcomes.unwrap_or_else(PoisonError::into_inner);
+        outcomes.append(outcome).is_ok()
     }
 
     /// Deletes proofs that are older than the retention period, unless a newer one descends from them.
@@ -507,6 +488,7 @@ impl Proofs {
             // Identical answers share a proof file, so a newer answer may still use it.
             let mut in_use = BTreeSet::new();
             let mut entries = Vec::new();
+            let mut ids = Vec::new();
             let current = inner.records.iter().filter(|(_, record)| {
                 let proof = record.stored(variant).and_then(State::proof);
                 proof.is_some_and(|proof| proof.lineage.is_some() && !is_expired(proof))
@@ -520,7 +502,11 @@ impl Proofs {
                 if is_expired(proof) && !ancestors.contains(id) {
                     files.insert(proof.digest);
                     entries.push((entry.number, proof.sequence));
-                    record.set(variant, State::Expired);
+                    ids.push(*id);
+                    // A shared outcome changes the record when it is committed.
+                    if self.shared.get().is_none() {
+                        record.set(variant, State::Expired);
+                    }
                 } else {
                     in_use.insert(proof.digest);
                 }
@@ -531,9 +517,9 @@ impl Proofs {
                 continue;
             }
             let outcome = Outcome::new(variant, entries, Event::Expired);
-            if self.append_outcome(variant, &outcome).is_ok() {
+            if self.append_outcome(variant, &ids, &outcome) {
                 for file in files.difference(&in_use) {
-                    let _ = std::fs::remove_file(self.path(variant, file));
+                    self.delete_file(&self.path(variant, file));
                 }
             }
             self.notify();

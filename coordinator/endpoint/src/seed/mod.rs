@@ -10,3 +10,4 @@ pub(crate) use signer::SeedSigner;
 
 #[cfg(test)]
 mod tests;
+pub(crate) use signer::KEY_FILE as SEED_KEY_FILE;

@@ -12,7 +12,7 @@ use obelysk_response::seed::SeedSecret;
 use std::path::Path;
 
 /// The secret key's file in the server's state folder.
-const KEY_FILE: &str = "seed.key";
+pub(crate) const KEY_FILE: &str = "seed.key";
 /// Twice the size of a scalar, so that reducing leaves no bias.
 const KEY_BYTES: usize = 64;
 /// Read limit, far above the key size, so that a damaged file gets this module's error message.

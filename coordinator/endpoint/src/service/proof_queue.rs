@@ -108,7 +108,7 @@ impl Service {
         let max_unproved = self.config.max_unproved;
         let demand = move || {
             let _guard = guard;
-            proofs.demand(&ids, wanted, max_unproved)
+            proofs.demand_everywhere(&ids, wanted, max_unproved)
         };
         let outcome = tokio::task::spawn_blocking(demand).await;
         outcome.map_err(ApiError::internal)?.map_err(|error| {

@@ -90,7 +90,8 @@ impl PublicPrompt {
             .declare_public(index, model.id, &ids);
         let is_on_its_way = (self.last_answer.as_ref())
             .is_some_and(|(last, at)| *last == ids && at.elapsed() < RETRY_INTERVAL);
-        if !is_proved && !is_on_its_way {
+        // Of servers that share their state, only one knows the parents.
+        if !is_proved && !is_on_its_way && service.recorder.proofs.is_prover() {
             answer(service, &model, &ids).await?;
             self.last_answer = Some((ids, Instant::now()));
         }

@@ -117,6 +117,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "Upstream engine",
                 "upstream upstream-engine upstream-model upstream-key-file",
             ),
+            ("Several servers", "shared shared-key"),
             DEVICE,
             (
                 "Proving",

@@ -113,6 +113,13 @@ pub struct EndpointArgs {
     /// Limit on the size of the stored proofs. The oldest then expire early [default: none].
     #[arg(long, value_name = "BYTES")]
     pub max_proof_bytes: Option<u64>,
+    /// Share the log, the API keys and the proofs with other servers in this bucket, `s3://BUCKET/PREFIX`. The
+    /// first server moves its state folder's contents there.
+    #[arg(long, value_name = "URL")]
+    pub shared: Option<String>,
+    /// File with the 64 hexadecimal digits that encrypt the bucket of --shared, the same on all servers.
+    #[arg(long, value_name = "FILE")]
+    pub shared_key: Option<PathBuf>,
     /// TCP address for /metrics and the health checks, which need no key there [default: none].
     #[arg(long, value_name = "ADDRESS")]
     pub metrics_listen: Option<std::net::SocketAddr>,

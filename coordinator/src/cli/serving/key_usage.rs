@@ -24,6 +24,7 @@ pub fn run(out: &Out, state: &Path, period: &PeriodArgs) -> Result<(), Failure> 
             state.display()
         )));
     }
+    super::shared::update_folder(state)?;
     let keys = KeyFile::in_folder(state).read()?.into_iter();
     let names: BTreeMap<String, String> = keys.map(|key| (key.id, key.name)).collect();
     // By day (empty unless the report is daily), key id, its name, and model id.

@@ -6,12 +6,13 @@ use crate::cli::cluster::client_args::Quota;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
-use obelysk_endpoint::keys::{KeyEntry, KeyFile, NewKey};
+use obelysk_endpoint::keys::{KeyEntry, NewKey};
 
 /// Runs `key …`.
 pub fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Failure> {
-    let key_file =
-        |state_args: &StateArgs| KeyFile::in_folder(&state_folder(home, state_args.state.as_ref()));
+    let key_file = |state_args: &StateArgs| {
+        super::shared::key_file(&state_folder(home, state_args.state.as_ref()))
+    };
     match command {
         KeyCommand::Create {
             name,
@@ -34,9 +35,9 @@ pub fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Failure> {
                      registered"
                 ));
             }
-            let (secret, entry) = key_file(&state_args).create(new_key)?;
+            let (secret, entry) = key_file(&state_args)?.create(new_key)?;
             if let Some(Quota(quota)) = monthly_tokens {
-                key_file(&state_args).set_monthly_tokens(&entry.id, quota)?;
+                key_file(&state_args)?.set_monthly_tokens(&entry.id, quota)?;
             }
             print_new_key(out, &secret, &entry);
         }
@@ -44,7 +45,7 @@ pub fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Failure> {
             key,
             of: state_args,
         } => {
-            let (secret, entry) = key_file(&state_args).renew(&key)?;
+            let (secret, entry) = key_file(&state_args)?.renew(&key)?;
             print_new_key(out, &secret, &entry);
         }
         KeyCommand::Update {
@@ -52,7 +53,7 @@ pub fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Failure> {
             monthly_tokens: Quota(quota),
             of: state_args,
         } => {
-            let entry = key_file(&state_args).set_monthly_tokens(&key, quota)?;
+            let entry = key_file(&state_args)?.set_monthly_tokens(&key, quota)?;
             let KeyEntry { id, name, .. } = entry;
             out.json(&serde_json::json!({ "id": id, "name": name, "monthly_tokens": quota }));
             out.field("key", format_args!("{id} {name}"));
@@ -67,8 +68,8 @@ pub fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Failure> {
             super::key_usage::run(out, &state, &period)?;
         }
         KeyCommand::List { of: state_args } => {
-            let quotas = key_file(&state_args).monthly_tokens()?;
-            let keys = key_file(&state_args).read()?;
+            let quotas = key_file(&state_args)?.monthly_tokens()?;
+            let keys = key_file(&state_args)?.read()?;
             let to_json = |key: &KeyEntry| {
                 serde_json::json!({
                     "id": key.id, "name": key.name, "state": key_status(key), "created_unix_s": key.created_unix_s, "expires_unix_s": expiry_unix_s(key),
@@ -90,7 +91,7 @@ pub fn run(out: &Out, home: &Home, command: KeyCommand) -> Result<(), Failure> {
             key,
             of: state_args,
         } => {
-            let entry = key_file(&state_args).revoke(&key)?;
+            let entry = key_file(&state_args)?.revoke(&key)?;
             out.json(&serde_json::json!({ "done": true }));
             out.line(format_args!("revoked {} {}", entry.id, entry.name));
         }

@@ -2,8 +2,8 @@
 //! exports parts of it, and erases texts from it.
 
 use super::args::{LogCommand, StateArgs};
-use super::log_key;
 use super::serve::state_folder;
+use super::{log_key, shared};
 use crate::cli::cluster::monitor::observe::format_timestamp;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::Home;
@@ -29,6 +29,7 @@ pub fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> 
             of: state_args,
         } => {
             let state = state_folder(state_args);
+            shared::try_to_update_folder(out, &state);
             let key = log_key::unlock(home, &state, identity.as_deref())?;
             run_check(out, &state.join("log"), key.as_ref(), entry)
         }
@@ -45,6 +46,7 @@ pub fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> 
             of: state_args,
         } => {
             let state = state_folder(state_args);
+            shared::try_to_update_folder(out, &state);
             let key = log_key::unlock(home, &state, identity.as_deref())?;
             export(out, &state.join("log"), key.as_ref(), *from, *to, path)
         }
@@ -53,7 +55,11 @@ pub fn run(out: &Out, home: &Home, command: &LogCommand) -> Result<(), Failure> 
             of: state_args,
         } => {
             let numbers: BTreeSet<u64> = answers.iter().copied().collect();
-            let proofs_lost = erase(&state_folder(state_args), &numbers)?;
+            let state = state_folder(state_args);
+            let proofs_lost = match shared::open(&state)? {
+                Some(shared) => shared.erase(&numbers)?,
+                None => erase(&state, &numbers)?,
+            };
             out.json(&json!({ "erased": numbers, "proofs_lost": proofs_lost }));
             out.field(
                 "erased",

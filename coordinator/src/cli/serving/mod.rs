@@ -18,5 +18,6 @@ pub mod randomness;
 pub mod receipts;
 pub mod relay;
 pub mod serve;
+mod shared;
 pub mod stores;
 pub mod upstream;

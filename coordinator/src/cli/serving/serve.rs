@@ -5,6 +5,7 @@ use super::args::EndpointArgs;
 use super::backlog::{BacklogMonitor, INITIAL_IN_FLIGHT, MAX_IN_FLIGHT};
 use super::memory::Workload;
 use super::prover::{BatchProver, proving_location};
+use super::shared;
 use crate::cli::cluster::coordinator::daemon;
 use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, Failure};
@@ -58,26 +59,40 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
     let upstream_options = args.upstream.options()?;
     let state = state_folder(home, args.state.as_ref());
     let identity = args.identity.as_deref();
-    if args.encrypt_log {
-        super::log_key::ensure_encrypted(out, home, &state, identity)?;
-    }
-    let data_key = super::log_key::unlock(home, &state, identity)?;
-    if data_key.is_none() && identity.is_some() {
-        return Err(Failure::input(format!(
-            "{} has no encrypted log: add --encrypt-log, or remove --identity",
-            state.display()
-        )));
-    }
-    let key_file = data_key
-        .is_some()
-        .then(|| super::log_key::key_file(home, identity));
-    let location = proving_location(home, args)?;
-    let mut models: Vec<ServedModel> = Vec::new();
+    let configured_url = Some(settings.shared).filter(|it| !it.is_empty());
+    let configured_key = Some(settings.shared_key).filter(|it| !it.as_os_str().is_empty());
+    let shared_location = shared::location(
+        args.shared.clone().or(configured_url),
+        args.shared_key.clone().or(configured_key),
+    )?;
     if config.models.is_empty() {
         return Err(Failure::input(
             "no model to serve: give --model, or set `models` in the settings file",
         ));
     }
+    let ensure_encrypted = || match args.encrypt_log {
+        true => super::log_key::ensure_encrypted(out, home, &state, identity),
+        false => Ok(()),
+    };
+    let open_state = || {
+        ensure_encrypted()?;
+        let shared = (shared_location.as_ref()).map(|it| shared::join(out, &state, it));
+        let shared = shared.transpose()?;
+        // A folder that joins gets the shared log in place of its own, and that may be plain.
+        ensure_encrypted()?;
+        let data_key = super::log_key::unlock(home, &state, identity)?;
+        if data_key.is_none() && identity.is_some() {
+            return Err(Failure::input(format!(
+                "{} has no encrypted log: add --encrypt-log, or remove --identity",
+                state.display()
+            )));
+        }
+        Ok((shared, data_key))
+    };
+    // Joining cannot be undone, so it waits until the models are known to be good.
+    let own_state = shared_location.is_none().then(open_state).transpose()?;
+    let location = proving_location(home, args)?;
+    let mut models: Vec<ServedModel> = Vec::new();
     let devices = args.device.open(out, home)?;
     let has_gpu = !devices.gpus().is_empty();
     if has_gpu && args.coordinator.is_none() {
@@ -112,6 +127,11 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
             model = products::attach_for_server(model);
         }
         obelysk_runtime::proving::prove::check_provable_on_nodes(&model.registered)?;
+        if shared_location.is_some() && model.registered.epoch.is_some() {
+            return Err(Failure::input(format!(
+                "`{name}` has hidden weights, whose limit on proofs only one machine can keep: remove --shared"
+            )));
+        }
         if upstream_options.is_some() && model.registered.descriptor.generates() {
             super::upstream::check_supported(&model)?;
         }
@@ -148,6 +168,10 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         }
         models.push(model);
     }
+    let (shared, data_key) = own_state.map_or_else(open_state, Ok)?;
+    let key_file = data_key
+        .is_some()
+        .then(|| super::log_key::key_file(home, identity));
     let names_and_ids: Vec<_> = models
         .iter()
         .map(|model| (model.name.clone(), hex(&model.registered.id())))
@@ -201,6 +225,8 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
         options.dialect = Dialect::InlineReasoning;
     }
     options.data_key = data_key;
+    options.shared = shared;
+    let shared_url = shared_location.map(|location| location.url);
     let scheme = if config.tls_cert.as_os_str().is_empty() {
         "http"
     } else {
@@ -240,7 +266,7 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
             .map(|(name, id)| json!({ "name": name, "model_id": id }))
             .collect();
         out.json(
-            &json!({ "address": address, "models": models, "state": state, "key_file": key_file, "upstream": engine, "metrics": metrics }),
+            &json!({ "address": address, "models": models, "state": state, "key_file": key_file, "upstream": engine, "metrics": metrics, "shared": shared_url }),
         );
         out.field("API base URL", &address);
         out.field("web page", page);
@@ -254,13 +280,20 @@ pub fn run(out: &Out, home: &Home, args: &EndpointArgs) -> Result<(), Failure> {
             out.field("upstream", format_args!("{engine}; verify its answers with --tolerance"));
         }
         out.field("log and proofs", state.display());
+        if let Some(url) = &shared_url {
+            out.field("shared in", url);
+        }
         if let Some(key_file) = &key_file {
             out.field("encrypted to", key_file.display());
         }
         stop_signal.await;
         let unproved_count = endpoint.unproved();
         endpoint.stop().await;
-        if unproved_count > 0 {
+        if unproved_count > 0 && shared_url.is_some() {
+            out.note(&format!(
+                "{unproved_count} answers are not proved yet: any server that shares this state will prove them"
+            ));
+        } else if unproved_count > 0 {
             out.note(&format!(
                 "{unproved_count} answers are not proved yet: the next `obelysk serve` will prove \
                  them"

@@ -38,6 +38,8 @@ pub struct Machine {
     pub process: Option<Running>,
     pub home: TestHome,
     pub transport: &'static str,
+    /// Further variables of its commands.
+    pub environment: Vec<(&'static str, String)>,
     /// The stand-in GPU's environment, and the folder of its libraries.
     gpu: Option<(Command, TempDir)>,
 }
@@ -55,6 +57,7 @@ impl Machine {
             process: None,
             home,
             transport,
+            environment: Vec::new(),
             gpu,
         }
     }
@@ -77,6 +80,7 @@ impl Machine {
         let args: Vec<&str> = line.split_whitespace().chain(["--json"]).collect();
         let mut command = isolate_environment(self.home.command(&args));
         command.env("OBELYSK_TRANSPORT", self.transport);
+        command.envs(self.environment.clone());
         if let Some((environment, _)) = &self.gpu {
             command.envs(
                 environment

@@ -24,6 +24,7 @@ enum Choice {
     Quic,
     Tcp,
     Folder,
+    /// The cluster's blobs are in a bucket, and with public weights so is the state of `serve`.
     Bucket,
     Cpu,
     Gpu,

@@ -15,7 +15,6 @@ use crate::onchain::TestChain;
 use crate::receipts::{exchange, with};
 use crate::stand_in::stand_in;
 use crate::structured::{self, json_format};
-use crate::toy::folder_contents;
 use crate::upstream::{InexactEngine, fetch_proof};
 use crate::{agents, scripted};
 use obelysk_test_support::bucket::{BUCKET, BucketServer, KEY_ID, SECRET, key_file};
@@ -206,10 +205,21 @@ impl<'a> Journey<'a> {
             cluster.add_nodes(nodes, gpu.as_ref());
             cluster
         });
+        let mut buyer = (cluster.is_some() && has(Plain)).then(|| Machine::new(transport, None));
+        if let Some((buyer, (server, _))) = buyer.as_mut().zip(bucket.as_ref()) {
+            buyer.environment = vec![
+                ("AWS_ENDPOINT_URL_S3", server.endpoint()),
+                ("AWS_ACCESS_KEY_ID", KEY_ID.to_owned()),
+                ("AWS_SECRET_ACCESS_KEY", SECRET.to_owned()),
+            ];
+            let key = "5a".repeat(32);
+            obelysk_node::identity::write_private(&buyer.home.path("shared.key"), key.as_bytes())
+                .unwrap();
+        }
         Self {
             choices,
             prover_flags: owner.device_flags().to_owned(),
-            buyer: (cluster.is_some() && has(Plain)).then(|| Machine::new(transport, None)),
+            buyer,
             cluster,
             chain,
             chain_flags,
@@ -526,7 +536,7 @@ impl<'a> Journey<'a> {
         // The stand-in GPU would take long to prove this, and has just proved other masks.
         let is_proved = quick_or_long(self.has(Cpu), true);
         let serve = format!(
-            "serve --model agent --port 0 --prove asked {} {}",
+            "serve --model agent --port 0 --prove asked --state agent-state {} {}",
             self.level_flags(),
             self.prover_flags
         );
@@ -560,6 +570,10 @@ impl<'a> Journey<'a> {
             "serve --model tiny --port 0 {flags} {level} {}",
             self.prover_flags
         );
+        if !self.client().environment.is_empty() {
+            let folder = flags.split_once("--state ").map_or("serve", |it| it.1);
+            serve += &format!(" --shared s3://{BUCKET}/{folder} --shared-key shared.key");
+        }
         let upstream = self
             .has(Upstream)
             .then(|| InexactEngine::start(&self.owner.home, Dialect::Vllm));
@@ -601,8 +615,9 @@ impl<'a> Journey<'a> {
         download(&server, &url, &home.path("chat.obk"));
         // Where a proof cannot have token lists, the turns are two sequences of a batch.
         let is_joined = self.has(Plain) && self.has(Blake2s);
-        let joined_proofs = folder_contents(&home.path("chat/proofs-2"));
-        assert_eq!(joined_proofs.len(), usize::from(is_joined));
+        let outcomes = std::fs::read_to_string(home.path("chat/proofs-2.jsonl"));
+        let joined_proofs = outcomes.unwrap_or_default().matches("\"proved\"").count();
+        assert_eq!(joined_proofs, usize::from(is_joined));
         for turn in turns {
             home.write("request.json", turn["request"].to_string().as_bytes());
             home.write("response.json", turn["response"].to_string().as_bytes());

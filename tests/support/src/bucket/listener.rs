@@ -48,10 +48,12 @@ impl BucketServer {
         let connections = connection_tasks.clone();
         let refuses_presigned = Arc::new(AtomicBool::new(false));
         let refuse_flag = refuses_presigned.clone();
+        let write_turn = Arc::new(tokio::sync::Mutex::new(()));
         let accept_task = tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 let service = service.clone();
                 let refuse_flag = refuse_flag.clone();
+                let write_turn = write_turn.clone();
                 let service = service_fn(move |request: Request<Incoming>| {
                     let is_presigned = request
                         .uri()
@@ -59,6 +61,7 @@ impl BucketServer {
                         .is_some_and(|query| query.contains("X-Amz-Signature"));
                     let service = service.clone();
                     let refused = is_presigned && refuse_flag.load(Ordering::SeqCst);
+                    let write_turn = write_turn.clone();
                     async move {
                         if refused {
                             return Ok(Response::builder()
@@ -72,6 +75,12 @@ impl BucketServer {
                                 .body(s3s::Body::empty())
                                 .expect("an answer"));
                         }
+                        // `s3s` checks a condition and then writes. In S3 that is one step.
+                        let has = |header| request.headers().contains_key(header);
+                        let _turn = match has("if-none-match") || has("if-match") {
+                            true => Some(write_turn.lock().await),
+                            false => None,
+                        };
                         service.call(request.map(s3s::Body::from)).await
                     }
                 });

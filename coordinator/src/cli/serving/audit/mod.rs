@@ -87,6 +87,7 @@ pub fn run(out: &Out, home: &Home, args: &AuditArgs) -> Result<(), Failure> {
         },
     )?;
     let state = state_folder(home, args.folder.as_ref().or(args.state.as_ref()));
+    super::shared::try_to_update_folder(out, &state);
     let data_key = log_key::unlock(home, &state, args.identity.as_deref())?;
     let log_folder = state.join("log");
     let reject = |reason| super::log::reject(out, reason);

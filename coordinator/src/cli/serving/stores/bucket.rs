@@ -29,41 +29,49 @@ pub struct BucketStore {
     name: String,
 }
 
+/// Creates the client of the `s3://` URL that is the value of `flag`, and returns it with its settings.
+///
+/// # Errors
+/// The URL does not name a valid bucket, or the credentials are missing.
+pub fn open_bucket(flag: &str, address: &str) -> Result<(FileBucket, StoreSettings), Failure> {
+    let read_first_set = |names: [&str; 2]| {
+        names
+            .into_iter()
+            .find_map(variable)
+            .map(|text| text.to_string())
+            .unwrap_or_default()
+    };
+    if let Some(missing) = KEY_VARIABLES
+        .into_iter()
+        .find(|name| variable(name).is_none())
+        && variable(FileBucket::CREDENTIALS_VARIABLE).is_none()
+    {
+        return Err(Failure::input(format!(
+            "{flag} {address} needs a key: set {missing}"
+        )));
+    }
+    let settings = StoreSettings {
+        place: address.trim_end_matches('/').to_owned(),
+        endpoint: read_first_set(ENDPOINT_VARIABLES),
+        region: read_first_set(REGION_VARIABLES),
+        credentials: String::new(),
+    };
+    Ok((FileBucket::new(&settings, variable)?, settings))
+}
+
 impl BucketStore {
     /// Creates a store for an `s3://` URL.
     ///
     /// # Errors
-    /// The URL does not name a valid bucket, or the credentials are missing.
+    /// As [`open_bucket`].
     pub fn new(address: &str) -> Result<Self, Failure> {
-        let read_first_set = |names: [&str; 2]| {
-            names
-                .into_iter()
-                .find_map(variable)
-                .map(|text| text.to_string())
-                .unwrap_or_default()
-        };
-        if let Some(missing) = KEY_VARIABLES
-            .into_iter()
-            .find(|name| variable(name).is_none())
-            && variable(FileBucket::CREDENTIALS_VARIABLE).is_none()
-        {
-            return Err(Failure::input(format!(
-                "--store {address} needs a key: set {missing}"
-            )));
-        }
-        let url = address.trim_end_matches('/').to_owned();
-        let settings = StoreSettings {
-            place: url.clone(),
-            endpoint: read_first_set(ENDPOINT_VARIABLES),
-            region: read_first_set(REGION_VARIABLES),
-            credentials: String::new(),
-        };
+        let (client, settings) = open_bucket("--store", address)?;
+        let url = settings.place;
         let endpoint_suffix = if settings.endpoint.is_empty() {
             String::new()
         } else {
             format!(" at {}", settings.endpoint)
         };
-        let client = FileBucket::new(&settings, variable)?;
         Ok(Self {
             // Worker threads would each retain freed parts, which raises the peak memory.
             runtime: Builder::new_current_thread().enable_all().build()?,

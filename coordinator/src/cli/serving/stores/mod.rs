@@ -7,7 +7,7 @@
 
 mod arweave;
 mod backend;
-mod bucket;
+pub(super) mod bucket;
 mod client;
 mod credentials;
 mod data_item;
