@@ -31,7 +31,7 @@ use obelysk_starknet::submit::compressed::is_compressible;
 
 use compressor::Compressor;
 pub use obelysk_coordinator_server::SubmitSettings;
-use obelysk_coordinator_server::{Checkpoints, Delivery, Destination};
+use obelysk_coordinator_server::{Checkpoints, Delivery, Destination, Fee};
 
 /// The reason why the link of a continued proof is not submitted.
 const NOT_CONTINUED: &str = "a contract cannot verify continued proofs";
@@ -161,7 +161,8 @@ impl Submitter {
         let wrapped = match compressor {
             Some(compressor) => {
                 command::check_compressed(&self.args, &self.home).await?;
-                Some(compressor.wrap(model.clone(), proof.clone()).await?)
+                let job = checkpoints.as_ref().map(Checkpoints::job);
+                Some(compressor.wrap(job, model.clone(), proof.clone()).await?)
             }
             None => None,
         };
@@ -206,8 +207,14 @@ impl Submitter {
         if is_continued(&proof) {
             return Delivery::Never(NOT_CONTINUED.to_owned());
         }
+        let bill = checkpoints.as_ref().map(Checkpoints::fee);
         match self.submit(&model, proof, checkpoints).await {
-            Ok(report) => Delivery::Done(summary(&report)),
+            Ok(report) => {
+                if let Some((bill, fee)) = bill.zip(fee(&report)) {
+                    let _ = bill.set(fee);
+                }
+                Delivery::Done(summary(&report))
+            }
             Err(ChainError::FeeAboveBound { need, bound }) => Delivery::Later(format!(
                 "the spending limit stopped it, because it could cost up to {need} STRK, and \
                  {bound} are allowed: wait for a lower gas price, or restart the coordinators with \
@@ -274,6 +281,27 @@ impl Destination for Submitter {
         Box::pin(self.deliver(model, proof, Some(checkpoints)))
     }
 
+    fn prepares(&self, model: &[u8; 32]) -> bool {
+        (self.model(model)).is_some_and(|model| self.compressor_of(&model).is_some())
+    }
+
+    fn prepare(
+        &self,
+        job: [u8; 32],
+        model: [u8; 32],
+        proof: Arc<Vec<u8>>,
+    ) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async move {
+            // The wrap is cached. No team is billed for it while the account could not submit it.
+            if let Some(model) = self.model(&model)
+                && let Some(compressor) = self.compressor_of(&model)
+                && (command::check_compressed(&self.args, &self.home).await).is_ok()
+            {
+                let _ = compressor.wrap(Some(job), model, proof).await;
+            }
+        })
+    }
+
     fn check(&self, model: &[u8; 32], spec: &[u8]) -> Result<Option<String>, String> {
         let Some(model) = self.model(model) else {
             return Ok(None);
@@ -307,6 +335,15 @@ impl Destination for Submitter {
             "{cost}{limit}; `obelysk chain wait` waits for the contract's verdict"
         )))
     }
+}
+
+/// Returns what a submission has cost, unless the contract had verified its proof before.
+fn fee(report: &Report) -> Option<Fee> {
+    let last = report.json["transactions"].as_array()?.last()?;
+    Some(Fee {
+        last_transaction: last["hash"].as_str()?.to_owned(),
+        fri: parse_strk(report.json["paid"].as_str()?).ok()?,
+    })
 }
 
 /// Describes a finished submission in one line.

@@ -44,6 +44,8 @@ pub use obelysk_net::{
 };
 #[doc(hidden)]
 pub use obelysk_net::{backoff, service, watch};
+#[doc(hidden)]
+pub use obelysk_runtime::compression::plan::plan as plan_compression;
 #[doc(inline)]
 pub use obelysk_runtime::models::model_folder;
 #[doc(inline)]

@@ -10,6 +10,7 @@ use obelysk_node::engine::{
 };
 use obelysk_node::hidden::Share;
 use obelysk_node::job_bytes::{JobSpec, Permit};
+use obelysk_node::service::task_jobs::CompressionPlan;
 use obelysk_protocol::circuit::{PublicInput, segment_count};
 use obelysk_protocol::transcript::HashSuite;
 use obelysk_protocol::verifier::registered::Registered;
@@ -22,6 +23,10 @@ use crate::memory::segment_peak_bytes;
 use crate::{Format, ProofChecker};
 
 impl<S: HashSuite, B: Backend + 'static> Checker for ProofChecker<S, B> {
+    fn plan_compression(&self, spec: &[u8]) -> Result<CompressionPlan, String> {
+        obelysk_node::plan_compression(spec)
+    }
+
     fn groups(&self, spec: &[u8]) -> Option<Box<dyn GroupChecker + '_>> {
         match self.format_of(spec).ok()? {
             Format::Groups(job) => Some(Box::new(job)),

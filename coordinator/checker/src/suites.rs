@@ -6,6 +6,7 @@ use obelysk_node::NodeBackend;
 use obelysk_node::engine::{
     CheckError, Checker, GroupChecker, JoinOutcome, LoadPart, Pieces, Trial, Verdict, WorkKind,
 };
+use obelysk_node::service::task_jobs::CompressionPlan;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::registered::Registered;
@@ -52,6 +53,10 @@ impl SuiteChecker {
 }
 
 impl Checker for SuiteChecker {
+    fn plan_compression(&self, spec: &[u8]) -> Result<CompressionPlan, String> {
+        obelysk_node::plan_compression(spec)
+    }
+
     fn groups(&self, spec: &[u8]) -> Option<Box<dyn GroupChecker + '_>> {
         self.checker_for(spec).groups(spec)
     }

@@ -23,11 +23,11 @@ use crate::limits::HANDSHAKE_TIMEOUT;
 use crate::models::PublishError;
 use crate::replies::{clip, refuse, send_coordinators};
 use crate::shared::Shared;
-use crate::{admin_queries, admission, bulk, raft_membership};
+use crate::{admin_queries, admission, bulk, raft_membership, team_models};
 
 /// Idle timeout between an administrator's requests. It is long because a large file may be
 /// uploading, or being read before it is offered.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Returns whether a message requires administrator rights.
 pub(super) const fn is_admin_request(message: &Message) -> bool {
@@ -73,7 +73,7 @@ pub(super) async fn serve_further_requests(
                 let shared = shared.clone();
                 shared.clone().spawn(async move {
                     if let Err(error) =
-                        bulk::receive_model_file(&shared, offer.blob, send, recv).await
+                        bulk::receive_model_file(&shared, None, offer.blob, send, recv).await
                     {
                         tracing::warn!(%error, "the upload of a model file failed");
                     }
@@ -249,32 +249,26 @@ async fn execute(
         Message::ModelsAfter(page) => Ok(Message::Models(Models {
             models: shared.models.page_after(page.model).await,
         })),
-        Message::ModelPublish(request) => Ok(
-            match shared.models.publish(request.model, request.manifest).await {
+        Message::ModelPublish(request) => {
+            let published = team_models::publish_as_admin(shared, request.model, request.manifest);
+            Ok(match published.await {
                 Ok(bytes) => {
                     tracing::info!(model = %Id(request.model), bytes, "model published");
-                    // Scripts read the model id as the fifth word of this text.
-                    done_message(format!(
-                        "nodes can now download {} ({bytes} bytes)",
-                        Id(request.model)
-                    ))
+                    let remark = match shared.accounts.model_owners(request.model).is_empty() {
+                        true => "",
+                        false => {
+                            "; it stays the own model of the team that pushed it, unless you withdraw it first"
+                        }
+                    };
+                    published_message(request.model, bytes, remark)
                 }
                 Err(error) => refusal_message(&error),
-            },
-        ),
-        Message::ModelWithdraw(request) => Ok(match shared.models.withdraw(request.model).await {
-            Ok(true) => done_message(format!(
-                "model {} is withdrawn; nodes that already have it keep their copy",
-                Id(request.model)
-            )),
-            Ok(false) => {
-                return Err(AdmissionError::NoSuch(format!(
-                    "published model {}",
-                    Id(request.model)
-                )));
-            }
-            Err(error) => refusal_message(&error),
-        }),
+            })
+        }
+        Message::ModelWithdraw(request) => match shared.models.withdraw(request.model).await {
+            Ok(was_published) => withdrawn_message(request.model, was_published),
+            Err(error) => Ok(refusal_message(&error)),
+        },
         request if raft_membership::is_membership_request(&request) => {
             raft_membership::handle_request(shared, request).await
         }
@@ -307,6 +301,27 @@ async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(move || work(&shared))
         .await
         .unwrap_or_else(|_| Err(stopped_error()))
+}
+
+pub(super) fn published_message(model: [u8; 32], bytes: u64, remark: &str) -> Message {
+    // Scripts read the model id as the fifth word of this text.
+    done_message(format!(
+        "nodes can now download {} ({bytes} bytes){remark}",
+        Id(model)
+    ))
+}
+
+pub(super) fn withdrawn_message(
+    model: [u8; 32],
+    was_published: bool,
+) -> Result<Message, AdmissionError> {
+    let model = Id(model);
+    if !was_published {
+        return Err(AdmissionError::NoSuch(format!("published model {model}")));
+    }
+    Ok(done_message(format!(
+        "model {model} is withdrawn; nodes that already have it keep their copy"
+    )))
 }
 
 fn refusal_message(error: &PublishError) -> Message {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use obelysk_coordinator_core::ledger::{EndedJob, JobOutcome};
 use obelysk_coordinator_core::view::{ItemState, ItemView, JobView, NodeStatus};
-use obelysk_coordinator_core::{Input, JobId, NodeId};
+use obelysk_coordinator_core::{JobId, NodeId};
 use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::engine::WorkKind;
 use obelysk_net::identity::{NodeKeyId, unix_now};
@@ -16,10 +16,10 @@ use obelysk_protocol::wire::{
 };
 
 use crate::commands::{ClusterSnapshot, Command, NodeSummary};
-use crate::delivery;
 use crate::observer::{Entry, JobRecord};
 use crate::replies::clip;
 use crate::shared::Shared;
+use crate::{client_jobs, delivery, tasks};
 
 /// The failure reason reported for a job that was in progress when the coordinator stopped.
 const INTERRUPTED: &str = "the coordinator stopped before the job ended; submit it again";
@@ -55,16 +55,7 @@ pub(super) async fn answer(
                 .collect();
             Ok(Message::Workers(Workers { workers }))
         }
-        Message::JobsAfter(after) => {
-            let jobs_by_id = all_jobs(shared, &snapshot);
-            let jobs = jobs_by_id
-                .into_iter()
-                .filter(|(job, _)| job.0 > after.job)
-                .take(MAX_PAGE)
-                .map(|(_, entry)| entry)
-                .collect();
-            Ok(Message::Jobs(Jobs { jobs }))
-        }
+        Message::JobsAfter(after) => Ok(page_of(all_jobs(shared, &snapshot), after.job, |_| true)),
         Message::JobItemsGet(get) => {
             let job = snapshot
                 .view
@@ -79,19 +70,11 @@ pub(super) async fn answer(
         }
         Message::JobCancel(target) => {
             let job = JobId(target.job);
-            if !snapshot
-                .view
-                .jobs
-                .iter()
-                .any(|job_view| job_view.job == job)
-            {
+            if !is_running(shared, &snapshot, job) {
                 return Err(AdmissionError::NoSuch(format!("job {job} in progress")));
             }
             tracing::warn!(%job, "cancelled by an administrator");
-            shared
-                .send_command(Command::Core(Input::Cancel { job }))
-                .await
-                .map_err(|()| stopped_error())?;
+            (client_jobs::request_cancellation(shared, job).await).map_err(|_| stopped_error())?;
             Ok(Message::AdminDone(AdminDone {
                 text: format!("job {job} is cancelled"),
             }))
@@ -101,6 +84,35 @@ pub(super) async fn answer(
         }
         _ => Err(AdmissionError::NoSuch("query of this kind".to_owned())),
     }
+}
+
+/// Returns one page of the jobs that are shown, with ids above `after`.
+pub(super) async fn jobs_page(
+    shared: &Shared,
+    after: [u8; 32],
+    is_shown: impl Fn(JobId) -> bool,
+) -> Result<Message, AdmissionError> {
+    let snapshot = scheduler_snapshot(shared).await?;
+    Ok(page_of(all_jobs(shared, &snapshot), after, is_shown))
+}
+
+fn page_of(
+    jobs: BTreeMap<JobId, JobEntry>,
+    after: [u8; 32],
+    is_shown: impl Fn(JobId) -> bool,
+) -> Message {
+    let later = jobs
+        .into_iter()
+        .filter(|(job, _)| job.0 > after && is_shown(*job));
+    let jobs = later.take(MAX_PAGE).map(|(_, entry)| entry).collect();
+    Message::Jobs(Jobs { jobs })
+}
+
+/// Returns whether a job is in progress.
+fn is_running(shared: &Shared, snapshot: &ClusterSnapshot, job: JobId) -> bool {
+    let task_job = shared.accounts.task_job(job);
+    task_job.is_some_and(|it| !it.status.state.has_ended())
+        || snapshot.view.jobs.iter().any(|it| it.job == job)
 }
 
 pub(super) async fn scheduler_snapshot(shared: &Shared) -> Result<ClusterSnapshot, AdmissionError> {
@@ -287,6 +299,9 @@ fn all_jobs(shared: &Shared, snapshot: &ClusterSnapshot) -> BTreeMap<JobId, JobE
         };
         jobs_by_id.insert(job.job, entry);
     }
+    for job in shared.accounts.task_jobs() {
+        jobs_by_id.insert(job.id(), tasks::jobs::status(shared, job).entry());
+    }
     jobs_by_id
 }
 
@@ -404,11 +419,7 @@ async fn job_log(
     job: JobId,
     after: u64,
 ) -> Result<Message, AdmissionError> {
-    let running = snapshot
-        .view
-        .jobs
-        .iter()
-        .any(|job_view| job_view.job == job);
+    let running = is_running(shared, snapshot, job);
     let reader = shared.observer.journal().clone();
     let entries = tokio::task::spawn_blocking(move || reader.read(job, after, MAX_PAGE));
     let not_found = || AdmissionError::NoSuch(format!("log of job {job} at this coordinator"));

@@ -436,10 +436,11 @@ pub(super) async fn confirm_stored(
     Ok(())
 }
 
-/// Receives a model file from an administrator. No model references the file until the model is
+/// Receives a model file from an administrator or a team. No model references the file until the model is
 /// published.
 pub(super) async fn receive_model_file(
     shared: &Arc<Shared>,
+    team: Option<obelysk_net::identity::NodeKeyId>,
     blob: BlobRef,
     mut send: SendStream,
     mut recv: RecvStream,
@@ -462,8 +463,10 @@ pub(super) async fn receive_model_file(
     // model is published.
     shared.blobs.touch(blob).await;
     match shared.blobs.has(blob).await {
-        Ok(true) => return confirm_stored(&mut send, blob).await,
-        Ok(false) => {}
+        Ok(true) if team.is_none_or(|team| shared.team_uploads.has_sent(team, blob)) => {
+            return confirm_stored(&mut send, blob).await;
+        }
+        Ok(_) => {}
         Err(error) => return refuse(&mut send, true, &error.to_string()).await,
     }
     let received = match answer_offer(
@@ -489,6 +492,7 @@ pub(super) async fn receive_model_file(
     match put_result {
         Ok(()) => {
             shared.blobs.touch(blob).await;
+            team.inspect(|team| shared.team_uploads.note_arrival(*team, blob));
             confirm_stored(&mut send, blob).await
         }
         Err(error) => refuse(&mut send, true, &error.to_string()).await,

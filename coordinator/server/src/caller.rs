@@ -13,6 +13,8 @@ pub(super) struct NodeCaller {
     pub(super) node: NodeId,
     pub(super) key: NodeKeyId,
     pub(super) name: String,
+    /// The cores that the node has announced.
+    pub(super) cores: u32,
     pub(super) connection: Connection,
     /// The segments and blobs that this connection may fetch.
     pub(super) grants: NodeGrants,

@@ -13,6 +13,7 @@ use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use crate::accounts::Owner;
 use crate::models::PublishError;
 use crate::shared::Shared;
+use crate::team_models::{self, TeamModelError};
 
 /// Timeout for one request and its response, enough for a 40 MiB tokenizer over a slow link.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -24,6 +25,8 @@ enum RequestError {
     Model(#[from] PublishError),
     #[error(transparent)]
     NotAllowed(#[from] AdmissionError),
+    #[error(transparent)]
+    Team(#[from] TeamModelError),
 }
 
 /// Answers one request.
@@ -102,6 +105,10 @@ async fn respond(
             .set_name(model.0, &name)
             .await
             .map_err(RequestError::from)),
+        Request::SetName(model, name) if let Owner::Client(team) = caller => {
+            let named = team_models::set_name(shared, team, model.0, &name).await;
+            Ok(named.map_err(RequestError::from))
+        }
         _ => Ok(Err(AdmissionError::NotAdmin.into())),
     }
 }

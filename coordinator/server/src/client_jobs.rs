@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use obelysk_coordinator_blobs::BlobError;
 use obelysk_coordinator_core::ledger::{JobOutcome, Ledger};
 use obelysk_coordinator_core::{Input, JobId};
 use obelysk_net::engine::WorkKind;
 use obelysk_net::error::TransportError;
 use obelysk_net::identity::Id;
 use obelysk_net::service::jobs::{
-    JobState, JobStatus, MAX_SMALL_SPEC_BYTES, Request, Response, Submission,
+    JobKind, JobState, JobStatus, MAX_SMALL_SPEC_BYTES, Request, Response, Submission,
 };
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
@@ -26,6 +27,7 @@ use crate::large_specs::{SpecRefusal, upload_timeout};
 use crate::limits::REQUEST_TIMEOUT;
 use crate::shared::Shared;
 use crate::store::BlobUnavailable;
+use crate::tasks;
 
 /// Interval at which a job is looked at for a client that waits for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -167,12 +169,31 @@ fn may_see(shared: &Shared, caller: Owner, job: JobId) -> bool {
 
 /// Returns the retained jobs, oldest first.
 fn job_ids(shared: &Shared) -> Vec<JobId> {
+    let task_jobs = shared.accounts.task_jobs().into_iter();
+    let mut task_jobs: Vec<_> = task_jobs
+        .map(|job| (job.status.submitted_unix_s, job.id()))
+        .collect();
+    task_jobs.sort_unstable();
     let ledger = shared.ledger.lock();
-    let open = ledger.open_jobs().map(|(id, job)| (job.number, id));
-    let ended = ledger.ended_jobs().map(|(id, job)| (job.number, id));
-    let mut jobs: Vec<(u64, JobId)> = open.chain(ended).collect();
-    jobs.sort_unstable();
-    jobs.into_iter().map(|(_, id)| id).collect()
+    let open = ledger
+        .open_jobs()
+        .map(|(id, job)| (job.number, job.opened_unix_s, id));
+    let ended = ledger
+        .ended_jobs()
+        .map(|(id, job)| (job.number, job.opened_unix_s, id));
+    let mut proofs: Vec<_> = open.chain(ended).collect();
+    proofs.sort_unstable();
+    // Only proofs have numbers, so the others are merged in by their times.
+    let mut task_jobs = task_jobs.into_iter().peekable();
+    let mut ids = Vec::new();
+    for (_, opened_unix_s, id) in proofs {
+        while let Some((_, earlier)) = task_jobs.next_if(|(unix_s, _)| *unix_s < opened_unix_s) {
+            ids.push(earlier);
+        }
+        ids.push(id);
+    }
+    ids.extend(task_jobs.map(|(_, id)| id));
+    ids
 }
 
 /// Finds the caller's job whose id begins with `name`.
@@ -264,14 +285,26 @@ async fn fetch(
     recv: &mut RecvStream,
 ) -> Result<(), RequestError> {
     let status = current_status(shared, job).await?;
-    let outcome = shared.ledger.lock().ended(job).map(|job| job.end.clone());
-    let proof = match outcome.filter(|_| status.state.has_ended()) {
-        Some(JobOutcome::Proved { proof, .. }) => proof,
-        Some(JobOutcome::Failed { reason }) => return Err(RequestError::NoProof(reason)),
-        None => return Err(RequestError::NotFinished),
+    let proof = match status.proof_digest.zip(status.proof_bytes) {
+        Some((Id(digest), length)) => BlobRef { digest, length },
+        None if !status.state.has_ended() => return Err(RequestError::NotFinished),
+        None if status.state == JobState::Done => {
+            return Err(RequestError::NoProof(
+                "it has registered a model".to_owned(),
+            ));
+        }
+        None => return Err(RequestError::NoProof(status.reason)),
     };
     let store = shared.store.in_this_term();
-    let proof = match tokio::task::spawn_blocking(move || store.get_proof(proof)).await {
+    // The scheduler's store knows only the blobs of jobs that prove.
+    let read = match status.kind {
+        JobKind::Prove => tokio::task::spawn_blocking(move || store.get_proof(proof)).await,
+        _ => Ok(shared.blobs.get(proof).await.map_err(|error| match error {
+            BlobError::Missing { .. } | BlobError::Damaged { .. } => BlobUnavailable::Missing,
+            _ => BlobUnavailable::TermEnded,
+        })),
+    };
+    let proof = match read {
         Ok(Ok(proof)) => proof,
         Ok(Err(BlobUnavailable::TermEnded)) | Err(_) => {
             return Err(CoordinatorError::Stopped.into());
@@ -300,10 +333,21 @@ async fn cancel(shared: &Shared, caller: Owner, job: JobId) -> Result<JobStatus,
             state if state.has_ended() => return Err(RequestError::Ended(state.name())),
             _ => tracing::info!(%job, %caller, "cancelling"),
         }
-        let command = shared.send_command(Command::Core(Input::Cancel { job }));
-        command.await.map_err(|()| CoordinatorError::Stopped)?;
+        request_cancellation(shared, job).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Asks for the end of a job of any kind.
+pub(crate) async fn request_cancellation(
+    shared: &Shared,
+    job: JobId,
+) -> Result<(), CoordinatorError> {
+    if shared.accounts.task_job(job).is_some() {
+        return tasks::jobs::cancel(shared, job).await;
+    }
+    let command = shared.send_command(Command::Core(Input::Cancel { job }));
+    command.await.map_err(|()| CoordinatorError::Stopped)
 }
 
 async fn job_states(shared: &Shared) -> Result<BTreeMap<JobId, JobState>, CoordinatorError> {
@@ -325,7 +369,10 @@ pub(crate) async fn statuses(shared: &Shared) -> Result<Vec<JobStatus>, Coordina
 
 /// Returns a job's status. `states` are the scheduler's, which may be ahead of the ledger.
 fn status(shared: &Shared, job: JobId, states: &BTreeMap<JobId, JobState>) -> Option<JobStatus> {
-    let mut status = status_in_ledger(&shared.ledger.lock(), job)?;
+    let in_ledger = status_in_ledger(&shared.ledger.lock(), job);
+    let Some(mut status) = in_ledger else {
+        return Some(tasks::jobs::status(shared, shared.accounts.task_job(job)?));
+    };
     if !status.state.has_ended() {
         status.state = states.get(&job).copied().unwrap_or(status.state);
     }

@@ -131,11 +131,11 @@ pub(super) enum Command {
         key: NodeKeyId,
         reply: oneshot::Sender<bool>,
     },
-    /// Quarantines a node whose stage a rerun has contradicted.
-    QuarantineStage {
+    /// Quarantines a node whose stage a rerun has contradicted, or whose task had a wrong result.
+    QuarantineNode {
         key: NodeKeyId,
         reason: String,
-        /// The time at which the stage's part in the text ended.
+        /// The time at which that work ended.
         generated_at: Instant,
     },
     /// Evicts a node.

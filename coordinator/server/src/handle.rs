@@ -21,6 +21,7 @@ use crate::delivery::forwarder;
 use crate::fallback;
 use crate::jobs::{JobHandle, JobRequest, new_submission_key};
 use crate::shared::Shared;
+use crate::tasks::state::Registrar;
 
 /// Time for which each step of a shutdown waits for peers to read the goodbye.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -114,6 +115,18 @@ impl Handle {
             destination,
             self.stop.subscribe(),
         ));
+    }
+
+    /// Lets this coordinator run detached registrations whenever it is the leader.
+    #[doc(hidden)]
+    pub fn register_with(&self, registrar: Arc<dyn Registrar>) {
+        let _ = self.shared.tasks.registrar.set(registrar);
+    }
+
+    /// Limits the size of the proofs that this coordinator retains while it is the leader.
+    #[doc(hidden)]
+    pub fn set_max_retained_bytes(&self, bytes: u64) {
+        self.shared.accounts.set_max_retained_bytes(bytes);
     }
 
     /// Completes, with the reason, when this coordinator can no longer participate because its log

@@ -258,7 +258,7 @@ impl SchedulerContext {
         let closed = &self.observer.closed_ports;
         tokio::select! {
             reason = clock::wait_for_skew(raft, pin) => reason,
-            reason = reachability::wait_until_unreachable(raft, pin, closed, &self.handover) => reason,
+            reason = reachability::wait_until_unreachable(raft, pin, closed, &self.observer.clock_offsets, &self.handover) => reason,
         }
     }
 

@@ -78,7 +78,10 @@ mod store;
 mod submit;
 mod supply;
 mod tasks;
+mod team_models;
+mod team_requests;
 mod team_service;
+mod team_uploads;
 mod write_health;
 
 #[doc(hidden)]
@@ -86,6 +89,8 @@ pub use accounts::is_cancellation;
 pub use config::{CoordinatorConfig, CoordinatorError, LocalConfig, SubmitSettings};
 pub use delivery::admission::{AUDIT_CLIENT, SERVE_CLIENT, STARKNET_CLIENT};
 pub use delivery::checkpoints::Checkpoints;
+#[doc(hidden)]
+pub use delivery::checkpoints::Fee;
 pub use delivery::destination::{Delivery, Destination};
 pub use delivery::state::SubmissionStatus;
 pub use delivery::status::SUBMISSIONS_SERVICE;
@@ -101,6 +106,8 @@ pub use startup::Coordinator;
 pub use state::CoordinatorState;
 pub use store::StoreError;
 pub use submit::{Submitter, submit_remote, submit_remote_as};
+#[doc(hidden)]
+pub use tasks::state::Registrar;
 
 #[doc(hidden)]
 pub use crate::compat::root::*;

@@ -308,7 +308,10 @@ impl PublishedModels {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn manifest(&self, manifest_ref: BlobRef) -> Result<Arc<ModelManifest>, PublishError> {
+    pub(super) async fn manifest(
+        &self,
+        manifest_ref: BlobRef,
+    ) -> Result<Arc<ModelManifest>, PublishError> {
         if let Some(cached) = self.manifest_cache().get(&manifest_ref) {
             return Ok(cached.clone());
         }
@@ -327,12 +330,16 @@ impl PublishedModels {
         Ok(manifest)
     }
 
+    pub(super) fn manifest_ref(&self, model: [u8; 32]) -> Option<BlobRef> {
+        read_manifest_refs(&self.ledger).get(&model).copied()
+    }
+
     /// Returns the manifest of a published model.
     pub(super) async fn manifest_of(
         &self,
         model: [u8; 32],
     ) -> Result<Arc<ModelManifest>, PublishError> {
-        let manifest_ref = read_manifest_refs(&self.ledger).get(&model).copied();
+        let manifest_ref = self.manifest_ref(model);
         self.manifest(manifest_ref.ok_or(PublishError::NotPublished(Id(model)))?)
             .await
     }
@@ -442,7 +449,7 @@ impl PublishedModels {
     /// # Errors
     /// The model's manifest cannot be read.
     pub(super) async fn has_segment_keys(&self, model: [u8; 32]) -> Result<bool, PublishError> {
-        let Some(manifest_ref) = read_manifest_refs(&self.ledger).get(&model).copied() else {
+        let Some(manifest_ref) = self.manifest_ref(model) else {
             return Ok(false);
         };
         Ok(self.manifest(manifest_ref).await?.key(0).is_some())
@@ -485,7 +492,7 @@ impl PublishedModels {
         &self,
         model: [u8; 32],
     ) -> Result<Option<Arc<Vec<u8>>>, BlobError> {
-        let Some(manifest_ref) = read_manifest_refs(&self.ledger).get(&model).copied() else {
+        let Some(manifest_ref) = self.manifest_ref(model) else {
             return Ok(None);
         };
         let registration = async {

@@ -5,7 +5,7 @@
 //! can reach any advertised address, although nodes can. So a failed probe counts only if another
 //! coordinator's port answers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use obelysk_coordinator_raft::RaftConsensus;
 use obelysk_coordinator_raft::member::Member;
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::error::TransportError;
-use obelysk_net::identity::probe;
+use obelysk_net::identity::{probe, unix_now};
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::Fingerprint;
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
@@ -47,20 +47,33 @@ impl ClosedPorts {
     }
 }
 
+/// The seconds by which each follower's clock was ahead of this leader's at the last probe.
+#[derive(Debug, Default)]
+pub(crate) struct ClockOffsets(Mutex<BTreeMap<u64, i64>>);
+
+impl ClockOffsets {
+    pub(crate) fn get(&self, member: u64) -> Option<i64> {
+        let offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        offsets.get(&member).copied()
+    }
+}
+
 /// The probes between the leader and one follower.
 #[derive(Debug, Clone, Copy)]
 struct Probes {
     follower: u64,
     is_follower_open: bool,
+    clock_offset_s: Option<i64>,
     /// `None` if the follower gave no answer, as those before release 0.2.2 do.
     is_leader_open: Option<bool>,
 }
 
-/// Keeps `closed` up to date, and completes with the reason when this leader should hand over.
+/// Keeps `closed` and `clocks` up to date, and completes with the reason when this leader should hand over.
 pub(crate) async fn wait_until_unreachable(
     raft: &RaftConsensus,
     pin: Fingerprint,
     closed: &ClosedPorts,
+    clocks: &ClockOffsets,
     handover: &HandoverLimiter,
 ) -> String {
     let connections = Arc::new(PeerConnections::new(raft.dialler()));
@@ -77,18 +90,21 @@ pub(crate) async fn wait_until_unreachable(
             let connections = connections.clone();
             probes.spawn(async move {
                 let question = ask_follower(&connections, &follower, own);
-                let (is_follower_open, answer) = tokio::join!(
-                    is_open(&follower, pin),
+                let ((is_follower_open, clock_offset_s), answer) = tokio::join!(
+                    probe_port(&follower, pin),
                     tokio::time::timeout(ANSWER_TIMEOUT, question)
                 );
                 Probes {
                     follower: follower.id(),
                     is_follower_open,
+                    clock_offset_s,
                     is_leader_open: answer.ok().flatten(),
                 }
             });
         }
         let probes = probes.join_all().await;
+        let offsets = (probes.iter()).filter_map(|it| Some((it.follower, it.clock_offset_s?)));
+        *clocks.0.lock().unwrap_or_else(PoisonError::into_inner) = offsets.collect();
         rounds.rotate_left(1);
         rounds[0] = closed_in_round(own, &probes);
         let mut lasting = rounds[0].clone();
@@ -118,14 +134,16 @@ fn closed_in_round(leader: u64, probes: &[Probes]) -> BTreeSet<u64> {
         .collect()
 }
 
-/// Returns whether anything of this cluster answers at a member's port for nodes and clients.
-async fn is_open(member: &Member, pin: Fingerprint) -> bool {
+/// Returns whether anything of this cluster answers at a member's port for nodes and clients, and by how many
+/// seconds its clock is ahead.
+async fn probe_port(member: &Member, pin: Fingerprint) -> (bool, Option<i64>) {
     let Ok(address) = CoordinatorAddress::from_host_port(&member.service, pin) else {
-        return false;
+        return (false, None);
     };
-    // A wrong clock has a check of its own.
-    let probed = probe(&address).await;
-    matches!(probed, Ok(_) | Err(TransportError::Clock { .. }))
+    match probe(&address).await {
+        Ok(probed) => (true, probed.unix_s.checked_signed_diff(unix_now())),
+        Err(error) => (matches!(error, TransportError::Clock { .. }), None),
+    }
 }
 
 async fn ask_follower(connections: &PeerConnections, follower: &Member, own: u64) -> Option<bool> {
@@ -168,7 +186,7 @@ pub(crate) async fn answer_leader(
     };
     let voters = raft.membership().get().voters;
     let answer = match voters.iter().find(|member| member.id() == id) {
-        Some(member) => Some(is_open(member, pin).await),
+        Some(member) => Some(probe_port(member, pin).await.0),
         None => None,
     };
     service::send(send, &answer, &[]).await
@@ -187,6 +205,7 @@ mod tests {
                 .map(|(&(own, leader), follower)| Probes {
                     follower,
                     is_follower_open: own,
+                    clock_offset_s: None,
                     is_leader_open: leader,
                 });
             Vec::from_iter(closed_in_round(1, &Vec::from_iter(probes)))

@@ -337,16 +337,24 @@ impl Scheduler {
             unsent: deliveries.is_pending(job, ended),
             owner: None,
             is_awaited: matches!(ended.end, JobOutcome::Proved { .. }),
+            is_held: false,
+            proof_bytes: match &ended.end {
+                JobOutcome::Proved { proof, .. } => proof.length,
+                JobOutcome::Failed { .. } => 0,
+            },
         };
         let mut ended_jobs: Vec<_> = self.ledger.lock().ended_jobs().map(retained).collect();
         for ended in &mut ended_jobs {
             let record = self.accounts.job(ended.job);
             ended.owner = record.as_ref().map(|record| record.owner);
+            ended.is_held = ended.is_awaited && record.as_ref().is_some_and(|it| it.is_held());
             ended.is_awaited &= record.is_none_or(|record| !record.is_claimed);
         }
         // A job must be billed before it is forgotten.
         self.accounts.settle();
-        for RetainedJob { job, unsent, .. } in retention::expired_jobs(ended_jobs, unix_now()) {
+        for RetainedJob { job, unsent, .. } in
+            retention::expired_jobs(ended_jobs, self.accounts.max_retained_bytes(), unix_now())
+        {
             let ended = self.ledger.lock().ended(job).filter(|_| unsent).cloned();
             if let Some(ended) = ended {
                 let (max_jobs, days) = retention::UNSENT_RETENTION;
@@ -408,7 +416,7 @@ impl Scheduler {
             Command::GetNodeSpeed { node, reply } => {
                 let _ = reply.send(self.state.node_speed(node));
             }
-            Command::QuarantineStage {
+            Command::QuarantineNode {
                 key,
                 reason,
                 generated_at,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use obelysk_coordinator_identity::AdmissionError;
 use obelysk_net::service::{
     self, ServiceError, accounts, backlog, catalog, generate, gpu, jobs, placement, score, stages,
-    supply, tasks, teams, weights,
+    supply, task_jobs, tasks, teams, weights,
 };
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 
@@ -63,8 +63,18 @@ async fn dispatch(
         (backlog::SERVICE, Some(owner)) => {
             return crate::supply::backlog_service::serve(shared, owner, send, recv).await;
         }
-        (accounts::SERVICE, Some(owner)) => {
-            return crate::accounts::service::serve(&shared.accounts, owner, send, recv).await;
+        (task_jobs::SERVICE, Some(owner)) => {
+            return crate::tasks::service::serve(shared, owner, send, recv).await;
+        }
+        (accounts::SERVICE | accounts::MODEL_USAGE_SERVICE, Some(owner)) => {
+            return crate::accounts::service::serve(
+                &shared.accounts,
+                &shared.models,
+                owner,
+                send,
+                recv,
+            )
+            .await;
         }
         (teams::SERVICE, Some(owner)) => {
             return crate::team_service::serve(shared, owner, send, recv).await;
@@ -84,10 +94,13 @@ async fn dispatch(
         (gpu::SERVICE, Caller::Node(node)) => {
             crate::calibration::service::serve(shared, &node, send, recv).await
         }
-        (tasks::SERVICE | tasks::FURTHER_NODE_SERVICE, Caller::Node(node)) => {
-            super::tasks::worker::serve(shared, &node, send, recv).await
+        (
+            tasks::SERVICE | tasks::FURTHER_NODE_SERVICE | task_jobs::NODE_SERVICE,
+            Caller::Node(node),
+        ) => super::tasks::worker::serve(shared, &node, send, recv).await,
+        (tasks::SERVICE, Caller::Admin(_)) => {
+            super::tasks::earlier_clients::serve(shared, send, recv).await
         }
-        (tasks::SERVICE, Caller::Admin(_)) => super::tasks::admin::serve(shared, send, recv).await,
         (transfer::SERVICE, Caller::Admin(key)) => transfer::serve(shared, key, send, recv).await,
         (tasks::SERVICE | transfer::SERVICE | overview::SERVICE, Caller::Client(_)) => {
             service::refuse(send, &AdmissionError::NotAdmin.to_string(), false).await

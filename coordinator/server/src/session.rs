@@ -36,6 +36,7 @@ use crate::shared::Shared;
 use crate::store::Store;
 use crate::{
     admin, admission, bulk, client, link_test, raft_membership, relay_access, services, sources,
+    team_requests,
 };
 
 /// Time allowed for an evicted node to read the reason.
@@ -248,6 +249,24 @@ async fn dispatch_connection(
             let _ = send.finish();
             admin::serve_further_requests(shared, connection, key).await
         }
+        (request, Peer::Node(key)) if team_requests::is_team_request(&request) => {
+            let team = match team_requests::team_of(shared, key) {
+                Ok(team) => team,
+                Err(error) => return refuse(&mut send, false, &error.to_string()).await,
+            };
+            let Some(_slot) = shared
+                .client_slots
+                .take_fairly(Owner::Client(team), MAX_CLIENTS)
+            else {
+                return refuse(&mut send, true, &too_many("clients")).await;
+            };
+            half_open_slot.mark_authenticated();
+            // A team that pushes models is trusted with a window that fits them.
+            raise_limits_for_client(connection);
+            let may_push = shared.accounts.rules(Owner::Client(team)).push_bytes > 0;
+            let _raised_limits = may_push.then(|| raise_limits_for_member(connection));
+            team_requests::serve(shared, connection, key, request, send).await
+        }
         (_, Peer::Anonymous | Peer::Node(_)) => {
             refuse(&mut send, false, &AdmissionError::NotAdmin.to_string()).await
         }
@@ -448,7 +467,7 @@ async fn serve_node(
     let weak_outbox = messages.downgrade();
     let outbox = SessionHandle { session, messages };
     let stopped = || TransportError::Lost("the coordinator stops".to_owned());
-    let name = hello.name.clone();
+    let (name, cores) = (hello.name.clone(), hello.cores);
     // The session is tied to this scheduler, because node numbers and leases mean nothing to
     // another one.
     let commands = match shared.scheduler_queue().await {
@@ -478,6 +497,7 @@ async fn serve_node(
         node,
         key: member.id,
         name,
+        cores,
         connection: connection.clone(),
         grants: grants.clone(),
     };
@@ -706,7 +726,7 @@ async fn serve_node_stream(
         Some(Message::BlobOffer(offer))
             if offer.epoch == TASK_EPOCH && shared.tasks.is_output(key, offer.blob) =>
         {
-            bulk::receive_model_file(shared, offer.blob, send, recv).await
+            bulk::receive_model_file(shared, None, offer.blob, send, recv).await
         }
         Some(Message::BlobFetch(fetch)) => {
             bulk::serve_fetch(shared, &fetch, grants, &mut send).await

@@ -85,6 +85,9 @@ pub(crate) struct Shared {
     pub(super) calibrations: Calibrations,
     pub(super) supply: Supply,
     pub(super) tasks: Tasks,
+    /// Held while it is decided whose a model or a name is.
+    pub(super) team_model_turn: tokio::sync::Mutex<()>,
+    pub(super) team_uploads: crate::team_uploads::TeamUploads,
     pub(super) generation: Generation,
     /// Set at the end of a shutdown.
     pub(super) has_stopped: watch::Sender<bool>,

@@ -181,6 +181,8 @@ impl Coordinator {
             calibrations: Calibrations::default(),
             supply: Supply::default(),
             tasks: Tasks::default(),
+            team_model_turn: tokio::sync::Mutex::default(),
+            team_uploads: crate::team_uploads::TeamUploads::default(),
             generation,
             has_stopped: watch::Sender::new(false),
         });
@@ -189,6 +191,7 @@ impl Coordinator {
         peer_services::offer(&shared, permits);
         tokio::spawn(accept_connections(shared.clone(), endpoint.clone()));
         shared.spawn(collect_garbage(shared.clone()));
+        shared.spawn(crate::tasks::dispatch::run(shared.clone()));
         shared.spawn(raft_membership::promote_learners(Arc::downgrade(&shared)));
         tracing::info!(address, "listening");
         Ok(Handle {

@@ -338,17 +338,17 @@ pub enum ModelCommand {
     Push {
         /// A registered model's name or folder, a preset, or hf:OWNER/NAME.
         model: String,
-        /// The admin credential.
+        /// The credential.
         #[command(flatten)]
-        admin: AdminArgs,
+        credential: crate::cli::cluster::access::CredentialArgs,
     },
     /// Stop offering a pushed model to nodes.
     Withdraw {
         /// Model id, or a unique prefix of it.
         id: String,
-        /// The admin credential.
+        /// The credential.
         #[command(flatten)]
-        admin: AdminArgs,
+        credential: crate::cli::cluster::access::CredentialArgs,
     },
     /// Prepare a model for proving: quantise it, commit to its weights, and save it under a name.
     Register(RegisterArgs),
@@ -624,6 +624,9 @@ pub struct ProveArgs {
     /// proof.
     #[arg(long, requires = "coordinator")]
     pub detach: bool,
+    /// Also compress the proof, as `compress` does, and write only the compressed one.
+    #[arg(long, conflicts_with_all = ["detach", "hide", "continuable", "earlier", "link_tokens", "verifier"])]
+    pub compress: bool,
     /// Proof file to write; required without `--detach`.
     #[arg(long, value_name = "FILE", required_unless_present = "detach")]
     pub out: Option<PathBuf>,

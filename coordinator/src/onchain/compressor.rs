@@ -1,17 +1,22 @@
 //! Has a coordinator's nodes compress and wrap the proofs that it submits.
 
 use obelysk_gates::compressed::{Statement, WrappedProof};
+use obelysk_node::identity::Id;
 use obelysk_node::job_bytes::JobSpec;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_runtime::compression;
-use obelysk_runtime::host::{Host, Stage};
+use obelysk_runtime::host::LogHost;
 use obelysk_runtime::models::home::HomeFolder;
 use obelysk_sdk::{CompressOptions, Error};
 use obelysk_starknet::ChainError;
 use obelysk_starknet::submit::compressed::estimate_gas;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use tokio::sync::{Mutex, oneshot};
+use std::sync::{Arc, PoisonError, Weak};
+use tokio::sync::{Mutex, Semaphore, oneshot};
+
+/// The proof that is being sent, and those that are prepared behind it.
+const MAX_AT_ONCE: usize = 4;
 
 /// Returns the L2 gas of submitting a job's proof, or the reason why that is impossible.
 pub(super) fn forecast_gas(model: &Registered, spec: &JobSpec) -> Result<u64, String> {
@@ -24,11 +29,15 @@ pub(super) fn forecast_gas(model: &Registered, spec: &JobSpec) -> Result<u64, St
     estimate_gas(statement.header()).map_err(|error| error.to_string())
 }
 
+type Turns = BTreeMap<Option<[u8; 32]>, Weak<Mutex<()>>>;
+
 pub(super) struct Compressor {
     options: CompressOptions,
     home: PathBuf,
-    /// Held while a proof is compressed. That work outlives a cancelled delivery, and must not pile up.
-    turn: Arc<Mutex<()>>,
+    /// Held while a job's proof is compressed, so that its delivery waits for its preparation.
+    turns: std::sync::Mutex<Turns>,
+    /// The work outlives a cancelled delivery, and must not pile up.
+    permits: Arc<Semaphore>,
 }
 
 impl Compressor {
@@ -36,24 +45,37 @@ impl Compressor {
         Self {
             options,
             home: home.to_owned(),
-            turn: Arc::default(),
+            turns: std::sync::Mutex::default(),
+            permits: Arc::new(Semaphore::new(MAX_AT_ONCE)),
         }
     }
 
-    /// Returns a proof's wrap. The error is final only if the proof is at fault.
+    fn turn(&self, job: Option<[u8; 32]>) -> Arc<Mutex<()>> {
+        let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+        turns.retain(|_, turn| turn.strong_count() > 0);
+        let turn = turns.get(&job).and_then(Weak::upgrade).unwrap_or_default();
+        turns.insert(job, Arc::downgrade(&turn));
+        turn
+    }
+
+    /// Returns a proof's wrap, which is billed to the owner of `job`. The error is final only if the proof is at
+    /// fault.
     pub async fn wrap(
         &self,
+        job: Option<[u8; 32]>,
         model: Arc<Registered>,
         proof: Arc<Vec<u8>>,
     ) -> Result<WrappedProof, ChainError> {
-        let turn = self.turn.clone().lock_owned().await;
-        let (options, home) = (self.options.clone(), self.home.clone());
+        let turn = self.turn(job).lock_owned().await;
+        let permit = self.permits.clone().acquire_owned().await;
+        let options = self.options.clone().on_behalf_of(job.map(Id));
+        let home = self.home.clone();
         let (sender, outcome) = oneshot::channel();
         let work = move || {
             let home = HomeFolder::find(Some(home));
             let wrapped =
-                home.and_then(|home| compression::wrap(&Log, &home, &model, &proof, &options));
-            drop(turn);
+                home.and_then(|home| compression::wrap(&LogHost, &home, &model, &proof, &options));
+            drop((turn, permit));
             // The receiver is gone if this coordinator has stopped leading.
             let _ = sender.send(wrapped);
         };
@@ -76,46 +98,4 @@ impl Compressor {
             Err(error) => Err(failed(error.to_string())),
         }
     }
-}
-
-/// Writes notes and the start of each stage to the coordinator's log.
-struct Log;
-
-impl Host for Log {
-    fn note(&self, text: &str) {
-        tracing::warn!("{text}");
-    }
-
-    fn bar(&self, _steps: usize, label: &'static str) -> Box<dyn Stage + '_> {
-        self.spinner(label)
-    }
-
-    fn byte_bar(&self, _label: String) -> Box<dyn Stage + '_> {
-        Box::new(Self)
-    }
-
-    fn spinner(&self, label: &'static str) -> Box<dyn Stage + '_> {
-        tracing::info!("{label}");
-        Box::new(Self)
-    }
-
-    fn release_memory(&self) {
-        obelysk_runtime::machine::release_memory();
-    }
-}
-
-impl Stage for Log {
-    fn set_length(&self, _steps: u64) {}
-
-    fn set_position(&self, _done: u64) {}
-
-    fn inc(&self, _steps: u64) {}
-
-    fn set_message(&self, _message: &str) {}
-
-    fn note(&self, text: &str) {
-        Host::note(self, text);
-    }
-
-    fn finish(&self) {}
 }

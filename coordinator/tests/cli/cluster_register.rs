@@ -65,8 +65,7 @@ fn start_coordinator(sandbox: &TestHome, listen: &str) -> (Running, String) {
         "none",
         "--json",
     ];
-    let mut child = sandbox
-        .command(&args)
+    let mut child = isolate_environment(sandbox.command(&args))
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
@@ -608,6 +607,47 @@ fn the_gpu_nodes_of_one_machine_share_the_tasks_until_a_second_machine_checks_th
         }
         assert!(started.elapsed() < TIMEOUT, "{result}");
     }
+}
+
+#[test]
+fn detached_registrations_run_side_by_side_and_outlive_the_coordinator() {
+    let mut cluster = Cluster::start();
+    let source = cluster.folder_url();
+    let detach = |name: &str| {
+        let line = format!(
+            "model register {source} --name {name} --coordinator {} --trust-nodes --detach --json",
+            cluster.address
+        );
+        let output = cluster.command(&Vec::from_iter(line.split(' '))).output();
+        let job = RunOutput::from(output.unwrap()).expect(0).json()["job"].take();
+        job.as_str().unwrap().to_owned()
+    };
+    let [job, other] = ["tiny", "unwanted"].map(detach);
+    assert_eq!(detach("tiny"), job);
+    assert_stderr_contains(&cluster.register(&source, &[]).expect(3), &["already"]);
+    cluster.sandbox.run(&["job", "cancel", &other]).expect(0);
+
+    cluster.server.behaviour().stall_after = Some(REQUESTS_FOR_TWO_SEGMENTS / 2);
+    let _node = cluster.start_node("only", None, &[]);
+    cluster.server.wait_until_stalled();
+    cluster.coordinator.kill();
+    cluster.coordinator.exit_code();
+    cluster.server.behaviour().stall_after = None;
+    cluster.coordinator =
+        start_coordinator(&cluster.sandbox, cluster.address.split('#').next().unwrap()).0;
+    let run = |args: &[&str]| cluster.sandbox.run(&[args, &["--json"]].concat());
+    let done = run(&["job", "wait", &job, "--timeout", "5m"])
+        .expect(0)
+        .json();
+    assert_eq!(done["kind"], "register");
+    assert_eq!(done["model"], cluster.local_model_id_of_folder());
+    run(&["job", "wait", &other]).expect(3);
+    let fetch = run(&["job", "fetch", &job, "--out", "p.obk"]).expect(2);
+    assert_stderr_contains(&fetch, &["no proof to fetch"]);
+    let bill = run(&["client", "usage"]).json();
+    assert!(bill[0]["cpu_seconds"].as_f64() > Some(0.0), "{bill}");
+    let prove = "prove --model tiny --ids 3,1 --max-tokens 1 --out p.obk --coordinator";
+    run(&Vec::from_iter(prove.split(' ').chain([&*cluster.address]))).expect(0);
 }
 
 #[test]

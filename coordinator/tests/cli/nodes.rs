@@ -20,6 +20,10 @@ impl Running {
         Self(child)
     }
 
+    pub fn id(&self) -> u32 {
+        self.0.id()
+    }
+
     /// Returns whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         self.0.try_wait().expect("waits").is_none()

@@ -3,7 +3,7 @@
 //! committing or proving. The node runs one task at a time, concurrently with its other work.
 //!
 //! The nodes of one process share its threads, its downloaded tensors and its budget of memory and
-//! disk. They all report that budget, and the administrator starts as many tasks as fit it.
+//! disk. They all report that budget, and the coordinator starts as many tasks as fit it.
 //!
 //! A computation outlives the connection. Its outputs stay on disk until the next task, so a
 //! coordinator that restarts loses nothing.
@@ -14,11 +14,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use obelysk_model::fetch::space;
+use obelysk_net::service::task_jobs::{NODE_SERVICE, Spent};
 use obelysk_net::service::tasks::{
     Blob, Cause, FURTHER_NODE_SERVICE, MAX_ACCESS_BYTES, Order, Report, Resources, SERVICE,
     TASK_EPOCH, Task, TaskFailure, TaskId,
 };
 use obelysk_net::service::{self, ServiceError};
+use obelysk_net::usage::CpuTimer;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -109,8 +111,35 @@ pub(super) struct TaskRunner {
 struct Workspace {
     /// Created for the first task, and dropped after [`MAX_IDLE`].
     executor: Option<Executor>,
-    /// The last task that succeeded, and its outputs.
-    last_result: Option<(TaskId, Vec<FileSource>)>,
+    /// The last task that succeeded, and its result.
+    last_result: Option<(TaskId, Computed)>,
+}
+
+/// A task's outputs, and the time that they took.
+#[derive(Clone)]
+struct Computed {
+    outputs: Vec<FileSource>,
+    spent: Spent,
+}
+
+/// The sending half of the stream of tasks.
+struct Reports {
+    stream: SendStream,
+    /// Whether the coordinator reads the time that a task took.
+    has_times: bool,
+}
+
+impl Reports {
+    async fn send(&mut self, report: &Report) -> Result<(), ServiceError> {
+        service::send(&mut self.stream, report, &[]).await
+    }
+
+    async fn send_outputs(&mut self, computed: &Computed) -> Result<(), ServiceError> {
+        let blobs = computed.outputs.iter().map(|file| file.blob().into());
+        let spent = self.has_times.then(|| serde_json::to_vec(&computed.spent));
+        let payload = spent.and_then(Result::ok).unwrap_or_default();
+        service::send(&mut self.stream, &Report::Made(blobs.collect()), &payload).await
+    }
 }
 
 #[derive(Default)]
@@ -209,16 +238,22 @@ impl TaskRunner {
     }
 
     async fn serve_stream(self: &Arc<Self>, connection: &Connection) -> Result<(), ServiceError> {
-        let name = if self.first_node().is_none() {
+        let earlier_name = if self.first_node().is_none() {
             SERVICE
         } else {
             FURTHER_NODE_SERVICE
         };
-        let (mut send, recv) = service::open(connection, name).await?;
+        let opened = service::open(connection, NODE_SERVICE).await;
+        let has_times = opened.is_ok();
+        let (stream, recv) = match opened {
+            Err(ServiceError::Unsupported(_)) => service::open(connection, earlier_name).await?,
+            opened => opened?,
+        };
+        let mut send = Reports { stream, has_times };
         let (order_sender, mut orders) = mpsc::channel(1);
         let work = async {
             loop {
-                service::send(&mut send, &Report::Ready(self.resources()), &[]).await?;
+                send.send(&Report::Ready(self.resources())).await?;
                 match tokio::time::timeout(REPORT_INTERVAL, orders.recv()).await {
                     Ok(Some((Order::Run(task), access_data))) => {
                         self.run(connection, &mut send, &mut orders, task, access_data)
@@ -278,7 +313,7 @@ impl TaskRunner {
     async fn run(
         self: &Arc<Self>,
         connection: &Connection,
-        send: &mut SendStream,
+        send: &mut Reports,
         orders: &mut mpsc::Receiver<(Order, Vec<u8>)>,
         task: Task,
         access_data: Vec<u8>,
@@ -286,20 +321,15 @@ impl TaskRunner {
         let id = task.id();
         self.progress().current_task = Some(id);
         let mut outcome = self.compute(connection, task, access_data).await;
-        if let Ok(outputs) = &outcome {
+        if let Ok(computed) = &outcome {
             let _workspace_guard = self.workspace.lock().await;
-            service::send(
-                send,
-                &Report::Made(outputs.iter().map(|file| file.blob().into()).collect()),
-                &[],
-            )
-            .await?;
+            send.send_outputs(computed).await?;
             let Some((Order::Upload, _)) = orders.recv().await else {
                 return Err(ServiceError::Invalid(
                     "the order to upload was expected".to_owned(),
                 ));
             };
-            if let Err(error) = upload(connection, outputs).await {
+            if let Err(error) = upload(connection, &computed.outputs).await {
                 outcome = Err(TaskFailure::new(
                     Cause::Node,
                     format!("the coordinator did not accept its result: {error}"),
@@ -314,14 +344,10 @@ impl TaskRunner {
             self.remove_files();
         }
         if let Err(failure) = &outcome {
-            tracing::warn!(task = %id, reason = failure.reason, "a registration task failed");
+            tracing::warn!(task = %id, reason = failure.reason, "a task failed");
         }
-        service::send(
-            send,
-            &outcome.map_or_else(Report::Failed, |_| Report::Uploaded),
-            &[],
-        )
-        .await?;
+        let report = outcome.map_or_else(Report::Failed, |_| Report::Uploaded);
+        send.send(&report).await?;
         self.progress().current_task = None;
         Ok(())
     }
@@ -333,15 +359,15 @@ impl TaskRunner {
         connection: &Connection,
         task: Task,
         access_data: Vec<u8>,
-    ) -> Result<Vec<FileSource>, TaskFailure> {
+    ) -> Result<Computed, TaskFailure> {
         let id = task.id();
         let mut workspace = self.workspace.clone().lock_owned().await;
-        if let Some((_, outputs)) = workspace
+        if let Some((_, computed)) = workspace
             .last_result
             .as_ref()
             .filter(|(finished, _)| *finished == id)
         {
-            return Ok(outputs.clone());
+            return Ok(computed.clone());
         }
         workspace.last_result = None;
         let inputs = self
@@ -355,6 +381,7 @@ impl TaskRunner {
         let spawned = std::thread::Builder::new()
             .name("task".to_owned())
             .spawn(move || {
+                let (started, cpu_timer) = (Instant::now(), CpuTimer::begin());
                 let scratch = runner.folder.join(SCRATCH_FOLDER);
                 let executor = workspace.executor.get_or_insert_with(|| {
                     Executor::new(runner.machine.sources.clone(), runner.encoder.clone())
@@ -370,7 +397,13 @@ impl TaskRunner {
                     });
                 release_memory();
                 let _ = std::fs::remove_dir_all(&scratch);
-                workspace.last_result = outputs.as_ref().ok().map(|outputs| (id, outputs.clone()));
+                let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+                let spent = Spent {
+                    cpu_us: micros(cpu_timer.spent()),
+                    gpu_us: micros(started.elapsed()) * u64::from(runner.encoder.has_gpu()),
+                };
+                let outputs = outputs.map(|outputs| Computed { outputs, spent });
+                workspace.last_result = outputs.as_ref().ok().map(|it| (id, it.clone()));
                 runner.progress().last_active = Some(Instant::now());
                 drop(workspace);
                 // The receiver is gone if the connection was lost in the meantime.

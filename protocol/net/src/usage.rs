@@ -99,6 +99,21 @@ fn parse_cpu_time(stat: &str) -> Option<Duration> {
     ))
 }
 
+/// Formats a byte count in binary units, such as MiB.
+#[doc(hidden)]
+#[must_use]
+pub fn format_bytes(bytes: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    match bytes.checked_ilog(1024).unwrap_or(0) {
+        0 => format!("{bytes} B"),
+        power => format!(
+            "{:.2} {}",
+            bytes as f64 / 1024u64.pow(power) as f64,
+            UNITS[power as usize]
+        ),
+    }
+}
+
 /// Returns the peak resident memory of this process, or 0 if the system does not report it.
 #[must_use]
 pub fn peak_memory_bytes() -> u64 {

@@ -48,13 +48,49 @@ pub trait Stage: Sync {
 
 /// Formats a byte count in binary units, such as MiB.
 pub fn format_bytes(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    match bytes.checked_ilog(1024).unwrap_or(0) {
-        0 => format!("{bytes} B"),
-        power => format!(
-            "{:.2} {}",
-            bytes as f64 / 1024u64.pow(power) as f64,
-            UNITS[power as usize]
-        ),
+    obelysk_net::usage::format_bytes(bytes)
+}
+
+/// Writes notes and the start of each stage to the log, for work that a coordinator does itself.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct LogHost;
+
+impl Host for LogHost {
+    fn note(&self, text: &str) {
+        tracing::warn!("{text}");
     }
+
+    fn bar(&self, _steps: usize, label: &'static str) -> Box<dyn Stage + '_> {
+        self.spinner(label)
+    }
+
+    fn byte_bar(&self, _label: String) -> Box<dyn Stage + '_> {
+        Box::new(Self)
+    }
+
+    fn spinner(&self, label: &'static str) -> Box<dyn Stage + '_> {
+        tracing::info!("{label}");
+        Box::new(Self)
+    }
+
+    fn release_memory(&self) {
+        crate::machine::release_memory();
+    }
+}
+
+impl Stage for LogHost {
+    fn set_length(&self, _steps: u64) {}
+
+    fn set_position(&self, _done: u64) {}
+
+    fn inc(&self, _steps: u64) {}
+
+    fn set_message(&self, _message: &str) {}
+
+    fn note(&self, text: &str) {
+        Host::note(self, text);
+    }
+
+    fn finish(&self) {}
 }

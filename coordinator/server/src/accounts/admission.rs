@@ -6,8 +6,10 @@ use obelysk_coordinator_core::{JobId, MAX_JOBS};
 use obelysk_net::identity::{Id, unix_now};
 
 use super::billing::{Unbilled, usage_this_month};
+use super::owner::Owner;
 use super::slots::{Slot, may_take};
-use super::{Accounts, JobRecord, Owner, job_key};
+use super::state::{Accounts, JobRecord, job_key};
+use super::task_jobs::{self, TaskJob};
 use crate::records::Transaction;
 
 /// The limit on jobs in progress in log format 1. Its members would ignore further jobs.
@@ -46,6 +48,16 @@ pub(crate) enum JobRefusal {
          detached job could not be fetched; submit it without --detach"
     )]
     NotDurable,
+    #[error(
+        "this credential has {0} of proofs waiting to be fetched, which is its limit; fetch some with \
+         `obelysk cluster job fetch`, or submit without --detach"
+    )]
+    OwnUnfetched(String),
+    #[error(
+        "the cluster holds {0} of proofs that wait to be fetched, and has no room for more; fetch yours with \
+         `obelysk cluster job fetch`, or submit without --detach"
+    )]
+    Unfetched(String),
 }
 
 /// A job that a credential wants to open or to join.
@@ -80,6 +92,10 @@ impl Accounts {
                 .filter(|it| it.owner == owner);
             usage.proved_tokens += job.map_or(0, |job| job.tokens);
         }
+        let compressing = task_jobs::open_jobs(&records).into_iter();
+        for job in compressing.filter(|job| job.owner == owner) {
+            usage.compressed_tokens += job.status.tokens;
+        }
         let used = [
             (usage.tokens(), "tokens", "tokens"),
             (usage.cpu_us / 1_000_000, "CPU seconds", "cpu-seconds"),
@@ -100,9 +116,6 @@ impl Accounts {
         let max_jobs = self.limits(job.owner).max_jobs as usize;
         let owner_name = self.name(job.owner);
         let is_durable = self.records.is_durable();
-        if job.is_detached && !is_durable && job.owner != Owner::Administrator {
-            return Err(JobRefusal::NotDurable);
-        }
         // This lock also makes counting and taking a slot one step.
         let mut records = self.records.lock();
         // A job is in the ledger before its slot is dropped, so in this order none is missed.
@@ -131,6 +144,9 @@ impl Accounts {
             // The ledger may have forgotten an earlier job with this id.
             record = None;
         }
+        if job.is_detached && record.as_ref().is_none_or(|old| !old.is_detached) {
+            self.check_detached(&records, job.owner)?;
+        }
         let old_record = record.clone();
         let mut record = record.unwrap_or_else(|| {
             records.set(&key, &Unbilled::new(unix_now()));
@@ -149,10 +165,34 @@ impl Accounts {
         }
         Ok(self.opening.take(job.id))
     }
+
+    /// Checks that a credential may start a job that compresses or registers.
+    pub(crate) fn admit_task_job(&self, job: &TaskJob) -> Result<(), JobRefusal> {
+        self.check_quota(job.owner)?;
+        let max_jobs = self.limits(job.owner).max_jobs as usize;
+        let records = self.records.lock();
+        let proofs = self.ledger.lock().open_jobs().map(|(id, _)| id).collect();
+        let own = count_own(&records, &proofs, job.owner);
+        let open = task_jobs::open_jobs(&records).len();
+        if own >= max_jobs {
+            return Err(JobRefusal::TooManyOwn(own));
+        }
+        if !may_take(MAX_JOBS, open, own) {
+            return Err(JobRefusal::TooMany(open));
+        }
+        match job.is_held() {
+            true => self.check_detached(&records, job.owner),
+            false => Ok(()),
+        }
+    }
 }
 
-fn count_own(records: &Transaction<'_>, jobs: &BTreeSet<JobId>, owner: Owner) -> usize {
+/// Counts a credential's jobs in progress: its own among these proofs, and those that compress or register.
+fn count_own(records: &Transaction<'_>, proofs: &BTreeSet<JobId>, owner: Owner) -> usize {
     let record = |job: &JobId| records.get::<JobRecord>(&job_key(*job));
-    let records = jobs.iter().filter_map(record);
-    records.filter(|record| record.owner == owner).count()
+    let owners = proofs.iter().filter_map(record).map(|record| record.owner);
+    let others = task_jobs::open_jobs(records)
+        .into_iter()
+        .map(|job| job.owner);
+    owners.chain(others).filter(|it| *it == owner).count()
 }

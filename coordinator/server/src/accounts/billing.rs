@@ -11,12 +11,15 @@ use obelysk_coordinator_core::JobId;
 use obelysk_coordinator_core::ledger::{JobOutcome, Ledger, MAX_RECORDS};
 use obelysk_net::identity::{Id, unix_now};
 use obelysk_net::service::accounts::{DailyUsage, Limits, Usage};
+use obelysk_net::service::task_jobs::Spent;
 use obelysk_net::service::teams::Rules;
 use obelysk_net::watch::WatchExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::{Accounts, JobRecord, Membership, Owner, job_key};
+use super::owner::Owner;
+use super::state::{Accounts, JobRecord, job_key};
+use super::teams::Membership;
 use crate::commands::SchedulerGate;
 use crate::records::{Record, Transaction};
 
@@ -24,6 +27,12 @@ use crate::records::{Record, Transaction};
 const USAGE_RETENTION_DAYS: usize = 400;
 /// Beyond this many daily totals, the oldest are dropped early to leave room for other records.
 const MAX_DAILY_TOTALS: usize = MAX_RECORDS / 2;
+/// Likewise for their parts by model, whose usage then names none.
+const MAX_MODEL_TOTALS: usize = MAX_RECORDS / 4;
+/// Number of submissions that are remembered as billed.
+const MAX_BILLED_FEES: usize = MAX_RECORDS / 16;
+/// One STRK is 10¹⁸ fri.
+const FRI_PER_NANO_STRK: u128 = 1_000_000_000;
 /// Interval between commits. A killed leader loses the GPU time and generation of this long.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of commits between two searches for records that are not needed any more.
@@ -82,18 +91,52 @@ pub(super) fn usage_this_month(records: &Transaction<'_>, owner: Owner, unix_s: 
     total
 }
 
-fn add(records: &mut Transaction<'_>, owner: Owner, name: &dyn Fn() -> String, usage: &Usage) {
+/// The part of a daily total that is of one model. Its key is the total's, a slash and the model's id.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct ModelUsage(Usage);
+
+impl Record for ModelUsage {
+    const TABLE: &'static str = "model-usage-1";
+}
+
+/// The time at which a submission's fee was billed. Its key is the hash of the submission's last transaction.
+#[derive(Serialize, Deserialize)]
+pub(super) struct BilledFee(u64);
+
+impl Record for BilledFee {
+    const TABLE: &'static str = "billed-fees-1";
+}
+
+/// The lines of a bill to which usage is added.
+pub(super) struct Payer<'a> {
+    pub(super) owner: Owner,
+    pub(super) name: &'a str,
+    pub(super) model: Option<[u8; 32]>,
+}
+
+pub(super) fn add(records: &mut Transaction<'_>, payer: &Payer<'_>, usage: &Usage) {
     let today = day(unix_now());
-    let key = format!("{today}/{owner}");
+    let key = format!("{today}/{}", payer.owner);
     let mut daily = records.get(&key).unwrap_or_else(|| {
         let mut daily = DailyUsage::default();
         daily.day = today;
-        daily.owner = owner.client();
-        daily.owner_name = name();
+        daily.owner = payer.owner.client();
+        payer.name.clone_into(&mut daily.owner_name);
         daily
     });
     daily.usage.add(usage);
     records.set(&key, &daily);
+    if let Some(model) = payer.model {
+        let key = format!("{key}/{}", Id(model));
+        let mut part: ModelUsage = records.get(&key).unwrap_or_default();
+        part.0.add(usage);
+        records.set(&key, &part);
+    }
+}
+
+fn model_of(ledger: &Ledger, job: JobId) -> Option<[u8; 32]> {
+    let open = ledger.open(job).map(|job| job.model);
+    open.or_else(|| ledger.ended(job).map(|job| job.model))
 }
 
 /// Returns all that a job has used, without its tokens, and whether it has ended.
@@ -118,12 +161,81 @@ fn job_usage(ledger: &Ledger, job: JobId) -> Option<(Usage, bool)> {
 
 impl Accounts {
     /// Bills work of which the ledger knows nothing.
-    pub(crate) fn charge(&self, owner: Owner, usage: &Usage) {
+    pub(crate) fn charge(&self, owner: Owner, model: Option<[u8; 32]>, usage: &Usage) {
         // Finding a name may lock the records, and only a day's first charge needs it.
         let key = format!("{}/{owner}", day(unix_now()));
         let daily = self.records.lock().get::<DailyUsage>(&key);
         let name = daily.map_or_else(|| self.name(owner), |daily| daily.owner_name);
-        add(&mut self.records.lock(), owner, &|| name.clone(), usage);
+        let payer = Payer {
+            owner,
+            name: &name,
+            model,
+        };
+        add(&mut self.records.lock(), &payer, usage);
+    }
+
+    /// Bills work for a proof to its job's owner and model.
+    pub(crate) fn charge_job(&self, job: JobId, usage: &Usage) {
+        let model = model_of(&self.ledger.lock(), job);
+        if let Some(owner) = self.owner_of(job) {
+            self.charge(owner, model, usage);
+        }
+    }
+
+    /// Bills a task that belongs to no job.
+    pub(crate) fn charge_time(&self, owner: Owner, spent: Spent) {
+        let mut usage = Usage::default();
+        (usage.cpu_us, usage.gpu_us) = (spent.cpu_us, spent.gpu_us);
+        self.charge(owner, None, &usage);
+    }
+
+    /// Bills the fee of a proof's submission, unless that is done. The next leader may report it again, and so
+    /// may a later job with the same proof.
+    pub(crate) fn charge_fee(&self, job: JobId, last_transaction: &str, fri: u128) {
+        let mut records = self.records.lock();
+        let record = records.get::<JobRecord>(&job_key(job));
+        let Some(record) = record.filter(|_| records.get::<BilledFee>(last_transaction).is_none())
+        else {
+            return;
+        };
+        let mut usage = Usage::default();
+        usage.fee_nano_strk = u64::try_from(fri.div_ceil(FRI_PER_NANO_STRK)).unwrap_or(u64::MAX);
+        let payer = Payer {
+            owner: record.owner,
+            name: &record.owner_name,
+            model: model_of(&self.ledger.lock(), job),
+        };
+        add(&mut records, &payer, &usage);
+        records.set(last_transaction, &BilledFee(unix_now()));
+    }
+
+    /// Divides the daily totals with these keys by model. Whatever names no model gets an entry without one.
+    pub(super) fn by_model(&self, totals: Vec<(String, DailyUsage)>) -> Vec<DailyUsage> {
+        let first = totals.first().map_or("", |(key, _)| key);
+        let keys: BTreeSet<String> = self
+            .records
+            .lock()
+            .keys_from::<ModelUsage>(first)
+            .into_iter()
+            .collect();
+        let mut entries = Vec::new();
+        for (key, mut rest) in totals {
+            let prefix = format!("{key}/");
+            for key in keys
+                .range(prefix.clone()..)
+                .take_while(|it| it.starts_with(&prefix))
+            {
+                let Some(ModelUsage(usage)) = self.records.lock().get(key) else {
+                    continue;
+                };
+                rest.usage.subtract(&usage);
+                let mut entry = rest.clone();
+                (entry.model, entry.usage) = (key[prefix.len()..].parse().ok(), usage);
+                entries.push(entry);
+            }
+            entries.extend(Some(rest).filter(|rest| rest.usage != Usage::default()));
+        }
+        entries
     }
 
     /// Returns what each credential has used in this calendar month.
@@ -165,12 +277,12 @@ impl Accounts {
             }
             if let Some(record) = records.get::<JobRecord>(&key) {
                 usage.proved_tokens = usage.proved_jobs * record.tokens;
-                add(
-                    &mut records,
-                    record.owner,
-                    &|| record.owner_name.clone(),
-                    &usage,
-                );
+                let payer = Payer {
+                    owner: record.owner,
+                    name: &record.owner_name,
+                    model: model_of(&self.ledger.lock(), job),
+                };
+                add(&mut records, &payer, &usage);
             }
             unbilled.billed_cpu_us += usage.cpu_us;
             if has_ended {
@@ -205,14 +317,27 @@ impl Accounts {
                 records.remove::<JobRecord>(&key);
             }
         }
-        // Days are counted, not compared with the clock, so that a wrong clock deletes no bill.
-        let totals = records.keys_from::<DailyUsage>("");
-        let mut days = BTreeSet::new();
-        for (newer_totals, key) in totals.iter().rev().enumerate() {
-            days.insert(key.split('/').next());
-            if days.len() > USAGE_RETENTION_DAYS || newer_totals >= MAX_DAILY_TOTALS {
-                records.remove::<DailyUsage>(key);
+        forget_old_days::<DailyUsage>(&mut records, MAX_DAILY_TOTALS);
+        forget_old_days::<ModelUsage>(&mut records, MAX_MODEL_TOTALS);
+        if records.keys_from::<BilledFee>("").len() > MAX_BILLED_FEES {
+            let mut fees = records.all::<BilledFee>();
+            fees.sort_by_key(|(_, BilledFee(unix_s))| *unix_s);
+            for (key, _) in fees.iter().take(fees.len() / 8) {
+                records.remove::<BilledFee>(key);
             }
+        }
+    }
+}
+
+/// Deletes the oldest records of a table whose keys begin with a day.
+fn forget_old_days<T: Record>(records: &mut Transaction<'_>, max_count: usize) {
+    // Days are counted, not compared with the clock, so that a wrong clock deletes no bill.
+    let totals = records.keys_from::<T>("");
+    let mut days = BTreeSet::new();
+    for (newer_totals, key) in totals.iter().rev().enumerate() {
+        days.insert(key.split('/').next());
+        if days.len() > USAGE_RETENTION_DAYS || newer_totals >= max_count {
+            records.remove::<T>(key);
         }
     }
 }

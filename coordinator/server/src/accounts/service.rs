@@ -11,6 +11,7 @@ use obelysk_protocol::wire::MAX_PRIORITY;
 
 use super::{Accounts, Owner};
 use crate::limits::REQUEST_TIMEOUT;
+use crate::models::PublishedModels;
 
 // A credential can have all jobs but those reserved for others.
 const _: () = assert!(MAX_JOBS as usize == obelysk_coordinator_core::MAX_JOBS / 4 * 3);
@@ -38,6 +39,7 @@ enum RequestError {
 /// Answers one request.
 pub(crate) async fn serve(
     accounts: &Accounts,
+    models: &PublishedModels,
     caller: Owner,
     send: &mut SendStream,
     recv: &mut RecvStream,
@@ -49,7 +51,13 @@ pub(crate) async fn serve(
     else {
         return Ok(());
     };
-    let response = answer(accounts, caller, request).await;
+    let mut response = answer(accounts, caller, request).await;
+    if let Ok(Response::Usage(entries)) = &mut response {
+        let names = models.names();
+        for entry in entries {
+            entry.model_name = entry.model.and_then(|model| names.get(&model.0).cloned());
+        }
+    }
     let response = response.unwrap_or_else(|error| Response::Failed {
         reason: error.to_string(),
         retry: matches!(error, RequestError::Log(_)),
@@ -65,6 +73,7 @@ async fn answer(
     request: Request,
 ) -> Result<Response, RequestError> {
     let may_see = |owner: &str| caller == Owner::Administrator || owner == caller.to_string();
+    let is_by_model = matches!(request, Request::ModelUsage(..));
     match request {
         Request::Limits => {
             let by_id = accounts.clients().into_iter().filter_map(|client| {
@@ -79,7 +88,7 @@ async fn answer(
             Ok(Response::Limits([(client, limits)].into()))
         }
         Request::SetLimits(..) => Err(AdmissionError::NotAdmin.into()),
-        Request::Usage(first, last) => {
+        Request::Usage(first, last) | Request::ModelUsage(first, last) => {
             accounts.settle();
             let is_wanted = |key: &String| {
                 let parts = key.split_once('/');
@@ -87,12 +96,12 @@ async fn answer(
             };
             let keys = accounts.records.lock().keys_from::<DailyUsage>(&first);
             // The lock is taken for each record, so that a long report delays no job.
-            let read = |key: String| accounts.records.lock().get(&key);
-            let usage = keys
-                .into_iter()
-                .filter(is_wanted)
-                .filter_map(read)
-                .collect();
+            let read = |key: String| Some((key.clone(), accounts.records.lock().get(&key)?));
+            let totals = keys.into_iter().filter(is_wanted).filter_map(read);
+            let usage = match is_by_model {
+                true => accounts.by_model(totals.collect()),
+                false => totals.map(|(_, total)| total).collect(),
+            };
             // A later leader must not report less than this one did.
             accounts.records.commit().await?;
             Ok(Response::Usage(usage))

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::Owner;
+use super::owner::Owner;
 
 /// The last quarter of the slots is reserved for credentials that have fewer than this.
 const GUARANTEED_SLOTS: usize = 4;
@@ -37,6 +37,17 @@ impl<K> Counts<K> {
 impl<K: Ord + Copy> Counts<K> {
     pub(crate) fn take(&self, key: K) -> Slot<K> {
         self.take_locked(&mut self.lock(), key)
+    }
+
+    pub(crate) fn has(&self, key: &K) -> bool {
+        self.lock().contains_key(key)
+    }
+
+    /// Takes one of `capacity` slots, unless this key has one already.
+    pub(crate) fn take_only(&self, key: K, capacity: usize) -> Option<Slot<K>> {
+        let mut counts = self.lock();
+        (counts.len() < capacity && !counts.contains_key(&key))
+            .then(|| self.take_locked(&mut counts, key))
     }
 
     fn take_locked(&self, counts: &mut BTreeMap<K, usize>, key: K) -> Slot<K> {

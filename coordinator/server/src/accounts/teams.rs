@@ -5,7 +5,8 @@ use obelysk_net::identity::{Id, NodeKeyId};
 use obelysk_net::service::teams::Rules;
 use serde::{Deserialize, Serialize};
 
-use super::{Accounts, Owner};
+use super::owner::Owner;
+use super::state::Accounts;
 use crate::models::PublishedModels;
 use crate::records::Record;
 
@@ -25,6 +26,17 @@ pub(crate) struct Membership {
 
 impl Record for Membership {
     const TABLE: &'static str = "memberships-1";
+}
+
+/// The teams that have pushed a model, which no others see. The key is the model's id. The record outlasts a
+/// withdrawal, because nodes retain their copies.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct ModelOwners {
+    pub(crate) teams: Vec<NodeKeyId>,
+}
+
+impl Record for ModelOwners {
+    const TABLE: &'static str = "model-owners-1";
 }
 
 /// Its key is the team's id.
@@ -57,9 +69,24 @@ impl Accounts {
         self.rules(team).renews(lifetime_s(client))
     }
 
+    /// Returns the teams that own a model. One that an administrator has published has none.
+    pub(crate) fn model_owners(&self, model: [u8; 32]) -> Vec<NodeKeyId> {
+        let owners = self
+            .records
+            .lock()
+            .get::<ModelOwners>(&Id(model).to_string());
+        owners.unwrap_or_default().teams
+    }
+
     /// Returns whether an owner may use a model, or learn of it.
     pub(crate) fn may_use(&self, owner: Owner, models: &PublishedModels, model: [u8; 32]) -> bool {
         let allowed = self.rules(owner).models;
+        let teams = self.model_owners(model);
+        if !teams.is_empty() && owner != Owner::Administrator {
+            // A team chooses its model's name, so a rule's name must not lead another team to that model.
+            let is_named = allowed.iter().any(|it| it.parse() == Ok(Id(model)));
+            return is_named || owner.client().is_some_and(|team| teams.contains(&team));
+        }
         let is_it = |name: &String| match name.parse() {
             Ok(Id(id)) => id == model,
             Err(_) => models.find(name) == Ok(model),

@@ -1,17 +1,21 @@
 //! Tests admission and billing across changes of leader, on one log.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use obelysk_coordinator_core::JobFailure;
-use obelysk_coordinator_core::Work;
 use obelysk_coordinator_core::ledger::{AcceptedResult, Entry, ProofUsage};
+use obelysk_coordinator_core::{JobId, Work};
+use obelysk_coordinator_identity::Admissions;
 use obelysk_net::engine::WorkKind;
-use obelysk_net::identity::unix_now;
-use obelysk_net::service::accounts::{DailyUsage, Usage};
+use obelysk_net::identity::{Id, unix_now};
+use obelysk_net::service::accounts::{DailyUsage, Limits, Usage};
 use obelysk_protocol::wire::BlobRef;
 
 use super::admission::JobRefusal;
+use super::state::JobRecord;
 use super::*;
+use crate::records::{Record, Records};
 use crate::state::CoordinatorState;
 
 const CLIENT: Owner = Owner::Client(Id([7; 32]));
@@ -180,5 +184,9 @@ fn golden_records_are_read_and_written_unchanged() {
     check::<DailyUsage>(&golden);
     check::<Limits>(&golden);
     check::<Membership>(&golden);
+    check::<ModelOwners>(&golden);
+    check::<TaskJob>(&golden);
+    check::<billing::ModelUsage>(&golden);
+    check::<billing::BilledFee>(&golden);
     check::<obelysk_net::service::teams::Rules>(&golden);
 }

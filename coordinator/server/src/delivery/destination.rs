@@ -57,6 +57,24 @@ pub trait Destination: Send + Sync + 'static {
         self.send(model, proof)
     }
 
+    /// Returns whether [`Destination::prepare`] does anything for this model's proofs.
+    #[doc(hidden)]
+    fn prepares(&self, _model: &[u8; 32]) -> bool {
+        false
+    }
+
+    /// Does the work that precedes sending a job's proof, while earlier proofs are being sent. A failure is
+    /// met again when it is the proof's turn.
+    #[doc(hidden)]
+    fn prepare(
+        &self,
+        _job: [u8; 32],
+        _model: [u8; 32],
+        _proof: Arc<Vec<u8>>,
+    ) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// Checks the specification of a job of an accepted model, and describes the cost of sending
     /// its proof if that is known. May block.
     ///

@@ -33,6 +33,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// record always fits in a log entry.
 const MAX_CHECKPOINT_BYTES: usize = 4 << 20;
 
+/// Number of proofs that are prepared ahead of the one that is being sent.
+const MAX_PREPARED: usize = 3;
+
 /// The reason why a cluster from before version 0.2.0 skips the proofs of a published model.
 const NOT_CONFIRMED: &str = "this cluster is from before version 0.2.0, and still pays only for \
                              models that are registered on the coordinator; to pay for pushed \
@@ -57,6 +60,7 @@ pub(crate) async fn run(
         since_unix_s: unix_now(),
         retries: BTreeMap::new(),
         skipped_jobs: BTreeSet::new(),
+        prepared_jobs: BTreeSet::new(),
         published_models: Vec::new(),
         has_warned: false,
     };
@@ -78,6 +82,7 @@ pub(crate) async fn run(
         if last_term.replace(term) != Some(term) {
             forwarder.retries.clear();
             forwarder.skipped_jobs.clear();
+            forwarder.prepared_jobs.clear();
             shared.forwarding.unfinished().clear();
         }
         let mut role = shared.role.clone();
@@ -98,6 +103,8 @@ struct Forwarder {
     retries: BTreeMap<JobId, Retry>,
     /// Jobs whose logs already say why their proofs are not sent.
     skipped_jobs: BTreeSet<JobId>,
+    /// Jobs whose proofs the destination has been given to prepare.
+    prepared_jobs: BTreeSet<JobId>,
     /// The models that were published when those jobs were skipped.
     published_models: Vec<[u8; 32]>,
     /// Whether this process has logged [`NOT_CONFIRMED`].
@@ -289,10 +296,18 @@ impl Forwarder {
         let destination = self.destination.clone();
         let (requests, mut saves) = mpsc::channel(1);
         let previous = deliveries.checkpoints.get(&job).cloned();
-        let mut sending = destination.resume(model, proof, Checkpoints { previous, requests });
-        loop {
+        let fee = Arc::default();
+        let checkpoints = Checkpoints {
+            job: job.0,
+            fee: Arc::clone(&fee),
+            previous,
+            requests,
+        };
+        let mut sending = destination.resume(model, proof, checkpoints);
+        let delivery = loop {
+            self.prepare_next(shared, deliveries, job);
             tokio::select! {
-                delivery = &mut sending => return delivery,
+                delivery = &mut sending => break delivery,
                 Some(save) = saves.recv() => {
                     deliveries.checkpoints.insert(job, save.checkpoint);
                     let progress = clip(save.progress, MAX_TEXT_BYTES);
@@ -302,6 +317,42 @@ impl Forwarder {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             self.add_models(shared, term, deliveries).await;
+        };
+        if let Some(fee) = fee.get() {
+            shared
+                .accounts
+                .charge_fee(job, &fee.last_transaction, fee.fri);
+        }
+        if matches!(delivery, Delivery::Done(_)) {
+            shared.accounts.release_proof(job);
+            // The fee must be billed before the delivery is recorded, after which no leader reports it again.
+            if let Err(error) = shared.records.commit().await {
+                return Delivery::Later(error.to_string());
+            }
+        }
+        delivery
+    }
+
+    /// Lets the destination prepare the proofs that follow the current one.
+    fn prepare_next(&mut self, shared: &Shared, deliveries: &Deliveries, current: JobId) {
+        let mut next = deliveries.unsent_jobs(&shared.ledger);
+        self.prepared_jobs
+            .retain(|job| next.iter().any(|(id, _)| id == job));
+        next.retain(|(job, ended)| *job != current && self.destination.prepares(&ended.model));
+        next.sort_by_key(|(_, ended)| ended.number);
+        for (job, ended) in next.into_iter().take(MAX_PREPARED) {
+            if let JobOutcome::Proved { proof, .. } = ended.end
+                && self.prepared_jobs.insert(job)
+            {
+                let (destination, store) = (self.destination.clone(), shared.store.in_this_term());
+                shared.spawn(async move {
+                    if let Ok(Ok(proof)) =
+                        tokio::task::spawn_blocking(move || store.get_proof(proof)).await
+                    {
+                        destination.prepare(job.0, ended.model, proof).await;
+                    }
+                });
+            }
         }
     }
 

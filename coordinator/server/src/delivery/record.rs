@@ -36,6 +36,10 @@ impl Deliveries {
         Self::decode(bytes.as_deref().map_or(&[][..], Vec::as_slice))
     }
 
+    pub(crate) const fn has_destination(&self) -> bool {
+        !self.destination.is_empty()
+    }
+
     /// Returns whether the proofs of published models are sent, as they are in a new cluster.
     pub(super) fn includes_published(&self) -> bool {
         self.destination.is_empty() || self.published_since_unix_s.is_some()

@@ -141,7 +141,7 @@ pub(crate) async fn serve_generate(
             None => return Ok(()),
         };
         if let Some(usage) = meter.count(&update) {
-            shared.accounts.charge(owner, &usage);
+            shared.accounts.charge(owner, Some(request.model.0), &usage);
         }
         if let Update::Scored { prompt, part } = &update
             && let Some(Some(check)) = draw_checks.get_mut(*prompt)

@@ -170,7 +170,7 @@ impl Rerun {
                 author.segments.start,
                 author.segments.end - 1
             );
-            let command = Command::QuarantineStage {
+            let command = Command::QuarantineNode {
                 key: author.node,
                 reason,
                 generated_at: record.recorded_at,

@@ -463,7 +463,7 @@ impl GenerationTask {
         let active_models = occupied.len().max(1);
         for (model, deployment) in &mut self.deployments {
             for (owner, usage) in std::mem::take(&mut deployment.bills) {
-                self.accounts.charge(owner, &usage);
+                self.accounts.charge(owner, Some(*model), &usage);
             }
             deployment.active_models = active_models;
             deployment.tick(&self.hosts, connected_nodes, self.timeouts);

@@ -8,6 +8,7 @@ mod demand;
 pub(crate) mod gauges;
 mod journal;
 mod metrics;
+mod task_events;
 mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +30,7 @@ use tracing::Span;
 use crate::accounts::Accounts;
 use crate::accounts::is_cancellation;
 use crate::overview::storage::PeerStorage;
-use crate::reachability::ClosedPorts;
+use crate::reachability::{ClockOffsets, ClosedPorts};
 use crate::replies::clip;
 pub use journal::{
     DONE, Entry, FAILED, Id, JobSummary, Journal, MAX_RETAINED_JOBS, Replay, replay,
@@ -126,6 +127,19 @@ pub(super) struct Observer {
     pub(super) timeline: Timeline,
     pub(super) peer_storage: PeerStorage,
     pub(super) closed_ports: ClosedPorts,
+    pub(super) clock_offsets: ClockOffsets,
+}
+
+impl Inner {
+    fn forget_oldest_jobs(&mut self) {
+        let end_time =
+            |(job, record): (&JobId, &JobRecord)| record.end_time.map(|(at, _)| (at, *job));
+        while self.jobs.len() > MAX_RETAINED_JOBS
+            && let Some((_, oldest)) = self.jobs.iter().filter_map(end_time).min()
+        {
+            self.jobs.remove(&oldest);
+        }
+    }
 }
 
 impl Observer {
@@ -180,6 +194,7 @@ impl Observer {
             timeline: Timeline::default(),
             peer_storage: PeerStorage::default(),
             closed_ports: ClosedPorts::default(),
+            clock_offsets: ClockOffsets::default(),
         }
     }
 
@@ -633,13 +648,7 @@ impl Observer {
         self.log(record, job, entry);
         record.span = None;
         inner.results.retain(|(owner, _), _| *owner != job);
-        let end_time =
-            |(job, record): (&JobId, &JobRecord)| record.end_time.map(|(at, _)| (at, *job));
-        while inner.jobs.len() > MAX_RETAINED_JOBS
-            && let Some((_, oldest)) = inner.jobs.iter().filter_map(end_time).min()
-        {
-            inner.jobs.remove(&oldest);
-        }
+        inner.forget_oldest_jobs();
     }
 
     /// Logs an event about the submission of an ended job's proof. The job may have ended under

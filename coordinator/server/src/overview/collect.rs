@@ -81,6 +81,11 @@ pub(super) fn coordinators(shared: &Shared) -> Overview {
                     live: peer.is_live,
                     is_foreign: peer.is_foreign,
                     is_unreachable: own.leads && shared.observer.closed_ports.contains(member.id()),
+                    clock_offset_s: shared
+                        .observer
+                        .clock_offsets
+                        .get(member.id())
+                        .filter(|_| own.leads),
                     log_format: peer.log_format,
                     storage: if is_own {
                         own.storage

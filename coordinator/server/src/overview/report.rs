@@ -82,6 +82,8 @@ pub struct CoordinatorStatus {
     pub is_foreign: bool,
     /// Whether it takes part in Raft, but the other coordinators find its `address` closed.
     pub is_unreachable: bool,
+    /// The seconds by which its clock is ahead of the leader's, if that is known.
+    pub clock_offset_s: Option<i64>,
     /// The newest format of the log that it reads, if that is known.
     pub log_format: Option<u32>,
     /// Its storage. Nothing is known if it is away, or runs release 0.2.0 or earlier.

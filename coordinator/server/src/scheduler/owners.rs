@@ -26,9 +26,7 @@ impl Scheduler {
             by_job.entry(job).or_default().gpu_us += elapsed_us * u64::from(gpus);
         }
         for (job, usage) in by_job {
-            if let Some(owner) = self.accounts.owner_of(job) {
-                self.accounts.charge(owner, &usage);
-            }
+            self.accounts.charge_job(job, &usage);
         }
     }
 }

@@ -1,24 +1,26 @@
-//! Selects the ended jobs to forget. Jobs whose proof has not yet been delivered to its
-//! destination, such as a Starknet contract, have separate limits, so that other jobs cannot
-//! displace them. Nor can one credential's jobs displace another's.
+//! Selects the ended jobs to forget. A proof that is held for its owner stays for its whole time, and those that
+//! wait for their destination, such as a Starknet contract, have separate limits. The others share the
+//! remaining room, in which one credential's jobs cannot displace another's.
 
 use std::collections::BTreeMap;
 
 use obelysk_coordinator_core::JobId;
 use obelysk_coordinator_core::ledger::MAX_ENDED;
 
-use crate::accounts::Owner;
+use crate::accounts::{MAX_HELD, MAX_HELD_BESIDE_UNSENT, Owner, RETENTION_S};
 
 const DAY_S: u64 = 86_400;
-/// Number of ended jobs whose proof stays available, and for how many days. A disconnected client
-/// has a week to fetch its proof.
-const RETENTION: (usize, u64) = (256, 7);
-/// The same limits for proofs that have not been delivered yet. They are larger because the account
-/// that pays for submissions may stay empty over a holiday.
+/// Number of other ended jobs whose proof stays available.
+const MAX_OTHERS: usize = 256;
+/// Number of proofs that have not been delivered yet, and for how many days they stay. That is long because the
+/// account that pays for submissions may stay empty over a holiday.
 pub(super) const UNSENT_RETENTION: (usize, u64) = (512, 30);
-// The ledger drops jobs beyond its own limit. The margin of 256 covers jobs that end between two
-// sweeps.
-const _: () = assert!(RETENTION.0 + UNSENT_RETENTION.0 + 256 <= MAX_ENDED);
+/// The ledger drops jobs beyond its own limit. The margin of 256 covers jobs that end between two sweeps.
+const MAX_RETAINED: usize = MAX_ENDED - 256;
+const _: () = assert!(MAX_HELD + MAX_OTHERS <= MAX_RETAINED);
+const _: () = assert!(MAX_HELD_BESIDE_UNSENT + UNSENT_RETENTION.0 <= MAX_RETAINED);
+/// No proof is dropped for its size this soon, because its client may be downloading it.
+const MIN_RETENTION_S: u64 = 1800;
 
 /// An ended job that is still retained. Older jobs sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,37 +34,67 @@ pub(super) struct RetainedJob {
     pub(super) owner: Option<Owner>,
     /// Whether the job has a proof that its owner has not downloaded.
     pub(super) is_awaited: bool,
+    /// Whether that job was detached, so that its proof must wait.
+    pub(super) is_held: bool,
+    pub(super) proof_bytes: u64,
 }
 
-/// Returns the jobs that exceed the count or age limit of their category.
-pub(super) fn expired_jobs(mut jobs: Vec<RetainedJob>, now_unix_s: u64) -> Vec<RetainedJob> {
+/// Orders jobs by importance: every owner's first job comes before anyone's second, and so on.
+fn ranked<'a>(
+    newest_first: impl Iterator<Item = &'a RetainedJob>,
+) -> impl Iterator<Item = RetainedJob> {
+    let mut by_importance: Vec<_> = newest_first.collect();
+    by_importance.sort_by_key(|retained| !retained.is_awaited);
+    let mut counts: BTreeMap<Option<Owner>, usize> = BTreeMap::new();
+    let mut ranked: Vec<(usize, RetainedJob)> = Vec::new();
+    for retained in by_importance {
+        let count = counts.entry(retained.owner).or_default();
+        *count += 1;
+        ranked.push((*count, *retained));
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, retained)| retained)
+}
+
+/// Returns the jobs that exceed the limits of their category, on number, age or the size of all proofs.
+pub(super) fn expired_jobs(
+    mut jobs: Vec<RetainedJob>,
+    max_bytes: u64,
+    now_unix_s: u64,
+) -> Vec<RetainedJob> {
     jobs.sort_unstable();
     // Age is measured against the most recently ended job, so a clock that is weeks ahead does not
     // expire anything on its own.
     let now = jobs
         .last()
         .map_or(0, |last| now_unix_s.min(last.ended_unix_s));
-    let over_limit = |unsent: bool, (max_jobs, days): (usize, u64)| {
-        let mut by_importance: Vec<_> = jobs.iter().rev().filter(|j| j.unsent == unsent).collect();
-        by_importance.sort_by_key(|retained| !retained.is_awaited);
-        // Every owner's first job comes before anyone's second, and so on.
-        let mut counts: BTreeMap<Option<Owner>, usize> = BTreeMap::new();
-        let mut ranked: Vec<(usize, RetainedJob)> = Vec::new();
-        for retained in by_importance {
-            let count = counts.entry(retained.owner).or_default();
-            *count += 1;
-            ranked.push((*count, *retained));
+    let age_s = |job: &RetainedJob| now.saturating_sub(job.ended_unix_s);
+    let is_held = |job: &RetainedJob| job.is_held && age_s(job) <= RETENTION_S;
+    let (max_unsent, unsent_days) = UNSENT_RETENTION;
+    let (mut retained, mut expired): (Vec<_>, Vec<_>) = (Vec::new(), Vec::new());
+    for (rank, job) in ranked(jobs.iter().rev().filter(|job| job.unsent)).enumerate() {
+        match is_held(&job) || rank < max_unsent && age_s(&job) <= unsent_days * DAY_S {
+            true => retained.push(job),
+            false => expired.push(job),
         }
-        ranked.sort_by_key(|(rank, _)| *rank);
-        (ranked.into_iter().enumerate())
-            .filter(move |(i, (_, retained))| {
-                *i >= max_jobs || retained.ended_unix_s + days * DAY_S < now
-            })
-            .map(|(_, (_, retained))| retained)
-    };
-    over_limit(false, RETENTION)
-        .chain(over_limit(true, UNSENT_RETENTION))
-        .collect()
+    }
+    retained.extend(jobs.iter().filter(|job| !job.unsent && is_held(job)));
+    let mut room = MAX_RETAINED.saturating_sub(retained.len()).min(MAX_OTHERS);
+    let mut bytes = retained
+        .iter()
+        .map(|job| job.proof_bytes)
+        .fold(0, u64::saturating_add);
+    for job in ranked(jobs.iter().rev().filter(|job| !job.unsent && !is_held(job))) {
+        let fits = job.proof_bytes == 0 || bytes.saturating_add(job.proof_bytes) <= max_bytes;
+        let is_new = now_unix_s.saturating_sub(job.ended_unix_s) < MIN_RETENTION_S;
+        if room > 0 && age_s(&job) <= RETENTION_S && (fits || is_new) {
+            room -= 1;
+            bytes = bytes.saturating_add(job.proof_bytes);
+        } else {
+            expired.push(job);
+        }
+    }
+    expired
 }
 
 #[cfg(test)]
@@ -79,11 +111,17 @@ mod tests {
             unsent,
             owner: None,
             is_awaited: false,
+            is_held: false,
+            proof_bytes: 1,
         };
-        expired_jobs((0..).zip(jobs).map(retained).collect(), today * DAY_S)
-            .iter()
-            .map(|retained| retained.number)
-            .collect()
+        expired_jobs(
+            (0..).zip(jobs).map(retained).collect(),
+            u64::MAX,
+            today * DAY_S,
+        )
+        .iter()
+        .map(|retained| retained.number)
+        .collect()
     }
 
     #[test]
@@ -105,9 +143,36 @@ mod tests {
             unsent: false,
             owner: (number < 2).then_some(Owner::Anonymous),
             is_awaited: number == 2,
+            is_held: false,
+            proof_bytes: 1,
         };
-        let expired = expired_jobs((0..258).map(job).collect(), 258);
+        let expired = expired_jobs((0..258).map(job).collect(), u64::MAX, 258);
         assert_eq!(expired, [job(4), job(3)]);
+    }
+
+    #[test]
+    fn a_held_proof_yields_only_to_its_age() {
+        let job = |number, day| RetainedJob {
+            ended_unix_s: day * DAY_S,
+            number,
+            job: JobId([0; 32]),
+            unsent: false,
+            owner: None,
+            is_awaited: number < 300,
+            is_held: number < 300,
+            proof_bytes: 10,
+        };
+        let expired = |max_bytes, last_day, today: u64| {
+            let jobs = (0..300).map(|number| job(number, 1));
+            let jobs = jobs.chain((300..303).map(|number| job(number, last_day)));
+            let expired = expired_jobs(jobs.collect(), max_bytes, today * DAY_S);
+            Vec::from_iter(expired.iter().map(|it| it.number))
+        };
+        assert_eq!(expired(3030, 2, 3), [0; 0]);
+        assert_eq!(expired(3020, 2, 3), [300]);
+        assert_eq!(expired(1, 2, 3), [302, 301, 300]);
+        assert_eq!(expired(1, 2, 2), [0; 0], "they may be downloading");
+        assert_eq!(expired(3030, 9, 9).len(), 300);
     }
 
     #[test]
@@ -115,7 +180,7 @@ mod tests {
         let jobs = |last_day| [(1, true), (1, false), (last_day, false)];
         assert_eq!(
             [8, 9, 31, 32].map(|day| expired_numbers(jobs(day), day)),
-            [vec![], vec![1], vec![1], vec![1, 0]]
+            [vec![], vec![1], vec![1], vec![0, 1]]
         );
         assert_eq!(
             expired_numbers(jobs(2), 900),

@@ -121,7 +121,8 @@ impl Leader {
         let other = OtherWork {
             generated_models: shared.supply.take_generated_models(),
             generating_nodes: shared.observer.take_generating_nodes(),
-            registering_nodes: shared.tasks.nodes_needed(),
+            registering_nodes: (shared.tasks)
+                .nodes_needed(Duration::from_secs(shared.config.scale_target_s)),
         };
         let jobs = inventory.view.jobs.iter();
         let wanted: BTreeSet<Id<32>> = jobs

@@ -1,17 +1,29 @@
-//! The errors that the task service, which distributes model registrations over nodes, reports to
-//! administrators. A run is one such registration, and the journal persists its results.
+//! The errors of the jobs that register or compress. A run is the work of one such job, and the journal
+//! persists its results.
 
 use obelysk_coordinator_blobs::BlobError;
+use obelysk_coordinator_consensus::ProposeError;
+use obelysk_coordinator_identity::AdmissionError;
 
+use crate::accounts::JobRefusal;
 use crate::models::PublishError;
 
-/// The reason why an administrator's request failed.
+/// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RequestError {
     #[error("the name is not a valid model name; use letters, digits, `-`, `_` and `.`")]
     InvalidName,
-    #[error("this registration run is open already")]
-    AlreadyOpen,
+    #[error("the request does not fit this job; install the same release on both machines")]
+    Unexpected,
+    /// The job cannot be opened or has ended, for this reason.
+    #[error("{0}")]
+    Job(String),
+    #[error(transparent)]
+    Refusal(#[from] JobRefusal),
+    #[error(transparent)]
+    Admission(#[from] AdmissionError),
+    #[error(transparent)]
+    Log(#[from] ProposeError),
     #[error("a result of {0} bytes is too large to be sent")]
     ResultTooLarge(u64),
     #[error("the checkpoint has too many files for a task; register it on one machine")]

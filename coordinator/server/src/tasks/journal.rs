@@ -1,4 +1,4 @@
-//! Persists the results of unfinished runs (distributed model registrations). The journal is a blob
+//! Persists the results of runs (registrations and compressions). The journal is a blob
 //! that the replicated log points to, so the journal and the outputs that it references survive a
 //! restart or a leader change and are not garbage-collected.
 
@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 use obelysk_coordinator_blobs::{BlobError, Blobs};
 use obelysk_net::identity::unix_now;
-use obelysk_net::service::tasks::TaskResult;
+use obelysk_net::service::task_jobs::Spent;
+use obelysk_net::service::tasks::{Blob, TaskResult};
 use obelysk_protocol::wire::BlobRef;
 use serde::{Deserialize, Serialize};
 
@@ -20,13 +21,40 @@ pub(super) struct Journal {
     pub(super) runs: BTreeMap<String, Run>,
 }
 
-/// An unfinished run.
+/// The stored work of one job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Run {
     /// The checkpoint that is being registered, such as `hf:org/model`.
     pub(super) source: String,
     pub(super) updated_unix_s: u64,
-    pub(super) results: Vec<TaskResult>,
+    pub(super) results: Vec<StoredResult>,
+    /// The job's specification or its result, if it has one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) files: Vec<Blob>,
+}
+
+/// A result with what it has cost. They are stored together, so that a new leader bills it exactly once.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoredResult {
+    #[serde(flatten)]
+    pub(super) result: TaskResult,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) spent: Option<Spent>,
+    /// Whether its node verifies each gate proof before it returns it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_self_checked: bool,
+}
+
+impl Run {
+    /// Returns the cost of all its results.
+    pub(super) fn spent(&self) -> Spent {
+        let add = |sum: Spent, spent: Spent| Spent {
+            cpu_us: sum.cpu_us.saturating_add(spent.cpu_us),
+            gpu_us: sum.gpu_us.saturating_add(spent.gpu_us),
+        };
+        let costs = self.results.iter().filter_map(|result| result.spent);
+        costs.fold(Spent::default(), add)
+    }
 }
 
 impl Journal {
@@ -66,8 +94,10 @@ pub(crate) async fn referenced_outputs(
     let runs = Journal::decode(&blobs.get_local(blob).await?, unix_now()).runs;
     Ok(runs
         .into_values()
-        .flat_map(|run| run.results)
-        .flat_map(|result| result.outputs)
+        .flat_map(|run| {
+            let outputs = run.results.into_iter().flat_map(|it| it.result.outputs);
+            outputs.chain(run.files)
+        })
         .map(BlobRef::from)
         .collect())
 }
@@ -86,17 +116,22 @@ mod tests {
             digest: Id([3; 32]),
             length: 4,
         }];
-        let results = vec![TaskResult {
+        let result = TaskResult {
             task: Id([1; 32]),
             node: Id([2; 32]),
             name: "a".to_owned(),
             outputs,
             first_node: None,
-        }];
+        };
         let run = Run {
             source: "hf:org/model".to_owned(),
             updated_unix_s: 1000,
-            results,
+            results: vec![StoredResult {
+                result,
+                spent: None,
+                is_self_checked: false,
+            }],
+            files: Vec::new(),
         };
         let journal = Journal {
             version: VERSION,

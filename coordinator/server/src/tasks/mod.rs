@@ -1,13 +1,20 @@
-//! Implements the task service (see [`obelysk_net::service::tasks`]), which relays tasks from
-//! administrators to nodes and stores the results. A task is one step of a run, which is a model
-//! registration distributed over the nodes, or the compression of proofs.
+//! Runs the jobs that compress a proof or register a model (see [`obelysk_net::service::task_jobs`]).
 //!
-//! The service neither chooses nodes nor compares results. A task continues when its administrator
-//! disconnects, and its result is stored.
+//! Such a job is a graph of *tasks*, which nodes run beside their leases. `dispatch` shares the nodes among
+//! the jobs, `graph` and `votes` decide which results count, and `journal` stores them for the next leader.
+//! The job's record is in `accounts`, so that it is admitted, listed and billed like a proof.
 
-pub(crate) mod admin;
+mod compression;
+pub(crate) mod dispatch;
+pub(crate) mod earlier_clients;
 mod error;
+mod graph;
+pub(crate) mod jobs;
 pub(crate) mod journal;
+mod registration;
 mod runs;
+pub(crate) mod service;
 pub(crate) mod state;
+mod store;
+mod votes;
 pub(crate) mod worker;

@@ -2,7 +2,8 @@
 //! Nothing that the node sends is trusted; it is recorded only as that node's own result.
 
 use obelysk_net::error::TransportError;
-use obelysk_net::identity::NodeKeyId;
+use obelysk_net::identity::{NodeKeyId, unix_now};
+use obelysk_net::service::task_jobs::{MAX_SPENT_BYTES, Spent};
 use obelysk_net::service::tasks::{
     Blob, Cause, Event, MAX_OUTPUTS, Order, Report, TaskFailure, TaskResult,
 };
@@ -13,8 +14,10 @@ use obelysk_protocol::wire::{BlobFetch, BlobRef, MAX_TEXT_BYTES};
 use tokio::sync::mpsc;
 
 use super::error::ResultError;
-use super::runs;
-use super::state::{Tasks, WorkerState};
+use super::journal::StoredResult;
+use super::state::{Assignment, Tasks, WorkerState};
+use super::{graph, runs};
+use crate::accounts::Owner;
 use crate::caller::NodeCaller;
 use crate::replies::{clip, refuse};
 use crate::shared::Shared;
@@ -27,6 +30,7 @@ const MAX_ORDERS: usize = 2;
 struct WorkerGuard<'a> {
     tasks: &'a Tasks,
     node: NodeKeyId,
+    cores: u32,
     orders: mpsc::Sender<(Order, Vec<u8>)>,
 }
 
@@ -40,7 +44,7 @@ impl WorkerGuard<'_> {
             .map(change)
     }
 
-    fn end_task(&self, outcome: Result<TaskResult, TaskFailure>) {
+    fn end_task(&self, outcome: Result<StoredResult, TaskFailure>) {
         self.update(|worker| end_task(self.tasks, self.node, worker, outcome));
     }
 }
@@ -70,26 +74,38 @@ fn disconnection_failure() -> TaskFailure {
     )
 }
 
-/// Ends the worker's task and notifies administrators. The caller holds the lock of the workers.
+/// Ends the worker's task and notifies its job. The caller holds the lock of the workers, so that the
+/// task is not assigned again in between.
 fn end_task(
     tasks: &Tasks,
     node: NodeKeyId,
     worker: &mut WorkerState,
-    outcome: Result<TaskResult, TaskFailure>,
+    outcome: Result<StoredResult, TaskFailure>,
 ) {
     if let Some(assignment) = worker.assignment.take() {
-        let task = assignment.task.id();
-        let failure_event = |failure| Event::Failed {
-            task,
-            node,
-            name: worker.name.clone(),
-            failure,
+        let (task, name) = (assignment.id, worker.name.clone());
+        if let Some(graph) = tasks.graph(&assignment.run_name) {
+            graph.lock().reports.push(match outcome.clone() {
+                Ok(stored) => graph::Report::Finished(stored, assignment.started_at.elapsed()),
+                Err(failure) => graph::Report::Failed {
+                    task,
+                    node,
+                    name: name.clone(),
+                    failure,
+                },
+            });
+        }
+        let event = match outcome {
+            Ok(stored) => Event::Finished(stored.result),
+            Err(failure) => Event::Failed {
+                task,
+                node,
+                name,
+                failure,
+            },
         };
-        // Sending fails if no administrator is listening, which is harmless.
-        let _ = tasks.events.send((
-            assignment.run_name,
-            outcome.map_or_else(failure_event, Event::Finished),
-        ));
+        // Sending fails if no earlier client is listening, which is harmless.
+        let _ = tasks.events.send((assignment.run_name, event));
     }
     tasks.changed.send_replace(());
 }
@@ -111,6 +127,7 @@ pub(crate) async fn serve(
     let guard = WorkerGuard {
         tasks: &shared.tasks,
         node: caller.key,
+        cores: caller.cores,
         orders: orders.clone(),
     };
     {
@@ -148,11 +165,12 @@ async fn read_reports(
     guard: &WorkerGuard<'_>,
     recv: &mut RecvStream,
 ) -> Result<(), ServiceError> {
-    while let Some((report, _)) = service::receive(recv, 0).await? {
+    while let Some((report, payload)) = service::receive(recv, MAX_SPENT_BYTES).await? {
         match report {
             Report::Ready(resources) => drop(guard.update(|worker| worker.resources = resources)),
             Report::Made(outputs) => {
-                if guard.update(|worker| accept_outputs(worker, outputs)) != Some(true) {
+                let spent = serde_json::from_slice(&payload).ok();
+                if guard.update(|worker| accept_outputs(worker, outputs, spent)) != Some(true) {
                     let reason = "it announced outputs that its task cannot have; install this \
                                   release on it";
                     guard.end_task(Err(TaskFailure::new(Cause::Node, reason)));
@@ -166,7 +184,8 @@ async fn read_reports(
                 );
             }
             Report::Failed(TaskFailure { cause, reason }) => {
-                // The text is printed on the administrator's terminal.
+                bill_failure(shared, guard);
+                // The text is printed on the client's terminal.
                 let reason = clip(reason, MAX_TEXT_BYTES).replace(char::is_control, " ");
                 guard.end_task(Err(TaskFailure { cause, reason }));
             }
@@ -177,7 +196,7 @@ async fn read_reports(
 
 /// Lets the node upload these outputs, if they are the first that it announced for its task and are
 /// within the task's limits.
-fn accept_outputs(worker: &mut WorkerState, outputs: Vec<Blob>) -> bool {
+fn accept_outputs(worker: &mut WorkerState, outputs: Vec<Blob>, spent: Option<Spent>) -> bool {
     let Some(assignment) = worker
         .assignment
         .as_mut()
@@ -198,30 +217,86 @@ fn accept_outputs(worker: &mut WorkerState, outputs: Vec<Blob>) -> bool {
         return false;
     }
     assignment.outputs = Some(outputs);
+    assignment.spent = spent;
     worker.orders.try_send((Order::Upload, Vec::new())).is_ok()
 }
 
-/// Checks that the announced outputs have arrived, and records the result in the journal.
-async fn store_result(shared: &Shared, guard: &WorkerGuard<'_>) -> Result<TaskResult, ResultError> {
+/// Checks that the announced outputs have arrived, and records the result in the journal, and bills it.
+async fn store_result(
+    shared: &Shared,
+    guard: &WorkerGuard<'_>,
+) -> Result<StoredResult, ResultError> {
     let worker = guard
         .update(|worker| worker.clone())
         .ok_or(ResultError::NoTask)?;
     let assignment = worker.assignment.ok_or(ResultError::NoTask)?;
+    let spent = billable_time(shared, &assignment, guard.cores);
     let outputs = assignment.outputs.ok_or(ResultError::NoOutputs)?;
     for &blob in &outputs {
         if !shared.blobs.has(blob.into()).await? {
             return Err(ResultError::OutputsMissing);
         }
+        // A step of compressing is small and costly, so a majority has it before the journal names it. The
+        // followers fetch a registration's weights afterwards.
+        if assignment.run_name.starts_with(runs::JOB_RUN_PREFIX) {
+            let bytes = shared.blobs.get(blob.into()).await?;
+            shared.blobs.put_as(blob.into(), bytes).await?;
+        }
     }
     let result = TaskResult {
-        task: assignment.task.id(),
+        task: assignment.id,
         node: guard.node,
         name: worker.name,
         outputs,
         first_node: worker.resources.first_node,
     };
-    runs::record(shared, &assignment.run_name, result.clone()).await?;
-    Ok(result)
+    let stored = StoredResult {
+        result,
+        spent: Some(spent),
+        is_self_checked: assignment.spent.is_some(),
+    };
+    let total = runs::record(shared, &assignment.run_name, stored.clone()).await?;
+    match assignment.job {
+        Some(job) => shared.accounts.bill_task_job(job, total),
+        None => shared.accounts.charge_time(Owner::Administrator, spent),
+    }
+    Ok(stored)
+}
+
+/// Bills a compression for a step that its node has given up, as one core. A client's false key shows only at the
+/// step's end, and must not buy that work for nothing.
+fn bill_failure(shared: &Shared, guard: &WorkerGuard<'_>) {
+    let assignment = guard.update(|worker| worker.assignment.clone()).flatten();
+    if let Some(assignment) = assignment.filter(|it| it.run_name.starts_with(runs::JOB_RUN_PREFIX))
+        && let Some(job) = assignment.job
+    {
+        let spent = billable_time(shared, &assignment, guard.cores);
+        shared.accounts.bill_failed_task(job, spent);
+    }
+}
+
+/// Returns the time that a node has reported, but no more than it can have spent. A node of an earlier release
+/// reports none, and counts as one core.
+fn billable_time(shared: &Shared, assignment: &Assignment, cores: u32) -> Spent {
+    let mut elapsed_us =
+        u64::try_from(assignment.started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+    let Some(spent) = assignment.spent else {
+        return Spent {
+            cpu_us: elapsed_us,
+            gpu_us: 0,
+        };
+    };
+    let job = assignment.job.filter(|_| assignment.was_held);
+    if let Some(job) = job.and_then(|job| shared.accounts.task_job(job)) {
+        let age_s = unix_now().saturating_sub(job.status.submitted_unix_s) + 1;
+        elapsed_us = elapsed_us.max(age_s.saturating_mul(1_000_000));
+    }
+    Spent {
+        cpu_us: spent
+            .cpu_us
+            .min(elapsed_us.saturating_mul(cores.max(1).into())),
+        gpu_us: spent.gpu_us.min(elapsed_us),
+    }
 }
 
 /// Sends a task's input to a node.

@@ -13,14 +13,46 @@ use std::path::PathBuf;
 
 /// The options that name a client's or an administrator's credential.
 #[derive(Debug, clap::Args)]
-pub struct AccessArgs {
-    /// Client credential file. A client sees only its own jobs and usage [default: `client.toml` in
+pub struct CredentialArgs {
+    /// Client credential file. A client acts only on what is its own [default: `client.toml` in
     /// the home folder, unless that has an admin credential].
     #[arg(long, value_name = "FILE", conflicts_with = "admin")]
-    pub client: Option<PathBuf>,
+    client: Option<PathBuf>,
     /// The admin credential.
     #[command(flatten)]
-    pub admin: AdminArgs,
+    admin: AdminArgs,
+}
+
+impl CredentialArgs {
+    /// Returns the options for an administrative request. The coordinator decides whether a client may send it.
+    pub fn for_request(&self, home: &Home) -> Result<AdminArgs, Failure> {
+        if let Some(file) = self.client.as_ref().filter(|file| !file.exists()) {
+            return Err(Error::CredentialMissing(file.clone()).into());
+        }
+        let admin = self.client_file(home).or_else(|| self.admin.admin.clone());
+        Ok(AdminArgs { admin })
+    }
+
+    fn admin_file(&self, home: &Home) -> PathBuf {
+        let default = || home.root().join("coordinator").join(ADMIN_FILE);
+        self.admin.admin.clone().unwrap_or_else(default)
+    }
+
+    /// Returns the client's file if it is given, or if it is the home folder's only credential.
+    fn client_file(&self, home: &Home) -> Option<PathBuf> {
+        let has_admin = self.admin.admin.is_some() || self.admin_file(home).exists();
+        let default = home.root().join(CLIENT_FILE);
+        self.client
+            .clone()
+            .or_else(|| (!has_admin && default.exists()).then_some(default))
+    }
+}
+
+/// The options that name a cluster and a credential for it.
+#[derive(Debug, clap::Args)]
+pub struct AccessArgs {
+    #[command(flatten)]
+    credential: CredentialArgs,
     /// The address that the coordinator printed on startup. The default credential is then that of
     /// `prove` [default: the addresses in the credential].
     #[arg(long, value_name = "ADDRESS")]
@@ -49,36 +81,24 @@ impl AccessArgs {
 
     /// Returns the admin options, if the command acts as an administrator through them alone.
     pub fn as_admin(&self, home: &Home) -> Option<&AdminArgs> {
-        (self.coordinator.is_none() && self.client_file(home).is_none()).then_some(&self.admin)
-    }
-
-    fn admin_file(&self, home: &Home) -> PathBuf {
-        let default = || home.root().join("coordinator").join(ADMIN_FILE);
-        self.admin.admin.clone().unwrap_or_else(default)
-    }
-
-    /// Returns the client's file if it is given, or if it is the home folder's only credential.
-    fn client_file(&self, home: &Home) -> Option<PathBuf> {
-        let has_admin = self.admin.admin.is_some() || self.admin_file(home).exists();
-        let default = home.root().join(CLIENT_FILE);
-        self.client
-            .clone()
-            .or_else(|| (!has_admin && default.exists()).then_some(default))
+        let is_admin = self.coordinator.is_none() && self.credential.client_file(home).is_none();
+        is_admin.then_some(&self.credential.admin)
     }
 
     fn target(&self, home: &Home) -> Result<Target, Failure> {
+        let given = &self.credential;
         if let Some(address) = &self.coordinator {
             return Ok(Target {
                 address: address.clone(),
-                credential: self.client.clone().or_else(|| self.admin.admin.clone()),
+                credential: given.client.clone().or_else(|| given.admin.admin.clone()),
             });
         }
-        let client = self.client_file(home);
-        let file = client.clone().unwrap_or_else(|| self.admin_file(home));
+        let client = given.client_file(home);
+        let file = client.clone().unwrap_or_else(|| given.admin_file(home));
         let Some(credential) = read_credential(&file)? else {
             return Err(match client {
                 Some(file) => Error::CredentialMissing(file).into(),
-                None if self.admin.admin.is_some() => Error::AdminCredentialMissing(file).into(),
+                None if given.admin.admin.is_some() => Error::AdminCredentialMissing(file).into(),
                 None => Failure::input(format!(
                     "{}; as a client, give --client FILE",
                     Error::AdminCredentialMissing(file)

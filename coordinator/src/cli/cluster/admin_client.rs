@@ -15,6 +15,7 @@ use obelysk_node::identity::{
     unix_now,
 };
 use obelysk_node::service::Dialer;
+use obelysk_node::service::jobs::{self, JobStatus};
 use obelysk_node::transport::quinn::{Connection, Endpoint};
 use obelysk_node::transport::{CLOSE_DONE, connect};
 use obelysk_protocol::wire::{
@@ -93,6 +94,12 @@ impl AdminClient {
     /// Returns the credential that this client authenticates with.
     pub const fn credential(&self) -> &Credential {
         &self.credential
+    }
+
+    /// Returns the status of a job, unless the coordinator has no jobs service or has forgotten the job.
+    pub async fn job_status(&self, job: [u8; 32]) -> Option<JobStatus> {
+        let mut dialer = self.dialer().ok()?;
+        jobs::status(&mut dialer, &Id(job).to_string()).await.ok()
     }
 
     /// Returns a dialer that opens services with this admin credential, each on its own connection.

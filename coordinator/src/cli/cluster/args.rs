@@ -124,6 +124,10 @@ pub struct ServeArgs {
     /// inside the state folder].
     #[arg(long, value_name = "LOCATION")]
     pub store: Option<String>,
+    /// Limit on the size of the retained proofs. New jobs are refused before one that has not been
+    /// fetched is deleted [default: 64 GiB].
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
+    pub max_retained_bytes: Option<u64>,
     /// Model to accept jobs for, as a registered name or folder. Can be repeated [default: all
     /// registered models whose weights are not hidden].
     #[arg(long)]

@@ -8,6 +8,8 @@ use obelysk_node::service::accounts::{Limits, MAX_JOBS, MAX_WEIGHT};
 use obelysk_node::service::teams::Rules;
 use std::path::PathBuf;
 
+pub const GIGABYTE: u64 = 1_000_000_000;
+
 /// Subcommands of `client`.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
@@ -105,6 +107,10 @@ pub struct RuleArgs {
     /// `--ttl`.
     #[arg(long, value_name = "BOOL")]
     renew: Option<bool>,
+    /// Let it push models of its own, of this many GB in all. No other client sees them. A new client
+    /// has 0.
+    #[arg(long, value_name = "GB")]
+    push_gb: Option<u32>,
 }
 
 impl RuleArgs {
@@ -116,6 +122,9 @@ impl RuleArgs {
     /// Returns `rules` with the given ones replaced.
     pub fn apply(&self, mut rules: Rules) -> Rules {
         rules.renews = self.renew.or(rules.renews);
+        if let Some(gigabytes) = self.push_gb {
+            rules.push_bytes = u64::from(gigabytes) * GIGABYTE;
+        }
         if self.all_models || !self.model.is_empty() {
             rules.models.clone_from(&self.model);
         }
@@ -129,6 +138,9 @@ pub struct UsageArgs {
     /// The days, and the form of the report.
     #[command(flatten)]
     pub period: PeriodArgs,
+    /// Print a row for each model, and also the compressed proofs and the fees on chain.
+    #[arg(long)]
+    pub by_model: bool,
     /// The cluster and the credential.
     #[command(flatten)]
     pub access: AccessArgs,
@@ -168,7 +180,7 @@ pub struct LimitArgs {
     /// Maximum number of jobs in progress, from 1 to 192. A new client has 64.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=i64::from(MAX_JOBS)))]
     max_jobs: Option<u32>,
-    /// Quota of prompt, generated and proved tokens per calendar month in UTC, or `none`.
+    /// Quota of prompt, generated, proved and compressed tokens per calendar month in UTC, or `none`.
     #[arg(long, value_name = "N", value_parser = parse_quota)]
     monthly_tokens: Option<Quota>,
     /// Quota of the nodes' CPU seconds per month, or `none`.

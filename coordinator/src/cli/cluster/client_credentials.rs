@@ -1,7 +1,7 @@
 //! Implements `obelysk client …`, which manages credentials for submitting jobs to a cluster.
 
 use super::admin_client::{AdminClient, find_by_prefix};
-use super::client_args::{ClientCommand, CreateArgs, LimitArgs, ReplaceArgs, RuleArgs};
+use super::client_args::{ClientCommand, CreateArgs, GIGABYTE, LimitArgs, ReplaceArgs, RuleArgs};
 use super::client_usage;
 use super::local_cluster::runtime;
 use crate::cli::args::AdminArgs;
@@ -314,16 +314,21 @@ fn client_json(
         "id": Id(entry.client), "name": entry.name, "state": state(entry), "limits": limits,
         "created_unix_s": entry.created_unix_s, "expires_unix_s": entry.expires_unix_s,
         "models": rules.map(|rules| &rules.models),
+        "push_bytes": rules.map_or(0, |rules| rules.push_bytes),
         "renews": rules.is_some_and(|rules| rules.renews(lifetime_s(entry))),
     })
 }
 
-/// Continues [`describe`] with the only models that are allowed, if there is such a list.
+/// Continues [`describe`] with the only models that are allowed, and with those that the team may push.
 fn describe_models(rules: Option<&Rules>) -> String {
-    let limited = rules.filter(|rules| !rules.models.is_empty());
-    limited.map_or_else(String::new, |it| {
-        format!(", only {}", it.models.join(" and "))
-    })
+    let mut text = String::new();
+    if let Some(rules) = rules.filter(|it| !it.models.is_empty()) {
+        text += &format!(", only {}", rules.models.join(" and "));
+    }
+    if let Some(rules) = rules.filter(|it| it.push_bytes > 0) {
+        text += &format!(", pushes {} GB", rules.push_bytes / GIGABYTE);
+    }
+    text
 }
 
 /// Describes limits in one line.

@@ -5,7 +5,7 @@ use super::local_cluster::runtime;
 use super::monitor::observe::short_id;
 use crate::cli::common::exit::{Code, ExitCodeExt as _, Failure};
 use crate::cli::common::home::Home;
-use crate::cli::common::output::{Out, table};
+use crate::cli::common::output::{Out, hex, table};
 use chrono::{DateTime, Datelike as _, NaiveDate};
 use obelysk_node::identity::{Id, unix_now};
 use obelysk_node::service::accounts::{self, DailyUsage, Usage};
@@ -24,11 +24,18 @@ const AMOUNTS: [&str; 8] = [
     "gpu_seconds",
 ];
 
-/// One credential's usage, on one day or in the whole period.
+/// The names of the amounts that CSV and the table have only by model, so that their released columns stay.
+const FURTHER_AMOUNTS: [&str; 3] = ["compressed_jobs", "compressed_tokens", "fee_strk"];
+
+/// A model's id and name. Usage from before bills named models has neither.
+type ModelLabels = (Option<Id<32>>, Option<String>);
+
+/// One credential's usage, on one day or in the whole period, of one model or of all.
 struct Row {
     day: Option<String>,
     owner: Option<Id<32>>,
     name: String,
+    model: Option<ModelLabels>,
     usage: Usage,
 }
 
@@ -61,7 +68,22 @@ impl Row {
         for (name, amount) in AMOUNTS.into_iter().zip(amounts) {
             value[name] = amount;
         }
+        let [jobs, tokens, fee] = FURTHER_AMOUNTS;
+        value[jobs] = json!(self.usage.compressed_jobs);
+        value[tokens] = json!(self.usage.compressed_tokens);
+        value[fee] = json!(self.fee());
+        if let Some((id, name)) = &self.model {
+            value["model"] = json!(id);
+            value["model_name"] = json!(name);
+        }
         value
+    }
+
+    /// Formats the fees exactly, which a floating-point number would not.
+    fn fee(&self) -> String {
+        let nano = self.usage.fee_nano_strk;
+        let text = format!("{}.{:09}", nano / 1_000_000_000, nano % 1_000_000_000);
+        text.trim_end_matches('0').trim_end_matches('.').to_owned()
     }
 
     /// Formats the amounts, with this many decimals in the seconds.
@@ -70,25 +92,36 @@ impl Row {
         let seconds = self
             .seconds()
             .map(|seconds| format!("{seconds:.decimals$}"));
-        counts.into_iter().chain(seconds)
+        let further = self.model.is_some().then(|| {
+            let usage = &self.usage;
+            let [jobs, tokens] = [usage.compressed_jobs, usage.compressed_tokens];
+            [jobs.to_string(), tokens.to_string(), self.fee()]
+        });
+        (counts.into_iter().chain(seconds)).chain(further.into_iter().flatten())
+    }
+
+    /// Returns the texts before the amounts, with `missing` for what the row lacks.
+    fn labels(&self, id: fn(&[u8]) -> String, missing: &str) -> Vec<String> {
+        let or_missing = |text: Option<String>| text.unwrap_or_else(|| missing.to_owned());
+        let mut labels = Vec::from_iter(self.day.clone());
+        labels.extend([
+            or_missing(self.owner.map(|it| id(&it.0))),
+            self.name.clone(),
+        ]);
+        if let Some((model, name)) = &self.model {
+            labels.extend([model.map(|it| id(&it.0)), name.clone()].map(or_missing));
+        }
+        labels
     }
 
     fn cells(&self) -> Vec<String> {
-        let owner = self
-            .owner
-            .map_or_else(|| "-".to_owned(), |id| short_id(&id.0));
-        let labels = self
-            .day
-            .clone()
-            .into_iter()
-            .chain([owner, self.name.clone()]);
+        let labels = self.labels(short_id, "-").into_iter();
         labels.chain(self.amounts(1)).collect()
     }
 
     fn csv(&self) -> String {
-        let owner = self.owner.map(|id| id.to_string()).unwrap_or_default();
-        let labels = self.day.iter().chain([&owner, &self.name]);
-        let fields = labels.map(|label| csv_text(label)).chain(self.amounts(6));
+        let labels = self.labels(hex, "").into_iter();
+        let fields = labels.map(|label| csv_text(&label)).chain(self.amounts(6));
         fields.collect::<Vec<_>>().join(",")
     }
 }
@@ -106,12 +139,14 @@ pub fn csv_text(text: &str) -> String {
 }
 
 /// Adds up each credential's days unless `is_daily`. Rows are ordered by day and name.
-fn rows(days: Vec<DailyUsage>, is_daily: bool) -> Vec<Row> {
+fn rows(days: Vec<DailyUsage>, is_daily: bool, is_by_model: bool) -> Vec<Row> {
     let mut totals: BTreeMap<_, Row> = BTreeMap::new();
     for entry in days {
         let day = is_daily.then_some(entry.day);
-        let row = totals.entry((day.clone(), entry.owner)).or_insert(Row {
+        let key = (day.clone(), entry.owner, entry.model);
+        let row = totals.entry(key).or_insert(Row {
             day,
+            model: is_by_model.then_some((entry.model, entry.model_name)),
             owner: entry.owner,
             name: entry.owner_name,
             usage: Usage::default(),
@@ -150,12 +185,19 @@ impl PeriodArgs {
 pub fn run(out: &Out, home: &Home, args: &UsageArgs) -> Result<(), Failure> {
     let [first, last] = args.period.days(out)?.map(|day| day.to_string());
     let mut dialer = args.access.dialer(home)?;
-    let days = runtime()?.block_on(accounts::usage(&mut dialer, &first, &last));
-    let rows = rows(days.code(Code::Cluster)?, args.period.daily);
+    let request = match args.by_model {
+        true => accounts::Request::ModelUsage(first.clone(), last.clone()),
+        false => accounts::Request::Usage(first.clone(), last.clone()),
+    };
+    let days = runtime()?.block_on(accounts::report(&mut dialer, &request));
+    let rows = rows(days.code(Code::Cluster)?, args.period.daily, args.by_model);
 
     out.json(&rows.iter().map(Row::json).collect::<Vec<_>>());
     let labels = args.period.daily.then_some("day").into_iter();
-    let header: Vec<&str> = labels.chain(["owner", "name"]).chain(AMOUNTS).collect();
+    let mut header: Vec<&str> = labels.chain(["owner", "name"]).collect();
+    header.extend(["model", "model_name"].iter().filter(|_| args.by_model));
+    header.extend(AMOUNTS);
+    header.extend(FURTHER_AMOUNTS.iter().filter(|_| args.by_model));
     if args.period.csv {
         out.row(header.join(","));
         rows.iter().for_each(|row| out.row(row.csv()));
@@ -202,7 +244,7 @@ mod tests {
             entry("2027-01-02", 1, 7),
         ];
         let tokens = |is_daily| {
-            let rows = rows(days.clone(), is_daily);
+            let rows = rows(days.clone(), is_daily, false);
             Vec::from_iter(rows.iter().map(|row| row.usage.proved_tokens))
         };
         assert_eq!(tokens(false), [10, 5]);

@@ -157,7 +157,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
                 "Network",
                 "listen fallback-listen advertise peer-listen other-coordinator metrics-listen",
             ),
-            ("Storage", "state store relay relay-config"),
+            (
+                "Storage",
+                "state store max-retained-bytes relay relay-config",
+            ),
             (
                 "On-chain submission",
                 "submit submit-compressed contract network rpc max-fee tip gas-margin price-margin paymaster",
@@ -170,7 +173,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         &[(
             "Limits",
             "weight max-priority max-jobs monthly-tokens monthly-cpu-seconds monthly-gpu-seconds \
-             model all-models",
+             model all-models push-gb",
         )],
     ),
     (

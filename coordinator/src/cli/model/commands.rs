@@ -70,14 +70,17 @@ pub fn run(out: &Out, home: &Home, command: ModelCommand) -> Result<(), Failure>
             print_fidelity(out, &report);
             Ok(())
         }
-        ModelCommand::Push { model, admin } => {
+        ModelCommand::Push { model, credential } => {
+            let admin = credential.for_request(home)?;
             let model = register::open_model(out, home, &model)?;
             let confirmation = home.sdk(out).push(&model, admin.admin.as_deref())?;
             out.json(&json!({ "done": confirmation }));
             out.line(confirmation);
             Ok(())
         }
-        ModelCommand::Withdraw { id, admin } => admin_client::withdraw(out, home, &id, &admin),
+        ModelCommand::Withdraw { id, credential } => {
+            admin_client::withdraw(out, home, &id, &credential.for_request(home)?)
+        }
         ModelCommand::Register(args) => register::run(out, home, args),
         ModelCommand::Convert(args) => register::convert(out, home, args),
         ModelCommand::Check(args) => super::check::run(out, home, &args),

@@ -14,6 +14,7 @@ use obelysk_runtime::models::known::FINE_SUFFIX;
 pub use obelysk_runtime::models::local_source::{LocalSource, is_model_file};
 pub use obelysk_runtime::models::sources::{cache_folder, default_name, find_preset};
 use obelysk_runtime::models::{resolve, sources};
+use obelysk_runtime::register::on_cluster;
 pub use obelysk_runtime::register::{LayoutRequest, Recipe, folder_bytes, old_registration_path};
 #[cfg(feature = "tools")]
 pub use obelysk_runtime::register::{open_encoder, register as register_with};
@@ -52,7 +53,12 @@ pub fn run(out: &Out, home: &Home, args: RegisterArgs) -> Result<(), Failure> {
         .copied()
         .fold(options, RegisterOptions::purpose);
     let sdk = home.sdk(out);
-    if let Some(cluster) = args.cluster.into_options() {
+    if let Some(cluster) = args.cluster.options() {
+        if args.cluster.detach {
+            let job = on_cluster::detach(out, home, source, &name, &options, &cluster)?;
+            register_cluster::print_detached(out, &args.cluster, &name, &job);
+            return Ok(());
+        }
         let model = sdk.register_on(&cluster, source, &name, &options)?;
         register_cluster::print(out, &name, &model);
     } else {

@@ -2,7 +2,9 @@
 
 use super::commands::print_limits;
 use crate::cli::common::output::{Out, format_size, hex};
+use crate::cli::proving::proof_report::print_job_commands;
 use clap::Args;
+use obelysk_node::service::task_jobs::Accepted;
 use obelysk_sdk::{ClusterRegisterOptions, PublishedModel};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -35,19 +37,31 @@ pub struct ClusterArgs {
         requires = "coordinator"
     )]
     pub wait: u64,
+    /// Return once the cluster has stored the job, which its leader then directs. The leader reads the
+    /// source with the tokens and keys of its own environment.
+    #[arg(long, requires = "coordinator")]
+    pub detach: bool,
 }
 
 impl ClusterArgs {
     /// Returns the cluster that is to register the model, if there is one.
-    pub fn into_options(self) -> Option<ClusterRegisterOptions> {
+    pub fn options(&self) -> Option<ClusterRegisterOptions> {
         Some(
-            ClusterRegisterOptions::new(self.coordinator?)
-                .credential(self.admin)
+            ClusterRegisterOptions::new(self.coordinator.clone()?)
+                .credential(self.admin.clone())
                 .trust_nodes(self.trust_nodes)
                 .share_hub_token(self.share_hub_token)
                 .timeout(Duration::from_secs(self.wait)),
         )
     }
+}
+
+/// Prints a registration that continues without this process.
+pub fn print_detached(out: &Out, args: &ClusterArgs, name: &str, job: &Accepted) {
+    out.json(&serde_json::json!({ "job": job.job, "joined": job.is_joined, "name": name }));
+    out.field("job", job.job);
+    let address = args.coordinator.as_deref().unwrap_or_default();
+    print_job_commands(out, job.job, address, args.admin.as_deref(), None);
 }
 
 /// Prints the result of a registration by a cluster.

@@ -1,15 +1,18 @@
 //! Implements `obelysk compress`, which replaces a proof with a small proof that it is valid.
 
 use super::continuing::is_same_file;
+use super::proof_report::print_job_commands;
 use super::verify::MAX_PROOF_BYTES;
+use crate::cli::args::ProveArgs;
+use crate::cli::common::device;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, read_bounded};
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::model::register;
 use clap::Args;
 use obelysk_node::usage;
-use obelysk_runtime::compression::refuse_continued;
-use obelysk_sdk::{CompressOptions, DeviceChoice};
+use obelysk_runtime::compression::{self, refuse_continued};
+use obelysk_sdk::{CompressOptions, CompressedProof, DeviceChoice, Model, Proof};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -21,9 +24,9 @@ pub struct CompressArgs {
     /// The proof's model, as for `verify`. Its weights are not needed.
     #[arg(long)]
     model: String,
-    /// File for the compressed proof.
-    #[arg(long, value_name = "FILE")]
-    out: PathBuf,
+    /// File for the compressed proof; required without `--detach`.
+    #[arg(long, value_name = "FILE", required_unless_present = "detach")]
+    out: Option<PathBuf>,
     /// Device to prove on: cpu, or cuda:N for GPU N. A step that the GPU cannot do falls back to the CPU
     /// [default: cpu].
     #[arg(long, value_name = "DEVICE", conflicts_with = "coordinator")]
@@ -34,6 +37,18 @@ pub struct CompressArgs {
     /// That cluster's admin credential file [default: `coordinator/admin.toml` in the home folder].
     #[arg(long, value_name = "FILE", requires = "coordinator")]
     admin: Option<PathBuf>,
+    /// A client's credential file, whose team owns the job [default: `client.toml` in the home folder, unless
+    /// that has an admin credential].
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "coordinator",
+        conflicts_with = "admin"
+    )]
+    client: Option<PathBuf>,
+    /// Return once the cluster has stored the job, and print its id. `cluster job fetch` gets the result.
+    #[arg(long, requires = "coordinator", conflicts_with = "out")]
+    detach: bool,
 }
 
 /// Converts an error of compressing. A command that rejects a proof must print the reason itself.
@@ -55,6 +70,33 @@ pub fn check_writable(path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Compresses the proof that `prove` has saved at `path`, where it was proved, and replaces the file.
+pub fn replace(
+    out: &Out,
+    args: &ProveArgs,
+    model: &Model,
+    proof: &Proof,
+    path: &Path,
+) -> Result<CompressedProof, Failure> {
+    let gpu = match device::parse_choice(&args.device)? {
+        DeviceChoice::Cuda(indices) => indices.first().copied(),
+        _ => None,
+    };
+    let options = CompressOptions::default()
+        .gpu(gpu)
+        .coordinator(args.coordinator.clone())
+        .client(args.client.clone());
+    let compressed = model.compress(proof, &options).map_err(|error| {
+        out.note(&format!(
+            "{} has the proof as it was before compressing; try again with `obelysk compress`",
+            path.display()
+        ));
+        report_rejection(out, error)
+    })?;
+    compressed.save(path)?;
+    Ok(compressed)
+}
+
 /// Runs `compress`.
 pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
     let gpu = match &args.device {
@@ -68,11 +110,13 @@ pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
     };
     let proof = read_bounded(&args.proof, MAX_PROOF_BYTES)?;
     refuse_continued(&proof)?;
-    check_writable(&args.out)?;
-    if is_same_file(&args.out, &args.proof) {
-        return Err(Failure::input(
-            "--out names the original proof, which cannot be recovered from the compressed one: choose another file",
-        ));
+    if let Some(path) = &args.out {
+        check_writable(path)?;
+        if is_same_file(path, &args.proof) {
+            return Err(Failure::input(
+                "--out names the original proof, which cannot be recovered from the compressed one: choose another file",
+            ));
+        }
     }
     let model = register::with_advice(home, &args.model, || {
         home.sdk(out).open_for_proof(&args.model, &proof, None)
@@ -80,19 +124,34 @@ pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
     model.warning().inspect(|warning| out.note(warning));
     let options = CompressOptions::default()
         .gpu(gpu)
-        .coordinator(args.coordinator.clone())
-        .admin(args.admin.clone());
+        .coordinator(args.coordinator.clone());
+    let options = match &args.client {
+        Some(file) => options.client(Some(file.clone())),
+        None => options.admin(args.admin.clone()),
+    };
+    let Some(path) = &args.out else {
+        let job = compression::detach(out, home, model.registration(), &proof, &options)
+            .map_err(|error| report_rejection(out, error))?;
+        out.json(&serde_json::json!({
+            "job": job.job, "joined": job.is_joined, "model_id": hex(&model.id()),
+        }));
+        out.field("job", job.job);
+        let address = args.coordinator.as_deref().unwrap_or_default();
+        let credential = args.client.as_deref().or(args.admin.as_deref());
+        print_job_commands(out, job.job, address, credential, Some(&args.model));
+        return Ok(());
+    };
     let (started, cpu_before) = (Instant::now(), usage::cpu_time());
     let compressed = model
         .compress(&proof, &options)
         .map_err(|error| report_rejection(out, error))?;
     let seconds = started.elapsed().as_secs_f64();
     let core_seconds = (usage::cpu_time() - cpu_before).as_secs_f64();
-    compressed.save(&args.out)?;
+    compressed.save(path)?;
 
     let peak_memory_bytes = usage::peak_memory_bytes();
     out.json(&serde_json::json!({
-        "proof": args.out,
+        "proof": path,
         "model_id": hex(&model.id()),
         "key": compressed.key().to_string(),
         "proof_bytes": compressed.bytes().len(),
@@ -103,7 +162,7 @@ pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
     }));
     let [before, after] =
         [&proof[..], compressed.bytes()].map(|bytes| format_size(bytes.len() as u64));
-    out.field("proof", args.out.display());
+    out.field("proof", path.display());
     out.field("proof size", format_args!("{after}, from {before}"));
     out.field("key", compressed.key());
     out.field(

@@ -11,7 +11,7 @@ use crate::cli::args::ProveArgs;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::{Out, format_size, hex};
 use crate::cli::starknet::model_cost::JobCost;
-use obelysk_sdk::{DetachedJob, Inference, Model, Proof};
+use obelysk_sdk::{CompressedProof, DetachedJob, Inference, JobId, Model, Proof};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -29,8 +29,15 @@ pub struct ProofReport<'a> {
 }
 
 impl ProofReport<'_> {
-    /// Prints the proof, which was saved at `path`.
-    pub fn print_proof(&self, out: &Out, home: &Home, proof: &Proof, path: &Path) {
+    /// Prints the proof, which was saved at `path`, or else its compressed form was.
+    pub fn print_proof(
+        &self,
+        out: &Out,
+        home: &Home,
+        proof: &Proof,
+        compressed: Option<&CompressedProof>,
+        path: &Path,
+    ) {
         let model = self.model;
         let scored = ScoredSequences::from(&self.inference);
         let opening = proof.opening_path(path);
@@ -39,7 +46,7 @@ impl ProofReport<'_> {
             Some(_) => scored.model_warnings(home, model.folder()),
             None => Vec::new(),
         };
-        out.json(&self.with_statement(json!({
+        let mut result = self.with_statement(json!({
             "job": proof.job(), "proof": path, "opening": opening,
             "proof_bytes": proof.bytes().len(), "mode": proof.mode() as u8, "nodes": proof.nodes(),
             "phases": proof.phases(), "seconds": proof.proving_time().as_secs_f64(),
@@ -50,7 +57,13 @@ impl ProofReport<'_> {
             "checkpoint": proof.checkpoint().map(|checkpoint| hex(checkpoint.id())),
             "inherited_tokens": proof.inherited_tokens(), "new_tokens": proof.new_tokens(),
             "links": proof.links(), "why_not_inherited": proof.why_not_inherited(),
-        })));
+        }));
+        if let Some(compressed) = compressed {
+            result["proof_bytes"] = json!(compressed.bytes().len());
+            result["original_bytes"] = json!(proof.bytes().len());
+            result["key"] = json!(compressed.key().to_string());
+        }
+        out.json(&result);
         scored.print(out, model.text_decoder());
         if let Some(result) = proof.classification() {
             print_classification(out, result);
@@ -68,6 +81,11 @@ impl ProofReport<'_> {
         let earlier = self.earlier.as_ref();
         continuing::print(out, proof, earlier);
         print_details(out, proof);
+        if let Some(compressed) = compressed {
+            let size = format_size(compressed.bytes().len() as u64);
+            out.field("compressed to", size);
+            out.field("key", compressed.key());
+        }
         if let Some(left) = model.proofs_left() {
             out.field("proofs left", left);
         }
@@ -99,23 +117,8 @@ impl ProofReport<'_> {
             out.field("proofs left", left);
         }
         let address = self.args.coordinator.as_deref().unwrap_or_default();
-        let mut target = format!("{id} --coordinator {address}");
-        if let Some(file) = &self.args.client {
-            target += &format!(" --client {}", file.display());
-        }
         let model = name_for_verify(home, self.model, &self.args.model);
-        out.field(
-            "wait for it",
-            format_args!("obelysk cluster job wait {target}"),
-        );
-        out.field(
-            "fetch it",
-            format_args!("obelysk cluster job fetch {target} --model {model} --out proof.obk"),
-        );
-        out.field(
-            "cancel it",
-            format_args!("obelysk cluster job cancel {target}"),
-        );
+        print_job_commands(out, id, address, self.args.client.as_deref(), Some(&model));
     }
 
     /// Adds the keys that describe the job's statement to a JSON object.
@@ -142,6 +145,34 @@ impl ProofReport<'_> {
         }
         result
     }
+}
+
+/// Prints the commands that follow a detached job. Only a job with a `model` has a proof to fetch.
+pub fn print_job_commands(
+    out: &Out,
+    job: JobId,
+    address: &str,
+    credential: Option<&Path>,
+    model: Option<&str>,
+) {
+    let mut target = format!("{job} --coordinator {address}");
+    if let Some(file) = credential {
+        target += &format!(" --client {}", file.display());
+    }
+    out.field(
+        "wait for it",
+        format_args!("obelysk cluster job wait {target}"),
+    );
+    if let Some(model) = model {
+        out.field(
+            "fetch it",
+            format_args!("obelysk cluster job fetch {target} --model {model} --out proof.obk"),
+        );
+    }
+    out.field(
+        "cancel it",
+        format_args!("obelysk cluster job cancel {target}"),
+    );
 }
 
 /// Returns the `verify` command that accepts a proof of these sequences, apart from the flags of a

@@ -4,7 +4,7 @@
 use super::given_completions::given_completion;
 use super::prompts::{PromptSource, Prompts, ProofScope, usable_prompts};
 use super::proof_report::ProofReport;
-use super::{continuing, hidden_text};
+use super::{compress, continuing, hidden_text};
 use crate::cli::args::ProveArgs;
 use crate::cli::common::device;
 use crate::cli::common::exit::Failure;
@@ -12,6 +12,7 @@ use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
 use crate::cli::starknet::model_cost::{JobCost, unsupported};
 use obelysk_coordinator_server::STARKNET_CLIENT;
+use obelysk_gates::compressed::Statement;
 use obelysk_sdk::error::RequestError;
 use obelysk_sdk::{Inference, Job, Model, ProveOptions, Prover};
 
@@ -35,7 +36,8 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     }
     let sdk = home.sdk(out);
     let mut prover = open_prover(out, &sdk, args)?;
-    if prover.gpus().is_empty() && args.nodes == 0 && args.coordinator.is_none() {
+    let is_local = prover.gpus().is_empty() && args.nodes == 0 && args.coordinator.is_none();
+    if is_local && !args.compress {
         join_thread_pool();
     }
     let model = sdk.open_for_proving(&args.model, &prover)?;
@@ -47,6 +49,10 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         lines.write_ids(&inference, path)?;
     }
     let job = prover.plan(&model, &inference, &options)?;
+    if args.compress {
+        Statement::blank(model.registration(), &job.input(), job.mode() as u8)
+            .map_err(obelysk_sdk::Error::from)?;
+    }
     let chain_cost = announce(out, &model, &job, args)?;
     let report = ProofReport {
         args,
@@ -60,7 +66,9 @@ pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
         note_if_unrepeatable(out, &model, &report.inference, args);
         let proof = job.run()?;
         proof.save(path)?;
-        report.print_proof(out, home, &proof, path);
+        let replace = || compress::replace(out, args, &model, &proof, path);
+        let compressed = args.compress.then(replace).transpose()?;
+        report.print_proof(out, home, &proof, compressed.as_ref(), path);
     } else {
         report.print_detached(out, home, &job.detach()?);
     }

@@ -46,15 +46,14 @@ fn model_owner() -> Machine {
     owner
 }
 
-/// Waits until the only job's submission is in this state, and returns its text.
+/// Waits until the only proof's submission is in this state, and returns its text.
 fn wait_for_state(coordinator: &Machine, state: &str) -> String {
     wait_until(state, || {
         let query =
             |line: &str| serde_json::from_str::<Value>(&coordinator.try_run(line).stdout).ok();
-        let job = query(&format!(
-            "job show {}",
-            query("job list")?[0]["id"].as_str()?
-        ))?;
+        let jobs = query("job list")?;
+        let job = jobs.as_array()?.iter().find(|it| it["kind"] == "prove")?;
+        let job = query(&format!("job show {}", job["id"].as_str()?))?;
         let status = &job["on_chain"];
         assert_ne!(status["event"], "unverified", "{status}");
         (status["event"] == state).then(|| status["text"].as_str().unwrap().to_owned())
@@ -192,6 +191,14 @@ impl<'a> SubmittingCluster<'a> {
         assert_eq!(self.transactions_sent(), figure(" transactions") + 1);
         let gas = figure(" L2 gas");
         assert!(proved["starknet"]["l2_gas"].as_u64().unwrap().abs_diff(gas) * 100 <= gas * 15);
+        let paid = result.split(", ").find_map(|it| it.strip_suffix(" STRK"));
+        let bill = survivor.run("client usage")[0].take();
+        let [billed, paid] =
+            [bill["fee_strk"].as_str(), paid].map(|it| it.unwrap().parse::<f64>().unwrap());
+        assert!(
+            bill["name"] == "buyer" && (billed - paid).abs() < 2e-9,
+            "{bill}"
+        );
         assert_eq!(
             survivor.run("top --count 1")["submissions"][0]["text"],
             result
@@ -303,6 +310,14 @@ fn check_compressed_submission(owner: &Machine, model: &str, prove: &str, answer
     let result = wait_for_state(&cluster.coordinators[0], "verified");
     println!("{result}");
     assert_eq!(chain.transactions_sent(), sent_before + 3);
+    let bill = cluster.coordinators[0].run("client usage");
+    let [bill] = bill.as_array().unwrap().as_slice() else {
+        panic!("only the buyer pays: {bill}");
+    };
+    assert!(
+        bill["compressed_jobs"] == 1 && bill["fee_strk"] != "0",
+        "{bill}"
+    );
     drop(cluster);
     check_example_contract(&chain, owner, &payment, model, &proved, answer_tokens);
 }

@@ -3,6 +3,8 @@
 
 mod lasting;
 mod other_coordinators;
+mod own_things;
+mod task_jobs;
 
 use crate::journeys::cluster::{Cluster, Machine, wait_until};
 use crate::sdk::register_tiny;
@@ -89,7 +91,7 @@ fn a_detached_job_is_seen_fetched_and_cancelled_by_its_owner_alone() {
     let other_job = support.detach("3,1,4");
     assert_ne!(other_job, job);
     let assert_hidden = || {
-        for command in ["wait", "fetch --out stolen.obk", "cancel"] {
+        for command in ["wait", "fetch --out stolen.obk", "cancel", "show", "logs"] {
             let refusal = |id: &str| {
                 let output = support.machine.try_run(&format!("job {command} {id}"));
                 output.expect(2).stderr.replace(id, "")
@@ -99,7 +101,7 @@ fn a_detached_job_is_seen_fetched_and_cancelled_by_its_owner_alone() {
     };
     assert_hidden();
     let as_admin = format!("job show {job} --admin home/client.toml");
-    support.machine.try_run(&as_admin).expect(3);
+    support.machine.try_run(&as_admin).expect(2);
 
     for early in ["wait --timeout 1s", "fetch --out p.obk"] {
         let line = format!("job {early} {job}");
@@ -134,6 +136,10 @@ fn a_detached_job_is_seen_fetched_and_cancelled_by_its_owner_alone() {
         .prove(&["--ids", "3,1,4"], "local.obk");
     assert!(laptop.home.read("p.obk") == local);
     assert_eq!(search.machine.run(&format!("job wait {job}"))["tokens"], 3);
+    let shown = search.machine.run(&format!("job show {job}"));
+    assert_eq!([&shown["state"], &shown["owner_name"]], ["done", "search"]);
+    let log = search.machine.try_run(&format!("job logs {job}")).expect(0);
+    assert!(log.stdout.contains("accepted"), "{}", log.stdout);
     assert_hidden();
     assert!(!support.machine.home.path("stolen.obk").exists());
 

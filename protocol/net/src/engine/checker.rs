@@ -9,6 +9,7 @@ use obelysk_protocol::wire::BlobRef;
 
 use super::earlier_formats::{JoinOutcome, LoadPart, Pieces};
 use super::{CheckError, GroupChecker, GroupWork, Verdict, WorkKind};
+use crate::service::task_jobs::CompressionPlan;
 
 /// A small calibration job that tests whether a machine computes correctly, and how fast. See
 /// [`Checker::trial`].
@@ -252,6 +253,15 @@ pub trait Checker: Send + Sync + 'static {
         let work = GroupWork::from_kind(kind).unwrap_or(GroupWork::Commit);
         self.groups(spec)
             .is_some_and(|groups| groups.is_oversized(work, segment, bytes))
+    }
+
+    /// Plans the steps that compress a proof, or wrap a compressed one. This blocks.
+    ///
+    /// # Errors
+    /// The reason why the specification cannot be planned.
+    #[doc(hidden)]
+    fn plan_compression(&self, _spec: &[u8]) -> Result<CompressionPlan, String> {
+        Err("this coordinator's checker cannot compress proofs".to_owned())
     }
 
     /// Adapts [`GroupChecker::contested_boundary`], for a checker that wraps another one.

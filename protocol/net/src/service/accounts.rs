@@ -12,6 +12,9 @@ use crate::leader::MAX_FAILOVER_RETRIES;
 
 /// The service's name.
 pub const SERVICE: &str = "accounts/1";
+/// The name of the same service for [`Request::ModelUsage`], so that an earlier coordinator refuses it by name.
+#[doc(hidden)]
+pub const MODEL_USAGE_SERVICE: &str = "accounts/2";
 /// Largest weight of a credential.
 pub const MAX_WEIGHT: u32 = 1000;
 /// Largest number of jobs in progress that one credential can be allowed.
@@ -30,7 +33,7 @@ pub struct Limits {
     pub max_priority: u8,
     /// Number of jobs that it may have in progress.
     pub max_jobs: u32,
-    /// Quota of tokens per calendar month in UTC: prompt, generated and proved tokens together.
+    /// Quota of tokens per calendar month in UTC: prompt, generated, proved and compressed tokens together.
     pub monthly_tokens: Option<u64>,
     /// Quota of CPU time per month, in seconds.
     pub monthly_cpu_seconds: Option<u64>,
@@ -72,6 +75,19 @@ pub struct Usage {
     pub cpu_us: u64,
     /// Time for which GPUs were occupied, in microseconds.
     pub gpu_us: u64,
+    /// Proofs that were compressed.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub compressed_jobs: u64,
+    /// Tokens in those proofs.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub compressed_tokens: u64,
+    /// Fees that the operator's account paid for verifying the proofs on chain, in units of 10⁻⁹ STRK.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub fee_nano_strk: u64,
+}
+
+const fn is_zero(amount: &u64) -> bool {
+    *amount == 0
 }
 
 impl Usage {
@@ -85,6 +101,29 @@ impl Usage {
         self.generated_tokens = self.generated_tokens.saturating_add(other.generated_tokens);
         self.cpu_us = self.cpu_us.saturating_add(other.cpu_us);
         self.gpu_us = self.gpu_us.saturating_add(other.gpu_us);
+        self.compressed_jobs = self.compressed_jobs.saturating_add(other.compressed_jobs);
+        self.compressed_tokens = self
+            .compressed_tokens
+            .saturating_add(other.compressed_tokens);
+        self.fee_nano_strk = self.fee_nano_strk.saturating_add(other.fee_nano_strk);
+    }
+
+    /// Removes a part of this usage.
+    #[doc(hidden)]
+    pub const fn subtract(&mut self, part: &Self) {
+        self.proved_jobs = self.proved_jobs.saturating_sub(part.proved_jobs);
+        self.failed_jobs = self.failed_jobs.saturating_sub(part.failed_jobs);
+        self.cancelled_jobs = self.cancelled_jobs.saturating_sub(part.cancelled_jobs);
+        self.proved_tokens = self.proved_tokens.saturating_sub(part.proved_tokens);
+        self.prompt_tokens = self.prompt_tokens.saturating_sub(part.prompt_tokens);
+        self.generated_tokens = self.generated_tokens.saturating_sub(part.generated_tokens);
+        self.cpu_us = self.cpu_us.saturating_sub(part.cpu_us);
+        self.gpu_us = self.gpu_us.saturating_sub(part.gpu_us);
+        self.compressed_jobs = self.compressed_jobs.saturating_sub(part.compressed_jobs);
+        self.compressed_tokens = self
+            .compressed_tokens
+            .saturating_sub(part.compressed_tokens);
+        self.fee_nano_strk = self.fee_nano_strk.saturating_sub(part.fee_nano_strk);
     }
 
     /// Returns the tokens that count towards [`Limits::monthly_tokens`].
@@ -93,6 +132,7 @@ impl Usage {
         self.proved_tokens
             .saturating_add(self.prompt_tokens)
             .saturating_add(self.generated_tokens)
+            .saturating_add(self.compressed_tokens)
     }
 }
 
@@ -106,6 +146,12 @@ pub struct DailyUsage {
     pub owner: Option<Id<32>>,
     /// The client's name, `administrator` or `anonymous`.
     pub owner_name: String,
+    /// In a report by model: the model's id, or `None` for usage that names none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<Id<32>>,
+    /// The name under which that model is published, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model_name: Option<String>,
     /// The client's usage on that day.
     pub usage: Usage,
 }
@@ -121,6 +167,9 @@ pub enum Request {
     SetLimits(Id<32>, Limits),
     /// Requests the usage from the first day to the last, both as `2027-01-31`.
     Usage(String, String),
+    /// Like [`Self::Usage`], with an entry for each model.
+    #[doc(hidden)]
+    ModelUsage(String, String),
 }
 
 /// The response, which is sent as a payload because it can exceed the size of a header.
@@ -142,7 +191,11 @@ pub enum Response {
 }
 
 async fn exchange(dialer: &mut Dialer, request: &Request) -> Result<Response, ServiceError> {
-    let mut stream = dialer.open(SERVICE).await?;
+    let service = match request {
+        Request::ModelUsage(..) => MODEL_USAGE_SERVICE,
+        _ => SERVICE,
+    };
+    let mut stream = dialer.open(service).await?;
     send(&mut stream.send, request, &[]).await?;
     let frame = receive::<()>(&mut stream.recv, MAX_RESPONSE_BYTES).await?;
     stream.close().await;
@@ -200,7 +253,19 @@ pub async fn usage(
     first: &str,
     last: &str,
 ) -> Result<Vec<DailyUsage>, ServiceError> {
-    match call(dialer, &Request::Usage(first.to_owned(), last.to_owned())).await? {
+    report(dialer, &Request::Usage(first.to_owned(), last.to_owned())).await
+}
+
+/// Returns the usage that a request asks for.
+///
+/// # Errors
+/// As [`limits`].
+#[doc(hidden)]
+pub async fn report(
+    dialer: &mut Dialer,
+    request: &Request,
+) -> Result<Vec<DailyUsage>, ServiceError> {
+    match call(dialer, request).await? {
         Response::Usage(usage) => Ok(usage),
         _ => Err(ServiceError::Invalid("usage was expected".to_owned())),
     }

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use obelysk_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use super::{Dialer, LeaderStream, ServiceError, receive, send};
@@ -64,13 +65,50 @@ impl JobState {
     }
 }
 
+/// The work that a job does.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum JobKind {
+    /// It proves a text.
+    #[default]
+    Prove,
+    /// It compresses a proof.
+    Compress,
+    /// It wraps a compressed proof for the contract.
+    Wrap,
+    /// It registers and publishes a model.
+    Register,
+    /// A later release has added its kind.
+    #[serde(other)]
+    Other,
+}
+
+impl JobKind {
+    /// Returns the kind's name in tables and JSON.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Prove => "prove",
+            Self::Compress => "compress",
+            Self::Wrap => "wrap",
+            Self::Register => "register",
+            Self::Other => "other",
+        }
+    }
+}
+
 /// The status of a job, as shown to its owner. The coordinator fills it in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JobStatus {
     /// The job's id.
     pub id: Id<32>,
-    /// The model's id.
+    /// The work that it does. Unless it proves, [`Self::groups`] counts its current steps, each entry of
+    /// [`Self::accepted`] those that are done, and the third of [`Self::core_us`] all its time.
+    #[serde(default)]
+    pub kind: JobKind,
+    /// The model's id. It is zero while the model is being registered.
     pub model: Id<32>,
     /// The name under which the model is published, if it has one.
     pub model_name: Option<String>,
@@ -103,11 +141,43 @@ pub struct JobStatus {
 }
 
 impl JobStatus {
+    /// Returns the fields that wire version 1 has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn entry(&self) -> wire::JobEntry {
+        let state = match self.state {
+            JobState::Waiting => wire::JobState::Waiting,
+            JobState::Finishing => wire::JobState::Finishing,
+            JobState::Done => wire::JobState::Done,
+            state if state.has_ended() => wire::JobState::Failed,
+            _ => wire::JobState::Running,
+        };
+        wire::JobEntry {
+            job: self.id.0,
+            model: self.model.0,
+            segments: self.groups,
+            state: state as u8,
+            submitted_unix_s: self.submitted_unix_s,
+            ended_unix_s: self.ended_unix_s.unwrap_or(0),
+            accepted: self.accepted,
+            core_us: self.core_us,
+            left_ms: u64::MAX,
+            proof: wire::BlobRef {
+                digest: self
+                    .proof_digest
+                    .map_or(wire::BlobRef::of(&[]).digest, |digest| digest.0),
+                length: self.proof_bytes.unwrap_or(0),
+            },
+            reason: self.reason.clone(),
+        }
+    }
+
     /// Creates the status of a job that was just accepted.
     #[must_use]
     pub const fn new(id: Id<32>, model: Id<32>) -> Self {
         Self {
             id,
+            kind: JobKind::Prove,
             model,
             model_name: None,
             owner: None,

@@ -29,6 +29,8 @@ pub mod placement;
 pub mod score;
 pub mod stages;
 pub mod supply;
+#[doc(hidden)]
+pub mod task_jobs;
 pub mod tasks;
 #[doc(hidden)]
 pub mod teams;

@@ -1,12 +1,12 @@
-//! The task service lets an administrator run deterministic tasks on nodes, in order to register a
-//! model or to compress a proof. All tasks for one model form a run. The coordinator stores each node's
-//! result.
+//! The task service runs deterministic tasks on nodes, in order to register a model or to compress a proof.
+//! All tasks for one model or proof form a run. The coordinator stores each node's result.
 //!
-//! A task is opaque to the coordinator: it is a specification and input blobs, from which a node
-//! computes output blobs. The administrator's client chooses the nodes and compares their results.
-//! A node keeps one stream open, on which it sends [`Report`]s and receives [`Order`]s. An
-//! administrator sends [`Request`]s, beginning with [`Request::Open`], and receives one
-//! [`Response`] to each.
+//! A task is a specification and input blobs, from which a node computes output blobs. A node keeps one
+//! stream open, on which it sends [`Report`]s and receives [`Order`]s.
+//!
+//! Clients use [`super::task_jobs`]. Those of release 0.2.1 and earlier choose the nodes and compare their
+//! results themselves: they send [`Request`]s, beginning with [`Request::Open`], and receive one [`Response`]
+//! to each.
 
 use obelysk_protocol::wire::BlobRef;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ pub const SERVICE: &str = "tasks/1";
 /// The name under which a process's further nodes open the service. An earlier coordinator refuses
 /// it, because it would present them as machines of their own.
 pub const FURTHER_NODE_SERVICE: &str = "tasks/2";
-/// The name of the run that all compressions of proofs share. It is never published.
+/// The name of the run that all compressions by earlier clients share. It is never published.
 pub const COMPRESSION_RUN: &str = "compressed-proofs";
 /// Maximum size of a blob sent inside a frame. Published tokenizers reach 40 MiB.
 pub const MAX_PAYLOAD_BYTES: u64 = 256 << 20;

@@ -29,6 +29,8 @@ pub struct Rules {
     pub renews: Option<bool>,
     /// The names or ids of the only models that it may use. Empty allows all.
     pub models: Vec<String>,
+    /// The total size of the models that it may push. With 0, it pushes none.
+    pub push_bytes: u64,
 }
 
 impl Rules {

@@ -41,8 +41,14 @@ impl JobClient {
         if !latest.state.has_ended() {
             let id = latest.id.to_string();
             let mut dialer = self.dialer();
-            let bar = host.bar(latest.groups as usize * latest.accepted.len(), "proving");
+            let label = match latest.kind {
+                jobs::JobKind::Prove => "proving",
+                _ => "waiting",
+            };
+            let bar = host.bar(latest.groups as usize * latest.accepted.len(), label);
             let on_change = |status: &JobStatus| {
+                // The steps of other jobs are known only once they are planned.
+                bar.set_length(u64::from(status.groups) * status.accepted.len() as u64);
                 bar.set_position(status.accepted.into_iter().map(u64::from).sum());
                 bar.set_message(status.state.name());
             };
@@ -95,6 +101,21 @@ pub fn require_proof(status: &JobStatus) -> Result<(), ClusterError> {
         }),
         _ => Err(ClusterError::JobInProgress(job)),
     }
+}
+
+/// Fails unless a job is of a kind whose result is a proof that its owner can verify.
+#[doc(hidden)]
+pub fn require_fetchable(status: &JobStatus) -> Result<(), ClusterError> {
+    let reason = match status.kind {
+        jobs::JobKind::Prove | jobs::JobKind::Compress => return Ok(()),
+        jobs::JobKind::Register => {
+            "it registers a model, which `--model NAME` then finds on the cluster"
+        }
+        jobs::JobKind::Wrap => "it wraps a proof for the contract; see `obelysk chain wait`",
+        _ => "a later release has made it; upgrade this program",
+    };
+    let text = format!("job {} has no proof to fetch: {reason}", status.id);
+    Err(ClusterError::UnknownJob(text))
 }
 
 /// Runs a request to the jobs service.

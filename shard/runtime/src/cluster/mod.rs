@@ -8,3 +8,5 @@ pub mod jobs;
 pub mod remote;
 pub mod renewal;
 pub mod submit;
+#[cfg(feature = "prover")]
+pub(crate) mod task_job;

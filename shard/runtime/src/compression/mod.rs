@@ -4,6 +4,8 @@
 mod cluster;
 mod device;
 mod keys;
+#[doc(hidden)]
+pub mod plan;
 pub mod tasks;
 mod wraps;
 
@@ -12,13 +14,16 @@ pub use keys::key;
 pub use wraps::wrap;
 
 use crate::NodeBackend;
+use crate::cluster::task_job::cluster_failure;
 use crate::error::Error;
 use crate::host::Host;
 use crate::models::home::HomeFolder;
 use crate::register::encoder::Encoder;
 use crate::register::open_gpu;
-use obelysk_gates::GateError;
 use obelysk_gates::compressed::{CompressedProof, Tree, TreeStep, is_compressed};
+use obelysk_gates::{GateError, Key};
+use obelysk_net::identity::Id;
+use obelysk_net::service::task_jobs::Accepted;
 use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::continued::is_continued;
@@ -30,8 +35,22 @@ use std::path::PathBuf;
 #[must_use]
 pub struct CompressOptions {
     coordinator: Option<String>,
-    admin: Option<PathBuf>,
+    credential: Credential,
+    on_behalf_of: Option<Id<32>>,
     gpu: Option<usize>,
+}
+
+/// The file of the credential that owns a cluster's job, unless it is in the home folder.
+#[derive(Clone, Debug)]
+enum Credential {
+    Admin(Option<PathBuf>),
+    Client(Option<PathBuf>),
+}
+
+impl Default for Credential {
+    fn default() -> Self {
+        Self::Admin(None)
+    }
 }
 
 impl CompressOptions {
@@ -42,9 +61,24 @@ impl CompressOptions {
         self
     }
 
-    /// Sets that cluster's admin credential file. The default is `coordinator/admin.toml` in the home folder.
+    /// Sets that cluster's admin credential file. The default is `coordinator/admin.toml` in the home folder,
+    /// or without one `client.toml`.
     pub fn admin(mut self, file: Option<PathBuf>) -> Self {
-        self.admin = file;
+        self.credential = Credential::Admin(file);
+        self
+    }
+
+    /// Makes the job a team's, whose model must be published on the cluster. The default file is that of a proof:
+    /// `client.toml` in the home folder, or else the administrator's.
+    pub fn client(mut self, file: Option<PathBuf>) -> Self {
+        self.credential = Credential::Client(file);
+        self
+    }
+
+    /// Bills the job to the owner of another. Only an administrator may.
+    #[doc(hidden)]
+    pub const fn on_behalf_of(mut self, job: Option<Id<32>>) -> Self {
+        self.on_behalf_of = job;
         self
     }
 
@@ -94,29 +128,27 @@ pub fn compress(
     proof: &[u8],
     options: &CompressOptions,
 ) -> Result<CompressedProof, Error> {
-    if is_compressed(proof) {
-        return Err(Error::NotCompressible(
-            "the proof is compressed already".to_owned(),
-        ));
-    }
-    refuse_continued(proof)?;
+    require_original(proof)?;
     let devices = options.open_devices(host, home)?;
     let registration = Registration::from(model);
     let (tree, groups) = while_planning(host, || Tree::of_proof(&registration, proof))?;
-    // The results of nodes and GPUs are checked against these keys, so they must come from this CPU.
-    let trusted_keys =
-        || match keys::load(home, &tree.statement()).filter(|keys| tree.is_complete(keys)) {
-            Some(keys) => Ok(keys),
-            None => keys::derive(host, home, &tree),
+    if let Some(cluster) = cluster::Cluster::of(host, home, options)? {
+        let keys = trusted_keys(host, home, &tree)?;
+        let bytes = cluster.run(
+            "compressing",
+            plan::compress_spec(model, &tree, &groups, &keys),
+        )?;
+        let key = keys
+            .last()
+            .map(|last| tree.statement().key(last.fixed_root()));
+        let is_expected = |it: &CompressedProof| {
+            *it.statement() == tree.statement() && Some(it.named_key()) == key && it.check().is_ok()
         };
-    if let Some(address) = &options.coordinator {
-        let home = home.ok_or(Error::NoHome)?;
-        let nodes = cluster::Nodes::new(host, home, address, options.admin.as_deref())?;
-        return nodes.compress(model, &tree, groups, &trusted_keys()?);
+        return (CompressedProof::read(&bytes).ok().filter(is_expected)).ok_or_else(false_result);
     }
     let gpu_keys = devices
         .has_gpu()
-        .then(trusted_keys)
+        .then(|| trusted_keys(host, home, &tree))
         .transpose()?
         .unwrap_or_default();
     let (compressed, keys) =
@@ -134,6 +166,53 @@ pub fn compress(
     compressed.check().map_err(faulty)?;
     keys::store(home, compressed.statement(), &keys);
     Ok(compressed)
+}
+
+/// Like [`compress`] on a cluster, but returns as soon as the job is durable.
+///
+/// # Errors
+/// As [`compress`], or the options name no cluster.
+#[doc(hidden)]
+pub fn detach(
+    host: &dyn Host,
+    home: &HomeFolder,
+    model: &Registered,
+    proof: &[u8],
+    options: &CompressOptions,
+) -> Result<Accepted, Error> {
+    require_original(proof)?;
+    let cluster = cluster::Cluster::of(host, Some(home), options)?;
+    let cluster = cluster.ok_or_else(|| cluster_failure("only a cluster's job can be detached"))?;
+    let registration = Registration::from(model);
+    let (tree, groups) = while_planning(host, || Tree::of_proof(&registration, proof))?;
+    let keys = trusted_keys(host, Some(home), &tree)?;
+    cluster.detach(plan::compress_spec(model, &tree, &groups, &keys))
+}
+
+/// Refuses the kinds of proof that have no tree.
+fn require_original(proof: &[u8]) -> Result<(), Error> {
+    if is_compressed(proof) {
+        return Err(Error::NotCompressible(
+            "the proof is compressed already".to_owned(),
+        ));
+    }
+    refuse_continued(proof)
+}
+
+/// Returns the keys against which the results of nodes and GPUs are checked. They come from this CPU.
+fn trusted_keys(
+    host: &dyn Host,
+    home: Option<&HomeFolder>,
+    tree: &Tree<'_>,
+) -> Result<Vec<Key>, GateError> {
+    match keys::load(home, &tree.statement()).filter(|keys| tree.is_complete(keys)) {
+        Some(keys) => Ok(keys),
+        None => keys::derive(host, home, tree),
+    }
+}
+
+fn false_result() -> Error {
+    cluster_failure("the coordinator returned a result that does not verify; tell its operator")
 }
 
 /// Shows that a tree is being planned, which takes a while if its groups are divided.

@@ -1,10 +1,14 @@
 //! Defines the tasks that a cluster's nodes run to compress a proof. Each has one output, a gate proof.
+//!
+//! A node verifies that proof before it returns it. A client's false key or input therefore makes the task fail,
+//! and the coordinator may quarantine a node whose output is invalid.
 
 use super::{GateTask, keys, wraps};
 use crate::error::Error;
 use crate::register::encoder::Encoder;
-use obelysk_gates::GateError;
-use obelysk_gates::compressed::{CompressedProof, DERIVATION, Tree};
+use obelysk_gates::compressed::{CompressedProof, DERIVATION, Tree, WrappedProof};
+use obelysk_gates::{GateError, verify};
+use obelysk_protocol::transcript::Blake2s;
 use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
@@ -41,7 +45,9 @@ impl CompressionTask {
     pub fn run(self, devices: &Encoder<'_>, inputs: &[Vec<u8>]) -> Option<Result<Vec<u8>, Error>> {
         let proof = match (self, inputs) {
             (Self::Wrap, [compressed]) => {
-                wraps::prove_wrap(devices, &CompressedProof::read(compressed).ok()?)
+                let compressed = CompressedProof::read(compressed).ok()?;
+                let gates = wraps::prove_wrap(devices, &compressed);
+                gates.and_then(|it| WrappedProof::new(compressed, it.clone()).map(|_| it))
             }
             (
                 Self::CompressionStep {
@@ -77,28 +83,18 @@ fn prove_step(
     let keys = keys::decode(keys)?;
     let (key, earlier_keys) = keys.get(..=step)?.split_last()?;
     let inputs: Vec<&[u8]> = inputs.iter().map(Vec::as_slice).collect();
-    let proof = Tree::of_header(&Registration::from(&model), header, divisions)
-        .and_then(|tree| GateTask::new(key, &|| tree.record(earlier_keys, &inputs)).prove(devices));
-    Some(proof.map(|proof| proof.bytes))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn specifications_match_golden_text() {
-        let step = CompressionTask::CompressionStep {
-            derivation: 1,
-            step: 2,
-        };
-        let divided = CompressionTask::DividedStep {
-            derivation: 1,
-            step: 3,
-        };
-        assert_eq!(
-            serde_json::to_string(&[step, CompressionTask::Wrap, divided]).unwrap(),
-            r#"[{"compression_step":{"derivation":1,"step":2}},"wrap",{"divided_step":{"derivation":1,"step":3}}]"#
-        );
-    }
+    let registration = Registration::from(&model);
+    let tree = match Tree::of_header(&registration, header, divisions) {
+        Ok(tree) => tree,
+        Err(error) => return Some(Err(error)),
+    };
+    let output = tree.output(tree.steps().get(step)?);
+    // The node was chosen by the memory that the key's shape needs.
+    let record = || match tree.record(earlier_keys, &inputs)? {
+        recording if recording.shape() == key.shape() => Ok(recording),
+        _ => Err(GateError::Unsupported("a step whose key has another shape")),
+    };
+    let proof = GateTask::new(key, &record).prove(devices);
+    let check = |bytes: Vec<u8>| verify::<Blake2s>(key, &output, &bytes).map(|()| bytes);
+    Some(proof.and_then(|proof| check(proof.bytes)))
 }

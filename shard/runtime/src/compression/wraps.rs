@@ -1,6 +1,6 @@
 //! Wraps a proof for the contract, and caches the result, so that a repeated submission begins at once.
 
-use super::{CompressOptions, GateTask, cluster, compress, faulty, keys};
+use super::{CompressOptions, GateTask, cluster, compress, faulty, keys, plan};
 use crate::error::{Error, Rejection};
 use crate::host::Host;
 use crate::models::home::HomeFolder;
@@ -53,10 +53,11 @@ pub fn wrap(
         true => check(proof)?,
         false => compress(host, Some(home), model, proof, options)?,
     };
-    let gates = match &options.coordinator {
-        Some(address) => {
-            cluster::Nodes::new(host, home, address, options.admin.as_deref())?.wrap(&compressed)?
-        }
+    let gates = match cluster::Cluster::of(host, Some(home), options)? {
+        Some(cluster) => cluster.run(
+            "wrapping the proof for the contract",
+            plan::wrap_spec(&compressed),
+        )?,
         None => {
             host.release_memory();
             let devices = options.open_devices(host, Some(home))?;

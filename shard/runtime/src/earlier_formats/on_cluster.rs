@@ -4,10 +4,11 @@
 use super::trees::EarlierTrees;
 use crate::Error;
 use crate::register::Trees;
-use crate::register::on_cluster::driver::{Driver, Input, Job};
+use crate::register::on_cluster::driver::Driver;
 use crate::register::on_cluster::invalid_output;
 use crate::register::tasks::{RANGES, Step, TaskSpec, TreeStep};
 use obelysk_net::models::{ModelFile, WEIGHT_TREE_FILE};
+use obelysk_net::service::task_jobs::{self, Input};
 use obelysk_net::service::tasks::Blob;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::encode;
@@ -111,8 +112,8 @@ fn build_joint_tree(
     descriptor: &Descriptor,
     weights: &[Blob],
 ) -> Result<WeightTree, Error> {
-    let job = |label: String, step, inputs, output_count| {
-        Ok::<_, Error>(Job {
+    let task = |label: String, step, inputs, output_count| {
+        Ok::<_, Error>(task_jobs::Step {
             label,
             spec: serde_json::to_string(&TaskSpec::JointTree { suite, step })?,
             inputs,
@@ -121,24 +122,29 @@ fn build_joint_tree(
             segment: None,
         })
     };
-    let output = |job, index| Input::Output { job, index };
+    let output = |task, index| Input::Output { step: task, index };
     let descriptor_input = driver.add_input(encode(descriptor));
     let segments = weights.len();
-    let mut jobs = Vec::new();
+    let mut tasks = Vec::new();
     for (segment, &file) in weights.iter().enumerate() {
         let label = format!("encoding segment {segment}");
         let inputs = vec![descriptor_input, Input::Blob(file)];
-        jobs.push(job(label, TreeStep::Parts { segment }, inputs, 1 + RANGES)?);
+        tasks.push(task(
+            label,
+            TreeStep::Parts { segment },
+            inputs,
+            1 + RANGES,
+        )?);
     }
     for range in 0..RANGES {
         let label = format!("hashing range {range} of the tree's leaves");
         let inputs = (0..segments).map(|segment| output(segment, 1 + range));
-        jobs.push(job(label, TreeStep::Leaves, inputs.collect(), 1)?);
+        tasks.push(task(label, TreeStep::Leaves, inputs.collect(), 1)?);
     }
     let label = "hashing the tree's inner nodes".to_owned();
     let inputs = (0..RANGES).map(|range| output(segments + range, 0));
-    jobs.push(job(label, TreeStep::Nodes, inputs.collect(), 2)?);
-    let outputs = driver.run("committing weights", &jobs)?;
+    tasks.push(task(label, TreeStep::Nodes, inputs.collect(), 2)?);
+    let outputs = driver.run("committing weights", &tasks)?;
     let segment_digests = outputs[..segments]
         .iter()
         .map(|outputs| download_digest(driver, outputs[0]))

@@ -152,13 +152,18 @@ impl Defaults {
             .ok_or_else(|| Error::UnknownDefaults(path.display().to_string()))
     }
 
-    fn named(release: &str) -> Option<Self> {
+    /// Returns the name under which [`Self::named`] finds these defaults.
+    pub(crate) fn name(&self) -> &'static str {
+        self.revision.unwrap_or(self.release)
+    }
+
+    pub(super) fn named(release: &str) -> Option<Self> {
         let release = VERSIONS
             .iter()
             .find(|(version, _)| *version == release)
             .map_or(release, |(_, entry)| entry);
         let mut all = RELEASES.iter().chain(REVISIONS).copied();
-        all.find(|known| known.revision.unwrap_or(known.release) == release)
+        all.find(|known| known.name() == release)
     }
 
     /// Records these defaults in the folder `home`, unless it has a record.

@@ -124,6 +124,16 @@ impl HomeFolder {
         }
     }
 
+    /// Returns this folder with the defaults of another, which [`Defaults::name`] names.
+    #[cfg(feature = "prover")]
+    pub(crate) fn with_defaults(&self, name: &str) -> Option<Self> {
+        Some(Self {
+            root: self.root.clone(),
+            defaults: Defaults::named(name)?,
+            is_new: false,
+        })
+    }
+
     /// Records that a model was registered on first use, so that the user chose no option of it.
     #[cfg(feature = "prover")]
     pub(super) fn record_first_use(&self, model: &ModelFolder) -> Result<(), Error> {

@@ -5,10 +5,12 @@ use crate::models::model_files::ModelFiles;
 use crate::models::model_folder::ModelFolder;
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::{Plan, StepError};
+use serde::{Deserialize, Serialize};
 use std::path::Path;
 
 /// The basis of a 16-bit decoder's residual stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Basis {

@@ -124,7 +124,9 @@ impl<'a> Encoder<'a> {
     }
 
     /// Returns whether a GPU was selected.
-    pub(crate) fn has_gpu(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_gpu(&self) -> bool {
         self.gpu.is_some()
     }
 

@@ -5,10 +5,12 @@ use crate::Error;
 use crate::error::RegistrationError;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Sections};
 use obelysk_protocol::circuit::encode;
+use serde::{Deserialize, Serialize};
 
 /// A version of the descriptor encoding. It determines which sections (optional parts of a
 /// descriptor) are written.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Format {

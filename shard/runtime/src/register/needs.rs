@@ -3,10 +3,10 @@
 
 use crate::earlier_formats::trees::EarlierTrees;
 use crate::error::Error;
-use crate::host::format_bytes;
 use obelysk_model::import::{DecoderSpec, ModelConfig};
 use obelysk_model::validate::{Costs, DEFAULT_RATE, ResourceEstimate, default_outline};
 use obelysk_model::weights::segment_shapes;
+use obelysk_net::service::task_jobs::TaskNeeds;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::segment_count;
 use obelysk_protocol::transcript::Digest;
@@ -17,9 +17,6 @@ use obelysk_shard::registration::{RegisterError, code_shape};
 /// While a group's tree is built, its hash states, pending parts and encoded rows are as large as
 /// this many segments' parts.
 const GROUP_MEMORY_PARTS: u64 = 6;
-/// Further tasks start only within this fraction of a machine's memory. The rest is the budget of
-/// generation, which may be serving another model.
-const MEMORY_DIVISOR: u64 = 2;
 /// A machine's disk is divided equally between the checkpoint's tensors and its tasks' files.
 const DISK_DIVISOR: u64 = 2;
 /// The most tensors that a machine with one node caches: about twenty layers of a 70B model.
@@ -84,13 +81,6 @@ pub struct RegistrationTime {
     pub download_s: f64,
     /// The bytes that each machine downloads.
     pub download_bytes: u64,
-}
-
-/// The memory and disk space of a run's largest task.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct TaskNeeds {
-    pub(crate) memory_bytes: u64,
-    pub(crate) disk_bytes: u64,
 }
 
 /// The sizes of one segment's weights.
@@ -237,30 +227,6 @@ impl RegistrationNeeds {
             u64::from(replicas <= machines)
         };
         share(replicas) + passes * tensor_bytes
-    }
-}
-
-impl TaskNeeds {
-    /// Describes what a machine lacks. A memory of 0 is unknown, and counts as enough.
-    pub(super) fn shortage(self, memory_bytes: u64, disk_bytes: u64) -> Option<String> {
-        let describe = |has, resource, needs| {
-            let [has, needs] = [has, needs].map(format_bytes);
-            format!("has {has} of {resource}, and needs {needs}")
-        };
-        if memory_bytes > 0 && memory_bytes < self.memory_bytes {
-            return Some(describe(memory_bytes, "memory", self.memory_bytes));
-        }
-        (disk_bytes < self.disk_bytes).then(|| describe(disk_bytes, "free disk", self.disk_bytes))
-    }
-
-    /// Returns the number of tasks that fit a machine at once.
-    pub(super) fn count_in(self, memory_bytes: u64, disk_bytes: u64) -> u32 {
-        if self.shortage(memory_bytes, disk_bytes).is_some() {
-            return 0;
-        }
-        let by_memory = memory_bytes / MEMORY_DIVISOR / self.memory_bytes.max(1);
-        let by_disk = disk_bytes / self.disk_bytes.max(1);
-        u32::try_from(by_memory.min(by_disk).max(1)).unwrap_or(u32::MAX)
     }
 }
 

@@ -9,9 +9,11 @@ use crate::proving::device::DeviceChoice;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::transcript::{HashSuite as _, Poseidon252};
 use obelysk_shard::registration::Codewords;
+use serde::{Deserialize, Serialize};
 
 /// The hash function that proofs use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Suite {
@@ -31,7 +33,8 @@ impl Suite {
 }
 
 /// Precision of a decoder's weights.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Weights {
@@ -85,6 +88,36 @@ pub struct RegisterOptions {
     /// The index of the GPU that encodes and hashes the weights.
     pub(crate) gpu: Option<usize>,
     pub(crate) gpu_only: bool,
+}
+
+/// The stored form of the options that a cluster obeys.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "RegisterOptions", deny_unknown_fields)]
+pub(super) struct StoredOptions {
+    purposes: u8,
+    replace: bool,
+    suite: Suite,
+    weights: Option<Weights>,
+    accept_low_fidelity: bool,
+    test_text: Option<TestText>,
+    basis: Option<Basis>,
+    precision: Option<Precision>,
+    attention: Option<Attention>,
+    slice_weights: Option<u64>,
+    format: Option<Format>,
+    security: Security,
+    trees: Option<Trees>,
+    groups: Option<usize>,
+    #[serde(skip)]
+    codewords: Codewords,
+    #[serde(skip)]
+    hidden: bool,
+    #[serde(skip)]
+    row_log: Option<u8>,
+    #[serde(skip)]
+    gpu: Option<usize>,
+    #[serde(skip)]
+    gpu_only: bool,
 }
 
 impl Default for RegisterOptions {

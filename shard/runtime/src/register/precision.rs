@@ -5,6 +5,7 @@ use crate::Error;
 use crate::error::RegistrationError;
 use obelysk_model::steps::Plan;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, LayerFeatures};
+use serde::{Deserialize, Serialize};
 
 /// The widths from which [`Plan::is_extended_by_default`] can be true, with and without other layer
 /// features. A forecast has no plan, because that needs the tokenizer.
@@ -12,7 +13,8 @@ const MIN_WIDTH_WITH_FEATURES: u32 = 1024;
 pub(crate) const MIN_PLAIN_WIDTH: u32 = 4096;
 
 /// The precision of a 16-bit decoder's intermediate values.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Precision {

@@ -19,6 +19,7 @@ use obelysk_protocol::verifier::opening::{MAX_ORACLES, MAX_POW, OpeningParams};
 use obelysk_protocol::verifier::plan::item_count;
 use obelysk_protocol::verifier::registered::{Registered, SecurityParams};
 use obelysk_shard::registration::{RegisterError, blank_input};
+use serde::{Deserialize, Serialize};
 
 /// The smallest number of rows that an int16 decoder divides into the maximum number of blocks.
 /// With a short context, it has more pairs of blocks in attention than the longest statement has.
@@ -27,7 +28,8 @@ const ROWS_OF_MOST_BLOCKS: usize = 512;
 const MAX_POINT_DEGREE: usize = 64;
 
 /// The security level, in bits, that every proof of a registration reaches.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Security {

@@ -6,6 +6,7 @@ use crate::models::model_files::ModelFiles;
 use crate::models::model_folder::ModelFolder;
 use obelysk_model::quantise::QuantiseOptions;
 use obelysk_model::steps::{Plan, StepError, is_sampled_by_default};
+use serde::{Deserialize, Serialize};
 use std::path::Path;
 
 /// The note that is shown when a registration goes on to the full test text.
@@ -13,7 +14,8 @@ pub const SAMPLE_NOT_CONCLUSIVE: &str = "a sample of the test text does not pass
                                          by a wide margin: measuring on the full text";
 
 /// The part of the test text on which the fidelity of a 16-bit decoder is measured.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum TestText {

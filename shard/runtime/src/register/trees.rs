@@ -1,7 +1,10 @@
 //! Defines how a registration arranges its commitments into Merkle trees.
 
+use serde::{Deserialize, Serialize};
+
 /// The Merkle trees of a model's weights and of its proofs. The choice is part of the model id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[non_exhaustive]
 pub enum Trees {

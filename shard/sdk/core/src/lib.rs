@@ -58,7 +58,7 @@ pub use verifier::{Verified, Verifier};
 #[doc(inline)]
 pub use {
     obelysk_net::service::generate::DraftSource,
-    obelysk_net::service::jobs::{JobState, JobStatus},
+    obelysk_net::service::jobs::{JobKind, JobState, JobStatus},
     obelysk_protocol::circuit::PublicInput,
     obelysk_runtime::cluster::{remote::GenerateOn, submit::DetachedJob},
     obelysk_runtime::compression::CompressOptions,

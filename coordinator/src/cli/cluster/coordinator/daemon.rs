@@ -5,6 +5,7 @@
 //! results, and a referee, the coordinator's own prover that settles disputes. It also claims the
 //! blob store, which marks the store as belonging to this cluster.
 
+use super::registrar::OwnRegistrar;
 use super::{admin_key, empty_folder};
 use crate::cli::args::{AdminArgs, CoordinatorJoinArgs, ServeArgs};
 use crate::cli::cluster::admin_client::{AdminClient, admin_file, unexpected_response};
@@ -388,6 +389,14 @@ async fn serve(
     let handle = Coordinator::start_with(config, admissions.clone(), checker, referee, facts)
         .await
         .code(Code::Cluster)?;
+    if let Some(bytes) = args.max_retained_bytes {
+        handle.set_max_retained_bytes(bytes);
+    }
+    handle.register_with(Arc::new(OwnRegistrar {
+        home: home.root().to_owned(),
+        address: handle.address().to_string(),
+        admin: admin_file(&state_folder),
+    }));
     #[cfg(feature = "serve")]
     let relay_url = relay.as_ref().map(|relay| {
         handle.offer_relay(crate::cli::serving::relay::key_issuer(relay));

@@ -8,3 +8,4 @@ pub mod evidence;
 pub mod raft_membership;
 pub mod recovery;
 pub mod referee;
+mod registrar;

@@ -1,7 +1,7 @@
 //! Defines the arguments of `job`.
 
-use crate::cli::cluster::access::AccessArgs;
-use crate::cli::cluster::args::{AdminArgs, parse_seconds};
+use crate::cli::cluster::access::{AccessArgs, CredentialArgs};
+use crate::cli::cluster::args::parse_seconds;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -18,7 +18,7 @@ pub enum JobCommand {
         #[command(flatten)]
         access: AccessArgs,
     },
-    /// Wait until a job has ended; exits with 0 only if it has a proof.
+    /// Wait until a job has ended; exits with 0 only if it has succeeded.
     Wait {
         /// Job id, or a unique prefix of it.
         id: String,
@@ -43,9 +43,9 @@ pub enum JobCommand {
     Show {
         /// Job id, or a unique prefix of it.
         id: String,
-        /// Admin credentials.
+        /// The credential.
         #[command(flatten)]
-        admin: AdminArgs,
+        credential: CredentialArgs,
     },
     /// Show a job's event log.
     Logs {
@@ -54,9 +54,9 @@ pub enum JobCommand {
         /// Keep printing new events until the job ends.
         #[arg(long, short)]
         follow: bool,
-        /// Admin credentials.
+        /// The credential.
         #[command(flatten)]
-        admin: AdminArgs,
+        credential: CredentialArgs,
     },
 }
 

@@ -9,6 +9,7 @@ use crate::cli::proving::proof_report::{name_for_verify, verify_command};
 use crate::cli::proving::score_report::ScoredSequences;
 use crate::cli::proving::texts::{sampling_params, sequence_lengths};
 use crate::cli::proving::{hidden_text, verify};
+use obelysk_runtime::cluster::jobs::require_fetchable;
 use obelysk_runtime::text::encoder_output::embedding;
 use obelysk_sdk::{FetchedProof, Model};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use std::time::Duration;
 pub fn run(out: &Out, home: &Home, args: &FetchArgs) -> Result<(), Failure> {
     let cluster = args.access.cluster(out, home)?;
     let job = cluster.job(&args.id)?;
+    require_fetchable(&job).map_err(obelysk_sdk::Error::from)?;
     // A missing model is reported before the wait.
     let model = match &args.model {
         Some(name) => cluster.open(name)?,

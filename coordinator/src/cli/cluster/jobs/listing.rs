@@ -5,8 +5,8 @@ use crate::cli::cluster::monitor::observe::{
     strip_control_chars,
 };
 use crate::cli::common::output::{Out, format_size, table};
-use obelysk_protocol::wire::{self, BlobRef, JobEntry};
-use obelysk_sdk::{JobState, JobStatus};
+use obelysk_protocol::wire::JobEntry;
+use obelysk_sdk::{JobKind, JobState, JobStatus};
 use serde_json::{Value, json};
 
 /// Number of finished jobs that are listed without `--all`.
@@ -31,29 +31,7 @@ impl From<JobEntry> for ListedJob {
 
 impl From<JobStatus> for ListedJob {
     fn from(status: JobStatus) -> Self {
-        let state = match status.state {
-            JobState::Waiting => wire::JobState::Waiting,
-            JobState::Finishing => wire::JobState::Finishing,
-            JobState::Done => wire::JobState::Done,
-            state if state.has_ended() => wire::JobState::Failed,
-            _ => wire::JobState::Running,
-        };
-        let entry = JobEntry {
-            job: status.id.0,
-            model: status.model.0,
-            segments: status.groups,
-            state: state as u8,
-            submitted_unix_s: status.submitted_unix_s,
-            ended_unix_s: status.ended_unix_s.unwrap_or(0),
-            accepted: status.accepted,
-            core_us: status.core_us,
-            left_ms: u64::MAX,
-            proof: BlobRef {
-                digest: status.proof_digest.map_or([0; 32], |digest| digest.0),
-                length: status.proof_bytes.unwrap_or(0),
-            },
-            reason: status.reason.clone(),
-        };
+        let entry = status.entry();
         Self {
             entry,
             status: Some(status),
@@ -77,11 +55,16 @@ impl ListedJob {
         if let Some(status) = status {
             value["cancelled"] = json!(status.state == JobState::Cancelled);
         }
+        value["kind"] = json!(self.kind());
         value["owner"] = json!(status.and_then(|status| status.owner));
         value["owner_name"] = json!(self.owner_name());
         value["model_name"] = json!(self.model_name());
         value["tokens"] = json!(self.tokens());
         value
+    }
+
+    fn kind(&self) -> JobKind {
+        self.status.as_ref().map_or(JobKind::Prove, |it| it.kind)
     }
 
     fn owner_name(&self) -> Option<&str> {
@@ -99,21 +82,25 @@ impl ListedJob {
     /// Describes the job's progress, the reason why it failed, or its duration and proof size.
     pub fn summary(&self) -> String {
         let job = &self.entry;
-        if !is_finished(job) {
-            return match job.left_ms {
+        let kind = match self.kind() {
+            JobKind::Prove => String::new(),
+            kind => format!("{}: ", kind.name()),
+        };
+        let seconds = job.ended_unix_s.saturating_sub(job.submitted_unix_s);
+        let duration = format_duration(seconds.saturating_mul(1000));
+        let text = if !is_finished(job) {
+            match job.left_ms {
                 u64::MAX => format!("{} %", percent_done(job)),
                 left_ms => format!("{} %, {} left", percent_done(job), format_duration(left_ms)),
-            };
-        }
-        if !job.reason.is_empty() {
-            return strip_control_chars(&job.reason);
-        }
-        let seconds = job.ended_unix_s.saturating_sub(job.submitted_unix_s);
-        format!(
-            "proof of {} in {}",
-            format_size(job.proof.length),
-            format_duration(seconds.saturating_mul(1000))
-        )
+            }
+        } else if !job.reason.is_empty() {
+            strip_control_chars(&job.reason)
+        } else if self.kind() == JobKind::Register {
+            format!("model {} in {duration}", short_id(&job.model))
+        } else {
+            format!("proof of {} in {duration}", format_size(job.proof.length))
+        };
+        kind + &text
     }
 
     fn cells(&self) -> Vec<String> {

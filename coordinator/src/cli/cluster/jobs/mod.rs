@@ -3,7 +3,7 @@
 
 pub mod args;
 mod fetch;
-mod listing;
+pub(super) mod listing;
 
 use super::access::AccessArgs;
 use super::admin_client::AdminClient;
@@ -45,8 +45,14 @@ pub fn run(out: &Out, home: &Home, command: JobCommand) -> Result<(), Failure> {
         }
         JobCommand::Fetch(args) => fetch::run(out, home, &args),
         JobCommand::Cancel { id, access } => cancel(out, home, &id, &access),
-        JobCommand::Show { id, admin } => job::show(out, home, &id, &admin),
-        JobCommand::Logs { id, follow, admin } => job::logs(out, home, &id, follow, &admin),
+        JobCommand::Show { id, credential } => {
+            job::show(out, home, &id, &credential.for_request(home)?)
+        }
+        JobCommand::Logs {
+            id,
+            follow,
+            credential,
+        } => job::logs(out, home, &id, follow, &credential.for_request(home)?),
     }
 }
 

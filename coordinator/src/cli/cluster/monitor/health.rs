@@ -4,9 +4,11 @@ use super::observe::{is_cancelled, short_id, status_json, strip_control_chars};
 use super::service_watch::ServiceWatch;
 use crate::cli::cluster::admin_client::AdminClient;
 use crate::cli::common::output::{format_size, plural};
+use obelysk_coordinator::identity::MAX_SKEW_S;
 use obelysk_coordinator_server::overview::{
     CoordinatorStatus, ModelSupply, Overview, Request, SERVICE, Storage,
 };
+use obelysk_node::identity::unix_now;
 use obelysk_node::service::supply::Obstacle;
 use obelysk_protocol::wire::{JobEntry, JobState, NodeState, Status};
 use serde_json::{Value, json};
@@ -16,6 +18,8 @@ use std::time::Duration;
 const RECENT_FAILURE_S: u64 = 15 * 60;
 /// A lasting join token is a problem from this long before its end.
 const TOKEN_WARNING_S: u64 = 3 * 86_400;
+/// A difference between clocks is a problem from this size on, well before the cluster refuses a machine for it.
+const CLOCK_WARNING_S: u64 = MAX_SKEW_S / 5;
 /// Time after which a command does without the overview, as when the leader has just been lost.
 const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -44,6 +48,7 @@ impl Health {
             Some(overview) => {
                 problems.extend(margin_problem(overview));
                 problems.extend(coordinator_problems(overview));
+                problems.extend(clock_problems(overview, unix_now()));
                 problems.extend(autoscaler_problem(overview));
                 problems.extend(overview.models.iter().filter_map(supply_problem));
                 problems.extend(submission_problems(overview));
@@ -228,6 +233,26 @@ fn credential_problems(overview: &Overview, now_unix_s: u64) -> impl Iterator<It
             "the credential of {} {end}; run `obelysk cluster client replace {id}`, or revoke it",
             client.name
         )
+    })
+}
+
+/// Compares the leader's clock with the other coordinators', and with that of this machine.
+fn clock_problems(overview: &Overview, now_unix_s: u64) -> impl Iterator<Item = String> {
+    let own = now_unix_s.checked_signed_diff(overview.unix_ms / 1000);
+    let own = (
+        "this machine".to_owned(),
+        own.filter(|_| overview.unix_ms > 0),
+    );
+    let members = (overview.coordinators.iter())
+        .map(|it| (format!("coordinator {}", it.address), it.clock_offset_s));
+    members.chain([own]).filter_map(|(machine, offset)| {
+        let offset = offset.filter(|it| it.unsigned_abs() >= CLOCK_WARNING_S)?;
+        let direction = if offset > 0 { "ahead of" } else { "behind" };
+        Some(format!(
+            "the clock of {machine} is {} s {direction} the leader's, and nodes cannot join from \
+             {MAX_SKEW_S} s on; set both, for example by NTP",
+            offset.unsigned_abs()
+        ))
     })
 }
 
@@ -417,5 +442,27 @@ pub(super) mod tests {
         );
         assert_eq!(health.job_counts(&status).1, [0, 0, 0, 0, 2, 1]);
         assert_eq!(health.to_json(&status)["jobs"]["failed"], 3);
+    }
+
+    #[test]
+    fn a_skewed_clock_is_a_problem_before_it_matters() {
+        let problems = |offset: i64, now| {
+            let member = json!({ "address": "b:1", "clock_offset_s": offset });
+            let overview = json!({ "unix_ms": 1_000_000, "coordinators": [member] });
+            Vec::from_iter(clock_problems(
+                &serde_json::from_value(overview).unwrap(),
+                now,
+            ))
+        };
+        assert!(problems(59, 941).is_empty());
+        let found = problems(-60, 1100);
+        assert!(
+            found[0].contains("coordinator b:1 is 60 s behind"),
+            "{found:?}"
+        );
+        assert!(
+            found[1].contains("this machine is 100 s ahead of"),
+            "{found:?}"
+        );
     }
 }

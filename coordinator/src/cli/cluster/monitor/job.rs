@@ -1,4 +1,4 @@
-//! Implements `obelysk job show|logs`, which show an administrator one job in detail.
+//! Implements `obelysk job show|logs`, which show one job in detail, to its owner or an administrator.
 
 use super::health::fetch_overview;
 use super::observe::{
@@ -9,6 +9,7 @@ use super::observe::{
 use super::service_watch::ServiceWatch;
 use crate::cli::cluster::admin_client::{AdminClient, find_by_prefix};
 use crate::cli::cluster::args::AdminArgs;
+use crate::cli::cluster::jobs::listing::ListedJob;
 use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
@@ -19,6 +20,7 @@ use obelysk_coordinator_server::{
 use obelysk_node::WorkKind;
 use obelysk_node::identity::Id;
 use obelysk_protocol::wire::{ItemEntry, ItemPhase, JobEntry, LogEntry, MAX_PAGE};
+use obelysk_sdk::{JobKind, JobStatus};
 use serde_json::json;
 use std::time::Duration;
 
@@ -117,7 +119,33 @@ async fn fetch_submission(client: &AdminClient, job: &JobEntry) -> Option<Submis
     all?.into_iter().find(|status| status.job.0 == job.job)
 }
 
+/// Prints a job that compresses or registers. Its log names the node of each step.
+fn print_task_job(out: &Out, status: JobStatus) {
+    let job = ListedJob::from(status.clone());
+    out.json(&job.json());
+    out.field("job", status.id);
+    out.field("kind", status.kind.name());
+    let model = status
+        .model_name
+        .unwrap_or_else(|| status.model.to_string());
+    out.field("model", strip_control_chars(&model));
+    out.field("owner", strip_control_chars(&status.owner_name));
+    out.field("state", status.state.name());
+    out.field("", job.summary());
+    let seconds = status.core_us.iter().sum::<u64>() as f64 / 1e6;
+    let (done, steps) = (status.accepted[0], status.groups);
+    out.field(
+        "steps",
+        format_args!("{done} of {steps}, {seconds:.2} s CPU time"),
+    );
+}
+
 async fn print_job(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<(), Failure> {
+    let status = client.job_status(job.job).await;
+    if let Some(status) = status.clone().filter(|it| it.kind != JobKind::Prove) {
+        print_task_job(out, status);
+        return Ok(());
+    }
     let items = client.items(job).await?;
     // For a finished job, the event log records which node produced each result.
     let log = if is_finished(job) {
@@ -131,6 +159,12 @@ async fn print_job(out: &Out, client: &AdminClient, job: &JobEntry) -> Result<()
     request.with_leases = out.json;
     let overview = fetch_overview(client, &request).await;
     let mut value = detailed_job_json(job, overview.as_ref());
+    value["kind"] = json!(JobKind::Prove);
+    // A team gets no overview.
+    if let Some(status) = status.filter(|_| overview.is_none()) {
+        value["owner"] = json!(status.owner);
+        value["owner_name"] = json!(status.owner_name);
+    }
     value["items"] = items.iter().map(item_json).collect();
     // `pieces` is the released JSON key for the accepted results.
     value["pieces"] = accepted

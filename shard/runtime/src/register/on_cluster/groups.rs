@@ -1,11 +1,12 @@
 //! Has the nodes commit the weights of a registration's layer groups. One node builds a group's
 //! whole tree and returns only digests. The nodes that later prove the group rebuild the tree.
 
-use super::driver::{Driver, Input, Job};
+use super::driver::Driver;
 use super::pipeline::invalid_output;
 use crate::Error;
 use crate::register::GroupDigests;
 use crate::register::tasks::TaskSpec;
+use obelysk_net::service::task_jobs::{self, Input};
 use obelysk_net::service::tasks::Blob;
 use obelysk_protocol::circuit::descriptor::Descriptor;
 use obelysk_protocol::circuit::encode::encode;
@@ -20,10 +21,10 @@ pub fn commit(
     weights: &[Blob],
 ) -> Result<Vec<GroupDigests>, Error> {
     let descriptor = driver.add_input(encode(descriptor));
-    let mut jobs = Vec::new();
+    let mut tasks = Vec::new();
     for (index, segments) in groups.ranges().iter().enumerate() {
         let files = weights[segments.clone()].iter().copied().map(Input::Blob);
-        jobs.push(Job {
+        tasks.push(task_jobs::Step {
             label: format!("committing group {index}"),
             spec: serde_json::to_string(&TaskSpec::GroupTree {
                 suite,
@@ -35,7 +36,7 @@ pub fn commit(
             segment: None,
         });
     }
-    let results = driver.run("committing weights", &jobs)?;
+    let results = driver.run("committing weights", &tasks)?;
     let mut all = Vec::new();
     for (outputs, segments) in results.iter().zip(groups.ranges()) {
         let digests = GroupDigests::decode(&driver.download(outputs[0])?, segments.len());

@@ -1,16 +1,16 @@
-//! Registers a model on a cluster. Its nodes do the work, and this process only directs them.
+//! Registers a model on a cluster. Its nodes do the work, the leader assigns it, and this process decides
+//! what comes next.
 //!
 //! This process downloads the small files and tensor headers of the checkpoint (the published float
 //! model), but never a weight matrix. It needs no state: the coordinator stores every result under
 //! the digest of its task, so the same command can resume from any machine.
 
+mod detached;
 pub(crate) mod driver;
 mod groups;
 mod pipeline;
 mod request;
 mod result_cache;
-pub(crate) mod schedule;
-pub(crate) mod session;
 mod source;
 
 pub(crate) use pipeline::invalid_output;
@@ -22,15 +22,19 @@ use super::{
 use crate::cluster::blocking::Runtime;
 use crate::cluster::copies;
 use crate::cluster::credentials::admin_credential;
+use crate::cluster::task_job::Session;
 use crate::error::{ClusterError, Error, RegistrationError};
 use crate::extension::Extension;
 use crate::host::Host;
 use crate::models::home::HomeFolder;
 use crate::models::local_source::is_model_file;
+#[doc(hidden)]
+pub use detached::{detach, run_detached};
 use driver::Driver;
 use obelysk_model::import::read_config;
 use obelysk_net::CoordinatorAddress;
 use obelysk_net::identity::Id;
+use obelysk_net::service::task_jobs::{self, Registration};
 use obelysk_net::service::tasks::Request;
 use obelysk_net::service::{Dialer, catalog};
 use obelysk_protocol::transcript::{Blake2s, HashSuite as _, Poseidon252};
@@ -40,8 +44,6 @@ use pipeline::Pipeline;
 pub(crate) use request::DEFAULT_TIMEOUT;
 pub use request::{ClusterRegisterOptions, PublishedModel};
 use result_cache::CachedResult;
-use schedule::Scheduler;
-use session::Session;
 
 /// Advice for models that a cluster cannot register.
 const REGISTER_LOCALLY_HINT: &str =
@@ -51,6 +53,7 @@ const REGISTER_LOCALLY_HINT: &str =
 #[derive(Clone, Copy, Debug)]
 struct Options<'a> {
     source: &'a str,
+    #[expect(dead_code, reason = "part of the key of a cached result")]
     name: &'a str,
     replace: bool,
     suite: Suite,
@@ -194,24 +197,25 @@ pub fn register_on_cluster(
                 report: result,
             });
         }
-        let message = format!(
-            "`{name}` is published in this cluster already (id {}); pass --replace, or choose \
-             another name",
-            hex::encode(model)
-        );
-        return Err(RegistrationError::NotOnCluster(message).into());
+        return Err(name_is_taken(name, &model));
     }
     let pipeline = Pipeline::new(source, folder.path(), suite, &options, &chosen)?;
     let label = pipeline.source().label();
 
-    let timeout = cluster.timeout;
-    let open_request = Request::Open {
-        name: options.name.to_owned(),
+    let sizes = pipeline.sizes();
+    let opening = task_jobs::Request::Register(Registration {
+        name: name.to_owned(),
         source: label.to_owned(),
-        knows_machines: true,
-    };
-    let mut session = Session::open(host, &runtime, dialer, open_request, timeout)?;
-    match session.earlier_source.as_deref() {
+        replicas,
+        needs: sizes.largest_task(),
+        timeout_ms: u64::try_from(cluster.timeout.as_millis()).unwrap_or(u64::MAX),
+        runner: cluster.runner,
+        ..Registration::default()
+    });
+    let (session, accepted) =
+        Session::open(host, &runtime, dialer, opening, Vec::new(), cluster.timeout)?;
+    host.note(&format!("job {} accepted", accepted.job));
+    match accepted.earlier_source.as_deref() {
         Some(earlier) if earlier == label => {
             host.note(&format!("resuming the registration of `{name}`"))
         }
@@ -223,47 +227,36 @@ pub fn register_on_cluster(
         None => {}
     }
     // Results for a different source are not reused, but still take up space in the store.
-    let reused_bytes = if session.earlier_source.as_deref() == Some(label) {
-        session.stored_bytes()
-    } else {
-        0
-    };
-    let sizes = pipeline.sizes();
-    session.call(
-        &Request::CheckSpace(sizes.store_bytes().saturating_sub(reused_bytes)),
-        &[],
-    )?;
+    let is_resumed = accepted.earlier_source.as_deref() == Some(label);
+    let reused_bytes = accepted.stored_bytes * u64::from(is_resumed);
     if cluster.trust_nodes {
         host.note(
             "--trust-nodes: each result comes from one node, and nothing checks that it matches \
              the checkpoint",
         );
     }
-    let mut driver = Driver::new(
-        host,
-        session,
-        Scheduler::new(replicas, sizes.largest_task()),
-        Some(pipeline.source()),
-        timeout,
-    );
-    let assembled = pipeline.run(host, &mut driver, options.accept_low_fidelity)?;
-
-    // This manifest lists the model's files and their blobs in the coordinator's store.
-    let manifest_bytes = assembled.manifest.encode();
-    for bytes in assembled.small_files.iter().chain([&manifest_bytes]) {
-        driver.send(&Request::Put, bytes)?;
-    }
-    driver.send(
-        &Request::Publish(
-            Id(assembled.manifest.model),
-            BlobRef::of(&manifest_bytes).into(),
-        ),
-        &[],
-    )?;
+    let mut driver = Driver::new(host, session, pipeline.source());
+    let mut build = || {
+        let new_bytes = sizes.store_bytes().saturating_sub(reused_bytes);
+        driver.send(Request::CheckSpace(new_bytes), &[])?;
+        let assembled = pipeline.run(host, &mut driver, options.accept_low_fidelity)?;
+        // This manifest lists the model's files and their blobs in the coordinator's store.
+        let manifest_bytes = assembled.manifest.encode();
+        for bytes in assembled.small_files.iter().chain([&manifest_bytes]) {
+            driver.send(Request::Put, bytes)?;
+        }
+        let manifest = BlobRef::of(&manifest_bytes).into();
+        driver.send(
+            Request::Publish(Id(assembled.manifest.model), manifest),
+            &[],
+        )?;
+        Ok(assembled)
+    };
+    let assembled = build().inspect_err(|error| driver.fail(error))?;
     runtime.block_on(copies::wait_for_majority(host, new_dialer()?));
     let model_id = hex::encode(assembled.manifest.model);
     let mut result = serde_json::json!({
-        "name": name, "model_id": model_id, "source": label, "bytes": assembled.manifest.bytes(), "replicas": replicas,
+        "job": accepted.job, "name": name, "model_id": model_id, "source": label, "bytes": assembled.manifest.bytes(), "replicas": replicas,
         "results": driver.totals.results, "wrong_nodes": driver.totals.outvoted, "fidelity": assembled.report,
         "tasks": driver.totals.tasks, "single_machine_tasks": driver.totals.single_machine_tasks,
     });
@@ -281,6 +274,14 @@ pub fn register_on_cluster(
         limits,
         report: result,
     })
+}
+
+fn name_is_taken(name: &str, model: &[u8; 32]) -> Error {
+    let message = format!(
+        "`{name}` is published in this cluster already (id {}); pass --replace, or choose another name",
+        hex::encode(model)
+    );
+    RegistrationError::NotOnCluster(message).into()
 }
 
 /// Returns a dialer of the cluster at `address`, with the admin credential in this file or the home folder.

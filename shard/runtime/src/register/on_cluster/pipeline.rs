@@ -8,7 +8,7 @@
 
 use super::Options;
 use super::REGISTER_LOCALLY_HINT;
-use super::driver::{Driver, Input, Job};
+use super::driver::Driver;
 use super::groups;
 use crate::earlier_formats::trees::EarlierTrees;
 use crate::error::{ClusterError, Error, RegistrationError};
@@ -30,6 +30,7 @@ use obelysk_model::store::segment_file;
 use obelysk_model::validate::default_outline;
 use obelysk_net::identity::Id;
 use obelysk_net::models::{ModelFile, ModelManifest, REGISTERED_FILE};
+use obelysk_net::service::task_jobs::{self, Input};
 use obelysk_net::service::tasks::Blob;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
@@ -296,9 +297,9 @@ impl<'a> Pipeline<'a> {
     /// Has the nodes hash the checkpoint's files. The model id covers the BLAKE3 digest of each
     /// whole file, which no server provides.
     fn hash_files(&self, driver: &mut Driver<'_>) -> Result<Checkpoint, Error> {
-        let mut jobs = Vec::new();
+        let mut tasks = Vec::new();
         for file in self.source.files() {
-            jobs.push(Job {
+            tasks.push(task_jobs::Step {
                 label: format!("hashing {}", file.name),
                 spec: serde_json::to_string(&TaskSpec::Digest {
                     version: self.source.version(file),
@@ -309,7 +310,7 @@ impl<'a> Pipeline<'a> {
                 segment: None,
             });
         }
-        let outputs = driver.run("hashing the checkpoint", &jobs)?;
+        let outputs = driver.run("hashing the checkpoint", &tasks)?;
         let parse = |bytes: &Vec<u8>| {
             serde_json::from_slice::<FileDigests>(bytes)
                 .map_err(|_| invalid_output("a file's digests"))
@@ -328,16 +329,16 @@ impl<'a> Pipeline<'a> {
         common: &CommonInputs,
     ) -> Result<Vec<Vec<Blob>>, Error> {
         let mut stream = driver.add_input(Vec::new());
-        let mut jobs = Vec::new();
+        let mut tasks = Vec::new();
         // The head is not calibrated.
         for segment in 0..self.plan().segments() - 1 {
-            jobs.push(self.step_job(self.plan(), common, Step::Scan, segment, &[stream])?);
+            tasks.push(self.step_task(self.plan(), common, Step::Scan, segment, &[stream])?);
             stream = Input::Output {
-                job: segment,
+                step: segment,
                 index: STREAM_OUTPUT,
             };
         }
-        driver.run("calibrating", &jobs)
+        driver.run("calibrating", &tasks)
     }
 
     /// Quantises and measures every segment, and returns the outputs of the two steps interleaved.
@@ -355,7 +356,7 @@ impl<'a> Pipeline<'a> {
         let quantise = self
             .earlier
             .map_or(Step::QuantiseOnly, |trees| trees.quantise_step(self.suite));
-        let mut jobs = Vec::new();
+        let mut tasks = Vec::new();
         for (segment, settings) in settings.into_iter().enumerate() {
             // Layers and the head are quantised with the output of the previous segment's scan.
             let stream = if segment > 0 {
@@ -363,8 +364,8 @@ impl<'a> Pipeline<'a> {
             } else {
                 empty
             };
-            let job = jobs.len();
-            jobs.push(self.step_job(
+            let task = tasks.len();
+            tasks.push(self.step_task(
                 self.plan(),
                 common,
                 quantise,
@@ -373,16 +374,16 @@ impl<'a> Pipeline<'a> {
             )?);
             let inputs = [
                 Input::Output {
-                    job,
+                    step: task,
                     index: DESCRIPTION_OUTPUT,
                 },
                 Input::Output {
-                    job,
+                    step: task,
                     index: WEIGHTS_OUTPUT,
                 },
                 streams,
             ];
-            jobs.push(self.step_job(
+            tasks.push(self.step_task(
                 self.first_measurement(),
                 common,
                 Step::Measure,
@@ -390,11 +391,11 @@ impl<'a> Pipeline<'a> {
                 &inputs,
             )?);
             streams = Input::Output {
-                job: job + 1,
+                step: task + 1,
                 index: STREAM_OUTPUT,
             };
         }
-        driver.run("quantising, measuring", &jobs)
+        driver.run("quantising, measuring", &tasks)
     }
 
     /// Measures the quantised segments on the full test text, and returns each step's outputs.
@@ -405,31 +406,31 @@ impl<'a> Pipeline<'a> {
         quantised: &[Vec<Blob>],
     ) -> Result<Vec<Vec<Blob>>, Error> {
         let mut streams = driver.add_input(Vec::new());
-        let mut jobs = Vec::new();
+        let mut tasks = Vec::new();
         for (segment, outputs) in quantised.iter().enumerate() {
             let inputs = [
                 Input::Blob(outputs[DESCRIPTION_OUTPUT]),
                 Input::Blob(outputs[WEIGHTS_OUTPUT]),
                 streams,
             ];
-            jobs.push(self.step_job(self.plan(), common, Step::Measure, segment, &inputs)?);
+            tasks.push(self.step_task(self.plan(), common, Step::Measure, segment, &inputs)?);
             streams = Input::Output {
-                job: segment,
+                step: segment,
                 index: STREAM_OUTPUT,
             };
         }
-        driver.run("measuring", &jobs)
+        driver.run("measuring", &tasks)
     }
 
-    /// Builds the job that runs one step of `plan` on one segment.
-    fn step_job(
+    /// Builds the task that runs one step of `plan` on one segment.
+    fn step_task(
         &self,
         plan: &Plan,
         common: &CommonInputs,
         step: Step,
         segment: usize,
         inputs: &[Input],
-    ) -> Result<Job, Error> {
+    ) -> Result<task_jobs::Step, Error> {
         let segment_name = match segment {
             0 => "the embedding".to_owned(),
             _ if segment + 1 == plan.segments() => "the head".to_owned(),
@@ -448,7 +449,7 @@ impl<'a> Pipeline<'a> {
             step,
             segment,
         };
-        Ok(Job {
+        Ok(task_jobs::Step {
             label: format!("{verb} {segment_name}"),
             spec: serde_json::to_string(&spec)?,
             inputs: [&common.inputs, inputs].concat(),
@@ -517,7 +518,7 @@ impl<'a> Pipeline<'a> {
     }
 }
 
-/// Downloads the same small output of each job.
+/// Downloads the same small output of each task.
 fn download(
     driver: &mut Driver<'_>,
     outputs: &[Vec<Blob>],

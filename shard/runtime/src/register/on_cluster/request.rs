@@ -1,6 +1,7 @@
 //! Defines the options and the result of a registration by a cluster.
 
 use crate::register::limits::Limits;
+use obelysk_net::identity::Id;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,6 +18,8 @@ pub struct ClusterRegisterOptions {
     pub(super) trust_nodes: bool,
     pub(super) share_hub_token: bool,
     pub(super) timeout: Duration,
+    /// Set if a leader runs the registration itself.
+    pub(super) runner: Option<Id<16>>,
 }
 
 impl ClusterRegisterOptions {
@@ -28,6 +31,7 @@ impl ClusterRegisterOptions {
             trust_nodes: false,
             share_hub_token: false,
             timeout: DEFAULT_TIMEOUT,
+            runner: None,
         }
     }
 

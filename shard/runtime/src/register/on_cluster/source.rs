@@ -47,6 +47,14 @@ pub fn pin(
     Ok(pinned)
 }
 
+/// Checks that a leader could read this source, without asking its server.
+pub fn check_detached(source_arg: &str) -> Result<(), Error> {
+    match source_arg.starts_with("s3://") {
+        true => Ok(()),
+        false => parse_origin(None, source_arg, false).map(drop),
+    }
+}
+
 fn parse_origin(
     extension: Option<&dyn Extension>,
     source_arg: &str,

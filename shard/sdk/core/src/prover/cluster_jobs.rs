@@ -2,9 +2,10 @@
 
 use crate::error::{ClusterError, ProofFault, RequestError};
 use crate::{
-    Cluster, DetachedJob, DeviceChoice, Error, Inference, JobStatus, Model, ProveOptions,
+    Cluster, DetachedJob, DeviceChoice, Error, Inference, JobKind, JobStatus, Model, ProveOptions,
     SequenceText, Verdict,
 };
+use obelysk_gates::compressed;
 use obelysk_protocol::verifier::{self, VerifyOptions};
 use obelysk_response::known::is_known;
 use obelysk_runtime::cluster::{jobs, remote};
@@ -109,6 +110,7 @@ impl Cluster {
     /// [`Self::wait`] if the job has no proof.
     pub fn fetch(&self, model: &Model, job: impl Display) -> Result<FetchedProof, Error> {
         let status = self.job(job)?;
+        jobs::require_fetchable(&status)?;
         if status.model.0 != model.id() {
             return Err(RequestError::JobOfOtherModel(status.model.to_string()).into());
         }
@@ -124,7 +126,14 @@ impl Cluster {
             .weights_checked(is_known || home.are_weights_checked(&model.folder))
             .source_checked(is_known || home.is_source_checked(&model.folder));
         let started = Instant::now();
-        let verdict = verifier::verify(model.registration(), &bytes, &options)
+        let verdict = if status.kind == JobKind::Compress {
+            // The job's key is not trusted, so it is derived here.
+            let key = |statement: &_| Ok(model.derive_key(statement)?);
+            compressed::verify(model.registration(), &model.id(), &bytes, &options, key)
+        } else {
+            verifier::verify(model.registration(), &bytes, &options)
+        };
+        let verdict = verdict
             .map_err(|rejection| ClusterError::FaultyProof(ProofFault::Rejected(rejection)))?;
         let verification_time = started.elapsed();
         let accepted = verdict.accepted();

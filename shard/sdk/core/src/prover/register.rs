@@ -79,7 +79,8 @@ impl Home {
     }
 
     /// Uploads a model to the cluster of this admin credential, by default `coordinator/admin.toml`
-    /// in this folder. Returns the coordinator's confirmation, for display.
+    /// in this folder. A client's credential serves too, if its team may push. Returns the
+    /// coordinator's confirmation, for display.
     ///
     /// # Errors
     /// Fails if the weights or the credential are missing, nodes cannot prove the model, or the

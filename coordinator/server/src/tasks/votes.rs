@@ -5,8 +5,8 @@
 //! disk and its operator. Once two machines can take part, each has one vote. Until then each node
 //! has one, which still exposes a faulty GPU or a passing fault.
 
-use crate::register::needs::TaskNeeds;
 use obelysk_net::identity::NodeKeyId;
+use obelysk_net::service::task_jobs::TaskNeeds;
 use obelysk_net::service::tasks::{Blob, Cause, TaskFailure, TaskId, TaskResult, Worker};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// Number of consecutive failures after which a node gets no more tasks.
 const MAX_FAILURES: u32 = 3;
 /// Time for which a node may fail to read the checkpoint before those failures count against it.
-pub(super) const MAX_SOURCE_OUTAGE: Duration = Duration::from_secs(1800);
+const MAX_SOURCE_OUTAGE: Duration = Duration::from_secs(1800);
 /// Time for which a node gets no task after a failure, so that another node takes the failed task
 /// first.
 const FAILURE_PAUSE: Duration = Duration::from_secs(3);
@@ -42,8 +42,8 @@ pub enum Verdict {
     /// Enough nodes returned these outputs.
     Agreed {
         outputs: Vec<Blob>,
-        /// Nodes that gave different outputs and had not been outvoted before.
-        outvoted: Vec<String>,
+        /// The different results of nodes that had not been outvoted before.
+        outvoted: Vec<TaskResult>,
         /// Whether two machines should have agreed, and only the nodes of one did.
         is_from_one_machine: bool,
     },
@@ -73,9 +73,9 @@ struct ActiveTask {
     voter: NodeKeyId,
 }
 
-/// Tracks the results and nodes of one registration.
+/// Tracks the results and nodes of one job.
 #[derive(Debug)]
-pub struct Scheduler {
+pub struct Votes {
     /// Number of nodes that must agree on each result.
     replicas: usize,
     needs: TaskNeeds,
@@ -98,7 +98,7 @@ pub fn describe_node(name: &str, node: NodeKeyId) -> String {
     format!("{} ({:.12})", name.escape_debug(), node.to_string())
 }
 
-impl Scheduler {
+impl Votes {
     pub(crate) fn new(replicas: usize, needs: TaskNeeds) -> Self {
         Self {
             replicas,
@@ -119,6 +119,11 @@ impl Scheduler {
 
     pub const fn has_several_machines(&self) -> bool {
         self.has_several_machines
+    }
+
+    /// Gives each machine one vote, because two could take part before the client's connection was lost.
+    pub const fn require_several_machines(&mut self) {
+        self.has_several_machines = true;
     }
 
     /// Records the machines of the current workers.
@@ -263,7 +268,7 @@ impl Scheduler {
                 let record = self.nodes.entry(wrong_result.node).or_default();
                 record.exclusion_reason = Some("gave a wrong result".to_owned());
                 if !std::mem::replace(&mut record.was_outvoted, true) {
-                    outvoted.push(describe_node(&wrong_result.name, wrong_result.node));
+                    outvoted.push(wrong_result.clone());
                 }
             }
             let agreeing = results.iter().filter(|result| result.outputs == outputs);
@@ -363,12 +368,13 @@ impl Scheduler {
             .is_some_and(|(_, since)| now.saturating_duration_since(*since) > limit)
     }
 
-    /// Assigns tasks to idle nodes. Returns pairs of an index into `pending`, which is ordered by
-    /// priority, and a node.
+    /// Assigns up to `max_count` tasks to idle nodes. Returns pairs of an index into `pending`, which is
+    /// ordered by priority, and a node.
     pub fn assign(
         &mut self,
         pending: &[PendingTask],
         workers: &[Worker],
+        max_count: usize,
         now: Instant,
     ) -> Vec<(usize, NodeKeyId)> {
         // Rebuild the running tasks from the nodes' reports, keeping the start times of known
@@ -443,7 +449,8 @@ impl Scheduler {
                         && self.may_take(worker, task.id, workers)
                         && !active.contains(&self.active_task(worker, task.id))
                 };
-                let has_room = on_machine.count() < capacity as usize;
+                let has_room =
+                    assignments.len() < max_count && on_machine.count() < capacity as usize;
                 let Some(index) = (0..pending.len()).find(|index| has_room && is_assignable(index))
                 else {
                     return true;
@@ -518,9 +525,9 @@ mod tests {
         }
     }
 
-    fn assign_nodes(scheduler: &mut Scheduler, workers: &[Worker], now: Instant) -> Vec<u8> {
-        scheduler
-            .assign(&PENDING, workers, now)
+    fn assign_nodes(votes: &mut Votes, workers: &[Worker], now: Instant) -> Vec<u8> {
+        votes
+            .assign(&PENDING, workers, usize::MAX, now)
             .into_iter()
             .map(|(_, node)| node.0[0])
             .collect()
@@ -548,22 +555,22 @@ mod tests {
             memory_bytes: 1,
             disk_bytes: 1,
         };
-        let mut scheduler = Scheduler::new(1, needs);
+        let mut votes = Votes::new(1, needs);
         let results = [result(0, 1), result(1, 3), result(2, 2)];
-        scheduler.results.insert(TASK, results.to_vec());
-        scheduler.reject(&results[0]);
-        scheduler.keep_one(TASK);
+        votes.results.insert(TASK, results.to_vec());
+        votes.reject(&results[0]);
+        votes.keep_one(TASK);
         let Verdict::Agreed {
             outputs: chosen,
             outvoted,
             ..
-        } = scheduler.judge(TASK)
+        } = votes.judge(TASK)
         else {
             panic!("two valid results decide nothing");
         };
         assert_eq!((chosen, outvoted.len()), (outputs(2), 0));
         let is_excluded = |node: u8| {
-            scheduler
+            votes
                 .nodes
                 .get(&Id([node; 32]))
                 .is_some_and(|record| record.exclusion_reason.is_some())
@@ -575,52 +582,52 @@ mod tests {
     fn the_nodes_of_a_single_machine_check_each_other_and_outvote_a_faulty_gpu() {
         let now = Instant::now();
         let workers = workers_on_one_machine(8, 8);
-        let mut scheduler = Scheduler::new(2, TaskNeeds::default());
-        scheduler.observe(&workers);
-        assert_eq!(assign_nodes(&mut scheduler, &workers, now), [0, 1]);
-        scheduler.restore(vec![result_of(&workers[0], 1), result_of(&workers[1], 7)]);
-        assert_eq!(assign_nodes(&mut scheduler, &workers, now), [2]);
-        scheduler.record_result(result_of(&workers[2], 1), now);
+        let mut votes = Votes::new(2, TaskNeeds::default());
+        votes.observe(&workers);
+        assert_eq!(assign_nodes(&mut votes, &workers, now), [0, 1]);
+        votes.restore(vec![result_of(&workers[0], 1), result_of(&workers[1], 7)]);
+        assert_eq!(assign_nodes(&mut votes, &workers, now), [2]);
+        votes.record_result(result_of(&workers[2], 1), now);
         let verdict = Verdict::Agreed {
             outputs: outputs(1),
-            outvoted: vec!["n1 (010101010101)".into()],
+            outvoted: vec![result_of(&workers[1], 7)],
             is_from_one_machine: true,
         };
-        assert_eq!(scheduler.judge(TASK), verdict);
+        assert_eq!(votes.judge(TASK), verdict);
     }
 
     #[test]
     fn a_machine_has_one_vote_once_another_can_take_part() {
         let now = Instant::now();
         let mut workers = workers_on_one_machine(9, 8);
-        let mut scheduler = Scheduler::new(2, TaskNeeds::default());
-        scheduler.observe(&workers);
-        assert_eq!(assign_nodes(&mut scheduler, &workers, now), [0, 8]);
+        let mut votes = Votes::new(2, TaskNeeds::default());
+        votes.observe(&workers);
+        assert_eq!(assign_nodes(&mut votes, &workers, now), [0, 8]);
         workers[8].running = Some(Id([1; 32]));
         assert_eq!(
-            assign_nodes(&mut scheduler, &workers, now),
+            assign_nodes(&mut votes, &workers, now),
             [0],
             "the other is awaited"
         );
         workers[8].running = None;
 
         // These may be left from a run on one machine.
-        scheduler.restore(
+        votes.restore(
             workers[..3]
                 .iter()
                 .map(|worker| result_of(worker, 7))
                 .collect(),
         );
-        assert_eq!(scheduler.judge(TASK), Verdict::Undecided);
-        assert_eq!(assign_nodes(&mut scheduler, &workers, now), [8]);
-        scheduler.observe(&workers[..8]);
+        assert_eq!(votes.judge(TASK), Verdict::Undecided);
+        assert_eq!(assign_nodes(&mut votes, &workers, now), [8]);
+        votes.observe(&workers[..8]);
         assert!(
-            scheduler.is_stuck(&PENDING, &workers[..8]),
+            votes.is_stuck(&PENDING, &workers[..8]),
             "the other has left"
         );
-        scheduler.record_result(result_of(&workers[8], 1), now);
+        votes.record_result(result_of(&workers[8], 1), now);
         assert_eq!(
-            scheduler.judge(TASK),
+            votes.judge(TASK),
             Verdict::Undecided,
             "three nodes do not outvote one"
         );
@@ -632,19 +639,19 @@ mod tests {
         // Node 1 claims to be on the machine of node 0.
         let workers = workers_on_one_machine(4, 2);
         for refuses in [false, true] {
-            let mut scheduler = Scheduler::new(2, TaskNeeds::default());
-            scheduler.observe(&workers);
+            let mut votes = Votes::new(2, TaskNeeds::default());
+            votes.observe(&workers);
             if refuses {
                 let refusal = TaskFailure::new(Cause::Task, "no scale");
-                scheduler.record_failure(TASK, workers[1].node, &refusal, now);
+                votes.record_failure(TASK, workers[1].node, &refusal, now);
             } else {
-                scheduler.record_result(result_of(&workers[1], 7), now);
+                votes.record_result(result_of(&workers[1], 7), now);
             }
-            scheduler.record_result(result_of(&workers[2], 1), now);
-            assert_eq!(assign_nodes(&mut scheduler, &workers, now), [3]);
-            assert_eq!(assign_nodes(&mut scheduler, &workers[..3], now), [0]);
-            scheduler.record_result(result_of(&workers[0], 1), now);
-            let verdict = scheduler.judge(TASK);
+            votes.record_result(result_of(&workers[2], 1), now);
+            assert_eq!(assign_nodes(&mut votes, &workers, now), [3]);
+            assert_eq!(assign_nodes(&mut votes, &workers[..3], now), [0]);
+            votes.record_result(result_of(&workers[0], 1), now);
+            let verdict = votes.judge(TASK);
             assert!(
                 matches!(verdict, Verdict::Agreed { outputs: agreed, .. } if agreed == outputs(1))
             );
@@ -655,16 +662,16 @@ mod tests {
     fn one_of_two_machines_can_neither_refuse_a_task_nor_end_the_run() {
         let now = Instant::now();
         let workers = workers_on_one_machine(9, 8);
-        let mut scheduler = Scheduler::new(2, TaskNeeds::default());
-        scheduler.observe(&workers);
+        let mut votes = Votes::new(2, TaskNeeds::default());
+        votes.observe(&workers);
         for (value, worker) in (0..).zip(&workers[..6]) {
-            scheduler.record_result(result_of(worker, value), now);
+            votes.record_result(result_of(worker, value), now);
         }
         for worker in &workers[6..8] {
             let refusal = TaskFailure::new(Cause::Task, "no scale");
-            scheduler.record_failure(TASK, worker.node, &refusal, now);
+            votes.record_failure(TASK, worker.node, &refusal, now);
         }
-        assert_eq!(scheduler.judge(TASK), Verdict::Undecided);
+        assert_eq!(votes.judge(TASK), Verdict::Undecided);
     }
 
     #[test]
@@ -679,14 +686,18 @@ mod tests {
         };
         let pending: Vec<PendingTask> = (0..8).map(task).collect();
         let mut workers = workers_on_one_machine(8, 8);
-        let mut scheduler = Scheduler::new(2, needs);
+        let mut votes = Votes::new(2, needs);
         assert_eq!(
-            scheduler.assign(&pending, &workers, Instant::now()).len(),
+            votes
+                .assign(&pending, &workers, usize::MAX, Instant::now())
+                .len(),
             3
         );
         workers[5].running = Some(TASK);
         assert_eq!(
-            scheduler.assign(&pending, &workers, Instant::now()).len(),
+            votes
+                .assign(&pending, &workers, usize::MAX, Instant::now())
+                .len(),
             2
         );
     }
@@ -694,12 +705,12 @@ mod tests {
     #[test]
     fn repeated_results_from_one_node_count_as_one_vote() {
         let now = Instant::now();
-        let mut scheduler = Scheduler::new(2, TaskNeeds::default());
-        scheduler.record_result(result(0, 1), now);
-        scheduler.record_result(result(0, 1), now);
-        assert_eq!(scheduler.judge(TASK), Verdict::Undecided);
-        assert!(scheduler.is_stuck(&PENDING, &workers(1)));
-        assert_eq!(assign_nodes(&mut scheduler, &workers(3), now), [1]);
+        let mut votes = Votes::new(2, TaskNeeds::default());
+        votes.record_result(result(0, 1), now);
+        votes.record_result(result(0, 1), now);
+        assert_eq!(votes.judge(TASK), Verdict::Undecided);
+        assert!(votes.is_stuck(&PENDING, &workers(1)));
+        assert_eq!(assign_nodes(&mut votes, &workers(3), now), [1]);
     }
 
     #[test]
@@ -707,55 +718,55 @@ mod tests {
         for replicas in [1, 2] {
             let now = Instant::now();
             let workers = workers(3);
-            let mut scheduler = Scheduler::new(replicas, TaskNeeds::default());
-            scheduler.restore(vec![result(0, 7), result(1, 1)]);
-            assert_eq!(scheduler.judge(TASK), Verdict::Undecided);
-            assert_eq!(assign_nodes(&mut scheduler, &workers, now), [2]);
-            scheduler.record_result(result(2, 1), now);
+            let mut votes = Votes::new(replicas, TaskNeeds::default());
+            votes.restore(vec![result(0, 7), result(1, 1)]);
+            assert_eq!(votes.judge(TASK), Verdict::Undecided);
+            assert_eq!(assign_nodes(&mut votes, &workers, now), [2]);
+            votes.record_result(result(2, 1), now);
             assert_eq!(
-                scheduler.judge(TASK),
+                votes.judge(TASK),
                 Verdict::Agreed {
                     outputs: outputs(1),
-                    outvoted: vec!["n0 (000000000000)".into()],
+                    outvoted: vec![result(0, 7)],
                     is_from_one_machine: false,
                 }
             );
             assert!(
-                scheduler.exclusion_reason(&workers[0]).is_some()
-                    && scheduler.exclusion_reason(&workers[1]).is_none()
+                votes.exclusion_reason(&workers[0]).is_some()
+                    && votes.exclusion_reason(&workers[1]).is_none()
             );
         }
     }
 
     #[test]
     fn results_that_never_agree_end_the_run() {
-        let mut scheduler = Scheduler::new(2, TaskNeeds::default());
-        scheduler.restore((0..5).map(|n| result(n, n)).collect());
-        assert!(matches!(scheduler.judge(TASK), Verdict::NoAgreement(nodes) if nodes.len() == 5));
+        let mut votes = Votes::new(2, TaskNeeds::default());
+        votes.restore((0..5).map(|n| result(n, n)).collect());
+        assert!(matches!(votes.judge(TASK), Verdict::NoAgreement(nodes) if nodes.len() == 5));
     }
 
     #[test]
     fn one_node_cannot_refuse_a_model() {
         let now = Instant::now();
-        let mut scheduler = Scheduler::new(2, TaskNeeds::default());
+        let mut votes = Votes::new(2, TaskNeeds::default());
         let refusal = TaskFailure::new(Cause::Task, "no scale");
-        scheduler.record_failure(TASK, Id([0; 32]), &refusal, now);
-        assert_eq!(scheduler.judge(TASK), Verdict::Undecided);
-        assert_eq!(assign_nodes(&mut scheduler, &workers(3), now), [1, 2]);
-        scheduler.record_failure(TASK, Id([1; 32]), &refusal, now);
-        assert_eq!(scheduler.judge(TASK), Verdict::Refused("no scale".into()));
+        votes.record_failure(TASK, Id([0; 32]), &refusal, now);
+        assert_eq!(votes.judge(TASK), Verdict::Undecided);
+        assert_eq!(assign_nodes(&mut votes, &workers(3), now), [1, 2]);
+        votes.record_failure(TASK, Id([1; 32]), &refusal, now);
+        assert_eq!(votes.judge(TASK), Verdict::Refused("no scale".into()));
     }
 
     #[test]
     fn a_task_that_hangs_is_given_to_another_node_too() {
         let now = Instant::now();
         let mut workers = workers(2);
-        let mut scheduler = Scheduler::new(1, TaskNeeds::default());
-        assert_eq!(assign_nodes(&mut scheduler, &workers, now), [0]);
+        let mut votes = Votes::new(1, TaskNeeds::default());
+        assert_eq!(assign_nodes(&mut votes, &workers, now), [0]);
         workers[0].running = Some(TASK);
-        assert!(assign_nodes(&mut scheduler, &workers, now + MIN_OVERDUE).is_empty());
+        assert!(assign_nodes(&mut votes, &workers, now + MIN_OVERDUE).is_empty());
         assert_eq!(
-            assign_nodes(&mut scheduler, &workers, now + 2 * MIN_OVERDUE),
+            assign_nodes(&mut votes, &workers, now + 2 * MIN_OVERDUE),
             [1]
         );
     }
@@ -763,32 +774,32 @@ mod tests {
     #[test]
     fn late_result_for_a_decided_task_does_not_raise_the_overdue_limit() {
         let now = Instant::now();
-        let mut scheduler = Scheduler::new(1, TaskNeeds::default());
-        assert_eq!(assign_nodes(&mut scheduler, &workers(1), now), [0]);
-        scheduler.record_result(result(1, 1), now);
-        scheduler.record_result(result(0, 1), now + 100 * MIN_OVERDUE);
-        assert_eq!(scheduler.longest_task, Duration::ZERO);
+        let mut votes = Votes::new(1, TaskNeeds::default());
+        assert_eq!(assign_nodes(&mut votes, &workers(1), now), [0]);
+        votes.record_result(result(1, 1), now);
+        votes.record_result(result(0, 1), now + 100 * MIN_OVERDUE);
+        assert_eq!(votes.longest_task, Duration::ZERO);
     }
 
     #[test]
     fn an_outage_of_the_source_excludes_a_node_only_if_it_lasts() {
         let now = Instant::now();
         let worker = &workers(1)[0];
-        let mut scheduler = Scheduler::new(1, TaskNeeds::default());
+        let mut votes = Votes::new(1, TaskNeeds::default());
         for (time, is_excluded) in [
             (now, false),
             (now + MAX_SOURCE_OUTAGE / 2, false),
             (now + MAX_SOURCE_OUTAGE, true),
         ] {
             (0..MAX_FAILURES).for_each(|_| {
-                scheduler.record_failure(
+                votes.record_failure(
                     TASK,
                     worker.node,
                     &TaskFailure::new(Cause::Source, "503"),
                     time,
                 )
             });
-            assert_eq!(scheduler.exclusion_reason(worker).is_some(), is_excluded);
+            assert_eq!(votes.exclusion_reason(worker).is_some(), is_excluded);
         }
     }
 
@@ -798,7 +809,7 @@ mod tests {
         workers[2].resources.holds = Some(TASK);
         assert_eq!(
             assign_nodes(
-                &mut Scheduler::new(1, TaskNeeds::default()),
+                &mut Votes::new(1, TaskNeeds::default()),
                 &workers,
                 Instant::now()
             ),
@@ -810,7 +821,7 @@ mod tests {
     fn undersized_and_failing_nodes_are_excluded_with_a_reason() {
         let now = Instant::now();
         let mut workers = workers(4);
-        let mut scheduler = Scheduler::new(
+        let mut votes = Votes::new(
             2,
             TaskNeeds {
                 memory_bytes: 1 << 29,
@@ -820,7 +831,7 @@ mod tests {
         workers[0].resources.memory_bytes = 1 << 20;
         workers[1].resources.disk_bytes = 1 << 20;
         for _ in 0..MAX_FAILURES {
-            scheduler.record_failure(
+            votes.record_failure(
                 TASK,
                 workers[2].node,
                 &TaskFailure::new(Cause::Node, "it is broken"),
@@ -828,14 +839,14 @@ mod tests {
             );
         }
         assert_eq!(
-            assign_nodes(&mut scheduler, &workers, now + 2 * FAILURE_PAUSE),
+            assign_nodes(&mut votes, &workers, now + 2 * FAILURE_PAUSE),
             [3]
         );
         for (worker, reason) in workers
             .iter()
             .zip(["of memory", "of free disk", "it is broken"])
         {
-            assert!(scheduler.exclusion_reason(worker).unwrap().contains(reason));
+            assert!(votes.exclusion_reason(worker).unwrap().contains(reason));
         }
     }
 }
