@@ -98,7 +98,7 @@ READERS: list[tuple[str, Reader | str]] = [
     ("nomad/node.nomad.hcl", "Nomad"),
     ("prometheus/alerts.yaml", "Prometheus, in tests/operations"),
     ("grafana/cluster.json", "Prometheus, in tests/operations"),
-    ("prometheus/serve-alerts.yaml", "promtool, in tests/operations, and the tests of `serve`"),
+    ("prometheus/serve-alerts.yaml", "Prometheus, in tests/operations, and the tests of `serve`"),
     ("grafana/serve.json", "the tests of `serve`"),
     ("obelysk-*.service", "systemd-analyze"),
     ("card.conf", "systemd-analyze"),

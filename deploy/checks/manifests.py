@@ -142,8 +142,10 @@ def large_model(manifests: Manifests) -> Iterator[str]:
 
 
 def api_server(manifests: Manifests) -> Iterator[str]:
-    if manifests.spec("StatefulSet")["replicas"] != 1:
-        yield "servers share no state, so there must be one"
+    servers = manifests.spec("StatefulSet")
+    arguments = servers["template"]["spec"]["containers"][0]["args"]
+    if servers["replicas"] != 1 and not any(argument.startswith("--shared=") for argument in arguments):
+        yield "without `--shared`, there must be one server"
     job = manifests.spec("StatefulSet")["template"]["metadata"]["labels"].get("job")
     if f'up{{job="{job}"}}' not in ALERTS.with_name("serve-alerts.yaml").read_text():
         yield "the label `job` must name the Prometheus job that the alerts expect"
@@ -153,7 +155,8 @@ def main() -> None:
     all_manifests = [Manifests(Path(name)) for name in sys.argv[1:]]
     problems = list(job_name(all_manifests))
     for manifests in all_manifests:
-        checks = [api_server] if manifests.name == "serve" else [references, upgrade_order, bucket_roles, autoscaling]
+        is_server = manifests.name.startswith("serve")
+        checks = [api_server] if is_server else [references, upgrade_order, bucket_roles, autoscaling]
         if manifests.name.startswith("large-models"):
             checks.append(large_model)
         problems.extend(f"{manifests.name}: {problem}" for check in checks for problem in check(manifests))

@@ -7,7 +7,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer. Restart it with its state folder, which has the proofs that it owes."
+          summary: "{{ $labels.instance }} does not answer. Unless it shares its state, restart it with its folder, which has the proofs that it owes."
       - alert: ObelyskServeNotReady
         expr: obelysk_serve_ready == 0
         for: 5m

@@ -21,12 +21,13 @@ from monitoring import prometheus
 from procedures import guide, recovery
 from scaling import burst, steady
 from schedulers import nomad, slurm
+from service import service, shared_speed
 from sharing import billing, flood
 from shell import ROOT, run
 from upgrade import upgrade
 
 TRIALS = [guide, recovery, failover, standstill, demand, disks, upgrade, faults, memory, flood, billing]
-TRIALS += [steady, burst, nomad, slurm, kubernetes, prometheus]
+TRIALS += [steady, burst, nomad, slurm, kubernetes, prometheus, service, shared_speed]
 
 
 def isolate(options: argparse.Namespace) -> None:
@@ -62,6 +63,7 @@ def main() -> None:
     parser.add_argument("obelysk", type=absolute, help="the binary")
     parser.add_argument("trial", choices=trials)
     parser.add_argument("--previous", type=absolute, help="the previous release's binary, for `upgrade`")
+    parser.add_argument("--model", type=absolute, help="a registered model's folder, for `shared_speed`")
     parser.add_argument("--work", type=absolute, default=ROOT / "target/operations", help="folder for logs and servers")
     parser.add_argument("--seed", type=int, default=1, help="seed of the faults")
     parser.add_argument("--jobs", type=int, help="number of jobs [default: 5000 for `memory`, otherwise 1000]")

@@ -71,7 +71,6 @@ def check_dashboard() -> None:
 
 
 def prometheus(_: Namespace) -> None:
-    run("promtool check rules deploy/prometheus/serve-alerts.yaml")
     run("for name in c1 c2 c3; do mkdir $name && mount -t tmpfs -o size=96m,mode=700 trial $name; done")
     cluster = Cluster(3, 1)
     (scaling,) = re.findall(r" query: (.*)", Path("deploy/kubernetes/components/autoscale/scaledobject.yaml").read_text())
@@ -83,7 +82,8 @@ def prometheus(_: Namespace) -> None:
     scrape(cluster.coordinators)
     settings = {
         "global": {"scrape_interval": "2s", "evaluation_interval": "2s"},
-        "rule_files": [str(RULES)],
+        # Prometheus starts only if it can parse the rules for `serve` too.
+        "rule_files": [str(RULES), str(RULES.with_name("serve-alerts.yaml"))],
         "scrape_configs": [
             {"job_name": "obelysk", "file_sd_configs": [{"files": ["targets.json"], "refresh_interval": "2s"}]},
             {"job_name": "invented", "static_configs": [{"targets": ["127.0.0.1:9091"]}]},

@@ -15,7 +15,7 @@ metadata:
   labels:
     app.kubernetes.io/name: obelysk-serve
 spec:
-  # A second pod would have other keys, another log and other proofs.
+  # A second pod would have other keys, another log and other proofs. For several, use `../serve-shared`.
   replicas: 1
   serviceName: obelysk-serve
   selector:
@@ -58,6 +58,7 @@ spec:
                 cat /etc/obelysk/client.toml >client.toml
                 sha256sum /etc/obelysk/client.toml >client.sha256
               fi
+              test ! -d /etc/obelysk-shared || cat /etc/obelysk-shared/shared.key >shared.key
               test -f serve/keys.toml || obelysk key create unused >/dev/null
           env:
             - {name: OBELYSK_HOME, value: /var/lib/obelysk}
