@@ -158,13 +158,20 @@ fn an_agents_chain_crosses_servers_and_outlives_each_of_them_with_its_disk() {
     let root = site.run("log check").expect(0).json()["root"].take();
     let audit = format!(
         "audit --model tiny --root {} --randomness {KEY} --evaluate --prove --sample 1 \
-         --receipts receipts.jsonl --out audit",
+         --allow-seeds any --receipts receipts.jsonl --out audit",
         root.as_str().unwrap()
     );
     site.run(&audit).expect(0);
     auditor_check(
         &site.home,
-        &["--receipts", "receipts.jsonl", "--sample", "1"],
+        &[
+            "--receipts",
+            "receipts.jsonl",
+            "--sample",
+            "1",
+            "--allow-seeds",
+            "any",
+        ],
     )
     .expect(0);
 }
