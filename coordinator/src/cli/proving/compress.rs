@@ -138,7 +138,13 @@ pub fn run(out: &Out, home: &Home, args: &CompressArgs) -> Result<(), Failure> {
         out.field("job", job.job);
         let address = args.coordinator.as_deref().unwrap_or_default();
         let credential = args.client.as_deref().or(args.admin.as_deref());
-        print_job_commands(out, job.job, address, credential, Some(&args.model));
+        print_job_commands(
+            out,
+            job.job,
+            address,
+            credential,
+            Some((&args.model, "compressed.obk")),
+        );
         return Ok(());
     };
     let (started, cpu_before) = (Instant::now(), usage::cpu_time());

@@ -118,7 +118,13 @@ impl ProofReport<'_> {
         }
         let address = self.args.coordinator.as_deref().unwrap_or_default();
         let model = name_for_verify(home, self.model, &self.args.model);
-        print_job_commands(out, id, address, self.args.client.as_deref(), Some(&model));
+        print_job_commands(
+            out,
+            id,
+            address,
+            self.args.client.as_deref(),
+            Some((&model, "proof.obk")),
+        );
     }
 
     /// Adds the keys that describe the job's statement to a JSON object.
@@ -147,13 +153,13 @@ impl ProofReport<'_> {
     }
 }
 
-/// Prints the commands that follow a detached job. Only a job with a `model` has a proof to fetch.
+/// Prints the commands that follow a detached job. Only a job with a model and a file has a proof to fetch.
 pub fn print_job_commands(
     out: &Out,
     job: JobId,
     address: &str,
     credential: Option<&Path>,
-    model: Option<&str>,
+    model_and_file: Option<(&str, &str)>,
 ) {
     let mut target = format!("{job} --coordinator {address}");
     if let Some(file) = credential {
@@ -163,10 +169,10 @@ pub fn print_job_commands(
         "wait for it",
         format_args!("obelysk cluster job wait {target}"),
     );
-    if let Some(model) = model {
+    if let Some((model, file)) = model_and_file {
         out.field(
             "fetch it",
-            format_args!("obelysk cluster job fetch {target} --model {model} --out proof.obk"),
+            format_args!("obelysk cluster job fetch {target} --model {model} --out {file}"),
         );
     }
     out.field(
