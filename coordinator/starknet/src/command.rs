@@ -39,6 +39,8 @@ pub use publish::publish_compressed;
 pub use record::RecordArgs;
 pub use report::{completion_report, describe_transaction, dry_run_report};
 pub use submission::{check_compressed, register_and_deliver, submit};
+#[doc(hidden)]
+pub use submission::{check_funds, report_if_verified};
 pub use verdict::VerdictArgs;
 
 #[doc(hidden)]

@@ -20,8 +20,8 @@ pub const MIN_L2_PRICE: u128 = 8_000_000_000;
 /// Default gas margin, in percent. Actual execution may differ from the simulation by a storage
 /// slot or two.
 const DEFAULT_GAS_MARGIN: u16 = 30;
-/// Default price margin, in percent. The L2 gas price rises by at most 1/48 per block, so doubling
-/// takes 34 full blocks.
+/// Default price margin, in percent. A full block raises the L2 gas price by up to 9.5 %, so doubling
+/// takes 8 of them. A session signs again if the price outruns this.
 const DEFAULT_PRICE_MARGIN: u16 = 100;
 
 /// The tip and the safety margins that an account adds to a fee estimate.

@@ -23,7 +23,7 @@ const MAX_ANSWER_TOKENS: u32 = 64;
 /// Rows in the smallest block of a long text. The size of a call changes with the number of blocks.
 const BLOCK_ROWS: u32 = 64;
 /// A submission uses at least this share of its estimated gas, in percent.
-const MIN_USED_PERCENT: u128 = 85;
+pub(crate) const MIN_USED_PERCENT: u128 = 85;
 
 /// Returns the reason why the contract verifies no proof of this kind of registration, if any.
 #[must_use]

@@ -38,6 +38,8 @@ pub const MAX_STEPS: usize = 1_024;
 /// Maximum number of times that one run signs a step while another sender keeps using the account's
 /// nonces.
 const MAX_SIGNINGS: u32 = 4;
+/// Maximum number of times that one run follows a rising gas price.
+const MAX_REPRICINGS: u32 = 8;
 /// Delay before retrying after a nonce conflict. Nodes behind the same URL may be a block apart.
 const NONCE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Default time to wait for one transaction to be included in a block.
@@ -294,21 +296,59 @@ impl<'a> Session<'a> {
                 .try_for_each(|&step| self.check_fits_with_paymaster(step))?;
         }
         let mut remaining = pending_steps.as_slice();
+        let mut repricings = 0;
         while !remaining.is_empty() {
-            let batch = self
-                .next_batch(remaining, remaining.len() == pending_steps.len())
-                .await?;
-            for (&step, &bounds) in remaining.iter().zip(&batch) {
-                match paymaster {
-                    Some(paymaster) => self.send_via_paymaster(step, paymaster).await?,
-                    None => self.send_step(step, bounds).await?,
+            let is_first = remaining.len() == pending_steps.len();
+            for bounds in self.next_batch(remaining, is_first).await? {
+                let step = remaining[0];
+                let sent = match paymaster {
+                    Some(paymaster) => self.send_via_paymaster(step, paymaster).await,
+                    None => self.send_step(step, bounds).await,
+                };
+                if let Err(error) = sent {
+                    repricings += 1;
+                    // The next batch is estimated at the new price, and checked against the limit again.
+                    if repricings <= MAX_REPRICINGS && self.was_outpriced(step, &error).await? {
+                        break;
+                    }
+                    return Err(error);
                 }
                 self.report_progress(step);
+                remaining = &remaining[1..];
             }
-            remaining = &remaining[batch.len()..];
         }
         self.replicate_journal().await?;
         Ok(self.completed_transactions())
+    }
+
+    /// Returns whether a step was refused or dropped because gas has become dearer than its estimate allowed for. It
+    /// can then be signed again: only one transaction per nonce is executed.
+    async fn was_outpriced(&mut self, step: usize, error: &ChainError) -> Result<bool, ChainError> {
+        let is_estimated = self.options.bounds.is_none() && self.account.paymaster().is_none();
+        let last = self.journal.records()[step].attempts.last();
+        let Some(hash) = last
+            .map(|(attempt, _)| attempt.hash)
+            .filter(|_| is_estimated)
+        else {
+            return Ok(false);
+        };
+        let is_unsent = matches!(
+            error,
+            ChainError::Refused { .. } | ChainError::Dropped { .. }
+        );
+        if !is_unsent || !self.is_outbid(step, hash).await.unwrap_or(false) {
+            return Ok(false);
+        }
+        if let ChainError::Dropped { hash, reason, .. } = error {
+            let (hash, reason) = (*hash, reason.clone());
+            self.journal.push(Entry::Refused { step, hash, reason })?;
+        }
+        note(&format!(
+            "gas has risen to {} fri after {} STRK were paid, so the rest is estimated again",
+            self.chain.l2_gas_price().await?,
+            strk_rounded_up(self.paid())
+        ));
+        Ok(true)
     }
 
     async fn replicate_journal(&self) -> Result<(), ChainError> {

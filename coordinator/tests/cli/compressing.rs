@@ -59,7 +59,7 @@ pub fn machine_with_key() -> Machine {
 }
 
 /// Caches the wrap of `small.obk`, as an earlier `submit` would have.
-fn cache_wrap(machine: &Machine) {
+pub fn cache_wrap(machine: &Machine) {
     let proof = stored("grouped.obk");
     let file = [
         &(proof.len() as u32).to_le_bytes()[..],
@@ -74,7 +74,7 @@ fn cache_wrap(machine: &Machine) {
 }
 
 #[track_caller]
-fn assert_fails(machine: &Machine, line: &str, code: i32, cause: &str) {
+pub fn assert_fails(machine: &Machine, line: &str, code: i32, cause: &str) {
     let output = machine.try_run(line).expect(code);
     let text = output.stdout + &output.stderr;
     assert!(text.contains(cause), "{line}: {text}");

@@ -12,6 +12,7 @@ mod bucket;
 mod budgets;
 mod caches;
 mod chain;
+mod chain_policy;
 mod chat;
 #[path = "../support/checkpoint_server.rs"]
 mod checkpoint_server;

@@ -3,6 +3,7 @@
 
 use super::chain_command::{ChainInvocation, VerdictCommand, WaitArgs};
 use super::compressed;
+use super::policy::{PolicyArgs, Terms};
 use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, read_bounded};
@@ -39,29 +40,32 @@ pub fn run(out: &Out, home: &Home, invocation: &ChainInvocation) -> Result<(), F
             model,
             prompt,
             completion,
-            sampling,
+            policy,
         } => {
             let folder = home.open(model)?;
-            if is_compressible(&folder.registered) {
-                let report = compressed::key_of_lengths(
+            let terms = policy.admit_lengths(out, home, &folder, *prompt, *completion)?;
+            let sampling = policy.sampling();
+            let report = if is_compressible(&folder.registered) {
+                Ok(compressed::key_of_lengths(
                     out,
                     home,
                     &folder,
                     *prompt,
                     *completion,
-                    *sampling,
-                )?;
-                return print_result(out, Ok(report));
-            }
-            if sampling.is_some() {
+                    sampling,
+                )?)
+            } else if sampling.is_some() {
                 return Err(Failure::input(
                     "a sampled answer reaches the chain only compressed: register the model with the defaults",
                 ));
-            }
-            print_result(
-                out,
-                command::key_of_lengths(&folder.registered, *prompt, *completion),
-            )
+            } else {
+                command::key_of_lengths(&folder.registered, *prompt, *completion)
+            };
+            print_result(out, report.map(|report| terms.qualify(out, report)))
+        }
+        ChainInvocation::KeyOfProof(about, policy) => {
+            let (names, terms) = names_of_proof(out, home, about, policy)?;
+            print_result(out, Ok(terms.qualify(out, command::key_report(&names))))
         }
         ChainInvocation::PublishCompressed(args) => {
             let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
@@ -73,21 +77,44 @@ pub fn run(out: &Out, home: &Home, invocation: &ChainInvocation) -> Result<(), F
     }
 }
 
-fn wait(out: &Out, home: &Home, WaitArgs { verdict, timeout }: &WaitArgs) -> Result<(), Failure> {
+/// Returns the key and the claim of a proof that the policy admits.
+fn names_of_proof(
+    out: &Out,
+    home: &Home,
+    about: &KeyArgs,
+    policy: &PolicyArgs,
+) -> Result<(ChainModel, Terms), Failure> {
+    let (model, proof) = load_model_and_proof(home, about)?;
+    let admit = || policy.admit_proof(out, home, &model, &proof);
+    if is_compressible(&model.registered) {
+        let statement = compressed::read_statement(out, &model, &proof)?;
+        let terms = admit()?;
+        return Ok((
+            compressed::key_and_claim(out, home, &model, &statement)?,
+            terms,
+        ));
+    }
+    let names = ChainModel::new(&model.registered, &proof);
+    Ok((names.map_err(|error| chain_failure(out, error))?, admit()?))
+}
+
+fn wait(
+    out: &Out,
+    home: &Home,
+    WaitArgs {
+        verdict,
+        timeout,
+        policy,
+    }: &WaitArgs,
+) -> Result<(), Failure> {
     let _secrets = load_secrets(verdict.node.secrets.as_deref())?;
-    let (model, proof) = load_model_and_proof(home, &verdict.about)?;
-    let names = match is_compressible(&model.registered) {
-        true => compressed::key_and_claim(out, home, &model, &proof)?,
-        false => {
-            ChainModel::new(&model.registered, &proof).map_err(|error| chain_failure(out, error))?
-        }
-    };
+    let (names, terms) = names_of_proof(out, home, &verdict.about, policy)?;
     let waiting = TERMINAL.scope(verdict.wait(&names, Duration::from_secs(*timeout)));
     let report = runtime()?.block_on(waiting).transpose().ok_or_else(|| Failure {
         code: Code::InProgress,
         error: anyhow::anyhow!("the proof is not verified yet: wait longer, or ask the coordinator's operator for `obelysk cluster job show`"),
     })?;
-    print_result(out, report)
+    print_result(out, report.map(|report| terms.qualify(out, report)))
 }
 
 /// Loads the model and the proof that a command names, if any, and runs it.
@@ -100,22 +127,12 @@ fn run_with_inputs(out: &Out, home: &Home, chain: &ChainCommand) -> Result<(), F
             .map(|proof_args| load_model_and_proof(home, proof_args))
             .transpose()?,
     };
-    match (
-        chain,
-        loaded
-            .as_ref()
-            .filter(|(model, _)| is_compressible(&model.registered)),
-    ) {
-        (ChainCommand::Key(_), Some((model, proof))) => {
-            let names = compressed::key_and_claim(out, home, model, proof)?;
-            return print_result(out, Ok(command::key_report(&names)));
-        }
-        (ChainCommand::RegisterModel(_), Some(_)) => {
-            return Err(Failure::input(
-                "the verifier of compressed proofs serves every model without a registration: run `obelysk submit`",
-            ));
-        }
-        _ => {}
+    let is_compressed =
+        (loaded.as_ref()).is_some_and(|(model, _)| is_compressible(&model.registered));
+    if is_compressed && matches!(chain, ChainCommand::RegisterModel(_)) {
+        return Err(Failure::input(
+            "the verifier of compressed proofs serves every model without a registration: run `obelysk submit`",
+        ));
     }
     let model_and_proof = loaded
         .as_ref()

@@ -1,11 +1,10 @@
 //! Defines `obelysk chain`. The released [`ChainCommand`] can get no new variant or field, so this
 //! module adds the later commands and options to it.
 
-use crate::cli::args::parse_temperature;
+use super::policy::PolicyArgs;
 use crate::cli::cluster::args::parse_seconds;
 use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand, value_parser};
-use obelysk_protocol::circuit::sampling::{SEED_LIMIT, Sampling};
-use obelysk_starknet::command::{ChainCommand, ContractCommand, PublishArgs, VerdictArgs};
+use obelysk_starknet::command::{ChainCommand, ContractCommand, KeyArgs, PublishArgs, VerdictArgs};
 
 /// Options of `chain key` that take the place of a proof.
 #[derive(Args, Debug)]
@@ -16,12 +15,6 @@ pub struct Lengths {
     /// Instead of a proof: the exact number of tokens in the completion.
     #[arg(long, value_name = "N", conflicts_with = "proof", value_parser = value_parser!(u32).range(1..))]
     pub completion_tokens: Option<u32>,
-    /// Instead of a proof: the temperature of a sampled answer [default: 0, which is greedy].
-    #[arg(long, conflicts_with = "proof", requires = "seed", value_parser = parse_temperature)]
-    pub temperature: Option<u32>,
-    /// Instead of a proof: the seed of a sampled answer. Each seed has a key of its own.
-    #[arg(long, conflicts_with = "proof", requires = "temperature", value_parser = value_parser!(u64).range(..SEED_LIMIT))]
-    pub seed: Option<u64>,
 }
 
 /// The later option of `chain publish`.
@@ -49,6 +42,8 @@ pub struct WaitArgs {
     /// Exit with code 5 after this long: a number followed by s, m, h or d.
     #[arg(long, value_name = "TIME", value_parser = parse_seconds, default_value = "1h")]
     pub timeout: u64,
+    #[command(flatten)]
+    pub policy: PolicyArgs,
 }
 
 /// A parsed subcommand of `chain`.
@@ -61,8 +56,10 @@ pub enum ChainInvocation {
         model: String,
         prompt: u32,
         completion: Option<u32>,
-        sampling: Option<Sampling>,
+        policy: PolicyArgs,
     },
+    /// `key` with a proof.
+    KeyOfProof(KeyArgs, PolicyArgs),
     /// `publish --compressed`.
     PublishCompressed(Box<PublishArgs>),
     /// `wait`.
@@ -73,18 +70,20 @@ pub enum ChainInvocation {
 
 impl FromArgMatches for ChainInvocation {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        if let Some(key) = matches.subcommand_matches("key")
-            && let lengths = Lengths::from_arg_matches(key)?
-            && let Some((prompt, model)) = lengths.prompt_tokens.zip(key.get_one::<String>("model"))
-        {
-            let temperature = lengths.temperature.filter(|&temperature| temperature > 0);
-            return Ok(Self::KeyOfLengths {
-                model: model.clone(),
-                prompt,
-                completion: lengths.completion_tokens,
-                sampling: (temperature.zip(lengths.seed))
-                    .map(|(temperature, seed)| Sampling { temperature, seed }),
-            });
+        if let Some(key) = matches.subcommand_matches("key") {
+            let lengths = Lengths::from_arg_matches(key)?;
+            let policy = PolicyArgs::from_arg_matches(key)?;
+            return Ok(
+                match lengths.prompt_tokens.zip(key.get_one::<String>("model")) {
+                    Some((prompt, model)) => Self::KeyOfLengths {
+                        model: model.clone(),
+                        prompt,
+                        completion: lengths.completion_tokens,
+                        policy,
+                    },
+                    None => Self::KeyOfProof(KeyArgs::from_arg_matches(key)?, policy),
+                },
+            );
         }
         if let Some(publish) = matches.subcommand_matches("publish")
             && VerifierChoice::from_arg_matches(publish)?.compressed
@@ -109,7 +108,7 @@ impl FromArgMatches for ChainInvocation {
 
 impl Subcommand for ChainInvocation {
     fn augment_subcommands(group: Command) -> Command {
-        let lengths = Lengths::augment_args(Command::new("lengths"));
+        let lengths = PolicyArgs::augment_args(Lengths::augment_args(Command::new("lengths")));
         let group = ChainCommand::augment_subcommands(group).mut_subcommand("key", |key| {
             key.args(lengths.get_arguments()).mut_arg("proof", |proof| {
                 proof

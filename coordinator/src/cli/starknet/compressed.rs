@@ -5,7 +5,7 @@ use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::home::Home;
 use crate::cli::common::output::Out;
-use crate::cli::proving::compress::report_rejection;
+use crate::cli::proving::compress::{check_writable, report_rejection};
 use obelysk_gates::GateError;
 use obelysk_gates::compressed::{CompressedProof, Statement, is_compressed};
 use obelysk_node::ModelFolder;
@@ -14,11 +14,11 @@ use obelysk_protocol::verifier::proof::Header;
 use obelysk_runtime::compression::{self, CompressOptions};
 use obelysk_sdk::{Error, Sampling};
 use obelysk_starknet::command::{self, Report, SubmitArgs};
-use obelysk_starknet::submit::compressed::estimate_gas;
+use obelysk_starknet::submit::compressed::{estimate_gas, resolve_verifier};
 use obelysk_starknet::submit::{ChainModel, Submission};
 
 /// Reads a proof's statement without verifying it, and checks that the model can have it compressed.
-fn read_statement(out: &Out, model: &ModelFolder, proof: &[u8]) -> Result<Statement, Failure> {
+pub fn read_statement(out: &Out, model: &ModelFolder, proof: &[u8]) -> Result<Statement, Failure> {
     let statement = match is_compressed(proof) {
         true => CompressedProof::read(proof)?.statement().clone(),
         false => Statement::of(&Header::read(&mut Reader::new(proof))?),
@@ -43,17 +43,16 @@ fn failure(out: &Out, error: GateError) -> Failure {
     report_rejection(out, Error::from(error))
 }
 
-/// Returns a proof's claim, and the key that the registration gives it.
+/// Returns a statement's claim, and the key that the registration gives it.
 pub fn key_and_claim(
     out: &Out,
     home: &Home,
     model: &ModelFolder,
-    proof: &[u8],
+    statement: &Statement,
 ) -> Result<ChainModel, Failure> {
-    let statement = read_statement(out, model, proof)?;
-    let key = compression::key(out, Some(home), &model.registered, &statement)
+    let key = compression::key(out, Some(home), &model.registered, statement)
         .map_err(|error| failure(out, error))?;
-    Ok(ChainModel::compressed(&statement, key))
+    Ok(ChainModel::compressed(statement, key))
 }
 
 /// Derives and reports the key of all proofs with these lengths.
@@ -85,9 +84,23 @@ pub fn submit(
     let runtime = runtime()?;
     let failed = |error| chain_failure(out, error);
     // Proving takes minutes, so all that can be checked without it comes first.
-    estimate_gas(read_statement(out, model, proof)?.header()).map_err(failed)?;
+    let statement = read_statement(out, model, proof)?;
+    let gas = estimate_gas(statement.header()).map_err(failed)?;
+    args.receipt.as_deref().map_or(Ok(()), check_writable)?;
     let checks = TERMINAL.scope(command::check_compressed(args, home.root()));
     let account = runtime.block_on(checks).map_err(failed)?;
+    // With its wrap at hand, a submission may be partly paid, and its session makes the exact checks at once.
+    if !compression::is_wrapped(home, proof)
+        && let Err(error) =
+            runtime.block_on(TERMINAL.scope(command::check_funds(args, &account, gas)))
+    {
+        // A claim that is verified already costs nothing.
+        let names = key_and_claim(out, home, model, &statement)?;
+        let known = runtime.block_on(command::report_if_verified(args, &names));
+        return known.map_err(failed)?.ok_or_else(|| failed(error));
+    }
+    let contract = resolve_verifier(args.contract);
+    out.note(&format!("the verifier is at {contract:#x}"));
 
     let wrapped = compression::wrap(
         out,

@@ -11,6 +11,8 @@ pub mod coordinator_args;
 #[cfg(not(feature = "starknet"))]
 pub mod model_cost;
 #[cfg(feature = "starknet")]
+mod policy;
+#[cfg(feature = "starknet")]
 pub mod pool_command;
 
 #[cfg(feature = "starknet")]

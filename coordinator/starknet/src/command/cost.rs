@@ -29,10 +29,12 @@ pub(super) async fn cost(
     args: &CostArgs,
     model: Option<&Registered>,
 ) -> Result<Report, ChainError> {
-    let compressed_gas = model.and_then(|model| compressed_gas(args, model));
+    let compressed = model.filter(|model| compressed::is_compressible(model));
+    let compressed = compressed.map(|model| compressed_gas(args, model));
+    let compressed_gas = compressed.as_ref().and_then(|it| it.as_ref().ok()).copied();
     let forecast = match model.map(|model| Forecast::new(model, &input_shape(args, model))) {
-        // A compressed proof may be longer than a whole one.
-        Some(Err(_)) if compressed_gas.is_some() => None,
+        // A compressed proof may be longer than a whole one, so its limit is the one to name.
+        Some(Err(_)) if compressed.is_some() => compressed.transpose().map(|_| None)?,
         forecast => forecast.transpose()?,
     };
     let chain = match args.network.clone() {
@@ -103,11 +105,12 @@ fn input_shape(args: &CostArgs, model: &Registered) -> Shape {
     }
 }
 
-/// Returns the gas of submitting the input in a compressed proof, if the model has such proofs.
-fn compressed_gas(args: &CostArgs, model: &Registered) -> Option<u64> {
+/// Returns the gas of submitting the input in a compressed proof.
+fn compressed_gas(args: &CostArgs, model: &Registered) -> Result<u64, ChainError> {
     let completion = Some(args.max_tokens).filter(|_| model.descriptor.generates());
-    let statement = Statement::of_lengths(model, args.prompt_tokens, completion, None).ok()?;
-    compressed::estimate_gas(statement.header()).ok()
+    let statement = Statement::of_lengths(model, args.prompt_tokens, completion, None);
+    let statement = statement.map_err(|error| ChainError::Input(error.to_string()))?;
+    compressed::estimate_gas(statement.header())
 }
 
 fn add_compressed_cost(

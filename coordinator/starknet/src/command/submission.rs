@@ -4,11 +4,14 @@
 use super::{CommandFuture, ModelAndProof, Report, SubmitArgs, completion_report, dry_run_report};
 use crate::abi::Abi;
 use crate::chain::{Chain, LandedTransaction};
+use crate::fee::{Bound, Bounds};
 use crate::journal::replication::has_transactions;
+use crate::model_cost::MIN_USED_PERCENT;
 use crate::origin::{self, Role};
 use crate::receipt::Receipt;
 use crate::rpc::RpcFuture;
 use crate::session::{Session, Step, began, estimate, run, run_rest};
+use crate::session::{check_cost, check_signer};
 use crate::submit::{
     ChainModel, EVENT, Submission, compressed, require_fourth_encoding, resolve_verifier,
     resolve_verifier_for,
@@ -277,6 +280,61 @@ pub fn check_compressed<'a>(args: &'a SubmitArgs, home: &'a Path) -> RpcFuture<'
         compressed::check_abi(&chain.abi_at(contract).await?, contract)?;
         origin::check_for_account(&chain, contract, Role::Verifier, &account, home).await?;
         Ok(account)
+    })
+}
+
+/// Checks that the account could pay for a compressed proof of about this much L2 gas, at the current price. This
+/// too is worth doing before minutes of proving.
+///
+/// # Errors
+/// Fails if the account rejects its key, or if even the least likely fee exceeds the limit or the balance.
+#[doc(hidden)]
+pub fn check_funds<'a>(args: &'a SubmitArgs, account: &'a Account, gas: u64) -> RpcFuture<'a, ()> {
+    Box::pin(async move {
+        // A paymaster may pay the fees itself, and a dry run pays none. Fixed bounds replace the estimate.
+        let options = args.pay.fee.options();
+        if account.paymaster().is_some() || args.pay.fee.dry_run || options.bounds.is_some() {
+            return Ok(());
+        }
+        let chain = args.pay.node.connect().await?;
+        check_signer(&chain, account).await?;
+        let usage = Bounds {
+            l2_gas: Bound {
+                amount: gas / 100 * MIN_USED_PERCENT as u64,
+                price: chain.l2_gas_price().await?,
+            },
+            ..Bounds::default()
+        };
+        let bounds = account.bid().add_margins(&usage, u64::MAX);
+        if check_cost(&chain, account, &[bounds], 0, options.max_fee)
+            .await
+            .is_ok()
+        {
+            return Ok(());
+        }
+        // The message names the expected fee, so that the next try is not refused again after the wrap.
+        let mut usage = usage;
+        usage.l2_gas.amount = gas;
+        let bounds = account.bid().add_margins(&usage, u64::MAX);
+        check_cost(&chain, account, &[bounds], 0, options.max_fee).await
+    })
+}
+
+/// Returns the report of a compressed proof's submission if its claim needs none.
+///
+/// # Errors
+/// Fails if the node is unreachable.
+#[doc(hidden)]
+pub fn report_if_verified<'a>(
+    args: &'a SubmitArgs,
+    model: &'a ChainModel,
+) -> RpcFuture<'a, Option<Report>> {
+    Box::pin(async move {
+        let chain = args.pay.node.connect().await?;
+        let contract = compressed::resolve_verifier(args.contract);
+        let details = json!({ "key": model.key(), "claim": model.claim(), "session": null, "contract": contract });
+        let is_verified = model.is_verified(&chain, contract).await?;
+        Ok(is_verified.then(|| completion_report(&chain, "the claim", "verified", details, None)))
     })
 }
 

@@ -6,7 +6,7 @@
 //! steps leave. So if a session does not fit in one request, only its next batch of steps can be
 //! simulated. The cost of later steps is projected from their calldata length.
 
-use super::Step;
+use super::{MAX_SIGNINGS, Step};
 use crate::chain::{Chain, STRK};
 use crate::fee::{Bid, Bound, Bounds, MAX_L2_GAS, strk, strk_rounded_up};
 use crate::forecast::TREE_FELT_GAS;
@@ -157,8 +157,9 @@ pub async fn estimate(
     account: &Account,
     steps: &[Step],
 ) -> Result<Vec<Estimate>, ChainError> {
-    let mut signed =
-        sign_first_batch(chain, account, steps, chain.nonce(account.address()).await?).await?;
+    let mut nonce = chain.nonce(account.address()).await?;
+    let mut signed = sign_first_batch(chain, account, steps, nonce).await?;
+    let mut signings = 1;
     if steps.is_empty() {
         return Ok(Vec::new());
     }
@@ -173,6 +174,15 @@ pub async fn estimate(
                 index,
                 ..
             }) if code::SIMULATION_FAILURES.contains(&code) => {
+                // Another transaction of the account may have been executed since the nonce was read.
+                if signings < MAX_SIGNINGS && message.to_ascii_lowercase().contains("nonce") {
+                    let current = chain.nonce(account.address()).await?;
+                    if std::mem::replace(&mut nonce, current) != current {
+                        signed = sign_first_batch(chain, account, steps, nonce).await?;
+                        signings += 1;
+                        continue;
+                    }
+                }
                 let index = index.unwrap_or(0);
                 if index == 0 {
                     check_signer(chain, account).await?;

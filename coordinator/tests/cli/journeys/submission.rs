@@ -384,13 +384,13 @@ fn check_example_contract(
     ));
     let class = Artifact::read(&sierra, &casm).unwrap().hash();
     let felt = |value: &Value| Felt::from_hex(value.as_str().unwrap()).unwrap();
-    let key = felt(&owner.run(&format!("chain key p.obk --model {model}"))["key"]);
     let is_sampled = proved["sampling"][0]["seed"].is_number();
     let sampling = if is_sampled {
         compressing::SAMPLING
     } else {
         ""
     };
+    let key = felt(&owner.run(&format!("chain key p.obk --model {model} {sampling}"))["key"]);
     let key_of_lengths = |prompt: usize, answer: usize| {
         let lengths = format!("--prompt-tokens {prompt} --completion-tokens {answer} {sampling}");
         felt(&owner.run(&format!("chain key --model {model} {lengths}"))["key"])
@@ -407,7 +407,7 @@ fn check_example_contract(
     };
     let node = format!("--network devnet --rpc {}", chain.devnet.url());
     let wait = format!(
-        "chain wait p.obk --model {model} --contract {:#x} {node}",
+        "chain wait p.obk --model {model} {sampling} --contract {:#x} {node}",
         chain.contract
     );
     assert_eq!(felt(&owner.run(&wait)["key"]), key);

@@ -114,7 +114,7 @@ impl fmt::Display for VerificationKey {
 
 /// A text is not a [`VerificationKey`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a key is 0x and up to 64 hexadecimal digits, as `obelysk compress` prints it")]
+#[error("a key is 0x and up to 64 hexadecimal digits, as `obelysk chain key` prints it")]
 #[non_exhaustive]
 pub struct InvalidKey;
 

@@ -11,6 +11,8 @@ mod wraps;
 
 pub use device::{GateTask, GpuOutcome};
 pub use keys::key;
+#[doc(hidden)]
+pub use wraps::is_wrapped;
 pub use wraps::wrap;
 
 use crate::NodeBackend;

@@ -17,6 +17,18 @@ use obelysk_protocol::verifier::{SamplingPolicy, VerifyOptions};
 /// The number of cached wraps, of 0.8 MB each with their compressed proofs.
 const MAX_CACHED: usize = 64;
 
+fn cache_path(home: &HomeFolder, proof: &[u8]) -> std::path::PathBuf {
+    let folder = home.cache().join("wraps");
+    folder.join(blake3::hash(proof).to_string())
+}
+
+/// Returns whether a proof's wrap is cached.
+#[doc(hidden)]
+#[must_use]
+pub fn is_wrapped(home: &HomeFolder, proof: &[u8]) -> bool {
+    cache_path(home, proof).is_file()
+}
+
 /// Verifies a proof, compresses it if necessary, and wraps it. The result has the model's key.
 ///
 /// # Errors
@@ -35,8 +47,7 @@ pub fn wrap(
         compressed::verify(model, &model.id(), bytes, &policy, key).map_err(Rejection::Proof)?;
         Ok::<_, Error>(CompressedProof::read(bytes).map_err(GateError::from)?)
     };
-    let folder = home.cache().join("wraps");
-    let path = folder.join(blake3::hash(proof).to_string());
+    let path = cache_path(home, proof);
     let cached = || {
         let file = std::fs::read(&path).ok()?;
         let reader = &mut Reader::new(&file);

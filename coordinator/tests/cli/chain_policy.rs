@@ -1,0 +1,123 @@
+//! Tests what the chain's commands tell those who rely on a verdict, and how `submit` meets fees and other senders.
+
+use crate::compressing::{
+    SAMPLING, assert_fails, cache_wrap, machine_with_key, publish, start_chain, stored,
+};
+use crate::seeds::golden_path;
+use obelysk_test_support::http::{MockServer, Response};
+use serde_json::{Value, json};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+#[test]
+fn a_key_comes_with_what_it_fixes_and_never_with_the_provers_seed() {
+    let machine = machine_with_key();
+    let names = machine.run("chain key small.obk --model grouped --strict");
+    assert_eq!(names["sequences"], json!([[6, 2]]));
+    assert_eq!(names["warning_codes"], json!([]));
+    let args = ["chain", "key", "small.obk", "--model", "grouped"];
+    let printed = machine.home.run(&args).expect(0);
+    assert_eq!(printed.stdout.lines().count(), 2, "scripts read the key");
+    assert!(
+        printed
+            .stderr
+            .contains("prompt of 6 tokens and an answer of 2, greedy")
+    );
+
+    machine.home.write("sampled.obk", &stored("sampled.obk"));
+    for command in ["key", "wait --network devnet --rpc http://127.0.0.1:1"] {
+        for (arguments, cause) in [
+            ("sampled.obk", "try seeds"),
+            ("sampled.obk --temperature 0.7 --seed 8", "--seed 7"),
+            (&format!("small.obk {SAMPLING}"), "is greedy"),
+            (
+                &format!("sampled.obk {SAMPLING} --strict"),
+                "unchecked_scale",
+            ),
+        ] {
+            let line = format!("chain {command} {arguments} --model grouped");
+            assert_fails(&machine, &line, 1, cause);
+        }
+    }
+    let classifier = golden_path("classifier-1");
+    let line = format!(
+        "chain key --model {} --prompt-tokens 10 --strict",
+        classifier.display()
+    );
+    assert_fails(&machine, &line, 1, "several answers");
+    assert_fails(
+        &machine,
+        "verify small.obk --model grouped --key 1",
+        2,
+        "chain key",
+    );
+
+    let passes = golden_path("reference-1/passes");
+    let line = format!(
+        "chain cost --model {} --prompt-tokens 3500 --max-tokens 1",
+        passes.display()
+    );
+    assert_fails(&machine, &line, 2, "at most 3200");
+}
+
+fn post(url: &str, body: &[u8]) -> Value {
+    let agent = ureq::Agent::config_builder()
+        .proxy(None)
+        .build()
+        .new_agent();
+    let response = agent.post(url).content_type("application/json").send(body);
+    serde_json::from_slice(&response.unwrap().body_mut().read_to_vec().unwrap()).unwrap()
+}
+
+#[test]
+fn submit_checks_its_limit_before_the_wrap_and_follows_the_price_and_the_nonce() {
+    let machine = machine_with_key();
+    let Some((chain, payment)) = start_chain("submit_checks_its_limit", &machine) else {
+        return;
+    };
+    publish(&machine, &payment);
+    let submit = |limit: &str, url: &str| {
+        let payment = payment.replace(chain.devnet.url(), url);
+        let payment = payment.replace("--max-fee 100", &format!("--max-fee {limit}"));
+        format!("submit small.obk --model grouped {payment}")
+    };
+    let node = chain.devnet.url().to_owned();
+    assert_fails(&machine, &submit("0.01", &node), 2, "--max-fee");
+    assert!(!machine.home.path("home/cache/wraps").exists());
+
+    // The first nonce is stale, and gas becomes five times as dear before the second transaction.
+    let (nonces, transactions) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let url = node.clone();
+    let proxy = MockServer::start(move |request| {
+        let call: Value = serde_json::from_slice(&request.body).unwrap();
+        let count = |counter: &AtomicUsize| counter.fetch_add(1, Ordering::Relaxed);
+        if call["method"] == "starknet_addInvokeTransaction" && count(&transactions) == 1 {
+            let params = json!({ "l2_gas_price_fri": 40_000_000_000_u64, "generate_block": true });
+            let rise = json!({ "jsonrpc": "2.0", "id": 1, "method": "devnet_setGasPrice", "params": params });
+            post(&url, rise.to_string().as_bytes());
+        }
+        let mut answer = post(&url, &request.body);
+        if call["method"] == "starknet_getNonce" && count(&nonces) == 0 {
+            answer["result"] = json!("0x0");
+        }
+        Response::new(200, answer.to_string())
+    });
+    cache_wrap(&machine);
+    let before = chain.transactions_sent();
+    let output = machine
+        .try_run(&submit("100", &proxy.url().to_string()))
+        .expect(0);
+    assert!(
+        output.stderr.contains("gas has risen to 40000000000 fri"),
+        "{}",
+        output.stderr
+    );
+    assert_eq!(chain.transactions_sent(), before + 3);
+
+    // A verified claim needs neither a wrap nor a fee.
+    std::fs::remove_dir_all(machine.home.path("home/cache/wraps")).unwrap();
+    let repeated = machine.run(&submit("0.01", &node));
+    let names = machine.run("chain key small.obk --model grouped");
+    assert_eq!(repeated["claim"], names["claim"]);
+    assert_eq!(chain.transactions_sent(), before + 3);
+    assert!(!machine.home.path("home/cache/wraps").exists());
+}
