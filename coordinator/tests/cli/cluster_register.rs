@@ -622,7 +622,7 @@ fn detached_registrations_run_side_by_side_and_outlive_the_coordinator() {
         let job = RunOutput::from(output.unwrap()).expect(0).json()["job"].take();
         job.as_str().unwrap().to_owned()
     };
-    let [job, other] = ["tiny", "unwanted"].map(detach);
+    let [job, second, other] = ["tiny", "second", "unwanted"].map(detach);
     assert_eq!(detach("tiny"), job);
     assert_stderr_contains(&cluster.register(&source, &[]).expect(3), &["already"]);
     cluster.sandbox.run(&["job", "cancel", &other]).expect(0);
@@ -641,6 +641,8 @@ fn detached_registrations_run_side_by_side_and_outlive_the_coordinator() {
         .json();
     assert_eq!(done["kind"], "register");
     assert_eq!(done["model"], cluster.local_model_id_of_folder());
+    let second = run(&["job", "wait", &second, "--timeout", "5m"]).expect(0);
+    assert_eq!(second.json()["model"], done["model"]);
     run(&["job", "wait", &other]).expect(3);
     let fetch = run(&["job", "fetch", &job, "--out", "p.obk"]).expect(2);
     assert_stderr_contains(&fetch, &["no proof to fetch"]);
@@ -692,6 +694,11 @@ fn a_node_with_a_wrong_result_is_outvoted_and_named() {
         output.json()["model_id"],
         cluster.local_model_id_of_folder()
     );
+    let nodes = cluster.sandbox.run(&["node", "list", "--json"]).json();
+    for node in nodes.as_array().unwrap() {
+        let is_quarantined = node["state"] == "quarantined";
+        assert_eq!(is_quarantined, node["name"] == "wrong", "{nodes}");
+    }
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Registers a model on a cluster. Its nodes do the work, the leader assigns it, and this process decides
-//! what comes next.
+//! Registers a model on a cluster. Its nodes do the work, the leader assigns it, and this process plans
+//! each stage from the results of the last.
 //!
 //! This process downloads the small files and tensor headers of the checkpoint (the published float
 //! model), but never a weight matrix. It needs no state: the coordinator stores every result under
