@@ -61,6 +61,12 @@ pub enum SchemaError {
     /// A later release logged the constraint.
     #[error("the schema is for grammar {0}, which this release does not know: use a newer one")]
     Grammar(u32),
+    /// The allowed ids of the positions are empty, or exceed a limit.
+    #[error("the choices of tokens {0}")]
+    TokenChoices(&'static str),
+    /// An allowed id is outside the model's vocabulary.
+    #[error("the choices have the token id {0}, which the model lacks")]
+    UnknownToken(u32),
 }
 
 impl From<GrammarError> for SchemaError {

@@ -3,7 +3,9 @@
 use super::budget::Budget;
 use super::reasoning::Block;
 use super::scanner::{Recent, Scanner};
-use super::{CallCount, Calls, Constraint, SchemaError, Vocabulary, earlier_formats};
+use super::{
+    CallCount, Calls, Constraint, SchemaError, Vocabulary, earlier_formats, token_choices,
+};
 use crate::grammar::{Cursor, Grammar};
 use obelysk_protocol::circuit::lists::TokenMask;
 use std::collections::BTreeMap;
@@ -18,6 +20,7 @@ pub struct Matcher(Version);
 enum Version {
     Earlier(Box<earlier_formats::Matcher>),
     Current(Box<ReplyMatcher>),
+    Tokens(token_choices::Matcher),
 }
 
 impl Matcher {
@@ -29,7 +32,12 @@ impl Matcher {
         if constraint.is_released() && constraint.is_new() {
             return Err(SchemaError::Malformed);
         }
-        Ok(Self(if constraint.is_released() {
+        Ok(Self(if let Some(choices) = &constraint.tokens {
+            if !constraint.has_only_tokens() {
+                return Err(SchemaError::Malformed);
+            }
+            Version::Tokens(token_choices::Matcher::new(choices, vocabulary)?)
+        } else if constraint.is_released() {
             Version::Earlier(earlier_formats::Matcher::new(constraint, vocabulary)?.into())
         } else {
             Version::Current(ReplyMatcher::new(constraint, vocabulary)?.into())
@@ -47,6 +55,7 @@ impl Matcher {
         match &mut self.0 {
             Version::Earlier(matcher) => matcher.mask_after(completion),
             Version::Current(matcher) => matcher.mask_after(completion),
+            Version::Tokens(matcher) => matcher.mask_after(completion),
         }
     }
 }

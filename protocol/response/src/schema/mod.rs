@@ -14,6 +14,7 @@ mod scanner;
 mod strict_tools;
 mod syntax;
 mod tagged_arguments;
+mod token_choices;
 mod validator;
 mod vocabulary;
 
@@ -31,6 +32,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::sync::Arc;
 use syntax::{Markers, choice, optional, sequence, text};
+use token_choices::TokenChoices;
 
 /// The number of the rules by which this release turns schemas into masks.
 const GRAMMAR: u32 = 2;
@@ -50,6 +52,9 @@ pub struct Constraint {
     /// The rule of a content that is not JSON.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     text: Option<TextRule>,
+    /// The ids that each position allows. They stand in for all other rules.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tokens: Option<TokenChoices>,
     /// The beginning of the answer, if the prompt has it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) prefix: String,
@@ -99,6 +104,19 @@ impl Constraint {
         constraint.compile(None).map(|_| constraint)
     }
 
+    /// Constrains an answer whose token `i` is one of `positions[i]`. A position without ids is
+    /// free, as is any later one.
+    ///
+    /// # Errors
+    /// There is no id, or there are more than 128 ids or 64 positions. An id that a model lacks is
+    /// refused with the first mask.
+    pub fn tokens(positions: Vec<Vec<u32>>) -> Result<Self, SchemaError> {
+        Ok(Self {
+            tokens: Some(TokenChoices::new(positions)?),
+            ..Self::of_text(String::new())
+        })
+    }
+
     /// Like [`Self::choices`], but nothing is compiled yet.
     pub(crate) fn of_choices(choices: &[String]) -> Self {
         Self {
@@ -122,6 +140,7 @@ impl Constraint {
             grammar: GRAMMAR,
             schema,
             text: None,
+            tokens: None,
             prefix: String::new(),
             reasoning: None,
             calls: None,
@@ -160,21 +179,23 @@ impl Constraint {
     #[doc(hidden)]
     #[must_use]
     pub const fn is_new(&self) -> bool {
-        self.text.is_some() || self.has_long_masks
+        self.text.is_some() || self.tokens.is_some() || self.has_long_masks
     }
 
-    /// Whether the content has a schema, a list of choices or a regular expression.
+    /// Whether the content has a schema, a list of choices, a regular expression or allowed ids.
     #[doc(hidden)]
     #[must_use]
     pub const fn has_content(&self) -> bool {
-        !self.schema.is_empty() || self.text.is_some()
+        !self.schema.is_empty() || self.text.is_some() || self.tokens.is_some()
     }
 
     /// Whether both constrain their content alike, apart from the drift of doubles.
     #[doc(hidden)]
     #[must_use]
     pub fn has_same_content(&self, other: &Self) -> bool {
-        self.text == other.text && is_same_schema(&self.schema, &other.schema)
+        self.text == other.text
+            && self.tokens == other.tokens
+            && is_same_schema(&self.schema, &other.schema)
     }
 
     /// Returns the distinct choices of the content in ascending order, if it has a list of them.
@@ -185,6 +206,13 @@ impl Constraint {
             TextRule::Choices(choices) => Some(choices),
             TextRule::Regex(_) => None,
         }
+    }
+
+    /// Returns the allowed ids of each position, if this was made by [`Self::tokens`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn token_choices(&self) -> Option<&[Vec<u32>]> {
+        self.tokens.as_ref().map(TokenChoices::positions)
     }
 
     /// Returns the regular expression of the content, if it has one.
@@ -270,6 +298,12 @@ impl Constraint {
         if is_same_schema(&self.schema, &logged.schema) {
             self.schema.clone_from(&logged.schema);
         }
+    }
+
+    /// Whether this has nothing beside its allowed ids, which no other rule can accompany.
+    const fn has_only_tokens(&self) -> bool {
+        let is_free = self.schema.is_empty() && self.text.is_none() && self.prefix.is_empty();
+        self.grammar == GRAMMAR && is_free && self.reasoning.is_none() && self.calls.is_none()
     }
 
     const fn has_free_content(&self) -> bool {

@@ -301,3 +301,35 @@ fn long_masks_lift_the_limit_and_change_no_mask() {
     assert_eq!(long.released(), short.released());
     assert!(!short.released().unwrap().with_long_masks().is_new());
 }
+
+#[test]
+fn allowed_ids_mask_their_positions_and_no_others() {
+    let constraint = Constraint::tokens(vec![vec![9, 7, 9], vec![], vec![END], vec![]]).unwrap();
+    let same = Constraint::tokens(vec![vec![7, 9], vec![], vec![END]]).unwrap();
+    assert_eq!(constraint, same);
+    let masks = constraint.masks(&VOCABULARY, &[7, 3, END]).unwrap();
+    assert_eq!(masks[0], [7, 9].into_iter().collect());
+    assert!(masks[1].is_free());
+    assert_eq!(masks[2], std::iter::once(END).collect());
+    for completion in [&[8][..], &[7, 3, 3], &[7, END, END]] {
+        let masks = constraint.masks(&VOCABULARY, completion);
+        assert_eq!(masks, Err(SchemaError::Violated));
+    }
+    let first = Constraint::tokens(vec![vec![7]]).unwrap();
+    assert!(first.masks(&VOCABULARY, &[7, 1, 2]).unwrap()[2].is_free());
+}
+
+#[test]
+fn allowed_ids_are_limited_like_the_choices_of_a_padded_statement() {
+    assert!(Constraint::tokens(vec![vec![1, 2]; 64]).is_ok());
+    for positions in [vec![vec![]], vec![vec![1]; 65], vec![(0..129).collect()]] {
+        let refusal = Constraint::tokens(positions);
+        assert!(matches!(refusal, Err(SchemaError::TokenChoices(_))));
+    }
+    let unknown = Constraint::tokens(vec![vec![1, u32::MAX]]).unwrap();
+    let masks = unknown.masks(&VOCABULARY, &[1]);
+    assert_eq!(masks, Err(SchemaError::UnknownToken(u32::MAX)));
+    let mixed = json!({ "grammar": 2, "tokens": [[1]], "schema": "true" });
+    let mixed: Constraint = serde_json::from_value(mixed).unwrap();
+    assert_eq!(mixed.masks(&VOCABULARY, &[1]), Err(SchemaError::Malformed));
+}

@@ -21,7 +21,7 @@ pub const GRAMMAR: u32 = 1;
 /// `current`. The result has not been compiled.
 pub fn translate(current: &Constraint) -> Option<Constraint> {
     let (schema, prefix) = match &current.calls {
-        _ if current.text.is_some() => return None,
+        _ if current.text.is_some() || current.tokens.is_some() => return None,
         None => (canonical(parse(&current.schema).ok()?).ok()?, ""),
         Some(calls) => {
             let prefix = current.prefix.trim_start_matches(calls.format.opening());
