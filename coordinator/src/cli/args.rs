@@ -627,6 +627,10 @@ pub struct ProveArgs {
     /// Also compress the proof, as `compress` does, and write only the compressed one.
     #[arg(long, conflicts_with_all = ["detach", "hide", "continuable", "earlier", "link_tokens", "verifier"])]
     pub compress: bool,
+    /// Pad the proof of one greedy answer to one of a few sizes, so that the model key from `chain key` covers it
+    /// once it is compressed.
+    #[arg(long, conflicts_with_all = ["hide", "continuable", "earlier", "link_tokens", "verifier"])]
+    pub padded: bool,
     /// Proof file to write; required without `--detach`.
     #[arg(long, value_name = "FILE", required_unless_present = "detach")]
     pub out: Option<PathBuf>,
@@ -694,9 +698,13 @@ pub struct VerifyArgs {
     #[arg(long, value_name = "HEX", value_parser = parse_model_id)]
     pub model_id: Option<Digest>,
     /// Require a compressed proof under this key, instead of deriving one from the registration. Never take
-    /// it from the prover.
+    /// it from the prover. It may be the model key of a known model, or of `--key-list`.
     #[arg(long, value_name = "HEX", conflicts_with_all = ["batch", "response"])]
     pub key: Option<obelysk_sdk::VerificationKey>,
+    /// Require a compressed proof of a padded answer under this key list, from `chain key --out`. Take it from the
+    /// prover only if `--key` has its model key.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["batch", "response"])]
+    pub key_list: Option<PathBuf>,
     /// Opening file written by `prove --hide`. Reveals the hidden text and checks it against the
     /// proof.
     #[arg(long, value_name = "FILE")]

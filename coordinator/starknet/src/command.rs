@@ -69,8 +69,8 @@ pub enum ChainCommand {
     Deploy(DeployArgs),
     /// Show the status of the network, and optionally of an account and a contract.
     Status(StatusArgs),
-    /// Show the identifiers under which the verifier contract stores a proof's model (model key)
-    /// and its statement (claim).
+    /// Show the one model key that covers a model's padded answers, or the key and the claim under
+    /// which the verifier contract stores a proof.
     Key(KeyArgs),
     /// Register a proof's model with the verifier contract. Does nothing if it is already
     /// registered.

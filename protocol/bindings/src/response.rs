@@ -135,7 +135,9 @@ pub fn inspect(proof: &[u8]) -> String {
         let link = LinkHeader::read(&mut Reader::new(proof));
         link.map(with_whole_text).map_err(|error| error.to_string())
     } else {
-        Header::read(&mut Reader::new(skip_to_header(proof))).map_err(|error| error.to_string())
+        let header = Header::read(&mut Reader::new(skip_to_header(proof)));
+        (header.map_err(|error| error.to_string()))
+            .and_then(|header| header.unpadded().map_err(|error| error.to_string()))
     };
     let header = match header {
         Ok(header) => header,

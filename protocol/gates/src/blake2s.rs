@@ -6,7 +6,7 @@ use std::array::from_fn;
 
 /// The first word of the parameters: 32 bytes of output, no key and no tree.
 const PARAMETERS: u32 = 0x0101_0020;
-const BLOCK_WORDS: usize = 16;
+pub(crate) const BLOCK_WORDS: usize = 16;
 
 impl Tape {
     /// Returns the hash of little-endian words.
@@ -21,12 +21,7 @@ impl Tape {
         message: &[Word],
         length: usize,
     ) -> [Word; 8] {
-        let mut start = IV;
-        start[0] ^= PARAMETERS;
-        for (word, &bytes) in start[6..].iter_mut().zip(personal.as_chunks().0) {
-            *word ^= u32::from_le_bytes(bytes);
-        }
-        let mut state = start.map(|word| self.constant_word(word));
+        let mut state = self.start_hash(personal);
         let zero = self.constant_word(0);
         // The empty message has one block too.
         for first in (0..message.len().max(1)).step_by(BLOCK_WORDS) {
@@ -40,6 +35,16 @@ impl Tape {
             );
         }
         state
+    }
+
+    /// Returns the state before the first block.
+    pub(crate) fn start_hash(&mut self, personal: [u8; 8]) -> [Word; 8] {
+        let mut start = IV;
+        start[0] ^= PARAMETERS;
+        for (word, &bytes) in start[6..].iter_mut().zip(personal.as_chunks().0) {
+            *word ^= u32::from_le_bytes(bytes);
+        }
+        start.map(|word| self.constant_word(word))
     }
 
     /// Compresses one block. `bytes` is the length of the message up to the block's end.
@@ -56,7 +61,33 @@ impl Tape {
         if is_last {
             constants[6] ^= u32::MAX;
         }
-        let mut halves = [state, constants.map(|word| self.constant_word(word))];
+        let constants = constants.map(|word| self.constant_word(word));
+        self.rounds(state, block, constants)
+    }
+
+    /// Compresses the last block of a message whose length in bytes is on a wire.
+    pub(crate) fn compress_last(
+        &mut self,
+        state: [Word; 8],
+        block: &[Word; BLOCK_WORDS],
+        bytes: Word,
+    ) -> [Word; 8] {
+        let mut constants = IV;
+        constants[6] ^= u32::MAX;
+        let mut constants = constants.map(|word| self.constant_word(word));
+        let zero = self.constant_word(0);
+        constants[4] = self.xor([constants[4], bytes, zero]);
+        self.rounds(state, block, constants)
+    }
+
+    /// Runs a compression, given the second half of its matrix.
+    fn rounds(
+        &mut self,
+        state: [Word; 8],
+        block: &[Word; BLOCK_WORDS],
+        constants: [Word; 8],
+    ) -> [Word; 8] {
+        let mut halves = [state, constants];
         let matrix = halves.as_flattened_mut();
         for order in &SIGMA {
             for (step, pair) in order.as_chunks::<2>().0.iter().enumerate() {

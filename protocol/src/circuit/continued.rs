@@ -8,6 +8,7 @@
 use super::descriptor::{Bias, Descriptor, Int16Model};
 use super::input::{CheckedRow, PublicInput, Sequence, TokenBlocks, TokenRow};
 use super::lists::{self, HeadRow, ListsError, SequenceLists};
+use super::padded::announced_class;
 use super::passes::MAX_LONG_TOKENS;
 use super::sampling::Sampling;
 use super::shape::Blocks;
@@ -193,6 +194,16 @@ impl Text<'_> {
     /// [`ListsError`] if the lists are malformed.
     pub fn head_rows(self) -> Result<Vec<HeadRow>, ListsError> {
         lists::head_rows_of(self)
+    }
+
+    /// Returns the number of rows for which the head is built: the checked ones, or those of a padded statement's class.
+    #[must_use]
+    pub fn head_size(self) -> usize {
+        match announced_class(self.input) {
+            // A malformed class is rejected elsewhere, and must not cause a large allocation before then.
+            Some(class) => class.checked.min(class.rows) as usize,
+            None => self.checked().len(),
+        }
     }
 
     /// Like [`PublicInput::checked`].

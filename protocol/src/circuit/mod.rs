@@ -24,6 +24,8 @@ pub mod lists;
 mod memory;
 pub mod merge;
 pub mod norm;
+#[doc(hidden)]
+pub mod padded;
 pub mod passes;
 pub mod rotary;
 mod rotation_cache;

@@ -40,6 +40,8 @@ pub mod domain {
     pub const WRAP: u8 = 33;
     /// The wires that pass between sections of a recorded computation.
     pub const LINK: u8 = 34;
+    /// A padded statement with its filler, as the inner steps of its compression name it.
+    pub const PADDED: u8 = 35;
 }
 
 /// The data that a transcript absorbs in one call.

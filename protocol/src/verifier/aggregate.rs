@@ -14,6 +14,7 @@ use super::registration::Registration;
 use super::seed::open_statement_with;
 use super::soundness;
 use super::source::{PieceCollector, ProofSource, malformed};
+use crate::circuit::padded::unpadded;
 use crate::circuit::{PublicInput, Sequence};
 use crate::transcript::{Digest, HashSuite, Seed, Transcript};
 
@@ -139,11 +140,12 @@ pub(super) fn verify_parts<S: HashSuite>(
         Some(format) => format.verify(&mut transcript, header, &groups[0], parts)?,
     };
     let mode = statement.mode;
+    // The filler of a padded statement, and its sequence, were never claimed.
     let PublicInput {
         ids,
         sequences,
         output,
-    } = statement.input;
+    } = unpadded(&statement.input)?.into_owned();
     Ok(Accepted {
         security_bits,
         mode,

@@ -191,8 +191,12 @@ fn selection_eval<E: Element>(
         what: "a selection",
         index,
     })?;
-    let rows = eq_vector(points.rho_range(0, circuit.token_log)?);
+    let rho_t = points.rho_range(0, circuit.token_log)?;
     let y = points.kappa_to(selection.vars)?;
+    if let Some(value) = statement.selection(index, rho_t, y) {
+        return Ok(value);
+    }
+    let rows = eq_vector(rho_t);
     let mut sum = E::ZERO;
     for (entry, &(t, k)) in selection.entries.iter().enumerate() {
         let row = rows.get(t as usize).ok_or(VerifyError::Dangling {

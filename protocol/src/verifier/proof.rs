@@ -17,6 +17,7 @@ use super::product::ProductProof;
 use super::segment::{ClaimsProof, registered_rows};
 use crate::PROTOCOL_VERSION;
 use crate::circuit::descriptor::MAX_SEQUENCES;
+use crate::circuit::lists::ListsError;
 use crate::circuit::lists::MAX_OUTPUT_VALUES;
 use crate::circuit::passes::MAX_LONG_TOKENS;
 use crate::circuit::segment::Circuit;
@@ -103,6 +104,21 @@ impl Header {
             sequences: self.sequences.clone(),
             output: self.output.clone(),
         }
+    }
+
+    /// Returns this header with the [ordinary statement](crate::circuit::padded::unpadded) that it claims.
+    ///
+    /// # Errors
+    /// [`ListsError`] if its padding or its choices are malformed.
+    #[doc(hidden)]
+    pub fn unpadded(&self) -> Result<Self, ListsError> {
+        let input = crate::circuit::padded::unpadded(&self.input())?.into_owned();
+        Ok(Self {
+            ids: input.ids,
+            sequences: input.sequences,
+            output: input.output,
+            ..self.clone()
+        })
     }
 
     /// Appends the canonical bytes.

@@ -19,6 +19,7 @@ use crate::circuit::functions::{FunctionLayout, for_opening};
 use crate::circuit::input::HIDDEN_ID;
 use crate::circuit::lists::MaskStorage;
 use crate::circuit::lists::{self, ListsError};
+use crate::circuit::padded::PADDED_FORMAT;
 use crate::circuit::segment::Circuit;
 use crate::circuit::short_block::ShortTables;
 use crate::circuit::{self, PublicInput, exp_tables};
@@ -147,7 +148,10 @@ impl LazyStatement {
         };
         let mode = Mode::of_statement(mode)?;
         if model.descriptor.generates() && !input.output.is_empty() {
-            let needs_format_4 = lists::format(&input) == Some(lists::DECODING_FORMAT);
+            let needs_format_4 = matches!(
+                lists::format(&input),
+                Some(lists::DECODING_FORMAT | PADDED_FORMAT)
+            );
             lists::check_registration(model, needs_format_4)?;
         }
         stretching::check_supported(model)?;
@@ -250,6 +254,19 @@ impl LazyStatement {
         span: Range<usize>,
     ) -> Result<Circuit, VerifyError> {
         SpanCircuit::merged(model, self, span, MaskStorage::Circuit).map(|span| span.circuit)
+    }
+
+    /// Like [`Self::span_circuit`], as the verifier has it: masks and bounds stay in the statement.
+    ///
+    /// # Errors
+    /// As [`Self::segment_circuit`].
+    #[doc(hidden)]
+    pub fn verified_circuit(
+        &self,
+        model: &Registration<'_>,
+        span: &Range<usize>,
+    ) -> Result<Circuit, VerifyError> {
+        SpanCircuit::build(model, self, span).map(|span| span.circuit)
     }
 
     /// Returns the circuit of a span for the verifier, from the cache if there is one.

@@ -18,6 +18,12 @@ pub trait StatementData<E: Element> {
         None
     }
 
+    /// Returns the value of a whole selection: the sum of `eq(rho_t, t) eq(y, k)` over its entries.
+    #[doc(hidden)]
+    fn selection(&self, _selection: usize, _rho_t: &[E], _y: &[E]) -> Option<E> {
+        None
+    }
+
     /// Returns the multilinear extension of `[channel < threshold]` at `z`, for one row of a public
     /// column of thresholds.
     fn below(&self, _column: usize, _row: usize, _z: &[E]) -> Option<E> {

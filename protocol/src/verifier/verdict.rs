@@ -19,7 +19,8 @@ use super::text::{self, TextOpening};
 use super::tolerance::Tolerance;
 use crate::circuit::decoding::Decoding;
 use crate::circuit::input::HIDDEN_ID;
-use crate::circuit::lists::{Truncation, has_bounds, has_masks};
+use crate::circuit::lists::{self, Truncation, has_bounds, has_masks};
+use crate::circuit::padded::{CHOICES_FORMAT, unpadded};
 use crate::circuit::sampling::{MAX_TEMPERATURE, TEMPERATURE_PARTS};
 use crate::circuit::{PublicInput, Sampling, Sequence};
 use crate::transcript::{Blake2s, Digest, Poseidon252};
@@ -487,9 +488,9 @@ pub enum Rejection {
     OtherSampling(Sampling),
     /// The proof has a constrained answer, and the caller does not compare masks.
     #[error(
-        "the proof has an answer that a JSON schema constrained, and a schema can dictate the \
-         answer: check it against your request, with `verify_response` or `obelysk verify \
-         --response`"
+        "the proof has an answer that a JSON schema constrained, or a list of choices, and those can \
+         dictate the answer: check it against your request, with `verify_response` or `obelysk \
+         verify --response`"
     )]
     Masked,
     /// A sampled answer was expected.
@@ -553,9 +554,24 @@ pub struct Verdict {
     scores: Vec<CompletionScore>,
     checkpoint: Option<Checkpoint>,
     inherited_tokens: usize,
+    derivation: Option<u32>,
 }
 
 impl Verdict {
+    /// Returns the version of the derivation that gave the key, if this is a compressed proof.
+    #[must_use]
+    pub const fn derivation(&self) -> Option<u32> {
+        self.derivation
+    }
+
+    /// Marks this as the verdict on a compressed proof.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_derivation(mut self, derivation: u32) -> Self {
+        self.derivation = Some(derivation);
+        self
+    }
+
     /// Returns the checkpoint from which a later proof can start, if this is a continued proof.
     #[must_use]
     pub const fn checkpoint(&self) -> Option<&Checkpoint> {
@@ -710,11 +726,16 @@ pub fn verdict_on_compressed(
     options: &VerifyOptions,
 ) -> Result<Verdict, Rejection> {
     let input = header.input();
-    if options.opening.is_some() || has_masks(&input) || has_bounds(&input) {
+    let has_choices = lists::format(&input) == Some(CHOICES_FORMAT);
+    if options.opening.is_some() || (has_masks(&input) && !has_choices) || has_bounds(&input) {
         let reason = "a compressed proof has neither hidden text nor masks nor penalties: remove \
                       the opening";
         return Err(VerifyError::Input(reason.to_owned()).into());
     }
+    if has_choices && !options.any_masks {
+        return Err(Rejection::Masked);
+    }
+    let input = unpadded(&input).map_err(VerifyError::from)?.into_owned();
     let statement =
         LazyStatement::with_model_id(&model.into(), input, header.mode, header.model_id)?;
     let accepted = Accepted {
@@ -725,7 +746,7 @@ pub fn verdict_on_compressed(
         output: statement.input.output,
         digest,
     };
-    apply_policy(model, header.model_id, accepted, false, options)
+    apply_policy(model, header.model_id, accepted, has_choices, options)
 }
 
 /// Checks a proved statement against the caller's options, and finds its warnings.
@@ -788,6 +809,7 @@ fn judge_scores(
         scores,
         checkpoint: None,
         inherited_tokens: 0,
+        derivation: None,
     })
 }
 

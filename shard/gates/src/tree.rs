@@ -57,8 +57,20 @@ pub fn derive_keys<B: Backend>(
     tree: &Tree<'_>,
     progress: &Progress<'_>,
 ) -> Result<Vec<Key>, GateError> {
-    let mut keys = Vec::new();
-    for step in tree.steps() {
+    derive_later_keys(backend, tree, Vec::new(), progress)
+}
+
+/// Like [`derive_keys`], given the keys of some first steps.
+///
+/// # Errors
+/// As [`compress`].
+pub fn derive_later_keys<B: Backend>(
+    backend: &B,
+    tree: &Tree<'_>,
+    mut keys: Vec<Key>,
+    progress: &Progress<'_>,
+) -> Result<Vec<Key>, GateError> {
+    for step in tree.steps().iter().skip(keys.len()) {
         progress(step);
         keys.push(derive_key::<Blake2s, B>(backend, &tree.record(&keys, &[])?));
         if tree.is_complete(&keys) {

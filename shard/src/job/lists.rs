@@ -21,7 +21,7 @@ pub(super) fn check(
     let rows = text.head_rows().map_err(VerifyError::from)?;
     let bounds = LogitBounds::new(model, text).map_err(VerifyError::from)?;
     let table = MassTable::new(model).ok();
-    let padded_rows = TokenBlocks::of_head(rows.len()).rows();
+    let padded_rows = TokenBlocks::of_head(text.head_size()).rows();
     let is_false = |(index, row): (usize, &HeadRow)| {
         let sums = trace.acc.iter().skip(index).step_by(padded_rows);
         if let Some(token) = row.bounded {

@@ -151,7 +151,9 @@ impl<'a> SegmentRun<'a> {
 
     /// Returns whether this is a head with masks or bounds, whose gaps the kernels do not compute.
     fn is_masked_head(&self) -> bool {
-        (circuit::lists::has_masks(self.input) || circuit::lists::has_bounds(self.input))
+        (circuit::lists::has_masks(self.input)
+            || circuit::lists::has_bounds(self.input)
+            || circuit::padded::announced_class(self.input).is_some())
             && self.segment + 1 == self.segments().count()
     }
 

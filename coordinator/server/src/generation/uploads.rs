@@ -9,6 +9,7 @@ use obelysk_net::service::stages::Upload;
 use obelysk_net::service::{self, ServiceError};
 use obelysk_net::transport::quinn::{RecvStream, SendStream};
 use obelysk_protocol::circuit::descriptor::MAX_TOKENS;
+use obelysk_protocol::circuit::padded::{announced_class, unpadded};
 use obelysk_protocol::circuit::short_block::ShortBlock;
 use obelysk_protocol::circuit::{PublicInput, TokenBlocks};
 use obelysk_protocol::wire::BlobRef;
@@ -46,20 +47,25 @@ pub(crate) async fn forward_results(
     let Some(owner) = shared.accounts.owner_of(job) else {
         return ForwardResults::default();
     };
+    let Ok(claimed) = unpadded(&input) else {
+        return ForwardResults::default();
+    };
     let rerun = Rerun {
         shared: shared.clone(),
         origin: format!("job {job}"),
         model,
         owner,
-        texts: texts(&input),
-        masks: StatedMasks::of_job(shared, &input),
+        texts: texts(&claimed),
+        masks: StatedMasks::of_job(shared, &claimed),
     };
     let on_failure = Some(rerun.prepare().await);
     let registered = shared.checker.registration(&model);
     let has_groups = registered.as_deref().and_then(layer_groups).is_some();
     // Stages save the states between layers, but without groups a long text also needs those between
     // passes.
-    let mut exported = if has_groups || input.tokens() <= MAX_TOKENS {
+    let has_states = has_groups || input.tokens() <= MAX_TOKENS;
+    // No stage has computed the filler of a padded statement.
+    let mut exported = if has_states && announced_class(&input).is_none() {
         export(shared, job, owner, model, &input).await
     } else {
         ForwardResults::default()

@@ -2,6 +2,7 @@
 //! shows a decoding as flags, as text and as JSON.
 
 use super::batch::read_text;
+use super::token_ids;
 use crate::cli::common::exit::Failure;
 use crate::cli::common::output::Out;
 use clap::Args;
@@ -91,22 +92,40 @@ pub struct ConstraintArgs {
     /// Constrain the whole completion to match this regular expression.
     #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
     regex: Option<String>,
+    /// Allow only the first tokens of these texts, such as Yes,No, as the completion's first token. A contract can
+    /// check this constraint.
+    #[arg(
+        long,
+        value_name = "TEXTS",
+        value_delimiter = ',',
+        allow_hyphen_values = true
+    )]
+    choices: Vec<String>,
+    /// Allow only the token ids in this file, which has one JSON array for each position of the completion. An
+    /// empty array leaves its position free.
+    #[arg(long, value_name = "FILE")]
+    choices_file: Option<PathBuf>,
 }
 
 impl ConstraintArgs {
     /// Returns whether there is a constraint.
     pub fn is_given(&self) -> bool {
-        self.schema.is_some() || !self.one_of.is_empty() || self.regex.is_some()
+        let has_choices = !self.choices.is_empty() || self.choices_file.is_some();
+        self.schema.is_some() || !self.one_of.is_empty() || self.regex.is_some() || has_choices
     }
 
     /// Reads and compiles the constraint, if there is one.
     pub fn parse(&self) -> Result<Option<Constraint>, Failure> {
-        Ok(Some(match (&self.schema, &self.regex) {
-            (Some(path), _) => Constraint::schema(&read_text(path)?)?,
-            (_, Some(pattern)) => Constraint::regex(pattern)?,
-            _ if self.one_of.is_empty() => return Ok(None),
-            _ => Constraint::one_of(&self.one_of)?,
-        }))
+        Ok(Some(
+            match (&self.schema, &self.regex, &self.choices_file) {
+                (Some(path), ..) => Constraint::schema(&read_text(path)?)?,
+                (_, Some(pattern), _) => Constraint::regex(pattern)?,
+                (.., Some(path)) => Constraint::tokens(token_ids::read(path)?)?,
+                _ if !self.choices.is_empty() => Constraint::choices(&self.choices),
+                _ if self.one_of.is_empty() => return Ok(None),
+                _ => Constraint::one_of(&self.one_of)?,
+            },
+        ))
     }
 
     /// Formats these flags for a shell. A proof has only the masks, so they cannot be read from it.
@@ -115,7 +134,14 @@ impl ConstraintArgs {
         let schema = (self.schema.iter()).map(|path| flag("schema", &path.to_string_lossy()));
         let texts = self.one_of.iter().map(|text| flag("one-of", text));
         let regex = self.regex.iter().map(|pattern| flag("regex", pattern));
-        schema.chain(texts).chain(regex).collect()
+        let choices = (!self.choices.is_empty()).then(|| flag("choices", &self.choices.join(",")));
+        let file = (self.choices_file.iter()).map(|it| flag("choices-file", &it.to_string_lossy()));
+        schema
+            .chain(texts)
+            .chain(regex)
+            .chain(choices)
+            .chain(file)
+            .collect()
     }
 }
 

@@ -43,6 +43,9 @@ pub fn build_verifier<'a>(model: &'a Model, args: &VerifyArgs) -> Result<Verifie
     if let Some(key) = args.key {
         verifier = verifier.key(key);
     }
+    if let Some(file) = &args.key_list {
+        verifier = verifier.key_list(read_key_list(file)?);
+    }
     verifier = match (&args.text, &args.text_pair) {
         (Some(text), Some(pair)) => verifier.text_pair(text, pair),
         (Some(text), None) => verifier.text(text),
@@ -72,6 +75,13 @@ pub fn build_verifier<'a>(model: &'a Model, args: &VerifyArgs) -> Result<Verifie
         verifier = verifier.opening(hidden_text::read_opening(file)?);
     }
     Ok(verifier)
+}
+
+/// Reads the file of a key list.
+pub fn read_key_list(file: &Path) -> Result<obelysk_sdk::KeyList, Failure> {
+    let bytes = crate::cli::common::home::read_bounded(file, 1 << 16)?;
+    obelysk_sdk::KeyList::read(&bytes)
+        .map_err(|error| Failure::input(format!("{}: {error}", file.display())))
 }
 
 /// Reads lists of token ids. An empty list marks a skipped batch line, which has no sequence.

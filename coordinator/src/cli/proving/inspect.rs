@@ -15,6 +15,7 @@ use obelysk_gates::compressed::{CompressedProof, is_compressed, skip_to_header};
 use obelysk_node::ModelFolder;
 use obelysk_protocol::circuit::Circuit;
 use obelysk_protocol::circuit::lists::{self, SequenceLists};
+use obelysk_protocol::circuit::padded::{Class, announced_class};
 use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite as _, Poseidon252};
 use obelysk_protocol::verifier::aggregate::LazyStatement;
 use obelysk_protocol::verifier::bytes::{BytesError, Reader};
@@ -181,10 +182,9 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
     let invalid =
         |e: &dyn std::fmt::Display| Failure::input(format!("{}: {e}", args.proof.display()));
     let compressed = is_compressed(&bytes).then(|| CompressedProof::read(&bytes));
-    let key = compressed
-        .transpose()
-        .map_err(|e| invalid(&e))?
-        .map(|proof| proof.named_key().to_string());
+    let compressed = compressed.transpose().map_err(|e| invalid(&e))?;
+    let derivation = compressed.as_ref().map(|it| it.statement().derivation());
+    let key = compressed.map(|proof| proof.named_key().to_string());
     let mut reader = Reader::new(skip_to_header(&bytes));
     let header = Header::read(&mut reader).map_err(|e| invalid(&e))?;
     let header_bytes = bytes.len() - reader.remaining();
@@ -200,6 +200,9 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
         groups.map(|groups| groups.iter().flat_map(|group| &group.spans).collect());
     let aggregated_opening_bytes: Option<usize> =
         groups.and_then(|groups| groups.iter().map(|group| group.opening).sum());
+    // The sizes above are those of the padded rows, and all below describes the answer.
+    let class = announced_class(&header.input());
+    let header = header.unpadded()?;
     let layer_groups: Option<Vec<_>> = groups
         .filter(|_| parts.groups.is_some())
         .map(|groups| groups.iter().map(GroupSizes::to_json).collect());
@@ -215,7 +218,8 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
         |lists: &SequenceLists| DecodingReport::new(&lists.decoding(None), !lists.masks.is_empty());
     let decodings: Vec<_> = all_lists.iter().map(report).collect();
     out.json(&json!({
-        "lists": lists, "key": key,
+        "lists": lists, "key": key, "derivation": derivation,
+        "padded": class.map(|class| json!({ "rows": class.rows, "checked_rows": class.checked })),
         "decoding": decodings.iter().map(DecodingReport::to_json).collect::<Vec<_>>(),
         "version": header.version, "suite": header.suite, "mode": header.mode, "model_id": hex(&header.model_id),
         "ids": hidden_text::json_ids(&header.ids), "sequences": sequences, "sampling": sampling_params(&header.sequences), "output": header.output, "roots": roots, "seed_nonce": header.seed_nonce,
@@ -248,11 +252,18 @@ pub fn run(out: &Out, home: &Home, args: &InspectArgs) -> Result<(), Failure> {
             decodings[sizes.sequence].print(out);
         }
     }
-    if let Some(key) = key {
+    if let Some(Class { rows, checked, .. }) = class {
+        out.field(
+            "padded",
+            format_args!("to {rows} rows, and an answer of {checked}"),
+        );
+    }
+    if let Some((key, derivation)) = key.zip(derivation) {
         out.field(
             "compressed",
             format_args!("under the key {key}, which the prover chose"),
         );
+        out.field("derivation", derivation);
         return Ok(());
     }
     if let Some(count) = parts.groups {

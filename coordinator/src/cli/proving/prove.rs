@@ -29,7 +29,9 @@ pub const CLIENT_NAME: &str = "obelysk prove";
 pub fn run(out: &Out, home: &Home, args: &ProveArgs) -> Result<(), Failure> {
     check_detach(args)?;
     let earlier = continuing::read_earlier(args)?;
-    let options = options(args.mode)?.priority(args.priority);
+    let options = options(args.mode)?
+        .priority(args.priority)
+        .padded(args.padded);
     let mut options = continuing::extend_options(options, &args.continuing, earlier.as_ref());
     if let Some(parts) = hidden_text::hidden_parts(&args.hide) {
         options = options.hide(parts);

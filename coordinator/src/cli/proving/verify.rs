@@ -139,10 +139,13 @@ fn verify_and_print(
     let statement = verdict.map(Verdict::accepted);
     // An accepted proof names the key that was derived or trusted.
     let key = verdict.and_then(|_| CompressedProof::read(proof_bytes).ok());
+    let is_in_known_list = (key.as_ref())
+        .is_some_and(|proof| matches!(proof.statement().trusted_key(None, None), Ok(Some(_))));
     let key = key.map(|proof| proof.named_key().to_string());
     out.json(&serde_json::json!({
         "accepted": statement.is_some(),
         "key": key,
+        "derivation": verdict.and_then(Verdict::derivation),
         "security_bits": statement.map(|statement| statement.security_bits),
         "seconds": seconds,
         "proof_bytes": proof_bytes.len(),
@@ -176,12 +179,16 @@ fn verify_and_print(
     match outcome {
         Ok(verdict) => {
             out.verdict(true, &headline(&verdict), "");
-            if let Some(key) = key {
-                let source = args.key.map_or(
-                    "derived from the registration (the first time on all cores)",
-                    |_| "as given",
-                );
+            if let Some((key, derivation)) = key.zip(verdict.derivation()) {
+                let source = match (&args.key_list, args.key) {
+                    (Some(_), _) => "from the given key list",
+                    (None, Some(given)) if given.to_string() != key => "from the given model key",
+                    (None, Some(_)) => "as given",
+                    (None, None) if is_in_known_list => "from this release's list for the model",
+                    (None, None) => "derived from the registration (the first time on all cores)",
+                };
                 out.field("key", format_args!("{key}, {source}"));
+                out.field("derivation", derivation);
             }
             print_statement(out, model, decoder, &verdict, proof_bytes.len(), seconds);
             ancestors.print(out, verdict.checkpoint(), verdict.inherited_tokens());

@@ -63,6 +63,10 @@ pub fn run(out: &Out, home: &Home, invocation: &ChainInvocation) -> Result<(), F
             };
             print_result(out, report.map(|report| terms.qualify(out, report)))
         }
+        ChainInvocation::ModelKey(model, args, policy) => {
+            let report = super::model_key::report(out, home, &home.open(model)?, args, policy)?;
+            print_result(out, Ok(report))
+        }
         ChainInvocation::KeyOfProof(about, policy) => {
             let (names, terms) = names_of_proof(out, home, about, policy)?;
             print_result(out, Ok(terms.qualify(out, command::key_report(&names))))

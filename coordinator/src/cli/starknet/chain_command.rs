@@ -13,9 +13,26 @@ pub struct Lengths {
     #[arg(long, value_name = "N", conflicts_with = "proof", value_parser = value_parser!(u32).range(1..))]
     pub prompt_tokens: Option<u32>,
     /// Instead of a proof: the exact number of tokens in the completion.
-    #[arg(long, value_name = "N", conflicts_with = "proof", value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", conflicts_with = "proof", requires = "prompt_tokens", value_parser = value_parser!(u32).range(1..))]
     pub completion_tokens: Option<u32>,
 }
+
+/// Options of `chain key` for a model key, which it prints if it has neither a proof nor lengths.
+#[derive(Args, Debug)]
+pub struct ListArgs {
+    /// For a model key: cover prompts and answers of up to this many tokens together [default: 1024].
+    #[arg(long, value_name = "N", conflicts_with_all = FOR_ONE_KEY, value_parser = value_parser!(u32).range(1..=4096))]
+    pub max_tokens: Option<u32>,
+    /// For a model key: write its key list to this file, for `verify --key-list`.
+    #[arg(long, value_name = "FILE", conflicts_with_all = FOR_ONE_KEY)]
+    pub out: Option<std::path::PathBuf>,
+    /// For a model key: derive it even if this release has the model's list.
+    #[arg(long, conflicts_with_all = FOR_ONE_KEY)]
+    pub derive: bool,
+}
+
+/// The arguments of `chain key` that select the key of one statement.
+const FOR_ONE_KEY: [&str; 3] = ["proof", "prompt_tokens", "completion_tokens"];
 
 /// The later option of `chain publish`.
 #[derive(Args, Debug)]
@@ -58,6 +75,8 @@ pub enum ChainInvocation {
         completion: Option<u32>,
         policy: PolicyArgs,
     },
+    /// `key` with neither a proof nor lengths.
+    ModelKey(String, ListArgs, PolicyArgs),
     /// `key` with a proof.
     KeyOfProof(KeyArgs, PolicyArgs),
     /// `publish --compressed`.
@@ -73,17 +92,19 @@ impl FromArgMatches for ChainInvocation {
         if let Some(key) = matches.subcommand_matches("key") {
             let lengths = Lengths::from_arg_matches(key)?;
             let policy = PolicyArgs::from_arg_matches(key)?;
-            return Ok(
-                match lengths.prompt_tokens.zip(key.get_one::<String>("model")) {
-                    Some((prompt, model)) => Self::KeyOfLengths {
-                        model: model.clone(),
-                        prompt,
-                        completion: lengths.completion_tokens,
-                        policy,
-                    },
-                    None => Self::KeyOfProof(KeyArgs::from_arg_matches(key)?, policy),
+            let model = key.get_one::<String>("model").cloned().unwrap_or_default();
+            return Ok(match lengths.prompt_tokens {
+                Some(prompt) => Self::KeyOfLengths {
+                    model,
+                    prompt,
+                    completion: lengths.completion_tokens,
+                    policy,
                 },
-            );
+                None if key.contains_id("proof") => {
+                    Self::KeyOfProof(KeyArgs::from_arg_matches(key)?, policy)
+                }
+                None => Self::ModelKey(model, ListArgs::from_arg_matches(key)?, policy),
+            });
         }
         if let Some(publish) = matches.subcommand_matches("publish")
             && VerifierChoice::from_arg_matches(publish)?.compressed
@@ -109,12 +130,10 @@ impl FromArgMatches for ChainInvocation {
 impl Subcommand for ChainInvocation {
     fn augment_subcommands(group: Command) -> Command {
         let lengths = PolicyArgs::augment_args(Lengths::augment_args(Command::new("lengths")));
+        let lengths = ListArgs::augment_args(lengths);
         let group = ChainCommand::augment_subcommands(group).mut_subcommand("key", |key| {
-            key.args(lengths.get_arguments()).mut_arg("proof", |proof| {
-                proof
-                    .required(false)
-                    .required_unless_present("prompt_tokens")
-            })
+            let key = key.args(lengths.get_arguments());
+            key.mut_arg("proof", |proof| proof.required(false))
         });
         let choice = VerifierChoice::augment_args(Command::new("choice"));
         let group = group.mut_subcommand("publish", |publish| publish.args(choice.get_arguments()));

@@ -34,7 +34,8 @@ pub fn read_statement(out: &Out, model: &ModelFolder, proof: &[u8]) -> Result<St
             obelysk_starknet::ChainError::NotAccepted(reason),
         ));
     }
-    Statement::blank(&model.registered, &header.input(), header.mode)
+    statement
+        .check(&model.registered)
         .map_err(|error| failure(out, error))?;
     Ok(statement)
 }

@@ -10,6 +10,7 @@ mod compressed;
 pub mod coordinator_args;
 #[cfg(not(feature = "starknet"))]
 pub mod model_cost;
+mod model_key;
 #[cfg(feature = "starknet")]
 mod policy;
 #[cfg(feature = "starknet")]

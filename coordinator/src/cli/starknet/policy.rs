@@ -1,5 +1,5 @@
 //! Gives those who rely on a contract's verdict the policy of `verify`. A key fixes a statement's lengths, temperature
-//! and seed, and a prover's file may have any of those.
+//! and seed, a claim has its choices, and a prover's file may have any of those.
 
 use super::chain::chain_failure;
 use crate::cli::args::parse_temperature;
@@ -9,18 +9,22 @@ use crate::cli::common::output::{Out, hex, plural};
 use crate::cli::proving::expectations::sampling_flags;
 use crate::cli::proving::strict::StrictArgs;
 use crate::cli::proving::texts::{sampling_params, sequence_lengths};
+use crate::cli::proving::token_ids;
 use clap::{Args, value_parser};
 use obelysk_gates::compressed::skip_to_header;
 use obelysk_node::ModelFolder;
-use obelysk_protocol::circuit::Sequence;
+use obelysk_protocol::circuit::padded::Choices;
 use obelysk_protocol::circuit::sampling::{SEED_LIMIT, Sampling};
+use obelysk_protocol::circuit::{Sequence, lists};
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::verdict::{registration_warning, scale_warning};
-use obelysk_sdk::Warnings;
+use obelysk_sdk::{Model, Warnings};
 use obelysk_starknet::ChainError;
 use obelysk_starknet::command::Report;
 use serde_json::json;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 /// The options with which the caller says which statements it accepts.
 #[derive(Args, Debug)]
@@ -31,6 +35,23 @@ pub struct PolicyArgs {
     /// The seed of a sampled answer, which the prover must not have chosen. Each seed has a key of its own.
     #[arg(long, requires = "temperature", value_parser = value_parser!(u64).range(..SEED_LIMIT))]
     seed: Option<u64>,
+    /// The choices of a padded answer, as for `verify`. A proof must have these [default: none].
+    #[arg(
+        long,
+        value_name = "TEXTS",
+        value_delimiter = ',',
+        allow_hyphen_values = true,
+        requires = "proof"
+    )]
+    choices: Vec<String>,
+    /// The same as a file of token ids, with one JSON array for each position.
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "proof",
+        conflicts_with = "choices"
+    )]
+    choices_file: Option<PathBuf>,
     #[command(flatten)]
     strict: StrictArgs,
 }
@@ -40,6 +61,8 @@ pub struct Terms {
     model_id: [u8; 32],
     tokens: u64,
     sequences: Vec<Sequence>,
+    /// Whether it is a model key, which covers any answer of up to `tokens`.
+    is_model_key: bool,
     warnings: Warnings,
 }
 
@@ -66,6 +89,63 @@ impl PolicyArgs {
         self.admit(out, home, model, tokens, Vec::from_iter(sequence))
     }
 
+    /// Applies the policy to all padded answers of a model.
+    pub fn admit_model(
+        &self,
+        out: &Out,
+        home: &Home,
+        model: &ModelFolder,
+    ) -> Result<Terms, Failure> {
+        if self.sampling().is_some() {
+            return Err(Failure::input(
+                "a model key covers only greedy answers: give --prompt-tokens and --completion-tokens for the key of a sampled one",
+            ));
+        }
+        self.admit(out, home, model, 0, Vec::new())
+    }
+
+    /// Returns the ids that the caller allows at each position of an answer.
+    fn expected_choices(&self, model: &ModelFolder) -> Result<Vec<Vec<u32>>, Failure> {
+        match &self.choices_file {
+            Some(file) => token_ids::read(file),
+            None if self.choices.is_empty() => Ok(Vec::new()),
+            None => Ok(vec![
+                Model::open(&model.path)?.first_token_choices(&self.choices)?,
+            ]),
+        }
+    }
+
+    /// Requires that a statement has exactly the caller's choices.
+    fn check_choices(
+        &self,
+        out: &Out,
+        model: &ModelFolder,
+        header: &Header,
+    ) -> Result<(), Failure> {
+        let positions = (0u32..).zip(self.expected_choices(model)?);
+        let pairs =
+            positions.flat_map(|(position, ids)| ids.into_iter().map(move |id| [position, id]));
+        let expected: BTreeSet<_> = pairs.collect();
+        let input = header.input();
+        let masks = match lists::has_masks(&input) {
+            true => lists::decode(&input)?.pop().unwrap_or_default().masks,
+            false => Vec::new(),
+        };
+        if Choices::of_masks(&masks).is_ok_and(|found| found.pairs().iter().eq(&expected)) {
+            return Ok(());
+        }
+        let reason = match expected.is_empty() {
+            true => {
+                "its answer was limited to choices, which can dictate it: give --choices or --choices-file only if you chose them"
+            }
+            false => "its answer does not have these choices",
+        };
+        Err(chain_failure(
+            out,
+            ChainError::NotAccepted(reason.to_owned()),
+        ))
+    }
+
     /// Applies the policy to the statement of a proof, which need not be valid: the contract verifies it.
     pub fn admit_proof(
         &self,
@@ -74,7 +154,8 @@ impl PolicyArgs {
         model: &ModelFolder,
         proof: &[u8],
     ) -> Result<Terms, Failure> {
-        let header = Header::read(&mut Reader::new(skip_to_header(proof)))?;
+        let header = Header::read(&mut Reader::new(skip_to_header(proof)))?.unpadded()?;
+        self.check_choices(out, model, &header)?;
         let tokens = header.ids.len() as u64;
         self.admit(out, home, model, tokens, header.input().sequences)
     }
@@ -112,12 +193,22 @@ impl PolicyArgs {
             model_id: model.id,
             tokens,
             sequences,
+            is_model_key: false,
             warnings,
         })
     }
 }
 
 impl Terms {
+    /// Makes these the terms of a model key.
+    pub fn up_to(self, tokens: u32) -> Self {
+        Self {
+            tokens: tokens.into(),
+            is_model_key: true,
+            ..self
+        }
+    }
+
     /// Adds these terms to a report's JSON, and prints them on stderr, because scripts read the key from stdout.
     pub fn qualify(&self, out: &Out, mut report: Report) -> Report {
         let describe = |sequence: &Sequence| {
@@ -130,6 +221,10 @@ impl Terms {
             )
         };
         let texts = match &self.sequences[..] {
+            [] if self.is_model_key => format!(
+                "greedy answers that are padded, of up to {} with their prompts",
+                plural(self.tokens as usize, "token")
+            ),
             [] => format!("a text of {}", plural(self.tokens as usize, "token")),
             sequences => Vec::from_iter(sequences.iter().map(describe)).join("; "),
         };

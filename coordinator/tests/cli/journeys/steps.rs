@@ -56,6 +56,9 @@ pub fn run(choices: &[Choice]) {
     journey.check_bill();
     journey.submit();
     journey.continue_a_proof();
+    if quick_or_long(journey.has(Cpu), true) {
+        journey.pad_an_answer();
+    }
     journey.serve_and_audit(&model);
     if journey.has(Conversation) {
         journey.converse(&model);
@@ -409,6 +412,33 @@ impl<'a> Journey<'a> {
             client.run(&format!("{second} {cluster_flags}"));
             assert!(client.home.read("b.obk") == self.owner.home.read("b.obk"));
         }
+    }
+
+    /// Proves a padded answer with choices, or is told why that cannot be done. It must be that of a single process.
+    fn pad_an_answer(&self) {
+        let request = format!("{PROMPT} --choices a,b {}", self.sampling_flags());
+        let prove =
+            format!("prove {request} --max-tokens 2 --ignore-eos --padded --out padded.obk");
+        let on_prover = format!("{prove} {}", self.prover_flags);
+        let reasons = [
+            (Sampled, "only a greedy answer"),
+            (Hidden, "public weights"),
+            (Poseidon, "Blake2s"),
+            (Ungrouped, "layer groups"),
+        ];
+        if let Some((_, reason)) = reasons.iter().find(|(choice, _)| self.has(*choice)) {
+            let message = self.client().try_run(&on_prover).expect(2).stderr;
+            assert!(message.contains(reason), "{message}");
+            return;
+        }
+        let proved = self.client().run(&on_prover);
+        let bytes = self.client().home.read("padded.obk");
+        if !self.prover_flags.is_empty() {
+            self.owner.run(&prove);
+        }
+        assert!(self.owner.home.read("padded.obk") == bytes);
+        let verdict = self.owner.run(&format!("verify padded.obk {request}"));
+        assert_eq!(verdict["ids"], proved["ids"]);
     }
 
     /// Proves an answer that ends just after a whole block of tokens.

@@ -1,9 +1,11 @@
 //! Checks that a statement can be compressed, without recording any gates.
 
-use super::Statement;
+use super::{DERIVATION, PADDED_DERIVATION, Statement};
 use crate::GateError;
 use crate::trace::RecordedVerifier;
+use obelysk_protocol::circuit::padded::{Class, Padded, announced_class, unpadded};
 use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
+use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Registration, VerifyError};
 
@@ -15,10 +17,15 @@ pub const MAX_SAMPLED_LOGITS: u64 = 1 << 25;
 /// The most tokens of a greedy statement whose groups are never divided. Dividing them would change keys that
 /// applications already trust.
 const MAX_UNDIVIDED_TOKENS: usize = 1024;
+/// The most cells of a section, which then takes about 10 GB to prove. Each further section also costs a join,
+/// which has more than half as many.
+const SECTION_CELLS: u64 = 3 << 27;
+/// The same for a padded statement. A section then needs no more memory than a join.
+const PADDED_SECTION_CELLS: u64 = 7 << 25;
 
 const TOO_LONG: GateError = GateError::Unsupported("it has more than 4,096 tokens");
 /// The mode in the header of a default proof.
-const DEFAULT_MODE: u8 = 2;
+pub(crate) const DEFAULT_MODE: u8 = 2;
 
 fn refusal(reason: impl Into<String>) -> GateError {
     VerifyError::Input(reason.into()).into()
@@ -29,9 +36,27 @@ fn sampled_tokens(input: &PublicInput) -> u64 {
     sampled.map(|it| u64::from(it.completion)).sum()
 }
 
-/// Returns whether a group's step is divided into sections if it is large.
-pub(super) fn may_be_divided(input: &PublicInput) -> bool {
-    input.tokens() > MAX_UNDIVIDED_TOKENS || sampled_tokens(input) > 0
+/// Returns the most cells of a section, if a group's step is divided when it is larger.
+pub(super) fn section_cells(input: &PublicInput) -> Option<u64> {
+    if announced_class(input).is_some() {
+        return Some(PADDED_SECTION_CELLS);
+    }
+    (input.tokens() > MAX_UNDIVIDED_TOKENS || sampled_tokens(input) > 0).then_some(SECTION_CELLS)
+}
+
+/// Refuses a padded statement in a larger class than its own, whose key no verifier would expect.
+pub(super) fn check_class(
+    model: &Registration<'_>,
+    input: &PublicInput,
+) -> Result<(), VerifyError> {
+    match Padded::read(input)? {
+        Some(padded) if Class::of(model.descriptor(), &padded.sequence())? != padded.class() => {
+            Err(VerifyError::Input(
+                "the proof is padded to a larger class than its own".to_owned(),
+            ))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Returns the verifier for all statements with the lengths of `input`, if they are within the limits.
@@ -54,7 +79,8 @@ pub(super) fn checked_verifier<'a>(
 }
 
 impl Statement {
-    /// Returns the statement with the lengths of `input`, whose ids and output are all 0.
+    /// Returns the statement with the lengths of `input`, whose ids and output are all 0. A padded one keeps its
+    /// ids and its choices.
     ///
     /// # Errors
     /// [`GateError::Unsupported`] if such proofs cannot be compressed, and [`GateError::Circuit`] for
@@ -62,7 +88,54 @@ impl Statement {
     pub fn blank(model: &Registered, input: &PublicInput, mode: u8) -> Result<Self, GateError> {
         let model = Registration::from(model);
         let verifier = checked_verifier(&model, input, mode)?;
-        Ok(Self::of(&verifier.blank_header()))
+        let mut header = verifier.blank_header();
+        if Padded::read(input).map_err(VerifyError::from)?.is_some() {
+            header = Header {
+                ids: input.ids.clone(),
+                output: input.output.clone(),
+                ..header
+            };
+        }
+        Ok(Self::of(&header))
+    }
+
+    /// Returns a statement of this class.
+    ///
+    /// # Errors
+    /// As [`Self::blank`].
+    pub fn of_class(model: &Registered, class: Class, mode: u8) -> Result<Self, GateError> {
+        if !model.descriptor.generates() {
+            return Err(refusal(
+                "an encoder's proofs are not padded, and have a key for each length: give `chain key` --prompt-tokens",
+            ));
+        }
+        Self::blank(model, &class.blank().input(), mode)
+    }
+
+    /// Returns the input of an original proof with this statement, from whose tree the key follows.
+    ///
+    /// # Errors
+    /// [`GateError::Circuit`] if this release does not have the derivation, or a padded statement is invalid.
+    pub fn original_input(&self, model: &Registered) -> Result<PublicInput, GateError> {
+        let input = self.header.input();
+        match self.derivation {
+            DERIVATION => Ok(input),
+            PADDED_DERIVATION => {
+                let padded = unpadded(&input).and_then(|it| Padded::new(&model.descriptor, &it));
+                Ok(padded.map_err(VerifyError::from)?.input())
+            }
+            other => Err(refusal(format!(
+                "the proof's key comes from version {other} of the derivation, but this release has versions {DERIVATION} and {PADDED_DERIVATION}: give a key that you trust with --key, or compress the original proof again"
+            ))),
+        }
+    }
+
+    /// Checks that the model can have this statement compressed.
+    ///
+    /// # Errors
+    /// As [`Self::original_input`] and [`Self::blank`].
+    pub fn check(&self, model: &Registered) -> Result<(), GateError> {
+        Self::blank(model, &self.original_input(model)?, self.header.mode).map(drop)
     }
 
     /// Returns the blank statement of one answer with these numbers of tokens. An encoder has no completion.

@@ -4,6 +4,7 @@
 //! accepted a model's proof. It has the [standard shape](Shape::STANDARD) for every model and length, so
 //! one further circuit, the [wrap](WrappedProof), can verify it for a contract.
 
+mod key_list;
 mod limits;
 mod statement;
 #[cfg(test)]
@@ -11,8 +12,12 @@ mod tests;
 mod tree;
 mod wrap;
 
+pub use key_list::{DEFAULT_LIST_TOKENS, KeyList};
+pub(crate) use limits::DEFAULT_MODE;
 pub use limits::{MAX_SAMPLED_LOGITS, MAX_TOKENS};
-pub use statement::{DERIVATION, InvalidKey, Statement, VerificationKey};
+pub use statement::{
+    DERIVATION, InvalidKey, PADDED_DERIVATION, Statement, VerificationKey, WITHDRAWN_DERIVATIONS,
+};
 pub use tree::{Tree, TreeStep};
 pub use wrap::{WRAP_KEY, WrappedProof};
 
@@ -174,11 +179,27 @@ pub fn verify(
         hex::encode(header.model_id),
         hex::encode(model_id),
     )?;
+    let derivation = proof.statement.derivation;
+    check_not_withdrawn(derivation, WITHDRAWN_DERIVATIONS)?;
     proof.check()?;
-    let expected = trusted_key(&proof.statement)?;
-    require_equal("key", proof.named_key().to_string(), expected.to_string())?;
+    let (found, expected) = (proof.named_key(), trusted_key(&proof.statement)?);
+    if found != expected {
+        // The usual cause is a key for other lengths, so the message has the proof's.
+        let found = format!("{found} ({})", proof.statement.describe_lengths());
+        require_equal("key", found, expected.to_string())?;
+    }
     // A rejection by the options says that the proof is valid, so they come after the key.
-    verdict_on_compressed(model, header, SECURITY_BITS, proof.wrap_output(), options)
+    let verdict = verdict_on_compressed(model, header, SECURITY_BITS, proof.wrap_output(), options);
+    Ok(verdict?.with_derivation(derivation))
+}
+
+fn check_not_withdrawn(derivation: u32, withdrawn: &[u32]) -> Result<(), VerifyError> {
+    if !withdrawn.contains(&derivation) {
+        return Ok(());
+    }
+    Err(VerifyError::Input(format!(
+        "the proof's key comes from version {derivation} of the derivation, which has been withdrawn as unsound: derive a new key, and have the original proof compressed again"
+    )))
 }
 
 fn require_equal(field: &'static str, found: String, expected: String) -> Result<(), VerifyError> {

@@ -2,21 +2,30 @@
 
 use crate::circuit::words_of;
 use obelysk_protocol::circuit::Sequence;
+use obelysk_protocol::circuit::padded::Padded;
 use obelysk_protocol::transcript::{Blake2s, Digest, Poseidon252, Transcript, domain};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::seed::output_words;
 use std::fmt;
 use std::str::FromStr;
 
-/// The version of the derivation of keys. Raise it if any step of a tree gets other gates, for example
-/// because a step of the verifier is reordered. Earlier proofs then still verify under their keys.
+/// The version of the derivation of keys for statements that are not padded. It needs an unused number if any
+/// step of a tree gets other gates, for example because a step of the verifier is reordered. Earlier proofs then still
+/// verify under their keys.
 pub const DERIVATION: u32 = 1;
+/// The version of the derivation for padded statements. Contracts store its model keys, so its gates must stay
+/// available for ever: other gates need a further derivation beside it.
+pub const PADDED_DERIVATION: u32 = 2;
+/// The derivations that were found to be unsound. Their proofs are rejected under any key.
+pub const WITHDRAWN_DERIVATIONS: &[u32] = &[];
+/// The number of words in a context before its sequences.
+pub(super) const MODEL_WORDS: usize = 12;
 
 /// A model's id, token ids, and an encoder's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Statement {
     pub(super) derivation: u32,
-    /// The original proof's header, without its commitments.
+    /// The original proof's header, without its commitments and any filler.
     pub(super) header: Header,
 }
 
@@ -24,15 +33,29 @@ impl Statement {
     /// Returns the statement of the proof with this header.
     #[must_use]
     pub fn of(header: &Header) -> Self {
+        // Malformed padding stays as it is, and no tree takes it.
+        let (derivation, input) = match Padded::read(&header.input()) {
+            Ok(Some(padded)) => (PADDED_DERIVATION, padded.claimed()),
+            Ok(None) | Err(_) => (DERIVATION, header.input()),
+        };
         Self {
-            derivation: DERIVATION,
+            derivation,
             header: Header {
+                ids: input.ids,
+                sequences: input.sequences,
+                output: input.output,
                 roots: Vec::new(),
                 seed_nonce: 0,
                 boundaries: Vec::new(),
-                ..header.clone()
+                ..*header
             },
         }
+    }
+
+    /// Returns whether the original proof was padded, so that a [key list](super::KeyList) has its key.
+    #[must_use]
+    pub const fn is_padded(&self) -> bool {
+        self.derivation == PADDED_DERIVATION
     }
 
     /// Returns the original proof's header, without its commitments.
@@ -50,12 +73,43 @@ impl Statement {
     /// Returns the *context*: all of the statement but its ids and output.
     #[must_use]
     pub fn context(&self) -> Vec<u32> {
+        let lengths = self.header.sequences.iter().flat_map(Sequence::words);
+        self.model_context().into_iter().chain(lengths).collect()
+    }
+
+    /// Returns the context without its sequences.
+    pub(crate) fn model_context(&self) -> [u32; MODEL_WORDS] {
         let header = &self.header;
         let (suite, mode) = (header.suite.into(), header.mode.into());
-        let mut words = vec![self.derivation, header.version, suite, mode];
-        words.extend(words_of(&header.model_id));
-        words.extend(header.sequences.iter().flat_map(Sequence::words));
-        words
+        let [a, b, c, d, e, f, g, h] = words_of(&header.model_id);
+        [
+            self.derivation,
+            header.version,
+            suite,
+            mode,
+            a,
+            b,
+            c,
+            d,
+            e,
+            f,
+            g,
+            h,
+        ]
+    }
+
+    /// Describes the lengths, for a message. A batch has only its total.
+    pub(super) fn describe_lengths(&self) -> String {
+        match self.header.sequences[..] {
+            [
+                Sequence {
+                    prompt, completion, ..
+                },
+            ] => {
+                format!("for a prompt of {prompt} tokens and an answer of {completion}")
+            }
+            _ => format!("for {} tokens", self.header.ids.len()),
+        }
     }
 
     /// Returns the words before the ids in the claim: the lengths of context, ids and output, and the
@@ -90,13 +144,13 @@ impl Statement {
     }
 }
 
-/// Identifies the compressed proofs of one model, with one length of prompts and answers. It is also
-/// their key on Starknet, and is written as a felt: `0x` and up to 64 hexadecimal digits.
+/// Identifies the compressed proofs of one model with one length of prompts and answers, or as a *model key* all its
+/// padded ones. It is also their key on Starknet, and is written as a felt: `0x` and up to 64 hexadecimal digits.
 ///
 /// Anyone can prove anything under a key of their own. Trust only a key that was derived from the
 /// registration, by you or by a party that you trust.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VerificationKey(Digest);
+pub struct VerificationKey(pub(super) Digest);
 
 impl VerificationKey {
     /// Returns the key as a big-endian number.

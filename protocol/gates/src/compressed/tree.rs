@@ -4,7 +4,7 @@
 //! the proofs of two steps. A parent has its children's keys as constants, so the last key binds the model,
 //! the mode and the lengths. If the root does not fit the standard shape, one more step *shrinks* its proof.
 
-use super::limits::{checked_verifier, may_be_divided};
+use super::limits::{check_class, checked_verifier, section_cells};
 use super::{SECURITY_BITS, Statement};
 use crate::circuit::Shape;
 use crate::tape::{Division, Sections};
@@ -19,10 +19,6 @@ use obelysk_protocol::verifier::seed::open_statement;
 use obelysk_protocol::verifier::{Registration, VerifyError};
 use std::fmt;
 use std::ops::Range;
-
-/// The most cells of a section, which then takes about 10 GB to prove. Each further section also costs a join,
-/// which has more than half as many.
-const SECTION_CELLS: u64 = 3 << 27;
 
 /// A step of a tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,15 +107,68 @@ impl<'a> Tree<'a> {
         input: &PublicInput,
         mode: u8,
     ) -> Result<Self, GateError> {
+        Self::blank(model, input, mode)?.divided(&[])
+    }
+
+    /// Like [`Self::of_lengths`], for a padded statement whose class has the rows of `sibling`. Only the last group is
+    /// recorded, because no other depends on the checked rows. Also returns the number of first steps whose keys are
+    /// the sibling's.
+    ///
+    /// # Errors
+    /// As [`Self::of_lengths`].
+    pub fn beside(
+        model: &'a Registration<'a>,
+        input: &PublicInput,
+        sibling: &Self,
+    ) -> Result<(Self, usize), GateError> {
+        let mut tree = Self::blank(model, input, sibling.header.mode)?;
+        let rows = |tree: &Self| tree.verifier.class().map(|class| class.rows);
+        if rows(&tree).is_some() && rows(&tree) == rows(sibling) {
+            tree.divisions.clone_from(&sibling.divisions);
+            tree.divisions.pop();
+        }
+        let shared_groups = tree.divisions.len();
+        let tree = tree.divided(&[])?;
+        let steps = tree.steps.iter();
+        let shared = steps.take_while(|step| step.groups.end <= shared_groups);
+        let count = shared.count();
+        Ok((tree, count))
+    }
+
+    fn blank(
+        model: &'a Registration<'a>,
+        input: &PublicInput,
+        mode: u8,
+    ) -> Result<Self, GateError> {
         let verifier = checked_verifier(model, input, mode)?;
-        let blank = Self {
+        Ok(Self {
             header: verifier.blank_header(),
             seed: Seed([0; 32]),
             verifier,
             divisions: Vec::new(),
             steps: Vec::new(),
-        };
-        blank.divided(&[])
+        })
+    }
+
+    /// Returns words that identify the keys of [`Self::of_lengths`], without recording anything.
+    ///
+    /// # Errors
+    /// As [`Statement::blank`].
+    pub fn name_of(
+        model: &'a Registration<'a>,
+        input: &PublicInput,
+        mode: u8,
+    ) -> Result<Vec<u32>, GateError> {
+        Ok(Self::blank(model, input, mode)?.name())
+    }
+
+    /// Returns words that identify this tree's keys.
+    #[must_use]
+    pub fn name(&self) -> Vec<u32> {
+        let mut words = Statement::of(&self.verifier.blank_header()).claim_prefix();
+        // The lengths of a class's blank statement give only its checked rows.
+        words.extend(self.verifier.class().map(|class| class.rows));
+        words
     }
 
     /// Checks a proof's equations, and returns its tree and the bytes of each group.
@@ -161,6 +210,7 @@ impl<'a> Tree<'a> {
 
     fn unplanned(model: &'a Registration<'a>, header: Header) -> Result<Self, GateError> {
         let verifier = checked_verifier(model, &header.input(), header.mode)?;
+        check_class(model, &header.input())?;
         let (_, _, seed) = open_statement::<Blake2s>(model, &header)?;
         Ok(Self {
             verifier,
@@ -172,17 +222,23 @@ impl<'a> Tree<'a> {
     }
 
     fn groups_to_divide(&self) -> Range<usize> {
-        match may_be_divided(&self.header.input()) {
-            true => 0..self.verifier.group_count(),
-            false => 0..0,
+        match section_cells(&self.header.input()) {
+            Some(_) => self.divisions.len()..self.verifier.group_count(),
+            None => 0..0,
         }
+    }
+
+    fn section_cells(&self) -> u64 {
+        section_cells(&self.header.input()).unwrap_or(u64::MAX)
     }
 
     /// Finds each group's sections, from its bytes if there are any.
     fn divided(mut self, groups: &[Vec<u8>]) -> Result<Self, GateError> {
         for group in self.groups_to_divide() {
             let bytes = groups.get(group).map(Vec::as_slice);
-            let division = self.sections(group, bytes, SECTION_CELLS)?.division();
+            let division = self
+                .sections(group, bytes, self.section_cells())?
+                .division();
             self.divisions.push(division);
         }
         Ok(self.planned())
@@ -278,7 +334,7 @@ impl<'a> Tree<'a> {
         let recording = match (step.children.len(), &step.sections) {
             (0, sections) if !self.divisions.is_empty() => {
                 let section = sections.as_ref().map_or(0, |own| own.start);
-                self.sections(first, input(0), SECTION_CELLS)?
+                self.sections(first, input(0), self.section_cells())?
                     .record(section)?
             }
             (0, _) => finish(&[Part::Groups(1, input(0))])?,

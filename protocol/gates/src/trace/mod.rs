@@ -12,6 +12,7 @@
 //! | `queries` | the last step of an opening, with one Merkle path for each position |
 //! | `statement`, `token_use` | token ids and an encoder's output, as wires instead of constants |
 //! | `noise` | the noise of sampled answers, which depends on those ids |
+//! | `padded`, `padded_head`, `variable` | the lengths and the choices of a padded statement, also as wires |
 //! | `step` | whole groups, and the proofs of earlier steps |
 //! | `gate_proof` | one proof of gates, whose output is on wires |
 
@@ -20,6 +21,8 @@ mod element;
 mod gate_proof;
 mod message;
 mod noise;
+mod padded;
+mod padded_head;
 mod queries;
 mod statement;
 mod step;
@@ -27,6 +30,7 @@ mod step;
 mod tests;
 mod token_use;
 mod transcript;
+mod variable;
 
 pub use element::Traced;
 pub use gate_proof::record_join_of_sections;

@@ -1,16 +1,21 @@
 //! Puts a statement's token ids and output on wires, so that one key serves all statements of one
 //! length, and evaluates the parts of a circuit that read them.
 
+use super::padded::PaddedWires;
+use super::padded_head::PaddedHead;
 use super::token_use::{EntryUse, TokenUse};
 use super::{Traced, TracedDigest, Tracer};
 use crate::Word;
 use crate::compressed::Statement;
 use obelysk_protocol::circuit::PublicInput;
 use obelysk_protocol::circuit::descriptor::{Descriptor, SECOND_TYPE_OFFSET, TypedToken};
-use obelysk_protocol::circuit::segment::log2_ceil;
+use obelysk_protocol::circuit::expr::Source;
+use obelysk_protocol::circuit::padded::announced_class;
+use obelysk_protocol::circuit::segment::{Circuit, log2_ceil};
 use obelysk_protocol::field::mle::{eq_at_index, eq_eval, identity_mle, lt_mle};
 use obelysk_protocol::field::{Element, signed};
 use obelysk_protocol::transcript::{Blake2s, domain};
+use obelysk_protocol::verifier::VerifyError;
 use obelysk_protocol::verifier::statement_data::StatementData;
 use std::array::from_fn;
 use std::cell::OnceCell;
@@ -36,13 +41,21 @@ pub(super) fn sampled_prompts(input: &PublicInput) -> Vec<Range<usize>> {
     prompts
 }
 
-struct Token<'t> {
+pub(super) struct Token<'t> {
     /// The bits of its row in the vocabulary.
-    bits: Vec<Traced<'t>>,
+    pub bits: Vec<Traced<'t>>,
     is_second_type: Traced<'t>,
 }
 
 impl<'t> Token<'t> {
+    /// Returns a token of the first type.
+    pub const fn of_bits(bits: Vec<Traced<'t>>) -> Self {
+        Self {
+            bits,
+            is_second_type: Traced::ZERO,
+        }
+    }
+
     /// Returns the first `count` bits, with zeros beyond the vocabulary's.
     fn low_bits(&self, count: usize) -> Vec<Traced<'t>> {
         let padded = self.bits.iter().copied().chain([Traced::ZERO; 32]);
@@ -60,8 +73,9 @@ pub(super) struct StatementWires<'t> {
     pub output: Vec<Traced<'t>>,
     /// The ids as the transcript absorbs them.
     pub id_words: Vec<Word>,
-    /// The output as the transcript absorbs it.
+    /// An encoder's output as the transcript absorbs it.
     pub output_words: Vec<Word>,
+    pub padded: Option<PaddedWires<'t>>,
 }
 
 impl<'t> StatementWires<'t> {
@@ -76,7 +90,9 @@ impl<'t> StatementWires<'t> {
             output: Vec::new(),
             id_words: Vec::new(),
             output_words: Vec::new(),
+            padded: None,
         };
+        let mut ids = Vec::new();
         for &id in &input.ids {
             let typed = TypedToken::of(id);
             let bits = tracer.hint_bits(typed.token, log2_ceil(vocab));
@@ -87,11 +103,16 @@ impl<'t> StatementWires<'t> {
                 false => Traced::ZERO,
             };
             let id = identity_mle(&bits) + is_second_type * signed(SECOND_TYPE_OFFSET.into());
+            ids.push(id);
             wires.id_words.push(tracer.encode(id));
             wires.tokens.push(Token {
                 bits,
                 is_second_type,
             });
+        }
+        if let Some((model, class)) = descriptor.int16().zip(announced_class(input)) {
+            wires.padded = Some(PaddedWires::new(tracer, model, class, input, ids));
+            return wires;
         }
         for &value in &input.output {
             let bits = tracer.hint_bits(value as u32, OUTPUT_BITS);
@@ -105,8 +126,18 @@ impl<'t> StatementWires<'t> {
         wires
     }
 
-    /// Records the [claim](Statement::claim) of a statement with these ids and this output.
-    pub fn claim(&self, tracer: Tracer<'t>, statement: &Statement) -> TracedDigest<'t> {
+    /// Returns the output's words, as the seed absorbs them.
+    pub fn seed_words(&self) -> Vec<Word> {
+        (self.padded.as_ref()).map_or_else(|| self.output_words.clone(), PaddedWires::output_words)
+    }
+
+    /// Records the digest by which steps name a statement with these ids and this output. That is its
+    /// [claim](Statement::claim), unless it is padded: steps must also agree on the filler.
+    pub fn digest(&self, tracer: Tracer<'t>, statement: &Statement) -> TracedDigest<'t> {
+        if let Some(padded) = &self.padded {
+            let words = [&self.id_words[..], &padded.words].concat();
+            return tracer.hash(Blake2s::personal(domain::PADDED), &words);
+        }
         let constants = statement.claim_prefix().into_iter();
         let mut words: Vec<_> = constants
             .map(|word| tracer.tape().constant_word(word))
@@ -120,12 +151,25 @@ impl<'t> StatementWires<'t> {
 pub(super) struct SpanWires<'a, 't> {
     pub wires: &'a StatementWires<'t>,
     pub token_use: TokenUse,
+    /// Present if the span is the head of a padded statement.
+    pub head: Option<PaddedHead<'a, 't>>,
+}
+
+impl<'t> SpanWires<'_, 't> {
+    /// Returns the token that takes the place of the one at this position of the blank statement.
+    fn token(&self, position: usize) -> &Token<'t> {
+        match &self.head {
+            // The blank statement's answer begins at position 1, and the head reads nothing else.
+            Some(head) => &head.wires.answer().targets[position - 1],
+            None => &self.wires.tokens[position],
+        }
+    }
 }
 
 impl<'t> StatementData<Traced<'t>> for SpanWires<'_, 't> {
     fn selected(&self, selection: usize, entry: usize, y: &[Traced<'t>]) -> Option<Traced<'t>> {
         let &(position, entry_use) = self.token_use.entries.get(&(selection, entry))?;
-        let token = &self.wires.tokens[position];
+        let token = self.token(position);
         Some(match entry_use {
             EntryUse::Id { shift, low } => {
                 let (below_id, at_id) = y.split_at(shift);
@@ -138,9 +182,27 @@ impl<'t> StatementData<Traced<'t>> for SpanWires<'_, 't> {
         })
     }
 
+    fn selection(
+        &self,
+        selection: usize,
+        rho_t: &[Traced<'t>],
+        y: &[Traced<'t>],
+    ) -> Option<Traced<'t>> {
+        self.head.as_ref()?.selection(selection, rho_t, y)
+    }
+
+    fn numerator(
+        &self,
+        circuit: &Circuit,
+        z: &[Traced<'t>],
+        source: Source,
+    ) -> Option<Result<Traced<'t>, VerifyError>> {
+        self.head.as_ref()?.mask(circuit, z, source)
+    }
+
     fn below(&self, column: usize, row: usize, z: &[Traced<'t>]) -> Option<Traced<'t>> {
         let &(position, first) = self.token_use.thresholds.get(&(column, row))?;
-        let token = &self.wires.tokens[position];
+        let token = self.token(position);
         // A channel is below the id's low bits if it is at the highest bit where they differ.
         let compare = |lower: Traced<'t>, (&bit, &z): (&Traced<'t>, &Traced<'t>)| {
             (bit * (Traced::ONE - z)).plus_product(eq_eval(&[bit], &[z]), lower)

@@ -6,20 +6,22 @@
 //! seed, so its output is only the [claim](Statement::claim).
 
 use super::gate_proof::with_reader;
+use super::padded_head::{LengthProber, PaddedHead};
 use super::statement::{SpanWires, StatementWires, has_types, sampled_prompts};
 use super::token_use::{Prober, TokenUse};
 use super::{Traced, TracedDigest, Tracer};
-use crate::compressed::Statement;
+use crate::compressed::{DEFAULT_MODE, Statement};
 use crate::{GateError, Key, Recording, Tape, Word};
 use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::circuit::padded::{Class, announced_class};
 use obelysk_protocol::field::ZERO;
-use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Machine, Seed, Transcript};
+use obelysk_protocol::transcript::{Blake2s, Digest, HashSuite, Machine, Seed, Transcript, domain};
 use obelysk_protocol::verifier::aggregate::{LazyStatement, SegmentBoundaries};
 use obelysk_protocol::verifier::boundary::boundary_count;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::groups::{Group, GroupInstance, ProofLayout};
 use obelysk_protocol::verifier::proof::Header;
-use obelysk_protocol::verifier::seed::Commitments;
+use obelysk_protocol::verifier::seed::{Commitments, output_words};
 use obelysk_protocol::verifier::statement_data::StatementData;
 use obelysk_protocol::verifier::{Registration, VerifyError, soundness};
 use std::ops::Range;
@@ -52,11 +54,11 @@ pub struct Step {
 }
 
 /// The verifier of one model's proofs, for one mode, one length of prompts and answers, and one seed and
-/// temperature of each sampled answer.
+/// temperature of each sampled answer. For padded statements, a class takes the place of the lengths.
 #[derive(Debug)]
 pub struct RecordedVerifier<'a> {
     model: &'a Registration<'a>,
-    /// A statement with these lengths, whose ids and output are 0.
+    /// A statement with these lengths, whose ids and output are 0, or the blank one of the class.
     blank: LazyStatement,
     layout: ProofLayout,
 }
@@ -73,6 +75,7 @@ impl<'a> RecordedVerifier<'a> {
         mode: u8,
     ) -> Result<Self, GateError> {
         let descriptor = model.descriptor();
+        let class = announced_class(input);
         let refusal = if !model.has_default_commitments() {
             Some(
                 "it needs a model with layer groups, public weights and Blake2s, as the default registration has",
@@ -81,9 +84,11 @@ impl<'a> RecordedVerifier<'a> {
             Some("the result would have about 101 bits, fewer than this model is registered for")
         } else if descriptor.vocab() < 2 {
             Some("the model has only one token")
+        } else if class.is_some() {
+            (mode != DEFAULT_MODE).then_some("a padded proof needs the default mode")
         } else if descriptor.generates() && !input.output.is_empty() {
             Some(
-                "it needs plain exact answers, without token lists or masks: use no tolerance, log-probabilities, top-k, top-p, penalty, bias or constraint, and a turn's own proof",
+                "it needs plain exact answers, without token lists or masks: use no tolerance, log-probabilities, top-k, top-p, penalty, bias or constraint, and a turn's own proof; an answer with choices needs --padded",
             )
         } else {
             None
@@ -91,10 +96,13 @@ impl<'a> RecordedVerifier<'a> {
         if let Some(reason) = refusal {
             return Err(GateError::Unsupported(reason));
         }
-        let blank = PublicInput {
-            ids: vec![0; input.ids.len()],
-            sequences: input.sequences.clone(),
-            output: vec![0; input.output.len()],
+        let blank = match class {
+            Some(class) => class.blank().input(),
+            None => PublicInput {
+                ids: vec![0; input.ids.len()],
+                sequences: input.sequences.clone(),
+                output: vec![0; input.output.len()],
+            },
         };
         Ok(Self {
             model,
@@ -107,6 +115,11 @@ impl<'a> RecordedVerifier<'a> {
     #[must_use]
     pub fn group_count(&self) -> usize {
         self.layout.groups().len()
+    }
+
+    /// Returns the class, if the statements are padded.
+    pub(crate) fn class(&self) -> Option<Class> {
+        announced_class(&self.blank.input)
     }
 
     /// Returns a header with these lengths whose values are all 0, for deriving keys.
@@ -198,9 +211,12 @@ impl<'a> RecordedVerifier<'a> {
                     }
                 };
             }
-            Ok(match groups.len() == self.group_count() {
-                true => shared.claim,
-                false => shared.step_digest(&groups, &incoming, &outgoing),
+            Ok(match &shared.statement.padded {
+                _ if groups.len() < self.group_count() => {
+                    shared.step_digest(&groups, &incoming, &outgoing)
+                }
+                Some(padded) => padded.claim(&Statement::of(header).model_context()),
+                None => shared.claim,
             })
         })?;
         Ok((tape, output, security_bits))
@@ -212,6 +228,14 @@ impl<'a> RecordedVerifier<'a> {
         if groups.len() == self.group_count() {
             return claim;
         }
+        let claim = match self.class() {
+            Some(_) => {
+                let words = [&header.ids[..], &output_words(&header.input())[2..]].concat();
+                let bytes: Vec<u8> = words.into_iter().flat_map(u32::to_le_bytes).collect();
+                Blake2s::hash(domain::PADDED, &bytes)
+            }
+            None => claim,
+        };
         let [incoming, outgoing] = [groups.start, groups.end]
             .map(|group| self.boundary(Blake2s, header, self.spans_before(group)));
         let roots = &header.roots[groups.clone()];
@@ -228,7 +252,8 @@ impl<'a> RecordedVerifier<'a> {
             boundaries: vec![ZERO; header.boundaries.len()],
             ..header.clone()
         };
-        if constants(header) == self.blank_header() {
+        let has_class = announced_class(&header.input()) == self.class();
+        if has_class && constants(header) == constants(&self.blank_header()) {
             return Ok(());
         }
         Err(input_error("the proof has another model, mode or length"))
@@ -244,21 +269,16 @@ impl<'a> RecordedVerifier<'a> {
         let statement = StatementWires::new(tracer, self.model.descriptor(), &header.input());
         let own_roots = header.roots[groups.clone()].iter();
         let roots: Vec<_> = own_roots.map(|root| tracer.hint_digest(root)).collect();
-        let seed =
-            if groups.len() == self.group_count() {
-                let StatementWires {
-                    id_words,
-                    output_words,
-                    ..
-                } = &statement;
-                Commitments::new(id_words, output_words, &roots, header.seed_nonce)
-                    .seed::<Blake2s>(tracer, self.model, &self.blank)?
-            } else {
-                Seed(tracer.hint_digest(&seed.0))
-            };
+        let seed = if groups.len() == self.group_count() {
+            let output = statement.seed_words();
+            Commitments::new(&statement.id_words, &output, &roots, header.seed_nonce)
+                .seed::<Blake2s>(tracer, self.model, &self.blank)?
+        } else {
+            Seed(tracer.hint_digest(&seed.0))
+        };
         Ok(SharedWires {
             header,
-            claim: statement.claim(tracer, &Statement::of(header)),
+            claim: statement.digest(tracer, &Statement::of(header)),
             statement,
             seed,
             first_group: groups.start,
@@ -293,8 +313,10 @@ impl<'a> RecordedVerifier<'a> {
         boundaries.extend(later_spans.map(|span| self.boundary(tracer, shared.header, span)));
         let mut spans = Vec::new();
         for span in group.spans() {
+            let padded = shared.statement.padded.as_ref();
             spans.push(SpanWires {
                 wires: &shared.statement,
+                head: padded.filter(|_| self.is_head(span)).map(PaddedHead::new),
                 token_use: self.token_use(span)?,
             });
         }
@@ -313,21 +335,43 @@ impl<'a> RecordedVerifier<'a> {
         Ok((boundaries.pop().unwrap_or_default(), security_bits))
     }
 
+    fn is_head(&self, span: &Range<usize>) -> bool {
+        span.end == self.model.segments(&self.blank.input).count()
+    }
+
     pub(super) fn token_use(&self, span: &Range<usize>) -> Result<TokenUse, GateError> {
-        let build = |ids| {
+        let build = |input| {
             let mut statement = self.blank.clone();
-            statement.input.ids = ids;
-            Ok(statement.span_circuit(self.model, span.clone())?)
+            statement.input = input;
+            Ok(statement.verified_circuit(self.model, span)?)
         };
         let descriptor = self.model.descriptor();
         let prober = Prober {
-            build: &build,
+            build: &|ids| {
+                build(PublicInput {
+                    ids,
+                    ..self.blank.input.clone()
+                })
+            },
             length: self.blank.input.ids.len(),
             vocab: descriptor.vocab(),
             has_types: has_types(descriptor),
             sampled_prompts: &sampled_prompts(&self.blank.input),
         };
-        prober.token_use()
+        let token_use = prober.token_use()?;
+        if let Some((model, class)) = descriptor.int16().zip(self.class()) {
+            let build = &build;
+            let prober = LengthProber {
+                model,
+                class,
+                build,
+            };
+            match self.is_head(span) {
+                true => prober.check_head(&token_use)?,
+                false => prober.check_unread()?,
+            }
+        }
+        Ok(token_use)
     }
 }
 
@@ -339,6 +383,7 @@ fn input_error(reason: &str) -> GateError {
 struct SharedWires<'a, 't> {
     header: &'a Header,
     statement: StatementWires<'t>,
+    /// The claim, or the digest that inner steps have in its place.
     claim: TracedDigest<'t>,
     seed: Seed<TracedDigest<'t>>,
     first_group: usize,

@@ -1,6 +1,7 @@
 //! Records the verifier on stored proofs, and compares its gates with the verifier that computes.
 
 mod gadgets;
+mod padded;
 
 use super::statement::{SpanWires, StatementWires, sampled_prompts};
 use super::*;
@@ -103,6 +104,7 @@ fn the_noise_of_a_sampled_batch_follows_from_the_prompts_on_wires() {
             let span = SpanWires {
                 wires: &StatementWires::new(tracer, model.descriptor(), &ids),
                 token_use: verifier.token_use(&(head..head + 1))?,
+                head: None,
             };
             for (index, column) in circuit.public.iter().enumerate() {
                 let PublicColumn::Noise(noise) = column else {
@@ -176,7 +178,7 @@ fn is_accepted(registered: &Registered, input: &PublicInput) -> bool {
         ..stored(CLASSIFIER).header
     });
     let recording = Tracer::record(Tape::default(), |tracer| {
-        Ok(StatementWires::new(tracer, &registered.descriptor, input).claim(tracer, &statement))
+        Ok(StatementWires::new(tracer, &registered.descriptor, input).digest(tracer, &statement))
     });
     let recording = recording.unwrap();
     recording.failed_gate().is_none() && *recording.output() == statement.claim()
@@ -232,6 +234,7 @@ fn compare_with_circuit(stored: &Stored, input: PublicInput, segment: usize) -> 
     let mut counts = [0; 2];
     let recording = Tracer::record(Tape::default(), |tracer| {
         let span = SpanWires {
+            head: None,
             wires: &StatementWires::new(tracer, model.descriptor(), &input),
             token_use: verifier.token_use(&(segment..segment + 1))?,
         };

@@ -21,10 +21,11 @@ impl EncodedLists {
     /// and a continued one has its lists in several headers.
     pub fn of_all(proofs: &[&[u8]]) -> Vec<Self> {
         let read = |proof: &&[u8]| {
-            let statement = Header::read(&mut Reader::new(proof)).map(|header| header.input());
+            let header = Header::read(&mut Reader::new(proof)).ok();
+            let statement = header.and_then(|header| Some(header.unpadded().ok()?.input()));
             let is_raw =
                 |input: &PublicInput| !lists::has_masks(input) && !lists::has_bounds(input);
-            Self(statement.ok().filter(is_raw))
+            Self(statement.filter(is_raw))
         };
         proofs.iter().map(read).collect()
     }

@@ -16,6 +16,7 @@ use super::super::input::TokenBlocks;
 use super::super::lists::{
     DIFFERENCE_LIMIT, HeadRow, LogitBounds, MASS_GAP_LOGS, MAX_LISTED, MassTable,
 };
+use super::super::padded::announced_class;
 use super::super::sampling::{LogitNoise, MAX_NOISE, Noise};
 use super::super::segment::{Coord, PublicColumn, Relation, Value};
 use super::super::shape::{Blocks, Logical, join, kappa, rho};
@@ -54,7 +55,9 @@ pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
         Err(error) => return builder.fail_shape(error.to_string()),
     };
     let checked: Vec<_> = head_rows.iter().map(|row| row.checked).collect();
-    let rows = TokenBlocks::of_head(checked.len());
+    let rows = TokenBlocks::of_head(context.text.head_size());
+    // The shape of a padded statement's head must not depend on where the answer lies.
+    let is_padded = announced_class(context.text.input).is_some();
     let block_log = builder.circuit().token_log;
     let received: Vec<Logical> = (0..context.tokens.count)
         .map(|t| boundary::receive(builder, context, t).u)
@@ -81,12 +84,13 @@ pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
         .map(|(t, u)| {
             // Skip blocks without a checked row: no product would read the claim, so its kappa
             // variables would not exist.
-            let has_checked_row = checked
-                .iter()
-                .any(|checked_row| checked_row.row as usize >> tokens_log == t);
+            let is_read = is_padded
+                || checked
+                    .iter()
+                    .any(|checked_row| checked_row.row as usize >> tokens_log == t);
             let claim =
                 |i: usize| builder.claim(&format!("u.{t}.{i}"), u.block_at(i, point.clone()));
-            (0..if has_checked_row { blocks.count } else { 0 })
+            (0..if is_read { blocks.count } else { 0 })
                 .map(claim)
                 .collect()
         })
@@ -111,7 +115,7 @@ pub(super) fn build(builder: &mut Builder, context: &Context<'_>) {
         };
         let selections: Vec<_> = (0..context.tokens.count)
             .map(|t| (t, entries_from(t)))
-            .filter(|(_, rows)| !rows.is_empty())
+            .filter(|(_, rows)| is_padded || !rows.is_empty())
             .map(|(t, rows)| (t, builder.selection(context.tokens.log, rows)))
             .collect();
         let log_size = block_log + blocks.log;

@@ -246,7 +246,7 @@ pub(super) fn build_with_form(
         None => "embed".to_owned(),
     };
     let mut builder = if is_head {
-        let rows = text.checked().len();
+        let rows = text.head_size();
         Builder::new("head", rows, TokenBlocks::of_head(rows).log)
     } else {
         Builder::new(&name, input.tokens(), tokens.log)

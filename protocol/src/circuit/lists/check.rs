@@ -9,6 +9,7 @@ use crate::circuit::PublicInput;
 use crate::circuit::continued::Text;
 use crate::circuit::decoding::can_adjust;
 use crate::circuit::descriptor::{Descriptor, Int16Model};
+use crate::circuit::padded::{Class, Padded, announced_class};
 use crate::verifier::registered::Registered;
 use crate::verifier::registration::Registration;
 
@@ -62,6 +63,9 @@ pub enum ListsError {
         /// The token's index in the completion.
         index: usize,
     },
+    /// A statement is not of the kind that can be padded to a class.
+    #[error("this answer cannot be padded for a model key: {0}")]
+    NotPaddable(&'static str),
 }
 
 /// Checks that proofs of this registration may have token lists.
@@ -135,6 +139,9 @@ pub fn check_text(model: &Int16Model, text: Text<'_>) -> Result<(), ListsError> 
         return Ok(());
     }
     logit_fraction(model)?;
+    if let Some(padded) = Padded::read(input)? {
+        return check_padded(model, text, &padded);
+    }
     let max_mass = ((1u64 << MASS_LIMB_LOG) - 1) * model.head_outputs() as u64;
     for SequenceLists {
         choices,
@@ -171,6 +178,21 @@ pub fn check_text(model: &Int16Model, text: Text<'_>) -> Result<(), ListsError> 
     LogitBounds::new(model, text).map(drop)
 }
 
+/// Checks the rules of a padded statement that depend on the model.
+fn check_padded(model: &Int16Model, text: Text<'_>, padded: &Padded) -> Result<(), ListsError> {
+    if text.prefix.is_some() {
+        return Err(ListsError::NotPaddable("it must not be a continued proof"));
+    }
+    // The head has the columns of masks even without choices.
+    if model.head_outputs() > MAX_MASKED_LOGITS {
+        return Err(ListsError::NotPaddable("the vocabulary is too large"));
+    }
+    if !Class::up_to_positions(model.positions).contains(&padded.class()) {
+        return Err(ListsError::Malformed("the class is not one of the model's"));
+    }
+    check(model, &padded.ordinary())
+}
+
 /// Checks that every token of a truncated answer or a bounded row is the one that is drawn from its
 /// listed tokens. The statement must have passed `check_input`.
 ///
@@ -183,7 +205,8 @@ pub fn check_choices(model: &Int16Model, input: &PublicInput) -> Result<(), List
 /// Like [`check_choices`], also for a link of a continued proof.
 pub(crate) fn check_text_choices(model: &Int16Model, text: Text<'_>) -> Result<(), ListsError> {
     let input = text.input;
-    if input.output.is_empty() {
+    // A padded answer is greedy, so nothing is drawn.
+    if input.output.is_empty() || announced_class(input).is_some() {
         return Ok(());
     }
     let fraction = logit_fraction(model)?;

@@ -6,8 +6,8 @@ use super::{
     MAX_MASKED_LOGITS, MAX_MASKED_TOKENS, MAX_TOP_K, MaskEncoder, ScoredRow, SequenceLists,
     TokenList, TokenMask, Truncation, completions,
 };
-use crate::circuit::PublicInput;
 use crate::circuit::decoding::{Candidate, Decoding};
+use crate::circuit::{PublicInput, padded};
 use std::ops::Range;
 
 /// The number of this encoding.
@@ -43,6 +43,7 @@ fn announced_counts(input: &PublicInput) -> Option<[u32; 2]> {
 pub fn has_masks(input: &PublicInput) -> bool {
     matches!(format(input), Some(MASKED_FORMAT | RUNS_FORMAT))
         || announced_counts(input).is_some_and(|[masked, _]| masked > 0)
+        || padded::has_choices(input)
 }
 
 /// Returns whether a statement announces bounded rows. It is not validated.
@@ -51,8 +52,14 @@ pub fn has_bounds(input: &PublicInput) -> bool {
     announced_counts(input).is_some_and(|[_, bounded]| bounded > 0)
 }
 
-const fn to_pair(value: i64) -> [u32; 2] {
+/// Returns the low and the high word of an output value.
+pub(in crate::circuit) const fn to_pair(value: i64) -> [u32; 2] {
     [value as u32, (value >> 32) as u32]
+}
+
+/// Undoes [`to_pair`].
+pub(in crate::circuit) fn from_pair([low, high]: [u32; 2]) -> i64 {
+    (u64::from(low) | u64::from(high) << 32).cast_signed()
 }
 
 /// Returns the output values for the lists of all sequences.
@@ -66,8 +73,7 @@ pub fn encode(sequences: &[SequenceLists]) -> Vec<i64> {
         .map(|format| encode_as(format, sequences))
         .filter(|pairs| pairs.len() <= MAX_EARLIER_VALUES)
         .unwrap_or_else(|| encode_as(DECODING_FORMAT, sequences));
-    let value = |[low, high]: [u32; 2]| (u64::from(low) | u64::from(high) << 32).cast_signed();
-    pairs.into_iter().map(value).collect()
+    pairs.into_iter().map(from_pair).collect()
 }
 
 /// Returns the earliest of the formats 1 to 3 that can express these lists, if their size allows.

@@ -29,6 +29,7 @@ pub use check::{check_text, supports_decoding};
 #[doc(hidden)]
 pub use encoding::{DECODING_FORMAT, format, has_bounds};
 pub use encoding::{MAX_OUTPUT_VALUES, decode, encode, has_masks};
+pub(super) use encoding::{from_pair, to_pair};
 pub(crate) use mask::MaskStorage;
 #[doc(hidden)]
 pub use mask::{MAX_LONG_MASK_VALUES, MAX_LONG_MASKED_TOKENS};
@@ -40,6 +41,7 @@ use super::Sampling;
 use super::continued::Text;
 use super::decoding::{Candidate, Decoding};
 use super::input::{CheckedRow, PublicInput};
+use super::padded::Padded;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -346,6 +348,9 @@ pub fn head_rows(input: &PublicInput) -> Result<Vec<HeadRow>, ListsError> {
 /// Like [`head_rows`], also for a link of a continued proof.
 pub(super) fn head_rows_of(text: Text<'_>) -> Result<Vec<HeadRow>, ListsError> {
     let input = text.input;
+    if let Some(padded) = Padded::read(input)? {
+        return padded.head_rows();
+    }
     let all_lists = decode(input)?;
     let mut served_rows = text.served_rows().into_iter();
     let mut rows = Vec::new();

@@ -4,6 +4,7 @@ use crate::weights::segment_shapes;
 use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{Descriptor, Int16Model, Slice};
 use obelysk_protocol::circuit::int16::IndexedScores;
+use obelysk_protocol::circuit::padded::announced_class;
 use obelysk_protocol::circuit::{Circuit, Pass, PublicInput};
 use obelysk_protocol::field::M31;
 use obelysk_protocol::verifier::aggregate::{LazyStatement, StatementView as _};
@@ -274,7 +275,10 @@ impl SegmentKind {
             (Some(_), None) => 0..tokens,
             // The embedding is only looked up, and the head has no rows for a prompt.
             (None, _) if segment == 0 || !text.has_answer() => 0..0,
-            (None, _) => 0..input.sequences.iter().map(|s| s.completion as usize).sum(),
+            (None, _) => match announced_class(input) {
+                Some(_) => 0..text.head_size(),
+                None => 0..input.sequences.iter().map(|s| s.completion as usize).sum(),
+            },
         };
         let shapes = segment_shapes(descriptor, segments.registered(segment));
         let layer = descriptor.int16().zip(pass.as_ref());

@@ -8,12 +8,13 @@ use crate::NodeBackend;
 use crate::host::Host;
 use crate::models::home::{HomeFolder, write_atomic};
 use obelysk_gates::circuit::Shape;
-use obelysk_gates::compressed::{DERIVATION, Statement, Tree, VerificationKey};
+use obelysk_gates::compressed::{KeyList, Statement, Tree, VerificationKey};
 use obelysk_gates::{GateError, Key};
-use obelysk_gates_prover::tree::derive_keys;
+use obelysk_gates_prover::tree::derive_later_keys;
+use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::registered::Registered;
-use obelysk_protocol::verifier::{Registration, VerifyError};
 use std::path::{Path, PathBuf};
 
 /// The number of statements whose keys are cached. Each takes a few kilobytes.
@@ -29,38 +30,93 @@ pub fn key(
     model: &Registered,
     statement: &Statement,
 ) -> Result<VerificationKey, GateError> {
-    if statement.derivation() != DERIVATION {
-        return Err(VerifyError::Input(format!(
-            "the proof's key comes from version {} of the derivation, but this release has version {DERIVATION}: give a key that you trust with --key, or compress the original proof again",
-            statement.derivation()
-        ))
-        .into());
+    let input = statement.original_input(model)?;
+    let mode = statement.header().mode;
+    // The context is the registration's, so a statement about another model gets no key of its own.
+    let blank = Statement::blank(model, &input, mode)?;
+    if let Some(key) = blank.trusted_key(None, None)? {
+        return Ok(key);
     }
-    let header = statement.header();
-    let blank = Statement::blank(model, &header.input(), header.mode)?;
-    let keys = match load(home, &blank) {
+    let registration = Registration::from(model);
+    let keys = match load(home, &Tree::name_of(&registration, &input, mode)?) {
         Some(keys) => keys,
         None => {
-            let registration = Registration::from(model);
-            let plan = || Tree::of_lengths(&registration, &header.input(), header.mode);
-            derive(host, home, &while_planning(host, plan)?)?
+            let plan = || Tree::of_lengths(&registration, &input, mode);
+            derive(host, home, &while_planning(host, plan)?, Vec::new())?
         }
     };
-    let last = keys.last().ok_or(GateError::TooLarge)?;
-    // The context is the registration's, so a statement about another model gets no key of its own.
-    Ok(blank.key(last.fixed_root()))
+    Ok(blank.key(&last_root(&keys)?))
 }
 
-/// Derives the key of each step of a tree, and caches them.
+fn last_root(keys: &[Key]) -> Result<Digest, GateError> {
+    Ok(*keys.last().ok_or(GateError::TooLarge)?.fixed_root())
+}
+
+/// Returns the key list for a model's padded answers of up to `max_tokens` with their prompts. Unless the model is
+/// known, this derives each class that the home folder has not cached, which takes minutes.
+///
+/// # Errors
+/// [`GateError`] if the model's answers cannot be padded and compressed.
+pub fn key_list(
+    host: &dyn Host,
+    home: Option<&HomeFolder>,
+    model: &Registered,
+    max_tokens: u32,
+) -> Result<KeyList, GateError> {
+    match KeyList::known(&model.id()).and_then(|list| list.shortened(model, max_tokens)) {
+        Some(list) => Ok(list),
+        None => derive_key_list(host, home, model, max_tokens),
+    }
+}
+
+/// Like [`key_list`], but also derives the list of a known model.
+///
+/// # Errors
+/// As [`key_list`].
+pub fn derive_key_list(
+    host: &dyn Host,
+    home: Option<&HomeFolder>,
+    model: &Registered,
+    max_tokens: u32,
+) -> Result<KeyList, GateError> {
+    let registration = Registration::from(model);
+    let mode = model.default_mode() as u8;
+    let classes = KeyList::classes(model, max_tokens);
+    // Classes with the same rows follow each other, and share the steps without the head.
+    let mut previous: Option<(Tree<'_>, Vec<Key>)> = None;
+    KeyList::derive(model, max_tokens, |class| {
+        let input = class.blank().input();
+        if let Some(keys) = load(home, &Tree::name_of(&registration, &input, mode)?) {
+            return last_root(&keys);
+        }
+        let number = classes.iter().take_while(|&&other| other <= class).count();
+        host.note(&format!(
+            "deriving class {number} of {}: up to {} tokens, and an answer of {}",
+            classes.len(),
+            class.rows,
+            class.checked
+        ));
+        let (tree, shared) = while_planning(host, || match &previous {
+            Some((sibling, keys)) => Tree::beside(&registration, &input, sibling)
+                .map(|(tree, shared)| (tree, keys[..shared].to_vec())),
+            None => Tree::of_lengths(&registration, &input, mode).map(|tree| (tree, Vec::new())),
+        })?;
+        let keys = derive(host, home, &tree, shared)?;
+        last_root(&previous.insert((tree, keys)).1)
+    })
+}
+
+/// Derives the key of each step of a tree after those with `first_keys`, and caches them all.
 pub(super) fn derive(
     host: &dyn Host,
     home: Option<&HomeFolder>,
     tree: &Tree<'_>,
+    first_keys: Vec<Key>,
 ) -> Result<Vec<Key>, GateError> {
     let keys = with_progress(host, "deriving the key", tree, |progress| {
-        derive_keys(&NodeBackend::default(), tree, progress)
+        derive_later_keys(&NodeBackend::default(), tree, first_keys, progress)
     })?;
-    store(home, &tree.statement(), &keys);
+    store(home, &tree.name(), &keys);
     Ok(keys)
 }
 
@@ -79,35 +135,35 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Vec<Key>> {
     Some(keys)
 }
 
-/// Hashes all that a statement's keys depend on, and then `bytes`.
-fn checksum(statement: &Statement, bytes: &[u8]) -> blake3::Hash {
+/// Hashes a tree's [name](Tree::name), and then `bytes`.
+fn checksum(name: &[u32], bytes: &[u8]) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new_derive_key("obelysk keys 1");
-    for word in statement.claim_prefix() {
+    for word in name {
         hasher.update(&word.to_le_bytes());
     }
     hasher.update(bytes).finalize()
 }
 
-fn path(home: &HomeFolder, statement: &Statement) -> PathBuf {
+fn path(home: &HomeFolder, name: &[u32]) -> PathBuf {
     home.cache()
         .join("keys")
-        .join(checksum(statement, &[]).to_string())
+        .join(checksum(name, &[]).to_string())
 }
 
-/// Returns the cached key of each step of a statement's tree.
-pub(super) fn load(home: Option<&HomeFolder>, statement: &Statement) -> Option<Vec<Key>> {
-    let file = std::fs::read(path(home?, statement)).ok()?;
+/// Returns the cached key of each step of the tree with this name.
+pub(super) fn load(home: Option<&HomeFolder>, name: &[u32]) -> Option<Vec<Key>> {
+    let file = std::fs::read(path(home?, name)).ok()?;
     let (bytes, sum) = file.split_last_chunk()?;
-    let keys = decode(bytes).filter(|_| checksum(statement, bytes).as_bytes() == sum)?;
+    let keys = decode(bytes).filter(|_| checksum(name, bytes).as_bytes() == sum)?;
     (keys.last()?.shape() == Shape::STANDARD).then_some(keys)
 }
 
 /// Caches keys that this process has computed. A failure only costs time later.
-pub(super) fn store(home: Option<&HomeFolder>, statement: &Statement, keys: &[Key]) {
+pub(super) fn store(home: Option<&HomeFolder>, name: &[u32], keys: &[Key]) {
     let Some(home) = home else { return };
     let mut bytes = encode(keys);
-    bytes.extend(checksum(statement, &bytes).as_bytes());
-    write_cached(home, &path(home, statement), &bytes, MAX_CACHED);
+    bytes.extend(checksum(name, &bytes).as_bytes());
+    write_cached(home, &path(home, name), &bytes, MAX_CACHED);
 }
 
 /// Writes a file of the cache, and only logs a failure. The oldest files in its folder are deleted, so that it

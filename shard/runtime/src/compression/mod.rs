@@ -10,7 +10,9 @@ pub mod tasks;
 mod wraps;
 
 pub use device::{GateTask, GpuOutcome};
-pub use keys::key;
+#[doc(hidden)]
+pub use keys::derive_key_list;
+pub use keys::{key, key_list};
 #[doc(hidden)]
 pub use wraps::is_wrapped;
 pub use wraps::wrap;
@@ -166,7 +168,7 @@ pub fn compress(
             })
         })?;
     compressed.check().map_err(faulty)?;
-    keys::store(home, compressed.statement(), &keys);
+    keys::store(home, &tree.name(), &keys);
     Ok(compressed)
 }
 
@@ -207,9 +209,9 @@ fn trusted_keys(
     home: Option<&HomeFolder>,
     tree: &Tree<'_>,
 ) -> Result<Vec<Key>, GateError> {
-    match keys::load(home, &tree.statement()).filter(|keys| tree.is_complete(keys)) {
+    match keys::load(home, &tree.name()).filter(|keys| tree.is_complete(keys)) {
         Some(keys) => Ok(keys),
-        None => keys::derive(host, home, tree),
+        None => keys::derive(host, home, tree, Vec::new()),
     }
 }
 

@@ -40,8 +40,11 @@ pub fn wrap(
     proof: &[u8],
     options: &CompressOptions,
 ) -> Result<WrappedProof, Error> {
-    // The key binds any seed and temperature, so the contract's consumer decides which it accepts.
-    let policy = VerifyOptions::default().sampling(SamplingPolicy::Any);
+    // The key binds any seed and temperature, and the claim any choices, so the contract's consumer decides which
+    // it accepts.
+    let policy = VerifyOptions::default()
+        .sampling(SamplingPolicy::Any)
+        .any_masks(true);
     let check = |bytes: &[u8]| {
         let key = |statement: &_| Ok(keys::key(host, Some(home), model, statement)?);
         compressed::verify(model, &model.id(), bytes, &policy, key).map_err(Rejection::Proof)?;

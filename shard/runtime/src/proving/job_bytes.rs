@@ -14,9 +14,12 @@
 //! of jobs without groups.
 
 use crate::earlier_formats::{job_bytes::segment_items, modes::JobMode};
+use crate::error::Error;
+use obelysk_gates::compressed::Statement;
 use obelysk_protocol::PROTOCOL_VERSION;
 use obelysk_protocol::circuit::descriptor::{Descriptor, MAX_SEQUENCES};
 use obelysk_protocol::circuit::lists::{self, MAX_OUTPUT_VALUES, SequenceLists};
+use obelysk_protocol::circuit::padded::Padded;
 use obelysk_protocol::circuit::passes::MAX_LONG_TOKENS;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::field::QM31;
@@ -251,6 +254,25 @@ impl JobSpec {
                 .extend(values.iter().flat_map(|&v| [v as u32, (v >> 32) as u32]));
         }
         self
+    }
+
+    /// Returns the job that proves the same answer as a padded statement. A model key covers its compressed proof.
+    ///
+    /// # Errors
+    /// [`Error::NotCompressible`] unless this is one greedy and exact answer, with at most choices, of a model whose
+    /// proofs can be compressed.
+    pub fn padded(&self, model: &Registered) -> Result<Self, Error> {
+        let padded = Padded::new(&model.descriptor, &self.input());
+        let input = padded
+            .map_err(|error| Error::NotCompressible(error.to_string()))?
+            .input();
+        Statement::blank(model, &input, self.mode)?;
+        let spec = Self {
+            ids: input.ids,
+            sequences: input.sequences,
+            ..self.clone()
+        };
+        Ok(spec.with_list_values(&input.output))
     }
 
     /// Returns the token ids, without the token lists.

@@ -26,6 +26,7 @@ use obelysk_net::submit::JobResult;
 use obelysk_net::usage;
 use obelysk_protocol::circuit::Sequence;
 use obelysk_protocol::circuit::lists::SequenceLists;
+use obelysk_protocol::circuit::padded::unpadded;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::text::{HiddenParts, TextOpening};
 use obelysk_protocol::verifier::{self, CompletionScore, Verdict, VerifyOptions};
@@ -115,6 +116,13 @@ impl PendingJob {
         let spec = spec.with_lists(lists);
         admit_registered(&model.registered, &spec)?;
         Ok(Self { spec, hidden_text })
+    }
+
+    /// Makes this the job of the [padded statement](JobSpec::padded).
+    pub fn padded(self, model: &ModelFolder) -> Result<Self, Error> {
+        let spec = self.spec.padded(&model.registered)?;
+        admit_registered(&model.registered, &spec)?;
+        Ok(Self { spec, ..self })
     }
 
     /// Returns the specification, without a permit.
@@ -408,6 +416,7 @@ fn check_proof(model: &ModelFolder, spec: &JobSpec, proof: &[u8]) -> Result<(), 
         Some(opening) => opening.fill(&model.registered, &spec.input())?,
         None => spec.input(),
     };
+    let input = unpadded(&input).map_err(|_| ProofFault::OtherInput)?;
     let scores = CompletionScore::claimed(&model.registered.descriptor, &input).ok();
     if is_for_statement(&model.id, &verdict, &input.ids, &input.sequences, scores) {
         Ok(())

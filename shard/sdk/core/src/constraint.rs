@@ -24,7 +24,14 @@ use std::sync::Arc;
 /// # Ok::<(), obelysk_sdk::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Constraint(schema::Constraint);
+pub struct Constraint(Rules);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Rules {
+    Compiled(Box<schema::Constraint>),
+    /// The texts whose first tokens are allowed. Only a model's tokenizer gives those.
+    FirstTokens(Vec<String>),
+}
 
 impl Constraint {
     /// Allows the JSON values that satisfy a JSON schema, which is given as text.
@@ -55,8 +62,25 @@ impl Constraint {
         Self::new(schema::Constraint::regex(pattern))
     }
 
+    /// Allows only the first tokens of these texts as the completion's first token, and anything after it. Unlike
+    /// [`Self::one_of`], that suits a contract, which reads one token. No two texts may begin with the same token.
+    #[must_use]
+    pub fn choices(texts: impl IntoIterator<Item: Into<String>>) -> Self {
+        Self(Rules::FirstTokens(
+            texts.into_iter().map(Into::into).collect(),
+        ))
+    }
+
+    /// Allows only these token ids at each of the completion's first positions. An empty list leaves its position free.
+    ///
+    /// # Errors
+    /// [`RequestError::Constraint`] if there are no ids, more than 128, or more than 64 positions.
+    pub fn tokens(positions: Vec<Vec<u32>>) -> Result<Self, Error> {
+        Self::new(schema::Constraint::tokens(positions))
+    }
+
     fn new(compiled: Result<schema::Constraint, SchemaError>) -> Result<Self, Error> {
-        compiled.map(Self).map_err(refusal)
+        Ok(Self(Rules::Compiled(Box::new(compiled.map_err(refusal)?))))
     }
 
     /// Reads the model's tokens. Only files that the model id covers are used, so whoever sent the
@@ -68,18 +92,48 @@ impl Constraint {
         let registered = model.registration();
         let size = registered.descriptor.vocab();
         let vocabulary = Vocabulary::new(tokenizer, size, decoder.eos_ids()).map_err(refusal)?;
+        let rules = match &self.0 {
+            Rules::Compiled(rules) => (**rules).clone(),
+            Rules::FirstTokens(texts) => {
+                schema::Constraint::tokens(vec![model.first_token_choices(texts)?])
+                    .map_err(refusal)?
+            }
+        };
         // The masks are the same either way. Only their number in one proof has another limit.
         let (rules, chain_rules) = if lists::supports_decoding(registered) {
-            let long = self.0.clone().with_long_masks();
+            let long = rules.with_long_masks();
             (long.clone(), long.without_mask_limit())
         } else {
-            (self.0.clone(), self.0.clone())
+            (rules.clone(), rules)
         };
         Ok(ModelConstraint {
             rules,
             chain_rules,
             vocabulary,
         })
+    }
+}
+
+impl Model {
+    /// Returns the first token of each text, as [`Constraint::choices`] allows them.
+    ///
+    /// # Errors
+    /// [`RequestError::Constraint`] if a text is empty, or two begin with the same token.
+    pub fn first_token_choices(&self, texts: &[String]) -> Result<Vec<u32>, Error> {
+        let tokenizer = self.text_decoder().tokenizer().map_err(refusal)?;
+        let mut ids = Vec::new();
+        for text in texts {
+            let id = tokenizer.encode_plain(text)?.first().copied();
+            let id = id.ok_or_else(|| refusal("a choice is empty"))?;
+            if let Some(other) = ids.iter().position(|&other| other == id) {
+                return Err(refusal(format_args!(
+                    "the choices {:?} and {text:?} begin with the same token: choose words that begin differently",
+                    texts[other]
+                )));
+            }
+            ids.push(id);
+        }
+        Ok(ids)
     }
 }
 

@@ -22,7 +22,7 @@ pub use error::{Error, Rejection};
 pub use home::Home;
 pub use model::Model;
 #[doc(inline)]
-pub use obelysk_gates::compressed::{InvalidKey, VerificationKey};
+pub use obelysk_gates::compressed::{InvalidKey, KeyList, VerificationKey};
 pub use obelysk_model::chat::Message;
 pub use obelysk_model::infer::int16::score::GivenCompletion;
 pub use obelysk_protocol::circuit::decoding::{Decoding, DecodingOption};

@@ -10,7 +10,7 @@
 use crate::constraint::ModelConstraint;
 use crate::error::{Error, ExpectationError, Rejection, RequestError};
 use crate::{
-    Checkpoint, Constraint, Decoding, Model, Prompt, Sequence, Tolerance, VerificationKey,
+    Checkpoint, Constraint, Decoding, KeyList, Model, Prompt, Sequence, Tolerance, VerificationKey,
 };
 use obelysk_gates::compressed::{self, Statement, is_compressed};
 use obelysk_protocol::transcript::Digest;
@@ -35,6 +35,7 @@ pub(crate) struct Expectations {
     pub cache: verifier::VerifierCache,
     pub model_id: Option<Digest>,
     pub key: Option<VerificationKey>,
+    pub key_list: Option<KeyList>,
     pub texts: Expected<Prompt>,
     pub text_pair: Option<String>,
     pub sampling: Option<SamplingPolicy>,
@@ -48,6 +49,10 @@ pub(crate) struct Expectations {
 }
 
 impl Expectations {
+    const fn has_key(&self) -> bool {
+        self.key.is_some() || self.key_list.is_some()
+    }
+
     /// Fails if an expectation does not apply to this kind of model.
     fn check_kind(&self, is_decoder: bool) -> Result<(), ExpectationError> {
         let needs_decoder = self.texts.needs_decoder()
@@ -128,7 +133,8 @@ impl<'a> Verification<'a> {
         expected: &'a Expectations,
         proof: &'a [u8],
     ) -> Result<Self, Error> {
-        if is_compressed(proof) && expected.key.is_none() && !cfg!(feature = "prover") {
+        let has_key = || expected.has_key() || KeyList::known(&given.id()).is_some();
+        if is_compressed(proof) && !cfg!(feature = "prover") && !has_key() {
             return Err(ExpectationError::NoKey.into());
         }
         let home = given.home.as_ref().map(|home| &home.folder);
@@ -265,7 +271,7 @@ impl<'a> Verification<'a> {
         let verdict = if is_compressed(self.proof) {
             let key = |statement: &_| self.trusted_key(statement);
             compressed::verify(registration, &self.model.id(), self.proof, &options, key)?
-        } else if self.expected.key.is_some() {
+        } else if self.expected.has_key() {
             return Err(compressed::not_compressed().into());
         } else {
             verifier::verify(registration, self.proof, &options)?
@@ -315,12 +321,8 @@ impl<'a> Verification<'a> {
     }
 
     /// Returns the caller's key, or else derives that of the statement.
-    #[cfg_attr(
-        not(feature = "prover"),
-        expect(unused_variables, reason = "only a prover derives keys")
-    )]
     fn trusted_key(&self, statement: &Statement) -> Result<VerificationKey, VerifyError> {
-        match self.expected.key {
+        match statement.trusted_key(self.expected.key, self.expected.key_list.as_ref())? {
             Some(key) => Ok(key),
             #[cfg(feature = "prover")]
             None => Ok(self.given.derive_key(statement)?),

@@ -2,9 +2,9 @@
 
 use crate::verification::{Expectations, Verification};
 use crate::{
-    Checkpoint, Classification, CompletionScore, Constraint, Decoding, Error, Model, ModelId,
-    Prompt, Sampling, SamplingPolicy, TextOpening, Tolerance, Truncation, Verdict, VerificationKey,
-    Warning,
+    Checkpoint, Classification, CompletionScore, Constraint, Decoding, Error, KeyList, Model,
+    ModelId, Prompt, Sampling, SamplingPolicy, TextOpening, Tolerance, Truncation, Verdict,
+    VerificationKey, Warning,
 };
 use obelysk_protocol::verifier::VerifierCache;
 use obelysk_response::warnings::{RefusedWarnings, WarningCode, WarningPolicy, Warnings};
@@ -66,10 +66,19 @@ impl<'a> Verifier<'a> {
     }
 
     /// Requires a compressed proof under this key, instead of deriving one from the registration. Never take
-    /// it from the prover: anyone can prove anything under a key of their own.
+    /// it from the prover: anyone can prove anything under a key of their own. It may also be the model key of a known
+    /// model, or of the [list](Self::key_list).
     #[must_use]
     pub fn key(mut self, key: VerificationKey) -> Self {
         self.expected.key = Some(key);
+        self
+    }
+
+    /// Requires a compressed proof of a padded answer, under this list. Never take it from the prover, unless
+    /// [`Self::key`] has its model key.
+    #[must_use]
+    pub fn key_list(mut self, list: KeyList) -> Self {
+        self.expected.key_list = Some(list);
         self
     }
 

@@ -27,7 +27,7 @@ pub(super) fn fill(
         return;
     };
     let checked_rows: Vec<CheckedRow> = head_rows.iter().map(|row| row.checked).collect();
-    let rows = TraceRows::whole(TokenBlocks::of_head(checked_rows.len()));
+    let rows = TraceRows::whole(TokenBlocks::of_head(text.head_size()));
     let row_count = rows.rows();
     builder.set_cells(rows, "selected", "", &trace.u);
     builder.set_cells(rows, "selected", ".sum", &trace.u);

@@ -113,7 +113,7 @@ pub fn head_of_text(
         &norm(&descriptor.head.norm, x, rows).u,
         rows,
         &checked,
-        TokenBlocks::of_head(checked.len()).rows(),
+        TokenBlocks::of_head(text.head_size()).rows(),
     );
     let products = ProofProducts::new(cache, input, descriptor.layers.len() + 1, &weights.matrices);
     let (acc, tokens) = logits_and_tokens(descriptor, weights, &u, &noise, &products)?;
@@ -442,7 +442,7 @@ pub(crate) fn head_accumulators(
     let rows = padded_rows(input);
     shape::check_head(descriptor, weights, x, rows)?;
     let checked: Vec<u32> = input.checked().iter().map(|c| c.row).collect();
-    let head_rows = TokenBlocks::of_head(checked.len()).rows();
+    let head_rows = TokenBlocks::of_head(Text::from(input).head_size()).rows();
     let u = select_rows(
         &norm(&descriptor.head.norm, x, rows).u,
         rows,

@@ -20,6 +20,7 @@ use super::{padded_rows, positions_of, shape};
 use crate::biases::Biases;
 use crate::gains;
 use crate::weights::{LayerMatrices, Matrix, SegmentWeights};
+use obelysk_protocol::circuit::continued::Text;
 use obelysk_protocol::circuit::descriptor::{
     Bias, FeatureMatrix, Int16Model, LayerParams, NormSpec, ResidualProjection,
 };
@@ -325,7 +326,7 @@ pub fn head(
     let rows = padded_rows(input);
     let checked = input.checked();
     let normalised = norm(&descriptor.head.norm, x, rows).u;
-    let head_rows = TokenBlocks::of_head(checked.len()).rows();
+    let head_rows = TokenBlocks::of_head(Text::from(input).head_size()).rows();
     let mut u = vec![0i16; descriptor.width as usize * head_rows];
     for c in 0..descriptor.width as usize {
         for (k, checked) in checked.iter().enumerate() {

@@ -1,7 +1,7 @@
 //! Compresses a proof, and derives the key of compressed proofs.
 
 use crate::progress::Reporter;
-use crate::{CompressOptions, Error, Model, Sampling, VerificationKey};
+use crate::{CompressOptions, Error, KeyList, Model, Sampling, VerificationKey};
 use obelysk_gates::GateError;
 use obelysk_gates::compressed::Statement;
 use obelysk_runtime::compression;
@@ -125,6 +125,22 @@ impl Model {
             Some(sampling),
         )?;
         Ok(self.derive_key(&statement)?)
+    }
+
+    /// Returns the keys of all compressed proofs of [padded](crate::ProveOptions::padded) answers that have up to
+    /// `max_tokens` with their prompts. Published lists cover 1,024. Unless the model is known or the home folder has
+    /// cached it, deriving the list takes minutes.
+    ///
+    /// # Errors
+    /// [`Error::NotCompressible`] if no such proof can be compressed.
+    pub fn key_list(&self, max_tokens: u32) -> Result<KeyList, Error> {
+        let (reporter, home) = self.reporter_and_home();
+        Ok(compression::key_list(
+            reporter.host(),
+            home,
+            self.registration(),
+            max_tokens,
+        )?)
     }
 
     pub(crate) fn derive_key(&self, statement: &Statement) -> Result<VerificationKey, GateError> {

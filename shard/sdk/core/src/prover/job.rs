@@ -3,7 +3,9 @@
 use crate::error::RequestError;
 use crate::{DetachedJob, Error, Inference, Model, Proof, ProveOptions, Prover, PublicInput};
 use obelysk_cuda::gpu::Gpu;
+use obelysk_gates::compressed::Statement;
 use obelysk_model::infer::products::ProductCache;
+use obelysk_protocol::circuit::padded::Class;
 use obelysk_runtime::cluster::remote;
 use obelysk_runtime::earlier_formats::modes::JobMode;
 use obelysk_runtime::inference::products;
@@ -85,6 +87,16 @@ impl Prover {
     ) -> Result<JobMode, Error> {
         let registered = &model.folder.registered;
         let mode = JobMode::choose(options.mode, registered);
+        if options.padded {
+            if options.is_continued() || is_sampled {
+                let reason = "only a greedy answer can be padded, in a proof that is not continued";
+                return Err(Error::NotCompressible(reason.to_owned()));
+            }
+            // Most refusals are the model's or the mode's, so any class shows them.
+            for &class in Class::all(&registered.descriptor).iter().take(1) {
+                Statement::of_class(registered, class, mode.id())?;
+            }
+        }
         if options.is_continued() {
             chain_job::check(&model.folder, options.parent.as_ref().map(|it| &it.0))?;
             let conflicts = [
@@ -132,13 +144,11 @@ impl Prover {
             Pending::Continued(Box::new(job))
         } else {
             let tokens = inference.measured.tokens.clone();
-            Pending::Whole(Box::new(PendingJob::new(
-                folder,
-                tokens,
-                &measured.lists,
-                mode,
-                options.hide,
-            )?))
+            let mut job = PendingJob::new(folder, tokens, &measured.lists, mode, options.hide)?;
+            if options.padded {
+                job = job.padded(folder)?;
+            }
+            Pending::Whole(Box::new(job))
         };
         self.link_gpus()?;
         let gpus_per_segment = match &pending {

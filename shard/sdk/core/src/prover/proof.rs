@@ -4,6 +4,7 @@ use crate::{
     Checkpoint, Classification, DeviceChoice, Error, HiddenParts, JobId, Model, Parent, PhaseTime,
     TextOpening,
 };
+use obelysk_protocol::circuit::padded::unpadded;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_runtime::earlier_formats::modes::JobMode;
@@ -38,6 +39,7 @@ pub struct ProveOptions {
     pub(crate) device: DeviceChoice,
     pub(crate) priority: u8,
     continuable: bool,
+    pub(crate) padded: bool,
     pub(crate) parent: Option<Parent>,
     pub(crate) link_tokens: Option<usize>,
 }
@@ -50,6 +52,7 @@ impl Default for ProveOptions {
             device: DeviceChoice::Cpu,
             priority: DEFAULT_PRIORITY,
             continuable: false,
+            padded: false,
             parent: None,
             link_tokens: None,
         }
@@ -125,6 +128,15 @@ impl ProveOptions {
         self
     }
 
+    /// Pads the proof to one of a few sizes, so that the model's [key list](crate::Model::key_list) covers it once it is
+    /// [compressed](crate::Model::compress). It needs one greedy answer, with at most
+    /// [choices](crate::Constraint::choices). Verifiers before release 0.2.2 reject it.
+    #[must_use]
+    pub fn padded(mut self, padded: bool) -> Self {
+        self.padded = padded;
+        self
+    }
+
     pub(crate) const fn is_continued(&self) -> bool {
         self.continuable || self.parent.is_some()
     }
@@ -171,7 +183,9 @@ impl Proof {
             classification: header.and_then(|header| model.text_decoder().classify(&header.output)),
             proved,
             mode,
-            token_ids: spec.token_ids().to_vec(),
+            token_ids: unpadded(&spec.input())
+                .map(|it| it.ids.clone())
+                .unwrap_or_default(),
             opening: spec.text().cloned(),
             job: None,
             times_multiplied: None,
