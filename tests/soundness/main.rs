@@ -59,6 +59,7 @@ mod joint;
 mod joint_forger;
 mod joint_size;
 mod manifest;
+mod padded;
 mod recompute;
 mod recorded;
 mod registration;
