@@ -11,10 +11,11 @@ from pathlib import Path
 
 from verifier.compressed.file import is_compressed
 from verifier.compressed.key import parse_key
-from verifier.compressed.verify import verify_compressed
+from verifier.compressed.verify import WrapFiles, verify_compressed
 from verifier.continued.link import is_continued
 from verifier.outcomes import BadCheckpoint, BadRegistration, NeedsCheckpoint, Rejected, Unsupported
 from verifier.verify import verify
+from verifier.wiring.folder import read_steps
 
 
 def main() -> int:
@@ -22,6 +23,9 @@ def main() -> int:
     parser.add_argument("registration", type=Path, help="a model's registered.obr")
     parser.add_argument("proof", type=Path, help="a proof file")
     parser.add_argument("--key", type=key_argument, help="the trusted key of a compressed proof, in hexadecimal")
+    parser.add_argument("--wrap", type=Path, metavar="FILE", help="also verify this wrap of the compressed proof")
+    parser.add_argument("--wrap-columns", type=Path, metavar="FILE", help="also check the wrap's wiring, which this file has")
+    parser.add_argument("--steps", type=Path, metavar="FOLDER", help="also check the wiring of the key's steps in this folder")
     parser.add_argument(
         "--checkpoint",
         type=Path,
@@ -32,6 +36,10 @@ def main() -> int:
     )
     parser.add_argument("--save-checkpoint", type=Path, metavar="FILE", help="write the checkpoint of a valid continued proof")
     arguments = parser.parse_args()
+    if arguments.wrap_columns and not arguments.wrap:
+        parser.error("--wrap-columns needs --wrap, whose proof ties them to the wrap's key")
+    if (arguments.wrap or arguments.steps) and arguments.key is None:
+        parser.error("--wrap and --steps need a compressed proof and its --key")
     try:
         files = arguments.registration.read_bytes(), arguments.proof.read_bytes()
         if arguments.key is None and is_compressed(files[1]):
@@ -41,7 +49,9 @@ def main() -> int:
         if arguments.key is None:
             report = verify_and_save(*files, arguments.checkpoint, arguments.save_checkpoint)
         else:
-            report = asdict(verify_compressed(*files, arguments.key))
+            wrap = read_wrap(arguments.wrap, arguments.wrap_columns) if arguments.wrap else None
+            steps = read_steps(arguments.steps) if arguments.steps else None
+            report = asdict(verify_compressed(*files, arguments.key, wrap, steps))
     except Rejected as error:
         return fail(1, f"rejected: {error}")
     except OSError as error:
@@ -63,6 +73,10 @@ def verify_and_save(registration: bytes, proof: bytes, checkpoints: list[Path], 
     if valid.checkpoint and save_to:
         save_to.write_bytes(valid.checkpoint.encode())
     return asdict(valid) | {"checkpoint": valid.checkpoint.id if valid.checkpoint else None}
+
+
+def read_wrap(proof: Path, columns: Path | None) -> WrapFiles:
+    return WrapFiles(proof.read_bytes(), columns.read_bytes() if columns else None)
 
 
 def key_argument(text: str) -> int:

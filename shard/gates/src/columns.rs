@@ -12,8 +12,9 @@ use obelysk_protocol::field::{M31, P, signed};
 const CHUNK_ROWS: usize = 1024;
 const TABLE_ROWS: usize = 1 << TABLE_LOG;
 
-/// Returns the fixed columns.
-pub(crate) fn fixed(recording: &Recording) -> Vec<Vec<M31>> {
+/// Returns the fixed columns, to which a key commits.
+#[must_use]
+pub fn fixed(recording: &Recording) -> Vec<Vec<M31>> {
     let blocks = recording.shape().blocks();
     let wiring = blocks
         .par_iter()

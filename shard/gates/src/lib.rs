@@ -11,6 +11,8 @@ pub mod tree;
 pub mod workload;
 mod wrap;
 
+#[doc(hidden)]
+pub use columns::fixed as fixed_columns;
 pub use wrap::prove_wrap;
 
 use obelysk_gates::circuit::{GateCircuit, words_of};

@@ -8,14 +8,16 @@ from ..inputs.header import read_sequences
 from ..inputs.reader import Reader
 from ..inputs.sequence import Sequence
 from ..outcomes import Unsupported, require
+from ..primitives.blake2s import domain_hash
 from ..primitives.integers import u32
-from ..primitives.transcript import BLAKE2S_SUITE, domain_hash
+from ..primitives.transcript import BLAKE2S_SUITE
 
 MAGIC = b"OBKC"
 FORMAT = 1
 MAX_FILE_BYTES = 2**20
 POSEIDON_SUITE = 2
 CLAIM_DOMAIN = 32
+WRAP_OUTPUT_DOMAIN = 33
 STANDARD_SHAPE: Shape = (5 * 2**18, 2**17, 2**17, 5 * 2**17, 5 * 2**16, 3 * 2**20)
 
 
@@ -39,6 +41,9 @@ class CompressedProof:
     statement: Statement
     circuit: GateCircuit
     gate_proof: GateProof
+
+    def wrap_output(self) -> bytes:
+        return domain_hash(WRAP_OUTPUT_DOMAIN, self.root + self.circuit.output)
 
 
 def is_compressed(file: bytes) -> bool:

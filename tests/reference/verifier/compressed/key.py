@@ -1,32 +1,16 @@
-"""The key of a root and a context, with as much of a Poseidon252 transcript as it needs."""
+"""The key of a root and a context."""
 
 import re
 
-from ..primitives.poseidon import STARKNET_PRIME, poseidon_hash
-
-ABSORB_BYTES = 1
-DIGEST = 7
-ABSORB_WORDS = 11
-WORDS_PER_ELEMENT = 7
+from ..primitives.poseidon import POSEIDON252, STARKNET_PRIME
+from ..primitives.transcript import Transcript
 
 
 def key_of(root: bytes, context: bytes) -> int:
-    name = b"obelysk key"
-    state = next_state(0, ABSORB_BYTES, "init", len(name), [int.from_bytes(name, "big")])
-    state = absorb_words(state, "root", root)
-    state = absorb_words(state, "context", context)
-    return next_state(state, DIGEST, "", 0, [])
-
-
-def absorb_words(state: int, label: str, words: bytes) -> int:
-    size = 4 * WORDS_PER_ELEMENT
-    elements = [int.from_bytes(words[i : i + size], "little") for i in range(0, len(words), size)]
-    return next_state(state, ABSORB_WORDS, label, len(words) // 4, elements)
-
-
-def next_state(state: int, domain: int, label: str, length: int, elements: list[int]) -> int:
-    tag = (int.from_bytes(label.encode(), "big") << 40) + (domain << 32) + length
-    return poseidon_hash([tag, state, *elements])
+    transcript = Transcript.start("obelysk key", stretched=False, suite=POSEIDON252)
+    transcript.absorb_words("root", root)
+    transcript.absorb_words("context", context)
+    return int.from_bytes(transcript.digest(), "big")
 
 
 def parse_key(text: str) -> int:

@@ -1,5 +1,6 @@
-"""The entry point for compressed proofs: the model id, the gate proof, and the key."""
+"""The entry point for compressed proofs: the model id, the gate proof, the key, and any wrap or wiring."""
 
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -8,11 +9,17 @@ from ..inputs.reader import Reader
 from ..inputs.registration import model_id_of, read_registration
 from ..inputs.sequence import Sampling
 from ..outcomes import BadRegistration, Rejected, Unsupported, require
-from ..primitives.transcript import domain_hash
+from ..primitives.blake2s import BLAKE2S
+from ..wiring.verify import StepFiles, check_committed_wiring, check_tree
 from .file import read_compressed
 from .key import key_of
+from .wrap import check_wrap
 
-WRAP_OUTPUT_DOMAIN = 33
+
+@dataclass(frozen=True)
+class WrapFiles:
+    proof: bytes
+    columns: bytes | None = None
 
 
 @dataclass(frozen=True)
@@ -28,17 +35,30 @@ class ValidCompressed:
     digest: bytes
 
 
-def verify_compressed(registration_file: bytes, proof_file: bytes, trusted_key: int) -> ValidCompressed:
-    """Raises `BadRegistration`, `Unsupported` or `Rejected` unless the proof is valid under the key."""
+def verify_compressed(
+    registration_file: bytes,
+    proof_file: bytes,
+    trusted_key: int,
+    wrap: WrapFiles | None = None,
+    steps: Iterable[StepFiles] | None = None,
+) -> ValidCompressed:
+    """Raises `BadRegistration`, `Unsupported` or `Rejected` unless the proof is valid under the key, and any other files pass."""
     # Only the model id is needed, which is the hash of the file for every kind of model.
     with suppress(Unsupported):
         read_registration(Reader(registration_file, BadRegistration))
     proof = read_compressed(Reader(proof_file, Rejected))
     statement = proof.statement
     require(statement.model_id == model_id_of(registration_file), "the proof is for another model")
-    check_gate_proof(proof.circuit, proof.root, proof.gate_proof)
+    check_gate_proof(BLAKE2S, proof.circuit, proof.root, proof.gate_proof)
     # Anyone can get this far with a circuit of their own. Only the key says which computation was proved.
     require(key_of(proof.root, statement.context) == trusted_key, "the proof has another key")
+    if wrap is not None:
+        claims = check_wrap(proof.wrap_output(), Reader(wrap.proof, Rejected))
+        if wrap.columns is not None:
+            check_committed_wiring(claims, wrap.columns)
+    if steps is not None:
+        last = check_tree(steps)
+        require((last.circuit.shape, last.root) == (proof.circuit.shape, proof.root), "the steps are those of another key")
     return ValidCompressed(
         statement.model_id,
         statement.ids,
@@ -46,5 +66,5 @@ def verify_compressed(registration_file: bytes, proof_file: bytes, trusted_key: 
         sampling=[sequence.sampling for sequence in statement.sequences],
         output=statement.output,
         key=hex(trusted_key),
-        digest=domain_hash(WRAP_OUTPUT_DOMAIN, proof.root + proof.circuit.output),
+        digest=proof.wrap_output(),
     )

@@ -1,1 +1,1 @@
-"""Gate circuits and their proofs with Blake2s: docs/specification/gates.md."""
+"""Gate circuits and their proofs: docs/specification/gates.md."""

@@ -1,10 +1,20 @@
 """The steps by which a block of gates appends its columns, leaves and constraints."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from ..constraints.expression import Column, Expression, expression
 from ..constraints.items import Constraint, Lookup
 from ..constraints.system import ConstraintSystem
+
+
+@dataclass(frozen=True)
+class Port:
+    """The fixed columns of a port. Without a numerator, it always reads."""
+
+    address: Column
+    offset: int = 0
+    numerator: Column | None = None
 
 
 class Block:
@@ -13,6 +23,8 @@ class Block:
     def __init__(self, system: ConstraintSystem, variables: int, cells: int) -> None:
         self.system = system
         self.variables = variables
+        self.ports: list[Port] = []
+        self.coefficient: Column | None = None
         self._unnamed_cells = iter([self.column() for _ in range(cells)])
 
     def column(self) -> Column:
@@ -28,13 +40,15 @@ class Block:
         self.system.lookups.append(Lookup(0, self.variables, (expression(address), *values), expression(numerator)))
 
     def read(self, wire: Sequence[Expression]) -> None:
-        self.leaf(self.column(), wire)
+        self.ports.append(Port(self.column()))
+        self.leaf(self.ports[-1].address, wire)
 
     def port(self, *wires: Sequence[Expression]) -> None:
         """Reads or writes wires with consecutive addresses, as one fixed numerator decides."""
         address = self.column()
         numerator = self.column()
         for i, wire in enumerate(wires):
+            self.ports.append(Port(address, i, numerator))
             self.leaf(address + i, wire, numerator)
 
     def zero(self, value: Expression) -> None:

@@ -6,11 +6,14 @@ from enum import IntEnum
 import numpy as np
 
 from ..constraints.expression import Column, Expression
+from ..primitives.field import P
 from ..tables.lookup import Table
 
 PUBLIC_WIRES = 16
 BYTE_TABLE_VARIABLES = 16
 BYTE_TABLE_COLUMNS = 7
+SAMPLING_COLUMNS = 5
+BYTE_RELATIONS = 6  # without those for sampling
 
 
 class Address(IntEnum):
@@ -22,6 +25,9 @@ class Address(IntEnum):
     XOR = 19
     XOR_IN_NIBBLES = 20
     XOR_WITH_TOP_BIT = 21
+    TEN_BITS = P - 3
+    LEADING_ZEROS = P - 2
+    GUMBEL = P - 1
 
 
 def public_wires(output: bytes) -> Table:
@@ -33,11 +39,11 @@ def public_wires(output: bytes) -> Table:
 
 
 def byte_table_tuples(columns: list[Column]) -> dict[Address, list[Expression]]:
-    a_low, a_high, b_low, b_high, x_low, x_high, top_bit = columns
+    a_low, a_high, b_low, b_high, x_low, x_high, top_bit, *for_sampling = columns
     a = a_low + 16 * a_high
     b = b_low + 16 * b_high
     x = x_low + 16 * x_high
-    return {
+    tuples: dict[Address, list[Expression]] = {
         Address.LIMB: [a + 256 * b],
         Address.BYTES: [a, b],
         Address.NIBBLES: [a_low, a_high, b_low, b_high],
@@ -45,3 +51,9 @@ def byte_table_tuples(columns: list[Column]) -> dict[Address, list[Expression]]:
         Address.XOR_IN_NIBBLES: [a, b, x_low, x_high],
         Address.XOR_WITH_TOP_BIT: [a, b, x - 128 * top_bit, top_bit],
     }
+    if for_sampling:
+        ten_bits, power, zeros, start, rise = for_sampling
+        tuples[Address.TEN_BITS] = [ten_bits]
+        tuples[Address.LEADING_ZEROS] = [a + 256 * b, power, zeros]
+        tuples[Address.GUMBEL] = [a + 256 * b, start, rise]
+    return tuples

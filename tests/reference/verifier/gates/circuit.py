@@ -5,10 +5,18 @@ from ..constraints.system import ConstraintSystem
 from ..primitives.integers import ceil_div, lg
 from ..protocol.parameters import OpeningParameters
 from .block import Block
-from .bus import BYTE_TABLE_COLUMNS, BYTE_TABLE_VARIABLES, Address, byte_table_tuples, public_wires
-from .rows import GATES
+from .bus import (
+    BYTE_RELATIONS,
+    BYTE_TABLE_COLUMNS,
+    BYTE_TABLE_VARIABLES,
+    SAMPLING_COLUMNS,
+    Address,
+    byte_table_tuples,
+    public_wires,
+)
+from .rows import FROZEN_GATES, GATES
 
-Shape = tuple[int, int, int, int, int, int]  # the rows of each gate
+Shape = tuple[int, ...]  # the rows of each gate, or of each frozen one
 
 
 class GateCircuit(ConstraintSystem):
@@ -16,23 +24,25 @@ class GateCircuit(ConstraintSystem):
         super().__init__()
         self.shape = shape
         self.output = output
-        blocks = [
+        has_sampling = len(shape) > len(FROZEN_GATES)
+        self.blocks = [
             (gate, Block(self, variables, gate.cells))
-            for gate, rows in zip(GATES, shape, strict=True)
+            for gate, rows in zip(GATES if has_sampling else FROZEN_GATES, shape, strict=True)
             for variables in reversed(range(rows.bit_length()))
             if rows >> variables & 1
         ]
-        byte_table = Block(self, BYTE_TABLE_VARIABLES, len(Address))
+        relations = len(Address) if has_sampling else BYTE_RELATIONS
+        byte_table = Block(self, BYTE_TABLE_VARIABLES, relations)
         self.tables.append(public_wires(output))
         self.multiplicities += Block(self, self.tables[0].variables, 1).cells(1)
         self.witness_columns = len(self.columns)
 
         # All further columns are fixed.
-        for gate, block in blocks:
+        for gate, block in self.blocks:
             gate.steps(block)
-        tuples = byte_table_tuples([byte_table.column() for _ in range(BYTE_TABLE_COLUMNS)])
-        for address, numerator in zip(Address, byte_table.cells(len(Address)), strict=True):
-            byte_table.leaf(address, tuples[address], numerator)
+        self.byte_table = [byte_table.column() for _ in range(BYTE_TABLE_COLUMNS + has_sampling * SAMPLING_COLUMNS)]
+        for address, entries in byte_table_tuples(self.byte_table).items():
+            byte_table.leaf(address, entries, *byte_table.cells(1))
 
         variables = [column.variables for column in self.columns]
         self.witness = Stack(variables[: self.witness_columns])

@@ -1,4 +1,4 @@
-"""The row of each of the six gates."""
+"""The row of each of the six frozen gates, and the list of all gates."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -6,14 +6,15 @@ from dataclasses import dataclass
 from ..constraints.expression import Expression
 from .block import Block
 from .bus import Address
-from .words import ByteLookup, carries, word, xor
+from .sampling import gumbel, philox
+from .words import ByteLookup, byte_lookups, carries, word, xor
 
 LIMB_SUM_OF_P = 98302
 
 
 def multiply_and_add(block: Block) -> None:
     a, b, c, result = (block.cells(4) for _ in range(4))
-    k = block.column()
+    k = block.coefficient = block.column()
     for operand in (a, b, c):
         block.read(operand)
     block.port(result)
@@ -51,8 +52,8 @@ def split_into_bytes(block: Block) -> None:
     block.port(whole.limbs)
     for byte in whole.bytes:
         block.port([byte])
-    block.leaf(Address.BYTES, whole.bytes[:2])
-    block.leaf(Address.BYTES, whole.bytes[2:])
+    for lookup in byte_lookups(whole):
+        block.leaf(lookup.address, lookup.entries)
 
 
 def xor_of_three(block: Block) -> None:
@@ -90,14 +91,18 @@ def mix(block: Block) -> None:
 class Gate:
     cells: int
     steps: Callable[[Block], None]
+    word_ports: range  # the ports that carry words
 
+
+MULTIPLY_AND_ADD = Gate(16, multiply_and_add, range(0))
+COORDINATES = Gate(4, coordinates, range(0))
+ENCODE = Gate(3, encode, range(1, 2))
+BYTES = Gate(4, split_into_bytes, range(1))
+XOR = Gate(20, xor_of_three, range(4))
+MIX = Gate(54, mix, range(10))
+PHILOX = Gate(420, philox, range(10))
+GUMBEL = Gate(33, gumbel, range(1))
 
 # In the order of a shape.
-GATES = (
-    Gate(16, multiply_and_add),
-    Gate(4, coordinates),
-    Gate(3, encode),
-    Gate(4, split_into_bytes),
-    Gate(20, xor_of_three),
-    Gate(54, mix),
-)
+FROZEN_GATES = (MULTIPLY_AND_ADD, COORDINATES, ENCODE, BYTES, XOR, MIX)
+GATES = (*FROZEN_GATES, PHILOX, GUMBEL)

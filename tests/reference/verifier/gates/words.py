@@ -1,8 +1,9 @@
 """Words of 32 bits as sums of cells, and their XORs and additions."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ..constraints.expression import Column, Expression, add_up, expression
+from ..constraints.expression import Expression, add_up, expression
 from .block import Block
 from .bus import Address
 
@@ -11,7 +12,7 @@ INVERSE_OF_LIMB_SIZE = 2**15  # 2^15 * 2^16 = 1 mod p
 
 @dataclass(frozen=True)
 class Word:
-    pieces: dict[int, Column]  # by the position of their lowest bit
+    pieces: dict[int, Expression]  # by the position of their lowest bit
 
     def digits(self, bits: int) -> list[Expression]:
         return [
@@ -38,12 +39,17 @@ def word(block: Block, piece_bits: int) -> Word:
 @dataclass(frozen=True)
 class ByteLookup:
     address: Address
-    entries: list[Expression]
+    entries: Sequence[Expression]
+
+
+def byte_lookups(whole: Word) -> list[ByteLookup]:
+    """Returns the lookups that show that a word's pieces are bytes."""
+    return [ByteLookup(Address.BYTES, whole.bytes[:2]), ByteLookup(Address.BYTES, whole.bytes[2:])]
 
 
 def xor(block: Block, left: Word, right: Word, rotation: int = 0) -> tuple[Word, list[ByteLookup]]:
     """Returns the XOR, rotated to the right, and the lookups that check it."""
-    pieces: dict[int, Column] = {}
+    pieces: dict[int, Expression] = {}
     lookups = []
     for i, operands in enumerate(zip(left.bytes, right.bytes, strict=True)):
         if rotation == 12:

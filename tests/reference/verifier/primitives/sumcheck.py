@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from .field import ONE, ZERO, Felt, Felts, encode
+from .field import ONE, ZERO, Felt, Felts
 from .transcript import Transcript
 
 
@@ -34,11 +34,11 @@ class Sumcheck:
     point: Felts = ()
 
     def round(self, polynomial: Felts) -> None:
-        self.transcript.absorb(self.absorb_label, encode(polynomial))
+        self.transcript.absorb_felts(self.absorb_label, polynomial)
         self._bind(polynomial)
 
     def round_with_grinding(self, sent: GrindingRound, bits: int) -> None:
-        self.transcript.absorb(self.absorb_label, encode(sent.polynomial))
+        self.transcript.absorb_felts(self.absorb_label, sent.polynomial)
         self.transcript.grind(bits, sent.nonce)
         self._bind(sent.polynomial)
 

@@ -4,7 +4,7 @@ from functools import cache
 
 from ..constraints.expression import Column, Operand, Public
 from ..outcomes import require
-from ..primitives.field import ZERO, Felt, Felts, encode, product, total
+from ..primitives.field import ZERO, Felt, Felts, product, total
 from ..primitives.multilinear import eq, eq_index, integer_extension
 from ..primitives.sumcheck import next_claim
 from ..primitives.transcript import Transcript
@@ -22,13 +22,13 @@ def check_final_sumcheck(
 
     def absorb_columns(variables: int) -> None:
         values = (sent.column_values[column.index] for column in columns if column.variables == variables)
-        transcript.absorb("final.columns", encode(values))
+        transcript.absorb_felts("final.columns", values)
 
     claim = ZERO - batch.known
     r: Felts = ()
     for j in range(h + len(sent.nonces)):
         if j < rounds:
-            transcript.absorb("final.round", encode(sent.rounds[j]))
+            transcript.absorb_felts("final.round", sent.rounds[j])
         # A column's value is fixed as soon as its point is, before the coordinates that combine it with others.
         absorb_columns(j)
         if j >= h:

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from ..outcomes import require
 from ..primitives.code import Code
-from ..primitives.field import Felts, encode
+from ..primitives.field import Felts
 from ..primitives.integers import Array, lg
 from ..primitives.multilinear import eq, extension, matrix_times_vector
 from ..primitives.sumcheck import Sumcheck
@@ -31,7 +31,7 @@ def check_opening(
     for polynomial in opening.joint_rounds:
         joint.round(polynomial)
     zeta = joint.point
-    transcript.absorb("opening/values", encode(opening.values))
+    transcript.absorb_felts("opening/values", opening.values)
     summands = [claim.kernel(zeta) * value for claim, value in zip(claims, opening.values, strict=True)]
     require(joint.claim == extension(summands, delta), "the opening's joint sumcheck fails")
 
@@ -44,11 +44,11 @@ def check_opening(
     # Each challenge of this sumcheck also folds the word.
     folds = Sumcheck(transcript, "opening/fold", "opening/alpha", extension(opening.values, theta))
     for root, rounds in zip(opening.word_roots, opening.fold_rounds, strict=True):
-        transcript.absorb("opening/layer", root)
+        transcript.absorb_digest("opening/layer", root)
         for sent in rounds:
             folds.round_with_grinding(sent, parameters.fold_bits)
     alpha = folds.point
-    transcript.absorb("opening/message", encode(opening.message))
+    transcript.absorb_felts("opening/message", opening.message)
     message_value = eq(alpha, zeta[: len(alpha)]) * extension(opening.message, zeta[len(alpha) :])
     require(folds.claim == message_value, "the final message does not have the claimed value")
 
@@ -58,4 +58,4 @@ def check_opening(
     opened = open_oracles(positions, code.length_log)
     combined = [matrix_times_vector(symbols, claim.row_coefficients) for symbols, claim in zip(opened, claims, strict=True)]
     expected = {position: extension([word[i] for word in combined], theta) for i, position in enumerate(positions)}
-    check_words(code, opening, alpha, expected)
+    check_words(transcript.suite, code, opening, alpha, expected)

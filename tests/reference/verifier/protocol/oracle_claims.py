@@ -7,8 +7,8 @@ from ..constraints.items import KAPPA, RHO
 from ..continued.state import batch_columns
 from ..indexed_scores.oracle import batch_planes
 from ..inputs.registration import Registration
-from ..primitives.field import ZERO, Felt, Felts, dot, encode
-from ..primitives.integers import lg, u64
+from ..primitives.field import ZERO, Felt, Felts, dot
+from ..primitives.integers import lg
 from ..primitives.multilinear import eq, eq_index, eq_table, extension
 from ..primitives.sumcheck import GrindingRound, Sumcheck
 from ..primitives.transcript import Transcript
@@ -38,11 +38,11 @@ class TileClaim:
     value: Felt
 
     def absorb(self, transcript: Transcript) -> None:
-        transcript.absorb("root", self.root)
-        transcript.absorb("rows", u64(self.rows))
-        transcript.absorb("tiles", encode(self.coefficients))
-        transcript.absorb("tile point", encode(self.point))
-        transcript.absorb("value", encode([self.value]))
+        transcript.absorb_digest("root", self.root)
+        transcript.absorb_u64("rows", self.rows)
+        transcript.absorb_felts("tiles", self.coefficients)
+        transcript.absorb_felts("tile point", self.point)
+        transcript.absorb_felts("value", [self.value])
 
     def combine_rows(self, transcript: Transcript, rounds: list[GrindingRound], fold_bits: int) -> OracleClaim:
         sumcheck = Sumcheck(transcript, "opening/row", "opening/beta", self.value)
@@ -59,10 +59,10 @@ class TileClaim:
 
 def claim_stack(transcript: Transcript, root: bytes, rows: int, row_log: int, point: Felts, value: Felt) -> OracleClaim:
     """Absorbs the claim that an oracle of stacked columns has this extension at the point."""
-    transcript.absorb("root", root)
-    transcript.absorb("rows", u64(rows))
-    transcript.absorb("point", encode(point))
-    transcript.absorb("value", encode([value]))
+    transcript.absorb_digest("root", root)
+    transcript.absorb_u64("rows", rows)
+    transcript.absorb_felts("point", point)
+    transcript.absorb_felts("value", [value])
     return OracleClaim(eq_table(point[row_log:])[:rows], lambda zeta: eq(point[:row_log], zeta), value)
 
 
@@ -90,7 +90,7 @@ def claim_oracles(
     if (histogram := span.histogram) and histogram_leaves:
         further.append(TileClaim(histogram.root, histogram.rows, *batch_planes(histogram, histogram_leaves, model.row_log)))
 
-    transcript.absorb("opening", parameters_of(registration).encode(2 + len(further)))
+    transcript.absorb_words("opening", parameters_of(registration).encode(2 + len(further)))
     weights.absorb(transcript)
     values = claim_stack(transcript, group.value_root, layout.value_rows, model.row_log, r, stack_value)
     for claim in further:

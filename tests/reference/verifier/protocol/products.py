@@ -3,7 +3,7 @@
 from ..constraints.expression import Sent
 from ..constraints.items import KAPPA, Equal, Factor, Select
 from ..outcomes import require
-from ..primitives.field import Felt, dot, encode, powers, product, total
+from ..primitives.field import Felt, dot, powers, product, total
 from ..primitives.multilinear import eq, eq_index
 from ..primitives.sumcheck import Sumcheck
 from ..primitives.transcript import Transcript
@@ -14,7 +14,7 @@ from .proof import SpanProof
 def check_products(transcript: Transcript, span: SpanProof, bindings: Bindings) -> None:
     """Binds kappa. The final sumcheck must still check the claims, and the opening the weight claims."""
     count = len(span.accumulators)
-    transcript.absorb("product.accumulators", encode(span.accumulators))
+    transcript.absorb_felts("product.accumulators", span.accumulators)
     batching = powers(transcript.draw("product.lambda", degree=count), count)
     sumcheck = Sumcheck(transcript, "product.round", "product.round", dot(batching, span.accumulators))
     for polynomial in span.product_rounds:
@@ -38,5 +38,5 @@ def check_products(transcript: Transcript, span: SpanProof, bindings: Bindings) 
         for item in span.circuit.products
     )
     require(sumcheck.claim == dot(batching, summands), "the product sumcheck fails")
-    transcript.absorb("product.claims", encode(span.claims))
-    transcript.absorb("product.weights", encode(span.weight_claims))
+    transcript.absorb_felts("product.claims", span.claims)
+    transcript.absorb_felts("product.weights", span.weight_claims)

@@ -4,10 +4,12 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 
 from ..outcomes import require
+from ..primitives.blake2s import BLAKE2S
 from ..primitives.code import Code
 from ..primitives.field import Felt, Felts, encode
 from ..primitives.integers import Array
-from ..primitives.merkle import joint_leaf_hash, leaf_hash, multiproof_root
+from ..primitives.merkle import joint_leaf_hash, multiproof_root
+from ..primitives.suite import Suite
 from .proof import FOLDS_PER_WORD, GroupProof, OpenedOracle, Opening
 
 LEAF_SIZE = 1 << FOLDS_PER_WORD
@@ -18,11 +20,11 @@ def by_query(oracle: OpenedOracle, queries: int, rows: int) -> Array:
     return oracle.symbols.reshape(queries, rows)
 
 
-def open_separate_tree(oracle: OpenedOracle, root: bytes, rows: int, positions: list[int], depth: int) -> Array:
+def open_separate_tree(suite: Suite, oracle: OpenedOracle, root: bytes, rows: int, positions: list[int], depth: int) -> Array:
     """Returns the committed symbols of an oracle with a tree of its own, indexed by [query, row]."""
     symbols = by_query(oracle, len(positions), rows)
-    leaves = {position: leaf_hash(symbols[i].astype("<u4").tobytes()) for i, position in enumerate(positions)}
-    require(multiproof_root(leaves, depth, oracle.multiproof) == root, "the opened symbols are not the committed ones")
+    leaves = {position: suite.leaf(symbols[i].astype("<u4").tobytes()) for i, position in enumerate(positions)}
+    require(multiproof_root(suite, leaves, depth, oracle.multiproof) == root, "the opened symbols are not the committed ones")
     return symbols
 
 
@@ -63,19 +65,21 @@ def open_joint_trees(group: GroupProof, positions: list[int], depth: int) -> lis
 
     for name, tree in trees.items():
         leaves = {position: joint_leaf_hash(part[i] for part in tree.parts) for i, position in enumerate(positions)}
-        require(multiproof_root(leaves, depth, tree.multiproof) == tree.root, f"the opening misses the root of the {name}")
+        found = multiproof_root(BLAKE2S, leaves, depth, tree.multiproof)
+        require(found == tree.root, f"the opening misses the root of the {name}")
     return symbols
 
 
-def check_words(code: Code, opening: Opening, alpha: Felts, expected: dict[int, Felt]) -> None:
+def check_words(suite: Suite, code: Code, opening: Opening, alpha: Felts, expected: dict[int, Felt]) -> None:
     """`expected` has the oracles' combined symbol at each queried position."""
     for j, (word, root) in enumerate(zip(opening.words, opening.word_roots, strict=True)):
         folds = range(FOLDS_PER_WORD * j, FOLDS_PER_WORD * (j + 1))
         indices = sorted({position // LEAF_SIZE for position in expected})
         require(len(word.symbols) == LEAF_SIZE * len(indices), "a word has the wrong number of symbols")
         leaves = {index: word.symbols[LEAF_SIZE * i : LEAF_SIZE * (i + 1)] for i, index in enumerate(indices)}
-        hashes = {index: leaf_hash(encode(leaf)) for index, leaf in leaves.items()}
-        require(multiproof_root(hashes, code.length_log - folds.stop, word.multiproof) == root, "a word is not the committed one")
+        hashes = {index: suite.leaf(encode(leaf)) for index, leaf in leaves.items()}
+        found = multiproof_root(suite, hashes, code.length_log - folds.stop, word.multiproof)
+        require(found == root, "a word is not the committed one")
         for position, symbol in expected.items():
             require(leaves[position // LEAF_SIZE][position % LEAF_SIZE] == symbol, "a word lacks an expected symbol")
         for k in folds:

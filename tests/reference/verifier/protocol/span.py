@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from ..indexed_scores.histogram import check_histogram
 from ..inputs.registration import Registration
-from ..primitives.field import Felts, encode
+from ..primitives.field import Felts
 from ..primitives.transcript import Transcript
 from .batch import Batch
 from .bindings import Bindings
@@ -39,8 +39,8 @@ def check_span(
         points={"z_in": incoming.point, "z_out": outgoing.point},
     )
 
-    fork.absorb("boundary.in", encode(incoming.values))
-    fork.absorb("boundary.out", encode(outgoing.values))
+    fork.absorb_felts("boundary.in", incoming.values)
+    fork.absorb_felts("boundary.out", outgoing.values)
     leaves = check_lookup_tree(fork, span.tree)
     bindings.points["rho"] = leaves.point + fork.draw_point("rho.extend", span.layout.rho_length - span.layout.tree_depth)
 

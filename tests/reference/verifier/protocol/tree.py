@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from ..inputs.reader import Reader
 from ..outcomes import require
-from ..primitives.field import ONE, ZERO, Felt, Felts, encode
+from ..primitives.field import ONE, ZERO, Felt, Felts
 from ..primitives.multilinear import eq
 from ..primitives.sumcheck import Sumcheck
 from ..primitives.transcript import Transcript
@@ -50,7 +50,7 @@ def check_tree(transcript: Transcript, tree: list[TreeLayer], name: str, weights
                 sumcheck.round(sent if len(sent) == 3 else complete_round(sent, sumcheck.claim, z_k))
             x = sumcheck.point
             require(sumcheck.claim == eq(z, x) * (n0 * d1 + n1 * d0 + mu * d0 * d1), f"a layer of {name} is false")
-        transcript.absorb("logup.mask", encode(layer.children))
+        transcript.absorb_felts("logup.mask", layer.children)
         y = transcript.draw("logup.merge")
         z = (y, *x)
         if weights is not None:
