@@ -13,8 +13,8 @@ export OBELYSK_TEMPLATES="$ci/trl/trl/chat_templates"
 mkdir -p "$ci"
 # tests/soundness writes forged proofs here, for `second_verifier`.
 export EXPORT_FORGERIES="$ci/forgeries"
-# The tests of protocol/gates write the recorded verifier's gadgets here, for tests/smt.
-export EXPORT_GADGETS="$ci/gadgets.jsonl"
+# The tests of protocol/gates write the recorded verifier's gadgets and the gates for sampling here, for tests/smt.
+export EXPORT_GADGETS="$ci/gadgets.jsonl" EXPORT_SAMPLING_GATES="$ci/sampling-gates.txt"
 # Each skipped check appends a line here for the summary: its location, a tab and the reason.
 export CI_SKIPS="$ci/skips"
 : >"$CI_SKIPS"
@@ -36,7 +36,7 @@ build() { cargo test --locked --workspace "${cargo_options[@]}" --no-run; }
 
 # Builds, and meanwhile installs the tools and peers that tests use if they find them.
 prepare() {
-    rm -rf "$EXPORT_FORGERIES" "$EXPORT_GADGETS"
+    rm -rf "$EXPORT_FORGERIES" "$EXPORT_GADGETS" "$EXPORT_SAMPLING_GATES"
     in_background build 0 need "build" build
     need "run-time compiler" nvrtc
     need "NCCL" nccl
@@ -62,6 +62,11 @@ tests() {
 # Compares the Python verifier with the binary, on golden proofs, damaged files and the forgeries that the tests exported.
 second_verifier() {
     PYTHONPATH="$ci/numpy" with_timeout 60m python3 -B tests/reference/compare.py "$obelysk" --forgeries "$EXPORT_FORGERIES" "$@"
+}
+
+# Lets the Python verifier check wraps, and the wiring that keys commit to. `build` has built the exporter.
+wiring_of_keys() {
+    PYTHONPATH="$ci/numpy" with_timeout 60m python3 -B tests/reference/check_keys.py "$obelysk" "$@"
 }
 
 # The README's first example: proves an answer of a published model. The argument is the text on which

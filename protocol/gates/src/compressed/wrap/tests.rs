@@ -1,8 +1,10 @@
 //! Writes the wrap's circuit as Cairo constants, and checks that the contract has them. With
-//! `WRITE_CONTRACT=1`, the test replaces the contract's file instead.
+//! `WRITE_CONTRACT=1`, the test replaces the contract's file instead. The gates for sampling are
+//! exported in the same format, for `tests/smt/frozen_gates.py`.
 
 use super::WRAP_KEY;
-use crate::circuit::GateCircuit;
+use crate::circuit::{GateCircuit, Shape};
+use crate::table::{GUMBEL_INTERVALS, gumbel_interval};
 use crate::verifier::{BUS_GRINDING_BITS, VERSION};
 use obelysk_protocol::circuit::expr::{Expr, Source};
 use obelysk_protocol::circuit::segment::{Circuit, LeafKind};
@@ -158,4 +160,23 @@ fn the_contract_has_the_wraps_circuit() {
         std::fs::read_to_string(FILE).unwrap() == source(),
         "{FILE} differs"
     );
+}
+
+#[test]
+fn the_gumbel_table_has_the_ranges_that_the_proof_of_its_gate_assumes() {
+    for [start, rise] in (0..=2 * GUMBEL_INTERVALS).map(gumbel_interval) {
+        assert!((0..=1 << 25).contains(&start) && rise.abs() <= 1 << 14);
+    }
+    if let Some(path) = std::env::var_os("EXPORT_SAMPLING_GATES") {
+        let shape = Shape::holding([0, 0, 0, 0, 0, 0, 1, 1]).unwrap();
+        let gates = GateCircuit::new(shape, &[0; 32]);
+        let mut out = String::new();
+        for (name, rows) in [
+            ("LOOKUPS", lookups(gates.whole())),
+            ("CONSTRAINTS", constraints(gates.whole())),
+        ] {
+            put_array(name, "Those of the gates for sampling.", &rows, &mut out);
+        }
+        std::fs::write(path, out).unwrap();
+    }
 }
