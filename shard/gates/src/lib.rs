@@ -6,6 +6,8 @@
 
 mod columns;
 #[cfg(test)]
+mod golden_tests;
+#[cfg(test)]
 mod tests;
 pub mod tree;
 pub mod workload;

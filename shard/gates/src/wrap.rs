@@ -20,9 +20,10 @@ pub fn prove_wrap<B: Backend>(backend: &B, recording: Recording) -> Result<GateP
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Stack, columns};
+    use crate::{Stack, columns, workload};
     use obelysk_gates::circuit::GateCircuit;
     use obelysk_gates::compressed::{CompressedProof, WRAP_KEY};
+    use obelysk_gates::{Key, verify};
     use obelysk_shard::kernels::Hasher;
     use obelysk_shard::kernels::simd::Simd;
     use obelysk_shard::prover::commitment::Oracle as _;
@@ -53,21 +54,32 @@ mod tests {
         assert!(wrap.bytes == std::fs::read(format!("{GOLDEN}.wrap")).unwrap());
     }
 
-    #[test]
-    #[ignore = "writes the stored level"]
-    fn write_level() {
-        let recording = recording();
+    /// Commits to the fixed columns, and returns their key and the level of their tree that has 4,096 nodes.
+    fn key_and_level(recording: &Recording) -> (Key, Vec<Digest>) {
         let cpu = Simd::default();
         let circuit = GateCircuit::new(recording.shape(), recording.output());
         let [_, layout] = circuit.stacks();
         let fixed =
-            Stack::commit::<Poseidon252>(&cpu, &circuit, &layout, columns::fixed(&recording));
+            Stack::commit::<Poseidon252>(&cpu, &circuit, &layout, columns::fixed(recording));
         let level = circuit.params().log_n() - 12;
         let ids: Vec<_> = (0..1 << 12).map(|index| (level, index)).collect();
-        std::fs::write(
-            "src/wrap_level.bin",
-            fixed.commitment.nodes(&cpu, &ids).concat(),
-        )
-        .unwrap();
+        let key = Key::new(recording.shape(), fixed.commitment.root());
+        (key, fixed.commitment.nodes(&cpu, &ids))
+    }
+
+    #[test]
+    fn a_small_circuit_is_proved_like_the_wrap() {
+        let recording = workload::record(1, 1, 1).unwrap();
+        let output = *recording.output();
+        let (key, level) = key_and_level(&recording);
+        let proof = prove_with_level::<Poseidon252, _>(&Simd::default(), recording, Some(&level));
+        verify::<Poseidon252>(&key, &output, &proof.unwrap().bytes).unwrap();
+    }
+
+    #[test]
+    #[ignore = "writes the stored level"]
+    fn write_level() {
+        let (_, level) = key_and_level(&recording());
+        std::fs::write("src/wrap_level.bin", level.concat()).unwrap();
     }
 }
