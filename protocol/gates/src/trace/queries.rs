@@ -88,9 +88,25 @@ impl QueryMachine for Tracer<'_> {
             })
             .collect();
         let combined = tracer.open_oracles(queries, &positions)?;
-        tracer.check_folds(queries, &positions, combined);
+        let folds = Folds {
+            log_n: params.log_n(),
+            alphas: &queries.folding.alphas,
+            roots: &queries.folding.roots,
+            layers: queries.layers,
+            message: &queries.folding.message,
+        };
+        tracer.check_folds(&folds, &positions, combined);
         Ok(())
     }
+}
+
+/// The parts of [`Queries`] that lead from the combined word to the message.
+struct Folds<'a, 't> {
+    log_n: u32,
+    alphas: &'a [Traced<'t>],
+    roots: &'a [TracedDigest<'t>],
+    layers: &'a [TreeOpening<QM31>],
+    message: &'a [Traced<'t>],
 }
 
 /// The oracles of one tree that have been read so far.
@@ -230,19 +246,18 @@ impl<'t> Tracer<'t> {
     /// Follows every combined symbol through the committed words down to the message.
     fn check_folds(
         self,
-        queries: Queries<'_, Self>,
+        folding: &Folds<'_, 't>,
         positions: &[Position<'_, 't>],
         mut symbols: Vec<Traced<'t>>,
     ) {
         const FOLDS: usize = STEP as usize;
-        let folding = queries.folding;
-        let domain = CodeDomain::new(queries.params.log_n());
+        let domain = CodeDomain::new(folding.log_n);
         let points: Vec<_> = positions
             .iter()
             .map(|position| BlockPoints::new(self, &domain, position.bits))
             .collect();
-        let layers = folding.alphas.chunks(FOLDS).zip(queries.layers);
-        for (layer, ((alphas, opening), root)) in layers.zip(&folding.roots).enumerate() {
+        let layers = folding.alphas.chunks(FOLDS).zip(folding.layers);
+        for (layer, ((alphas, opening), root)) in layers.zip(folding.roots).enumerate() {
             let round = layer * FOLDS;
             let blocks: Vec<_> = positions.iter().map(|p| p.above(round + FOLDS)).collect();
             let opened = opened_symbols(opening, &blocks, 1 << FOLDS);
@@ -259,7 +274,7 @@ impl<'t> Tracer<'t> {
             self.check_paths(root, &blocks, leaves, &opening.nodes);
         }
         for (point, symbol) in points.iter().zip(symbols) {
-            let encoded = point.encode(folding.alphas.len(), &folding.message);
+            let encoded = point.encode(folding.alphas.len(), folding.message);
             self.require(encoded, symbol);
         }
     }
@@ -351,7 +366,7 @@ impl<'a, 't> BlockPoints<'a, 't> {
 mod tests {
     use super::*;
     use crate::Tape;
-    use obelysk_protocol::field::signed;
+    use obelysk_protocol::field::{ONE, ZERO, signed};
     use obelysk_protocol::transcript::{Blake2s, HashSuite};
 
     #[test]
@@ -374,6 +389,51 @@ mod tests {
         };
         assert!(is_satisfied(0, None) && !is_satisfied(1, None));
         assert!((0..8).all(|word| !is_satisfied(0, Some(word))));
+    }
+
+    /// Returns whether the gates accept one query of a word that is folded once. The arguments are errors in
+    /// the queried symbol, in the message, and in one word of the root.
+    fn accepts_folds(in_symbol: QM31, in_message: QM31, in_root: Option<usize>) -> bool {
+        const POSITION: usize = 5;
+        const LOG_N: u32 = STEP + 1;
+        let element = |i: u32| QM31::from_u32_unchecked(i * i + 3, 5 * i, 77, i);
+        let block: Vec<QM31> = (0..1 << STEP).map(element).collect();
+        let alphas: Vec<QM31> = (20..20 + STEP).map(element).collect();
+        // A message of one element is its own encoding.
+        let message = CodeDomain::new(LOG_N).fold_block(0, 0, &block, &alphas);
+        let symbols = Vec::from_iter(block.iter().flat_map(|value| value.to_m31_array()));
+        let sibling = [9; 32];
+        let mut root = Blake2s::node(&Blake2s::leaf(&symbols), &sibling);
+        in_root.inspect(|word| root[4 * word] ^= 1);
+        let recording = Tracer::record(Tape::default(), |tracer| {
+            let root = tracer.constant_digest(&root);
+            let folds = Folds {
+                log_n: LOG_N,
+                alphas: &Vec::from_iter(alphas.iter().map(|&alpha| tracer.hint(alpha))),
+                roots: &[root],
+                message: &[tracer.hint(message + in_message)],
+                layers: &[TreeOpening {
+                    symbols: block.clone(),
+                    nodes: vec![sibling],
+                }],
+            };
+            let position = Position {
+                bits: &tracer.hint_bits(POSITION as u32, LOG_N as usize),
+                index: POSITION,
+            };
+            let symbol = tracer.hint(block[POSITION] + in_symbol);
+            tracer.check_folds(&folds, &[position], vec![symbol]);
+            Ok(root)
+        });
+        recording.unwrap().failed_gate().is_none()
+    }
+
+    #[test]
+    fn a_query_fails_for_a_false_symbol_message_or_root_alone() {
+        assert!(accepts_folds(ZERO, ZERO, None));
+        assert!(!accepts_folds(ONE, ZERO, None));
+        assert!(!accepts_folds(ZERO, ONE, None));
+        assert!((0..8).all(|word| !accepts_folds(ZERO, ZERO, Some(word))));
     }
 
     #[test]
