@@ -13,7 +13,10 @@ from verifier.compressed.file import is_compressed
 from verifier.compressed.key import parse_key
 from verifier.compressed.verify import WrapFiles, verify_compressed
 from verifier.continued.link import is_continued
-from verifier.outcomes import BadCheckpoint, BadRegistration, NeedsCheckpoint, Rejected, Unsupported
+from verifier.inputs.reader import Reader
+from verifier.inputs.registration import read_registration
+from verifier.outcomes import BadCheckpoint, BadKeyList, BadRegistration, NeedsCheckpoint, Rejected, Unsupported
+from verifier.padded.key_list import read_key_list
 from verifier.verify import verify
 from verifier.wiring.folder import read_steps
 
@@ -22,7 +25,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("registration", type=Path, help="a model's registered.obr")
     parser.add_argument("proof", type=Path, help="a proof file")
-    parser.add_argument("--key", type=key_argument, help="the trusted key of a compressed proof, in hexadecimal")
+    trusted = parser.add_mutually_exclusive_group()
+    trusted.add_argument("--key", type=key_argument, help="the trusted key of a compressed proof, in hexadecimal")
+    trusted.add_argument(
+        "--key-list", type=Path, metavar="FILE", help="the model's trusted key list, for a padded compressed proof"
+    )
     parser.add_argument("--wrap", type=Path, metavar="FILE", help="also verify this wrap of the compressed proof")
     parser.add_argument("--wrap-columns", type=Path, metavar="FILE", help="also check the wrap's wiring, which this file has")
     parser.add_argument("--steps", type=Path, metavar="FOLDER", help="also check the wiring of the key's steps in this folder")
@@ -38,20 +45,19 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.wrap_columns and not arguments.wrap:
         parser.error("--wrap-columns needs --wrap, whose proof ties them to the wrap's key")
-    if (arguments.wrap or arguments.steps) and arguments.key is None:
-        parser.error("--wrap and --steps need a compressed proof and its --key")
+    has_key = arguments.key is not None or arguments.key_list is not None
+    if (arguments.wrap or arguments.steps) and not has_key:
+        parser.error("--wrap and --steps need a compressed proof, and its --key or --key-list")
     try:
         files = arguments.registration.read_bytes(), arguments.proof.read_bytes()
-        if arguments.key is None and is_compressed(files[1]):
-            return fail(2, "a compressed proof needs --key, because this verifier does not derive keys. Give one that you trust.")
+        if not has_key and is_compressed(files[1]):
+            return fail(2, "a compressed proof needs a --key or --key-list that you trust, because this verifier derives none.")
         if arguments.save_checkpoint and not is_continued(files[1]):
             return fail(2, "only a continued proof has a checkpoint. Remove --save-checkpoint.")
-        if arguments.key is None:
-            report = verify_and_save(*files, arguments.checkpoint, arguments.save_checkpoint)
+        if has_key:
+            report = verify_with_key(*files, arguments)
         else:
-            wrap = read_wrap(arguments.wrap, arguments.wrap_columns) if arguments.wrap else None
-            steps = read_steps(arguments.steps) if arguments.steps else None
-            report = asdict(verify_compressed(*files, arguments.key, wrap, steps))
+            report = verify_and_save(*files, arguments.checkpoint, arguments.save_checkpoint)
     except Rejected as error:
         return fail(1, f"rejected: {error}")
     except OSError as error:
@@ -60,6 +66,8 @@ def main() -> int:
         return fail(2, f"bad registration: {error}")
     except BadCheckpoint as error:
         return fail(2, f"bad checkpoint: {error}")
+    except BadKeyList as error:
+        return fail(2, f"bad key list: {error}")
     except NeedsCheckpoint as error:
         return fail(4, f"needs checkpoint {error}. Verify the earlier proof with --save-checkpoint, then use --checkpoint.")
     except Unsupported as error:
@@ -73,6 +81,16 @@ def verify_and_save(registration: bytes, proof: bytes, checkpoints: list[Path], 
     if valid.checkpoint and save_to:
         save_to.write_bytes(valid.checkpoint.encode())
     return asdict(valid) | {"checkpoint": valid.checkpoint.id if valid.checkpoint else None}
+
+
+def verify_with_key(registration: bytes, proof: bytes, arguments: argparse.Namespace) -> dict[str, object]:
+    wrap = read_wrap(arguments.wrap, arguments.wrap_columns) if arguments.wrap else None
+    steps = read_steps(arguments.steps) if arguments.steps else None
+    if arguments.key_list is None:
+        return asdict(verify_compressed(registration, proof, arguments.key, wrap, steps))
+    model = read_registration(Reader(registration, BadRegistration))
+    key_list = read_key_list(Reader(arguments.key_list.read_bytes(), BadKeyList), model)
+    return asdict(verify_compressed(registration, proof, key_list, wrap, steps)) | {"model_key": hex(key_list.model_key())}
 
 
 def read_wrap(proof: Path, columns: Path | None) -> WrapFiles:

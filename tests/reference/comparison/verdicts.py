@@ -106,9 +106,10 @@ def check_inputs(registration_file: bytes, proof: bytes, *, with_circuits: bool)
     registration = read_registration(Reader(registration_file, BadRegistration))
     model = registration.model
     check_ranges(registration)
-    sequences = read_header(Reader(proof, Rejected), registration).sequences
+    header = read_header(Reader(proof, Rejected), registration)
+    sequences = header.sequences
     if with_circuits:
-        rows = lay_out_rows(model, sequences, format_4=registration.several_groups)
+        rows = lay_out_rows(model, sequences, format_4=registration.several_groups, padding=header.padding)
         for group in divide(registration, rows):
             for span in group:
                 Layout(build_circuit(model, rows, span))

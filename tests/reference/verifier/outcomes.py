@@ -9,6 +9,10 @@ class BadCheckpoint(Exception):
     """One of the caller's checkpoints does not parse."""
 
 
+class BadKeyList(Exception):
+    """The caller's key list does not parse, or is for another model."""
+
+
 class NeedsCheckpoint(Exception):
     """The proof continues the checkpoint with this id, which the caller did not give. The proof may be false."""
 

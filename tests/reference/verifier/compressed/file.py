@@ -23,16 +23,19 @@ STANDARD_SHAPE: Shape = (5 * 2**18, 2**17, 2**17, 5 * 2**17, 5 * 2**16, 3 * 2**2
 
 @dataclass(frozen=True)
 class Statement:
+    derivation: int
     model_id: bytes
     ids: list[int]
     sequences: list[Sequence]  # none for an encoder
     output: list[int]
     context: bytes
 
+    def output_bytes(self) -> bytes:
+        return b"".join(value.to_bytes(8, "little", signed=True) for value in self.output)
+
     def claim(self) -> bytes:
         lengths = u32(len(self.context) // 4, len(self.ids), len(self.output))
-        output = b"".join(value.to_bytes(8, "little", signed=True) for value in self.output)
-        return domain_hash(CLAIM_DOMAIN, lengths + self.context + u32(*self.ids) + output)
+        return domain_hash(CLAIM_DOMAIN, lengths + self.context + u32(*self.ids) + self.output_bytes())
 
 
 @dataclass(frozen=True)
@@ -83,4 +86,4 @@ def read_statement(reader: Reader, derivation: int) -> Statement:
     reader.expect("number of value roots", u32(0))
     reader.expect("seed nonce", bytes(8))
     reader.expect("number of boundary values", u32(0))
-    return Statement(model_id, ids, sequences, output, context)
+    return Statement(derivation, model_id, ids, sequences, output, context)

@@ -9,6 +9,8 @@ from ..inputs.reader import Reader
 from ..inputs.registration import model_id_of, read_registration
 from ..inputs.sequence import Sampling
 from ..outcomes import BadRegistration, Rejected, Unsupported, require
+from ..padded.compressed import choices_of
+from ..padded.key_list import KeyList
 from ..primitives.blake2s import BLAKE2S
 from ..wiring.verify import StepFiles, check_committed_wiring, check_tree
 from .file import read_compressed
@@ -31,6 +33,7 @@ class ValidCompressed:
     sequences: list[tuple[int, int]]  # the lengths of each prompt and completion
     sampling: list[Sampling | None]
     output: list[int]
+    choices: dict[int, list[int]]  # by the position in the answer; they can dictate it
     key: str
     digest: bytes
 
@@ -38,19 +41,22 @@ class ValidCompressed:
 def verify_compressed(
     registration_file: bytes,
     proof_file: bytes,
-    trusted_key: int,
+    trusted: int | KeyList,
     wrap: WrapFiles | None = None,
     steps: Iterable[StepFiles] | None = None,
 ) -> ValidCompressed:
     """Raises `BadRegistration`, `Unsupported` or `Rejected` unless the proof is valid under the key, and any other files pass."""
-    # Only the model id is needed, which is the hash of the file for every kind of model.
+    # Unless the proof is padded, only the model id is needed, which is the hash of the file for every kind of model.
+    model = None
     with suppress(Unsupported):
-        read_registration(Reader(registration_file, BadRegistration))
+        model = read_registration(Reader(registration_file, BadRegistration)).model
     proof = read_compressed(Reader(proof_file, Rejected))
     statement = proof.statement
     require(statement.model_id == model_id_of(registration_file), "the proof is for another model")
+    choices = choices_of(model, statement)
     check_gate_proof(BLAKE2S, proof.circuit, proof.root, proof.gate_proof)
     # Anyone can get this far with a circuit of their own. Only the key says which computation was proved.
+    trusted_key = trusted.key_for(statement) if isinstance(trusted, KeyList) else trusted
     require(key_of(proof.root, statement.context) == trusted_key, "the proof has another key")
     if wrap is not None:
         claims = check_wrap(proof.wrap_output(), Reader(wrap.proof, Rejected))
@@ -65,6 +71,7 @@ def verify_compressed(
         sequences=[(len(sequence.prompt), len(sequence.completion)) for sequence in statement.sequences],
         sampling=[sequence.sampling for sequence in statement.sequences],
         output=statement.output,
+        choices=choices,
         key=hex(trusted_key),
         digest=proof.wrap_output(),
     )

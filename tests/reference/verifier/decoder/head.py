@@ -28,32 +28,36 @@ def add_head(circuit: Circuit, rows: Rows) -> None:
         circuit.declare(mass)
     matrices = circuit.matrix_blocks(model.width, model.logit_blocks)
     received = receive(circuit, rows)
-    sources = [select_sources(block, rows.tau) for block in rows.checked_blocks]
+    sources = [select_sources(block, rows) for block in rows.checked_blocks]
     point = KAPPA[: rows.tau] + RHO[circuit.tau :]
     source_blocks = sorted({t for selections in sources for t in selections})
     norms = {t: [circuit.claim([u], point) for u in received[t].norm] for t in source_blocks}
 
     over = circuit.over(circuit.tau + model.stream_blocks.log)
-    for block, selections in zip(rows.checked_blocks, sources, strict=True):
+    for index, (block, selections) in enumerate(zip(rows.checked_blocks, sources, strict=True)):
         selected = over.columns(model.stream_blocks.count)
         for i, y in enumerate(selected):
             over.zero(y - Total(circuit.product(rows.tau, selection, norms[t][i]) for t, selection in selections.items()))
-        choose_targets(circuit, block, claim_input(circuit, selected), matrices, mass)
+        has_masks = any(row.mask for row in block) or (rows.padded and index == 0)
+        choose_targets(circuit, block, claim_input(circuit, selected), matrices, mass, has_masks=has_masks)
 
 
-def select_sources(block: list[CheckedRow], tau: int) -> dict[int, Select]:
-    """Returns, for each token block with a source, the selection that copies its rows to their checked rows."""
-    selections: dict[int, Select] = {}
+def select_sources(block: list[CheckedRow], rows: Rows) -> dict[int, Select]:
+    """Returns, for each token block with a source, the selection that copies its rows to their checked rows.
+
+    In a padded statement, every token block has one.
+    """
+    selections = {t: Select(RHO[: lg(len(block))], []) for t in range(len(rows.blocks)) if rows.padded}
     for r, row in enumerate(block):
         if row.source:
-            t, within_block = divmod(row.source.row, 1 << tau)
+            t, within_block = divmod(row.source.row, 1 << rows.tau)
             selections.setdefault(t, Select(RHO[: lg(len(block))], [])).pairs.append((r, within_block))
     # A sequence's scored rows go back to the sources of its first rows.
     return dict(sorted(selections.items()))
 
 
 def choose_targets(
-    circuit: Circuit, block: list[CheckedRow], norm: Sent, matrices: list[Matrix], mass: lookup.Table | None
+    circuit: Circuit, block: list[CheckedRow], norm: Sent, matrices: list[Matrix], mass: lookup.Table | None, *, has_masks: bool
 ) -> None:
     model = circuit.model
     log = model.logit_blocks.log
@@ -61,7 +65,7 @@ def choose_targets(
     per_logit = circuit.over(circuit.tau + log)
     soft_cap = model.layers[-1].features.logit_cap if model.layers else None
     adjustments = np.array([logit_adjustments(model, row) for row in block])
-    allowed = np.array([allowed_tokens(model, row) for row in block]) if any(row.mask for row in block) else None
+    allowed = np.array([allowed_tokens(model, row) for row in block]) if has_masks else None
     low_bits = 14 if mass else 16
 
     def per_logit_vector(values: Array, i: int) -> Public:

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from ..continued.link import LINK_FORMAT, Link, read_link
 from ..outcomes import require
+from ..padded.statement import Padding, is_padded, read_padded
 from ..primitives.field import Felts
 from ..primitives.integers import u32
 from ..primitives.transcript import BLAKE2S_SUITE
@@ -27,6 +28,7 @@ class Header:
     seed_nonce: int
     boundary_values: Felts
     link: Link | None
+    padding: Padding | None
 
 
 def read_header(reader: Reader, registration: Registration, *, is_link: bool = False) -> Header:
@@ -42,8 +44,13 @@ def read_header(reader: Reader, registration: Registration, *, is_link: bool = F
     sequence_bytes = reader.data[start : reader.offset]
     output_length = 8 * reader.count("output values", 2**21)
     output_bytes = reader.data[reader.offset : reader.offset + output_length]
-    if output_length > 0:
-        with reader.exactly("token lists", output_length):
+    padding = None
+    with reader.exactly("token lists", output_length):
+        if is_padded(output_bytes) and not is_link:
+            check_statement(registration.model, sequences)
+            sequence, padding = read_padded(reader, registration, sequences)
+            sequences = [sequence]
+        elif output_length > 0:
             read_token_lists(reader, registration, sequences, in_link=is_link)
     value_roots = reader.digests("value roots", reader.count("value roots", 2**12))
     seed_nonce = reader.u64("seed nonce")
@@ -51,7 +58,7 @@ def read_header(reader: Reader, registration: Registration, *, is_link: bool = F
     link = read_link(reader, registration, mode, sequences) if is_link else None
     check_statement(registration.model, sequences)
     require(not (registration.stretched and mode == CHAINED_MODE), "a stretched registration has no mode 0")
-    return Header(mode, ids, sequences, sequence_bytes, output_bytes, value_roots, seed_nonce, boundary_values, link)
+    return Header(mode, ids, sequences, sequence_bytes, output_bytes, value_roots, seed_nonce, boundary_values, link, padding)
 
 
 def read_sequences(reader: Reader, count: int, ids: list[int]) -> list[Sequence]:

@@ -5,6 +5,7 @@ from typing import TypeVar
 
 from ..continued.link import Link, Role
 from ..decoding.bounds import bounds
+from ..padded.statement import Padding
 from ..primitives.integers import ceil_div, lg
 from .model import Model
 from .sequence import Sampling, Sequence, TokenList
@@ -60,6 +61,7 @@ class Rows:
     in_link: bool
     inherited: int  # the rows of the text before these: n in a link, else 0
     indexed: bool = False  # whether the link is indexed, which overrides `lean`
+    padded: bool = False  # whether the head's shape must not depend on the lengths and the masks
 
     @property
     def tau(self) -> int:
@@ -99,17 +101,22 @@ class Rows:
         return range(first >> PAGE_LOG, ceil_div(self.inherited, PAGE_ROWS)) if first < self.inherited else range(0)
 
 
-def lay_out_rows(model: Model, sequences: list[Sequence], *, format_4: bool, link: Link | None = None) -> Rows:
+def lay_out_rows(
+    model: Model, sequences: list[Sequence], *, format_4: bool, link: Link | None = None, padding: Padding | None = None
+) -> Rows:
     """A link also has the rules of format 4."""
     n = link.inherited if link else 0
     rows: list[Row] = []
     checked = []
     for sequence in sequences:
         start = len(rows)
-        rows += [Row(token, position, start) for position, token in enumerate(sequence.text[n:-1], start=n)]
+        text = (padding.filled if padding else sequence).text
+        rows += [Row(token, position, start) for position, token in enumerate(text[n:-1], start=n)]
         if not (link and link.role is Role.ENDS_WITHIN_PROMPT):
             checked += checked_rows(model, sequence, start - n)
-    padding = CheckedRow(TokenList(int(model.head_biases.argmax()) if len(model.head_biases) else 0))
+    padding_row = CheckedRow(TokenList(int(model.head_biases.argmax()) if len(model.head_biases) else 0))
+    if padding:
+        checked += [padding_row] * (padding.checked_rows - len(checked))
     blocks = in_blocks(rows, Row(None, 0, rows[-1].start), min(block_log(len(rows)), 9))
     tau = lg(len(blocks[0]))
     sigma = max(2, lg(len(rows) - ((len(blocks) - 1) << tau)))
@@ -117,8 +124,10 @@ def lay_out_rows(model: Model, sequences: list[Sequence], *, format_4: bool, lin
     g = max((layer.score_shift for layer in model.layers), default=0)
     padded = len(blocks) << tau
     lean = format_4 and n + padded <= 4096 and model.heads * padded * (padded + 2 * n) >= 1 << max(19, g + 10)
-    checked_blocks = in_blocks(checked, padding, block_log(len(checked))) if checked else [[padding]]
-    return Rows(blocks, checked_blocks, sigma if short else tau, lean, in_link=link is not None, inherited=n)
+    checked_blocks = in_blocks(checked, padding_row, block_log(len(checked))) if checked else [[padding_row]]
+    return Rows(
+        blocks, checked_blocks, sigma if short else tau, lean, in_link=link is not None, inherited=n, padded=padding is not None
+    )
 
 
 def checked_rows(model: Model, sequence: Sequence, start: int) -> list[CheckedRow]:

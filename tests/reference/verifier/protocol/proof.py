@@ -109,7 +109,7 @@ def read_proof(reader: Reader, registration: Registration) -> Proof:
 def read_groups(reader: Reader, registration: Registration, header: Header, parent: Checkpoint | None) -> Proof:
     """Reads what follows a header. In a link, some lengths depend on the size of the parent's state."""
     model = registration.model
-    rows = lay_out_rows(model, header.sequences, format_4=registration.several_groups, link=header.link)
+    rows = lay_out_rows(model, header.sequences, format_4=registration.several_groups, link=header.link, padding=header.padding)
     rows = replace(rows, indexed=is_indexed_link(model, rows, stretched=registration.stretched))
     groups = divide(registration, rows)
     boundaries = sum(len(group) for group in groups) - 1

@@ -1,0 +1,1 @@
+"""Padded statements, their choices, and key lists: docs/specification/padded.md."""
