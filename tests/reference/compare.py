@@ -13,6 +13,7 @@ from comparison.continued import continued_cases
 from comparison.damage import damaged_cases
 from comparison.indexed_scores import indexed_cases
 from comparison.inputs import decoding_cases, feature_cases, fine_tag_cases, list_cases, mask_cases
+from comparison.padded import padded_cases
 
 # A short run damages only this proof, which has several groups and is quick to verify.
 SHORT_RUN_PROOF = "reference-1/gpt2/greedy.obk"
@@ -31,6 +32,7 @@ def all_cases(forgeries: Path | None, seed: int, *, long: bool) -> Iterator[Case
     yield from compressed_cases(seed, long=long)
     yield from continued_cases(seed, long=long)
     yield from indexed_cases(seed, long=long)
+    yield from padded_cases()
     if forgeries:
         yield from forged_cases(forgeries)
     for honest in golden.values() if long else [golden[SHORT_RUN_PROOF]]:

@@ -44,6 +44,7 @@ class Kind(StrEnum):
     FORGED = "forged"
     DAMAGED = "damaged"
     CONTINUED = "continued"  # names the verdict that it expects
+    PADDED = "broken rule of padding"  # likewise
     # No link of these two kinds is valid, but only the second must be refused for its length.
     LONGEST = "longest text"
     TOO_LONG = "too long a text"
@@ -99,6 +100,13 @@ class Case:
                 assert self.expected is not None
                 as_expected = reference.confirms(self.expected) and self.expected.reason in reference.reason
                 return as_expected and replace(reference, outcome=reference.outcome.by_exit_code).confirms(binary)
+            case Kind.PADDED:
+                # Any change also fails a later check, so only the reason shows that a rule is applied.
+                assert self.expected is not None
+                as_expected = reference.outcome is self.expected.outcome and self.expected.reason in reference.reason
+                # The command does not compare a key list with the model before it reads the proof.
+                is_bad_list = reference.outcome is Outcome.BAD_KEY_LIST and binary.outcome is Outcome.BAD_REGISTRATION
+                return as_expected and (binary.outcome is Outcome.REJECTED or is_bad_list)
             case Kind.LONGEST | Kind.TOO_LONG:
                 for_length = {"text is too long" in reference.reason, "this model takes up to" in binary.reason}
                 return reference.outcome is binary.outcome is Outcome.REJECTED and for_length == {self.kind is Kind.TOO_LONG}

@@ -19,7 +19,8 @@ from verifier.inputs.reader import Reader
 from verifier.inputs.registration import read_registration
 from verifier.inputs.rows import lay_out_rows
 from verifier.inputs.segments import divide
-from verifier.outcomes import BadCheckpoint, BadRegistration, NeedsCheckpoint, Rejected, Unsupported
+from verifier.outcomes import BadCheckpoint, BadKeyList, BadRegistration, NeedsCheckpoint, Rejected, Unsupported
+from verifier.padded.key_list import KeyList
 from verifier.token_lists.results import SequenceResult, TokenResult, result_of
 from verifier.verify import verify
 
@@ -37,6 +38,7 @@ class Outcome(StrEnum):
     REJECTED = "rejected"
     BAD_REGISTRATION = "bad registration"
     BAD_CHECKPOINT = "bad checkpoint"
+    BAD_KEY_LIST = "bad key list"
     NEEDS_CHECKPOINT = "needs checkpoint"
     UNSUPPORTED = "unsupported"
 
@@ -66,6 +68,8 @@ def reference_verdict(check: Callable[[], Report]) -> Verdict:
         return Verdict(Outcome.BAD_REGISTRATION, str(error))
     except BadCheckpoint as error:
         return Verdict(Outcome.BAD_CHECKPOINT, str(error))
+    except BadKeyList as error:
+        return Verdict(Outcome.BAD_KEY_LIST, str(error))
     except NeedsCheckpoint as error:
         return Verdict(Outcome.NEEDS_CHECKPOINT, str(error))
     except Unsupported as error:
@@ -89,7 +93,7 @@ def check_proof(registration: bytes, proof: bytes, checkpoints: tuple[bytes, ...
     }
 
 
-def check_compressed(registration: bytes, proof: bytes, key: int) -> Report:
+def check_compressed(registration: bytes, proof: bytes, key: int | KeyList) -> Report:
     """The command does not print an encoder's output values, but the digest depends on them."""
     valid = verify_compressed(registration, proof, key)
     return {
@@ -139,12 +143,13 @@ def command_verdict(obelysk: Path, registration: bytes, proof: bytes, checkpoint
     # `--sampled` admits any seed, so that only validity decides.
     arguments = ["verify", "proof.obk", "--model", "./registered.obr", "--sampled", "--json", "--home", "home"]
     keys: tuple[str, ...] = ("model_id", "digest", "ids", "sequences", "sampling", "security_bits")
-    for i in range(len(checkpoints)):
-        arguments += ["--checkpoint", f"{i}.obc"]
+    files = {f"{i}.obc": checkpoint for i, checkpoint in enumerate(checkpoints)}
+    for name in files:
+        arguments += ["--checkpoint", name]
     if is_continued(proof):
         arguments += ["--save-checkpoint", SAVED_CHECKPOINT]
         keys += ("checkpoint", "checkpoint_file", "inherited_tokens")
-    return run(obelysk, arguments, registration, proof, keys, checkpoints)
+    return run(obelysk, arguments, registration, proof, keys, files)
 
 
 def compressed_verdict(obelysk: Path, registration: bytes, proof: bytes, key: int, *, is_sampled: bool) -> Verdict:
@@ -167,14 +172,14 @@ def run(
     registration: bytes,
     proof: bytes,
     keys: tuple[str, ...],
-    checkpoints: tuple[bytes, ...] = (),
+    other_files: dict[str, bytes] | None = None,
 ) -> Verdict:
     with TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "registered.obr").write_bytes(registration)
         (folder / "proof.obk").write_bytes(proof)
-        for i, checkpoint in enumerate(checkpoints):
-            (folder / f"{i}.obc").write_bytes(checkpoint)
+        for file_name, data in (other_files or {}).items():
+            (folder / file_name).write_bytes(data)
         result = subprocess.run(
             [program.resolve(), *arguments], cwd=folder, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
         )
