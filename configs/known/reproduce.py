@@ -14,6 +14,7 @@ from typing import Any, Final
 HERE: Final = Path(__file__).resolve().parent
 IDS: Final = HERE / "ids.json"
 ARCHIVE: Final = HERE / "registrations.zip"
+LISTS: Final = HERE / "key_lists.txt"
 RELEASES: Final = ("4107a5c", "7ca264fa", "0.2.0")
 # The public files that registering computes. A verifier takes the others from the model's source.
 FILES: Final = ("registered.obr", "manifest.json", "fidelity.json", "sentence.json")
@@ -21,6 +22,8 @@ FILES: Final = ("registered.obr", "manifest.json", "fidelity.json", "sentence.js
 MAX_ADDED_PARAMETERS: Final = 500_000_000
 # Ends the name of a preset's conversion to fine attention, which has an id but no files of its own.
 FINE_SUFFIX: Final = "-fine"
+# These presets generate no answers, so they have no key list.
+ENCODERS: Final = ("minilm",)
 
 
 @dataclass(frozen=True)
@@ -40,10 +43,11 @@ class Shipped:
     `ID/registered.obr` is stored as its XOR with that one.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, derives_lists: bool) -> None:
         self.entries = [Entry(**entry) for entry in json.loads(IDS.read_text())]
         with zipfile.ZipFile(ARCHIVE) as archive:
             self.files = {name: archive.read(name) for name in archive.namelist()}
+        self.derives_lists = derives_lists
 
     def encode(self, entry: Entry, folder: Path) -> dict[str, bytes]:
         """Return the archive's files for a registered model."""
@@ -63,9 +67,9 @@ class Shipped:
         IDS.write_text(json.dumps([asdict(other) for other in self.entries], indent=2) + "\n")
 
 
-def run(program: str, home: Path, arguments: list[str], release: str = "") -> dict[str, Any]:
-    """Return the JSON of a `model` command, or raise `RuntimeError`."""
-    command = [program, "--home", str(home), "--json", "model", *arguments]
+def run(program: str, home: Path, arguments: list[str], release: str = "", group: str = "model") -> dict[str, Any]:
+    """Return the JSON of a command in a group, or raise `RuntimeError`."""
+    command = [program, "--home", str(home), "--json", group, *arguments]
     environment = os.environ | {"OBELYSK_DEFAULTS": release}
     # In the home folder, no local path can shadow a preset's name.
     result = subprocess.run(command, env=environment, cwd=home, capture_output=True, text=True, check=False)
@@ -108,6 +112,7 @@ def reproduce(program: str, home: Path, shipped: Shipped, preset: str, releases:
         else:
             outcome, passed = "FAILED", False
         print(outcome, preset, release, entry.model_id, flush=True)
+        passed &= reproduce_list(program, home, shipped, entry)
         passed &= reproduce_conversion(program, home, shipped, entry)
     return passed
 
@@ -120,7 +125,28 @@ def reproduce_conversion(program: str, home: Path, shipped: Shipped, original: E
     model = run(program, home, ["convert", original.preset, "--replace"], original.release)
     passed = Entry(name, original.release, original.source, model["model_id"]) in shipped.entries
     print("reproduced" if passed else "FAILED", name, original.release, model["model_id"], flush=True)
-    return passed
+    return passed and reproduce_list(program, home, shipped, Entry(name, original.release, original.source, model["model_id"]))
+
+
+def reproduce_list(program: str, home: Path, shipped: Shipped, entry: Entry) -> bool:
+    """Derive the key list of a model that was just registered, and add it if it is new. Return whether it is the shipped one.
+
+    A line of `key_lists.txt` has a model's id, its model key, and its list's file in hexadecimal.
+    """
+    if not shipped.derives_lists or entry.release != RELEASES[-1] or entry.preset in ENCODERS:
+        return True
+    file = home / "list.obl"
+    key = run(program, home, ["key", "--model", entry.preset, "--derive", "--out", str(file)], group="chain")["key"]
+    line = f"{entry.model_id} {key} {file.read_bytes().hex()}"
+    lines = LISTS.read_text().splitlines()
+    # A published list is never replaced, because contracts store its model key.
+    if any(other.startswith(entry.model_id) for other in lines):
+        outcome = "reproduced" if line in lines else "FAILED"
+    else:
+        LISTS.write_text("".join(f"{other}\n" for other in sorted([*lines, line])))
+        outcome = "added"
+    print(outcome, entry.preset, "model key", key, flush=True)
+    return outcome != "FAILED"
 
 
 def hide_avx512(folder: Path) -> None:
@@ -140,8 +166,9 @@ def main() -> int:
     parser.add_argument("--release", action="append", choices=RELEASES, help="only this release; can be repeated")
     parser.add_argument("--add", action="store_true", help="also register and store the ids that are missing")
     parser.add_argument("--avx2", action="store_true", help="hide AVX-512; needs cc, and cpuid_fault in /proc/cpuinfo")
+    parser.add_argument("--lists", action="store_true", help="also derive each key list, which takes minutes, and store new ones")
     args = parser.parse_args()
-    shipped = Shipped()
+    shipped = Shipped(args.lists)
     passed = True
     with tempfile.TemporaryDirectory() as folder:
         if args.avx2:

@@ -17,6 +17,7 @@ mod groups;
 mod indexed_scores;
 mod int16;
 mod joint;
+mod padded;
 mod products;
 mod segment;
 mod short_block;

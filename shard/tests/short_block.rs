@@ -17,7 +17,7 @@ use obelysk_test_support::sample;
 use std::fs;
 
 /// Registers a toy whose last layer is in a group with the head.
-fn register(toy: Int16Toy, features: &[LayerFeatures], security: SecurityParams) -> JointModel {
+pub fn register(toy: Int16Toy, features: &[LayerFeatures], security: SecurityParams) -> JointModel {
     let toy = Int16Toy {
         layers: features.len(),
         ..toy

@@ -193,11 +193,11 @@ fn any_filler_gives_the_same_statement() {
 
 #[test]
 fn a_source_or_a_target_that_is_off_by_one_is_rejected() {
-    let mut honest = padded(&answer(5, 3, &[]));
+    let mut honest = padded(&answer(6, 3, &[]));
     // Neither the prompt's last token nor the first of the filler is the model's choice.
-    assert_ne!(answer(4, 1, &[]).ids[4], honest.ids[4]);
-    honest.ids[8] = (answer(5, 4, &[]).ids[8] + 1) % 41;
-    for (prompt, completion) in [(4, 3), (4, 4), (6, 3), (5, 4)] {
+    assert_ne!(answer(5, 1, &[]).ids[5], honest.ids[5]);
+    honest.ids[9] = (answer(6, 4, &[]).ids[9] + 1) % 41;
+    for (prompt, completion) in [(5, 3), (5, 4), (7, 3), (6, 4)] {
         let claimed = with_lengths(&honest, prompt, completion);
         assert_false(&honest, &claimed);
         assert_false(&claimed, &claimed);

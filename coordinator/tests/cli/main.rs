@@ -69,6 +69,7 @@ mod nodes;
 mod observe;
 mod onchain;
 mod outages;
+mod padded;
 mod pool;
 mod purposes;
 mod reasoning;

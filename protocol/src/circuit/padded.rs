@@ -23,7 +23,7 @@ pub const MAX_CHOICE_IDS: usize = 128;
 /// Only this many of an answer's first positions can have choices. They are all in the head's first block.
 pub const CHOICE_POSITIONS: u32 = 64;
 
-/// The numbers of rows. Each is a whole number of token blocks, so no block has padding rows.
+/// The numbers of rows. Each is a whole number of token blocks, unless the model's positions lower it.
 const CLASS_ROWS: [u32; 12] = [
     64, 128, 192, 256, 384, 512, 768, 1024, 1536, 2048, 3072, 4096,
 ];

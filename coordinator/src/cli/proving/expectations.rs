@@ -147,8 +147,8 @@ pub fn explain_rejection(rejection: Rejection) -> anyhow::Error {
         }
         Rejection::Proof(verifier::Rejection::Masked) => anyhow::anyhow!(
             "the proof has a constrained answer, and a list, a pattern or a schema can dictate \
-             the answer: give your --schema, --one-of, --regex or --choices, or check it against your request with \
-             --prompt-from and --response"
+             the answer: give your --schema, --one-of, --regex or --choices, or check it against \
+             your request with --prompt-from and --response"
         ),
         Rejection::Proof(verifier::Rejection::NeedsCheckpoint(id)) => anyhow::anyhow!(
             "the proof continues checkpoint {}, so it cannot be verified alone: name the proofs \

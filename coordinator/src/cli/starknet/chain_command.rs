@@ -26,7 +26,7 @@ pub struct ListArgs {
     /// For a model key: write its key list to this file, for `verify --key-list`.
     #[arg(long, value_name = "FILE", conflicts_with_all = FOR_ONE_KEY)]
     pub out: Option<std::path::PathBuf>,
-    /// For a model key: derive it even if this release has the model's list.
+    /// For a model key: derive it anew, even if this release or the cache has the model's list.
     #[arg(long, conflicts_with_all = FOR_ONE_KEY)]
     pub derive: bool,
 }

@@ -22,13 +22,12 @@ pub fn report(
     // Deriving takes minutes, so all that can be checked without it comes first.
     let terms = policy.admit_model(out, home, model)?;
     args.out.as_deref().map_or(Ok(()), check_writable)?;
-    let find = match args.derive {
-        true => compression::derive_key_list,
-        false => compression::key_list,
-    };
     let max_tokens = args.max_tokens.unwrap_or(DEFAULT_LIST_TOKENS);
-    let list = find(out, Some(home), &model.registered, max_tokens)
-        .map_err(|error| report_rejection(out, error.into()))?;
+    let list = match args.derive {
+        true => compression::derive_key_list(out, None, &model.registered, max_tokens),
+        false => compression::key_list(out, Some(home), &model.registered, max_tokens),
+    };
+    let list = list.map_err(|error| report_rejection(out, error.into()))?;
     if let Some(path) = &args.out {
         write_atomic(path, &list.write())?;
     }

@@ -417,8 +417,7 @@ impl<'a> Journey<'a> {
     /// Proves a padded answer with choices, or is told why that cannot be done. It must be that of a single process.
     fn pad_an_answer(&self) {
         let request = format!("{PROMPT} --choices a,b {}", self.sampling_flags());
-        let prove =
-            format!("prove {request} --max-tokens 2 --ignore-eos --padded --out padded.obk");
+        let prove = format!("prove {request} --max-tokens 2 --padded --out padded.obk");
         let on_prover = format!("{prove} {}", self.prover_flags);
         let reasons = [
             (Sampled, "only a greedy answer"),

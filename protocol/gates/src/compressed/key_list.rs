@@ -2,7 +2,9 @@
 //! (`docs/specification/padded.md`, "The key list").
 
 use super::statement::MODEL_WORDS;
-use super::{PADDED_DERIVATION, Statement, VerificationKey};
+use super::{
+    PADDED_DERIVATION, Statement, VerificationKey, WITHDRAWN_DERIVATIONS, check_not_withdrawn,
+};
 use crate::GateError;
 use crate::circuit::words_of;
 use obelysk_protocol::circuit::padded::Class;
@@ -20,8 +22,9 @@ const CLASS_WORDS: usize = 10;
 /// More than any model has.
 const MAX_CLASSES: usize = 64;
 
-/// The lists of the known models, which `configs/known/reproduce.py` derives.
-const KNOWN_LISTS: &[&[u8]] = &[];
+/// A line for each known model, with its id, its model key, and its list's file in hexadecimal.
+/// `configs/known/reproduce.py` derives them.
+pub(super) const KNOWN_LISTS: &str = include_str!("../../../../configs/known/key_lists.txt");
 
 /// The keys of all compressed proofs of a model's padded answers, up to some length.
 ///
@@ -104,8 +107,9 @@ impl KeyList {
     /// Returns the list that this release has for a known model. It covers [`DEFAULT_LIST_TOKENS`].
     #[must_use]
     pub fn known(model_id: &Digest) -> Option<Self> {
-        let mut lists = KNOWN_LISTS.iter().filter_map(|list| Self::read(list).ok());
-        lists.find(|list| list.model_id() == *model_id)
+        let id = hex::encode(model_id);
+        let line = KNOWN_LISTS.lines().find(|line| line.starts_with(&id))?;
+        Self::read(&hex::decode(line.rsplit(' ').next()?).ok()?).ok()
     }
 
     /// Returns the first classes of this list of the model, if they cover `max_tokens`.
@@ -135,6 +139,7 @@ impl KeyList {
         if (format, context[0]) != (LIST_FORMAT, PADDED_DERIVATION) {
             return Err(refusal("is of a later release: use that release"));
         }
+        check_not_withdrawn(context[0], WITHDRAWN_DERIVATIONS)?;
         let (classes @ [_, ..], []) = classes.as_chunks::<CLASS_WORDS>() else {
             return Err(damaged());
         };

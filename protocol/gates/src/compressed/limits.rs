@@ -1,10 +1,10 @@
 //! Checks that a statement can be compressed, without recording any gates.
 
-use super::{DERIVATION, PADDED_DERIVATION, Statement};
+use super::{DERIVATION, PADDED_DERIVATION, Statement, WITHDRAWN_DERIVATIONS, check_not_withdrawn};
 use crate::GateError;
 use crate::trace::RecordedVerifier;
-use obelysk_protocol::circuit::padded::{Class, Padded, announced_class, unpadded};
-use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence};
+use obelysk_protocol::circuit::padded::{CHOICES_FORMAT, Class, Padded, announced_class, unpadded};
+use obelysk_protocol::circuit::{PublicInput, Sampling, Sequence, lists};
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Registration, VerifyError};
@@ -66,6 +66,8 @@ pub(super) fn checked_verifier<'a>(
     mode: u8,
 ) -> Result<RecordedVerifier<'a>, GateError> {
     let verifier = RecordedVerifier::new(model, input, mode)?;
+    let derivation = verifier.class().map_or(DERIVATION, |_| PADDED_DERIVATION);
+    check_not_withdrawn(derivation, WITHDRAWN_DERIVATIONS)?;
     if input.tokens() > MAX_TOKENS {
         return Err(TOO_LONG);
     }
@@ -117,9 +119,15 @@ impl Statement {
     /// # Errors
     /// [`GateError::Circuit`] if this release does not have the derivation, or a padded statement is invalid.
     pub fn original_input(&self, model: &Registered) -> Result<PublicInput, GateError> {
+        check_not_withdrawn(self.derivation, WITHDRAWN_DERIVATIONS)?;
         let input = self.header.input();
         match self.derivation {
             DERIVATION => Ok(input),
+            PADDED_DERIVATION if lists::format(&input).is_some_and(|it| it != CHOICES_FORMAT) => {
+                Err(refusal(
+                    "a padded answer has no other token lists than its choices",
+                ))
+            }
             PADDED_DERIVATION => {
                 let padded = unpadded(&input).and_then(|it| Padded::new(&model.descriptor, &it));
                 Ok(padded.map_err(VerifyError::from)?.input())

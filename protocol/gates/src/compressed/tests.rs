@@ -11,7 +11,7 @@ use obelysk_test_support::{SplitMix64, quick_or_long};
 use std::collections::BTreeSet;
 
 #[expect(clippy::disallowed_methods, reason = "only the tests read files")]
-fn golden(path: &str) -> Vec<u8> {
+pub(super) fn golden(path: &str) -> Vec<u8> {
     std::fs::read(format!("../../tests/golden/{path}")).unwrap()
 }
 
@@ -299,7 +299,7 @@ fn a_wrap_is_valid_only_for_its_statement_and_key() {
 }
 
 /// Returns a digest of the gates, their wiring and their constants.
-fn fingerprint(recording: &Recording) -> String {
+pub(super) fn fingerprint(recording: &Recording) -> String {
     let mut state = blake2s_simd::State::new();
     for block in recording.shape().blocks() {
         for column in recording.fixed_columns(&block) {

@@ -49,10 +49,10 @@ impl Layout {
     }
 }
 
-/// The values of several columns at the last point that was asked for. All products of a span share their points,
-/// and all columns share most of their gates.
+/// The values of several columns at each point that was asked for. All products of a span share their points, and all
+/// columns share most of their gates.
 #[derive(Default)]
-struct AtPoint<'t>(RefCell<Option<[Vec<Traced<'t>>; 2]>>);
+struct AtPoint<'t>(RefCell<Vec<[Vec<Traced<'t>>; 2]>>);
 
 impl<'t> AtPoint<'t> {
     fn get(
@@ -61,10 +61,13 @@ impl<'t> AtPoint<'t> {
         index: usize,
         evaluate: impl FnOnce() -> Vec<Traced<'t>>,
     ) -> Option<Traced<'t>> {
-        let mut last = self.0.borrow_mut();
+        let mut all = self.0.borrow_mut();
         // Equality compares wires, not their values, so it does not depend on any hint.
-        last.take_if(|[known, _]| *known != point);
-        let [_, values] = last.get_or_insert_with(|| [point, evaluate()]);
+        let known = all.iter().position(|[known, _]| *known == point);
+        let [_, values] = match known {
+            Some(known) => &all[known],
+            None => all.push_mut([point, evaluate()]),
+        };
         values.get(index).copied()
     }
 }
@@ -112,7 +115,10 @@ impl<'a, 't> PaddedHead<'a, 't> {
                 let source = is_real * (self.wires.prompt() + number(row) - Traced::ONE);
                 let source = self.wires.tracer.bits_below(source, source_bits);
                 let (low, high) = source.split_at(layout.tokens.log);
-                let weight = is_real * row_weights[row % row_weights.len()] * eq_eval(y, low);
+                // The selection of a short last block has fewer variables. Its sources' other bits are 0, and the
+                // sums of the other blocks are never read at its point.
+                let at_source = eq_eval(y, &low[..y.len()]);
+                let weight = is_real * row_weights[row % row_weights.len()] * at_source;
                 let blocks = eq_vector(high).into_iter().take(layout.tokens.count);
                 for (block, is_source) in blocks.enumerate() {
                     let sum = &mut sums[layout.selection(row, block)];
@@ -202,11 +208,12 @@ pub(super) struct LengthProber<'a> {
 }
 
 impl LengthProber<'_> {
-    /// Requires that a span before the head reads neither the lengths nor the choices.
+    /// Requires that a span before the head reads neither the lengths, nor the choices, nor the number of checked rows.
     pub fn check_unread(&self) -> Result<(), GateError> {
         let blank = self.class.blank().input();
+        let sibling = Class::new(self.class.rows, self.class.checked.div_ceil(2));
         let other = PublicInput {
-            output: samples(self.class, self.model.vocab)?[0].input().output,
+            output: samples(sibling, self.model.vocab)?[0].input().output,
             ..blank.clone()
         };
         let is_same = (self.build)(other)? == (self.build)(blank)?;
@@ -254,9 +261,12 @@ impl LengthProber<'_> {
             return None;
         }
         let sources = head.selections.iter_mut().enumerate();
-        for (_, selection) in sources.filter(|(index, _)| !layout.selects_targets(*index)) {
+        for (index, selection) in sources.filter(|(index, _)| !layout.selects_targets(*index)) {
             selection.entries.clear();
-            selection.vars = layout.tokens.log;
+            // The gates cut the sources to a selection's variables, so those must cover the real rows of its block.
+            let first = (index % (layout.tokens.count + 1)) << layout.tokens.log;
+            let rows = (self.class.rows as usize - first).min(1 << layout.tokens.log);
+            selection.vars = selection.vars.clamp(log2_ceil(rows), layout.tokens.log);
         }
         for (row, source) in (prompt - 1..ids.len() - 1).enumerate() {
             let low = |index: usize, blocks: TokenBlocks| (index % (1 << blocks.log)) as u32;

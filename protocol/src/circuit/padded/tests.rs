@@ -1,3 +1,5 @@
+//! Checks the classes, and the encoding of padded statements and their choices.
+
 use super::*;
 use obelysk_test_support::SplitMix64;
 

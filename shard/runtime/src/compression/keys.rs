@@ -69,7 +69,7 @@ pub fn key_list(
     }
 }
 
-/// Like [`key_list`], but also derives the list of a known model.
+/// Like [`key_list`], but also derives the list of a known model. Without `home`, it relies on no cache either.
 ///
 /// # Errors
 /// As [`key_list`].

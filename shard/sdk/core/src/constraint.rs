@@ -151,6 +151,11 @@ pub(crate) struct ModelConstraint {
 }
 
 impl ModelConstraint {
+    /// Returns the number of positions with choices. As for a contract, an answer that ends earlier does not have them.
+    pub fn min_tokens(&self) -> usize {
+        self.chain_rules.token_choices().map_or(0, <[_]>::len)
+    }
+
     /// Returns the mask of each token of a completion. Fails if it violates the constraint.
     pub fn masks(&self, completion: &[u32]) -> Result<Vec<TokenMask>, SchemaError> {
         self.chain_rules.masks(&self.vocabulary, completion)

@@ -315,7 +315,8 @@ impl<'a> Verification<'a> {
         sequences.filter_map(move |(index, ((_, completion), score))| {
             let constraint = self.constraint.as_ref()?;
             let differs = only.is_none_or(|only| only == index) == selected
-                && constraint.masks(completion).as_deref() != Ok(score.masks());
+                && (constraint.masks(completion).as_deref() != Ok(score.masks())
+                    || completion.len() < constraint.min_tokens());
             differs.then_some(index)
         })
     }
