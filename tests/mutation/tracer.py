@@ -20,7 +20,16 @@ VARIABLE = "DELETED_CHECK"
 
 CALL = r"\.(?:require|require_product|check_product|check_words)\("
 # A check is a statement that calls one of these on a chain of fields and methods. It may span several lines.
-STATEMENT = re.compile(rf"^ *\w+(?:\s*\.\w+(?:\(\))?)*?\s*{CALL}(?s:.*?)\);$", re.MULTILINE)
+# So is a range check whose bits are not used, which is why it is a statement of its own.
+STATEMENT = re.compile(rf"^ *\w+(?:\s*\.\w+(?:\(\))?)*?\s*(?:{CALL}|\.bits_below\()(?s:.*?)\);$", re.MULTILINE)
+# One statement checks the range of all these, so each line of the list is also a check.
+SLACKS = re.compile(r"(?<=let slacks = \[\n)(?s:.*?)(?=\n *\];)")
+SLACK = re.compile(r"^ *(.+),$", re.MULTILINE)
+# The file and the code of checks that others imply, so that no test can need them.
+REDUNDANT = {
+    # Each slot for a choice checks the range of `completion - 1 - position`, and no position is negative.
+    ("padded.rs", "completion - Traced::ONE"),
+}
 # These compare a digest of the gates. They notice any change, and so cannot show that a check is tested.
 FINGERPRINTS = ("the_wraps_circuit_is_frozen", "have_fixed_gates")
 # Far more than a build or all tests take, even on a busy machine.
@@ -31,6 +40,10 @@ TIMEOUT_SECONDS = 3600
 class Check:
     file: Path
     line: int
+    code: str
+
+    def is_redundant(self) -> bool:
+        return (self.file.name, self.code) in REDUNDANT
 
     def __str__(self) -> str:
         return f"{self.file.name}:{self.line}"
@@ -51,12 +64,22 @@ def add_switches(file: Path) -> list[Check]:
     code, *tests = file.read_text(encoding="utf-8").partition("\nmod tests {")
     checks = []
 
-    def switched(statement: re.Match[str]) -> str:
-        checks.append(Check(file, code.count("\n", 0, statement.start()) + 1))
-        return f'if !crate::is_deleted("{checks[-1]}") {{ {statement[0]} }}'
+    def is_deleted(part: re.Match[str], offset: int, text: str) -> str:
+        """Lists a check. No switch adds a line, so the lines are those of the original."""
+        checks.append(Check(file, part.string.count("\n", 0, part.start() + offset) + 1, text.strip()))
+        return f'crate::is_deleted("{checks[-1]}")'
 
-    file.write_text("".join([STATEMENT.sub(switched, code), *tests]), encoding="utf-8")
-    if len(checks) != len(re.findall(CALL, code)):
+    def switched(statement: re.Match[str]) -> str:
+        return f"if !{is_deleted(statement, 0, statement[0])} {{ {statement[0]} }}"
+
+    def switched_slacks(slacks: re.Match[str]) -> str:
+        # 0 passes any range check.
+        return SLACK.sub(
+            lambda it: f"if {is_deleted(slacks, it.start(), it[1])} {{ Traced::ZERO }} else {{ {it[1]} }},", slacks[0]
+        )
+
+    file.write_text("".join([SLACKS.sub(switched_slacks, STATEMENT.sub(switched, code)), *tests]), encoding="utf-8")
+    if sum(bool(re.search(CALL, check.code)) for check in checks) != len(re.findall(CALL, code)):
         sys.exit(f"cannot delete every check of {file.name}: make each a statement of its own")
     return checks
 
@@ -101,7 +124,7 @@ class Tests:
 
     def first_failure(self, check: Check) -> str | None:
         """Tries the tests of the check's own file first, and then the tracer's others."""
-        names = sorted(self.names(), key=lambda name: (not name.startswith(f"trace::{check.file.stem}::"), "trace::" not in name))
+        names = sorted(self.names(), key=lambda name: ("trace::" not in name, f"::{check.file.stem}::" not in name))
         return next((name for name in names if self.run(["--exact", name], str(check)).returncode != 0), None)
 
 
@@ -116,7 +139,10 @@ def main() -> int:
     files = (
         file for file in sorted((copy / TRACER).rglob("*.rs")) if "tests" not in file.relative_to(copy).with_suffix("").parts
     )
-    checks = [check for file in files for check in add_switches(file) if arguments.only in str(check)]
+    found = [check for file in files for check in add_switches(file)]
+    if sum(check.is_redundant() for check in found) != len(REDUNDANT):
+        sys.exit("each entry of REDUNDANT must name exactly one check: update it")
+    checks = [check for check in found if arguments.only in str(check) and not check.is_redundant()]
     tests = Tests(build(copy, folder / "target"), copy / CRATE)
 
     control = tests.run(["--exact", *tests.names()])

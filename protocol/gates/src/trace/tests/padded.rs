@@ -172,6 +172,50 @@ fn choices_that_break_any_rule_fail_a_gate() {
     assert!(!assert_agrees(&forged));
 }
 
+/// Returns a statement that uses all slots, with two choices at each position.
+fn with_all_slots_used() -> PublicInput {
+    let choices = Vec::from_iter((0..64).map(|position| (position, 2)));
+    sample(Class::new(128, 64), [1, 64], &choices, 7)
+}
+
+#[test]
+fn more_choices_than_slots_fail_a_gate_although_all_slots_are_valid() {
+    let honest = with_all_slots_used();
+    assert!(assert_agrees(&honest));
+    assert!(!assert_agrees(&with_pair(honest, 2, [5, 129])));
+}
+
+#[test]
+fn a_prover_cannot_count_a_choice_as_served_that_is_unused_or_differs() {
+    let with_unused_slots = sample(Class::new(128, 64), [1, 64], &[(63, 2)], 7);
+    for mut input in [with_unused_slots, with_all_slots_used()] {
+        assert!(assert_agrees(&input));
+        // The last token leaves its two choices, which are 3 apart.
+        input.ids[64] ^= 1;
+        let up_to_choices = Tracer::record(Tape::default(), |tracer| {
+            let wires = StatementWires::new(tracer, &MODEL.registered.descriptor, &input);
+            wires.padded.unwrap().answer();
+            Ok(tracer.constant_digest(&[0; 32]))
+        });
+        // The last of these hints is whether the last slot was served. With 1 instead of 0, the counts agree again.
+        let is_served = up_to_choices.unwrap().hint_count() - 1;
+        let tape = Tape::with_false_hints([(is_served, M31::from(1))]);
+        assert!(record(tape, &input).failed_gate().is_some());
+    }
+}
+
+#[test]
+fn a_prover_cannot_choose_the_state_before_the_claims_last_block() {
+    let input = sample(Class::new(20, 8), [9, 5], &[], 8);
+    let honest = record(Tape::default(), &input);
+    // The last hints are the eight words of that state.
+    for hint in honest.hint_count() - 8..honest.hint_count() {
+        let forged = record(Tape::with_false_hints([(hint, M31::from(1))]), &input);
+        assert_ne!(forged.output(), honest.output(), "hint {hint}");
+        assert!(forged.failed_gate().is_some(), "hint {hint}");
+    }
+}
+
 #[test]
 fn random_statements_satisfy_the_gates_exactly_if_the_verifier_reads_them() {
     let random = &mut SplitMix64::new(98);
