@@ -35,8 +35,18 @@ pub const COMPRESSED_VERIFIER: Contract = Contract::new(
     "0xd0a8acce7488a4dad0e94c5ccdb952974839b3e0c6298ff57ca892fa722563",
     2_770_000_000,
 );
+/// Address of the contract that applications ask about a model's answers, on every network where it is deployed.
+pub const ANSWERS_ADDRESS: &str =
+    "0x5d91675d205f0e963b63180cba95982c4381acbf13cfe81eda929f8fc199a10";
+/// That contract (`docs/reference/answers.md`). It relies on the shared [`COMPRESSED_VERIFIER`].
+pub const ANSWERS: Contract = Contract::new(
+    "answers",
+    "answers",
+    "0x27bb31cfef94019a97d6a3ab0d5393ec002c3fb7f8e9c0cfc2e433a0698130f",
+    265_000_000,
+);
 /// The contracts that compressed proofs need, in the order in which they are published.
-pub const COMPRESSED_CONTRACTS: &[Contract] = &[COMPRESSED_VERIFIER, ACCOUNT];
+pub const COMPRESSED_CONTRACTS: &[Contract] = &[COMPRESSED_VERIFIER, ANSWERS, ACCOUNT];
 /// The contract that verifies the whole proofs of models that are registered with Poseidon.
 pub const VERIFIER: Contract = Contract::new(
     "verifier",
@@ -170,13 +180,16 @@ impl Contract {
         }
     }
 
-    /// Returns the deployment of the shared instance (salt 0, no arguments), or `None` if the
-    /// contract is not shared.
+    /// Returns the deployment of the shared instance, or `None` if the contract is not shared. Its salt is 0,
+    /// and only [`ANSWERS`] has an argument.
     pub fn deployment(&self) -> Option<Deployment> {
         self.shared.then(|| Deployment {
             class: self.class,
             salt: Felt::ZERO,
-            arguments: Vec::new(),
+            arguments: match self.class == ANSWERS.class {
+                true => vec![Felt::from_hex_unchecked(COMPRESSED_ADDRESS)],
+                false => Vec::new(),
+            },
         })
     }
 
@@ -395,6 +408,7 @@ mod tests {
         }
         assert_eq!(list["release"]["verifier"]["address"], VERIFIER_ADDRESS);
         assert_eq!(list["release"]["compressed"]["address"], COMPRESSED_ADDRESS);
+        assert_eq!(list["release"]["answers"]["address"], ANSWERS_ADDRESS);
         let source = std::fs::read_to_string(root.join("protocol/cairo/src/libraries.cairo"));
         let source = source.unwrap();
         for library in LIBRARIES {

@@ -23,7 +23,7 @@ const FOLDERS: [&str; 3] = [
     "coordinator/pool/tests/contract",
 ];
 /// The digest of their files when they last passed. The test prints a new one after it has passed.
-const PASSED_DIGEST: &str = "87721199eee3428f2e81b6962f150a6bed4b08b881733cb6d95ff4534d1183e7";
+const PASSED_DIGEST: &str = "9d9c1e7fd7159136c133282ab15a14ec44df9398097a68a9cb5d9cabda405ab4";
 
 /// Lists the name and the SHA-256 of every source, project file and artifact in a folder.
 fn list_digests(root: &Path, folder: &str, lines: &mut Vec<String>) {
@@ -142,6 +142,21 @@ fn checked_in_artifacts_match_their_sources() {
             cairo.join("artifacts/example"),
         ),
         (
+            cairo.join("answers"),
+            "obelysk_answers::contract::Answers",
+            cairo.join("artifacts/answers"),
+        ),
+        (
+            cairo.join("resolver"),
+            "resolver::Resolver",
+            cairo.join("artifacts/resolver"),
+        ),
+        (
+            cairo.join("treasury"),
+            "treasury::Treasury",
+            cairo.join("artifacts/treasury"),
+        ),
+        (
             cairo.join("spend"),
             "obelysk_spend::SpendVerifier",
             cairo.join("artifacts/spend"),
@@ -175,6 +190,11 @@ fn checked_in_artifacts_match_their_sources() {
             tests.join("cairo"),
             "steps::Steps",
             tests.join("artifacts/steps"),
+        ),
+        (
+            tests.join("verdicts"),
+            "verdicts::Verdicts",
+            tests.join("artifacts/verdicts"),
         ),
         (
             tests.join("prices"),
