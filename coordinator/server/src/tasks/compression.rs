@@ -37,15 +37,12 @@ async fn plan(shared: &Shared, spec: Arc<Vec<u8>>) -> Result<CompressionPlan, Re
         .map_err(RequestError::Job)
 }
 
-/// Checks that a team may compress proofs of a model. An administrator may bring any registration.
+/// Checks that a team may compress and wrap proofs of a model. An administrator may bring any registration.
 async fn check_model(
     shared: &Shared,
     team: Owner,
     plan: &CompressionPlan,
 ) -> Result<(), RequestError> {
-    if plan.is_wrap {
-        return Err(AdmissionError::NotAdmin.into());
-    }
     shared
         .models
         .load_registration(&shared.checker, plan.model)

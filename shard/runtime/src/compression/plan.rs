@@ -178,6 +178,8 @@ fn plan_tree(parts: &[&[u8]]) -> Result<CompressionPlan, String> {
 
 fn plan_wrap(bytes: &[u8]) -> Result<CompressionPlan, String> {
     let compressed = CompressedProof::read(bytes).map_err(|error| error.to_string())?;
+    // No node could wrap an invalid proof, and none must be blamed for that.
+    compressed.check().map_err(|error| error.to_string())?;
     let header = compressed.statement().header();
     let label = "wrapping the proof".to_owned();
     Ok(CompressionPlan {
