@@ -17,7 +17,6 @@ use obelysk_protocol::verifier::continued::is_continued;
 use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_sdk::CompressOptions;
-use obelysk_starknet::ChainError;
 use obelysk_starknet::chain::Network;
 use obelysk_starknet::command::{
     self, AccountArgs, FeeArgs, KeyArgs, NodeArgs, PayArgs, Report, SubmitArgs, felt,
@@ -27,7 +26,8 @@ use obelysk_starknet::journal::replication::{self, CheckpointStore};
 use obelysk_starknet::model_cost::{JobCost, unsupported};
 use obelysk_starknet::release::VERIFIER_ADDRESS;
 use obelysk_starknet::submit::Submission;
-use obelysk_starknet::submit::compressed::is_compressible;
+use obelysk_starknet::submit::compressed::{estimate_gas, is_compressible};
+use obelysk_starknet::{Account, ChainError};
 
 use compressor::Compressor;
 pub use obelysk_coordinator_server::SubmitSettings;
@@ -150,17 +150,40 @@ impl Submitter {
         models.get(id).cloned()
     }
 
+    /// Checks that the account could pay for a proof's submission, unless the work of wrapping it is done.
+    async fn check_funds(
+        &self,
+        compressor: &Compressor,
+        account: &Account,
+        proof: &[u8],
+    ) -> Result<(), ChainError> {
+        if compressor.is_wrapped(proof) {
+            return Ok(());
+        }
+        let gas = estimate_gas(compressor::statement(proof)?.header())?;
+        command::check_funds(&self.args, account, gas).await
+    }
+
     /// Registers the model with the contract if necessary, and sends the proof's transactions.
     async fn submit(
         &self,
         model: &Arc<Registered>,
         proof: Arc<Vec<u8>>,
-        checkpoints: Option<Checkpoints>,
+        mut checkpoints: Option<Checkpoints>,
     ) -> Result<Report, ChainError> {
+        let previous = checkpoints.as_mut().and_then(Checkpoints::take_previous);
         let compressor = self.compressor_of(model);
         let wrapped = match compressor {
             Some(compressor) => {
-                command::check_compressed(&self.args, &self.home).await?;
+                let account = command::check_compressed(&self.args, &self.home).await?;
+                // A submission that has begun may be partly paid, and its session makes the exact checks.
+                if previous.is_none()
+                    && let Err(error) = self.check_funds(compressor, &account, &proof).await
+                {
+                    // A claim that is verified already costs nothing.
+                    let names = compressor.key_and_claim(model.clone(), &proof).await?;
+                    return (command::report_if_verified(&self.args, &names).await?).ok_or(error);
+                }
                 let job = checkpoints.as_ref().map(Checkpoints::job);
                 Some(compressor.wrap(job, model.clone(), proof.clone()).await?)
             }
@@ -183,10 +206,9 @@ impl Submitter {
             ))
         })??;
         let sending = command::register_and_deliver(&self.args, &account, &submission, &self.home);
-        let Some(mut checkpoints) = checkpoints else {
+        let Some(checkpoints) = checkpoints else {
             return sending.await;
         };
-        let previous = checkpoints.take_previous();
         let store = Box::new(LedgerCheckpoints(checkpoints));
         replication::attach(sending, &self.home, previous.as_deref(), store)?.await
     }
@@ -295,7 +317,8 @@ impl Destination for Submitter {
             // The wrap is cached. No team is billed for it while the account could not submit it.
             if let Some(model) = self.model(&model)
                 && let Some(compressor) = self.compressor_of(&model)
-                && (command::check_compressed(&self.args, &self.home).await).is_ok()
+                && let Ok(account) = command::check_compressed(&self.args, &self.home).await
+                && (self.check_funds(compressor, &account, &proof).await).is_ok()
             {
                 let _ = compressor.wrap(Some(job), model, proof).await;
             }

@@ -3,12 +3,15 @@
 use obelysk_gates::compressed::{Statement, WrappedProof};
 use obelysk_node::identity::Id;
 use obelysk_node::job_bytes::JobSpec;
+use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_runtime::compression;
 use obelysk_runtime::host::LogHost;
 use obelysk_runtime::models::home::HomeFolder;
 use obelysk_sdk::{CompressOptions, Error};
 use obelysk_starknet::ChainError;
+use obelysk_starknet::submit::ChainModel;
 use obelysk_starknet::submit::compressed::estimate_gas;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -27,6 +30,14 @@ pub(super) fn forecast_gas(model: &Registered, spec: &JobSpec) -> Result<u64, St
     let statement =
         Statement::blank(model, &input, spec.mode).map_err(|error| error.to_string())?;
     estimate_gas(statement.header()).map_err(|error| error.to_string())
+}
+
+/// Reads the statement of a job's proof.
+pub(super) fn statement(proof: &[u8]) -> Result<Statement, ChainError> {
+    let header = Header::read(&mut Reader::new(proof));
+    Ok(Statement::of(&header.map_err(|error| {
+        ChainError::NotReady(error.to_string())
+    })?))
 }
 
 type Turns = BTreeMap<Option<[u8; 32]>, Weak<Mutex<()>>>;
@@ -67,17 +78,47 @@ impl Compressor {
         proof: Arc<Vec<u8>>,
     ) -> Result<WrappedProof, ChainError> {
         let turn = self.turn(job).lock_owned().await;
-        let permit = self.permits.clone().acquire_owned().await;
         let options = self.options.clone().on_behalf_of(job.map(Id));
+        self.run(move |home| {
+            let _turn = turn;
+            compression::wrap(&LogHost, home, &model, &proof, &options)
+        })
+        .await
+    }
+
+    /// Returns whether a proof's wrap is cached.
+    pub fn is_wrapped(&self, proof: &[u8]) -> bool {
+        HomeFolder::find(Some(self.home.clone()))
+            .is_ok_and(|home| compression::is_wrapped(&home, proof))
+    }
+
+    /// Returns the values under which the contract records a proof, without compressing it.
+    pub async fn key_and_claim(
+        &self,
+        model: Arc<Registered>,
+        proof: &[u8],
+    ) -> Result<ChainModel, ChainError> {
+        let statement = statement(proof)?;
+        self.run(move |home| {
+            let key = compression::key(&LogHost, Some(home), &model, &statement)?;
+            Ok(ChainModel::compressed(&statement, key))
+        })
+        .await
+    }
+
+    /// Runs long work on a thread of its own.
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&HomeFolder) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, ChainError> {
+        let permit = self.permits.clone().acquire_owned().await;
         let home = self.home.clone();
         let (sender, outcome) = oneshot::channel();
         let work = move || {
-            let home = HomeFolder::find(Some(home));
-            let wrapped =
-                home.and_then(|home| compression::wrap(&LogHost, &home, &model, &proof, &options));
-            drop((turn, permit));
+            let result = HomeFolder::find(Some(home)).and_then(|home| work(&home));
+            drop(permit);
             // The receiver is gone if this coordinator has stopped leading.
-            let _ = sender.send(wrapped);
+            let _ = sender.send(result);
         };
         let failed = |reason: String| {
             ChainError::Input(format!("the proof is not compressed yet: {reason}"))
@@ -91,7 +132,7 @@ impl Compressor {
             .await
             .map_err(|_| failed("internal error; report this".to_owned()))?
         {
-            Ok(wrapped) => Ok(wrapped),
+            Ok(result) => Ok(result),
             Err(error @ (Error::Rejected(_) | Error::NotCompressible(_))) => {
                 Err(ChainError::NotReady(error.to_string()))
             }
