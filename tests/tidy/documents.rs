@@ -73,6 +73,7 @@ pub fn commands() -> BTreeSet<String> {
     let groups = [
         ("", "Command"),
         ("chain ", "ContractCommand"),
+        ("chain ", "QuestionCommand"),
         ("chain ", "VerdictCommand"),
         ("cluster ", "ClusterCommand"),
         ("pool ", "ShieldedCommand"),

@@ -11,7 +11,7 @@ use crate::cli::serving::args::{AuditArgs, EndpointArgs, KeyCommand, LogCommand}
 #[cfg(feature = "serve")]
 use crate::cli::serving::relay::args::RelayCommand;
 #[cfg(feature = "starknet")]
-use crate::cli::starknet::chain_command::ChainInvocation;
+use crate::cli::starknet::chain_command::{ChainInvocation, SubmitInvocation};
 #[cfg(feature = "starknet")]
 use crate::cli::starknet::pool_command::PoolInvocation;
 #[cfg(feature = "serve")]
@@ -27,8 +27,6 @@ use obelysk_protocol::circuit::sampling::SEED_LIMIT;
 use obelysk_protocol::transcript::Digest;
 pub use obelysk_sdk::{Suite, Weights};
 use obelysk_shard::registration::Codewords;
-#[cfg(feature = "starknet")]
-use obelysk_starknet::command::SubmitArgs;
 use std::path::PathBuf;
 
 /// Prove and verify LLM inference, on one machine or a cluster.
@@ -132,7 +130,7 @@ pub enum Command {
     Chain(ChainInvocation),
     /// Submit a proof to a verifier contract on Starknet.
     #[cfg(feature = "starknet")]
-    Submit(SubmitArgs),
+    Submit(SubmitInvocation),
     /// Make private payments in a shielded pool, or deploy and operate one.
     #[cfg(feature = "starknet")]
     #[command(subcommand)]

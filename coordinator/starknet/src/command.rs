@@ -10,6 +10,7 @@ use crate::origin::{self, Role};
 use crate::paymaster::Paymaster;
 use crate::release::{CONTRACTS, VERIFIER_ADDRESS};
 use crate::rpc::{Rpc, RpcFuture};
+use crate::sender::Sender;
 use crate::session::Options;
 use crate::terminal::note;
 use crate::variables::variable;
@@ -23,6 +24,8 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 
 mod account;
+#[doc(hidden)]
+pub mod answers;
 mod contract;
 mod cost;
 mod key;
@@ -40,9 +43,11 @@ pub use record::RecordArgs;
 pub use report::{completion_report, describe_transaction, dry_run_report};
 pub use submission::{check_compressed, register_and_deliver, submit};
 #[doc(hidden)]
-pub use submission::{check_funds, report_if_verified};
+pub use submission::{check_compressed_verifier, check_funds, report_if_verified};
 pub use verdict::VerdictArgs;
 
+#[doc(hidden)]
+pub use crate::arguments::parse_arguments;
 #[doc(hidden)]
 pub use crate::compat::command::*;
 
@@ -266,9 +271,9 @@ pub struct SubmitArgs {
     /// The proof and its model.
     #[command(flatten)]
     pub about: KeyArgs,
-    /// Address of the verifier contract. Defaults to the address that `chain publish` deploys to, or for a
-    /// default registration `chain publish --compressed`.
-    #[arg(long, value_name = "HEX", value_parser = felt, default_value = VERIFIER_ADDRESS)]
+    /// Address of the verifier contract [default: the one that `chain publish --compressed` deploys, or for a
+    /// model registered with `--for starknet` the one of `chain publish`].
+    #[arg(long, value_name = "HEX", value_parser = felt, default_value = VERIFIER_ADDRESS, hide_default_value = true)]
     pub contract: Felt,
     /// Salt for the session ID. Distinguishes sessions of the same account for the same proof.
     #[arg(long, value_name = "FELT", value_parser = felt, default_value = "0x0")]
@@ -464,6 +469,21 @@ impl PayArgs {
     /// Fails like [`Account::load`].
     pub fn load(&self) -> Result<Account, ChainError> {
         Ok(Account::load(&self.account.source(Some(&self.node.network)))?.with_bid(self.fee.bid()))
+    }
+
+    /// Loads the account and connects to the node. Journals are stored under `home`.
+    ///
+    /// # Errors
+    /// Fails like [`Self::load`] and [`NodeArgs::connect`].
+    #[doc(hidden)]
+    pub fn sender<'a>(&'a self, home: &'a Path) -> RpcFuture<'a, Sender> {
+        Box::pin(async move {
+            Ok(Sender {
+                account: self.load()?,
+                chain: self.node.connect().await?,
+                home: home.to_owned(),
+            })
+        })
     }
 }
 

@@ -13,6 +13,7 @@
 
 pub mod abi;
 pub mod account;
+mod arguments;
 pub mod chain;
 pub mod class;
 pub mod command;

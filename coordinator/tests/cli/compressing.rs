@@ -54,8 +54,12 @@ pub fn machine() -> Machine {
 /// Returns a machine that has also cached the key of that proof.
 pub fn machine_with_key() -> Machine {
     let machine = machine();
-    copy_folder("compressed-1/keys", &machine, "home/cache/keys");
+    cache_key(&machine);
     machine
+}
+
+pub fn cache_key(machine: &Machine) {
+    copy_folder("compressed-1/keys", machine, "home/cache/keys");
 }
 
 /// Caches the wrap of `small.obk`, as an earlier `submit` would have.

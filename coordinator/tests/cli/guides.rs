@@ -303,6 +303,7 @@ fn arguments(line: &str) -> Vec<String> {
             "N" => "2".to_owned(),
             // The shell expands a variable. A number suits every other argument that the manual gives so.
             "$KEY" => "0x2".to_owned(),
+            "$PAY" => "--network=devnet".to_owned(),
             _ if word.starts_with('$') && !word.contains('/') => "2".to_owned(),
             _ => word.to_owned(),
         });

@@ -4,6 +4,7 @@
 mod adapter;
 mod agent_audits;
 mod agents;
+mod answers;
 mod audits;
 mod autoscale;
 mod batches;

@@ -92,6 +92,11 @@ impl TestChain {
     }
 
     pub fn write_account_file(&self, path: &Path) {
+        self.write_other_account_file(0, path);
+    }
+
+    /// Writes the file of one of the node's three accounts.
+    pub fn write_other_account_file(&self, index: usize, path: &Path) {
         let accounts = self
             .runtime
             .block_on(
@@ -105,8 +110,7 @@ impl TestChain {
             .mode(0o600)
             .open(path)
             .expect("opens");
-        let text =
-            json!({ "address": accounts[0]["address"], "private_key": accounts[0]["private_key"] });
+        let text = json!({ "address": accounts[index]["address"], "private_key": accounts[index]["private_key"] });
         write!(file, "{text}").expect("writes");
     }
 }

@@ -246,6 +246,10 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
         ],
     ),
     (
+        &["chain ask"],
+        &[("Proving", "coordinator client device gpu-only")],
+    ),
+    (
         &["chain", "submit", "pool"],
         &[
             ("Network", "pool proxy rpc network secrets"),

@@ -4,7 +4,7 @@ use clap::Args;
 use obelysk_sdk::{WarningCode, WarningPolicy};
 
 /// Arguments that decide with which warnings a verdict passes.
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct StrictArgs {
     /// Fail, with exit code 1, on any warning that `--allow` does not name.
     #[arg(long)]

@@ -1,5 +1,6 @@
 //! `obelysk tokenize`: prints the token ids of prompts and chats. It uses the tokenizer of a
-//! registered model, or that of a published checkpoint in the form that registration would store.
+//! registered model, or that of a published checkpoint in the form that registration would store. It
+//! also converts between a text and the ids that a contract takes as evidence.
 
 use super::batch::{self, Batch, RequestInput};
 use super::prompts::{PromptEncoder, SkippedLine};
@@ -14,11 +15,12 @@ use obelysk_model::manifest::write_generation_files;
 use obelysk_node::model_folder::REGISTERED_FILE;
 use obelysk_runtime::models::manifest::{self, MANIFEST_FILE};
 use obelysk_runtime::models::model_files::{ModelFiles, TOKENIZER_FILE};
+use obelysk_text::tokenizer::Tokenize as _;
 use std::path::{Path, PathBuf};
 
 /// Arguments of `tokenize`.
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("input").required(true).args(["prompt", "batch"])))]
+#[command(group(ArgGroup::new("input").required(true).args(["prompt", "batch", "evidence", "ids"])))]
 pub struct TokenizeArgs {
     /// A registered model's name or folder, a folder with the tokenizer files of a published
     /// checkpoint, a GGUF or ONNX file, or a preset or hf:OWNER/NAME, which is registered on first
@@ -31,6 +33,17 @@ pub struct TokenizeArgs {
     /// File of requests to tokenize, in the same format as for `prove --batch`.
     #[arg(long, value_name = "FILE")]
     batch: Option<PathBuf>,
+    /// A text for a slot of `chain template`. Prints only the list of its ids, as `chain invoke` takes it.
+    #[arg(
+        long,
+        value_name = "TEXT",
+        conflicts_with = "chat",
+        allow_hyphen_values = true
+    )]
+    evidence: Option<String>,
+    /// Token ids to decode, such as "[504, 87]" or 504,87. Also says whether they are the usual split of their text.
+    #[arg(long, conflicts_with = "chat")]
+    ids: Option<String>,
     #[command(flatten)]
     chat: ChatArgs,
 }
@@ -53,6 +66,12 @@ pub fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
         ModelFiles::of(&register::open(out, home, &args.model)?)
     };
     let tokenizer = files.tokenizer()?;
+    if let Some(text) = &args.evidence {
+        return print_evidence(out, &tokenizer, text);
+    }
+    if let Some(ids) = &args.ids {
+        return print_decoded(out, &tokenizer, &parse_ids(ids)?);
+    }
     let prompt_encoder = PromptEncoder::new(&files, tokenizer.clone());
     let chat = args.chat.to_chat();
     let mut line_numbers = Vec::new();
@@ -110,6 +129,62 @@ pub fn run(out: &Out, home: &Home, args: &TokenizeArgs) -> Result<(), Failure> {
     for (ids, text) in sequences.iter().zip(&texts) {
         out.field("text", format_args!("{text:?}"));
         out.field("ids", format_args!("{ids:?} ({} tokens)", ids.len()));
+    }
+    Ok(())
+}
+
+/// Returns whether an id stands for plain text. A special token or a tag such as `<think>` could end a message or begin
+/// one, and an id without a token is invisible in the decoded text.
+pub fn is_ordinary(tokenizer: &TextTokenizer, id: u32) -> bool {
+    tokenizer.spelling(id).is_some_and(|spelling| {
+        let mut added = tokenizer.added_tokens(&spelling).into_iter();
+        !added.any(|token| token.is_special || token.name.starts_with(['<', '[']))
+    })
+}
+
+fn print_evidence(out: &Out, tokenizer: &TextTokenizer, text: &str) -> Result<(), Failure> {
+    let ids = tokenizer.encode_plain(text)?;
+    if let Some(&id) = ids.iter().find(|&&id| !is_ordinary(tokenizer, id)) {
+        return Err(Failure::input(format!(
+            "the text has the control token {:?}, which a contract would refuse: remove it",
+            tokenizer.spelling(id).unwrap_or_default()
+        )));
+    }
+    out.json(&serde_json::json!({ "ids": [&ids], "texts": [tokenizer.decode(&ids, true)?] }));
+    out.line(format_args!("{ids:?}"));
+    Ok(())
+}
+
+/// Parses ids in decimal, or in hexadecimal as contracts return them.
+fn parse_ids(text: &str) -> Result<Vec<u32>, Failure> {
+    let words = text.split(|c: char| c.is_whitespace() || "[],".contains(c));
+    let parse = |word: &str| {
+        let id = (word.strip_prefix("0x"))
+            .map_or_else(|| word.parse(), |digits| u32::from_str_radix(digits, 16));
+        id.map_err(|_| Failure::input(format!("{word} is not a token id: write --ids like 504,87")))
+    };
+    words.filter(|word| !word.is_empty()).map(parse).collect()
+}
+
+/// Another split of the same text can change a model's answer, so whoever chose it had a further attempt.
+fn print_decoded(out: &Out, tokenizer: &TextTokenizer, ids: &[u32]) -> Result<(), Failure> {
+    let text = tokenizer.decode(ids, true)?;
+    let usual_ids = tokenizer.encode_plain(&text)?;
+    let is_usual = usual_ids == ids;
+    let control_ids = Vec::from_iter(ids.iter().filter(|&&id| !is_ordinary(tokenizer, id)));
+    out.json(&serde_json::json!({
+        "ids": [ids], "texts": [&text], "usual": is_usual, "usual_ids": usual_ids, "control_ids": control_ids,
+    }));
+    out.field("text", format_args!("{text:?}"));
+    match is_usual {
+        true => out.field("split", "usual"),
+        false => out.field(
+            "split",
+            format_args!("unusual; the tokenizer gives {usual_ids:?}"),
+        ),
+    }
+    if !control_ids.is_empty() {
+        out.field("not plain text", format_args!("{control_ids:?}"));
     }
     Ok(())
 }

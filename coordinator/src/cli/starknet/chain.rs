@@ -1,9 +1,11 @@
 //! Runs the Starknet commands: `obelysk chain`, `obelysk submit` and the commands of the shielded
 //! pool.
 
-use super::chain_command::{ChainInvocation, VerdictCommand, WaitArgs};
-use super::compressed;
+use super::chain_command::{
+    ChainInvocation, QuestionCommand, SubmitInvocation, VerdictCommand, WaitArgs,
+};
 use super::policy::{PolicyArgs, Terms};
+use super::{ask, compressed, key_list, template};
 use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::home::{Home, read_bounded};
@@ -13,7 +15,7 @@ use obelysk_pool::PoolError;
 use obelysk_pool::command::{Confirm, Invocation};
 use obelysk_runtime::compression::refuse_continued;
 use obelysk_starknet::ChainError;
-use obelysk_starknet::command::{self, ChainCommand, KeyArgs, Report, SubmitArgs};
+use obelysk_starknet::command::{self, ChainCommand, KeyArgs, Report};
 use obelysk_starknet::submit::ChainModel;
 use obelysk_starknet::submit::compressed::is_compressible;
 use obelysk_starknet::terminal::Terminal;
@@ -76,6 +78,17 @@ pub fn run(out: &Out, home: &Home, invocation: &ChainInvocation) -> Result<(), F
             let work = TERMINAL.attach(command::publish_compressed(args, home.root()));
             print_result(out, runtime()?.block_on(work))
         }
+        ChainInvocation::Question(QuestionCommand::Template(args)) => {
+            print_result(out, Ok(template::report(out, home, args)?))
+        }
+        ChainInvocation::Question(QuestionCommand::Ask(args)) => {
+            let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
+            print_result(out, Ok(ask::run(out, home, args)?))
+        }
+        ChainInvocation::Question(QuestionCommand::RegisterList(args)) => {
+            let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
+            print_result(out, Ok(key_list::register(out, home, args)?))
+        }
         ChainInvocation::Verdict(VerdictCommand::Wait(args)) => wait(out, home, args),
         ChainInvocation::Other(command) => run_with_inputs(out, home, command),
     }
@@ -135,7 +148,7 @@ fn run_with_inputs(out: &Out, home: &Home, chain: &ChainCommand) -> Result<(), F
         (loaded.as_ref()).is_some_and(|(model, _)| is_compressible(&model.registered));
     if is_compressed && matches!(chain, ChainCommand::RegisterModel(_)) {
         return Err(Failure::input(
-            "the verifier of compressed proofs serves every model without a registration: run `obelysk submit`",
+            "the verifier of compressed proofs serves every model without a registration: run `obelysk submit`, or `obelysk chain register-list` for the Answers contract",
         ));
     }
     let model_and_proof = loaded
@@ -148,14 +161,22 @@ fn run_with_inputs(out: &Out, home: &Home, chain: &ChainCommand) -> Result<(), F
 }
 
 /// Runs `submit`.
-pub fn submit(out: &Out, home: &Home, args: &SubmitArgs) -> Result<(), Failure> {
+pub fn submit(
+    out: &Out,
+    home: &Home,
+    SubmitInvocation { args, calldata }: &SubmitInvocation,
+) -> Result<(), Failure> {
     let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
     let (model, proof) = load_model_and_proof(home, &args.about)?;
     // The warnings about the model apply to on-chain verification too, so print them before any fee
     // is paid.
     let warnings = verify::model_warnings(home, &model);
     verify::print_warnings(out, &warnings);
-    let mut report = if is_compressible(&model.registered) {
+    let mut report = if let Some(path) = calldata {
+        Ok(compressed::write_calldata(
+            out, home, args, &model, &proof, path,
+        )?)
+    } else if is_compressible(&model.registered) {
         Ok(compressed::submit(out, home, args, &model, &proof)?)
     } else {
         let sending = command::submit(args, (&model.registered, &proof), home.root());

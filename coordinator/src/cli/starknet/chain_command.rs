@@ -1,10 +1,19 @@
 //! Defines `obelysk chain`. The released [`ChainCommand`] can get no new variant or field, so this
 //! module adds the later commands and options to it.
 
+use super::ask::AskArgs;
+use super::key_list::RegisterListArgs;
 use super::policy::PolicyArgs;
+use super::template::TemplateArgs;
 use crate::cli::cluster::args::parse_seconds;
+use clap::builder::ArgPredicate;
+use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand, value_parser};
-use obelysk_starknet::command::{ChainCommand, ContractCommand, KeyArgs, PublishArgs, VerdictArgs};
+use obelysk_starknet::command::{
+    ChainCommand, ContractCommand, DeployArgs, KeyArgs, PayArgs, PublishArgs, SubmitArgs,
+    VerdictArgs, parse_arguments,
+};
+use std::path::PathBuf;
 
 /// Options of `chain key` that take the place of a proof.
 #[derive(Args, Debug)]
@@ -37,10 +46,40 @@ const FOR_ONE_KEY: [&str; 3] = ["proof", "prompt_tokens", "completion_tokens"];
 /// The later option of `chain publish`.
 #[derive(Args, Debug)]
 struct VerifierChoice {
-    /// Publish the verifier of compressed proofs, which serves every default registration, instead of the one
-    /// for models that are registered with `--for starknet`.
+    /// Publish the verifier of compressed proofs, which serves every default registration, and the Answers
+    /// contract, instead of the verifier for models that are registered with `--for starknet`.
     #[arg(long)]
     compressed: bool,
+}
+
+/// Arguments of `submit`.
+#[derive(Args, Debug)]
+#[command(mut_arg("network", |network| {
+    // The calls are the same on every network.
+    let network = network.required(false).required_unless_present("calldata");
+    network.default_value_if("calldata", ArgPredicate::IsPresent, "")
+}))]
+pub struct SubmitInvocation {
+    #[command(flatten)]
+    pub args: SubmitArgs,
+    /// Write the transactions to this JSON file instead of sending them, so that any wallet can pay. Needs a
+    /// default registration, but no network or account.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["dry_run", "max_fee", "paymaster", "receipt"])]
+    pub calldata: Option<PathBuf>,
+}
+
+/// The subcommands for contracts that ask a model questions.
+#[derive(Debug, Subcommand)]
+pub enum QuestionCommand {
+    /// Print a model key and the token ids of a prompt with slots, as the arguments of a contract's constructor.
+    /// Works offline.
+    Template(Box<TemplateArgs>),
+    /// Answer a contract's question: read it, prove the model's answer, submit the proof and call the contract.
+    /// Repeating an interrupted command resumes it.
+    Ask(Box<AskArgs>),
+    /// Register a model's key list with the Answers contract, as `ask` does when needed. Does nothing if it is
+    /// already registered.
+    RegisterList(Box<RegisterListArgs>),
 }
 
 /// The subcommand that follows someone else's submission.
@@ -81,6 +120,8 @@ pub enum ChainInvocation {
     KeyOfProof(KeyArgs, PolicyArgs),
     /// `publish --compressed`.
     PublishCompressed(Box<PublishArgs>),
+    /// `template`, `ask` or `register-list`.
+    Question(QuestionCommand),
     /// `wait`.
     Verdict(VerdictCommand),
     /// Any other subcommand.
@@ -111,7 +152,14 @@ impl FromArgMatches for ChainInvocation {
         {
             return Box::from_arg_matches(publish).map(Self::PublishCompressed);
         }
+        if let Some(deploy) = matches.subcommand_matches("deploy") {
+            let command = ChainCommand::Deploy(deploy_args(deploy)?);
+            return Ok(Self::Other(Box::new(command)));
+        }
         let name = matches.subcommand_name().unwrap_or_default();
+        if QuestionCommand::has_subcommand(name) {
+            return QuestionCommand::from_arg_matches(matches).map(Self::Question);
+        }
         if VerdictCommand::has_subcommand(name) {
             return VerdictCommand::from_arg_matches(matches).map(Self::Verdict);
         }
@@ -127,6 +175,25 @@ impl FromArgMatches for ChainInvocation {
     }
 }
 
+/// Reads the arguments of `deploy`. A list may span several words, so they cannot be parsed one by one.
+fn deploy_args(matches: &ArgMatches) -> Result<DeployArgs, clap::Error> {
+    let words = Vec::from_iter(
+        matches
+            .get_many::<String>("arguments")
+            .into_iter()
+            .flatten()
+            .cloned(),
+    );
+    let felt = |name| matches.get_one(name).copied().unwrap_or_default();
+    Ok(DeployArgs {
+        class: felt("class"),
+        arguments: parse_arguments(&words)
+            .map_err(|reason| clap::Error::raw(ErrorKind::ValueValidation, reason))?,
+        salt: felt("salt"),
+        pay: PayArgs::from_arg_matches(matches)?,
+    })
+}
+
 impl Subcommand for ChainInvocation {
     fn augment_subcommands(group: Command) -> Command {
         let lengths = PolicyArgs::augment_args(Lengths::augment_args(Command::new("lengths")));
@@ -137,7 +204,15 @@ impl Subcommand for ChainInvocation {
         });
         let choice = VerifierChoice::augment_args(Command::new("choice"));
         let group = group.mut_subcommand("publish", |publish| publish.args(choice.get_arguments()));
-        VerdictCommand::augment_subcommands(ContractCommand::augment_subcommands(group))
+        let group = group.mut_subcommand("deploy", |deploy| {
+            deploy.mut_arg("arguments", |arguments| {
+                let help = "Constructor arguments, as felts and lists such as \"[1, 2]\"";
+                arguments.value_parser(value_parser!(String)).help(help)
+            })
+        });
+        let group =
+            VerdictCommand::augment_subcommands(ContractCommand::augment_subcommands(group));
+        QuestionCommand::augment_subcommands(group)
     }
 
     fn augment_subcommands_for_update(group: Command) -> Command {
@@ -148,5 +223,6 @@ impl Subcommand for ChainInvocation {
         ChainCommand::has_subcommand(name)
             || ContractCommand::has_subcommand(name)
             || VerdictCommand::has_subcommand(name)
+            || QuestionCommand::has_subcommand(name)
     }
 }

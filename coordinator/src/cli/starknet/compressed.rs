@@ -3,19 +3,24 @@
 use super::chain::{TERMINAL, chain_failure};
 use crate::cli::cluster::local_cluster::runtime;
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::Home;
+use crate::cli::common::home::{Home, write_atomic};
 use crate::cli::common::output::Out;
 use crate::cli::proving::compress::{check_writable, report_rejection};
+use crate::cli::proving::continuing::is_same_file;
 use obelysk_gates::GateError;
-use obelysk_gates::compressed::{CompressedProof, Statement, is_compressed};
+use obelysk_gates::compressed::{CompressedProof, Statement, WrappedProof, is_compressed};
 use obelysk_node::ModelFolder;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_runtime::compression::{self, CompressOptions};
 use obelysk_sdk::{Error, Sampling};
+use obelysk_starknet::Account;
 use obelysk_starknet::command::{self, Report, SubmitArgs};
-use obelysk_starknet::submit::compressed::{estimate_gas, resolve_verifier};
+use obelysk_starknet::submit::compressed::{
+    estimate_gas, is_compressible, resolve_verifier, wallet_transactions,
+};
 use obelysk_starknet::submit::{ChainModel, Submission};
+use std::path::Path;
 
 /// Reads a proof's statement without verifying it, and checks that the model can have it compressed.
 pub fn read_statement(out: &Out, model: &ModelFolder, proof: &[u8]) -> Result<Statement, Failure> {
@@ -102,17 +107,75 @@ pub fn submit(
     }
     let contract = resolve_verifier(args.contract);
     out.note(&format!("the verifier is at {contract:#x}"));
+    deliver(out, home, args, &account, &wrap(out, home, model, proof)?)
+}
 
-    let wrapped = compression::wrap(
+fn wrap(
+    out: &Out,
+    home: &Home,
+    model: &ModelFolder,
+    proof: &[u8],
+) -> Result<WrappedProof, Failure> {
+    compression::wrap(
         out,
         home,
         &model.registered,
         proof,
         &CompressOptions::default(),
     )
-    .map_err(|error| report_rejection(out, error))?;
-    let submission = Submission::compressed(&wrapped, args.contract, account.address(), args.salt)
+    .map_err(|error| report_rejection(out, error))
+}
+
+/// Sends a wrap to the verifier.
+pub fn deliver(
+    out: &Out,
+    home: &Home,
+    args: &SubmitArgs,
+    account: &Account,
+    wrapped: &WrappedProof,
+) -> Result<Report, Failure> {
+    let failed = |error| chain_failure(out, error);
+    let submission = Submission::compressed(wrapped, args.contract, account.address(), args.salt)
         .map_err(failed)?;
-    let sending = command::register_and_deliver(args, &account, &submission, home.root());
-    runtime.block_on(TERMINAL.attach(sending)).map_err(failed)
+    let sending = command::register_and_deliver(args, account, &submission, home.root());
+    runtime()?
+        .block_on(TERMINAL.attach(sending))
+        .map_err(failed)
+}
+
+/// Like [`submit`], but writes the transactions to a file.
+pub fn write_calldata(
+    out: &Out,
+    home: &Home,
+    args: &SubmitArgs,
+    model: &ModelFolder,
+    proof: &[u8],
+    path: &Path,
+) -> Result<Report, Failure> {
+    if !is_compressible(&model.registered) {
+        return Err(Failure::input(
+            "--calldata needs a default registration, because the calls of a whole proof depend on the account that sends them",
+        ));
+    }
+    let failed = |error| chain_failure(out, error);
+    let gas = estimate_gas(read_statement(out, model, proof)?.header()).map_err(failed)?;
+    check_writable(path)?;
+    if is_same_file(path, &args.about.proof) {
+        return Err(Failure::input(
+            "--calldata names the proof: choose another file",
+        ));
+    }
+    let wrapped = wrap(out, home, model, proof)?;
+    let mut json = wallet_transactions(&wrapped, args.contract, args.salt).map_err(failed)?;
+    write_atomic(path, json.to_string().as_bytes())?;
+    let count = json["transactions"].as_array().map_or(0, Vec::len);
+    json["transactions"] = count.into();
+    json["calldata"] = serde_json::json!(path);
+    json["l2_gas"] = gas.into();
+    json["sent"] = false.into();
+    let text = format!(
+        "{} has {count} transactions of about {gas} L2 gas in all, for one account to send in order; nothing was sent",
+        path.display()
+    );
+    Ok(Report { text, json })
 }

@@ -1,6 +1,8 @@
 //! Implements the commands that verify on Starknet, and those of private payments.
 
 #[cfg(feature = "starknet")]
+mod ask;
+#[cfg(feature = "starknet")]
 pub mod chain;
 #[cfg(feature = "starknet")]
 pub mod chain_command;
@@ -8,13 +10,18 @@ pub mod chain_command;
 mod compressed;
 #[cfg(feature = "starknet")]
 pub mod coordinator_args;
+#[cfg(feature = "starknet")]
+mod key_list;
 #[cfg(not(feature = "starknet"))]
 pub mod model_cost;
+#[cfg(feature = "starknet")]
 mod model_key;
 #[cfg(feature = "starknet")]
 mod policy;
 #[cfg(feature = "starknet")]
 pub mod pool_command;
+#[cfg(feature = "starknet")]
+mod template;
 
 #[cfg(feature = "starknet")]
 pub use obelysk_starknet::model_cost;

@@ -67,6 +67,17 @@ pub struct Terms {
 }
 
 impl PolicyArgs {
+    /// Returns the policy of a command that has no options for sampling or choices.
+    pub const fn greedy(strict: StrictArgs) -> Self {
+        Self {
+            temperature: None,
+            seed: None,
+            choices: Vec::new(),
+            choices_file: None,
+            strict,
+        }
+    }
+
     pub fn sampling(&self) -> Option<Sampling> {
         let temperature = self.temperature.filter(|&temperature| temperature > 0);
         (temperature.zip(self.seed)).map(|(temperature, seed)| Sampling { temperature, seed })

@@ -1,7 +1,11 @@
 //! Implements `chain call` and `chain invoke`, which run a function of any contract.
 
-use super::{CommandFuture, NodeArgs, PayArgs, Report, completion_report, dry_run_report, felt};
+use super::{
+    CommandFuture, FeeArgs, NodeArgs, PayArgs, Report, completion_report, dry_run_report, felt,
+};
+use crate::arguments::parse_arguments;
 use crate::chain::Chain;
+use crate::number::parse_hex;
 use crate::rpc::code;
 use crate::sender::Sender;
 use crate::session::Step;
@@ -35,9 +39,9 @@ struct FunctionArgs {
     /// Name of the function. `chain status --contract` lists them.
     #[arg(value_name = "FUNCTION")]
     function: String,
-    /// Arguments, as felts. A list is its length followed by its elements.
-    #[arg(value_name = "FELT", value_parser = felt)]
-    arguments: Vec<Felt>,
+    /// Arguments, as felts and lists such as "[1, 2]". A list is sent as its length followed by its elements.
+    #[arg(value_name = "FELT")]
+    arguments: Vec<String>,
 }
 
 /// Arguments of `call`.
@@ -81,8 +85,56 @@ impl ContractCommand {
 }
 
 impl FunctionArgs {
+    fn parse(&self) -> Result<Function<'_>, ChainError> {
+        Ok(Function {
+            contract: self.contract,
+            name: &self.function,
+            arguments: parse_arguments(&self.arguments).map_err(ChainError::Input)?,
+        })
+    }
+}
+
+/// A contract's function with its encoded arguments.
+pub(super) struct Function<'a> {
+    pub contract: Felt,
+    pub name: &'a str,
+    pub arguments: Vec<Felt>,
+}
+
+impl Function<'_> {
     fn to_call(&self) -> Result<Call, ChainError> {
-        Call::new(self.contract, &self.function, self.arguments.clone())
+        Call::new(self.contract, self.name, self.arguments.clone())
+    }
+
+    /// Returns the function's result, without a transaction.
+    pub async fn call(&self, chain: &Chain) -> Result<Vec<Felt>, ChainError> {
+        match chain.call(&self.to_call()?).await {
+            Ok(result) => Ok(result),
+            Err(error) => Err(self.explain(chain, error).await),
+        }
+    }
+
+    /// Runs the function in a transaction, or in a dry run only estimates that.
+    pub async fn invoke(&self, sender: &Sender, fee: FeeArgs) -> Result<Report, ChainError> {
+        let step = Step {
+            label: self.name.to_owned(),
+            calls: vec![self.to_call()?],
+        };
+        let subject = format!("`{}` of contract {:#x}", self.name, self.contract);
+        let details = json!({ "contract": self.contract, "function": self.name });
+        let report = if fee.dry_run {
+            let estimate = sender.simulate(&step).await;
+            estimate.map(|estimate| dry_run_report(&subject, "invoked", details, &[estimate]))
+        } else {
+            sender.send(&step, fee.options()).await.map(|landed| {
+                sender.forget(&step.calls);
+                completion_report(&sender.chain, &subject, "invoked", details, Some(&landed))
+            })
+        };
+        match report {
+            Ok(report) => Ok(report),
+            Err(error) => Err(self.explain(&sender.chain, error).await),
+        }
     }
 
     /// Replaces a failure by a clearer one if the contract or the function does not exist. The ABI is
@@ -93,12 +145,12 @@ impl FunctionArgs {
                 code: code::CONTRACT_ERROR,
                 message,
                 ..
-            } => ChainError::Input(format!("{} fails: {message}", self.function)),
+            } => ChainError::Input(format!("{} fails: {}", self.name, decode_reasons(&message))),
             ChainError::Rpc { .. } | ChainError::WouldRevert { .. } => error,
             _ => return error,
         };
         let abi = chain.abi_at(self.contract).await;
-        match abi.and_then(|abi| abi.require(&self.function, &[])) {
+        match abi.and_then(|abi| abi.require(self.name, &[])) {
             Err(cause @ (ChainError::NoContract { .. } | ChainError::NoEntryPoint { .. })) => cause,
             _ => error,
         }
@@ -106,47 +158,24 @@ impl FunctionArgs {
 }
 
 async fn call(args: &CallArgs) -> Result<Report, ChainError> {
-    let call = args.target.to_call()?;
-    let chain = args.node.connect().await?;
-    match chain.call(&call).await {
-        Ok(result) if result.is_empty() => Ok(Report {
-            text: format!("`{}` returns nothing", args.target.function),
-            json: json!({ "result": result }),
-        }),
-        Ok(result) => Ok(Report {
-            text: Vec::from_iter(result.iter().map(describe_felt)).join("\n"),
-            json: json!({ "result": result }),
-        }),
-        Err(error) => Err(args.target.explain(&chain, error).await),
-    }
+    let function = args.target.parse()?;
+    let result = function.call(&args.node.connect().await?).await?;
+    let text = match result.is_empty() {
+        true => format!("`{}` returns nothing", function.name),
+        false => Vec::from_iter(result.iter().map(describe_felt)).join("\n"),
+    };
+    Ok(Report {
+        text,
+        json: json!({ "result": result }),
+    })
 }
 
-async fn invoke(args: &InvokeArgs, home: &Path) -> Result<Report, ChainError> {
-    let InvokeArgs { target, pay } = args;
-    let step = Step {
-        label: target.function.clone(),
-        calls: vec![target.to_call()?],
-    };
-    let sender = Sender {
-        account: pay.load()?,
-        chain: pay.node.connect().await?,
-        home: home.to_owned(),
-    };
-    let subject = format!("`{}` of contract {:#x}", target.function, target.contract);
-    let details = json!({ "contract": target.contract, "function": target.function });
-    let report = if pay.fee.dry_run {
-        let estimate = sender.simulate(&step).await;
-        estimate.map(|estimate| dry_run_report(&subject, "invoked", details, &[estimate]))
-    } else {
-        sender.send(&step, pay.fee.options()).await.map(|landed| {
-            sender.forget(&step.calls);
-            completion_report(&sender.chain, &subject, "invoked", details, Some(&landed))
-        })
-    };
-    match report {
-        Ok(report) => Ok(report),
-        Err(error) => Err(target.explain(&sender.chain, error).await),
-    }
+async fn invoke(
+    InvokeArgs { target, pay }: &InvokeArgs,
+    home: &Path,
+) -> Result<Report, ChainError> {
+    let function = target.parse()?;
+    function.invoke(&pay.sender(home).await?, pay.fee).await
 }
 
 /// Shows a felt in hexadecimal, followed by the text or the number that it probably stands for.
@@ -155,12 +184,29 @@ fn describe_felt(felt: &Felt) -> String {
     if let Ok(number @ 10..) = u128::try_from(*felt) {
         let _ = write!(line, " = {number}");
     }
-    let bytes = felt.to_bytes_be();
-    let text = &bytes[bytes.iter().take_while(|&&byte| byte == 0).count()..];
-    if text.len() >= MIN_TEXT_BYTES && text.iter().all(|byte| (b' '..=b'~').contains(byte)) {
-        let _ = write!(line, " = '{}'", text.escape_ascii());
+    if let Some(text) = short_string(felt) {
+        let _ = write!(line, " = '{text}'");
     }
     line
+}
+
+/// Returns the text that a felt probably stands for.
+fn short_string(felt: &Felt) -> Option<String> {
+    let bytes = felt.to_bytes_be();
+    let text = &bytes[bytes.iter().take_while(|&&byte| byte == 0).count()..];
+    let is_text =
+        text.len() >= MIN_TEXT_BYTES && text.iter().all(|byte| (b' '..=b'~').contains(byte));
+    is_text.then(|| text.escape_ascii().to_string())
+}
+
+/// Returns the reasons of a failed call as text, if the node has quoted them only as felts.
+fn decode_reasons(message: &str) -> String {
+    let quoted = message.split('"').filter_map(parse_hex);
+    let reasons = Vec::from_iter(quoted.filter_map(|felt| short_string(&felt)));
+    match reasons.is_empty() {
+        true => message.to_owned(),
+        false => reasons.join(", "),
+    }
 }
 
 #[cfg(test)]

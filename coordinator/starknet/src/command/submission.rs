@@ -270,6 +270,22 @@ pub fn submit<'a>(
 pub fn check_compressed<'a>(args: &'a SubmitArgs, home: &'a Path) -> RpcFuture<'a, Account> {
     Box::pin(async move {
         let account = args.account()?;
+        check_compressed_verifier(args, &account, home).await?;
+        Ok(account)
+    })
+}
+
+/// Like [`check_compressed`], for an account that is already loaded.
+///
+/// # Errors
+/// Fails if the network has no such verifier.
+#[doc(hidden)]
+pub fn check_compressed_verifier<'a>(
+    args: &'a SubmitArgs,
+    account: &'a Account,
+    home: &'a Path,
+) -> RpcFuture<'a, ()> {
+    Box::pin(async move {
         let chain = args.pay.node.connect().await?;
         let contract = compressed::resolve_verifier(args.contract);
         if chain.class_hash_at(contract).await?.is_none() {
@@ -278,8 +294,7 @@ pub fn check_compressed<'a>(args: &'a SubmitArgs, home: &'a Path) -> RpcFuture<'
             )));
         }
         compressed::check_abi(&chain.abi_at(contract).await?, contract)?;
-        origin::check_for_account(&chain, contract, Role::Verifier, &account, home).await?;
-        Ok(account)
+        origin::check_for_account(&chain, contract, Role::Verifier, account, home).await
     })
 }
 

@@ -21,8 +21,8 @@ pub struct VerdictArgs {
     /// The proof and its model.
     #[command(flatten)]
     pub about: KeyArgs,
-    /// Address of the verifier contract. Defaults to the shared one, as for `submit`.
-    #[arg(long, value_name = "HEX", value_parser = felt, default_value = VERIFIER_ADDRESS)]
+    /// Address of the verifier contract [default: the shared one for this model, as for `submit`].
+    #[arg(long, value_name = "HEX", value_parser = felt, default_value = VERIFIER_ADDRESS, hide_default_value = true)]
     pub contract: Felt,
     /// The network and its node.
     #[command(flatten)]

@@ -13,10 +13,12 @@ use obelysk_gates::compressed::{Statement, VerificationKey, WRAP_KEY, WrappedPro
 use obelysk_protocol::chain::calldata::write_head;
 use obelysk_protocol::chain::calls::{self, ContractCall, MAX_CARRIED, invoke_felts, split_within};
 use obelysk_protocol::chain::{HALVES, NONCES, put_extension, query_arguments};
+use obelysk_protocol::circuit::padded::MAX_CHOICE_IDS;
 use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::segment::ClaimsProof;
+use serde_json::{Value, json};
 use starknet_rust_core::types::Felt;
 use starknet_rust_crypto::poseidon_hash_many;
 
@@ -26,6 +28,11 @@ const MAX_WORDS: usize = 3200;
 const BASE_GAS: u64 = 525_000_000;
 /// The L2 gas for each word of the statement.
 const WORD_GAS: u64 = 97_500;
+
+/// The most tokens of a prompt and its answer that fit with any choices. The context has 14 words, and the output two
+/// for its format and for each choice.
+#[doc(hidden)]
+pub const MAX_ANSWERED_TOKENS: u32 = (MAX_WORDS - 14 - 2 * (1 + MAX_CHOICE_IDS)) as u32;
 
 /// Returns whether a model's proofs are compressed for the chain, as those of a default registration are.
 #[must_use]
@@ -97,10 +104,8 @@ impl Submission {
         opener: Felt,
         salt: Felt,
     ) -> Result<Self, ChainError> {
-        estimate_gas(proof.statement().header())?;
         let model = ChainModel::compressed(proof.statement(), proof.named_key());
-        // Another valid wrap of the statement cannot continue this one's session, so it gets its own.
-        let salt = poseidon_hash_many(&[salt, Felt::from_bytes_be(&proof.witness_root())]);
+        let salt = session_salt(proof, salt);
         let calls = contract_calls(proof, [salt, model.key, model.claim])?;
         let batches = split_within(&calls, MAX_CARRIED).map_err(not_ready_error)?;
         let step = |batch| build_step(contract, batch);
@@ -118,12 +123,42 @@ impl Submission {
     }
 }
 
+/// Returns the transactions of [`Submission::compressed`] as JSON, for any account to send in order. Their calls
+/// have the form of a wallet's `wallet_addInvokeTransaction`.
+///
+/// # Errors
+/// As [`Submission::compressed`].
+#[doc(hidden)]
+pub fn wallet_transactions(
+    proof: &WrappedProof,
+    contract: Felt,
+    salt: Felt,
+) -> Result<Value, ChainError> {
+    let ChainModel { key, claim, .. } =
+        ChainModel::compressed(proof.statement(), proof.named_key());
+    let contract = resolve_verifier(contract);
+    let calls = contract_calls(proof, [session_salt(proof, salt), key, claim])?;
+    let describe = |call: &ContractCall| json!({ "contract_address": contract, "entry_point": call.entry, "calldata": call.calldata });
+    let batches = split_within(&calls, MAX_CARRIED).map_err(not_ready_error)?;
+    let transactions = (batches.into_iter())
+        .map(|batch| json!({ "calls": Value::from_iter(batch.iter().map(describe)) }));
+    Ok(
+        json!({ "key": key, "claim": claim, "contract": contract, "transactions": Value::from_iter(transactions) }),
+    )
+}
+
+/// Another valid wrap of a statement cannot continue this one's session, so each gets its own.
+fn session_salt(proof: &WrappedProof, salt: Felt) -> Felt {
+    poseidon_hash_many(&[salt, Felt::from_bytes_be(&proof.witness_root())])
+}
+
 /// Returns `open` and the calls of `open_trees`, of which the first fills the transaction of `open`.
 /// `session` is the salt, the key and the claim.
 fn contract_calls(
     proof: &WrappedProof,
     session: [Felt; 3],
 ) -> Result<Vec<ContractCall>, ChainError> {
+    estimate_gas(proof.statement().header())?;
     let mut parts = proof.reduce().map_err(not_ready_error)?;
     let (mut nonces, mut head) = (Vec::new(), Vec::new());
     NONCES.put(

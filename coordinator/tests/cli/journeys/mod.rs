@@ -10,7 +10,7 @@ mod classifiers;
 pub mod cluster;
 mod repeated;
 mod steps;
-mod submission;
+pub mod submission;
 
 use Choice::*;
 

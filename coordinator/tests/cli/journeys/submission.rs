@@ -47,7 +47,7 @@ fn model_owner() -> Machine {
 }
 
 /// Waits until the only proof's submission is in this state, and returns its text.
-fn wait_for_state(coordinator: &Machine, state: &str) -> String {
+pub fn wait_for_state(coordinator: &Machine, state: &str) -> String {
     wait_until(state, || {
         let query =
             |line: &str| serde_json::from_str::<Value>(&coordinator.try_run(line).stdout).ok();
@@ -228,7 +228,7 @@ fn a_submission_outlives_its_leader_and_a_contract_acts_on_the_answer() {
     check_example_contract(&chain, &owner, &submitter.payment, "tiny", &proved, 2);
 }
 
-fn published_checkpoint() -> Option<PathBuf> {
+pub fn published_checkpoint() -> Option<PathBuf> {
     let published = std::env::var_os("OBELYSK_PUBLISHED");
     let checkpoint = published.map(|folder| Path::new(&folder).join("smollm2"));
     let checkpoint = checkpoint.filter(|folder| folder.is_dir());

@@ -342,7 +342,7 @@ impl<'a> Run<'a> {
                 ),
             });
         };
-        Ok(format!("{:#x}", submit.account()?.address()))
+        Ok(format!("{:#x}", submit.args.account()?.address()))
     }
 
     #[cfg(not(feature = "starknet"))]
