@@ -1,7 +1,6 @@
 //! Proves padded answers with every kind of layer, and runs each proof through the gates of its class.
 
 use crate::decoder::fixture::TOY_SECURITY;
-use crate::groups::proof;
 use crate::int16::toys::toys;
 use crate::joint::JointModel;
 use crate::short_block::register;
@@ -16,8 +15,12 @@ use obelysk_protocol::circuit::padded::Padded;
 use obelysk_protocol::circuit::{PublicInput, Sequence};
 use obelysk_protocol::transcript::{Blake2s, Seed};
 use obelysk_protocol::verifier::Registration;
+use obelysk_protocol::verifier::aggregate::read_pieces;
 use obelysk_protocol::verifier::bytes::Reader;
+use obelysk_protocol::verifier::mode::Mode;
 use obelysk_protocol::verifier::proof::Header;
+use obelysk_shard::kernels::simd::Simd;
+use obelysk_shard::local::{ProverDevice, prove_across_devices};
 use obelysk_test_support::sample;
 
 /// Proves the model's answer, as it is without filler, with choices that allow its last token and one more.
@@ -36,7 +39,13 @@ fn check(model: &JointModel, prompt: u32, completion: u32) {
         output: lists::encode(&[SequenceLists::masked(masks)]),
     };
     let padded = Padded::new(descriptor, &ordinary).unwrap().input();
-    let bytes = proof::<Blake2s>(model, &padded);
+    let device = ProverDevice {
+        backend: &Simd::default(),
+        model: &model.load::<Blake2s, _>(),
+    };
+    let proved = prove_across_devices(&[device], &padded, Mode::Aggregated, &|_, _, _| ());
+    let bytes = proved.unwrap().0.write();
+    read_pieces::<Blake2s>(&(&model.registered).into(), &bytes).unwrap();
 
     let reader = &mut Reader::new(&bytes);
     let header = Header::read(reader).unwrap();

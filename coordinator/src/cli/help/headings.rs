@@ -16,7 +16,7 @@ const DEVICE: Section = ("Device", "device gpu-only split threads");
 const GENERATION: Section = (
     "Generation",
     "temperature seed top-k top-p min-p repetition-penalty presence-penalty frequency-penalty \
-     logit-bias schema one-of regex max-tokens ignore-eos",
+     logit-bias schema one-of regex choices choices-file max-tokens ignore-eos",
 );
 const INPUT: Section = (
     "Input",
@@ -60,7 +60,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             (
                 "Expected decoding",
                 "sampled temperature seed top-k top-p min-p repetition-penalty presence-penalty \
-                 frequency-penalty logit-bias schema one-of regex",
+                 frequency-penalty logit-bias schema one-of regex choices choices-file",
             ),
             ("Answers of other engines", "tolerance"),
             ("Scored texts", "scored continuation batch"),
@@ -245,6 +245,7 @@ pub(super) const SECTIONS: &[(&[&str], &[Section])] = &[
             ("Wallet", "wallet wallet-password-file"),
         ],
     ),
+    (&["chain key"], &[("Model key", "max-tokens out derive")]),
     (
         &["chain ask"],
         &[("Proving", "coordinator client device gpu-only")],
