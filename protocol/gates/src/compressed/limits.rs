@@ -21,7 +21,7 @@ const MAX_UNDIVIDED_TOKENS: usize = 1024;
 /// which has more than half as many.
 const SECTION_CELLS: u64 = 3 << 27;
 /// The same for a padded statement, whose sections take about 4 GB. A short text's group of a small model is still whole.
-const PADDED_SECTION_CELLS: u64 = 9 << 25;
+const PADDED_SECTION_CELLS: u64 = 15 << 24;
 
 const TOO_LONG: GateError = GateError::Unsupported("it has more than 4,096 tokens");
 /// The mode in the header of a default proof.
