@@ -57,10 +57,10 @@ pub fn derive_keys<B: Backend>(
     tree: &Tree<'_>,
     progress: &Progress<'_>,
 ) -> Result<Vec<Key>, GateError> {
-    derive_later_keys(backend, tree, Vec::new(), progress)
+    derive_later_keys(backend, tree, Vec::new(), Vec::new(), progress)
 }
 
-/// Like [`derive_keys`], given the keys of some first steps.
+/// Like [`derive_keys`], given the keys of some first steps, and those of the next leaves.
 ///
 /// # Errors
 /// As [`compress`].
@@ -68,11 +68,18 @@ pub fn derive_later_keys<B: Backend>(
     backend: &B,
     tree: &Tree<'_>,
     mut keys: Vec<Key>,
+    leaves: Vec<Key>,
     progress: &Progress<'_>,
 ) -> Result<Vec<Key>, GateError> {
+    let mut leaves = leaves.into_iter();
     for step in tree.steps().iter().skip(keys.len()) {
         progress(step);
-        keys.push(derive_key::<Blake2s, B>(backend, &tree.record(&keys, &[])?));
+        keys.push(
+            match step.children.is_empty().then(|| leaves.next()).flatten() {
+                Some(key) => key,
+                None => derive_key::<Blake2s, B>(backend, &tree.record(&keys, &[])?),
+            },
+        );
         if tree.is_complete(&keys) {
             return Ok(keys);
         }

@@ -107,28 +107,32 @@ impl<'a> Tree<'a> {
         input: &PublicInput,
         mode: u8,
     ) -> Result<Self, GateError> {
-        Self::blank(model, input, mode)?.divided(&[])
+        Self::blank(model, input, mode)?.divided(&[], |_| Ok(()))
     }
 
-    /// Like [`Self::of_lengths`], for a padded statement whose class has the rows of `sibling`. Only the last group is
-    /// recorded, because no other depends on the checked rows. Also returns the number of first steps whose keys are
-    /// the sibling's.
+    /// Like [`Self::of_lengths`], for deriving keys with the least recording. Planning records each divided group, so
+    /// `on_leaf` receives their sections, in the order of the steps.
+    ///
+    /// If `sibling` is a class with the same rows, only the last group is recorded, because no other depends on the
+    /// checked rows. Also returns the number of first steps whose keys are the sibling's.
     ///
     /// # Errors
     /// As [`Self::of_lengths`].
-    pub fn beside(
+    pub fn with_leaves(
         model: &'a Registration<'a>,
         input: &PublicInput,
-        sibling: &Self,
+        mode: u8,
+        sibling: Option<&Self>,
+        mut on_leaf: impl FnMut(&Recording),
     ) -> Result<(Self, usize), GateError> {
-        let mut tree = Self::blank(model, input, sibling.header.mode)?;
+        let mut tree = Self::blank(model, input, mode)?;
         let rows = |tree: &Self| tree.verifier.class().map(|class| class.rows);
-        if rows(&tree).is_some() && rows(&tree) == rows(sibling) {
+        if let Some(sibling) = sibling.filter(|it| rows(it).is_some() && rows(it) == rows(&tree)) {
             tree.divisions.clone_from(&sibling.divisions);
             tree.divisions.pop();
         }
         let shared_groups = tree.divisions.len();
-        let tree = tree.divided(&[])?;
+        let tree = tree.divided(&[], |sections| sections.record_each(&mut on_leaf))?;
         let steps = tree.steps.iter();
         let shared = steps.take_while(|step| step.groups.end <= shared_groups);
         let count = shared.count();
@@ -188,7 +192,7 @@ impl<'a> Tree<'a> {
             piece.write()
         });
         let groups: Vec<_> = groups.collect();
-        Ok((tree.divided(&groups)?, groups))
+        Ok((tree.divided(&groups, |_| Ok(()))?, groups))
     }
 
     /// Returns the tree of the proof with this header, given its [`Self::divisions`].
@@ -232,14 +236,17 @@ impl<'a> Tree<'a> {
         section_cells(&self.header.input()).unwrap_or(u64::MAX)
     }
 
-    /// Finds each group's sections, from its bytes if there are any.
-    fn divided(mut self, groups: &[Vec<u8>]) -> Result<Self, GateError> {
+    /// Finds each group's sections, from its bytes if there are any, and passes them on.
+    fn divided(
+        mut self,
+        groups: &[Vec<u8>],
+        mut on_group: impl FnMut(Sections) -> Result<(), GateError>,
+    ) -> Result<Self, GateError> {
         for group in self.groups_to_divide() {
             let bytes = groups.get(group).map(Vec::as_slice);
-            let division = self
-                .sections(group, bytes, self.section_cells())?
-                .division();
-            self.divisions.push(division);
+            let sections = self.sections(group, bytes, self.section_cells())?;
+            self.divisions.push(sections.division());
+            on_group(sections)?;
         }
         Ok(self.planned())
     }

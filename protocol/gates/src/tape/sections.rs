@@ -295,6 +295,16 @@ impl Sections {
         }
     }
 
+    /// Passes on each section in turn, as [`Self::record`] returns it.
+    pub(crate) fn record_each(self, mut visit: impl FnMut(&Recording)) -> Result<(), GateError> {
+        let last = self.count - 1;
+        for section in 0..last {
+            visit(&self.copy(Tape::default(), section)?);
+        }
+        visit(&self.record(last)?);
+        Ok(())
+    }
+
     pub(crate) fn copy(&self, mut tape: Tape, section: usize) -> Result<Recording, GateError> {
         let whole = &self.tape;
         tape.failed_gate = whole.failed_gate;

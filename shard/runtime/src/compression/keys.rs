@@ -10,8 +10,10 @@ use crate::models::home::{HomeFolder, write_atomic};
 use obelysk_gates::circuit::Shape;
 use obelysk_gates::compressed::{KeyList, Statement, Tree, VerificationKey};
 use obelysk_gates::{GateError, Key};
+use obelysk_gates_prover::derive_key;
 use obelysk_gates_prover::tree::derive_later_keys;
-use obelysk_protocol::transcript::Digest;
+use obelysk_protocol::circuit::PublicInput;
+use obelysk_protocol::transcript::{Blake2s, Digest};
 use obelysk_protocol::verifier::Registration;
 use obelysk_protocol::verifier::bytes::Reader;
 use obelysk_protocol::verifier::registered::Registered;
@@ -40,10 +42,7 @@ pub fn key(
     let registration = Registration::from(model);
     let keys = match load(home, &Tree::name_of(&registration, &input, mode)?) {
         Some(keys) => keys,
-        None => {
-            let plan = || Tree::of_lengths(&registration, &input, mode);
-            derive(host, home, &while_planning(host, plan)?, Vec::new())?
-        }
+        None => plan_and_derive(host, home, &registration, &input, mode, None)?.1,
     };
     Ok(blank.key(&last_root(&keys)?))
 }
@@ -83,7 +82,7 @@ pub fn derive_key_list(
     let mode = model.default_mode() as u8;
     let classes = KeyList::classes(model, max_tokens);
     // Classes with the same rows follow each other, and share the steps without the head.
-    let mut previous: Option<(Tree<'_>, Vec<Key>)> = None;
+    let mut previous: Option<Derived<'_>> = None;
     KeyList::derive(model, max_tokens, |class| {
         let input = class.blank().input();
         if let Some(keys) = load(home, &Tree::name_of(&registration, &input, mode)?) {
@@ -96,25 +95,46 @@ pub fn derive_key_list(
             class.rows,
             class.checked
         ));
-        let (tree, shared) = while_planning(host, || match &previous {
-            Some((sibling, keys)) => Tree::beside(&registration, &input, sibling)
-                .map(|(tree, shared)| (tree, keys[..shared].to_vec())),
-            None => Tree::of_lengths(&registration, &input, mode).map(|tree| (tree, Vec::new())),
-        })?;
-        let keys = derive(host, home, &tree, shared)?;
-        last_root(&previous.insert((tree, keys)).1)
+        let derived = plan_and_derive(host, home, &registration, &input, mode, previous.as_ref())?;
+        last_root(&previous.insert(derived).1)
     })
 }
 
-/// Derives the key of each step of a tree after those with `first_keys`, and caches them all.
+/// A tree, and the key of each of its steps.
+type Derived<'a> = (Tree<'a>, Vec<Key>);
+
+/// Derives and caches the keys of all statements with the lengths of `input`, or its class. The steps that it shares
+/// with `sibling` are not derived again.
+fn plan_and_derive<'a>(
+    host: &dyn Host,
+    home: Option<&HomeFolder>,
+    model: &'a Registration<'a>,
+    input: &PublicInput,
+    mode: u8,
+    sibling: Option<&Derived<'a>>,
+) -> Result<Derived<'a>, GateError> {
+    let mut leaves = Vec::new();
+    let (tree, shared) = while_planning(host, || {
+        Tree::with_leaves(model, input, mode, sibling.map(|(tree, _)| tree), |leaf| {
+            leaves.push(derive_key::<Blake2s, _>(&NodeBackend::default(), leaf));
+            host.release_memory();
+        })
+    })?;
+    let first_keys = sibling.map_or_else(Vec::new, |(_, keys)| keys[..shared].to_vec());
+    let keys = derive(host, home, &tree, first_keys, leaves)?;
+    Ok((tree, keys))
+}
+
+/// Derives the keys of a tree's steps, except for its first ones and its next leaves, and caches them all.
 pub(super) fn derive(
     host: &dyn Host,
     home: Option<&HomeFolder>,
     tree: &Tree<'_>,
     first_keys: Vec<Key>,
+    leaves: Vec<Key>,
 ) -> Result<Vec<Key>, GateError> {
     let keys = with_progress(host, "deriving the key", tree, |progress| {
-        derive_later_keys(&NodeBackend::default(), tree, first_keys, progress)
+        derive_later_keys(&NodeBackend::default(), tree, first_keys, leaves, progress)
     })?;
     store(home, &tree.name(), &keys);
     Ok(keys)

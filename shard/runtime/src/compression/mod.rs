@@ -211,7 +211,7 @@ fn trusted_keys(
 ) -> Result<Vec<Key>, GateError> {
     match keys::load(home, &tree.name()).filter(|keys| tree.is_complete(keys)) {
         Some(keys) => Ok(keys),
-        None => keys::derive(host, home, tree, Vec::new()),
+        None => keys::derive(host, home, tree, Vec::new(), Vec::new()),
     }
 }
 
