@@ -38,6 +38,8 @@ mod verdict;
 pub use account::{AccountCommand, CreateArgs, DeployAccountArgs, ImportArgs};
 pub use contract::{CallArgs, ContractCommand, InvokeArgs};
 pub use key::{key_of_lengths, key_report};
+#[doc(hidden)]
+pub use publish::publish_answers;
 pub use publish::publish_compressed;
 pub use record::RecordArgs;
 pub use report::{completion_report, describe_transaction, dry_run_report};

@@ -46,7 +46,9 @@ pub const ANSWERS: Contract = Contract::new(
     265_000_000,
 );
 /// The contracts that compressed proofs need, in the order in which they are published.
-pub const COMPRESSED_CONTRACTS: &[Contract] = &[COMPRESSED_VERIFIER, ANSWERS, ACCOUNT];
+pub const COMPRESSED_CONTRACTS: &[Contract] = &[COMPRESSED_VERIFIER, ACCOUNT];
+/// Those contracts and [`ANSWERS`], in the order in which they are published.
+pub(crate) const ANSWERS_CONTRACTS: &[Contract] = &[COMPRESSED_VERIFIER, ANSWERS, ACCOUNT];
 /// The contract that verifies the whole proofs of models that are registered with Poseidon.
 pub const VERIFIER: Contract = Contract::new(
     "verifier",
@@ -394,11 +396,7 @@ mod tests {
         )
         .unwrap();
         let folder = root.join("protocol/cairo/artifacts");
-        for contract in CONTRACTS
-            .iter()
-            .chain(LIBRARIES)
-            .chain(COMPRESSED_CONTRACTS)
-        {
+        for contract in CONTRACTS.iter().chain(LIBRARIES).chain(ANSWERS_CONTRACTS) {
             let mut expected = json!({ "class": contract.class, "casm": contract.read(&folder).unwrap().casm_hash() });
             if let Some(deployment) = contract.deployment() {
                 expected["salt"] = json!(deployment.salt);

@@ -74,7 +74,8 @@ fn submit_checks_its_limit_before_the_wrap_and_follows_the_price_and_the_nonce()
     let Some((chain, payment)) = start_chain("submit_checks_its_limit", &machine) else {
         return;
     };
-    publish(&machine, &payment);
+    let published = publish(&machine, &payment);
+    assert_eq!(published.get("answers"), None, "only --answers pays for it");
     let submit = |limit: &str, url: &str| {
         let payment = payment.replace(chain.devnet.url(), url);
         let payment = payment.replace("--max-fee 100", &format!("--max-fee {limit}"));

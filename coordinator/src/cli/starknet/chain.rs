@@ -73,6 +73,11 @@ pub fn run(out: &Out, home: &Home, invocation: &ChainInvocation) -> Result<(), F
             let (names, terms) = names_of_proof(out, home, about, policy)?;
             print_result(out, Ok(terms.qualify(out, command::key_report(&names))))
         }
+        ChainInvocation::PublishAnswers(args) => {
+            let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
+            let work = TERMINAL.attach(command::publish_answers(args, home.root()));
+            print_result(out, runtime()?.block_on(work))
+        }
         ChainInvocation::PublishCompressed(args) => {
             let _secrets = load_secrets(args.pay.node.secrets.as_deref())?;
             let work = TERMINAL.attach(command::publish_compressed(args, home.root()));

@@ -43,13 +43,16 @@ pub struct ListArgs {
 /// The arguments of `chain key` that select the key of one statement.
 const FOR_ONE_KEY: [&str; 3] = ["proof", "prompt_tokens", "completion_tokens"];
 
-/// The later option of `chain publish`.
+/// The later options of `chain publish`.
 #[derive(Args, Debug)]
 struct VerifierChoice {
-    /// Publish the verifier of compressed proofs, which serves every default registration, and the Answers
-    /// contract, instead of the verifier for models that are registered with `--for starknet`.
+    /// Publish the verifier of compressed proofs, which serves every default registration, instead of the one
+    /// for models that are registered with `--for starknet`.
     #[arg(long)]
     compressed: bool,
+    /// Also publish the Answers contract, through which other contracts ask a model. Implies --compressed.
+    #[arg(long)]
+    answers: bool,
 }
 
 /// Arguments of `submit`.
@@ -118,6 +121,8 @@ pub enum ChainInvocation {
     ModelKey(String, ListArgs, PolicyArgs),
     /// `key` with a proof.
     KeyOfProof(KeyArgs, PolicyArgs),
+    /// `publish --answers`.
+    PublishAnswers(Box<PublishArgs>),
     /// `publish --compressed`.
     PublishCompressed(Box<PublishArgs>),
     /// `template`, `ask` or `register-list`.
@@ -147,10 +152,14 @@ impl FromArgMatches for ChainInvocation {
                 None => Self::ModelKey(model, ListArgs::from_arg_matches(key)?, policy),
             });
         }
-        if let Some(publish) = matches.subcommand_matches("publish")
-            && VerifierChoice::from_arg_matches(publish)?.compressed
-        {
-            return Box::from_arg_matches(publish).map(Self::PublishCompressed);
+        if let Some(publish) = matches.subcommand_matches("publish") {
+            let choice = VerifierChoice::from_arg_matches(publish)?;
+            if choice.answers {
+                return Box::from_arg_matches(publish).map(Self::PublishAnswers);
+            }
+            if choice.compressed {
+                return Box::from_arg_matches(publish).map(Self::PublishCompressed);
+            }
         }
         if let Some(deploy) = matches.subcommand_matches("deploy") {
             let command = ChainCommand::Deploy(deploy_args(deploy)?);

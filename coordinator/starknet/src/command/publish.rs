@@ -6,7 +6,9 @@ use super::{CommandFuture, PublishArgs, Report};
 use crate::ChainError;
 use crate::fee::strk_rounded_up;
 use crate::receipt::write_atomically;
-use crate::release::{COMPRESSED_CONTRACTS, Contract, Publication, VERIFIER, with_libraries};
+use crate::release::{
+    ANSWERS_CONTRACTS, COMPRESSED_CONTRACTS, Contract, Publication, VERIFIER, with_libraries,
+};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 use std::path::Path;
@@ -17,6 +19,15 @@ use std::path::Path;
 /// Fails like `chain publish`.
 pub fn publish_compressed<'a>(args: &'a PublishArgs, home: &'a Path) -> CommandFuture<'a> {
     Box::pin(publish(args, COMPRESSED_CONTRACTS, home))
+}
+
+/// Publishes those contracts and `Answers`.
+///
+/// # Errors
+/// Fails like `chain publish`.
+#[doc(hidden)]
+pub fn publish_answers<'a>(args: &'a PublishArgs, home: &'a Path) -> CommandFuture<'a> {
+    Box::pin(publish(args, ANSWERS_CONTRACTS, home))
 }
 
 pub(super) async fn publish(
@@ -126,7 +137,13 @@ fn updated_address_list(
     for contract in contracts.iter().filter(|contract| contract.shared) {
         let pointer = match *contract == VERIFIER {
             true => format!("/{network}"),
-            false => format!("/{}/{network}", contract.name),
+            false => {
+                // The list of an earlier release has no section for a later contract.
+                if list[network].is_array() && list[contract.name].is_null() {
+                    list[contract.name] = json!({ "mainnet": [], "sepolia": [] });
+                }
+                format!("/{}/{network}", contract.name)
+            }
         };
         let entries = list
             .pointer_mut(&pointer)
@@ -146,7 +163,24 @@ fn updated_address_list(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::release::{CONTRACTS, RECORDS};
+    use crate::release::{ANSWERS, CONTRACTS, RECORDS};
+
+    #[test]
+    fn an_earlier_list_gets_a_section_only_for_a_contract_that_is_published() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("addresses.json");
+        write_atomically(&path, r#"{"sepolia": [], "compressed": {"sepolia": []}}"#).unwrap();
+        let update = |contracts| updated_address_list(&path, "sepolia", contracts);
+        assert_eq!(update(COMPRESSED_CONTRACTS).unwrap().get("answers"), None);
+        assert_eq!(
+            update(ANSWERS_CONTRACTS).unwrap()["answers"],
+            json!({ "mainnet": [], "sepolia": [address_list_entry(&ANSWERS)] })
+        );
+        for other_file in ["{}", "[]"] {
+            write_atomically(&path, other_file).unwrap();
+            assert!(update(ANSWERS_CONTRACTS).is_err());
+        }
+    }
 
     #[test]
     fn contracts_are_listed_once_and_only_for_public_networks() {

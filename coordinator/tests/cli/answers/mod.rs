@@ -73,6 +73,15 @@ impl Network {
         })
     }
 
+    /// Publishes the real verifier and `Answers`, and returns the report.
+    fn publish(&self) -> Value {
+        let line = format!(
+            "chain publish --answers --artifacts {ARTIFACTS} {}",
+            self.owner
+        );
+        self.machine.run(&line)
+    }
+
     /// Declares a class, and returns its hash.
     fn declare(&self, folder: &str, name: &str) -> String {
         let files = format!("{folder}/{name}.sierra.json {folder}/{name}.casm.json");

@@ -1,7 +1,7 @@
 //! Tests `chain ask` and `Answers` with the real verifier.
 
 use super::{ARTIFACTS, MODEL, Network, ids, machine_with_list, text};
-use crate::compressing::{self, PROVE, assert_fails, cache_wrap, publish, stored};
+use crate::compressing::{self, PROVE, assert_fails, cache_wrap, stored};
 use crate::journeys::cluster::{Cluster, Machine};
 use crate::journeys::submission::{published_checkpoint, wait_for_state};
 use obelysk_gates::circuit::words_of;
@@ -51,7 +51,7 @@ fn nothing_is_wrapped_without_funds_and_any_wallet_can_pay() {
         return;
     };
     let (machine, owner) = (&network.machine, &network.owner);
-    let answers = text(&publish(machine, owner)["answers"]["address"]);
+    let answers = text(&network.publish()["answers"]["address"]);
     let poor = owner.replace("--max-fee 100", "--max-fee 1");
 
     // `ask` stops before it registers or proves.
@@ -144,7 +144,7 @@ fn resolve_on_a_cluster(
 ) -> Option<Vec<Value>> {
     let network = Network::start("resolve_on_a_cluster", machine)?;
     let (machine, owner) = (&network.machine, &network.owner);
-    publish(machine, owner);
+    network.publish();
     let flags = format!("--model {model} --max-tokens {list_tokens}");
     let prompt = "Report:\n{report}\nDid the home team win?";
     let template = network.template(prompt, &format!("--chat --choices Yes,No {flags}"));
