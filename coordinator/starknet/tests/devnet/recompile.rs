@@ -23,7 +23,7 @@ const FOLDERS: [&str; 3] = [
     "coordinator/pool/tests/contract",
 ];
 /// The digest of their files when they last passed. The test prints a new one after it has passed.
-const PASSED_DIGEST: &str = "9d9c1e7fd7159136c133282ab15a14ec44df9398097a68a9cb5d9cabda405ab4";
+const PASSED_DIGEST: &str = "20fe2a728e071b2394b4af6c58c56908a86375efe5b4b58da9dd7c4b279ebaf8";
 
 /// Lists the name and the SHA-256 of every source, project file and artifact in a folder.
 fn list_digests(root: &Path, folder: &str, lines: &mut Vec<String>) {

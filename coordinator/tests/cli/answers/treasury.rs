@@ -93,4 +93,14 @@ fn the_treasury_pays_once_for_a_whole_answer_and_within_its_limits() {
         .run(&format!("chain ask {treasury} 4 {MODEL} {stranger}"));
     assert_eq!(asked["answer_ids"], json!(own));
     network.assert_refused(stranger, &answer(4, &own), "no open request");
+
+    // A donation after the request does not cover an amount that the balance did not.
+    let empty = network.deploy(&class, &format!("{arguments} --salt 1"));
+    network.invoke(owner, &format!("{empty} request {:?}", ids("pay")));
+    let donation = format!("{STRK:#x} transfer {empty} {} 0", 125 * UNIT);
+    network.invoke(stranger, &donation);
+    chain.record(&prompt(1, 0, "pay"), &whole, &choices);
+    let before = balances();
+    network.invoke(stranger, &format!("{empty} answer 1 {whole:?}"));
+    assert_eq!(balances(), before);
 }

@@ -45,6 +45,7 @@ mod Treasury {
         first_recipient: ContractAddress,
         second_recipient: ContractAddress,
         nonce: u32,
+        balance_at_request: u128,
     }
 
     #[event]
@@ -58,7 +59,7 @@ mod Treasury {
         #[key]
         id: felt252,
         recipient: ContractAddress,
-        /// Zero if the model's amount exceeds the limit or the balance.
+        /// Zero if the model's amount exceeds the limit, or the balance at the request or now.
         paid: u128,
         reason: Span<u32>,
     }
@@ -98,7 +99,9 @@ mod Treasury {
             let (template, nonce) = (TemplateTrait::load(), self.nonce.read() + 1);
             self.nonce.write(nonce);
             // The balance is fixed now. Otherwise anyone could donate until it likes the answer.
-            let slots = [template.spell(nonce.into()), template.spell(balance(@self)), text];
+            let funds = balance(@self);
+            self.balance_at_request.write(funds);
+            let slots = [template.spell(nonce.into()), template.spell(funds), text];
             words::write('prompt', 0, template.fill(slots.span(), MAX_ANSWER_TOKENS));
         }
 
@@ -132,7 +135,9 @@ mod Treasury {
             let is_first = index_of(template.options, *answer.at(0)) == Some(0);
             let recipient = if is_first { self.first_recipient.read() } else { self.second_recipient.read() };
             let amount = template.read_number(answer.slice(2, 3));
-            let paid = if amount <= self.limit.read() && amount <= balance(@self) { amount } else { 0 };
+            // Later donations do not count, or whoever brings the answer could decide whether it is paid.
+            let is_covered = amount <= self.balance_at_request.read() && amount <= balance(@self);
+            let paid = if amount <= self.limit.read() && is_covered { amount } else { 0 };
             let token = ITokenDispatcher { contract_address: self.token.read() };
             assert(paid == 0 || token.transfer(recipient, paid.into() * UNIT), 'the transfer failed');
             self.emit(Answered { id, recipient, paid, reason: answer.slice(5, answer.len() - 5) });
