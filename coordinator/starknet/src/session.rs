@@ -35,8 +35,8 @@ pub use crate::compat::session::*;
 /// Maximum number of transactions in a session: far more than any proof needs, and far fewer than a
 /// journal can store.
 pub const MAX_STEPS: usize = 1_024;
-/// Maximum number of times that one run signs a step while another sender keeps using the account's
-/// nonces.
+/// Maximum number of nonces that one run reads for a step while another sender keeps using the account's.
+/// A node that lies about them could have the step executed with each.
 const MAX_SIGNINGS: u32 = 4;
 /// Maximum number of times that one run follows a rising gas price.
 const MAX_REPRICINGS: u32 = 8;
@@ -142,19 +142,16 @@ pub async fn run_rest(
         Err(error) if error.may_be_done() => error,
         result => return result.map(|(landed, paid)| (0, landed, paid)),
     };
-    let (mut paid, failed_step) = {
+    let (mut paid, mut failed_step) = {
         let session = Session::open(chain, account, steps, options, journal)?;
-        (
-            session.paid(),
-            session
-                .records()
-                .iter()
-                .take_while(|record| record.done.is_some())
-                .count(),
-        )
+        (session.paid(), session.first_unfinished_step())
     };
     let mut reported_done = error.reports_already_done();
-    for from in failed_step + 1..steps.len() {
+    for from in 1..steps.len() {
+        // No step is signed under two journals, which would give a lying node more nonces for it.
+        if from <= failed_step {
+            continue;
+        }
         let remaining_steps = &steps[from..];
         let journal = journal.with_extension(format!("from-{from}.journal"));
         // A suffix that starts too early repeats a step, and one that starts too late misses a
@@ -186,11 +183,20 @@ pub async fn run_rest(
                 return result.map(|(landed, fees)| (from, landed, paid.saturating_add(fees)));
             }
         }
-        paid = paid.saturating_add(
-            Session::open(chain, account, remaining_steps, options, &journal)?.paid(),
-        );
+        let session = Session::open(chain, account, remaining_steps, options, &journal)?;
+        paid = paid.saturating_add(session.paid());
+        failed_step = from + session.first_unfinished_step();
     }
     Err(error)
+}
+
+/// The nonces with which one run has signed its current step.
+#[derive(Default)]
+struct StepNonces {
+    /// How many were read from the node.
+    count: u32,
+    /// A transaction whose replacement keeps its nonce, so that at most one of the two is charged.
+    outpriced: Option<Attempt>,
 }
 
 /// A session and its journal.
@@ -297,24 +303,28 @@ impl<'a> Session<'a> {
         }
         let mut remaining = pending_steps.as_slice();
         let mut repricings = 0;
+        let mut nonces = StepNonces::default();
         while !remaining.is_empty() {
             let is_first = remaining.len() == pending_steps.len();
             for bounds in self.next_batch(remaining, is_first).await? {
                 let step = remaining[0];
                 let sent = match paymaster {
                     Some(paymaster) => self.send_via_paymaster(step, paymaster).await,
-                    None => self.send_step(step, bounds).await,
+                    None => self.send_step(step, bounds, &mut nonces).await,
                 };
                 if let Err(error) = sent {
                     repricings += 1;
                     // The next batch is estimated at the new price, and checked against the limit again.
                     if repricings <= MAX_REPRICINGS && self.was_outpriced(step, &error).await? {
+                        let last = self.records()[step].attempts.last();
+                        nonces.outpriced = last.map(|(attempt, _)| attempt.clone());
                         break;
                     }
                     return Err(error);
                 }
                 self.report_progress(step);
                 remaining = &remaining[1..];
+                nonces = StepNonces::default();
             }
         }
         self.replicate_journal().await?;
@@ -322,7 +332,7 @@ impl<'a> Session<'a> {
     }
 
     /// Returns whether a step was refused or dropped because gas has become dearer than its estimate allowed for. It
-    /// can then be signed again: only one transaction per nonce is executed.
+    /// can then be signed again with the same nonce: only one transaction per nonce is executed.
     async fn was_outpriced(&mut self, step: usize, error: &ChainError) -> Result<bool, ChainError> {
         let is_estimated = self.options.bounds.is_none() && self.account.paymaster().is_none();
         let last = self.journal.records()[step].attempts.last();
@@ -406,6 +416,11 @@ impl<'a> Session<'a> {
             || estimates
                 .iter()
                 .any(|current| attempt.bounds.is_below_current_prices(&current.used)))
+    }
+
+    fn first_unfinished_step(&self) -> usize {
+        let records = self.records().iter();
+        records.take_while(|record| record.done.is_some()).count()
     }
 
     fn completed_transactions(&self) -> Vec<LandedTransaction> {
@@ -498,10 +513,17 @@ impl<'a> Session<'a> {
 
     /// Signs and sends a step, and waits until it is in a block. Signs it again if another
     /// transaction takes its nonce.
-    async fn send_step(&mut self, step: usize, bounds: Bounds) -> Result<(), ChainError> {
+    async fn send_step(
+        &mut self,
+        step: usize,
+        bounds: Bounds,
+        nonces: &mut StepNonces,
+    ) -> Result<(), ChainError> {
         let mut last_rejection = String::new();
-        for _ in 0..MAX_SIGNINGS {
-            let Some(attempt) = self.sign_step(step, bounds).await? else {
+        while nonces.outpriced.is_some() || nonces.count < MAX_SIGNINGS {
+            let outpriced = nonces.outpriced.take();
+            nonces.count += u32::from(outpriced.is_none());
+            let Some(attempt) = self.sign_step(step, bounds, outpriced).await? else {
                 return Ok(());
             };
             match self.chain.send(&attempt).await {
@@ -557,16 +579,20 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Signs a step with the account's next nonce, and journals the transaction before returning
-    /// it. Returns `None` if an earlier transaction of the step, which the node had rejected, was
-    /// executed after all.
+    /// Signs a step with the nonce of `outpriced` or else the account's next, and journals the transaction
+    /// before returning it. Returns `None` if an earlier transaction of the step, which the node had
+    /// rejected, was executed after all.
     async fn sign_step(
         &mut self,
         step: usize,
         bounds: Bounds,
+        outpriced: Option<Attempt>,
     ) -> Result<Option<SignedTransaction>, ChainError> {
-        let block = self.chain.block().await?;
-        let nonce = self.next_nonce(step).await?;
+        let (block, nonce) = match outpriced {
+            // The search for the nonce's user begins at this block, which must precede that use.
+            Some(attempt) => (attempt.block, attempt.nonce),
+            None => (self.chain.block().await?, self.next_nonce(step).await?),
+        };
         // Only one transaction per nonce can be executed, so rejected attempts with the same nonce
         // are harmless. For an attempt with a lower nonce, first find out which transaction used
         // that nonce.

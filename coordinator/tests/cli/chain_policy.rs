@@ -4,9 +4,12 @@ use crate::compressing::{
     SAMPLING, assert_fails, cache_wrap, machine_with_key, publish, start_chain, stored,
 };
 use crate::seeds::golden_path;
+use crate::toy::TestHome;
+use obelysk_starknet::chain::STRK;
 use obelysk_test_support::http::{MockServer, Response};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 #[test]
 fn a_key_comes_with_what_it_fixes_and_never_with_the_provers_seed() {
@@ -59,7 +62,7 @@ fn a_key_comes_with_what_it_fixes_and_never_with_the_provers_seed() {
     assert_fails(&machine, &line, 2, "at most 3200");
 }
 
-fn post(url: &str, body: &[u8]) -> Value {
+pub fn post(url: &str, body: &[u8]) -> Value {
     let agent = ureq::Agent::config_builder()
         .proxy(None)
         .build()
@@ -121,4 +124,45 @@ fn submit_checks_its_limit_before_the_wrap_and_follows_the_price_and_the_nonce()
     assert_eq!(repeated["claim"], names["claim"]);
     assert_eq!(chain.transactions_sent(), before + 3);
     assert!(!machine.home.path("home/cache/wraps").exists());
+}
+
+#[test]
+fn a_rising_price_gives_a_node_no_further_nonce() {
+    let machine = machine_with_key();
+    let Some((chain, payment)) = start_chain("a_rising_price_gives_no_nonce", &machine) else {
+        return;
+    };
+    let transfer = |recipient| format!("chain invoke {STRK:#x} transfer {recipient} 1 0 {payment}");
+    let (node, other_transfer) = (chain.devnet.url().to_owned(), transfer("0xb"));
+    let nonces = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&nonces);
+    // The node refuses each new nonce for its price, and another sender then takes it.
+    let proxy = MockServer::start(move |request| {
+        let call: Value = serde_json::from_slice(&request.body).unwrap();
+        if call["method"] == "starknet_addInvokeTransaction" {
+            let nonce = call["params"]["invoke_transaction"]["nonce"]
+                .as_str()
+                .unwrap();
+            let mut seen = seen.lock().unwrap();
+            let is_new = !seen.iter().any(|earlier| earlier == nonce);
+            seen.push(nonce.to_owned());
+            if is_new {
+                let args = Vec::from_iter(other_transfer.split(' '));
+                TestHome::empty().run(&args).expect(0);
+                let price = 8_000_000_000 * 2_u64.pow(seen.len() as u32 + 1);
+                let params = json!({ "l2_gas_price_fri": price, "generate_block": true });
+                let rise = json!({ "jsonrpc": "2.0", "id": 1, "method": "devnet_setGasPrice", "params": params });
+                post(&node, rise.to_string().as_bytes());
+                let error = json!({ "code": 53, "message": "the price is too low" });
+                let refusal = json!({ "jsonrpc": "2.0", "id": call["id"], "error": error });
+                return Response::new(200, refusal.to_string());
+            }
+        }
+        Response::new(200, post(&node, &request.body).to_string())
+    });
+    let line = transfer("0xa").replace(chain.devnet.url(), &proxy.url().to_string());
+    assert_fails(&machine, &line, 3, "4 times");
+    let nonces = nonces.lock().unwrap();
+    let signatures = nonces.chunk_by(String::eq).map(<[_]>::len);
+    assert_eq!(Vec::from_iter(signatures), [2; 4], "{nonces:?}");
 }
