@@ -239,6 +239,12 @@ fn first_tokens(
         Constraint::tokens(vec![ids.clone()])?;
     }
     for (choice, &id) in choices.iter().zip(&ids) {
+        // Such a token could end the answer early, or be invisible in its text.
+        if !is_ordinary(tokenizer, id) {
+            return Err(Failure::input(format!(
+                "the choice {choice:?} begins with a control token: choose plain text"
+            )));
+        }
         let start = tokenizer.decode(&[id], true)?;
         if start != *choice {
             out.note(&format!(

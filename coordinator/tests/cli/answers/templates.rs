@@ -30,6 +30,10 @@ fn a_template_has_the_ids_of_its_parts_and_refuses_what_no_contract_could_use() 
             "same token",
         ),
         (
+            format!("--prompt a --choices Yes,<|end|> {MODEL}"),
+            "control token",
+        ),
+        (
             format!("--prompt {} {MODEL}", "a".repeat(127)),
             "shorten it",
         ),
