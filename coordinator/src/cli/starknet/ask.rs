@@ -7,13 +7,13 @@ use crate::cli::args::DeviceArgs;
 use crate::cli::cluster::local_cluster::{Runtime, runtime};
 use crate::cli::common::device;
 use crate::cli::common::exit::Failure;
-use crate::cli::common::home::Home;
+use crate::cli::common::home::{Home, write_atomic};
 use crate::cli::common::output::Out;
 use crate::cli::proving::compress::report_rejection;
 use crate::cli::proving::prove::DEVICE_ON_CLUSTER;
 use crate::cli::proving::verify;
 use clap::Args;
-use obelysk_gates::compressed::{KeyList, Statement};
+use obelysk_gates::compressed::{KeyList, Statement, WrappedProof};
 use obelysk_runtime::compression;
 use obelysk_sdk::{
     CompressOptions, Constraint, DeviceChoice, Error, Job, Model, Prompt, ProveOptions, Prover,
@@ -62,7 +62,7 @@ struct Asking<'a> {
     args: &'a AskArgs,
     runtime: Runtime,
     sender: Sender,
-    /// The fees so far, in fri.
+    /// The fees so far in fri, as the node has reported them.
     paid: u128,
 }
 
@@ -85,14 +85,14 @@ impl Asking<'_> {
     fn run(mut self) -> Result<Report, Failure> {
         let (out, args) = (self.out, self.args);
         let question = self.wait(Question::read(&self.sender.chain, args.contract, args.id))?;
-        let verifier = self.wait(answers::verifier(&self.sender.chain, question.answers))?;
+        let verifier = self.wait(answers::trusted_verifier(&self.sender, question.answers))?;
         let mut prover = self.open_prover()?;
         let model = self.home.sdk(out).open_for_proving(&args.model, &prover)?;
         let warnings = verify::model_warnings(self.home, model.folder());
         verify::print_warnings(out, &warnings);
         let options = ProveOptions::default().padded(true);
         prover.check(&model, &options, false)?;
-        let list = self.key_list(&question, &model)?;
+        let (list, is_registered) = self.key_list(&question, &model)?;
 
         let inference = prover.generate(&model, &request(&question)?)?;
         let (prompt, answer) = (inference.prompt_ids(), inference.completion_ids());
@@ -115,17 +115,25 @@ impl Asking<'_> {
         // Proving takes minutes, so all that can be checked without it comes first.
         let submit = self.submit_args(verifier);
         let verified = self.wait(command::report_if_verified(&submit, &names))?;
+        let proof_path = self.proof_path(&names);
         let mut gas = 0;
         if verified.is_none() {
-            let account = &self.sender.account;
             gas = estimate_gas(statement.header())?;
             self.wait(command::check_compressed_verifier(
                 &submit,
-                account,
+                &self.sender.account,
                 self.home.root(),
             ))?;
-            self.wait(command::check_funds(&submit, account, gas))?;
         }
+        let mut unpaid_gas = answers::delivery_gas(prompt.len() + answer.len());
+        if !is_registered {
+            unpaid_gas += answers::registration_gas(&list);
+        }
+        // Once it is wrapped, a submission may be partly paid, and its session makes the exact checks at once.
+        if !proof_path.exists() {
+            unpaid_gas += gas;
+        }
+        self.check_funds(verifier, unpaid_gas)?;
         if args.pay.fee.dry_run {
             json["submission_l2_gas"] = json!(gas);
             let text = match verified {
@@ -137,15 +145,25 @@ impl Asking<'_> {
             return Ok(Report { text, json });
         }
 
+        let wrapped = match verified {
+            Some(_) => None,
+            None => Some(self.prove_and_wrap(&model, job, &names)?),
+        };
+        self.require_unchanged(&question)?;
+
         let registration =
             answers::register_list(&self.sender, self.fee(), question.answers, &list);
         let registration = self.wait(registration)?;
         json["registration"] = self.account_for(registration);
-        let submission = match verified {
-            Some(report) => report,
-            None => self.prove_and_submit(&model, job, &names, verifier)?,
-        };
-        json["submission"] = self.account_for(submission);
+        let submit = self.submit_args(verifier);
+        let submission = wrapped
+            .map(|it| compressed::deliver(out, self.home, &submit, &self.sender.account, &it))
+            .transpose()?;
+        if let Some(report) = submission.or(verified) {
+            json["submission"] = self.account_for(report);
+        }
+        // A failure is harmless: the file is not read once its claim is verified.
+        let _ = std::fs::remove_file(proof_path);
         let delivery =
             answers::deliver_answer(&self.sender, self.fee(), args.contract, args.id, answer);
         let delivery = self.wait(delivery)?;
@@ -173,15 +191,16 @@ impl Asking<'_> {
         Ok(device::open_prover(self.out, &sdk, &args.device)?.cluster(cluster.transpose()?))
     }
 
-    /// Returns the list of the question's model key. Only whoever asks first needs to derive it.
-    fn key_list(&self, question: &Question, model: &Model) -> Result<KeyList, Failure> {
+    /// Returns the list of the question's model key, and whether it is registered. Only whoever asks first needs to
+    /// derive it.
+    fn key_list(&self, question: &Question, model: &Model) -> Result<(KeyList, bool), Failure> {
         let key = question.model_key;
         if let Some(list) = self.wait(answers::registered_list(
             &self.sender.chain,
             question.answers,
             key,
         ))? {
-            return require_model(list, model);
+            return Ok((require_model(list, model)?, true));
         }
         let list = self.args.list.find(self.out, model)?;
         if answers::model_key(&list) != key {
@@ -190,7 +209,7 @@ impl Asking<'_> {
                 list.model_key()
             )));
         }
-        Ok(list)
+        Ok((list, false))
     }
 
     /// Returns the fee options, with what is left of the limit.
@@ -232,13 +251,37 @@ impl Asking<'_> {
         }
     }
 
-    fn prove_and_submit(
+    /// Checks the limit and the balance. A dry run does so too, to show whether the real one would begin.
+    fn check_funds(&self, verifier: Felt, gas: u64) -> Result<(), Failure> {
+        let mut submit = self.submit_args(verifier);
+        submit.pay.fee.dry_run = false;
+        self.wait(command::check_funds(&submit, &self.sender.account, gas))
+    }
+
+    /// Checks that nobody has answered or replaced the question in the minutes of proving.
+    fn require_unchanged(&self, question: &Question) -> Result<(), Failure> {
+        let AskArgs { contract, id, .. } = *self.args;
+        if self.wait(Question::read(&self.sender.chain, contract, id))? == *question {
+            return Ok(());
+        }
+        Err(Failure::input(
+            "the contract's question has changed, so nothing was sent: repeat the command to answer the new one",
+        ))
+    }
+
+    /// Returns where a proof is kept from its wrap until its verdict. The wrap's cache and the submission's journal
+    /// can only be found with the proof.
+    fn proof_path(&self, names: &ChainModel) -> PathBuf {
+        let name = format!("ask-{:#x}-{:#x}.obk", names.key(), names.claim());
+        self.home.root().join("chain").join(name)
+    }
+
+    fn prove_and_wrap(
         &self,
         model: &Model,
         job: Job<'_>,
         names: &ChainModel,
-        verifier: Felt,
-    ) -> Result<Report, Failure> {
+    ) -> Result<WrappedProof, Failure> {
         let (out, home, args) = (self.out, self.home, self.args);
         let gpu = match device::parse_choice(&args.device)? {
             DeviceChoice::Cuda(indices) => indices.first().copied(),
@@ -248,21 +291,22 @@ impl Asking<'_> {
             .gpu(gpu)
             .coordinator(args.coordinator.clone())
             .client(args.client.clone());
-        let proof = job.run()?;
-        let wrapped = compression::wrap(out, home, model.registration(), proof.bytes(), &options)
+        let path = self.proof_path(names);
+        let proof = match std::fs::read(&path) {
+            Ok(kept) if compression::is_wrapped(home, &kept) => kept,
+            _ => job.run()?.bytes().to_vec(),
+        };
+        let wrapped = compression::wrap(out, home, model.registration(), &proof, &options)
             .map_err(|error| report_rejection(out, error))?;
         if Felt::from_bytes_be(&wrapped.named_key().to_bytes()) != names.key() {
             return Err(Failure::input(
                 "the contract's key list has a key that this model does not give, so no honest proof can answer it, and none was sent",
             ));
         }
-        compressed::deliver(
-            out,
-            home,
-            &self.submit_args(verifier),
-            &self.sender.account,
-            &wrapped,
-        )
+        std::fs::create_dir_all(home.root().join("chain"))
+            .map_err(|error| Failure::input(format!("cannot write {}: {error}", path.display())))?;
+        write_atomic(&path, &proof)?;
+        Ok(wrapped)
     }
 }
 

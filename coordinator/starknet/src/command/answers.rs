@@ -4,11 +4,21 @@
 use super::contract::Function;
 use super::{CommandFuture, FeeArgs, completion_report};
 use crate::chain::Chain;
+use crate::origin::{self, Role};
+use crate::release::ANSWERS;
 use crate::rpc::RpcFuture;
 use crate::sender::Sender;
+use crate::submit::compressed::resolve_verifier;
 use crate::{ChainError, Felt};
 use obelysk_gates::compressed::KeyList;
 use serde_json::json;
+
+/// The L2 gas of `register` for each word of a list. Like the next two, it follows from the costs in the reference.
+const LIST_WORD_GAS: u64 = 100_000;
+/// The L2 gas of a transaction that calls `has_answer`, without its tokens.
+const DELIVERY_GAS: u64 = 3_800_000;
+/// The L2 gas of `has_answer` for each token.
+const TOKEN_GAS: u64 = 17_000;
 
 /// What a contract wants to know from a model. Mirrors `protocol/cairo/answers/src/question.cairo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,8 +118,11 @@ pub fn deliver_answer<'a>(
 
 /// Returns the address of the verifier on which an `Answers` contract relies.
 ///
+/// The contract's earlier classes do not matter: all that it stores is that address, whose origin a caller can
+/// check, and key lists, which [`registered_list`] hashes again.
+///
 /// # Errors
-/// Fails if there is no such contract, or the node is unreachable.
+/// Fails if there is no such contract, its class is not this release's, or the node is unreachable.
 pub fn verifier(chain: &Chain, answers: Felt) -> RpcFuture<'_, Felt> {
     let function = Function {
         contract: answers,
@@ -117,13 +130,55 @@ pub fn verifier(chain: &Chain, answers: Felt) -> RpcFuture<'_, Felt> {
         arguments: Vec::new(),
     };
     Box::pin(async move {
-        match read(chain, function, |felts| felts.split_off_first().copied()).await {
-            Err(ChainError::NoContract { .. }) => Err(ChainError::Input(format!(
-                "there is no contract at {answers:#x}: `obelysk chain publish --compressed` deploys the Answers contract"
+        match chain.class_hash_at(answers).await? {
+            Some(class) if class == ANSWERS.class => {
+                read(chain, function, |felts| felts.split_off_first().copied()).await
+            }
+            Some(class) => Err(ChainError::Input(format!(
+                "contract {answers:#x} is not this release's Answers contract, so nothing was sent: its class is {class:#x}, not {:#x}",
+                ANSWERS.class
             ))),
-            result => result,
+            None => Err(ChainError::Input(format!(
+                "there is no contract at {answers:#x}: `obelysk chain publish --answers` deploys the Answers contract"
+            ))),
         }
     })
+}
+
+/// Like [`verifier`], but also checks that the account can trust the verifier's verdicts.
+///
+/// # Errors
+/// Fails like [`verifier`] and [`origin::check_for_account`].
+pub fn trusted_verifier(sender: &Sender, answers: Felt) -> RpcFuture<'_, Felt> {
+    Box::pin(async move {
+        let Sender {
+            chain,
+            account,
+            home,
+        } = sender;
+        let address = verifier(chain, answers).await?;
+        // A submission would go to the shared verifier in place of this one, where `Answers` does not look.
+        if resolve_verifier(address) != address {
+            return Err(ChainError::Input(format!(
+                "contract {answers:#x} relies on the verifier of whole proofs, so no answer can satisfy it, and nothing was sent"
+            )));
+        }
+        origin::check_for_account(chain, address, Role::Verifier, account, home).await?;
+        Ok(address)
+    })
+}
+
+/// Estimates the L2 gas of registering a list.
+#[must_use]
+pub fn registration_gas(list: &KeyList) -> u64 {
+    LIST_WORD_GAS * list.words().len() as u64
+}
+
+/// Estimates the L2 gas of bringing an answer, which has this many tokens with its prompt. It omits what the
+/// contract then does, which cannot be simulated before the answer is verified.
+#[must_use]
+pub fn delivery_gas(tokens: usize) -> u64 {
+    DELIVERY_GAS + TOKEN_GAS * tokens as u64
 }
 
 /// Returns a list's model key, as contracts have it.

@@ -141,7 +141,10 @@ struct StandIn {
 impl StandIn {
     fn start(test: &str) -> Option<Self> {
         let network = Network::start(test, machine_with_list())?;
-        let verifier = network.deploy(&network.declare(TEST_ARTIFACTS, "verdicts"), "");
+        // Only the account that has deployed a verifier of no release trusts it, and this one asks.
+        let class = network.declare(TEST_ARTIFACTS, "verdicts");
+        let line = format!("chain deploy {class} {}", network.stranger);
+        let verifier = text(&network.machine.run(&line)["contract"]);
         Some(Self {
             answers: network.deploy(&network.declare(ARTIFACTS, "answers"), &verifier),
             list: KeyList::read(&network.machine.home.read("list.obkl")).unwrap(),

@@ -60,14 +60,22 @@ fn nothing_is_wrapped_without_funds_and_any_wallet_can_pay() {
     let resolver = network.deploy(&class, &format!("{template} {}", network.owner_address));
     network.invoke(owner, &format!("{resolver} report 1 {:?}", ids("2:0")));
     let before = network.chain.transactions_sent();
-    assert_fails(
-        machine,
-        &format!("chain ask {resolver} 1 {MODEL} {poor}"),
-        2,
-        "--max-fee",
-    );
+    let ask = format!("chain ask {resolver} 1 {MODEL} {poor}");
+    let dry_run = format!("{ask} --dry-run");
+    for line in [&ask, &dry_run] {
+        assert_fails(machine, line, 2, "--max-fee");
+    }
     let forecast = machine.run(&format!("chain ask {resolver} 1 {MODEL} {owner} --dry-run"));
     assert!(forecast["submission_l2_gas"].as_u64() > Some(500_000_000));
+
+    // A kept proof shows that its submission may be partly paid, so only the other steps count.
+    let [key, claim] = ["key", "claim"].map(|name| text(&forecast[name]));
+    machine
+        .home
+        .write(&format!("home/chain/ask-{key}-{claim}.obk"), &[]);
+    machine.run(&dry_run);
+    let poorer = dry_run.replace("--max-fee 1", "--max-fee 0.01");
+    assert_fails(machine, &poorer, 2, "--max-fee");
     assert_eq!(network.chain.transactions_sent(), before);
 
     // So does a coordinator, which bills no team for compressing.

@@ -1,14 +1,38 @@
 //! Tests the resolver example against chosen ids, answers of another length, and replays.
 
 use super::{ARTIFACTS, MODEL, StandIn, ids};
+use crate::chain_policy::post;
 use crate::compressing::assert_fails;
 use obelysk_starknet::Felt;
-use serde_json::json;
+use obelysk_starknet::chain::STRK;
+use obelysk_test_support::http::{MockServer, Response};
+use serde_json::{Value, json};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Returns the toy's chat about a report, from its template's definition.
 fn prompt(report: &str) -> Vec<u32> {
     let message = ids(&format!("\nReport:\n{report}\nWon?"));
     [&[0, 2][..], &message, &[5], &ids("\n"), &[3], &ids("\n")].concat()
+}
+
+/// Starts a proxy of a node that changes the felts of a contract's question, at once or after it has been read.
+fn change_question(
+    node: &str,
+    contract: &str,
+    is_later: bool,
+    change: fn(&mut Value),
+) -> MockServer {
+    let (node, contract) = (node.to_owned(), contract.to_owned());
+    let is_due = AtomicBool::new(!is_later);
+    MockServer::start(move |request| {
+        let call: Value = serde_json::from_slice(&request.body).unwrap();
+        let mut answer = post(&node, &request.body);
+        let is_question = call["params"]["request"]["contract_address"] == contract;
+        if is_question && is_due.swap(true, Ordering::Relaxed) {
+            change(&mut answer["result"]);
+        }
+        Response::new(200, answer.to_string())
+    })
 }
 
 #[test]
@@ -53,6 +77,32 @@ fn the_resolver_decides_each_case_once_from_the_reporters_ids() {
         machine.run(&format!("{} --dry-run", ask(1)))["answer_ids"],
         json!(token)
     );
+
+    // Nothing is paid on the word of an unknown contract, or for a question that has changed.
+    let before = network.chain.transactions_sent();
+    assert_fails(
+        machine,
+        &ask(1).replace(stranger, owner),
+        2,
+        "of no release",
+    );
+    let with_node = |url: String| ask(1).replace(network.chain.devnet.url(), &url);
+    let node = network.chain.devnet.url();
+    let proxy = change_question(node, &resolver, false, |felts| felts[0] = json!(STRK));
+    assert_fails(
+        machine,
+        &with_node(proxy.url().to_string()),
+        2,
+        "not this release's Answers",
+    );
+    let proxy = change_question(node, &resolver, true, |felts| felts[3] = json!("0x28"));
+    assert_fails(
+        machine,
+        &with_node(proxy.url().to_string()),
+        2,
+        "question has changed",
+    );
+    assert_eq!(network.chain.transactions_sent(), before);
     assert_eq!(outcome(1), [Felt::ZERO]);
     let asked = machine.run(&ask(1));
     assert_eq!(asked["prompt_ids"], json!(prompt("0:0")));
