@@ -53,6 +53,9 @@ impl Request {
         };
         let mut format = first.format.clone();
         match self.decoding.constraint.clone() {
+            Some(choices) if choices.token_choices().is_some() => {
+                choices.check_token_choices(vocabulary)?;
+            }
             Some(content) => self.constrain_reply(content, &mut format, vocabulary)?,
             None if format.rules.strict_tools().next().is_none() => self.report_refused(&[]),
             None => self.constrain_calls(&mut format, vocabulary),

@@ -10,6 +10,7 @@ use super::error::RequestError;
 use super::fields::Fields;
 use super::parameters::{Fallback, Parameter};
 use super::response_format::{self, VLLM_PARAMETERS};
+use super::token_choices;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fmt;
@@ -179,7 +180,9 @@ pub(super) fn refused_by_0_2_1(fields: &Fields, strict_parameters: bool) -> Opti
     };
     let beside_schema = response_format::has_format(fields).then_some("logprobs");
     let unless_skipped = VLLM_PARAMETERS.into_iter().filter(|_| strict_parameters);
-    let mut names = parameter_names().chain(beside_schema).chain(unless_skipped);
+    // That release does not know this one, and an answer without it would be of no use.
+    let names = parameter_names().chain([token_choices::NAME]);
+    let mut names = names.chain(beside_schema).chain(unless_skipped);
     let is_malformed = fields.has_lone_surrogate || has_malformed_call(fields);
     names
         .find(is_refused)

@@ -40,6 +40,7 @@ mod survey;
 mod tags;
 mod terms;
 mod text;
+mod token_choices;
 mod tools;
 mod translation;
 

@@ -147,6 +147,8 @@ const USE_BIAS: &str = "use `logit_bias`";
 const NO_LOGPROBS: &str = "log-probabilities need an int16 decoder whose weights are public";
 const NO_SCHEMA: &str = "structured output needs an int16 decoder with public weights and the \
                          default suite, which no upstream serves";
+const NO_CHOICES: &str = "choices of tokens need an int16 decoder with public weights and layer \
+                          groups, which no upstream serves";
 const NO_FUNCTIONS: &str = "use `tools` and `tool_choice`, which replace it";
 const NO_TOOLS: &str = "use /v1/chat/completions or /v1/responses";
 const NO_SUFFIX: &str = "texts are completed at their end only";
@@ -253,6 +255,8 @@ const PARAMETERS: &[Parameter] = &[
     sampler("typical_p", PROBABILITY, &["1"]),
     unsupported("use_beam_search", Boolean, &["false"], NOT_AVAILABLE),
     sampler("xtc_probability", PROBABILITY, &["0"]),
+    // Obelysk's own parameter.
+    refused("token_choices", List, &["[]"], NO_CHOICES),
 ];
 
 impl Parameter {

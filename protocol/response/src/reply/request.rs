@@ -13,6 +13,7 @@ use super::parameters::{MAX_CHOICES, UNSET};
 use super::prompt::{EncodedPrompt, Prompt};
 use super::response_format::{self, VLLM_PARAMETERS};
 use super::terms::Terms;
+use super::token_choices;
 use super::tools::STRICT;
 use crate::schema::{Constraint, Vocabulary};
 use crate::seed::Derivation;
@@ -288,6 +289,9 @@ pub fn read_request(
     let mut abilities = abilities(&model);
     abilities.logit_fraction = abilities.logit_fraction.filter(|_| generates);
     abilities.can_compose &= generates && level.composes_options();
+    let token_choices = token_choices::take(&mut fields, abilities)?;
+    // An answer has one constraint, so strict tools are then listed as ignored.
+    abilities.can_constrain &= token_choices.is_none();
     let is_structured =
         abilities.can_constrain && generates && response_format::is_structured(&fields);
     abilities.can_truncate &= !is_structured || abilities.can_compose;
@@ -304,6 +308,7 @@ pub fn read_request(
         .logit_fraction
         .and_then(|fraction| fields.take_sampling(fraction, rules.random_seed));
     let mut decoding = abilities.take_decoding(&mut fields, kind, token_options, sampling)?;
+    decoding.constraint = token_choices;
     let seed_source = if sampling.is_some() {
         fields.take_seed_source(has_seed)?
     } else {

@@ -84,6 +84,7 @@ impl From<SchemaError> for RequestError {
             SchemaError::Refused(GrammarError::Regex(_) | GrammarError::Choices(_)) => {
                 "structured_outputs"
             }
+            SchemaError::TokenChoices(_) | SchemaError::UnknownToken(_) => "token_choices",
             _ => "response_format",
         };
         Self::invalid_field("unsupported_value", param, error.to_string())

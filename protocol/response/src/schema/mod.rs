@@ -300,6 +300,11 @@ impl Constraint {
         }
     }
 
+    /// Checks that the allowed ids, if there are any, are tokens of this vocabulary.
+    pub(crate) fn check_token_choices(&self, vocabulary: &Vocabulary) -> Result<(), SchemaError> {
+        (self.tokens.as_ref()).map_or(Ok(()), |choices| choices.check_for(vocabulary))
+    }
+
     /// Whether this has nothing beside its allowed ids, which no other rule can accompany.
     const fn has_only_tokens(&self) -> bool {
         let is_free = self.schema.is_empty() && self.text.is_none() && self.prefix.is_empty();

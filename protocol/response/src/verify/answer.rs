@@ -316,6 +316,15 @@ impl<'a> Replay<'a> {
         scale_warning(&self.model.registered, source_checked).filter(|_| uses_scale)
     }
 
+    /// Whether a sequence is the answer under all masks that allow its tokens. The likeliest of all
+    /// tokens is also the likeliest of the allowed ones.
+    fn needs_no_masks(&self, candidate: &Candidate<'_>) -> bool {
+        self.request.sampling().is_none()
+            && self.request.decoding.parameters.is_argmax()
+            && candidate.score.masks().is_empty()
+            && (candidate.scores.iter()).all(|token| token.choice == token.id)
+    }
+
     /// Checks the masks, gaps, length and log-probabilities of a sequence with the right prompt and
     /// seed.
     fn judge(
@@ -329,12 +338,9 @@ impl<'a> Replay<'a> {
         let masks = candidate.score.masks();
         let constrained = self.request.decoding.constraint.is_some();
         let is_continued = candidate.verdict.checkpoint().is_some();
-        if self
-            .model
-            .masks(&self.request, ids, is_continued)
-            .as_deref()
-            != Some(masks)
-        {
+        // These exist only if they allow every token.
+        let required_masks = self.model.masks(&self.request, ids, is_continued);
+        if !required_masks.is_some_and(|it| it == masks || self.needs_no_masks(candidate)) {
             return Err(Mismatch::Masks(index));
         }
         let scores = candidate.scores;
@@ -397,6 +403,7 @@ impl<'a> Replay<'a> {
                 constrained,
                 checkpoint: (candidate.verdict.checkpoint()).map(|it| hex::encode(it.id())),
                 inherited_tokens: candidate.verdict.inherited_tokens(),
+                derivation: candidate.verdict.derivation(),
                 ..Default::default()
             },
         })

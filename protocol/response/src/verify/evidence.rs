@@ -3,10 +3,11 @@
 //! The caller performs each [`Download`] and asks again, so every language follows the same routes
 //! under the same limits. No URL comes from the server.
 
+use super::compressed::{Attempt, COMPRESSED_PROOF, NO_KEY};
 use super::error::{ResponseError, printable, quoted};
 use super::exchange::Exchange;
 use super::parents::ChainVerifier;
-use crate::reply::SeedSource;
+use crate::reply::{Kind, SeedSource};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_text::files::{ENCODER_FILES, FileError};
@@ -105,6 +106,8 @@ pub(super) struct Collector<'a> {
     hashed: BTreeSet<String>,
     /// The name of an earlier proof, which its checkpoint now replaces.
     pub obsolete: Option<String>,
+    /// The reason why an answer gets its ordinary proof, although the caller wants a compressed one.
+    pub declined: Option<String>,
 }
 
 impl<'a> Collector<'a> {
@@ -116,6 +119,7 @@ impl<'a> Collector<'a> {
             missing: Vec::new(),
             hashed: BTreeSet::new(),
             obsolete: None,
+            declined: None,
         }
     }
 
@@ -130,9 +134,14 @@ impl<'a> Collector<'a> {
             .fold(self.max_bytes, u64::saturating_sub)
     }
 
+    /// Returns a file, if the evidence has it.
+    pub fn file(&self, name: &str) -> Option<&'a [u8]> {
+        self.evidence.files.get(name).copied()
+    }
+
     /// Returns a file, or else plans its download.
     fn take(&mut self, download: Download) -> Result<Option<&'a [u8]>, ResponseError> {
-        let file = self.evidence.files.get(download.name.as_str()).copied();
+        let file = self.file(&download.name);
         if file.is_none() && self.missing.iter().all(|other| other.name != download.name) {
             if download.max_bytes > self.budget() {
                 return Err(ResponseError::Unavailable(format!(
@@ -146,7 +155,8 @@ impl<'a> Collector<'a> {
         Ok(file)
     }
 
-    fn model_file(
+    /// Returns one of the model's files, or else plans its download.
+    pub fn model_file(
         &mut self,
         name: &str,
         max_bytes: u64,
@@ -195,10 +205,26 @@ impl<'a> Collector<'a> {
         if !self.evidence.proofs.is_empty() {
             return Ok(Some(self.evidence.proofs.clone()));
         }
+        let obstacle = match exchange.kind {
+            Kind::Embedding => Some("servers compress no encoder's proof"),
+            _ => verifier.keys.is_empty().then_some(NO_KEY),
+        };
+        self.declined = obstacle.map(str::to_owned);
         let mut states = Vec::new();
         let mut queries = Vec::new();
         for index in 0..exchange.choice_count {
             let id = exchange.proof_id(index);
+            if exchange.options.compressed && obstacle.is_none() {
+                match self.compressed_state(&id)? {
+                    Attempt::Pending => continue,
+                    Attempt::Proved(state) => {
+                        states.push((id, state));
+                        queries.push(COMPRESSED_PROOF.to_owned());
+                        continue;
+                    }
+                    Attempt::Declined(reason) => self.declined = Some(reason),
+                }
+            }
             let preferred = (!exchange.needs_own_proof(index)).then_some(PREFERRED_PROOF);
             let parameters = preferred
                 .into_iter()
@@ -266,13 +292,27 @@ impl<'a> Collector<'a> {
 
     /// Returns a proof's state once it is proved. Demands the proof if the request did not.
     pub fn proved_state(&mut self, id: &str, query: &str) -> Result<Option<Value>, ResponseError> {
+        self.named_state(id, id, query)
+    }
+
+    /// Like [`Self::proved_state`], with the name of the state among the files.
+    pub fn named_state(
+        &mut self,
+        name: &str,
+        id: &str,
+        query: &str,
+    ) -> Result<Option<Value>, ResponseError> {
         let route = format!("proofs/{id}");
         let demand = Download {
             method: "POST",
-            ..Download::get(&demanded(id), with_query(&route, &[query]), MAX_STATE_BYTES)
+            ..Download::get(
+                &demanded(name),
+                with_query(&route, &[query]),
+                MAX_STATE_BYTES,
+            )
         };
         let was_demanded = self.evidence.files.contains_key(demand.name.as_str());
-        let name = if was_demanded { &demand.name } else { id };
+        let name = if was_demanded { &demand.name } else { name };
         let path = with_query(&route, &[&format!("wait={POLL_S}"), query]);
         let poll = Download::get(name, path, MAX_STATE_BYTES);
         let Some(state) = self.take(poll.clone())? else {
@@ -323,8 +363,8 @@ impl Exchange {
 }
 
 /// Returns the name of a proof's state after it has been demanded.
-fn demanded(id: &str) -> String {
-    format!("{id} demanded")
+fn demanded(name: &str) -> String {
+    format!("{name} demanded")
 }
 
 /// Appends those of the parameters that are not empty.

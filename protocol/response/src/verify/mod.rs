@@ -6,6 +6,7 @@
 //! the client received.
 
 mod answer;
+mod compressed;
 pub mod conversation;
 #[doc(hidden)]
 pub mod download;
@@ -20,6 +21,8 @@ mod verdict;
 
 pub use crate::received::{VerifiedCall, VerifiedMessage};
 pub use crate::reply::{DefaultSampling, DefaultSamplingError};
+#[doc(hidden)]
+pub use compressed::KEY_LIST_FILE;
 pub use error::{Mismatch, ResponseError, printable};
 pub(crate) use error::{malformed, quoted, unusable_request};
 pub use evidence::{Download, Evidence, model_files};
@@ -31,7 +34,9 @@ use crate::known::is_known;
 use crate::receipt::LogKey;
 use crate::reply::{Api, Dialect, Kind, Terms};
 use crate::warnings::WarningPolicy;
+use compressed::TrustedKeys;
 use evidence::Collector;
+use obelysk_gates::compressed::VerificationKey;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{Checkpoint, Tolerance, VerifierCache, VerifyOptions};
 use obelysk_text::files::CoveredFiles;
@@ -76,6 +81,12 @@ pub struct ResponseOptions {
     /// The API to which the request was sent. Without it, the request must leave no doubt whether it
     /// is for Chat Completions or for the Messages API.
     pub api: Option<Api>,
+    /// Asks the server for compressed proofs. An answer without one is verified with its ordinary
+    /// proof, and the verdict says why.
+    pub compressed: bool,
+    /// The model key, which compressed proofs need unless the model is a known one. The key list is
+    /// then downloaded and compared with it. Never take it from the server.
+    pub key: Option<VerificationKey>,
 }
 
 impl Default for ResponseOptions {
@@ -93,6 +104,8 @@ impl Default for ResponseOptions {
             default_sampling: None,
             continued_proofs: false,
             api: None,
+            compressed: false,
+            key: None,
         }
     }
 }
@@ -116,7 +129,7 @@ impl Exchange {
     /// [`ResponseError::Rejected`] if the proofs do not show that the model gives this response.
     ///
     /// # Soundness
-    /// The model id, and the request's seed or nonce, must not come from the server.
+    /// The model id, the model key, and the request's seed or nonce, must not come from the server.
     pub fn verify(&self, evidence: &Evidence<'_>) -> Result<Progress, ResponseError> {
         self.verify_proofs(evidence, &mut Vec::new(), false)
     }
@@ -156,8 +169,10 @@ impl Exchange {
         };
         // An unusable model is refused before any proof is demanded. The rounds after that do not
         // hash its tokenizer, which a long chain of proofs would repeat a thousand times.
-        let is_first_round = evidence.proofs.is_empty()
-            && (evidence.files.keys()).all(|name| model_files().any(|file| file == *name));
+        let is_model_file =
+            |name: &str| name == KEY_LIST_FILE || model_files().any(|it| it == name);
+        let is_first_round =
+            evidence.proofs.is_empty() && evidence.files.keys().all(|name| is_model_file(name));
         if is_first_round {
             authenticate(&registered, evidence)?;
         }
@@ -173,10 +188,14 @@ impl Exchange {
             registered: &registered,
             options,
             checkpoints,
+            keys: TrustedKeys::new(self.model_id, self.options.key),
         };
         let Some(proofs) = collector.proofs(self, &mut verifier, continued)? else {
             return Ok(Progress::Downloads(collector.into_downloads()));
         };
+        if !collector.complete_keys(&mut verifier.keys, &proofs)? {
+            return Ok(Progress::Downloads(collector.into_downloads()));
+        }
         let files = authenticate(&registered, evidence)?;
         if proofs.len() > 1 {
             verifier.options = verifier.options.cache(&VerifierCache::default());
@@ -184,7 +203,7 @@ impl Exchange {
         let verdicts = verifier.verify_all(&proofs)?;
         let model = ProvedModel::load(self, &files, registered, verdicts, &proofs)?;
         if self.kind == Kind::Embedding {
-            return self.conclude(self.check_encoder(&files, &model)?);
+            return self.conclude(self.check_encoder(&files, &model)?, collector.declined);
         }
         let check =
             |(terms, dialect): (Terms, Dialect)| Replay::check_in(self, &model, terms, dialect);
@@ -193,7 +212,7 @@ impl Exchange {
         // The first reading is the usual one, so its error is the most useful.
         let verified = check(readings.next().unwrap_or_default())
             .or_else(|error| readings.find_map(|other| check(other).ok()).ok_or(error));
-        self.conclude(verified?)
+        self.conclude(verified?, collector.declined)
     }
 }
 

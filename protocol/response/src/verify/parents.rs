@@ -4,8 +4,10 @@
 //! A proof's state says which proof it continues. That only directs the downloads: a checkpoint
 //! comes from a valid proof or from the caller, and a proof's own bytes name the one that it needs.
 
+use super::compressed::TrustedKeys;
 use super::error::{Mismatch, ResponseError};
 use super::evidence::{CONTINUED_PROOF, Collector, invalid_state};
+use obelysk_gates::compressed::is_compressed;
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{self, Checkpoint, Verdict, VerifyOptions, needed_checkpoint};
@@ -25,6 +27,7 @@ pub(super) struct ChainVerifier<'a> {
     pub registered: &'a Registered,
     pub options: VerifyOptions,
     pub checkpoints: &'a mut Vec<Checkpoint>,
+    pub keys: TrustedKeys,
 }
 
 impl ChainVerifier<'_> {
@@ -33,6 +36,10 @@ impl ChainVerifier<'_> {
     }
 
     fn verify(&mut self, proof: &[u8]) -> Result<Verdict, ResponseError> {
+        if is_compressed(proof) {
+            let verdict = self.keys.verify(self.registered, proof, &self.options);
+            return Ok(verdict.map_err(Mismatch::Proof)?);
+        }
         let mut options = self.options.clone();
         if let Some(id) = needed_checkpoint(proof) {
             options = options.checkpoint(self.find(&id).ok_or(ResponseError::NeedsCheckpoint(id))?);

@@ -32,6 +32,9 @@ pub struct VerifiedResponse {
     /// What later requests to the Responses API may refer to, by id. Their verification needs it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub stored_items: BTreeMap<String, String>,
+    /// The reason why a choice was verified with an ordinary proof, if a compressed one was wanted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub not_compressed: Option<String>,
 }
 
 /// The proved answer behind one choice of a response.
@@ -60,6 +63,9 @@ pub struct VerifiedChoice {
     pub checkpoint: Option<String>,
     /// The number of its prompt's tokens that its proof inherits from an earlier one.
     pub inherited_tokens: usize,
+    /// The derivation of its proof's key, if that proof is compressed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub derivation: Option<u32>,
 }
 
 /// The result of comparing a response with its proofs.
@@ -74,7 +80,12 @@ pub(super) struct Findings {
 }
 
 impl Exchange {
-    pub(super) fn conclude(&self, findings: Findings) -> Result<Progress, ResponseError> {
+    /// `declined` is the reason why an ordinary proof was downloaded instead of a compressed one.
+    pub(super) fn conclude(
+        &self,
+        findings: Findings,
+        declined: Option<String>,
+    ) -> Result<Progress, ResponseError> {
         let mut warnings = findings.warnings;
         for (code, names) in [
             (WarningCode::WAIVED_PARAMETER, &findings.waived),
@@ -96,6 +107,9 @@ impl Exchange {
         let receipt = self.options.log_key.is_some();
         let mut unverified = findings.unverified.paths;
         unverified.retain(|path| !(receipt && path == "obelysk.receipt"));
+        let has_ordinary = findings.choices.iter().any(|it| it.derivation.is_none());
+        let not_compressed = (self.options.compressed && has_ordinary)
+            .then(|| declined.unwrap_or_else(|| "the proof is an ordinary one".to_owned()));
         Ok(Progress::Verified(VerifiedResponse {
             model_id: hex::encode(self.model_id),
             security_bits: findings.security_bits,
@@ -107,6 +121,7 @@ impl Exchange {
             ignored: findings.ignored,
             receipt,
             stored_items: self.stored_items.clone(),
+            not_compressed,
         }))
     }
 }

@@ -16,6 +16,7 @@ mod responses;
 mod stray_calls;
 mod streamed_calls;
 mod text;
+mod token_choices;
 mod translations;
 mod vllm;
 mod whole_requests;

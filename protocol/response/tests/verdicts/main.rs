@@ -1,6 +1,7 @@
 //! Tests that an accepted response has one reading, and what its verdict tells a program.
 
 mod additions;
+mod compressed;
 mod forms;
 mod golden;
 mod mutations;

@@ -1,12 +1,13 @@
 //! Verifies a response of `obelysk serve`, with files from that server or from a model's folder.
 
 use crate::{Checkpoint, ModelId};
+use obelysk_gates::compressed::{KeyList, VerificationKey};
 use obelysk_model::fetch::root_certificates;
 use obelysk_response::receipt::{LogKey, VerifiedReceipt, verify_receipt_after};
 use obelysk_response::verify::download::{Downloader, TimeLimit};
 use obelysk_response::verify::{
-    Download, Evidence, Exchange, ResponseError, ResponseOptions, VerifiedResponse, model_files,
-    printable,
+    Download, Evidence, Exchange, KEY_LIST_FILE, ResponseError, ResponseOptions, VerifiedResponse,
+    model_files, printable,
 };
 use obelysk_response::warnings::{WarningCode, WarningPolicy};
 use serde_json::Value;
@@ -59,9 +60,12 @@ pub fn verify_response(
 pub struct ResponseVerifier {
     model_id: ModelId,
     options: ResponseOptions,
-    /// These two are kept apart from the options, so that setting those cannot remove a check.
+    /// These are kept apart from the options, so that setting those cannot remove a check.
     strict: Option<WarningPolicy>,
     log_key: Option<LogKey>,
+    key: Option<VerificationKey>,
+    key_list: Option<KeyList>,
+    compressed: bool,
     base_url: Option<String>,
     api_key: Option<String>,
     timeout: Option<Duration>,
@@ -79,6 +83,9 @@ impl ResponseVerifier {
             options: ResponseOptions::default(),
             strict: None,
             log_key: None,
+            key: None,
+            key_list: None,
+            compressed: false,
             base_url: None,
             api_key: None,
             timeout: None,
@@ -123,6 +130,27 @@ impl ResponseVerifier {
     /// Also requires a valid receipt under the key of the server's log.
     pub const fn log_key(mut self, key: LogKey) -> Self {
         self.log_key = Some(key);
+        self
+    }
+
+    /// Asks for compressed proofs. Unless the model is a known one, they need [`Self::key`] or
+    /// [`Self::key_list`]. An answer without one is verified with its ordinary proof, and
+    /// [`VerifiedResponse::not_compressed`] says why.
+    pub const fn compressed(mut self, compressed: bool) -> Self {
+        self.compressed = compressed;
+        self
+    }
+
+    /// Trusts this model key, which must not come from the server. The key list is downloaded and
+    /// compared with it.
+    pub const fn key(mut self, model_key: VerificationKey) -> Self {
+        self.key = Some(model_key);
+        self
+    }
+
+    /// Uses this key list. It is trusted, unless [`Self::key`] confirms it.
+    pub fn key_list(mut self, list: KeyList) -> Self {
+        self.key_list = Some(list);
         self
     }
 
@@ -200,6 +228,7 @@ impl ResponseVerifier {
                 .clone()
                 .map(|bytes| ("registered.obr".to_owned(), bytes)),
         );
+        files.extend((self.key_list.as_ref()).map(|list| (KEY_LIST_FILE.to_owned(), list.write())));
         let given = Evidence {
             files: files
                 .iter()
@@ -240,6 +269,9 @@ impl ResponseVerifier {
         let mut options = self.options;
         options.warnings = self.strict.unwrap_or(options.warnings);
         options.log_key = self.log_key.or(options.log_key);
+        options.compressed |= self.compressed;
+        let listed = self.key_list.as_ref().map(KeyList::model_key);
+        options.key = self.key.or(options.key).or(listed);
         options
     }
 
