@@ -63,6 +63,8 @@ export interface Accepted extends Statement {
   checkpoint?: Checkpoint;
   /** Continued proofs only: the number of the prompt's tokens that the proof inherits from one of your checkpoints. */
   inheritedTokens?: number;
+  /** Compressed proofs only: the version of the derivation that gives the proof's key. */
+  derivation?: number;
 }
 
 /** One token of a completion. Gaps and log-probabilities are in nats. */
@@ -135,6 +137,11 @@ export interface VerifyOptions {
   modelId?: string;
   /** The key of a compressed proof, from `obelysk chain key`. Never take it from the prover, who can prove anything under a key of their own. */
   key?: string;
+  /**
+   * The model's key list, from `obelysk chain key`, which covers all its padded compressed proofs. A known model needs none.
+   * It is trusted, unless `key` is the model key that confirms it.
+   */
+  keyList?: Bytes;
   /** Reject a proof with a warning whose code is not in `allow`. */
   strict?: boolean;
   allow?: string[];
@@ -300,6 +307,12 @@ export interface ResponseOptions {
    * you have their checkpoints. A store, or in Node a folder, also gets the new ones.
    */
   checkpoints?: Checkpoint[] | CheckpointStore | string;
+  /** Ask for compressed proofs. An answer without one is verified with its ordinary proof, and `notCompressed` says why. */
+  compressed?: boolean;
+  /** The model key, from `obelysk chain key`, which compressed proofs need unless the model is a known one. Never take it from the server. */
+  key?: string;
+  /** The model's key list, instead of downloading it. Without `key`, it is trusted. */
+  keyList?: Bytes;
   /** The seconds allowed for proving and downloading. Without it, the call waits until the server has made no progress for 600. */
   timeout?: number;
   /** The sampling that you expect the server to give a request without a temperature. Any other gives a warning. */
@@ -348,10 +361,14 @@ export interface VerifiedChoice {
   checkpoint: Checkpoint | null;
   /** The number of its prompt's tokens that its proof inherits from an earlier one. */
   inheritedTokens: number;
+  /** If its proof is compressed: the version of the derivation that gives the proof's key. */
+  derivation?: number;
 }
 
 export interface VerifiedResponse {
   modelId: string;
+  /** With `compressed`: the reason why a choice was verified with an ordinary proof. */
+  notCompressed?: string;
   /** The security of the weakest proof. */
   securityBits: number;
   choices: VerifiedChoice[];

@@ -41,12 +41,12 @@ const FLAG_OPTIONS = ["drawn", "hidden", "weightsChecked", "scored", "strict"];
 const DECODING_OPTIONS = ["topK", "topP", "minP", "repetitionPenalty", "presencePenalty", "frequencyPenalty"];
 const NUMBER_OPTIONS = ["temperature", "seed", "sequence", "tolerance", ...DECODING_OPTIONS];
 const TEXT_OPTIONS = ["prompt", "messages", "completion", "stop", "text", "ended"];
-const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "logitBias", "modelId", "key", "allow", "checkpoints"];
+const OPTIONS = [...FLAG_OPTIONS, ...NUMBER_OPTIONS, ...TEXT_OPTIONS, "logitBias", "modelId", "key", "keyList", "allow", "checkpoints"];
 const SHARED_OPTIONS = ["module", "strict", "allow", "defaultSampling", "storedItems"];
 /** A recorder knows these from each exchange. */
 const EXCHANGE_OPTIONS = ["sentAt", "raw", "api"];
 const RECEIPT_OPTIONS = [...SHARED_OPTIONS, ...EXCHANGE_OPTIONS, "modelId"];
-const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey", "checkpoints"];
+const RECORDER_OPTIONS = [...SHARED_OPTIONS, "server", "apiKey", "files", "proofs", "timeout", "tolerance", "unfinished", "weightsChecked", "maxBytes", "logKey", "checkpoints", "compressed", "key", "keyList"];
 const RESPONSE_OPTIONS = [...RECORDER_OPTIONS, ...EXCHANGE_OPTIONS];
 /** The time that a server may go without progress, unless the caller limits the whole time. */
 const TIMEOUT_S = 600;
@@ -178,6 +178,7 @@ export async function verifyResponse(request, response, modelId, options = {}) {
  */
 async function verifyExchange(request, response, modelId, options, { retained, mayWait }) {
   const { server, apiKey, files = {}, proofs = [], timeout, module, checkpoints, ...checks } = options;
+  if ("keyList" in checks) checks.keyList = keyListDigits(checks.keyList);
   if (timeout !== undefined && !(typeof timeout === "number" && timeout >= 0)) throw new TypeError("timeout must be a number of seconds");
   if (typeof files !== "object") throw new TypeError("files must have the contents of the model's files, by name");
   const givenProofs = [...proofs].map((proof) => bytesOf(proof, "a proof"));
@@ -725,7 +726,7 @@ function readOptions(given) {
     if (name === "logitBias" && !isBias(value)) throw new TypeError("logitBias must be an object from token ids to numbers");
     if (name === "allow" && !Array.isArray(value)) throw new TypeError("allow must be a list of warning codes");
     if (name === "allow") value.forEach((code) => word("each code in allow", code));
-    read[name] = FLAG_OPTIONS.includes(name) || value;
+    read[name] = name === "keyList" ? keyListDigits(value) : FLAG_OPTIONS.includes(name) || value;
   }
   return read;
 }
@@ -802,6 +803,7 @@ function call(exports, exported, inputs) {
 
 const snakeCase = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
 const toHex = (bytes) => Array.from(bytesOf(bytes, "a checkpoint's data"), (byte) => byte.toString(16).padStart(2, "0")).join("");
+const keyListDigits = (list) => toHex(bytesOf(list, "keyList"));
 const fromHex = (digits) => Uint8Array.from(digits.match(/../g), (pair) => parseInt(pair, 16));
 const jsonBytes = (value) => new TextEncoder().encode(JSON.stringify(value));
 

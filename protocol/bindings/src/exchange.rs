@@ -3,12 +3,13 @@
 use crate::json::{needs_checkpoint_object, refusal_object};
 use crate::text::{FileEntry, split_files};
 use crate::{checkpoints, respond, slice_from_raw};
+use obelysk_gates::compressed::KeyList;
 use obelysk_protocol::verifier::Tolerance;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_response::known::ExpectedModel;
 use obelysk_response::receipt::{Api, verify_receipt_after};
 use obelysk_response::verify::{
-    DefaultSampling, Evidence, Exchange, Mismatch, ResponseError, ResponseOptions,
+    DefaultSampling, Evidence, Exchange, KEY_LIST_FILE, Mismatch, ResponseError, ResponseOptions,
 };
 use obelysk_response::warnings::WarningPolicy;
 use serde::Deserialize;
@@ -41,6 +42,8 @@ struct ReceiptCall {
 
 /// The option with what the verdicts on earlier responses have under the same name.
 const STORED_ITEMS: &str = "stored_items";
+/// The option with a key list in hexadecimal. It is trusted, unless the option `key` confirms it.
+const KEY_LIST: &str = "key_list";
 /// The options that apply without a proof.
 const RECEIPT_OPTIONS: [&str; 8] = [
     "api",
@@ -64,6 +67,9 @@ const RECEIPT_OPTIONS: [&str; 8] = [
 ///
 /// The option `api` names the request's API. The option `stored_items` takes what the verdicts on
 /// earlier responses have under that name, and resolves the request's references to those.
+///
+/// The option `compressed` asks for compressed proofs. Unless the model is a known one, they need its
+/// model key as `key`, or its `key_list` in hexadecimal.
 ///
 /// Only a call with a list of `checkpoints` downloads continued proofs. Each has a trusted `id`, and
 /// its `data` in hexadecimal. The result then lists the new ones, which the next call needs too. An
@@ -177,14 +183,21 @@ fn verify(
         .iter()
         .map(|&bytes| contents.split_off(..bytes))
         .collect();
-    let (files, proofs) = files
+    let (mut files, proofs) = files
         .zip(proofs)
         .ok_or_else(|| unusable("the contents are shorter than the call states"))?;
     let registration = files
         .get("registered.obr")
         .filter(|_| model.has_several_ids());
     let registered_id = registration.and_then(|bytes| Some(Registered::read(bytes).ok()?.id()));
-    let options = read_options(&call.options)?;
+    let mut options = read_options(&call.options)?;
+    let key_list = call.options.get(KEY_LIST).and_then(Value::as_str);
+    let key_list = key_list.map(|digits| hex::decode(digits).unwrap_or_default());
+    if let Some(bytes) = &key_list {
+        let model_key = KeyList::read(bytes).map_err(unusable)?.model_key();
+        options.key.get_or_insert(model_key);
+        files.insert(KEY_LIST_FILE, bytes);
+    }
     let lookup = |id: &str| stored_items(&call.options, id);
     let exchange =
         Exchange::read_after(request, response, &model, registered_id, options, &lookup)?;
@@ -243,6 +256,13 @@ fn read_options(given: &Map<String, Value>) -> Result<ResponseOptions, ResponseE
                     return Err(unusable(format!("{name} must be an object of texts")));
                 }
             }
+            "compressed" => options.compressed = flag()?,
+            "key" => {
+                let key = value.as_str().ok_or_else(|| invalid("a text"))?;
+                options.key = Some(key.parse().map_err(unusable)?);
+            }
+            KEY_LIST if value.is_string() => {}
+            KEY_LIST => return Err(invalid("the bytes of a key list")),
             "raw" => options.raw = flag()?,
             "unfinished" => options.unfinished = flag()?,
             "weights_checked" => {

@@ -5,10 +5,10 @@
 
 use crate::known::{ExpectedModel, UnknownModel};
 use crate::warnings::{PolicyError, WarningPolicy};
-use obelysk_gates::compressed::{InvalidKey, VerificationKey};
+use obelysk_gates::compressed::{InvalidKey, KeyList, VerificationKey};
 use obelysk_protocol::circuit::decoding::{Decoding, DecodingError, DecodingOption};
 use obelysk_protocol::verifier::verdict::temperature_parts;
-use obelysk_protocol::verifier::{SamplingPolicy, ToleranceError, VerifyOptions};
+use obelysk_protocol::verifier::{SamplingPolicy, ToleranceError, VerifyError, VerifyOptions};
 
 /// The reason why the options are invalid.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +41,8 @@ pub(crate) enum OptionError {
     Model(#[from] UnknownModel),
     #[error(transparent)]
     Key(#[from] InvalidKey),
+    #[error(transparent)]
+    KeyList(VerifyError),
 }
 
 /// The options of verifying a proof.
@@ -48,6 +50,7 @@ pub(crate) struct Options {
     pub proof: VerifyOptions,
     pub model: Option<ExpectedModel>,
     pub key: Option<VerificationKey>,
+    pub key_list: Option<KeyList>,
     pub policy: WarningPolicy,
 }
 
@@ -61,6 +64,7 @@ pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
     let mut biases = Vec::new();
     let mut model = None;
     let mut key = None;
+    let mut key_list = None;
     let mut strict = false;
     let mut allow = Vec::new();
     for option in text.split_ascii_whitespace() {
@@ -74,6 +78,10 @@ pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
             Some(("allow", code)) => allow.push(code),
             Some(("model_id", value)) => model = Some(value.parse()?),
             Some(("key", value)) => key = Some(value.parse()?),
+            Some(("key_list", value)) => {
+                let list = KeyList::read(&hex::decode(value).unwrap_or_default());
+                key_list = Some(list.map_err(OptionError::KeyList)?);
+            }
             Some(("checkpoint", value)) => {
                 let (id, data) = value.split_once(':').unwrap_or_default();
                 let checkpoint = crate::checkpoints::read(id, data);
@@ -124,6 +132,7 @@ pub(crate) fn parse(text: &str) -> Result<Options, OptionError> {
         proof: options.sampling(sampling).decoding(&decoding),
         model,
         key,
+        key_list,
         policy: WarningPolicy::parse(strict, &allow)?,
     })
 }

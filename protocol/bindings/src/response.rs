@@ -8,7 +8,7 @@ use crate::json::{
 use crate::known::is_known;
 use crate::options::Options;
 use crate::warnings::{WarningCode, Warnings};
-use obelysk_gates::compressed::{self, is_compressed, skip_to_header};
+use obelysk_gates::compressed::{self, CompressedProof, Statement, is_compressed, skip_to_header};
 use obelysk_protocol::circuit::decoding::Decoding;
 use obelysk_protocol::circuit::input::HIDDEN_ID;
 use obelysk_protocol::circuit::sampling::TEMPERATURE_PARTS;
@@ -19,10 +19,10 @@ use obelysk_protocol::verifier::proof::Header;
 use obelysk_protocol::verifier::registered::Registered;
 use obelysk_protocol::verifier::{
     self, CompletionScore, Rejection, TokenLogprob, TokenScore, Tolerance, Verdict, VerifierCache,
-    Warning,
+    VerifyError, Warning,
 };
 
-const NO_KEY: &str = "a compressed proof needs its key: give the one that `obelysk chain key` derives from the registration";
+const NO_KEY: &str = "a compressed proof needs its key: give the one that `obelysk chain key` derives from the registration, or the model's key list";
 
 /// Verifies a proof. The response is the proved statement with its `warnings`, the `reason` for a
 /// rejection, or an `unusable` message if the registration or the options are invalid.
@@ -32,7 +32,9 @@ const NO_KEY: &str = "a compressed proof needs its key: give the one that `obely
 /// `model_id=ID` (or a known model's name), `strict` and any number of `allow=CODE`. The options of
 /// a decoding have their names in requests, as in `top_k=20` or `min_p=0.1`, and each token's bias
 /// is one `logit_bias=ID:BIAS`.
-/// A compressed proof needs `key=KEY`, which must not come from the prover.
+/// A compressed proof needs `key=KEY`, or `key_list=DATA` with the file's bytes in hexadecimal.
+/// Neither may come from the prover, unless the key is the model key that confirms the list. A padded
+/// proof of a known model needs neither. The verdict on a compressed proof has its `derivation`.
 /// A continued proof may need `checkpoint=ID:DATA`, with a trusted id and the file's bytes in
 /// hexadecimal. Without it, the `unusable` message comes with that id in `needs_checkpoint`. Its
 /// verdict has its own `checkpoint` and `checkpoint_data`.
@@ -54,6 +56,7 @@ pub(crate) fn verify_with_cache(
         proof: mut options,
         model: expected,
         key,
+        key_list,
         policy,
     } = match crate::options::parse(options) {
         Ok(options) => options,
@@ -79,11 +82,17 @@ pub(crate) fn verify_with_cache(
     if is_known(&id) {
         options = options.weights_checked(true);
     }
-    let outcome = match (is_compressed(proof), key) {
-        (false, None) => verifier::verify(&model, proof, &options),
-        (false, Some(_)) => Err(compressed::not_compressed()),
-        (true, Some(key)) => compressed::verify(&model, &id, proof, &options, |_| Ok(key)),
-        (true, None) => return message_object("unusable", &NO_KEY),
+    let trusted_key = |statement: &Statement| {
+        let key = statement.trusted_key(key, key_list.as_ref())?;
+        key.ok_or_else(|| VerifyError::Input(NO_KEY.to_owned()))
+    };
+    let has_known_key =
+        || CompressedProof::read(proof).is_ok_and(|it| trusted_key(it.statement()).is_ok());
+    let outcome = match (is_compressed(proof), key.is_some() || key_list.is_some()) {
+        (false, false) => verifier::verify(&model, proof, &options),
+        (false, true) => Err(compressed::not_compressed()),
+        (true, false) if !has_known_key() => return message_object("unusable", &NO_KEY),
+        (true, _) => compressed::verify(&model, &id, proof, &options, trusted_key),
     };
     match outcome {
         Ok(verdict) => {
@@ -238,6 +247,9 @@ fn statement_json(verdict: &Verdict, warnings: &Warnings) -> String {
         "digest",
         json_string(&hex::encode(accepted.digest)),
     );
+    if let Some(derivation) = verdict.derivation() {
+        add_field(&mut out, "derivation", derivation);
+    }
     if let Some([id, data]) = verdict.checkpoint().map(crate::checkpoints::write) {
         add_field(&mut out, "checkpoint", json_string(&id));
         add_field(&mut out, "checkpoint_data", json_string(&data));

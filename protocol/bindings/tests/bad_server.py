@@ -4,6 +4,7 @@ It prints the cases as JSON: each has a `server`, a `timeout`, and the `error` a
 """
 
 import contextlib
+import gzip
 import json
 import sys
 import threading
@@ -16,6 +17,7 @@ FILES = ("manifest.json", "registered.obr", "tokenizer.json", "state.json", "pro
 MESSAGES = {
     **{f"{fault}/{file}": "larger than the limit" for fault in ("endless", "huge") for file in FILES},
     **{f"wrong/{file}": "is not the|invalid proof state" for file in FILES},
+    "expanding/tokenizer.json": "larger than the limit",
     "charset/state.json": "another charset",
     "redirect/manifest.json": "307",
     "refusal/manifest.json": r"401 [^\x1b]+no key",
@@ -42,6 +44,9 @@ class Handler(BaseHTTPRequestHandler):
         match fault:
             case "huge":
                 head += f"\r\nContent-Length: {1 << 40}"
+            case "gzip" | "expanding":
+                head += "\r\nContent-Encoding: gzip"
+                body = gzip.compress(body if fault == "gzip" else bytes(1 << 20))
             case "charset":
                 head += "\r\nContent-Type: application/json; charset=utf-8\r\nContent-Type: application/json; charset=utf-7"
             case "wrong":
@@ -77,7 +82,7 @@ def main() -> None:
         for path, message in MESSAGES.items()
     ]
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    print(json.dumps({"golden": str(GOLDEN), "honest": f"{url}/none/none", "cases": cases}), flush=True)
+    print(json.dumps({"golden": str(GOLDEN), "honest": f"{url}/gzip/tokenizer.json", "cases": cases}), flush=True)
     sys.stdin.read()
 
 

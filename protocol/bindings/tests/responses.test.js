@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { verifyReceipt, verifyResponse } from "@obelysk/verify";
+import { createVerifier, verifyReceipt, verifyResponse } from "@obelysk/verify";
 
 const camelKey = (key) => key.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
 const camelCase = (object) => Object.fromEntries(Object.entries(object).map(([key, value]) => [camelKey(key), value]));
@@ -65,6 +65,28 @@ test("no mistake switches a check off", async () => {
   await assert.rejects(verify(row, { sent_at: 1 }), TypeError);
   await assert.rejects(verifyResponse(row.request, row.response, modelId, Object.create({ sentAt: 1 })), { name: "Rejected" });
   for (const id of [undefined, null, false, ""]) await assert.rejects(verifyResponse(row.request, row.response, id), TypeError);
+});
+
+test("a compressed proof passes only under the caller's list or model key", async () => {
+  const [stored, model] = ["served-compressed-1", "c9cbc35e/home/models/grouped"].map((name) => join(servers.golden, "..", name));
+  const [proof, ordinary, keyList, saved, keyFile] = ["plain.obk", "ordinary.obk", "keys.obkl", "plain.json", "model.key"].map((name) => readFileSync(join(stored, name)));
+  const [{ request, response }, key] = [JSON.parse(saved), String(keyFile).trim()];
+  const verifier = await createVerifier(readFileSync(join(model, "registered.obr")));
+  const whole = (options) => verifyResponse(request, response, verifier.modelId, { files: model, proofs: [proof], compressed: true, ...options });
+  const ownList = Buffer.from(keyList).fill(0, 64, 96);
+  for (const options of [{ keyList }, { keyList, key }]) {
+    assert.equal((await whole(options)).choices[0].derivation, 2);
+    assert.equal(verifier.verify(proof, options).derivation, 2);
+    assert.equal((await verifier.withFiles(model)).verify(proof, options).derivation, 2);
+  }
+  assert.equal((await whole({ key, proofs: [ordinary] })).notCompressed, "the proof is an ordinary one");
+  await assert.rejects(whole({}), { name: "Error", message: /model key/ });
+  await assert.rejects(whole({ key: undefined }), { name: "Error" });
+  await assert.rejects(whole({ keyList: ownList, key }), { name: "RequestFailed" });
+  await assert.rejects(whole({ keyList: ownList }), { name: "Rejected" });
+  assert.throws(() => verifier.verify(proof), { name: "Error", message: /needs its key/ });
+  assert.throws(() => verifier.verify(proof, { keyList: ownList, key }), { name: "Rejected" });
+  assert.throws(() => verifier.verify(ordinary, { keyList }), { name: "Rejected" });
 });
 
 test("a bad server gives an error and no verdict", async () => {

@@ -157,6 +157,7 @@ def row(program: str, case: Case, proof: Path) -> dict[str, Any]:
         pairs = zip(found["warning_codes"], found["warnings"], strict=True)
         warnings = {code: warning for code, warning in pairs if code in PROOF_WARNINGS}
         verdict = {key: found[key] for key in KEYS} | {"scored": []}
+        verdict |= {"derivation": found["derivation"]} if found["derivation"] else {}
         verdict |= {"warnings": list(warnings.values()), "warning_codes": list(warnings)}
     files = {"registration": str(case.registration), "proof": str(proof)}
     return {"name": case.name, **files, "options": case.options, "verdict": verdict}

@@ -52,7 +52,7 @@ class Verdicts(unittest.TestCase):
                 self.assertEqual(len(found.pop("scores")), len(accepted.sequences))
                 self.assertEqual((found.pop("texts"), found.pop("token_texts")), ([], {}))
                 self.assertEqual((found.pop("checkpoint"), found.pop("inherited_tokens")), (None, 0))
-                self.assertEqual(found, row["verdict"])
+                self.assertEqual(found, {"derivation": None} | row["verdict"])
                 if accepted.warning_codes and not hidden:
                     self.check_strictness(proof, registration, row["options"], accepted.warning_codes)
                 self.assertEqual(obelysk.model_id(registration) != accepted.model_id, row["name"].startswith("older proof"))

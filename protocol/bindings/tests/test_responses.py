@@ -61,7 +61,9 @@ class Responses(unittest.TestCase):
                     self.assertRaisesRegex(obelysk.Rejected, f"^{re.escape(row['verdict']['reason'])}$", verify, row)
                 else:
                     verified = verify(row)
-                    self.assertEqual(asdict(verified) | {"accepted": True, "reason": None}, {"stored_items": {}} | row["verdict"])
+                    expected = {"stored_items": {}, "not_compressed": None} | row["verdict"]
+                    expected["choices"] = [{"derivation": None} | choice for choice in expected["choices"]]
+                    self.assertEqual(asdict(verified) | {"accepted": True, "reason": None}, expected)
                     self.assertEqual([path for path in verified.unverified if not UNPROVED.search(path)], [])
 
     @mock.patch.dict(os.environ, OBELYSK_LIBRARY=os.environ["C_LIBRARY"])
@@ -108,6 +110,32 @@ class Responses(unittest.TestCase):
         self.assertRaises(TypeError, verify, row, sentAt=1)
         for model_id in (None, "", False):
             self.assertRaises(TypeError, obelysk.verify_response, row["request"], row["response"], model_id)
+
+    def test_a_compressed_proof_passes_only_under_the_callers_list_or_model_key(self) -> None:
+        """This holds for a response and for the proof alone."""
+        golden = Path(SERVERS["golden"]).parent
+        folder, model = golden / "served-compressed-1", golden / "c9cbc35e/home/models/grouped"
+        names = ("plain.obk", "ordinary.obk", "keys.obkl")
+        proof, ordinary, key_list = ((folder / name).read_bytes() for name in names)
+        saved, key = json.loads((folder / "plain.json").read_text()), (folder / "model.key").read_text().strip()
+        registration = (model / "registered.obr").read_bytes()
+        own_list = key_list[:64] + bytes(32) + key_list[96:]
+
+        def whole(proof: bytes = proof, **options: Any) -> obelysk.VerifiedResponse:
+            evidence = {"files": model, "proofs": [proof], "compressed": True}
+            return obelysk.verify_response(*saved.values(), obelysk.model_id(registration), **evidence, **options)
+
+        for options in ({"key_list": key_list}, {"key_list": key_list, "key": key}):
+            self.assertEqual(whole(**options).choices[0].derivation, 2)
+            self.assertEqual(obelysk.verify(proof, registration, **options).derivation, 2)
+            self.assertEqual(obelysk.verify(proof, registration, files=model, **options).derivation, 2)
+        self.assertEqual(whole(ordinary, key=key).not_compressed, "the proof is an ordinary one")
+        self.assertRaisesRegex(ValueError, "model key", whole)
+        self.assertRaisesRegex(obelysk.RequestFailed, "model key", whole, key_list=own_list, key=key)
+        self.assertRaises(obelysk.Rejected, whole, key_list=own_list)
+        self.assertRaisesRegex(ValueError, "needs its key", obelysk.verify, proof, registration)
+        self.assertRaises(obelysk.Rejected, obelysk.verify, proof, registration, key_list=own_list, key=key)
+        self.assertRaises(obelysk.Rejected, obelysk.verify, ordinary, registration, key_list=key_list)
 
     def test_a_bad_server_gives_an_error_and_no_verdict(self) -> None:
         """The same files verify if the server behaves."""

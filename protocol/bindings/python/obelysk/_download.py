@@ -8,12 +8,14 @@ import socket
 import time
 import urllib.parse
 import urllib.request
+import zlib
 from typing import Any
 
 from ._client import RequestFailed, check_charset
 
 _BLOCK_BYTES = 64 << 10
 _MAX_MESSAGE_CHARACTERS = 200
+_GZIP_OVERHEAD_BYTES = 256
 
 
 class _DeadlineReader(io.RawIOBase):
@@ -140,16 +142,35 @@ def _download(method: str, url: str, key: str | None, max_bytes: int, deadline: 
     opener.add_handler(urllib.request.ProxyHandler())
     opener.add_handler(_DeadlineHandler(deadline))
     # The server refuses a POST without a content type.
-    headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {key}"} if key else {})
+    headers = {"Content-Type": "application/json", "Accept-Encoding": "gzip"}
+    headers |= {"Authorization": f"Bearer {key}"} if key else {}
     request = urllib.request.Request(url, method=method, headers=headers)
     try:
         with opener.open(request, timeout=_time_left(deadline)) as response:
             if response.status != 200:
                 raise RequestFailed(f"{url}: {response.status} {_printable(_explanation(response))}", response.status)
             check_charset(url, response)
-            return _read_at_most(response, max_bytes)
+            return _read_body(response, max_bytes)
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise RequestFailed(f"{url}: {_printable(str(error))}") from error
+
+
+def _read_body(response: http.client.HTTPResponse, max_bytes: int) -> bytearray:
+    """Return a body without its encoding. The limit also bounds what a few bytes of gzip can expand to."""
+    if response.headers.get("Content-Encoding", "").lower() != "gzip":
+        return _read_at_most(response, max_bytes)
+    # A gateway may also encode a file that this makes slightly longer.
+    encoded = _read_at_most(response, max_bytes + max_bytes // 1000 + _GZIP_OVERHEAD_BYTES)
+    decoder = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
+    try:
+        body = decoder.decompress(encoded, max_bytes + 1)
+    except zlib.error as error:
+        raise ValueError("its gzip encoding is damaged") from error
+    if len(body) > max_bytes:
+        raise ValueError(f"larger than the limit of {max_bytes} bytes")
+    if not decoder.eof:
+        raise ValueError("its gzip encoding is cut off")
+    return bytearray(body)
 
 
 def _read_at_most(response: http.client.HTTPResponse, max_bytes: int) -> bytearray:
@@ -166,7 +187,7 @@ def _read_at_most(response: http.client.HTTPResponse, max_bytes: int) -> bytearr
 
 def _explanation(response: http.client.HTTPResponse) -> str:
     try:
-        return str(json.loads(_read_at_most(response, _BLOCK_BYTES))["error"]["message"])
+        return str(json.loads(_read_body(response, _BLOCK_BYTES))["error"]["message"])
     except (ValueError, KeyError, TypeError, RecursionError):
         return response.reason
 

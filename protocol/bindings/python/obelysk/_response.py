@@ -70,6 +70,8 @@ class VerifiedChoice:
     """If its proof is a continued one: give this to verify later responses without that proof."""
     inherited_tokens: int = 0
     """The number of its prompt's tokens that its proof inherits from an earlier one."""
+    derivation: int | None = None
+    """If its proof is compressed: the version of the derivation that gives the proof's key."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +96,8 @@ class VerifiedResponse:
     """Whether the receipt was checked, which needs `log_key`."""
     stored_items: dict[str, str] = field(default_factory=dict)
     """What later requests of the Responses API may refer to, by id. Give it to the calls that verify them."""
+    not_compressed: str | None = None
+    """With `compressed`: the reason why a choice was verified with an ordinary proof."""
 
 
 @dataclass(frozen=True)
@@ -143,6 +147,9 @@ def verify_response(
     checkpoints: Checkpoints = (),
     api: str | EllipsisType = ...,
     stored_items: Mapping[str, str] | EllipsisType = ...,
+    compressed: bool | EllipsisType = ...,
+    key: str | EllipsisType = ...,
+    key_list: Bytes | EllipsisType = ...,
 ) -> VerifiedResponse:
     """Verify that the model with this id gives `response` to `request`. Never take the id from the server.
 
@@ -163,6 +170,10 @@ def verify_response(
     A request with `"continued_proofs": true` gets a proof that may continue earlier ones. Those are downloaded and verified too,
     unless `checkpoints` has theirs. It is a list, or a folder in which new checkpoints are stored too.
 
+    `compressed` asks for compressed proofs. Unless the model is a known one, they need its model key as `key`, or its `key_list`.
+    Both come from `obelysk chain key`; never take them from the server. An answer without such a proof is verified with its
+    ordinary one, and the verdict's `not_compressed` says why.
+
     `tolerance` accepts tokens within this gap, in nats, of the model's own choice. `sent_at` is the Unix time of the request,
     which bounds the date in a chat template. `unfinished` accepts the beginning of a stream. `weights_checked` states that a
     party that you trust ran `obelysk model check --source`. `default_sampling` has the sampling that you expect the server to
@@ -182,6 +193,9 @@ def verify_response(
         "default_sampling": default_sampling,
         "api": api,
         "stored_items": stored_items,
+        "compressed": compressed,
+        "key": key,
+        "key_list": key_list if key_list is ... else to_bytes(key_list).hex(),
     }
     given_proofs = [to_bytes(proof) for proof in proofs]
     arguments: dict[str, Any] = {

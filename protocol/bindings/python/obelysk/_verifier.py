@@ -142,6 +142,8 @@ class Accepted:
     """Continued proofs only: give this to verify the proofs that continue this one."""
     inherited_tokens: int = 0
     """The number of the prompt's tokens that the proof inherits from one of your checkpoints."""
+    derivation: int | None = None
+    """Compressed proofs only: the version of the derivation that gives the proof's key."""
 
 
 @dataclass(frozen=True)
@@ -219,11 +221,13 @@ def verify(
     strict: bool = False,
     allow: Iterable[str] = (),
     checkpoints: Iterable[Checkpoint] = (),
+    key_list: Bytes | None = None,
 ) -> Accepted:
     """Verify a proof against `registration`, the contents of the model's `registered.obr` file.
 
     `model_id` requires that the registration has this id, or is that of the known model with this name.
-    A compressed proof needs its `key`, from `obelysk chain key`; never take it from the prover.
+    A compressed proof needs its `key` or the model's `key_list`, from `obelysk chain key`; never take them from the prover. With
+    both, the key is the model key that confirms the list. A padded proof of a known model needs neither.
     A continued proof may need one of your `checkpoints`, and raises NeedsCheckpoint without it.
     `strict` rejects a proof with a warning whose code is not in `allow`.
     `temperature` and `seed` require an answer sampled with them; the prover must not have chosen the seed. Without `seed`, or
@@ -258,6 +262,8 @@ def verify(
         if not (isinstance(key, str) and re.fullmatch(r"\S+", key)):
             raise ValueError(f"key must be a string without spaces, not {key!r}")
         options["key"] = key
+    if key_list is not None:
+        options["key_list"] = to_bytes(key_list).hex()
     texts = {
         "prompt": prompt,
         "messages": None if messages is None else [dict(message) for message in messages],

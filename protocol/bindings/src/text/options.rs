@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// The options that are words of `obelysk_verify_with_options`, beside those of a decoding.
 const FLAGS: [&str; 4] = ["drawn", "hidden", "weights_checked", "scored"];
 const NUMBERS: [&str; 3] = ["temperature", "seed", "tolerance"];
-const IDS: [&str; 2] = ["model_id", "key"];
+const IDS: [&str; 3] = ["model_id", "key", "key_list"];
 /// The options for which null would skip a check. Without a value, the others are at their
 /// strictest, or not given.
 const REQUIREMENTS: [&str; 5] = ["prompt", "messages", "completion", "text", "model_id"];
