@@ -1,6 +1,7 @@
 //! Defines the proxy's command-line arguments.
 
 use clap::{Args, value_parser};
+use obelysk_gates::compressed::VerificationKey;
 use obelysk_response::verify::DefaultSampling;
 use obelysk_response::warnings::WarningCode;
 use std::net::SocketAddr;
@@ -33,6 +34,14 @@ pub struct ProxyArgs {
     /// repeated, or be a list with commas.
     #[arg(long, value_name = "CODE", value_delimiter = ',')]
     pub allow: Vec<WarningCode>,
+    /// Ask for compressed proofs of 0.4 MB, which take longer to make. An answer without one is
+    /// verified with its ordinary proof.
+    #[arg(long)]
+    pub compressed: bool,
+    /// The model key from `obelysk chain key`, which compressed proofs need unless the model is a
+    /// known one. Never take it from the server.
+    #[arg(long, value_name = "HEX", requires = "compressed")]
+    pub model_key: Option<VerificationKey>,
     /// Keep each request with its response and proofs in this folder, for `obelysk verify`.
     #[arg(long, value_name = "DIR")]
     pub evidence: Option<PathBuf>,

@@ -4,6 +4,7 @@ use crate::args::ProxyArgs;
 use crate::error::StartError;
 use crate::upstream::Upstream;
 use obelysk_files::Access;
+use obelysk_gates::compressed::KeyList;
 use obelysk_protocol::circuit::lists::{check_model, supports_decoding};
 use obelysk_protocol::transcript::Digest;
 use obelysk_protocol::verifier::registered::Registered;
@@ -202,6 +203,11 @@ impl Model {
         })?;
         let warning = trusted.expected.warning(&id);
         require_allowed(args, WarningCode::EARLIER_REGISTRATION, warning)?;
+        if args.compressed && args.model_key.is_none() && KeyList::known(&id).is_none() {
+            let text = "this release has no key list of the model, so --compressed needs --model-key: \
+                        derive it with `obelysk chain key`";
+            return Err(StartError::Input(text.to_owned()));
+        }
 
         let folder = cache.join(hex::encode(id));
         let read = |name: &str| Some((name.to_owned(), std::fs::read(folder.join(name)).ok()?));

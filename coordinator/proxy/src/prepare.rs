@@ -113,6 +113,10 @@ impl Proxy {
         for name in [OLDEST_VERIFIER, "continued_proofs", "prove"] {
             body.remove(name);
         }
+        // The server would otherwise make an ordinary proof too, which nobody downloads.
+        if self.args.compressed {
+            body.set("prove", false);
+        }
         if let Some(level) = offer.level {
             body.set(OLDEST_VERIFIER, level);
         }

@@ -111,6 +111,10 @@ impl Turn {
             proxy.notice(format!("allowed by --allow {code}: {text}"));
         }
         let seconds = started.elapsed().as_secs_f64();
+        if let Some(reason) = &verified.not_compressed {
+            let reason = proxy.upstream.without_key(reason);
+            proxy.notice(format!("a proof is not compressed: {reason}"));
+        }
         let text = format!("verified in {seconds:.1} s: {}", describe(&verified));
         proxy.progress(self.number, &text);
         Ok(verified)
@@ -125,6 +129,9 @@ fn describe(verified: &VerifiedResponse) -> String {
     let names: Vec<_> = calls.map(|call| call.name.as_str()).collect();
     if !names.is_empty() {
         text += &format!(", calling {}", printable(&names.join(", ")));
+    }
+    if let Some(derivation) = choices().find_map(|choice| choice.derivation) {
+        text += &format!(", compressed with derivation {derivation}");
     }
     let inherited: usize = choices().map(|choice| choice.inherited_tokens).sum();
     let prompts: usize = choices().map(|choice| choice.prompt_tokens).sum();

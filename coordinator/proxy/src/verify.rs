@@ -99,6 +99,8 @@ impl<'a> Verification<'a> {
         let allowed = [&self.proxy.args.allow, PREVENTED_WARNINGS].concat();
         let mut options = ResponseOptions::default();
         options.raw = true;
+        options.compressed = self.proxy.args.compressed;
+        options.key = self.proxy.args.model_key;
         options.api = (self.prepared.request.kind == Kind::Chat).then_some(Api::Chat);
         options.sent_at = Some(self.prepared.sent_at);
         options.warnings = WarningPolicy::strict(&allowed);
