@@ -8,6 +8,8 @@ import { judgeTurn, pending, reasoningOf, textOf, unverified } from "./verdict.j
 import { verify } from "./verifier.js";
 
 const HISTORY_KEY = "obelysk-chat-2";
+const MODEL_KEY_PREFIX = "obelysk-model-key-";
+const NO_MODEL_KEY = "the page knows no keys of this model: enter its model key";
 const NO_PROOF = {
   not_asked: "This server does not prove this answer",
   expired: "The server no longer has this proof",
@@ -17,10 +19,16 @@ const NO_PROOF = {
 /** The tolerance that the user chose. Nothing that the server sends can change it. */
 export const chosenTolerance = () => Number(find("#tolerance").value);
 
+/** Returns the model key that the user entered for a model id. The server's word for it would prove nothing. */
+export const chosenModelKey = (modelId) => sessionStorage.getItem(MODEL_KEY_PREFIX + modelId) ?? "";
+export const chooseModelKey = (modelId, key) => sessionStorage.setItem(MODEL_KEY_PREFIX + modelId, key.trim());
+
 /** One turn on the page. `turn` has what was sent and received, and is stored as JSON. */
 class TurnView {
   #badge = new Badge();
   #proof;
+  #isCompressed = false;
+  #notCompressed;
   #verificationCount = 0;
 
   constructor(turn) {
@@ -39,30 +47,44 @@ class TurnView {
     this.#badge.show(verdict, ...(this.#proof ? [element("button", { className: "quiet", onclick: save }, "Download proof")] : []));
   }
 
-  /** Waits for the proof, showing its progress, and verifies it. */
-  async follow() {
+  /** Waits for one of the answer's proofs, showing its progress, and downloads it. Returns its last state if there is none. */
+  async #download(compressed) {
     const waiting = "The answer is not verified until its proof has been checked in your browser.";
     this.#show(pending("Waiting for the proof …", waiting));
+    const { proofId, request } = this.turn;
+    for await (const proof of proofStates(proofId, { compressed, demands: !request.prove })) {
+      if (!this.exchange.node.isConnected) return undefined;
+      if (proof.state === "proving") this.#badge.show(pending(`Proving … ${Number(proof.percent)} %`, waiting));
+      else if (proof.state === "proved") [this.#proof, this.#isCompressed] = [await proofFile(proofId, { compressed }), compressed];
+      else if (!["answering", "queued"].includes(proof.state)) return proof;
+    }
+    return undefined;
+  }
+
+  /** Gets the compressed proof if it is wanted and possible, and otherwise the ordinary one. Then verifies it. */
+  async follow() {
+    const { compressed, hasKnownKeys, modelId } = this.turn;
     try {
-      for await (const { state, percent, reason } of proofStates(this.turn.proofId)) {
-        if (!this.exchange.node.isConnected) return;
-        if (state === "proving") this.#badge.show(pending(`Proving … ${Number(percent)} %`, waiting));
-        else if (state === "proved") this.#proof = await proofFile(this.turn.proofId);
-        else if (!["answering", "queued"].includes(state)) this.#show(unverified([NO_PROOF[state] ?? "There is no proof", reason].filter(Boolean).join(": ")));
+      if (compressed) {
+        const missing = hasKnownKeys || chosenModelKey(modelId) ? await this.#download(true) : { reason: NO_MODEL_KEY };
+        this.#notCompressed = missing && (missing.reason ?? NO_PROOF[missing.state] ?? "There is no such proof");
       }
+      const missing = (!compressed || this.#notCompressed) && (await this.#download(false));
+      if (missing) this.#show(unverified([NO_PROOF[missing.state] ?? "There is no proof", missing.reason].filter(Boolean).join(": ")));
     } catch (error) {
       this.#show(unverified(error.message));
     }
     await this.verify();
   }
 
-  /** Verifies the proof, if it has arrived, with the present tolerance. */
+  /** Verifies the proof, if it has arrived, with the present tolerance and model key. */
   async verify() {
     if (!this.#proof) return;
     const number = ++this.#verificationCount;
     this.#show(pending("Verifying …", "Your browser is checking the proof."));
-    const run = (options, exchange) => verify(this.turn.request.model, this.#proof, options, exchange);
-    const verdict = await judgeTurn(run, this.turn, chosenTolerance()).catch((error) => unverified(error.message));
+    const key = this.#isCompressed && chosenModelKey(this.turn.modelId);
+    const run = (options, exchange) => verify(this.turn.request.model, this.#proof, { ...options, ...(key && { key }) }, exchange);
+    const verdict = await judgeTurn(run, { ...this.turn, notCompressed: this.#notCompressed }, chosenTolerance()).catch((error) => unverified(error.message));
     // The tolerance may have changed meanwhile.
     if (number === this.#verificationCount) this.#show(verdict);
   }
@@ -125,7 +147,7 @@ async function receive({ turn, exchange }, signal) {
  * Adds a question to the conversation, and streams the answer until it ends or `signal` stops it.
  * Returns whether the model wrote anything. If not, the question is removed again.
  */
-export async function ask(model, question, { temperature, maxTokens }, signal) {
+export async function ask(model, question, { temperature, maxTokens, compressed }, signal) {
   const answered = views.filter(({ turn }) => textOf(turn.chunks).trim());
   const history = answered.flatMap(({ turn }) => [
     { role: "user", content: turn.question },
@@ -136,8 +158,11 @@ export async function ask(model, question, { temperature, maxTokens }, signal) {
   const level = { oldest_verifier: model.obelysk.verifier_levels?.at(-1) };
   // The worker keeps checkpoints, so a turn's proof need not repeat the earlier turns.
   const continued = model.obelysk.continued_proofs === true ? { continued_proofs: true } : {};
-  const request = { model: model.id, ...input, ...level, ...continued, ...samplingFor(model.obelysk, temperature), max_tokens: maxTokens, prove: true, stream: true };
-  const view = new TurnView({ modelId: model.obelysk.model_id, question, request, sentAt: Date.now() / 1000, chunks: [], stopped: false });
+  // Otherwise the server would make an ordinary proof beside the compressed one.
+  const prove = !compressed;
+  const request = { model: model.id, ...input, ...level, ...continued, ...samplingFor(model.obelysk, temperature), max_tokens: maxTokens, prove, stream: true };
+  const { model_id: modelId, known_key_list: hasKnownKeys } = model.obelysk;
+  const view = new TurnView({ modelId, compressed, hasKnownKeys, question, request, sentAt: Date.now() / 1000, chunks: [], stopped: false });
   const { turn, exchange } = view;
   // Screen readers announce the answer once, when it is complete.
   Object.assign(exchange.text, { ariaLive: "polite", ariaBusy: "true" });

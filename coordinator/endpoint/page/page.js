@@ -1,6 +1,6 @@
 // The web page of `obelysk serve`: connects its forms with the chat, checks proof files and lists the latest proofs.
 import { Badge, Exchange } from "./answer.js";
-import { ask, chosenTolerance, clear, restore, verifyAgain } from "./chat.js";
+import { ask, chooseModelKey, chosenModelKey, chosenTolerance, clear, restore, verifyAgain } from "./chat.js";
 import { download, element, find, showError } from "./dom.js";
 import { json, latestProofs, proofFile, useKey } from "./server.js";
 import { judgeFile, otherModel, pending, unverified } from "./verdict.js";
@@ -82,6 +82,18 @@ function showModel() {
   temperature.disabled = !seedKey;
   if (!seedKey) temperature.value = 0;
   find("#upstream").hidden = !upstream;
+  showProofForm();
+}
+
+/** Whether the server compresses the chosen model's proofs, and the user wants that. */
+const isCompressed = () => chosenModel()?.obelysk.compressed_proofs === true && form.elements.proofForm.value === "compressed";
+
+/** Offers compressed proofs if the server makes them, and asks for the model key unless the verifier has the model's keys. */
+function showProofForm() {
+  const { compressed_proofs: compresses, known_key_list: isKnown, model_id: modelId } = chosenModel()?.obelysk ?? {};
+  find("#proof-form").hidden = !compresses;
+  find("#model-key").hidden = !isCompressed() || isKnown;
+  form.elements.modelKey.value = chosenModelKey(modelId);
 }
 
 async function loadModels() {
@@ -108,7 +120,7 @@ form.onsubmit = async (event) => {
   // One button sends and stops, so that it keeps the keyboard focus.
   find("#send").textContent = "Stop";
   try {
-    const settings = { temperature: Number(temperature.value), maxTokens: Number(maxTokens.value) };
+    const settings = { temperature: Number(temperature.value), maxTokens: Number(maxTokens.value), compressed: isCompressed() };
     if (!(await ask(chosenModel(), text, settings, answering.signal))) question.value ||= text;
   } finally {
     answering = undefined;
@@ -134,6 +146,11 @@ find("#new").onclick = () => {
   find("#question").focus();
 };
 form.elements.model.onchange = showModel;
+form.elements.proofForm.onchange = showProofForm;
+form.elements.modelKey.onchange = (event) => {
+  chooseModelKey(chosenModel().obelysk.model_id, event.target.value);
+  verifyAgain();
+};
 find("#tolerance").value = sessionStorage.getItem(TOLERANCE_KEY) ?? "0";
 find("#tolerance").onchange = (event) => {
   sessionStorage.setItem(TOLERANCE_KEY, event.target.value);

@@ -5,6 +5,8 @@ const KEY = "obelysk-key";
 const POLL_SECONDS = 2;
 /** The proofs that this page can check. Without these parameters, the server would also prove for earlier verifiers. */
 const PROOF_FORMS = "scope=conversation&grammar=2&continued=true";
+/** The parameter that asks for an answer's compressed proof instead. */
+const COMPRESSED_FORM = "form=compressed";
 /** Matches any charset that is not plainly UTF-8, in which this page reads everything. */
 const OTHER_CHARSET = /charset(?!=(utf-?8|"utf-?8")[ \t]*([;,]|$))/i;
 
@@ -75,13 +77,19 @@ async function* eventsOf(response) {
 export const latestProofs = async () => (await json(`/v1/proofs?${PROOF_FORMS}`)).data;
 
 /** Downloads a proof's file. */
-export const proofFile = (id) => bytes(`/v1/proofs/${encodeURIComponent(id)}/proof.obk?${PROOF_FORMS}`);
+export const proofFile = (id, { compressed = false } = {}) => bytes(`/v1/proofs/${encodeURIComponent(id)}/proof.obk?${compressed ? COMPRESSED_FORM : PROOF_FORMS}`);
 
-/** Polls a proof and yields its state until that state is final. */
-export async function* proofStates(id) {
+/** Polls a proof and yields its state until that state is final. With `demands`, it asks once for a proof that the server lacks. */
+export async function* proofStates(id, { compressed = false, demands = false } = {}) {
   let wait = 0;
+  let mayDemand = demands;
   for (;;) {
-    const state = await json(`/v1/proofs/${encodeURIComponent(id)}?wait=${wait}&${PROOF_FORMS}`);
+    const path = `/v1/proofs/${encodeURIComponent(id)}?wait=${wait}&${compressed ? COMPRESSED_FORM : PROOF_FORMS}`;
+    let state = await json(path);
+    if (mayDemand && ["not_asked", "expired"].includes(state.state)) {
+      mayDemand = false;
+      state = await (await request(path, { method: "POST", headers: { "content-type": "application/json" } })).json();
+    }
     yield state;
     if (!["answering", "queued", "proving"].includes(state.state)) return;
     wait = POLL_SECONDS;

@@ -30,10 +30,11 @@ export const reasoningOf = (chunks) => chunks.map(({ choices: [choice] }) => cho
 
 /**
  * Verifies one turn of the chat.
- * @param turn the `request` that this page sent to `modelId` at `sentAt`, the `chunks` that it received, and whether they `stopped` early
+ * @param turn the `request` that this page sent to `modelId` at `sentAt`, the `chunks` that it received, and whether they `stopped` early.
+ *   If a compressed proof was wanted and there is none, `notCompressed` has the reason.
  * @param tolerance the user's choice
  */
-export async function judgeTurn(verify, { request, chunks, modelId, sentAt, stopped }, tolerance) {
+export async function judgeTurn(verify, { request, chunks, modelId, sentAt, stopped, notCompressed }, tolerance) {
   // A wrong clock is no reason to reject an answer. Without `sentAt`, a date in the prompt gives a warning.
   const time = Math.abs(sentAt - chunks[0]?.created) < MAX_SKEW_S ? { sentAt } : {};
   const result = await verify({ tolerance, ...time, unfinished: stopped }, { request, chunks, modelId });
@@ -49,7 +50,7 @@ export async function judgeTurn(verify, { request, chunks, modelId, sentAt, stop
   const isCutOff = chunks.some(({ choices }) => choices[0]?.finish_reason === "length");
   const wasThinking = !text.trim() && Boolean(reasoningOf(chunks).trim());
   const note = isCutOff ? (wasThinking ? STILL_THINKING : END_NOTES.cut_off) : undefined;
-  const details = { facts: [...answer.facts, ...proofFacts(accepted)], spans: answer.spans, note };
+  const details = { facts: [...answer.facts, ...proofFacts({ ...accepted, derivation: choice.derivation, notCompressed })], spans: answer.spans, note };
   const caution = (label, summary) => ({ tone: "caution", label: `Valid proof, ${label}`, summary, ...details });
   if (accepted.waived.length > 0) {
     const names = accepted.waived.join(", ");
@@ -173,10 +174,13 @@ function decodingFacts(promptTokens, completionTokens, drawn) {
   ];
 }
 
-function proofFacts({ warnings, modelId, securityBits, seconds }) {
+function proofFacts({ warnings, modelId, securityBits, seconds, proofBytes, derivation, notCompressed }) {
+  const form = derivation ? `, compressed with derivation ${derivation}` : "";
   return [
     ...warnings.map((value) => ({ name: "Warning", value })),
     { name: "Model id", value: modelId },
+    ...(proofBytes ? [{ name: "Proof", value: `${(proofBytes / 1e6).toFixed(2)} MB${form}` }] : []),
+    ...(notCompressed ? [{ name: "Not compressed", value: sentence(notCompressed) }] : []),
     { name: "Security", value: `${securityBits.toFixed(1)} bits, verified in ${seconds.toFixed(2)} s` },
   ];
 }

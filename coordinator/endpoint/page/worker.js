@@ -25,7 +25,8 @@ function otherModelId(verifier, proof) {
 /** Verifies a response with its proof. If that continues one that was not verified here, it downloads what is missing. */
 function verifyTurn({ request, chunks, modelId }, proof, options, source) {
   const run = (evidence) => verifyResponse(request, chunks, modelId, { ...options, checkpoints, ...evidence });
-  return run({ proofs: [proof] }).catch((error) => (error.name === "NeedsCheckpoint" ? run(source) : Promise.reject(error)));
+  // A compressed proof may need the server's key list, which the verifier compares with the user's model key.
+  return run({ ...source, proofs: [proof] }).catch((error) => (error.name === "NeedsCheckpoint" ? run(source) : Promise.reject(error)));
 }
 
 self.onmessage = async ({ data: { number, name, registration, files, proof, options, exchange, source } }) => {
@@ -37,7 +38,7 @@ self.onmessage = async ({ data: { number, name, registration, files, proof, opti
       ? await verifyTurn(exchange, proof, { ...options, files: { ...files, "registered.obr": registration } }, source)
       : verifier.verify(proof, { ...options, checkpoints: [...held.values()] });
     if (accepted.checkpoint) checkpoints.add(accepted.checkpoint);
-    self.postMessage({ number, accepted: { ...accepted, seconds: (performance.now() - from) / 1000 } });
+    self.postMessage({ number, accepted: { ...accepted, proofBytes: proof.length, seconds: (performance.now() - from) / 1000 } });
   } catch (error) {
     verifiers.delete(name);
     self.postMessage({ number, reason: error.message, judged: error.name === "Rejected", inexact: error.inexact, namedModelId: otherModelId(verifier, proof) });
